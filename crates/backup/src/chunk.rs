@@ -118,13 +118,14 @@ impl Chunk {
         let mut reader = Reader::new(&contents);
         let mut pairs: Vec<ExpiringPair> = Vec::new();
         while reader.remaining() != 0 {
-            let (key, value) = (slice(&contents, &mut reader)?, slice(&contents, &mut reader)?);
+            let (key, value) =
+                (read_slice(&contents, &mut reader)?, read_slice(&contents, &mut reader)?);
             let expire_at_ms = Some(reader.u64()?).filter(|&at| at != 0);
-            let is_next = match pairs.last() {
+            let is_in_order = match pairs.last() {
                 Some(last) => last.key < key,
                 None => self.start <= key,
             };
-            if !is_next {
+            if !is_in_order {
                 return Err(DecodeError::Invalid("chunk: keys are out of order"));
             }
             pairs.push(ExpiringPair { key, value, expire_at_ms });
@@ -136,11 +137,11 @@ impl Chunk {
     }
 
     fn contents(&self, file: &[u8]) -> Result<Vec<u8>, DecodeError> {
-        let (version, payload, read) = codec::get_record(file)?;
+        let (version, payload, record_len) = codec::get_record(file)?;
         if VERSION < version {
             return Err(DecodeError::Newer { found: version.into(), known: VERSION.into() });
         }
-        if read != file.len() {
+        if record_len != file.len() {
             return Err(DecodeError::Invalid("chunk: trailing bytes"));
         }
         let (&compression, body) = payload.split_first().ok_or(DecodeError::Truncated)?;
@@ -161,6 +162,6 @@ impl Chunk {
 }
 
 /// Reads the next length-prefixed byte string without copying it.
-fn slice(contents: &Bytes, reader: &mut Reader<'_>) -> Result<Bytes, DecodeError> {
+fn read_slice(contents: &Bytes, reader: &mut Reader<'_>) -> Result<Bytes, DecodeError> {
     reader.bytes().map(|bytes| contents.slice_ref(bytes))
 }

@@ -65,11 +65,11 @@ impl Chunker {
     pub(crate) fn push(&mut self, pair: &ExpiringPair) -> Option<PendingChunk> {
         let len = chunk::encoded_len(pair);
         let is_full = self.max < self.contents.len() as u64 + len;
-        let ends = self.pairs != 0 && (is_full || self.is_boundary(&pair.key, len));
-        let done = ends.then(|| self.take(pair.key.clone()));
+        let starts_new_chunk = self.pairs != 0 && (is_full || self.is_boundary(&pair.key, len));
+        let completed = starts_new_chunk.then(|| self.take(pair.key.clone()));
         chunk::put_pair(&mut self.contents, pair);
         self.pairs += 1;
-        done
+        completed
     }
 
     /// Returns the final chunk, or `None` if it is empty.
@@ -77,9 +77,9 @@ impl Chunker {
         (self.pairs != 0).then(|| self.take(Bytes::new()))
     }
 
-    fn take(&mut self, next: Bytes) -> PendingChunk {
+    fn take(&mut self, next_start: Bytes) -> PendingChunk {
         PendingChunk {
-            start: std::mem::replace(&mut self.start, next),
+            start: std::mem::replace(&mut self.start, next_start),
             pairs: std::mem::take(&mut self.pairs),
             contents: std::mem::take(&mut self.contents),
         }

@@ -52,7 +52,8 @@ pub enum Error {
     #[error("another backup or prune is writing to {0}")]
     InUse(String),
     /// The restore's target range contains a key that conflicts with the backup.
-    #[error("key {} exists in the cluster, but the backup lacks this key or has a different value for it", display(.0))]
+    #[error("key {} exists in the cluster, but the backup lacks this key or has a different value for \
+         it", display(.0))]
     Conflict(Bytes),
     /// The backup holds keys for which the cluster has no matching keyspace.
     #[error("{0}")]

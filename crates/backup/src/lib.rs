@@ -40,7 +40,7 @@ mod target;
 
 pub use chunk::{Chunk, ChunkId};
 pub use error::{Error, Result};
-pub use manifest::{Header, KeyForm, Manifest, Section, Space};
+pub use manifest::{Header, KeyForm, KeySet, Manifest, Section};
 pub use shell::{
     BackupOptions, BackupSummary, BackupType, Candidates, Corruption, LocalStorage, ObjectStorage,
     OnConflict, PairReader, Pin, Progress, PruneSummary, Repository, RestoreOptions,

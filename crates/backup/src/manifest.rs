@@ -30,37 +30,37 @@ pub enum KeyForm {
 
 /// An independently ordered set of keys: the transactional keys, or one raw column family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Space {
+pub enum KeySet {
     /// Transactional keys.
     Txn,
     /// The raw keys of one column family.
     Raw(Cf),
 }
 
-impl Space {
+impl KeySet {
     /// The raw column families. A backup reads all three from the same region snapshot.
-    pub const RAW: [Space; 3] =
-        [Space::Raw(Cf::Default), Space::Raw(Cf::Lock), Space::Raw(Cf::Write)];
+    pub const RAW: [KeySet; 3] =
+        [KeySet::Raw(Cf::Default), KeySet::Raw(Cf::Lock), KeySet::Raw(Cf::Write)];
 
     /// Returns whether the keys are raw or transactional.
-    pub fn kind(self) -> KeyMode {
+    pub fn key_mode(self) -> KeyMode {
         match self {
-            Space::Txn => KeyMode::Txn,
-            Space::Raw(_) => KeyMode::Raw,
+            KeySet::Txn => KeyMode::Txn,
+            KeySet::Raw(_) => KeyMode::Raw,
         }
     }
 
     fn to_byte(self) -> u8 {
         match self {
-            Space::Txn => 0,
-            Space::Raw(cf) => 1 + cf.to_byte(),
+            KeySet::Txn => 0,
+            KeySet::Raw(cf) => 1 + cf.to_byte(),
         }
     }
 
-    fn from_byte(byte: u8) -> Option<Space> {
+    fn from_byte(byte: u8) -> Option<KeySet> {
         match byte {
-            0 => Some(Space::Txn),
-            raw => Cf::from_byte(raw - 1).map(Space::Raw),
+            0 => Some(KeySet::Txn),
+            raw => Cf::from_byte(raw - 1).map(KeySet::Raw),
         }
     }
 }
@@ -98,10 +98,10 @@ impl Header {
     }
 
     /// Returns the ranges that the sections of a finished backup must cover.
-    pub(crate) fn ranges(&self, kind: KeyMode) -> Vec<KeyRange> {
+    pub(crate) fn ranges(&self, key_mode: KeyMode) -> Vec<KeyRange> {
         match self.keys {
             KeyForm::User => vec![KeyRange::all()],
-            KeyForm::Full => keyspace::data_ranges(kind),
+            KeyForm::Full => keyspace::data_ranges(key_mode),
         }
     }
 
@@ -122,7 +122,7 @@ impl Header {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Section {
     /// The transactional data or raw column family that the section belongs to.
-    pub space: Space,
+    pub key_set: KeySet,
     /// The key range, in the backup's [`KeyForm`]. If no chunk contains a key of this range, the
     /// key did not exist when the range was read.
     pub range: KeyRange,
@@ -153,13 +153,13 @@ impl Manifest {
     /// Adds completed sections, keeping the list sorted.
     pub fn extend(&mut self, sections: impl IntoIterator<Item = Section>) {
         self.sections.extend(sections);
-        self.sections.sort_by(|a, b| (a.space, &a.range.start).cmp(&(b.space, &b.range.start)));
+        self.sections.sort_by(|a, b| (a.key_set, &a.range.start).cmp(&(b.key_set, &b.range.start)));
     }
 
     /// Returns the key ranges of `key_set` that no section covers.
-    pub fn gaps(&self, space: Space) -> Vec<KeyRange> {
-        let sections = self.sections.iter().filter(|section| section.space == space);
-        subtract(&self.header.ranges(space.kind()), sections.map(|section| &section.range))
+    pub fn gaps(&self, key_set: KeySet) -> Vec<KeyRange> {
+        let sections = self.sections.iter().filter(|section| section.key_set == key_set);
+        subtract(&self.header.ranges(key_set.key_mode()), sections.map(|section| &section.range))
     }
 
     /// Returns a description of the problem if the sections overlap or leave gaps, or `None` if the
@@ -168,12 +168,13 @@ impl Manifest {
         if !self.is_in_order() {
             return Some("the manifest has overlapping sections");
         }
-        let mut spaces: Vec<Space> = self.sections.iter().map(|section| section.space).collect();
+        let mut key_sets: Vec<KeySet> =
+            self.sections.iter().map(|section| section.key_set).collect();
         if self.header.keys == KeyForm::Full {
-            spaces = [&[Space::Txn][..], &Space::RAW].concat();
+            key_sets = [&[KeySet::Txn][..], &KeySet::RAW].concat();
         }
-        spaces.dedup();
-        let has_gaps = spaces.iter().any(|&space| !self.gaps(space).is_empty());
+        key_sets.dedup();
+        let has_gaps = key_sets.iter().any(|&key_set| !self.gaps(key_set).is_empty());
         has_gaps.then_some("the manifest's sections do not cover all key ranges")
     }
 
@@ -181,8 +182,8 @@ impl Manifest {
         self.sections.windows(2).all(|pair| {
             let [before, after] = pair else { return false };
             let end = &before.range.end;
-            before.space < after.space
-                || (before.space == after.space && !end.is_empty() && *end <= after.range.start)
+            before.key_set < after.key_set
+                || (before.key_set == after.key_set && !end.is_empty() && *end <= after.range.start)
         })
     }
 
@@ -197,8 +198,8 @@ impl Manifest {
         let Header { cluster, api, backup_ts, keys } = self.header;
         let mut out = Writer::new();
         out.u64(cluster.0).u8(api.to_byte()).u64(backup_ts.0).u64(self.sections.len() as u64);
-        for Section { space, range, read_at_ms, chunks } in &self.sections {
-            out.u8(space.to_byte()).bytes(&range.start).bytes(&range.end).u64(*read_at_ms);
+        for Section { key_set, range, read_at_ms, chunks } in &self.sections {
+            out.u8(key_set.to_byte()).bytes(&range.start).bytes(&range.end).u64(*read_at_ms);
             out.u64(chunks.len() as u64);
             for Chunk { id, start, pairs, bytes } in chunks {
                 for byte in id.0 {
@@ -221,13 +222,13 @@ impl Manifest {
     /// # Errors
     /// Returns an error if the file is corrupt or was written by a newer version.
     pub fn decode(file: &[u8]) -> Result<Manifest, DecodeError> {
-        let (version, payload, read) = codec::get_record(file)?;
+        let (version, payload, record_len) = codec::get_record(file)?;
         let keys = match version {
             ..=1 => KeyForm::User,
             2 => KeyForm::Full,
             _ => return Err(DecodeError::Newer { found: version.into(), known: 2 }),
         };
-        if read != file.len() {
+        if record_len != file.len() {
             return Err(DecodeError::Invalid("manifest: trailing bytes"));
         }
         let mut reader = Reader::new(payload);
@@ -260,35 +261,35 @@ pub(crate) fn subtract<'a>(
     ranges: &[KeyRange],
     covered: impl IntoIterator<Item = &'a KeyRange>,
 ) -> Vec<KeyRange> {
-    let (mut gaps, mut reached) = (Vec::new(), Some(Bytes::new()));
+    let (mut gaps, mut gap_start) = (Vec::new(), Some(Bytes::new()));
     for range in covered {
-        if let Some(start) = reached.filter(|reached| *reached < range.start) {
+        if let Some(start) = gap_start.filter(|gap_start| *gap_start < range.start) {
             gaps.push(KeyRange { start, end: range.start.clone() });
         }
-        reached = Some(range.end.clone()).filter(|end| !end.is_empty());
+        gap_start = Some(range.end.clone()).filter(|end| !end.is_empty());
     }
-    gaps.extend(reached.map(|start| KeyRange { start, end: Bytes::new() }));
+    gaps.extend(gap_start.map(|start| KeyRange { start, end: Bytes::new() }));
     let parts = ranges.iter().flat_map(|range| gaps.iter().map(|gap| gap.intersect(range)));
     parts.filter(|part| !part.is_empty()).collect()
 }
 
 /// Splits each range at the `bounds` that fall inside it. `bounds` must be sorted.
 pub(crate) fn split_at(ranges: Vec<KeyRange>, bounds: &[Bytes]) -> Vec<KeyRange> {
-    let mut cut = Vec::new();
+    let mut parts = Vec::new();
     for KeyRange { mut start, end } in ranges {
-        let inside = bounds.partition_point(|bound| *bound <= start);
+        let first_inside = bounds.partition_point(|bound| *bound <= start);
         let is_inside = |bound: &&Bytes| end.is_empty() || **bound < end;
-        for bound in bounds[inside..].iter().take_while(is_inside) {
-            cut.push(KeyRange { start, end: bound.clone() });
+        for bound in bounds[first_inside..].iter().take_while(is_inside) {
+            parts.push(KeyRange { start, end: bound.clone() });
             start = bound.clone();
         }
-        cut.push(KeyRange { start, end });
+        parts.push(KeyRange { start, end });
     }
-    cut
+    parts
 }
 
 fn get_section(reader: &mut Reader<'_>) -> Result<Section, DecodeError> {
-    let space = Space::from_byte(reader.u8()?).ok_or(DecodeError::NewerKind("key type"))?;
+    let key_set = KeySet::from_byte(reader.u8()?).ok_or(DecodeError::NewerKind("key type"))?;
     let range = KeyRange { start: reader.owned()?, end: reader.owned()? };
     let read_at_ms = reader.u64()?;
     let mut chunks = Vec::new();
@@ -300,7 +301,7 @@ fn get_section(reader: &mut Reader<'_>) -> Result<Section, DecodeError> {
     let mut bounds = chunks.iter().map(|chunk| &chunk.start);
     let is_in_order = bounds.clone().is_sorted() && bounds.all(|start| range.contains(start));
     match is_in_order && !range.is_empty() {
-        true => Ok(Section { space, range, read_at_ms, chunks }),
+        true => Ok(Section { key_set, range, read_at_ms, chunks }),
         false => Err(DecodeError::Invalid("section: empty key range or misplaced chunk")),
     }
 }
@@ -314,16 +315,16 @@ fn put_keyspace(out: &mut Writer, keyspace: &Keyspace) {
 }
 
 fn get_keyspace(reader: &mut Reader<'_>) -> Result<Keyspace, DecodeError> {
-    let mut found = Keyspace::new(reader.u32()?, reader.text()?);
-    if keyspace::ID_MAX < found.id {
+    let mut decoded = Keyspace::new(reader.u32()?, reader.text()?);
+    if keyspace::ID_MAX < decoded.id {
         return Err(DecodeError::Invalid("keyspace id"));
     }
-    found.state =
+    decoded.state =
         KeyspaceState::from_byte(reader.u8()?).ok_or(DecodeError::NewerKind("keyspace state"))?;
     for _ in 0..reader.u64()? {
-        found.config.insert(reader.text()?, reader.text()?);
+        decoded.config.insert(reader.text()?, reader.text()?);
     }
-    Ok(found)
+    Ok(decoded)
 }
 
 #[cfg(test)]
@@ -337,8 +338,8 @@ mod tests {
         keys: KeyForm::User,
     };
 
-    fn section(space: Space, start: &'static str, end: &'static str) -> Section {
-        Section { space, range: KeyRange::new(start, end), read_at_ms: 0, chunks: Vec::new() }
+    fn section(key_set: KeySet, start: &'static str, end: &'static str) -> Section {
+        Section { key_set, range: KeyRange::new(start, end), read_at_ms: 0, chunks: Vec::new() }
     }
 
     #[test]
@@ -349,14 +350,14 @@ mod tests {
     #[test]
     fn gaps_are_ranges_without_sections() {
         let mut manifest = Manifest::new(HEADER);
-        assert_eq!(manifest.gaps(Space::Txn), [KeyRange::all()]);
-        manifest.extend([section(Space::Txn, "d", "f"), section(Space::Txn, "b", "c")]);
-        manifest.extend([section(Space::Raw(Cf::Default), "", "")]);
+        assert_eq!(manifest.gaps(KeySet::Txn), [KeyRange::all()]);
+        manifest.extend([section(KeySet::Txn, "d", "f"), section(KeySet::Txn, "b", "c")]);
+        manifest.extend([section(KeySet::Raw(Cf::Default), "", "")]);
         let gaps = [KeyRange::new("", "b"), KeyRange::new("c", "d"), KeyRange::new("f", "")];
-        assert_eq!(manifest.gaps(Space::Txn), gaps);
-        assert_eq!(manifest.gaps(Space::Raw(Cf::Default)), []);
-        manifest.extend(gaps.map(|range| Section { range, ..section(Space::Txn, "", "") }));
-        assert_eq!(manifest.gaps(Space::Txn), []);
+        assert_eq!(manifest.gaps(KeySet::Txn), gaps);
+        assert_eq!(manifest.gaps(KeySet::Raw(Cf::Default)), []);
+        manifest.extend(gaps.map(|range| Section { range, ..section(KeySet::Txn, "", "") }));
+        assert_eq!(manifest.gaps(KeySet::Txn), []);
         assert_eq!(manifest.defect(), None);
         manifest.sections.remove(1);
         assert!(manifest.defect().is_some());
@@ -366,12 +367,12 @@ mod tests {
     fn v2_backup_must_cover_every_data_range() {
         let mut manifest =
             Manifest::new(Header::new(HEADER.cluster, ApiMode::V2, HEADER.backup_ts));
-        manifest.extend([section(Space::Txn, "m", "n"), section(Space::Txn, "x", "x5")]);
+        manifest.extend([section(KeySet::Txn, "m", "n"), section(KeySet::Txn, "x", "x5")]);
         let gaps = [KeyRange::new("t", "u"), KeyRange::new("x5", "y")];
-        assert_eq!(manifest.gaps(Space::Txn), gaps);
-        manifest.extend(gaps.map(|range| Section { range, ..section(Space::Txn, "", "") }));
+        assert_eq!(manifest.gaps(KeySet::Txn), gaps);
+        manifest.extend(gaps.map(|range| Section { range, ..section(KeySet::Txn, "", "") }));
         assert!(manifest.defect().is_some(), "the raw keys are missing");
-        manifest.extend(Space::RAW.map(|space| section(space, "r", "s")));
+        manifest.extend(KeySet::RAW.map(|key_set| section(key_set, "r", "s")));
         assert_eq!(manifest.defect(), None);
     }
 
@@ -379,11 +380,11 @@ mod tests {
     fn ranges_split_at_interior_bounds() {
         let range = |start: &'static str, end: &'static str| KeyRange::new(start, end);
         let bounds = ["b", "d", "f"].map(Bytes::from);
-        let cut = |ranges: &[KeyRange]| split_at(ranges.to_vec(), &bounds);
+        let split = |ranges: &[KeyRange]| split_at(ranges.to_vec(), &bounds);
         let all = [range("", "b"), range("b", "d"), range("d", "f"), range("f", "")];
-        assert_eq!(cut(&[range("", "")]), all);
+        assert_eq!(split(&[range("", "")]), all);
         assert_eq!(
-            cut(&[range("b", "d"), range("e", "")]),
+            split(&[range("b", "d"), range("e", "")]),
             [all[1].clone(), range("e", "f"), all[3].clone()]
         );
     }
@@ -391,9 +392,9 @@ mod tests {
     #[test]
     fn decode_rejects_overlapping_sections() {
         let mut manifest = Manifest::new(HEADER);
-        manifest.extend([section(Space::Txn, "", "b"), section(Space::Txn, "b", "")]);
+        manifest.extend([section(KeySet::Txn, "", "b"), section(KeySet::Txn, "b", "")]);
         assert_eq!(Manifest::decode(&manifest.encode()), Ok(manifest.clone()));
-        manifest.extend([section(Space::Txn, "c", "d")]);
+        manifest.extend([section(KeySet::Txn, "c", "d")]);
         assert!(Manifest::decode(&manifest.encode()).is_err());
     }
 
@@ -401,7 +402,7 @@ mod tests {
     fn decode_detects_bit_flips_and_truncation() {
         let mut manifest = Manifest::new(HEADER);
         let chunk = Chunk { id: ChunkId::of(b"a"), start: "a".into(), pairs: 1, bytes: 1 };
-        manifest.extend([Section { chunks: vec![chunk], ..section(Space::Txn, "", "") }]);
+        manifest.extend([Section { chunks: vec![chunk], ..section(KeySet::Txn, "", "") }]);
         let file = manifest.encode();
         for bit in 0..file.len() * 8 {
             let mut corrupt = file.clone();

@@ -17,8 +17,8 @@ pub(crate) const INITIAL_LIMIT: usize = 64;
 /// Returns the scan limit that fills a page with pairs of the same average size as `pairs`.
 pub(crate) fn limit_for(pairs: &[Pair]) -> usize {
     let bytes: usize = pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum();
-    let fitting = PAGE_BYTES.saturating_mul(pairs.len().max(1)) / bytes.max(1);
-    fitting.clamp(1, limits::CLIENT_SCAN_PAGE)
+    let pairs_per_page = PAGE_BYTES.saturating_mul(pairs.len().max(1)) / bytes.max(1);
+    pairs_per_page.clamp(1, limits::CLIENT_SCAN_PAGE)
 }
 
 /// The pagination state of a range scan.
@@ -56,9 +56,9 @@ impl Pages {
     /// Reduces the limit after a rejection that may be due to the response size. Returns false if
     /// the limit was already 1.
     pub(crate) fn reduce_limit(&mut self) -> bool {
-        let before = self.limit;
-        self.limit = (before / 8).max(1);
-        1 < before
+        let previous_limit = self.limit;
+        self.limit = (previous_limit / 8).max(1);
+        1 < previous_limit
     }
 
     /// Returns the start key of the unread range, or `None` if the scan is complete.

@@ -19,11 +19,13 @@ pub(crate) fn expired<'a>(
 ) -> Vec<&'a Manifest> {
     let mut newest = BTreeMap::new();
     for header in backups.iter().map(|backup| backup.header) {
-        let at = newest.entry(header.cluster).or_insert(header.backup_ts);
-        *at = header.backup_ts.max(*at);
+        let newest_ts = newest.entry(header.cluster).or_insert(header.backup_ts);
+        *newest_ts = header.backup_ts.max(*newest_ts);
     }
     let newest_of_all = newest.values().copied().max();
-    newest.retain(|cluster, at| !forgotten.contains(cluster) || Some(*at) == newest_of_all);
+    newest.retain(|cluster, newest_ts| {
+        !forgotten.contains(cluster) || Some(*newest_ts) == newest_of_all
+    });
     let is_expired = |backup: &&Manifest| {
         let header = backup.header;
         header.backup_ts.physical_ms() < oldest_ms
@@ -35,9 +37,9 @@ pub(crate) fn expired<'a>(
 /// Returns the `chunks` that no manifest in `retained` references.
 pub(crate) fn unreferenced<'a>(
     mut chunks: BTreeSet<ChunkId>,
-    kept: impl IntoIterator<Item = &'a Manifest>,
+    retained: impl IntoIterator<Item = &'a Manifest>,
 ) -> BTreeSet<ChunkId> {
-    for chunk in kept.into_iter().flat_map(Manifest::chunks) {
+    for chunk in retained.into_iter().flat_map(Manifest::chunks) {
         chunks.remove(&chunk.id);
     }
     chunks
@@ -48,7 +50,7 @@ mod tests {
     use types::{ApiMode, KeyRange, TimeStamp};
 
     use super::*;
-    use crate::{Chunk, Header, Section, Space};
+    use crate::{Chunk, Header, KeySet, Section};
 
     fn id(number: u8) -> ChunkId {
         ChunkId([number; 32])
@@ -59,7 +61,7 @@ mod tests {
         let chunk = |&number| Chunk { id: id(number), start: "a".into(), pairs: 1, bytes: 1 };
         let chunks = ids.iter().map(chunk).collect();
         let range = KeyRange::all();
-        let section = Section { space: Space::Txn, range, read_at_ms: 0, chunks };
+        let section = Section { key_set: KeySet::Txn, range, read_at_ms: 0, chunks };
         Manifest { sections: vec![section], ..Manifest::new(header) }
     }
 
@@ -86,7 +88,7 @@ mod tests {
 
     #[test]
     fn referenced_chunks_are_retained() {
-        let kept = [backup(1, 20, &[2, 3]), backup(2, 30, &[3, 4])];
-        assert_eq!(unreferenced((1..=5).map(id).collect(), &kept), [id(1), id(5)].into());
+        let retained = [backup(1, 20, &[2, 3]), backup(2, 30, &[3, 4])];
+        assert_eq!(unreferenced((1..=5).map(id).collect(), &retained), [id(1), id(5)].into());
     }
 }

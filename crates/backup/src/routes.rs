@@ -15,12 +15,12 @@ use types::{ApiMode, Bytes, Code, KeyMode, KeyRange};
 
 use crate::{Error, KeyForm, Manifest, Result, Target, manifest::subtract};
 
-const KINDS: [KeyMode; 2] = [KeyMode::Txn, KeyMode::Raw];
+const KEY_MODES: [KeyMode; 2] = [KeyMode::Txn, KeyMode::Raw];
 
 /// A key range of a backup, with the rewrite rule for its keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Route {
-    pub(crate) kind: KeyMode,
+    pub(crate) key_mode: KeyMode,
     pub(crate) source: KeyRange,
     pub(crate) target: Target,
 }
@@ -28,7 +28,7 @@ pub(crate) struct Route {
 /// A range of a backup that has no destination. The restore fails if the range holds a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Blocked {
-    pub(crate) kind: KeyMode,
+    pub(crate) key_mode: KeyMode,
     pub(crate) source: KeyRange,
     /// The explanation that follows "cannot restore KEY: " in the error message.
     pub(crate) reason: String,
@@ -56,18 +56,18 @@ pub(crate) fn plan(
     keyspace: Option<&str>,
     cluster: Option<&[Keyspace]>,
 ) -> Result<Routes> {
-    let is_everything =
+    let is_full_restore =
         manifest.header.keys == KeyForm::Full && keyspace.is_none() && *target == Target::all();
-    if let (true, Some(cluster)) = (is_everything, cluster) {
+    if let (true, Some(cluster)) = (is_full_restore, cluster) {
         return whole_cluster(manifest, cluster);
     }
     let mut plan = one_keyspace(manifest, target, keyspace.unwrap_or(DEFAULT_NAME), cluster)?;
-    if is_everything {
-        for Route { kind, source, .. } in &plan.routes {
-            let others = subtract(&manifest.header.ranges(*kind), [source]);
+    if is_full_restore {
+        for Route { key_mode, source, .. } in &plan.routes {
+            let others = subtract(&manifest.header.ranges(*key_mode), [source]);
             plan.blocked.extend(others.into_iter().map(|source| {
                 Blocked {
-                    kind: *kind,
+                    key_mode: *key_mode,
                     source,
                     reason:
                         "the key is outside the keyspace DEFAULT, and the cluster's API mode is \
@@ -97,7 +97,7 @@ fn one_keyspace(
     let destination = match (cluster, source) {
         (None, _) => None,
         (Some(cluster), Some(source)) => {
-            Some(Ids::new(manifest, cluster).resolve(source, &mut plan)?)
+            Some(KeyspaceIds::new(manifest, cluster).resolve(source, &mut plan)?)
         }
         (Some(cluster), None) => {
             let found = cluster.iter().find(|keyspace| keyspace.name == name);
@@ -107,12 +107,12 @@ fn one_keyspace(
     };
     let source = (manifest.header.keys == KeyForm::Full)
         .then(|| source.map_or(DEFAULT_KEYSPACE, |source| source.id));
-    plan.routes.extend(KINDS.map(|kind| route(kind, target, source, destination)));
+    plan.routes.extend(KEY_MODES.map(|key_mode| route(key_mode, target, source, destination)));
     Ok(plan)
 }
 
 fn whole_cluster(manifest: &Manifest, cluster: &[Keyspace]) -> Result<Routes> {
-    let (mut plan, mut ids) = (Routes::default(), Ids::new(manifest, cluster));
+    let (mut plan, mut ids) = (Routes::default(), KeyspaceIds::new(manifest, cluster));
     // The keyspace IDs that are remapped or skipped. Keys under all other IDs keep their prefix.
     let mut exceptions = BTreeSet::new();
     let mut destinations: BTreeMap<u32, &str> =
@@ -122,26 +122,31 @@ fn whole_cluster(manifest: &Manifest, cluster: &[Keyspace]) -> Result<Routes> {
         destinations.insert(id, &source.name);
         if id != source.id {
             exceptions.extend([source.id, id]);
-            let moved = |kind| route(kind, &Target::all(), Some(source.id), Some(id));
-            plan.routes.extend(KINDS.map(moved));
+            let moved = |key_mode| route(key_mode, &Target::all(), Some(source.id), Some(id));
+            plan.routes.extend(KEY_MODES.map(moved));
         }
     }
-    let names: BTreeSet<&str> = manifest.keyspaces.iter().map(|known| &*known.name).collect();
+    let names: BTreeSet<&str> = manifest.keyspaces.iter().map(|listed| &*listed.name).collect();
     for keyspace in cluster.iter().filter(|keyspace| !names.contains(&*keyspace.name)) {
         exceptions.insert(keyspace.id);
         plan.skipped.push(keyspace.name.clone());
     }
-    let registered: BTreeSet<u32> = manifest.keyspaces.iter().map(|known| known.id).collect();
-    for kind in KINDS {
-        let range = |id: &u32| KeyLayout::in_keyspace(kind, *id).request_range(KeyRange::all());
+    let registered: BTreeSet<u32> = manifest.keyspaces.iter().map(|listed| listed.id).collect();
+    for key_mode in KEY_MODES {
+        let range = |id: &u32| KeyLayout::in_keyspace(key_mode, *id).request_range(KeyRange::all());
         let excepted: Vec<KeyRange> = exceptions.iter().map(range).collect();
-        let unchanged = subtract(&manifest.header.ranges(kind), &excepted).into_iter();
-        plan.routes.extend(unchanged.map(|source| Route { kind, source, target: Target::all() }));
+        let unchanged = subtract(&manifest.header.ranges(key_mode), &excepted).into_iter();
+        plan.routes.extend(unchanged.map(|source| Route {
+            key_mode,
+            source,
+            target: Target::all(),
+        }));
         plan.blocked.extend(exceptions.difference(&registered).map(|id| Blocked {
-            kind,
+            key_mode,
             source: range(id),
             reason: format!(
-                "the backup does not list a keyspace with ID {id}, and the cluster uses that ID for keyspace {}",
+                "the backup does not list a keyspace with ID {id}, and the cluster uses that ID \
+                 for keyspace {}",
                 destinations[id]
             ),
         }));
@@ -151,26 +156,26 @@ fn whole_cluster(manifest: &Manifest, cluster: &[Keyspace]) -> Result<Routes> {
 
 /// Builds the route for `target` from one keyspace ID to another. `None` means that keys have no
 /// keyspace prefix.
-fn route(kind: KeyMode, target: &Target, from: Option<u32>, to: Option<u32>) -> Route {
+fn route(key_mode: KeyMode, target: &Target, from: Option<u32>, to: Option<u32>) -> Route {
     let prefixed = |keyspace: Option<u32>, key: &Bytes| match keyspace {
-        Some(id) => KeyLayout::in_keyspace(kind, id).request_key(key.clone()),
+        Some(id) => KeyLayout::in_keyspace(key_mode, id).request_key(key.clone()),
         None => key.clone(),
     };
     let target = Target { from: prefixed(from, &target.from), to: prefixed(to, &target.to) };
-    Route { kind, source: target.source(), target }
+    Route { key_mode, source: target.source(), target }
 }
 
 /// Finds or assigns the destination cluster's ID for each keyspace of a backup.
-struct Ids<'a> {
+struct KeyspaceIds<'a> {
     by_name: BTreeMap<&'a str, u32>,
     in_cluster: BTreeSet<u32>,
     /// The IDs in use in the backup or the cluster, plus those assigned so far.
     used: BTreeSet<u32>,
 }
 
-impl<'a> Ids<'a> {
-    fn new(manifest: &Manifest, cluster: &'a [Keyspace]) -> Ids<'a> {
-        Ids {
+impl<'a> KeyspaceIds<'a> {
+    fn new(manifest: &Manifest, cluster: &'a [Keyspace]) -> KeyspaceIds<'a> {
+        KeyspaceIds {
             by_name: cluster.iter().map(|keyspace| (&*keyspace.name, keyspace.id)).collect(),
             in_cluster: cluster.iter().map(|keyspace| keyspace.id).collect(),
             used: cluster.iter().chain(&manifest.keyspaces).map(|keyspace| keyspace.id).collect(),
@@ -217,11 +222,13 @@ mod tests {
     /// Returns the destination of a transactional key, `Ok(None)` if the key is not selected, or
     /// `Err` if it is blocked.
     fn destination(plan: &Routes, key: &'static [u8]) -> Result<Option<Bytes>, ()> {
-        let holds = |kind, source: &KeyRange| kind == KeyMode::Txn && source.contains(key);
-        if plan.blocked.iter().any(|blocked| holds(blocked.kind, &blocked.source)) {
+        let contains_key =
+            |key_mode, source: &KeyRange| key_mode == KeyMode::Txn && source.contains(key);
+        if plan.blocked.iter().any(|blocked| contains_key(blocked.key_mode, &blocked.source)) {
             return Err(());
         }
-        let mut routes = plan.routes.iter().filter(|route| holds(route.kind, &route.source));
+        let mut routes =
+            plan.routes.iter().filter(|route| contains_key(route.key_mode, &route.source));
         let found = routes.next().and_then(|route| route.target.key(&Bytes::from_static(key)));
         assert_eq!(routes.next(), None, "routes overlap");
         Ok(found)
@@ -278,8 +285,8 @@ mod tests {
 
     #[test]
     fn partial_backup_restores_only_into_default_keyspace() {
-        let head = Header { keys: KeyForm::User, ..backup(ApiMode::V2, &[]).header };
-        let (manifest, cluster) = (Manifest::new(head), keyspaces(&[(1, "a")]));
+        let header = Header { keys: KeyForm::User, ..backup(ApiMode::V2, &[]).header };
+        let (manifest, cluster) = (Manifest::new(header), keyspaces(&[(1, "a")]));
         let plan = |name| plan(&manifest, &Target::all(), name, Some(&cluster));
         assert_eq!(destination(&plan(None).unwrap(), b"k"), to(b"x\0\0\0k"));
         assert!(matches!(plan(Some("a")), Err(Error::NotFound(_))));

@@ -9,7 +9,7 @@ use std::cmp::Ordering;
 use client::{ExpiringPair, Pair};
 use types::{Bytes, KeyRange, key::prefix_end};
 
-use crate::{Chunk, Manifest, Space};
+use crate::{Chunk, KeySet, Manifest};
 
 /// A rewrite rule that selects keys by prefix and replaces that prefix.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -55,7 +55,7 @@ impl Target {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Step {
     /// The transactional data or raw column family that the range belongs to.
-    pub(crate) space: Space,
+    pub(crate) key_set: KeySet,
     /// The key range in the backup, before rewriting.
     pub(crate) range: KeyRange,
     /// The chunk for the range, or `None` if the range was empty.
@@ -68,7 +68,7 @@ pub(crate) fn steps(manifest: &Manifest) -> Vec<Step> {
     for section in &manifest.sections {
         let mut add = |range: KeyRange, chunk: Option<&Chunk>| {
             if !range.is_empty() {
-                steps.push(Step { space: section.space, range, chunk: chunk.cloned() });
+                steps.push(Step { key_set: section.key_set, range, chunk: chunk.cloned() });
             }
         };
         let starts = section.chunks.iter().skip(1).map(|chunk| &chunk.start);
@@ -86,14 +86,15 @@ pub(crate) fn steps(manifest: &Manifest) -> Vec<Step> {
 }
 
 /// Returns the steps of `key_set` that overlap `range`, clipped to `range`. `steps` must be sorted.
-pub(crate) fn within(steps: &[Step], space: Space, range: &KeyRange) -> Vec<Step> {
+pub(crate) fn within(steps: &[Step], key_set: KeySet, range: &KeyRange) -> Vec<Step> {
     let ends_before = |step: &Step| !step.range.end.is_empty() && step.range.end <= range.start;
-    let first = steps
-        .partition_point(|step| step.space < space || (step.space == space && ends_before(step)));
-    let narrowed = steps[first..]
+    let first = steps.partition_point(|step| {
+        step.key_set < key_set || (step.key_set == key_set && ends_before(step))
+    });
+    let clipped = steps[first..]
         .iter()
         .map(|step| Step { range: step.range.intersect(range), ..step.clone() });
-    narrowed.take_while(|step| step.space == space && !step.range.is_empty()).collect()
+    clipped.take_while(|step| step.key_set == key_set && !step.range.is_empty()).collect()
 }
 
 /// The writes that make a range in the cluster match the backup.
@@ -166,11 +167,11 @@ mod tests {
         assert_eq!(target.range(&KeyRange::new("a/1", "a/2")), KeyRange::new("long/1", "long/2"));
         assert_eq!(Target::all().range(&KeyRange::all()), KeyRange::all());
         assert_eq!(Target::all().range(&KeyRange::new("", "b")), KeyRange::new("", "b"));
-        let below = Target { from: Bytes::new(), to: "old/".into() };
-        assert_eq!(below.range(&KeyRange::all()), KeyRange::new("old/", "old0"));
-        assert_eq!(below.range(&KeyRange::new("b", "")), KeyRange::new("old/b", "old0"));
-        let above = Target { from: "old/".into(), to: Bytes::new() };
-        assert_eq!(above.range(&above.source()), KeyRange::all());
+        let add_prefix = Target { from: Bytes::new(), to: "old/".into() };
+        assert_eq!(add_prefix.range(&KeyRange::all()), KeyRange::new("old/", "old0"));
+        assert_eq!(add_prefix.range(&KeyRange::new("b", "")), KeyRange::new("old/b", "old0"));
+        let strip_prefix = Target { from: "old/".into(), to: Bytes::new() };
+        assert_eq!(strip_prefix.range(&strip_prefix.source()), KeyRange::all());
     }
 
     #[test]
@@ -183,7 +184,7 @@ mod tests {
             bytes: 1,
         };
         let section = |start: &'static str, end: &'static str, chunks| Section {
-            space: Space::Txn,
+            key_set: KeySet::Txn,
             range: KeyRange::new(start, end),
             read_at_ms: 0,
             chunks,
@@ -193,7 +194,7 @@ mod tests {
         let manifest = Manifest { sections, ..Manifest::new(header) };
         let steps = |start: &'static str, end: &'static str| -> Vec<(KeyRange, Option<Bytes>)> {
             let steps =
-                within(&steps(&manifest), Space::Txn, &KeyRange::new(start, end)).into_iter();
+                within(&steps(&manifest), KeySet::Txn, &KeyRange::new(start, end)).into_iter();
             steps.map(|step| (step.range, step.chunk.map(|chunk| chunk.start))).collect()
         };
         let range = |start: &'static str, end: &'static str| KeyRange::new(start, end);

@@ -13,7 +13,7 @@ use crate::{
         disk::{self, DiskArgs},
         echo_server,
         report::print,
-        run::{run_comparison, single},
+        run::{run_comparison, run_single},
         workload::Workload,
     },
     release::{
@@ -208,7 +208,7 @@ pub fn run(args: BenchArgs, endpoints: &[String], json: bool) -> Result<(), Erro
         match args.command {
             BenchCommand::Workload(mut command) => {
                 let (workload, args) = command.parts();
-                single(workload, args, endpoints, json).await
+                run_single(workload, args, endpoints, json).await
             }
             BenchCommand::SqlAggregates(args) => aggregates::run(args, endpoints, json).await,
             BenchCommand::Contention(args) => contention::run(args, endpoints, json).await,

@@ -62,19 +62,20 @@ impl Backoff {
     /// immediately.
     pub fn next(&mut self, reason: BackoffReason) -> Duration {
         let attempts = &mut self.attempts[reason as usize];
-        let (first, cap) = SCHEDULES[reason as usize];
-        let before = *attempts;
+        let (base, cap) = SCHEDULES[reason as usize];
+        let previous_attempts = *attempts;
         *attempts = attempts.saturating_add(1);
         // Only the first retry with a corrected route or timestamp is immediate. Later retries back
         // off, so that a store that keeps returning region errors is not retried in a tight loop.
-        let doublings = match (reason, before) {
+        let doublings = match (reason, previous_attempts) {
             (BackoffReason::Route | BackoffReason::Conflict, 0) => return Duration::ZERO,
             (BackoffReason::Route | BackoffReason::Conflict, n) => n - 1,
             (_, n) => n,
         };
-        let full = first.checked_shl(doublings.min(16)).map_or(cap, |wait| wait.min(cap)) * 1000;
-        let jitter = splitmix64(&mut self.random) % (full / 2 + 1);
-        Duration::from_micros(full / 2 + jitter)
+        let max_delay =
+            base.checked_shl(doublings.min(16)).map_or(cap, |wait| wait.min(cap)) * 1000;
+        let jitter = splitmix64(&mut self.random) % (max_delay / 2 + 1);
+        Duration::from_micros(max_delay / 2 + jitter)
     }
 
     /// Returns a seed for the backoff of a request derived from this one.
@@ -110,18 +111,19 @@ mod tests {
     #[test]
     fn delay_doubles_up_to_cap_with_half_jitter() {
         for reason in ALL {
-            let (first, cap) = SCHEDULES[reason as usize];
+            let (base, cap) = SCHEDULES[reason as usize];
             let mut backoff = Backoff::new(7);
             if matches!(reason, BackoffReason::Route | BackoffReason::Conflict) {
                 assert_eq!(backoff.next(reason), Duration::ZERO);
             }
             for i in 0..40 {
-                let full =
-                    Duration::from_millis(first.checked_shl(i).map_or(cap, |wait| wait.min(cap)));
+                let max_delay =
+                    Duration::from_millis(base.checked_shl(i).map_or(cap, |wait| wait.min(cap)));
                 let wait = backoff.next(reason);
                 assert!(
-                    full / 2 <= wait && wait <= full,
-                    "{reason:?} attempt {i}: delay {wait:?} is not between 50% and 100% of {full:?}"
+                    max_delay / 2 <= wait && wait <= max_delay,
+                    "{reason:?} attempt {i}: delay {wait:?} is not between 50% and 100% of \
+                     {max_delay:?}"
                 );
             }
         }

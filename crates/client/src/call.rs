@@ -134,7 +134,7 @@ struct SubRequest {
     /// The in-flight request and its target, if any.
     sent: Option<Sent>,
     /// The maximum number of pairs per scan request.
-    page: usize,
+    page_size: usize,
     backoff: Backoff,
     /// The first error, which is reported if the call times out.
     first_error: Option<Error>,
@@ -165,7 +165,7 @@ impl SubRequest {
         SubRequest {
             request,
             sent: None,
-            page: limits::CLIENT_SCAN_PAGE,
+            page_size: limits::CLIENT_SCAN_PAGE,
             backoff: Backoff::new(seed),
             first_error: None,
             maybe_executed: None,
@@ -204,7 +204,7 @@ pub struct Call {
     queue: VecDeque<SubRequest>,
     merge: Merge,
     random: u64,
-    done: bool,
+    is_done: bool,
 }
 
 impl Call {
@@ -223,7 +223,7 @@ impl Call {
             in_flight: 0,
             queue: VecDeque::new(),
             random: seed,
-            done: false,
+            is_done: false,
         }
     }
 
@@ -236,7 +236,7 @@ impl Call {
         cache: &mut RegionCache,
         outputs: &mut Vec<Output>,
     ) {
-        if self.done {
+        if self.is_done {
             return;
         }
         let mut ctx = StepContext { now, cache, outputs };
@@ -261,7 +261,7 @@ impl Call {
     }
 
     fn finish(&mut self, result: Result<Response, Error>, outputs: &mut Vec<Output>) {
-        self.done = true;
+        self.is_done = true;
         self.sub_requests.clear();
         self.queue.clear();
         outputs.push(Output::Done(result));
@@ -298,9 +298,9 @@ impl Call {
         let Some(sub_request) = self.sub_requests.get_mut(id.0).and_then(Option::as_mut) else {
             return Ok(());
         };
-        let left = self.deadline.saturating_sub(ctx.now);
-        if left.is_zero() {
-            return Err(self.give_up(id, ctx.now));
+        let remaining = self.deadline.saturating_sub(ctx.now);
+        if remaining.is_zero() {
+            return Err(self.timeout_error(id, ctx.now));
         }
 
         let located = match raw::routing_key(&sub_request.request) {
@@ -331,22 +331,23 @@ impl Call {
                     other => other,
                 };
                 sub_request.last_query = Some(query.clone());
-                ctx.outputs.push(Output::Ask { piece: id, question: query, timeout: left });
+                ctx.outputs.push(Output::Ask { piece: id, question: query, timeout: remaining });
                 return Ok(());
             }
         };
 
-        let fitted = raw::fit(&sub_request.request, &location.range, sub_request.page, self.layout);
+        let fitted =
+            raw::fit(&sub_request.request, &location.range, sub_request.page_size, self.layout);
         let (mut part, rest) = match fitted {
             Ok(fitted) => fitted,
-            Err(error) => return Err(self.failed(id, error)),
+            Err(error) => return Err(self.failure_error(id, error)),
         };
         if let Some(rest) = rest {
             let rest = sub_request.split_off(rest);
             sub_request.request = part.clone();
             self.queue.push_front(rest);
         }
-        let timeout = left.min(self.options.attempt);
+        let timeout = remaining.min(self.options.attempt);
         if let Request::Txn(command) = &mut part {
             plan::limit_wait(command, timeout / 2);
             if sub_request.is_retry {
@@ -386,7 +387,7 @@ impl Call {
                     // request.
                     Some(request) => {
                         *sub_request = SubRequest {
-                            page: sub_request.page,
+                            page_size: sub_request.page_size,
                             ..SubRequest::new(request, sub_request.backoff.fork())
                         };
                         self.dispatch(id, ctx)
@@ -420,7 +421,7 @@ impl Call {
                 return self.dispatch(id, ctx);
             }
             StoreError::Refused { code, message } => {
-                return Err(self.failed(id, Error::Refused { code, message }));
+                return Err(self.failure_error(id, Error::Refused { code, message }));
             }
             StoreError::Nonsense(what) => {
                 let who = format!("store {} at {}", sent.target.store, sent.target.address);
@@ -434,8 +435,8 @@ impl Call {
                 });
             }
         };
-        if let Some((backoff_reason, at_least)) = ctx.cache.on_region_error(&sent.target, &error) {
-            return self.back_off(id, backoff_reason, at_least, Error::Region(error), ctx);
+        if let Some((backoff_reason, min_delay)) = ctx.cache.on_region_error(&sent.target, &error) {
+            return self.back_off(id, backoff_reason, min_delay, Error::Region(error), ctx);
         }
         match (&error, self.effect) {
             (RegionError::Undetermined { .. }, Effect::Read) => self.mark_maybe_received(id),
@@ -445,7 +446,7 @@ impl Call {
             (RegionError::Undetermined { reason }, _) => {
                 return Err(self.undetermined(reason.clone()));
             }
-            _ => return Err(self.failed(id, Error::Region(error))),
+            _ => return Err(self.failure_error(id, Error::Region(error))),
         }
         self.back_off(id, BackoffReason::Busy, Duration::ZERO, Error::Region(error), ctx)
     }
@@ -459,7 +460,7 @@ impl Call {
         };
         match &sent.request {
             Request::Scan { limit: 2.., .. } | Request::Txn(Command::Scan { limit: 2.., .. }) => {
-                sub_request.page = (sub_request.page / 8).max(1);
+                sub_request.page_size = (sub_request.page_size / 8).max(1);
                 true
             }
             _ => match raw::halve(&mut sub_request.request) {
@@ -529,7 +530,7 @@ impl Call {
             Err(error) if error.is_retryable() => {
                 self.back_off(id, BackoffReason::Scheduler, Duration::ZERO, error, ctx)
             }
-            Err(error) => Err(self.failed(id, error)),
+            Err(error) => Err(self.failure_error(id, error)),
         }
     }
 
@@ -539,7 +540,7 @@ impl Call {
         &mut self,
         id: SubRequestId,
         reason: BackoffReason,
-        at_least: Duration,
+        min_delay: Duration,
         error: Error,
         ctx: &mut StepContext<'_>,
     ) -> Result<(), Error> {
@@ -547,9 +548,9 @@ impl Call {
             return Ok(());
         };
         sub_request.first_error.get_or_insert(error);
-        let duration = sub_request.backoff.next(reason).max(at_least);
+        let duration = sub_request.backoff.next(reason).max(min_delay);
         if self.deadline <= ctx.now.saturating_add(duration) {
-            return Err(self.give_up(id, ctx.now));
+            return Err(self.timeout_error(id, ctx.now));
         }
         if duration.is_zero() {
             // The recursion is bounded, because only the first route retry has no delay.
@@ -560,11 +561,11 @@ impl Call {
     }
 
     /// Returns the error for a call that has reached its deadline.
-    fn give_up(&mut self, id: SubRequestId, now: Duration) -> Error {
+    fn timeout_error(&mut self, id: SubRequestId, now: Duration) -> Error {
         let sub_request = self.sub_requests.get_mut(id.0).and_then(Option::as_mut);
-        let (cause, maybe) =
+        let (cause, maybe_executed) =
             sub_request.map_or((None, None), |p| (p.first_error.take(), p.maybe_executed.take()));
-        if let Some(reason) = maybe {
+        if let Some(reason) = maybe_executed {
             return self.undetermined(reason);
         }
         let after = Duration::from_millis(
@@ -575,13 +576,13 @@ impl Call {
 
     /// Returns the error to report after an attempt has definitely failed. The result is
     /// `Undetermined` if an earlier attempt may have been executed, and `error` if not.
-    fn failed(&mut self, id: SubRequestId, error: Error) -> Error {
-        let maybe = self
+    fn failure_error(&mut self, id: SubRequestId, error: Error) -> Error {
+        let maybe_executed = self
             .sub_requests
             .get_mut(id.0)
             .and_then(Option::as_mut)
             .and_then(|sub_request| sub_request.maybe_executed.take());
-        match maybe {
+        match maybe_executed {
             Some(reason) => self.undetermined(format!("{reason}; retry failed: {error}")),
             None => error,
         }

@@ -65,8 +65,8 @@ impl KeyLayout {
     }
 
     /// Returns the layout of raw or transactional keys in the given keyspace of a V2 cluster.
-    pub fn in_keyspace(kind: KeyMode, keyspace: u32) -> KeyLayout {
-        match kind {
+    pub fn in_keyspace(key_mode: KeyMode, keyspace: u32) -> KeyLayout {
+        match key_mode {
             KeyMode::Raw => KeyLayout::RawV2 { keyspace },
             KeyMode::Txn => KeyLayout::TxnV2 { keyspace },
         }
@@ -153,10 +153,10 @@ impl KeyLayout {
 }
 
 /// Builds an API V2 key prefix from the key mode byte and the keyspace ID.
-fn prefix(kind: u8, keyspace: u32) -> [u8; 4] {
+fn prefix(mode_byte: u8, keyspace: u32) -> [u8; 4] {
     debug_assert!(keyspace < KEYSPACE_END, "keyspace id must fit in three bytes");
     let [_, a, b, c] = keyspace.to_be_bytes();
-    [kind, a, b, c]
+    [mode_byte, a, b, c]
 }
 
 #[cfg(test)]

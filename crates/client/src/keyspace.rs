@@ -38,8 +38,8 @@ impl Keyspace {
 
 /// Returns the ranges in which a v2 cluster accepts data of the given key mode. The ranges are
 /// sorted and consist of request keys.
-pub fn data_ranges(kind: KeyMode) -> Vec<KeyRange> {
-    let first_bytes: &[u8] = match kind {
+pub fn data_ranges(key_mode: KeyMode) -> Vec<KeyRange> {
+    let first_bytes: &[u8] = match key_mode {
         KeyMode::Raw => b"r",
         KeyMode::Txn => b"mtx",
     };

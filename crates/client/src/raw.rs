@@ -37,33 +37,33 @@ pub(crate) enum RoutingKey {
 /// Validates a user request, converts its keys to request keys, and splits it into requests that
 /// respect the batch size limits. Splitting at region boundaries happens later, in `fit`.
 pub(crate) fn prepare(request: Request, layout: KeyLayout) -> Result<Vec<Request>> {
-    let wrap = |user: Bytes| -> Result<Bytes> {
+    let to_request_key = |user: Bytes| -> Result<Bytes> {
         check_key(&user)?;
         Ok(layout.request_key(user))
     };
     Ok(match request {
-        Request::Get { cf, key } => vec![Request::Get { cf, key: wrap(key)? }],
-        Request::Ttl { cf, key } => vec![Request::Ttl { cf, key: wrap(key)? }],
-        Request::Delete { cf, key } => vec![Request::Delete { cf, key: wrap(key)? }],
+        Request::Get { cf, key } => vec![Request::Get { cf, key: to_request_key(key)? }],
+        Request::Ttl { cf, key } => vec![Request::Ttl { cf, key: to_request_key(key)? }],
+        Request::Delete { cf, key } => vec![Request::Delete { cf, key: to_request_key(key)? }],
         Request::Put { cf, key, value, ttl_secs } => {
             check_value(&value)?;
-            vec![Request::Put { cf, key: wrap(key)?, value, ttl_secs }]
+            vec![Request::Put { cf, key: to_request_key(key)?, value, ttl_secs }]
         }
         Request::CompareAndSwap { cf, key, expected, new, ttl_secs } => {
             expected.iter().chain(&new).try_for_each(check_value)?;
-            vec![Request::CompareAndSwap { cf, key: wrap(key)?, expected, new, ttl_secs }]
+            vec![Request::CompareAndSwap { cf, key: to_request_key(key)?, expected, new, ttl_secs }]
         }
-        Request::BatchGet { cf, keys } => chunks(sorted_keys(keys, wrap)?, Bytes::len)
+        Request::BatchGet { cf, keys } => chunks(sorted_keys(keys, to_request_key)?, Bytes::len)
             .map(|keys| Request::BatchGet { cf, keys })
             .collect(),
-        Request::BatchDelete { cf, keys } => chunks(sorted_keys(keys, wrap)?, Bytes::len)
+        Request::BatchDelete { cf, keys } => chunks(sorted_keys(keys, to_request_key)?, Bytes::len)
             .map(|keys| Request::BatchDelete { cf, keys })
             .collect(),
         Request::BatchPut { cf, pairs, ttl_secs } => {
             let mut last = BTreeMap::new();
             for Pair { key, value } in pairs {
                 check_value(&value)?;
-                last.insert(wrap(key)?, value); // the last value for a duplicate key wins
+                last.insert(to_request_key(key)?, value); // the last value for a duplicate key wins
             }
             let pairs = last.into_iter().map(|(key, value)| Pair { key, value }).collect();
             chunks(pairs, |pair| pair.key.len() + pair.value.len())
@@ -119,8 +119,11 @@ pub(crate) fn check_value(value: &Bytes) -> Result<()> {
     Ok(())
 }
 
-fn sorted_keys(keys: Vec<Bytes>, wrap: impl Fn(Bytes) -> Result<Bytes>) -> Result<Vec<Bytes>> {
-    let mut keys = keys.into_iter().map(wrap).collect::<Result<Vec<_>>>()?;
+fn sorted_keys(
+    keys: Vec<Bytes>,
+    to_request_key: impl Fn(Bytes) -> Result<Bytes>,
+) -> Result<Vec<Bytes>> {
+    let mut keys = keys.into_iter().map(to_request_key).collect::<Result<Vec<_>>>()?;
     keys.sort_unstable();
     keys.dedup();
     Ok(keys)
@@ -172,11 +175,11 @@ pub(crate) fn routing_key(request: &Request) -> RoutingKey {
 pub(crate) fn fit(
     request: &Request,
     region: &KeyRange,
-    page: usize,
+    page_size: usize,
     layout: KeyLayout,
 ) -> Result<(Request, Option<Request>)> {
     if let Request::Txn(command) = request {
-        let (part, rest) = plan::fit(command, region, page, layout)?;
+        let (part, rest) = plan::fit(command, region, page_size, layout)?;
         return Ok((Request::Txn(part), rest.map(Request::Txn)));
     }
     let in_region = |key: &Bytes| region.contains(&layout.region_key(key));
@@ -191,7 +194,7 @@ pub(crate) fn fit(
         Request::BatchPut { cf, pairs, ttl_secs } => split(pairs, |pair| in_region(&pair.key))
             .map(|pairs| Request::BatchPut { cf: *cf, pairs, ttl_secs: *ttl_secs }),
         Request::Scan { range, limit, .. } => {
-            *limit = (*limit).min(page);
+            *limit = (*limit).min(page_size);
             *range = clamp(range, region, layout)?;
             None
         }
@@ -246,7 +249,7 @@ pub(crate) enum Merge {
     Single(Option<Response>),
     /// The state of a batch get: the requested keys in the caller's order, and a map from user keys
     /// to the values found so far.
-    Values { wanted: Vec<Bytes>, found: HashMap<Bytes, Bytes> },
+    Values { requested: Vec<Bytes>, found: HashMap<Bytes, Bytes> },
     /// The pairs scanned so far, in scan order.
     Pairs(Vec<Pair>),
     /// A write that returns no data.
@@ -265,7 +268,7 @@ impl Merge {
                 Merge::Single(None)
             }
             Request::BatchGet { keys, .. } => {
-                Merge::Values { wanted: keys.clone(), found: HashMap::new() }
+                Merge::Values { requested: keys.clone(), found: HashMap::new() }
             }
             Request::Scan { .. } => Merge::Pairs(Vec::new()),
             Request::Checksum { .. } => Merge::Checksum(Checksum::default()),
@@ -309,10 +312,18 @@ impl Merge {
             }
             (Merge::Pairs(merged), Request::Scan { range, limit, .. }, Response::Pairs(pairs)) => {
                 let mut next = request.clone();
-                let Request::Scan { range: left, limit: wanted, direction, .. } = &mut next else {
+                let Request::Scan {
+                    range: remaining_range, limit: remaining_limit, direction, ..
+                } = &mut next
+                else {
                     return Err("got pairs for a request that is not a scan".to_owned());
                 };
-                let has_more = after_page((left, wanted, *direction), range, *limit, &pairs)?;
+                let has_more = after_page(
+                    (remaining_range, remaining_limit, *direction),
+                    range,
+                    *limit,
+                    &pairs,
+                )?;
                 let next = has_more.then_some(next);
                 for pair in pairs {
                     merged.push(Pair { key: user_key(&pair.key, layout)?, value: pair.value });
@@ -352,9 +363,9 @@ impl Merge {
     pub(crate) fn finish(&mut self) -> Option<Response> {
         match self {
             Merge::Single(response) => response.take(),
-            Merge::Values { wanted, found } => {
+            Merge::Values { requested, found } => {
                 let pair = |key: Bytes| found.get(&key).cloned().map(|value| Pair { key, value });
-                Some(Response::Pairs(wanted.drain(..).filter_map(pair).collect()))
+                Some(Response::Pairs(requested.drain(..).filter_map(pair).collect()))
             }
             Merge::Pairs(pairs) => Some(Response::Pairs(std::mem::take(pairs))),
             Merge::Done => Some(Response::Done),
@@ -362,8 +373,8 @@ impl Merge {
             // A command completes without any response only if it is a read of no keys or of an
             // empty range.
             Merge::Txn(merged) => {
-                let nothing = || TxnResponse::ok(Reply::Pairs(Vec::new()));
-                Some(Response::Txn(Box::new(merged.take().unwrap_or_else(nothing))))
+                let empty = || TxnResponse::ok(Reply::Pairs(Vec::new()));
+                Some(Response::Txn(Box::new(merged.take().unwrap_or_else(empty))))
             }
         }
     }
@@ -377,15 +388,15 @@ pub(crate) fn user_key(request: &Bytes, layout: KeyLayout) -> Result<Bytes, Stri
 
 /// Returns the request for the part of the range after `completed`, or `None` if the range is
 /// finished.
-fn after_range(request: &Request, done: &KeyRange) -> Option<Request> {
+fn after_range(request: &Request, completed: &KeyRange) -> Option<Request> {
     let mut next = request.clone();
     let (Request::DeleteRange { range, .. } | Request::Checksum { range }) = &mut next else {
         return None;
     };
-    if done.end == range.end {
+    if completed.end == range.end {
         return None;
     }
-    range.start = done.end.clone();
+    range.start = completed.end.clone();
     Some(next)
 }
 
@@ -396,7 +407,7 @@ fn after_range(request: &Request, done: &KeyRange) -> Option<Request> {
 /// order.
 pub(crate) fn check_page(
     sent: &KeyRange,
-    page: usize,
+    page_size: usize,
     direction: Direction,
     pairs: &[Pair],
 ) -> Result<(), String> {
@@ -404,7 +415,7 @@ pub(crate) fn check_page(
         Direction::Forward => pair[0].key < pair[1].key,
         Direction::Reverse => pair[0].key > pair[1].key,
     };
-    match pairs.len() <= page
+    match pairs.len() <= page_size
         && pairs.windows(2).all(in_order)
         && pairs.iter().all(|pair| sent.contains(&pair.key))
     {
@@ -421,16 +432,16 @@ pub(crate) fn check_page(
 pub(crate) fn after_page(
     (range, limit, direction): (&mut KeyRange, &mut usize, Direction),
     sent: &KeyRange,
-    page: usize,
+    page_size: usize,
     pairs: &[Pair],
 ) -> Result<bool, String> {
-    check_page(sent, page, direction, pairs)?;
+    check_page(sent, page_size, direction, pairs)?;
     *limit -= pairs.len();
     if *limit == 0 {
         return Ok(false);
     }
     // Stores never truncate a response, so a short page means that the region is exhausted.
-    match (direction, pairs.last().filter(|_| pairs.len() == page)) {
+    match (direction, pairs.last().filter(|_| pairs.len() == page_size)) {
         (Direction::Forward, Some(last)) => range.start = [&last.key[..], &[0]].concat().into(),
         // The reverse scan has reached the start key of the range. Stop here. The next request
         // would use this key as its end key, and an empty end key would mean an unbounded range.

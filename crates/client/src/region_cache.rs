@@ -60,7 +60,7 @@ struct Entry {
     /// The index in `region.peers` of the peer to send requests to.
     peer: usize,
     /// The number of peers that have failed in a row.
-    failed: usize,
+    failed_peers: usize,
     is_invalidated: bool,
 }
 
@@ -72,9 +72,9 @@ impl Entry {
     /// Switches to the next peer that can be leader. Returns false if every eligible peer has been
     /// tried. The cached region is then probably stale.
     fn try_next_peer(&mut self) -> bool {
-        self.failed += 1;
+        self.failed_peers += 1;
         let peers = &self.region.peers;
-        if self.failed >= peers.iter().filter(|peer| can_be_leader(peer)).count() {
+        if self.failed_peers >= peers.iter().filter(|peer| can_be_leader(peer)).count() {
             return false;
         }
         self.advance_peer();
@@ -167,8 +167,8 @@ impl RegionCache {
     fn location(&self, entry: &Entry) -> Located {
         let region = &entry.region;
         let peer = entry.current();
-        let known = self.addresses.get(&peer.store_id).filter(|known| !known.is_invalidated);
-        let Some(Address { address, .. }) = known else {
+        let cached = self.addresses.get(&peer.store_id).filter(|cached| !cached.is_invalidated);
+        let Some(Address { address, .. }) = cached else {
             return Located::Ask(RouteQuery::Store(peer.store_id));
         };
         Located::At(Location {
@@ -232,13 +232,13 @@ impl RegionCache {
                 // The store was removed, so the regions that it led must have other leaders or
                 // newer epochs by now.
                 self.addresses.remove(&store);
-                let led: Vec<RegionId> = self
+                let affected: Vec<RegionId> = self
                     .regions
                     .values()
                     .filter(|entry| entry.current().store_id == store)
                     .map(|entry| entry.region.id)
                     .collect();
-                led.into_iter().for_each(|region| self.switch_peer_from(region, store));
+                affected.into_iter().for_each(|region| self.switch_peer_from(region, store));
                 false
             }
         }
@@ -256,8 +256,8 @@ impl RegionCache {
     pub fn fall_back(&mut self, query: &RouteQuery) {
         let before = match query {
             RouteQuery::Store(store) => {
-                if let Some(known) = self.addresses.get_mut(store) {
-                    known.is_invalidated = false;
+                if let Some(cached) = self.addresses.get_mut(store) {
+                    cached.is_invalidated = false;
                 } else {
                     let entries = self.regions.values_mut();
                     entries
@@ -271,7 +271,7 @@ impl RegionCache {
         };
         let entry = self.regions.range_mut::<[u8], _>((Bound::Unbounded, before)).next_back();
         if let Some((_, entry)) = entry {
-            (entry.is_invalidated, entry.failed) = (false, 0);
+            (entry.is_invalidated, entry.failed_peers) = (false, 0);
         }
     }
 
@@ -285,18 +285,18 @@ impl RegionCache {
     /// overlaps a valid entry with a newer epoch, or if the region has no peer that can be leader.
     pub fn insert(&mut self, region: Region, leader: Option<StoreId>) -> bool {
         let Some(first) = region.peers.iter().position(can_be_leader) else { return false };
-        let known = self.starts.get(&region.id).and_then(|start| self.regions.get(start));
-        let known = known.filter(|known| !known.is_invalidated);
-        let older = |known: &Entry| {
-            let (known, new) = (known.region.epoch, region.epoch);
-            new.conf_ver < known.conf_ver || new.version < known.version
+        let cached = self.starts.get(&region.id).and_then(|start| self.regions.get(start));
+        let cached = cached.filter(|cached| !cached.is_invalidated);
+        let is_stale = |cached: &Entry| {
+            let (cached, new) = (cached.region.epoch, region.epoch);
+            new.conf_ver < cached.conf_ver || new.version < cached.version
         };
-        if known.is_some_and(older) {
+        if cached.is_some_and(is_stale) {
             return false;
         }
         let overlapping = self.overlapping(&region.range);
-        let is_newer = |known: &Entry| {
-            !known.is_invalidated && region.epoch.version < known.region.epoch.version
+        let is_newer = |cached: &Entry| {
+            !cached.is_invalidated && region.epoch.version < cached.region.epoch.version
         };
         if overlapping.iter().any(|start| is_newer(&self.regions[start])) {
             return false;
@@ -305,8 +305,9 @@ impl RegionCache {
         let leader =
             leader.and_then(|leader| region.peers.iter().position(|peer| peer.store_id == leader));
         // If no leader is given and the peers are unchanged, keep the previously cached leader.
-        let cached_leader =
-            || known.filter(|known| known.region.peers == region.peers).map(|known| known.peer);
+        let cached_leader = || {
+            cached.filter(|cached| cached.region.peers == region.peers).map(|cached| cached.peer)
+        };
         let peer = leader.or_else(cached_leader).unwrap_or(first);
 
         if let Some(start) = self.starts.remove(&region.id) {
@@ -324,17 +325,17 @@ impl RegionCache {
         self.starts.insert(region.id, region.range.start.clone());
         self.regions.insert(
             region.range.start.clone(),
-            Entry { region, peer, failed: 0, is_invalidated: false },
+            Entry { region, peer, failed_peers: 0, is_invalidated: false },
         );
         true
     }
 
     /// Returns the start keys of the cached regions that overlap `range`.
     fn overlapping(&self, range: &KeyRange) -> Vec<Bytes> {
-        let inside =
+        let upper_bound =
             if range.end.is_empty() { Bound::Unbounded } else { Bound::Excluded(&range.end[..]) };
         self.regions
-            .range::<[u8], _>((Bound::Unbounded, inside))
+            .range::<[u8], _>((Bound::Unbounded, upper_bound))
             .rev()
             .take_while(|(_, entry)| {
                 entry.region.range.end.is_empty() || range.start < entry.region.range.end
@@ -405,7 +406,7 @@ impl RegionCache {
         {
             Some(peer) => {
                 entry.peer = peer;
-                entry.failed = 0;
+                entry.failed_peers = 0;
             }
             // The leader is not among the cached peers, so there has been a conf change.
             None => entry.is_invalidated = true,
@@ -447,14 +448,14 @@ impl RegionCache {
     pub fn confirm(&mut self, region: RegionId, store: StoreId) {
         let Some(entry) = self.entry_mut(region) else { return };
         if entry.current().store_id == store {
-            entry.failed = 0;
+            entry.failed_peers = 0;
         }
     }
 
     /// Invalidates a store's cached address, so that the next lookup queries the scheduler.
     pub fn invalidate_store(&mut self, store: StoreId) {
-        if let Some(known) = self.addresses.get_mut(&store) {
-            known.is_invalidated = true;
+        if let Some(cached) = self.addresses.get_mut(&store) {
+            cached.is_invalidated = true;
         }
     }
 

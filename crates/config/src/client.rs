@@ -18,10 +18,10 @@ impl ClientSettings {
     /// # Errors
     /// Returns an error if the file or one of the client settings cannot be parsed.
     pub fn load(sources: Sources) -> Result<ClientSettings, LoadError> {
-        let is_wanted = |name: &str| {
+        let is_client_setting = |name: &str| {
             name.starts_with("security.") || matches!(name, "scheduler.endpoints" | "pd.endpoints")
         };
-        let config = merge(sources, is_wanted).into_config()?;
+        let config = merge(sources, is_client_setting).into_config()?;
         Ok(ClientSettings { endpoints: config.scheduler.endpoints, security: config.security })
     }
 }

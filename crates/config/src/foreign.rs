@@ -24,7 +24,7 @@ pub(crate) const ALLOWED_NAMES: &str = "security.cert-allowed-cn";
 /// The result of translating a setting.
 pub(crate) enum Translation {
     /// A tinykv setting, with the value converted to tinykv's format.
-    Ours { setting: &'static Setting, input: Input },
+    Native { setting: &'static Setting, input: Input },
     /// A value that TiKV or PD treats as unset.
     NotSet,
     /// TiKV's `storage.enable-ttl`, which turns API mode v1 into v1ttl.
@@ -95,7 +95,7 @@ const NAMES: &str = include_str!("foreign_names.txt");
 
 /// Returns true if `name` is TiKV's or PD's name for a tinykv setting.
 pub(crate) fn is_alias(name: &str) -> bool {
-    ALIASES.iter().any(|(theirs, ..)| *theirs == name)
+    ALIASES.iter().any(|(foreign_name, ..)| *foreign_name == name)
 }
 
 /// Returns true if `input` selects the default value of the setting `name`.
@@ -120,14 +120,16 @@ pub(crate) fn translate(name: &str, input: &Input) -> Translation {
         return Translation::NoEffect { why: Some("this timer cannot be disabled") };
     }
     if let Some(setting) = find(name) {
-        return Translation::Ours { setting, input: input.clone() };
+        return Translation::Native { setting, input: input.clone() };
     }
-    if let Some((_, ours, convert)) = ALIASES.iter().find(|(theirs, ..)| *theirs == name) {
-        if means_unset(input) || (*ours == "memory.limit" && is_zero(input)) {
+    if let Some((_, native_name, convert)) =
+        ALIASES.iter().find(|(foreign_name, ..)| *foreign_name == name)
+    {
+        if means_unset(input) || (*native_name == "memory.limit" && is_zero(input)) {
             return Translation::NotSet;
         }
-        let setting = find(ours).expect("alias should refer to an existing setting");
-        return Translation::Ours { setting, input: convert(input) };
+        let setting = find(native_name).expect("alias should refer to an existing setting");
+        return Translation::Native { setting, input: convert(input) };
     }
     if let Some(rejection) = reject_unsafe(name, input) {
         return rejection;
@@ -136,18 +138,18 @@ pub(crate) fn translate(name: &str, input: &Input) -> Translation {
         return if is_set(input) { Translation::TimeToLive } else { Translation::NotSet };
     }
     let names = || NAMES.lines().filter(|line| !line.starts_with('#'));
-    if names().any(|known| covers(known, name)) {
+    if names().any(|known| is_nested_under(known, name)) {
         return Translation::NoEffect { why: None };
     }
     // Some TiKV and PD sections accept any name, to allow for settings from later releases. Even in
     // those sections, a name within one edit of a tinykv setting is reported as a typo.
     let mut sections = names().filter_map(|line| line.strip_suffix(".*"));
-    let is_theirs = sections.any(|section| covers(section, name));
+    let is_in_foreign_section = sections.any(|section| is_nested_under(section, name));
     match nearest(name) {
-        Some((setting, distance)) if !is_theirs || distance <= 1 => {
+        Some((setting, distance)) if !is_in_foreign_section || distance <= 1 => {
             Translation::Unknown { nearest: Some(setting) }
         }
-        _ if is_theirs => Translation::NoEffect { why: None },
+        _ if is_in_foreign_section => Translation::NoEffect { why: None },
         _ => Translation::Unknown { nearest: None },
     }
 }
@@ -213,8 +215,8 @@ fn is_zero(input: &Input) -> bool {
 }
 
 /// Returns true if `name` equals `parent` or is nested under it.
-fn covers(known: &str, name: &str) -> bool {
-    name.strip_prefix(known).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
+fn is_nested_under(parent: &str, name: &str) -> bool {
+    name.strip_prefix(parent).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
 }
 
 /// Returns the setting most similar to `name` and its edit distance, or `None` if no setting is

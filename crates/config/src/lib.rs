@@ -449,8 +449,8 @@ impl ReadPoolSettings {
     /// Returns the number of read pool threads (minimum 2): the configured value, or `cpus + 1` if
     /// the setting is 0. The minimum is needed because long-running tasks must leave one thread
     /// free.
-    pub fn threads(&self, processors: usize) -> usize {
-        if self.max_thread_count == 0 { processors + 1 } else { self.max_thread_count }.max(2)
+    pub fn threads(&self, cpus: usize) -> usize {
+        if self.max_thread_count == 0 { cpus + 1 } else { self.max_thread_count }.max(2)
     }
 }
 
@@ -473,8 +473,8 @@ impl Config {
 impl ServerSettings {
     /// Returns the number of network threads: the configured value, or half of `cpus` (minimum 1)
     /// if the setting is 0.
-    pub fn threads(&self, processors: usize) -> usize {
-        if self.grpc_concurrency == 0 { (processors / 2).max(1) } else { self.grpc_concurrency }
+    pub fn threads(&self, cpus: usize) -> usize {
+        if self.grpc_concurrency == 0 { (cpus / 2).max(1) } else { self.grpc_concurrency }
     }
 }
 

@@ -35,7 +35,7 @@ impl fmt::Display for Origin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Origin::Default => f.write_str("default"),
-            Origin::Detected(how) => write!(f, "detected: {how}"),
+            Origin::Detected(explanation) => write!(f, "detected: {explanation}"),
             Origin::File(location) => {
                 write!(f, "file {}:{}", location.file.display(), location.line)
             }
@@ -213,13 +213,13 @@ pub fn load(sources: Sources) -> Result<Loaded, LoadError> {
 }
 
 /// Merges the sources, keeping only the settings for which `is_included` returns true.
-pub(super) fn merge(sources: Sources, wanted: fn(&str) -> bool) -> Layers {
+pub(super) fn merge(sources: Sources, is_included: fn(&str) -> bool) -> Layers {
     let mut layers = Layers::new(sources.base, &sources.machine);
 
     if let Some(file) = &sources.file {
         match file::entries(file) {
             Ok(mut entries) => {
-                entries.retain(|entry| wanted(&entry.name));
+                entries.retain(|entry| is_included(&entry.name));
                 // Apply aliases first. If the file sets a value under both names, tinykv's name
                 // then wins regardless of the order of the lines.
                 entries.sort_by_key(|entry| !foreign::is_alias(&entry.name));
@@ -235,7 +235,7 @@ pub(super) fn merge(sources: Sources, wanted: fn(&str) -> bool) -> Layers {
     let mut environment = sources.environment;
     environment.sort_unstable();
     for (name, value) in environment {
-        if let Some(setting) = environment_setting(&name).filter(|setting| wanted(setting)) {
+        if let Some(setting) = environment_setting(&name).filter(|setting| is_included(setting)) {
             layers.apply(&setting, &Input::Text(value), Origin::Environment(name));
         }
     }
@@ -246,7 +246,7 @@ pub(super) fn merge(sources: Sources, wanted: fn(&str) -> bool) -> Layers {
         };
         let flag = Origin::Flag(format!("--config {setting}"));
         match value {
-            _ if !wanted(name) => {}
+            _ if !is_included(name) => {}
             Some(value) => layers.apply(name, &Input::Text(value.to_owned()), flag),
             None => layers.errors.push(Problem {
                 code: Code::InvalidSetting,
@@ -256,7 +256,7 @@ pub(super) fn merge(sources: Sources, wanted: fn(&str) -> bool) -> Layers {
             }),
         }
     }
-    for flag in sources.flags.into_iter().filter(|flag| wanted(&flag.setting)) {
+    for flag in sources.flags.into_iter().filter(|flag| is_included(&flag.setting)) {
         layers.apply(&flag.setting, &Input::Text(flag.value), Origin::Flag(flag.flag));
     }
     layers
@@ -339,7 +339,7 @@ impl Layers {
     /// Applies one value from one source, recording an error or warning if necessary.
     fn apply(&mut self, name: &str, input: &Input, origin: Origin) {
         let (setting, input) = match foreign::translate(name, input) {
-            foreign::Translation::Ours { setting, input } => (setting, input),
+            foreign::Translation::Native { setting, input } => (setting, input),
             foreign::Translation::NotSet => return,
             foreign::Translation::TimeToLive => {
                 self.time_to_live = Some(origin);
@@ -429,8 +429,8 @@ impl Layers {
     fn derive(&mut self) {
         let Config { node, scheduler, storage, coprocessor: regions, raftstore, .. } =
             &mut self.config;
-        let is_one_of_many = 1 < scheduler.initial_cluster.len() || !scheduler.join.is_empty();
-        if is_one_of_many && !self.origins.contains_key("node.name") {
+        let has_other_members = 1 < scheduler.initial_cluster.len() || !scheduler.join.is_empty();
+        if has_other_members && !self.origins.contains_key("node.name") {
             // Discard the default name that was derived from the host name, because members on the
             // same machine would all have that name.
             node.name = Config::default().node.name;
@@ -449,10 +449,10 @@ impl Layers {
             self.origins.insert("raftstore.pd-store-heartbeat-tick-interval", origin);
         }
         let origins = &mut self.origins;
-        let mut derive_from = |setting, from, how: &str| {
+        let mut derive_from = |setting, from, explanation: &str| {
             let is_derived = !origins.contains_key(setting) && origins.contains_key(from);
             if is_derived {
-                origins.insert(setting, Origin::Detected(format!("{how} {from}")));
+                origins.insert(setting, Origin::Detected(format!("{explanation} {from}")));
             }
             is_derived
         };
@@ -508,7 +508,7 @@ impl Layers {
         } else {
             machine.address.or(ipv6)
         };
-        let (host, how) = match address {
+        let (host, explanation) = match address {
             Some(ip) => (ip.to_string(), "the primary IP address of this machine"),
             None => {
                 let loopback = if is_ipv6 { "::1" } else { "127.0.0.1" };
@@ -516,7 +516,7 @@ impl Layers {
             }
         };
         scheduler.advertise_addr = Address { host, port: listen.port }.to_string();
-        self.origins.insert("scheduler.advertise-addr", Origin::Detected(how.to_owned()));
+        self.origins.insert("scheduler.advertise-addr", Origin::Detected(explanation.to_owned()));
     }
 }
 

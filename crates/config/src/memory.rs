@@ -62,8 +62,8 @@ impl MemorySettings {
         let stores = stores.max(1) as u64;
         let process = MemorySettings { limit: ByteSize(self.limit.0 * stores) };
         let others = 2 * stores * self.requests().0 + THREAD_PAGES.0;
-        let left = ByteSize(process.sixteenths(6).0.saturating_sub(others));
-        left.max(process.sixteenths(3).share(1, 2)).share(1, stores)
+        let remaining = ByteSize(process.sixteenths(6).0.saturating_sub(others));
+        remaining.max(process.sixteenths(3).share(1, 2)).share(1, stores)
     }
 
     /// Returns the maximum total size of the engine's memtables.

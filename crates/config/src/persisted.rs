@@ -41,8 +41,8 @@ impl Loaded {
         let mut set = |name: &'static str, change: &dyn Fn(&mut Config)| {
             if matches!(self.origin(name), Origin::Default | Origin::Detected(_)) {
                 change(&mut self.config);
-                let how = format!("from the data directory {}", data.display());
-                self.origins.insert(name, Origin::Detected(how));
+                let explanation = format!("from the data directory {}", data.display());
+                self.origins.insert(name, Origin::Detected(explanation));
             }
         };
         if let Some(identity) = found.first() {

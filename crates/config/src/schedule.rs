@@ -108,11 +108,11 @@ pub fn placement_to_json(
     section: Section,
 ) -> BTreeMap<&'static str, Value> {
     let config = Config::with_placement(schedule);
-    let shown = |setting: &Setting| match (setting.to_json)(&config) {
+    let to_json = |setting: &Setting| match (setting.to_json)(&config) {
         Value::Array(_) => Value::String((setting.to_text)(&config)),
         other => other,
     };
-    section.settings().map(|(name, setting)| (name, shown(setting))).collect()
+    section.settings().map(|(name, setting)| (name, to_json(setting))).collect()
 }
 
 /// Applies `values` atomically to a running scheduler's settings. Returns the new values as strings
@@ -143,9 +143,9 @@ pub fn change_placement(
 
 /// Reapplies the persisted runtime changes when the scheduler starts. Skips unknown settings and
 /// invalid values.
-pub fn restore_placement(schedule: &mut ScheduleConfig, texts: &BTreeMap<String, String>) {
+pub fn restore_placement(schedule: &mut ScheduleConfig, persisted: &BTreeMap<String, String>) {
     for section in Section::ALL {
-        let known = texts.iter().filter(|(name, _)| section.find(name).is_some());
+        let known = persisted.iter().filter(|(name, _)| section.find(name).is_some());
         let values = known.map(|(name, text)| (name.clone(), Value::String(text.clone())));
         let values: serde_json::Map<String, Value> = values.collect();
         // Apply the values together, because some depend on others. If the combined change fails,
@@ -160,7 +160,7 @@ pub fn restore_placement(schedule: &mut ScheduleConfig, texts: &BTreeMap<String,
             }
         }
     }
-    for (name, value) in texts {
+    for (name, value) in persisted {
         if Section::ALL.iter().any(|section| section.find(name).is_some()) {
             tracing::info!(name, value, "found persisted placement setting")
         } else {
@@ -233,9 +233,9 @@ mod tests {
         let mut schedule = ScheduleConfig { max_snapshot_count: 77, ..ScheduleConfig::default() };
         Config::default().apply_placement(&mut schedule);
         assert_eq!(schedule, ScheduleConfig::default());
-        let shown = placement_to_json(&schedule, Section::Schedule);
+        let settings = placement_to_json(&schedule, Section::Schedule);
         assert_eq!(
-            (&shown["leader-schedule-limit"], &shown["max-store-down-time"]),
+            (&settings["leader-schedule-limit"], &settings["max-store-down-time"]),
             (&json!(4), &json!("30m"))
         );
     }
@@ -245,15 +245,16 @@ mod tests {
         let mut schedule = ScheduleConfig::default();
         let values = json!({ "leader-schedule-limit": 8, "max-store-down-time": "5m",
             "low-space-ratio": 0.5, "enable-joint-consensus": "false" });
-        let texts = change(&mut schedule, values.clone()).expect("all settings should be valid");
-        let shown = placement_to_json(&schedule, Section::Schedule);
+        let persisted =
+            change(&mut schedule, values.clone()).expect("all settings should be valid");
+        let settings = placement_to_json(&schedule, Section::Schedule);
         assert_eq!(
-            (&shown["leader-schedule-limit"], &shown["low-space-ratio"]),
+            (&settings["leader-schedule-limit"], &settings["low-space-ratio"]),
             (&json!(8), &json!(0.5))
         );
         assert_eq!(schedule.change_style, ChangeStyle::OneByOne);
         let mut again = ScheduleConfig::default();
-        restore_placement(&mut again, &texts);
+        restore_placement(&mut again, &persisted);
         assert_eq!(again, schedule);
 
         let before = schedule.clone();
@@ -295,11 +296,11 @@ mod tests {
             "max-replicas is not a placement setting"
         );
         let values = json!({ "location-labels": "zone,host", "isolation-level": "zone" });
-        let texts = change(values.clone()).expect("both settings should be valid");
-        let shown = json!(placement_to_json(&schedule, Section::Replication));
-        assert_eq!(shown, values);
+        let persisted = change(values.clone()).expect("both settings should be valid");
+        let settings = json!(placement_to_json(&schedule, Section::Replication));
+        assert_eq!(settings, values);
         let mut again = ScheduleConfig::default();
-        restore_placement(&mut again, &texts);
+        restore_placement(&mut again, &persisted);
         assert_eq!(again, schedule);
     }
 }

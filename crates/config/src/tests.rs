@@ -339,9 +339,9 @@ fn decodes_by_bom_and_rejects_other_encodings() {
     }
     let latin_1: Vec<u8> = text.chars().map(|c| u8::try_from(u32::from(c)).unwrap()).collect();
     let unmarked = units([0xff, 0xfe], u16::to_le_bytes)[2..].to_vec();
-    for (bytes, place) in [(latin_1, "f:2:19"), (unmarked, "f:1:2")] {
+    for (bytes, location) in [(latin_1, "f:2:19"), (unmarked, "f:1:2")] {
         let problem = File::decode("f", &bytes).unwrap_err();
-        assert_eq!(problem.to_string(), format!("{place} unsupported text encoding"));
+        assert_eq!(problem.to_string(), format!("{location} unsupported text encoding"));
         assert_eq!(problem.remedy(), "save the file as UTF-8");
     }
 }
@@ -658,7 +658,7 @@ fn network_thread_count_is_at_least_one() {
 #[test]
 fn read_pool_size_and_response_quota_defaults() {
     let mut config = Config::default();
-    let threads = |config: &Config| [0, 1, 8].map(|processors| config.readpool.threads(processors));
+    let threads = |config: &Config| [0, 1, 8].map(|cpus| config.readpool.threads(cpus));
     assert_eq!(threads(&config), [2, 2, 9]);
     config.readpool.max_thread_count = 1;
     assert_eq!(threads(&config), [2, 2, 2]);

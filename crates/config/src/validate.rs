@@ -35,11 +35,11 @@ pub(crate) struct Finding {
 }
 
 impl Finding {
-    fn invalid(setting: &'static str, what: impl std::fmt::Display) -> Finding {
+    fn invalid(setting: &'static str, reason: impl std::fmt::Display) -> Finding {
         Finding {
             setting,
             code: Code::InvalidSetting,
-            message: format!("{setting} {what}"),
+            message: format!("{setting} {reason}"),
             remedy: None,
         }
     }
@@ -70,23 +70,23 @@ impl Finding {
 
 /// Returns the errors that make the configuration unusable.
 pub(crate) fn errors(config: &Config, machine: &Machine, roles: Roles) -> Vec<Finding> {
-    let mut found = Vec::new();
-    listen_addresses(config, roles, &mut found);
-    dialed_addresses(config, machine, &mut found);
+    let mut findings = Vec::new();
+    listen_addresses(config, roles, &mut findings);
+    dialed_addresses(config, machine, &mut findings);
 
     if config.node.data_dir.as_os_str().is_empty() {
-        found.push(
+        findings.push(
             Finding::invalid("node.data-dir", "is empty")
                 .with_remedy("node.data-dir = \"./tinykv-data\""),
         );
     }
-    security(config, &mut found);
+    security(config, &mut findings);
     if config.node.name.is_empty() {
-        found.push(Finding::invalid("node.name", "is empty"));
+        findings.push(Finding::invalid("node.name", "is empty"));
     }
     if !is_compiled_in(config.storage.engine) {
         let engine = config.storage.engine;
-        found.push(
+        findings.push(
             Finding::invalid(
                 "storage.engine",
                 format_args!("is {engine}, but this binary was built without that engine"),
@@ -96,39 +96,39 @@ pub(crate) fn errors(config: &Config, machine: &Machine, roles: Roles) -> Vec<Fi
     }
     if config.memory.limit < MEMORY_LIMIT_MIN {
         let message = format!("must be at least {MEMORY_LIMIT_MIN}, got {}", config.memory.limit);
-        found.push(Finding::invalid("memory.limit", message));
+        findings.push(Finding::invalid("memory.limit", message));
     }
     if let Err((setting, why)) = config.schedule.check() {
-        found.push(Finding::invalid(setting, why));
+        findings.push(Finding::invalid(setting, why));
     }
     if let Err((setting, why)) = config.replication.check() {
-        found.push(Finding::invalid(setting, why));
+        findings.push(Finding::invalid(setting, why));
     }
     if !(1..=REPLICAS_MAX).contains(&config.replication.max_replicas) {
         let message = format!("must be between 1 and {REPLICAS_MAX}");
-        found.push(Finding::invalid("replication.max-replicas", message));
+        findings.push(Finding::invalid("replication.max-replicas", message));
     }
-    intervals(config, &mut found);
+    intervals(config, &mut findings);
     if config.readpool.max_tasks_per_worker == 0 {
-        let what = "must be at least 1";
-        found.push(Finding::invalid("readpool.unified.max-tasks-per-worker", what));
+        let reason = "must be at least 1";
+        findings.push(Finding::invalid("readpool.unified.max-tasks-per-worker", reason));
     }
     for (setting, count, max) in [
         ("node.stores", config.node.stores, STORES_MAX),
         ("node.schedulers", config.node.schedulers, SCHEDULERS_MAX),
     ] {
         if !(1..=max).contains(&count) {
-            found.push(Finding::invalid(
+            findings.push(Finding::invalid(
                 setting,
                 format_args!("must be between 1 and {max}, got {count}"),
             ));
         }
     }
-    replication(config, &mut found);
-    found
+    replication(config, &mut findings);
+    findings
 }
 
-fn intervals(config: &Config, found: &mut Vec<Finding>) {
+fn intervals(config: &Config, findings: &mut Vec<Finding>) {
     for (setting, interval) in [
         ("storage.ttl-check-poll-interval", config.storage.ttl_check_poll_interval),
         ("gc.poll-safe-point-interval", config.gc.poll_safe_point_interval),
@@ -146,7 +146,7 @@ fn intervals(config: &Config, found: &mut Vec<Finding>) {
     ] {
         // A shorter interval would amount to a busy loop.
         if interval < Duration::from_millis(10) {
-            found.push(Finding::invalid(setting, "must be at least 10ms"));
+            findings.push(Finding::invalid(setting, "must be at least 10ms"));
         }
     }
     for (setting, interval) in [
@@ -157,12 +157,12 @@ fn intervals(config: &Config, found: &mut Vec<Finding>) {
         ),
     ] {
         if !interval.is_zero() && interval < Duration::from_millis(10) {
-            found.push(Finding::invalid(setting, "must be 0s or at least 10ms"));
+            findings.push(Finding::invalid(setting, "must be 0s or at least 10ms"));
         }
     }
 }
 
-fn replication(config: &Config, found: &mut Vec<Finding>) {
+fn replication(config: &Config, findings: &mut Vec<Finding>) {
     let raftstore = &config.raftstore;
     let (heartbeat, election) =
         (raftstore.raft_heartbeat_ticks, raftstore.raft_election_timeout_ticks);
@@ -171,7 +171,7 @@ fn replication(config: &Config, found: &mut Vec<Finding>) {
             "must be greater than raft-heartbeat-ticks ({heartbeat}) and at most 1000, got \
              {election}; raft-heartbeat-ticks must be at least 1"
         );
-        found.push(Finding::invalid("raftstore.raft-election-timeout-ticks", message));
+        findings.push(Finding::invalid("raftstore.raft-election-timeout-ticks", message));
     }
     let regions = &config.coprocessor;
     for (setting, split, max) in [
@@ -183,7 +183,7 @@ fn replication(config: &Config, found: &mut Vec<Finding>) {
         ),
     ] {
         if split == 0 || max < split {
-            found.push(Finding::invalid(
+            findings.push(Finding::invalid(
                 setting,
                 "must be greater than 0 and must not exceed the corresponding region-max setting",
             ));
@@ -193,7 +193,7 @@ fn replication(config: &Config, found: &mut Vec<Finding>) {
 
 /// Checks that either all three TLS files are set or none is. A server needs all three, because it
 /// verifies its peers' certificates and also presents its own.
-fn security(config: &Config, found: &mut Vec<Finding>) {
+fn security(config: &Config, findings: &mut Vec<Finding>) {
     let security = &config.security;
     let files = [
         ("security.ca-path", &security.ca_path),
@@ -203,16 +203,16 @@ fn security(config: &Config, found: &mut Vec<Finding>) {
     let is_set = |(_, path): &(&'static str, &PathBuf)| !path.as_os_str().is_empty();
     let Some((named, _)) = files.into_iter().find(is_set) else {
         if !security.roles_path.as_os_str().is_empty() {
-            let what = "requires TLS, but no certificates are configured";
-            found.push(
-                Finding::invalid("security.roles-path", what)
+            let reason = "requires TLS, but no certificates are configured";
+            findings.push(
+                Finding::invalid("security.roles-path", reason)
                     .with_remedy("set security.ca-path, cert-path and key-path"),
             );
         }
         return;
     };
     for (missing, _) in files.into_iter().filter(|file| !is_set(file)) {
-        found.push(
+        findings.push(
             Finding::invalid(missing, format_args!("is required because {named} is set"))
                 .with_remedy("run `tinykv cert --help` to see how to create the three files"),
         );
@@ -220,12 +220,12 @@ fn security(config: &Config, found: &mut Vec<Finding>) {
 }
 
 /// Checks that the listen addresses are valid and do not conflict.
-fn listen_addresses(config: &Config, roles: Roles, found: &mut Vec<Finding>) {
+fn listen_addresses(config: &Config, roles: Roles, findings: &mut Vec<Finding>) {
     let mut listeners: Vec<(&'static str, Address)> = Vec::new();
-    let mut listen = |setting: &'static str, text: &str, found: &mut Vec<Finding>| match text
-        .parse::<Address>()
-    {
-        Err(why) => found.push(Finding::invalid_address(setting, &why)),
+    let mut listen = |setting: &'static str, text: &str, findings: &mut Vec<Finding>| match text
+        .parse::<Address>(
+    ) {
+        Err(why) => findings.push(Finding::invalid_address(setting, &why)),
         Ok(address) => {
             let clash = listeners.iter().find(|(_, other)| {
                 let same_host =
@@ -233,7 +233,7 @@ fn listen_addresses(config: &Config, roles: Roles, found: &mut Vec<Finding>) {
                 address.port != 0 && other.port == address.port && same_host
             });
             if let Some((other, _)) = clash {
-                found.push(
+                findings.push(
                     Finding::invalid(setting, format_args!("({text}) conflicts with {other}"))
                         .with_remedy(
                             "give each listener its own port, or use port 0 to pick a free one",
@@ -244,18 +244,18 @@ fn listen_addresses(config: &Config, roles: Roles, found: &mut Vec<Finding>) {
         }
     };
     if roles.scheduler {
-        listen("scheduler.addr", &config.scheduler.addr, found);
+        listen("scheduler.addr", &config.scheduler.addr, findings);
     }
     if roles.store {
-        listen("server.addr", &config.server.addr, found);
+        listen("server.addr", &config.server.addr, findings);
         if !config.server.status_addr.is_empty() {
-            listen("server.status-addr", &config.server.status_addr, found);
+            listen("server.status-addr", &config.server.status_addr, findings);
         }
     }
 }
 
 /// Checks the addresses that other nodes dial.
-fn dialed_addresses(config: &Config, machine: &Machine, found: &mut Vec<Finding>) {
+fn dialed_addresses(config: &Config, machine: &Machine, findings: &mut Vec<Finding>) {
     for (setting, flag, text) in [
         (
             "scheduler.advertise-addr",
@@ -268,13 +268,13 @@ fn dialed_addresses(config: &Config, machine: &Machine, found: &mut Vec<Finding>
             continue;
         }
         match text.parse::<Address>() {
-            Err(why) => found.push(Finding::invalid_address(setting, &why)),
+            Err(why) => findings.push(Finding::invalid_address(setting, &why)),
             Ok(address) if address.is_wildcard() => {
                 let remedy = machine.address.or(machine.ipv6_address).map(|ip| {
                     let dialled = Address { host: ip.to_string(), port: address.port };
                     format!("{flag} {dialled} (address of this host)")
                 });
-                found.push(Finding {
+                findings.push(Finding {
                     setting,
                     code: Code::AdvertisedWildcard,
                     message: format!("other nodes cannot dial {address}"),
@@ -287,7 +287,7 @@ fn dialed_addresses(config: &Config, machine: &Machine, found: &mut Vec<Finding>
 
     let scheduler = &config.scheduler;
     if scheduler.endpoints.is_empty() {
-        found.push(
+        findings.push(
             Finding::invalid(
                 "scheduler.endpoints",
                 "is empty, but a store needs at least one scheduler address",
@@ -296,8 +296,8 @@ fn dialed_addresses(config: &Config, machine: &Machine, found: &mut Vec<Finding>
         );
     }
     if !scheduler.join.is_empty() && !scheduler.initial_cluster.is_empty() {
-        let what = "cannot be combined with scheduler.initial-cluster";
-        found.push(Finding::invalid("scheduler.join", what));
+        let reason = "cannot be combined with scheduler.initial-cluster";
+        findings.push(Finding::invalid("scheduler.join", reason));
     }
     for (setting, addresses) in [
         ("scheduler.endpoints", &scheduler.endpoints),
@@ -306,10 +306,10 @@ fn dialed_addresses(config: &Config, machine: &Machine, found: &mut Vec<Finding>
     ] {
         for address in addresses {
             match address.parse::<Address>() {
-                Err(why) => found.push(Finding::invalid_address(setting, &why)),
+                Err(why) => findings.push(Finding::invalid_address(setting, &why)),
                 Ok(address) if address.port == 0 || address.is_wildcard() => {
-                    let what = format_args!("contains {address}, which cannot be dialled");
-                    found.push(Finding::invalid(setting, what));
+                    let reason = format_args!("contains {address}, which cannot be dialled");
+                    findings.push(Finding::invalid(setting, reason));
                 }
                 Ok(_) => {}
             }
@@ -319,16 +319,16 @@ fn dialed_addresses(config: &Config, machine: &Machine, found: &mut Vec<Finding>
 
 /// Returns warnings about settings that are valid but risky.
 pub(crate) fn warnings(config: &Config, roles: Roles) -> Vec<Finding> {
-    let mut found = Vec::new();
+    let mut findings = Vec::new();
     let has_tls = !config.security.ca_path.as_os_str().is_empty();
-    for (is_ours, setting, text) in [
+    for (is_enabled, setting, text) in [
         (roles.store, "server.addr", &config.server.addr),
         (roles.store, "server.status-addr", &config.server.status_addr),
         (roles.scheduler, "scheduler.addr", &config.scheduler.addr),
     ] {
-        let is_open = is_ours && (!has_tls || config.security.accept_plain);
+        let is_open = is_enabled && (!has_tls || config.security.accept_plain);
         if is_open && text.parse::<Address>().is_ok_and(|address| !address.is_loopback()) {
-            found.push(Finding {
+            findings.push(Finding {
                 setting,
                 code: Code::PlainText,
                 message: format!("{text} accepts unauthenticated plaintext connections"),
@@ -339,7 +339,7 @@ pub(crate) fn warnings(config: &Config, roles: Roles) -> Vec<Finding> {
         }
     }
     if config.storage.sync == SyncMode::Os && config.storage.engine != EngineKind::Memory {
-        found.push(Finding {
+        findings.push(Finding {
             setting: "storage.sync",
             code: Code::UnsyncedWrites,
             message: "storage.sync = \"os\": a power failure can lose acknowledged writes"
@@ -347,5 +347,5 @@ pub(crate) fn warnings(config: &Config, roles: Roles) -> Vec<Finding> {
             remedy: None,
         });
     }
-    found
+    findings
 }

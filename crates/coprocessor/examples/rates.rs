@@ -190,7 +190,12 @@ fn cpu_time() -> Duration {
 }
 
 /// Returns the fastest run time of a plan and the size of its response in bytes.
-fn best(rows: &mut Rows, plan: &Bytes, ranges: &[KeyRange], times: u32) -> (Duration, usize) {
+fn fastest_run(
+    rows: &mut Rows,
+    plan: &Bytes,
+    ranges: &[KeyRange],
+    times: u32,
+) -> (Duration, usize) {
     let rounds = (0..ROUNDS).map(|_| {
         let (start, mut len) = (cpu_time(), 0);
         for _ in 0..times {
@@ -269,7 +274,7 @@ fn main() {
         if !name.contains(&filter) {
             continue;
         }
-        let (time, len) = best(&mut rows, &plan, std::slice::from_ref(range), 1);
+        let (time, len) = fastest_run(&mut rows, &plan, std::slice::from_ref(range), 1);
         let rate = ROWS as f64 / time.as_secs_f64() / 1e6;
         println!("{name:<52} {:>12} {:>12}", format!("{rate:.1} M"), format!("{len} B"));
     }
@@ -286,7 +291,7 @@ fn main() {
         if !name.contains(&filter) {
             continue;
         }
-        let (time, len) = best(&mut rows, plan, ranges, POINTS / ranges.len() as u32);
+        let (time, len) = fastest_run(&mut rows, plan, ranges, POINTS / ranges.len() as u32);
         println!("{name:<52} {:>12} {:>12}", format!("{time:.2?}"), format!("{len} B"));
     }
 }

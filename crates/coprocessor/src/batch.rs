@@ -184,15 +184,15 @@ impl Batch {
         let mut columns = missing
             .map(|&index| Decoded::new(&self.schema, index, self.len))
             .collect::<Result<Vec<_>>>()?;
-        let mut held = 0;
+        let mut reported_bytes = 0;
         for position in self.positions().iter() {
             if self.selected.is_some() {
                 columns.iter_mut().for_each(|decoded| decoded.column.pad(position));
             }
             self.schema.decode(self.rows.get(position), &mut columns)?;
-            let now = data_len(&columns);
-            cx.grow(now - held)?;
-            held = now;
+            let decoded_bytes = data_len(&columns);
+            cx.grow(decoded_bytes - reported_bytes)?;
+            reported_bytes = decoded_bytes;
         }
         self.columns.append(&mut columns);
         Ok(())

@@ -19,9 +19,9 @@ pub(crate) struct Settings {
 pub(crate) struct Context<'a> {
     budget: &'a mut dyn Budget,
     /// Memory usage in bytes at the last call to `report_memory`.
-    counted: usize,
+    reported_bytes: usize,
     /// Bytes reported through `grow` since the last call to `report_memory`.
-    grown: usize,
+    added_bytes: usize,
     settings: Settings,
     warnings: Vec<tipb::Error>,
     warning_count: i64,
@@ -57,27 +57,34 @@ pub(crate) fn out_of_range(ty: &str, expr: &str) -> Error {
 
 impl<'a> Context<'a> {
     pub(crate) fn new(budget: &'a mut dyn Budget, settings: Settings) -> Context<'a> {
-        Context { budget, counted: 0, grown: 0, settings, warnings: Vec::new(), warning_count: 0 }
+        Context {
+            budget,
+            reported_bytes: 0,
+            added_bytes: 0,
+            settings,
+            warnings: Vec::new(),
+            warning_count: 0,
+        }
     }
 
     /// Records a total memory usage of `bytes` and checks the budget.
     pub(crate) fn report_memory(&mut self, bytes: usize) -> Result<()> {
-        self.counted = bytes;
-        self.grown = 0;
+        self.reported_bytes = bytes;
+        self.added_bytes = 0;
         self.budget.check(bytes)
     }
 
     /// Records that memory usage grew by `bytes`. Checks the budget every [`CHECK_INTERVAL_BYTES`].
     #[inline]
     pub(crate) fn grow(&mut self, bytes: usize) -> Result<()> {
-        let before = self.grown / CHECK_INTERVAL_BYTES;
-        self.grown += bytes;
-        if before == self.grown / CHECK_INTERVAL_BYTES { Ok(()) } else { self.check() }
+        let before = self.added_bytes / CHECK_INTERVAL_BYTES;
+        self.added_bytes += bytes;
+        if before == self.added_bytes / CHECK_INTERVAL_BYTES { Ok(()) } else { self.check() }
     }
 
     /// Checks the budget against the current memory usage.
     pub(crate) fn check(&mut self) -> Result<()> {
-        self.budget.check(self.counted + self.grown)
+        self.budget.check(self.reported_bytes + self.added_bytes)
     }
 
     /// Handles a division by zero according to the statement flags and SQL mode. On success, the
@@ -141,9 +148,9 @@ impl<'a> Context<'a> {
     }
 
     /// Discards the warnings raised since the given checkpoint.
-    pub(crate) fn rollback_warnings(&mut self, (stored, all): (usize, i64)) {
+    pub(crate) fn rollback_warnings(&mut self, (stored, total): (usize, i64)) {
         self.warnings.truncate(stored);
-        self.warning_count = all;
+        self.warning_count = total;
     }
 
     /// Returns a response that contains only the warnings.

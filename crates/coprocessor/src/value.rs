@@ -50,7 +50,7 @@ impl Type {
 
 impl Kind {
     /// Returns the evaluation type for this kind. `is_unsigned` only affects integers.
-    pub(crate) fn signed(self, is_unsigned: bool) -> Type {
+    pub(crate) fn with_signedness(self, is_unsigned: bool) -> Type {
         match self {
             Kind::Int if is_unsigned => Type::Uint,
             Kind::Int => Type::Int,

@@ -7,12 +7,12 @@ use crate::{ColumnFamily, Error, KEY_BYTES_MAX, Result};
 /// Keys and values smaller than this many bytes are copied before an engine keeps them in memory.
 /// Keys and values arrive as slices of network buffers, and retaining a small slice would pin its
 /// whole buffer.
-const SHARED_MIN: usize = 4 << 10;
+const SHARE_BYTES_MIN: usize = 4 << 10;
 
 /// Returns a version of `bytes` that can be retained without pinning a much larger buffer. Small
 /// slices are copied and large slices are shared.
 pub(crate) fn owned(bytes: &Bytes) -> Bytes {
-    if bytes.len() < SHARED_MIN { Bytes::copy_from_slice(bytes) } else { bytes.clone() }
+    if bytes.len() < SHARE_BYTES_MIN { Bytes::copy_from_slice(bytes) } else { bytes.clone() }
 }
 
 /// A write to a single key.
@@ -56,20 +56,20 @@ impl WriteBatch {
     /// Sets `key` to `value`.
     pub fn put(
         &mut self,
-        family: impl Into<ColumnFamily>,
+        cf: impl Into<ColumnFamily>,
         key: impl Into<Bytes>,
         value: impl Into<Bytes>,
     ) {
         let (key, value) = (key.into(), value.into());
         self.bytes += key.len() + value.len();
-        self.ops.push(Op::Put(family.into(), key, value));
+        self.ops.push(Op::Put(cf.into(), key, value));
     }
 
     /// Deletes `key`.
-    pub fn delete(&mut self, family: impl Into<ColumnFamily>, key: impl Into<Bytes>) {
+    pub fn delete(&mut self, cf: impl Into<ColumnFamily>, key: impl Into<Bytes>) {
         let key = key.into();
         self.bytes += key.len();
-        self.ops.push(Op::Delete(family.into(), key));
+        self.ops.push(Op::Delete(cf.into(), key));
     }
 
     /// Returns the operations in order.

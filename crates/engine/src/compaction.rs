@@ -26,13 +26,13 @@ const DEEP_COMPACTION_BYTES: u64 = 13 * SST_BYTES;
 /// each level, starting with L0.
 pub(crate) fn largest(levels: &[u64]) -> u64 {
     let Some((l0, below)) = levels.split_first() else { return 0 };
-    let mut filled = below.iter().copied().filter(|bytes| 0 < *bytes);
-    let first = filled.next().unwrap_or(0);
-    let deeper = match filled.next() {
+    let mut non_empty = below.iter().copied().filter(|bytes| 0 < *bytes);
+    let base_level = non_empty.next().unwrap_or(0);
+    let deeper = match non_empty.next() {
         None => 0,
         Some(_) => below.iter().sum::<u64>().min(DEEP_COMPACTION_BYTES),
     };
-    (l0 + first.min(BASE_LEVEL_BYTES)).max(deeper)
+    (l0 + base_level.min(BASE_LEVEL_BYTES)).max(deeper)
 }
 
 /// Returns `DiskFull` if the disk that holds `dir` lacks the space for a full compaction of `bytes`

@@ -50,7 +50,7 @@ const NO_ENGINE: u8 = 0xFF;
 
 /// File names allowed in a directory without `FORMAT`. An interrupted initialization or the file
 /// system may have created them.
-const LEFTOVERS: [&str; 9] = [
+const LEFTOVER_NAMES: [&str; 9] = [
     LOCK_FILE,
     "FORMAT.tmp",
     "engine",
@@ -196,9 +196,12 @@ impl LockedDir {
         reject_foreign_dir(&*fs, path)?;
         fs.create_dir_all(path).map_err(|error| io_error("creation", path, error))?;
         let lock_path = path.join(LOCK_FILE);
-        let taken = fs.lock(&lock_path).map_err(|error| io_error("lock", &lock_path, error))?;
-        let Some(lock) = taken else {
-            return Err(Error::Locked { path: path.to_owned(), holder: holder(&*fs, &lock_path) });
+        let acquired = fs.lock(&lock_path).map_err(|error| io_error("lock", &lock_path, error))?;
+        let Some(lock) = acquired else {
+            return Err(Error::Locked {
+                path: path.to_owned(),
+                holder: read_lock_holder(&*fs, &lock_path),
+            });
         };
         // Restrict the permissions even if the directory already existed. An operator or an earlier
         // release may have created it with wider ones.
@@ -357,7 +360,7 @@ fn decode(bytes: &[u8], path: &Path) -> Result<(u32, Identity)> {
     // The checksum matched, so a higher version is real and not the result of corruption.
     if version > FORMAT_VERSION || record_version > RECORD_VERSION {
         let dir = path.parent().unwrap_or(path).to_owned();
-        return Err(Error::NewerFormat { path: dir, found: version, known: FORMAT_VERSION });
+        return Err(Error::NewerFormat { path: dir, found: version, supported: FORMAT_VERSION });
     }
     if version < OLDEST_FORMAT {
         return Err(corrupt(format!("invalid format version {version}")));
@@ -406,7 +409,7 @@ fn reject_foreign_dir(fs: &dyn Fs, path: &Path) -> Result<()> {
 }
 
 fn is_leftover(name: &str) -> bool {
-    LEFTOVERS.iter().any(|&leftover| match leftover.ends_with('-') {
+    LEFTOVER_NAMES.iter().any(|&leftover| match leftover.ends_with('-') {
         true => name.starts_with(leftover),
         false => name == leftover || name.strip_suffix(".tmp") == Some(leftover),
     })
@@ -440,7 +443,7 @@ fn sync_dirs(fs: &dyn Fs, path: &Path, is_new: bool) -> io::Result<()> {
 
 /// Returns the lock holder as recorded in the lock file. The file may be empty, because the holder
 /// writes it only after acquiring the lock.
-fn holder(fs: &dyn Fs, lock_path: &Path) -> String {
+fn read_lock_holder(fs: &dyn Fs, lock_path: &Path) -> String {
     let line = fs.read(lock_path).ok().flatten().unwrap_or_default();
     let line = String::from_utf8_lossy(&line);
     match line.lines().next() {
@@ -533,10 +536,10 @@ mod tests {
         };
         assert_eq!(open(&fs, &exact).unwrap().identity(), &STORE);
         open(&fs, &ANY_STORE).unwrap();
-        let again = message(create(&fs, STORE));
+        let error = message(create(&fs, STORE));
         assert!(
-            again.ends_with("already belongs to store 4 of cluster 72623859790382856"),
-            "{again}"
+            error.ends_with("already belongs to store 4 of cluster 72623859790382856"),
+            "{error}"
         );
     }
 
@@ -577,7 +580,7 @@ mod tests {
             (Arc::new(SimFs::new()) as Arc<dyn Fs>, dir().to_owned()),
             (Arc::new(RealFs::new()), temp_dir.path().join("store-1")),
         ] {
-            let held = LockedDir::lock(Arc::clone(&fs), &dir).unwrap().create(STORE).unwrap();
+            let data_dir = LockedDir::lock(Arc::clone(&fs), &dir).unwrap().create(STORE).unwrap();
             match &LockedDir::lock(Arc::clone(&fs), &dir).unwrap_err() {
                 Error::Locked { path, holder } => {
                     assert_eq!(path, &dir);
@@ -585,7 +588,7 @@ mod tests {
                 }
                 other => panic!("{other}"),
             }
-            drop(held);
+            drop(data_dir);
             LockedDir::lock(fs, &dir).unwrap().open(&ANY_STORE).unwrap();
         }
     }
@@ -604,7 +607,7 @@ mod tests {
             fs.replace(&format_path, &bytes).unwrap();
             let rejected = open(&fs, &ANY_STORE).unwrap_err();
             assert!(
-                matches!(rejected, Error::NewerFormat { found: 7, known: FORMAT_VERSION, .. }),
+                matches!(rejected, Error::NewerFormat { found: 7, supported: FORMAT_VERSION, .. }),
                 "{rejected}"
             );
         }
@@ -664,19 +667,19 @@ mod tests {
         for operations in 0.. {
             let (sim, fs) = sim();
             sim.cut_power_after(operations);
-            let done = create(&fs, STORE).is_ok();
+            let is_created = create(&fs, STORE).is_ok();
             for _ in 0..20 {
                 let fs: Arc<dyn Fs> = Arc::new(sim.crash(&mut rng));
                 let locked = LockedDir::lock(fs, dir()).unwrap();
                 if locked.is_new() {
-                    assert!(!done, "FORMAT was lost after a successful create");
+                    assert!(!is_created, "FORMAT was lost after a successful create");
                     unfinished += 1;
                     locked.create(STORE).unwrap();
                 } else {
                     locked.open(&ANY_STORE).unwrap();
                 }
             }
-            if done {
+            if is_created {
                 break;
             }
         }

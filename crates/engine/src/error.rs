@@ -55,14 +55,14 @@ pub enum Error {
         holder: String,
     },
     /// The data directory has a newer format than this binary supports.
-    #[error("{} has format version {found}, but this binary only supports versions up to {known}", path.display())]
+    #[error("{} has format version {found}, but this binary only supports versions up to {supported}", path.display())]
     NewerFormat {
         /// The data directory.
         path: PathBuf,
         /// The format version of the directory.
         found: u32,
         /// The newest format version that this binary supports.
-        known: u32,
+        supported: u32,
     },
     /// A record or file was written by a newer version of tinykv.
     #[error("{} was written by a newer version: {detail}", path.display())]

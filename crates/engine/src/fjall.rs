@@ -120,11 +120,11 @@ const SPARE_WORKERS: usize = 3;
 pub struct FjallEngine {
     core: Arc<Core>,
     /// Serializes writers, because a snapshot can only be published while no batch is in flight.
-    writing: Mutex<()>,
+    write_lock: Mutex<()>,
     published: ArcSwap<FjallSnapshot>,
     samples: Samples,
     /// The engine next tries to free journals when the journal count exceeds this threshold.
-    journals_allowed: AtomicUsize,
+    journal_threshold: AtomicUsize,
     /// The estimated size of the largest pending compaction, as of the last refresh.
     largest_compaction: AtomicU64,
     batches: AtomicU64,
@@ -178,10 +178,10 @@ impl FjallEngine {
         let snapshot = FjallSnapshot { view: Arc::new(View::of(&core, None)), core: core.clone() };
         let engine = FjallEngine {
             core,
-            writing: Mutex::default(),
+            write_lock: Mutex::default(),
             published: ArcSwap::from_pointee(snapshot),
             samples: Samples::default(),
-            journals_allowed: AtomicUsize::new(JOURNALS_MAX),
+            journal_threshold: AtomicUsize::new(JOURNALS_MAX),
             largest_compaction: AtomicU64::new(0),
             batches: AtomicU64::new(0),
             batch_bytes: AtomicU64::new(0),
@@ -191,8 +191,8 @@ impl FjallEngine {
         Ok(engine)
     }
 
-    fn writing(&self) -> MutexGuard<'_, ()> {
-        self.writing.lock().expect("write lock poisoned")
+    fn write_lock(&self) -> MutexGuard<'_, ()> {
+        self.write_lock.lock().expect("write lock poisoned")
     }
 
     /// Publishes a snapshot of all writes so far. The caller must hold `write_lock`.
@@ -205,41 +205,41 @@ impl FjallEngine {
     fn wait_for_background(&self, batch: &WriteBatch) -> Result<()> {
         let mut touched = [false; ColumnFamily::ALL.len()];
         for op in batch.ops() {
-            let (Op::Put(family, ..) | Op::Delete(family, _)) = op;
-            touched[*family as usize] = true;
+            let (Op::Put(cf, ..) | Op::Delete(cf, _)) = op;
+            touched[*cf as usize] = true;
         }
-        let mut touched = ColumnFamily::ALL.into_iter().filter(|family| touched[*family as usize]);
-        touched.try_for_each(|family| self.core.wait_for_background(family))
+        let mut touched = ColumnFamily::ALL.into_iter().filter(|cf| touched[*cf as usize]);
+        touched.try_for_each(|cf| self.core.wait_for_background(cf))
     }
 
     /// Seals the memtables of the given column families and starts flushing them in the background.
     /// The caller must hold `write_lock`.
-    fn rotate(&self, families: &[ColumnFamily]) -> Result<()> {
+    fn rotate_memtables(&self, cfs: &[ColumnFamily]) -> Result<()> {
         // An SST is durable as soon as it is installed, but it holds only one column family's part
         // of each batch. Sync the journal first, so that a crash cannot leave a partial batch.
         self.sync()?;
-        families.iter().try_for_each(|family| {
-            let rotated = self.core.keyspace(*family).rotate_memtable();
+        cfs.iter().try_for_each(|cf| {
+            let rotated = self.core.keyspace(*cf).rotate_memtable();
             rotated.map(drop).map_err(|error| self.core.fail("memtable rotation", error))
         })
     }
 
     /// Forces a new SST in each given column family, by making a no-op write and flushing it in the
     /// background. The caller must hold `write_lock`.
-    fn force_flush(&self, families: &[ColumnFamily]) -> Result<()> {
+    fn force_flush(&self, cfs: &[ColumnFamily]) -> Result<()> {
         let core = &*self.core;
-        for &family in families {
-            core.wait_for_background(family)?;
-            let keyspace = core.keyspace(family);
-            let written = match self.published.load().get(family, NOOP_KEY)? {
+        for &cf in cfs {
+            core.wait_for_background(cf)?;
+            let keyspace = core.keyspace(cf);
+            let written = match self.published.load().get(cf, NOOP_KEY)? {
                 Some(value) => keyspace.insert(NOOP_KEY, value),
                 None => keyspace.remove(NOOP_KEY),
             };
             written.map_err(|error| core.fail("WAL write", error))?;
         }
-        core.follow_journal()?;
+        core.track_new_journals()?;
         self.publish();
-        self.rotate(families)
+        self.rotate_memtables(cfs)
     }
 
     /// Refreshes the cached estimate of the largest pending compaction. [`Engine::headroom`] only
@@ -258,9 +258,9 @@ impl FjallEngine {
     fn free_journals(&self) -> Result<()> {
         let journals = self.core.database.journal_count();
         if journals <= JOURNALS_MAX {
-            self.journals_allowed.store(JOURNALS_MAX, Ordering::Relaxed);
-        } else if self.journals_allowed.load(Ordering::Relaxed) < journals {
-            self.journals_allowed.store(journals, Ordering::Relaxed);
+            self.journal_threshold.store(JOURNALS_MAX, Ordering::Relaxed);
+        } else if self.journal_threshold.load(Ordering::Relaxed) < journals {
+            self.journal_threshold.store(journals, Ordering::Relaxed);
             self.force_flush(&ColumnFamily::ALL)?;
         }
         Ok(())
@@ -274,7 +274,7 @@ impl Engine for FjallEngine {
     }
 
     fn write(&self, batch: WriteBatch) -> Result<()> {
-        let _guard = self.writing();
+        let _guard = self.write_lock();
         let core = &*self.core;
         core.poison.check()?;
         batch.check()?;
@@ -287,17 +287,17 @@ impl Engine for FjallEngine {
         // `Buffer` hands the data to the OS, so that only a machine crash can lose it.
         let mut out = OwnedWriteBatch::with_capacity(core.database.clone(), batch.len())
             .durability(Some(PersistMode::Buffer));
-        let (bytes, own) = (batch.bytes() as u64, batch.to_owned_fn());
+        let (bytes, to_owned) = (batch.bytes() as u64, batch.to_owned_fn());
         for op in batch.into_ops() {
             match op {
-                Op::Put(family, key, value) => {
-                    out.insert(core.keyspace(family), own(key), own(value))
+                Op::Put(cf, key, value) => {
+                    out.insert(core.keyspace(cf), to_owned(key), to_owned(value))
                 }
-                Op::Delete(family, key) => out.remove(core.keyspace(family), own(key)),
+                Op::Delete(cf, key) => out.remove(core.keyspace(cf), to_owned(key)),
             }
         }
         out.commit().map_err(|error| core.fail("WAL write", error))?;
-        core.follow_journal()?;
+        core.track_new_journals()?;
         self.publish();
         self.batches.fetch_add(1, Ordering::Relaxed);
         let before = self.batch_bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -316,20 +316,20 @@ impl Engine for FjallEngine {
         Ok(())
     }
 
-    fn load(&self, family: ColumnFamily, pairs: &mut Pairs<'_>) -> Result<()> {
-        if load::write(self, family, pairs, load::TABLE_BYTES_MIN)? {
+    fn load(&self, cf: ColumnFamily, pairs: &mut Pairs<'_>) -> Result<()> {
+        if load::write(self, cf, pairs, load::INGEST_THRESHOLD_BYTES)? {
             return Ok(());
         }
         let core = &*self.core;
         let failed = |error| core.fail("SST ingestion", error);
-        let mut tables = core.keyspace(family).start_ingestion().map_err(failed)?;
+        let mut ingestion = core.keyspace(cf).start_ingestion().map_err(failed)?;
         for (key, value) in pairs {
-            tables.write(key, value).map_err(failed)?;
+            ingestion.write(key, value).map_err(failed)?;
         }
-        let _guard = self.writing();
+        let _guard = self.write_lock();
         // Ingested SSTs are durable immediately, so earlier writes must be made durable first.
         self.sync()?;
-        tables.finish().map_err(failed)?;
+        ingestion.finish().map_err(failed)?;
         self.publish();
         Ok(())
     }
@@ -337,14 +337,14 @@ impl Engine for FjallEngine {
     fn flush(&self) -> Result<()> {
         let core = &*self.core;
         core.poison.check()?;
-        let guard = self.writing();
-        self.rotate(&ColumnFamily::ALL)?;
+        let guard = self.write_lock();
+        self.rotate_memtables(&ColumnFamily::ALL)?;
         drop(guard);
-        for family in ColumnFamily::ALL {
-            core.wait_until(|| core.keyspace(family).sealed_memtable_count() == 0)?;
+        for cf in ColumnFamily::ALL {
+            core.wait_until(|| core.keyspace(cf).sealed_memtable_count() == 0)?;
         }
         // Replace the published snapshot, because it still pins the flushed memtables.
-        let _guard = self.writing();
+        let _guard = self.write_lock();
         self.refresh_compaction_estimate();
         match core.database.journal_count() {
             1 => self.force_flush(&[ColumnFamily::Meta]),
@@ -355,27 +355,25 @@ impl Engine for FjallEngine {
     fn compact(&self) -> Result<()> {
         self.flush()?;
         let core = &*self.core;
-        for family in ColumnFamily::ALL {
-            crate::compaction::check_disk_space(&core.path, core.keyspace(family).disk_space())?;
-            core.keyspace(family)
-                .major_compact()
-                .map_err(|error| core.fail("compaction", error))?;
+        for cf in ColumnFamily::ALL {
+            crate::compaction::check_disk_space(&core.path, core.keyspace(cf).disk_space())?;
+            core.keyspace(cf).major_compact().map_err(|error| core.fail("compaction", error))?;
         }
         // Replace the published snapshot, because it still pins the compaction's input SSTs.
-        let _guard = self.writing();
+        let _guard = self.write_lock();
         self.publish();
         Ok(())
     }
 
-    fn approximate_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
+    fn approximate_size(&self, cf: ColumnFamily, range: &KeyRange) -> Result<u64> {
         self.core.poison.check()?;
-        self.samples.bytes(&self.core, family, range)
+        self.samples.bytes(&self.core, cf, range)
     }
 
-    fn middle_key(&self, family: ColumnFamily, range: &KeyRange) -> Result<Option<Bytes>> {
+    fn middle_key(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Option<Bytes>> {
         self.core.poison.check()?;
         let snapshot = self.published.load_full();
-        self.samples.middle_key(&snapshot, family, range)
+        self.samples.middle_key(&snapshot, cf, range)
     }
 
     fn headroom(&self) -> u64 {
@@ -385,13 +383,13 @@ impl Engine for FjallEngine {
 
     fn statistics(&self) -> Statistics {
         let database = &self.core.database;
-        let tables: u64 = self.core.keyspaces.iter().map(Keyspace::disk_space).sum();
+        let sst_bytes: u64 = self.core.keyspaces.iter().map(Keyspace::disk_space).sum();
         let wal_bytes = wal_bytes(&self.core.path);
         Statistics {
             batches: self.batches.load(Ordering::Relaxed),
             batch_bytes: self.batch_bytes.load(Ordering::Relaxed),
             syncs: self.syncs.load(Ordering::Relaxed),
-            disk_bytes: tables + wal_bytes,
+            disk_bytes: sst_bytes + wal_bytes,
             wal_bytes,
             memory_bytes: database.write_buffer_size(),
             cache_bytes: database.cache_size(),
@@ -407,23 +405,23 @@ impl fmt::Debug for FjallEngine {
 }
 
 impl Snapshot for FjallSnapshot {
-    fn get(&self, family: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
+    fn get(&self, cf: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
         self.core.poison.check()?;
         if KEY_BYTES_MAX < key.len() {
             return Ok(None); // an oversized key cannot exist, and would panic fjall
         }
-        let found = self.core.read(|| Ok(self.view.get(family, key)?))?;
+        let found = self.core.read(|| Ok(self.view.get(cf, key)?))?;
         Ok(found.map(Bytes::from))
     }
 
-    fn iter(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
+    fn iter(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
         self.core.poison.check()?;
-        Ok(Box::new(FjallIter::new(self, family, range)))
+        Ok(Box::new(FjallIter::new(self, cf, range)))
     }
 
-    fn iter_bounded(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
+    fn iter_bounded(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
         self.core.poison.check()?;
-        Ok(Box::new(FjallIter::new(self, family, range).bounded()))
+        Ok(Box::new(FjallIter::new(self, cf, range).bounded()))
     }
 }
 
@@ -435,12 +433,12 @@ impl fmt::Debug for FjallSnapshot {
 
 impl Core {
     fn open(dir: &Path, options: &Options) -> Result<Core> {
-        let failed = |error| translate("engine open", dir, error);
+        let failed = |error| convert_error("engine open", dir, error);
         let compactions_max = options.worker_threads.max(1);
         let throttle = Throttle::new(dir, compactions_max);
-        let kept = Arc::clone(&throttle);
+        let filter_throttle = Arc::clone(&throttle);
         let filters = move |keyspace: &str| -> Option<Arc<dyn Factory>> {
-            let (throttle, keyspace) = (Arc::clone(&kept), keyspace.to_owned());
+            let (throttle, keyspace) = (Arc::clone(&filter_throttle), keyspace.to_owned());
             Some(Arc::new(ThrottleFilterFactory { throttle, keyspace }))
         };
         let database = Database::builder(dir)
@@ -456,7 +454,7 @@ impl Core {
             KeyspaceCreateOptions::default()
                 .max_memtable_size(options.memtable_bytes)
                 .compaction_strategy(Arc::new(
-                    Leveled::default().with_table_target_size(options.table_bytes),
+                    Leveled::default().with_table_target_size(options.sst_bytes),
                 ))
                 .data_block_hash_ratio_policy(HashRatioPolicy::all(1.33))
                 .filter_block_pinning_policy(PinningPolicy::all(true))
@@ -472,8 +470,8 @@ impl Core {
                 })
         };
         let mut keyspaces = Vec::with_capacity(ColumnFamily::ALL.len());
-        for family in ColumnFamily::ALL {
-            keyspaces.push(database.keyspace(family.name(), create).map_err(failed)?);
+        for cf in ColumnFamily::ALL {
+            keyspaces.push(database.keyspace(cf.name(), create).map_err(failed)?);
         }
         throttle.register_keyspaces(&keyspaces);
         let keyspaces = keyspaces
@@ -488,13 +486,13 @@ impl Core {
         Ok(Core { path, database, keyspaces, journals, throttle, poison, memtables_bytes })
     }
 
-    fn keyspace(&self, family: ColumnFamily) -> &Keyspace {
-        &self.keyspaces[family as usize]
+    fn keyspace(&self, cf: ColumnFamily) -> &Keyspace {
+        &self.keyspaces[cf as usize]
     }
 
     /// Poisons the engine with `error` and returns the error to report to the caller.
     fn fail(&self, operation: &'static str, error: ::fjall::Error) -> Error {
-        self.poison.set(translate(operation, &self.path, error))
+        self.poison.set(convert_error(operation, &self.path, error))
     }
 
     /// Runs a read that may access SSTs, and reports a panic as corruption. fjall can panic on a
@@ -511,21 +509,21 @@ impl Core {
     }
 
     /// Starts tracking any new journal that fjall has created. Must be called after each write.
-    fn follow_journal(&self) -> Result<()> {
-        let followed = self.journals.follow();
-        followed.map_err(|error| self.fail("WAL write", ::fjall::Error::Io(error)))
+    fn track_new_journals(&self) -> Result<()> {
+        let tracked = self.journals.track_new();
+        tracked.map_err(|error| self.fail("WAL write", ::fjall::Error::Io(error)))
     }
 
     /// Blocks until fjall can apply a write to `cf` without stalling.
-    fn wait_for_background(&self, family: ColumnFamily) -> Result<()> {
-        let keyspace = self.keyspace(family);
+    fn wait_for_background(&self, cf: ColumnFamily) -> Result<()> {
+        let keyspace = self.keyspace(cf);
         let mut idle_polls = 0;
         self.wait_until(|| {
             // fjall only starts compactions after a flush. If no compaction is running, L0 will
             // never shrink, so let the writer continue and trigger the next flush.
             idle_polls = if self.database.active_compactions() == 0 { idle_polls + 1 } else { 0 };
             keyspace.sealed_memtable_count() <= SEALED_MEMTABLES_MAX
-                && (self.can_add_l0_run(family) || IDLE_POLLS < idle_polls)
+                && (self.can_add_l0_run(cf) || IDLE_POLLS < idle_polls)
         })
     }
 
@@ -535,8 +533,8 @@ impl Core {
     ///
     /// The memory limit is ignored while compactions are waiting for disk space, because further
     /// writes may be needed to free that space.
-    fn can_add_l0_run(&self, family: ColumnFamily) -> bool {
-        let version = ::fjall::AbstractTree::current_version(&self.keyspace(family).tree);
+    fn can_add_l0_run(&self, cf: ColumnFamily) -> bool {
+        let version = ::fjall::AbstractTree::current_version(&self.keyspace(cf).tree);
         let runs = version.l0().run_count();
         if runs <= L0_COMPACTION_TRIGGER || L0_RUNS_MAX < runs {
             return runs <= L0_COMPACTION_TRIGGER;
@@ -557,8 +555,8 @@ impl Core {
 
     /// Polls until `condition` returns true. Returns an error if fjall's background threads die
     /// first.
-    fn wait_until(&self, mut done: impl FnMut() -> bool) -> Result<()> {
-        while !done() {
+    fn wait_until(&self, mut condition: impl FnMut() -> bool) -> Result<()> {
+        while !condition() {
             self.check_background()?;
             #[expect(
                 clippy::disallowed_methods,
@@ -580,12 +578,12 @@ fn wal_bytes(dir: &Path) -> u64 {
         .flatten()
         .filter(|file| Path::new(&file.file_name()).extension().is_some_and(|name| name == "jnl"))
         .filter_map(|file| file.metadata().ok())
-        .map(|found| found.len().min(found.blocks() * 512))
+        .map(|metadata| metadata.len().min(metadata.blocks() * 512))
         .sum()
 }
 
 /// Converts a fjall error into an engine error.
-fn translate(operation: &'static str, dir: &Path, error: ::fjall::Error) -> Error {
+fn convert_error(operation: &'static str, dir: &Path, error: ::fjall::Error) -> Error {
     use ::fjall::Error as E;
     let path = dir.to_owned();
     match error {

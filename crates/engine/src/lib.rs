@@ -32,6 +32,7 @@
 //! Keys are 1 to 65,535 bytes long. Values are arbitrary bytes and may be empty.
 
 mod batch;
+mod cf_trees;
 #[cfg(any(feature = "fjall", feature = "rocksdb"))]
 mod compaction;
 #[cfg(feature = "testing")]
@@ -39,7 +40,6 @@ pub mod contract;
 pub mod data_dir;
 mod delete_range;
 mod error;
-mod families;
 #[cfg(feature = "fjall")]
 pub mod fjall;
 mod load;
@@ -137,8 +137,8 @@ pub trait Engine: fmt::Debug + Send + Sync {
     fn sync(&self) -> Result<()>;
 
     /// Deletes every key in `range`. The deletion is not atomic, and is not yet durable on return.
-    fn delete_range(&self, family: ColumnFamily, range: &KeyRange) -> Result<()> {
-        delete_range::by_key(self, family, range)
+    fn delete_range(&self, cf: ColumnFamily, range: &KeyRange) -> Result<()> {
+        delete_range::by_key(self, cf, range)
     }
 
     /// Bulk-loads pairs that are sorted by key. This is cheaper than writing them in batches. The
@@ -149,8 +149,8 @@ pub trait Engine: fmt::Debug + Send + Sync {
     ///
     /// # Panics
     /// May panic if the keys are not sorted.
-    fn load(&self, family: ColumnFamily, pairs: &mut Pairs<'_>) -> Result<()> {
-        load::write(self, family, pairs, usize::MAX).map(drop)
+    fn load(&self, cf: ColumnFamily, pairs: &mut Pairs<'_>) -> Result<()> {
+        load::write(self, cf, pairs, usize::MAX).map(drop)
     }
 
     /// Flushes all writes so far from memory to SSTs, and blocks until the SSTs are durable.
@@ -163,11 +163,11 @@ pub trait Engine: fmt::Debug + Send + Sync {
 
     /// Returns the approximate size in bytes of the keys and values in `range`. Data that has not
     /// been flushed yet may skew the estimate by up to its own size.
-    fn approximate_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64>;
+    fn approximate_size(&self, cf: ColumnFamily, range: &KeyRange) -> Result<u64>;
 
     /// Returns a key that splits `range` into two halves of roughly equal size, or `None` if the
     /// range has fewer than two keys. The result is always greater than the first key in the range.
-    fn middle_key(&self, family: ColumnFamily, range: &KeyRange) -> Result<Option<Bytes>>;
+    fn middle_key(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Option<Bytes>>;
 
     /// Returns the free disk space in bytes that the engine needs to flush its memtables and run
     /// its largest pending compaction. Writers must leave this much space free, or compactions will
@@ -188,12 +188,12 @@ pub trait Engine: fmt::Debug + Send + Sync {
 /// engine closes when its last handle, snapshot and iterator have been dropped.
 pub trait Snapshot: fmt::Debug + Send + Sync {
     /// Returns the value of `key`, if it exists.
-    fn get(&self, family: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>>;
+    fn get(&self, cf: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>>;
 
     /// Hints that `keys` are about to be read, so that a cache can prefetch their rows in parallel.
     /// This does no disk I/O and does not affect any result.
     #[expect(unused_variables, reason = "only implementations with a cache use the arguments")]
-    fn prefetch(&self, family: ColumnFamily, keys: &[Cow<'_, [u8]>]) {}
+    fn prefetch(&self, cf: ColumnFamily, keys: &[Cow<'_, [u8]>]) {}
 
     /// Returns the newest version of `key` in [`ColumnFamily::Write`], along with its value.
     ///
@@ -201,7 +201,7 @@ pub trait Snapshot: fmt::Debug + Send + Sync {
     /// [`VERSION_BYTES`] bytes. Callers encode newer versions as smaller integers, so the first
     /// matching entry is the newest.
     fn newest(&self, key: &[u8]) -> Result<Option<(u64, Bytes)>> {
-        newest::find(key, |family, range| self.iter(family, range))
+        newest::find(key, |cf, range| self.iter(cf, range))
     }
 
     /// Returns the user value that a version of `key` refers to. `version` must have been returned
@@ -216,19 +216,19 @@ pub trait Snapshot: fmt::Debug + Send + Sync {
     }
 
     /// Returns an iterator over `range`. The iterator is invalid until the first seek.
-    fn iter(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>>;
+    fn iter(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>>;
 
     /// Like [`iter`](Snapshot::iter), but for latency-sensitive callers. A regular iterator
     /// silently skips tombstones, and skipping a long run of them is slow. This iterator returns
     /// [`Error::Interrupted`] instead, provided that the engine can detect the run.
-    fn iter_bounded(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
-        self.iter(family, range)
+    fn iter_bounded(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
+        self.iter(cf, range)
     }
 
     /// Like [`iter`](Snapshot::iter), but for large one-off scans. Engines that can bypass their
     /// block cache do so, to avoid evicting hot data.
-    fn scan(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
-        self.iter(family, range)
+    fn scan(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
+        self.iter(cf, range)
     }
 
     /// Records that the read has added `bytes` bytes to its response. A metered snapshot may

@@ -11,13 +11,13 @@ pub type Pairs<'a> = dyn Iterator<Item = (Bytes, Bytes)> + 'a;
 /// A bulk load writes this many bytes in ordinary batches before it switches to SST ingestion.
 /// Small loads therefore create no SSTs, since many small SSTs would slow down reads.
 #[cfg(any(feature = "fjall", feature = "rocksdb"))]
-pub(crate) const TABLE_BYTES_MIN: usize = 8 << 20;
+pub(crate) const INGEST_THRESHOLD_BYTES: usize = 8 << 20;
 
 /// Writes pairs in batches until about `max_bytes` have been written. Returns true if `pairs` is
 /// exhausted.
 pub(crate) fn write<E: Engine + ?Sized>(
     engine: &E,
-    family: ColumnFamily,
+    cf: ColumnFamily,
     pairs: &mut Pairs<'_>,
     max_bytes: usize,
 ) -> Result<bool> {
@@ -29,7 +29,7 @@ pub(crate) fn write<E: Engine + ?Sized>(
                 engine.write(batch)?;
                 return Ok(true);
             };
-            batch.put(family, key, value);
+            batch.put(cf, key, value);
         }
         written += batch.bytes();
         engine.write(batch)?;

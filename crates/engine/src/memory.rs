@@ -28,7 +28,7 @@ use types::{Bytes, KeyRange};
 use crate::{
     ColumnFamily, Engine, Error, Iter, Op, Result, Snapshot, Statistics, WriteBatch,
     batch::owned,
-    families::Families,
+    cf_trees::CfTrees,
     newest,
     poison::Poison,
     row_cache::RowCache,
@@ -64,7 +64,7 @@ struct Shared {
 /// State protected by the writer lock.
 #[derive(Default)]
 struct Writer {
-    families: Families<Bytes>,
+    trees: CfTrees<Bytes>,
     /// The sequence number of the last applied batch. Snapshots are numbered after the last batch
     /// that they include.
     number: u64,
@@ -76,14 +76,14 @@ struct Writer {
 /// The state needed to simulate a crash.
 struct Journal {
     /// The data as of the last sync.
-    synced: Families<Bytes>,
+    synced: CfTrees<Bytes>,
     /// The batches written since the last sync, in order.
     unsynced: Vec<WriteBatch>,
 }
 
 /// A snapshot of a memory engine.
 struct MemorySnapshot {
-    families: Families<Bytes>,
+    trees: CfTrees<Bytes>,
     number: u64,
     shared: Arc<Shared>,
 }
@@ -104,12 +104,12 @@ impl MemoryEngine {
     /// Like [`new`](MemoryEngine::new), but with a row cache of up to `bytes`. The cache saves the
     /// few microseconds that a lookup in a large tree takes.
     pub fn with_row_cache(bytes: u64) -> MemoryEngine {
-        MemoryEngine::from_families(Families::default(), None, RowCache::new(bytes))
+        MemoryEngine::from_trees(CfTrees::default(), None, RowCache::new(bytes))
     }
 
     /// Creates an empty engine that can simulate crashes. It keeps each batch until the next sync.
     pub fn with_journal() -> MemoryEngine {
-        MemoryEngine::restarted(Families::default())
+        MemoryEngine::restarted(CfTrees::default())
     }
 
     /// Simulates a crash and returns the recovered engine, leaving `self` unchanged. The result has
@@ -120,12 +120,12 @@ impl MemoryEngine {
     pub fn crash(&self, rng: &mut Rng) -> MemoryEngine {
         let writer = self.shared.writer();
         let Some(journal) = &writer.journal else { return MemoryEngine::new() };
-        let kept = rng.range(0..=journal.unsynced.len() as u64) as usize;
-        let mut families = journal.synced.clone();
-        for batch in &journal.unsynced[..kept] {
-            apply(&mut families, batch);
+        let surviving = rng.range(0..=journal.unsynced.len() as u64) as usize;
+        let mut trees = journal.synced.clone();
+        for batch in &journal.unsynced[..surviving] {
+            apply(&mut trees, batch);
         }
-        MemoryEngine::restarted(families)
+        MemoryEngine::restarted(trees)
     }
 
     /// Returns the number of batches that a crash could lose.
@@ -149,28 +149,24 @@ impl MemoryEngine {
         self.shared.corrupt_read.store(true, Ordering::Relaxed);
     }
 
-    fn restarted(families: Families<Bytes>) -> MemoryEngine {
-        let journal = Journal { synced: families.clone(), unsynced: Vec::new() };
+    fn restarted(trees: CfTrees<Bytes>) -> MemoryEngine {
+        let journal = Journal { synced: trees.clone(), unsynced: Vec::new() };
         // Enable the row cache so that crash tests exercise it too.
-        MemoryEngine::from_families(families, Some(journal), RowCache::new(TEST_ROW_CACHE_BYTES))
+        MemoryEngine::from_trees(trees, Some(journal), RowCache::new(TEST_ROW_CACHE_BYTES))
     }
 
-    fn from_families(
-        families: Families<Bytes>,
-        journal: Option<Journal>,
-        rows: RowCache,
-    ) -> MemoryEngine {
-        let writer = Writer { families: families.clone(), journal, ..Writer::default() };
+    fn from_trees(trees: CfTrees<Bytes>, journal: Option<Journal>, rows: RowCache) -> MemoryEngine {
+        let writer = Writer { trees: trees.clone(), journal, ..Writer::default() };
         let shared = Arc::new(Shared { writer: Mutex::new(writer), rows, ..Shared::default() });
-        let snapshot = MemorySnapshot { families, number: 0, shared: shared.clone() };
+        let snapshot = MemorySnapshot { trees, number: 0, shared: shared.clone() };
         MemoryEngine { shared, published: Arc::new(ArcSwap::from_pointee(snapshot)) }
     }
 
     fn publish(&self, writer: &Writer) {
-        let Writer { families, number, .. } = writer;
-        let (families, number) = (families.clone(), *number);
+        let Writer { trees, number, .. } = writer;
+        let (trees, number) = (trees.clone(), *number);
         self.published.store(Arc::new(MemorySnapshot {
-            families,
+            trees,
             number,
             shared: self.shared.clone(),
         }));
@@ -179,20 +175,18 @@ impl MemoryEngine {
     /// Applies a batch and appends it to the journal, without publishing a snapshot.
     fn apply(&self, writer: &mut Writer, batch: WriteBatch) -> Result<()> {
         if let Some(kind) = writer.fail_write.take() {
-            return Err(self.shared.poison.set(injected("write", kind)));
+            return Err(self.shared.poison.set(injected_error("write", kind)));
         }
         self.shared.batches.fetch_add(1, Ordering::Relaxed);
         self.shared.batch_bytes.fetch_add(batch.bytes() as u64, Ordering::Relaxed);
-        apply(&mut writer.families, &batch);
+        apply(&mut writer.trees, &batch);
         writer.number += 1;
         for op in batch.ops() {
             match op {
-                Op::Put(family, key, value) => {
-                    self.shared.rows.write(*family, key, writer.number, Some(value))
+                Op::Put(cf, key, value) => {
+                    self.shared.rows.write(*cf, key, writer.number, Some(value))
                 }
-                Op::Delete(family, key) => {
-                    self.shared.rows.write(*family, key, writer.number, None)
-                }
+                Op::Delete(cf, key) => self.shared.rows.write(*cf, key, writer.number, None),
             }
         }
         if let Some(journal) = &mut writer.journal {
@@ -236,25 +230,25 @@ impl Engine for MemoryEngine {
         let mut writer = self.shared.writer();
         self.shared.poison.check()?;
         if let Some(kind) = writer.fail_sync.take() {
-            return Err(self.shared.poison.set(injected("sync", kind)));
+            return Err(self.shared.poison.set(injected_error("sync", kind)));
         }
         self.shared.syncs.fetch_add(1, Ordering::Relaxed);
-        let Writer { families, journal, .. } = &mut *writer;
+        let Writer { trees, journal, .. } = &mut *writer;
         if let Some(journal) = journal {
-            *journal = Journal { synced: families.clone(), unsynced: Vec::new() };
+            *journal = Journal { synced: trees.clone(), unsynced: Vec::new() };
         }
         Ok(())
     }
 
-    fn delete_range(&self, family: ColumnFamily, range: &KeyRange) -> Result<()> {
+    fn delete_range(&self, cf: ColumnFamily, range: &KeyRange) -> Result<()> {
         let mut writer = self.shared.writer();
         self.shared.poison.check()?;
         loop {
-            let tree = &writer.families[family];
+            let tree = &writer.trees[cf];
             let mut batch = WriteBatch::new();
             let mut at = tree.first_in(range);
             while let Some(position) = at.filter(|_| batch.len() < DELETE_RANGE_KEYS) {
-                batch.delete(family, position.entry().key.clone());
+                batch.delete(cf, position.entry().key.clone());
                 at = position.next(tree).filter(|next| range.contains(&next.entry().key));
             }
             if batch.is_empty() {
@@ -268,9 +262,9 @@ impl Engine for MemoryEngine {
     fn flush(&self) -> Result<()> {
         let mut writer = self.shared.writer();
         self.shared.poison.check()?;
-        let Writer { families, journal, .. } = &mut *writer;
+        let Writer { trees, journal, .. } = &mut *writer;
         if let Some(journal) = journal {
-            *journal = Journal { synced: families.clone(), unsynced: Vec::new() };
+            *journal = Journal { synced: trees.clone(), unsynced: Vec::new() };
         }
         Ok(())
     }
@@ -280,16 +274,16 @@ impl Engine for MemoryEngine {
         self.flush()
     }
 
-    fn approximate_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
+    fn approximate_size(&self, cf: ColumnFamily, range: &KeyRange) -> Result<u64> {
         self.shared.poison.check()?;
-        let (start, end) = self.published.load().families[family].span(range);
+        let (start, end) = self.published.load().trees[cf].span(range);
         Ok(end - start)
     }
 
-    fn middle_key(&self, family: ColumnFamily, range: &KeyRange) -> Result<Option<Bytes>> {
+    fn middle_key(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Option<Bytes>> {
         self.shared.poison.check()?;
         let snapshot = self.published.load_full();
-        let tree = &snapshot.families[family];
+        let tree = &snapshot.trees[cf];
         let Some(first) = tree.first_in(range) else { return Ok(None) };
         let (start, end) = tree.span(range);
         let middle = tree
@@ -307,7 +301,7 @@ impl Engine for MemoryEngine {
             batches: self.shared.batches.load(Ordering::Relaxed),
             batch_bytes: self.shared.batch_bytes.load(Ordering::Relaxed),
             syncs: self.shared.syncs.load(Ordering::Relaxed),
-            memory_bytes: self.published.load().families.bytes(),
+            memory_bytes: self.published.load().trees.bytes(),
             cache_bytes: self.shared.rows.bytes(),
             ..Statistics::default()
         }
@@ -315,19 +309,19 @@ impl Engine for MemoryEngine {
 }
 
 impl Snapshot for MemorySnapshot {
-    fn get(&self, family: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
+    fn get(&self, cf: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
         self.shared.check_read()?;
-        if let Some(known) = self.shared.rows.get(family, key, self.number) {
-            return Ok(known);
+        if let Some(cached) = self.shared.rows.get(cf, key, self.number) {
+            return Ok(cached);
         }
-        let found = self.families[family].get(key);
-        self.shared.rows.fill(family, key, self.number, found.map(|value| &value[..]));
+        let found = self.trees[cf].get(key);
+        self.shared.rows.fill(cf, key, self.number, found.map(|value| &value[..]));
         Ok(found.cloned())
     }
 
     fn newest(&self, key: &[u8]) -> Result<Option<(u64, Bytes)>> {
         self.shared.check_read()?;
-        let find = || newest::find(key, |family, range| self.iter(family, range));
+        let find = || newest::find(key, |cf, range| self.iter(cf, range));
         self.shared.rows.newest_or(key, self.number, find)
     }
 
@@ -335,14 +329,14 @@ impl Snapshot for MemorySnapshot {
         self.shared.check_read()?;
         let find = || {
             let stored = newest::versioned(key, value_version);
-            Ok(self.families[ColumnFamily::Default].get(&stored).cloned())
+            Ok(self.trees[ColumnFamily::Default].get(&stored).cloned())
         };
         self.shared.rows.value_of_or(key, version, self.number, find)
     }
 
-    fn iter(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
+    fn iter(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
         self.shared.check_read()?;
-        let cursor = Cursor::new(&self.families[family], range);
+        let cursor = Cursor::new(&self.trees[cf], range);
         Ok(Box::new(MemoryIter { cursor, shared: self.shared.clone() }))
     }
 }
@@ -432,16 +426,16 @@ impl Shared {
     }
 }
 
-fn apply(families: &mut Families<Bytes>, batch: &WriteBatch) {
+fn apply(trees: &mut CfTrees<Bytes>, batch: &WriteBatch) {
     for op in batch.ops() {
         match op {
-            Op::Put(family, key, value) => families[*family].insert(key, owned(value)),
-            Op::Delete(family, key) => families[*family].remove(key),
+            Op::Put(cf, key, value) => trees[*cf].insert(key, owned(value)),
+            Op::Delete(cf, key) => trees[*cf].remove(key),
         }
     }
 }
 
-fn injected(operation: &'static str, kind: io::ErrorKind) -> Error {
+fn injected_error(operation: &'static str, kind: io::ErrorKind) -> Error {
     let path = PathBuf::from("memory");
     match kind {
         io::ErrorKind::StorageFull => Error::DiskFull { path },
@@ -502,11 +496,11 @@ mod tests {
         }
         engine.sync().unwrap();
         engine.delete_range(ColumnFamily::Default, &KeyRange::all()).unwrap();
-        let mut left: Vec<usize> =
+        let mut remaining: Vec<usize> =
             (0..100).map(|seed| keys(&engine.crash(&mut Rng::new(seed))).len()).collect();
-        left.sort_unstable();
-        left.dedup();
-        assert_eq!(left, [0, DELETE_RANGE_KEYS, DELETE_RANGE_KEYS * 2, total]);
+        remaining.sort_unstable();
+        remaining.dedup();
+        assert_eq!(remaining, [0, DELETE_RANGE_KEYS, DELETE_RANGE_KEYS * 2, total]);
     }
 
     #[test]

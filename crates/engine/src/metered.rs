@@ -14,8 +14,8 @@ use types::{Bytes, KeyRange};
 use crate::{ColumnFamily, Error, Iter, Result, Snapshot};
 
 /// The costs of a seek and of a point read, in iterator steps.
-const SEEK: u64 = 8;
-const GET: u64 = 4;
+const SEEK_COST: u64 = 8;
+const GET_COST: u64 = 4;
 
 /// Reading this many value bytes costs as much as one iterator step.
 const STEP_BYTES: u64 = 4 << 10;
@@ -99,23 +99,23 @@ struct Metered {
 
 impl Metered {
     fn charge_get(&self, value: Option<Bytes>) -> Result<Option<Bytes>> {
-        self.meter.spend(GET, value.as_ref().map_or(0, Bytes::len))?;
+        self.meter.spend(GET_COST, value.as_ref().map_or(0, Bytes::len))?;
         Ok(value)
     }
 
-    fn iter_over(&self, iter: Box<dyn Iter>) -> Box<dyn Iter> {
+    fn wrap_iter(&self, iter: Box<dyn Iter>) -> Box<dyn Iter> {
         Box::new(MeteredIter { iter, meter: Arc::clone(&self.meter) })
     }
 }
 
 impl Snapshot for Metered {
-    fn get(&self, family: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
-        self.charge_get(self.snapshot.get(family, key)?)
+    fn get(&self, cf: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
+        self.charge_get(self.snapshot.get(cf, key)?)
     }
 
     fn newest(&self, key: &[u8]) -> Result<Option<(u64, Bytes)>> {
         let newest = self.snapshot.newest(key)?;
-        self.meter.spend(GET, newest.as_ref().map_or(0, |(_, value)| value.len()))?;
+        self.meter.spend(GET_COST, newest.as_ref().map_or(0, |(_, value)| value.len()))?;
         Ok(newest)
     }
 
@@ -123,15 +123,15 @@ impl Snapshot for Metered {
         self.charge_get(self.snapshot.value_of(key, version, value_version)?)
     }
 
-    fn iter(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
-        Ok(self.iter_over(match self.meter.refill {
-            None => self.snapshot.iter_bounded(family, range)?,
-            Some(_) => self.snapshot.iter(family, range)?,
+    fn iter(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
+        Ok(self.wrap_iter(match self.meter.refill {
+            None => self.snapshot.iter_bounded(cf, range)?,
+            Some(_) => self.snapshot.iter(cf, range)?,
         }))
     }
 
-    fn scan(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
-        Ok(self.iter_over(self.snapshot.scan(family, range)?))
+    fn scan(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
+        Ok(self.wrap_iter(self.snapshot.scan(cf, range)?))
     }
 
     fn add_response_bytes(&self, bytes: usize) -> Result<()> {
@@ -158,22 +158,22 @@ impl MeteredIter {
 impl Iter for MeteredIter {
     fn seek(&mut self, key: &[u8]) -> Result<bool> {
         let is_valid = self.iter.seek(key)?;
-        self.charge_move(SEEK, is_valid)
+        self.charge_move(SEEK_COST, is_valid)
     }
 
     fn seek_for_prev(&mut self, key: &[u8]) -> Result<bool> {
         let is_valid = self.iter.seek_for_prev(key)?;
-        self.charge_move(SEEK, is_valid)
+        self.charge_move(SEEK_COST, is_valid)
     }
 
     fn seek_to_first(&mut self) -> Result<bool> {
         let is_valid = self.iter.seek_to_first()?;
-        self.charge_move(SEEK, is_valid)
+        self.charge_move(SEEK_COST, is_valid)
     }
 
     fn seek_to_last(&mut self) -> Result<bool> {
         let is_valid = self.iter.seek_to_last()?;
-        self.charge_move(SEEK, is_valid)
+        self.charge_move(SEEK_COST, is_valid)
     }
 
     fn next(&mut self) -> Result<bool> {
@@ -242,9 +242,12 @@ mod tests {
     #[test]
     fn read_is_interrupted_when_budget_is_spent() {
         let read = |steps| count_pairs(&*Meter::bounded(steps, |_| true).wrap(snapshot()));
-        assert_eq!([read(0), read(SEEK), read(SEEK + 9)], [0, 1, 10]);
-        assert_eq!([read(SEEK + 98), read(SEEK + 148), read(SEEK + 149)], [99, 99, 100]);
-        let metered = Meter::bounded(3 * GET, |_| true).wrap(snapshot());
+        assert_eq!([read(0), read(SEEK_COST), read(SEEK_COST + 9)], [0, 1, 10]);
+        assert_eq!(
+            [read(SEEK_COST + 98), read(SEEK_COST + 148), read(SEEK_COST + 149)],
+            [99, 99, 100]
+        );
+        let metered = Meter::bounded(3 * GET_COST, |_| true).wrap(snapshot());
         let gets = (0..9).map(|key| metered.get(ColumnFamily::Default, &[key]));
         assert_eq!(gets.take_while(Result::is_ok).count(), 3);
     }
@@ -260,8 +263,8 @@ mod tests {
     #[test]
     fn refill_extends_the_budget() {
         let refills = Arc::new(AtomicU64::new(0));
-        let counted = Arc::clone(&refills);
-        let refill = move || match counted.fetch_add(1, Ordering::Relaxed) {
+        let counter = Arc::clone(&refills);
+        let refill = move || match counter.fetch_add(1, Ordering::Relaxed) {
             0..3 => 10,
             _ => 0,
         };

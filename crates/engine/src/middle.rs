@@ -5,7 +5,7 @@ use types::Bytes;
 use crate::{Iter, Result};
 
 /// For a range of up to this many bytes, engines find the exact middle key with a full scan.
-pub(crate) const EXACT_BYTES: u64 = 4 << 20;
+pub(crate) const EXACT_SCAN_BYTES_MAX: u64 = 4 << 20;
 
 /// A contiguous part of a key range.
 #[derive(Clone, Debug)]
@@ -17,7 +17,7 @@ pub(crate) struct Chunk {
 }
 
 /// Scans the iterator's range and returns one chunk per pair.
-pub(crate) fn every_pair(iter: &mut dyn Iter) -> Result<Vec<Chunk>> {
+pub(crate) fn chunk_per_pair(iter: &mut dyn Iter) -> Result<Vec<Chunk>> {
     let mut chunks = Vec::new();
     let mut more = iter.seek_to_first()?;
     while more {
@@ -33,11 +33,11 @@ pub(crate) fn every_pair(iter: &mut dyn Iter) -> Result<Vec<Chunk>> {
 pub(crate) fn middle_of(chunks: &[Chunk]) -> Bytes {
     let half = chunks.iter().map(|chunk| chunk.bytes).sum::<u64>() / 2;
     let mut sum = 0;
-    let covers = |chunk: &&Chunk| {
+    let passes_midpoint = |chunk: &&Chunk| {
         sum += chunk.bytes;
         half < sum
     };
-    chunks.iter().find(covers).map(|chunk| chunk.last.clone()).unwrap_or_default()
+    chunks.iter().find(passes_midpoint).map(|chunk| chunk.last.clone()).unwrap_or_default()
 }
 
 /// Resolves the estimated middle key `guess` to a nearby key that exists in the iterator's range.
@@ -46,7 +46,7 @@ pub(crate) fn middle_of(chunks: &[Chunk]) -> Bytes {
 ///
 /// `guess` can be any key. For example, it may be a deleted key past the last live key, or it may
 /// sort at or before the first key.
-pub(crate) fn settle(iter: &mut dyn Iter, guess: &[u8]) -> Result<Option<Bytes>> {
+pub(crate) fn resolve_guess(iter: &mut dyn Iter, guess: &[u8]) -> Result<Option<Bytes>> {
     if !iter.seek_to_first()? {
         return Ok(None);
     }
@@ -84,19 +84,19 @@ mod tests {
     #[test]
     fn guess_resolves_to_existing_key() {
         let engine = MemoryEngine::new();
-        let settled = |guess: &str| {
+        let resolve = |guess: &str| {
             let mut iter =
                 engine.snapshot().unwrap().iter(ColumnFamily::Default, &KeyRange::all()).unwrap();
-            settle(&mut *iter, guess.as_bytes()).unwrap()
+            resolve_guess(&mut *iter, guess.as_bytes()).unwrap()
         };
         let put = |key: &'static str| {
             let mut batch = WriteBatch::new();
             batch.put(ColumnFamily::Default, key, "");
             engine.write(batch).unwrap();
         };
-        assert_eq!(settled("m"), None);
+        assert_eq!(resolve("m"), None);
         put("b");
-        assert_eq!((settled(""), settled("b"), settled("m")), (None, None, None));
+        assert_eq!((resolve(""), resolve("b"), resolve("m")), (None, None, None));
         put("d");
         put("f");
         let expected = [
@@ -110,7 +110,7 @@ mod tests {
             ("m", "f"),
         ];
         for (guess, key) in expected {
-            assert_eq!(settled(guess).unwrap(), key, "{guess}");
+            assert_eq!(resolve(guess).unwrap(), key, "{guess}");
         }
     }
 }

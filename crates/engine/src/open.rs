@@ -77,7 +77,7 @@ pub struct Options {
     pub memtables_bytes: u64,
     /// The target size of the SSTs that a compaction writes. A compaction holds its current output
     /// SST in memory. Only fjall uses this option, and only when it creates the database.
-    pub table_bytes: u64,
+    pub sst_bytes: u64,
     /// The number of bytes to buffer in memory before writing them to the on-disk engine, or 0 to
     /// disable the write buffer. The buffer may use up to twice this much memory.
     ///
@@ -92,7 +92,7 @@ pub struct Options {
     pub compression: bool,
     /// The rate limit for flush and compaction I/O in bytes per second, or 0 for no limit.
     /// Unthrottled background I/O slows down concurrent fsyncs. Only RocksDB enforces this limit.
-    pub table_bytes_per_second: u64,
+    pub sst_bytes_per_second: u64,
 }
 
 impl Default for Options {
@@ -102,11 +102,11 @@ impl Default for Options {
             row_cache_bytes: 64 << 20,
             memtable_bytes: 32 << 20,
             memtables_bytes: 256 << 20,
-            table_bytes: 64 << 20,
+            sst_bytes: 64 << 20,
             write_buffer_bytes: 0,
             worker_threads: 2,
             compression: false,
-            table_bytes_per_second: 64 << 20,
+            sst_bytes_per_second: 64 << 20,
         }
     }
 }

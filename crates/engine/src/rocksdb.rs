@@ -76,10 +76,10 @@ const FAIRNESS: i32 = 10;
 pub struct RocksEngine {
     core: Arc<Core>,
     /// Serializes writers, because a snapshot can only be published while no batch is in flight.
-    writing: Mutex<()>,
+    write_lock: Mutex<()>,
     published: ArcSwap<View>,
     /// The file number of the next SST that a bulk load stages.
-    loaded: AtomicU64,
+    next_staged_number: AtomicU64,
     batches: AtomicU64,
     batch_bytes: AtomicU64,
     syncs: AtomicU64,
@@ -91,7 +91,7 @@ struct Core {
     path: PathBuf,
     database: DB,
     /// The options for the SSTs that a bulk load creates.
-    tables: RocksOptions,
+    sst_options: RocksOptions,
     cache: Cache,
     space_limit: SpaceLimit,
     poison: Arc<Poison>,
@@ -124,16 +124,16 @@ impl RocksEngine {
         Ok(RocksEngine {
             published: ArcSwap::from_pointee(View::new(core.clone())),
             core,
-            writing: Mutex::default(),
-            loaded: AtomicU64::new(0),
+            write_lock: Mutex::default(),
+            next_staged_number: AtomicU64::new(0),
             batches: AtomicU64::new(0),
             batch_bytes: AtomicU64::new(0),
             syncs: AtomicU64::new(0),
         })
     }
 
-    fn writing(&self) -> MutexGuard<'_, ()> {
-        self.writing.lock().expect("write lock poisoned")
+    fn write_lock(&self) -> MutexGuard<'_, ()> {
+        self.write_lock.lock().expect("write lock poisoned")
     }
 
     /// Writes `pairs` to SST files in the staging directory and returns their paths.
@@ -143,9 +143,9 @@ impl RocksEngine {
         let mut paths = Vec::new();
         let mut pairs = pairs.peekable();
         while pairs.peek().is_some() {
-            let number = self.loaded.fetch_add(1, Ordering::Relaxed);
+            let number = self.next_staged_number.fetch_add(1, Ordering::Relaxed);
             let path = core.path.join(STAGING_DIR).join(format!("{number}.sst"));
-            let mut table = SstFileWriter::create(&core.tables);
+            let mut table = SstFileWriter::create(&core.sst_options);
             table.open(&path).map_err(failed)?;
             while table.file_size() < STAGED_SST_BYTES
                 && let Some((key, value)) = pairs.next()
@@ -171,7 +171,7 @@ impl Engine for RocksEngine {
     }
 
     fn write(&self, batch: WriteBatch) -> Result<()> {
-        let _guard = self.writing();
+        let _guard = self.write_lock();
         let core = &*self.core;
         core.poison.check()?;
         batch.check()?;
@@ -181,8 +181,8 @@ impl Engine for RocksEngine {
         let mut out = RocksBatch::default();
         for op in batch.ops() {
             match op {
-                Op::Put(family, key, value) => out.put_cf(core.family(*family), key, value),
-                Op::Delete(family, key) => out.delete_cf(core.family(*family), key),
+                Op::Put(cf, key, value) => out.put_cf(core.cf_handle(*cf), key, value),
+                Op::Delete(cf, key) => out.delete_cf(core.cf_handle(*cf), key),
             }
         }
         core.database.write(&out).map_err(|error| core.fail("WAL write", error))?;
@@ -200,19 +200,19 @@ impl Engine for RocksEngine {
         Ok(())
     }
 
-    fn load(&self, family: ColumnFamily, pairs: &mut Pairs<'_>) -> Result<()> {
-        if load::write(self, family, pairs, load::TABLE_BYTES_MIN)? {
+    fn load(&self, cf: ColumnFamily, pairs: &mut Pairs<'_>) -> Result<()> {
+        if load::write(self, cf, pairs, load::INGEST_THRESHOLD_BYTES)? {
             return Ok(());
         }
         let core = &*self.core;
-        let tables = self.write_ssts(pairs)?;
-        let _guard = self.writing();
+        let sst_paths = self.write_ssts(pairs)?;
+        let _guard = self.write_lock();
         // Ingested SSTs are durable immediately, so earlier writes must be made durable first.
         self.sync()?;
         let mut options = IngestExternalFileOptions::default();
         options.set_move_files(true);
         core.database
-            .ingest_external_file_cf_opts(core.family(family), &options, tables)
+            .ingest_external_file_cf_opts(core.cf_handle(cf), &options, sst_paths)
             .map_err(|error| core.fail("SST ingestion", error))?;
         self.publish();
         Ok(())
@@ -221,9 +221,9 @@ impl Engine for RocksEngine {
     fn flush(&self) -> Result<()> {
         let core = &*self.core;
         core.poison.check()?;
-        let families = ColumnFamily::ALL.map(|family| core.family(family));
+        let cfs = ColumnFamily::ALL.map(|cf| core.cf_handle(cf));
         core.database
-            .flush_cfs_opt(&families.each_ref(), &FlushOptions::default())
+            .flush_cfs_opt(&cfs.each_ref(), &FlushOptions::default())
             .map_err(|error| core.fail("memtable flush", error))
     }
 
@@ -233,31 +233,31 @@ impl Engine for RocksEngine {
         let mut options = CompactOptions::default();
         // Let automatic compactions run concurrently, so that writes do not stall.
         options.set_exclusive_manual_compaction(false);
-        for family in ColumnFamily::ALL {
-            let bytes = core.int_property(family, properties::LIVE_SST_FILES_SIZE);
+        for cf in ColumnFamily::ALL {
+            let bytes = core.int_property(cf, properties::LIVE_SST_FILES_SIZE);
             compaction::check_disk_space(&core.path, bytes)?;
             let (start, end) = (None::<&[u8]>, None::<&[u8]>);
-            core.database.compact_range_cf_opt(core.family(family), start, end, &options);
+            core.database.compact_range_cf_opt(core.cf_handle(cf), start, end, &options);
         }
         // `compact_range_cf_opt` does not return errors. If the compaction failed, the event
         // listener has poisoned the engine.
         core.poison.check()
     }
 
-    fn approximate_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
+    fn approximate_size(&self, cf: ColumnFamily, range: &KeyRange) -> Result<u64> {
         self.core.poison.check()?;
-        size::bytes(&self.core, family, range)
+        size::bytes(&self.core, cf, range)
     }
 
-    fn middle_key(&self, family: ColumnFamily, range: &KeyRange) -> Result<Option<Bytes>> {
+    fn middle_key(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Option<Bytes>> {
         self.core.poison.check()?;
-        size::middle_key(&self.published.load(), family, range)
+        size::middle_key(&self.published.load(), cf, range)
     }
 
     fn headroom(&self) -> u64 {
         let core = &*self.core;
-        let largest = ColumnFamily::ALL.map(|family| compaction::largest(&core.levels(family)));
-        largest.into_iter().max().unwrap_or(0) + core.sum(properties::SIZE_ALL_MEM_TABLES)
+        let largest = ColumnFamily::ALL.map(|cf| compaction::largest(&core.levels(cf)));
+        largest.into_iter().max().unwrap_or(0) + core.sum_property(properties::SIZE_ALL_MEM_TABLES)
     }
 
     fn reclaim_space(&self) {
@@ -271,9 +271,9 @@ impl Engine for RocksEngine {
             batches: self.batches.load(Ordering::Relaxed),
             batch_bytes: self.batch_bytes.load(Ordering::Relaxed),
             syncs: self.syncs.load(Ordering::Relaxed),
-            disk_bytes: core.sum(properties::TOTAL_SST_FILES_SIZE) + wal_bytes,
+            disk_bytes: core.sum_property(properties::TOTAL_SST_FILES_SIZE) + wal_bytes,
             wal_bytes,
-            memory_bytes: core.sum(properties::SIZE_ALL_MEM_TABLES),
+            memory_bytes: core.sum_property(properties::SIZE_ALL_MEM_TABLES),
             cache_bytes: core.cache.get_usage() as u64,
             ..Statistics::default()
         }
@@ -304,24 +304,24 @@ impl View {
 }
 
 impl Snapshot for View {
-    fn get(&self, family: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
+    fn get(&self, cf: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
         let ViewInner { options, core, .. } = &*self.0;
         core.poison.check()?;
         let found = core
             .database
-            .get_pinned_cf_opt(core.family(family), key, options)
+            .get_pinned_cf_opt(core.cf_handle(cf), key, options)
             .map_err(|error| core.fail("point read", error))?;
         Ok(found.as_deref().map(Bytes::copy_from_slice))
     }
 
-    fn iter(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
+    fn iter(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
         self.0.core.poison.check()?;
-        Ok(Box::new(RocksIter::new(self, family, range)))
+        Ok(Box::new(RocksIter::new(self, cf, range)))
     }
 
-    fn scan(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
+    fn scan(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
         self.0.core.poison.check()?;
-        Ok(Box::new(RocksIter::scan(self, family, range)))
+        Ok(Box::new(RocksIter::scan(self, cf, range)))
     }
 }
 
@@ -350,7 +350,7 @@ impl EventListener for Listener {
 
     fn on_background_error(&self, _reason: DBBackgroundErrorReason, status: MutableStatus) {
         if let Err(error) = status.result() {
-            self.poison.set(translate("background work", &self.path, error));
+            self.poison.set(convert_error("background work", &self.path, error));
         }
     }
 }
@@ -363,52 +363,51 @@ impl Core {
         let cache =
             Cache::new_lru_cache(usize::try_from(options.cache_bytes).unwrap_or(usize::MAX));
         let mut database = database_options(options);
-        database.set_sst_file_manager(&space_limit.tables);
+        database.set_sst_file_manager(&space_limit.sst_manager);
         database.add_event_listener(Listener {
             path: dir.to_owned(),
             space_limit: space_limit.clone(),
             poison: poison.clone(),
         });
-        let families = ColumnFamily::ALL.map(|family| {
-            ColumnFamilyDescriptor::new(family.name(), family_options(options, &cache))
-        });
-        let loading = dir.join(STAGING_DIR);
+        let cfs = ColumnFamily::ALL
+            .map(|cf| ColumnFamilyDescriptor::new(cf.name(), cf_options(options, &cache)));
+        let staging_dir = dir.join(STAGING_DIR);
         // Remove any staged SSTs that a crash left behind before they were ingested.
-        let emptied = match fs::remove_dir_all(&loading) {
+        let emptied = match fs::remove_dir_all(&staging_dir) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
-            _ => fs::create_dir_all(&loading),
+            _ => fs::create_dir_all(&staging_dir),
         };
         emptied.map_err(|source| Error::Io {
             operation: "staging directory creation",
             path: dir.to_owned(),
             source: Arc::new(source),
         })?;
-        let database = DB::open_cf_descriptors(&database, dir, families)
-            .map_err(|error| translate("engine open", dir, &error))?;
-        let mut tables = family_options(options, &cache);
-        enable_incremental_sync(&mut tables);
+        let database = DB::open_cf_descriptors(&database, dir, cfs)
+            .map_err(|error| convert_error("engine open", dir, &error))?;
+        let mut sst_options = cf_options(options, &cache);
+        enable_incremental_sync(&mut sst_options);
         space_limit.update();
-        Ok(Core { path: dir.to_owned(), database, tables, cache, space_limit, poison })
+        Ok(Core { path: dir.to_owned(), database, sst_options, cache, space_limit, poison })
     }
 
-    fn family(&self, family: ColumnFamily) -> &RocksColumnFamily {
-        self.database.cf_handle(family.name()).expect("all column families must be open")
+    fn cf_handle(&self, cf: ColumnFamily) -> &RocksColumnFamily {
+        self.database.cf_handle(cf.name()).expect("all column families must be open")
     }
 
     /// Returns an integer property of a column family, or 0 if it is unavailable.
-    fn int_property(&self, family: ColumnFamily, property: &PropName) -> u64 {
-        let found = self.database.property_int_value_cf(self.family(family), property);
+    fn int_property(&self, cf: ColumnFamily, property: &PropName) -> u64 {
+        let found = self.database.property_int_value_cf(self.cf_handle(cf), property);
         found.ok().flatten().unwrap_or(0)
     }
 
     /// Returns the sum of an integer property over all column families.
-    fn sum(&self, property: &PropName) -> u64 {
-        ColumnFamily::ALL.into_iter().map(|family| self.int_property(family, property)).sum()
+    fn sum_property(&self, property: &PropName) -> u64 {
+        ColumnFamily::ALL.into_iter().map(|cf| self.int_property(cf, property)).sum()
     }
 
     /// Returns the approximate size of each level of a column family.
-    fn levels(&self, family: ColumnFamily) -> Vec<u64> {
-        let found = self.database.property_value_cf(self.family(family), properties::LEVELSTATS);
+    fn levels(&self, cf: ColumnFamily) -> Vec<u64> {
+        let found = self.database.property_value_cf(self.cf_handle(cf), properties::LEVELSTATS);
         let text = found.ok().flatten().unwrap_or_default();
         // The output has two header lines, then one line per level with the level number, file
         // count and size in MiB.
@@ -418,7 +417,7 @@ impl Core {
 
     /// Poisons the engine with `error` and returns the error to report to the caller.
     fn fail(&self, operation: &'static str, error: ::rust_rocksdb::Error) -> Error {
-        self.poison.set(translate(operation, &self.path, &error))
+        self.poison.set(convert_error(operation, &self.path, &error))
     }
 }
 
@@ -433,8 +432,8 @@ fn database_options(options: &Options) -> RocksOptions {
     out.set_max_total_wal_size(WAL_BYTES_MAX);
     out.set_max_open_files(OPEN_FILES_MAX);
     enable_incremental_sync(&mut out);
-    if 0 < options.table_bytes_per_second {
-        let rate = i64::try_from(options.table_bytes_per_second).unwrap_or(i64::MAX);
+    if 0 < options.sst_bytes_per_second {
+        let rate = i64::try_from(options.sst_bytes_per_second).unwrap_or(i64::MAX);
         // Do not use RocksDB's auto-tuned rate limiter. After a long idle period, it allows only a
         // twentieth of the configured rate.
         out.set_ratelimiter(rate, REFILL_MICROS, FAIRNESS);
@@ -459,7 +458,7 @@ fn enable_incremental_sync(out: &mut RocksOptions) {
     out.set_strict_bytes_per_sync(true);
 }
 
-fn family_options(options: &Options, cache: &Cache) -> RocksOptions {
+fn cf_options(options: &Options, cache: &Cache) -> RocksOptions {
     let mut table = BlockBasedOptions::default();
     table.set_block_cache(cache);
     table.set_bloom_filter(10.0, false);
@@ -493,12 +492,12 @@ fn wal_bytes(dir: &Path) -> u64 {
         .flatten()
         .filter(|file| Path::new(&file.file_name()).extension().is_some_and(|name| name == "log"))
         .filter_map(|file| file.metadata().ok())
-        .map(|found| found.len())
+        .map(|metadata| metadata.len())
         .sum()
 }
 
 /// Converts a RocksDB error into an engine error. RocksDB only reports the details as text.
-fn translate(operation: &'static str, dir: &Path, error: &::rust_rocksdb::Error) -> Error {
+fn convert_error(operation: &'static str, dir: &Path, error: &::rust_rocksdb::Error) -> Error {
     let path = dir.to_owned();
     let text = error.to_string();
     match error.kind() {
@@ -536,21 +535,22 @@ mod tests {
     #[test]
     fn compaction_waits_for_space_without_blocking_writes() {
         let dir = tempfile::tempdir().unwrap();
-        let flushed = |engine: &RocksEngine| {
+        let l0_files = |engine: &RocksEngine| {
             let (core, name) = (&engine.core, properties::num_files_at_level(0));
-            let found = core.database.property_value_cf(core.family(ColumnFamily::Default), &name);
+            let found =
+                core.database.property_value_cf(core.cf_handle(ColumnFamily::Default), &name);
             found.unwrap().unwrap().parse::<u8>().unwrap()
         };
         let engine = open(dir.path());
         engine.core.space_limit.set_reserve(1 << 60);
         for number in 0..8 {
             flush(&engine, vec![number; 1000]);
-            assert_eq!(flushed(&engine), number + 1, "no compaction should have run");
+            assert_eq!(l0_files(&engine), number + 1, "no compaction should have run");
         }
         drop(engine);
         // Reopening restores the default reserve, so the compaction can run.
         let engine = open(dir.path());
-        while flushed(&engine) == 8 {
+        while l0_files(&engine) == 8 {
             std::thread::yield_now();
         }
         let found = engine.snapshot().unwrap().get(ColumnFamily::Default, b"k").unwrap().unwrap();

@@ -75,7 +75,7 @@ struct Set {
     /// The CLOCK hand, from which the next eviction scan resumes.
     hand: usize,
     /// The sequence number of the last batch that wrote a key in this set.
-    written: u64,
+    last_write: u64,
 }
 
 /// The cached value of a key, or the fact that the key does not exist.
@@ -89,7 +89,7 @@ struct Row {
     key_len: u16,
     /// The length of the referenced value at the end of `data`, or `None` if that value is not
     /// cached.
-    referred_len: Option<u16>,
+    referenced_len: Option<u16>,
     exists: bool,
     used: bool,
 }
@@ -103,14 +103,9 @@ impl RowCache {
 
     /// Looks up `key` as of snapshot `number`. Returns `None` on a cache miss, and `Some(None)` if
     /// the key is known not to exist.
-    pub(crate) fn get(
-        &self,
-        family: ColumnFamily,
-        key: &[u8],
-        number: u64,
-    ) -> Option<Option<Bytes>> {
-        match family {
-            ColumnFamily::Default | ColumnFamily::Lock => self.read(family, key, number),
+    pub(crate) fn get(&self, cf: ColumnFamily, key: &[u8], number: u64) -> Option<Option<Bytes>> {
+        match cf {
+            ColumnFamily::Default | ColumnFamily::Lock => self.read(cf, key, number),
             ColumnFamily::Write | ColumnFamily::Meta => None,
         }
     }
@@ -118,9 +113,9 @@ impl RowCache {
     /// Prefetches the rows of `keys` into the CPU cache. A lookup incurs three dependent cache
     /// misses: one for the set, one for the row and one for the row's data. This method prefetches
     /// all sets first, then all rows, then all data, so that the misses of different keys overlap.
-    pub(crate) fn prefetch(&self, family: ColumnFamily, keys: &[Cow<'_, [u8]>]) {
+    pub(crate) fn prefetch(&self, cf: ColumnFamily, keys: &[Cow<'_, [u8]>]) {
         let mut slots = Vec::with_capacity(keys.len());
-        slots.extend(keys.iter().filter_map(|key| self.locate(family, key)));
+        slots.extend(keys.iter().filter_map(|key| self.locate(cf, key)));
         slots.iter().for_each(|(slot, _)| prefetch::<AlignedSet>(slot));
         let each_row = |load: fn(&Row)| {
             for (slot, tag) in &slots {
@@ -133,10 +128,10 @@ impl RowCache {
     }
 
     /// Caches the result of reading `key` from snapshot `number` of the engine.
-    pub(crate) fn fill(&self, family: ColumnFamily, key: &[u8], number: u64, value: Option<&[u8]>) {
-        match family {
+    pub(crate) fn fill(&self, cf: ColumnFamily, key: &[u8], number: u64, value: Option<&[u8]>) {
+        match cf {
             ColumnFamily::Default | ColumnFamily::Lock => {
-                self.insert(family, key, number, value.map(|value| [&[][..], value]));
+                self.insert(cf, key, number, value.map(|value| [&[][..], value]));
             }
             ColumnFamily::Write | ColumnFamily::Meta => {}
         }
@@ -171,8 +166,8 @@ impl RowCache {
         number: u64,
         find: impl FnOnce() -> Result<Option<(u64, Bytes)>>,
     ) -> Result<Option<(u64, Bytes)>> {
-        if let Some(known) = self.newest(key, number) {
-            return Ok(known);
+        if let Some(cached) = self.newest(key, number) {
+            return Ok(cached);
         }
         let found = find()?;
         self.fill_newest(key, number, found.as_ref());
@@ -193,62 +188,56 @@ impl RowCache {
         if let Some((mut set, tag)) = self.set(ColumnFamily::Write, key)
             && let Some(row) = set.row(tag, ColumnFamily::Write, key, number)
             && row.value().starts_with(&version)
-            && let Some(referred) = row.referred()
+            && let Some(referenced) = row.referenced()
         {
-            return Ok(Some(Bytes::copy_from_slice(referred)));
+            return Ok(Some(Bytes::copy_from_slice(referenced)));
         }
         let found = find()?;
-        if let Some(referred) = &found
+        if let Some(referenced) = &found
             && let Some((mut set, tag)) = self.set(ColumnFamily::Write, key)
             && let Some(row) = set.row(tag, ColumnFamily::Write, key, number)
             && row.value().starts_with(&version)
-            && let row @ Some(_) = row.with_referred(referred)
+            && let row @ Some(_) = row.with_referenced(referenced)
         {
             set.put(tag, ColumnFamily::Write, key, row);
         }
         Ok(found)
     }
 
-    fn read(&self, family: ColumnFamily, key: &[u8], number: u64) -> Option<Option<Bytes>> {
-        let (mut set, tag) = self.set(family, key)?;
-        let row = set.row(tag, family, key, number)?;
+    fn read(&self, cf: ColumnFamily, key: &[u8], number: u64) -> Option<Option<Bytes>> {
+        let (mut set, tag) = self.set(cf, key)?;
+        let row = set.row(tag, cf, key, number)?;
         Some(row.exists.then(|| Bytes::copy_from_slice(row.value())))
     }
 
-    fn insert(&self, family: ColumnFamily, key: &[u8], number: u64, value: Option<[&[u8]; 2]>) {
-        let Some((mut set, tag)) = self.set(family, key) else { return };
-        if set.written <= number {
-            set.put(tag, family, key, Row::new(family, key, number, value));
+    fn insert(&self, cf: ColumnFamily, key: &[u8], number: u64, value: Option<[&[u8]; 2]>) {
+        let Some((mut set, tag)) = self.set(cf, key) else { return };
+        if set.last_write <= number {
+            set.put(tag, cf, key, Row::new(cf, key, number, value));
         }
     }
 
     /// Updates the cache for a write of `key` in batch `number`. A `value` of `None` is a delete.
     /// Must be called before snapshot `number` is published.
-    pub(crate) fn write(
-        &self,
-        family: ColumnFamily,
-        key: &[u8],
-        number: u64,
-        value: Option<&[u8]>,
-    ) {
-        let (key, version) = match (family, key.split_last_chunk::<VERSION_BYTES>()) {
+    pub(crate) fn write(&self, cf: ColumnFamily, key: &[u8], number: u64, value: Option<&[u8]>) {
+        let (key, version) = match (cf, key.split_last_chunk::<VERSION_BYTES>()) {
             (ColumnFamily::Write, None) | (ColumnFamily::Meta, _) => return,
             (ColumnFamily::Write, Some((key, version))) => (key, &version[..]),
             _ => (key, &[][..]),
         };
-        let Some((mut set, tag)) = self.set(family, key) else { return };
-        set.written = number;
+        let Some((mut set, tag)) = self.set(cf, key) else { return };
+        set.last_write = number;
         // Only update rows that are already cached, so that a bulk write does not evict rows that
         // are being read.
-        let Some(i) = set.find(tag, family, key) else { return };
+        let Some(i) = set.find(tag, cf, key) else { return };
         let row = &set.rows[i];
         let newest = row.exists.then(|| &row.value()[..version.len()]);
-        let updated = |value| Row::new(family, key, number, value);
+        let updated = |value| Row::new(cf, key, number, value);
         match (newest.map_or(Ordering::Less, |newest| version.cmp(newest)), value) {
             // The write is to an older version than the cached one.
             (Ordering::Greater, _) => {}
-            (_, Some(value)) => set.put(tag, family, key, updated(Some([version, value]))),
-            (_, None) if family != ColumnFamily::Write => set.put(tag, family, key, updated(None)),
+            (_, Some(value)) => set.put(tag, cf, key, updated(Some([version, value]))),
+            (_, None) if cf != ColumnFamily::Write => set.put(tag, cf, key, updated(None)),
             // The newest version was deleted. The cache does not know which version is now the
             // newest, so evict the row.
             (Ordering::Equal, None) => set.remove(i),
@@ -262,7 +251,7 @@ impl RowCache {
     #[cfg(any(feature = "fjall", feature = "rocksdb"))]
     pub(crate) fn clear(&self, number: u64) {
         for set in &self.sets {
-            *lock(set) = Set { written: number, ..Set::default() };
+            *lock(set) = Set { last_write: number, ..Set::default() };
         }
     }
 
@@ -271,18 +260,18 @@ impl RowCache {
         self.sets.iter().map(|set| lock(set).bytes as u64).sum()
     }
 
-    fn set(&self, family: ColumnFamily, key: &[u8]) -> Option<(MutexGuard<'_, Set>, u16)> {
-        self.locate(family, key).map(|(slot, tag)| (lock(slot), tag))
+    fn set(&self, cf: ColumnFamily, key: &[u8]) -> Option<(MutexGuard<'_, Set>, u16)> {
+        self.locate(cf, key).map(|(slot, tag)| (lock(slot), tag))
     }
 
     /// Returns the set and the tag for a key, or `None` if the cache is disabled.
-    fn locate(&self, family: ColumnFamily, key: &[u8]) -> Option<(&AlignedSet, u16)> {
+    fn locate(&self, cf: ColumnFamily, key: &[u8]) -> Option<(&AlignedSet, u16)> {
         if self.sets.is_empty() {
             return None;
         }
         // The hash does not need to resist collision attacks, because colliding keys only evict
         // each other.
-        let hash = xxh3_64_with_seed(key, family as u64);
+        let hash = xxh3_64_with_seed(key, cf as u64);
         let slot = ((u128::from(hash) * self.sets.len() as u128) >> 64) as usize;
         Some((&self.sets[slot], hash as u16))
     }
@@ -316,14 +305,14 @@ impl Set {
         tags.filter(move |(_, found)| **found == tag).map(|(i, _)| i)
     }
 
-    fn find(&self, tag: u16, family: ColumnFamily, key: &[u8]) -> Option<usize> {
-        self.tagged(tag).find(|&i| self.rows[i].matches(family, key))
+    fn find(&self, tag: u16, cf: ColumnFamily, key: &[u8]) -> Option<usize> {
+        self.tagged(tag).find(|&i| self.rows[i].matches(cf, key))
     }
 
     /// Returns the row for `key` and marks it as used, provided that the row is valid for snapshot
     /// `number`.
-    fn row(&mut self, tag: u16, family: ColumnFamily, key: &[u8], number: u64) -> Option<&Row> {
-        let i = self.find(tag, family, key)?;
+    fn row(&mut self, tag: u16, cf: ColumnFamily, key: &[u8], number: u64) -> Option<&Row> {
+        let i = self.find(tag, cf, key)?;
         let row = &mut self.rows[i];
         if number < row.since {
             return None;
@@ -334,8 +323,8 @@ impl Set {
 
     /// Replaces the row for `key`, evicting other rows if necessary. If `row` is `None`, only
     /// removes the old row.
-    fn put(&mut self, tag: u16, family: ColumnFamily, key: &[u8], row: Option<Row>) {
-        if let Some(i) = self.find(tag, family, key) {
+    fn put(&mut self, tag: u16, cf: ColumnFamily, key: &[u8], row: Option<Row>) {
+        if let Some(i) = self.find(tag, cf, key) {
             self.remove(i);
         }
         let Some(row) = row else { return };
@@ -367,20 +356,20 @@ impl Set {
 impl Row {
     /// Creates a row, or returns `None` if it would be too large to cache. `value` has two parts:
     /// the version, which may be empty, and the payload.
-    fn new(family: ColumnFamily, key: &[u8], since: u64, value: Option<[&[u8]; 2]>) -> Option<Row> {
+    fn new(cf: ColumnFamily, key: &[u8], since: u64, value: Option<[&[u8]; 2]>) -> Option<Row> {
         let [version, rest] = value.unwrap_or_default();
-        let data = joined([&[family as u8], key, version, rest])?;
+        let data = concat_row([&[cf as u8], key, version, rest])?;
         let (key_len, exists) = (key.len() as u16, value.is_some());
-        Some(Row { data, since, key_len, referred_len: None, exists, used: false })
+        Some(Row { data, since, key_len, referenced_len: None, exists, used: false })
     }
 
     /// Returns a copy of the row with the referenced value appended, or `None` if the copy would be
     /// too large to cache.
-    fn with_referred(&self, referred: &[u8]) -> Option<Row> {
-        let known = self.data.len() - self.referred_len();
-        let data = joined([&self.data[..known], referred])?;
-        let referred_len = Some(referred.len() as u16);
-        Some(Row { data, referred_len, used: true, ..*self })
+    fn with_referenced(&self, referenced: &[u8]) -> Option<Row> {
+        let prefix_len = self.data.len() - self.referenced_len();
+        let data = concat_row([&self.data[..prefix_len], referenced])?;
+        let referenced_len = Some(referenced.len() as u16);
+        Some(Row { data, referenced_len, used: true, ..*self })
     }
 
     fn key(&self) -> &[u8] {
@@ -388,19 +377,19 @@ impl Row {
     }
 
     fn value(&self) -> &[u8] {
-        &self.data[1 + usize::from(self.key_len)..self.data.len() - self.referred_len()]
+        &self.data[1 + usize::from(self.key_len)..self.data.len() - self.referenced_len()]
     }
 
-    fn referred(&self) -> Option<&[u8]> {
-        Some(&self.data[self.data.len() - usize::from(self.referred_len?)..])
+    fn referenced(&self) -> Option<&[u8]> {
+        Some(&self.data[self.data.len() - usize::from(self.referenced_len?)..])
     }
 
-    fn referred_len(&self) -> usize {
-        self.referred_len.map_or(0, usize::from)
+    fn referenced_len(&self) -> usize {
+        self.referenced_len.map_or(0, usize::from)
     }
 
-    fn matches(&self, family: ColumnFamily, key: &[u8]) -> bool {
-        self.data[0] == family as u8 && self.key() == key
+    fn matches(&self, cf: ColumnFamily, key: &[u8]) -> bool {
+        self.data[0] == cf as u8 && self.key() == key
     }
 
     fn bytes(&self) -> usize {
@@ -409,7 +398,7 @@ impl Row {
 }
 
 /// Concatenates `parts` into a row's data. Returns `None` if the row would be too large to cache.
-fn joined<const N: usize>(parts: [&[u8]; N]) -> Option<Box<[u8]>> {
+fn concat_row<const N: usize>(parts: [&[u8]; N]) -> Option<Box<[u8]>> {
     let bytes: usize = parts.iter().map(|part| part.len()).sum();
     (bytes + ROW_OVERHEAD <= ROW_BYTES_MAX).then(|| parts.concat().into_boxed_slice())
 }
@@ -422,7 +411,7 @@ mod tests {
 
     use super::*;
 
-    const F: ColumnFamily = ColumnFamily::Default;
+    const CF: ColumnFamily = ColumnFamily::Default;
 
     /// The write history of each key, as pairs of batch number and resulting value.
     type History = BTreeMap<u8, Vec<(u64, Option<Vec<u8>>)>>;
@@ -434,37 +423,37 @@ mod tests {
     #[test]
     fn row_is_valid_from_its_snapshot_onward() {
         let cache = RowCache::new(1 << 20);
-        assert_eq!(cache.get(F, b"k", 5), None);
-        cache.fill(F, b"k", 5, Some(b"v"));
-        cache.fill(F, b"gone", 5, None);
-        assert_eq!((cache.get(F, b"k", 5), cache.get(F, b"k", 9)), (some("v"), some("v")));
-        assert_eq!(cache.get(F, b"gone", 5), Some(None));
-        assert_eq!(cache.get(F, b"k", 4), None, "a row must not be visible to older snapshots");
+        assert_eq!(cache.get(CF, b"k", 5), None);
+        cache.fill(CF, b"k", 5, Some(b"v"));
+        cache.fill(CF, b"gone", 5, None);
+        assert_eq!((cache.get(CF, b"k", 5), cache.get(CF, b"k", 9)), (some("v"), some("v")));
+        assert_eq!(cache.get(CF, b"gone", 5), Some(None));
+        assert_eq!(cache.get(CF, b"k", 4), None, "a row must not be visible to older snapshots");
         assert_eq!(cache.get(ColumnFamily::Lock, b"k", 5), None);
-        cache.write(F, b"k", 10, Some(b"w"));
-        assert_eq!((cache.get(F, b"k", 9), cache.get(F, b"k", 10)), (None, some("w")));
-        cache.write(F, b"k", 11, None);
-        assert_eq!((cache.get(F, b"k", 10), cache.get(F, b"k", 11)), (None, Some(None)));
+        cache.write(CF, b"k", 10, Some(b"w"));
+        assert_eq!((cache.get(CF, b"k", 9), cache.get(CF, b"k", 10)), (None, some("w")));
+        cache.write(CF, b"k", 11, None);
+        assert_eq!((cache.get(CF, b"k", 10), cache.get(CF, b"k", 11)), (None, Some(None)));
     }
 
     #[test]
     fn prefetch_does_not_change_results() {
-        for (bytes, kept) in [(0, None), (SET_BYTES as u64, some("v"))] {
+        for (bytes, expected) in [(0, None), (SET_BYTES as u64, some("v"))] {
             let cache = RowCache::new(bytes);
-            cache.fill(F, b"k", 1, Some(b"v"));
-            cache.prefetch(F, &["k", "other", "", "k"].map(|key| key.as_bytes().into()));
-            assert_eq!((cache.get(F, b"k", 1), cache.get(F, b"other", 1)), (kept, None));
+            cache.fill(CF, b"k", 1, Some(b"v"));
+            cache.prefetch(CF, &["k", "other", "", "k"].map(|key| key.as_bytes().into()));
+            assert_eq!((cache.get(CF, b"k", 1), cache.get(CF, b"other", 1)), (expected, None));
         }
     }
 
     #[test]
     fn stale_fill_after_write_is_ignored() {
         let cache = RowCache::new(1 << 20);
-        cache.write(F, b"k", 7, Some(b"new"));
-        cache.fill(F, b"k", 6, Some(b"old"));
-        assert_eq!(cache.get(F, b"k", 7), None);
-        cache.fill(F, b"k", 7, Some(b"new"));
-        assert_eq!(cache.get(F, b"k", 7), some("new"));
+        cache.write(CF, b"k", 7, Some(b"new"));
+        cache.fill(CF, b"k", 6, Some(b"old"));
+        assert_eq!(cache.get(CF, b"k", 7), None);
+        cache.fill(CF, b"k", 7, Some(b"new"));
+        assert_eq!(cache.get(CF, b"k", 7), some("new"));
     }
 
     #[test]
@@ -472,16 +461,16 @@ mod tests {
         let cache = RowCache::new(256 << 10);
         let value = [7; 200];
         for i in 0..20_000_u32 {
-            cache.fill(F, &i.to_be_bytes(), 1, Some(&value));
+            cache.fill(CF, &i.to_be_bytes(), 1, Some(&value));
             assert!(
-                i % 16 != 0 || cache.get(F, &0_u32.to_be_bytes(), 1).is_some(),
+                i % 16 != 0 || cache.get(CF, &0_u32.to_be_bytes(), 1).is_some(),
                 "the hot row was evicted at insert {i}"
             );
         }
         assert!((200 << 10) < cache.bytes() && cache.bytes() <= 256 << 10, "{}", cache.bytes());
-        cache.fill(F, b"large", 1, Some(&[0; ROW_BYTES_MAX]));
-        assert_eq!(cache.get(F, b"large", 1), None);
-        RowCache::new(0).fill(F, b"k", 1, None);
+        cache.fill(CF, b"large", 1, Some(&[0; ROW_BYTES_MAX]));
+        assert_eq!(cache.get(CF, b"large", 1), None);
+        RowCache::new(0).fill(CF, b"k", 1, None);
     }
 
     #[test]
@@ -515,7 +504,7 @@ mod tests {
     }
 
     #[test]
-    fn referred_value_is_cached_with_newest_version() {
+    fn referenced_value_is_cached_with_newest_version() {
         let cache = RowCache::new(1 << 20);
         let value_of = |version, number, found: Option<&'static str>| {
             let found = found.map(|found| Ok(Some(Bytes::from(found))));
@@ -566,13 +555,13 @@ mod tests {
                     0..3 => {
                         number += 1;
                         let value = rng.chance(0.8).then(|| vec![key; rng.range(0..1800) as usize]);
-                        cache.write(F, &[key], number, value.as_deref());
+                        cache.write(CF, &[key], number, value.as_deref());
                         history.entry(key).or_default().push((number, value));
                     }
                     3..8 => {
                         let snapshot = number - rng.range(0..=number.min(3));
                         let expected = at(&history, key, snapshot);
-                        match cache.get(F, &[key], snapshot) {
+                        match cache.get(CF, &[key], snapshot) {
                             Some(found) => {
                                 hits += 1;
                                 assert_eq!(
@@ -588,7 +577,7 @@ mod tests {
                         if !pending.is_empty() {
                             let i = rng.range(0..pending.len() as u64) as usize;
                             let (key, snapshot, value) = pending.swap_remove(i);
-                            cache.fill(F, &[key], snapshot, value.as_deref());
+                            cache.fill(CF, &[key], snapshot, value.as_deref());
                         }
                     }
                 }

@@ -31,7 +31,7 @@ const FANOUT: usize = 32;
 
 /// A node with fewer items than this is merged with a sibling, provided that their items fit in one
 /// node.
-const SPARSE: usize = FANOUT / 4;
+const MERGE_THRESHOLD: usize = FANOUT / 4;
 
 /// A value that can be stored in a tree.
 pub(crate) trait Value: Clone {
@@ -174,11 +174,12 @@ impl<V: Value> Tree<V> {
             match &**node {
                 Node::Inner(inner) => {
                     let children = inner.children();
-                    let i = skip(children.iter().map(|child| child.bytes), &mut offset)?;
+                    let i = locate_offset(children.iter().map(|child| child.bytes), &mut offset)?;
                     node = &children[i].node;
                 }
                 Node::Leaf(leaf) => {
-                    let index = skip(leaf.items().iter().map(|entry| entry.bytes()), &mut offset)?;
+                    let index =
+                        locate_offset(leaf.items().iter().map(|entry| entry.bytes()), &mut offset)?;
                     return Some(Position { leaf: node.clone(), index });
                 }
             }
@@ -274,25 +275,25 @@ impl<V: Value> Node<V> {
         if self.len() <= FANOUT {
             return None;
         }
-        let (bound, node) = match self {
+        let (separator, node) = match self {
             Node::Leaf(leaf) => {
                 let right = leaf.split_off(leaf.items().len() / 2);
                 (right.items()[0].key.clone(), Node::Leaf(right))
             }
             Node::Inner(inner) => {
-                let (bound, right) = inner.split();
-                (bound, Node::Inner(right))
+                let (separator, right) = inner.split();
+                (separator, Node::Inner(right))
             }
         };
-        Some(Right { bound, child: Child { bytes: node.bytes(), node: Arc::new(node) } })
+        Some(Right { separator, child: Child { bytes: node.bytes(), node: Arc::new(node) } })
     }
 
     /// Appends the contents of the right sibling. `separator` is the separator key between the two
     /// nodes.
-    fn append(&mut self, bound: Bytes, right: &Node<V>) {
+    fn append(&mut self, separator: Bytes, right: &Node<V>) {
         match (self, right) {
             (Node::Leaf(left), Node::Leaf(right)) => left.extend(right.items()),
-            (Node::Inner(left), Node::Inner(right)) => left.append(bound, right),
+            (Node::Inner(left), Node::Inner(right)) => left.append(separator, right),
             _ => unreachable!("siblings must be on the same level"),
         }
     }
@@ -310,7 +311,7 @@ fn set<V: Value>(entry: &mut Arc<Entry<V>>, value: V) -> i64 {
 
 /// Finds the part that contains byte `offset`, given the sizes of consecutive parts. Returns the
 /// index of that part, and makes `offset` relative to the start of the part.
-fn skip(parts: impl Iterator<Item = u64>, offset: &mut u64) -> Option<usize> {
+fn locate_offset(parts: impl Iterator<Item = u64>, offset: &mut u64) -> Option<usize> {
     for (i, part) in parts.enumerate() {
         if *offset < part {
             return Some(i);
@@ -360,7 +361,9 @@ fn remove<V: Value>(node: &mut Arc<Node<V>>, key: &[u8]) -> u64 {
             child.bytes -= removed;
             match child.node.len() {
                 0 => inner.remove(i),
-                1..SPARSE if 1 < inner.children().len() => merge(inner, i.saturating_sub(1)),
+                1..MERGE_THRESHOLD if 1 < inner.children().len() => {
+                    merge(inner, i.saturating_sub(1))
+                }
                 _ => {}
             }
             removed
@@ -376,7 +379,7 @@ fn merge<V: Value>(inner: &mut Inner<V>, i: usize) {
     }
     let right = inner.remove_right(i);
     let left = inner.child_mut(i);
-    Arc::make_mut(&mut left.node).append(right.bound, &right.child.node);
+    Arc::make_mut(&mut left.node).append(right.separator, &right.child.node);
     left.bytes += right.child.bytes;
 }
 
@@ -386,12 +389,12 @@ fn merge<V: Value>(inner: &mut Inner<V>, i: usize) {
 fn first_from<V: Value>(
     node: &Arc<Node<V>>,
     key: &[u8],
-    before: fn(Ordering) -> bool,
+    should_skip: fn(Ordering) -> bool,
 ) -> Option<Position<V>> {
     match &**node {
         Node::Leaf(leaf) => {
             let index = match leaf.find(key) {
-                Ok(index) => index + usize::from(before(Ordering::Equal)),
+                Ok(index) => index + usize::from(should_skip(Ordering::Equal)),
                 Err(index) => index,
             };
             (index < leaf.items().len()).then(|| Position { leaf: node.clone(), index })
@@ -400,7 +403,7 @@ fn first_from<V: Value>(
         // `key`.
         Node::Inner(inner) => inner.children()[inner.route(key)..]
             .iter()
-            .find_map(|child| first_from(&child.node, key, before)),
+            .find_map(|child| first_from(&child.node, key, should_skip)),
     }
 }
 
@@ -410,12 +413,12 @@ fn first_from<V: Value>(
 fn last_until<V: Value>(
     node: &Arc<Node<V>>,
     key: &[u8],
-    within: fn(Ordering) -> bool,
+    is_match: fn(Ordering) -> bool,
 ) -> Option<Position<V>> {
     match &**node {
         Node::Leaf(leaf) => {
             let index = match leaf.find(key) {
-                Ok(index) => index + usize::from(within(Ordering::Equal)),
+                Ok(index) => index + usize::from(is_match(Ordering::Equal)),
                 Err(index) => index,
             };
             let index = index.checked_sub(1)?;
@@ -424,7 +427,7 @@ fn last_until<V: Value>(
         Node::Inner(inner) => inner.children()[..=inner.route(key)]
             .iter()
             .rev()
-            .find_map(|child| last_until(&child.node, key, within)),
+            .find_map(|child| last_until(&child.node, key, is_match)),
     }
 }
 
@@ -449,12 +452,12 @@ mod tests {
                 node.bytes()
             }
             Node::Inner(inner) => {
-                let (children, bounds) = (inner.children(), inner.bounds());
-                assert_eq!(children.len(), bounds.len() + 1);
+                let (children, separators) = (inner.children(), inner.separators());
+                assert_eq!(children.len(), separators.len() + 1);
                 let mut sum = 0;
                 for (i, child) in children.iter().enumerate() {
-                    let low = if i == 0 { low } else { Some(&bounds[i - 1]) };
-                    let high = bounds.get(i).or(high);
+                    let low = if i == 0 { low } else { Some(&separators[i - 1]) };
+                    let high = separators.get(i).or(high);
                     assert_eq!(child.bytes, check(&child.node, low, high, false));
                     sum += child.bytes;
                 }
@@ -479,9 +482,9 @@ mod tests {
             let mut rng = Rng::new(seed);
             let (mut tree, mut model) = (Tree::<Bytes>::default(), BTreeMap::new());
             let mut copies = Vec::new();
-            let space = [40, 400, 4000][seed as usize % 3];
+            let key_count = [40, 400, 4000][seed as usize % 3];
             for step in 0..3000 {
-                let key = Bytes::from(format!("{:05}", rng.range(0..space)));
+                let key = Bytes::from(format!("{:05}", rng.range(0..key_count)));
                 if rng.chance(if step < 2000 { 0.7 } else { 0.2 }) {
                     let value = Bytes::from(vec![b'v'; rng.range(0..20) as usize]);
                     tree.insert(&key, value.clone());
@@ -498,7 +501,7 @@ mod tests {
             for (tree, model) in &copies {
                 assert_eq!(tree.bytes(), check(&tree.root, None, None, true));
                 assert_eq!(keys(tree), model.keys().cloned().collect::<Vec<_>>());
-                for probe in 0..space {
+                for probe in 0..key_count {
                     let key = format!("{probe:05}").into_bytes();
                     let found = |at: Option<Position<Bytes>>| at.map(|p| p.entry().key.clone());
                     assert_eq!(tree.get(&key), model.get(&key[..]));

@@ -31,13 +31,13 @@ use std::{
 
 use crate::{Error, Result};
 
-const BLOCK: usize = 32 << 10;
+const BLOCK_BYTES: usize = 32 << 10;
 
 /// The size of a record header.
-const HEADER: usize = 7;
+const HEADER_BYTES: usize = 7;
 
 /// The size of a disk sector, the unit of atomic writes.
-const SECTOR: usize = 512;
+const SECTOR_BYTES: usize = 512;
 
 /// The file that names the current manifest. RocksDB treats a directory with this file as an
 /// existing database.
@@ -118,11 +118,11 @@ fn truncate(path: &Path, len: u64) -> io::Result<()> {
 
 fn scan(wal: &Path) -> io::Result<WalState> {
     let mut file = File::open(wal)?;
-    let mut block = Vec::with_capacity(BLOCK);
+    let mut block = Vec::with_capacity(BLOCK_BYTES);
     let (mut start, mut corrupt) = (0, None);
     loop {
         block.clear();
-        (&mut file).take(BLOCK as u64).read_to_end(&mut block)?;
+        (&mut file).take(BLOCK_BYTES as u64).read_to_end(&mut block)?;
         let mut at = 0;
         while let Some((record, end)) = read(&block, at) {
             match (record, corrupt) {
@@ -133,10 +133,10 @@ fn scan(wal: &Path) -> io::Result<WalState> {
             }
             at = end;
         }
-        if block.len() < BLOCK {
+        if block.len() < BLOCK_BYTES {
             return Ok(corrupt.map_or(WalState::Valid, WalState::CorruptTail));
         }
-        start += BLOCK as u64;
+        start += BLOCK_BYTES as u64;
     }
 }
 
@@ -152,18 +152,18 @@ enum Record {
 /// Checks the record at offset `at` of a block, and returns its state and the offset of the next
 /// record. Returns `None` at the end of the block, or if the WAL ends with an incomplete record.
 fn read(block: &[u8], at: usize) -> Option<(Record, usize)> {
-    let header = block.get(at..at + HEADER)?;
+    let header = block.get(at..at + HEADER_BYTES)?;
     let masked = u32::from_le_bytes([header[0], header[1], header[2], header[3]]);
     let length = usize::from(u16::from_le_bytes([header[4], header[5]]));
-    let end = at + HEADER + length;
-    match block.get(at + HEADER - 1..end) {
+    let end = at + HEADER_BYTES + length;
+    match block.get(at + HEADER_BYTES - 1..end) {
         Some(checked) if crc32c::crc32c(checked) == unmasked(masked) => Some((Record::Valid, end)),
         Some(_) if has_hole(block, at, end) => Some((Record::Hole, end)),
         Some(_) => Some((Record::Corrupt, end)),
-        None if block.len() < BLOCK => None,
+        None if block.len() < BLOCK_BYTES => None,
         // The record would overrun the block, so its length field is corrupt or partly unwritten.
-        None if has_hole(block, at, at + HEADER) => Some((Record::Hole, BLOCK)),
-        None => Some((Record::Corrupt, BLOCK)),
+        None if has_hole(block, at, at + HEADER_BYTES) => Some((Record::Hole, BLOCK_BYTES)),
+        None => Some((Record::Corrupt, BLOCK_BYTES)),
     }
 }
 
@@ -173,7 +173,7 @@ fn read(block: &[u8], at: usize) -> Option<(Record, usize)> {
 fn has_hole(block: &[u8], at: usize, end: usize) -> bool {
     let mut from = at;
     while from < end {
-        let to = (from + 1).next_multiple_of(SECTOR).min(block.len());
+        let to = (from + 1).next_multiple_of(SECTOR_BYTES).min(block.len());
         if block[from..to].iter().all(|byte| *byte == 0) {
             return true;
         }
@@ -197,19 +197,19 @@ mod tests {
     fn wal(batches: &[usize]) -> (Vec<u8>, Vec<usize>) {
         let (mut out, mut starts) = (Vec::new(), Vec::new());
         for (number, &bytes) in (1..).zip(batches) {
-            let (mut left, mut is_first) = (bytes, true);
-            while is_first || 0 < left {
-                let available = BLOCK - out.len() % BLOCK;
-                if available < HEADER {
+            let (mut remaining, mut is_first) = (bytes, true);
+            while is_first || 0 < remaining {
+                let available = BLOCK_BYTES - out.len() % BLOCK_BYTES;
+                if available < HEADER_BYTES {
                     out.resize(out.len() + available, 0);
                     continue;
                 }
                 if is_first {
                     starts.push(out.len());
                 }
-                let part = left.min(available - HEADER);
-                left -= part;
-                let kind = match (is_first, left == 0) {
+                let part = remaining.min(available - HEADER_BYTES);
+                remaining -= part;
+                let kind = match (is_first, remaining == 0) {
                     (true, true) => 1,
                     (true, false) => 2,
                     (false, false) => 3,
@@ -253,7 +253,7 @@ mod tests {
             let WalState::Hole(start) = scan_bytes(&holed) else { panic!("page {page}") };
             assert!(start as usize <= page * 4096 + 4095, "page {page}: {start}");
             // Complete batches before the zeroed page must be kept.
-            let torn = starts.iter().rfind(|begin| **begin <= page * 4096).unwrap();
+            let torn = starts.iter().rfind(|batch_start| **batch_start <= page * 4096).unwrap();
             assert!(*torn <= start as usize, "page {page}: {start}");
         }
     }
@@ -289,7 +289,7 @@ mod tests {
     fn corruption_is_rejected_except_at_tail() {
         let (bytes, starts) = wal(&BATCHES);
         // The offset of the last record of the final batch, which spans several blocks.
-        let last = bytes.len() / BLOCK * BLOCK;
+        let last = bytes.len() / BLOCK_BYTES * BLOCK_BYTES;
         let corrupt_at = |batch: usize| WalState::Corrupt(starts[batch] as u64);
         for (at, expected) in [
             (starts[0] + 50, corrupt_at(0)),

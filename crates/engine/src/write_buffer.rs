@@ -48,7 +48,7 @@ use crate::{
     ColumnFamily, Engine, Error, Iter, Op, Options, Pairs, Result, Snapshot, Stalls, Statistics,
     WriteBatch,
     batch::owned,
-    families::Families,
+    cf_trees::CfTrees,
     load,
     row_cache::RowCache,
     tree::{Cursor, Entry, Tree},
@@ -104,7 +104,7 @@ struct Core {
     lock_keys: Mutex<LockKeys>,
     published: ArcSwap<View>,
     /// The sequence number of the last batch.
-    written: AtomicU64,
+    last_written: AtomicU64,
     /// The number of upcoming writes that will publish a snapshot eagerly.
     eager_publishes: AtomicU32,
     batches: AtomicU64,
@@ -115,7 +115,7 @@ struct Core {
 struct Writer {
     newest: Layer,
     /// The changes of the layer that is currently being drained, if any.
-    drained: Option<Families<Change>>,
+    draining: Option<CfTrees<Change>>,
     /// Incremented whenever a drain or bulk load changes the data beneath the newest layer.
     generation: u64,
     /// The size of all writes to the newest layer. The size includes overwritten values, because
@@ -131,7 +131,7 @@ struct Writer {
 impl Writer {
     /// Returns the size of the keys and values not yet written to the backing engine.
     fn buffered_bytes(&self) -> u64 {
-        self.newest.changes.bytes() + self.drained.as_ref().map_or(0, Families::bytes)
+        self.newest.changes.bytes() + self.draining.as_ref().map_or(0, CfTrees::bytes)
     }
 }
 
@@ -151,12 +151,12 @@ impl WriteBuffer {
     ) -> Result<WriteBuffer> {
         let backing = BackingSnapshot::of(&*engine)?;
         let lock_keys = Mutex::new(backing.lock_keys());
-        let newest = Layer { changes: Families::default(), base: backing };
+        let newest = Layer { changes: CfTrees::default(), base: backing };
         let rows = Arc::new(RowCache::new(options.row_cache_bytes));
         let view = View { layer: newest.clone(), number: 0, rows: rows.clone() };
         let writer = Writer {
             newest,
-            drained: None,
+            draining: None,
             generation: 0,
             bytes: 0,
             unflushed: 0,
@@ -173,14 +173,14 @@ impl WriteBuffer {
             condvar: Condvar::new(),
             lock_keys,
             published: ArcSwap::from_pointee(view),
-            written: AtomicU64::new(0),
+            last_written: AtomicU64::new(0),
             eager_publishes: AtomicU32::new(0),
             batches: AtomicU64::new(0),
             batch_bytes: AtomicU64::new(0),
         });
         let drainer = runtime::task::spawn("write-buffer", {
             let core = core.clone();
-            move || drop(core.drain_when_due())
+            move || drop(core.run_drain_loop())
         });
         let drainer = drainer.map_err(|error| Error::Io {
             operation: "thread creation",
@@ -216,12 +216,12 @@ impl Core {
     /// Runs the drain thread. The thread drains the buffer when the buffer reaches its limit, and
     /// flushes everything when writes stop. An error ends the thread. The error is not lost,
     /// because the poisoned backing engine returns it from every later call.
-    fn drain_when_due(&self) -> Result<()> {
+    fn run_drain_loop(&self) -> Result<()> {
         let mut writer = self.writer();
         while !writer.is_closed {
             if self.limit <= writer.bytes {
                 drop(writer);
-                self.free(self.drain()?);
+                self.free_drained(self.drain()?);
                 writer = self.writer();
             } else if writer.unflushed < IDLE_FLUSH_BYTES_MIN {
                 writer = self.condvar.wait(writer).expect("writer lock poisoned");
@@ -244,7 +244,7 @@ impl Core {
     }
 
     /// Returns an error if the backing engine is poisoned.
-    fn check(&self) -> Result<()> {
+    fn check_poison(&self) -> Result<()> {
         self.engine.snapshot().map(drop)
     }
 
@@ -253,7 +253,7 @@ impl Core {
     /// The thread that drops the last reference to a layer has to free it, and freeing takes as
     /// long as a few hundred point reads. Waiting here keeps that latency out of short reads. Long
     /// reads may outlast the wait, but they run on threads where the latency does not matter.
-    fn free(&self, drained: Families<Change>) {
+    fn free_drained(&self, drained: CfTrees<Change>) {
         let mut writer = self.writer();
         for _ in 0..READER_WAIT_MS {
             if !drained.are_shared() {
@@ -268,36 +268,36 @@ impl Core {
     }
 
     /// Writes all earlier changes to the backing engine and returns the drained changes.
-    fn drain(&self) -> Result<Families<Change>> {
+    fn drain(&self) -> Result<CfTrees<Change>> {
         let mut lock_keys = self.lock_keys();
-        self.check()?;
+        self.check_poison()?;
         let changes = {
             let mut writer = self.writer();
             if writer.bytes == 0 {
-                return Ok(Families::default());
+                return Ok(CfTrees::default());
             }
             let writer = &mut *writer;
             let changes = std::mem::take(&mut writer.newest.changes);
             let draining = Layer { changes: changes.clone(), base: writer.newest.base.clone() };
             writer.newest.base = Arc::new(draining);
-            writer.drained = Some(changes.clone());
+            writer.draining = Some(changes.clone());
             writer.generation += 1;
             writer.bytes = 0;
             changes
         };
         self.condvar.notify_all();
-        let done = self.engine.write(batch_of(&changes)).and_then(|()| self.engine.snapshot());
-        *lock_keys = lock_keys.after(&changes[LOCK_CF]);
+        let result = self.engine.write(batch_of(&changes)).and_then(|()| self.engine.snapshot());
+        *lock_keys = lock_keys.with_changes(&changes[LOCK_CF]);
         let mut writer = self.writer();
-        let done = done.map(|snapshot| {
+        let result = result.map(|snapshot| {
             writer.newest.base = BackingSnapshot::new(snapshot, lock_keys.clone());
-            writer.drained = None;
+            writer.draining = None;
             // Republish, because the previous snapshot would pin the old layers.
             self.publish(&writer);
         });
         drop(writer);
         self.condvar.notify_all();
-        done.map(|()| changes)
+        result.map(|()| changes)
     }
 
     /// Flushes all earlier writes to SSTs.
@@ -305,7 +305,7 @@ impl Core {
         self.writer().unflushed = 0;
         self.drain()?;
         self.engine.flush()?;
-        self.refresh()?;
+        self.refresh_backing()?;
         // Flush again, because the previous snapshot kept the engine from releasing the flushed
         // memtables (see `fjall.rs`).
         self.engine.flush()
@@ -322,7 +322,7 @@ impl Core {
     /// Returns true if the buffer is at capacity. The capacity is twice the drain limit. A layer
     /// that is being drained counts as half of the capacity.
     fn is_full(&self, writer: &Writer) -> bool {
-        let capacity = if writer.drained.is_some() { self.limit } else { 2 * self.limit };
+        let capacity = if writer.draining.is_some() { self.limit } else { 2 * self.limit };
         capacity <= writer.bytes
     }
 
@@ -334,20 +334,20 @@ impl Core {
             return Ok(writer);
         }
         let clock = RealClock::new();
-        let began = clock.monotonic();
+        let started_at = clock.monotonic();
         writer.stalls.count += 1;
         while self.is_full(&writer) {
             writer = self.condvar.wait(writer).expect("writer lock poisoned");
-            self.check()?;
+            self.check_poison()?;
         }
-        let waited = clock.monotonic().saturating_sub(began);
+        let waited = clock.monotonic().saturating_sub(started_at);
         writer.stalls.total += waited;
         writer.stalls.longest = waited.max(writer.stalls.longest);
         Ok(writer)
     }
 
     fn write(&self, batch: WriteBatch) -> Result<()> {
-        self.check()?;
+        self.check_poison()?;
         batch.check()?;
         if batch.is_empty() {
             return Ok(());
@@ -370,29 +370,29 @@ impl Core {
         }
         let mut in_base_flags = in_base_flags.into_iter();
         for op in batch.into_ops() {
-            let (family, key, value) = match op {
-                Op::Put(family, key, value) => (family, key, Some(value)),
-                Op::Delete(family, key) => (family, key, None),
+            let (cf, key, value) = match op {
+                Op::Put(cf, key, value) => (cf, key, Some(value)),
+                Op::Delete(cf, key) => (cf, key, None),
             };
             let value = value.as_ref().map(owned);
-            let changes = &mut writer.newest.changes[family];
-            if family == LOCK_CF {
+            let changes = &mut writer.newest.changes[cf];
+            if cf == LOCK_CF {
                 let in_base = value.is_none() || in_base_flags.next().unwrap_or(true);
                 change::write_lock(changes, &key, value, in_base);
             } else {
-                self.rows.write(family, &key, number, value.as_deref());
+                self.rows.write(cf, &key, number, value.as_deref());
                 changes.insert(&key, value.map_or(Change::Removed, Change::Put));
             }
         }
-        self.written.store(number, Ordering::Release);
+        self.last_written.store(number, Ordering::Release);
         let eager_publishes = self.eager_publishes.load(Ordering::Relaxed);
         if 0 < eager_publishes {
             self.eager_publishes.store(eager_publishes - 1, Ordering::Relaxed);
             self.publish(&writer);
         }
-        let is_full = self.limit <= writer.bytes;
+        let needs_drain = self.limit <= writer.bytes;
         drop(writer);
-        if is_full || reached_idle_min {
+        if needs_drain || reached_idle_min {
             self.condvar.notify_all();
         }
         self.batches.fetch_add(1, Ordering::Relaxed);
@@ -429,13 +429,13 @@ impl Core {
             writer.generation += 1;
             writer.number += 1;
             self.rows.clear(writer.number);
-            self.written.store(writer.number, Ordering::Release);
+            self.last_written.store(writer.number, Ordering::Release);
         })
     }
 
     /// Replaces the backing snapshot, in order to release the memtables and SSTs that the old
     /// snapshot pinned.
-    fn refresh(&self) -> Result<()> {
+    fn refresh_backing(&self) -> Result<()> {
         self.reload_backing(|_| ())
     }
 
@@ -468,7 +468,7 @@ impl Core {
             self.eager_publishes.store(EAGER_PUBLISH_WRITES, Ordering::Relaxed);
         }
         let published = self.published.load();
-        if published.number == self.written.load(Ordering::Acquire) {
+        if published.number == self.last_written.load(Ordering::Acquire) {
             return Guard::into_inner(published);
         }
         drop(published);
@@ -477,15 +477,15 @@ impl Core {
 }
 
 /// Converts a layer's net changes into a single write batch.
-fn batch_of(changes: &Families<Change>) -> WriteBatch {
+fn batch_of(changes: &CfTrees<Change>) -> WriteBatch {
     let mut batch = WriteBatch::new_owned();
-    for family in ColumnFamily::ALL {
-        let mut cursor = Cursor::new(&changes[family], &KeyRange::all());
+    for cf in ColumnFamily::ALL {
+        let mut cursor = Cursor::new(&changes[cf], &KeyRange::all());
         cursor.seek_to_first();
         while let Some(Entry { key, value: change }) = cursor.entry() {
             match change.value() {
-                Some(value) => batch.put(family, key.clone(), value.clone()),
-                None => batch.delete(family, key.clone()),
+                Some(value) => batch.put(cf, key.clone(), value.clone()),
+                None => batch.delete(cf, key.clone()),
             }
             cursor.next();
         }
@@ -495,7 +495,7 @@ fn batch_of(changes: &Families<Change>) -> WriteBatch {
 
 impl Engine for WriteBuffer {
     fn snapshot(&self) -> Result<Arc<dyn Snapshot>> {
-        self.core.check()?;
+        self.core.check_poison()?;
         Ok(self.core.view())
     }
 
@@ -508,13 +508,13 @@ impl Engine for WriteBuffer {
         self.core.engine.sync()
     }
 
-    fn load(&self, family: ColumnFamily, pairs: &mut Pairs<'_>) -> Result<()> {
-        if load::write(self, family, pairs, load::TABLE_BYTES_MIN)? {
+    fn load(&self, cf: ColumnFamily, pairs: &mut Pairs<'_>) -> Result<()> {
+        if load::write(self, cf, pairs, load::INGEST_THRESHOLD_BYTES)? {
             return Ok(());
         }
         // Drain first, so that buffered deletes do not hide the loaded pairs.
         self.core.drain()?;
-        self.core.engine.load(family, pairs)?;
+        self.core.engine.load(cf, pairs)?;
         self.core.publish_loaded()
     }
 
@@ -525,16 +525,16 @@ impl Engine for WriteBuffer {
     fn compact(&self) -> Result<()> {
         self.core.flush()?;
         self.core.engine.compact()?;
-        self.core.refresh()
+        self.core.refresh_backing()
     }
 
-    fn approximate_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
-        let backing = self.core.engine.approximate_size(family, range)?;
+    fn approximate_size(&self, cf: ColumnFamily, range: &KeyRange) -> Result<u64> {
+        let backing = self.core.engine.approximate_size(cf, range)?;
         let (newest, drained) = {
             let writer = self.core.writer();
             (
-                writer.newest.changes[family].clone(),
-                writer.drained.as_ref().map(|drained| drained[family].clone()),
+                writer.newest.changes[cf].clone(),
+                writer.draining.as_ref().map(|drained| drained[cf].clone()),
             )
         };
         let bytes = |tree: &Tree<_>| {
@@ -544,9 +544,9 @@ impl Engine for WriteBuffer {
         Ok(backing + bytes(&newest) + drained.as_ref().map_or(0, bytes))
     }
 
-    fn middle_key(&self, family: ColumnFamily, range: &KeyRange) -> Result<Option<Bytes>> {
+    fn middle_key(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Option<Bytes>> {
         self.core.drain()?;
-        self.core.engine.middle_key(family, range)
+        self.core.engine.middle_key(cf, range)
     }
 
     fn headroom(&self) -> u64 {
@@ -569,7 +569,7 @@ impl Engine for WriteBuffer {
     fn statistics(&self) -> Statistics {
         let core = &*self.core;
         let backing = core.engine.statistics();
-        let (waiting, stalls) = {
+        let (buffered, stalls) = {
             let writer = core.writer();
             (writer.buffered_bytes(), writer.stalls)
         };
@@ -577,7 +577,7 @@ impl Engine for WriteBuffer {
             stalls,
             batches: core.batches.load(Ordering::Relaxed),
             batch_bytes: core.batch_bytes.load(Ordering::Relaxed),
-            memory_bytes: backing.memory_bytes + waiting,
+            memory_bytes: backing.memory_bytes + buffered,
             cache_bytes: backing.cache_bytes + core.rows.bytes(),
             ..backing
         }
@@ -591,22 +591,22 @@ impl fmt::Debug for WriteBuffer {
 }
 
 impl Snapshot for View {
-    fn get(&self, family: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
-        if family == LOCK_CF {
+    fn get(&self, cf: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
+        if cf == LOCK_CF {
             // Bypass the row cache for locks. Most keys are not locked, and the in-memory layers
             // and the lock key index can confirm that quickly.
-            return self.layer.get(family, key);
+            return self.layer.get(cf, key);
         }
-        if let Some(known) = self.rows.get(family, key, self.number) {
-            return Ok(known);
+        if let Some(cached) = self.rows.get(cf, key, self.number) {
+            return Ok(cached);
         }
-        let found = self.layer.get(family, key)?;
-        self.rows.fill(family, key, self.number, found.as_deref());
+        let found = self.layer.get(cf, key)?;
+        self.rows.fill(cf, key, self.number, found.as_deref());
         Ok(found)
     }
 
-    fn prefetch(&self, family: ColumnFamily, keys: &[Cow<'_, [u8]>]) {
-        self.rows.prefetch(family, keys);
+    fn prefetch(&self, cf: ColumnFamily, keys: &[Cow<'_, [u8]>]) {
+        self.rows.prefetch(cf, keys);
     }
 
     fn newest(&self, key: &[u8]) -> Result<Option<(u64, Bytes)>> {
@@ -618,16 +618,16 @@ impl Snapshot for View {
         self.rows.value_of_or(key, version, self.number, find)
     }
 
-    fn iter(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
-        self.layer.iter(family, range)
+    fn iter(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
+        self.layer.iter(cf, range)
     }
 
-    fn iter_bounded(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
-        self.layer.iter_bounded(family, range)
+    fn iter_bounded(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
+        self.layer.iter_bounded(cf, range)
     }
 
-    fn scan(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
-        self.layer.scan(family, range)
+    fn scan(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
+        self.layer.scan(cf, range)
     }
 }
 

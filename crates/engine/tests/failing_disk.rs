@@ -40,7 +40,8 @@ fn run_with_fsync_failure(
     work: impl FnOnce(&dyn Engine, &mut u32) -> Result<()>,
 ) -> bool {
     let scratch = tempfile::tempdir().unwrap();
-    let [live, at_once, after] = ["live", "at-once", "after"].map(|name| scratch.path().join(name));
+    let [live, crash_before_restart, crash_after_restart] =
+        ["live", "at-once", "after"].map(|name| scratch.path().join(name));
     let dir = live.join("engine");
     fs::create_dir_all(&dir).unwrap();
     let disk = FailingDisk::new(&live).unwrap();
@@ -69,16 +70,20 @@ fn run_with_fsync_failure(
         );
         (engine, found)
     };
-    disk.cut_power(&at_once).unwrap();
-    drop(open(&at_once, "after a power failure"));
+    disk.cut_power(&crash_before_restart).unwrap();
+    drop(open(&crash_before_restart, "after a power failure"));
 
     disk.restart();
     let (engine, found) = open(&live, "after a restart");
     write_numbered(&*engine, found).unwrap();
     engine.sync().unwrap();
-    disk.cut_power(&after).unwrap();
+    disk.cut_power(&crash_after_restart).unwrap();
     drop(engine);
-    assert_eq!(open(&after, "after a restart and a power failure").1, found + 1, "{case}");
+    assert_eq!(
+        open(&crash_after_restart, "after a restart and a power failure").1,
+        found + 1,
+        "{case}"
+    );
     has_failed
 }
 

@@ -9,7 +9,7 @@ use prost_build::{Method, Service, ServiceGenerator};
 
 /// Response types with a bytes field that can be as large as a region. Each entry gives the message
 /// name, then the field's name and number in the syntax of `wire::message!`.
-const LARGE: &[(&str, &str)] = &[
+const LARGE_BYTES_FIELDS: &[(&str, &str)] = &[
     (".coprocessor.Response", "data = 1"),
     (".kvrpcpb.GetResponse", "value = 3"),
     (".kvrpcpb.RawGetResponse", "value = 3"),
@@ -17,7 +17,7 @@ const LARGE: &[(&str, &str)] = &[
 
 /// Response types with a repeated field that can be as large as a region. Each entry gives the
 /// message name, then the field's name and number in the syntax of `wire::message!`.
-const MANY: &[(&str, &str)] = &[
+const LARGE_REPEATED_FIELDS: &[(&str, &str)] = &[
     (".kvrpcpb.BatchGetResponse", "pairs: 2"),
     (".kvrpcpb.RawBatchGetResponse", "pairs: 2"),
     (".kvrpcpb.RawBatchScanResponse", "kvs: 2"),
@@ -41,7 +41,7 @@ impl ServiceGenerator for Generator {
     fn generate(&mut self, service: Service, out: &mut String) {
         let name = format!("{}.{}", service.package, service.proto_name);
         for method in &service.methods {
-            self.encodings(method, out);
+            self.generate_encodings(method, out);
         }
         server(&service, &name, out).expect("writing to a String cannot fail");
         client(&service, &name, out).expect("writing to a String cannot fail");
@@ -49,22 +49,24 @@ impl ServiceGenerator for Generator {
 }
 
 impl Generator {
-    fn encodings(&mut self, method: &Method, out: &mut String) {
+    fn generate_encodings(&mut self, method: &Method, out: &mut String) {
         // If either direction is a stream, tonic's codec handles the messages in both directions.
         let streaming = method.client_streaming || method.server_streaming;
         let sides = [
             (&method.input_proto_type, &method.input_type),
             (&method.output_proto_type, &method.output_type),
         ];
-        for (on_wire, rust) in sides {
-            if self.encoded.insert(on_wire.clone()) {
-                let large = LARGE.iter().find(|(message, _)| message == on_wire);
-                let many = MANY.iter().find(|(message, _)| message == on_wire);
-                let field = large.or(many).map_or(String::new(), |(_, field)| format!(", {field}"));
-                *out += &format!("crate::wire::message!({rust}{field});\n");
+        for (proto_name, rust_type) in sides {
+            if self.encoded.insert(proto_name.clone()) {
+                let large = LARGE_BYTES_FIELDS.iter().find(|(message, _)| message == proto_name);
+                let repeated =
+                    LARGE_REPEATED_FIELDS.iter().find(|(message, _)| message == proto_name);
+                let field =
+                    large.or(repeated).map_or(String::new(), |(_, field)| format!(", {field}"));
+                *out += &format!("crate::wire::message!({rust_type}{field});\n");
             }
-            if streaming && self.streamed.insert(on_wire.clone()) {
-                *out += &format!("crate::wire::streamed!({rust});\n");
+            if streaming && self.streamed.insert(proto_name.clone()) {
+                *out += &format!("crate::wire::streamed!({rust_type});\n");
             }
         }
     }

@@ -99,16 +99,16 @@ fn retain<T>(
     comments: &mut Option<SourceCodeInfo>,
     mut is_kept: impl FnMut(&T) -> bool,
 ) {
-    let mut numbers = Vec::new();
+    let mut new_indexes = Vec::new();
     let mut next = 0..;
     items.retain(|item| {
         let is_kept = is_kept(item);
-        numbers.push(if is_kept { next.next() } else { None });
+        new_indexes.push(if is_kept { next.next() } else { None });
         is_kept
     });
     let Some(comments) = comments else { return };
     comments.location.retain_mut(|location| match location.path.strip_prefix(path) {
-        Some([old, ..]) => match numbers[*old as usize] {
+        Some([old, ..]) => match new_indexes[*old as usize] {
             Some(new) => {
                 location.path[path.len()] = new;
                 true

@@ -95,8 +95,8 @@ impl Batch {
     /// Returns INTERNAL if the message is malformed.
     pub fn take_part(&mut self) -> Result<Part, Status> {
         if self.ids.is_none() && self.commands.len() < SPLIT_BYTES_MIN {
-            let whole = std::mem::take(&mut self.commands);
-            return BatchCommandsRequest::parse(whole).map(Part::Commands);
+            let message = std::mem::take(&mut self.commands);
+            return BatchCommandsRequest::parse(message).map(Part::Commands);
         }
         let (ids, more_ids) = self.ids.get_or_insert_with(|| (Bytes::new(), self.commands.clone()));
         let (mut part, mut weight) = (BatchCommandsRequest::default(), 0);
@@ -112,7 +112,11 @@ impl Batch {
             self.commands.advance(self.commands.len() - rest.len());
             if FIELDS_MAX < fields {
                 let request = Box::new(empty_command(&request)?);
-                return Ok(Part::Rejected { id, request, reason: count::too_many(fields) });
+                return Ok(Part::Rejected {
+                    id,
+                    request,
+                    reason: count::too_many_fields_message(fields),
+                });
             }
             part.request_ids.push(id);
             part.requests.push(Request::decode(request).map_err(malformed)?);
@@ -149,11 +153,11 @@ fn command_fields(request: &[u8]) -> usize {
 fn take_field(message: &mut Bytes, number: u32) -> Result<Option<Bytes>, Status> {
     let mut fields = Fields(message);
     let found = fields.find(|field| field.0 == number).map(|field| message.slice_ref(field.1));
-    let left = fields.0.len();
-    if found.is_none() && 0 < left {
+    let remaining = fields.0.len();
+    if found.is_none() && 0 < remaining {
         return Err(Status::internal("malformed field in BatchCommands request"));
     }
-    message.advance(message.len() - left);
+    message.advance(message.len() - remaining);
     Ok(found)
 }
 
@@ -203,10 +207,14 @@ mod tests {
 
     #[test]
     fn parts_are_bounded_and_preserve_ids() {
-        for (keys, in_part) in [(5120, 51), (0, FIELDS_MAX / FIELDS_PER_COMMAND)] {
+        for (keys, commands_per_part) in [(5120, 51), (0, FIELDS_MAX / FIELDS_PER_COMMAND)] {
             let gets = |first_id: usize, count| batch(first_id as u64, vec![get(keys); count]);
-            let found = parts(gets(0, in_part + 9).encode_to_vec()).unwrap();
-            assert!(found == [gets(0, in_part), gets(in_part, 9)].map(Part::Commands), "{keys}");
+            let found = parts(gets(0, commands_per_part + 9).encode_to_vec()).unwrap();
+            assert!(
+                found
+                    == [gets(0, commands_per_part), gets(commands_per_part, 9)].map(Part::Commands),
+                "{keys}"
+            );
         }
     }
 
@@ -234,7 +242,7 @@ mod tests {
     #[test]
     fn oversized_command_is_rejected_individually() {
         let found = parts(batch(7, vec![get(1), get(FIELDS_MAX + 1), get(2)]).encode_to_vec());
-        let reason = count::too_many(FIELDS_MAX + 1);
+        let reason = count::too_many_fields_message(FIELDS_MAX + 1);
         let expected = [
             Part::Commands(batch(7, vec![get(1)])),
             Part::Rejected { id: 8, request: Box::new(get(0)), reason },

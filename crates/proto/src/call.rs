@@ -126,7 +126,7 @@ impl<T: Transport> Caller<T> {
     ) -> Result<Response<Streaming<A>>, Status> {
         let path = PathAndQuery::from_static(path);
         let request = request.into_streaming_request();
-        self.streams().await?.streaming(request, path, SizedCodec::default()).await
+        self.streaming_client().await?.streaming(request, path, SizedCodec::default()).await
     }
 
     pub(crate) async fn client_streaming<Q: Streamed, A: Wire>(
@@ -136,7 +136,7 @@ impl<T: Transport> Caller<T> {
     ) -> Result<Response<A>, Status> {
         let path = PathAndQuery::from_static(path);
         let request = request.into_streaming_request();
-        self.streams().await?.client_streaming(request, path, SizedCodec::default()).await
+        self.streaming_client().await?.client_streaming(request, path, SizedCodec::default()).await
     }
 
     pub(crate) async fn server_streaming<Q: Streamed, A: Wire>(
@@ -146,11 +146,11 @@ impl<T: Transport> Caller<T> {
     ) -> Result<Response<Streaming<A>>, Status> {
         let path = PathAndQuery::from_static(path);
         let request = request.into_request();
-        self.streams().await?.server_streaming(request, path, SizedCodec::default()).await
+        self.streaming_client().await?.server_streaming(request, path, SizedCodec::default()).await
     }
 
     /// Returns a tonic client that is ready to start a streaming call.
-    async fn streams(&mut self) -> Result<Grpc<T>, Status> {
+    async fn streaming_client(&mut self) -> Result<Grpc<T>, Status> {
         let mut grpc = Grpc::new(self.transport.clone());
         if let Some(limit) = self.max_decoding_message_size {
             grpc = grpc.max_decoding_message_size(limit);

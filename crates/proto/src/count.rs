@@ -50,13 +50,13 @@ pub(crate) fn check(message: &[u8]) -> Result<usize, Status> {
         return Ok(0);
     }
     match fields(message) {
-        fields if FIELDS_MAX < fields => Err(Status::out_of_range(too_many(fields))),
+        fields if FIELDS_MAX < fields => Err(Status::out_of_range(too_many_fields_message(fields))),
         fields => Ok(fields),
     }
 }
 
 /// Returns the error message for a request with too many fields.
-pub(crate) fn too_many(fields: usize) -> String {
+pub(crate) fn too_many_fields_message(fields: usize) -> String {
     format!(
         "request has {fields} fields, which exceeds the limit of {FIELDS_MAX}; split it into \
          smaller requests"

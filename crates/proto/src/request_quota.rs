@@ -35,11 +35,11 @@ use crate::{Batch, wire::PREFIX_BYTES};
 
 /// Messages up to this size are received without a permit, because the HTTP/2 window lets the
 /// sender transmit that much anyway.
-const SMALL: usize = 64 << 10;
+const SMALL_BYTES_MAX: usize = 64 << 10;
 
 /// A message with more fields than this needs a [`MemoryDemand::Fields`] permit, regardless of its
 /// size in bytes.
-const FEW_FIELDS: usize = 4096;
+const SMALL_FIELDS_MAX: usize = 4096;
 
 /// The approximate memory overhead of a call, excluding its message. A request whose decoded size
 /// does not exceed this needs no permit.
@@ -75,7 +75,7 @@ impl MemoryDemand {
     /// Returns the memory demand for decoding a message with `fields` fields, or `None` if no
     /// permit is needed. `medium` is the sum of [`medium_bytes`] over the requests in the message.
     pub(crate) fn to_decode(fields: usize, medium: usize) -> Option<MemoryDemand> {
-        match FEW_FIELDS < fields {
+        match SMALL_FIELDS_MAX < fields {
             true => Some(MemoryDemand::Fields(fields)),
             false => (0 < medium).then_some(MemoryDemand::Medium(medium)),
         }
@@ -85,14 +85,14 @@ impl MemoryDemand {
 /// Estimates the memory that a decoded request uses beyond its receive permit. Returns 0 if the
 /// estimate is at most [`CALL_BYTES`].
 pub(crate) fn medium_bytes(length: usize, fields: usize) -> usize {
-    let bytes = fields * MemoryDemand::FIELD_BYTES + uncounted(length);
+    let bytes = fields * MemoryDemand::FIELD_BYTES + unreserved_bytes(length);
     if CALL_BYTES < bytes { bytes } else { 0 }
 }
 
 /// Returns how many bytes of a message are not covered by a receive permit: all bytes of a small
 /// message, and none of a large message.
-fn uncounted(length: usize) -> usize {
-    if length <= SMALL { length } else { 0 }
+fn unreserved_bytes(length: usize) -> usize {
+    if length <= SMALL_BYTES_MAX { length } else { 0 }
 }
 
 /// Bounds the memory of unary calls that are waiting for a permit. Clones share the same bound.
@@ -139,7 +139,7 @@ pub struct RequestQuota {
 
 impl RequestQuota {
     /// Creates a quota that obtains its permits from `acquire`. Small messages need no permit.
-    pub fn counted<F>(
+    pub fn new<F>(
         backlog: Backlog,
         acquire: impl Fn(MemoryDemand) -> F + Send + Sync + 'static,
     ) -> RequestQuota
@@ -155,7 +155,7 @@ impl RequestQuota {
     /// Returns a future for the permit to decode a unary request, or `None` if no permit is needed.
     pub(crate) fn to_decode(&self, length: usize, fields: usize) -> Option<PendingPermit> {
         let demand = MemoryDemand::to_decode(fields, medium_bytes(length, fields))?;
-        self.wait_for(demand, uncounted(length))
+        self.wait_for(demand, unreserved_bytes(length))
     }
 
     fn wait_for(&self, demand: MemoryDemand, length: usize) -> Option<PendingPermit> {
@@ -224,7 +224,7 @@ pub(crate) struct Gate<B> {
     prefix: [u8; PREFIX_BYTES],
     prefix_bytes: usize,
     /// The number of bytes of the current message that have not yet been yielded to the reader.
-    left: usize,
+    remaining: usize,
     pending: Option<PendingPermit>,
     permit: Option<Permit>,
     /// Fires if a message that holds a permit stalls.
@@ -240,7 +240,7 @@ impl<B> Gate<B> {
             chunk: Bytes::new(),
             prefix: [0; PREFIX_BYTES],
             prefix_bytes: 0,
-            left: 0,
+            remaining: 0,
             pending: None,
             permit: None,
             stall_timer: None,
@@ -254,16 +254,16 @@ impl<B> Gate<B> {
 
     /// Returns how many buffered bytes can be yielded to the reader now. Stops after the length
     /// prefix of the next large message, and requests a permit for that message.
-    fn passable_len(&mut self) -> usize {
+    fn readable_len(&mut self) -> usize {
         if self.quota.acquire.is_none() {
             return self.chunk.len();
         }
         let mut at = 0;
         while at < self.chunk.len() {
-            if 0 < self.left {
-                let part = self.left.min(self.chunk.len() - at);
-                (self.left, at) = (self.left - part, at + part);
-                if self.left == 0 {
+            if 0 < self.remaining {
+                let part = self.remaining.min(self.chunk.len() - at);
+                (self.remaining, at) = (self.remaining - part, at + part);
+                if self.remaining == 0 {
                     self.stall_timer = None;
                 }
                 continue;
@@ -272,11 +272,14 @@ impl<B> Gate<B> {
             (self.prefix_bytes, at) = (self.prefix_bytes + 1, at + 1);
             if self.prefix_bytes == PREFIX_BYTES {
                 let [_, length @ ..] = self.prefix;
-                (self.prefix_bytes, self.left) = (0, u32::from_be_bytes(length) as usize);
+                (self.prefix_bytes, self.remaining) = (0, u32::from_be_bytes(length) as usize);
                 // Only a unary call can still hold a permit here. Its reader discards any data
                 // after the first message, so no second permit is needed.
-                if (SMALL + 1..=self.limit).contains(&self.left) && self.permit.is_none() {
-                    self.pending = self.quota.wait_for(MemoryDemand::Bytes(self.left), self.left);
+                if (SMALL_BYTES_MAX + 1..=self.limit).contains(&self.remaining)
+                    && self.permit.is_none()
+                {
+                    self.pending =
+                        self.quota.wait_for(MemoryDemand::Bytes(self.remaining), self.remaining);
                     break;
                 }
             }
@@ -299,9 +302,9 @@ where
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = &mut *self;
         if let Some(pending) = &mut this.pending {
-            let found = ready!(pending.as_mut().poll(cx));
+            let result = ready!(pending.as_mut().poll(cx));
             this.pending = None;
-            this.permit = Some(found?);
+            this.permit = Some(result?);
             this.stall_timer = Some(Box::pin(sleep(STALL_TIMEOUT)));
         }
         if this.chunk.is_empty() {
@@ -325,8 +328,8 @@ where
                 stall_timer.as_mut().reset(Instant::now() + STALL_TIMEOUT);
             }
         }
-        let passable_len = this.passable_len();
-        Poll::Ready(Some(Ok(Frame::data(this.chunk.split_to(passable_len)))))
+        let readable_len = this.readable_len();
+        Poll::Ready(Some(Ok(Frame::data(this.chunk.split_to(readable_len)))))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -418,12 +421,14 @@ mod tests {
         let (grant, permits) = mpsc::unbounded_channel::<Permit>();
         let (demand_tx, demands) = mpsc::unbounded_channel();
         let permits = Arc::new(tokio::sync::Mutex::new(permits));
-        let quota =
-            RequestQuota::counted(Backlog::new(2 * (CALL_BYTES + SMALL), SMALL), move |demand| {
+        let quota = RequestQuota::new(
+            Backlog::new(2 * (CALL_BYTES + SMALL_BYTES_MAX), SMALL_BYTES_MAX),
+            move |demand| {
                 demand_tx.send(demand).unwrap();
                 let permits = Arc::clone(&permits);
                 async move { permits.lock().await.recv().await.unwrap() }
-            });
+            },
+        );
         (quota, grant, demands)
     }
 
@@ -437,32 +442,32 @@ mod tests {
 
     #[tokio::test]
     async fn large_message_is_not_read_without_permit() {
-        let (small, large) = (message(10), message(SMALL + 1));
-        let all = [&small[..], &large, &small].concat();
+        let (small, large) = (message(10), message(SMALL_BYTES_MAX + 1));
+        let input = [&small[..], &large, &small].concat();
         // Split the data into two chunks at various offsets.
-        for split in [1, 12, 15, 17, 20, 21, 1000, all.len() - 3] {
+        for split in [1, 12, 15, 17, 20, 21, 1000, input.len() - 3] {
             let (quota, grant, mut demands) = manual_quota();
-            let chunks = [&all[..split], &all[split..]].map(Bytes::copy_from_slice);
+            let chunks = [&input[..split], &input[split..]].map(Bytes::copy_from_slice);
             let request = http::Request::new(Chunks(chunks.into()));
             let request = quota.stream(request, 1 << 20);
             let permits = request.extensions().get::<StreamPermits>().unwrap().clone();
-            let (mut body, mut got) = (request.into_body(), Vec::new());
+            let (mut body, mut received) = (request.into_body(), Vec::new());
             while let Some(chunk) = next(&mut body) {
-                got.extend_from_slice(&chunk);
+                received.extend_from_slice(&chunk);
             }
-            assert_eq!(got.len(), small.len() + PREFIX_BYTES, "split at {split}");
-            assert_eq!(demands.try_recv(), Ok(MemoryDemand::Bytes(SMALL + 1)));
+            assert_eq!(received.len(), small.len() + PREFIX_BYTES, "split at {split}");
+            assert_eq!(demands.try_recv(), Ok(MemoryDemand::Bytes(SMALL_BYTES_MAX + 1)));
             assert!(permits.take().is_none());
-            let held = Arc::new(());
-            grant.send(Box::new(Arc::clone(&held))).unwrap();
+            let permit_token = Arc::new(());
+            grant.send(Box::new(Arc::clone(&permit_token))).unwrap();
             while let Some(chunk) = next(&mut body) {
-                got.extend_from_slice(&chunk);
+                received.extend_from_slice(&chunk);
             }
-            assert!(got == all && demands.is_empty(), "split at {split}");
+            assert!(received == input && demands.is_empty(), "split at {split}");
             let permit = permits.take();
-            assert!(permit.is_some() && Arc::strong_count(&held) == 2);
+            assert!(permit.is_some() && Arc::strong_count(&permit_token) == 2);
             drop(permit);
-            assert_eq!(Arc::strong_count(&held), 1);
+            assert_eq!(Arc::strong_count(&permit_token), 1);
         }
     }
 
@@ -472,9 +477,9 @@ mod tests {
         let get = BatchGetRequest { keys: vec!["k".into(); 10_000], ..Default::default() };
         let body = OneMessage { message: Some(get.frame()), rest: None, trailers: None };
         let permit = Arc::new(());
-        let held = Arc::downgrade(&permit);
+        let weak_permit = Arc::downgrade(&permit);
         let method = move |request: tonic::Request<BatchGetRequest>| async move {
-            assert_eq!(held.strong_count(), 1, "permit should be held until the response");
+            assert_eq!(weak_permit.strong_count(), 1, "permit should be held until the response");
             Ok(tonic::Response::new(request.into_inner()))
         };
         let options = serve::ServerOptions { request_quota: quota, ..Default::default() };
@@ -489,17 +494,17 @@ mod tests {
     async fn full_backlog_rejects_unary_calls_but_not_streams() {
         let (quota, _grant, _demands) = manual_quota();
         let mut cx = Context::from_waker(Waker::noop());
-        let large = || Chunks([message(4 * SMALL).into()].into());
+        let large = || Chunks([message(4 * SMALL_BYTES_MAX).into()].into());
         let mut waiting = Gate::new(large(), quota.clone(), 1 << 20);
         while next(&mut waiting).is_some() {}
-        let medium = || quota.to_decode(SMALL, 2).unwrap();
+        let medium = || quota.to_decode(SMALL_BYTES_MAX, 2).unwrap();
         let mut second = medium();
         assert!(second.as_mut().poll(&mut cx).is_pending());
 
         assert_eq!(medium().await.unwrap_err().code(), tonic::Code::Unavailable);
         assert!(quota.to_decode(1000, 5).is_none(), "small requests should need no permit");
-        let at_once: PermitFuture = Box::pin(async { Box::new(()) as Permit });
-        assert!(wait(at_once, SMALL, quota.backlog.clone()).await.is_ok());
+        let granted: PermitFuture = Box::pin(async { Box::new(()) as Permit });
+        assert!(wait(granted, SMALL_BYTES_MAX, quota.backlog.clone()).await.is_ok());
         let mut stream = quota.clone().stream(http::Request::new(large()), 1 << 20).into_body();
         assert!(next(&mut stream).is_some() && next(&mut stream).is_none());
 
@@ -513,7 +518,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn stalled_message_with_permit_times_out() {
         let (quota, grant, _demands) = manual_quota();
-        let body = Chunks([Bytes::from(message(SMALL + 1)).slice(..100)].into());
+        let body = Chunks([Bytes::from(message(SMALL_BYTES_MAX + 1)).slice(..100)].into());
         let mut gate = Gate::new(body, quota, 1 << 20);
         assert_eq!(next(&mut gate).unwrap().len(), PREFIX_BYTES);
         grant.send(Box::new(())).unwrap();

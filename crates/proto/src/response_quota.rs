@@ -22,14 +22,14 @@ pub struct ResponseQuota(Option<Arc<dyn Fn(Bytes) -> Bytes + Send + Sync>>);
 
 impl ResponseQuota {
     /// Creates a hook that calls `charge` for each response chunk.
-    pub fn counted(count: impl Fn(Bytes) -> Bytes + Send + Sync + 'static) -> ResponseQuota {
-        ResponseQuota(Some(Arc::new(count)))
+    pub fn new(charge: impl Fn(Bytes) -> Bytes + Send + Sync + 'static) -> ResponseQuota {
+        ResponseQuota(Some(Arc::new(charge)))
     }
 
-    pub(crate) fn track(&self, piece: Bytes) -> Bytes {
+    pub(crate) fn track(&self, chunk: Bytes) -> Bytes {
         match &self.0 {
-            Some(count) => count(piece),
-            None => piece,
+            Some(charge) => charge(chunk),
+            None => chunk,
         }
     }
 
@@ -68,7 +68,7 @@ impl Body for TrackedBody {
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = &mut *self;
         let frame = Pin::new(&mut this.body).poll_frame(cx);
-        frame.map_ok(|frame| frame.map_data(|piece| this.quota.track(piece)))
+        frame.map_ok(|frame| frame.map_data(|chunk| this.quota.track(chunk)))
     }
 
     fn is_end_stream(&self) -> bool {

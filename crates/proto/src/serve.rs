@@ -52,15 +52,15 @@ impl ServerOptions {
 
 /// The default implementation of every service method, which returns UNIMPLEMENTED.
 pub(crate) fn unimplemented<T: Send>() -> impl Future<Output = Result<Response<T>, Status>> + Send {
-    ready(Err(not_served()))
+    ready(Err(unimplemented_status()))
 }
 
 /// Returns UNIMPLEMENTED for a path that matches no method.
 pub(crate) fn unknown() -> ResponseFuture {
-    Box::pin(ready(Ok(not_served().into_http())))
+    Box::pin(ready(Ok(unimplemented_status().into_http())))
 }
 
-fn not_served() -> Status {
+fn unimplemented_status() -> Status {
     // The error text matches tonic's generated servers.
     Status::unimplemented("Not yet implemented")
 }
@@ -79,7 +79,7 @@ where
     F: Future<Output = Result<Response<A>, Status>> + Send,
 {
     Box::pin(async move {
-        let response = match message(request, &options).await {
+        let response = match receive_request(request, &options).await {
             // Hold the request's permits until the response is ready.
             Ok((request, _permits)) => match parse(request) {
                 Ok(request) => method(request).await,
@@ -100,7 +100,7 @@ where
 
 /// Receives the message of a unary request. Also returns the receive permit and the decode permit.
 /// Each permit is `None` if the message did not need it.
-async fn message<B>(
+async fn receive_request<B>(
     request: http::Request<B>,
     options: &ServerOptions,
 ) -> Result<(Request<Bytes>, [Option<Permit>; 2]), Status>
@@ -126,12 +126,16 @@ where
     let (message, _) = receive(&mut body, options.limit()).await?;
     // The error text is copied from tonic.
     let message = message.ok_or_else(|| Status::internal("Missing request message."))?;
-    let decoded = match options.request_quota.to_decode(message.len(), count::check(&message)?) {
-        Some(waiting) => Some(waiting.await?),
-        None => None,
-    };
+    let decode_permit =
+        match options.request_quota.to_decode(message.len(), count::check(&message)?) {
+            Some(waiting) => Some(waiting.await?),
+            None => None,
+        };
     let metadata = MetadataMap::from_headers(parts.headers);
-    Ok((Request::from_parts(metadata, parts.extensions, message), [body.into_permit(), decoded]))
+    Ok((
+        Request::from_parts(metadata, parts.extensions, message),
+        [body.into_permit(), decode_permit],
+    ))
 }
 
 fn parse<Q: Wire>(request: Request<Bytes>) -> Result<Request<Q>, Status> {

@@ -76,7 +76,7 @@ where
             Err(frame) => trailers = frame.into_trailers().ok(),
         }
     }
-    Ok((message.end()?, trailers))
+    Ok((message.finish()?, trailers))
 }
 
 /// Reassembles a message from the chunks of a body.
@@ -150,7 +150,7 @@ impl Message {
         }
     }
 
-    fn end(self) -> Result<Option<Bytes>, Status> {
+    fn finish(self) -> Result<Option<Bytes>, Status> {
         match self.length {
             None if self.bytes.is_empty() => Ok(None),
             Some(length) if self.bytes.len() == length => Ok(Some(self.bytes.freeze())),
@@ -169,7 +169,7 @@ mod tests {
         for chunk in chunks {
             message.add(Bytes::from_static(chunk))?;
         }
-        message.end()
+        message.finish()
     }
 
     #[test]
@@ -197,7 +197,7 @@ mod tests {
             assert!(message.bytes.capacity() <= 2 * GROWTH_FACTOR * received);
         }
         assert!(steps <= 5, "buffer grew {steps} times");
-        assert_eq!(message.end().unwrap().unwrap().len(), LENGTH);
+        assert_eq!(message.finish().unwrap().unwrap().len(), LENGTH);
     }
 
     #[test]

@@ -124,9 +124,9 @@ pub fn frame(message: &impl prost::Message) -> Bytes {
 /// must be below 16.
 pub(crate) fn frame_before(message: &impl prost::Message, number: u8, length: usize) -> Bytes {
     let before = len_before(message, length);
-    let mut frame = begin(before + length, before);
+    let mut frame = prefixed_with_capacity(before + length, before);
     message.encode_raw(&mut frame);
-    begin_field(&mut frame, number, length);
+    write_field_header(&mut frame, number, length);
     frame.into()
 }
 
@@ -137,7 +137,7 @@ fn len_before(message: &impl prost::Message, length: usize) -> usize {
 }
 
 /// Writes the tag and length of a length-delimited field.
-fn begin_field(buffer: &mut Vec<u8>, number: u8, length: usize) {
+fn write_field_header(buffer: &mut Vec<u8>, number: u8, length: usize) {
     const LENGTH_DELIMITED: u8 = 2;
     buffer.push((number << 3) | LENGTH_DELIMITED);
     prost::encode_length_delimiter(length, buffer).expect("writing to a Vec cannot fail");
@@ -146,7 +146,7 @@ fn begin_field(buffer: &mut Vec<u8>, number: u8, length: usize) {
 /// Encodes the start of a frame for a message of `length` bytes: the prefix, followed by the fields
 /// in `part`.
 pub(crate) fn frame_part(part: &impl prost::Message, length: usize) -> Bytes {
-    let mut frame = begin(length, part.encoded_len());
+    let mut frame = prefixed_with_capacity(length, part.encoded_len());
     part.encode_raw(&mut frame);
     frame.into()
 }
@@ -155,13 +155,13 @@ pub(crate) fn frame_part(part: &impl prost::Message, length: usize) -> Bytes {
 pub(crate) trait Item: prost::Message + 'static {
     /// Returns the field number and content of the element's potentially large field, or `None` if
     /// the element has no such field.
-    fn large(&mut self) -> Option<(u8, &mut Bytes)> {
+    fn large_field(&mut self) -> Option<(u8, &mut Bytes)> {
         None
     }
 }
 
 impl Item for KvPair {
-    fn large(&mut self) -> Option<(u8, &mut Bytes)> {
+    fn large_field(&mut self) -> Option<(u8, &mut Bytes)> {
         Some((3, &mut self.value))
     }
 }
@@ -185,13 +185,17 @@ pub(crate) fn parts<T: Item, M: prost::Message>(
         while bytes < CHUNK_BYTES_MIN
             && let Some(mut item) = items.next()
         {
-            let large = item.large().filter(|(_, value)| CHUNK_BYTES_MIN <= value.len());
+            let large = item.large_field().filter(|(_, value)| CHUNK_BYTES_MIN <= value.len());
             if let Some((value_number, value)) = large {
                 let value = std::mem::take(value);
                 let mut before = part(batch).encode_to_vec();
-                begin_field(&mut before, number, len_before(&item, value.len()) + value.len());
+                write_field_header(
+                    &mut before,
+                    number,
+                    len_before(&item, value.len()) + value.len(),
+                );
                 item.encode_raw(&mut before);
-                begin_field(&mut before, value_number, value.len());
+                write_field_header(&mut before, value_number, value.len());
                 next = Some(value);
                 return Some(before.into());
             }
@@ -205,11 +209,11 @@ pub(crate) fn parts<T: Item, M: prost::Message>(
 /// Returns a buffer with the gRPC prefix for a message of `length` bytes, and enough capacity to
 /// append the message.
 pub fn prefixed(length: usize) -> Vec<u8> {
-    begin(length, length)
+    prefixed_with_capacity(length, length)
 }
 
 /// Like [`prefixed`], but reserves only `capacity` bytes for the message.
-fn begin(length: usize, capacity: usize) -> Vec<u8> {
+fn prefixed_with_capacity(length: usize, capacity: usize) -> Vec<u8> {
     let mut frame = Vec::with_capacity(PREFIX_BYTES + capacity);
     frame.push(0);
     // Saturating is safe, because the receiver's size limit rejects a message of 4 GiB anyway.
@@ -258,16 +262,16 @@ mod tests {
             };
             let (first, rest) = response.clone().into_chunks();
             assert_eq!(rest.is_some(), CHUNK_BYTES_MIN <= count as usize * len);
-            let (mut message, whole) = (first.to_vec(), response.frame());
+            let (mut message, full_frame) = (first.to_vec(), response.frame());
             for chunk in rest.into_iter().flatten() {
                 let is_value = chunk.as_ptr() == value.as_ptr();
                 assert!(is_value || chunk.len() <= 2 * CHUNK_BYTES_MIN);
                 message.extend_from_slice(&chunk);
             }
-            assert_eq!(message[..PREFIX_BYTES], whole[..PREFIX_BYTES]);
+            assert_eq!(message[..PREFIX_BYTES], full_frame[..PREFIX_BYTES]);
             let read = kvrpcpb::RawScanResponse::parse(message[PREFIX_BYTES..].to_vec().into());
             assert!(
-                read.unwrap() == response && message.len() == whole.len(),
+                read.unwrap() == response && message.len() == full_frame.len(),
                 "{count} values of {len} bytes"
             );
         }

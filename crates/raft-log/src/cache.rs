@@ -22,7 +22,7 @@ pub(crate) struct CachedEntry {
 /// An item in the eviction queue. It may refer to an entry that has since been truncated or
 /// compacted.
 #[derive(Debug)]
-struct Queued {
+struct EvictionItem {
     ticket: Ticket,
     region: u64,
     index: u64,
@@ -36,14 +36,14 @@ const OVERHEAD: usize = 128;
 /// cached entries.
 #[derive(Debug)]
 pub(crate) struct Cache {
-    queue: VecDeque<Queued>,
+    queue: VecDeque<EvictionItem>,
     data_bytes: usize,
-    max: usize,
+    max_bytes: usize,
 }
 
 impl Cache {
-    pub(crate) fn new(max: usize) -> Cache {
-        Cache { queue: VecDeque::new(), data_bytes: 0, max }
+    pub(crate) fn new(max_bytes: usize) -> Cache {
+        Cache { queue: VecDeque::new(), data_bytes: 0, max_bytes }
     }
 
     /// Returns the approximate memory usage in bytes. A discarded entry still counts as `OVERHEAD`
@@ -55,38 +55,38 @@ impl Cache {
     /// Caches the entry at `index`, which must be the last entry of its region.
     pub(crate) fn push(
         &mut self,
-        recent: &mut VecDeque<CachedEntry>,
+        cached: &mut VecDeque<CachedEntry>,
         ticket: Ticket,
         (region, index): (u64, u64),
         (kind, data): (u8, Bytes),
     ) {
         self.data_bytes += data.len();
-        self.queue.push_back(Queued { ticket, region, index });
-        recent.push_back(CachedEntry { ticket, kind, data });
+        self.queue.push_back(EvictionItem { ticket, region, index });
+        cached.push_back(CachedEntry { ticket, kind, data });
     }
 
     /// Evicts all of a region's cached entries. Does nothing if any of them is not durable yet.
-    pub(crate) fn evict_region(&mut self, recent: &mut VecDeque<CachedEntry>, durable: Ticket) {
-        if recent.iter().all(|entry| entry.ticket <= durable) {
-            self.release(std::mem::take(recent).into_iter());
+    pub(crate) fn evict_region(&mut self, cached: &mut VecDeque<CachedEntry>, durable: Ticket) {
+        if cached.iter().all(|entry| entry.ticket <= durable) {
+            self.release(std::mem::take(cached).into_iter());
         }
     }
 
     /// Updates the cache size after the `dropped` entries have been removed from a region's cache.
     pub(crate) fn release(&mut self, dropped: impl Iterator<Item = CachedEntry>) {
-        self.data_bytes -= dropped.map(|recent| recent.data.len()).sum::<usize>();
+        self.data_bytes -= dropped.map(|cached| cached.data.len()).sum::<usize>();
     }
 
     /// Evicts the oldest entries until the cache is within its limit. Entries with a ticket after
     /// `durable` are never evicted.
     pub(crate) fn trim(&mut self, regions: &mut FxHashMap<u64, Box<Region>>, durable: Ticket) {
-        while self.max < self.bytes()
-            && let Some(Queued { ticket, region, index }) = self.queue.front()
+        while self.max_bytes < self.bytes()
+            && let Some(EvictionItem { ticket, region, index }) = self.queue.front()
             && *ticket <= durable
         {
             if let Some(region) = regions.get_mut(region)
                 && region.first_cached() == *index
-                && region.cached.front().is_some_and(|recent| recent.ticket == *ticket)
+                && region.cached.front().is_some_and(|cached| cached.ticket == *ticket)
             {
                 self.release(region.cached.pop_front().into_iter());
             }

@@ -429,10 +429,10 @@ mod tests {
             ops.push(read_op(&mut reader).unwrap());
             boundaries.push(out.len() - reader.remaining());
         }
-        let DigestOp::Entries { sizes: both, .. } = &ops[0] else {
+        let DigestOp::Entries { sizes: decoded_sizes, .. } = &ops[0] else {
             panic!("expected an entries operation, got {:?}", ops[0])
         };
-        assert_eq!(both.iter().collect::<Vec<_>>(), sizes);
+        assert_eq!(decoded_sizes.iter().collect::<Vec<_>>(), sizes);
         assert!(matches!(ops[1], DigestOp::Rewritten { region: 1, first: 2, term: 3, .. }));
         assert_eq!(
             ops[2..],

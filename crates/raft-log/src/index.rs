@@ -155,19 +155,19 @@ impl Index {
     ) {
         let Index { regions, segments, cache } = self;
         let region = regions.get_mut(&id).expect("region should have been created");
-        let kept = (first - region.base.index - 1) as usize;
-        if kept < region.entries.len() {
-            let kept_cached = first.saturating_sub(region.first_cached()) as usize;
-            cache.release(region.cached.drain(kept_cached.min(region.cached.len())..));
-            region.bytes -= total_len(region.entries.range(kept..));
-            segments.release_entries(id, region.entries.drain(kept..));
+        let retained = (first - region.base.index - 1) as usize;
+        if retained < region.entries.len() {
+            let retained_cached = first.saturating_sub(region.first_cached()) as usize;
+            cache.release(region.cached.drain(retained_cached.min(region.cached.len())..));
+            region.bytes -= total_len(region.entries.range(retained..));
+            segments.release_entries(id, region.entries.drain(retained..));
         }
         let mut index = first;
-        let Region { entries: region_entries, bytes, cached: recent, .. } = &mut **region;
+        let Region { entries: region_entries, bytes, cached, .. } = &mut **region;
         let locations = entries.map(|NewEntry { location, kind, data }| {
             region_entries.push_back(location);
             *bytes += u64::from(location.len);
-            cache.push(recent, ticket, (id, index), (kind, data));
+            cache.push(cached, ticket, (id, index), (kind, data));
             index += 1;
             location
         });

@@ -146,18 +146,18 @@ impl RaftLog {
         let (mut entries, reads) = {
             let mut state = self.shared.state();
             let region_log = state.index.find(region, &(low..high))?;
-            let (entries, missing) = collect_cached(region_log, low, high, max_bytes);
-            let reads = plan_reads(&missing, |location| {
+            let (entries, uncached) = collect_cached(region_log, low, high, max_bytes);
+            let reads = plan_reads(&uncached, |location| {
                 let file = state.index.segments.get(location.segment).file.clone();
                 file.expect("uncached entry should be on disk")
             });
-            state.statistics.entries_read += missing.len() as u64;
+            state.statistics.entries_read += uncached.len() as u64;
             (entries, reads)
         };
         for read in &reads {
-            let done = read.perform(region, &mut entries);
+            let result = read.perform(region, &mut entries);
             // A failed read poisons the log, as it does in the storage engine.
-            done.map_err(|error| self.shared.poison.set(error))?;
+            result.map_err(|error| self.shared.poison.set(error))?;
         }
         Ok(entries)
     }
@@ -261,7 +261,7 @@ fn collect_cached(
     max_bytes: usize,
 ) -> (Vec<LogEntry>, Vec<UncachedEntry>) {
     let mut entries = Vec::new();
-    let mut missing = Vec::new();
+    let mut uncached = Vec::new();
     let mut cost = 0_usize;
     for index in low..high {
         let location = *region.location(index).expect("index should be within the checked bounds");
@@ -270,15 +270,15 @@ fn collect_cached(
             break;
         }
         let (kind, data) = match region.cached_entry(index) {
-            Some(recent) => (recent.kind, recent.data.clone()),
+            Some(cached) => (cached.kind, cached.data.clone()),
             None => {
-                missing.push(UncachedEntry { position: entries.len(), location });
+                uncached.push(UncachedEntry { position: entries.len(), location });
                 (0, Bytes::new())
             }
         };
         entries.push(LogEntry { term: location.term, index, kind, data });
     }
-    (entries, missing)
+    (entries, uncached)
 }
 
 /// A single disk read that covers adjacent entries.
@@ -291,25 +291,25 @@ struct Read {
 
 /// Coalesces the uncached entries into one read per contiguous byte range.
 fn plan_reads(
-    missing: &[UncachedEntry],
+    uncached: &[UncachedEntry],
     file: impl Fn(&Location) -> Arc<SegmentFile>,
 ) -> Vec<Read> {
     let is_adjacent = |a: &UncachedEntry, b: &UncachedEntry| {
         a.position + 1 == b.position
             && a.location.segment == b.location.segment
-            && end(&a.location) == u64::from(b.location.offset)
+            && end_offset(&a.location) == u64::from(b.location.offset)
     };
-    missing
+    uncached
         .chunk_by(is_adjacent)
         .map(|run| Read {
             file: file(&run[0].location),
             first: run[0].position,
-            locations: run.iter().map(|missing| missing.location).collect(),
+            locations: run.iter().map(|uncached| uncached.location).collect(),
         })
         .collect()
 }
 
-fn end(location: &Location) -> u64 {
+fn end_offset(location: &Location) -> u64 {
     u64::from(location.offset) + (BLOB_ENTRY_BYTES as u64) + u64::from(location.len)
 }
 
@@ -318,7 +318,7 @@ impl Read {
     fn perform(&self, region: u64, entries: &mut [LogEntry]) -> engine::Result<()> {
         let start = u64::from(self.locations[0].offset);
         let last = self.locations.last().expect("read should cover at least one entry");
-        let mut bytes = vec![0; (end(last) - start) as usize];
+        let mut bytes = vec![0; (end_offset(last) - start) as usize];
         self.file.read(&mut bytes, start)?;
         let mut rest = Bytes::from(bytes);
         for (location, entry) in self.locations.iter().zip(&mut entries[self.first..]) {

@@ -27,7 +27,9 @@ use crate::{
     index::Region,
     log::{Shared, verify},
     pending::Size,
-    segments::{Location, Ordinal, RECORD_COST, Segment, SegmentFile, io_error, is_full},
+    segments::{
+        Location, Ordinal, RECORD_COST, Segment, SegmentFile, io_error, is_disk_full_error,
+    },
     state::{Rewrite, State},
     writer::OpenSegment,
 };
@@ -90,15 +92,15 @@ impl RaftLogWriter {
     /// space for a spare or a footer is not an error: the spare or footer is skipped.
     pub fn maintain(&mut self, budget_bytes: u64) -> Result<Maintenance> {
         self.shared.poison.check()?;
-        let done = self.step(budget_bytes);
-        Ok(done.map_err(|error| self.shared.poison.set(error))?)
+        let result = self.step(budget_bytes);
+        Ok(result.map_err(|error| self.shared.poison.set(error))?)
     }
 
     fn step(&mut self, budget_bytes: u64) -> engine::Result<Maintenance> {
         match self.next_task() {
             Some(Task::Seal) => self.seal_oldest_full()?,
             Some(Task::MarkObsolete) => self.mark_obsolete()?,
-            Some(Task::Free) => self.free()?,
+            Some(Task::Free) => self.free_oldest()?,
             Some(Task::Preallocate) => self.preallocate(budget_bytes)?,
             Some(Task::Rewrite) => self.rewrite(budget_bytes)?,
             None => {}
@@ -112,25 +114,26 @@ impl RaftLogWriter {
             return Some(Task::Seal);
         }
         let state = self.shared.state();
-        if let Some(front) = self.oldest_sealed(&state) {
-            if front.name < self.durable_oldest {
+        if let Some(oldest) = self.oldest_sealed(&state) {
+            if oldest.name < self.durable_oldest {
                 return Some(Task::Free);
             }
-            if front.live.is_empty() {
+            if oldest.live.is_empty() {
                 return Some(Task::MarkObsolete);
             }
         }
         if self.needs_spare() {
             return Some(Task::Preallocate);
         }
-        let mostly_dead = state.index.segments.live_bytes() <= state.index.segments.capacity() / 2;
-        (mostly_dead && self.is_too_large(&state)).then_some(Task::Rewrite)
+        let is_mostly_garbage =
+            state.index.segments.live_bytes() <= state.index.segments.capacity() / 2;
+        (is_mostly_garbage && self.is_too_large(&state)).then_some(Task::Rewrite)
     }
 
     /// Returns the oldest segment if it is sealed.
     fn oldest_sealed<'a>(&self, state: &'a State) -> Option<&'a Segment> {
-        let (_, front) = state.index.segments.front()?;
-        (front.name < self.first_unsealed(state)).then_some(front)
+        let (_, oldest) = state.index.segments.front()?;
+        (oldest.name < self.first_unsealed(state)).then_some(oldest)
     }
 
     /// Returns the name of the first segment that is not sealed yet.
@@ -139,8 +142,8 @@ impl RaftLogWriter {
             Some(segment) => segment.name,
             None => {
                 let mut segments = state.index.segments.iter();
-                let planned = segments.find(|segment| segment.file.is_none());
-                planned.map_or(state.pending.next_name(), |segment| segment.name)
+                let unwritten = segments.find(|segment| segment.file.is_none());
+                unwritten.map_or(state.pending.next_name(), |segment| segment.name)
             }
         }
     }
@@ -158,8 +161,8 @@ impl RaftLogWriter {
             let state = &mut *state;
             let unsealed = self.first_unsealed(state);
             let segments = &mut state.index.segments;
-            let needed = segments.iter().find(|segment| !segment.live.is_empty());
-            state.oldest = needed.map_or(unsealed, |segment| segment.name.min(unsealed));
+            let oldest_live = segments.iter().find(|segment| !segment.live.is_empty());
+            state.oldest = oldest_live.map_or(unsealed, |segment| segment.name.min(unsealed));
             if state.pending.is_empty() {
                 state.pending.reserve(Size::default(), segments);
             }
@@ -169,7 +172,7 @@ impl RaftLogWriter {
     }
 
     /// Recycles or deletes the oldest segment, which must be obsolete.
-    fn free(&mut self) -> engine::Result<()> {
+    fn free_oldest(&mut self) -> engine::Result<()> {
         let freed = self.shared.state().index.segments.pop_front();
         let Some(Segment { capacity, file: Some(file), .. }) = freed else { return Ok(()) };
         let shared = self.shared.clone();
@@ -208,22 +211,22 @@ impl RaftLogWriter {
     /// Zero-fills up to `budget_bytes` of a spare, creating the file if none is in progress.
     fn preallocate(&mut self, budget_bytes: u64) -> engine::Result<()> {
         let shared = self.shared.clone();
-        let (file, done) = match self.spares.preparing.take() {
+        let (file, written) = match self.spares.preparing.take() {
             Some(preparing) => preparing,
             None => (shared.open_file(self.spares.next_path(&shared))?, 0),
         };
         let size = u64::from(shared.options.segment_bytes);
-        let end = size.min(done.saturating_add(budget_bytes.max(1)));
-        match file.write_zeros(done, end).and_then(|()| file.sync()) {
+        let end = size.min(written.saturating_add(budget_bytes.max(1)));
+        match file.write_zeros(written, end).and_then(|()| file.sync()) {
             Ok(()) if end < size => self.spares.preparing = Some((file, end)),
             Ok(()) => self.spares.ready.push(file.path),
-            Err(error) if is_full(&error) => {
+            Err(error) if is_disk_full_error(&error) => {
                 self.spares.is_disk_full = true;
                 remove(&shared, &file.path)?;
             }
             Err(error) => return Err(error),
         }
-        self.shared.state().statistics.zeroed_bytes += end - done;
+        self.shared.state().statistics.zeroed_bytes += end - written;
         self.update_spare_count();
         Ok(())
     }

@@ -35,7 +35,7 @@ impl Default for Options {
 
 /// The ratio of `purge_bytes` to `segment_bytes` in the default options. Options that are scaled
 /// down for a small disk keep this ratio.
-const SEGMENTS: u64 = 8;
+const PURGE_SEGMENTS: u64 = 8;
 
 impl Options {
     /// Returns options for a disk of `capacity` bytes, where 0 means unknown. On a small disk,
@@ -56,7 +56,7 @@ impl Options {
 
     /// Sets `purge_bytes` and scales the segment size to match.
     fn with_purge_bytes(self, purge_bytes: u64) -> Options {
-        let segment = (purge_bytes / SEGMENTS).clamp(1 << 20, u64::from(self.segment_bytes));
+        let segment = (purge_bytes / PURGE_SEGMENTS).clamp(1 << 20, u64::from(self.segment_bytes));
         Options { purge_bytes, segment_bytes: segment as u32, ..self }
     }
 }

@@ -62,18 +62,18 @@ impl Size {
     }
 
     /// Returns the on-disk size of a write group with these contents.
-    pub(crate) fn group(self) -> u64 {
+    pub(crate) fn group_bytes(self) -> u64 {
         FRAME_BYTES as u64 + format::padded(self.blob + self.digest)
     }
 
     /// Returns the size of the group's record in the footer.
-    fn footer(self) -> u64 {
+    fn footer_bytes(self) -> u64 {
         FOOTER_GROUP_BYTES as u64 + self.digest
     }
 
     /// Returns the size of a segment that contains only this group and a footer.
-    fn segment(self) -> u64 {
-        self.group() + self.footer() + FRAME_BYTES as u64
+    fn segment_bytes(self) -> u64 {
+        self.group_bytes() + self.footer_bytes() + FRAME_BYTES as u64
     }
 }
 
@@ -118,7 +118,7 @@ impl Pending {
 
     /// Checks that a batch of this size is within [`BATCH_BYTES_MAX`].
     pub(crate) fn check(size: Size) -> Result<()> {
-        let bytes = size.segment();
+        let bytes = size.segment_bytes();
         if BATCH_BYTES_MAX < bytes {
             return Err(Error::TooLarge { what: "batch", bytes, limit: BATCH_BYTES_MAX });
         }
@@ -130,7 +130,7 @@ impl Pending {
     pub(crate) fn reserve(&mut self, size: Size, segments: &mut Segments) -> &mut WriteGroup {
         if !self.fits(size) {
             self.close();
-            let capacity = u64::from(self.segment_bytes).max(size.segment());
+            let capacity = u64::from(self.segment_bytes).max(size.segment_bytes());
             let capacity = u32::try_from(capacity).expect("segment capacity should fit in u32");
             let name = self.next_number;
             let segment =
@@ -161,7 +161,7 @@ impl Pending {
     fn fits(&self, size: Size) -> bool {
         let Some(tail) = &self.tail else { return false };
         let group = self.open_size().unwrap_or_default().plus(size);
-        tail.offset + group.group() + tail.footer + group.footer() + FRAME_BYTES as u64
+        tail.offset + group.group_bytes() + tail.footer + group.footer_bytes() + FRAME_BYTES as u64
             <= u64::from(tail.capacity)
     }
 
@@ -172,8 +172,8 @@ impl Pending {
     /// Closes the open write group and advances the append position past it.
     fn close(&mut self) {
         if let (Some(size), Some(tail)) = (self.open_size(), &mut self.tail) {
-            tail.offset += size.group();
-            tail.footer += size.footer();
+            tail.offset += size.group_bytes();
+            tail.footer += size.footer_bytes();
         }
         self.is_open = false;
     }

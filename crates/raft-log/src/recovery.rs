@@ -15,7 +15,7 @@ use crate::{
     pending::{BATCH_BYTES_MAX, Pending, Tail},
     replay::Replay,
     scan::{self, Contents},
-    segments::{Ordinal, Segment, SegmentFile, Segments, io_error, is_full},
+    segments::{Ordinal, Segment, SegmentFile, Segments, io_error, is_disk_full_error},
     state::State,
     writer::OpenSegment,
 };
@@ -29,16 +29,16 @@ pub(crate) fn open(
     dir: &Path,
     options: &Options,
 ) -> Result<(RaftLog, RaftLogWriter)> {
-    check(options, dir)?;
+    check_options(options, dir)?;
     let created = fs.create_dir_all(dir);
     created.map_err(|error| io_error("creation of the raft log directory", dir, error))?;
     let files = Files::list(&*fs, dir)?;
     let mut recovery = Recovery::new(&*fs, dir, &files)?;
-    recovery.read_end()?;
+    recovery.find_live_segments()?;
     let regions = recovery.replay()?;
     // No file has been modified so far. The log has now passed validation, so it is safe to write.
     recovery.make_durable(options)?;
-    recovery.remove_freed()?;
+    recovery.remove_obsolete()?;
     let spares = keep_spares(&*fs, dir, &files, options)?;
     let (state, open) = recovery.into_state(regions, options)?;
     let oldest = state.oldest;
@@ -48,7 +48,7 @@ pub(crate) fn open(
     Ok((RaftLog::new(shared), writer))
 }
 
-fn check(options: &Options, dir: &Path) -> engine::Result<()> {
+fn check_options(options: &Options, dir: &Path) -> engine::Result<()> {
     let segment_bytes = options.segment_bytes;
     if segment_bytes < SEGMENT_BYTES_MIN || BATCH_BYTES_MAX < u64::from(segment_bytes) {
         let detail = format!(
@@ -100,7 +100,7 @@ struct Recovery<'a> {
     /// The segments, oldest first. After `find_live_segments`, only live segments remain.
     segments: Vec<RecoveredSegment>,
     /// Obsolete segments that have not been deleted yet.
-    freed: Vec<SegmentFile>,
+    obsolete: Vec<SegmentFile>,
 }
 
 impl<'a> Recovery<'a> {
@@ -111,12 +111,12 @@ impl<'a> Recovery<'a> {
             let next = files.segments.get(position + 1).copied();
             segments.push(RecoveredSegment { name, next, file, contents: None });
         }
-        Ok(Recovery { fs, dir, segments, freed: Vec::new() })
+        Ok(Recovery { fs, dir, segments, obsolete: Vec::new() })
     }
 
     /// Finds the last write group by searching the segments backwards. That group records the
     /// oldest live segment. All earlier segments are moved to `obsolete`.
-    fn read_end(&mut self) -> engine::Result<()> {
+    fn find_live_segments(&mut self) -> engine::Result<()> {
         let mut oldest = None;
         for segment in self.segments.iter_mut().rev() {
             let contents = scan::read(&segment.file, segment.name, segment.next)?;
@@ -131,7 +131,11 @@ impl<'a> Recovery<'a> {
         let Some((oldest, offset, name)) = oldest else {
             // No segment has a write group. That is only valid for a new log, which starts at
             // segment 1.
-            return if first.name == 1 { Ok(()) } else { Err(self.missing(1, first.name)) };
+            return if first.name == 1 {
+                Ok(())
+            } else {
+                Err(self.missing_groups_error(1, first.name))
+            };
         };
         if name < oldest {
             let last_segment = self.segments.iter().find(|segment| segment.name == name);
@@ -142,15 +146,15 @@ impl<'a> Recovery<'a> {
             ));
         }
         let obsolete_count = self.segments.partition_point(|segment| segment.name < oldest);
-        self.freed = self.segments.drain(..obsolete_count).map(|segment| segment.file).collect();
+        self.obsolete = self.segments.drain(..obsolete_count).map(|segment| segment.file).collect();
         match self.segments.first() {
             Some(first) if first.name == oldest => Ok(()),
-            Some(first) => Err(self.missing(oldest, first.name)),
-            None => Err(self.missing(oldest, name)),
+            Some(first) => Err(self.missing_groups_error(oldest, first.name)),
+            None => Err(self.missing_groups_error(oldest, name)),
         }
     }
 
-    fn missing(&self, from: u64, to: u64) -> Error {
+    fn missing_groups_error(&self, from: u64, to: u64) -> Error {
         let detail = format!("raft log write groups {from} to {} are missing", to - 1);
         Error::Corrupt { path: self.dir.to_owned(), detail }
     }
@@ -220,7 +224,7 @@ impl<'a> Recovery<'a> {
             // fsync also persists its length. If the disk is full, the length may not become
             // durable until the next write group is synced.
             match file.write(&[0; ALIGNMENT as usize], len) {
-                Err(error) if is_full(&error) => {}
+                Err(error) if is_disk_full_error(&error) => {}
                 written => written?,
             }
         }
@@ -230,8 +234,8 @@ impl<'a> Recovery<'a> {
     }
 
     /// Deletes obsolete segments that were left behind by a crash.
-    fn remove_freed(&mut self) -> engine::Result<()> {
-        for SegmentFile { path, .. } in self.freed.drain(..) {
+    fn remove_obsolete(&mut self) -> engine::Result<()> {
+        for SegmentFile { path, .. } in self.obsolete.drain(..) {
             let removed = self.fs.remove(&path);
             removed.map_err(|error| io_error("removal of a raft log segment", &path, error))?;
         }
@@ -259,9 +263,13 @@ impl<'a> Recovery<'a> {
             let capacity = u32::try_from(capacity).map_err(|_| {
                 file.corruption_error(0, format!("segment size of {len} bytes exceeds the maximum"))
             })?;
-            let held = Default::default();
-            let ordinal =
-                segments.push(Segment { name, capacity, file: Some(file.clone()), live: held });
+            let live_data = Default::default();
+            let ordinal = segments.push(Segment {
+                name,
+                capacity,
+                file: Some(file.clone()),
+                live: live_data,
+            });
             if let (None, Some(contents)) = (next, contents) {
                 end = AppendPosition::new(ordinal, name, (len as u32, capacity), file, contents);
             }

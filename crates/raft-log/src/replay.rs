@@ -84,10 +84,10 @@ impl Replay {
                 self.region(region).insert(first, sizes.iter().map(locate(term)))
             }
             DigestOp::State { region, state } => {
-                let (value, recorded) = self.region(region).state.get_or_insert_default();
+                let (value, state_segment) = self.region(region).state.get_or_insert_default();
                 value.clear();
                 value.extend_from_slice(state);
-                *recorded = segment;
+                *state_segment = segment;
                 Ok(())
             }
             DigestOp::Base { region, index, term } => {
@@ -129,8 +129,8 @@ impl PartialRegion {
     }
 
     fn truncate(&mut self, from: u64) {
-        let kept = from.saturating_sub(self.first);
-        self.slots.truncate(usize::try_from(kept).unwrap_or(usize::MAX));
+        let retained = from.saturating_sub(self.first);
+        self.slots.truncate(usize::try_from(retained).unwrap_or(usize::MAX));
     }
 
     /// Stores entry locations starting at index `first`. If there is a gap between the new and the
@@ -253,38 +253,38 @@ mod tests {
 
     #[test]
     fn replay_errors_describe_the_inconsistency() {
-        let missing = |groups: &[Write<'_>]| replay(groups).unwrap_err();
+        let replay_error = |groups: &[Write<'_>]| replay(groups).unwrap_err();
         assert_eq!(
-            missing(&[&|out| entries(Origin::New, 7, 2, out)]),
+            replay_error(&[&|out| entries(Origin::New, 7, 2, out)]),
             "region 1: base record is missing"
         );
         assert_eq!(
-            missing(&[&|out| format::put_reset(out, 1, 3, 1), &|out| {
+            replay_error(&[&|out| format::put_reset(out, 1, 3, 1), &|out| {
                 entries(Origin::New, 7, 2, out);
             }]),
             "region 1: entries 4 to 6 are missing"
         );
         assert_eq!(
-            missing(&[&|out| format::put_reset(out, 1, 0, 0), &|out| {
+            replay_error(&[&|out| format::put_reset(out, 1, 0, 0), &|out| {
                 entries(Origin::Rewritten, 1, 1, out);
                 entries(Origin::New, 3, 1, out);
             }]),
             "region 1: entry 2 is missing"
         );
         assert_eq!(
-            missing(&[&|out| format::put_reset(out, 1, 5, 0), &|out| {
+            replay_error(&[&|out| format::put_reset(out, 1, 5, 0), &|out| {
                 entries(Origin::Rewritten, 5, 1, out);
             }]),
             "entry 5 is at or below the base index"
         );
         assert_eq!(
-            missing(&[&|out| format::put_base(out, 1, 5, 0), &|out| {
+            replay_error(&[&|out| format::put_base(out, 1, 5, 0), &|out| {
                 format::put_base(out, 1, 4, 0);
             }]),
             "base index regressed to 4"
         );
         assert_eq!(
-            missing(&[&|out| entries(Origin::New, 1, 1, out), &|out| {
+            replay_error(&[&|out| entries(Origin::New, 1, 1, out), &|out| {
                 entries(Origin::New, u64::MAX / 2, 1, out);
             }]),
             format!("entry {} is too far from the known entries", u64::MAX / 2)

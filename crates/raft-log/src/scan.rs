@@ -123,7 +123,7 @@ fn check_version(file: &SegmentFile, frame: &Frame) -> Result<()> {
         return Err(Error::NewerFormat {
             path: file.path.clone(),
             found: u32::from(frame.version),
-            known: u32::from(VERSION),
+            supported: u32::from(VERSION),
         });
     }
     Ok(())
@@ -158,7 +158,7 @@ impl<'a> Scan<'a> {
     fn run(mut self, last_number: Option<u64>) -> Result<Contents> {
         let mut contents = Contents::default();
         let mut number = self.name;
-        let (reason, claimed) = loop {
+        let (reason, claimed_len) = loop {
             match self.group(contents.end, number)? {
                 ScanResult::Group(frame, digest) => {
                     put_footer_group(&mut contents.groups, frame.offset, &digest);
@@ -167,7 +167,7 @@ impl<'a> Scan<'a> {
                     contents.end += FRAME_BYTES as u64 + frame.body_len();
                     number += 1;
                 }
-                ScanResult::Invalid(reason, claimed) => break (reason, claimed),
+                ScanResult::Invalid(reason, claimed_len) => break (reason, claimed_len),
             }
         };
         match last_number {
@@ -180,14 +180,14 @@ impl<'a> Scan<'a> {
             }
             None => {
                 if let Some(later_offset) =
-                    self.find_next_group(contents.end + claimed.max(ALIGNMENT))?
+                    self.find_next_group(contents.end + claimed_len.max(ALIGNMENT))?
                 {
                     let detail = format!(
                         "{reason}, but a later write group exists at offset {later_offset}"
                     );
                     return Err(self.file.corruption_error(contents.end, detail));
                 }
-                contents.torn_bytes = self.torn_bytes(contents.end, claimed)?;
+                contents.torn_bytes = self.torn_bytes(contents.end, claimed_len)?;
             }
         }
         Ok(contents)
@@ -218,8 +218,9 @@ impl<'a> Scan<'a> {
             let bytes = self.bytes(at, end - at)?;
             crc = crc32c::crc32c_append(crc, bytes);
             // Copy the part of the digest that overlaps this chunk.
-            let within = |file_offset: u64| file_offset.clamp(at, at + bytes.len() as u64) - at;
-            let part = within(digest_start) as usize..within(digest_end) as usize;
+            let chunk_offset =
+                |file_offset: u64| file_offset.clamp(at, at + bytes.len() as u64) - at;
+            let part = chunk_offset(digest_start) as usize..chunk_offset(digest_end) as usize;
             digest.extend_from_slice(&bytes[part]);
             at += bytes.len() as u64;
         }
@@ -252,8 +253,8 @@ impl<'a> Scan<'a> {
         let mut at = from;
         while at + FRAME_BYTES as u64 <= self.len {
             let (words, _) = self.window_from(at)?.as_chunks::<{ ALIGNMENT as usize }>();
-            let begins = |word: &[u8; 8]| word.starts_with(FrameKind::Group.magic());
-            match words.iter().position(begins) {
+            let has_magic = |word: &[u8; 8]| word.starts_with(FrameKind::Group.magic());
+            match words.iter().position(has_magic) {
                 None => at += words.len() as u64 * ALIGNMENT,
                 Some(position) => {
                     at += position as u64 * ALIGNMENT;
@@ -269,8 +270,8 @@ impl<'a> Scan<'a> {
 
     /// Returns how many bytes after `end` must be zeroed, so that a later recovery cannot mistake a
     /// torn write for a valid group.
-    fn torn_bytes(&mut self, end: u64, claimed: u64) -> Result<u64> {
-        let bytes = claimed.max(FRAME_BYTES as u64).min(self.len - end);
+    fn torn_bytes(&mut self, end: u64, claimed_len: u64) -> Result<u64> {
+        let bytes = claimed_len.max(FRAME_BYTES as u64).min(self.len - end);
         let mut at = end;
         while at < end + bytes {
             let part = self.bytes(at, end + bytes - at)?;
@@ -291,15 +292,15 @@ impl<'a> Scan<'a> {
 
     /// Returns `count` bytes at `offset`, capped at [`WINDOW_BYTES`]. The range must be within the
     /// file.
-    fn bytes(&mut self, offset: u64, wanted: u64) -> Result<&[u8]> {
-        let wanted = wanted.min(WINDOW_BYTES);
+    fn bytes(&mut self, offset: u64, count: u64) -> Result<&[u8]> {
+        let count = count.min(WINDOW_BYTES);
         let window_end = self.window_start + self.window.len() as u64;
-        if offset < self.window_start || window_end < offset + wanted {
+        if offset < self.window_start || window_end < offset + count {
             self.window.resize(WINDOW_BYTES.min(self.len - offset) as usize, 0);
             self.window_start = offset;
             self.file.read(&mut self.window, offset)?;
         }
         let start = (offset - self.window_start) as usize;
-        Ok(&self.window[start..start + wanted as usize])
+        Ok(&self.window[start..start + count as usize])
     }
 }

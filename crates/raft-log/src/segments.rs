@@ -109,7 +109,7 @@ pub(crate) fn io_error(operation: &'static str, path: &Path, source: io::Error) 
 
 /// Returns whether `error` was caused by a full disk. Optional writes, such as preallocation and
 /// footers, are skipped on a full disk instead of poisoning the log.
-pub(crate) fn is_full(error: &Error) -> bool {
+pub(crate) fn is_disk_full_error(error: &Error) -> bool {
     matches!(error, Error::Io { source, .. } if is_disk_full(source))
 }
 
@@ -258,7 +258,7 @@ struct Run {
     bytes: u64,
 }
 
-fn for_each_run(locations: impl Iterator<Item = Location>, mut act: impl FnMut(Run)) {
+fn for_each_run(locations: impl Iterator<Item = Location>, mut visit: impl FnMut(Run)) {
     let mut run: Option<Run> = None;
     for location in locations {
         match &mut run {
@@ -269,13 +269,13 @@ fn for_each_run(locations: impl Iterator<Item = Location>, mut act: impl FnMut(R
             _ => {
                 let next = Run { segment: location.segment, entries: 1, bytes: location.cost() };
                 if let Some(run) = run.replace(next) {
-                    act(run);
+                    visit(run);
                 }
             }
         }
     }
     if let Some(run) = run {
-        act(run);
+        visit(run);
     }
 }
 
@@ -294,9 +294,9 @@ mod tests {
     #[test]
     fn exceeded_quota_counts_as_full_disk() {
         let failed = |kind: io::ErrorKind| io_error("write", Path::new("f"), kind.into());
-        assert!(is_full(&failed(io::ErrorKind::StorageFull)));
-        assert!(is_full(&failed(io::ErrorKind::QuotaExceeded)));
-        assert!(!is_full(&failed(io::ErrorKind::Other)));
+        assert!(is_disk_full_error(&failed(io::ErrorKind::StorageFull)));
+        assert!(is_disk_full_error(&failed(io::ErrorKind::QuotaExceeded)));
+        assert!(!is_disk_full_error(&failed(io::ErrorKind::Other)));
     }
 
     #[test]

@@ -91,10 +91,10 @@ impl State {
     /// Validates the operations by simulating their effect on each region's bounds.
     fn check(&self, operations: &[Operation]) -> Result<()> {
         // The simulated base index and last index of each region in the batch.
-        let mut changed: BTreeMap<u64, (u64, u64)> = BTreeMap::new();
+        let mut simulated: BTreeMap<u64, (u64, u64)> = BTreeMap::new();
         for operation in operations {
             let region = operation.region();
-            let (base_index, last_index) = changed.entry(region).or_insert_with(|| {
+            let (base_index, last_index) = simulated.entry(region).or_insert_with(|| {
                 let bounds = self.index.bounds(region);
                 (bounds.base_index, bounds.last_index)
             });
@@ -254,13 +254,13 @@ fn append(
         format::put_entries(out, origin, region, run[0].index, run[0].term, sizes);
     }
     let segment = group.segment;
-    let placed = entries.into_iter().zip(digests).map(|(entry, EntryDigest { len, crc })| {
+    let new_entries = entries.into_iter().zip(digests).map(|(entry, EntryDigest { len, crc })| {
         let LogEntry { term, kind, data, .. } = entry;
         let location = Location { segment, offset: group.next_offset(), len, crc, term };
         group.push(kind, data.clone());
         NewEntry { location, kind, data }
     });
-    index.append(region, first, ticket, placed);
+    index.append(region, first, ticket, new_entries);
 }
 
 fn compact(index: &mut Index, group: &mut WriteGroup, region: u64, to: u64) {

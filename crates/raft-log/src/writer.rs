@@ -8,7 +8,7 @@ use crate::{
     log::Shared,
     maintenance::Spares,
     pending::WriteGroup,
-    segments::{Ordinal, SegmentFile, io_error, is_full},
+    segments::{Ordinal, SegmentFile, io_error, is_disk_full_error},
 };
 
 /// Persists appended batches and performs log maintenance. Each log has exactly one writer, so only
@@ -44,11 +44,11 @@ pub(crate) struct OpenSegment {
 }
 
 /// The write buffer is freed after use if its capacity exceeds this.
-const BUFFER_KEPT_BYTES: usize = 4 << 20;
+const BUFFER_RETAINED_BYTES_MAX: usize = 4 << 20;
 
 /// The maximum number of full segments waiting to be sealed. If `maintain` is not called often
 /// enough to stay within this limit, segments are sealed during rotation.
-const FULL_MAX: usize = 1;
+const FULL_SEGMENTS_MAX: usize = 1;
 
 /// The size of the first preallocation step. Each later step doubles the file, but adds at most
 /// `grow_bytes`. A small log therefore uses little disk space.
@@ -93,7 +93,7 @@ impl RaftLogWriter {
         let count = groups.len();
         let mut bytes = 0;
         for (written, group) in (1..).zip(groups) {
-            bytes += group.size().group();
+            bytes += group.size().group_bytes();
             // Only the last group may record the new oldest live segment. The older segments may
             // not be obsolete until the operations in that last group are durable.
             let oldest = if written == count { oldest } else { self.durable_oldest };
@@ -116,7 +116,7 @@ impl RaftLogWriter {
         let open = self.open.as_mut().expect("active segment should be open");
         let buffer = &mut self.buffer;
         buffer.clear();
-        buffer.reserve(group.size().group() as usize);
+        buffer.reserve(group.size().group_bytes() as usize);
         buffer.resize(FRAME_BYTES, 0);
         for (kind, data) in &group.blob {
             buffer.push(*kind);
@@ -146,7 +146,7 @@ impl RaftLogWriter {
             match open.file.write_zeros(u64::from(end), u64::from(allocated)) {
                 // Ignore a full disk here. Preallocation is optional, and the write group itself
                 // may still fit.
-                Err(error) if is_full(&error) => {}
+                Err(error) if is_disk_full_error(&error) => {}
                 written => {
                     written?;
                     open.allocated = allocated;
@@ -160,7 +160,7 @@ impl RaftLogWriter {
         open.end = end;
         open.last_number = group.number;
         format::put_footer_group(&mut open.footer, group.offset, &group.digest);
-        if BUFFER_KEPT_BYTES < buffer.capacity() {
+        if BUFFER_RETAINED_BYTES_MAX < buffer.capacity() {
             *buffer = Vec::new();
         }
         Ok(())
@@ -170,7 +170,7 @@ impl RaftLogWriter {
     /// a spare, creates a file that grows on demand.
     fn rotate_segment(&mut self, group: &WriteGroup) -> engine::Result<()> {
         self.full.extend(self.open.take());
-        while FULL_MAX < self.full.len() {
+        while FULL_SEGMENTS_MAX < self.full.len() {
             self.seal_oldest_full()?;
         }
         let WriteGroup { segment: ordinal, segment_name: name, capacity, .. } = *group;
@@ -224,7 +224,7 @@ impl RaftLogWriter {
         bytes.extend_from_slice(&frame);
         match file.write(&bytes, u64::from(capacity) - bytes.len() as u64) {
             // The footer is optional. Without it, recovery scans the segment instead.
-            Err(error) if is_full(&error) => return Ok(()),
+            Err(error) if is_disk_full_error(&error) => return Ok(()),
             written => written?,
         }
         file.sync()

@@ -13,16 +13,16 @@ const TICKS: usize = 4;
 pub(crate) struct AppendTimes {
     /// The first index appended in each tick, paired with that tick, oldest first. Index 0 marks an
     /// unused slot.
-    first: [(u64, u64); TICKS],
+    first_indexes: [(u64, u64); TICKS],
 }
 
 impl AppendTimes {
     /// Records that entry `index` was appended in tick `now`.
     pub(crate) fn record(&mut self, index: u64, now: u64) {
-        let (last, tick) = self.first[TICKS - 1];
+        let (last, tick) = self.first_indexes[TICKS - 1];
         if last == 0 || tick < now {
-            self.first.rotate_left(1);
-            self.first[TICKS - 1] = (index, now);
+            self.first_indexes.rotate_left(1);
+            self.first_indexes[TICKS - 1] = (index, now);
         }
     }
 
@@ -30,8 +30,9 @@ impl AppendTimes {
     /// tracked ticks. A follower that has the entry must have heard from the leader during or after
     /// that tick.
     pub(crate) fn append_tick(&self, index: u64) -> Option<u64> {
-        let covered = |(first, _): &&(u64, u64)| 0 < *first && *first <= index;
-        self.first.iter().rev().find(covered).map(|(_, tick)| *tick)
+        let is_at_or_before =
+            |(first_indexes, _): &&(u64, u64)| 0 < *first_indexes && *first_indexes <= index;
+        self.first_indexes.iter().rev().find(is_at_or_before).map(|(_, tick)| *tick)
     }
 }
 
@@ -46,8 +47,8 @@ mod tests {
         for (index, tick) in [(5, 1), (6, 1), (7, 3), (8, 4), (9, 4)] {
             appended.record(index, tick);
         }
-        let since: Vec<_> = (4..11).map(|index| appended.append_tick(index)).collect();
-        assert_eq!(since, [None, Some(1), Some(1), Some(3), Some(4), Some(4), Some(4)]);
+        let ticks: Vec<_> = (4..11).map(|index| appended.append_tick(index)).collect();
+        assert_eq!(ticks, [None, Some(1), Some(1), Some(3), Some(4), Some(4), Some(4)]);
         (10..14).for_each(|index| appended.record(index, index));
         assert_eq!(appended.append_tick(9), None, "tick should have been evicted");
         assert_eq!(appended.append_tick(12), Some(12));

@@ -134,11 +134,11 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// that case, this function also advances the commit index to the first change.
     fn has_unapplied_conf_change(&mut self) -> bool {
         match self.last_unapplied_conf_changes() {
-            Ok((before, last)) => {
-                if let Some(index) = before {
+            Ok((previous, last)) => {
+                if let Some(index) = previous {
                     self.log.commit_to(index);
                 }
-                before.is_some() || last.is_some_and(|index| index <= self.log.quorum_committed())
+                previous.is_some() || last.is_some_and(|index| index <= self.log.quorum_committed())
             }
             // Unreadable entries may contain a conf change. Retry at the next election timeout.
             Err(_) => true,
@@ -148,7 +148,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// Returns the indexes of the last two unapplied conf changes in the log, as
     /// `(second to last, last)`.
     fn last_unapplied_conf_changes(&self) -> Result<(Option<u64>, Option<u64>), StorageError> {
-        let (mut before, mut last) = (None, None);
+        let (mut previous, mut last) = (None, None);
         let end = self.log.last_index() + 1;
         let mut next = self.log.applied() + 1;
         while next < end {
@@ -156,11 +156,11 @@ impl<S: Storage, R: Rng> Node<S, R> {
             let Some(entry) = entries.last() else { return Err(StorageError::Unavailable) };
             next = entry.index + 1;
             for entry in entries.iter().filter(|entry| entry.kind == EntryKind::ConfChange) {
-                before = last;
+                previous = last;
                 last = Some(entry.index);
             }
         }
-        Ok((before, last))
+        Ok((previous, last))
     }
 
     fn request_votes(&mut self, campaign: Campaign) {
@@ -359,11 +359,10 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
         // A leader with a stalled disk cannot apply entries or respond to clients, so let another
         // node take over.
-        let is_disk_stalled = self
-            .log
-            .oldest_write()
-            .is_some_and(|write| u64::from(self.config.election_ticks) < now - write.since)
-            && !mutant!("leader_ignores_its_disk");
+        let is_disk_stalled =
+            self.log.oldest_write().is_some_and(|write| {
+                u64::from(self.config.election_ticks) < now - write.submitted_at
+            }) && !mutant!("leader_ignores_its_disk");
         if is_disk_stalled {
             sometimes!("raft: leader steps down on disk stall");
         }

@@ -122,7 +122,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
     #[cfg(any(debug_assertions, feature = "sim"))]
     fn check_transition(&mut self) {
-        let now = ObservedState {
+        let current = ObservedState {
             term: self.term,
             vote: self.vote,
             leader: self.leader,
@@ -130,33 +130,39 @@ impl<S: Storage, R: Rng> Node<S, R> {
             applied: self.log.applied(),
             role: self.role.kind(),
         };
-        if let Some(last) = self.invariant_state.last.replace(now) {
-            assert!(last.term <= now.term, "term regressed from {} to {}", last.term, now.term);
-            assert!(last.committed <= now.committed, "commit index regressed");
-            assert!(last.applied <= now.applied, "applied index regressed");
-            if last.term == now.term {
-                let is_same_vote = last.vote == 0 || last.vote == now.vote;
+        if let Some(previous) = self.invariant_state.last.replace(current) {
+            assert!(
+                previous.term <= current.term,
+                "term regressed from {} to {}",
+                previous.term,
+                current.term
+            );
+            assert!(previous.committed <= current.committed, "commit index regressed");
+            assert!(previous.applied <= current.applied, "applied index regressed");
+            if previous.term == current.term {
+                let is_same_vote = previous.vote == 0 || previous.vote == current.vote;
                 assert!(
                     is_same_vote,
                     "vote changed from {} to {} within a term",
-                    last.vote, now.vote
+                    previous.vote, current.vote
                 );
-                let is_same_leader =
-                    last.leader == 0 || now.leader == 0 || last.leader == now.leader;
+                let is_same_leader = previous.leader == 0
+                    || current.leader == 0
+                    || previous.leader == current.leader;
                 assert!(
                     is_same_leader,
                     "term {} has two leaders: {} and {}",
-                    now.term, last.leader, now.leader
+                    current.term, previous.leader, current.leader
                 );
-                let was_leader = last.role == RoleKind::Leader;
+                let was_leader = previous.role == RoleKind::Leader;
                 assert!(
-                    !was_leader || matches!(now.role, RoleKind::Leader | RoleKind::Follower),
+                    !was_leader || matches!(current.role, RoleKind::Leader | RoleKind::Follower),
                     "within a term, a leader can only become a follower"
                 );
             }
             // Unlike a candidate, a pre-candidate stays in its current term.
-            if now.role == RoleKind::PreCandidate && last.role != RoleKind::PreCandidate {
-                assert_eq!(last.term, now.term, "pre-vote must not change the term");
+            if current.role == RoleKind::PreCandidate && previous.role != RoleKind::PreCandidate {
+                assert_eq!(previous.term, current.term, "pre-vote must not change the term");
             }
         }
     }

@@ -44,7 +44,7 @@ pub(crate) struct Log<S> {
     offset: u64,
     /// The cached term of the entry at `offset - 1`, or 0 if the term must be read from storage. A
     /// follower checks most incoming appends against this entry.
-    term_before: u64,
+    last_stable_term: u64,
     /// A received snapshot that has not been included in a Ready yet.
     pending_snapshot: Option<Box<Snapshot>>,
     /// The index and term of a snapshot that is not yet known to be durable. While this is set, the
@@ -64,7 +64,7 @@ pub(crate) struct Log<S> {
     delivered: u64,
     /// The index of a committed conf change that removes this node and is being held back. That
     /// entry and all later entries are not delivered until [`Log::release_removal`] is called.
-    held: Option<u64>,
+    held_removal: Option<u64>,
     applied: u64,
     writes: VecDeque<Write>,
 }
@@ -81,7 +81,7 @@ pub(crate) struct Write {
     /// The hard state that is durable once this write completes.
     pub(crate) hard_state: HardState,
     /// The tick at which the Ready was returned to the driver.
-    pub(crate) since: u64,
+    pub(crate) submitted_at: u64,
 }
 
 /// The result of [`Log::persist`].
@@ -120,7 +120,7 @@ impl<S: Storage> Log<S> {
             storage,
             unstable: VecDeque::new(),
             offset: last + 1,
-            term_before: 0,
+            last_stable_term: 0,
             pending_snapshot: None,
             unstable_snapshot: None,
             submitted: last,
@@ -130,7 +130,7 @@ impl<S: Storage> Log<S> {
             durable_commit: quorum_committed,
             conf_changes: VecDeque::new(),
             delivered: applied,
-            held: None,
+            held_removal: None,
             applied,
             writes: VecDeque::new(),
         })
@@ -220,8 +220,8 @@ impl<S: Storage> Log<S> {
             let entry = self.unstable.get((index - self.offset) as usize);
             return entry.map(|entry| entry.term).ok_or(StorageError::Unavailable);
         }
-        if index + 1 == self.offset && self.term_before != 0 {
-            return Ok(self.term_before);
+        if index + 1 == self.offset && self.last_stable_term != 0 {
+            return Ok(self.last_stable_term);
         }
         match self.unstable_snapshot {
             Some((base, term)) if index == base => Ok(term),
@@ -266,9 +266,9 @@ impl<S: Storage> Log<S> {
         // from storage are not stale. Add unstable entries if they fit in `max_bytes`.
         if self.offset < high && entries.len() as u64 == self.offset - low {
             let cost: usize = entries.iter().map(Entry::cost).sum();
-            let left = max_bytes.saturating_sub(cost);
-            if self.unstable.front().is_some_and(|entry| entry.cost() <= left) {
-                entries.extend(self.unstable_range(self.offset, high, left));
+            let remaining_bytes = max_bytes.saturating_sub(cost);
+            if self.unstable.front().is_some_and(|entry| entry.cost() <= remaining_bytes) {
+                entries.extend(self.unstable_range(self.offset, high, remaining_bytes));
             }
         }
         Ok(entries)
@@ -295,7 +295,7 @@ impl<S: Storage> Log<S> {
         while self.conf_changes.pop_back_if(|change| index <= *change).is_some() {}
         if index < self.offset {
             self.unstable.clear();
-            (self.offset, self.term_before) = (index, 0);
+            (self.offset, self.last_stable_term) = (index, 0);
         } else {
             self.unstable.truncate((index - self.offset) as usize);
         }
@@ -376,8 +376,8 @@ impl<S: Storage> Log<S> {
         last_index: u64,
         last_term: u64,
     ) -> Result<bool, StorageError> {
-        let own = (self.last_term()?, self.last_index());
-        Ok(own <= (last_term, last_index))
+        let local = (self.last_term()?, self.last_index());
+        Ok(local <= (last_term, last_index))
     }
 
     /// Marks all entries up to `index` as committed. Returns whether [`Log::committed`] advanced.
@@ -387,8 +387,8 @@ impl<S: Storage> Log<S> {
         self.quorum_committed = self.quorum_committed.max(index);
         let before = self.committed;
         let change = self.conf_changes.front().filter(|_| !mutant!("acts_on_unsynced_change"));
-        let until = change.map_or(self.quorum_committed, |change| change - 1);
-        self.committed = self.committed.max(self.quorum_committed.min(until));
+        let max_commit = change.map_or(self.quorum_committed, |change| change - 1);
+        self.committed = self.committed.max(self.quorum_committed.min(max_commit));
         before < self.committed
     }
 
@@ -410,13 +410,13 @@ impl<S: Storage> Log<S> {
         self.truncate(self.quorum_committed + 1);
         self.conf_changes.clear();
         self.unstable.clear();
-        (self.offset, self.term_before) = (index + 1, term);
+        (self.offset, self.last_stable_term) = (index + 1, term);
         self.unstable_snapshot = Some((index, term));
         self.submitted = index;
         (self.quorum_committed, self.committed) = (index, index);
         // The snapshot includes the effects of all entries up to `index`, so they need no delivery.
         self.delivered = index;
-        self.held = None;
+        self.held_removal = None;
         self.pending_snapshot = Some(Box::new(snapshot));
     }
 
@@ -441,10 +441,10 @@ impl<S: Storage> Log<S> {
         number: u64,
         snapshot: u64,
         hard_state: HardState,
-        since: u64,
+        submitted_at: u64,
     ) {
         let last = self.submitted;
-        self.writes.push_back(Write { number, last, snapshot, hard_state, since });
+        self.writes.push_back(Write { number, last, snapshot, hard_state, submitted_at });
     }
 
     /// Returns the oldest in-flight write.
@@ -473,7 +473,7 @@ impl<S: Storage> Log<S> {
         }
         let durable = (self.persisted + 1).saturating_sub(self.offset) as usize;
         if let Some(last) = self.unstable.drain(..durable.min(self.unstable.len())).next_back() {
-            self.term_before = last.term;
+            self.last_stable_term = last.term;
         }
         self.offset += durable as u64;
         confirmed
@@ -488,14 +488,14 @@ impl<S: Storage> Log<S> {
 
     /// Marks the next `count` entries as delivered. If `held_removal` is set, holds back the entry
     /// at that index and all later entries.
-    pub(crate) fn deliver(&mut self, count: usize, held: Option<u64>) {
+    pub(crate) fn deliver(&mut self, count: usize, held_removal: Option<u64>) {
         self.delivered += count as u64;
-        self.held = held;
+        self.held_removal = held_removal;
     }
 
     /// Allows the held-back removal entry to be delivered.
-    pub(crate) fn release(&mut self) {
-        self.held = None;
+    pub(crate) fn release_removal(&mut self) {
+        self.held_removal = None;
     }
 
     /// Returns the inclusive index range that can be delivered for applying, if any.
@@ -504,13 +504,13 @@ impl<S: Storage> Log<S> {
             true => self.committed,
             false => self.committed.min(self.persisted),
         };
-        let high = self.held.map_or(high, |held| high.min(held - 1));
+        let high = self.held_removal.map_or(high, |held_removal| high.min(held_removal - 1));
         (self.delivered < high).then_some((self.delivered + 1, high))
     }
 
     /// Returns the index of the held-back entry that removes this node, if any.
-    pub(crate) fn held(&self) -> Option<u64> {
-        self.held
+    pub(crate) fn held_removal(&self) -> Option<u64> {
+        self.held_removal
     }
 
     /// Causes the last delivered entry to be delivered again. Used only by a mutant.

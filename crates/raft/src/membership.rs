@@ -318,10 +318,10 @@ mod tests {
             "changes must be rejected while the configuration is joint"
         );
 
-        let left = joint.after(&ConfChange::leave()).unwrap();
-        assert_eq!((&left.voters[..], &left.learners[..]), (&[3, 4][..], &[2][..]));
-        assert!(!left.is_joint() && !left.auto_leave && left.check().is_ok());
-        assert!(left.after(&ConfChange::leave()).is_err());
+        let final_conf = joint.after(&ConfChange::leave()).unwrap();
+        assert_eq!((&final_conf.voters[..], &final_conf.learners[..]), (&[3, 4][..], &[2][..]));
+        assert!(!final_conf.is_joint() && !final_conf.auto_leave && final_conf.check().is_ok());
+        assert!(final_conf.after(&ConfChange::leave()).is_err());
     }
 
     #[test]
@@ -346,10 +346,10 @@ mod tests {
 
     #[test]
     fn conf_change_round_trips_and_rejects_wrong_length() {
-        let mut all =
+        let mut full_change =
             change(Transition::JointExplicit, &[(AddVoter, 1), (AddLearner, 2), (Remove, 3)]);
-        all.context = Bytes::from_static(b"why");
-        for change in [all, ConfChange::leave(), ConfChange::single(Remove, u64::MAX)] {
+        full_change.context = Bytes::from_static(b"why");
+        for change in [full_change, ConfChange::leave(), ConfChange::single(Remove, u64::MAX)] {
             let bytes = change.encode();
             assert_eq!(ConfChange::decode(&bytes), Ok(change));
             for end in 0..bytes.len() {

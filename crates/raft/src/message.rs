@@ -264,7 +264,9 @@ impl Message {
     ) -> Result<(), Error> {
         check_numbers(&[index, commit])?;
         if (index == 0) != (log_term == 0) {
-            return Err(Error::Malformed("append index and log_term must be both zero or both non-zero"));
+            return Err(Error::Malformed(
+                "append index and log_term must be both zero or both non-zero",
+            ));
         }
         let (mut last_index, mut last_term) = (index, log_term);
         for entry in entries {

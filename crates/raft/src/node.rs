@@ -58,7 +58,7 @@ pub struct Node<S, R> {
     pub(crate) peer_commit: u64,
 
     /// Read index requests that were forwarded to the leader and await a response.
-    pub(crate) forwarded: Vec<ForwardedRead>,
+    pub(crate) forwarded_reads: Vec<ForwardedRead>,
     /// The ID for the next forwarded read index request.
     pub(crate) next_read_id: u64,
 
@@ -83,7 +83,7 @@ pub struct Node<S, R> {
 pub(crate) struct ForwardedRead {
     pub(crate) id: u64,
     pub(crate) context: u64,
-    pub(crate) since: u64,
+    pub(crate) sent_at: u64,
 }
 
 /// A point-in-time view of a node's state, for diagnostics, metrics and scheduling.
@@ -193,7 +193,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
             election_timeout: 0,
             ticks_since_leader: if has_promised { 0 } else { config.election_ticks },
             peer_commit: 0,
-            forwarded: Vec::new(),
+            forwarded_reads: Vec::new(),
             next_read_id: epoch << 32,
             messages: Vec::new(),
             messages_after_persist: Vec::new(),
@@ -267,7 +267,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let has_pending_leader_work = self.role.leader().is_some_and(|leader| {
             leader.transfer.is_some()
                 || leader.removed_at.is_some()
-                || self.log.held().is_some()
+                || self.log.held_removal().is_some()
                 || 0 < leader.reads.len()
         });
         let is_electing = matches!(self.role, Role::PreCandidate(_) | Role::Candidate(_));

@@ -18,7 +18,7 @@ use crate::{
 /// A commit index change alone usually does not justify a write, because a restarted node relearns
 /// the commit index from its peers. This bound limits how many committed entries a node has to scan
 /// on restart.
-const COMMIT_LAG: u64 = 16;
+const COMMIT_LAG_MAX: u64 = 16;
 
 impl<S: Storage, R: Rng> Node<S, R> {
     /// Returns whether [`Node::ready`] has work for the driver.
@@ -30,7 +30,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
             || !self.messages_after_persist.is_empty()
             || self.log.has_unsubmitted()
             || self.log.deliverable().is_some()
-            || self.log.held().is_some_and(|index| self.is_removal_known(index))
+            || self.log.held_removal().is_some_and(|index| self.is_removal_known(index))
             || !self.reads.is_empty()
             || !self.reads_rejected.is_empty()
             || self.has_new_term_or_vote()
@@ -58,7 +58,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let must_write_hard_state =
             has_new_term_or_vote || snapshot.is_some() || self.log.must_sync_commit();
         let must_sync = must_write_hard_state || !entries.is_empty();
-        let is_commit_lagging = self.prev_hard_state.commit + COMMIT_LAG <= hard_state.commit;
+        let is_commit_lagging = self.prev_hard_state.commit + COMMIT_LAG_MAX <= hard_state.commit;
         let mut new_hard_state =
             (must_write_hard_state || must_sync && is_commit_lagging).then_some(hard_state);
         self.prev_hard_state = new_hard_state.unwrap_or(self.prev_hard_state);
@@ -109,22 +109,22 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// Returns the next committed entries to apply. Holds back an entry that removes this node
     /// until the remaining voters know that the entry is committed.
     fn deliver(&mut self) -> Vec<Entry> {
-        if self.log.held().is_some_and(|index| self.is_removal_known(index)) {
-            self.log.release();
+        if self.log.held_removal().is_some_and(|index| self.is_removal_known(index)) {
+            self.log.release_removal();
         }
-        if self.log.held().is_some() {
+        if self.log.held_removal().is_some() {
             return Vec::new();
         }
         let mut entries = self.log.next_to_deliver(self.config.max_apply_bytes);
         let must_hold =
             |entry: &Entry| self.removes_this_node(entry) && !self.is_removal_known(entry.index);
-        let held = entries.iter().position(must_hold).map(|at| entries.drain(at..).next());
-        let held = held.flatten().map(|entry| entry.index);
-        if held.is_some() {
+        let held_removal = entries.iter().position(must_hold).map(|at| entries.drain(at..).next());
+        let held_removal = held_removal.flatten().map(|entry| entry.index);
+        if held_removal.is_some() {
             sometimes!("raft: own removal held back until peers know it is committed");
             self.schedule_appends();
         }
-        self.log.deliver(entries.len(), held);
+        self.log.deliver(entries.len(), held_removal);
         entries
     }
 
@@ -171,8 +171,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// Returns whether the term or vote has changed since the hard state was last returned in a
     /// Ready.
     fn has_new_term_or_vote(&self) -> bool {
-        let new_hard_state = self.prev_hard_state;
-        (self.term, self.vote) != (new_hard_state.term, new_hard_state.vote)
+        let prev_hard_state = self.prev_hard_state;
+        (self.term, self.vote) != (prev_hard_state.term, prev_hard_state.vote)
     }
 
     pub(crate) fn hard_state(&self) -> HardState {

@@ -63,7 +63,7 @@ pub(crate) enum ProgressState {
         /// The index of the in-flight snapshot.
         index: u64,
         /// The tick at which the snapshot was sent.
-        since: u64,
+        sent_at: u64,
     },
 }
 
@@ -105,9 +105,9 @@ impl Progress {
             ProgressState::Replicate { inflights: Inflights::default(), must_probe: false };
     }
 
-    pub(crate) fn become_snapshot(&mut self, index: u64, since: u64) {
+    pub(crate) fn become_snapshot(&mut self, index: u64, sent_at: u64) {
         self.needs_snapshot = false;
-        self.state = ProgressState::Snapshot { index, since };
+        self.state = ProgressState::Snapshot { index, sent_at };
         self.next = index + 1;
     }
 

@@ -84,9 +84,9 @@ mod tests {
         for n in 1..=20u64 {
             let voters: Vec<u64> = (1..=n).collect();
             let group = conf(&voters, &[]);
-            for have in 0..=n {
-                let all = quorum_value(&group, |id| if id <= have { 7 } else { 3 });
-                assert_eq!(all, if n < 2 * have { 7 } else { 3 }, "{have} of {n} voters");
+            for ahead in 0..=n {
+                let reached = quorum_value(&group, |id| if id <= ahead { 7 } else { 3 });
+                assert_eq!(reached, if n < 2 * ahead { 7 } else { 3 }, "{ahead} of {n} voters");
             }
         }
     }

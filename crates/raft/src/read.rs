@@ -72,14 +72,14 @@ pub(crate) struct Reads {
     /// The latest round that a quorum has acknowledged.
     confirmed: u64,
     /// The unconfirmed rounds, each with the tick at which it started. Tracked only in lease mode.
-    sent: VecDeque<(u64, u64)>,
+    unconfirmed_rounds: VecDeque<(u64, u64)>,
     /// The tick at which the lease starts. A quorum has promised not to vote from this tick
     /// onwards.
-    lease_from: Option<u64>,
+    lease_start: Option<u64>,
     /// Reads waiting for their round to be confirmed, in round order.
     waiting: VecDeque<PendingRead>,
     /// Reads queued for the next round.
-    unsent: Vec<Origin>,
+    queued: Vec<Origin>,
     /// Whether a follower has requested a read index in this term.
     pub(crate) serves_followers: bool,
 }
@@ -109,12 +109,12 @@ impl Reads {
     pub(crate) fn begin_round(&mut self, now: u64, committed: u64, config: &Config) -> u64 {
         self.round += 1;
         if matches!(config.read_mode, ReadMode::Lease { .. }) {
-            if self.sent.len() == ROUNDS_MAX {
-                self.sent.pop_front();
+            if self.unconfirmed_rounds.len() == ROUNDS_MAX {
+                self.unconfirmed_rounds.pop_front();
             }
-            self.sent.push_back((self.round, now));
+            self.unconfirmed_rounds.push_back((self.round, now));
         }
-        for origin in self.unsent.drain(..) {
+        for origin in self.queued.drain(..) {
             self.waiting.push_back(PendingRead { round: self.round, index: committed, origin });
         }
         self.round
@@ -124,14 +124,14 @@ impl Reads {
     /// from that tick onwards. Only the `lease_from_the_answer` mutant uses `now`.
     pub(crate) fn extend_lease(&mut self, since: u64, now: u64) {
         let from = if mutant!("lease_from_the_answer") { now } else { since };
-        self.lease_from = self.lease_from.max(Some(from));
+        self.lease_start = self.lease_start.max(Some(from));
     }
 
     /// Frees spare buffer capacity.
     pub(crate) fn shrink(&mut self) {
-        self.sent.shrink_to_fit();
+        self.unconfirmed_rounds.shrink_to_fit();
         self.waiting.shrink_to_fit();
-        self.unsent.shrink_to_fit();
+        self.queued.shrink_to_fit();
     }
 
     /// Returns whether any read is waiting for an in-flight round.
@@ -140,7 +140,7 @@ impl Reads {
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.waiting.len() + self.unsent.len()
+        self.waiting.len() + self.queued.len()
     }
 }
 
@@ -162,12 +162,12 @@ impl<S: Storage, R: Rng> Node<S, R> {
             if self.leader == 0 {
                 return Err(ReadError::NoLeader);
             }
-            if PENDING_READS_MAX <= self.forwarded.len() {
+            if PENDING_READS_MAX <= self.forwarded_reads.len() {
                 return Err(ReadError::Busy);
             }
             let id = self.next_read_id;
             self.next_read_id += 1;
-            self.forwarded.push(ForwardedRead { id, context, since: self.now });
+            self.forwarded_reads.push(ForwardedRead { id, context, sent_at: self.now });
             self.send(self.leader, MessageBody::ReadIndex { id });
             return Ok(());
         }
@@ -196,7 +196,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         if PENDING_READS_MAX <= leader.reads.len() {
             return Err(ReadError::Busy);
         }
-        leader.reads.unsent.push(origin);
+        leader.reads.queued.push(origin);
         Ok(())
     }
 
@@ -231,7 +231,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         if has_unapplied_conf_change || leader.removed_at.is_some() {
             return false;
         }
-        let Some(from) = leader.reads.lease_from else { return false };
+        let Some(from) = leader.reads.lease_start else { return false };
         let elapsed = self.now + 1 - from;
         elapsed * (100 + u64::from(drift_percent)) <= 100 * u64::from(ticks)
     }
@@ -252,7 +252,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
                 Lease::None
             };
         }
-        match leader.reads.lease_from {
+        match leader.reads.lease_start {
             Some(from) if self.has_lease() => Lease::Ticks(self.now - from),
             Some(_) | None => Lease::None,
         }
@@ -279,7 +279,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// Returns whether reads are queued and no earlier read is waiting for an in-flight round.
     pub(crate) fn needs_read_round(&self) -> bool {
         self.role.leader().is_some_and(|leader| {
-            !leader.reads.unsent.is_empty() && leader.reads.waiting.is_empty()
+            !leader.reads.queued.is_empty() && leader.reads.waiting.is_empty()
         })
     }
 
@@ -308,11 +308,11 @@ impl<S: Storage, R: Rng> Node<S, R> {
             return;
         }
         reads.confirmed = confirmed;
-        while let Some(&(round, since)) = reads.sent.front() {
+        while let Some(&(round, since)) = reads.unconfirmed_rounds.front() {
             if confirmed < round {
                 break;
             }
-            reads.sent.pop_front();
+            reads.unconfirmed_rounds.pop_front();
             reads.extend_lease(since, self.now);
         }
         while let Role::Leader(leader) = &mut self.role
@@ -343,10 +343,10 @@ impl<S: Storage, R: Rng> Node<S, R> {
         id: u64,
         index: Option<u64>,
     ) -> Result<(), Error> {
-        let Some(at) = self.forwarded.iter().position(|request| request.id == id) else {
+        let Some(at) = self.forwarded_reads.iter().position(|request| request.id == id) else {
             return Ok(()); // The request was already completed or abandoned.
         };
-        let context = self.forwarded.remove(at).context;
+        let context = self.forwarded_reads.remove(at).context;
         self.respond_to_read(Origin::Local { context }, index);
         Ok(())
     }
@@ -354,22 +354,22 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// Rejects forwarded reads that have had no response for an election timeout.
     pub(crate) fn expire_forwarded_reads(&mut self) {
         let limit = u64::from(self.config.election_ticks);
-        while let Some(request) = self.forwarded.first()
-            && limit <= self.now - request.since
+        while let Some(request) = self.forwarded_reads.first()
+            && limit <= self.now - request.sent_at
         {
-            self.reads_rejected.push(self.forwarded.remove(0).context);
+            self.reads_rejected.push(self.forwarded_reads.remove(0).context);
         }
     }
 
     /// Rejects all pending reads. Called when the role or term changes.
     pub(crate) fn reject_pending_reads(&mut self) {
-        for request in self.forwarded.drain(..) {
+        for request in self.forwarded_reads.drain(..) {
             self.reads_rejected.push(request.context);
         }
         let Role::Leader(leader) = &mut self.role else { return };
         let waiting = std::mem::take(&mut leader.reads.waiting);
-        let unsent = std::mem::take(&mut leader.reads.unsent);
-        let origins = waiting.into_iter().map(|read| read.origin).chain(unsent);
+        let queued = std::mem::take(&mut leader.reads.queued);
+        let origins = waiting.into_iter().map(|read| read.origin).chain(queued);
         for origin in origins {
             // Followers need no response. They reject their forwarded reads on a term change or
             // timeout.
@@ -386,8 +386,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// is measured in ticks, so missed ticks would make it last too long in real time.
     pub fn invalidate_lease(&mut self) {
         if let Role::Leader(leader) = &mut self.role {
-            leader.reads.lease_from = None;
-            leader.reads.sent.clear();
+            leader.reads.lease_start = None;
+            leader.reads.unconfirmed_rounds.clear();
             leader.append_times = AppendTimes::default();
         }
     }

@@ -68,7 +68,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let has_transferee = leader.transfer.as_ref().is_some_and(|transfer| {
             transfer.transferee.is_some() || mutant!("leader_stops_for_the_silent")
         });
-        if has_transferee || leader.removed_at.is_some() || self.log.held().is_some() {
+        if has_transferee || leader.removed_at.is_some() || self.log.held_removal().is_some() {
             return Err(ProposeError::TransferInProgress);
         }
         Ok(leader.uncommitted_bytes)
@@ -81,8 +81,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let Role::Leader(leader) = &mut self.role else { return };
         leader.uncommitted_bytes = uncommitted;
         leader.must_send_appends = true;
-        if let Some(own) = leader.get_mut(id) {
-            own.next = last + 1;
+        if let Some(own_progress) = leader.get_mut(id) {
+            own_progress.next = last + 1;
         }
         if mutant!("leader_counts_unsynced") {
             self.update_own_progress();
@@ -179,8 +179,9 @@ impl<S: Storage, R: Rng> Node<S, R> {
         if let Err(index) = self.log.truncate_and_append(entries)? {
             return Err(Error::Divergence { from, index });
         }
-        let known = if mutant!("commit_beyond_match") { self.log.last_index() } else { matched };
-        self.record_peer_commit(commit.min(known));
+        let max_commit =
+            if mutant!("commit_beyond_match") { self.log.last_index() } else { matched };
+        self.record_peer_commit(commit.min(max_commit));
         self.send_append_response(from, matched, None)
     }
 
@@ -298,16 +299,16 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// without this rule.
     pub(crate) fn advance_commit(&mut self) {
         let Role::Leader(leader) = &mut self.role else { return };
-        let candidate = quorum::quorum_value(&self.conf, |id| {
+        let quorum_index = quorum::quorum_value(&self.conf, |id| {
             leader.get(id).map_or(0, |progress| progress.matched)
         });
-        if candidate < leader.term_start_index && !mutant!("commit_older_term_by_counting") {
+        if quorum_index < leader.term_start_index && !mutant!("commit_older_term_by_counting") {
             return;
         }
-        if self.log.commit_to(candidate) {
+        if self.log.commit_to(quorum_index) {
             leader.must_send_appends = true;
-            if let Some(since) = leader.append_times.append_tick(candidate) {
-                leader.reads.extend_lease(since, self.now);
+            if let Some(append_tick) = leader.append_times.append_tick(quorum_index) {
+                leader.reads.extend_lease(append_tick, self.now);
             }
         }
     }
@@ -325,14 +326,14 @@ impl<S: Storage, R: Rng> Node<S, R> {
     }
 
     pub(crate) fn tick_leader(&mut self) {
-        let (now, retry) = (self.now, self.config.snapshot_ticks);
+        let (now, snapshot_ticks) = (self.now, self.config.snapshot_ticks);
         let Role::Leader(leader) = &mut self.role else { return };
         leader.heartbeat_elapsed += 1;
         leader.quorum_elapsed += 1;
         for progress in &mut leader.progress {
-            if let ProgressState::Snapshot { since, .. } = progress.state
-                && 0 < retry
-                && u64::from(retry) <= now - since
+            if let ProgressState::Snapshot { sent_at: since, .. } = progress.state
+                && 0 < snapshot_ticks
+                && u64::from(snapshot_ticks) <= now - since
             {
                 sometimes!("raft: in-flight snapshot timed out");
                 progress.become_probe(progress.matched + 1, true);
@@ -348,7 +349,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
             }
             self.maybe_leave_joint();
         }
-        let needs_responses = self.log.held().is_some();
+        let needs_responses = self.log.held_removal().is_some();
         let Role::Leader(leader) = &mut self.role else { return };
         // Never skip a heartbeat while a read, removal or transfer is waiting for responses. The
         // previous round may have been lost.
@@ -381,10 +382,10 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let round = leader.reads.begin_round(now, committed, &self.config);
         // A removed leader is waiting for the followers to report that its removal is committed.
         // Probe them now, without waiting for their heartbeat responses.
-        if let Some(awaited) = leader.removed_at.or(self.log.held()) {
+        if let Some(awaited_commit) = leader.removed_at.or(self.log.held_removal()) {
             for progress in &mut leader.progress {
                 if let ProgressState::Replicate { must_probe, .. } = &mut progress.state {
-                    *must_probe |= progress.committed < awaited && progress.id != id;
+                    *must_probe |= progress.committed < awaited_commit && progress.id != id;
                     leader.must_send_appends = true;
                 }
             }
@@ -428,7 +429,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
         // A removed leader waits until the followers report that its removal is committed. Probe
         // again if such a report may have been lost.
-        let awaited_commit = leader.removed_at.or(self.log.held()).unwrap_or(0);
+        let awaited_commit = leader.removed_at.or(self.log.held_removal()).unwrap_or(0);
         let Some(progress) = leader.get_mut(from) else {
             return Err(Error::UnknownPeer { from });
         };
@@ -482,8 +483,8 @@ fn should_send_append<S: Storage>(
     let has_commit = progress.sent_commit < commit_to_send.min(progress.next - 1);
     match &progress.state {
         ProgressState::Probe { is_paused } => {
-            let is_unknown = progress.matched + 1 < progress.next;
-            !is_paused && (has_entries || has_commit || is_unknown)
+            let is_match_unknown = progress.matched + 1 < progress.next;
+            !is_paused && (has_entries || has_commit || is_match_unknown)
         }
         ProgressState::Replicate { must_probe, .. } => {
             let can_pipeline = progress.can_pipeline(config);
@@ -547,7 +548,7 @@ impl Leader {
         let is_urgent = self.reads.serves_followers
             || self.commit_to_send < self.term_start_index
             || self.removed_at.is_some()
-            || log.held().is_some()
+            || log.held_removal().is_some()
             || self.transfer.is_some();
         if is_urgent || !config.lazy_commit {
             committed

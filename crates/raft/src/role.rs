@@ -218,15 +218,16 @@ impl<S: Storage, R: Rng> Node<S, R> {
     pub(crate) fn update_own_progress(&mut self) {
         let (last, id, now) = (self.log.last_index(), self.config.id, self.now);
         let durable = if mutant!("leader_counts_unsynced") { last } else { self.log.persisted() };
-        let Some(own) = self.role.leader_mut().and_then(|leader| leader.get_mut(id)) else {
+        let Some(own_progress) = self.role.leader_mut().and_then(|leader| leader.get_mut(id))
+        else {
             return;
         };
-        own.matched = durable;
-        own.next = last + 1;
-        own.mark_active(now);
-        if !matches!(own.state, ProgressState::Replicate { .. }) {
-            own.become_replicate();
-            own.next = last + 1;
+        own_progress.matched = durable;
+        own_progress.next = last + 1;
+        own_progress.mark_active(now);
+        if !matches!(own_progress.state, ProgressState::Replicate { .. }) {
+            own_progress.become_replicate();
+            own_progress.next = last + 1;
         }
     }
 }

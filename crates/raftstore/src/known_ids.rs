@@ -59,20 +59,21 @@ fn highest_of(region: &Region) -> u64 {
 /// Returns the highest ID in a region's unapplied log entries.
 fn highest_in_log(engine: &dyn Engine, log: &RaftLog, region: RegionId) -> Result<u64> {
     let applied = state::apply_state(&*engine.snapshot()?, region)?.unwrap_or_default().index;
-    let (mut highest, mut seen) = (0, applied);
+    let (mut highest, mut last_scanned) = (0, applied);
     while let Some(bounds) = log.bounds(region.0) {
         // Entries before the start of the log are already applied or covered by a snapshot.
-        seen = seen.max(bounds.base_index);
-        let entries = match log.entries(region.0, seen + 1, bounds.last_index + 1, CHUNK_BYTES) {
-            Ok(entries) => entries,
-            // The log was compacted or truncated after its bounds were read. Retry.
-            Err(raft_log::Error::Compacted { .. } | raft_log::Error::Unavailable { .. }) => {
-                continue;
-            }
-            Err(error) => return Err(error.into()),
-        };
+        last_scanned = last_scanned.max(bounds.base_index);
+        let entries =
+            match log.entries(region.0, last_scanned + 1, bounds.last_index + 1, CHUNK_BYTES) {
+                Ok(entries) => entries,
+                // The log was compacted or truncated after its bounds were read. Retry.
+                Err(raft_log::Error::Compacted { .. } | raft_log::Error::Unavailable { .. }) => {
+                    continue;
+                }
+                Err(error) => return Err(error.into()),
+            };
         let Some(last) = entries.last() else { break };
-        seen = last.index;
+        last_scanned = last.index;
         for entry in entries {
             highest = highest.max(highest_in_entry(region, entry)?);
         }

@@ -12,10 +12,7 @@ pub const MUTANTS: &[(&str, &str)] = &[
         "the applied index survives a crash, but the entry's writes do not",
     ),
     ("leader_ignores_its_disk", "a leader with a stalled disk does not step down"),
-    (
-        "leader_is_not_told_of_reads",
-        "a transaction commits below the timestamp of a follower read",
-    ),
+    ("leader_is_not_told_of_reads", "a transaction commits below the timestamp of a follower read"),
     ("lease_behind_followers", "a lease read returns older data than a follower has returned"),
     (
         "lease_newer_than_the_snapshot",
@@ -30,10 +27,7 @@ pub const MUTANTS: &[(&str, &str)] = &[
         "nobody_asks_whether_it_is_a_member",
         "a removed peer is never destroyed unless it is notified of its removal",
     ),
-    (
-        "overlap_is_not_checked",
-        "a snapshot overwrites the keys of another region on the store",
-    ),
+    ("overlap_is_not_checked", "a snapshot overwrites the keys of another region on the store"),
     ("read_before_applied", "a read misses an acknowledged write"),
     ("read_of_a_tombstone", "a read from a destroyed peer succeeds and returns no data"),
     ("read_without_region_check", "a read returns keys that a split moved to another region"),
@@ -50,15 +44,9 @@ pub const MUTANTS: &[(&str, &str)] = &[
         "a crash leaves a log gap with no snapshot file to fill it",
     ),
     ("snapshot_keeps_old_data", "deleted keys reappear after a snapshot is installed"),
-    (
-        "snapshot_state_before_its_data",
-        "a crash leaves a partial snapshot that appears complete",
-    ),
+    ("snapshot_state_before_its_data", "a crash leaves a partial snapshot that appears complete"),
     ("split_resets_log", "replaying a split after a crash discards the child's log entries"),
-    (
-        "split_revives_who_moved_away",
-        "a delayed split replaces a newer peer with a removed one",
-    ),
+    ("split_revives_who_moved_away", "a delayed split replaces a newer peer with a removed one"),
     ("tombstone_forgets_who_lived_there", "a message recreates a removed peer"),
     ("tombstone_is_written_late", "a removed peer is a member again after a crash"),
     ("unknown_outcome_is_refused", "a write is reported as rejected but takes effect"),

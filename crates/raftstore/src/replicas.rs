@@ -16,7 +16,7 @@ use crate::{
 ///
 /// # Errors
 /// Returns an error if the engine or the Raft log fails or is corrupt.
-pub fn replicas(engine: &dyn Engine, log: &RaftLog, own: StoreId) -> Result<Vec<Replica>> {
+pub fn replicas(engine: &dyn Engine, log: &RaftLog, store_id: StoreId) -> Result<Vec<Replica>> {
     // Read the log before the engine. In this order, the log's base index can exceed the applied
     // index only if a snapshot is being installed.
     let mut logs = BTreeMap::new();
@@ -25,13 +25,13 @@ pub fn replicas(engine: &dyn Engine, log: &RaftLog, own: StoreId) -> Result<Vec<
     }
     let snapshot = engine.snapshot()?;
     let mut replicas = Vec::new();
-    for found in state::region_states(&*snapshot)? {
-        let region = found.region;
-        let Some(peer) = region.peer_on(own).map(|peer| peer.id) else { continue };
+    for region_state in state::region_states(&*snapshot)? {
+        let region = region_state.region;
+        let Some(peer) = region.peer_on(store_id).map(|peer| peer.id) else { continue };
         let applied = state::apply_state(&*snapshot, region.id)?.unwrap_or(ApplyState::FIRST);
         let applied = LogPoint { term: applied.term, index: applied.index };
         let (base, last) = logs.get(&region.id.0).copied().unwrap_or_default();
-        let holds = match found.state {
+        let holds = match region_state.state {
             PeerState::Tombstone => ReplicaContents::Nothing,
             PeerState::Normal if applied.index < base => ReplicaContents::Part,
             PeerState::Normal => ReplicaContents::Data,

@@ -136,15 +136,15 @@ impl Snapshots {
     /// Returns an error if reading the engine or writing the file fails.
     pub fn generate(&self, engine: &dyn Engine, region: RegionId) -> Result<Option<Descriptor>> {
         let snapshot = engine.snapshot()?;
-        let (Some(found), Some(applied)) =
+        let (Some(region_state), Some(applied)) =
             (state::region_state(&*snapshot, region)?, state::apply_state(&*snapshot, region)?)
         else {
             return Ok(None);
         };
-        if found.state != PeerState::Normal {
+        if region_state.state != PeerState::Normal {
             return Ok(None);
         }
-        let region = found.region;
+        let region = region_state.region;
         let path = self.generated_path(region.id, applied);
         if let Some(bytes) = self.size(&path)? {
             return Ok(Some(Descriptor { region, applied, bytes }));

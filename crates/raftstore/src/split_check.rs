@@ -282,18 +282,18 @@ impl Cursor {
     }
 
     /// Returns the index of the iterator with the smallest key.
-    fn at(&self) -> Option<usize> {
+    fn min_index(&self) -> Option<usize> {
         (0..self.iters.len()).min_by(|a, b| self.iters[*a].key().cmp(self.iters[*b].key()))
     }
 
     /// Returns the current key, and the combined size of the key and its value.
     fn pair(&self) -> Option<(&[u8], u64)> {
-        let iter = &self.iters[self.at()?];
+        let iter = &self.iters[self.min_index()?];
         Some((iter.key(), (iter.key().len() + iter.value().len()) as u64))
     }
 
     fn next(&mut self) -> Result<()> {
-        if let Some(at) = self.at()
+        if let Some(at) = self.min_index()
             && !self.iters[at].next()?
         {
             self.iters.swap_remove(at);

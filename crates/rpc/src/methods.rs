@@ -166,7 +166,7 @@ const ALIASES: &[(&str, &str)] = &[("schedulerpb.Scheduler", "pdpb.PD")];
 fn methods() -> impl Iterator<Item = ((&'static str, &'static str), Role)> {
     KV_METHODS.iter().chain(OTHER_METHODS).flat_map(|(service, role, methods)| {
         let names =
-            ALIASES.iter().filter(move |(_, known)| known == service).map(|(alias, _)| *alias);
+            ALIASES.iter().filter(move |(_, target)| target == service).map(|(alias, _)| *alias);
         names.chain([*service]).flat_map(move |service| {
             methods.split_ascii_whitespace().map(move |method| ((service, method), *role))
         })
@@ -219,14 +219,14 @@ mod tests {
         };
         served.retain(is_served);
         let path = |((service, method), _)| format!("{service}/{method}");
-        let known: BTreeSet<String> = methods().map(path).collect();
-        assert_eq!(known.len(), methods().count(), "a method is listed more than once");
-        let missing: Vec<&String> = served.difference(&known).collect();
+        let listed: BTreeSet<String> = methods().map(path).collect();
+        assert_eq!(listed.len(), methods().count(), "a method is listed more than once");
+        let missing: Vec<&String> = served.difference(&listed).collect();
         assert!(missing.is_empty(), "methods missing from methods.rs: {missing:?}");
         let others = ALIASES.iter().map(|(alias, _)| *alias).chain([HTTP]);
         let others = BTreeSet::from_iter(others);
-        let is_own = |path: &&String| !others.contains(path.split('/').next().unwrap());
-        let unserved: Vec<&String> = known.difference(&served).filter(is_own).collect();
+        let is_proto_method = |path: &&String| !others.contains(path.split('/').next().unwrap());
+        let unserved: Vec<&String> = listed.difference(&served).filter(is_proto_method).collect();
         assert!(unserved.is_empty(), "methods listed but not served: {unserved:?}");
     }
 
@@ -247,12 +247,13 @@ mod tests {
     }
 
     #[test]
-    fn security_doc_matches_role_table() {
+    fn authorization_doc_matches_role_table() {
         let manual =
             Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/authorization.md");
         let text = fs::read_to_string(&manual).unwrap();
         let (begin, end) = ("| service | role | methods |\n|---|---|---|\n", "\n\n");
-        let at = text.find(begin).expect("authorization.md should contain the role table") + begin.len();
+        let at =
+            text.find(begin).expect("authorization.md should contain the role table") + begin.len();
         let length = text[at..].find(end).expect("a blank line should follow the role table") + 1;
         if std::env::var_os("UPDATE_DOCS").is_some() {
             fs::write(&manual, format!("{}{}{}", &text[..at], rows(), &text[at + length..]))

@@ -23,7 +23,7 @@ use types::Histogram;
 use crate::{Clock, task};
 
 /// A job that has run for this long counts as a long job.
-const SLICE: Duration = Duration::from_millis(20);
+const TIME_SLICE: Duration = Duration::from_millis(20);
 
 /// The result of running a job once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,7 +73,7 @@ struct State {
 }
 
 struct QueuedJob {
-    since: Duration,
+    queued_at: Duration,
     work: Job,
 }
 
@@ -138,13 +138,13 @@ impl Pool {
         work: impl FnMut(&Arc<Permit>) -> Outcome + Send + 'static,
     ) -> Result<(), Full> {
         let shared = &*self.0.shared;
-        let since = shared.clock.monotonic();
+        let queued_at = shared.clock.monotonic();
         let mut state = shared.state();
         if shared.is_stopped() || shared.waiting_max <= state.new.len() {
             state.statistics.rejected += 1;
             return Err(Full);
         }
-        state.new.push_back(QueuedJob { since, work: Box::new(work) });
+        state.new.push_back(QueuedJob { queued_at, work: Box::new(work) });
         drop(state);
         shared.wake.notify_one();
         Ok(())
@@ -222,13 +222,13 @@ impl Shared {
 
     /// Runs a worker thread until the pool stops.
     fn work(self: &Arc<Shared>) {
-        while let Some((mut waiting, is_long)) = self.next() {
+        while let Some((mut job, is_long)) = self.next() {
             let permit = Arc::new(Permit {
                 shared: Arc::clone(self),
                 started: self.clock.monotonic(),
                 is_long: AtomicBool::new(is_long),
             });
-            let outcome = catch_unwind(AssertUnwindSafe(|| (waiting.work)(&permit)));
+            let outcome = catch_unwind(AssertUnwindSafe(|| (job.work)(&permit)));
             let mut state = self.state();
             state.running -= 1;
             if permit.is_long() {
@@ -236,13 +236,13 @@ impl Shared {
             }
             if matches!(outcome, Ok(Outcome::Requeue)) && !self.is_stopped() {
                 state.statistics.requeued += 1;
-                state.long.push_back(waiting);
+                state.long.push_back(job);
                 continue;
             }
             drop(state);
             // Drop the job outside the lock. Dropping it tells any waiter that the job has
             // completed.
-            drop(waiting);
+            drop(job);
         }
     }
 
@@ -254,14 +254,14 @@ impl Shared {
             if self.is_stopped() {
                 return None;
             }
-            if let Some((waiting, is_long)) = state.take(self.long_max) {
+            if let Some((job, is_long)) = state.take(self.long_max) {
                 state.running += 1;
                 state.running_long += usize::from(is_long);
                 if !is_long {
-                    let waited = self.clock.monotonic().saturating_sub(waiting.since).as_micros();
+                    let waited = self.clock.monotonic().saturating_sub(job.queued_at).as_micros();
                     state.statistics.waited.add(u64::try_from(waited).unwrap_or(u64::MAX));
                 }
-                return Some((waiting, is_long));
+                return Some((job, is_long));
             }
             state = self.wake.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
@@ -272,8 +272,8 @@ impl State {
     /// Dequeues the runnable job that has waited longest. Returns the job and a flag that is true
     /// for a requeued long job.
     fn take(&mut self, long_max: usize) -> Option<(QueuedJob, bool)> {
-        let new = self.new.front().map(|waiting| waiting.since);
-        let long = self.long.front().map(|waiting| waiting.since);
+        let new = self.new.front().map(|job| job.queued_at);
+        let long = self.long.front().map(|job| job.queued_at);
         match (new, long.filter(|_| self.running_long < long_max)) {
             (Some(new), Some(long)) if new < long => Some((self.new.pop_front()?, false)),
             (_, Some(_)) => Some((self.long.pop_front()?, true)),
@@ -298,7 +298,7 @@ impl Permit {
         if shared.is_stopped() {
             return false;
         }
-        if self.is_long() || shared.clock.monotonic().saturating_sub(self.started) < SLICE {
+        if self.is_long() || shared.clock.monotonic().saturating_sub(self.started) < TIME_SLICE {
             return true;
         }
         let mut state = shared.state();
@@ -356,20 +356,24 @@ mod tests {
         let clock = Arc::new(SimClock::new(Duration::ZERO));
         let pool = Pool::start("pool", 2, 100, clock.clone()).unwrap();
         let (started, starts) = channel();
-        let (step_one, result_one, one) = controlled_job(started.clone(), "one");
-        let (step_other, result_other, other) = controlled_job(started.clone(), "other");
-        pool.run(one).unwrap();
+        let (step_first, result_first, first) = controlled_job(started.clone(), "one");
+        let (step_second, result_second, second) = controlled_job(started.clone(), "other");
+        pool.run(first).unwrap();
         assert_eq!(starts.recv(), Ok("one"));
-        pool.run(other).unwrap();
+        pool.run(second).unwrap();
         assert_eq!(starts.recv(), Ok("other"));
-        let ask = |step: &Sender<()>, result: &Receiver<bool>| {
+        let may_continue = |step: &Sender<()>, result: &Receiver<bool>| {
             step.send(()).unwrap();
             result.recv().unwrap()
         };
-        assert!(ask(&step_one, &result_one) && ask(&step_other, &result_other));
-        clock.advance(SLICE);
+        assert!(
+            may_continue(&step_first, &result_first) && may_continue(&step_second, &result_second)
+        );
+        clock.advance(TIME_SLICE);
         // With two threads, only one long job may run.
-        assert!(ask(&step_one, &result_one) && !ask(&step_other, &result_other));
+        assert!(
+            may_continue(&step_first, &result_first) && !may_continue(&step_second, &result_second)
+        );
         for _ in 0..3 {
             let started = started.clone();
             let short = move |_: &Arc<Permit>| {
@@ -385,11 +389,11 @@ mod tests {
             "only the long job and the last short job may still be running"
         );
         assert_eq!((waiting, requeued), (1, 1));
-        drop(step_one);
+        drop(step_first);
         assert_eq!(starts.recv(), Ok("other"), "the requeued job must restart once a slot is free");
-        clock.advance(SLICE);
-        assert!(ask(&step_other, &result_other));
-        drop(step_other);
+        clock.advance(TIME_SLICE);
+        assert!(may_continue(&step_second, &result_second));
+        drop(step_second);
         pool.stop();
     }
 
@@ -405,8 +409,8 @@ mod tests {
                 (step, result)
             })
             .collect();
-        let (_order, waiting_ends, waiting) = controlled_job(started.clone(), "never");
-        pool.run(waiting).unwrap();
+        let (_step, queued_results, queued) = controlled_job(started.clone(), "never");
+        pool.run(queued).unwrap();
         assert_eq!(pool.run(|_: &Arc<Permit>| Outcome::Done), Err(Full));
         assert_eq!((pool.statistics().waiting, pool.statistics().rejected), (1, 1));
         let stopping = task::spawn("stopping", {
@@ -414,7 +418,7 @@ mod tests {
             move || pool.stop()
         });
         // Stopping the pool drops the queued job without running it.
-        assert!(waiting_ends.recv().is_err());
+        assert!(queued_results.recv().is_err());
         for (step, result) in &running {
             step.send(()).unwrap();
             assert_eq!(result.recv(), Ok(false));
@@ -427,11 +431,11 @@ mod tests {
     #[test]
     fn job_panic_does_not_kill_worker() {
         let pool = Pool::start("pool", 2, 9, Arc::new(SimClock::new(Duration::ZERO))).unwrap();
-        let (done, ends) = channel::<()>();
+        let (done, completions) = channel::<()>();
         for _ in 0..4 {
-            let held = done.clone();
+            let sender = done.clone();
             let panics = move |_: &Arc<Permit>| -> Outcome {
-                let _held = &held;
+                let _sender = &sender;
                 panic!("a bug")
             };
             pool.run(panics).unwrap();
@@ -439,7 +443,7 @@ mod tests {
         let last =
             move |_: &Arc<Permit>| done.send(()).map_or(Outcome::Requeue, |()| Outcome::Done);
         pool.run(last).unwrap();
-        assert_eq!(ends.recv(), Ok(()));
-        assert!(ends.recv().is_err(), "all jobs should have been dropped");
+        assert_eq!(completions.recv(), Ok(()));
+        assert!(completions.recv().is_err(), "all jobs should have been dropped");
     }
 }

@@ -92,9 +92,9 @@ struct Disk {
     /// pairs.
     pending_errors: HashSet<(RawFd, u64)>,
     syncs: u64,
-    failing: Option<u64>,
+    fail_at_sync: Option<u64>,
     failed: bool,
-    is_dead: bool,
+    is_killed: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -107,7 +107,7 @@ struct Entry {
 struct Image {
     /// An open handle that keeps the inode number from being reused, even after the file is
     /// removed.
-    _held: File,
+    _pinned: File,
     /// The durable length of the file. `pages` holds its durable contents.
     len: u64,
     pages: BTreeMap<u64, Vec<u8>>,
@@ -130,9 +130,9 @@ impl FailingDisk {
             dirs: HashMap::new(),
             pending_errors: HashSet::new(),
             syncs: 0,
-            failing: None,
+            fail_at_sync: None,
             failed: false,
-            is_dead: false,
+            is_killed: false,
         });
         Ok(FailingDisk { root })
     }
@@ -141,7 +141,7 @@ impl FailingDisk {
     /// following fsync fails. Later fsyncs succeed again.
     pub fn fail_sync(&self, successes: u64) {
         self.with(|disk| {
-            disk.failing = Some(disk.syncs + successes);
+            disk.fail_at_sync = Some(disk.syncs + successes);
             disk.failed = false;
         });
     }
@@ -154,14 +154,14 @@ impl FailingDisk {
     /// Simulates killing the process. Every fsync fails until [`restart`](FailingDisk::restart),
     /// but written data stays in the page cache.
     pub fn kill(&self) {
-        self.with(|disk| disk.is_dead = true);
+        self.with(|disk| disk.is_killed = true);
     }
 
     /// Simulates starting a new process. This clears any pending fsync failure.
     pub fn restart(&self) {
         self.with(|disk| {
-            disk.is_dead = false;
-            disk.failing = None;
+            disk.is_killed = false;
+            disk.fail_at_sync = None;
             disk.pending_errors.clear();
         });
     }
@@ -295,10 +295,10 @@ fn with_disk_of(
 impl Disk {
     fn sync(&mut self, file: RawFd, handle: &Path) -> io::Result<()> {
         let failure = || Err(io::Error::from_raw_os_error(libc::EIO));
-        if self.is_dead {
+        if self.is_killed {
             return failure();
         }
-        let fails = self.failing == Some(self.syncs);
+        let fails = self.fail_at_sync == Some(self.syncs);
         self.syncs += 1;
         self.failed |= fails;
         let metadata = fs::metadata(handle)?;
@@ -319,7 +319,7 @@ impl Disk {
         Ok(match self.files.entry(inode) {
             hash_map::Entry::Occupied(known) => known.into_mut(),
             hash_map::Entry::Vacant(unknown) => unknown.insert(Image {
-                _held: File::open(path)?,
+                _pinned: File::open(path)?,
                 len: 0,
                 pages: BTreeMap::new(),
                 clean: BTreeMap::new(),
@@ -337,7 +337,7 @@ impl Disk {
                 match self.image(found.inode, &entry.path()) {
                     // The file was removed concurrently.
                     Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                    held => drop(held?),
+                    result => drop(result?),
                 }
             }
             entries.insert(entry.file_name(), found);

@@ -50,7 +50,7 @@ pub struct SchedulerNode {
     addr: Option<SocketAddr>,
     address: String,
     scheduler: SchedulerHandle,
-    own: LocalMember,
+    local_member: LocalMember,
     local: Arc<LocalScheduler>,
 }
 
@@ -76,13 +76,13 @@ impl SchedulerNode {
         if let Some(listener) = listener {
             tasks.spawn(listen::serve(listener, Protocol::Any, gate.clone(), process.acceptor()));
         }
-        let (carrier, queue) = members::carrier();
-        let scheduler = open(config, nth, process, &address, carrier).await?;
-        let own = LocalMember::new(scheduler.clone(), address.clone(), process);
-        tasks.spawn(members::api_mode::follow(&own, process));
-        tasks.spawn(members::run_sender(queue, own.clone(), process.clone()));
+        let (transport, queue) = members::transport();
+        let scheduler = open_scheduler(config, nth, process, &address, transport).await?;
+        let local_member = LocalMember::new(scheduler.clone(), address.clone(), process);
+        tasks.spawn(members::api_mode::sync_to_authorizer(&local_member, process));
+        tasks.spawn(members::run_sender(queue, local_member.clone(), process.clone()));
         tasks.spawn(members::locate::run(
-            own.clone(),
+            local_member.clone(),
             members::locate::seeds(config),
             process.clone(),
         ));
@@ -99,11 +99,11 @@ impl SchedulerNode {
         let pd = PdService::new(scheduler.clone(), cluster_id, member, max_replicas, process);
         tasks.spawn(push_operator_steps(pd.clone(), process.clone()));
         tasks.spawn(store_states::run(scheduler.clone(), process.clone()));
-        let internal = PlacementService::new(scheduler.clone(), pd.clone(), own.clone());
-        gate.open(services(&pd, &internal, &own, process, tasks));
+        let placement = PlacementService::new(scheduler.clone(), pd.clone(), local_member.clone());
+        gate.open(build_services(&pd, &placement, &local_member, process, tasks));
         tasks.spawn(stop_on_failure(scheduler.clone(), process.clone()));
-        let local = Arc::new(local_scheduler(pd, internal, own.clone()));
-        Ok(SchedulerNode { addr, address, scheduler, own, local })
+        let local = Arc::new(local_scheduler(pd, placement, local_member.clone()));
+        Ok(SchedulerNode { addr, address, scheduler, local_member, local })
     }
 
     /// Returns the advertised address.
@@ -114,7 +114,7 @@ impl SchedulerNode {
     /// Records the current address of `other` in this member's routes. After a restart, the address
     /// in the replicated member list may be out of date.
     pub fn add_route_to(&self, other: &SchedulerNode) {
-        self.own.record_address(other.scheduler.member_id(), other.address());
+        self.local_member.record_address(other.scheduler.member_id(), other.address());
     }
 
     /// Waits until the group has a leader. A single-member group has one from the start.
@@ -155,10 +155,10 @@ impl SchedulerNode {
 }
 
 /// Builds the services on the scheduler's port, and spawns the quorum loss recovery task.
-fn services(
+fn build_services(
     pd: &PdService,
-    internal: &PlacementService,
-    own: &LocalMember,
+    placement: &PlacementService,
+    local_member: &LocalMember,
     process: &Process,
     tasks: &mut JoinSet<()>,
 ) -> SchedulerMux {
@@ -173,9 +173,9 @@ fn services(
         meta_storage: MetaStorageServer::new(MetaStorageService(cluster_id)),
         etcd_kv: KvServer::new(EtcdService::new(pd.clone())),
         etcd_cluster: ClusterServer::new(EtcdService::new(pd.clone())),
-        placement: PlacementServer::new(internal.clone()),
+        placement: PlacementServer::new(placement.clone()),
         recovery: RegionsRecoveryServer::new(RegionsRecoveryService(recovery.clone())),
-        members: MembersServer::new(MembersService::new(own.clone(), process.phase()))
+        members: MembersServer::new(MembersService::new(local_member.clone(), process.phase()))
             .max_decoding_message_size(members::MESSAGE_BYTES_MAX),
         health: HealthServer::new(HealthService::new(SchedulerMux::SERVICES, process.phase())),
         http: http_api::router(probes, pd.clone(), recovery),
@@ -192,39 +192,43 @@ async fn stop_on_failure(scheduler: SchedulerHandle, process: Process) {
 }
 
 /// Exposes a member's services to the stores of the same process.
-fn local_scheduler(pd: PdService, internal: PlacementService, own: LocalMember) -> LocalScheduler {
+fn local_scheduler(
+    pd: PdService,
+    placement: PlacementService,
+    local_member: LocalMember,
+) -> LocalScheduler {
     LocalScheduler {
         cluster_id: pd.cluster_id(),
         header: pd.request_header(),
         scheduler: pd.scheduler().clone(),
         security: pd.security().clone(),
         pd: Box::new(pd.clone()),
-        internal: Box::new(internal),
+        internal: Box::new(placement),
         heartbeats: Box::new(move |reports| pd.serve_heartbeats(reports)),
-        addresses: Box::new(move || own.addresses()),
+        addresses: Box::new(move || local_member.addresses()),
         remote: OnceLock::new(),
     }
 }
 
-async fn open(
+async fn open_scheduler(
     config: &Arc<Config>,
     nth: usize,
     process: &Process,
     address: &str,
-    carrier: Transport,
+    transport: Transport,
 ) -> Result<SchedulerHandle, StartError> {
     let mut options = scheduler::Options::new(config.storage.api, Rng::from_entropy());
     config.apply_placement(&mut options.schedule);
     (options.member.name, options.member.address) = (config.node.name.clone(), address.to_owned());
-    (options.restore, options.transport) = (restore_placement, carrier);
+    (options.apply_settings, options.transport) = (restore_placement, transport);
     options.adopts_api_mode = process.api_source == ApiModeSource::Cluster;
     options.recover_from_stores = !config.is_in_memory();
     let fs: Arc<dyn Fs> =
         if config.is_in_memory() { Arc::new(SimFs::new()) } else { process.fs.clone() };
-    let (clock, data) = (process.clock.clone(), config.node.data_dir.clone());
+    let (clock, data_dir) = (process.clock.clone(), config.node.data_dir.clone());
     let dir = match nth {
-        0 => data.join("scheduler"),
-        _ => data.join(format!("scheduler-{}", nth + 1)),
+        0 => data_dir.join("scheduler"),
+        _ => data_dir.join(format!("scheduler-{}", nth + 1)),
     };
     if members::join::must_join(config, &*fs, &dir)? {
         let security = &process.access.security;
@@ -241,12 +245,12 @@ async fn open(
     let (files, scheduler_dir) = (fs.clone(), dir.clone());
     let opened = blocking(move || {
         if nth == 0
-            && let Some(store) = recovery::find_orphan(&*files, &data)?
+            && let Some(store) = recovery::find_orphan(&*files, &data_dir)?
         {
-            return Err(recovery::orphan_error(&data, store));
+            return Err(recovery::orphan_error(&data_dir, store));
         }
         let opened = SchedulerHandle::open(files, clock, &scheduler_dir, options);
-        opened.map_err(|error| recovery::open_error(&data, error))
+        opened.map_err(|error| recovery::open_error(&data_dir, error))
     });
     let scheduler = opened.await?;
     members::copies::claim_address(&scheduler, fs, &dir, address, &process.access.security).await?;
@@ -283,9 +287,9 @@ async fn log_leader_changes(scheduler: SchedulerHandle, process: Process) {
             },
             () = &mut draining => return,
         }
-        let Leadership { is_serving: serves, leader, .. } = last_logged;
+        let Leadership { is_serving, leader, .. } = last_logged;
         match leader {
-            Some(_) if serves => tracing::info!("became scheduler leader"),
+            Some(_) if is_serving => tracing::info!("became scheduler leader"),
             Some(leader) if leader != scheduler.member_id() => {
                 tracing::info!(leader, "scheduler leader changed");
             }

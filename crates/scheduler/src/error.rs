@@ -61,7 +61,9 @@ pub enum Error {
     /// Decommissioning a store would never finish, because too few other stores can take over its
     /// replicas.
     #[error(
-        "cannot decommission store {id}: it holds {regions} region(s) and max-replicas is {replicas}, but the remaining stores can hold only {replica_capacity} replica(s) per region"
+        "cannot decommission store {id}: it holds {regions} region(s) and max-replicas is \
+         {replicas}, but the remaining stores can hold only {replica_capacity} replica(s) per \
+         region"
     )]
     NotEnoughStores {
         /// The store to decommission.
@@ -125,7 +127,8 @@ pub enum Error {
     },
     /// The store's data directory is a stale copy: it predates the store's latest incarnation.
     #[error(
-        "data directory of store {id} is stale: it is a copy or rollback from before the store's last run"
+        "data directory of store {id} is stale: it is a copy or rollback from before the store's \
+         last run"
     )]
     OutdatedData {
         /// The store with the stale data directory.
@@ -254,9 +257,9 @@ pub enum Error {
 
 /// Formats store IDs and addresses as a comma-separated list for an error message.
 fn format_stores(stores: &[(StoreId, String)]) -> String {
-    let named: Vec<String> =
+    let descriptions: Vec<String> =
         stores.iter().map(|(id, address)| format!("store {id} ({address})")).collect();
-    named.join(", ")
+    descriptions.join(", ")
 }
 
 impl Error {

@@ -66,7 +66,7 @@ impl ClusterView<'_> {
         let stats = self.health.store(store).and_then(|known| known.stats.as_ref());
         let Some(stats) = stats else { return Some(FilterReason::Disconnected) };
         let receiving = stats.receiving_snapshots.saturating_add(stats.applying_snapshots);
-        let pending = self.regions.of_store(store).pending;
+        let pending = self.regions.store_counts(store).pending;
         if self.config.is_low_on_space(stats) {
             Some(FilterReason::LowSpace)
         } else if self.config.max_snapshot_count <= receiving {
@@ -125,10 +125,15 @@ impl ClusterView<'_> {
 
     /// Returns the least loaded store that can take over the region's peer from store `source`
     /// without reducing the region's isolation.
-    pub(crate) fn lightest_target(&self, region: &RegionInfo, leaving: StoreId) -> Option<StoreId> {
-        let before = self.isolation(region, leaving, leaving);
-        let is_as_good = |store: &StoreId| before <= self.isolation(region, *store, leaving);
-        self.targets_for(region, leaving).find(is_as_good)
+    pub(crate) fn least_loaded_target(
+        &self,
+        region: &RegionInfo,
+        source: StoreId,
+    ) -> Option<StoreId> {
+        let current_isolation = self.isolation(region, source, source);
+        let keeps_isolation =
+            |store: &StoreId| current_isolation <= self.isolation(region, *store, source);
+        self.targets_for(region, source).find(keeps_isolation)
     }
 
     /// Returns the stores that can receive a new peer of the region, least loaded first. The peer

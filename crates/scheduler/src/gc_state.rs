@@ -45,11 +45,11 @@ impl Scheduler {
     /// Returns `NotBootstrapped` if the cluster is not bootstrapped.
     pub fn gc_state(&mut self, now: Now) -> Result<Response<GcState>> {
         self.cluster.check_bootstrapped()?;
-        let seconds = self.ttl_clock_seconds(now);
+        let now_seconds = self.ttl_clock_seconds(now);
         let value = GcState {
-            txn_safe_point: self.safe_points.txn(seconds),
+            txn_safe_point: self.safe_points.txn(now_seconds),
             gc_safe_point: self.safe_points.gc,
-            barriers: self.safe_points.barriers(seconds).collect(),
+            barriers: self.safe_points.barriers(now_seconds).collect(),
         };
         Ok(Response { value, after: self.depends_on.safe_points })
     }
@@ -65,15 +65,15 @@ impl Scheduler {
         target: TimeStamp,
     ) -> Result<Response<SafePointAdvance>> {
         self.cluster.check_bootstrapped()?;
-        let seconds = self.expire_service_safe_points(now);
-        let old = self.safe_points.txn(seconds);
+        let now_seconds = self.expire_service_safe_points(now);
+        let old = self.safe_points.txn(now_seconds);
         if target < old {
             return Err(Error::invalid(format!(
                 "cannot move the txn safe point back from {old} to {target}"
             )));
         }
-        let blocker = self.raise_txn_safe_point(seconds, target);
-        let value = SafePointAdvance { old, new: self.safe_points.txn(seconds), blocker };
+        let blocker = self.raise_txn_safe_point(now_seconds, target);
+        let value = SafePointAdvance { old, new: self.safe_points.txn(now_seconds), blocker };
         Ok(Response { value, after: self.depends_on.safe_points })
     }
 
@@ -88,8 +88,8 @@ impl Scheduler {
         target: TimeStamp,
     ) -> Result<Response<SafePointAdvance>> {
         self.cluster.check_bootstrapped()?;
-        let seconds = self.ttl_clock_seconds(now);
-        let (old, txn) = (self.safe_points.gc, self.safe_points.txn(seconds));
+        let now_seconds = self.ttl_clock_seconds(now);
+        let (old, txn) = (self.safe_points.gc, self.safe_points.txn(now_seconds));
         if target < old || txn < target {
             return Err(Error::invalid(format!(
                 "cannot advance the GC safe point to {target}: it must be between the current GC \
@@ -115,8 +115,8 @@ impl Scheduler {
         target: TimeStamp,
     ) -> Result<Response<TimeStamp>> {
         self.cluster.check_bootstrapped()?;
-        let seconds = self.ttl_clock_seconds(now);
-        let barriers = self.safe_points.barriers(seconds).map(|barrier| barrier.safe_point);
+        let now_seconds = self.ttl_clock_seconds(now);
+        let barriers = self.safe_points.barriers(now_seconds).map(|barrier| barrier.safe_point);
         let allowed = barriers.fold(target, TimeStamp::min);
         if self.safe_points.gc < allowed {
             self.commit(Record::GcSafePoint(allowed));
@@ -135,7 +135,7 @@ impl Scheduler {
         now: Now,
         id: &[u8],
         ttl_seconds: i64,
-        at: TimeStamp,
+        barrier_ts: TimeStamp,
     ) -> Result<Response<ServiceSafePoint>> {
         check_barrier_id(id)?;
         if ttl_seconds <= 0 {
@@ -143,15 +143,16 @@ impl Scheduler {
                 "invalid GC barrier TTL {ttl_seconds}: must be at least 1 second"
             )));
         }
-        let smallest = self.update_service_safe_point(now, id, ttl_seconds, at)?;
-        let txn = smallest.value.safe_point;
-        if at < txn {
+        let lowest = self.update_service_safe_point(now, id, ttl_seconds, barrier_ts)?;
+        let txn = lowest.value.safe_point;
+        if barrier_ts < txn {
             return Err(Error::invalid(format!(
-                "cannot set a GC barrier at {at}: the txn safe point is already at {txn}"
+                "cannot set a GC barrier at {barrier_ts}: the txn safe point is already at {txn}"
             )));
         }
-        let value = ServiceSafePoint { service: id.to_vec().into(), safe_point: at, ttl_seconds };
-        Ok(Response { value, after: smallest.after })
+        let value =
+            ServiceSafePoint { service: id.to_vec().into(), safe_point: barrier_ts, ttl_seconds };
+        Ok(Response { value, after: lowest.after })
     }
 
     /// Removes a barrier and returns it, or returns `None` if no barrier has this ID.
@@ -164,8 +165,8 @@ impl Scheduler {
         id: &[u8],
     ) -> Result<Response<Option<ServiceSafePoint>>> {
         check_barrier_id(id)?;
-        let seconds = self.ttl_clock_seconds(now);
-        let removed = self.safe_points.barriers(seconds).find(|barrier| barrier.service == id);
+        let now_seconds = self.ttl_clock_seconds(now);
+        let removed = self.safe_points.barriers(now_seconds).find(|barrier| barrier.service == id);
         let after = self.update_service_safe_point(now, id, 0, TimeStamp::ZERO)?.after;
         Ok(Response { value: removed, after })
     }
@@ -174,13 +175,14 @@ impl Scheduler {
     /// the safe point from reaching `target`, returns that barrier.
     pub(crate) fn raise_txn_safe_point(
         &mut self,
-        seconds: u64,
+        now_seconds: u64,
         target: TimeStamp,
     ) -> Option<ServiceSafePoint> {
-        let smallest = self.safe_points.barriers(seconds).min_by_key(|barrier| barrier.safe_point);
-        let blocker = smallest.filter(|barrier| barrier.safe_point < target);
+        let lowest =
+            self.safe_points.barriers(now_seconds).min_by_key(|barrier| barrier.safe_point);
+        let blocker = lowest.filter(|barrier| barrier.safe_point < target);
         let allowed = blocker.as_ref().map_or(target, |barrier| barrier.safe_point);
-        let safe_point = allowed.max(self.safe_points.txn(seconds));
+        let safe_point = allowed.max(self.safe_points.txn(now_seconds));
         let service = Bytes::from_static(GC_WORKER);
         let entry = ServiceEntry { safe_point, expires_at: NEVER };
         if self.safe_points.services.get(&service) != Some(&entry) {
@@ -192,11 +194,11 @@ impl Scheduler {
     /// Deletes expired service safe points, so that a backward clock jump cannot revive them.
     /// Returns the current time in Unix seconds.
     pub(crate) fn expire_service_safe_points(&mut self, now: Now) -> u64 {
-        let seconds = self.ttl_clock_seconds(now);
-        for service in self.safe_points.expired(seconds) {
+        let now_seconds = self.ttl_clock_seconds(now);
+        for service in self.safe_points.expired(now_seconds) {
             self.commit(Record::ServiceSafePointRemoved { service });
         }
-        seconds
+        now_seconds
     }
 }
 

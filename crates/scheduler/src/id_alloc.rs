@@ -95,7 +95,7 @@ impl IdAllocator {
 mod tests {
     use super::*;
 
-    fn take(ids: &mut IdAllocator, count: u32) -> (u64, u64) {
+    fn allocate_with_window(ids: &mut IdAllocator, count: u32) -> (u64, u64) {
         if let Err(AllocError::NeedWindow { end }) = ids.clone().allocate(count) {
             ids.extend(end);
         }
@@ -107,31 +107,35 @@ mod tests {
     fn allocation_requires_a_window() {
         let mut ids = IdAllocator::default();
         assert_eq!(ids.allocate(1), Err(AllocError::NeedWindow { end: 1001 }));
-        assert_eq!(take(&mut ids, 1), (1, 1));
-        assert_eq!(take(&mut ids, 0), (2, 2), "a count of 0 should allocate one id");
-        assert_eq!(take(&mut ids, 998), (3, 1000));
+        assert_eq!(allocate_with_window(&mut ids, 1), (1, 1));
+        assert_eq!(
+            allocate_with_window(&mut ids, 0),
+            (2, 2),
+            "a count of 0 should allocate one id"
+        );
+        assert_eq!(allocate_with_window(&mut ids, 998), (3, 1000));
         assert_eq!(ids.allocate(1), Err(AllocError::NeedWindow { end: 2001 }));
     }
 
     #[test]
     fn batch_larger_than_window_is_contiguous() {
         let mut ids = IdAllocator::default();
-        take(&mut ids, 10);
-        assert_eq!(take(&mut ids, 5000), (11, 5010));
+        allocate_with_window(&mut ids, 10);
+        assert_eq!(allocate_with_window(&mut ids, 5000), (11, 5010));
     }
 
     #[test]
     fn restart_skips_rest_of_window() {
         let mut ids = IdAllocator::default();
-        take(&mut ids, 1);
+        allocate_with_window(&mut ids, 1);
         ids.restart();
-        assert_eq!(take(&mut ids, 1), (1001, 1001));
+        assert_eq!(allocate_with_window(&mut ids, 1), (1001, 1001));
     }
 
     #[test]
     fn ids_do_not_wrap_around() {
         let mut ids = IdAllocator { next: u64::MAX - 1500, window_end: u64::MAX - 1500 };
-        assert_eq!(take(&mut ids, 1000), (u64::MAX - 1500, u64::MAX - 501));
+        assert_eq!(allocate_with_window(&mut ids, 1000), (u64::MAX - 1500, u64::MAX - 501));
         assert_eq!(ids.allocate(1), Err(AllocError::Exhausted));
         assert_eq!(ids.allocate(u32::MAX), Err(AllocError::Exhausted));
     }

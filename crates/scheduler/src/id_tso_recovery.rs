@@ -126,12 +126,12 @@ impl Scheduler {
         self.id_tso_recovery.reported.insert(store);
         self.id_tso_recovery.seen = self.id_tso_recovery.seen.and(seen);
         self.recover_safe_point(seen.safe_point);
-        if let Some(held) = seen.key_mode
+        if let Some(key_mode) = seen.key_mode
             && self.api_mode() == ApiMode::V1
             && self.cluster.bootstrapped
             && self.cluster.key_mode.is_none()
         {
-            self.commit(Record::KeyModePinned(held));
+            self.commit(Record::KeyModePinned(key_mode));
         }
         match self.id_tso_recovery.phase {
             Phase::Waiting(_) => self.maybe_finish_recovery(now),
@@ -170,19 +170,19 @@ impl Scheduler {
 
     /// Finishes recovery if all stores have reported or the deadline has passed.
     pub(crate) fn maybe_finish_recovery(&mut self, now: Now) {
-        let Phase::Waiting(until) = self.id_tso_recovery.phase else { return };
+        let Phase::Waiting(deadline) = self.id_tso_recovery.phase else { return };
         let stores = self.cluster.stores.values().map(|known| &known.store);
         let expected = stores.filter(|store| store.state != StoreState::Tombstone);
         let reported = &self.id_tso_recovery.reported;
         let unreported: Vec<StoreId> =
             expected.map(|store| store.id).filter(|id| !reported.contains(id)).collect();
-        if unreported.is_empty() || until <= now.monotonic {
+        if unreported.is_empty() || deadline <= now.monotonic {
             self.id_tso_recovery.phase = Phase::Finished;
             self.catch_up(unreported);
             let bound = self.id_tso_recovery.seen.timestamp_bound;
             if self.oracle.is_ahead_of_clock(now) && self.oracle.last_timestamp() < bound {
                 // Clients may hold timestamps up to one window beyond what any store has seen.
-                self.resume_timestamps_after(later(bound, TSO_WINDOW));
+                self.resume_timestamps_after(add_duration(bound, TSO_WINDOW));
             }
             // Requests that were blocked by recovery wait for the next log record. Write one so
             // that they retry.
@@ -200,7 +200,7 @@ impl Scheduler {
             self.skip_ids();
         }
         if was_behind {
-            self.resume_timestamps_after(later(seen.timestamp_bound, TS_AHEAD_MAX));
+            self.resume_timestamps_after(add_duration(seen.timestamp_bound, TS_AHEAD_MAX));
         }
         if was_behind || !unreported.is_empty() {
             self.set_recovery_outcome(was_behind, unreported);
@@ -240,7 +240,7 @@ impl Scheduler {
 }
 
 /// Returns `ts` advanced by the given duration.
-fn later(ts: TimeStamp, by: Duration) -> TimeStamp {
-    let by = u64::try_from(by.as_millis()).unwrap_or(u64::MAX);
-    TimeStamp(ts.0.saturating_add(by << LOGICAL_BITS))
+fn add_duration(ts: TimeStamp, duration: Duration) -> TimeStamp {
+    let duration = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+    TimeStamp(ts.0.saturating_add(duration << LOGICAL_BITS))
 }

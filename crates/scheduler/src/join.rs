@@ -75,7 +75,7 @@ pub enum JoinOutcome {
 impl Scheduler {
     /// Returns whether the API mode can still be chosen, i.e. the cluster is not bootstrapped and
     /// has the default mode.
-    pub fn is_api_mode_open(&self) -> bool {
+    pub fn can_choose_api_mode(&self) -> bool {
         !self.cluster.bootstrapped && self.api_mode() == ApiMode::V1
     }
 
@@ -87,7 +87,7 @@ impl Scheduler {
     /// Sets the API mode to `requested`, unless the mode is already fixed or another store has
     /// chosen it first. Returns the cluster's API mode.
     pub fn choose_api_mode(&mut self, requested: ApiMode) -> Response<ApiMode> {
-        if self.is_api_mode_open() && !self.cluster.is_v1_reserved {
+        if self.can_choose_api_mode() && !self.cluster.is_v1_reserved {
             match requested {
                 ApiMode::V1 => self.cluster.is_v1_reserved = true,
                 other => self.commit(Record::ApiModeChosen(other)),

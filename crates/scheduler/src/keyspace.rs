@@ -59,7 +59,7 @@ impl Keyspace {
 #[derive(Debug)]
 pub(crate) struct Keyspaces {
     by_id: BTreeMap<u32, Arc<Keyspace>>,
-    ids: BTreeMap<String, u32>,
+    id_by_name: BTreeMap<String, u32>,
 }
 
 impl Default for Keyspaces {
@@ -67,20 +67,20 @@ impl Default for Keyspaces {
         let default = Keyspace { name: DEFAULT.to_owned(), ..Keyspace::default() };
         Keyspaces {
             by_id: BTreeMap::from([(0, Arc::new(default))]),
-            ids: BTreeMap::from([(DEFAULT.to_owned(), 0)]),
+            id_by_name: BTreeMap::from([(DEFAULT.to_owned(), 0)]),
         }
     }
 }
 
 impl Keyspaces {
     /// Returns the keyspaces to include in a snapshot, i.e. all except DEFAULT.
-    pub(crate) fn recorded(&self) -> impl Iterator<Item = &Keyspace> {
+    pub(crate) fn persisted(&self) -> impl Iterator<Item = &Keyspace> {
         self.by_id.range(1..).map(|(_, keyspace)| &**keyspace)
     }
 
     /// Inserts a new keyspace or updates an existing one.
     pub(crate) fn put(&mut self, keyspace: &Keyspace) -> Result<(), &'static str> {
-        match self.ids.entry(keyspace.name.clone()) {
+        match self.id_by_name.entry(keyspace.name.clone()) {
             Entry::Occupied(known) if *known.get() != keyspace.id || keyspace.id == 0 => {
                 return Err("duplicate keyspace name");
             }
@@ -137,7 +137,8 @@ impl Scheduler {
         config.retain(|name, _| !IGNORED_CONFIG_KEYS.contains(&name.as_str()));
         check_config(&config)?;
         let known = &self.keyspaces;
-        if known.ids.contains_key(name) || id.is_some_and(|id| known.by_id.contains_key(&id)) {
+        if known.id_by_name.contains_key(name) || id.is_some_and(|id| known.by_id.contains_key(&id))
+        {
             return Err(Error::KeyspaceExists);
         }
         let id = id.or_else(|| known.next_id()).filter(|_| known.by_id.len() < KEYSPACES_MAX);
@@ -159,7 +160,7 @@ impl Scheduler {
     /// # Errors
     /// Returns `KeyspaceNotFound` if it does not exist.
     pub fn keyspace(&self, name: &str) -> Result<Response<Arc<Keyspace>>> {
-        self.keyspace_by_id(*self.keyspaces.ids.get(name).ok_or(Error::KeyspaceNotFound)?)
+        self.keyspace_by_id(*self.keyspaces.id_by_name.get(name).ok_or(Error::KeyspaceNotFound)?)
     }
 
     /// Returns the keyspace with the given ID.
@@ -212,20 +213,21 @@ impl Scheduler {
 
 /// Validates a keyspace name. The error starts with the same words as PD's.
 fn check_name(name: &str) -> Result<()> {
-    let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
+    let has_valid_chars =
+        name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
     let reason = match name {
         DEFAULT => "is reserved".to_owned(),
-        _ if is_plain && (1..=NAME_BYTES_MAX).contains(&name.len()) => return Ok(()),
+        _ if has_valid_chars && (1..=NAME_BYTES_MAX).contains(&name.len()) => return Ok(()),
         _ => format!("should consist of 1 to {NAME_BYTES_MAX} letters, digits, - or _"),
     };
-    let shown: String = name.chars().take(NAME_BYTES_MAX + 1).collect();
-    Err(Error::invalid(format!("illegal keyspace name {shown:?}, it {reason}")))
+    let truncated_name: String = name.chars().take(NAME_BYTES_MAX + 1).collect();
+    Err(Error::invalid(format!("illegal keyspace name {truncated_name:?}, it {reason}")))
 }
 
 fn check_config(config: &BTreeMap<String, String>) -> Result<()> {
     let unsupported = KEYSPACE_LEVEL_GC
         .iter()
-        .find(|(name, value)| config.get(*name).is_some_and(|is| is == value));
+        .find(|(name, value)| config.get(*name).is_some_and(|actual| actual == value));
     if let Some((name, value)) = unsupported {
         return Err(Error::invalid(format!(
             "keyspace-level GC is not supported: remove {name} = {value} from the keyspace config"
@@ -302,8 +304,8 @@ mod tests {
             let rejected = create(&mut restarted, name, id);
             assert!(matches!(rejected, Err(Error::KeyspaceExists)), "{name} {id:?} {rejected:?}");
         }
-        let back = restarted.set_keyspace_state(NOW, 1, KeyspaceState::Enabled);
-        assert!(matches!(back, Err(Error::Invalid { .. })), "{back:?}");
+        let reenabled = restarted.set_keyspace_state(NOW, 1, KeyspaceState::Enabled);
+        assert!(matches!(reenabled, Err(Error::Invalid { .. })), "{reenabled:?}");
     }
 
     #[test]

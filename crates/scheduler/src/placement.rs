@@ -220,7 +220,7 @@ impl Scheduler {
         // Fast path: most regions have no operator.
         operators.get(region)?;
         let health = self.cluster.health(config, *now);
-        operators.on_report(self.cluster.regions.get(region)?, &health, *now)
+        operators.on_heartbeat(self.cluster.regions.get(region)?, &health, *now)
     }
 
     /// Sets the current time for scheduling. The first call also starts the liveness timeouts of
@@ -274,10 +274,10 @@ impl Scheduler {
             return true;
         }
         let regions = &self.cluster.regions;
-        let is_enough = |reported: u64, all: u64| 4 * all <= 5 * reported;
+        let is_enough = |reported: u64, total: u64| 4 * total <= 5 * reported;
         let store_is_prepared = |(id, known): (&StoreId, &KnownStore)| {
             known.store.state != StoreState::Up
-                || is_enough(regions.reported_of(*id), regions.of_store(*id).regions)
+                || is_enough(regions.reported_on_store(*id), regions.store_counts(*id).regions)
         };
         let is_prepared = self.prepare_timed_out()
             || (regions.reported() > 0
@@ -302,7 +302,7 @@ impl Scheduler {
                     break;
                 }
                 if !view.has_operator(region.region.id)
-                    && view.is_schedulable_since(region, reported_at)
+                    && view.is_schedulable_with_heartbeat(region, reported_at)
                 {
                     plans.extend(checker::check_schedulable(&view, region));
                 }
@@ -372,15 +372,15 @@ impl Scheduler {
         if !self.placement.operators.can_start(plan.region, plan.priority) {
             return false;
         }
-        let (mut new, mut depends_on) = (PeerId(0), LogPosition::default());
+        let (mut new_peer_id, mut depends_on) = (PeerId(0), LogPosition::default());
         if plan.needs_id(&region) {
             let Ok(Response { value, after }) = self.alloc_id(1) else { return false };
-            (new, depends_on) = (PeerId(value.first), after);
+            (new_peer_id, depends_on) = (PeerId(value.first), after);
         }
         if mutant!("ids_before_they_are_durable") {
             depends_on = LogPosition::default();
         }
-        let Some(steps) = build(plan, &region, &self.view(), new) else { return false };
+        let Some(steps) = build(plan, &region, &self.view(), new_peer_id) else { return false };
         let now = self.placement.now;
         let draft = Draft { steps, depends_on };
         let operator = Operator::new(plan, draft, region.region.epoch, now);
@@ -392,7 +392,7 @@ impl Scheduler {
     /// Turns offline stores that have no peers left into tombstones.
     fn bury_empty_stores(&mut self) {
         let view = self.view();
-        let leaving: Vec<Store> = self
+        let empty_stores: Vec<Store> = self
             .cluster
             .stores
             .values()
@@ -402,10 +402,10 @@ impl Scheduler {
             .collect();
         // If the region tree has gaps, an offline store may hold a region that has not been
         // reported yet.
-        if leaving.is_empty() || !self.cluster.regions.is_complete() {
+        if empty_stores.is_empty() || !self.cluster.regions.is_complete() {
             return;
         }
-        for store in leaving {
+        for store in empty_stores {
             self.commit(Record::StorePut(Store { state: StoreState::Tombstone, ..store }));
         }
     }
@@ -416,7 +416,7 @@ impl Scheduler {
 fn is_empty(view: &ClusterView<'_>, known: &KnownStore) -> bool {
     let id = known.store.id;
     let reports_empty = known.stats.as_ref().is_some_and(|stats| stats.region_count == 0);
-    view.regions.of_store(id).regions == 0
+    view.regions.store_counts(id).regions == 0
         && view.load(id).adding == 0
         && (reports_empty || view.health.is_heartbeat_overdue(id))
 }

@@ -66,8 +66,8 @@ impl Default for SafePoints {
 
 impl SafePoints {
     /// Returns the minimum unexpired service safe point. Ties are broken by service ID.
-    pub(crate) fn smallest(&self, now_seconds: u64) -> ServiceSafePoint {
-        self.alive(now_seconds)
+    pub(crate) fn lowest(&self, now_seconds: u64) -> ServiceSafePoint {
+        self.unexpired(now_seconds)
             .min_by_key(|entry| entry.safe_point)
             .expect("the gc_worker service safe point should always exist")
     }
@@ -75,20 +75,20 @@ impl SafePoints {
     /// Returns the txn safe point. It is never below the GC safe point, because versions older than
     /// the GC safe point may have been deleted.
     pub(crate) fn txn(&self, now_seconds: u64) -> TimeStamp {
-        self.smallest(now_seconds).safe_point.max(self.gc)
+        self.lowest(now_seconds).safe_point.max(self.gc)
     }
 
     /// Returns the GC barriers, i.e. all unexpired service safe points except `gc_worker`.
     pub(crate) fn barriers(&self, now_seconds: u64) -> impl Iterator<Item = ServiceSafePoint> {
-        self.alive(now_seconds).filter(|entry| entry.service != GC_WORKER)
+        self.unexpired(now_seconds).filter(|entry| entry.service != GC_WORKER)
     }
 
     /// Returns the unexpired service safe points, ordered by service ID. `gc_worker` is never
     /// reported below the GC safe point, because older clients advance the GC safe point without
     /// updating `gc_worker`.
-    fn alive(&self, now_seconds: u64) -> impl Iterator<Item = ServiceSafePoint> {
-        let alive = self.entries().filter(move |(_, entry)| now_seconds <= entry.expires_at);
-        alive.map(move |(service, entry)| ServiceSafePoint {
+    fn unexpired(&self, now_seconds: u64) -> impl Iterator<Item = ServiceSafePoint> {
+        let unexpired = self.entries().filter(move |(_, entry)| now_seconds <= entry.expires_at);
+        unexpired.map(move |(service, entry)| ServiceSafePoint {
             service: service.clone(),
             safe_point: match service == GC_WORKER {
                 true => entry.safe_point.max(self.gc),

@@ -85,7 +85,7 @@ impl Windows {
 
     /// Returns the log position of the window that contains `value`. The log must be durable up to
     /// that position before `value` is sent to a client.
-    fn covering(&self, value: u64) -> LogPosition {
+    fn position_for(&self, value: u64) -> LogPosition {
         assert!(value < self.newest.0, "allocated value must be within the window");
         if value < self.older.0 { self.older.1 } else { self.newest.1 }
     }
@@ -142,16 +142,8 @@ impl Scheduler {
     /// Returns a compacted sequence of records that reproduces this state. These records can
     /// replace the log up to [`position`](Scheduler::position).
     pub fn snapshot(&self) -> Vec<Record> {
-        let Cluster {
-            bootstrapped,
-            level,
-            config,
-            key_mode,
-            stores,
-            purged,
-            regions,
-            ..
-        } = &self.cluster;
+        let Cluster { bootstrapped, level, config, key_mode, stores, purged, regions, .. } =
+            &self.cluster;
         let mut records =
             vec![Record::Created { cluster_id: self.cluster_id, api_mode: self.api_mode }];
         records.extend(bootstrapped.then_some(Record::Bootstrapped));
@@ -182,7 +174,7 @@ impl Scheduler {
         }));
         let settings = self.settings.iter().map(|(name, value)| (name.clone(), value.clone()));
         records.extend(settings.map(|(name, value)| Record::SettingPut { name, value }));
-        records.extend(self.keyspaces.recorded().cloned().map(Record::KeyspacePut));
+        records.extend(self.keyspaces.persisted().cloned().map(Record::KeyspacePut));
         records.extend(self.members.values().cloned().map(Record::MemberPut));
         records.extend(self.removed_members.iter().map(|&id| Record::MemberRemoved { id }));
         records
@@ -262,7 +254,7 @@ impl Scheduler {
         }
         match last {
             Ok(last) => {
-                let after = self.depends_on.timestamps.covering(last.physical_ms());
+                let after = self.depends_on.timestamps.position_for(last.physical_ms());
                 Ok(Response { value: last, after })
             }
             Err(tso::AllocError::Count) => Err(Error::invalid(format!(
@@ -291,7 +283,7 @@ impl Scheduler {
         }
         match batch {
             Ok(batch) => {
-                Ok(Response { value: batch, after: self.depends_on.ids.covering(batch.last) })
+                Ok(Response { value: batch, after: self.depends_on.ids.position_for(batch.last) })
             }
             Err(id_alloc::AllocError::Exhausted) => Err(Error::Exhausted { what: "ids" }),
             Err(id_alloc::AllocError::NeedWindow { .. }) => {
@@ -371,11 +363,11 @@ impl Scheduler {
     /// Returns `NotBootstrapped` if the cluster is not bootstrapped.
     pub fn all_stores(&self, filter: StoreFilter) -> Result<Response<Vec<StoreInfo>>> {
         self.cluster.check_bootstrapped()?;
-        let wanted = |known: &&KnownStore| match filter {
+        let matches_filter = |known: &&KnownStore| match filter {
             StoreFilter::All => true,
             StoreFilter::ExceptTombstone => known.store.state != crate::StoreState::Tombstone,
         };
-        let stores = self.cluster.stores.values().filter(wanted);
+        let stores = self.cluster.stores.values().filter(matches_filter);
         Ok(self.cluster_response(stores.map(|known| self.store_info(known)).collect()))
     }
 
@@ -383,8 +375,10 @@ impl Scheduler {
     /// client can then subtract that time from a fresh timestamp to get the heartbeat's age, even
     /// if the wall clock has jumped in between.
     fn store_info(&self, known: &KnownStore) -> StoreInfo {
-        let heartbeat =
-            |heartbeat: Now| Now { wall_ms: self.oracle.time_of(heartbeat.monotonic), ..heartbeat };
+        let heartbeat = |heartbeat: Now| Now {
+            wall_ms: self.oracle.to_tso_time_ms(heartbeat.monotonic),
+            ..heartbeat
+        };
         let info = self.cluster.store_info(known);
         StoreInfo { last_heartbeat: info.last_heartbeat.map(heartbeat), ..info }
     }
@@ -412,7 +406,7 @@ impl Scheduler {
     /// # Errors
     /// Returns `NotBootstrapped` before bootstrap, and `StoreNotFound` or `StoreTombstone` if the
     /// store is unknown or removed.
-    pub fn store_resolved(&mut self, id: StoreId, ts: TimeStamp) -> Result<Response<()>> {
+    pub fn set_store_resolved_ts(&mut self, id: StoreId, ts: TimeStamp) -> Result<Response<()>> {
         self.cluster.check_reporting_store(id)?.resolved_ts = ts;
         Ok(self.cluster_response(()))
     }
@@ -440,10 +434,10 @@ impl Scheduler {
         }
         // The response must wait for the log even if nothing changed, because the record of an
         // identical earlier heartbeat may not be durable yet.
-        let acknowledged = self.depends_on.regions;
+        let ack_position = self.depends_on.regions;
         Ok(match self.dispatch_step(id) {
-            None => Response { value: None, after: acknowledged },
-            Some((step, after)) => Response { value: Some(step), after: acknowledged.max(after) },
+            None => Response { value: None, after: ack_position },
+            Some((step, after)) => Response { value: Some(step), after: ack_position.max(after) },
         })
     }
 
@@ -556,7 +550,7 @@ impl Scheduler {
     ///
     /// # Errors
     /// Returns `NotBootstrapped` before bootstrap, and `Invalid` if the API mode is not v1.
-    pub fn latch_key_mode(&mut self, mode: KeyMode) -> Result<Response<KeyMode>> {
+    pub fn pin_key_mode(&mut self, mode: KeyMode) -> Result<Response<KeyMode>> {
         self.cluster.check_bootstrapped()?;
         if self.api_mode != ApiMode::V1 {
             return Err(Error::invalid(format!(
@@ -564,15 +558,15 @@ impl Scheduler {
                 self.api_mode
             )));
         }
-        let decided = match self.cluster.key_mode {
-            Some(decided) => decided,
+        let pinned = match self.cluster.key_mode {
+            Some(pinned) => pinned,
             None => {
                 let mode = if self.has_raw_bounds() { KeyMode::Raw } else { mode };
                 self.commit(Record::KeyModePinned(mode));
                 mode
             }
         };
-        Ok(self.cluster_response(decided))
+        Ok(self.cluster_response(pinned))
     }
 
     /// Returns the GC safe point. MVCC versions that are not visible at or after it may be deleted.
@@ -630,7 +624,7 @@ impl Scheduler {
             }
         } else if service == GC_WORKER {
             self.raise_txn_safe_point(now_seconds, safe_point);
-        } else if self.safe_points.smallest(now_seconds).safe_point <= safe_point {
+        } else if self.safe_points.lowest(now_seconds).safe_point <= safe_point {
             if !services.contains_key(&service) && SERVICE_SAFE_POINTS_MAX <= services.len() {
                 return Err(Error::Busy { reason: "too many service safe points" });
             }
@@ -639,7 +633,7 @@ impl Scheduler {
             }
         }
         Ok(Response {
-            value: self.safe_points.smallest(now_seconds),
+            value: self.safe_points.lowest(now_seconds),
             after: self.depends_on.safe_points,
         })
     }
@@ -651,8 +645,8 @@ impl Scheduler {
         let oracle_ms = self.oracle.time_ms(now);
         let (since, origin_ms) =
             *self.safe_points.ttl_origin.get_or_insert((now.monotonic, oracle_ms));
-        let passed = now.monotonic.saturating_sub(since).as_millis();
-        origin_ms.saturating_add(u64::try_from(passed).unwrap_or(u64::MAX)) / 1000
+        let elapsed_ms = now.monotonic.saturating_sub(since).as_millis();
+        origin_ms.saturating_add(u64::try_from(elapsed_ms).unwrap_or(u64::MAX)) / 1000
     }
 
     pub(crate) fn cluster_response<T>(&self, value: T) -> Response<T> {
@@ -774,7 +768,7 @@ impl Scheduler {
                 return Err("TSO window did not advance".into());
             }
             Record::TsoWindow { end_ms } => self.oracle.extend(*end_ms),
-            Record::ClockCorrected(correction) => self.oracle.correct(*correction),
+            Record::ClockCorrected(correction) => self.oracle.set_correction(*correction),
             Record::GcSafePoint(safe_point) if *safe_point <= self.safe_points.gc => {
                 return Err("GC safe point did not advance".into());
             }

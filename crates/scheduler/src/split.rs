@@ -5,7 +5,7 @@ use types::{ApiMode, Bytes, KeyMode, KeyRange, Peer, PeerId, Region, RegionId, k
 
 use crate::{
     Error, Record, RegionInfo, Response, Result, Scheduler,
-    cluster::{RegionUpdate, is_behind},
+    cluster::{RegionUpdate, is_stale_epoch},
 };
 
 /// The IDs allocated for one new region.
@@ -54,7 +54,7 @@ impl Scheduler {
                 region.id
             )));
         };
-        if is_behind(region.epoch, known.region.epoch) {
+        if is_stale_epoch(region.epoch, known.region.epoch) {
             return Err(Error::StaleRegion {
                 region: region.id,
                 epoch: region.epoch,
@@ -63,7 +63,7 @@ impl Scheduler {
             });
         }
         let peers = u32::try_from(region.peers.len()).unwrap_or(u32::MAX);
-        let ids = peers.checked_add(1).and_then(|each| each.checked_mul(count));
+        let ids = peers.checked_add(1).and_then(|ids_per_region| ids_per_region.checked_mul(count));
         let (1..=limits::SPLIT_REGIONS_MAX, Some(ids)) = (count, ids) else {
             return Err(Error::invalid(format!(
                 "cannot split region {}: split count {count} must be between 1 and {}",
@@ -101,7 +101,7 @@ impl Scheduler {
                 false => key.len(),
                 true => match key::decode_exact(key) {
                     Some(key) => key.len(),
-                    None => return Err(Error::invalid(not_encoded(key))),
+                    None => return Err(Error::invalid(not_encoded_message(key))),
                 },
             };
             if max < size {
@@ -147,8 +147,9 @@ impl Scheduler {
         // Until the new regions send heartbeats, assume that they share the parent's size equally
         // and that their leaders are on the same store as the parent's leader.
         let parent = self.cluster.regions.find(&regions[0].range.start).cloned();
-        let share = |of: fn(&RegionInfo) -> u64| {
-            parent.as_deref().map_or(0, of) / u64::try_from(regions.len()).unwrap_or(u64::MAX)
+        let share = |statistic: fn(&RegionInfo) -> u64| {
+            parent.as_deref().map_or(0, statistic)
+                / u64::try_from(regions.len()).unwrap_or(u64::MAX)
         };
         let (approximate_size, approximate_keys) =
             (share(|info| info.approximate_size), share(|info| info.approximate_keys));
@@ -188,7 +189,7 @@ impl Scheduler {
     }
 }
 
-fn not_encoded(key: &Bytes) -> String {
+fn not_encoded_message(key: &Bytes) -> String {
     format!(
         "split key {} is not in this cluster's key encoding; use `tinykv operators split`, which \
          accepts unencoded keys",

@@ -327,9 +327,9 @@ impl Storage {
         meta: &SnapshotMeta,
         records: &[Record],
         position: LogPosition,
-        rest: &Write,
+        raft_state: &Write,
     ) -> Result<()> {
-        self.rotate(&Checkpoint { records, position, group: Some((meta, rest)) })
+        self.rotate(&Checkpoint { records, position, group: Some((meta, raft_state)) })
     }
 
     fn rotate(&mut self, checkpoint: &Checkpoint<'_>) -> Result<()> {
@@ -353,10 +353,10 @@ impl Storage {
     ) -> Result<Storage> {
         let Checkpoint { records, position, group } = *checkpoint;
         let log_path = dir.join(log_name(sequence));
-        let form = if group.is_some() { FileFormat::Group } else { FileFormat::Standalone };
-        let mut bytes = format::encode_log_header(form, sequence, position);
-        if let Some((_, rest)) = group {
-            bytes.extend(format::encode_write(0, rest));
+        let file_format = if group.is_some() { FileFormat::Group } else { FileFormat::Standalone };
+        let mut bytes = format::encode_log_header(file_format, sequence, position);
+        if let Some((_, raft_state)) = group {
+            bytes.extend(format::encode_write(0, raft_state));
         }
         let log = create_file(&*fs, dir, &log_path, &bytes)
             .map_err(|error| io_error("creation", &log_path, error))?;

@@ -47,17 +47,19 @@ impl Scheduler {
             .schedule_config()
             .replica_capacity(self.replacement_stores(id).map(|known| &known.store));
         let replicas = self.cluster.config.max_peer_count;
-        let regions = self.cluster.regions.of_store(id).regions;
+        let regions = self.cluster.regions.store_counts(id).regions;
         match regions == 0 || usize::try_from(replicas).is_ok_and(|required| required <= capacity) {
             true => Ok(()),
-            false => Err(Error::NotEnoughStores { id, regions, replicas, replica_capacity: capacity }),
+            false => {
+                Err(Error::NotEnoughStores { id, regions, replicas, replica_capacity: capacity })
+            }
         }
     }
 
     /// Returns a message that explains why decommissioning an offline store is blocked and how to
     /// unblock it. Returns `None` if there is no known blocker.
     pub fn decommission_blocker(&self, id: StoreId) -> Option<String> {
-        let regions = self.cluster.regions.of_store(id).regions;
+        let regions = self.cluster.regions.store_counts(id).regions;
         if regions == 0 || self.health().state(id) != Some(StoreState::Offline) {
             return None;
         }
@@ -66,13 +68,15 @@ impl Scheduler {
         }
         if self.schedule_config().replica_schedule_limit == 0 {
             return Some(format!(
-                "cannot decommission store {id}: it still holds {regions} region(s), and no replicas are moved while replica-schedule-limit is 0; raise the limit"
+                "cannot decommission store {id}: it still holds {regions} region(s), and no \
+                 replicas are moved while replica-schedule-limit is 0; raise the limit"
             ));
         }
         let stranded = self.regions_without_space(id);
         (0 < stranded).then(|| {
             format!(
-                "cannot decommission store {id}: {stranded} region(s) cannot be moved, because every possible target store is low on space; free up disk space or add a store"
+                "cannot decommission store {id}: {stranded} region(s) cannot be moved, because \
+                 every possible target store is low on space; free up disk space or add a store"
             )
         })
     }
@@ -219,13 +223,13 @@ impl Scheduler {
     ///
     /// # Errors
     /// Returns `NotBootstrapped` if the cluster is not bootstrapped.
-    pub fn oldest_version(&self) -> Result<Response<Option<String>>> {
+    pub fn min_store_version(&self) -> Result<Response<Option<String>>> {
         self.cluster.check_bootstrapped()?;
         let stores = self.cluster.stores.values().map(|known| &known.store);
         let stores = stores.filter(|store| store.state != StoreState::Tombstone);
-        let oldest =
+        let lowest =
             stores.map(|store| &store.version).min_by_key(|version| parse_version(version));
-        Ok(self.cluster_response(oldest.filter(|version| !version.is_empty()).cloned()))
+        Ok(self.cluster_response(lowest.filter(|version| !version.is_empty()).cloned()))
     }
 
     fn set_state(&mut self, id: StoreId, state: StoreState) -> Result<Response<()>> {

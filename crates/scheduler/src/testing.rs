@@ -44,12 +44,14 @@ pub fn decide(
     rng: &mut Rng,
 ) -> Option<OperatorInfo> {
     let mut view = scheduler.view();
-    let load = |held: &LoadOverride| Load {
-        weight: held.weight.cast_signed(),
-        leaders: held.leaders.cast_signed(),
+    let load = |load_override: &LoadOverride| Load {
+        weight: load_override.weight.cast_signed(),
+        leaders: load_override.leaders.cast_signed(),
         ..Load::default()
     };
-    view.override_loads(&overrides.iter().map(|(id, held)| (*id, load(held))).collect());
+    view.override_loads(
+        &overrides.iter().map(|(id, load_override)| (*id, load(load_override))).collect(),
+    );
     let plan = match decision {
         Decision::Replicas(id) => checker::check(&view, view.regions.get(id)?),
         Decision::BalanceRegion => balance_region(&view, rng),
@@ -89,7 +91,7 @@ pub fn execute(
     new_peers_lag: bool,
 ) -> Result<(), &'static str> {
     let was_joint = info.is_joint();
-    let done = match instruction {
+    let result = match instruction {
         Instruction::ChangePeer(_) if was_joint => Err("the region is in a joint state"),
         Instruction::ChangePeer(change) => change_peer(info, *change, new_peers_lag),
         Instruction::ChangePeers(changes) if changes.is_empty() => leave_joint(info),
@@ -103,8 +105,8 @@ pub fn execute(
         Instruction::TransferLeader { to } => {
             let peer = info.region.peers.iter().find(|peer| peer.id == to.id);
             let peer = peer.ok_or("peer not found")?;
-            let votes = matches!(peer.role, PeerRole::Voter | PeerRole::IncomingVoter);
-            if !votes || info.pending_peers.iter().any(|pending| pending.id == peer.id) {
+            let is_voter = matches!(peer.role, PeerRole::Voter | PeerRole::IncomingVoter);
+            if !is_voter || info.pending_peers.iter().any(|pending| pending.id == peer.id) {
                 return Err("the transferee is not a voter or is pending");
             }
             info.leader = Some(*peer);
@@ -114,7 +116,7 @@ pub fn execute(
     };
     let leader = info.leader.map(|leader| leader.id);
     info.leader = info.region.peers.iter().find(|peer| Some(peer.id) == leader).copied();
-    done
+    result
 }
 
 fn change_peer(

@@ -113,7 +113,7 @@ impl Oracle {
             return Err(AllocError::Count);
         }
         let time_ms = self.advance_time(now);
-        let (mut physical_ms, mut logical) = self.next_in(time_ms);
+        let (mut physical_ms, mut logical) = self.allocation_start(time_ms);
         if LOGICAL_END <= logical + u64::from(count) {
             physical_ms += 1;
             logical = 0;
@@ -139,10 +139,10 @@ impl Oracle {
     /// it has elapsed. An idle oracle therefore writes nothing.
     pub(crate) fn next_window(&mut self, now: Now) -> Option<u64> {
         let time_ms = self.advance_time(now);
-        let (physical_ms, _) = self.next_in(time_ms);
+        let (physical_ms, _) = self.allocation_start(time_ms);
         let end_ms = window_for(physical_ms, time_ms);
-        let runs_out = self.window_end_ms < end_ms - (end_ms - physical_ms) / 2;
-        (self.in_use && runs_out && end_ms < PHYSICAL_END).then_some(end_ms)
+        let is_half_elapsed = self.window_end_ms < end_ms - (end_ms - physical_ms) / 2;
+        (self.in_use && is_half_elapsed && end_ms < PHYSICAL_END).then_some(end_ms)
     }
 
     /// Extends the window. The caller must not return timestamps beyond the previous end to clients
@@ -206,7 +206,7 @@ impl Oracle {
 
     /// Converts a monotonic time to TSO time in Unix milliseconds. Clients compare the result with
     /// a timestamp to compute an age.
-    pub(crate) fn time_of(&self, monotonic: Duration) -> u64 {
+    pub(crate) fn to_tso_time_ms(&self, monotonic: Duration) -> u64 {
         let Some(last) = self.time else { return self.physical_ms };
         millis((last.time + monotonic).saturating_sub(last.monotonic))
     }
@@ -215,14 +215,14 @@ impl Oracle {
     /// clock and differs from the prediction of `extrapolate` by at least `CORRECTION_MIN`.
     pub(crate) fn next_correction(&mut self, now: Now) -> Option<Correction> {
         let time_ms = self.advance_time(now);
-        let found = Correction { time_ms, clock_ms: now.wall_ms };
+        let correction = Correction { time_ms, clock_ms: now.wall_ms };
         let expected = self.extrapolate(Duration::from_millis(now.wall_ms));
         let is_expected = millis(expected).abs_diff(time_ms) < millis(CORRECTION_MIN);
-        (time_ms < now.wall_ms && !is_expected).then_some(found)
+        (time_ms < now.wall_ms && !is_expected).then_some(correction)
     }
 
     /// Applies a persisted clock correction.
-    pub(crate) fn correct(&mut self, correction: Correction) {
+    pub(crate) fn set_correction(&mut self, correction: Correction) {
         self.correction = Some(correction);
     }
 
@@ -233,7 +233,7 @@ impl Oracle {
 
     /// Returns the physical time to allocate from, and the last logical value already used in that
     /// millisecond.
-    fn next_in(&self, time_ms: u64) -> (u64, u64) {
+    fn allocation_start(&self, time_ms: u64) -> (u64, u64) {
         if self.physical_ms < time_ms { (time_ms, 0) } else { (self.physical_ms, self.logical) }
     }
 
@@ -254,11 +254,11 @@ impl Oracle {
         let Some(last) = self.time else {
             // This is the first use since a restart. TSO time had previously reached at least one
             // window length before `physical_ms`.
-            let before = Duration::from_millis(self.physical_ms).saturating_sub(TSO_WINDOW);
-            return self.extrapolate(clock).max(before);
+            let lower_bound = Duration::from_millis(self.physical_ms).saturating_sub(TSO_WINDOW);
+            return self.extrapolate(clock).max(lower_bound);
         };
-        let passed = now.monotonic.saturating_sub(last.monotonic);
-        let (earliest, latest) = (last.time + passed * 9 / 10, last.time + passed * 11 / 10);
+        let elapsed = now.monotonic.saturating_sub(last.monotonic);
+        let (earliest, latest) = (last.time + elapsed * 9 / 10, last.time + elapsed * 11 / 10);
         if mutant!("timestamps_jump_with_the_clock") {
             return clock.max(last.time);
         }
@@ -270,7 +270,7 @@ impl Oracle {
     fn extrapolate(&self, clock: Duration) -> Duration {
         let Some(correction) = self.correction else { return clock };
         let since = clock.checked_sub(Duration::from_millis(correction.clock_ms));
-        match since.map(|passed| Duration::from_millis(correction.time_ms) + passed * 11 / 10) {
+        match since.map(|elapsed| Duration::from_millis(correction.time_ms) + elapsed * 11 / 10) {
             Some(time) if clock <= time + SLEW_MAX => time.min(clock),
             // The wall clock has jumped again since the correction, either backwards or far
             // forwards, so the correction no longer applies.
@@ -301,7 +301,11 @@ mod tests {
     }
 
     /// Allocates timestamps, extending the window immediately if needed.
-    fn take(oracle: &mut Oracle, now: Now, count: u32) -> Result<TimeStamp, AllocError> {
+    fn allocate_with_window(
+        oracle: &mut Oracle,
+        now: Now,
+        count: u32,
+    ) -> Result<TimeStamp, AllocError> {
         match oracle.allocate(now, count) {
             Err(AllocError::NeedWindow { end_ms }) => {
                 oracle.extend(end_ms);
@@ -311,8 +315,8 @@ mod tests {
         }
     }
 
-    fn physical(oracle: &mut Oracle, now: Now) -> u64 {
-        take(oracle, now, 1).unwrap().physical_ms()
+    fn next_physical_ms(oracle: &mut Oracle, now: Now) -> u64 {
+        allocate_with_window(oracle, now, 1).unwrap().physical_ms()
     }
 
     fn parts(ts: TimeStamp) -> (u64, u64) {
@@ -340,9 +344,15 @@ mod tests {
     fn batch_does_not_span_milliseconds() {
         let mut oracle = Oracle::default();
         let at = now(0, 10_000);
-        assert_eq!(take(&mut oracle, at, TSO_COUNT_MAX).map(parts), Ok((10_000, LOGICAL_END - 1)));
-        assert_eq!(take(&mut oracle, at, 1).map(parts), Ok((10_001, 1)));
-        assert_eq!(take(&mut oracle, at, TSO_COUNT_MAX).map(parts), Ok((10_002, LOGICAL_END - 1)));
+        assert_eq!(
+            allocate_with_window(&mut oracle, at, TSO_COUNT_MAX).map(parts),
+            Ok((10_000, LOGICAL_END - 1))
+        );
+        assert_eq!(allocate_with_window(&mut oracle, at, 1).map(parts), Ok((10_001, 1)));
+        assert_eq!(
+            allocate_with_window(&mut oracle, at, TSO_COUNT_MAX).map(parts),
+            Ok((10_002, LOGICAL_END - 1))
+        );
         assert_eq!(oracle.allocate(at, 0), Err(AllocError::Count));
         assert_eq!(oracle.allocate(at, TSO_COUNT_MAX + 1), Err(AllocError::Count));
     }
@@ -353,13 +363,13 @@ mod tests {
         let bound = millis(TSO_AHEAD_MAX);
         let at = now(0, 10_000);
         let mut last = 0;
-        while let Ok(ts) = take(&mut oracle, at, TSO_COUNT_MAX) {
+        while let Ok(ts) = allocate_with_window(&mut oracle, at, TSO_COUNT_MAX) {
             last = ts.physical_ms();
         }
         assert_eq!(last, 10_000 + bound);
-        assert_eq!(take(&mut oracle, at, 1), Err(AllocError::TooFarAhead));
+        assert_eq!(allocate_with_window(&mut oracle, at, 1), Err(AllocError::TooFarAhead));
         assert_eq!(
-            take(&mut oracle, now(1, 10_001), 7).map(parts),
+            allocate_with_window(&mut oracle, now(1, 10_001), 7).map(parts),
             Ok((10_001 + bound, 7)),
             "allocation should resume after one millisecond"
         );
@@ -368,16 +378,19 @@ mod tests {
     #[test]
     fn backward_clock_jump_is_slewed() {
         let mut oracle = Oracle::default();
-        assert_eq!(physical(&mut oracle, now(0, 2 * HOUR)), 2 * HOUR);
-        let set_back = |passed| now(passed, HOUR + passed);
-        for passed in (0..10 * HOUR).step_by(7_777) {
-            let expected = 2 * HOUR + passed * 9 / 10;
-            assert!(physical(&mut oracle, set_back(passed)).abs_diff(expected) <= 1, "{passed}");
+        assert_eq!(next_physical_ms(&mut oracle, now(0, 2 * HOUR)), 2 * HOUR);
+        let set_back = |elapsed| now(elapsed, HOUR + elapsed);
+        for elapsed in (0..10 * HOUR).step_by(7_777) {
+            let expected = 2 * HOUR + elapsed * 9 / 10;
+            assert!(
+                next_physical_ms(&mut oracle, set_back(elapsed)).abs_diff(expected) <= 1,
+                "{elapsed}"
+            );
         }
-        for passed in [10 * HOUR + SECOND, 11 * HOUR] {
+        for elapsed in [10 * HOUR + SECOND, 11 * HOUR] {
             assert_eq!(
-                physical(&mut oracle, set_back(passed)),
-                HOUR + passed,
+                next_physical_ms(&mut oracle, set_back(elapsed)),
+                HOUR + elapsed,
                 "TSO time should match the wall clock again"
             );
         }
@@ -386,46 +399,55 @@ mod tests {
     #[test]
     fn forward_clock_jump_is_slewed() {
         let mut oracle = Oracle::default();
-        assert_eq!(physical(&mut oracle, now(0, HOUR)), HOUR);
-        let set_forward = |passed| now(passed, 2 * HOUR + passed);
-        for passed in (0..10 * HOUR).step_by(7_777) {
-            let expected = HOUR + passed * 11 / 10;
-            assert!(physical(&mut oracle, set_forward(passed)).abs_diff(expected) <= 1, "{passed}");
+        assert_eq!(next_physical_ms(&mut oracle, now(0, HOUR)), HOUR);
+        let set_forward = |elapsed| now(elapsed, 2 * HOUR + elapsed);
+        for elapsed in (0..10 * HOUR).step_by(7_777) {
+            let expected = HOUR + elapsed * 11 / 10;
+            assert!(
+                next_physical_ms(&mut oracle, set_forward(elapsed)).abs_diff(expected) <= 1,
+                "{elapsed}"
+            );
         }
-        assert_eq!(physical(&mut oracle, set_forward(11 * HOUR)), 13 * HOUR);
+        assert_eq!(next_physical_ms(&mut oracle, set_forward(11 * HOUR)), 13 * HOUR);
     }
 
     #[test]
     fn forward_jump_over_one_day_is_applied_immediately() {
         let mut oracle = Oracle::default();
-        physical(&mut oracle, now(0, HOUR));
-        assert_eq!(physical(&mut oracle, now(1, 25 * HOUR)), HOUR + 1);
-        assert_eq!(physical(&mut oracle, now(2, 26 * HOUR)), 26 * HOUR);
+        next_physical_ms(&mut oracle, now(0, HOUR));
+        assert_eq!(next_physical_ms(&mut oracle, now(1, 25 * HOUR)), HOUR + 1);
+        assert_eq!(next_physical_ms(&mut oracle, now(2, 26 * HOUR)), 26 * HOUR);
     }
 
     #[test]
     fn restart_resumes_after_window_regardless_of_clock() {
         let mut oracle = Oracle::default();
-        take(&mut oracle, now(0, 10_000), 1).unwrap();
+        allocate_with_window(&mut oracle, now(0, 10_000), 1).unwrap();
         for wall_ms in [0, 10_000, 13_000] {
             let mut restarted = oracle.clone();
             restarted.restart();
-            assert_eq!(take(&mut restarted, now(0, wall_ms), 1).map(parts), Ok((13_000, 1)));
+            assert_eq!(
+                allocate_with_window(&mut restarted, now(0, wall_ms), 1).map(parts),
+                Ok((13_000, 1))
+            );
         }
         oracle.restart();
-        assert_eq!(take(&mut oracle, now(0, 14_000), 1).map(parts), Ok((14_000, 1)));
+        assert_eq!(
+            allocate_with_window(&mut oracle, now(0, 14_000), 1).map(parts),
+            Ok((14_000, 1))
+        );
     }
 
     #[test]
     fn repeated_restarts_do_not_cause_drift() {
         for set_back_by in [0, HOUR] {
             let mut oracle = Oracle::default();
-            physical(&mut oracle, now(0, 2 * HOUR));
+            next_physical_ms(&mut oracle, now(0, 2 * HOUR));
             for restart in 1..1000 {
                 oracle.restart();
-                let passed = restart * 100;
-                let clock = 2 * HOUR + passed - set_back_by;
-                let ahead = physical(&mut oracle, now(0, clock)) - (2 * HOUR + passed);
+                let elapsed = restart * 100;
+                let clock = 2 * HOUR + elapsed - set_back_by;
+                let ahead = next_physical_ms(&mut oracle, now(0, clock)) - (2 * HOUR + elapsed);
                 assert!(ahead <= 3100, "{ahead} ms ahead");
             }
         }
@@ -434,34 +456,34 @@ mod tests {
     #[test]
     fn restart_resumes_persisted_clock_correction() {
         let mut oracle = Oracle::default();
-        physical(&mut oracle, now(0, HOUR));
+        next_physical_ms(&mut oracle, now(0, HOUR));
         assert_eq!(oracle.next_correction(now(0, HOUR)), None);
         let recorded = oracle.next_correction(now(0, 2 * HOUR)).unwrap();
         assert_eq!(recorded, Correction { time_ms: HOUR, clock_ms: 2 * HOUR });
-        oracle.correct(recorded);
-        let passed = HOUR / 2;
+        oracle.set_correction(recorded);
+        let elapsed = HOUR / 2;
         assert_eq!(
-            oracle.next_correction(now(passed, 2 * HOUR + passed)),
+            oracle.next_correction(now(elapsed, 2 * HOUR + elapsed)),
             None,
             "the persisted correction should still predict TSO time"
         );
-        let before = physical(&mut oracle, now(passed, 2 * HOUR + passed));
+        let before = next_physical_ms(&mut oracle, now(elapsed, 2 * HOUR + elapsed));
         oracle.restart();
-        let after = physical(&mut oracle, now(0, 2 * HOUR + passed));
+        let after = next_physical_ms(&mut oracle, now(0, 2 * HOUR + elapsed));
         assert!((before..before + 3100).contains(&after), "{before}, {after}");
         // After a long downtime, slewing is considered finished and TSO time equals the wall clock.
         oracle.restart();
-        assert_eq!(physical(&mut oracle, now(0, 20 * HOUR)), 20 * HOUR);
+        assert_eq!(next_physical_ms(&mut oracle, now(0, 20 * HOUR)), 20 * HOUR);
     }
 
     #[test]
     fn ages_are_unaffected_by_clock_jumps() {
         let mut oracle = Oracle::default();
-        physical(&mut oracle, now(SECOND, 2 * HOUR));
+        next_physical_ms(&mut oracle, now(SECOND, 2 * HOUR));
         let heartbeat_at = Duration::from_secs(1);
         for clock in [2 * HOUR, HOUR, 4 * HOUR, 400 * HOUR] {
-            let ts = physical(&mut oracle, now(11 * SECOND, clock));
-            assert_eq!(ts - oracle.time_of(heartbeat_at), 10 * SECOND, "{clock}");
+            let ts = next_physical_ms(&mut oracle, now(11 * SECOND, clock));
+            assert_eq!(ts - oracle.to_tso_time_ms(heartbeat_at), 10 * SECOND, "{clock}");
         }
     }
 
@@ -473,7 +495,7 @@ mod tests {
             None,
             "an idle oracle should not extend the window"
         );
-        take(&mut oracle, now(0, 10_000), 1).unwrap();
+        allocate_with_window(&mut oracle, now(0, 10_000), 1).unwrap();
         assert_eq!(oracle.next_window(now(1_500, 11_500)), None);
         assert_eq!(oracle.next_window(now(1_501, 11_501)), Some(14_501));
         oracle.extend(14_501);
@@ -491,7 +513,7 @@ mod tests {
             assert_eq!(oracle.allocate(now(0, wall_ms), 1), Err(AllocError::Exhausted));
             assert_eq!(oracle.next_window(now(0, wall_ms)), None);
         }
-        assert_eq!(physical(&mut oracle, now(0, HOUR)), HOUR);
-        assert!(take(&mut oracle, now(0, PHYSICAL_END - 3001), 1).is_ok());
+        assert_eq!(next_physical_ms(&mut oracle, now(0, HOUR)), HOUR);
+        assert!(allocate_with_window(&mut oracle, now(0, PHYSICAL_END - 3001), 1).is_ok());
     }
 }

@@ -118,10 +118,10 @@ impl Server {
             let has_tls = access.security.has_tls();
             let mut waiting = None;
             loop {
-                match Server::start_parts(&config, roles, api_source, &access).await {
+                match Server::start_components(&config, roles, api_source, &access).await {
                     Err(error) if !roles.scheduler && waiting::is_transient(&error, has_tls) => {
-                        let begin = || Waiting::begin(Arc::new(RealClock::new()));
-                        let waiting = waiting.get_or_insert_with(begin);
+                        let start_waiting = || Waiting::start(Arc::new(RealClock::new()));
+                        let waiting = waiting.get_or_insert_with(start_waiting);
                         waiting.for_scheduler(&config, &access, error).await?;
                     }
                     Err(error) => return Err(error),
@@ -134,17 +134,18 @@ impl Server {
         })
     }
 
-    async fn start_parts(
+    async fn start_components(
         config: &Arc<Config>,
         roles: Roles,
         api_source: ApiModeSource,
         access: &Access,
     ) -> Result<Server, StartError> {
-        let aside = LargeRequestPool::new(config.server.threads(Machine::processors()));
-        let answers = MemoryQuota::new(bytes(config.response_memory_quota()));
+        let large_request_pool =
+            LargeRequestPool::new(config.server.threads(Machine::processors()));
+        let response_quota = MemoryQuota::new(bytes(config.response_memory_quota()));
         let process = Process {
-            large_request_pool: aside,
-            response_quota: answers,
+            large_request_pool,
+            response_quota,
             api_source,
             ..Process::new(access.clone())
         };
@@ -229,10 +230,10 @@ impl Server {
     /// `server.graceful-shutdown-timeout`. Then rejects new requests, waits up to `deadline` for
     /// those in flight, persists all state and stops.
     pub fn shutdown(self, deadline: Duration) -> BoxFuture<'static, ()> {
-        Box::pin(self.stop_parts(deadline))
+        Box::pin(self.stop_components(deadline))
     }
 
-    async fn stop_parts(mut self, deadline: Duration) {
+    async fn stop_components(mut self, deadline: Duration) {
         let stopping: Vec<StoreId> =
             self.stores.iter().map(|store| store.storage().ident().store_id).collect();
         let transfers = self.stores.iter().map(|store| store.transfer_leaders(stopping.clone()));

@@ -110,10 +110,12 @@ impl Command {
     /// Returns whether the command only deletes data. Such commands are allowed on an almost full
     /// disk.
     pub(crate) fn only_deletes(&self) -> bool {
-        let removes = |change: &Modify| !matches!(change, Modify::Put { .. });
+        let is_deletion = |change: &Modify| !matches!(change, Modify::Put { .. });
         match self {
-            Command::Change(change) => removes(change),
-            Command::Changes(changes) | Command::Gc { changes, .. } => changes.iter().all(removes),
+            Command::Change(change) => is_deletion(change),
+            Command::Changes(changes) | Command::Gc { changes, .. } => {
+                changes.iter().all(is_deletion)
+            }
             Command::CompareAndSwap(cas) => cas.new.is_none(),
             Command::RemoveExpired { .. } => true,
         }

@@ -20,9 +20,9 @@ const DELETE_RANGE: u8 = 2;
 const CHANGES: u8 = 3;
 const COMPARE_AND_SWAP: u8 = 4;
 const REMOVE_EXPIRED: u8 = 5;
-const COLLECT: u8 = 6;
+const GC: u8 = 6;
 
-const NEWER: DecodeError = DecodeError::NewerKind("a command");
+const UNKNOWN_KIND: DecodeError = DecodeError::NewerKind("a command");
 
 /// Encodes a command.
 pub(crate) fn encode(command: &Command) -> Bytes {
@@ -37,7 +37,7 @@ pub(crate) fn encode(command: &Command) -> Bytes {
             }
         }
         Command::Gc { safe_point, changes } => {
-            writer.u8(COLLECT).u64(safe_point.0).u32(count(changes.len()));
+            writer.u8(GC).u64(safe_point.0).u32(count(changes.len()));
             for change in changes {
                 put_change(&mut writer, change);
             }
@@ -82,7 +82,7 @@ pub(crate) fn decode(bytes: &Bytes) -> Result<Command, DecodeError> {
     }
     let command = match reader.u8()? {
         CHANGES => Command::Changes(get_changes(bytes, &mut reader)?),
-        COLLECT => Command::Gc {
+        GC => Command::Gc {
             safe_point: TimeStamp(reader.u64()?),
             changes: get_changes(bytes, &mut reader)?,
         },
@@ -135,7 +135,7 @@ fn get_changes(bytes: &Bytes, reader: &mut Reader<'_>) -> Result<Vec<Modify>, De
 fn get_change(kind: u8, bytes: &Bytes, reader: &mut Reader<'_>) -> Result<Modify, DecodeError> {
     // Check the kind first, since an unknown kind may have different fields.
     if DELETE_RANGE < kind {
-        return Err(NEWER);
+        return Err(UNKNOWN_KIND);
     }
     let cf = get_cf(reader)?;
     let key = get_slice(bytes, reader)?;
@@ -146,7 +146,7 @@ fn get_change(kind: u8, bytes: &Bytes, reader: &mut Reader<'_>) -> Result<Modify
             let range = KeyRange { start: key, end: get_slice(bytes, reader)? };
             Ok(Modify::DeleteRange { cf, range })
         }
-        _ => Err(NEWER),
+        _ => Err(UNKNOWN_KIND),
     }
 }
 
@@ -187,8 +187,7 @@ mod tests {
 
     #[test]
     fn unknown_command_is_reported_as_newer_not_corrupt() {
-        for entry in
-            [&[VERSION, COLLECT + 1][..], &[VERSION + 1, 0], &[VERSION, CHANGES, 0, 0, 0, 1, 9]]
+        for entry in [&[VERSION, GC + 1][..], &[VERSION + 1, 0], &[VERSION, CHANGES, 0, 0, 0, 1, 9]]
         {
             let error = decode(&Bytes::copy_from_slice(entry)).unwrap_err();
             assert!(error.is_newer(), "{entry:?}: {error}");
@@ -244,7 +243,7 @@ mod tests {
     fn gc_command_matches_golden_bytes() {
         let changes = vec![Modify::Delete { cf: Cf::Write, key: bytes("k") }];
         let golden = [1, 6, 0, 0, 0, 0, 0, 0, 0, 9, 0, 0, 0, 1, 1, 2, 0, 0, 0, 1, b'k'];
-        let collect = Command::Gc { safe_point: TimeStamp(9), changes };
-        assert_eq!(&encode(&collect)[..], golden);
+        let gc = Command::Gc { safe_point: TimeStamp(9), changes };
+        assert_eq!(&encode(&gc)[..], golden);
     }
 }

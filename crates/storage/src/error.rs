@@ -14,12 +14,12 @@ pub enum Error {
     Region(#[from] RegionError),
     /// The request's key mode (raw or transactional) differs from the mode that the API v1 cluster
     /// is pinned to.
-    #[error("this cluster holds {held} data and cannot serve {wanted} requests")]
+    #[error("this cluster holds {pinned} data and cannot serve {requested} requests")]
     KeyModeConflict {
         /// The cluster's key mode, which was pinned by its first write.
-        held: KeyMode,
+        pinned: KeyMode,
         /// The key mode of the request.
-        wanted: KeyMode,
+        requested: KeyMode,
     },
     /// The key mode could not be pinned at the scheduler. Nothing was written.
     #[error("cannot pin the key mode (raw or transactional) at the scheduler: {reason}")]

@@ -45,7 +45,7 @@ pub struct Sweep {
 
 /// Scans for expired raw keys in the range `within`, across all column families. Starts at `cursor`
 /// and examines up to `keys_max` keys.
-pub(crate) fn find(
+pub(crate) fn find_expired(
     layout: Layout,
     snapshot: &dyn Snapshot,
     within: &KeyRange,
@@ -53,31 +53,31 @@ pub(crate) fn find(
     keys_max: usize,
     now_ms: u64,
 ) -> Result<ScanBatch, engine::Error> {
-    let mut found = ScanBatch::default();
+    let mut batch = ScanBatch::default();
     let mut removed_bytes = 0;
-    let (first, mut start) =
+    let (first_cf, mut start) =
         cursor.map_or((Cf::Default, Bytes::new()), |cursor| (cursor.cf, cursor.key));
-    for cf in Cf::ALL.into_iter().filter(|cf| first <= *cf) {
-        let range = layout.raw_space().intersect(within);
+    for cf in Cf::ALL.into_iter().filter(|cf| first_cf <= *cf) {
+        let range = layout.raw_key_range().intersect(within);
         let range = range.intersect(&KeyRange::new(std::mem::take(&mut start), ""));
         let mut iter = snapshot.iter(cf.into(), &range)?;
         let mut valid = iter.seek_to_first()?;
         while valid {
-            if found.examined == keys_max || REMOVED_BYTES_MAX <= removed_bytes {
-                found.next = Some(Cursor { cf, key: iter.key_bytes() });
-                return Ok(found);
+            if batch.examined == keys_max || REMOVED_BYTES_MAX <= removed_bytes {
+                batch.next = Some(Cursor { cf, key: iter.key_bytes() });
+                return Ok(batch);
             }
-            found.examined += 1;
+            batch.examined += 1;
             let parts = value::decode(layout.api(), iter.value());
             if parts
                 .map_err(|error| value::corruption_error(cf, iter.key(), error))?
                 .is_expired(now_ms)
             {
                 removed_bytes += iter.key().len();
-                found.expired.push((cf, iter.key_bytes()));
+                batch.expired.push((cf, iter.key_bytes()));
             }
             valid = iter.next()?;
         }
     }
-    Ok(found)
+    Ok(batch)
 }

@@ -106,7 +106,7 @@ pub fn load(engine: &dyn Engine) -> Result<Option<Identity>> {
 }
 
 /// Returns the error for a store that has no identity record.
-pub(crate) fn missing() -> crate::Error {
+pub(crate) fn missing_identity_error() -> crate::Error {
     crate::Error::Engine(engine::Error::Corrupt {
         path: "store metadata".into(),
         detail: "the store identity record is missing".to_owned(),
@@ -138,7 +138,7 @@ pub fn save_registration_state(
 }
 
 /// Adds a write to `batch` that persists the pinned key mode.
-pub(crate) fn record_key_mode(batch: &mut WriteBatch, mode: KeyMode) {
+pub(crate) fn put_key_mode(batch: &mut WriteBatch, mode: KeyMode) {
     batch.put(ColumnFamily::Meta, meta_key(STORE, KEY_MODE), encode_key_mode(mode));
 }
 
@@ -243,7 +243,7 @@ mod tests {
         assert_eq!(identity.regions, [RegionState { state: PeerState::Normal, region: region() }]);
 
         let mut batch = WriteBatch::new();
-        record_key_mode(&mut batch, KeyMode::Raw);
+        put_key_mode(&mut batch, KeyMode::Raw);
         engine.write(batch).unwrap();
         assert_eq!(load(&engine).unwrap().unwrap().key_mode, Some(KeyMode::Raw));
     }

@@ -6,7 +6,7 @@ use engine::Engine;
 use raft_log::RaftLog;
 use types::{Inventory, Seen};
 
-use crate::{Error, Result, identity, seen_on_disk, shell::to_engine};
+use crate::{Error, Result, identity, seen_on_disk, shell::to_engine_error};
 
 /// Reads the inventory of a stopped store from disk.
 ///
@@ -16,15 +16,15 @@ use crate::{Error, Result, identity, seen_on_disk, shell::to_engine};
 /// identity.
 pub fn inventory_on_disk(engine: &dyn Engine, log: &RaftLog) -> Result<Inventory> {
     let seen = seen_on_disk(engine, log)?;
-    take(engine, log, seen)
+    build(engine, log, seen)
 }
 
 /// Builds the inventory of a store, which may be running. `seen` holds the store's highest IDs and
 /// timestamps.
-pub(crate) fn take(engine: &dyn Engine, log: &RaftLog, seen: Seen) -> Result<Inventory> {
+pub(crate) fn build(engine: &dyn Engine, log: &RaftLog, seen: Seen) -> Result<Inventory> {
     let identity::StoreIdent { cluster_id, store_id, api } =
-        identity::load(engine)?.ok_or_else(identity::missing)?.ident;
+        identity::load(engine)?.ok_or_else(identity::missing_identity_error)?.ident;
     let replicas = raftstore::replicas(engine, log, store_id);
-    let replicas = replicas.map_err(|error| Error::Engine(to_engine(&error)))?;
+    let replicas = replicas.map_err(|error| Error::Engine(to_engine_error(&error)))?;
     Ok(Inventory { cluster_id, store_id, api_mode: api, seen, replicas })
 }

@@ -26,7 +26,7 @@ pub type PinKeyModeFuture = Pin<Box<dyn Future<Output = Result<KeyMode, String>>
 pub trait KeyModePinner: Send + Sync {
     /// Durably pins the mode `requested` unless a mode is already pinned, and returns the pinned
     /// mode. The call is idempotent.
-    fn pin_key_mode(&self, wanted: KeyMode) -> PinKeyModeFuture;
+    fn pin_key_mode(&self, requested: KeyMode) -> PinKeyModeFuture;
 }
 
 /// This store's cached copy of the key mode. The mode starts out unknown, then becomes known, and
@@ -37,17 +37,17 @@ pub(crate) struct KeyModeCell(AtomicU8);
 const RAW: u8 = 1;
 const TXN: u8 = 2;
 /// A flag that is set once the mode has been written to this store's engine.
-const RECORDED: u8 = 4;
+const PERSISTED: u8 = 4;
 
 impl KeyModeCell {
     /// Creates a cell from the mode that was found on disk at startup.
-    pub(crate) fn recorded(mode: Option<KeyMode>) -> KeyModeCell {
-        KeyModeCell(AtomicU8::new(mode.map_or(0, |mode| to_bits(mode) | RECORDED)))
+    pub(crate) fn from_persisted(mode: Option<KeyMode>) -> KeyModeCell {
+        KeyModeCell(AtomicU8::new(mode.map_or(0, |mode| to_bits(mode) | PERSISTED)))
     }
 
     /// Returns the key mode, if it is known.
     pub(crate) fn get(&self) -> Option<KeyMode> {
-        match self.0.load(Ordering::Acquire) & !RECORDED {
+        match self.0.load(Ordering::Acquire) & !PERSISTED {
             RAW => Some(KeyMode::Raw),
             TXN => Some(KeyMode::Txn),
             _ => None,
@@ -55,8 +55,8 @@ impl KeyModeCell {
     }
 
     /// Returns whether the mode has been written to this store's engine.
-    pub(crate) fn is_recorded(&self) -> bool {
-        self.0.load(Ordering::Acquire) & RECORDED != 0
+    pub(crate) fn is_persisted(&self) -> bool {
+        self.0.load(Ordering::Acquire) & PERSISTED != 0
     }
 
     /// Sets the mode unless it is already known. Returns the mode that is now in effect.
@@ -66,8 +66,8 @@ impl KeyModeCell {
     }
 
     /// Marks the mode as written to this store's engine.
-    pub(crate) fn mark_recorded(&self) {
-        self.0.fetch_or(RECORDED, Ordering::AcqRel);
+    pub(crate) fn mark_persisted(&self) {
+        self.0.fetch_or(PERSISTED, Ordering::AcqRel);
     }
 }
 
@@ -85,19 +85,19 @@ mod tests {
     #[test]
     fn first_key_mode_wins() {
         let cell = KeyModeCell::default();
-        assert_eq!((cell.get(), cell.is_recorded()), (None, false));
+        assert_eq!((cell.get(), cell.is_persisted()), (None, false));
         assert_eq!(cell.get_or_set(KeyMode::Txn), KeyMode::Txn);
         assert_eq!(cell.get_or_set(KeyMode::Raw), KeyMode::Txn);
-        assert!(!cell.is_recorded());
-        cell.mark_recorded();
-        assert_eq!((cell.get(), cell.is_recorded()), (Some(KeyMode::Txn), true));
+        assert!(!cell.is_persisted());
+        cell.mark_persisted();
+        assert_eq!((cell.get(), cell.is_persisted()), (Some(KeyMode::Txn), true));
         assert_eq!(cell.get_or_set(KeyMode::Raw), KeyMode::Txn);
     }
 
     #[test]
-    fn cell_restores_recorded_mode() {
-        assert_eq!(KeyModeCell::recorded(Some(KeyMode::Raw)).get(), Some(KeyMode::Raw));
-        assert!(KeyModeCell::recorded(Some(KeyMode::Raw)).is_recorded());
-        assert!(!KeyModeCell::recorded(None).is_recorded());
+    fn cell_restores_persisted_mode() {
+        assert_eq!(KeyModeCell::from_persisted(Some(KeyMode::Raw)).get(), Some(KeyMode::Raw));
+        assert!(KeyModeCell::from_persisted(Some(KeyMode::Raw)).is_persisted());
+        assert!(!KeyModeCell::from_persisted(None).is_persisted());
     }
 }

@@ -111,10 +111,10 @@ impl Layout {
         }
         let inside = |bound: &[u8]| bound.is_empty() || bound[0] == RAW_PREFIX;
         if !inside(lower) {
-            return Err(no_prefix(lower));
+            return Err(missing_prefix_error(lower));
         }
         if !inside(upper) && upper != RAW_END {
-            return Err(no_prefix(upper));
+            return Err(missing_prefix_error(upper));
         }
         let lower = if lower.is_empty() { &[RAW_PREFIX][..] } else { lower };
         let upper = if upper.is_empty() { RAW_END } else { upper };
@@ -128,11 +128,11 @@ impl Layout {
         self,
         start: &Bytes,
         end: &Bytes,
-        held: Option<KeyMode>,
+        key_mode: Option<KeyMode>,
     ) -> Result<KeyRange> {
         check_bound(start)?;
         check_bound(end)?;
-        if self.api != ApiMode::V2 && held != Some(KeyMode::Txn) {
+        if self.api != ApiMode::V2 && key_mode != Some(KeyMode::Txn) {
             return Ok(KeyRange::new(start.clone(), end.clone()));
         }
         let encode =
@@ -141,7 +141,7 @@ impl Layout {
     }
 
     /// Returns the range of stored keys that can hold raw data.
-    pub(crate) fn raw_space(self) -> KeyRange {
+    pub(crate) fn raw_key_range(self) -> KeyRange {
         match self.api {
             ApiMode::V1 | ApiMode::V1Ttl => KeyRange::all(),
             ApiMode::V2 => KeyRange::new(key::encode(&[RAW_PREFIX]), key::encode(RAW_END)),
@@ -153,7 +153,7 @@ impl Layout {
             && user_key.len() <= limits::KEY_BYTES_MAX
             && (user_key.len() < KEYSPACE_PREFIX_BYTES || user_key[0] != RAW_PREFIX)
         {
-            return Err(no_prefix(user_key));
+            return Err(missing_prefix_error(user_key));
         }
         check_key_bytes(user_key)
     }
@@ -187,7 +187,7 @@ fn check_bound(bound: &[u8]) -> Result<()> {
     }
 }
 
-fn no_prefix(user_key: &[u8]) -> Error {
+fn missing_prefix_error(user_key: &[u8]) -> Error {
     Error::KeyspacePrefix { key: key::display(user_key), kind: KeyMode::Raw }
 }
 
@@ -241,18 +241,18 @@ mod tests {
     #[test]
     fn ranges_stay_within_raw_key_space() {
         assert_eq!(V1.stored_range(b"", b"").unwrap(), KeyRange::all());
-        assert_eq!(V2.stored_range(b"", b"").unwrap(), V2.raw_space());
-        assert_eq!(V2.stored_range(b"r", b"s").unwrap(), V2.raw_space());
+        assert_eq!(V2.stored_range(b"", b"").unwrap(), V2.raw_key_range());
+        assert_eq!(V2.stored_range(b"r", b"s").unwrap(), V2.raw_key_range());
         for (lower, upper) in
             [(&b"a"[..], &b""[..]), (b"r\0\0\0", b"s\0"), (b"r\0\0\0", b"x"), (b"x", b"y")]
         {
             assert!(matches!(V2.stored_range(lower, upper), Err(Error::KeyspacePrefix { .. })));
         }
-        let space = V2.raw_space();
+        let raw_keys = V2.raw_key_range();
         for (user_key, inside) in
             [(&b"r\0\0\0"[..], true), (b"r\xff\xff\xff\xff", true), (b"s", false), (b"q", false)]
         {
-            assert_eq!(space.contains(&key::encode(user_key)), inside, "{user_key:?}");
+            assert_eq!(raw_keys.contains(&key::encode(user_key)), inside, "{user_key:?}");
         }
     }
 

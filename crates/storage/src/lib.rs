@@ -23,7 +23,6 @@
 #![forbid(unsafe_code)]
 
 mod command;
-mod covered;
 mod entry;
 mod error;
 mod expiry;
@@ -32,6 +31,7 @@ mod inventory;
 mod key_mode;
 mod layout;
 mod machine;
+mod range_set;
 mod raw;
 mod read;
 mod regions;
@@ -50,7 +50,7 @@ pub use inventory::inventory_on_disk;
 pub use key_mode::{KeyModePinner, PinKeyModeFuture};
 pub use layout::txn_keyspace;
 pub use read::{Checksum, KvPair, RawBatchScan, RawPage, RawScan};
-pub use seen::{RECORD_INTERVAL, seen_on_disk};
+pub use seen::{PERSIST_INTERVAL, seen_on_disk};
 pub use shell::{
     Driven, Driver, EntryApplier, GcPass, LockWaitEnv, Proposal, RaftHandle, ReadTarget,
     Replication, Storage, StorageOptions, TimestampFuture, TimestampOracle, TxnView, View,

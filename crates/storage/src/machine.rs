@@ -44,15 +44,15 @@ impl StateMachine for CommandMachine {
                 changes.push(change);
                 Ok(CommandResult::Done)
             }
-            Command::Changes(all) => {
-                all.into_iter().for_each(|change| changes.push(change));
+            Command::Changes(modifies) => {
+                modifies.into_iter().for_each(|change| changes.push(change));
                 Ok(CommandResult::Done)
             }
-            Command::Gc { safe_point, changes: all } => {
+            Command::Gc { safe_point, changes: modifies } => {
                 // Raise the safe point before the deletions become visible to readers.
                 self.safe_point.raise(safe_point);
                 changes.raise_safe_point(safe_point);
-                all.into_iter().for_each(|change| changes.push(change));
+                modifies.into_iter().for_each(|change| changes.push(change));
                 Ok(CommandResult::Done)
             }
             Command::CompareAndSwap(cas) => self.compare_and_swap(cas, changes),
@@ -80,7 +80,7 @@ impl CommandMachine {
         changes: &mut Changes<'_>,
     ) -> Result<CommandResult, Error> {
         let previous = match changes.get(cf, &key)? {
-            Some(stored) => value::live(self.api, stored, now_ms)
+            Some(stored) => value::decode_unexpired(self.api, stored, now_ms)
                 .map_err(|error| value::corruption_error(cf, &key, error))?,
             None => None,
         };

@@ -110,7 +110,7 @@ impl Reader<'_> {
         let stored_key = self.checks.layout.stored(key)?;
         let region = self.checks.regions.check_read(ctx, self.access)?;
         regions::check_key(&region, &stored_key)?;
-        let value = self.live(cf, &stored_key)?;
+        let value = self.get_unexpired(cf, &stored_key)?;
         self.snapshot.add_response_bytes(value.as_ref().map_or(0, Bytes::len))?;
         Ok(value)
     }
@@ -129,7 +129,7 @@ impl Reader<'_> {
         stored_keys.iter().try_for_each(|stored_key| regions::check_key(&region, stored_key))?;
         let mut found = Vec::new();
         for (key, stored_key) in keys.iter().zip(&stored_keys) {
-            if let Some(value) = self.live(cf, stored_key)? {
+            if let Some(value) = self.get_unexpired(cf, stored_key)? {
                 self.add(KvPair { key: key.clone(), value }, &mut found)?;
             }
         }
@@ -213,7 +213,7 @@ impl Reader<'_> {
         let range = self.stored_range(&range.start, &range.end, false)?;
         let region = self.checks.regions.check_read(ctx, self.access)?;
         let range = clip(&region, &range, false)?;
-        let (mut page, mut found) = (RawPage::default(), 0);
+        let (mut page, mut page_bytes) = (RawPage::default(), 0);
         if range.is_empty() {
             return Ok(page);
         }
@@ -221,11 +221,11 @@ impl Reader<'_> {
         let mut valid = iter.seek_to_first()?;
         while valid {
             if let Some((pair, expire_at_ms)) = self.pair_with_expiry(&*iter, cf, false)? {
-                if bytes <= found {
+                if bytes <= page_bytes {
                     page.has_more = true;
                     break;
                 }
-                found += pair.key.len() + pair.value.len();
+                page_bytes += pair.key.len() + pair.value.len();
                 page.pairs.push((pair, expire_at_ms));
             }
             valid = iter.next()?;
@@ -339,10 +339,10 @@ impl Reader<'_> {
         }
     }
 
-    fn live(&self, cf: Cf, stored_key: &[u8]) -> Result<Option<Bytes>> {
+    fn get_unexpired(&self, cf: Cf, stored_key: &[u8]) -> Result<Option<Bytes>> {
         let Some(stored) = self.get_stored(cf, stored_key)? else { return Ok(None) };
         let api = self.checks.layout.api();
-        Ok(value::live(api, stored, self.now_ms)
+        Ok(value::decode_unexpired(api, stored, self.now_ms)
             .map_err(|error| value::corruption_error(cf, stored_key, error))?)
     }
 
@@ -357,7 +357,7 @@ impl Reader<'_> {
 /// it. Otherwise the request was misrouted and `KeyNotInRegion` is returned.
 fn clip(region: &Region, range: &KeyRange, reverse: bool) -> Result<KeyRange> {
     let bounds = &region.range;
-    let begins_inside = match (reverse, range.end.is_empty()) {
+    let starts_inside = match (reverse, range.end.is_empty()) {
         (false, _) => bounds.contains(&range.start),
         (true, true) => bounds.end.is_empty(),
         // The scan's upper bound is exclusive, so it may equal the region's end key.
@@ -365,7 +365,7 @@ fn clip(region: &Region, range: &KeyRange, reverse: bool) -> Result<KeyRange> {
             bounds.start <= range.end && (bounds.end.is_empty() || range.end <= bounds.end)
         }
     };
-    if !begins_inside {
+    if !starts_inside {
         return Err(regions::key_not_in_region(
             region,
             if reverse { &range.end } else { &range.start },

@@ -26,7 +26,7 @@ pub(crate) struct Regions {
 pub(crate) enum Access {
     /// The read relies on the leader lease. The stamp is taken just before the snapshot, and the
     /// lease must have been valid at or after that point.
-    Leases(ReadStamp),
+    Lease(ReadStamp),
     /// The leader granted a read index. The field is the region's state at the time of the
     /// snapshot.
     Granted(Arc<Region>),
@@ -77,17 +77,17 @@ impl Regions {
     /// Returns the same errors as [`check`](Regions::check), or [`Error::LeaseExpired`] if the read
     /// needs a read index.
     pub(crate) fn check_read(&self, ctx: &RequestContext, access: &Access) -> Result<Arc<Region>> {
-        let moment = match access {
+        let read_stamp = match access {
             Access::Granted(region) => {
                 self.check_store(ctx)?;
                 self.check_peer(ctx, region)?;
                 check_epoch(ctx, region, || vec![Region::clone(region)])?;
                 return Ok(Arc::clone(region));
             }
-            Access::Leases(moment) => *moment,
+            Access::Lease(read_stamp) => *read_stamp,
         };
         let (region, leader) = self.find(ctx)?;
-        let may_read = self.views.check(region.id, moment, |view, lease_valid| {
+        let may_read = self.views.check(region.id, read_stamp, |view, lease_valid| {
             // The region may have changed since `find`, so compare the version again.
             lease_valid && view.region.epoch.version == region.epoch.version
         });
@@ -197,17 +197,17 @@ mod tests {
         let views = Views::new(Arc::new(SimClock::new(Duration::ZERO)), Duration::ZERO);
         for (id, start, end) in [(9, "", "m"), (7, "m", "")] {
             let peer_id = PeerId(id + 100);
-            let own = Peer { id: peer_id, store_id: StoreId(1), role: PeerRole::Voter };
+            let local_peer = Peer { id: peer_id, store_id: StoreId(1), role: PeerRole::Voter };
             let region = Arc::new(Region {
                 id: RegionId(id),
                 range: KeyRange::new(start, end),
                 epoch: RegionEpoch { conf_ver: 3, version: 5 },
-                peers: vec![own],
+                peers: vec![local_peer],
             });
             let view = PeerView {
                 region,
                 peer_id,
-                leader: Some(own),
+                leader: Some(local_peer),
                 lease: Lease::SoleVoter,
                 leader_term: Some(1),
                 installs: Some(0),
@@ -252,8 +252,8 @@ mod tests {
 
     #[test]
     fn context_fields_are_checked_in_order() {
-        let nothing = RequestContext::default();
-        assert_eq!(region_error(nothing), RegionError::RegionNotFound { region: RegionId(0) });
+        let empty = RequestContext::default();
+        assert_eq!(region_error(empty), RegionError::RegionNotFound { region: RegionId(0) });
         let no_peer = RequestContext { store_id: StoreId(0), ..context() };
         assert_eq!(
             region_error(no_peer),

@@ -20,7 +20,7 @@ use types::{
 use crate::{
     Error, Result,
     identity::{self, Identity},
-    shell::to_engine,
+    shell::to_engine_error,
 };
 
 /// The key kind of the persisted timestamp.
@@ -30,10 +30,10 @@ const SEEN_TIMESTAMP: u8 = 0x13;
 /// timestamp. It is three times [`PERSIST_INTERVAL`], to allow for slow disks. If a clock change
 /// makes the TSO jump forward, the store persists the new timestamp immediately, so the bound still
 /// holds.
-pub(crate) const UNRECORDED_MAX: Duration = Duration::from_secs(60);
+pub(crate) const UNPERSISTED_MAX: Duration = Duration::from_secs(60);
 
 /// How often to persist a timestamp with [`Storage::persist_seen`](crate::Storage::persist_seen).
-pub const RECORD_INTERVAL: Duration = Duration::from_secs(20);
+pub const PERSIST_INTERVAL: Duration = Duration::from_secs(20);
 
 /// Reads a store's highest ID, timestamp, GC safe point and key mode from disk. The store may be
 /// running or stopped.
@@ -44,12 +44,12 @@ pub const RECORD_INTERVAL: Duration = Duration::from_secs(20);
 /// identity.
 pub fn seen_on_disk(engine: &dyn Engine, log: &RaftLog) -> Result<Seen> {
     let highest = raftstore::highest_id(engine, log);
-    let highest = highest.map_err(|error| Error::Engine(to_engine(&error)))?;
+    let highest = highest.map_err(|error| Error::Engine(to_engine_error(&error)))?;
     let Some(Identity { ident, key_mode, .. }) = identity::load(engine)? else {
-        return Err(identity::missing());
+        return Err(identity::missing_identity_error());
     };
     let snapshot = engine.snapshot()?;
-    let timestamp = recorded(&*snapshot)?;
+    let timestamp = load_persisted_ts(&*snapshot)?;
     Ok(Seen {
         id: highest.max(ident.store_id.0),
         timestamp,
@@ -60,28 +60,28 @@ pub fn seen_on_disk(engine: &dyn Engine, log: &RaftLog) -> Result<Seen> {
 }
 
 /// Returns the last persisted timestamp, or zero if there is none.
-pub(crate) fn recorded(snapshot: &dyn Snapshot) -> Result<TimeStamp> {
+pub(crate) fn load_persisted_ts(snapshot: &dyn Snapshot) -> Result<TimeStamp> {
     let found = state::read(snapshot, &meta_key(RegionId(0), SEEN_TIMESTAMP), decode)?;
     Ok(found.unwrap_or(TimeStamp::ZERO))
 }
 
 /// Returns an upper bound on the timestamps that the store saw before it was last started.
-pub(crate) fn before_start(engine: &dyn Engine) -> Result<TimeStamp> {
-    Ok(bound_after_crash(recorded(&*engine.snapshot()?)?))
+pub(crate) fn bound_before_start(engine: &dyn Engine) -> Result<TimeStamp> {
+    Ok(bound_after_crash(load_persisted_ts(&*engine.snapshot()?)?))
 }
 
 /// Returns an upper bound on the timestamps seen before a crash, given the last persisted
 /// timestamp.
-pub(crate) fn bound_after_crash(recorded: TimeStamp) -> TimeStamp {
-    let unrecorded_ms = u64::try_from(UNRECORDED_MAX.as_millis()).unwrap_or(u64::MAX);
-    match recorded {
+pub(crate) fn bound_after_crash(persisted: TimeStamp) -> TimeStamp {
+    let unpersisted_ms = u64::try_from(UNPERSISTED_MAX.as_millis()).unwrap_or(u64::MAX);
+    match persisted {
         TimeStamp::ZERO => TimeStamp::ZERO,
-        TimeStamp(ts) => TimeStamp(ts.saturating_add(unrecorded_ms << LOGICAL_BITS)),
+        TimeStamp(ts) => TimeStamp(ts.saturating_add(unpersisted_ms << LOGICAL_BITS)),
     }
 }
 
 /// Persists `ts` as a timestamp that the store has seen, and fsyncs it.
-pub(crate) fn write(engine: &dyn Engine, ts: TimeStamp) -> Result<()> {
+pub(crate) fn persist_ts(engine: &dyn Engine, ts: TimeStamp) -> Result<()> {
     let mut batch = WriteBatch::new();
     batch.put(ColumnFamily::Meta, meta_key(RegionId(0), SEEN_TIMESTAMP), encode(ts));
     engine.write(batch)?;
@@ -118,18 +118,18 @@ mod tests {
     }
 
     #[test]
-    fn recorded_timestamp_bounds_those_lost_in_crash() {
+    fn persisted_timestamp_bounds_timestamps_lost_in_crash() {
         let engine = MemoryEngine::with_journal();
-        assert_eq!(recorded(&*engine.snapshot().unwrap()).unwrap(), TimeStamp::ZERO);
+        assert_eq!(load_persisted_ts(&*engine.snapshot().unwrap()).unwrap(), TimeStamp::ZERO);
         assert_eq!(
             bound_after_crash(TimeStamp::ZERO),
             TimeStamp::ZERO,
             "the bound should be zero if no timestamp was persisted"
         );
         let seen = TimeStamp::compose(1_000_000, 7);
-        write(&engine, seen).unwrap();
+        persist_ts(&engine, seen).unwrap();
         let engine = engine.crash(&mut runtime::Rng::new(1));
-        assert_eq!(recorded(&*engine.snapshot().unwrap()).unwrap(), seen);
+        assert_eq!(load_persisted_ts(&*engine.snapshot().unwrap()).unwrap(), seen);
         assert_eq!(bound_after_crash(seen), TimeStamp::compose(1_060_000, 7));
     }
 }

@@ -21,12 +21,12 @@ const RAW_END: &[u8] = &[RAW_PREFIX + 1];
 pub(crate) struct TxnOnly<'a>(pub(crate) &'a dyn Snapshot);
 
 impl Snapshot for TxnOnly<'_> {
-    fn get(&self, family: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
-        if key.starts_with(RAW_START) { Ok(None) } else { self.0.get(family, key) }
+    fn get(&self, cf: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
+        if key.starts_with(RAW_START) { Ok(None) } else { self.0.get(cf, key) }
     }
 
-    fn prefetch(&self, family: ColumnFamily, keys: &[Cow<'_, [u8]>]) {
-        self.0.prefetch(family, keys);
+    fn prefetch(&self, cf: ColumnFamily, keys: &[Cow<'_, [u8]>]) {
+        self.0.prefetch(cf, keys);
     }
 
     fn newest(&self, key: &[u8]) -> Result<Option<(u64, Bytes)>> {
@@ -37,16 +37,16 @@ impl Snapshot for TxnOnly<'_> {
         self.0.value_of(key, version, value_version)
     }
 
-    fn iter(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
-        Ok(skipping(self.0.iter(family, range)?, range))
+    fn iter(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
+        Ok(skip_raw_keys(self.0.iter(cf, range)?, range))
     }
 
-    fn iter_bounded(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
-        Ok(skipping(self.0.iter_bounded(family, range)?, range))
+    fn iter_bounded(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
+        Ok(skip_raw_keys(self.0.iter_bounded(cf, range)?, range))
     }
 
-    fn scan(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
-        Ok(skipping(self.0.scan(family, range)?, range))
+    fn scan(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
+        Ok(skip_raw_keys(self.0.scan(cf, range)?, range))
     }
 
     fn add_response_bytes(&self, bytes: usize) -> Result<()> {
@@ -56,7 +56,7 @@ impl Snapshot for TxnOnly<'_> {
 
 /// Wraps `iter` so that it skips raw keys. If `range` cannot contain raw keys, returns `iter`
 /// unchanged to avoid the overhead.
-fn skipping(iter: Box<dyn Iter>, range: &KeyRange) -> Box<dyn Iter> {
+fn skip_raw_keys(iter: Box<dyn Iter>, range: &KeyRange) -> Box<dyn Iter> {
     let overlaps = range.start < RAW_END && (range.end.is_empty() || RAW_START < range.end);
     if overlaps { Box::new(SkipRaw(iter)) } else { iter }
 }

@@ -72,7 +72,11 @@ pub(crate) fn decode(api: ApiMode, stored: &[u8]) -> Result<Parts, DecodeError> 
 }
 
 /// Returns the user value from a stored value, or `None` if it has expired at `now_ms`.
-pub(crate) fn live(api: ApiMode, stored: Bytes, now_ms: u64) -> Result<Option<Bytes>, DecodeError> {
+pub(crate) fn decode_unexpired(
+    api: ApiMode,
+    stored: Bytes,
+    now_ms: u64,
+) -> Result<Option<Bytes>, DecodeError> {
     let parts = decode(api, &stored)?;
     Ok((!parts.is_expired(now_ms)).then(|| stored.slice(..parts.len)))
 }
@@ -133,8 +137,11 @@ mod tests {
     fn value_expires_on_time_and_ttl_rounds_up() {
         let at = expire_at_ms(10_000, 5).unwrap();
         let stored = encode(ApiMode::V2, Bytes::from_static(b"v"), Some(at));
-        assert_eq!(live(ApiMode::V2, stored.clone(), 14_999), Ok(Some(Bytes::from_static(b"v"))));
-        assert_eq!(live(ApiMode::V2, stored.clone(), 15_000), Ok(None));
+        assert_eq!(
+            decode_unexpired(ApiMode::V2, stored.clone(), 14_999),
+            Ok(Some(Bytes::from_static(b"v")))
+        );
+        assert_eq!(decode_unexpired(ApiMode::V2, stored.clone(), 15_000), Ok(None));
         let parts = decode(ApiMode::V2, &stored).unwrap();
         assert_eq!(
             [10_000, 10_001, 14_000, 14_001, 14_999].map(|now| parts.ttl_s(now)),

@@ -14,7 +14,7 @@ pub struct Registration {
     level: ClusterLevel,
     /// The persisted state, or `None` while the cluster's feature level does not support
     /// incarnations.
-    standing: Option<RegistrationState>,
+    state: Option<RegistrationState>,
     /// The send time of the last renewal that confirmed a new incarnation.
     renewed_at: Duration,
 }
@@ -26,9 +26,9 @@ impl Registration {
     /// # Errors
     /// Returns an error if reading from the engine fails.
     pub fn load(engine: &dyn Engine, level: FeatureLevel) -> Result<Registration, Error> {
-        let standing = identity::load_registration_state(engine)?;
-        let level = standing.as_ref().map_or(level, |standing| level.max(standing.level));
-        Ok(Registration { level: ClusterLevel::new(level), standing, renewed_at: Duration::ZERO })
+        let state = identity::load_registration_state(engine)?;
+        let level = state.as_ref().map_or(level, |state| level.max(state.level));
+        Ok(Registration { level: ClusterLevel::new(level), state, renewed_at: Duration::ZERO })
     }
 
     /// Returns the highest feature level that the store has seen.
@@ -37,24 +37,24 @@ impl Registration {
     }
 
     /// Returns the persisted state to send to the scheduler.
-    pub fn standing(&self) -> Option<&RegistrationState> {
-        self.standing.as_ref()
+    pub fn state(&self) -> Option<&RegistrationState> {
+        self.state.as_ref()
     }
 
     /// Returns the newest incarnation, whether or not the scheduler has confirmed that incarnation.
     pub fn incarnation(&self) -> Option<Incarnation> {
-        self.standing()?.newest()
+        self.state()?.newest()
     }
 
     /// Returns true if an incarnation awaits confirmation. The store resends a pending incarnation
     /// instead of starting a new one.
     pub fn is_pending(&self) -> bool {
-        self.standing().is_some_and(|standing| !standing.proposed.is_empty())
+        self.state().is_some_and(|state| !state.proposed.is_empty())
     }
 
     /// Returns true if a renewal at `now` should start a new incarnation.
     pub fn is_due(&self, now: Duration) -> bool {
-        self.standing.is_none()
+        self.state.is_none()
             || (!self.is_pending() && self.renewed_at + limits::INCARNATION_INTERVAL <= now)
     }
 
@@ -66,11 +66,10 @@ impl Registration {
     pub fn begin_incarnation(&mut self, engine: &dyn Engine, number: u64) -> Result<(), Error> {
         let level = self.level.get();
         if RegistrationState::SINCE <= level {
-            let mut standing =
-                RegistrationState { level, ..self.standing.clone().unwrap_or_default() };
-            standing.propose(number);
-            identity::save_registration_state(engine, &standing)?;
-            self.standing = Some(standing);
+            let mut state = RegistrationState { level, ..self.state.clone().unwrap_or_default() };
+            state.propose(number);
+            identity::save_registration_state(engine, &state)?;
+            self.state = Some(state);
         }
         Ok(())
     }
@@ -79,8 +78,8 @@ impl Registration {
     /// incarnation. `level` is the feature level that the scheduler reported. Returns true if the
     /// store's feature level was raised.
     pub fn on_registered(&mut self, level: FeatureLevel) -> bool {
-        if let Some(standing) = &mut self.standing {
-            standing.confirm();
+        if let Some(state) = &mut self.state {
+            state.confirm();
         }
         self.level.raise(level)
     }

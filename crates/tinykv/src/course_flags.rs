@@ -17,13 +17,13 @@ use clap::Command;
 /// argument is the program name and is left unchanged.
 pub fn normalise(command: &Command, args: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
     let mut args = args.into_iter();
-    let mut normal: Vec<OsString> = args.next().into_iter().collect();
+    let mut normalised: Vec<OsString> = args.next().into_iter().collect();
     while let Some(arg) = args.next() {
         let Some(flag) = flag_of(&arg) else {
             // Flag parsing ends here. After `--`, clap treats every argument as positional.
-            normal.push("--".into());
-            normal.extend((arg != "--").then_some(arg));
-            normal.extend(args);
+            normalised.push("--".into());
+            normalised.extend((arg != "--").then_some(arg));
+            normalised.extend(args);
             break;
         };
         let flag = if flag == "h" { "help" } else { flag };
@@ -35,9 +35,9 @@ pub fn normalise(command: &Command, args: impl IntoIterator<Item = OsString>) ->
             long.push("=");
             long.push(value);
         }
-        normal.push(long);
+        normalised.push(long);
     }
-    normal
+    normalised
 }
 
 /// Strips one or two leading dashes from `arg`, leaving `name` or `name=value`. Returns `None` if
@@ -84,29 +84,29 @@ mod tests {
             .arg(Arg::new("version").long("V").action(ArgAction::SetTrue))
     }
 
-    fn normal(line: &str) -> String {
+    fn normalise_line(line: &str) -> String {
         let args = std::iter::once("program").chain(line.split(' ')).map(OsString::from);
-        let normal = normalise(&command(), args);
-        let words: Vec<_> = normal.iter().skip(1).map(|word| word.to_str().unwrap()).collect();
+        let normalised = normalise(&command(), args);
+        let words: Vec<_> = normalised.iter().skip(1).map(|word| word.to_str().unwrap()).collect();
         words.join(" ")
     }
 
     #[test]
     fn accepts_all_go_flag_syntaxes() {
         for line in ["-addr h:1", "--addr h:1", "-addr=h:1", "--addr=h:1"] {
-            assert_eq!(normal(line), "--addr=h:1", "{line}");
+            assert_eq!(normalise_line(line), "--addr=h:1", "{line}");
         }
-        assert_eq!(normal("-L debug -addr -1"), "--L=debug --addr=-1");
-        assert_eq!(normal("-loglevel debug"), "--loglevel=debug");
-        assert_eq!(normal("-addr a=b"), "--addr=a=b");
-        assert_eq!(normal("-addr="), "--addr=");
+        assert_eq!(normalise_line("-L debug -addr -1"), "--L=debug --addr=-1");
+        assert_eq!(normalise_line("-loglevel debug"), "--loglevel=debug");
+        assert_eq!(normalise_line("-addr a=b"), "--addr=a=b");
+        assert_eq!(normalise_line("-addr="), "--addr=");
     }
 
     #[test]
     fn boolean_flags_do_not_consume_next_argument() {
-        assert_eq!(normal("-force -V"), "--force --V");
-        assert_eq!(normal("-force=false"), "--force=false");
-        assert_eq!(normal("-force false"), "--force -- false");
+        assert_eq!(normalise_line("-force -V"), "--force --V");
+        assert_eq!(normalise_line("-force=false"), "--force=false");
+        assert_eq!(normalise_line("-force false"), "--force -- false");
         assert!(
             parse_bool("T").unwrap() && !parse_bool("0").unwrap() && parse_bool("yes").is_err()
         );
@@ -114,15 +114,15 @@ mod tests {
 
     #[test]
     fn first_positional_argument_ends_flag_parsing() {
-        assert_eq!(normal("word -addr x"), "-- word -addr x");
-        assert_eq!(normal("-addr x -- -V"), "--addr=x -- -V");
-        assert_eq!(normal("-"), "-- -");
+        assert_eq!(normalise_line("word -addr x"), "-- word -addr x");
+        assert_eq!(normalise_line("-addr x -- -V"), "--addr=x -- -V");
+        assert_eq!(normalise_line("-"), "-- -");
     }
 
     #[test]
     fn unknown_and_incomplete_flags_pass_through_to_clap() {
-        assert_eq!(normal("-adr x"), "--adr -- x");
-        assert_eq!(normal("-addr"), "--addr");
-        assert_eq!(normal("-h"), "--help");
+        assert_eq!(normalise_line("-adr x"), "--adr -- x");
+        assert_eq!(normalise_line("-addr"), "--addr");
+        assert_eq!(normalise_line("-h"), "--help");
     }
 }

@@ -173,21 +173,23 @@ impl Db {
         limit: usize,
     ) -> Result<Vec<(Bytes, Bytes)>> {
         let (mut start, end): (Bytes, Bytes) = (start.into(), end.into());
-        let mut found = Vec::new();
+        let mut results = Vec::new();
         loop {
-            let left = limit - found.len();
+            let remaining = limit - results.len();
             let scan = RawScan {
                 start: start.clone(),
                 end: end.clone(),
-                limit: left,
+                limit: remaining,
                 ..RawScan::default()
             };
-            let (pairs, region) =
-                self.in_region(&start, |context| self.storage.view()?.raw_scan(context, &scan))?;
-            found.extend(pairs.into_iter().map(|KvPair { key, value }| (key, value)));
+            let (pairs, region) = self
+                .run_in_region(&start, |context| self.storage.view()?.raw_scan(context, &scan))?;
+            results.extend(pairs.into_iter().map(|KvPair { key, value }| (key, value)));
             match self.user_bound(&start, &region.range.end) {
-                Some(next) if found.len() < limit && (end.is_empty() || next < end) => start = next,
-                _ => return Ok(found),
+                Some(next) if results.len() < limit && (end.is_empty() || next < end) => {
+                    start = next
+                }
+                _ => return Ok(results),
             }
         }
     }
@@ -197,17 +199,17 @@ impl Db {
         let (mut start, end): (Bytes, Bytes) = (start.into(), end.into());
         loop {
             let mut next = None;
-            self.in_region(&start, |context| {
+            self.run_in_region(&start, |context| {
                 let region = self.storage.region_at(&self.encode_key(&start));
                 let bound = region.and_then(|region| self.user_bound(&start, &region.range.end));
                 next = bound.filter(|bound| end.is_empty() || *bound < end);
-                let last = next.clone().unwrap_or_else(|| end.clone());
+                let delete_end = next.clone().unwrap_or_else(|| end.clone());
                 let cf = Cf::Default.name();
                 let batch_end =
-                    self.storage.view()?.raw_delete_chunk_end(context, cf, &start, &last)?;
+                    self.storage.view()?.raw_delete_chunk_end(context, cf, &start, &delete_end)?;
                 next = batch_end.or_else(|| next.take());
-                let last = next.clone().unwrap_or(last);
-                self.storage.raw_delete_range(context, cf, start.clone(), last).wait()
+                let delete_end = next.clone().unwrap_or(delete_end);
+                self.storage.raw_delete_range(context, cf, start.clone(), delete_end).wait()
             })?;
             match next {
                 Some(next) => start = next,
@@ -228,12 +230,12 @@ impl Db {
         key: &[u8],
         operation: impl FnMut(&RequestContext) -> storage::Result<T>,
     ) -> Result<T> {
-        self.in_region(key, operation).map(|(output, _)| output)
+        self.run_in_region(key, operation).map(|(output, _)| output)
     }
 
     /// Runs `operation` against the region that contains `key`, retrying on transient region
     /// errors. Returns the output and the region.
-    fn in_region<T>(
+    fn run_in_region<T>(
         &self,
         key: &[u8],
         mut operation: impl FnMut(&RequestContext) -> storage::Result<T>,

@@ -95,7 +95,7 @@ impl Certificate {
         Certificate { kind, not_after, name: printable(name) }
     }
 
-    pub(crate) fn of(kind: Kind, parsed: &X509Certificate<'_>) -> Certificate {
+    pub(crate) fn from_x509(kind: Kind, parsed: &X509Certificate<'_>) -> Certificate {
         let not_after = since_epoch(parsed.validity().not_after);
         Certificate { kind, not_after, name: display_name(parsed.subject()) }
     }
@@ -104,8 +104,8 @@ impl Certificate {
     pub fn urgency(&self, now: Duration) -> Urgency {
         match self.not_after.checked_sub(now) {
             None => Urgency::Expired,
-            Some(left) if left < IMMINENT => Urgency::Imminent,
-            Some(left) if left < SOON => Urgency::Soon,
+            Some(remaining) if remaining < IMMINENT => Urgency::Imminent,
+            Some(remaining) if remaining < SOON => Urgency::Soon,
             Some(_) => Urgency::None,
         }
     }

@@ -35,9 +35,9 @@ impl Error {
 ///
 /// A TLS alert carries no details. If the peer rejected this process's certificate, the reason is
 /// derived from `configs`, the local TLS configuration.
-pub(crate) fn explain(error: io::Error, own: &Configs) -> io::Error {
+pub(crate) fn explain(error: io::Error, configs: &Configs) -> io::Error {
     let (code, text) = match error.get_ref().and_then(|cause| cause.downcast_ref()) {
-        Some(cause) => describe(cause, own),
+        Some(cause) => describe(cause, configs),
         None => return error,
     };
     io::Error::new(error.kind(), format!("{text} [{code}]"))
@@ -64,14 +64,14 @@ pub(crate) fn rejected(defect: &Defect) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
 
-fn describe(error: &rustls::Error, own: &Configs) -> (Code, String) {
+fn describe(error: &rustls::Error, configs: &Configs) -> (Code, String) {
     use rustls::Error;
     let text = match error {
         Error::InvalidMessage(_) => return (Code::TlsMismatch, "peer is not using TLS".to_owned()),
         Error::AlertReceived(Alert::CertificateRequired) => {
             "server requires a client certificate, but none was provided".to_owned()
         }
-        Error::AlertReceived(alert) => match rejection(*alert, own) {
+        Error::AlertReceived(alert) => match rejection(*alert, configs) {
             Some(reason) => format!("peer rejected the local certificate: {reason}"),
             None => {
                 return (
@@ -91,10 +91,11 @@ fn describe(error: &rustls::Error, own: &Configs) -> (Code, String) {
 
 /// Explains why the peer rejected the local certificate in `configs`. Returns `None` if the alert
 /// is not about a certificate.
-fn rejection(alert: Alert, own: &Configs) -> Option<String> {
+fn rejection(alert: Alert, configs: &Configs) -> Option<String> {
     // Ignore a local `UnknownIssuer` result. The peer may trust different CAs than this process, so
     // only the peer's alert can show that the issuer is unknown.
-    let defect = own.chain_defect(UnixTime::now()).filter(|found| *found != Defect::UnknownIssuer);
+    let defect =
+        configs.chain_defect(UnixTime::now()).filter(|found| *found != Defect::UnknownIssuer);
     Some(match (alert, defect) {
         (Alert::UnknownCA, _) => format!("it {}", Defect::UnknownIssuer),
         (

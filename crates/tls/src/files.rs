@@ -106,12 +106,12 @@ impl Configs {
 fn expiries(chain: &[CertificateDer<'_>], cas: &[CertificateDer<'_>]) -> Vec<Certificate> {
     let chain: Vec<_> = chain.iter().filter_map(parse).collect();
     let mut all: Vec<_> =
-        chain.first().map(|leaf| Certificate::of(Kind::Node, leaf)).into_iter().collect();
+        chain.first().map(|leaf| Certificate::from_x509(Kind::Node, leaf)).into_iter().collect();
     let intermediates = chain.iter().skip(1).filter(|issuer| !is_self_issued(issuer));
-    all.extend(intermediates.map(|issuer| Certificate::of(Kind::Intermediate, issuer)));
+    all.extend(intermediates.map(|issuer| Certificate::from_x509(Kind::Intermediate, issuer)));
     for ca in cas.iter().filter_map(parse) {
         let is_issuer = cas.len() == 1 || chain.iter().any(|signed| has_issued(&ca, signed));
-        all.push(Certificate::of(if is_issuer { Kind::Ca } else { Kind::OtherCa }, &ca));
+        all.push(Certificate::from_x509(if is_issuer { Kind::Ca } else { Kind::OtherCa }, &ca));
     }
     all.sort_by(|a, b| (a.kind, &a.name, b.not_after).cmp(&(b.kind, &b.name, a.not_after)));
     all.dedup_by(|a, b| (a.kind, &a.name) == (b.kind, &b.name));
@@ -125,14 +125,14 @@ impl Files {
         let cas: Arc<[_]> = certificates(&self.ca)?.into();
         let roots = Arc::new(roots(&self.ca, &cas)?);
         let failed = |error: rustls::Error| Error::for_file(&self.cert, error);
-        let servers: Arc<dyn ServerCertVerifier> =
+        let server_verifier: Arc<dyn ServerCertVerifier> =
             WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider))
                 .build()
                 .map_err(|error| Error::for_file(&self.ca, error))?;
-        let clients =
+        let client_verifier =
             verifier(roots, &provider).map_err(|reason| Error::for_file(&self.ca, reason))?;
         let verifier: Arc<dyn ClientCertVerifier> =
-            Arc::new(ExplainingVerifier { inner: clients, cas: Arc::clone(&cas) });
+            Arc::new(ExplainingVerifier { inner: client_verifier, cas: Arc::clone(&cas) });
         // rustls marks every custom verifier as dangerous. `ExplainingVerifier` only rewords the
         // errors of the standard verifier.
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
@@ -140,18 +140,19 @@ impl Files {
             .map_err(failed)?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(ExplainingVerifier {
-                inner: servers,
+                inner: server_verifier,
                 cas: Arc::clone(&cas),
             }));
         if self.cert.as_os_str().is_empty() && self.key.as_os_str().is_empty() {
-            let (client, expiries) = (client(builder.with_no_client_auth()), expiries(&[], &cas));
+            let (client, expiries) =
+                (finish_client_config(builder.with_no_client_auth()), expiries(&[], &cas));
             return Ok(Configs { client, server: None, chain: Vec::new(), verifier, expiries });
         }
 
         let chain = certificates(&self.cert)?;
         let key = private_key(&self.key)?;
         let unusable_pair = |error| self.explain_unusable_pair(&chain, error);
-        let own = builder.with_client_auth_cert(chain.clone(), key.clone_key());
+        let client_config = builder.with_client_auth_cert(chain.clone(), key.clone_key());
         let mut server = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .map_err(failed)?
@@ -163,7 +164,8 @@ impl Files {
         // expiry again. Connections are long-lived, so full handshakes are rare.
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
-        let (client, expiries) = (client(own.map_err(unusable_pair)?), expiries(&chain, &cas));
+        let (client, expiries) =
+            (finish_client_config(client_config.map_err(unusable_pair)?), expiries(&chain, &cas));
         Ok(Configs { client, server: Some(Arc::new(server)), chain, verifier, expiries })
     }
 
@@ -227,7 +229,7 @@ fn malformed(error: &pem::Error) -> String {
     format!("is not valid PEM ({reason}): copy the file again")
 }
 
-fn client(mut config: ClientConfig) -> Arc<ClientConfig> {
+fn finish_client_config(mut config: ClientConfig) -> Arc<ClientConfig> {
     config.alpn_protocols = vec![HTTP_2.to_vec()];
     config.resumption = Resumption::disabled();
     Arc::new(config)

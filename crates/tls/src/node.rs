@@ -70,10 +70,10 @@ impl Node {
     /// Returns the reasons why clients would reject `leaf` as this node's server certificate.
     pub(crate) fn server_defects(&self, leaf: &CertificateDer<'_>) -> Vec<Defect> {
         let mut defects = Vec::new();
-        let serves = parse(leaf).and_then(|leaf| {
+        let has_server_auth = parse(leaf).and_then(|leaf| {
             leaf.extended_key_usage().ok().flatten().map(|usage| usage.value.server_auth)
         });
-        if serves == Some(false) {
+        if has_server_auth == Some(false) {
             defects.push(Defect::NoServerAuth);
         }
         if let Ok(parsed) = ParsedCertificate::try_from(leaf) {
@@ -94,7 +94,7 @@ impl Node {
     /// reported.
     pub(crate) fn record_client(&self, leaf: &CertificateDer<'_>, now: Duration) {
         let Some(parsed) = parse(leaf) else { return };
-        let certificate = Certificate::of(Kind::Client, &parsed);
+        let certificate = Certificate::from_x509(Kind::Client, &parsed);
         // Skip other nodes, which report their own certificates.
         let is_ignored = certificate.urgency(now) == Urgency::None
             || (self.enforces_roles() && self.check_peer(common_name(leaf).as_deref()).is_ok());
@@ -108,7 +108,7 @@ impl Node {
     /// Returns the expiring certificates of recently connected clients.
     pub(crate) fn clients(&self, now: Duration) -> Vec<Certificate> {
         let clients = &mut self.state().clients;
-        clients.retain(|_, (_, seen)| now.saturating_sub(*seen) < CLIENT_RETENTION);
+        clients.retain(|_, (_, last_seen)| now.saturating_sub(*last_seen) < CLIENT_RETENTION);
         clients.values().map(|(certificate, _)| certificate.clone()).collect()
     }
 

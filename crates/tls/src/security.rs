@@ -99,14 +99,15 @@ impl Security {
         let configs = self.certificates.as_ref()?.current();
         let (node, now) = (self.node.as_deref(), UnixTime::now());
         let mut certificates = configs.expiries.clone();
-        let own = certificates.iter_mut().find(|certificate| certificate.kind == Kind::Node);
-        match (node, own) {
-            (Some(node), Some(own)) => {
+        let local_certificate =
+            certificates.iter_mut().find(|certificate| certificate.kind == Kind::Node);
+        match (node, local_certificate) {
+            (Some(node), Some(local_certificate)) => {
                 let mut clients = node.clients(Duration::from_secs(now.as_secs()));
-                clients.retain(|client| client.name != own.name);
+                clients.retain(|client| client.name != local_certificate.name);
                 certificates.extend(clients);
             }
-            (None, Some(own)) => own.kind = Kind::Client,
+            (None, Some(local_certificate)) => local_certificate.kind = Kind::Client,
             (_, None) => {}
         }
         certificates.sort();
@@ -152,8 +153,8 @@ impl Security {
     pub async fn connect(&self, address: &str, protocol: Protocol) -> io::Result<Stream> {
         let stream = dial(address).await?;
         let Some(certificates) = &self.certificates else { return Ok(Stream::Plain(stream)) };
-        let own = certificates.current();
-        let connector = TlsConnector::from(Arc::clone(&own.client));
+        let configs = certificates.current();
+        let connector = TlsConnector::from(Arc::clone(&configs.client));
         let protocols = match protocol {
             Protocol::Grpc => vec![HTTP_2.to_vec()],
             Protocol::Http => Vec::new(),
@@ -162,7 +163,7 @@ impl Security {
         let connected = connector.connect(host(address)?, read_ahead(stream)).await;
         match connected {
             Ok(stream) => {
-                let mut stream = Encrypted::new(TlsStream::Client(stream), own);
+                let mut stream = Encrypted::new(TlsStream::Client(stream), configs);
                 if let Some(node) = self.node.as_ref().filter(|node| node.enforces_roles()) {
                     stream.require_peer(Arc::clone(node))?;
                 }
@@ -172,7 +173,7 @@ impl Security {
                 dial(address).await.map(Stream::Plain)
             }
             Err(error) if is_disconnect(&error) => Err(closed_during_handshake()),
-            Err(error) => Err(explain(error, &own)),
+            Err(error) => Err(explain(error, &configs)),
         }
     }
 
@@ -190,8 +191,8 @@ impl Security {
         if stream.peek(&mut first).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        let own = certificates.current();
-        let Some(config) = own.server.clone().filter(|_| first == [HANDSHAKE]) else {
+        let configs = certificates.current();
+        let Some(config) = configs.server.clone().filter(|_| first == [HANDSHAKE]) else {
             return Ok(Stream::Plain(stream));
         };
         match TlsAcceptor::from(config).accept(read_ahead(stream)).into_fallible().await {
@@ -200,11 +201,11 @@ impl Security {
                 if let (Some(node), Some(leaf)) = (&self.node, leaf) {
                     node.record_client(leaf, Duration::from_secs(UnixTime::now().as_secs()));
                 }
-                Ok(Stream::Tls(Box::new(Encrypted::new(TlsStream::Server(stream), own))))
+                Ok(Stream::Tls(Box::new(Encrypted::new(TlsStream::Server(stream), configs))))
             }
             Err((error, stream)) => {
                 let _ = timeout(LINGER_TIMEOUT, drain(stream)).await;
-                Err(explain(error, &own))
+                Err(explain(error, &configs))
             }
         }
     }
@@ -215,7 +216,7 @@ impl Security {
 async fn dial(address: &str) -> io::Result<TcpStream> {
     /// The delay before the next IP address is tried in parallel. Without parallel attempts, an
     /// address that drops packets would consume the caller's whole timeout.
-    const HEAD_START: Duration = Duration::from_millis(250);
+    const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
     let mut addresses = tokio::net::lookup_host(address).await?;
     let mut attempts = tokio::task::JoinSet::new();
     let mut failure =
@@ -224,7 +225,7 @@ async fn dial(address: &str) -> io::Result<TcpStream> {
         if let Some(address) = addresses.next() {
             attempts.spawn(TcpStream::connect(address));
         }
-        match timeout(HEAD_START, attempts.join_next()).await {
+        match timeout(ATTEMPT_DELAY, attempts.join_next()).await {
             Ok(Some(attempt)) => match attempt? {
                 Ok(stream) => break stream,
                 Err(error) => failure = error,

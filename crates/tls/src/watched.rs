@@ -35,7 +35,7 @@ pub struct Watched<T> {
 struct Watch {
     /// The stamps of the files from which the current value was loaded.
     stamps: Vec<Stamp>,
-    next: Instant,
+    next_poll_at: Instant,
     /// The last reload error that was logged. The same error is not logged twice in a row.
     last_error: Option<String>,
 }
@@ -53,7 +53,8 @@ impl<T: Send + Sync + 'static> Watched<T> {
         // poll.
         let stamps = stamps(&files);
         let current = ArcSwap::from_pointee(load()?);
-        let watch = Watch { stamps, next: Instant::now() + POLL_INTERVAL, last_error: None };
+        let watch =
+            Watch { stamps, next_poll_at: Instant::now() + POLL_INTERVAL, last_error: None };
         let (load, accept) = (Box::new(load), Box::new(|_: &T, _: &T| Ok(())));
         Ok(Watched { files, load, accept, current, watch: Mutex::new(watch) })
     }
@@ -72,8 +73,8 @@ impl<T: Send + Sync + 'static> Watched<T> {
         // If another thread is already polling, return the current value instead of waiting.
         if let Ok(mut watch) = self.watch.try_lock() {
             let now = Instant::now();
-            if watch.next <= now {
-                watch.next = now + POLL_INTERVAL;
+            if watch.next_poll_at <= now {
+                watch.next_poll_at = now + POLL_INTERVAL;
                 self.reload_if_changed(&mut watch);
             }
         }

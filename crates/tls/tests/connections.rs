@@ -38,7 +38,7 @@ fn days(days: Range<u64>) -> Range<Duration> {
 /// time, so the certificate is valid from yesterday until tomorrow.
 const VALID: Range<u64> = 9..11;
 
-fn authority() -> TempDir {
+fn create_ca() -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     authority::create(dir.path(), days(VALID)).unwrap();
     dir
@@ -95,7 +95,7 @@ async fn probe(security: &Security, address: &str) -> Result<String, String> {
 
 #[tokio::test]
 async fn server_accepts_only_valid_client_certificates() {
-    let (ours, theirs) = (authority(), authority());
+    let (ours, theirs) = (create_ca(), create_ca());
     let (ours, theirs) = (ours.path(), theirs.path());
     let server = serve(Security::open(node(ours)).unwrap()).await;
     let ca = ours.join("ca.pem");
@@ -106,7 +106,7 @@ async fn server_accepts_only_valid_client_certificates() {
     let anonymous = from(Files { ca: ca.clone(), ..Files::default() });
     let foreign = from(Files { ca: ca.clone(), ..client(theirs) });
     let expired = from(issue(ours, "expired", &[], Purpose::Client, 1..4));
-    let early = from(issue(ours, "early", &[], Purpose::Client, 12..14));
+    let not_yet_valid = from(issue(ours, "early", &[], Purpose::Client, 12..14));
     for (security, expected) in [
         (&anonymous, "server requires a client certificate, but none was provided"),
         (
@@ -115,7 +115,7 @@ async fn server_accepts_only_valid_client_certificates() {
              intermediate",
         ),
         (&expired, "peer rejected the local certificate: it has expired (at 2"),
-        (&early, "peer rejected the local certificate: it is not valid yet (not before 2"),
+        (&not_yet_valid, "peer rejected the local certificate: it is not valid yet (not before 2"),
         (
             &from(client(theirs)),
             "peer certificate was issued by an untrusted CA, or an intermediate",
@@ -130,8 +130,8 @@ async fn server_accepts_only_valid_client_certificates() {
 
 #[tokio::test]
 async fn client_verifies_server_host_and_key_usage() {
-    let authority = authority();
-    let dir = authority.path();
+    let ca_dir = create_ca();
+    let dir = ca_dir.path();
     let app = Security::open(client(dir)).unwrap();
     let elsewhere = issue(dir, "elsewhere", &["10.0.0.5", "store.local"], Purpose::Node, VALID);
     let server = serve(Security::open(elsewhere).unwrap()).await;
@@ -150,8 +150,8 @@ async fn client_verifies_server_host_and_key_usage() {
 
 #[tokio::test]
 async fn plaintext_fallback_is_opt_in() {
-    let authority = authority();
-    let security = Security::open(node(authority.path())).unwrap();
+    let ca_dir = create_ca();
+    let security = Security::open(node(ca_dir.path())).unwrap();
     let (old, new) = (serve(Security::default()).await, serve(security.clone()).await);
     let migrating = security.clone().or_plain();
     assert_eq!(probe(&migrating, &old).await, Ok("plain".to_owned()));
@@ -160,7 +160,7 @@ async fn plaintext_fallback_is_opt_in() {
     assert!(message.ends_with("[TK2011]"), "{message}");
     assert!(migrating.allows_plaintext() && !security.allows_plaintext());
     // A certificate error must not trigger the plaintext fallback.
-    let anonymous = Files { ca: authority.path().join("ca.pem"), ..Files::default() };
+    let anonymous = Files { ca: ca_dir.path().join("ca.pem"), ..Files::default() };
     let anonymous = Security::open(anonymous).unwrap().or_plain();
     let message = "server requires a client certificate, but none was provided [TK2012]";
     assert_eq!(probe(&anonymous, &new).await, Err(message.to_owned()));
@@ -168,8 +168,8 @@ async fn plaintext_fallback_is_opt_in() {
 
 #[tokio::test]
 async fn reload_waits_for_matching_certificate_and_key() {
-    let authority = authority();
-    let dir = authority.path();
+    let ca_dir = create_ca();
+    let dir = ca_dir.path();
     let app = Security::open(client(dir)).unwrap();
     let files = issue(dir, "node", &["10.0.0.5"], Purpose::Node, VALID);
     let server = serve(Security::open(files.clone()).unwrap()).await;
@@ -193,8 +193,8 @@ async fn reload_waits_for_matching_certificate_and_key() {
 
 #[tokio::test]
 async fn malformed_handshakes_do_not_affect_other_connections() {
-    let authority = authority();
-    let security = Security::open(node(authority.path())).unwrap();
+    let ca_dir = create_ca();
+    let security = Security::open(node(ca_dir.path())).unwrap();
     let server = serve(security.clone()).await;
     for noise in [&b"\x16"[..], b"\x16\x03\x01\xff\xff", &[0x16; 70_000], b""] {
         let mut stream = TcpStream::connect(&server).await.unwrap();
@@ -207,7 +207,7 @@ async fn malformed_handshakes_do_not_affect_other_connections() {
 
 #[test]
 fn mismatched_files_and_invalid_names_are_rejected() {
-    let (ours, theirs) = (authority(), authority());
+    let (ours, theirs) = (create_ca(), create_ca());
     let (ours, theirs) = (ours.path(), theirs.path());
     let (node, other) = (node(ours), issue(ours, "other", &[], Purpose::Node, VALID));
     let open_error = |files: Files| {
@@ -356,8 +356,8 @@ async fn rejected_certificates_are_explained_on_both_sides() {
 
 #[tokio::test]
 async fn node_requires_peer_role_from_servers() {
-    let authority = authority();
-    let files = node(authority.path());
+    let ca_dir = create_ca();
+    let files = node(ca_dir.path());
     let server = serve(Security::open(files.clone()).unwrap()).await;
     let is_peer = Arc::new(AtomicBool::new(true));
     let role = Arc::clone(&is_peer);
@@ -379,7 +379,7 @@ async fn node_requires_peer_role_from_servers() {
 
 #[tokio::test]
 async fn reload_keeps_old_certificate_if_new_one_is_unusable() {
-    let (ours, theirs) = (authority(), authority());
+    let (ours, theirs) = (create_ca(), create_ca());
     let (dir, theirs) = (ours.path(), theirs.path());
     let files = node(dir);
     let check = |name: Option<&str>| (name == Some("node")).then_some(()).ok_or_else(String::new);
@@ -420,8 +420,8 @@ async fn report_lists_chain_and_expiring_client_certificates() {
         [(Kind::Node, "of-intermediate"), (Kind::Intermediate, "intermediate"), (Kind::Ca, "ca")];
     assert_eq!(chain, expected.map(|(kind, name)| (kind, name.to_owned())));
 
-    let authority = authority();
-    let dir = authority.path();
+    let ca_dir = create_ca();
+    let dir = ca_dir.path();
     let security = Security::open_node(node(dir), None).unwrap();
     let server = serve(security.clone()).await;
     for (valid, is_reported) in [(9..20, true), (9..99, false)] {
@@ -433,8 +433,8 @@ async fn report_lists_chain_and_expiring_client_certificates() {
 
 #[test]
 fn hosts_are_normalized_and_validated() {
-    let authority = authority();
-    let dir = authority.path();
+    let ca_dir = create_ca();
+    let dir = ca_dir.path();
     let hosts =
         ["[fd00::1]", "FD00:0::2", "fe80::3%eth0", "DB1.Example.com.", "*.db.test", "store_1"];
     let security =

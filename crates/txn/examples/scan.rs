@@ -31,16 +31,16 @@ fn main() -> Result<(), Box<dyn Error>> {
     let snapshot = engine.snapshot()?;
     let clock = RealClock::new();
     let forward = CursorOptions::default();
-    let kinds: [(&str, Option<CursorOptions>); 4] = [
+    let scan_kinds: [(&str, Option<CursorOptions>); 4] = [
         ("engine", None),
         ("forward", Some(forward)),
         ("reverse", Some(CursorOptions { reverse: true, ..forward })),
         ("keys only", Some(CursorOptions { key_only: true, ..forward })),
     ];
-    let mut times = vec![Vec::new(); kinds.len()];
+    let mut times = vec![Vec::new(); scan_kinds.len()];
     // Round 0 is a warm-up and is not measured.
     for round in 0..=ROUNDS {
-        for ((_, options), times) in kinds.iter().zip(&mut times) {
+        for ((_, options), times) in scan_kinds.iter().zip(&mut times) {
             let started = clock.monotonic();
             let found = match options {
                 None => raw_scan(&*snapshot)?,
@@ -54,7 +54,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
     let medians: Vec<Duration> = times.iter_mut().map(|times| median(times)).collect();
     println!("{kind}, {rows} rows with {value_bytes}-byte values, median of {ROUNDS} rounds:");
-    for ((name, _), median) in kinds.iter().zip(&medians) {
+    for ((name, _), median) in scan_kinds.iter().zip(&medians) {
         let rate = rows as f64 / median.as_secs_f64() / 1e6;
         let ratio = medians[0].as_secs_f64() / median.as_secs_f64();
         println!("{name:>9}: {rate:6.2} million rows/s, {ratio:.2} relative to a raw engine scan");
@@ -80,8 +80,8 @@ fn raw_scan(snapshot: &dyn Snapshot) -> Result<u64, engine::Error> {
     raw_scan_cf(snapshot, ColumnFamily::Write)
 }
 
-fn raw_scan_cf(snapshot: &dyn Snapshot, family: ColumnFamily) -> Result<u64, engine::Error> {
-    let mut iter = snapshot.iter(family, &KeyRange::all())?;
+fn raw_scan_cf(snapshot: &dyn Snapshot, cf: ColumnFamily) -> Result<u64, engine::Error> {
+    let mut iter = snapshot.iter(cf, &KeyRange::all())?;
     let (mut valid, mut rows) = (iter.seek_to_first()?, 0);
     while valid {
         black_box((iter.key(), iter.value()));

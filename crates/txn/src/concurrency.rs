@@ -23,7 +23,7 @@ use crate::{
     layout::Key,
     lock::Lock,
     read::{LockVerdict, Read},
-    resolved::until,
+    resolved::not_committed_until,
 };
 
 /// Tracks `max_ts` and the in-memory locks of prewrites that are not yet applied.
@@ -89,7 +89,7 @@ impl Concurrency {
         let precedes =
             |one: &KeyRange, next: &KeyRange| !one.end.is_empty() && one.end <= next.start;
         let is_sorted = ranges.is_sorted_by(precedes);
-        let all = match ranges {
+        let bounding_range = match ranges {
             [only] => only.clone(),
             [first, .., last] if is_sorted => {
                 KeyRange { start: first.start.clone(), end: last.end.clone() }
@@ -104,7 +104,7 @@ impl Concurrency {
             false => ranges.iter().any(|range| range.contains(key)),
         };
         let shared = self.shared();
-        let mut inside = shared.in_range(&all).filter(|(key, _)| is_inside(key.user()));
+        let mut inside = shared.in_range(&bounding_range).filter(|(key, _)| is_inside(key.user()));
         inside.try_for_each(|(key, lock)| check_memory_lock(key, lock, read))
     }
 
@@ -127,7 +127,9 @@ impl Concurrency {
         let inside = shared.locks.range(from).take_while(|(key, _)| range.contains(key));
         let pending = inside.filter(|(_, (_, lock))| lock.min_commit_ts <= ts);
         pending
-            .map(|(key, (_, lock))| (key.clone(), until(lock.start_ts, lock.min_commit_ts)))
+            .map(|(key, (_, lock))| {
+                (key.clone(), not_committed_until(lock.start_ts, lock.min_commit_ts))
+            })
             .collect()
     }
 
@@ -187,7 +189,7 @@ impl Shared {
 
 fn check_memory_lock(key: &Key, lock: &Lock, read: &Read<'_>) -> Result<(), KeyError> {
     match read.check_lock(key, lock)? {
-        LockVerdict::Pass => Ok(()),
+        LockVerdict::Ignore => Ok(()),
         // The snapshot may not contain this lock or its value yet, so the reader cannot read
         // through the lock and must retry.
         LockVerdict::ReadThrough => Err(KeyError::locked(lock.info(key))),

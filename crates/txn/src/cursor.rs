@@ -49,9 +49,9 @@ pub struct Cursor<'a> {
     /// An iterator over the long values in the `default` column family. It is created only when the
     /// cursor needs a second long value, because a point lookup is cheaper for the first.
     values: Option<Box<dyn Iter>>,
-    has_long: bool,
+    has_loaded_long_value: bool,
     /// The versioned key of the most recently loaded long value.
-    stored: Vec<u8>,
+    value_key: Vec<u8>,
     /// The most recently visited key, in encoded form.
     encoded: Vec<u8>,
     /// True if the `records` iterator is still on the newest write record of the most recently
@@ -76,7 +76,7 @@ enum Value {
     InDefaultCf,
     /// The value is stored in this variant. Used when the value was not read from an iterator: on
     /// the slow path, and for a long value that was fetched with a point lookup.
-    Shared(Bytes),
+    Owned(Bytes),
 }
 
 /// Identifies the iterators that are positioned on the next key.
@@ -121,8 +121,8 @@ impl<'a> Read<'a> {
             locks: None,
             records,
             values: None,
-            has_long: false,
-            stored: Vec::new(),
+            has_loaded_long_value: false,
+            value_key: Vec::new(),
             encoded: Vec::new(),
             is_at_newest: false,
             key: Vec::new(),
@@ -171,7 +171,7 @@ impl Cursor<'_> {
     /// Returns the current pair as owned data.
     pub(crate) fn pair(&self) -> KvPair {
         let value = match (&self.value, &self.values) {
-            (Value::Shared(value), _) => value.clone(),
+            (Value::Owned(value), _) => value.clone(),
             (Value::InDefaultCf, Some(values)) => values.value_bytes(),
             _ => Bytes::copy_from_slice(self.value()),
         };
@@ -187,7 +187,7 @@ impl Cursor<'_> {
             }
             Value::Copied => &self.copied,
             Value::InDefaultCf => self.values.as_ref().map_or(&[], |values| values.value()),
-            Value::Shared(value) => value,
+            Value::Owned(value) => value,
         }
     }
 
@@ -296,7 +296,7 @@ impl Cursor<'_> {
         }
         let Some(value) = value? else { return Ok(false) };
         replace(&mut self.key, key.user());
-        self.value = Value::Shared(value);
+        self.value = Value::Owned(value);
         Ok(true)
     }
 
@@ -403,18 +403,18 @@ impl Cursor<'_> {
     /// fetches its first long value with a point lookup. It reads later values with an iterator,
     /// because values are sorted by key and the next value is usually one step away.
     fn load_long_value(&mut self, start_ts: TimeStamp) -> Result<Value> {
-        replace(&mut self.stored, &self.encoded);
-        self.stored.extend_from_slice(&layout::version(start_ts).to_be_bytes());
-        let found = match (&mut self.values, mem::replace(&mut self.has_long, true)) {
+        replace(&mut self.value_key, &self.encoded);
+        self.value_key.extend_from_slice(&layout::version(start_ts).to_be_bytes());
+        let found = match (&mut self.values, mem::replace(&mut self.has_loaded_long_value, true)) {
             (None, false) => {
-                self.snapshot.get(ColumnFamily::Default, &self.stored)?.map(Value::Shared)
+                self.snapshot.get(ColumnFamily::Default, &self.value_key)?.map(Value::Owned)
             }
             (values, _) => {
                 let values = match values {
                     Some(values) => values,
                     none => none.insert(self.snapshot.iter(ColumnFamily::Default, &self.range)?),
                 };
-                find(&mut **values, &self.stored, self.options.reverse)?
+                step_or_seek(&mut **values, &self.value_key, self.options.reverse)?
                     .then_some(Value::InDefaultCf)
             }
         };
@@ -432,11 +432,11 @@ impl fmt::Debug for Cursor<'_> {
 /// entry if `reverse` is set.
 pub(crate) fn open_iter(
     snapshot: &dyn Snapshot,
-    family: ColumnFamily,
+    cf: ColumnFamily,
     stored: &KeyRange,
     reverse: bool,
 ) -> Result<Box<dyn Iter>> {
-    let mut iter = snapshot.iter(family, stored)?;
+    let mut iter = snapshot.iter(cf, stored)?;
     if !stored.is_empty() {
         if !reverse {
             iter.seek_to_first()?
@@ -498,7 +498,7 @@ pub(crate) fn replace(buffer: &mut Vec<u8>, bytes: &[u8]) {
 
 /// Moves the iterator to `key`, and returns true if the key exists. Tries a few steps before
 /// seeking, because the key is usually just ahead.
-fn find(iter: &mut dyn Iter, key: &[u8], reverse: bool) -> Result<bool> {
+fn step_or_seek(iter: &mut dyn Iter, key: &[u8], reverse: bool) -> Result<bool> {
     for _ in 0..STEPS_BEFORE_SEEK {
         if !iter.valid() {
             break;

@@ -255,7 +255,7 @@ mod tests {
     #[test]
     fn rejects_exactly_the_edges_that_close_cycles() {
         let mut state = 0x9e37_79b9_u64;
-        let mut below = |bound: u64| {
+        let mut random_below = |bound: u64| {
             state ^= state << 13;
             state ^= state >> 7;
             state ^= state << 17;
@@ -266,7 +266,7 @@ mod tests {
             let mut graph = Deadlocks::new();
             let mut reach = [[false; 8]; 8];
             for _ in 0..20 {
-                let (from, to) = (below(8) as usize, below(8) as usize);
+                let (from, to) = (random_below(8) as usize, random_below(8) as usize);
                 let cycle = graph.wait(edge(from as u64, to as u64, "k"), 0);
                 assert_eq!(cycle.is_some(), from == to || reach[to][from]);
                 rejected += u32::from(cycle.is_some());

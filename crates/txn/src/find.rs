@@ -31,7 +31,7 @@ pub fn find_locks(
     let mut scanned = 0;
     let mut valid = !range.is_empty() && locks.seek_to_first()?;
     while valid {
-        if found.len() == limit || scanned == limit.saturating_mul(SKIPPED_MAX) {
+        if found.len() == limit || scanned == limit.saturating_mul(SCAN_LIMIT_FACTOR) {
             return Ok((found, Some(decode_key(Cf::Lock, locks.key())?)));
         }
         let lock = decode_lock(locks.key(), locks.value())?;
@@ -45,4 +45,4 @@ pub fn find_locks(
 }
 
 /// A page scans at most this multiple of its `limit` locks.
-const SKIPPED_MAX: usize = 64;
+const SCAN_LIMIT_FACTOR: usize = 64;

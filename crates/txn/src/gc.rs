@@ -33,7 +33,7 @@ struct Garbage {
     records: Vec<(TimeStamp, Write)>,
     /// True if the first record is a delete that hides all older versions. The delete must be
     /// removed last, or the older versions would become visible again.
-    begins_with_deletion: bool,
+    starts_with_delete: bool,
 }
 
 /// Adds deletions to `changes` for the garbage versions of `key`. A version is garbage if it is not
@@ -58,7 +58,7 @@ pub(crate) fn collect(
             !has_change && write.kind == WriteKind::Put && !mutant!("txn_gc_takes_the_newest");
         if !has_change && write.kind == WriteKind::Delete {
             garbage.records.insert(0, (commit_ts, write));
-            garbage.begins_with_deletion = true;
+            garbage.starts_with_delete = true;
             has_change = true;
         } else {
             has_change |= is_kept;
@@ -70,7 +70,7 @@ pub(crate) fn collect(
     }
     // Delete the oldest versions first. If the loop stops at the limit, the newest put or delete is
     // still present and hides the remaining older versions.
-    let deletion = garbage.begins_with_deletion.then(|| garbage.records.remove(0));
+    let deletion = garbage.starts_with_delete.then(|| garbage.records.remove(0));
     for (commit_ts, write) in garbage.records.iter().rev().chain(&deletion) {
         if limit <= changes.len() {
             return Ok(false);

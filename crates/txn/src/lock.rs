@@ -10,7 +10,7 @@ use crate::{
     LastChange,
     error::LockInfo,
     layout::Key,
-    resolved::{Until, until},
+    resolved::{NotCommittedUntil, not_committed_until},
     write::{WriteKind, put_short, read_short, read_version},
 };
 
@@ -180,10 +180,10 @@ impl Lock {
     /// commit. Returns `None` if the lock does not change the key's value.
     ///
     /// Decodes only the fixed-size header, because a resolved-ts scan may visit a million locks.
-    pub fn not_committed_until(bytes: &[u8]) -> Until {
+    pub fn not_committed_until(bytes: &[u8]) -> NotCommittedUntil {
         let mut from = Reader::new(bytes);
         read_version(&mut from, VERSION)?;
-        let changes = match read_kind(&mut from)? {
+        let changes_value = match read_kind(&mut from)? {
             LockKind::Put | LockKind::Delete => true,
             // A pessimistic lock cannot commit until it is prewritten, and its commit timestamp is
             // chosen only after the prewrite.
@@ -192,7 +192,7 @@ impl Lock {
         from.u8()?;
         let start_ts = TimeStamp(from.u64()?);
         let _ttl_for_update_and_size = (from.u64()?, from.u64()?, from.u64()?);
-        Ok(changes.then_some(until(start_ts, TimeStamp(from.u64()?))))
+        Ok(changes_value.then_some(not_committed_until(start_ts, TimeStamp(from.u64()?))))
     }
 
     /// Decodes a lock from its on-disk format.
@@ -255,7 +255,7 @@ fn put_count(out: &mut Writer, count: usize) {
 mod tests {
     use super::*;
 
-    fn full() -> Lock {
+    fn lock_with_all_fields() -> Lock {
         Lock {
             short_value: Some("v".into()),
             for_update_ts: TimeStamp(3),
@@ -270,9 +270,9 @@ mod tests {
         }
     }
 
-    fn all() -> Vec<Lock> {
+    fn sample_locks() -> Vec<Lock> {
         vec![
-            full(),
+            lock_with_all_fields(),
             Lock::new(LockKind::Delete, "", TimeStamp(u64::MAX), u64::MAX),
             Lock {
                 last_change: LastChange::None,
@@ -284,7 +284,7 @@ mod tests {
 
     #[test]
     fn encoding_round_trips() {
-        for lock in all() {
+        for lock in sample_locks() {
             assert_eq!(Lock::decode(&lock.encode()), Ok(lock));
         }
     }
@@ -292,7 +292,9 @@ mod tests {
     #[test]
     fn not_committed_until_respects_start_and_min_commit_ts() {
         let until = |lock: &Lock| Lock::not_committed_until(&lock.encode()).unwrap();
-        let [full, delete, lock, pessimistic] = &all()[..] else { panic!("expected four locks") };
+        let [full, delete, lock, pessimistic] = &sample_locks()[..] else {
+            panic!("expected four locks")
+        };
         assert_eq!(until(full), Some(TimeStamp(4)));
         assert_eq!(until(delete), Some(TimeStamp(u64::MAX)));
         assert_eq!((until(lock), until(pessimistic)), (None, None));
@@ -301,12 +303,12 @@ mod tests {
 
     #[test]
     fn decode_rejects_truncated_input_and_trailing_bytes() {
-        for lock in all() {
+        for lock in sample_locks() {
             let bytes = lock.encode();
-            for cut in 0..bytes.len() {
+            for len in 0..bytes.len() {
                 assert!(
-                    Lock::decode(&bytes[..cut]).is_err(),
-                    "{lock:?} truncated to {cut} bytes should not decode"
+                    Lock::decode(&bytes[..len]).is_err(),
+                    "{lock:?} truncated to {len} bytes should not decode"
                 );
             }
             assert!(Lock::decode(&[&bytes[..], &[0]].concat()).is_err());
@@ -316,7 +318,7 @@ mod tests {
     #[test]
     #[rustfmt::skip]
     fn encoding_matches_golden_bytes() {
-        assert_eq!(&full().encode()[..], [
+        assert_eq!(&lock_with_all_fields().encode()[..], [
             1, 1, 7,
             0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 3,
             0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0, 5,
@@ -330,7 +332,7 @@ mod tests {
 
     #[test]
     fn decode_rejects_newer_version_and_unknown_flags() {
-        let mut bytes = full().encode().to_vec();
+        let mut bytes = lock_with_all_fields().encode().to_vec();
         bytes[0] = 2;
         assert_eq!(Lock::decode(&bytes), Err(DecodeError::Newer { found: 2, known: 1 }));
         bytes[0] = 1;

@@ -47,7 +47,7 @@ pub struct Read<'a> {
 #[derive(Debug)]
 pub(crate) enum LockVerdict {
     /// The read ignores the lock.
-    Pass,
+    Ignore,
     /// The read treats the lock as committed and takes its value from the lock.
     ReadThrough,
 }
@@ -89,20 +89,20 @@ impl<'a> Read<'a> {
             || changes_nothing
             || self.resolved.contains(&lock.start_ts.0)
         {
-            return Ok(LockVerdict::Pass);
+            return Ok(LockVerdict::Ignore);
         }
         if self.isolation == Isolation::ReadCommittedCheckTs {
             return Err(self.conflict(key, lock.start_ts, TimeStamp::ZERO));
         }
         if self.version < lock.start_ts || self.version < lock.min_commit_ts {
-            return Ok(LockVerdict::Pass);
+            return Ok(LockVerdict::Ignore);
         }
         // A read of the latest version may ignore a primary lock, because the transaction has not
         // committed yet and can be ordered after the read. Async commit is an exception: such a
         // transaction can be committed while its primary lock still exists.
-        let is_newest = self.version == TimeStamp::MAX;
-        if is_newest && lock.primary == key.user() && !lock.use_async_commit {
-            return Ok(LockVerdict::Pass);
+        let reads_latest = self.version == TimeStamp::MAX;
+        if reads_latest && lock.primary == key.user() && !lock.use_async_commit {
+            return Ok(LockVerdict::Ignore);
         }
         if self.committed.contains(&lock.start_ts.0) {
             return Ok(LockVerdict::ReadThrough);
@@ -150,14 +150,14 @@ impl<'a> Read<'a> {
         let mut reader = Reader::new(snapshot);
         let mut found = Vec::new();
         for key in keys {
-            let (bytes, got) = match self.find_with(&mut reader, &Key::new(key.clone())) {
+            let (bytes, result) = match self.find_with(&mut reader, &Key::new(key.clone())) {
                 Ok(None) => continue,
                 Ok(Some(version)) => (version.1.len(), Ok(version)),
                 Err(crate::Error::Key(error)) => (error.size(), Err(error)),
                 Err(error) => return Err(error),
             };
             snapshot.add_response_bytes(key.len() + bytes)?;
-            found.push((key.clone(), got));
+            found.push((key.clone(), result));
         }
         Ok(found)
     }

@@ -96,7 +96,7 @@ impl Records<'_> {
 
     /// Returns the next older record. `ts` must be the commit timestamp of the most recently
     /// returned record.
-    fn after(&mut self, ts: TimeStamp) -> Result<Option<(TimeStamp, Write)>> {
+    fn next_older(&mut self, ts: TimeStamp) -> Result<Option<(TimeStamp, Write)>> {
         match &mut self.cursor {
             Some(cursor) => {
                 let found = cursor.next()?;
@@ -138,7 +138,7 @@ impl<'a> Reader<'a> {
             if write.kind != WriteKind::Rollback {
                 return Ok(Some((commit_ts, write)));
             }
-            found = records.after(commit_ts)?;
+            found = records.next_older(commit_ts)?;
         }
         Ok(None)
     }
@@ -155,7 +155,7 @@ impl<'a> Reader<'a> {
             found = match write.last_change {
                 LastChange::None => return Ok(None),
                 LastChange::At(ts) if ts < commit_ts => records.seek(ts)?,
-                LastChange::At(_) | LastChange::Unknown => records.after(commit_ts)?,
+                LastChange::At(_) | LastChange::Unknown => records.next_older(commit_ts)?,
             };
         }
         Ok(None)
@@ -212,7 +212,7 @@ impl<'a> Reader<'a> {
             if commit_ts < start_ts {
                 break;
             }
-            found = records.after(commit_ts)?;
+            found = records.next_older(commit_ts)?;
         }
         Ok(TxnRecord::None { overlapped: None })
     }

@@ -25,9 +25,9 @@ pub fn held_back(
     ts: TimeStamp,
     mut region: impl FnMut(&[u8]) -> Option<(KeyRange, bool)>,
 ) -> Result<Vec<(KeyRange, TimeStamp)>> {
-    let mut held = Vec::new();
+    let mut held_ranges = Vec::new();
     if mutant!("txn_resolved_over_locks") {
-        return Ok(held);
+        return Ok(held_ranges);
     }
     let mut locks = snapshot.iter(ColumnFamily::Lock, &KeyRange::all())?;
     let mut valid = locks.seek_to_first()?;
@@ -40,18 +40,18 @@ pub fn held_back(
         }
         let mut until = ts;
         while valid && range.contains(locks.key()) {
-            let own = Lock::not_committed_until(locks.value()).map_err(|source| {
+            let lock_until = Lock::not_committed_until(locks.value()).map_err(|source| {
                 let key = Bytes::copy_from_slice(locks.key());
                 Error::Corrupt { cf: types::Cf::Lock, key, source }
             })?;
-            until = until.min(own.unwrap_or(ts));
+            until = until.min(lock_until.unwrap_or(ts));
             valid = locks.next()?;
         }
         if until < ts {
-            held.push((range, until));
+            held_ranges.push((range, until));
         }
     }
-    Ok(held)
+    Ok(held_ranges)
 }
 
 /// Returns the range that contains only the encoded key `key`.
@@ -61,10 +61,10 @@ pub fn single_key_range(key: &[u8]) -> KeyRange {
 
 /// Returns the timestamp up to which a lock with the given `start_ts` and `min_commit_ts` is
 /// guaranteed not to commit.
-pub(crate) fn until(start_ts: TimeStamp, min_commit_ts: TimeStamp) -> TimeStamp {
+pub(crate) fn not_committed_until(start_ts: TimeStamp, min_commit_ts: TimeStamp) -> TimeStamp {
     // A commit timestamp is always above `start_ts` and at least `min_commit_ts`.
     start_ts.max(TimeStamp(min_commit_ts.0.saturating_sub(1)))
 }
 
 /// The result of [`Lock::not_committed_until`].
-pub(crate) type Until = std::result::Result<Option<TimeStamp>, DecodeError>;
+pub(crate) type NotCommittedUntil = std::result::Result<Option<TimeStamp>, DecodeError>;

@@ -45,17 +45,18 @@ impl Read<'_> {
         if options.limit == 0 || range.is_empty() {
             return Ok(Vec::new());
         }
-        let mut items = Items { snapshot, options, found: Vec::new(), pairs: 0, kept_before: 0 };
+        let mut items =
+            ScanResults { snapshot, options, found: Vec::new(), pairs: 0, discarded_bytes: 0 };
         let cursor_options = CursorOptions { reverse: options.reverse, key_only: options.key_only };
-        let mut rest = range.clone();
+        let mut remaining = range.clone();
         if options.limit <= SMALL_SCAN_LIMIT && options.sample_step <= 1 && !self.checks_for_newer()
         {
             items.fill(self.cursor_ignoring_locks(snapshot, range, cursor_options)?)?;
             let Some(lock) = items.first_lock(range)? else { return Ok(items.found) };
             items.discard_from(&lock);
-            if !options.reverse { rest.start = lock } else { rest.end = successor(&lock) }
+            if !options.reverse { remaining.start = lock } else { remaining.end = successor(&lock) }
         }
-        items.fill(self.cursor(snapshot, &rest, cursor_options)?)?;
+        items.fill(self.cursor(snapshot, &remaining, cursor_options)?)?;
         Ok(items.found)
     }
 }
@@ -66,31 +67,31 @@ impl Read<'_> {
 const SMALL_SCAN_LIMIT: usize = 256;
 
 /// Accumulates the results of a scan.
-struct Items<'a> {
+struct ScanResults<'a> {
     snapshot: &'a dyn Snapshot,
     options: &'a ScanOptions,
     found: Vec<Result<KvPair, KeyError>>,
     pairs: usize,
     /// The total size of the discarded results. These bytes were already reported to the snapshot,
     /// so they are credited against later results.
-    kept_before: usize,
+    discarded_bytes: usize,
 }
 
-impl Items<'_> {
+impl ScanResults<'_> {
     /// Collects results from `cursor` until it is exhausted or the limit is reached.
     fn fill(&mut self, mut cursor: Cursor<'_>) -> Result<()> {
         while self.found.len() < self.options.limit {
             match cursor.advance() {
                 Ok(false) => break,
                 Err(Error::Key(error)) => {
-                    self.keep(error.size())?;
+                    self.account_bytes(error.size())?;
                     self.found.push(Err(error));
                 }
                 Err(error) => return Err(error),
                 Ok(true) => {
                     if self.pairs.is_multiple_of(self.options.sample_step.max(1)) {
                         let pair = cursor.pair();
-                        self.keep(size(&pair))?;
+                        self.account_bytes(size(&pair))?;
                         self.found.push(Ok(pair));
                     }
                     self.pairs += 1;
@@ -100,10 +101,10 @@ impl Items<'_> {
         Ok(())
     }
 
-    fn keep(&mut self, bytes: usize) -> Result<()> {
-        let known = bytes.min(self.kept_before);
-        self.kept_before -= known;
-        Ok(self.snapshot.add_response_bytes(bytes - known)?)
+    fn account_bytes(&mut self, bytes: usize) -> Result<()> {
+        let credited = bytes.min(self.discarded_bytes);
+        self.discarded_bytes -= credited;
+        Ok(self.snapshot.add_response_bytes(bytes - credited)?)
     }
 
     /// Returns the first locked key, in scan order, within the part of `range` that has been
@@ -132,7 +133,7 @@ impl Items<'_> {
             (Err(_), _) => true,
         };
         let discarded = self.found.split_off(self.found.partition_point(is_before));
-        self.kept_before = discarded.iter().flatten().map(size).sum();
+        self.discarded_bytes = discarded.iter().flatten().map(size).sum();
     }
 }
 

@@ -191,7 +191,7 @@ pub(crate) fn read_version(from: &mut Reader<'_>, known: u8) -> Result<(), Decod
 mod tests {
     use super::*;
 
-    fn all() -> Vec<Write> {
+    fn sample_records() -> Vec<Write> {
         vec![
             Write::new(WriteKind::Put, TimeStamp(1)),
             Write {
@@ -217,19 +217,19 @@ mod tests {
 
     #[test]
     fn encoding_round_trips() {
-        for write in all() {
+        for write in sample_records() {
             assert_eq!(Write::decode(&write.encode()), Ok(write));
         }
     }
 
     #[test]
     fn decode_rejects_truncated_input_and_trailing_bytes() {
-        for write in all() {
+        for write in sample_records() {
             let bytes = write.encode();
-            for cut in 0..bytes.len() {
+            for len in 0..bytes.len() {
                 assert!(
-                    Write::decode(&bytes[..cut]).is_err(),
-                    "{write:?} truncated to {cut} bytes should not decode"
+                    Write::decode(&bytes[..len]).is_err(),
+                    "{write:?} truncated to {len} bytes should not decode"
                 );
             }
             assert!(Write::decode(&[&bytes[..], &[0]].concat()).is_err());

@@ -55,8 +55,10 @@ catalogue! {
     }
     LowFileLimit = "TK1010" {
         title: "open-file limit is too low",
-        cause: "The process's hard limit on open files is too low. A store keeps many files open, and needs more of them as its data grows.",
-        remedy: "raise the limit with `ulimit -n`, or with LimitNOFILE in the systemd unit; if this is only a warning and the data set is small, you can ignore it",
+        cause: "The process's hard limit on open files is too low. A store keeps many files open, \
+                and needs more of them as its data grows.",
+        remedy: "raise the limit with `ulimit -n`, or with LimitNOFILE in the systemd unit; if \
+                 this is only a warning and the data set is small, you can ignore it",
         retryable: false, alias: ""
     }
     UnknownSetting = "TK1021" {
@@ -75,7 +77,8 @@ catalogue! {
     }
     NotAvailableYet = "TK1023" {
         title: "unsupported option",
-        cause: "The option requests a feature that this version of tinykv does not implement. Ignoring the option would be unsafe.",
+        cause: "The option requests a feature that this version of tinykv does not implement. \
+                Ignoring the option would be unsafe.",
         remedy: "remove the option",
         retryable: false, alias: ""
     }
@@ -102,20 +105,24 @@ catalogue! {
     }
     AdvertisedWildcard = "TK1031" {
         title: "advertised address is a wildcard",
-        cause: "The addresses 0.0.0.0 and :: make a server listen on all interfaces. Other machines cannot use these addresses to connect to the server.",
+        cause: "The addresses 0.0.0.0 and :: make a server listen on all interfaces. Other \
+                machines cannot use these addresses to connect to the server.",
         remedy: "set server.advertise-addr or scheduler.advertise-addr to an address that clients \
                  can reach",
         retryable: false, alias: ""
     }
     InvalidCertificate = "TK1032" {
         title: "cannot load TLS certificates",
-        cause: "A certificate or key file is missing or is not valid PEM. This error also occurs if the certificate does not match the CA or the private key.",
-        remedy: "create a certificate and key with `tinykv cert issue`, and point security.ca-path, cert-path and key-path at the files",
+        cause: "A certificate or key file is missing or is not valid PEM. This error also occurs \
+                if the certificate does not match the CA or the private key.",
+        remedy: "create a certificate and key with `tinykv cert issue`, and point \
+                 security.ca-path, cert-path and key-path at the files",
         retryable: false, alias: ""
     }
     DataDirLocked = "TK1040" {
         title: "data directory is in use",
-        cause: "Another process holds the lock on the data directory. Only one process can use a data directory at a time.",
+        cause: "Another process holds the lock on the data directory. Only one process can use a \
+                data directory at a time.",
         remedy: "stop the other process, or choose another directory with --data",
         retryable: false, alias: ""
     }
@@ -128,13 +135,15 @@ catalogue! {
     }
     NewerFormat = "TK1050" {
         title: "data requires a newer version of tinykv",
-        cause: "The data directory or backup has a format that this binary is too old to read, or the cluster's feature level is higher than this binary supports.",
+        cause: "The data directory or backup has a format that this binary is too old to read, or \
+                the cluster's feature level is higher than this binary supports.",
         remedy: "run a newer version of tinykv",
         retryable: false, alias: ""
     }
     SchedulerUnreachable = "TK2001" {
         title: "scheduler is unreachable",
-        cause: "No scheduler responded at any of the given addresses. Each connection was refused, timed out, or reached a server that is not a scheduler.",
+        cause: "No scheduler responded at any of the given addresses. Each connection was \
+                refused, timed out, or reached a server that is not a scheduler.",
         remedy: "check the address (-e HOST:PORT), and run `tinykv status` to see whether the \
                  cluster is up",
         retryable: true, alias: ""
@@ -157,7 +166,8 @@ catalogue! {
         title: "scheduler member is not the leader",
         cause: "Another scheduler member is the leader, or an election is in progress. An \
                 election normally finishes within two seconds.",
-        remedy: "give clients the addresses of all scheduler members, so that the clients can find the leader automatically",
+        remedy: "give clients the addresses of all scheduler members, so that the clients can \
+                 find the leader automatically",
         retryable: true, alias: ""
     }
     TlsMismatch = "TK2011" {
@@ -165,19 +175,23 @@ catalogue! {
         cause: "One side of the connection uses TLS and the other uses plaintext. Once \
                 certificates are configured, plaintext is disabled unless security.accept-plain \
                 is set.",
-        remedy: "pass the cluster's certificates with --ca, --cert and --key, or set security.ca-path, cert-path and key-path; if the cluster does not use TLS, omit these options",
+        remedy: "pass the cluster's certificates with --ca, --cert and --key, or set \
+                 security.ca-path, cert-path and key-path; if the cluster does not use TLS, omit \
+                 these options",
         retryable: false, alias: ""
     }
     CertificateRefused = "TK2012" {
         title: "certificate was rejected",
         cause: "The certificate is missing, has expired, was issued by a different CA, or is not \
                 valid for this host or purpose.",
-        remedy: "issue a certificate from the cluster's CA with `tinykv cert issue`; for a server certificate, pass the server's advertised host name with --host",
+        remedy: "issue a certificate from the cluster's CA with `tinykv cert issue`; for a server \
+                 certificate, pass the server's advertised host name with --host",
         retryable: false, alias: ""
     }
     RoleMissing = "TK2013" {
         title: "permission denied",
-        cause: "The cluster uses role-based authorization. The name in the client certificate has no role that allows this request.",
+        cause: "The cluster uses role-based authorization. The name in the client certificate has \
+                no role that allows this request.",
         remedy: "use a certificate with the required role, or grant the role in the \
                  security.roles-path file, which is reloaded automatically",
         retryable: false, alias: ""
@@ -185,12 +199,15 @@ catalogue! {
     NotBootstrapped = "TK3001" {
         title: "cluster is not bootstrapped",
         cause: "The scheduler is running, but no store has joined the cluster yet.",
-        remedy: "start a store with `tinykv start --roles store -e HOST:PORT`; if the cluster already had stores and the scheduler lost its data, run `tinykv recover scheduler`",
+        remedy: "start a store with `tinykv start --roles store -e HOST:PORT`; if the cluster \
+                 already had stores and the scheduler lost its data, run `tinykv recover \
+                 scheduler`",
         retryable: true, alias: "PD:cluster:ErrNotBootstrapped"
     }
     ClusterMismatch = "TK3002" {
         title: "cluster ID mismatch",
-        cause: "The client or store belongs to a different cluster than the server that it contacted, so their cluster IDs differ.",
+        cause: "The client or store belongs to a different cluster than the server that it \
+                contacted, so their cluster IDs differ.",
         remedy: "check the scheduler address; if the scheduler lost its data directory, run \
                  `tinykv recover scheduler`",
         retryable: false, alias: ""
@@ -204,51 +221,68 @@ catalogue! {
     }
     StoreRemoved = "TK3004" {
         title: "store was removed from the cluster",
-        cause: "The store is in the tombstone state. It no longer holds any regions, and its ID can never be reused.",
+        cause: "The store is in the tombstone state. It no longer holds any regions, and its ID \
+                can never be reused.",
         remedy: "start a new store with an empty data directory",
         retryable: false, alias: "PD:cluster:ErrStoreIsTombstone"
     }
     AddressTaken = "TK3005" {
         title: "store address is already registered",
-        cause: "Two stores advertise the same address. The error message names the store that registered the address first.",
+        cause: "Two stores advertise the same address. The error message names the store that \
+                registered the address first.",
         remedy: "advertise a different address; if the other store is permanently lost, run \
                  `tinykv stores remove ID`",
         retryable: false, alias: ""
     }
     LevelNotKnown = "TK3006" {
         title: "some stores do not support the feature level",
-        cause: "The cluster's feature level can only be raised after every store has reported that it supports the new level.",
-        remedy: "upgrade the stores named in the error message, or remove permanently lost stores with `tinykv stores remove ID`, then rerun `tinykv level raise`",
+        cause: "The cluster's feature level can only be raised after every store has reported \
+                that it supports the new level.",
+        remedy: "upgrade the stores named in the error message, or remove permanently lost stores \
+                 with `tinykv stores remove ID`, then rerun `tinykv level raise`",
         retryable: false, alias: ""
     }
     StoreNotReached = "TK3007" {
         title: "scheduler cannot reach the store",
-        cause: "The scheduler could not connect to the store's advertised address. Before registering a store, the scheduler tests this address to verify that clients and other stores can reach the store.",
-        remedy: "set server.advertise-addr (--advertise-addr HOST:PORT) to an address that other machines can reach; if the address has a host name, check that the name resolves on the scheduler's machine; if the store's certificate was rejected, issue a new certificate",
+        cause: "The scheduler could not connect to the store's advertised address. Before \
+                registering a store, the scheduler tests this address to verify that clients and \
+                other stores can reach the store.",
+        remedy: "set server.advertise-addr (--advertise-addr HOST:PORT) to an address that other \
+                 machines can reach; if the address has a host name, check that the name resolves \
+                 on the scheduler's machine; if the store's certificate was rejected, issue a new \
+                 certificate",
         retryable: false, alias: ""
     }
     OutdatedData = "TK3008" {
         title: "data directory is stale",
-        cause: "The data directory is an old copy or was rolled back. It may be missing votes or writes that the node has already acknowledged, so the node cannot safely rejoin the cluster with this data.",
-        remedy: "start the node with its latest data directory; if the latest directory is lost, start the node with an empty directory to rebuild its data from the other replicas",
+        cause: "The data directory is an old copy or was rolled back. It may be missing votes or \
+                writes that the node has already acknowledged, so the node cannot safely rejoin \
+                the cluster with this data.",
+        remedy: "start the node with its latest data directory; if the latest directory is lost, \
+                 start the node with an empty directory to rebuild its data from the other \
+                 replicas",
         retryable: false, alias: ""
     }
     StoreNeeded = "TK3009" {
         title: "cannot decommission the store",
-        cause: "Before a store is removed, its replicas must move to other stores. The cluster does not have enough other stores to hold these replicas.",
+        cause: "Before a store is removed, its replicas must move to other stores. The cluster \
+                does not have enough other stores to hold these replicas.",
         remedy: "add another store first, or lower max-replicas (POST /pd/api/v1/config/replicate)",
         retryable: false, alias: ""
     }
     MemberKnown = "TK3010" {
         title: "duplicate scheduler member name or address",
-        cause: "An existing scheduler member has the same name or address. A member's identity is stored in its data directory, so a node with an empty directory cannot take the place of an existing member.",
+        cause: "An existing scheduler member has the same name or address. A member's identity is \
+                stored in its data directory, so a node with an empty directory cannot take the \
+                place of an existing member.",
         remedy: "use a different name or address; if the old member is lost, remove it first with \
                  `tinykv scheduler remove ID`",
         retryable: false, alias: ""
     }
     MemberGone = "TK3011" {
         title: "scheduler member was removed",
-        cause: "This member was removed from the scheduler's Raft group, and its ID can never be reused.",
+        cause: "This member was removed from the scheduler's Raft group, and its ID can never be \
+                reused.",
         remedy: "shut the member down permanently, or delete its data directory and restart it \
                  with --join",
         retryable: false, alias: ""
@@ -257,13 +291,18 @@ catalogue! {
         title: "scheduler data is lost",
         cause: "The stores belong to an existing cluster, but the scheduler's data directory is \
                 missing or corrupt.",
-        remedy: "rebuild the scheduler from the stores with `tinykv recover scheduler`; if the scheduler had only one member, you can instead start it from a copy of its data directory",
+        remedy: "rebuild the scheduler from the stores with `tinykv recover scheduler`; if the \
+                 scheduler had only one member, you can instead start it from a copy of its data \
+                 directory",
         retryable: false, alias: ""
     }
     StoreAlive = "TK3021" {
         title: "store declared as lost may still be running",
-        cause: "Recovery removes the replicas of a lost store without contacting the store. If the store is in fact still running, it could keep serving the same regions and cause a split brain.",
-        remedy: "stop the store permanently and wait 20 s after its last heartbeat; if the store is healthy, do not declare it lost",
+        cause: "Recovery removes the replicas of a lost store without contacting the store. If \
+                the store is in fact still running, it could keep serving the same regions and \
+                cause a split brain.",
+        remedy: "stop the store permanently and wait 20 s after its last heartbeat; if the store \
+                 is healthy, do not declare it lost",
         retryable: false, alias: ""
     }
     KeyNotFound = "TK4001" {
@@ -274,25 +313,30 @@ catalogue! {
     }
     CasMismatch = "TK4002" {
         title: "compare-and-swap failed",
-        cause: "The key's current value differs from the expected value, usually because another client has written the key.",
+        cause: "The key's current value differs from the expected value, usually because another \
+                client has written the key.",
         remedy: "read the current value, and retry if the update still applies",
         retryable: false, alias: ""
     }
     KeyModeConflict = "TK4101" {
         title: "cannot mix raw and transactional data",
-        cause: "In API mode v1, the first write decides whether a cluster holds raw or transactional data. Mixing the two kinds of data would make both unreadable.",
-        remedy: "use the API that matches the existing data; to store both kinds of data, restore a backup into a new cluster with storage.api = \"v2\"",
+        cause: "In API mode v1, the first write decides whether a cluster holds raw or \
+                transactional data. Mixing the two kinds of data would make both unreadable.",
+        remedy: "use the API that matches the existing data; to store both kinds of data, restore \
+                 a backup into a new cluster with storage.api = \"v2\"",
         retryable: false, alias: ""
     }
     ApiVersionMismatch = "TK4102" {
         title: "API version mismatch",
-        cause: "The request or node uses an API version that is incompatible with the cluster's API mode. The mode (storage.api) is fixed when the first store joins the cluster.",
+        cause: "The request or node uses an API version that is incompatible with the cluster's \
+                API mode. The mode (storage.api) is fixed when the first store joins the cluster.",
         remedy: "configure the client with the cluster's API version",
         retryable: false, alias: "KV:Storage:ApiVersionNotMatched"
     }
     KeyspacePrefix = "TK4103" {
         title: "key has no valid keyspace prefix",
-        cause: "In API mode v2, every key must start with `r` (raw) or `x` (transactional), followed by a 3-byte keyspace ID.",
+        cause: "In API mode v2, every key must start with `r` (raw) or `x` (transactional), \
+                followed by a 3-byte keyspace ID.",
         remedy: "configure the client for API V2, so that the client adds the prefix automatically",
         retryable: false, alias: "KV:Storage:InvalidKeyMode"
     }
@@ -317,7 +361,8 @@ catalogue! {
     }
     ValueTooLarge = "TK4107" {
         title: "value is too large",
-        cause: "The value exceeds the limit of 8,323,072 bytes (8 MiB minus 64 KiB). The limit ensures that a write fits in one Raft log entry.",
+        cause: "The value exceeds the limit of 8,323,072 bytes (8 MiB minus 64 KiB). The limit \
+                ensures that a write fits in one Raft log entry.",
         remedy: "split the value across several keys",
         retryable: false, alias: ""
     }
@@ -331,13 +376,17 @@ catalogue! {
     Unsupported = "TK4109" {
         title: "unsupported request",
         cause: "This version of tinykv does not implement the requested command or feature.",
-        remedy: "disable the client feature that sends this request; see reference/tikv-compatibility.md in the manual for the list of unsupported features",
+        remedy: "disable the client feature that sends this request; see \
+                 reference/tikv-compatibility.md in the manual for the list of unsupported \
+                 features",
         retryable: false, alias: ""
     }
     WriteConflict = "TK4201" {
         title: "write conflict",
-        cause: "Another transaction wrote one of the same keys, and committed after this transaction started.",
-        remedy: "retry in a new transaction, and repeat the reads too; to avoid conflicts, use a pessimistic transaction, which locks keys before reading them",
+        cause: "Another transaction wrote one of the same keys, and committed after this \
+                transaction started.",
+        remedy: "retry in a new transaction, and repeat the reads too; to avoid conflicts, use a \
+                 pessimistic transaction, which locks keys before reading them",
         retryable: false, alias: "KV:Storage:WriteConflict"
     }
     KeyExists = "TK4202" {
@@ -355,7 +404,9 @@ catalogue! {
     }
     TxnAborted = "TK4204" {
         title: "transaction was rolled back",
-        cause: "The transaction ran too long or its client stopped sending heartbeats, so its locks expired. Another client then encountered the expired locks and rolled back the transaction.",
+        cause: "The transaction ran too long or its client stopped sending heartbeats, so its \
+                locks expired. Another client then encountered the expired locks and rolled back \
+                the transaction.",
         remedy: "retry in a new transaction, and keep transactions short",
         retryable: false, alias: "KV:Storage:TxnLockNotFound"
     }
@@ -368,19 +419,22 @@ catalogue! {
     }
     NotLeader = "TK5001" {
         title: "peer is not the region leader",
-        cause: "The region's leader has changed since the client cached the region, or an election is in progress.",
+        cause: "The region's leader has changed since the client cached the region, or an \
+                election is in progress.",
         remedy: "retry; clients switch to the new leader automatically",
         retryable: true, alias: "KV:Raftstore:NotLeader"
     }
     RegionNotFound = "TK5002" {
         title: "region not found on the store",
         cause: "The region has moved to other stores, or the request did not specify a region.",
-        remedy: "retry; clients refresh their region cache automatically; if you build requests yourself, include a region context in each request",
+        remedy: "retry; clients refresh their region cache automatically; if you build requests \
+                 yourself, include a region context in each request",
         retryable: true, alias: "KV:Raftstore:RegionNotFound"
     }
     EpochNotMatch = "TK5003" {
         title: "region epoch mismatch",
-        cause: "The region's key range or membership has changed since the client cached the region, for example because of a split.",
+        cause: "The region's key range or membership has changed since the client cached the \
+                region, for example because of a split.",
         remedy: "retry; clients refresh their region cache automatically",
         retryable: true, alias: "KV:Raftstore:EpochNotMatch"
     }
@@ -392,13 +446,15 @@ catalogue! {
     }
     StoreNotMatch = "TK5005" {
         title: "store ID mismatch",
-        cause: "The request was meant for a different store, usually because a new store has taken over the address of an old store.",
+        cause: "The request was meant for a different store, usually because a new store has \
+                taken over the address of an old store.",
         remedy: "retry; clients fetch the store's current address from the scheduler automatically",
         retryable: true, alias: "KV:Raftstore:StoreNotMatch"
     }
     EntryTooLarge = "TK5006" {
         title: "Raft entry is too large",
-        cause: "All writes of a request are replicated as one Raft log entry, and this request exceeds the entry size limit of 12 MiB.",
+        cause: "All writes of a request are replicated as one Raft log entry, and this request \
+                exceeds the entry size limit of 12 MiB.",
         remedy: "send smaller batches",
         retryable: false, alias: "KV:Raftstore:EntryTooLarge"
     }
@@ -411,7 +467,8 @@ catalogue! {
     }
     Undetermined = "TK5009" {
         title: "write outcome is unknown",
-        cause: "The store accepted the write, but then the store stopped or the request timed out before a response arrived. The write may or may not have been applied.",
+        cause: "The store accepted the write, but then the store stopped or the request timed out \
+                before a response arrived. The write may or may not have been applied.",
         remedy: "read the key to check the result, and retry only idempotent writes",
         retryable: false, alias: ""
     }
@@ -420,7 +477,8 @@ catalogue! {
         cause: "The timestamp of the stale read (stale_read) is above the replica's safe \
                 timestamp, so the replica may be missing writes. Open transactions hold back the \
                 safe timestamp.",
-        remedy: "read from the leader, or use an older timestamp, at least a few multiples of resolved-ts.advance-ts-interval in the past",
+        remedy: "read from the leader, or use an older timestamp, at least a few multiples of \
+                 resolved-ts.advance-ts-interval in the past",
         retryable: true, alias: "KV:Raftstore:DataIsNotReady"
     }
     DiskIo = "TK6001" {
@@ -440,7 +498,10 @@ catalogue! {
         title: "data is corrupt",
         cause: "Stored data failed a checksum or consistency check. Likely causes are a disk \
                 fault, a memory fault, or another program modifying the files.",
-        remedy: "move the corrupt directory aside, and start the node with an empty directory to rebuild its data from the other replicas; if there are no other replicas, run `tinykv recover regions` (for a store) or `tinykv recover scheduler`, then `tinykv restore --only-missing`",
+        remedy: "move the corrupt directory aside, and start the node with an empty directory to \
+                 rebuild its data from the other replicas; if there are no other replicas, run \
+                 `tinykv recover regions` (for a store) or `tinykv recover scheduler`, then \
+                 `tinykv restore --only-missing`",
         retryable: false, alias: ""
     }
     Poisoned = "TK6004" {
@@ -473,20 +534,25 @@ catalogue! {
     }
     BackupInUse = "TK8004" {
         title: "backup storage is locked",
-        cause: "Another backup or prune command is writing to the same backup storage. Only one command can write to it at a time.",
+        cause: "Another backup or prune command is writing to the same backup storage. Only one \
+                command can write to it at a time.",
         remedy: "wait for the other command to finish, then rerun your command",
         retryable: true, alias: ""
     }
     RestoreOccupied = "TK8005" {
         title: "restore conflicts with the target cluster",
-        cause: "The range being restored already contains keys that differ from the backup, or the cluster has no keyspace that matches the backup. By default, a restore never overwrites or deletes keys.",
+        cause: "The range being restored already contains keys that differ from the backup, or \
+                the cluster has no keyspace that matches the backup. By default, a restore never \
+                overwrites or deletes keys.",
         remedy: "add --only-missing to restore deleted keys, --overwrite to make all keys match \
                  the backup, or --prefix a/ --to b/ to restore under a different prefix",
         retryable: false, alias: ""
     }
     BackupOutdated = "TK8006" {
         title: "GC removed versions that the backup needed",
-        cause: "The GC safe point advanced past the backup's timestamp. Either a client advanced the GC safe point without checking the service safe points, or the backup could not reach the scheduler for an hour.",
+        cause: "The GC safe point advanced past the backup's timestamp. Either a client advanced \
+                the GC safe point without checking the service safe points, or the backup could \
+                not reach the scheduler for an hour.",
         remedy: "rerun the backup; data that was already backed up is reused",
         retryable: true, alias: ""
     }

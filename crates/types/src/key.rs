@@ -156,16 +156,16 @@ pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
 /// Formats a key for errors and logs. Non-printable bytes are escaped as `\xNN`, and the key is
 /// truncated after 64 bytes.
 pub fn display(key: &[u8]) -> String {
-    const SHOWN: usize = 64;
+    const DISPLAY_BYTES_MAX: usize = 64;
     let mut out = String::new();
-    for &byte in key.iter().take(SHOWN) {
+    for &byte in key.iter().take(DISPLAY_BYTES_MAX) {
         match byte {
             b'\\' => out.push_str("\\\\"),
             0x20..=0x7e => out.push(char::from(byte)),
             _ => out.push_str(&format!("\\x{byte:02x}")),
         }
     }
-    if key.len() > SHOWN {
+    if key.len() > DISPLAY_BYTES_MAX {
         out.push('…');
     }
     out
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges() {
+    fn range_containment_intersection_and_prefix_end() {
         let range = KeyRange::new("b", "d");
         assert!(
             !range.contains(b"a")

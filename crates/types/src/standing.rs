@@ -88,10 +88,10 @@ impl RegistrationState {
 
     /// Checks whether the store's data is current. `recorded` is the latest incarnation that the
     /// scheduler has recorded for the store.
-    pub fn verdict(&self, known: Incarnation) -> Verdict {
-        if self.confirmed.iter().chain(&self.proposed).any(|own| *own == known) {
+    pub fn verdict(&self, recorded: Incarnation) -> Verdict {
+        if self.confirmed.iter().chain(&self.proposed).any(|incarnation| *incarnation == recorded) {
             Verdict::Newest
-        } else if self.confirmed.is_some_and(|own| known.counter < own.counter) {
+        } else if self.confirmed.is_some_and(|incarnation| recorded.counter < incarnation.counter) {
             Verdict::Ahead
         } else {
             Verdict::Outdated

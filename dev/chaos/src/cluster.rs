@@ -276,7 +276,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Returns an error if a node exits or is not ready in time.
-    pub async fn ready(&mut self) -> anyhow::Result<Duration> {
+    pub async fn wait_until_ready(&mut self) -> anyhow::Result<Duration> {
         let mut longest = Duration::ZERO;
         for node in &mut self.nodes {
             if let Some(process) = &mut node.process {

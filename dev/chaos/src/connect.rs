@@ -102,9 +102,9 @@ pub(crate) async fn watch_regions(client: Tinykv, regions: Regions) {
 pub(crate) async fn wait_for<T>(
     mut poll: impl AsyncFnMut() -> CallResult<Option<T>>,
 ) -> anyhow::Result<T> {
-    let begin = Instant::now();
+    let started = Instant::now();
     let mut last = "condition not met".to_owned();
-    while begin.elapsed() < AVAILABILITY_TIMEOUT {
+    while started.elapsed() < AVAILABILITY_TIMEOUT {
         match poll().await {
             Ok(Some(found)) => return Ok(found),
             Ok(None) => {}

@@ -135,7 +135,7 @@ impl Kv for Tinykv {
     ) -> CallResult<Swapped> {
         let (done, previous) =
             self.raw.compare_and_swap(key, previous, Some(value), None).await.map_err(failure)?;
-        Ok(Swapped { done, previous })
+        Ok(Swapped { succeeded: done, previous })
     }
 
     async fn scan(&self, start: Bytes, limit: u32) -> CallResult<Vec<(Bytes, Bytes)>> {
@@ -169,12 +169,12 @@ impl Txns for Tinykv {
     async fn read_snapshot(
         &self,
         keys: &[Bytes],
-        how: ReadMethod,
+        method: ReadMethod,
     ) -> CallResult<(u64, Vec<Option<Bytes>>)> {
         let ts = self.client.timestamp().await.map_err(failure)?;
         let snapshot = self.client.txn().snapshot(ts);
         let mut found: BTreeMap<Bytes, Bytes> = BTreeMap::new();
-        let pairs = match (how, keys) {
+        let pairs = match (method, keys) {
             (ReadMethod::Scan, [first, .., last]) => {
                 let end = [&last[..], b"\0"].concat();
                 let range = KeyRange { start: first.clone(), end: end.into() };

@@ -61,11 +61,11 @@ impl Regions {
     pub fn locate(&self, layout: KeyLayout, key: &Bytes) -> Option<Region> {
         let key = &layout.region_key(&layout.request_key(key.clone()));
         let regions = self.0.lock().expect("mutex poisoned");
-        let covers = |region: &&Region| {
+        let contains_key = |region: &&Region| {
             let range = &region.range;
             range.start <= *key && (range.end.is_empty() || *key < range.end)
         };
-        regions.iter().find(covers).cloned()
+        regions.iter().find(contains_key).cloned()
     }
 
     /// Returns the number of cached regions.
@@ -306,7 +306,7 @@ impl<K: Kv> Reader<K> {
 
     async fn read(&self, key: Bytes, read_as: ReadAs) -> bool {
         let Some(region) = self.regions.locate(RAW, &key) else { return false };
-        let invocation = self.recorder.begin(self.task_id, &key, Action::Read);
+        let invocation = self.recorder.invoke(self.task_id, &key, Action::Read);
         match self.store.get(&region, key, read_as, READ_TIMEOUT).await {
             Ok(found) => self.recorder.read(invocation, found.as_deref()).is_some(),
             Err(failure) => {

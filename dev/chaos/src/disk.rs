@@ -155,13 +155,13 @@ impl Drop for LoopDisk {
 /// Returns any I/O error other than `ENOSPC`.
 pub fn fill(disk: &LoopDisk, path: &Path, remaining: u64) -> anyhow::Result<()> {
     let file = fs::File::create(path)?;
-    let mut taken = 0;
+    let mut allocated = 0;
     // Allocate in decreasing steps and tolerate `ENOSPC`, because a file cannot use all of the
     // reported free space.
     for step in [16 << 20, 1 << 20, 64 << 10, 4 << 10] {
         while remaining + step <= disk.free_bytes()? {
-            match fallocate(&file, FallocateFlags::empty(), taken, step) {
-                Ok(()) => taken += step,
+            match fallocate(&file, FallocateFlags::empty(), allocated, step) {
+                Ok(()) => allocated += step,
                 Err(rustix::io::Errno::NOSPC) => break,
                 Err(error) => return Err(error.into()),
             }

@@ -16,7 +16,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use check::history::{Action, Content, History, Operation, Seen};
+use check::history::{Action, Content, History, Observation, Operation};
 use tokio::time::Instant;
 
 use crate::{
@@ -40,7 +40,7 @@ pub struct Invocation {
 #[derive(Clone, Copy, Debug)]
 enum State {
     Pending,
-    Completed { end: u64, seen: Seen },
+    Completed { end: u64, observed: Observation },
     Rejected,
 }
 
@@ -138,7 +138,7 @@ impl Recorder {
     }
 
     /// Records that the task `task_id` is about to invoke `action` on `key`.
-    pub fn begin(&self, task_id: u16, key: &Bytes, action: Action) -> Invocation {
+    pub fn invoke(&self, task_id: u16, key: &Bytes, action: Action) -> Invocation {
         let mut records = self.records();
         let begin = self.next_time(&mut records);
         records.counts.operations += 1;
@@ -151,13 +151,13 @@ impl Recorder {
 
     /// Records a successful completion. `observed` is what the response revealed about the key's
     /// previous content.
-    pub fn completed(&self, invocation: Invocation, seen: Seen) {
+    pub fn completed(&self, invocation: Invocation, observed: Observation) {
         let mut records = self.records();
         if records.power != Power::On {
             let has_written = match records.keys[&invocation.key][invocation.number].action {
                 Action::Read => false,
                 Action::Put(_) | Action::Delete => true,
-                Action::Swap { expected, .. } => seen == Seen::Was(expected),
+                Action::Swap { expected, .. } => observed == Observation::Equals(expected),
             };
             if has_written && invocation.power == Power::Off {
                 let key = invocation.key;
@@ -172,7 +172,7 @@ impl Recorder {
         let ops =
             records.keys.get_mut(&invocation.key).expect("invoked key should be in the history");
         let record = &mut ops[invocation.number];
-        record.state = State::Completed { end, seen };
+        record.state = State::Completed { end, observed };
         match record.action {
             Action::Read => records.counts.reads += 1,
             _ => records.counts.acknowledged_writes += 1,
@@ -183,7 +183,7 @@ impl Recorder {
     /// corrupt.
     pub fn read(&self, invocation: Invocation, found: Option<&[u8]>) -> Option<Content> {
         let content = self.decode_value(&invocation.key, found)?;
-        self.completed(invocation, Seen::Was(content));
+        self.completed(invocation, Observation::Equals(content));
         Some(content)
     }
 
@@ -248,7 +248,7 @@ impl Recorder {
         let mut records = self.records();
         records.result = result;
         let (begin, end) = (self.next_time(&mut records), self.next_time(&mut records));
-        let state = State::Completed { end, seen: Seen::Nothing };
+        let state = State::Completed { end, observed: Observation::Nothing };
         for (key, ops) in &mut records.keys {
             let value = last.get(key).copied().flatten();
             let put =
@@ -293,7 +293,7 @@ fn history(records: &[Record]) -> History {
         let operation: Operation = history.begin(record.action, record.begin);
         match record.state {
             State::Pending => {}
-            State::Completed { end, seen } => history.completed(operation, end, seen),
+            State::Completed { end, observed } => history.completed(operation, end, observed),
             State::Rejected => history.rejected(operation),
         }
     }
@@ -304,7 +304,7 @@ fn dump_history(text: &mut String, key: &str, records: &[Record]) {
     for Record { task_id, action, begin, state } in records {
         let outcome = match state {
             State::Pending => "unknown".to_owned(),
-            State::Completed { end, seen } => format!("ok at {end}: {seen:?}"),
+            State::Completed { end, observed } => format!("ok at {end}: {observed:?}"),
             State::Rejected => "fail".to_owned(),
         };
         let _ = writeln!(text, "{key} task {task_id} at {begin}: {action:?} -> {outcome}");
@@ -323,13 +323,13 @@ mod tests {
 
     fn put(recorder: &Recorder) -> u64 {
         let value = recorder.new_value();
-        let invocation = recorder.begin(0, &KEY, Action::Put(value));
-        recorder.completed(invocation, Seen::Nothing);
+        let invocation = recorder.invoke(0, &KEY, Action::Put(value));
+        recorder.completed(invocation, Observation::Nothing);
         value
     }
 
     fn read(recorder: &Recorder, value: u64) {
-        let invocation = recorder.begin(1, &KEY, Action::Read);
+        let invocation = recorder.invoke(1, &KEY, Action::Read);
         recorder.read(invocation, Some(&value_of(&KEY, value)));
     }
 
@@ -369,14 +369,14 @@ mod tests {
         let recorder = recorder();
         let first = put(&recorder);
         let open = recorder.new_value();
-        let invocation = recorder.begin(0, &KEY, Action::Put(open));
+        let invocation = recorder.invoke(0, &KEY, Action::Put(open));
         recorder.failed(invocation, &Failure::Unknown("no response".into()));
         read(&recorder, first);
         read(&recorder, open);
         assert_eq!(recorder.check(&BTreeMap::new()).nonlinearizable, 0);
 
         let refused = recorder.new_value();
-        let invocation = recorder.begin(0, &KEY, Action::Put(refused));
+        let invocation = recorder.invoke(0, &KEY, Action::Put(refused));
         recorder.failed(invocation, &Failure::Rejected("unavailable".into()));
         read(&recorder, refused);
         assert_eq!(recorder.check(&BTreeMap::new()).nonlinearizable, 1);
@@ -400,7 +400,7 @@ mod tests {
         let recorder = recorder();
         let first = put(&recorder);
         let pending = recorder.new_value();
-        let _pending = recorder.begin(0, &KEY, Action::Put(pending));
+        let _pending = recorder.invoke(0, &KEY, Action::Put(pending));
         assert!(recorder.has_pending_write(&KEY));
         recorder.checkpoint(&BTreeMap::from([(KEY, Some(first))]));
         read(&recorder, first);
@@ -429,7 +429,7 @@ mod tests {
     fn corrupt_value_is_a_violation() {
         let monitor = Monitor::default();
         let recorder = Recorder::new(monitor.clone());
-        let invocation = recorder.begin(0, &KEY, Action::Read);
+        let invocation = recorder.invoke(0, &KEY, Action::Read);
         assert_eq!(recorder.read(invocation, Some(b"rubbish")), None);
         assert_eq!(monitor.violations().len(), 1);
     }

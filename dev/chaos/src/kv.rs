@@ -46,7 +46,7 @@ pub type CallResult<T> = Result<T, Failure>;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Swapped {
     /// Whether the comparison succeeded and the new value was written.
-    pub done: bool,
+    pub succeeded: bool,
     /// The value before the operation.
     pub previous: Option<Bytes>,
 }
@@ -199,14 +199,14 @@ pub(crate) mod fake {
             let found = state.data.get(&key).cloned();
             if self.fault == Fault::SwapsBlindly {
                 state.data.insert(key, value);
-                return Ok(Swapped { done: true, previous });
+                return Ok(Swapped { succeeded: true, previous });
             }
-            let done = found == previous;
-            if done {
+            let succeeded = found == previous;
+            if succeeded {
                 state.before.insert(key.clone(), found.clone());
                 state.data.insert(key, value);
             }
-            Ok(Swapped { done, previous: found })
+            Ok(Swapped { succeeded, previous: found })
         }
 
         async fn scan(&self, start: Bytes, limit: u32) -> CallResult<Vec<(Bytes, Bytes)>> {

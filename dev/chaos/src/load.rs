@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use check::history::{Action, Content, Seen};
+use check::history::{Action, Content, Observation};
 use tokio::{sync::watch, task::JoinSet};
 
 use crate::{
@@ -39,7 +39,7 @@ pub struct Profile {
 impl Profile {
     /// A moderate load of a few hundred operations per second. The rate is high enough to produce
     /// concurrent operations, and low enough to leave CPU time for the cluster's processes.
-    pub const CALM: Profile = Profile {
+    pub const MODERATE: Profile = Profile {
         think_max: Duration::from_millis(24),
         after_failure: Duration::from_millis(10),
         scheduler_interval: Duration::from_millis(20),
@@ -56,8 +56,8 @@ impl Profile {
     };
 
     /// A load without any delays, for tests against in-memory fakes.
-    pub const NONE: Profile =
-        Profile { think_max: Duration::ZERO, after_failure: Duration::ZERO, ..Profile::CALM };
+    pub const NO_DELAY: Profile =
+        Profile { think_max: Duration::ZERO, after_failure: Duration::ZERO, ..Profile::MODERATE };
 
     /// Sleeps for the think time after an operation. Returns early if the workload is stopped.
     pub(crate) async fn pause(
@@ -259,7 +259,7 @@ impl<K: Kv> Task<K> {
     }
 
     async fn read(&mut self, key: Bytes) -> CallResult<Option<Content>> {
-        let invocation = self.recorder.begin(self.task_id, &key, Action::Read);
+        let invocation = self.recorder.invoke(self.task_id, &key, Action::Read);
         match until_stopped(&mut self.stopped, self.kv.get(key)).await {
             Ok(found) => Ok(self.recorder.read(invocation, found.as_deref())),
             Err(failure) => {
@@ -272,20 +272,20 @@ impl<K: Kv> Task<K> {
     async fn put(&mut self, key: Bytes) -> CallResult<()> {
         let value = self.recorder.new_value();
         let bytes = Recorder::bytes(&key, value);
-        let invocation = self.recorder.begin(self.task_id, &key, Action::Put(value));
+        let invocation = self.recorder.invoke(self.task_id, &key, Action::Put(value));
         let result = until_stopped(&mut self.stopped, self.kv.put(key, bytes)).await;
         match &result {
-            Ok(()) => self.recorder.completed(invocation, Seen::Nothing),
+            Ok(()) => self.recorder.completed(invocation, Observation::Nothing),
             Err(failure) => self.recorder.failed(invocation, failure),
         }
         result
     }
 
     async fn delete(&mut self, key: Bytes) -> CallResult<()> {
-        let invocation = self.recorder.begin(self.task_id, &key, Action::Delete);
+        let invocation = self.recorder.invoke(self.task_id, &key, Action::Delete);
         let result = until_stopped(&mut self.stopped, self.kv.delete(key)).await;
         match &result {
-            Ok(()) => self.recorder.completed(invocation, Seen::Nothing),
+            Ok(()) => self.recorder.completed(invocation, Observation::Nothing),
             Err(failure) => self.recorder.failed(invocation, failure),
         }
         result
@@ -299,7 +299,7 @@ impl<K: Kv> Task<K> {
         let new = self.recorder.new_value();
         let previous = expected.map(|value| Recorder::bytes(&key, value));
         let bytes = Recorder::bytes(&key, new);
-        let invocation = self.recorder.begin(self.task_id, &key, Action::Swap { expected, new });
+        let invocation = self.recorder.invoke(self.task_id, &key, Action::Swap { expected, new });
         let swap = self.kv.compare_and_swap(key.clone(), previous, bytes);
         match until_stopped(&mut self.stopped, swap).await {
             Ok(swapped) => {
@@ -307,14 +307,14 @@ impl<K: Kv> Task<K> {
                 else {
                     return Ok(());
                 };
-                if swapped.done != (content == expected) {
+                if swapped.succeeded != (content == expected) {
                     self.recorder.report(format!(
                         "compare-and-swap from {expected:?} to {new} returned success={}, but the \
                          previous value was {content:?}",
-                        swapped.done
+                        swapped.succeeded
                     ));
                 }
-                self.recorder.completed(invocation, Seen::Was(content));
+                self.recorder.completed(invocation, Observation::Equals(content));
                 Ok(())
             }
             Err(failure) => {
@@ -342,7 +342,7 @@ mod tests {
         let monitor = Monitor::default();
         let recorder = Recorder::new(monitor.clone());
         let load =
-            RawLoad::start(&[kv.clone(), kv.clone()], 4, &recorder, &monitor, Profile::NONE, 7);
+            RawLoad::start(&[kv.clone(), kv.clone()], 4, &recorder, &monitor, Profile::NO_DELAY, 7);
         while recorder.counts().operations < 6_000 {
             tokio::task::yield_now().await;
         }
@@ -387,15 +387,15 @@ mod tests {
     #[tokio::test]
     async fn detects_duplicate_ids_and_timestamps() {
         let repeated_id: fn(&Violation) -> bool = |v| matches!(v, Violation::DuplicateId { .. });
-        let stopped_time: fn(&Violation) -> bool =
+        let repeated_timestamp: fn(&Violation) -> bool =
             |v| matches!(v, Violation::TimestampRegression { .. });
         for (fault, is_expected) in
-            [(Fault::RepeatsIds, repeated_id), (Fault::RepeatsTimestamps, stopped_time)]
+            [(Fault::RepeatsIds, repeated_id), (Fault::RepeatsTimestamps, repeated_timestamp)]
         {
             let monitor = Monitor::default();
             let recorder = Recorder::new(monitor.clone());
             let load =
-                RawLoad::start(&[Fake::new(fault)], 0, &recorder, &monitor, Profile::NONE, 7);
+                RawLoad::start(&[Fake::new(fault)], 0, &recorder, &monitor, Profile::NO_DELAY, 7);
             let found = async {
                 while !monitor.violations().iter().any(is_expected) {
                     tokio::task::yield_now().await;

@@ -138,8 +138,8 @@ fn main() -> anyhow::Result<ExitCode> {
         (Some(scenario), _) => {
             Mode::OneStore { scenario, rounds: options.rounds, writers: options.writers }
         }
-        (None, Some(losses)) => {
-            Mode::SchedulerFaults { losses, interval: Duration::from_secs(options.every) }
+        (None, Some(leader_faults)) => {
+            Mode::SchedulerFaults { leader_faults, interval: Duration::from_secs(options.every) }
         }
         (None, None) => Mode::AllFaults { kills: options.kills, only: options.only.clone() },
     };

@@ -199,7 +199,7 @@ impl Nemesis {
     }
 
     /// Returns true if this nemesis forces a scheduler leader failover.
-    pub fn is_loss(self) -> bool {
+    pub fn is_scheduler_leader_fault(self) -> bool {
         Nemesis::SCHEDULER_LEADER_FAULTS.contains(&self)
     }
 
@@ -265,9 +265,9 @@ pub fn plan(kills: u32, only: &[Nemesis], rng: &mut fastrand::Rng) -> Vec<Nemesi
 
 /// Returns a plan with `leader_faults` scheduler leader faults in random order, followed by the
 /// membership changes.
-pub fn plan_losses(losses: u32, rng: &mut fastrand::Rng) -> Vec<Nemesis> {
+pub fn plan_scheduler_faults(leader_faults: u32, rng: &mut fastrand::Rng) -> Vec<Nemesis> {
     let mut plan: Vec<Nemesis> =
-        Nemesis::SCHEDULER_LEADER_FAULTS.into_iter().cycle().take(losses as usize).collect();
+        Nemesis::SCHEDULER_LEADER_FAULTS.into_iter().cycle().take(leader_faults as usize).collect();
     rng.shuffle(&mut plan);
     plan.extend(Nemesis::MEMBERSHIP_CHANGES);
     plan
@@ -357,7 +357,7 @@ mod tests {
 
     #[test]
     fn leader_faults_precede_membership_changes() {
-        let plan = plan_losses(4, &mut fastrand::Rng::with_seed(1));
+        let plan = plan_scheduler_faults(4, &mut fastrand::Rng::with_seed(1));
         assert_eq!(plan.len(), 6);
         assert!(
             Nemesis::SCHEDULER_LEADER_FAULTS.iter().all(|nemesis| plan[..4].contains(nemesis)),

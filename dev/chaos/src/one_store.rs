@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use bytes::Bytes;
-use check::history::{Action, Seen};
+use check::history::{Action, Observation};
 use tokio::time::{Instant, sleep};
 
 use crate::{
@@ -65,8 +65,9 @@ impl Stage {
         let resumed = Instant::now();
         // Wait for two acknowledged writes per writer. The first response may have been sent before
         // the pause, so it does not prove that the store makes progress.
-        let enough = self.recorder.counts().acknowledged_writes + 2 * u64::from(self.writers);
-        while self.recorder.counts().acknowledged_writes < enough {
+        let target_writes =
+            self.recorder.counts().acknowledged_writes + 2 * u64::from(self.writers);
+        while self.recorder.counts().acknowledged_writes < target_writes {
             ensure!(
                 resumed.elapsed() < WRITABLE_TIMEOUT,
                 "no progress for {WRITABLE_TIMEOUT:?} after SIGCONT"
@@ -167,10 +168,10 @@ impl Stage {
     async fn put_large(&self, number: u32) -> CallResult<()> {
         let key = Bytes::from(format!("{LARGE}{number:05}"));
         let value = self.recorder.new_value();
-        let invocation = self.recorder.begin(HARNESS_TASK, &key, Action::Put(value));
+        let invocation = self.recorder.invoke(HARNESS_TASK, &key, Action::Put(value));
         let response = self.client.put(key.clone(), Recorder::bytes(&key, value)).await;
         match &response {
-            Ok(()) => self.recorder.completed(invocation, Seen::Nothing),
+            Ok(()) => self.recorder.completed(invocation, Observation::Nothing),
             Err(failure) => self.recorder.failed(invocation, failure),
         }
         response
@@ -211,7 +212,7 @@ impl Stage {
     /// Starts the crashed store and checks its data.
     pub(crate) async fn recover(&mut self) -> anyhow::Result<()> {
         self.start(&[STORE])?;
-        self.starts.push(millis(self.cluster.ready().await?));
+        self.starts.push(millis(self.cluster.wait_until_ready().await?));
         // Use a new client, because the old client may still be in reconnect backoff.
         let client =
             Dialer::without_failover(self.rng.u64(..)).dial(&self.cluster.endpoints()).await;

@@ -106,9 +106,10 @@ impl Probe {
     }
 }
 
-fn longest(seen: &[Instant], now: Instant) -> Duration {
-    let ends = seen.iter().skip(1).chain(std::iter::once(&now));
-    seen.iter()
+fn longest(successes: &[Instant], now: Instant) -> Duration {
+    let ends = successes.iter().skip(1).chain(std::iter::once(&now));
+    successes
+        .iter()
         .zip(ends)
         .map(|(from, to)| to.saturating_duration_since(*from))
         .max()

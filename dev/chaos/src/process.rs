@@ -180,9 +180,9 @@ impl Process {
     /// # Errors
     /// Returns an error if the process no longer exists or does not stop within `limit`.
     pub async fn wait_stopped(&self, limit: Duration) -> anyhow::Result<()> {
-        let begin = Instant::now();
+        let started = Instant::now();
         while !self.is_stopped()? {
-            if limit < begin.elapsed() {
+            if limit < started.elapsed() {
                 bail!("the process did not stop within {limit:?} of SIGSTOP");
             }
             sleep(POLL).await;
@@ -225,12 +225,12 @@ impl Process {
     /// # Errors
     /// Returns an error if the process status cannot be polled.
     pub async fn wait_exit(&mut self, limit: Duration) -> anyhow::Result<Option<ExitStatus>> {
-        let begin = Instant::now();
+        let started = Instant::now();
         loop {
             if let Some(status) = self.child.try_wait()? {
                 return Ok(Some(status));
             }
-            if begin.elapsed() > limit {
+            if started.elapsed() > limit {
                 return Ok(None);
             }
             sleep(POLL).await;

@@ -134,11 +134,11 @@ pub struct Report {
 impl Report {
     /// Creates an empty report for a cluster run with `kills` store kills or `leader_faults`
     /// scheduler leader faults.
-    pub fn new(seed: u64, kills: u32, losses: u32) -> Report {
+    pub fn new(seed: u64, kills: u32, leader_faults: u32) -> Report {
         let nemeses: &[Nemesis] =
-            if 0 < losses { &Nemesis::SCHEDULER_NEMESES } else { &Nemesis::ALL };
+            if 0 < leader_faults { &Nemesis::SCHEDULER_NEMESES } else { &Nemesis::ALL };
         Report {
-            losses_requested: losses,
+            losses_requested: leader_faults,
             scenario: "cluster",
             seed,
             kills_requested: kills,
@@ -175,7 +175,7 @@ impl Report {
         *self.nemeses.entry(nemesis.name()).or_default() += 1;
         self.rounds_executed += nemesis.rounds();
         self.kills += u32::from(nemesis.is_kill());
-        self.losses += u32::from(nemesis.is_loss());
+        self.losses += u32::from(nemesis.is_scheduler_leader_fault());
         self.events.push(event);
     }
 
@@ -221,10 +221,11 @@ impl Report {
         let leader_gaps = self.gaps.get(Nemesis::KillLeader.name()).copied().unwrap_or_default();
         self.unavailable_p50_ms = leader_gaps.p50_ms;
         self.unavailable_p99_ms = leader_gaps.p99_ms;
-        let is_loss = |event: &&Event| {
+        let is_leader_fault = |event: &&Event| {
             Nemesis::SCHEDULER_LEADER_FAULTS.iter().any(|n| n.name() == event.nemesis)
         };
-        let pauses = summary(self.events.iter().filter(is_loss).map(|e| e.pause_ms).collect());
+        let pauses =
+            summary(self.events.iter().filter(is_leader_fault).map(|e| e.pause_ms).collect());
         (self.pause_p50_ms, self.pause_p99_ms) = (pauses.p50_ms, pauses.p99_ms);
     }
 

@@ -35,7 +35,7 @@ use crate::{
     history::Recorder,
     load::{Profile, RawLoad, Tally},
     monitor::Monitor,
-    nemesis::{Nemesis, Scenario, plan, plan_losses},
+    nemesis::{Nemesis, Scenario, plan, plan_scheduler_faults},
     network::Network,
     pollers::Pollers,
     probe::Probe,
@@ -109,7 +109,7 @@ pub enum Mode {
     /// must see no errors.
     SchedulerFaults {
         /// The number of scheduler leader faults.
-        losses: u32,
+        leader_faults: u32,
         /// The interval between faults.
         interval: Duration,
     },
@@ -146,7 +146,9 @@ impl Options {
     fn plan(&self, rng: &mut fastrand::Rng) -> Vec<Nemesis> {
         let mut plan = match &self.mode {
             Mode::AllFaults { kills, only } => plan(*kills, only, rng),
-            Mode::SchedulerFaults { losses, .. } => plan_losses(*losses, rng),
+            Mode::SchedulerFaults { leader_faults, .. } => {
+                plan_scheduler_faults(*leader_faults, rng)
+            }
             Mode::OneStore { scenario, rounds, .. } => scenario.plan(*rounds, rng),
         };
         if self.older.is_some() {
@@ -182,7 +184,7 @@ impl Options {
 pub async fn run(options: Options, progress: impl Fn(&Event, usize)) -> Report {
     let report = match options.mode {
         Mode::AllFaults { kills, .. } => Report::new(options.seed, kills, 0),
-        Mode::SchedulerFaults { losses, .. } => Report::new(options.seed, 0, losses),
+        Mode::SchedulerFaults { leader_faults, .. } => Report::new(options.seed, 0, leader_faults),
         Mode::OneStore { scenario, rounds, .. } => {
             Report::one_store(options.seed, scenario, rounds)
         }
@@ -243,7 +245,7 @@ impl Run {
             // The proxies need the node's process ID before the node opens a connection.
             network.update_pids(&cluster);
         }
-        let starts = vec![millis(cluster.ready().await?)];
+        let starts = vec![millis(cluster.wait_until_ready().await?)];
         let mut clients =
             dial_all(&cluster.endpoints(), self.options.seed, 1, self.dialer()).await?;
         Ok(Some(Stage {
@@ -341,10 +343,11 @@ impl Run {
             TASKS_PER_CLIENT,
             recorder,
             &self.monitor,
-            Profile::CALM,
+            Profile::MODERATE,
             seed,
         );
-        let txn_load = TxnLoad::start(&clients, TXN_TASKS_PER_CLIENT, txns, Profile::CALM, seed);
+        let txn_load =
+            TxnLoad::start(&clients, TXN_TASKS_PER_CLIENT, txns, Profile::MODERATE, seed);
         let readers = Readers::start(
             &stage.direct,
             &stage.regions,
@@ -436,7 +439,7 @@ impl Run {
         let begin = Instant::now();
         loop {
             let region = regions.locate(RAW, key).context("no cached region contains the key")?;
-            let invocation = self.recorder.begin(HARNESS_TASK, key, Action::Read);
+            let invocation = self.recorder.invoke(HARNESS_TASK, key, Action::Read);
             match store.get(&region, key.clone(), ReadAs::Replica, AVAILABILITY_TIMEOUT).await {
                 Ok(found) => {
                     self.recorder.read(invocation, found.as_deref());

@@ -205,7 +205,7 @@ impl Stage {
     /// unexpectedly.
     pub(crate) async fn wait_available(&mut self) -> anyhow::Result<()> {
         self.network.update_pids(&self.cluster);
-        self.cluster.ready().await?;
+        self.cluster.wait_until_ready().await?;
         if !self.probe.succeeds_within(AVAILABILITY_TIMEOUT).await {
             bail!("writes were unavailable for {AVAILABILITY_TIMEOUT:?} with all nodes running");
         }

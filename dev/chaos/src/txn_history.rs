@@ -79,7 +79,7 @@ pub struct TxnCounts {
 
 #[derive(Debug, Default)]
 struct State {
-    all: Transactions,
+    history: Transactions,
     counts: TxnCounts,
 }
 
@@ -104,34 +104,34 @@ impl TxnRecorder {
     /// Returns the highest acknowledged commit timestamp. A timestamp requested after this call
     /// must not be lower than the returned value.
     pub fn newest_commit(&self) -> u64 {
-        self.state().all.newest_commit()
+        self.state().history.newest_commit()
     }
 
     /// Checks a timestamp from the TSO. `newest_commit` is the result of
     /// [`TxnRecorder::newest_commit`] from before `ts` was requested.
     pub fn timestamp(&self, newest_commit: u64, ts: u64) {
-        self.state().all.timestamp(newest_commit, ts);
+        self.state().history.timestamp(newest_commit, ts);
     }
 
     /// Records the start of a transaction and returns its ID.
     pub fn begin(&self, newest_commit: u64, start_ts: u64) -> Writer {
         let mut state = self.state();
-        state.all.timestamp(newest_commit, start_ts);
-        state.all.begin(start_ts)
+        state.history.timestamp(newest_commit, start_ts);
+        state.history.begin(start_ts)
     }
 
     /// Decodes a value from the key `number` without recording a snapshot read. Used for locking
     /// reads, whose read timestamp is unknown. Reports a violation and returns `None` if the value
     /// is corrupt.
     pub fn decode_value(&self, number: Key, found: Option<&[u8]>) -> Option<TxnValue> {
-        let held = TxnValue::read(number, found);
-        held.map_err(|violation| self.monitor.report(violation)).ok()
+        let decoded = TxnValue::read(number, found);
+        decoded.map_err(|violation| self.monitor.report(violation)).ok()
     }
 
     /// Records a snapshot read of the key `number` at `ts`. Returns `None` if the value is corrupt.
     pub fn read(&self, ts: u64, number: Key, found: Option<&[u8]>) -> Option<TxnValue> {
         let value = self.decode_value(number, found)?;
-        self.state().all.read(ts, number, value.writer);
+        self.state().history.read(ts, number, value.writer);
         Some(value)
     }
 
@@ -150,7 +150,7 @@ impl TxnRecorder {
         if sum != expected {
             let message =
                 format!("the total balance at timestamp {ts} is {sum}, expected {expected}");
-            self.state().all.report("the total balance is constant", message);
+            self.state().history.report("the total balance is constant", message);
         }
         Some(writers)
     }
@@ -160,7 +160,7 @@ impl TxnRecorder {
     pub fn sent(&self, writer: Writer, changes: &[(Key, Writer)]) {
         let mut state = self.state();
         state.counts.transactions_unknown += 1;
-        state.all.sent(writer, changes);
+        state.history.sent(writer, changes);
     }
 
     /// Records an acknowledged commit.
@@ -168,7 +168,7 @@ impl TxnRecorder {
         let mut state = self.state();
         state.counts.transactions_unknown -= 1;
         state.counts.transactions += 1;
-        state.all.committed(writer, commit_ts);
+        state.history.committed(writer, commit_ts);
     }
 
     /// Records a failed commit. The transaction stays indeterminate unless the failure is definite.
@@ -183,7 +183,7 @@ impl TxnRecorder {
         let mut state = self.state();
         state.counts.transactions_unknown -= 1;
         state.counts.transactions_aborted += 1;
-        state.all.aborted(writer);
+        state.history.aborted(writer);
     }
 
     /// Reports a violation to the monitor.
@@ -202,14 +202,14 @@ impl TxnRecorder {
     pub fn check(&self, last: Option<&(u64, BTreeMap<Key, Writer>)>) -> CheckResult {
         let mut state = self.state();
         match last {
-            Some((ts, last)) => state.all.check(*ts, last),
-            None => CheckResult { lost: Vec::new(), anomalies: state.all.reported().to_vec() },
+            Some((ts, last)) => state.history.check(*ts, last),
+            None => CheckResult { lost: Vec::new(), anomalies: state.history.reported().to_vec() },
         }
     }
 
     /// Formats the history with one transaction per line.
     pub fn dump(&self) -> String {
-        self.state().all.lines().map(|line| line + "\n").collect()
+        self.state().history.lines().map(|line| line + "\n").collect()
     }
 }
 

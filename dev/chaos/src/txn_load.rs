@@ -354,7 +354,8 @@ mod tests {
         let monitor = Monitor::default();
         let recorder = TxnRecorder::new(monitor.clone());
         while fill(&txns, &recorder).await.is_err() {}
-        let load = TxnLoad::start(&[txns.clone(), txns.clone()], 4, &recorder, Profile::NONE, 7);
+        let load =
+            TxnLoad::start(&[txns.clone(), txns.clone()], 4, &recorder, Profile::NO_DELAY, 7);
         let is_done = |counts: crate::txn_history::TxnCounts| {
             3_000 < counts.transactions + counts.transactions_unknown && 500 < counts.snapshots
         };

@@ -221,13 +221,13 @@ pub(crate) mod fake {
             let commit_ts = state.tick();
             state.commits += 1;
             let is_fiftieth = state.commits.is_multiple_of(50);
-            let done = match fault {
+            let keys_to_apply = match fault {
                 Fault::DropsCommits if is_fiftieth => 0,
                 Fault::PartialCommits if is_fiftieth => 1,
                 Fault::IndeterminateCommits if state.commits.is_multiple_of(2) => 0,
                 _ => usize::MAX,
             };
-            for (key, value) in self.writes.into_iter().take(done) {
+            for (key, value) in self.writes.into_iter().take(keys_to_apply) {
                 state.versions.entry(key).or_default().insert(commit_ts, value);
             }
             match fault {

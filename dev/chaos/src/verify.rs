@@ -52,7 +52,7 @@ pub async fn read_back(
     let mut gets = JoinSet::new();
     loop {
         for key in keys.by_ref().take(CONCURRENT_GETS - gets.len()) {
-            let (kv, invocation) = (kv.clone(), recorder.begin(HARNESS_TASK, &key, Action::Read));
+            let (kv, invocation) = (kv.clone(), recorder.invoke(HARNESS_TASK, &key, Action::Read));
             gets.spawn(async move { (kv.get(key.clone()).await, key, invocation) });
         }
         let Some((found, key, invocation)) = gets.join_next().await.transpose()? else { break };
@@ -99,7 +99,7 @@ mod tests {
         let (kv, monitor) = (Fake::default(), Monitor::default());
         let recorder = Recorder::new(monitor.clone());
         let (known, unknown) = (Bytes::from_static(b"chaos/a"), Bytes::from_static(b"chaos/b"));
-        recorder.read(recorder.begin(0, &known, Action::Read), None);
+        recorder.read(recorder.invoke(0, &known, Action::Read), None);
         for key in [known, unknown] {
             kv.put(key.clone(), Recorder::bytes(&key, 9)).await.unwrap();
         }

@@ -38,7 +38,7 @@ pub struct Transaction(usize);
 enum State {
     /// The outcome is unknown, because the client received no response.
     #[default]
-    Open,
+    Indeterminate,
     /// The commit was acknowledged at this time.
     Committed(u64),
     Aborted,
@@ -227,7 +227,7 @@ impl History {
         }
         let times = self.entries.iter().map(|entry| match entry.state {
             State::Committed(end) => (entry.begin, Some(end)),
-            State::Open | State::Aborted => (entry.begin, None),
+            State::Indeterminate | State::Aborted => (entry.begin, None),
         });
         graph.add_times(&times.collect::<Vec<_>>());
         graph

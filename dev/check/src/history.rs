@@ -36,13 +36,13 @@ pub enum Action {
 
 /// What a response reveals about the register's state just before the operation took effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Seen {
+pub enum Observation {
     /// The response reveals nothing.
     Nothing,
     /// The register was in this state.
-    Was(Content),
+    Equals(Content),
     /// The register was not in this state.
-    WasNot(Content),
+    NotEquals(Content),
 }
 
 /// A handle to an operation in a [`History`].
@@ -51,8 +51,8 @@ pub struct Operation(usize);
 
 #[derive(Clone, Copy, Debug)]
 enum State {
-    Open,
-    Completed { end: u64, seen: Seen },
+    Indeterminate,
+    Completed { end: u64, observed: Observation },
     Rejected,
 }
 
@@ -72,14 +72,14 @@ pub struct History {
 impl History {
     /// Records the invocation of an operation at time `begin`.
     pub fn begin(&mut self, action: Action, begin: u64) -> Operation {
-        self.entries.push(Entry { action, begin, state: State::Open });
+        self.entries.push(Entry { action, begin, state: State::Indeterminate });
         Operation(self.entries.len() - 1)
     }
 
     /// Records that `operation` completed at time `end`. `observed` is what the response revealed
     /// about the register.
-    pub fn completed(&mut self, operation: Operation, end: u64, seen: Seen) {
-        self.entries[operation.0].state = State::Completed { end, seen };
+    pub fn completed(&mut self, operation: Operation, end: u64, observed: Observation) {
+        self.entries[operation.0].state = State::Completed { end, observed };
     }
 
     /// Records that `operation` definitely failed, so it has not taken effect and never will.
@@ -98,8 +98,8 @@ impl History {
     }
 
     /// Returns the number of indeterminate operations, which never received a response.
-    pub fn open(&self) -> usize {
-        self.entries.iter().filter(|entry| matches!(entry.state, State::Open)).count()
+    pub fn indeterminate_count(&self) -> usize {
+        self.entries.iter().filter(|entry| matches!(entry.state, State::Indeterminate)).count()
     }
 
     /// Checks that the history is linearizable.
@@ -109,31 +109,30 @@ impl History {
     /// returns a violation if a read saw an impossible value, or if the search exceeds its state
     /// limit.
     pub fn check(&self) -> Verdict {
-        let first_seen = self.first_seen()?;
-        let has_was_not = self
-            .entries
-            .iter()
-            .any(|entry| matches!(entry.state, State::Completed { seen: Seen::WasNot(_), .. }));
+        let first_observed = self.first_observed()?;
+        let has_not_equals = self.entries.iter().any(|entry| {
+            matches!(entry.state, State::Completed { observed: Observation::NotEquals(_), .. })
+        });
         let mut operations: BTreeMap<usize, Candidate> = BTreeMap::new();
         // The invocation and completion events, as `(time, is_completion, operation)`.
         let mut events: Vec<(u64, bool, usize)> = Vec::new();
         for (index, entry) in self.entries.iter().enumerate() {
             let Entry { action, begin, state } = *entry;
-            let (end, seen) = match (state, written(action)) {
+            let (end, observed) = match (state, written(action)) {
                 (State::Rejected, _) => continue,
-                (State::Completed { end, seen }, _) => (end, seen),
-                (State::Open, Some(value)) => match first_seen.get(&value) {
+                (State::Completed { end, observed }, _) => (end, observed),
+                (State::Indeterminate, Some(value)) => match first_observed.get(&value) {
                     // If the value of an indeterminate write was observed, the write took effect.
                     // For a swap, this also means that the comparison succeeded.
                     Some(end) => (*end, succeeded(action)),
                     // Even an unobserved write may be needed to explain a `NotEquals` observation.
-                    None if has_was_not => (u64::MAX, Seen::Nothing),
+                    None if has_not_equals => (u64::MAX, Observation::Nothing),
                     None => continue,
                 },
-                (State::Open, None) if action == Action::Read => continue,
-                (State::Open, None) => (u64::MAX, Seen::Nothing),
+                (State::Indeterminate, None) if action == Action::Read => continue,
+                (State::Indeterminate, None) => (u64::MAX, Observation::Nothing),
             };
-            operations.insert(index, Candidate { action, seen, end });
+            operations.insert(index, Candidate { action, observed, end });
             events.push((begin, false, index));
             if end != u64::MAX {
                 events.push((end, true, index));
@@ -141,9 +140,9 @@ impl History {
         }
         events.sort_unstable();
         let search = Search::new(operations, &events);
-        search.run().map_err(|stuck| match stuck {
-            SearchFailure::NotLinearizable { completion, held } => {
-                self.linearizability_violation(completion.index, completion.time, &held)
+        search.run().map_err(|failure| match failure {
+            SearchFailure::NotLinearizable { completion, prior_states } => {
+                self.linearizability_violation(completion.index, completion.time, &prior_states)
             }
             SearchFailure::LimitExceeded { configurations, completion } => {
                 let details = format!(
@@ -173,7 +172,7 @@ impl History {
                 Some(_) => written(entry.action) == last,
             };
             let end = match entry.state {
-                State::Open => u64::MAX,
+                State::Indeterminate => u64::MAX,
                 State::Completed { end, .. } => end,
                 State::Rejected => continue,
             };
@@ -185,11 +184,11 @@ impl History {
         // value instead.
         let Some(latest) = latest else { return Ok(()) };
         let lost = self.entries.iter().find(|entry| {
-            let State::Completed { seen, .. } = entry.state else { return false };
+            let State::Completed { observed, .. } = entry.state else { return false };
             let has_written = match entry.action {
                 Action::Read => false,
                 Action::Put(_) | Action::Delete => true,
-                Action::Swap { expected, .. } => seen == Seen::Was(expected),
+                Action::Swap { expected, .. } => observed == Observation::Equals(expected),
             };
             has_written && latest < entry.begin
         });
@@ -207,7 +206,7 @@ impl History {
 
     /// Maps each observed value to the earliest completion time among the operations that observed
     /// the value.
-    fn first_seen(&self) -> Result<BTreeMap<u64, u64>, Violation> {
+    fn first_observed(&self) -> Result<BTreeMap<u64, u64>, Violation> {
         let mut writers: BTreeMap<u64, &Entry> = BTreeMap::new();
         for entry in &self.entries {
             if let Some(value) = written(entry.action) {
@@ -215,9 +214,10 @@ impl History {
                 assert!(before.is_none(), "value {value} was written more than once");
             }
         }
-        let mut seen_at: BTreeMap<u64, u64> = BTreeMap::new();
+        let mut observed_at: BTreeMap<u64, u64> = BTreeMap::new();
         for entry in &self.entries {
-            let State::Completed { end, seen: Seen::Was(Some(value)) } = entry.state else {
+            let State::Completed { end, observed: Observation::Equals(Some(value)) } = entry.state
+            else {
                 continue;
             };
             let (property, reason) = match writers.get(&value) {
@@ -231,7 +231,7 @@ impl History {
                     format!("its write was not invoked until {begin}"),
                 ),
                 Some(_) => {
-                    let first = seen_at.entry(value).or_insert(end);
+                    let first = observed_at.entry(value).or_insert(end);
                     *first = end.min(*first);
                     continue;
                 }
@@ -242,25 +242,27 @@ impl History {
         }
         // If the new value of an indeterminate swap was observed, the swap succeeded. The swap's
         // expected value therefore counts as observed too.
-        let mut stack: Vec<u64> = seen_at.keys().copied().collect();
+        let mut stack: Vec<u64> = observed_at.keys().copied().collect();
         while let Some(value) = stack.pop() {
-            let Entry { action, state: State::Open, .. } = writers[&value] else { continue };
+            let Entry { action, state: State::Indeterminate, .. } = writers[&value] else {
+                continue;
+            };
             let Action::Swap { expected: Some(expected), .. } = action else { continue };
-            let end = seen_at[&value];
-            let is_earlier = seen_at.get(expected).is_none_or(|known| end < *known);
+            let end = observed_at[&value];
+            let is_earlier = observed_at.get(expected).is_none_or(|known| end < *known);
             if writers.contains_key(expected) && is_earlier {
-                seen_at.insert(*expected, end);
+                observed_at.insert(*expected, end);
                 stack.push(*expected);
             }
         }
-        Ok(seen_at)
+        Ok(observed_at)
     }
 
     fn linearizability_violation(
         &self,
         index: usize,
         time: u64,
-        held: &BTreeSet<Content>,
+        prior_states: &BTreeSet<Content>,
     ) -> Violation {
         let entry = &self.entries[index];
         let concurrent: Vec<&Entry> = self
@@ -276,8 +278,8 @@ impl History {
             .collect();
         let last = &concurrent[concurrent.len().saturating_sub(12)..];
         let details = format!(
-            "cannot linearize {entry:?}, completed at {time}; possible prior states: {held:?}; \
-             concurrent operations: {last:?}"
+            "cannot linearize {entry:?}, completed at {time}; possible prior states: \
+             {prior_states:?}; concurrent operations: {last:?}"
         );
         Violation::new("linearizability", details)
     }
@@ -290,10 +292,10 @@ fn written(action: Action) -> Content {
     }
 }
 
-fn succeeded(action: Action) -> Seen {
+fn succeeded(action: Action) -> Observation {
     match action {
-        Action::Swap { expected, .. } => Seen::Was(expected),
-        _ => Seen::Nothing,
+        Action::Swap { expected, .. } => Observation::Equals(expected),
+        _ => Observation::Nothing,
     }
 }
 

@@ -33,7 +33,7 @@ const REPORTED_MAX: usize = 12;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     /// The outcome is unknown, because the commit was not sent or received no response.
-    Open,
+    Indeterminate,
     Committed(u64),
     Aborted,
 }
@@ -75,13 +75,13 @@ struct Change {
     writer: Writer,
     key: Key,
     replaced: Writer,
-    seen: ReadRange,
+    reads: ReadRange,
 }
 
 impl fmt::Display for Change {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "key {} replacing writer {}", self.key, self.replaced)?;
-        match self.seen {
+        match self.reads {
             ReadRange { first: u64::MAX, .. } => Ok(()),
             ReadRange { first, last } => write!(f, " (read at timestamps {first} to {last})"),
         }
@@ -94,7 +94,7 @@ pub struct Transactions {
     entries: Vec<Entry>,
     changes: Vec<Change>,
     /// For each key, the timestamp range of the reads that found the key absent.
-    empty: BTreeMap<Key, ReadRange>,
+    absent_reads: BTreeMap<Key, ReadRange>,
     newest_commit: u64,
     /// The violations that were detected while the history was being recorded.
     anomalies: Vec<Violation>,
@@ -126,16 +126,16 @@ impl Transactions {
 
     /// Records that a transaction began at `start_ts`, and returns its ID.
     pub fn begin(&mut self, start_ts: u64) -> Writer {
-        self.entries.push(Entry { start_ts, state: State::Open, first: 0, count: 0 });
+        self.entries.push(Entry { start_ts, state: State::Indeterminate, first: 0, count: 0 });
         self.entries.len() as Writer
     }
 
     /// Records that a read of `key` at `ts` returned the value written by `found`.
     pub fn read(&mut self, ts: u64, key: Key, found: Writer) {
         if found == NO_WRITER {
-            self.empty.entry(key).or_insert(ReadRange::NEVER).at(ts);
+            self.absent_reads.entry(key).or_insert(ReadRange::NEVER).at(ts);
         } else if let Some(change) = self.change(found, key) {
-            self.changes[change].seen.at(ts);
+            self.changes[change].reads.at(ts);
         } else {
             let details = format!(
                 "read of key {key} at {ts} returned a value from transaction {found}, which never \
@@ -153,7 +153,7 @@ impl Transactions {
             writer,
             key: *key,
             replaced: *replaced,
-            seen: ReadRange::NEVER,
+            reads: ReadRange::NEVER,
         };
         self.changes.extend(changes.iter().map(change));
         let entry = self.entry_mut(writer);
@@ -189,7 +189,7 @@ impl Transactions {
         }
         let mut orders = VersionOrders::new(self);
         for (key, writer) in last {
-            orders.follow(*key, *writer);
+            orders.reconstruct(*key, *writer);
         }
         orders.check_outcomes();
         orders.check_commit_timestamps();
@@ -230,9 +230,9 @@ impl Transactions {
 
 /// The version orders of all keys, reconstructed from their final values.
 struct VersionOrders<'a> {
-    all: &'a Transactions,
+    history: &'a Transactions,
     /// For each write, whether the write is part of its key's version order.
-    is_kept: Vec<bool>,
+    is_in_order: Vec<bool>,
     /// For each write, the index of the write that replaced it.
     next: Vec<Option<usize>>,
     lost: Vec<Violation>,
@@ -240,11 +240,11 @@ struct VersionOrders<'a> {
 }
 
 impl<'a> VersionOrders<'a> {
-    fn new(all: &'a Transactions) -> VersionOrders<'a> {
-        let count = all.changes.len();
+    fn new(history: &'a Transactions) -> VersionOrders<'a> {
+        let count = history.changes.len();
         VersionOrders {
-            all,
-            is_kept: vec![false; count],
+            history,
+            is_in_order: vec![false; count],
             next: vec![None; count],
             lost: Vec::new(),
             anomalies: Vec::new(),
@@ -257,14 +257,14 @@ impl<'a> VersionOrders<'a> {
 
     /// Reconstructs the version order of `key`. Starts at the final writer, `last`, and repeatedly
     /// steps back to the version that the current writer replaced.
-    fn follow(&mut self, key: Key, last: Writer) {
+    fn reconstruct(&mut self, key: Key, last: Writer) {
         let mut next = None;
         let mut writer = last;
         while writer != NO_WRITER {
             // If this version was never written, the violation was already reported when the
             // version was read.
-            let Some(index) = self.all.change(writer, key) else { return };
-            if std::mem::replace(&mut self.is_kept[index], true) {
+            let Some(index) = self.history.change(writer, key) else { return };
+            if std::mem::replace(&mut self.is_in_order[index], true) {
                 let details = format!(
                     "key {key}: transaction {writer} replaced a version that follows its own"
                 );
@@ -272,24 +272,24 @@ impl<'a> VersionOrders<'a> {
             }
             self.next[index] = next;
             next = Some(index);
-            writer = self.all.changes[index].replaced;
+            writer = self.history.changes[index].replaced;
         }
     }
 
     /// Checks that every transaction is atomic, and that its effects match the outcome reported to
     /// its client.
     fn check_outcomes(&mut self) {
-        for (entry, writer) in self.all.entries.iter().zip(1..) {
+        for (entry, writer) in self.history.entries.iter().zip(1..) {
             let indexes = entry.indexes();
-            let kept = indexes.clone().filter(|index| self.is_kept[*index]).count();
-            let was_seen =
-                indexes.clone().any(|index| self.all.changes[index].seen.first != u64::MAX);
-            let missing = indexes.clone().find(|index| !self.is_kept[*index]);
+            let applied = indexes.clone().filter(|index| self.is_in_order[*index]).count();
+            let was_read =
+                indexes.clone().any(|index| self.history.changes[index].reads.first != u64::MAX);
+            let missing = indexes.clone().find(|index| !self.is_in_order[*index]);
             let describe = |state: &str| {
-                format!("transaction {writer} {state}: {}", self.all.describe_changes(indexes))
+                format!("transaction {writer} {state}: {}", self.history.describe_changes(indexes))
             };
             match entry.state {
-                State::Aborted if 0 < kept || was_seen => {
+                State::Aborted if 0 < applied || was_read => {
                     let details = describe("was rolled back, but its writes are visible");
                     self.anomaly("rolled-back transactions never take effect", details);
                 }
@@ -299,15 +299,15 @@ impl<'a> VersionOrders<'a> {
                         describe(&format!("committed at {at}, but some of its writes are missing"));
                     self.lost.push(Violation::new("no committed transaction is lost", details));
                 }
-                State::Open if missing.is_some() && 0 < kept => {
+                State::Indeterminate if missing.is_some() && 0 < applied => {
                     let details = describe("was only partially applied");
                     self.anomaly("transactions are atomic", details);
                 }
-                State::Open if missing.is_some() && was_seen => {
+                State::Indeterminate if missing.is_some() && was_read => {
                     let details = describe("was observed, but its writes are missing");
                     self.lost.push(Violation::new("no committed transaction is lost", details));
                 }
-                State::Committed(_) | State::Open => {}
+                State::Committed(_) | State::Indeterminate => {}
             }
         }
     }
@@ -317,33 +317,36 @@ impl<'a> VersionOrders<'a> {
     /// timestamp of every read that returned a replaced version. It must not be higher than the
     /// timestamp of any read that returned the transaction's own writes.
     fn check_commit_timestamps(&mut self) {
-        let all = self.all;
-        let count = all.entries.len();
+        let history = self.history;
+        let count = history.entries.len();
         // Visit transactions in topological order. For each transaction, track the number of
         // unvisited predecessors and the earliest possible commit timestamp.
         let mut in_degree = vec![0_u32; count];
-        let mut earliest: Vec<u64> = all.entries.iter().map(|entry| entry.start_ts + 1).collect();
+        let mut earliest: Vec<u64> =
+            history.entries.iter().map(|entry| entry.start_ts + 1).collect();
         let mut is_pending = vec![false; count];
-        for (change, _) in all.changes.iter().zip(&self.is_kept).filter(|(_, is_kept)| **is_kept) {
+        for (change, _) in
+            history.changes.iter().zip(&self.is_in_order).filter(|(_, is_in_order)| **is_in_order)
+        {
             let writer = change.writer as usize - 1;
             is_pending[writer] = true;
             if change.replaced != NO_WRITER {
                 in_degree[writer] += 1;
-            } else if let Some(seen) = all.empty.get(&change.key) {
-                earliest[writer] = earliest[writer].max(seen.last + 1);
+            } else if let Some(reads) = history.absent_reads.get(&change.key) {
+                earliest[writer] = earliest[writer].max(reads.last + 1);
             }
         }
         let mut ready: Vec<usize> =
             (0..count).filter(|writer| is_pending[*writer] && in_degree[*writer] == 0).collect();
         while let Some(writer) = ready.pop() {
             is_pending[writer] = false;
-            let entry = &all.entries[writer];
+            let entry = &history.entries[writer];
             let indexes = entry.indexes();
-            let latest = indexes.clone().map(|index| all.changes[index].seen.first).min();
+            let latest = indexes.clone().map(|index| history.changes[index].reads.first).min();
             let latest = latest.unwrap_or(u64::MAX);
             let commit_ts = match entry.state {
                 State::Committed(at) => at,
-                State::Open | State::Aborted => earliest[writer],
+                State::Indeterminate | State::Aborted => earliest[writer],
             };
             if commit_ts < earliest[writer] || latest < commit_ts {
                 let details = format!(
@@ -352,15 +355,15 @@ impl<'a> VersionOrders<'a> {
                     writer + 1,
                     entry.state,
                     earliest[writer],
-                    all.describe_changes(indexes.clone())
+                    history.describe_changes(indexes.clone())
                 );
                 self.anomaly("reads see a consistent snapshot", details);
             }
             for index in indexes {
                 let Some(next) = self.next[index] else { continue };
-                let successor = all.changes[next].writer as usize - 1;
-                let seen = all.changes[index].seen.last;
-                earliest[successor] = earliest[successor].max(commit_ts.max(seen) + 1);
+                let successor = history.changes[next].writer as usize - 1;
+                let reads = history.changes[index].reads.last;
+                earliest[successor] = earliest[successor].max(commit_ts.max(reads) + 1);
                 in_degree[successor] -= 1;
                 if in_degree[successor] == 0 {
                     ready.push(successor);

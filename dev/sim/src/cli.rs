@@ -101,7 +101,7 @@ impl Command {
         match self {
             Command::Run { seeds, from, minutes, chaos, threads, machines, mutant, output } => {
                 let time = minutes.map(|minutes| Duration::from_secs_f64(minutes * 60.0));
-                let seeds = Seeds { from, count: seeds, time, failures_max: 10 };
+                let seeds = Seeds { from, count: seeds, time_limit: time, failures_max: 10 };
                 let settings = settings::<S>(chaos, machines, mutant.as_deref());
                 let threads = threads.unwrap_or_else(runner::cores);
                 print_run(&runner::run::<S>(seeds, settings, threads), output)

@@ -8,11 +8,11 @@ thread_local! {
 
 /// Increments a counter by one.
 pub(crate) fn count(name: &'static str) {
-    count_all(name, 1);
+    count_by(name, 1);
 }
 
 /// Increments a counter by `times`.
-pub(crate) fn count_all(name: &'static str, times: u64) {
+pub(crate) fn count_by(name: &'static str, times: u64) {
     COUNTS.with_borrow_mut(|counts| *counts.entry(name).or_default() += times);
 }
 

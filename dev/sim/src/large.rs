@@ -39,11 +39,11 @@ const STORE_HEARTBEAT_INTERVAL: Time = 10 * SECOND;
 const REGION_HEARTBEAT_INTERVAL: Time = 60 * SECOND;
 
 /// The time limit for each stage of a new leader's recovery.
-const BOUND: Time = 30 * SECOND;
+const STAGE_TIMEOUT: Time = 30 * SECOND;
 
 /// The results of the scheduler failover benchmark.
 #[derive(Clone, Debug, Serialize)]
-pub struct Large {
+pub struct FailoverResults {
     /// Number of stores.
     pub stores: u64,
     /// Number of regions.
@@ -72,9 +72,9 @@ struct Member(SchedulerProcess<Member>);
 struct Stores {
     regions: Vec<RegionInfo>,
     /// Indexes of changed regions. Their leaders send a heartbeat immediately.
-    changed: Vec<usize>,
+    changed_regions: Vec<usize>,
     /// The machine of the scheduler leader.
-    leading: MachineId,
+    leader_machine: MachineId,
     /// Whether the stores still have to connect to a newly elected scheduler leader.
     has_new_leader: bool,
 }
@@ -102,8 +102,8 @@ impl Node for Member {
 }
 
 impl SchedulerEnv for Member {
-    fn deliver(order: DispatchedStep, context: &mut Context<'_, Member>) {
-        context.harness.execute(&order);
+    fn deliver(step: DispatchedStep, context: &mut Context<'_, Member>) {
+        context.harness.execute(&step);
     }
 
     fn faults_ended(_: &Stores) -> bool {
@@ -111,18 +111,19 @@ impl SchedulerEnv for Member {
     }
 
     fn on_leader_ready(context: &mut Context<'_, Member>) {
-        (context.harness.leading, context.harness.has_new_leader) = (context.machine(), true);
+        (context.harness.leader_machine, context.harness.has_new_leader) =
+            (context.machine(), true);
     }
 }
 
 impl Stores {
-    fn execute(&mut self, order: &DispatchedStep) {
-        let number = order.region.0 as usize - 1;
+    fn execute(&mut self, step: &DispatchedStep) {
+        let number = step.region.0 as usize - 1;
         let info = &mut self.regions[number];
-        if info.region.epoch == order.epoch {
+        if info.region.epoch == step.epoch {
             // If the step fails, the scheduler sends it again.
-            let _ = testing::execute(info, &order.instruction, false);
-            self.changed.push(number);
+            let _ = testing::execute(info, &step.instruction, false);
+            self.changed_regions.push(number);
         }
     }
 }
@@ -151,43 +152,47 @@ fn region(number: u64, stores: u64) -> RegionInfo {
 ///
 /// # Panics
 /// Panics if the schedulers do not converge in time.
-pub fn measure(stores: u64, regions: u64) -> Large {
-    let mut all: Vec<RegionInfo> = (0..regions).map(|number| region(number, stores)).collect();
-    if let Some(last) = all.last_mut() {
+pub fn measure(stores: u64, regions: u64) -> FailoverResults {
+    let mut all_regions: Vec<RegionInfo> =
+        (0..regions).map(|number| region(number, stores)).collect();
+    if let Some(last) = all_regions.last_mut() {
         last.region.range.end = types::Bytes::new();
     }
     let before = resident_bytes();
-    let core = bootstrap_scheduler(stores, &all);
+    let core = bootstrap_scheduler(stores, &all_regions);
     let bytes = resident_bytes().saturating_sub(before) as f64 / regions as f64;
-    let mut cluster = Cluster::new(&core, stores, all);
+    let mut cluster = Cluster::new(&core, stores, all_regions);
     drop(core);
 
-    cluster.run(BOUND, "initial convergence", Cluster::has_converged);
-    let begin = cpu_time();
-    let minute = cluster.world.now() + 60 * SECOND;
-    cluster.run(61 * SECOND, "idle minute", |cluster| minute <= cluster.world.now());
-    let idle = cpu_time().saturating_sub(begin);
+    cluster.run(STAGE_TIMEOUT, "initial convergence", Cluster::has_converged);
+    let cpu_start = cpu_time();
+    let idle_end = cluster.world.now() + 60 * SECOND;
+    cluster.run(61 * SECOND, "idle minute", |cluster| idle_end <= cluster.world.now());
+    let idle = cpu_time().saturating_sub(cpu_start);
 
-    let begin = cpu_time();
-    let (lost, since) = (cluster.world.harness.leading, cluster.world.now());
-    cluster.world.crash(lost);
+    let cpu_start = cpu_time();
+    let (old_leader, crashed_at) = (cluster.world.harness.leader_machine, cluster.world.now());
+    cluster.world.crash(old_leader);
     for info in cluster.world.harness.regions.iter_mut().step_by(REPLICA_LOSS_STRIDE) {
         info.region.peers.pop();
         info.region.epoch.conf_ver += 1;
     }
-    let seconds = |now: Time| (now - since) as f64 / SECOND as f64;
-    let leads = |cluster: &Cluster| cluster.leader().is_some();
-    let leads_after = seconds(cluster.run(BOUND, "leader election", leads));
-    cluster.start(lost);
-    let knows_after =
-        seconds(cluster.run(BOUND, "region heartbeats to the new leader", Cluster::knows_all));
+    let seconds = |now: Time| (now - crashed_at) as f64 / SECOND as f64;
+    let has_leader = |cluster: &Cluster| cluster.leader().is_some();
+    let leads_after = seconds(cluster.run(STAGE_TIMEOUT, "leader election", has_leader));
+    cluster.start(old_leader);
+    let knows_after = seconds(cluster.run(
+        STAGE_TIMEOUT,
+        "region heartbeats to the new leader",
+        Cluster::knows_all_regions,
+    ));
     let rests_after =
-        seconds(cluster.run(BOUND, "convergence after failover", Cluster::has_converged));
-    let change = cpu_time().saturating_sub(begin);
+        seconds(cluster.run(STAGE_TIMEOUT, "convergence after failover", Cluster::has_converged));
+    let change = cpu_time().saturating_sub(cpu_start);
 
     let micros = |time: Duration| time.as_secs_f64() * 1e6 / regions as f64;
     let (idle_micros, change_micros) = (micros(idle), micros(change));
-    Large {
+    FailoverResults {
         stores,
         regions,
         bytes,
@@ -233,8 +238,8 @@ impl Cluster {
             clocks: vec![MachineClock::new(0, 0, 0); MEMBERS as usize],
             text: TraceText::Off,
         };
-        let outside = Stores { regions, ..Stores::default() };
-        let world = World::new(Seed(1), options, outside);
+        let harness = Stores { regions, ..Stores::default() };
+        let world = World::new(Seed(1), options, harness);
         let members: Vec<u64> = (1..=MEMBERS).collect();
         for machine in 0..world.len() {
             machine::bootstrap(world.disk(machine), core, &members);
@@ -250,7 +255,7 @@ impl Cluster {
 
     fn start(&mut self, machine: MachineId) {
         let rng = self.world.fork_rng(machine);
-        let member = machine::first_member(machine as u64 + 1);
+        let member = machine::initial_member(machine as u64 + 1);
         let settings = machine::settings(member, ScheduleConfig::default(), true, rng);
         let now = machine::now(self.world.monotonic(machine), self.world.wall(machine));
         let opened = SchedulerProcess::open(self.world.disk(machine), settings, now);
@@ -273,7 +278,7 @@ impl Cluster {
             if let Some(action) = self.world.step() {
                 self.act(action);
             }
-            for number in std::mem::take(&mut self.world.harness.changed) {
+            for number in std::mem::take(&mut self.world.harness.changed_regions) {
                 self.report_region(number);
             }
             if std::mem::take(&mut self.world.harness.has_new_leader) {
@@ -292,15 +297,18 @@ impl Cluster {
                     let _ = core.report_seen(now, StoreId(store + 1), seen);
                 });
                 self.report_store(store);
-                self.report(store, usize::MAX);
+                self.report_regions(store, usize::MAX);
             }
             Action::Store(store) => {
                 self.report_store(store);
                 self.world.schedule(STORE_HEARTBEAT_INTERVAL, action);
             }
             Action::Regions(store) => {
-                let all = self.world.harness.regions.len() / self.stores as usize;
-                self.report(store, all.div_ceil((REGION_HEARTBEAT_INTERVAL / SECOND) as usize));
+                let regions_per_store = self.world.harness.regions.len() / self.stores as usize;
+                self.report_regions(
+                    store,
+                    regions_per_store.div_ceil((REGION_HEARTBEAT_INTERVAL / SECOND) as usize),
+                );
                 self.world.schedule(SECOND, action);
             }
         }
@@ -314,41 +322,44 @@ impl Cluster {
     }
 
     /// Sends heartbeats for the next `count` regions that `store` leads.
-    fn report(&mut self, store: u64, count: usize) {
-        let of_store = self.world.harness.regions.len().saturating_sub(store as usize);
-        let of_store = of_store.div_ceil(self.stores as usize);
-        for _ in 0..count.min(of_store) {
+    fn report_regions(&mut self, store: u64, count: usize) {
+        let led_regions = self.world.harness.regions.len().saturating_sub(store as usize);
+        let led_regions = led_regions.div_ceil(self.stores as usize);
+        for _ in 0..count.min(led_regions) {
             let next = &mut self.next[store as usize];
             let number = store as usize + *next * self.stores as usize;
-            *next = (*next + 1) % of_store;
+            *next = (*next + 1) % led_regions;
             self.report_region(number);
         }
     }
 
     fn report_region(&mut self, number: usize) {
         let info = self.world.harness.regions[number].clone();
-        let order = self.call(move |core, _| core.region_heartbeat(info).ok()?.value);
-        if let Some(order) = order.flatten() {
-            self.world.harness.execute(&order);
+        let step = self.call(move |core, _| core.region_heartbeat(info).ok()?.value);
+        if let Some(step) = step.flatten() {
+            self.world.harness.execute(&step);
         }
     }
 
     /// Runs the closure on the scheduler leader's core. Returns `None` if there is no leader.
     fn call<T>(&mut self, call: impl FnOnce(&mut Scheduler, scheduler::Now) -> T) -> Option<T> {
-        let leading = self.world.harness.leading;
-        let result = self.world.with(leading, |member, context| {
-            member.0.serves().then(|| member.0.act(context, call).expect("disk I/O should succeed"))
+        let leader_machine = self.world.harness.leader_machine;
+        let result = self.world.with(leader_machine, |member, context| {
+            member
+                .0
+                .is_serving()
+                .then(|| member.0.act(context, call).expect("disk I/O should succeed"))
         });
         result.flatten()
     }
 
     fn leader(&self) -> Option<&Scheduler> {
-        let member = self.world.process(self.world.harness.leading)?;
-        member.0.serves().then(|| member.0.core())
+        let member = self.world.process(self.world.harness.leader_machine)?;
+        member.0.is_serving().then(|| member.0.core())
     }
 
     /// Returns true if the leader has up-to-date information about every region.
-    fn knows_all(&self) -> bool {
+    fn knows_all_regions(&self) -> bool {
         let Some(leader) = self.leader() else { return false };
         let regions = &self.world.harness.regions;
         let is_known = |info: &RegionInfo| {
@@ -374,7 +385,7 @@ impl Cluster {
             && self.world.processes().count() as u64 == MEMBERS
             && self.world.processes().all(is_caught_up)
             && self.world.harness.regions.iter().all(is_replicated)
-            && self.knows_all()
+            && self.knows_all_regions()
     }
 }
 
@@ -398,7 +409,10 @@ fn cpu_time() -> Duration {
 mod tests {
     #[test]
     fn cluster_converges_after_scheduler_failover() {
-        let found = super::measure(10, 2_000);
-        assert!(found.leads_after <= found.knows_after && found.knows_after <= found.rests_after);
+        let results = super::measure(10, 2_000);
+        assert!(
+            results.leads_after <= results.knows_after
+                && results.knows_after <= results.rests_after
+        );
     }
 }

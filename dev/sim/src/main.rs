@@ -107,19 +107,19 @@ fn to_kind(kind: Implementation) -> Kind {
 
 #[cfg(feature = "marks")]
 fn bench_raft(rounds: usize, output: Output) -> bool {
-    without_marks(&["bench-raft", "--rounds", &rounds.to_string()], output)
+    run_without_probes(&["bench-raft", "--rounds", &rounds.to_string()], output)
 }
 
 #[cfg(feature = "marks")]
 fn bench_schedulers(stores: u64, regions: u64, output: Output) -> bool {
     let (stores, regions) = (stores.to_string(), regions.to_string());
-    without_marks(&["bench-schedulers", "--stores", &stores, "--regions", &regions], output)
+    run_without_probes(&["bench-schedulers", "--stores", &stores, "--regions", &regions], output)
 }
 
 /// Rebuilds the simulator without the `marks` feature and runs `command` with it. Release binaries
 /// contain no coverage probes, so benchmarks must not include their overhead.
 #[cfg(feature = "marks")]
-fn without_marks(command: &[&str], output: Output) -> bool {
+fn run_without_probes(command: &[&str], output: Output) -> bool {
     let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".into());
     let output = if output == Output::Json { "json" } else { "table" };
     let status = process::Command::new(cargo)

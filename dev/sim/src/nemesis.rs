@@ -39,9 +39,9 @@ pub enum FaultKind {
     /// A scheduler machine loses power. The leader is preferred.
     CrashScheduler,
     /// The disk of a single-member scheduler is copied, or is rolled back to an earlier copy.
-    OldDisk,
+    RollBackDisk,
     /// The disk of a running machine is cloned, and the clone is started on another machine.
-    Copy,
+    CloneDisk,
     /// The network is partitioned, possibly in one direction only.
     Partition,
     /// A leader is isolated in one or both directions.
@@ -86,8 +86,8 @@ impl FaultKind {
             FaultKind::CrashLoop => "crash_loops",
             FaultKind::LongOutage => "deaths",
             FaultKind::CrashScheduler => "scheduler_crashes",
-            FaultKind::OldDisk => "old_disks",
-            FaultKind::Copy => "copies",
+            FaultKind::RollBackDisk => "old_disks",
+            FaultKind::CloneDisk => "copies",
             FaultKind::Partition => "partitions",
             FaultKind::IsolateLeader => "leaders_isolated",
             FaultKind::NewLeader => "new_leaders_struck",
@@ -105,14 +105,14 @@ impl FaultKind {
     }
 
     /// Returns true if the fault destroys a replica.
-    pub fn destroys(self) -> bool {
+    pub fn destroys_replica(self) -> bool {
         matches!(self, FaultKind::Wipe)
     }
 }
 
 /// An action that the nemesis has scheduled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Plan {
+pub enum NemesisAction {
     /// Injects a fault of this kind and schedules the next one.
     Inject(FaultKind),
     /// Deposes a leader, either by isolating it in the given direction or by cutting its power.
@@ -158,7 +158,7 @@ pub struct View {
     /// Machines that host a leader.
     pub leaders: Vec<MachineId>,
     /// Machines whose disk can currently be wiped without losing data.
-    pub spare: Vec<MachineId>,
+    pub wipeable: Vec<MachineId>,
     /// The machines that run scheduler members. If there is only one, it is exempt from long
     /// outages, because no other member can take over.
     pub schedulers: Range<MachineId>,
@@ -195,7 +195,7 @@ pub struct Timeouts {
 pub struct Nemesis {
     rng: Rng,
     timeouts: Timeouts,
-    every: BTreeMap<FaultKind, u64>,
+    mean_intervals: BTreeMap<FaultKind, u64>,
     duration: u64,
     active: bool,
     trigger: Option<Trigger>,
@@ -209,7 +209,7 @@ impl Nemesis {
         Nemesis {
             rng,
             timeouts,
-            every: swarm.faults.iter().copied().collect(),
+            mean_intervals: swarm.faults.iter().copied().collect(),
             duration: swarm.fault_duration,
             active: false,
             trigger: None,
@@ -218,27 +218,29 @@ impl Nemesis {
     }
 
     /// Activates the nemesis and schedules the first fault of each kind.
-    pub fn begin<N: Node<Action: From<Plan>>>(&mut self, world: &mut World<N>) {
+    pub fn start<N: Node<Action: From<NemesisAction>>>(&mut self, world: &mut World<N>) {
         self.active = true;
-        let kinds: Vec<FaultKind> = self.every.keys().copied().collect();
+        let kinds: Vec<FaultKind> = self.mean_intervals.keys().copied().collect();
         for kind in kinds {
-            self.plan_next(world, kind);
+            self.schedule_next(world, kind);
         }
     }
 
     /// Notifies the nemesis that `machine` was elected leader. The nemesis may depose the new
     /// leader right away.
-    pub fn elected<N: Node<Action: From<Plan>>>(
+    pub fn on_elected<N: Node<Action: From<NemesisAction>>>(
         &mut self,
         world: &mut World<N>,
         machine: MachineId,
     ) {
         // This fault is triggered by elections, so its mean interval is converted to a probability
         // per election. An interval of up to 0.5 s gives probability 1, and 3 s gives 1/6.
-        let Some(every) = self.every.get(&FaultKind::NewLeader).filter(|_| self.active) else {
+        let Some(mean_interval) =
+            self.mean_intervals.get(&FaultKind::NewLeader).filter(|_| self.active)
+        else {
             return;
         };
-        if self.rng.chance(0.5 * SECOND as f64 / *every as f64) {
+        if self.rng.chance(0.5 * SECOND as f64 / *mean_interval as f64) {
             let delay = match self.rng.range(0..3) {
                 // Depose the leader before its first entry is replicated.
                 0 => 1,
@@ -249,16 +251,20 @@ impl Nemesis {
                 }
                 _ => log_uniform(&mut self.rng, 50.0, 20_000.0) as u64,
             };
-            world.schedule(delay, Plan::Depose(machine, Side::Both).into());
+            world.schedule(delay, NemesisAction::Depose(machine, Side::Both).into());
         }
     }
 
     /// Fires the armed fault if it is waiting for `event`.
-    pub fn notice<N: Node<Action: From<Plan>>>(&mut self, world: &mut World<N>, event: NodeEvent) {
+    pub fn on_event<N: Node<Action: From<NemesisAction>>>(
+        &mut self,
+        world: &mut World<N>,
+        event: NodeEvent,
+    ) {
         let Some(trigger) = self.trigger.filter(|_| self.active) else { return };
         match (trigger, event) {
             (Trigger::FirstCommit(target), NodeEvent::Commits(machine)) if target == machine => {
-                world.schedule(1, Plan::Depose(machine, Side::Both).into());
+                world.schedule(1, NemesisAction::Depose(machine, Side::Both).into());
             }
             (Trigger::Response(leader), NodeEvent::ResponseInFlight(machine))
                 if leader == machine =>
@@ -270,7 +276,7 @@ impl Nemesis {
             {
                 self.writes_paused_until = 0;
                 world.network.set_isolated(leader, Side::Both, true);
-                world.schedule(2 * self.timeouts.leader, Plan::Heal.into());
+                world.schedule(2 * self.timeouts.leader, NemesisAction::Heal.into());
                 for machine in
                     (0..world.len()).filter(|&other| other != leader && other != candidate)
                 {
@@ -287,20 +293,20 @@ impl Nemesis {
 
     /// Notifies the nemesis of a leader transfer. The nemesis may cut the old leader's inbound
     /// links, so that the old leader does not learn the outcome of the transfer.
-    pub fn on_transfer_leader<N: Node<Action: From<Plan>>>(
+    pub fn on_transfer_leader<N: Node<Action: From<NemesisAction>>>(
         &mut self,
         world: &mut World<N>,
         machine: MachineId,
     ) {
-        if self.every.contains_key(&FaultKind::IsolateLeader) && self.rng.chance(0.3) {
+        if self.mean_intervals.contains_key(&FaultKind::IsolateLeader) && self.rng.chance(0.3) {
             let delay = log_uniform(&mut self.rng, 50.0, 10_000.0) as u64;
-            world.schedule(delay, Plan::Depose(machine, Side::In).into());
+            world.schedule(delay, NemesisAction::Depose(machine, Side::In).into());
         }
     }
 
     /// Stops injecting faults and heals all active faults. Machines that are down are not
     /// restarted.
-    pub fn end<N: Node>(&mut self, world: &mut World<N>, swarm: &Swarm) {
+    pub fn stop<N: Node>(&mut self, world: &mut World<N>, swarm: &Swarm) {
         self.active = false;
         world.network.heal();
         world.network.set_options(swarm.healthy_network.clone());
@@ -321,56 +327,64 @@ impl Nemesis {
     }
 
     /// Performs a scheduled action. The scenario must handle [`NemesisAction::Boot`] itself.
-    pub fn act<N: Node<Action: From<Plan>>>(
+    pub fn act<N: Node<Action: From<NemesisAction>>>(
         &mut self,
         world: &mut World<N>,
         view: &View,
-        plan: Plan,
+        action: NemesisAction,
     ) -> FollowUp {
-        match plan {
-            Plan::Heal => world.network.heal(),
-            Plan::Reconnect(machine) if self.active => {
+        match action {
+            NemesisAction::Heal => world.network.heal(),
+            NemesisAction::Reconnect(machine) if self.active => {
                 world.network.set_isolated(machine, Side::Both, false);
             }
-            Plan::FreeSpace(machine) => world.disk_mut(machine).files_mut().set_free_space(None),
-            Plan::Inject(kind) if self.active => {
-                self.plan_next(world, kind);
+            NemesisAction::FreeSpace(machine) => {
+                world.disk_mut(machine).files_mut().set_free_space(None)
+            }
+            NemesisAction::Inject(kind) if self.active => {
+                self.schedule_next(world, kind);
                 return self.inject(world, view, kind);
             }
-            Plan::Depose(machine, side) if self.active && world.process(machine).is_some() => {
+            NemesisAction::Depose(machine, side)
+                if self.active && world.process(machine).is_some() =>
+            {
                 // Bring the old leader back soon after it is replaced, so that its unreplicated
                 // entries conflict with the new leader's.
-                let lasts = log_uniform(&mut self.rng, 1.0, 8.0) * self.timeouts.leader as f64;
-                let lasts = lasts as u64 + 1;
+                let duration = log_uniform(&mut self.rng, 1.0, 8.0) * self.timeouts.leader as f64;
+                let duration = duration as u64 + 1;
                 if side == Side::Both && self.rng.chance(0.5) {
-                    crash_and_restart(world, machine, lasts);
+                    crash_and_restart(world, machine, duration);
                 } else {
                     world.network.set_isolated(machine, side, true);
-                    world.schedule(lasts, Plan::Reconnect(machine).into());
+                    world.schedule(duration, NemesisAction::Reconnect(machine).into());
                 }
                 count(FaultKind::NewLeader.counter_name());
             }
-            Plan::BlockInbound(machine) if self.active => {
+            NemesisAction::BlockInbound(machine) if self.active => {
                 world.network.set_isolated(machine, Side::In, true);
-                world.schedule(3 * self.timeouts.leader, Plan::Heal.into());
+                world.schedule(3 * self.timeouts.leader, NemesisAction::Heal.into());
             }
-            Plan::Crash(machine) if self.active && world.process(machine).is_some() => {
+            NemesisAction::Crash(machine) if self.active && world.process(machine).is_some() => {
                 world.crash(machine);
             }
             // Once the nemesis is inactive, only the scenario changes connectivity.
-            Plan::Inject(_)
-            | Plan::Reconnect(_)
-            | Plan::BlockInbound(_)
-            | Plan::Depose(..)
-            | Plan::Crash(_)
-            | Plan::Boot(_) => {}
+            NemesisAction::Inject(_)
+            | NemesisAction::Reconnect(_)
+            | NemesisAction::BlockInbound(_)
+            | NemesisAction::Depose(..)
+            | NemesisAction::Crash(_)
+            | NemesisAction::Boot(_) => {}
         }
         FollowUp::Nothing
     }
 
-    fn plan_next<N: Node<Action: From<Plan>>>(&mut self, world: &mut World<N>, kind: FaultKind) {
-        let delay = exponential(&mut self.rng, self.every[&kind]) + 1;
-        world.schedule(delay, Plan::Inject(kind).into());
+    fn schedule_next<N: Node<Action: From<NemesisAction>>>(
+        &mut self,
+        world: &mut World<N>,
+        kind: FaultKind,
+    ) {
+        let delay = exponential(&mut self.rng, self.mean_intervals[&kind]) + 1;
+        world.schedule(delay, NemesisAction::Inject(kind).into());
     }
 
     /// Picks a random fault duration.
@@ -379,7 +393,7 @@ impl Nemesis {
         log_uniform(&mut self.rng, mean * 0.1, mean * 3.0) as u64 + 1
     }
 
-    fn inject<N: Node<Action: From<Plan>>>(
+    fn inject<N: Node<Action: From<NemesisAction>>>(
         &mut self,
         world: &mut World<N>,
         view: &View,
@@ -390,8 +404,8 @@ impl Nemesis {
         let leader = (!view.leaders.is_empty()).then(|| *pick(&mut self.rng, &view.leaders));
         // Faults on leaders are more likely to expose bugs.
         let machine = leader.filter(|_| self.rng.chance(0.5)).unwrap_or(random_machine);
-        let lasts = self.pick_duration();
-        let runs = world.process(machine).is_some();
+        let duration = self.pick_duration();
+        let is_running = world.process(machine).is_some();
         let mut follow_up = FollowUp::Nothing;
         match kind {
             FaultKind::Partition | FaultKind::IsolateLeader if machines < 2 => return follow_up,
@@ -403,34 +417,35 @@ impl Nemesis {
             | FaultKind::Freeze
             | FaultKind::SyncError
             | FaultKind::Wipe
-            | FaultKind::Copy
-                if !runs =>
+            | FaultKind::CloneDisk
+                if !is_running =>
             {
                 return follow_up;
             }
-            FaultKind::Wipe if !view.spare.contains(&machine) => return follow_up,
-            FaultKind::Copy if view.schedulers.contains(&machine) => return follow_up,
+            FaultKind::Wipe if !view.wipeable.contains(&machine) => return follow_up,
+            FaultKind::CloneDisk if view.schedulers.contains(&machine) => return follow_up,
             FaultKind::LongOutage if view.schedulers == (machine..machine + 1) => return follow_up,
-            FaultKind::OldDisk if 1 < view.schedulers.len() => return follow_up,
+            FaultKind::RollBackDisk if 1 < view.schedulers.len() => return follow_up,
             // This fault is injected by `on_elected`.
             FaultKind::NewLeader => return follow_up,
-            FaultKind::Crash => crash_and_restart(world, machine, lasts),
+            FaultKind::Crash => crash_and_restart(world, machine, duration),
             FaultKind::CutPower => {
                 let operations = self.rng.range(0..60);
                 world.disk_mut(machine).files_mut().cut_power_after(operations);
             }
             FaultKind::Kill => {
                 world.kill(machine);
-                world.schedule(lasts / 10 + 1, Plan::Boot(machine).into());
+                world.schedule(duration / 10 + 1, NemesisAction::Boot(machine).into());
             }
             FaultKind::PowerLoss => {
-                let share = if self.rng.chance(0.7) { 1.0 } else { 0.6 };
+                let probability = if self.rng.chance(0.7) { 1.0 } else { 0.6 };
                 for machine in 0..machines {
-                    if world.process(machine).is_some() && self.rng.chance(share) {
+                    if world.process(machine).is_some() && self.rng.chance(probability) {
                         // Restart the machines either at widely spread times or almost
                         // simultaneously.
-                        let later = if self.rng.chance(0.5) { lasts } else { lasts / 50 + 1 };
-                        let delay = self.rng.range(0..=later);
+                        let max_delay =
+                            if self.rng.chance(0.5) { duration } else { duration / 50 + 1 };
+                        let delay = self.rng.range(0..=max_delay);
                         crash_and_restart(world, machine, delay);
                     }
                 }
@@ -439,42 +454,42 @@ impl Nemesis {
                 world.crash(machine);
                 let mut at = 1;
                 for _ in 0..1 + index(&mut self.rng, 5) {
-                    world.schedule(at, Plan::Boot(machine).into());
+                    world.schedule(at, NemesisAction::Boot(machine).into());
                     at += 1 + self.rng.range(0..300_000);
-                    world.schedule(at, Plan::Crash(machine).into());
+                    world.schedule(at, NemesisAction::Crash(machine).into());
                     at += 1;
                 }
-                world.schedule(at, Plan::Boot(machine).into());
+                world.schedule(at, NemesisAction::Boot(machine).into());
             }
             FaultKind::LongOutage => {
                 world.kill(machine);
-                let lasts = self.timeouts.machine + self.rng.range(0..2 * self.timeouts.machine);
-                world.schedule(lasts, Plan::Boot(machine).into());
+                let duration = self.timeouts.machine + self.rng.range(0..2 * self.timeouts.machine);
+                world.schedule(duration, NemesisAction::Boot(machine).into());
             }
-            FaultKind::CrashScheduler | FaultKind::OldDisk => {
+            FaultKind::CrashScheduler | FaultKind::RollBackDisk => {
                 let mut machines = view.leaders.iter().copied().chain(view.schedulers.clone());
-                let runs = |machine: &MachineId| {
+                let is_running = |machine: &MachineId| {
                     view.schedulers.contains(machine) && world.process(*machine).is_some()
                 };
-                let Some(machine) = machines.find(runs) else { return follow_up };
-                crash_and_restart(world, machine, lasts);
-                if kind == FaultKind::OldDisk {
+                let Some(machine) = machines.find(is_running) else { return follow_up };
+                crash_and_restart(world, machine, duration);
+                if kind == FaultKind::RollBackDisk {
                     follow_up = FollowUp::RollBackDisk(machine);
                 }
             }
-            FaultKind::Copy => follow_up = FollowUp::CloneDisk(machine),
+            FaultKind::CloneDisk => follow_up = FollowUp::CloneDisk(machine),
             FaultKind::Partition => {
                 self.partition(world, machine);
-                world.schedule(lasts, Plan::Heal.into());
+                world.schedule(duration, NemesisAction::Heal.into());
             }
             FaultKind::IsolateLeader => {
                 let Some(leader) = leader else { return follow_up };
                 let side = *pick(&mut self.rng, &[Side::Both, Side::Both, Side::In, Side::Out]);
                 world.network.set_isolated(leader, side, true);
-                world.schedule(lasts, Plan::Heal.into());
+                world.schedule(duration, NemesisAction::Heal.into());
             }
             FaultKind::Clog => {
-                let until = world.now() + lasts;
+                let until = world.now() + duration;
                 if self.rng.chance(0.4) {
                     let other = index(&mut self.rng, machines);
                     world.network.clog(machine, other, until);
@@ -482,9 +497,9 @@ impl Nemesis {
                     // Delay the messages to one machine, usually a leader, so that they arrive in a
                     // burst.
                     let to = leader.filter(|_| self.rng.chance(0.8)).unwrap_or(machine);
-                    let share = if self.rng.chance(0.5) { 1.0 } else { 0.6 };
+                    let probability = if self.rng.chance(0.5) { 1.0 } else { 0.6 };
                     for from in 0..machines {
-                        if self.rng.chance(share) {
+                        if self.rng.chance(probability) {
                             world.network.clog(from, to, until);
                         }
                     }
@@ -492,13 +507,13 @@ impl Nemesis {
             }
             FaultKind::Freeze => {
                 // Pause for about one leader timeout, or for the usual fault duration.
-                let lasts = match self.rng.chance(0.5) {
+                let duration = match self.rng.chance(0.5) {
                     true => self.rng.range(self.timeouts.leader / 2..2 * self.timeouts.leader),
-                    false => lasts,
+                    false => duration,
                 };
-                let rest =
+                let scope =
                     if self.rng.chance(0.4) { FreezeScope::Core } else { FreezeScope::Process };
-                world.freeze(machine, lasts, rest);
+                world.freeze(machine, duration, scope);
             }
             FaultKind::PauseLeader => {
                 self.trigger = leader.map(Trigger::Response).or(self.trigger);
@@ -509,10 +524,10 @@ impl Nemesis {
                 world.clock_mut(machine).jump_wall(by - self.timeouts.clock_jump as i64);
             }
             FaultKind::Stall => {
-                let until = world.now() + lasts;
+                let until = world.now() + duration;
                 world.disk_mut(machine).files_mut().stall(until);
             }
-            FaultKind::StallApplier => follow_up = FollowUp::ApplierStalls(machine, lasts),
+            FaultKind::StallApplier => follow_up = FollowUp::ApplierStalls(machine, duration),
             FaultKind::SyncError => {
                 let successes = self.rng.range(0..3);
                 world.disk_mut(machine).files_mut().fail_sync(successes);
@@ -520,7 +535,7 @@ impl Nemesis {
             FaultKind::FullDisk => {
                 let free_space = self.rng.range(0..2_000);
                 world.disk_mut(machine).files_mut().set_free_space(Some(free_space));
-                world.schedule(lasts, Plan::FreeSpace(machine).into());
+                world.schedule(duration, NemesisAction::FreeSpace(machine).into());
             }
             FaultKind::ForceElection => {
                 let Some(leader) = leader.filter(|&leader| leader != random_machine) else {
@@ -532,7 +547,7 @@ impl Nemesis {
                 return follow_up;
             }
             FaultKind::Wipe => {
-                crash_and_restart(world, machine, lasts);
+                crash_and_restart(world, machine, duration);
                 world.wipe(machine);
                 follow_up = FollowUp::DiskLost(machine);
             }
@@ -541,7 +556,7 @@ impl Nemesis {
         follow_up
     }
 
-    fn pause_leader<N: Node<Action: From<Plan>>>(
+    fn pause_leader<N: Node<Action: From<NemesisAction>>>(
         &mut self,
         world: &mut World<N>,
         machine: MachineId,
@@ -549,11 +564,11 @@ impl Nemesis {
         // Pause long enough for the followers to elect a new leader, but not so long that the
         // paused leader steps down as soon as it resumes.
         let timeouts = self.timeouts.leader;
-        let lasts = timeouts + self.rng.range(timeouts / 10..=timeouts);
-        world.freeze(machine, lasts, FreezeScope::Process);
+        let duration = timeouts + self.rng.range(timeouts / 10..=timeouts);
+        world.freeze(machine, duration, FreezeScope::Process);
         // Messages in flight still arrive. Later messages are dropped until some time after the
         // leader resumes.
-        world.schedule(PAUSE_DELIVERY_WINDOW, Plan::BlockInbound(machine).into());
+        world.schedule(PAUSE_DELIVERY_WINDOW, NemesisAction::BlockInbound(machine).into());
         count(FaultKind::PauseLeader.counter_name());
     }
 
@@ -574,8 +589,8 @@ impl Nemesis {
             2 => {
                 for from in 0..machines {
                     for to in 0..machines {
-                        let apart = from.abs_diff(to);
-                        let neighbours = apart <= 1 || apart == machines - 1;
+                        let distance = from.abs_diff(to);
+                        let neighbours = distance <= 1 || distance == machines - 1;
                         world.network.set_blocked(from, to, !neighbours);
                     }
                 }
@@ -585,12 +600,12 @@ impl Nemesis {
             _ => {
                 let mut order: Vec<MachineId> = (0..machines).collect();
                 shuffle(&mut self.rng, &mut order);
-                let cut = 1 + index(&mut self.rng, machines - 1);
-                let both = self.rng.chance(0.7);
-                for &one in &order[..cut] {
-                    for &other in &order[cut..] {
+                let split_at = 1 + index(&mut self.rng, machines - 1);
+                let is_symmetric = self.rng.chance(0.7);
+                for &one in &order[..split_at] {
+                    for &other in &order[split_at..] {
                         world.network.set_blocked(one, other, true);
-                        world.network.set_blocked(other, one, both);
+                        world.network.set_blocked(other, one, is_symmetric);
                     }
                 }
             }
@@ -598,11 +613,11 @@ impl Nemesis {
     }
 }
 
-fn crash_and_restart<N: Node<Action: From<Plan>>>(
+fn crash_and_restart<N: Node<Action: From<NemesisAction>>>(
     world: &mut World<N>,
     machine: MachineId,
-    lasts: u64,
+    duration: u64,
 ) {
     world.crash(machine);
-    world.schedule(lasts, Plan::Boot(machine).into());
+    world.schedule(duration, NemesisAction::Boot(machine).into());
 }

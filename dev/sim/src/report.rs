@@ -41,7 +41,7 @@ pub struct Totals {
     /// An order-independent combination of the trace hashes of all seeds.
     hash: u64,
     counts: BTreeMap<&'static str, u64>,
-    marks: BTreeMap<&'static str, u64>,
+    probes: BTreeMap<&'static str, u64>,
     required: &'static [Required],
 }
 
@@ -82,14 +82,14 @@ impl Totals {
                 details: violation.details,
                 replay,
             });
-            self.violations.sort_by_key(|red| red.seed);
+            self.violations.sort_by_key(|failure| failure.seed);
         }
         add_counts(&mut self.counts, run.counts);
-        add_counts(&mut self.marks, run.marks);
+        add_counts(&mut self.probes, run.probes);
     }
 
     /// Records the elapsed time once all seeds have finished.
-    pub fn ended(mut self, elapsed: Duration) -> Totals {
+    pub fn with_elapsed(mut self, elapsed: Duration) -> Totals {
         self.elapsed = elapsed;
         self
     }
@@ -97,13 +97,13 @@ impl Totals {
     /// Returns the coverage probes and counters that are required for this number of seeds but were
     /// never hit.
     pub fn missing(&self) -> Vec<&'static str> {
-        let due = self.required.iter().filter(|required| required.from_seeds <= self.seeds);
+        let applicable = self.required.iter().filter(|required| required.min_seeds <= self.seeds);
         let missing = |required: &Required| {
-            let marks = required.marks.iter().filter(|name| !self.marks.contains_key(*name));
+            let probes = required.probes.iter().filter(|name| !self.probes.contains_key(*name));
             let is_zero = |name: &&&str| self.counts.get(**name).is_none_or(|count| *count == 0);
-            marks.chain(required.counts.iter().filter(is_zero)).copied().collect::<Vec<_>>()
+            probes.chain(required.counts.iter().filter(is_zero)).copied().collect::<Vec<_>>()
         };
-        due.flat_map(missing).collect()
+        applicable.flat_map(missing).collect()
     }
 
     /// Returns the total virtual time in hours.
@@ -128,7 +128,7 @@ impl Totals {
             real_time_factor: self.real_time_factor(),
             hash: format!("{:016x}", self.hash),
             counts: &self.counts,
-            sometimes: &self.marks,
+            sometimes: &self.probes,
             sometimes_missing: self.missing(),
         };
         serde_json::to_string_pretty(&json).expect("report should serialize to JSON")
@@ -153,7 +153,7 @@ impl Totals {
         text.push_str("\n\nCoverage probes:\n");
         let mut table = Table::new();
         table.load_style(presets::ASCII_MARKDOWN).set_header(["sometimes", "count"]);
-        for (name, count) in &self.marks {
+        for (name, count) in &self.probes {
             table.add_row([(*name).to_owned(), count.to_string()]);
         }
         text + &table.to_string()

@@ -5,9 +5,9 @@
 #[derive(Clone, Copy, Debug)]
 pub struct Required {
     /// The requirement applies only to batches with at least this many seeds.
-    pub from_seeds: u64,
+    pub min_seeds: u64,
     /// Coverage probes that must be hit.
-    pub marks: &'static [&'static str],
+    pub probes: &'static [&'static str],
     /// Counters that must be non-zero.
     pub counts: &'static [&'static str],
 }

@@ -46,7 +46,7 @@ pub struct Settings {
 
 impl Settings {
     /// Returns default settings with a chaos phase of `chaos` microseconds.
-    pub const fn of(chaos: u64) -> Settings {
+    pub const fn with_chaos(chaos: u64) -> Settings {
         Settings { chaos, text: TraceText::Off, until: None, mutant: None, machines: None }
     }
 }
@@ -86,7 +86,7 @@ pub(crate) trait Scenario: Sized {
     fn world(&mut self) -> &mut World<Self::Node>;
 
     /// Starts the processes and the workload.
-    fn begin(&mut self) -> Verdict;
+    fn start(&mut self) -> Verdict;
 
     /// Performs a scheduled action that is now due.
     fn act(&mut self, action: <Self::Node as Node>::Action) -> Verdict;
@@ -99,7 +99,7 @@ pub(crate) trait Scenario: Sized {
 
     /// Handles the expiry of the current phase's deadline. If the phase had to reach a goal by
     /// then, reports a violation. If the phase only runs for a fixed time, starts the next phase.
-    fn deadline_passed(&mut self) -> Verdict;
+    fn on_deadline(&mut self) -> Verdict;
 
     /// Runs the final checks.
     fn finish(&mut self) -> Verdict;
@@ -120,18 +120,18 @@ pub(crate) fn run_scenario<P: Scenario>(seed: u64, settings: Settings) -> Run {
     let root = Seed(seed);
     counts::take();
     switches::set(buggify(root), settings.mutant);
-    let mut play = P::new(root, Swarm::sample(root, settings.machines, P::FAULTS), settings);
+    let mut scenario = P::new(root, Swarm::sample(root, settings.machines, P::FAULTS), settings);
     let verdict =
-        panics::catch(|| catch_unwind(AssertUnwindSafe(|| event_loop(&mut play, settings))));
-    let marks = switches::reset();
+        panics::catch(|| catch_unwind(AssertUnwindSafe(|| event_loop(&mut scenario, settings))));
+    let probes = switches::reset();
     let violation = match verdict {
         Ok(Ok(())) => None,
         Ok(Err(violation)) => Some(violation),
         Err(panic) => Some(Violation::new("no panic", panic)),
     };
     let mut counts = counts::take();
-    counts.extend(play.counts());
-    let world = play.world();
+    counts.extend(scenario.counts());
+    let world = scenario.world();
     let (event, hash) = (world.trace.events(), world.trace.hash());
     counts.extend([
         ("events", event),
@@ -144,35 +144,35 @@ pub(crate) fn run_scenario<P: Scenario>(seed: u64, settings: Settings) -> Run {
     ]);
     if let Some(violation) = &violation {
         let now = world.now();
-        let state = play.describe();
-        let trace = &play.world().trace;
+        let state = scenario.describe();
+        let trace = &scenario.world().trace;
         trace.line(now, || format!("VIOLATION {violation}{state}"));
     }
     let violation = violation.map(|violation| (violation, event));
-    Run { seed, hash, violation, counts, marks }
+    Run { seed, hash, violation, counts, probes }
 }
 
-fn event_loop<P: Scenario>(play: &mut P, settings: Settings) -> Verdict {
-    play.begin()?;
-    play.observe()?;
-    while let Some(deadline) = play.deadline() {
-        let world = play.world();
+fn event_loop<P: Scenario>(scenario: &mut P, settings: Settings) -> Verdict {
+    scenario.start()?;
+    scenario.observe()?;
+    while let Some(deadline) = scenario.deadline() {
+        let world = scenario.world();
         let events = world.trace.events();
         if settings.until.is_some_and(|until| until <= events) {
             return Ok(());
         }
         if P::EVENTS_MAX < events {
-            let details = format!("still running after {events} events{}", play.describe());
+            let details = format!("still running after {events} events{}", scenario.describe());
             return Err(Violation::new("run terminates", details));
         }
         if world.next_time().is_none_or(|time| deadline < time) {
-            play.deadline_passed()?;
+            scenario.on_deadline()?;
         } else if let Some(action) = world.step() {
-            play.act(action)?;
+            scenario.act(action)?;
         }
-        play.observe()?;
+        scenario.observe()?;
     }
-    play.finish()
+    scenario.finish()
 }
 
 /// Builds the buggify callback for a seed. Each buggify point is enabled in a quarter of the seeds,
@@ -181,8 +181,8 @@ fn buggify(seed: Seed) -> Buggify {
     let mut rng = seed.stream("buggify");
     let probability = if rng.chance(0.5) { log_uniform(&mut rng, 0.001, 0.1) } else { 0.0 };
     Box::new(move |name| {
-        let is_on = mix(fingerprint(name.as_bytes()) ^ mix(seed.0)).is_multiple_of(4);
-        is_on && rng.chance(probability)
+        let is_enabled = mix(fingerprint(name.as_bytes()) ^ mix(seed.0)).is_multiple_of(4);
+        is_enabled && rng.chance(probability)
     })
 }
 
@@ -213,7 +213,7 @@ pub struct Run {
     /// Event counters.
     pub counts: BTreeMap<&'static str, u64>,
     /// Hit counts of the coverage probes in the code under test.
-    pub marks: BTreeMap<&'static str, u64>,
+    pub probes: BTreeMap<&'static str, u64>,
 }
 
 /// A batch of seeds to run.
@@ -224,7 +224,7 @@ pub struct Seeds {
     /// The number of seeds.
     pub count: u64,
     /// No new seed is started after this much real time.
-    pub time: Option<Duration>,
+    pub time_limit: Option<Duration>,
     /// No new seed is started after this many failures.
     pub failures_max: u64,
 }
@@ -240,17 +240,17 @@ pub fn run<S: Simulation>(seeds: Seeds, settings: Settings, threads: usize) -> T
         let (failed, totals) = (Arc::clone(&failed), Arc::clone(&totals));
         let body = move || {
             loop {
-                let begin = clock.monotonic();
+                let started_at = clock.monotonic();
                 let offset = next.fetch_add(1, Ordering::Relaxed);
-                let is_over = seeds.count <= offset
-                    || seeds.time.is_some_and(|time| time <= begin)
+                let should_stop = seeds.count <= offset
+                    || seeds.time_limit.is_some_and(|time| time <= started_at)
                     || seeds.failures_max <= failed.load(Ordering::Relaxed);
-                if is_over {
+                if should_stop {
                     return;
                 }
                 let run = S::run(seeds.from.wrapping_add(offset), settings);
                 failed.fetch_add(u64::from(run.violation.is_some()), Ordering::Relaxed);
-                let busy = clock.monotonic().saturating_sub(begin);
+                let busy = clock.monotonic().saturating_sub(started_at);
                 let replay = replay_command::<S>(run.seed, &settings);
                 totals.lock().unwrap_or_else(PoisonError::into_inner).add(run, replay, busy);
             }
@@ -262,7 +262,7 @@ pub fn run<S: Simulation>(seeds: Seeds, settings: Settings, threads: usize) -> T
         worker.join().expect("worker should catch panics in the code under test");
     }
     let totals = std::mem::take(&mut *totals.lock().unwrap_or_else(PoisonError::into_inner));
-    totals.ended(clock.monotonic())
+    totals.with_elapsed(clock.monotonic())
 }
 
 /// Returns the number of available CPU cores.
@@ -310,7 +310,7 @@ fn test_mutant<S: Simulation>(
         let seeds = Seeds {
             from: from + result.seeds,
             count: max_seeds - result.seeds,
-            time: None,
+            time_limit: None,
             failures_max: 1,
         };
         let settings = Settings { mutant: Some(name), ..S::DEFAULT_SETTINGS };

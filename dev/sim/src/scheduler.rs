@@ -49,7 +49,7 @@ pub(crate) type CoreRequest<N> =
 /// A membership change request for the leader. It returns the log position that must commit before
 /// responding, and a callback that delivers the response. It returns `None` if the leader rejects
 /// the change.
-pub(crate) type Change<N> =
+pub(crate) type MembershipChange<N> =
     Box<dyn FnOnce(&mut Replicated, Now) -> Option<(LogPosition, Respond<N>)>>;
 
 /// An input to a scheduler process.
@@ -63,7 +63,7 @@ pub(crate) enum Input<N: Node> {
     /// A request that only the leader handles. A follower drops it.
     ForLeader(CoreRequest<N>),
     /// A membership change request.
-    Change(Change<N>),
+    MembershipChange(MembershipChange<N>),
     /// A response that was computed before a pause. It is sent only if the member is still the
     /// leader in the same `generation`.
     DelayedResponse { generation: u64, after: LogPosition, respond: Respond<N> },
@@ -88,7 +88,7 @@ impl<N: Node> Traced for Input<N> {
             Input::Envelope(envelope) => envelope.number(),
             Input::Undelivered(_) => 6,
             Input::SnapshotSent(_) => 7,
-            Input::Change(_) => 8,
+            Input::MembershipChange(_) => 8,
             Input::Removed => 9,
         }
     }
@@ -128,16 +128,16 @@ impl<N: Node> Input<N> {
 /// Hooks that connect a scheduler process to the rest of a simulation.
 pub(crate) trait SchedulerEnv: Node {
     /// Delivers an operator step to the leader of its region.
-    fn deliver(_order: DispatchedStep, _context: &mut Context<'_, Self>) {}
+    fn deliver(_step: DispatchedStep, _context: &mut Context<'_, Self>) {}
 
     /// Returns the machine that hosts `member`.
-    fn machine_of(member: u64, _outside: &Self::Harness) -> MachineId {
+    fn machine_of(member: u64, _harness: &Self::Harness) -> MachineId {
         member as MachineId - 1
     }
 
     /// Returns true once fault injection has ended. From then on, members no longer pause before
     /// responding.
-    fn faults_ended(_outside: &Self::Harness) -> bool {
+    fn faults_ended(_harness: &Self::Harness) -> bool {
         false
     }
 
@@ -154,7 +154,7 @@ pub(crate) struct SchedulerProcess<N: Node> {
     /// Responses that wait for their log position to commit.
     deferred: Vec<(LogPosition, Respond<N>)>,
     /// Whether the member was serving requests at the last check.
-    serves: bool,
+    is_serving: bool,
     /// The number of times the member has reloaded its state after losing leadership.
     generation: u64,
 }
@@ -162,7 +162,7 @@ pub(crate) struct SchedulerProcess<N: Node> {
 /// An in-flight disk task. The write is performed either when the task starts or when its
 /// completion is reported, so that a crash in between can leave it done or not done.
 enum InFlight {
-    Begun(Task),
+    Pending(Task),
     Done(TaskResult),
 }
 
@@ -177,15 +177,15 @@ pub(crate) fn bootstrap(files: &Files, core: &Scheduler, members: &[u64]) {
     let dir_created = fs.create_dir_all(data_dir()).and_then(|()| fs.sync_dir(Path::new("/")));
     dir_created.expect("creating a directory on an empty disk should succeed");
     let (mut records, position) = (core.snapshot(), core.position());
-    records.extend(members.iter().map(|&id| Record::MemberPut(first_member(id))));
+    records.extend(members.iter().map(|&id| Record::MemberPut(initial_member(id))));
     let created = Storage::create(Arc::new(fs.clone()), data_dir(), &records, position, LOG_BYTES);
     let mut storage = created.expect("creating a log on an empty disk should succeed");
     if !members.is_empty() {
         let conf = ConfState::of_voters(members.iter().copied());
         let meta = SnapshotMeta { index: 1, term: 1, conf };
         let hard_state = HardState { term: 1, vote: 0, commit: 1 };
-        let rest = Write { hard_state, entries: Vec::new() };
-        let put = storage.put_group_snapshot(&meta, &records, position, &rest);
+        let write = Write { hard_state, entries: Vec::new() };
+        let put = storage.put_group_snapshot(&meta, &records, position, &write);
         put.expect("writing the initial snapshot should succeed");
     }
 }
@@ -211,7 +211,7 @@ fn now_of<N: Node>(context: &Context<'_, N>) -> Now {
 }
 
 /// Returns the descriptor of the initial member with the given ID.
-pub(crate) fn first_member(id: u64) -> Member {
+pub(crate) fn initial_member(id: u64) -> Member {
     Member { id, name: format!("s{id}"), address: format!("scheduler-{id}") }
 }
 
@@ -219,17 +219,17 @@ pub(crate) fn first_member(id: u64) -> Member {
 pub(crate) fn settings(
     member: Member,
     schedule: ScheduleConfig,
-    learns: bool,
+    recover_from_stores: bool,
     rng: Rng,
 ) -> Settings {
-    Settings { member, schedule, restore: |_, _| {}, recover_from_stores: learns, rng }
+    Settings { member, schedule, apply_settings: |_, _| {}, recover_from_stores, rng }
 }
 
 /// Recovers the scheduler state from a disk.
-fn read(files: &Files) -> Result<(Storage, PersistedState)> {
+fn read_persisted_state(files: &Files) -> Result<(Storage, PersistedState)> {
     let fs: Arc<dyn Fs> = Arc::new(files.fs().clone());
-    let found = Storage::open(fs, data_dir(), LOG_BYTES)?;
-    let Recovered { storage, records, position, group, .. } = found;
+    let recovered = Storage::open(fs, data_dir(), LOG_BYTES)?;
+    let Recovered { storage, records, position, group, .. } = recovered;
     let scheduler =
         Scheduler::recover(records, position).expect("recovered records should be consistent");
     Ok((storage, PersistedState { scheduler, group }))
@@ -244,9 +244,9 @@ where
     /// # Errors
     /// Returns an error if the disk fails or its contents are corrupt.
     pub(crate) fn open(files: &Files, settings: Settings, now: Now) -> Result<SchedulerProcess<N>> {
-        let (storage, past) = read(files)?;
+        let (storage, persisted) = read_persisted_state(files)?;
         let id = settings.member.id;
-        let member = Replicated::new(past, settings, now)?;
+        let member = Replicated::new(persisted, settings, now)?;
         let (in_flight, deferred) = (None, Vec::new());
         Ok(SchedulerProcess {
             id,
@@ -254,7 +254,7 @@ where
             storage,
             in_flight,
             deferred,
-            serves: false,
+            is_serving: false,
             generation: 0,
         })
     }
@@ -265,7 +265,7 @@ where
     }
 
     /// Returns true if this member is serving requests.
-    pub(crate) fn serves(&self) -> bool {
+    pub(crate) fn is_serving(&self) -> bool {
         self.member.is_serving()
     }
 
@@ -291,19 +291,18 @@ where
         match input {
             Input::Tick => {
                 self.member.tick(now)?;
-                if self.serves() {
-                    let Response { value: orders, after } =
+                if self.is_serving() {
+                    let Response { value: steps, after } =
                         self.call(now, |core, _| core.take_dispatched_steps())?;
-                    for order in orders {
-                        let respond =
-                            move |context: &mut Context<'_, N>| N::deliver(order, context);
+                    for step in steps {
+                        let respond = move |context: &mut Context<'_, N>| N::deliver(step, context);
                         self.defer(after, Box::new(respond), context);
                     }
                 }
                 context.timer(micros(TSO_UPDATE_INTERVAL), Input::Tick.into());
             }
             Input::Synced => self.finish_task(now)?,
-            Input::CoreRequest(request) | Input::ForLeader(request) if self.serves() => {
+            Input::CoreRequest(request) | Input::ForLeader(request) if self.is_serving() => {
                 if let Some((after, respond)) = self.call(now, request)? {
                     self.defer(after, respond, context);
                 }
@@ -322,7 +321,7 @@ where
                 }
             }
             Input::ForLeader(_) => {}
-            Input::Change(change) => {
+            Input::MembershipChange(change) => {
                 if let Some((after, respond)) = change(&mut self.member, now) {
                     self.defer(after, respond, context);
                 }
@@ -391,8 +390,8 @@ where
             && context.rng.chance(PAUSE_PROBABILITY)
             && !N::faults_ended(context.harness)
         {
-            let lasts = log_uniform(context.rng, 1_000.0, 5_000_000.0) as Time;
-            context.freeze(lasts);
+            let duration = log_uniform(context.rng, 1_000.0, 5_000_000.0) as Time;
+            context.freeze(duration);
             context.after(
                 0,
                 Input::DelayedResponse { generation: self.generation, after, respond }.into(),
@@ -423,14 +422,14 @@ where
     fn advance(&mut self, context: &mut Context<'_, N>) -> Result<()> {
         if self.in_flight.is_none() {
             if self.member.needs_reload() {
-                let (storage, past) = read(context.disk.files())?;
+                let (storage, persisted) = read_persisted_state(context.disk.files())?;
                 self.storage = storage;
-                self.member.reload(past, now_of(context))?;
+                self.member.reload(persisted, now_of(context))?;
                 self.generation += 1;
                 self.deferred.clear();
                 count("schedulers_deposed");
             }
-            self.begin_task(context)?;
+            self.start_task(context)?;
         }
         for message in self.member.take_messages() {
             send(message, context);
@@ -443,17 +442,17 @@ where
         for (_, respond) in self.deferred.extract_if(.., |(after, _)| *after <= committed) {
             respond(context);
         }
-        if !std::mem::replace(&mut self.serves, self.member.is_serving()) && self.serves {
+        if !std::mem::replace(&mut self.is_serving, self.member.is_serving()) && self.is_serving {
             N::on_leader_ready(context);
         }
         Ok(())
     }
 
     /// Submits the next disk task, if there is one.
-    fn begin_task(&mut self, context: &mut Context<'_, N>) -> Result<()> {
+    fn start_task(&mut self, context: &mut Context<'_, N>) -> Result<()> {
         let Some(task) = self.member.next_task(now_of(context))? else { return Ok(()) };
         self.in_flight = Some(match context.rng.chance(0.5) {
-            true => InFlight::Begun(task),
+            true => InFlight::Pending(task),
             false => InFlight::Done(self.perform(task)?),
         });
         let now = context.now();
@@ -473,7 +472,7 @@ where
 
     fn finish_task(&mut self, now: Now) -> Result<()> {
         let done = match self.in_flight.take() {
-            Some(InFlight::Begun(task)) => self.perform(task)?,
+            Some(InFlight::Pending(task)) => self.perform(task)?,
             Some(InFlight::Done(done)) => done,
             None => return Ok(()),
         };

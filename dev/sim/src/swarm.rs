@@ -57,10 +57,10 @@ impl Swarm {
             log_uniform(rng, 50.0, 3_000.0) as u64,
         );
         let network = NetworkOptions {
-            slow: maybe(rng, 0.001, 0.05),
-            loss: maybe(rng, 0.001, 0.3),
-            duplicate: maybe(rng, 0.001, 0.3),
-            reorder: maybe(rng, 0.01, 1.0),
+            slow: zero_or_log_uniform(rng, 0.001, 0.05),
+            loss: zero_or_log_uniform(rng, 0.001, 0.3),
+            duplicate: zero_or_log_uniform(rng, 0.001, 0.3),
+            reorder: zero_or_log_uniform(rng, 0.01, 1.0),
             ..healthy_network.clone()
         };
         let healthy_disk = DiskOptions {
@@ -68,17 +68,19 @@ impl Swarm {
             latency_mean: log_uniform(rng, 20.0, 5_000.0) as u64,
             slow: 0.0,
         };
-        let disk = DiskOptions { slow: maybe(rng, 0.001, 0.05), ..healthy_disk.clone() };
+        let disk =
+            DiskOptions { slow: zero_or_log_uniform(rng, 0.001, 0.05), ..healthy_disk.clone() };
         let drift_percent = if rng.chance(0.5) { rng.range(1..=10) as u32 } else { 0 };
         let clocks = (0..machines).map(|_| clock(rng, drift_percent)).collect();
         // Some runs get no nemesis faults, so that message loss and reordering are also tested on
         // their own.
-        let share = *pick(rng, &[0.0, 0.25, 0.5, 0.5, 0.75]);
+        let probability = *pick(rng, &[0.0, 0.25, 0.5, 0.5, 0.75]);
         let faults = faults
             .iter()
             .filter_map(|&(kind, min_interval, max_interval)| {
-                let every = (log_uniform(rng, min_interval, max_interval) * SECOND as f64) as u64;
-                rng.chance(share).then_some((kind, every))
+                let mean_interval =
+                    (log_uniform(rng, min_interval, max_interval) * SECOND as f64) as u64;
+                rng.chance(probability).then_some((kind, mean_interval))
             })
             .collect();
         let fault_duration = (log_uniform(rng, 0.05, 4.0) * SECOND as f64) as u64;
@@ -109,7 +111,7 @@ impl Swarm {
 }
 
 /// Returns either 0 or a log-uniform value between `low` and `high`, with equal probability.
-fn maybe(rng: &mut Rng, low: f64, high: f64) -> f64 {
+fn zero_or_log_uniform(rng: &mut Rng, low: f64, high: f64) -> f64 {
     let strength = log_uniform(rng, low, high);
     if rng.chance(0.5) { strength } else { 0.0 }
 }
@@ -144,11 +146,14 @@ mod tests {
         let sizes: BTreeSet<usize> = swarms.iter().map(|swarm| swarm.machines).collect();
         assert_eq!(sizes, (1..=7).collect());
         for &(kind, ..) in FAULTS {
-            let with = swarms
+            let enabled_in = swarms
                 .iter()
                 .filter(|swarm| swarm.faults.iter().any(|fault| fault.0 == kind))
                 .count();
-            assert!((60..240).contains(&with), "{kind:?} is enabled in {with} of 300 seeds");
+            assert!(
+                (60..240).contains(&enabled_in),
+                "{kind:?} is enabled in {enabled_in} of 300 seeds"
+            );
         }
         assert_eq!(Swarm::sample(Seed(7), None, FAULTS), Swarm::sample(Seed(7), None, FAULTS));
     }
@@ -156,12 +161,12 @@ mod tests {
     #[test]
     fn clock_drift_stays_within_declared_bound() {
         for swarm in (0..200).map(|seed| Swarm::sample(Seed(seed), None, FAULTS)) {
-            let passed: Vec<u64> = swarm
+            let elapsed: Vec<u64> = swarm
                 .clocks
                 .iter()
                 .map(|clock| clock.monotonic(100 * SECOND) - clock.monotonic(0))
                 .collect();
-            let (slow, fast) = (passed.iter().min().unwrap(), passed.iter().max().unwrap());
+            let (slow, fast) = (elapsed.iter().min().unwrap(), elapsed.iter().max().unwrap());
             assert!(fast * 100 <= slow * u64::from(100 + swarm.drift_percent) + 100);
         }
     }

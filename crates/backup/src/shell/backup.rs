@@ -24,7 +24,7 @@ use super::{
     whole_cluster,
 };
 use crate::{
-    ChunkId, Error, Header, KeyForm, Manifest, Result, Section, Space,
+    ChunkId, Error, Header, KeyForm, KeySet, Manifest, Result, Section,
     chunk::{self, Chunk},
     chunker::{Chunker, PendingChunk},
     manifest::split_at,
@@ -89,7 +89,7 @@ async fn back_up_locked(
 ) -> Result<BackupSummary> {
     let stored_chunks = repository.chunks().await?;
     let (state, client) = &whole_cluster(client).await?;
-    let kinds: &[KeyMode] = match (state.api_mode, state.key_mode) {
+    let key_modes: &[KeyMode] = match (state.api_mode, state.key_mode) {
         (ApiMode::V1, Some(KeyMode::Raw)) | (ApiMode::V1Ttl, _) => &[KeyMode::Raw],
         // An empty cluster has no key mode yet. Treat it as transactional, which yields an empty
         // backup.
@@ -98,7 +98,7 @@ async fn back_up_locked(
     };
     let (in_progress, safe_point) =
         resume_or_start(client, repository, state.api_mode, &stored_chunks).await?;
-    let base = match kinds.contains(&KeyMode::Txn) {
+    let base = match key_modes.contains(&KeyMode::Txn) {
         true => Base::find(client, repository, &in_progress.manifest.header).await?,
         false => None,
     };
@@ -117,7 +117,7 @@ async fn back_up_locked(
     let mut manifest = in_progress.manifest;
     let resumed = !manifest.sections.is_empty();
     let sections = tokio::select! {
-        read = run.read(&manifest, kinds) => read?,
+        read = run.read(&manifest, key_modes) => read?,
         error = safe_point.keep_alive() => return Err(error),
     };
     manifest.extend(sections);
@@ -128,7 +128,7 @@ async fn back_up_locked(
     }
     // The GC safe point only advances. If the safe point has not passed the backup timestamp by
     // now, the snapshot was intact for the whole read.
-    if kinds.contains(&KeyMode::Txn) && !safe_point.update(BASE_SAFE_POINT_TTL).await? {
+    if key_modes.contains(&KeyMode::Txn) && !safe_point.update(BASE_SAFE_POINT_TTL).await? {
         return Err(Error::SafePointExceeded);
     }
     let name = manifest.header.name();
@@ -143,7 +143,7 @@ async fn back_up_locked(
         Some(base) => base.release().await,
         None => BackupType::Full,
     };
-    if !kinds.contains(&KeyMode::Txn) {
+    if !key_modes.contains(&KeyMode::Txn) {
         safe_point.release().await;
     }
     Ok(BackupSummary {
@@ -240,19 +240,19 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Run<'_> {
     /// Backs up the key ranges that the manifest does not cover yet, one task per region.
-    async fn read(&self, in_progress: &Manifest, kinds: &[KeyMode]) -> Result<Vec<Section>> {
+    async fn read(&self, in_progress: &Manifest, key_modes: &[KeyMode]) -> Result<Vec<Section>> {
         let mut tasks = Vec::new();
-        for &kind in kinds {
-            let (space, layout) = match kind {
-                KeyMode::Txn => (Space::Txn, self.client.txn_layout()),
-                KeyMode::Raw => (Space::RAW[0], self.client.layout()),
+        for &key_mode in key_modes {
+            let (key_set, layout) = match key_mode {
+                KeyMode::Txn => (KeySet::Txn, self.client.txn_layout()),
+                KeyMode::Raw => (KeySet::RAW[0], self.client.layout()),
             };
-            let ranges = split_at(in_progress.gaps(space), &self.region_bounds(layout).await?);
-            tasks.extend(ranges.into_iter().map(|range| (kind, range)));
+            let ranges = split_at(in_progress.gaps(key_set), &self.region_bounds(layout).await?);
+            tasks.extend(ranges.into_iter().map(|range| (key_mode, range)));
         }
         self.progress.add_steps(tasks.len());
-        let read = stream::iter(tasks).map(|(kind, range)| async move {
-            let sections = match kind {
+        let read = stream::iter(tasks).map(|(key_mode, range)| async move {
+            let sections = match key_mode {
                 KeyMode::Txn => vec![self.read_txn(range).await?],
                 KeyMode::Raw => self.read_raw(range).await?,
             };
@@ -265,14 +265,16 @@ impl Run<'_> {
 
     /// Returns the start keys of all regions as sorted user keys.
     async fn region_bounds(&self, layout: KeyLayout) -> Result<Vec<Bytes>> {
-        let (mut bounds, mut rest) = (Vec::new(), KeyRange::all());
+        let (mut bounds, mut remaining) = (Vec::new(), KeyRange::all());
         loop {
-            let regions = self.client.regions(rest.clone(), REGION_BATCH).await?;
+            let regions = self.client.regions(remaining.clone(), REGION_BATCH).await?;
             let starts = regions.iter().map(|region| &region.region.range.start);
             let user_key = |bound: &Bytes| layout.user_key(&layout.request_bound(bound)?);
             bounds.extend(starts.filter_map(user_key).filter(|bound| !bound.is_empty()));
             match regions.last().map(|region| &region.region.range.end) {
-                Some(end) if !end.is_empty() && rest.start < *end => rest.start = end.clone(),
+                Some(end) if !end.is_empty() && remaining.start < *end => {
+                    remaining.start = end.clone()
+                }
                 _ => return Ok(bounds),
             }
         }
@@ -289,8 +291,12 @@ impl Run<'_> {
             self.read_pairs(range.clone(), &mut chunks).await?;
         }
         let wait = chunks.wait;
-        let section =
-            Section { space: Space::Txn, range, read_at_ms: 0, chunks: chunks.finish(self).await? };
+        let section = Section {
+            key_set: KeySet::Txn,
+            range,
+            read_at_ms: 0,
+            chunks: chunks.finish(self).await?,
+        };
         self.checkpoint(std::slice::from_ref(&section)).await?;
         sleep(wait).await;
         Ok(section)
@@ -299,7 +305,7 @@ impl Run<'_> {
     /// Scans all transactional pairs in `range` at the backup timestamp and appends them to
     /// `chunks`.
     pub(super) async fn read_pairs(&self, range: KeyRange, chunks: &mut ChunkWriter) -> Result<()> {
-        let source = Source::new(self.client, Space::Txn, self.header.backup_ts);
+        let source = Source::new(self.client, KeySet::Txn, self.header.backup_ts);
         let mut scanner = Scanner::new(source, range);
         while !scanner.is_done() {
             sleep(chunks.wait).await;
@@ -343,10 +349,10 @@ impl Run<'_> {
         let read_at_ms = RealClock::new().wall_ms();
         let mut export = self.client.export_raw(range).await?;
         let range = export.range().clone();
-        let mut chunks = Space::RAW.map(|space| (space, ChunkWriter::new(&range)));
+        let mut chunks = KeySet::RAW.map(|key_set| (key_set, ChunkWriter::new(&range)));
         let mut wait = Duration::ZERO;
         while let Some((cf, pairs)) = export.next().await? {
-            let entry = chunks.iter_mut().find(|(space, _)| *space == Space::Raw(cf));
+            let entry = chunks.iter_mut().find(|(key_set, _)| *key_set == KeySet::Raw(cf));
             let (_, chunks) = entry.expect("every column family should have a chunk writer");
             for pair in &pairs {
                 chunks.push(self, pair).await?;
@@ -357,9 +363,9 @@ impl Run<'_> {
             }
         }
         let mut sections = Vec::with_capacity(chunks.len());
-        for (space, chunks) in chunks {
+        for (key_set, chunks) in chunks {
             let (range, chunks) = (range.clone(), chunks.finish(self).await?);
-            sections.push(Section { space, range, read_at_ms, chunks });
+            sections.push(Section { key_set, range, read_at_ms, chunks });
         }
         self.checkpoint(&sections).await?;
         sleep(wait).await;
@@ -368,9 +374,9 @@ impl Run<'_> {
 
     /// Writes a checkpoint for completed sections, so that a resumed backup can skip them.
     async fn checkpoint(&self, sections: &[Section]) -> Result<()> {
-        let part = Manifest { sections: sections.to_vec(), ..Manifest::new(self.header) };
+        let checkpoint = Manifest { sections: sections.to_vec(), ..Manifest::new(self.header) };
         let number = self.next_checkpoint.fetch_add(1, Ordering::Relaxed);
-        self.repository.put_checkpoint(&part, number).await
+        self.repository.put_checkpoint(&checkpoint, number).await
     }
 
     /// Returns true if the chunk is in the repository or is being written.
@@ -388,7 +394,7 @@ impl Run<'_> {
     }
 
     /// Writes a chunk unless the repository already has it.
-    async fn store(&self, pending: PendingChunk) -> Result<Chunk> {
+    async fn store_chunk(&self, pending: PendingChunk) -> Result<Chunk> {
         let hashed = tokio::task::spawn_blocking(move || (pending.to_chunk(), pending)).await;
         let (chunk, pending) = hashed.expect("chunk hashing panicked");
         if lock(&self.stored_chunks).insert(chunk.id) {
@@ -418,10 +424,15 @@ impl ChunkWriter {
 
     /// Flushes the buffered pairs and appends a chunk that is already stored. Keys that are pushed
     /// afterwards must be at or after `next_start`.
-    pub(super) async fn add(&mut self, run: &Run<'_>, chunk: Chunk, next: Bytes) -> Result<()> {
-        let before = std::mem::replace(&mut self.chunker, Chunker::new(next));
-        if let Some(pending) = before.finish() {
-            self.stored.push(run.store(pending).await?);
+    pub(super) async fn append_stored(
+        &mut self,
+        run: &Run<'_>,
+        chunk: Chunk,
+        next_start: Bytes,
+    ) -> Result<()> {
+        let previous = std::mem::replace(&mut self.chunker, Chunker::new(next_start));
+        if let Some(pending) = previous.finish() {
+            self.stored.push(run.store_chunk(pending).await?);
         }
         self.stored.push(chunk);
         Ok(())
@@ -429,14 +440,14 @@ impl ChunkWriter {
 
     pub(super) async fn push(&mut self, run: &Run<'_>, pair: &ExpiringPair) -> Result<()> {
         if let Some(pending) = self.chunker.push(pair) {
-            self.stored.push(run.store(pending).await?);
+            self.stored.push(run.store_chunk(pending).await?);
         }
         Ok(())
     }
 
     async fn finish(mut self, run: &Run<'_>) -> Result<Vec<Chunk>> {
         if let Some(pending) = self.chunker.finish() {
-            self.stored.push(run.store(pending).await?);
+            self.stored.push(run.store_chunk(pending).await?);
         }
         Ok(self.stored)
     }

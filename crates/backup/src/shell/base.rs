@@ -17,7 +17,7 @@ use super::{
     safe_point::{BASE_SAFE_POINT_TTL, ServiceSafePoint},
 };
 use crate::{
-    Chunk, Error, Header, Result, Space,
+    Chunk, Error, Header, KeySet, Result,
     chunk::encoded_len,
     pages::{INITIAL_LIMIT, limit_for},
     target::{Step, steps, within},
@@ -57,10 +57,10 @@ impl Base {
                 Err(Error::Corrupt { .. }) => continue,
                 Err(error) => return Err(error),
             };
-            let at = manifest.header.backup_ts;
-            let is_complete = manifest.gaps(Space::Txn).is_empty();
-            if manifest.header.is_compatible(header) && at < header.backup_ts && is_complete {
-                let safe_point = ServiceSafePoint::new(client.txn(), name, at);
+            let base_ts = manifest.header.backup_ts;
+            let is_complete = manifest.gaps(KeySet::Txn).is_empty();
+            if manifest.header.is_compatible(header) && base_ts < header.backup_ts && is_complete {
+                let safe_point = ServiceSafePoint::new(client.txn(), name, base_ts);
                 let is_expired = AtomicBool::new(!safe_point.update(BASE_SAFE_POINT_TTL).await?);
                 let steps = steps(&manifest);
                 return Ok(Some(Base { header: manifest.header, steps, safe_point, is_expired }));
@@ -92,7 +92,7 @@ impl Base {
         if self.is_expired.load(Ordering::Relaxed) {
             return Ok(false);
         }
-        for step in within(&self.steps, Space::Txn, range) {
+        for step in within(&self.steps, KeySet::Txn, range) {
             if !self.merge_changes(run, step.chunk.as_ref(), &step.range, chunks).await? {
                 run.read_pairs(step.range, chunks).await?;
             }
@@ -122,7 +122,7 @@ impl Base {
         let Some((keys, unchanged_count)) = found else { return Ok(false) };
         if keys.is_empty() && unchanged_count == chunk.pairs {
             let chunk = Chunk { start: range.start.clone(), ..chunk.clone() };
-            chunks.add(run, chunk, range.end.clone()).await?;
+            chunks.append_stored(run, chunk, range.end.clone()).await?;
             return Ok(true);
         }
         let mut unchanged = match run.repository.pairs(chunk).await {

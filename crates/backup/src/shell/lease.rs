@@ -37,7 +37,7 @@ pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const ATTEMPTS: usize = 3;
 
 /// The time at which the last successful renewal was sent, or `None` if the lease is not held.
-pub(super) type Renewed = Arc<Mutex<Option<Instant>>>;
+pub(super) type LastRenewal = Arc<Mutex<Option<Instant>>>;
 
 /// This process's handle to a lease object.
 #[derive(Debug)]
@@ -53,22 +53,22 @@ pub(super) struct Lease {
 }
 
 /// A version of the lease object that this owner wrote.
-pub(super) struct Held {
+pub(super) struct OwnedVersion {
     version: UpdateVersion,
-    sent: Instant,
+    sent_at: Instant,
 }
 
 /// The outcome of watching another process's lease.
-pub(super) enum Watched {
+pub(super) enum WatchOutcome {
     Released,
-    Renewed,
+    LastRenewal,
     Abandoned(UpdateVersion),
 }
 
 /// A guard that keeps renewing a lease until it is dropped.
-pub(super) struct Renewing(AbortHandle);
+pub(super) struct RenewalGuard(AbortHandle);
 
-impl Drop for Renewing {
+impl Drop for RenewalGuard {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -86,27 +86,27 @@ impl Lease {
 
     /// Acquires the lease. Takes the lease over if the current owner has not renewed it for
     /// [`LEASE`]. Returns `None` if a live owner holds the lease.
-    pub(super) async fn acquire(&self) -> Result<Option<Held>> {
+    pub(super) async fn acquire(&self) -> Result<Option<OwnedVersion>> {
         let (mut mode, mut failures) = (PutMode::Create, 0);
         loop {
             let error = match self.write(mode.clone()).await {
-                Ok(held) => return Ok(Some(held)),
+                Ok(owned) => return Ok(Some(owned)),
                 Err(error) => error,
             };
             if !is_conflict(&error) && !matches!(error, StoreError::Generic { .. }) {
                 return Err(error);
             }
-            match self.read_own().await {
-                Ok(Some(held)) => return Ok(Some(held)),
+            match self.read_if_owned().await {
+                Ok(Some(owned)) => return Ok(Some(owned)),
                 Ok(None) if failures < ATTEMPTS => failures += 1,
                 Ok(None) if is_conflict(&error) => return Ok(None),
                 Ok(None) | Err(_) => return Err(error),
             }
             if is_conflict(&error) {
                 mode = match watch(&*self.store, &self.path).await? {
-                    Watched::Released => PutMode::Create,
-                    Watched::Renewed => return Ok(None),
-                    Watched::Abandoned(version) => PutMode::Update(version),
+                    WatchOutcome::Released => PutMode::Create,
+                    WatchOutcome::LastRenewal => return Ok(None),
+                    WatchOutcome::Abandoned(version) => PutMode::Update(version),
                 };
             }
         }
@@ -131,28 +131,28 @@ impl Lease {
 
     /// Renews the lease in the background until another process takes it over. Publishes the time
     /// of each renewal in `renewed`.
-    pub(super) fn keep_alive(self, mut held: Held, renewed: Renewed) -> Renewing {
-        let publish = move |sent| *renewed.lock().expect("mutex poisoned") = sent;
-        publish(Some(held.sent));
+    pub(super) fn keep_alive(self, mut owned: OwnedVersion, renewed: LastRenewal) -> RenewalGuard {
+        let publish = move |sent_at| *renewed.lock().expect("mutex poisoned") = sent_at;
+        publish(Some(owned.sent_at));
         let task = tokio::spawn(async move {
             loop {
                 sleep(RENEW_INTERVAL).await;
-                held = match self.write(PutMode::Update(held.version.clone())).await {
+                owned = match self.write(PutMode::Update(owned.version.clone())).await {
                     Ok(next) => next,
-                    Err(_) => match self.read_own().await {
-                        Ok(Some(own)) => own,
+                    Err(_) => match self.read_if_owned().await {
+                        Ok(Some(current)) => current,
                         Ok(None) => return publish(None),
                         Err(_) => continue,
                     },
                 };
-                publish(Some(held.sent));
+                publish(Some(owned.sent_at));
             }
         });
-        Renewing(task.abort_handle())
+        RenewalGuard(task.abort_handle())
     }
 
     /// Makes a single attempt to write the lease object, with the timeout [`REQUEST_TIMEOUT`].
-    async fn write(&self, mode: PutMode) -> Result<Held> {
+    async fn write(&self, mode: PutMode) -> Result<OwnedVersion> {
         timeout(REQUEST_TIMEOUT, self.put(mode))
             .await
             .unwrap_or_else(|_| Err(timed_out(REQUEST_TIMEOUT)))
@@ -160,15 +160,15 @@ impl Lease {
 
     /// Writes the token and the current time to the lease object. The new time changes the object's
     /// ETag, so watchers can see that the owner is alive.
-    async fn put(&self, mode: PutMode) -> Result<Held> {
-        let sent = Instant::now();
-        let text = format!("{}{}\n", self.token, (sent - self.epoch).as_millis());
+    async fn put(&self, mode: PutMode) -> Result<OwnedVersion> {
+        let sent_at = Instant::now();
+        let text = format!("{}{}\n", self.token, (sent_at - self.epoch).as_millis());
         let version = self.store.put_opts(&self.path, text.into(), mode.into()).await?.into();
-        Ok(Held { version, sent })
+        Ok(OwnedVersion { version, sent_at })
     }
 
     /// Reads the lease object. Returns `None` if it is missing or has another owner.
-    async fn read_own(&self) -> Result<Option<Held>> {
+    async fn read_if_owned(&self) -> Result<Option<OwnedVersion>> {
         let read = retrying(REQUEST_TIMEOUT, || async {
             let found = self.store.get(&self.path).await?;
             let meta = found.meta.clone();
@@ -180,27 +180,30 @@ impl Lease {
         };
         let text = String::from_utf8_lossy(&bytes);
         let millis = text.strip_prefix(&self.token).and_then(|time| time.trim().parse().ok());
-        Ok(millis.map(|millis| Held { version, sent: self.epoch + Duration::from_millis(millis) }))
+        Ok(millis.map(|millis| OwnedVersion {
+            version,
+            sent_at: self.epoch + Duration::from_millis(millis),
+        }))
     }
 }
 
 /// Polls another process's lease until the lease is released, is renewed, or has been unchanged for
 /// [`LEASE`].
-pub(super) async fn watch(store: &dyn ObjectStore, path: &Path) -> Result<Watched> {
+pub(super) async fn watch(store: &dyn ObjectStore, path: &Path) -> Result<WatchOutcome> {
     let mut first = None;
     loop {
-        let now = match retrying(REQUEST_TIMEOUT, || store.head(path)).await {
-            Err(StoreError::NotFound { .. }) => return Ok(Watched::Released),
-            now => now?,
+        let meta = match retrying(REQUEST_TIMEOUT, || store.head(path)).await {
+            Err(StoreError::NotFound { .. }) => return Ok(WatchOutcome::Released),
+            meta => meta?,
         };
-        let (e_tag, since) = first.get_or_insert_with(|| (now.e_tag.clone(), Instant::now()));
-        if *e_tag != now.e_tag {
-            return Ok(Watched::Renewed);
+        let (e_tag, since) = first.get_or_insert_with(|| (meta.e_tag.clone(), Instant::now()));
+        if *e_tag != meta.e_tag {
+            return Ok(WatchOutcome::LastRenewal);
         }
         if LEASE <= since.elapsed() {
-            return Ok(Watched::Abandoned(UpdateVersion {
-                e_tag: now.e_tag,
-                version: now.version,
+            return Ok(WatchOutcome::Abandoned(UpdateVersion {
+                e_tag: meta.e_tag,
+                version: meta.version,
             }));
         }
         sleep(RENEW_INTERVAL / 3).await;

@@ -49,7 +49,7 @@ async fn whole_cluster(client: &Client) -> crate::Result<(ClusterState, Client)>
 #[derive(Debug, Default)]
 pub struct Progress {
     steps: AtomicU64,
-    done: AtomicU64,
+    completed: AtomicU64,
     bytes: AtomicU64,
 }
 
@@ -57,7 +57,7 @@ impl Progress {
     /// Returns the completed steps, the total steps and the bytes transferred.
     pub fn get(&self) -> (u64, u64, u64) {
         let read = |number: &AtomicU64| number.load(Ordering::Relaxed);
-        (read(&self.done), read(&self.steps), read(&self.bytes))
+        (read(&self.completed), read(&self.steps), read(&self.bytes))
     }
 
     fn add_steps(&self, steps: usize) {
@@ -65,7 +65,7 @@ impl Progress {
     }
 
     fn finish_step(&self) {
-        self.done.fetch_add(1, Ordering::Relaxed);
+        self.completed.fetch_add(1, Ordering::Relaxed);
     }
 
     fn add_bytes(&self, bytes: u64) {

@@ -18,7 +18,7 @@ use types::Bytes;
 
 use super::{
     Pin, Storage,
-    lease::{LEASE, Lease, REQUEST_TIMEOUT, Renewed, Watched, retrying, watch},
+    lease::{LEASE, LastRenewal, Lease, REQUEST_TIMEOUT, WatchOutcome, retrying, watch},
 };
 use crate::{Error, Result};
 
@@ -38,7 +38,7 @@ pub struct ObjectStorage {
     store: Arc<dyn ObjectStore>,
     prefix: Path,
     /// The time of the last renewal of `LOCK`.
-    renewed: Renewed,
+    renewed: LastRenewal,
 }
 
 impl ObjectStorage {
@@ -161,11 +161,11 @@ impl Storage for ObjectStorage {
             let name = format!("{}{:016x}", pin_prefix(name), Rng::from_entropy().u64());
             let (store, path) = (Arc::clone(&self.store), self.path(&name));
             let lease = Lease::new(Arc::clone(&store), path.clone());
-            let held = lease.acquire().await.map_err(|error| self.storage_error(&name, error))?;
-            let held = held.ok_or_else(|| Error::InUse(self.name.clone()))?;
-            let renewing = lease.keep_alive(held, Renewed::default());
+            let owned = lease.acquire().await.map_err(|error| self.storage_error(&name, error))?;
+            let owned = owned.ok_or_else(|| Error::InUse(self.name.clone()))?;
+            let renewal_guard = lease.keep_alive(owned, LastRenewal::default());
             Ok(Pin::new(async move {
-                drop(renewing);
+                drop(renewal_guard);
                 // If the delete fails, a later prune removes the abandoned lease.
                 let _ = store.delete(&path).await;
             }))
@@ -176,11 +176,11 @@ impl Storage for ObjectStorage {
     fn remove_unless_pinned<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<bool>> {
         async move {
             for pin in self.pins(name).await? {
-                let watched = watch(&*self.store, &self.path(&pin)).await;
-                match watched.map_err(|error| self.storage_error(&pin, error))? {
-                    Watched::Renewed => return Ok(false),
-                    Watched::Released => {}
-                    Watched::Abandoned(_) => self.remove(&pin).await?,
+                let outcome = watch(&*self.store, &self.path(&pin)).await;
+                match outcome.map_err(|error| self.storage_error(&pin, error))? {
+                    WatchOutcome::LastRenewal => return Ok(false),
+                    WatchOutcome::Released => {}
+                    WatchOutcome::Abandoned(_) => self.remove(&pin).await?,
                 }
             }
             let Some(contents) = self.get(name).await? else { return Ok(true) };
@@ -200,11 +200,11 @@ impl Storage for ObjectStorage {
         async move {
             let path = self.path(LOCK);
             let lease = Lease::new(Arc::clone(&self.store), path.clone());
-            let held = lease.acquire().await.map_err(|error| self.storage_error(LOCK, error))?;
-            let held = held.ok_or_else(|| Error::InUse(self.name.clone()))?;
+            let owned = lease.acquire().await.map_err(|error| self.storage_error(LOCK, error))?;
+            let owned = owned.ok_or_else(|| Error::InUse(self.name.clone()))?;
             let error = match lease.ignored_condition().await {
                 Ok(None) => {
-                    return Ok(FileLock::new(lease.keep_alive(held, Arc::clone(&self.renewed))));
+                    return Ok(FileLock::new(lease.keep_alive(owned, Arc::clone(&self.renewed))));
                 }
                 Ok(Some(header)) => Error::Unconditional { name: self.name.clone(), header },
                 Err(error) => self.storage_error(LOCK, error),
@@ -316,10 +316,10 @@ mod tests {
             }
             last
         };
-        let ((_lock, taken), last) = tokio::join!(next, last);
+        let ((_lock, takeover), last) = tokio::join!(next, last);
         assert!(
-            last + WRITE_TIMEOUT < taken,
-            "the last write started at {last:?}, too close to the takeover at {taken:?}"
+            last + WRITE_TIMEOUT < takeover,
+            "the last write started at {last:?}, too close to the takeover at {takeover:?}"
         );
         b.put("backups/2", Vec::new()).await.unwrap();
     }

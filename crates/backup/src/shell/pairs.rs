@@ -7,7 +7,7 @@ use super::{
     retry::RetryBudget,
     scan::{Scanner, Source},
 };
-use crate::{Error, Result, Space};
+use crate::{Error, KeySet, Result};
 
 /// A reader that returns the pairs of a key range in batches.
 #[derive(Debug)]
@@ -35,13 +35,13 @@ impl PairReader {
     ///
     /// # Errors
     /// Returns an error if a timestamp cannot be fetched from the scheduler.
-    pub async fn new(client: &Client, space: Space, range: KeyRange) -> Result<PairReader> {
-        Ok(PairReader(match space {
-            Space::Txn => {
-                let at = client.timestamp().await?;
-                Kind::Txn(Box::new(Scanner::new(Source::new(client, space, at), range)))
+    pub async fn new(client: &Client, key_set: KeySet, range: KeyRange) -> Result<PairReader> {
+        Ok(PairReader(match key_set {
+            KeySet::Txn => {
+                let read_ts = client.timestamp().await?;
+                Kind::Txn(Box::new(Scanner::new(Source::new(client, key_set, read_ts), range)))
             }
-            Space::Raw(cf) => Kind::Raw(Box::new(Raw {
+            KeySet::Raw(cf) => Kind::Raw(Box::new(Raw {
                 client: client.clone(),
                 cf,
                 remaining: range,

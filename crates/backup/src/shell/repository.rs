@@ -51,9 +51,9 @@ impl Repository {
     /// Runs `work` while holding the repository's write lock.
     pub(super) async fn with_lock<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
         let lock = self.storage.lock().await?;
-        let done = work.await;
+        let result = work.await;
         self.storage.unlock(lock).await;
-        done
+        result
     }
 
     /// Runs `work` with the backup `name` pinned, so that a prune cannot remove the backup.
@@ -71,18 +71,18 @@ impl Repository {
             Some(_) => Ok(()),
             None => Err(Error::NotFound(format!("backup {name} was pruned"))),
         };
-        let done = async {
+        let result = async {
             check().await?;
             match work.await {
                 Err(corrupt @ Error::Corrupt { .. }) => check().await.and(Err(corrupt)),
-                done => done,
+                result => result,
             }
         };
-        let done = done.await;
+        let result = result.await;
         if let Some(pin) = pin {
             pin.release().await;
         }
-        done
+        result
     }
 
     /// Returns the names of all backups, oldest first.
@@ -156,8 +156,8 @@ impl Repository {
         if manifest.header.name() == name {
             Ok(manifest)
         } else {
-            let what = format!("the manifest belongs to backup {}", manifest.header.name());
-            Err(Error::Corrupt { name: path, detail: what })
+            let detail = format!("the manifest belongs to backup {}", manifest.header.name());
+            Err(Error::Corrupt { name: path, detail })
         }
     }
 
@@ -224,9 +224,9 @@ impl Repository {
     }
 
     /// Writes a checkpoint. `number` must be unique within the backup.
-    pub(super) async fn put_checkpoint(&self, part: &Manifest, number: usize) -> Result<()> {
-        let name = format!("{UNFINISHED}/{}.{number}", part.header.name());
-        self.storage.put(&name, part.encode()).await
+    pub(super) async fn put_checkpoint(&self, checkpoint: &Manifest, number: usize) -> Result<()> {
+        let name = format!("{UNFINISHED}/{}.{number}", checkpoint.header.name());
+        self.storage.put(&name, checkpoint.encode()).await
     }
 
     pub(super) async fn remove_checkpoint(&self, name: &str) -> Result<()> {

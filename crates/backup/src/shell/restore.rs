@@ -19,7 +19,7 @@ use super::{
     write::{write, write_missing},
 };
 use crate::{
-    Error, Manifest, Result, Space, Target,
+    Error, KeySet, Manifest, Result, Target,
     routes::{self, Blocked, Route},
     target::{Changes, Step, changes, steps, within},
 };
@@ -101,8 +101,8 @@ async fn restore_pinned(
     let (written, removed) = (AtomicU64::new(0), AtomicU64::new(0));
     let run = Run { client, repository, options, progress, written, removed };
     let steps = steps(manifest);
-    for Blocked { kind, source, reason } in &plan.blocked {
-        if let Some(key) = run.first_key(&select(&steps, *kind, source)).await? {
+    for Blocked { key_mode, source, reason } in &plan.blocked {
+        if let Some(key) = run.first_key(&select(&steps, *key_mode, source)).await? {
             return Err(Error::NoDestination(format!(
                 "cannot restore {}: {reason}",
                 display(&key)
@@ -110,14 +110,14 @@ async fn restore_pinned(
         }
     }
     let mut tasks: Vec<(Step, &Target)> = Vec::new();
-    for Route { kind, source, target } in &plan.routes {
-        tasks.extend(select(&steps, *kind, source).into_iter().map(|step| (step, target)));
+    for Route { key_mode, source, target } in &plan.routes {
+        tasks.extend(select(&steps, *key_mode, source).into_iter().map(|step| (step, target)));
     }
     if options.on_conflict == OnConflict::Keep {
         tasks.retain(|(step, _)| step.chunk.is_some());
     }
-    let kinds = run.kinds(*state, &tasks).await?;
-    tasks.retain(|(step, _)| kinds.contains(&step.space.kind()));
+    let key_modes = run.key_modes(*state, &tasks).await?;
+    tasks.retain(|(step, _)| key_modes.contains(&step.key_set.key_mode()));
     // Fail before the first write if a chunk is missing.
     let stored_chunks = repository.chunks().await?;
     let mut needed = tasks.iter().filter_map(|(step, _)| step.chunk.as_ref());
@@ -142,9 +142,9 @@ async fn restore_pinned(
 }
 
 /// Returns the transactional or raw steps that overlap `range`, clipped to `range`.
-fn select(steps: &[Step], kind: KeyMode, range: &KeyRange) -> Vec<Step> {
-    let spaces: &[Space] = if kind == KeyMode::Txn { &[Space::Txn] } else { &Space::RAW };
-    spaces.iter().flat_map(|&space| within(steps, space, range)).collect()
+fn select(steps: &[Step], key_mode: KeyMode, range: &KeyRange) -> Vec<Step> {
+    let key_sets: &[KeySet] = if key_mode == KeyMode::Txn { &[KeySet::Txn] } else { &KeySet::RAW };
+    key_sets.iter().flat_map(|&key_set| within(steps, key_set, range)).collect()
 }
 
 /// A pass over the target ranges.
@@ -170,15 +170,22 @@ impl Run<'_> {
     ///
     /// # Errors
     /// Returns `KeyModeConflict` if `tasks` contain data in any other key mode.
-    async fn kinds(&self, state: ClusterState, tasks: &[(Step, &Target)]) -> Result<Vec<KeyMode>> {
+    async fn key_modes(
+        &self,
+        state: ClusterState,
+        tasks: &[(Step, &Target)],
+    ) -> Result<Vec<KeyMode>> {
         if state.api_mode == ApiMode::V2 {
             return Ok(vec![KeyMode::Txn, KeyMode::Raw]);
         }
         let mut needed = Vec::new();
-        for kind in [KeyMode::Txn, KeyMode::Raw] {
-            let steps = tasks.iter().map(|(step, _)| step).filter(|step| step.space.kind() == kind);
+        for key_mode in [KeyMode::Txn, KeyMode::Raw] {
+            let steps = tasks
+                .iter()
+                .map(|(step, _)| step)
+                .filter(|step| step.key_set.key_mode() == key_mode);
             if self.first_key(steps).await?.is_some() {
-                needed.push(kind);
+                needed.push(key_mode);
             }
         }
         let accepted = match (state.api_mode, state.key_mode) {
@@ -187,7 +194,7 @@ impl Run<'_> {
             // The cluster has no key mode yet. The first write will set it.
             (_, None) => *needed.first().unwrap_or(&KeyMode::Txn),
         };
-        match needed.iter().find(|&&of| of != accepted) {
+        match needed.iter().find(|&&mode| mode != accepted) {
             None => Ok(vec![accepted]),
             Some(other) => {
                 let message = format!(
@@ -211,14 +218,14 @@ impl Run<'_> {
     }
 
     async fn run_pass(&self, tasks: &[(Step, &Target)], pass: Pass) -> Result<()> {
-        let done = stream::iter(tasks).map(|(step, target)| self.run_step(step, target, pass));
-        done.buffer_unordered(WRITERS).try_collect().await
+        let results = stream::iter(tasks).map(|(step, target)| self.run_step(step, target, pass));
+        results.buffer_unordered(WRITERS).try_collect().await
     }
 
     async fn run_step(&self, step: &Step, target: &Target, pass: Pass) -> Result<()> {
         let range = target.range(&step.range);
         let now = self.client.timestamp().await?;
-        let mut scanner = Scanner::new(Source::new(self.client, step.space, now), range);
+        let mut scanner = Scanner::new(Source::new(self.client, step.key_set, now), range);
         let mut expected = None;
         while let Some(page) = scanner.next().await? {
             if pass == Pass::Check && page.pairs.is_empty() {
@@ -237,7 +244,7 @@ impl Run<'_> {
                 Some(key) if self.options.on_conflict == OnConflict::Fail => {
                     return Err(Error::Conflict(key));
                 }
-                _ if pass == Pass::Write => self.write(step.space, changes, &page.pairs).await?,
+                _ if pass == Pass::Write => self.write(step.key_set, changes, &page.pairs).await?,
                 _ => {}
             }
         }
@@ -249,27 +256,27 @@ impl Run<'_> {
     async fn expected_pairs(&self, step: &Step, target: &Target) -> Result<Vec<ExpiringPair>> {
         let Some(chunk) = &step.chunk else { return Ok(Vec::new()) };
         let pairs = self.repository.pairs(chunk).await?;
-        let renamed = pairs.into_iter().filter_map(|pair| {
+        let rewritten = pairs.into_iter().filter_map(|pair| {
             let key = target.key(&pair.key).filter(|_| step.range.contains(&pair.key))?;
             Some(ExpiringPair { key, ..pair })
         });
-        Ok(renamed.collect())
+        Ok(rewritten.collect())
     }
 
     /// Applies `changes` to one scanned page of the cluster. `existing` holds the pairs that the
     /// page currently contains.
-    async fn write(&self, space: Space, changes: Changes, existing: &[Pair]) -> Result<()> {
+    async fn write(&self, key_set: KeySet, changes: Changes, existing: &[Pair]) -> Result<()> {
         let Changes { mut puts, deletes, .. } = changes;
-        let keeps = self.options.on_conflict == OnConflict::Keep;
-        if keeps {
+        let keep_existing = self.options.on_conflict == OnConflict::Keep;
+        if keep_existing {
             puts.retain(|put| existing.binary_search_by(|pair| pair.key.cmp(&put.key)).is_err());
         }
         let bytes = puts.iter().map(|pair| pair.key.len() + pair.value.len()).sum::<usize>();
-        let (written, removed) = if keeps {
-            (write_missing(self.client, space, puts).await?, 0)
+        let (written, removed) = if keep_existing {
+            (write_missing(self.client, key_set, puts).await?, 0)
         } else {
             let counts = (puts.len() as u64, deletes.len() as u64);
-            write(self.client, space, puts, deletes).await?;
+            write(self.client, key_set, puts, deletes).await?;
             counts
         };
         self.written.fetch_add(written, Ordering::Relaxed);

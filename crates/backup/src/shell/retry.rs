@@ -54,7 +54,7 @@ pub(super) async fn with_retries<T>(attempt: impl AsyncFn() -> client::Result<T>
     let mut budget = RetryBudget::new();
     loop {
         match attempt().await {
-            Ok(done) => return Ok(done),
+            Ok(value) => return Ok(value),
             Err(error) => budget.wait(error).await?,
         }
     }

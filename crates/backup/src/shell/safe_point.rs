@@ -24,20 +24,20 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(300);
 pub(super) struct ServiceSafePoint {
     txns: TxnClient,
     service: String,
-    at: TimeStamp,
+    backup_ts: TimeStamp,
 }
 
 impl ServiceSafePoint {
     /// Creates a handle for the backup with the name `backup` and the timestamp `backup_ts`. The
     /// safe point is not registered until [`Self::update`] is called.
-    pub(super) fn new(txns: TxnClient, backup: &str, at: TimeStamp) -> ServiceSafePoint {
-        ServiceSafePoint { txns, service: format!("tinykv-backup-{backup}"), at }
+    pub(super) fn new(txns: TxnClient, backup: &str, backup_ts: TimeStamp) -> ServiceSafePoint {
+        ServiceSafePoint { txns, service: format!("tinykv-backup-{backup}"), backup_ts }
     }
 
     /// Registers or renews the service safe point with the given TTL. Returns false if GC has
     /// already passed the timestamp, in which case earlier reads may be incomplete.
     pub(super) async fn update(&self, ttl: Duration) -> Result<bool> {
-        Ok(self.txns.set_service_safe_point(&self.service, self.at, ttl).await?)
+        Ok(self.txns.set_service_safe_point(&self.service, self.backup_ts, ttl).await?)
     }
 
     /// Renews the service safe point periodically. Returns only if GC has passed the timestamp, or

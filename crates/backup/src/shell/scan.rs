@@ -4,7 +4,7 @@ use client::{Client, Error, Pair, RawClient, Snapshot};
 use types::{Bytes, Code, KeyRange, TimeStamp};
 
 use super::retry::RetryBudget;
-use crate::{Result, Space, pages::Pages};
+use crate::{KeySet, Result, pages::Pages};
 
 /// The data that a scan reads.
 #[derive(Clone, Debug)]
@@ -17,10 +17,10 @@ pub(super) enum Source {
 
 impl Source {
     /// Creates a source for `key_set`. Transactional keys are read at `read_ts`.
-    pub(super) fn new(client: &Client, space: Space, at: TimeStamp) -> Source {
-        match space {
-            Space::Txn => Source::Txn(client.txn().snapshot(at)),
-            Space::Raw(cf) => Source::Raw(client.raw().with_cf(cf)),
+    pub(super) fn new(client: &Client, key_set: KeySet, read_ts: TimeStamp) -> Source {
+        match key_set {
+            KeySet::Txn => Source::Txn(client.txn().snapshot(read_ts)),
+            KeySet::Raw(cf) => Source::Raw(client.raw().with_cf(cf)),
         }
     }
 }

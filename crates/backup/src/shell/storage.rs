@@ -105,10 +105,11 @@ impl LocalStorage {
     ) -> BoxFuture<'static, Result<T>> {
         let (fs, path) = (Arc::clone(&self.fs), self.root.join(name));
         async move {
-            let at = path.display().to_string();
-            let done = tokio::task::spawn_blocking(move || work(&*fs, &path)).await;
-            done.unwrap_or_else(|error| Err(io::Error::other(error)))
-                .map_err(|error| Error::Storage { name: at, reason: error.to_string() })
+            let display_path = path.display().to_string();
+            let result = tokio::task::spawn_blocking(move || work(&*fs, &path)).await;
+            result
+                .unwrap_or_else(|error| Err(io::Error::other(error)))
+                .map_err(|error| Error::Storage { name: display_path, reason: error.to_string() })
         }
         .boxed()
     }

@@ -8,7 +8,7 @@ use types::{ApiMode, Cf, ClusterId, KeyRange, TimeStamp, typed};
 
 use super::{LocalStorage, Progress, Repository, verify};
 use crate::{
-    Header, KeyForm, Manifest, Result, Section, Space, chunk,
+    Header, KeyForm, KeySet, Manifest, Result, Section, chunk,
     chunker::{Chunker, PendingChunk},
 };
 
@@ -32,25 +32,28 @@ async fn write_locked(repository: &Repository) -> Result<()> {
         repository.put_checkpoint(&manifest, 0).await?;
         let ranges = [KeyRange::new("", "l"), KeyRange::new("l", "")];
         for (number, (value, range)) in values.into_iter().zip(ranges).enumerate() {
-            let mut cut = pending_chunk(value);
-            cut.start = range.start.clone();
+            let mut pending = pending_chunk(value);
+            pending.start = range.start.clone();
             if number == 1 {
                 // The second section references no chunk. Store the chunk anyway, so that the next
                 // backup finds it already stored and reuses it for the first section.
                 manifest.extend([Section {
-                    space: Space::Txn,
+                    key_set: KeySet::Txn,
                     range,
                     read_at_ms: 0,
                     chunks: vec![],
                 }]);
-                repository.put_chunk(cut.to_chunk().id, chunk::encode(&cut.contents)).await?;
+                repository
+                    .put_chunk(pending.to_chunk().id, chunk::encode(&pending.contents))
+                    .await?;
                 continue;
             }
-            let chunk = cut.to_chunk();
+            let chunk = pending.to_chunk();
             if !stored_chunks.contains(&chunk.id) {
-                repository.put_chunk(chunk.id, chunk::encode(&cut.contents)).await?;
+                repository.put_chunk(chunk.id, chunk::encode(&pending.contents)).await?;
             }
-            let section = Section { space: Space::Txn, range, read_at_ms: 0, chunks: vec![chunk] };
+            let section =
+                Section { key_set: KeySet::Txn, range, read_at_ms: 0, chunks: vec![chunk] };
             repository
                 .put_checkpoint(
                     &Manifest { sections: vec![section.clone()], ..Manifest::new(header) },
@@ -87,17 +90,17 @@ async fn format_1_matches_golden_files() {
     let repository = repository_on(&disk);
     let name = repository.find(None).await.unwrap();
     let manifest = repository.manifest(&name).await.unwrap();
-    let at = TimeStamp::compose(1_769_847_300_123, 0);
+    let backup_ts = TimeStamp::compose(1_769_847_300_123, 0);
     assert_eq!(
         manifest.header,
-        Header { cluster: ClusterId(7), api: ApiMode::V2, backup_ts: at, keys: KeyForm::User }
+        Header { cluster: ClusterId(7), api: ApiMode::V2, backup_ts, keys: KeyForm::User }
     );
     assert!(manifest.header.is_partial());
-    let ranges: Vec<(Space, KeyRange)> =
-        manifest.sections.iter().map(|part| (part.space, part.range.clone())).collect();
-    let raw = Space::Raw(Cf::Default);
+    let ranges: Vec<(KeySet, KeyRange)> =
+        manifest.sections.iter().map(|section| (section.key_set, section.range.clone())).collect();
+    let raw = KeySet::Raw(Cf::Default);
     let (first, second) = (KeyRange::new("", "m"), KeyRange::new("m", ""));
-    assert_eq!(ranges, [(Space::Txn, KeyRange::all()), (raw, first), (raw, second)]);
+    assert_eq!(ranges, [(KeySet::Txn, KeyRange::all()), (raw, first), (raw, second)]);
     assert_eq!(manifest.defect(), None);
     let mut pairs = Vec::new();
     for chunk in manifest.chunks() {
@@ -118,8 +121,8 @@ async fn format_1_matches_golden_files() {
     assert_eq!(manifest.encode(), golden()[0].1);
     let mut chunker = Chunker::new("".into());
     pairs[1..].iter().for_each(|pair| assert_eq!(chunker.push(pair), None));
-    let cut = chunker.finish().unwrap();
-    assert_eq!(Some(&cut.to_chunk()), manifest.chunks().nth(1));
+    let pending = chunker.finish().unwrap();
+    assert_eq!(Some(&pending.to_chunk()), manifest.chunks().nth(1));
 }
 
 #[test]
@@ -128,15 +131,15 @@ fn format_2_manifest_matches_golden_file() {
     let file = typed::bytes::from_hex(file).unwrap();
     let mut expected = Manifest::new(Header::new(ClusterId(7), ApiMode::V2, TimeStamp(9)));
     let section = |space, start: &'static str, end: &'static str| Section {
-        space,
+        key_set: space,
         range: KeyRange::new(start, end),
         read_at_ms: 0,
         chunks: Vec::new(),
     };
     expected.extend(
-        [("m", "n"), ("t", "u"), ("x", "y")].map(|(start, end)| section(Space::Txn, start, end)),
+        [("m", "n"), ("t", "u"), ("x", "y")].map(|(start, end)| section(KeySet::Txn, start, end)),
     );
-    expected.extend(Space::RAW.map(|space| section(space, "r", "s")));
+    expected.extend(KeySet::RAW.map(|space| section(space, "r", "s")));
     let mut shop = Keyspace::new(5, "shop");
     shop.state = KeyspaceState::Disabled;
     shop.config.insert("owner".to_owned(), "sales".to_owned());
@@ -172,7 +175,7 @@ async fn backups_are_intact_after_power_loss() {
         }
     }
     assert!(
-        outcomes.iter().all(|&times| 0 < times),
+        outcomes.iter().all(|&count| 0 < count),
         "each backup count from 0 to 2 should occur after some crash: {outcomes:?}"
     );
 }

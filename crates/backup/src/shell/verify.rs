@@ -47,7 +47,7 @@ pub async fn verify(
     let mut run =
         Run { repository, progress, verified: VerifySummary::default(), read: BTreeMap::new() };
     for name in backups {
-        match repository.with_pin(name, run.backup(name)).await {
+        match repository.with_pin(name, run.verify_backup(name)).await {
             Ok(()) => run.verified.backups += 1,
             // A concurrent prune has removed the backup, which is not corruption.
             Err(Error::NotFound(_)) if 1 < backups.len() => {}
@@ -69,7 +69,7 @@ struct Run<'a> {
 impl Run<'_> {
     /// Verifies a backup's manifest and chunks. Skips chunks that were already verified for another
     /// backup.
-    async fn backup(&mut self, name: &str) -> Result<()> {
+    async fn verify_backup(&mut self, name: &str) -> Result<()> {
         let Run { repository, progress, verified, read } = self;
         let corruption =
             |cause, chunk| Corruption { error: cause, chunk, backups: vec![name.to_owned()] };

@@ -9,7 +9,7 @@ use runtime::{Clock as _, real::RealClock};
 use types::{Bytes, Code, key::display};
 
 use super::retry::with_retries;
-use crate::{Result, Space};
+use crate::{KeySet, Result};
 
 /// The number of concurrent compare-and-swap requests in [`write_missing`]. Concurrent writes share
 /// an fsync.
@@ -25,11 +25,11 @@ type Mutation = (Bytes, Option<Bytes>);
 /// `TtlNotEnabled` before any write if a transactional pair has an expiry time.
 pub async fn write(
     client: &Client,
-    space: Space,
+    key_set: KeySet,
     puts: Vec<ExpiringPair>,
     deletes: Vec<Bytes>,
 ) -> Result<()> {
-    let Space::Raw(cf) = space else {
+    let KeySet::Raw(cf) = key_set else {
         let txns = client.txn();
         for batch in batches(puts, deletes)? {
             with_retries(async || commit(&txns, &batch).await).await?;
@@ -53,11 +53,11 @@ pub async fn write(
 /// concurrent writer is never overwritten.
 pub(super) async fn write_missing(
     client: &Client,
-    space: Space,
+    key_set: KeySet,
     puts: Vec<ExpiringPair>,
 ) -> Result<u64> {
     let mut written = 0;
-    let Space::Raw(cf) = space else {
+    let KeySet::Raw(cf) = key_set else {
         let txns = client.txn();
         for batch in batches(puts, Vec::new())? {
             written += with_retries(async || commit_missing(&txns, &batch).await).await?;
@@ -83,8 +83,8 @@ pub(super) async fn write_missing(
 /// Returns the remaining TTL of a pair, rounded up to whole seconds because stores do not support a
 /// finer unit. The minimum is one second, because a TTL of 0 means no expiry.
 fn ttl(pair: &ExpiringPair) -> Option<Duration> {
-    let left_ms = pair.expire_at_ms?.saturating_sub(RealClock::new().wall_ms());
-    Some(Duration::from_secs(left_ms.div_ceil(1000).max(1)))
+    let remaining_ms = pair.expire_at_ms?.saturating_sub(RealClock::new().wall_ms());
+    Some(Duration::from_secs(remaining_ms.div_ceil(1000).max(1)))
 }
 
 /// Groups transactional changes into batches of neighbouring keys. A batch within one region

@@ -187,10 +187,10 @@ fn contention_audit_counts_every_increment() {
     let cluster = Cluster::start(ApiMode::V1);
     on_one_thread(async {
         let (_, load) = parse_workload("txn-write --clients 8 --keys 1 --seconds 0.2 --warmup 0");
-        let reached =
+        let handle =
             ClusterHandle::connect(&cluster.endpoints, Workload::Contention, &load).await.unwrap();
         for locking in [Locking::Optimistic, Locking::Pessimistic] {
-            let target = TxnTarget::open(&reached, Workload::Contention, &load).await.unwrap();
+            let target = TxnTarget::open(&handle, Workload::Contention, &load).await.unwrap();
             let target = target.with_locking(locking);
             target.reset_counter().await.unwrap();
             let measured = measure_until_nonempty(Workload::Contention, &load, &target).await;

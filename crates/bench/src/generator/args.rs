@@ -249,7 +249,7 @@ impl LoadArgs {
     }
 
     /// Returns the plan for one measurement window, preceded by a warm-up of length `warmup`.
-    pub(crate) fn plan(&self, ramp: Duration) -> Plan {
+    pub(crate) fn plan(&self, warmup: Duration) -> Plan {
         let pace = match self.rate {
             None => Pace::Closed { in_flight: self.clients },
             Some(rate) => Pace::Open {
@@ -259,7 +259,7 @@ impl LoadArgs {
                 seed: self.seed,
             },
         };
-        Plan { pace, ramp, length: self.seconds }
+        Plan { pace, warmup, length: self.seconds }
     }
 
     /// Returns the key distribution: the --distribution option if given, otherwise the default for

@@ -120,10 +120,10 @@ impl Bank {
 }
 
 /// Encodes a row that holds `balance`, zero-padded to at least `bytes` bytes.
-pub(crate) fn row(key: &[u8], sum: i64, bytes: usize) -> Bytes {
+pub(crate) fn row(key: &[u8], balance: i64, bytes: usize) -> Bytes {
     let mut row = Vec::with_capacity(bytes.max(ROW_BYTES));
     row.put_u32_le(0);
-    row.put_i64_le(sum);
+    row.put_i64_le(balance);
     row.resize(bytes.max(ROW_BYTES), 0);
     let checksum = checksum(key, &row[4..]);
     row[..4].copy_from_slice(&checksum.to_le_bytes());
@@ -131,7 +131,7 @@ pub(crate) fn row(key: &[u8], sum: i64, bytes: usize) -> Bytes {
 }
 
 /// Verifies a row's checksum and returns its balance.
-pub(crate) fn sum_of(key: &[u8], row: &[u8]) -> Result<i64, OpError> {
+pub(crate) fn balance_of(key: &[u8], row: &[u8]) -> Result<i64, OpError> {
     let parts = row.split_first_chunk::<4>().and_then(|(stored, payload)| {
         let (sum, _) = payload.split_first_chunk::<8>()?;
         (u32::from_le_bytes(*stored) == checksum(key, payload)).then_some(i64::from_le_bytes(*sum))
@@ -189,7 +189,7 @@ mod tests {
         let rows: Vec<(Bytes, Bytes)> = BANK.rows().collect();
         assert_eq!(rows.len() as u64, BANK.row_count());
         assert!(rows.is_sorted());
-        assert!(rows.iter().all(|(key, row)| row.len() == 100 && sum_of(key, row) == Ok(0)));
+        assert!(rows.iter().all(|(key, row)| row.len() == 100 && balance_of(key, row) == Ok(0)));
         let other = Bank { accounts: 51, ..BANK };
         assert_ne!(BANK.loaded_marker_key(), other.loaded_marker_key());
     }
@@ -213,10 +213,10 @@ mod tests {
     #[test]
     fn row_checksum_covers_key_and_payload() {
         let row = row(b"a", -5, 0);
-        assert_eq!((row.len(), sum_of(b"a", &row)), (ROW_BYTES, Ok(-5)));
-        assert_eq!(sum_of(b"b", &row), Err(OpError::Mismatch));
-        assert_eq!(sum_of(b"a", &row[..11]), Err(OpError::Mismatch));
-        assert_eq!(sum_of(b"a", b""), Err(OpError::Mismatch));
+        assert_eq!((row.len(), balance_of(b"a", &row)), (ROW_BYTES, Ok(-5)));
+        assert_eq!(balance_of(b"b", &row), Err(OpError::Mismatch));
+        assert_eq!(balance_of(b"a", &row[..11]), Err(OpError::Mismatch));
+        assert_eq!(balance_of(b"a", b""), Err(OpError::Mismatch));
     }
 
     #[test]

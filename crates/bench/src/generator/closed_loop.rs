@@ -15,19 +15,19 @@ use tokio::task::{JoinHandle, spawn_local};
 use super::{
     clock,
     target::{BatchConnection, Connection},
-    window::Shared,
+    window::WindowState,
 };
 use crate::error::OpError;
 
 /// The delay after an RPC or region error. It keeps the loop from spinning on an unreachable
 /// target.
-const BACK_OFF: Duration = Duration::from_millis(10);
+const BACKOFF: Duration = Duration::from_millis(10);
 
 /// Spawns `in_flight` client tasks, spread evenly over the connections.
-pub(crate) fn calls<C: Connection>(
+pub(crate) fn spawn_unary<C: Connection>(
     connections: &[C],
     in_flight: usize,
-    shared: &Rc<Shared>,
+    shared: &Rc<WindowState>,
 ) -> Vec<JoinHandle<()>> {
     (0..in_flight)
         .map(|caller| {
@@ -36,30 +36,30 @@ pub(crate) fn calls<C: Connection>(
         .collect()
 }
 
-async fn call_loop<C: Connection>(mut connection: C, shared: Rc<Shared>) {
+async fn call_loop<C: Connection>(mut connection: C, shared: Rc<WindowState>) {
     // Use each request's end time as the next one's start time, to read the clock only once per
     // request.
-    let mut began = clock::now();
+    let mut started = clock::now();
     while !shared.is_stopped() {
         let op = shared.next_op();
-        let ticket = shared.begin(began, op.is_put());
+        let ticket = shared.start_request(started, op.is_put());
         let result = connection.call(op).await;
         let unreachable = result.as_ref().is_err_and(OpError::is_unreachable);
-        began = ticket.end(result);
+        started = ticket.end(result);
         if unreachable {
-            tokio::time::sleep(BACK_OFF).await;
-            began = clock::now();
+            tokio::time::sleep(BACKOFF).await;
+            started = clock::now();
         }
     }
 }
 
 /// Spawns tasks that keep `in_flight` requests in flight, in messages of `batch` requests each. The
 /// messages are spread evenly over the connections. `in_flight` must be a multiple of `batch`.
-pub(crate) fn batches<B: BatchConnection>(
+pub(crate) fn spawn_batched<B: BatchConnection>(
     connections: &[B],
     in_flight: usize,
     batch: usize,
-    shared: &Rc<Shared>,
+    shared: &Rc<WindowState>,
 ) -> Vec<JoinHandle<()>> {
     let messages = in_flight / batch;
     let used = messages.min(connections.len());
@@ -80,7 +80,7 @@ async fn batch_loop<B: BatchConnection>(
     connection: B,
     in_flight: usize,
     batch: usize,
-    shared: Rc<Shared>,
+    shared: Rc<WindowState>,
 ) {
     let guard = AbandonGuard { connection: &connection, shared: &shared };
     let mut free = in_flight;
@@ -90,7 +90,7 @@ async fn batch_loop<B: BatchConnection>(
     loop {
         while free >= batch && !shared.is_stopped() {
             ops.extend((0..batch).map(|_| (shared.next_op(), now)));
-            shared.begin_many(batch);
+            shared.start_requests(batch);
             free -= batch;
             connection.start(&mut ops);
         }
@@ -103,10 +103,10 @@ async fn batch_loop<B: BatchConnection>(
         let mut unreachable = false;
         for completion in completions.drain(..) {
             unreachable |= completion.result.as_ref().is_err_and(OpError::is_unreachable);
-            shared.completed(now, completion.began, completion.is_put, completion.result);
+            shared.completed(now, completion.started, completion.is_put, completion.result);
         }
         if unreachable {
-            tokio::time::sleep(BACK_OFF).await;
+            tokio::time::sleep(BACKOFF).await;
             now = clock::now();
         }
     }
@@ -119,14 +119,14 @@ pub(crate) struct AbandonGuard<'a, B: BatchConnection> {
     /// The connection that carries the requests.
     pub(crate) connection: &'a B,
     /// The window state in which the requests are recorded.
-    pub(crate) shared: &'a Rc<Shared>,
+    pub(crate) shared: &'a Rc<WindowState>,
 }
 
 impl<B: BatchConnection> Drop for AbandonGuard<'_, B> {
     fn drop(&mut self) {
         let now = clock::now();
-        for began in self.connection.abandon() {
-            self.shared.unanswered(now, began);
+        for started in self.connection.abandon() {
+            self.shared.unanswered(now, started);
         }
     }
 }

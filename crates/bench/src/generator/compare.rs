@@ -13,7 +13,7 @@ use serde::Serialize;
 use super::{
     measure::measure,
     progress::Progress,
-    report::{WindowStats, RunParams},
+    report::{RunParams, WindowStats},
     target::Target,
     window::Plan,
     workload::Generator,
@@ -25,7 +25,7 @@ const STEAL_PERCENT_MAX: f64 = 2.0;
 
 /// The length of the warm-up before each window. The warm-up lets caches and queues recover from
 /// the load on the other target.
-const RAMP: Duration = Duration::from_millis(250);
+const WARMUP: Duration = Duration::from_millis(250);
 
 /// The results of one round: one window on the target under test (`ours`) and one on the baseline
 /// (`theirs`).
@@ -103,12 +103,13 @@ impl Comparison {
     pub(crate) fn new(params: RunParams, baseline: BaselineInfo, rounds: Vec<Round>) -> Comparison {
         let noisy_rounds = rounds.iter().filter(|round| round.noisy).count();
         let noisy_left_out = noisy_rounds * 2 <= rounds.len();
-        let counted = || rounds.iter().filter(|round| !(round.noisy && noisy_left_out));
-        let median_of =
-            |value: fn(&Round) -> Option<f64>| median(counted().filter_map(value).collect());
+        let included_rounds = || rounds.iter().filter(|round| !(round.noisy && noisy_left_out));
+        let median_of = |value: fn(&Round) -> Option<f64>| {
+            median(included_rounds().filter_map(value).collect())
+        };
         Comparison {
             ratio_median: median_of(|round| round.ratio),
-            ratio_min: counted().filter_map(|round| round.ratio).min_by(f64::total_cmp),
+            ratio_min: included_rounds().filter_map(|round| round.ratio).min_by(f64::total_cmp),
             cpu_ratio_median: median_of(|round| round.cpu_ratio),
             p50_ratio_median: median_of(|round| round.p50_ratio),
             p99_ratio_median: median_of(|round| round.p99_ratio),
@@ -134,7 +135,7 @@ pub(crate) async fn run(
     plan: Plan,
     rounds: u32,
 ) -> Result<Vec<Round>, Error> {
-    let plan = Plan { ramp: RAMP, ..plan };
+    let plan = Plan { warmup: WARMUP, ..plan };
     let window = async |target: &dyn Target, what: String| {
         let progress = Progress::new(&what);
         let measurement = measure(target, generator(target), &plan, &progress).await?;
@@ -274,11 +275,7 @@ mod tests {
     /// runs at 100 ops/s.
     fn comparison(rounds: &[(u64, f64)]) -> Comparison {
         let rounds = (1..).zip(rounds).map(|(number, (ops, steal))| {
-            Round::new(
-                number,
-                stats(*ops, 50, Some(20), *steal),
-                stats(100, 100, Some(10), 0.0),
-            )
+            Round::new(number, stats(*ops, 50, Some(20), *steal), stats(100, 100, Some(10), 0.0))
         });
         Comparison::new(params(), BASELINE, rounds.collect())
     }

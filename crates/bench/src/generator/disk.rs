@@ -36,7 +36,7 @@ const FILE_BYTES: u64 = 1 << 30;
 const FILE_WRITE_BYTES: usize = 1 << 20;
 
 /// A counter that makes file names unique within this process.
-static FILES: AtomicU32 = AtomicU32::new(0);
+static FILE_COUNTER: AtomicU32 = AtomicU32::new(0);
 
 /// Arguments of `bench disk`.
 #[derive(Clone, Debug, Args)]
@@ -129,7 +129,7 @@ fn measure(directory: &Path, length: Duration) -> io::Result<DiskReport> {
 /// Creates a file and unlinks it immediately, so that its disk space is freed even if the process
 /// crashes.
 fn unlinked_file(directory: &Path) -> io::Result<File> {
-    let number = FILES.fetch_add(1, Ordering::Relaxed);
+    let number = FILE_COUNTER.fetch_add(1, Ordering::Relaxed);
     let path = directory.join(format!("tinykv-bench-disk-{}-{number}", std::process::id()));
     let file = File::options().read(true).write(true).create_new(true).open(&path)?;
     fs::remove_file(&path)?;
@@ -139,17 +139,17 @@ fn unlinked_file(directory: &Path) -> io::Result<File> {
 /// Repeatedly writes a chunk to the log and fsyncs it, for `length`.
 fn sync_for(log: &File, length: Duration, progress: &Progress) -> io::Result<FsyncStats> {
     let (mut latencies, mut offset): (Histogram<u64>, _) = (histogram(), 0);
-    let began = clock::now();
-    while latencies.is_empty() || began.elapsed() < length {
+    let started = clock::now();
+    while latencies.is_empty() || started.elapsed() < length {
         let before = clock::now();
         log.write_all_at(&[1; LOG_WRITE_BYTES], offset)?;
         log.sync_data()?;
         latencies.saturating_record(before.elapsed().as_micros() as u64);
         offset = (offset + LOG_WRITE_BYTES as u64) % LOG_BYTES;
-        progress.window(began.elapsed(), length, latencies.len(), 0);
+        progress.window(started.elapsed(), length, latencies.len(), 0);
     }
     Ok(FsyncStats {
-        per_second: latencies.len() as f64 / began.elapsed().as_secs_f64(),
+        per_second: latencies.len() as f64 / started.elapsed().as_secs_f64(),
         p50_us: latencies.value_at_quantile(0.5),
         p99_us: latencies.value_at_quantile(0.99),
     })
@@ -161,13 +161,13 @@ fn write_until(file: &File, stop: &AtomicBool) -> io::Result<f64> {
     // Use random data, because some disks optimise writes of zeros.
     let mut chunk = vec![0; FILE_WRITE_BYTES];
     fastrand::Rng::with_seed(1).fill(&mut chunk);
-    let (began, mut written) = (clock::now(), 0);
+    let (started, mut written) = (clock::now(), 0);
     loop {
         file.write_all_at(&chunk, written % FILE_BYTES)?;
         file.sync_data()?;
         written += FILE_WRITE_BYTES as u64;
         if stop.load(Ordering::Relaxed) {
-            return Ok(written as f64 / 1e6 / began.elapsed().as_secs_f64());
+            return Ok(written as f64 / 1e6 / started.elapsed().as_secs_f64());
         }
     }
 }

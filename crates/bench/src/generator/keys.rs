@@ -62,7 +62,7 @@ impl KeyFormat {
     /// Appends the key with the given index to `out`.
     fn write_key(&self, index: u64, out: &mut Vec<u8>) {
         match self {
-            KeyFormat::Table(part) => part.write_key(index, out),
+            KeyFormat::Table(partition_len) => partition_len.write_key(index, out),
             KeyFormat::Named(prefix) => {
                 let start = out.len();
                 out.extend_from_slice(prefix);
@@ -90,7 +90,7 @@ pub(crate) struct Dataset {
     value_bytes: usize,
     /// If set, checksums are verified against this key instead of the key that was read. Used for
     /// the echo server, which returns one fixed value.
-    fixed: Option<Bytes>,
+    fixed_key: Option<Bytes>,
 }
 
 impl Dataset {
@@ -104,12 +104,19 @@ impl Dataset {
 
     /// Creates a dataset stored in a SQL table. For index entries, `value_bytes` is ignored and
     /// values are always [`ENTRY_BYTES`] bytes long.
-    pub(crate) fn of_table(part: TablePart, count: u64, value_bytes: usize) -> Dataset {
-        let value_bytes = if part == TablePart::IndexEntries { ENTRY_BYTES } else { value_bytes };
+    pub(crate) fn of_table(partition_len: TablePart, count: u64, value_bytes: usize) -> Dataset {
+        let value_bytes =
+            if partition_len == TablePart::IndexEntries { ENTRY_BYTES } else { value_bytes };
         let mut end = Vec::new();
-        part.write_key(KEYS_END, &mut end);
-        let header = part.header(value_bytes);
-        Dataset::with_format(KeyFormat::Table(part), header, end.into(), count, value_bytes)
+        partition_len.write_key(KEYS_END, &mut end);
+        let header = partition_len.header(value_bytes);
+        Dataset::with_format(
+            KeyFormat::Table(partition_len),
+            header,
+            end.into(),
+            count,
+            value_bytes,
+        )
     }
 
     fn with_format(
@@ -138,13 +145,13 @@ impl Dataset {
             end,
             count,
             value_bytes,
-            fixed: None,
+            fixed_key: None,
         }
     }
 
     /// Makes the dataset expect the value of key 0 for every key.
     pub(crate) fn with_fixed_value(self) -> Dataset {
-        Dataset { fixed: Some(self.key(0)), ..self }
+        Dataset { fixed_key: Some(self.key(0)), ..self }
     }
 
     /// Returns the number of keys.
@@ -161,7 +168,7 @@ impl Dataset {
     pub(crate) fn table_part(&self) -> Option<TablePart> {
         match self.format {
             KeyFormat::Named(_) => None,
-            KeyFormat::Table(part) => Some(part),
+            KeyFormat::Table(partition_len) => Some(partition_len),
         }
     }
 
@@ -198,7 +205,7 @@ impl Dataset {
 
     /// Like [`Dataset::verify`], but for a value without its SQL row header.
     pub(crate) fn verify_bare(&self, key: &[u8], value: &[u8]) -> Result<(), OpError> {
-        let key = self.fixed.as_deref().unwrap_or(key);
+        let key = self.fixed_key.as_deref().unwrap_or(key);
         let Some((stored, payload)) = value.split_first_chunk::<CHECKSUM_BYTES>() else {
             return Err(OpError::Mismatch);
         };
@@ -265,9 +272,9 @@ pub(crate) enum KeyChooser {
         /// The number of keys.
         count: u64,
         /// The number of keys per partition.
-        part: u64,
+        partition_len: u64,
         /// The number of keys chosen so far.
-        taken: Cell<u64>,
+        chosen: Cell<u64>,
     },
     /// A few hot keys receive most requests.
     Zipfian {
@@ -294,8 +301,8 @@ impl KeyChooser {
     /// Creates a chooser that divides `count` keys into `parts` partitions and takes one key from
     /// each in turn.
     pub(crate) fn round_robin(count: u64, parts: u64) -> KeyChooser {
-        let part = (count / parts.clamp(1, count)).max(1);
-        KeyChooser::RoundRobin { count, part, taken: Cell::new(0) }
+        let partition_len = (count / parts.clamp(1, count)).max(1);
+        KeyChooser::RoundRobin { count, partition_len, chosen: Cell::new(0) }
     }
 
     /// Creates a Zipfian chooser (exponent 0.99) whose hot keys are scattered over the key range.
@@ -313,8 +320,8 @@ impl KeyChooser {
     pub(crate) fn index(&self, rng: &mut fastrand::Rng) -> u64 {
         match self {
             KeyChooser::Uniform { count } => rng.u64(..*count),
-            KeyChooser::RoundRobin { count, part, taken } => {
-                let at = taken.replace(taken.get() + 1) * part;
+            KeyChooser::RoundRobin { count, partition_len, chosen } => {
+                let at = chosen.replace(chosen.get() + 1) * partition_len;
                 (at + at / count) % count
             }
             KeyChooser::Zipfian { count, ranks } => (ranks.rank(rng) - 1) * SPREAD % count,
@@ -359,8 +366,8 @@ mod tests {
 
     #[test]
     fn table_keys_are_sorted_and_values_verify() {
-        for part in [TablePart::Rows, TablePart::IndexEntries] {
-            let dataset = Dataset::of_table(part, 300, 100);
+        for partition_len in [TablePart::Rows, TablePart::IndexEntries] {
+            let dataset = Dataset::of_table(partition_len, 300, 100);
             let keys: Vec<Bytes> = (0..=300).map(|index| dataset.key(index)).collect();
             assert!(keys.is_sorted() && keys[300] < dataset.end());
             let mut rng = fastrand::Rng::with_seed(3);
@@ -421,8 +428,8 @@ mod tests {
         let mut rng = fastrand::Rng::with_seed(3);
         let value = Values::new(64, &mut rng).build(&plain.key(0), &mut rng);
         assert!(plain.verify(&plain.key(5), &value).is_err());
-        let fixed = plain.with_fixed_value();
-        fixed.verify(&fixed.key(5), &value).unwrap();
+        let fixed_key = plain.with_fixed_value();
+        fixed_key.verify(&fixed_key.key(5), &value).unwrap();
     }
 
     #[test]
@@ -437,14 +444,14 @@ mod tests {
     fn round_robin_visits_all_keys_across_partitions() {
         let chooser = KeyChooser::round_robin(100, 20);
         let mut rng = fastrand::Rng::with_seed(9);
-        let taken: Vec<u64> = (0..100).map(|_| chooser.index(&mut rng)).collect();
-        assert_eq!(taken[..3], [0, 5, 10]);
+        let chosen: Vec<u64> = (0..100).map(|_| chooser.index(&mut rng)).collect();
+        assert_eq!(chosen[..3], [0, 5, 10]);
         assert_eq!(
-            taken[19..22],
+            chosen[19..22],
             [95, 1, 6],
             "second pass should take the next key of each partition"
         );
-        assert_eq!(taken.iter().copied().collect::<BTreeSet<_>>().len(), 100);
+        assert_eq!(chosen.iter().copied().collect::<BTreeSet<_>>().len(), 100);
         let one = KeyChooser::round_robin(7, 1_000);
         assert!(
             (0..50).all(|_| one.index(&mut rng) < 7),

@@ -32,7 +32,7 @@ const BATCHES_PER_CONNECTION: usize = 4;
 ///
 /// # Errors
 /// Returns `Load` if a read or write fails.
-pub(crate) async fn ensure<C: Connection>(
+pub(crate) async fn ensure_loaded<C: Connection>(
     connections: &[C],
     dataset: &Dataset,
     seed: u64,
@@ -110,8 +110,8 @@ pub(crate) async fn write<C: Connection>(
                 (connection, result)
             });
         }
-        let Some(ended) = batches.join_next().await else { return Ok(()) };
-        if let Ok((connection, result)) = ended {
+        let Some(joined) = batches.join_next().await else { return Ok(()) };
+        if let Ok((connection, result)) = joined {
             result.map_err(|error| Error::Load(error.to_string()))?;
             idle.push(connection);
         }

@@ -8,36 +8,36 @@ use super::{
     closed_loop,
     open_loop::{self, Schedule},
     target::{BatchConnection, Connection},
-    window::{Pace, Plan, Shared},
+    window::{Pace, Plan, WindowState},
 };
 
 /// Starts the load loop on unary connections.
-pub(crate) fn calls<C: Connection>(
+pub(crate) fn spawn_unary<C: Connection>(
     connections: &[C],
     plan: &Plan,
-    shared: &Rc<Shared>,
+    shared: &Rc<WindowState>,
 ) -> Vec<JoinHandle<()>> {
     match plan.pace {
-        Pace::Closed { in_flight } => closed_loop::calls(connections, in_flight, shared),
+        Pace::Closed { in_flight } => closed_loop::spawn_unary(connections, in_flight, shared),
         Pace::Open { rate, arrivals, outstanding_max, seed } => {
-            let schedule = Schedule::new(arrivals, rate, seed, shared.began());
-            open_loop::calls(connections, schedule, outstanding_max, shared)
+            let schedule = Schedule::new(arrivals, rate, seed, shared.started());
+            open_loop::spawn_unary(connections, schedule, outstanding_max, shared)
         }
     }
 }
 
 /// Starts the load loop on batch streams, with up to `size` requests per message.
-pub(crate) fn batches<B: BatchConnection>(
+pub(crate) fn spawn_batched<B: BatchConnection>(
     streams: &[B],
     size: usize,
     plan: &Plan,
-    shared: &Rc<Shared>,
+    shared: &Rc<WindowState>,
 ) -> Vec<JoinHandle<()>> {
     match plan.pace {
-        Pace::Closed { in_flight } => closed_loop::batches(streams, in_flight, size, shared),
+        Pace::Closed { in_flight } => closed_loop::spawn_batched(streams, in_flight, size, shared),
         Pace::Open { rate, arrivals, outstanding_max, seed } => {
-            let schedule = Schedule::new(arrivals, rate, seed, shared.began());
-            open_loop::batches(streams, size, schedule, outstanding_max, shared)
+            let schedule = Schedule::new(arrivals, rate, seed, shared.started());
+            open_loop::spawn_batched(streams, size, schedule, outstanding_max, shared)
         }
     }
 }

@@ -16,7 +16,7 @@ use super::{
     progress::Progress,
     record::{Loop, Recorder, Recording},
     target::Target,
-    window::{Pace, Plan, Shared},
+    window::{Pace, Plan, WindowState},
     workload::Generator,
 };
 use crate::error::Error;
@@ -69,10 +69,10 @@ pub(crate) async fn measure(
         Pace::Closed { .. } => Loop::Closed,
         Pace::Open { .. } => Loop::Open,
     };
-    let began = clock::now();
-    let start = began + plan.ramp;
+    let load_start = clock::now();
+    let start = load_start + plan.warmup;
     let end = start + plan.length;
-    let shared = Shared::new(Recorder::new(kind, start, end), generator, began);
+    let shared = WindowState::new(Recorder::new(kind, start, end), generator, load_start);
     let workers = target.spawn(plan, &shared);
 
     let interrupt = interrupt::signalled();
@@ -140,7 +140,7 @@ pub(crate) async fn measure(
 
 /// Stops the load. No new requests start, and in-flight requests may finish until `grace` elapses
 /// or a signal arrives. The remaining requests are then cancelled.
-async fn stop(shared: &Rc<Shared>, workers: Vec<JoinHandle<()>>, grace: Duration) {
+async fn stop(shared: &Rc<WindowState>, workers: Vec<JoinHandle<()>>, grace: Duration) {
     shared.stopped.set(true);
     let grace_expired = async {
         tokio::select! {

@@ -30,7 +30,7 @@ use super::{
     clock,
     closed_loop::AbandonGuard,
     target::{BatchConnection, Connection},
-    window::{Arrivals, Shared},
+    window::{Arrivals, WindowState},
 };
 
 /// The interval at which due requests are released.
@@ -141,8 +141,8 @@ impl Pacer {
 async fn pace(
     schedule: Schedule,
     outstanding_max: usize,
-    shared: &Shared,
-    mut begin: impl FnMut(&[Instant]),
+    shared: &WindowState,
+    mut start_requests: impl FnMut(&[Instant]),
 ) {
     let mut pacer = Pacer::new(schedule);
     let mut release = Vec::new();
@@ -157,22 +157,22 @@ async fn pace(
         pacer.release(now, free_slots, &mut release, &mut shed);
         shared.record(|recorder| shed.drain(..).for_each(|due| recorder.shed(due)));
         if !release.is_empty() {
-            begin(&release);
+            start_requests(&release);
             release.clear();
         }
     }
     let now = clock::now();
     shared.record(|recorder| {
-        pacer.unreleased(recorder.end()).for_each(|due| recorder.never_began(now, due))
+        pacer.unreleased(recorder.end()).for_each(|due| recorder.never_started(now, due))
     });
 }
 
 /// Starts the open loop on unary connections.
-pub(crate) fn calls<C: Connection>(
+pub(crate) fn spawn_unary<C: Connection>(
     connections: &[C],
     schedule: Schedule,
     outstanding_max: usize,
-    shared: &Rc<Shared>,
+    shared: &Rc<WindowState>,
 ) -> Vec<JoinHandle<()>> {
     let connections = connections.to_vec();
     let shared = shared.clone();
@@ -190,7 +190,7 @@ pub(crate) fn calls<C: Connection>(
                     connections[next % connections.len()].clone()
                 });
                 let op = shared.next_op();
-                let ticket = shared.begin(due, op.is_put());
+                let ticket = shared.start_request(due, op.is_put());
                 let idle = idle.clone();
                 requests.spawn_local(async move {
                     let result = connection.call(op).await;
@@ -205,12 +205,12 @@ pub(crate) fn calls<C: Connection>(
 }
 
 /// Starts the open loop on batch connections, with up to `batch` requests per message.
-pub(crate) fn batches<B: BatchConnection>(
+pub(crate) fn spawn_batched<B: BatchConnection>(
     connections: &[B],
     batch: usize,
     schedule: Schedule,
     outstanding_max: usize,
-    shared: &Rc<Shared>,
+    shared: &Rc<WindowState>,
 ) -> Vec<JoinHandle<()>> {
     let lanes: Vec<Rc<Lane<B>>> = connections
         .iter()
@@ -235,7 +235,7 @@ pub(crate) fn batches<B: BatchConnection>(
                 let lane = &lanes[next % lanes.len()];
                 next += 1;
                 ops.extend(due.iter().map(|due| (shared.next_op(), *due)));
-                shared.begin_many(ops.len());
+                shared.start_requests(ops.len());
                 lane.in_flight.set(lane.in_flight.get() + ops.len());
                 lane.connection.start(&mut ops);
             }
@@ -260,7 +260,7 @@ struct Lane<B> {
 
 /// Records a connection's completed requests. Returns once the lane is closed and has no requests
 /// in flight.
-async fn drain<B: BatchConnection>(lane: Rc<Lane<B>>, shared: Rc<Shared>) {
+async fn drain<B: BatchConnection>(lane: Rc<Lane<B>>, shared: Rc<WindowState>) {
     let _guard = AbandonGuard { connection: &lane.connection, shared: &shared };
     let mut completions = Vec::new();
     while !lane.closed.get() || lane.in_flight.get() > 0 {
@@ -271,7 +271,7 @@ async fn drain<B: BatchConnection>(lane: Rc<Lane<B>>, shared: Rc<Shared>) {
         let now = clock::now();
         lane.in_flight.set(lane.in_flight.get().saturating_sub(completions.len()));
         for completion in completions.drain(..) {
-            shared.completed(now, completion.began, completion.is_put, completion.result);
+            shared.completed(now, completion.started, completion.is_put, completion.result);
         }
     }
 }

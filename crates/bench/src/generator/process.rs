@@ -135,7 +135,7 @@ impl MachineTicks {
 /// Returns the PID of the local process that listens on `address` (host:port), or `None` if the
 /// listener is remote or not visible. Never returns the load generator's own PID, because its usage
 /// is already reported as client usage.
-pub(crate) fn listener(address: &str) -> Option<u32> {
+pub(crate) fn listener_pid(address: &str) -> Option<u32> {
     let tables = ["/proc/net/tcp", "/proc/net/tcp6"].map(|file| fs::read_to_string(file).ok());
     // A host name may resolve to several addresses, and the server may listen on only one of them.
     let inode = resolve(address).filter(|address| is_local(address.ip())).find_map(|address| {
@@ -283,14 +283,14 @@ mod tests {
 
     #[test]
     fn own_process_is_readable_but_never_a_server() {
-        let own = usage(&[std::process::id()]).unwrap();
-        assert!(own.resident_bytes > 100_000);
+        let own_usage = usage(&[std::process::id()]).unwrap();
+        assert!(own_usage.resident_bytes > 100_000);
         assert!(peak_bytes(&[std::process::id()]) > Some(100_000));
         assert_eq!((peak_bytes(&[]), peak_bytes(&[u32::MAX])), (None, None));
         assert_eq!(usage(&[]), None);
         assert_eq!(usage(&[u32::MAX]), None);
         let listening = TcpListener::bind("127.0.0.1:0").unwrap();
-        assert_eq!(listener(&listening.local_addr().unwrap().to_string()), None);
+        assert_eq!(listener_pid(&listening.local_addr().unwrap().to_string()), None);
     }
 
     #[test]

@@ -178,7 +178,7 @@ impl Recorder {
     pub(crate) fn completed(
         &mut self,
         now: Instant,
-        began: Instant,
+        started: Instant,
         is_put: bool,
         result: Result<(), OpError>,
     ) {
@@ -194,12 +194,12 @@ impl Recorder {
                 self.ops += u64::from(inside);
                 let counts = match self.kind {
                     Loop::Closed => inside,
-                    Loop::Open => self.start <= began && began < self.end,
+                    Loop::Open => self.start <= started && started < self.end,
                 };
                 if counts {
                     // An open-loop response that arrives after the window is added to the last
                     // interval.
-                    self.current.saturating_record(micros(now.saturating_duration_since(began)));
+                    self.current.saturating_record(micros(now.saturating_duration_since(started)));
                 }
             }
             Err(error) => self.failed(inside, &error),
@@ -227,7 +227,7 @@ impl Recorder {
 
     /// Records an open-loop request that had not started when the window ended. Its queueing time
     /// is recorded as its latency.
-    pub(crate) fn never_began(&mut self, now: Instant, due: Instant) {
+    pub(crate) fn never_started(&mut self, now: Instant, due: Instant) {
         if self.start <= due && due < self.end {
             self.current.saturating_record(micros(now.saturating_duration_since(due)));
         }
@@ -272,12 +272,12 @@ impl Recorder {
 
     fn close_interval(&mut self) {
         let second = self.intervals.len() as u64;
-        let counted: u64 = self.intervals.iter().map(|interval| interval.ops).sum();
+        let earlier_ops: u64 = self.intervals.iter().map(|interval| interval.ops).sum();
         let empty = self.current.is_empty();
         let quantile = |q| if empty { 0 } else { self.current.value_at_quantile(q) };
         self.intervals.push(Interval {
             second,
-            ops: self.ops - counted,
+            ops: self.ops - earlier_ops,
             errors: self.current_errors,
             p50_us: quantile(0.5),
             p99_us: quantile(0.99),
@@ -429,7 +429,7 @@ mod tests {
     fn unstarted_and_unanswered_requests_record_waiting_time() {
         let (mut recorder, start) = recorder(Loop::Open, 1);
         recorder.shed(start + ms(500));
-        recorder.never_began(start + ms(1_000), start + ms(500));
+        recorder.never_started(start + ms(1_000), start + ms(500));
         recorder.unanswered(start + ms(2_000), start + ms(600));
         let recording = recorder.finish();
         assert_eq!(recording.shed, 1);

@@ -17,7 +17,7 @@ use super::{
 use crate::error::Error;
 
 /// Benchmarks a single target and prints the report.
-pub(crate) async fn single(
+pub(crate) async fn run_single(
     workload: Workload,
     args: &RunArgs,
     endpoints: &[String],

@@ -51,28 +51,32 @@ pub(crate) struct Plan {
     /// Determines when requests start.
     pub(crate) pace: Pace,
     /// The duration of the unmeasured warm-up before the window.
-    pub(crate) ramp: Duration,
+    pub(crate) warmup: Duration,
     /// The duration of the measurement.
     pub(crate) length: Duration,
 }
 
 /// The state shared by all requests of one window.
 #[derive(Debug)]
-pub(crate) struct Shared {
+pub(crate) struct WindowState {
     pub(super) recorder: RefCell<Recorder>,
     generator: RefCell<Generator>,
     /// The time at which the load started, including the warm-up.
-    began: Instant,
+    started: Instant,
     pub(super) stopped: Cell<bool>,
     in_flight: Cell<usize>,
 }
 
-impl Shared {
-    pub(super) fn new(recorder: Recorder, generator: Generator, began: Instant) -> Rc<Shared> {
-        Rc::new(Shared {
+impl WindowState {
+    pub(super) fn new(
+        recorder: Recorder,
+        generator: Generator,
+        started: Instant,
+    ) -> Rc<WindowState> {
+        Rc::new(WindowState {
             recorder: RefCell::new(recorder),
             generator: RefCell::new(generator),
-            began,
+            started,
             stopped: Cell::new(false),
             in_flight: Cell::new(0),
         })
@@ -95,14 +99,14 @@ impl Shared {
 
     /// Registers a new request whose latency is measured from `started`. Dropping the ticket
     /// without calling [`Ticket::end`] records the request as unanswered.
-    pub(crate) fn begin(self: &Rc<Shared>, began: Instant, is_put: bool) -> Ticket {
+    pub(crate) fn start_request(self: &Rc<WindowState>, started: Instant, is_put: bool) -> Ticket {
         self.in_flight.set(self.in_flight.get() + 1);
-        Ticket { shared: Some(self.clone()), began, is_put }
+        Ticket { shared: Some(self.clone()), started, is_put }
     }
 
     /// Registers `count` new requests without tickets. The caller must report each request via
     /// [`WindowState::completed`] or [`WindowState::unanswered`].
-    pub(crate) fn begin_many(&self, count: usize) {
+    pub(crate) fn start_requests(&self, count: usize) {
         self.in_flight.set(self.in_flight.get() + count);
     }
 
@@ -110,18 +114,18 @@ impl Shared {
     pub(crate) fn completed(
         &self,
         now: Instant,
-        began: Instant,
+        started: Instant,
         is_put: bool,
         result: Result<(), OpError>,
     ) {
         self.in_flight.set(self.in_flight.get().saturating_sub(1));
-        self.recorder.borrow_mut().completed(now, began, is_put, result);
+        self.recorder.borrow_mut().completed(now, started, is_put, result);
     }
 
     /// Records that a request was abandoned without a response.
-    pub(crate) fn unanswered(&self, now: Instant, began: Instant) {
+    pub(crate) fn unanswered(&self, now: Instant, started: Instant) {
         self.in_flight.set(self.in_flight.get().saturating_sub(1));
-        self.recorder.borrow_mut().unanswered(now, began);
+        self.recorder.borrow_mut().unanswered(now, started);
     }
 
     /// Calls `body` with the recorder, to record events other than request completions.
@@ -130,8 +134,8 @@ impl Shared {
     }
 
     /// Returns the time at which the load started. The measurement starts after the warm-up.
-    pub(crate) fn began(&self) -> Instant {
-        self.began
+    pub(crate) fn started(&self) -> Instant {
+        self.started
     }
 
     /// Returns the end time of the window.
@@ -143,8 +147,8 @@ impl Shared {
 /// Tracks one in-flight request, and records it as unanswered if dropped before it completes.
 #[derive(Debug)]
 pub(crate) struct Ticket {
-    shared: Option<Rc<Shared>>,
-    began: Instant,
+    shared: Option<Rc<WindowState>>,
+    started: Instant,
     is_put: bool,
 }
 
@@ -153,7 +157,7 @@ impl Ticket {
     pub(crate) fn end(mut self, result: Result<(), OpError>) -> Instant {
         let now = clock::now();
         if let Some(shared) = self.shared.take() {
-            shared.completed(now, self.began, self.is_put, result);
+            shared.completed(now, self.started, self.is_put, result);
         }
         now
     }
@@ -162,7 +166,7 @@ impl Ticket {
 impl Drop for Ticket {
     fn drop(&mut self) {
         if let Some(shared) = self.shared.take() {
-            shared.unanswered(clock::now(), self.began);
+            shared.unanswered(clock::now(), self.started);
         }
     }
 }

@@ -75,11 +75,11 @@ pub(crate) async fn measure_aggregates(
         None => (capacity(target, Workload::TxnRead, &args.load).await? / 4.0).round(),
     };
     let load = LoadArgs { rate: Some(rate), ..args.load.clone() };
-    let (mut rounds, computed) = (Vec::new(), Cell::new(0));
+    let (mut rounds, completed) = (Vec::new(), Cell::new(0));
     for _ in 0..args.rounds {
         let aggregating = async {
             let end = clock::now() + load.warmup + load.seconds;
-            try_join_all((0..args.aggregates).map(|_| count_until(end, target, &computed))).await
+            try_join_all((0..args.aggregates).map(|_| count_until(end, target, &completed))).await
         };
         rounds.push(while_disturbed(target, Workload::TxnRead, &load, aggregating).await?.0);
     }
@@ -89,16 +89,20 @@ pub(crate) async fn measure_aggregates(
         params: RunParams::new(Workload::TxnRead, "tinykv", load.batch, &load),
         p99_ratio_median: median(ratios).unwrap_or(f64::NAN),
         aggregates: args.aggregates,
-        aggregated_rows_per_s: (computed.get() * load.keys) as f64 / seconds,
+        aggregated_rows_per_s: (completed.get() * load.keys) as f64 / seconds,
         rounds,
     })
 }
 
 /// Runs aggregate queries back to back until `end`, and adds each finished query to `completed`.
-async fn count_until(end: Instant, target: &TikvTarget, computed: &Cell<u64>) -> Result<(), Error> {
+async fn count_until(
+    end: Instant,
+    target: &TikvTarget,
+    completed: &Cell<u64>,
+) -> Result<(), Error> {
     while clock::now() < end {
         count(target).await.map_err(|error| Error::Aggregate(error.to_string()))?;
-        computed.set(computed.get() + 1);
+        completed.set(completed.get() + 1);
     }
     Ok(())
 }

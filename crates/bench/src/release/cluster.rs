@@ -37,7 +37,7 @@ const READY_SECONDS: u64 = 120;
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A counter that makes directory names unique within this process.
-static CLUSTERS: AtomicU32 = AtomicU32::new(0);
+static CLUSTER_COUNTER: AtomicU32 = AtomicU32::new(0);
 
 /// A running temporary cluster.
 #[derive(Debug)]
@@ -80,7 +80,7 @@ impl Cluster {
         }
         let settings = &settings;
         let parent = data_dir.map_or_else(std::env::temp_dir, Path::to_path_buf);
-        let number = CLUSTERS.fetch_add(1, Ordering::Relaxed);
+        let number = CLUSTER_COUNTER.fetch_add(1, Ordering::Relaxed);
         let directory = parent.join(format!("tinykv-bench-{}-{number}", std::process::id()));
         fs::create_dir_all(&directory)
             .map_err(|source| Error::File { path: directory.clone(), source })?;
@@ -89,25 +89,26 @@ impl Cluster {
         let mut addresses = ports.into_iter().map(|port| format!("127.0.0.1:{port}"));
         let mut address = || addresses.next().expect("enough ports should have been allocated");
 
-        let at = address();
-        let roles = ["--roles", "scheduler", "--scheduler-addr", &at];
-        let scheduler = Node::new(&directory, "scheduler", &at, &roles, settings);
-        let endpoint = at.clone();
+        let listen_address = address();
+        let roles = ["--roles", "scheduler", "--scheduler-addr", &listen_address];
+        let scheduler = Node::new(&directory, "scheduler", &listen_address, &roles, settings);
+        let endpoint = listen_address.clone();
         let stores = (1..=stores).map(|number| {
-            let (at, status) = (address(), address());
-            let roles = ["--roles", "store", "-e", &endpoint, "--addr", &at, "--status-addr"];
+            let (listen_address, status) = (address(), address());
+            let roles =
+                ["--roles", "store", "-e", &endpoint, "--addr", &listen_address, "--status-addr"];
             let roles = [&roles[..], &[&status]].concat();
-            Node::new(&directory, &format!("store-{number}"), &at, &roles, settings)
+            Node::new(&directory, &format!("store-{number}"), &listen_address, &roles, settings)
         });
         let stores = stores.collect();
         // From here on, dropping `cluster` cleans up the processes and files on any error.
         let mut cluster = Cluster { directory, security, scheduler, stores };
         warn_if_in_memory(&cluster.directory);
         cluster.scheduler.start()?;
-        cluster.scheduler.until_ready().await?;
+        cluster.scheduler.wait_until_ready().await?;
         cluster.start_stores()?;
-        cluster.until_ready().await?;
-        cluster.pd().until_replicated().await?;
+        cluster.wait_until_ready().await?;
+        cluster.pd().wait_until_replicated().await?;
         Ok(cluster)
     }
 
@@ -146,9 +147,9 @@ impl Cluster {
     }
 
     /// Waits until all stores are ready.
-    pub(crate) async fn until_ready(&mut self) -> Result<(), Error> {
+    pub(crate) async fn wait_until_ready(&mut self) -> Result<(), Error> {
         for store in &mut self.stores {
-            store.until_ready().await?;
+            store.wait_until_ready().await?;
         }
         Ok(())
     }
@@ -215,7 +216,13 @@ fn failed(reason: impl ToString) -> Error {
 }
 
 impl Node {
-    fn new(directory: &Path, name: &str, at: &str, roles: &[&str], settings: &[String]) -> Node {
+    fn new(
+        directory: &Path,
+        name: &str,
+        listen_address: &str,
+        roles: &[&str],
+        settings: &[String],
+    ) -> Node {
         let (data, ready_file) = (directory.join(name), directory.join(format!("{name}.json")));
         let mut arguments = vec!["start".to_owned()];
         arguments.extend(roles.iter().map(|word| (*word).to_owned()));
@@ -227,7 +234,7 @@ impl Node {
         Node {
             name: name.to_owned(),
             arguments,
-            address: at.to_owned(),
+            address: listen_address.to_owned(),
             log: directory.join(format!("{name}.log")),
             ready_file,
             process: None,
@@ -244,12 +251,13 @@ impl Node {
         Ok(())
     }
 
-    async fn until_ready(&mut self) -> Result<(), Error> {
+    async fn wait_until_ready(&mut self) -> Result<(), Error> {
         let deadline = clock::now() + Duration::from_secs(READY_SECONDS);
         while !self.ready_file.exists() {
-            let ended = self.process.as_mut().and_then(|process| process.try_wait().ok()).flatten();
+            let exit_status =
+                self.process.as_mut().and_then(|process| process.try_wait().ok()).flatten();
             let reason = || format!("{}: {}", self.name, last_line(&self.log));
-            if ended.is_some() {
+            if exit_status.is_some() {
                 return Err(Error::Program { program: PROGRAM, reason: reason() });
             }
             if deadline < clock::now() {

@@ -19,7 +19,7 @@ use crate::{
         interrupt::unless_signalled,
         measure::measure,
         progress::Progress,
-        report::{WindowStats, Micros, print},
+        report::{Micros, WindowStats, print},
         run::generator,
         target::{cluster::ClusterHandle, txn::TxnTarget},
         workload::Workload,
@@ -118,8 +118,7 @@ async fn contend(args: &ContentionArgs, endpoints: &[String]) -> Result<Contenti
 impl fmt::Display for Contention {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "transactions incrementing a single counter, {:.1} s per step", self.seconds)?;
-        let max_throughput =
-            self.steps.iter().map(|step| step.stats.ops_per_s).fold(1.0, f64::max);
+        let max_throughput = self.steps.iter().map(|step| step.stats.ops_per_s).fold(1.0, f64::max);
         let mut locking = "";
         for step in &self.steps {
             if locking != step.locking {

@@ -17,7 +17,7 @@ use crate::{
         measure::{Measurement, measure},
         open::open_cluster,
         progress::Progress,
-        report::{WindowStats, RunParams},
+        report::{RunParams, WindowStats},
         run::generator,
         target::{Target, tikv::TikvTarget},
         window::Plan,
@@ -102,7 +102,9 @@ async fn window(
     name: &str,
 ) -> Result<WindowStats, Error> {
     let generator = generator(workload, load, target);
-    finished(measure(target, generator, &load.plan(load.warmup), &Progress::new(name)).await?)
+    stats_unless_interrupted(
+        measure(target, generator, &load.plan(load.warmup), &Progress::new(name)).await?,
+    )
 }
 
 /// Measures the target's maximum throughput, in requests per second, with a closed loop of
@@ -115,7 +117,10 @@ pub(crate) async fn capacity(
     let load = LoadArgs { rate: None, ..load.clone() };
     let plan = Plan { length: CAPACITY_WINDOW, ..load.plan(load.warmup) };
     let generator = generator(workload, &load, target);
-    Ok(finished(measure(target, generator, &plan, &Progress::new("capacity")).await?)?.ops_per_s)
+    Ok(stats_unless_interrupted(
+        measure(target, generator, &plan, &Progress::new("capacity")).await?,
+    )?
+    .ops_per_s)
 }
 
 /// Opens the cluster for raw requests and loads the dataset, unless `--no-load` is set.
@@ -135,12 +140,21 @@ pub(crate) async fn open_loaded(
 }
 
 /// Returns a window's results, or `Interrupted` if a signal ended the window early.
-pub(crate) fn finished(measurement: Measurement) -> Result<WindowStats, Error> {
-    if measurement.interrupted { Err(Error::Interrupted) } else { Ok(WindowStats::new(&measurement)) }
+pub(crate) fn stats_unless_interrupted(measurement: Measurement) -> Result<WindowStats, Error> {
+    if measurement.interrupted {
+        Err(Error::Interrupted)
+    } else {
+        Ok(WindowStats::new(&measurement))
+    }
 }
 
 impl Disturbance {
-    fn new(params: RunParams, rate: f64, quiet: WindowStats, disturbed: WindowStats) -> Disturbance {
+    fn new(
+        params: RunParams,
+        rate: f64,
+        quiet: WindowStats,
+        disturbed: WindowStats,
+    ) -> Disturbance {
         Disturbance {
             params,
             p99_ratio: disturbed.p99_us as f64 / quiet.p99_us.max(1) as f64,

@@ -102,9 +102,9 @@ pub(crate) async fn measure(args: &IdleArgs, endpoints: &[String]) -> Result<Idl
         bytes_per_replica: None,
     };
     if args.regions.is_some() {
-        let began = clock::now();
+        let started = clock::now();
         target.split(regions).await?;
-        report.split_seconds = Some((clock::now() - began).as_secs_f64());
+        report.split_seconds = Some((clock::now() - started).as_secs_f64());
         let before =
             std::mem::replace(&mut report.idle, settle_and_measure(pids, &pd, args.seconds).await?);
         report.before = Some(before);
@@ -129,11 +129,11 @@ async fn settle_and_measure(pids: &[u32], pd: &Pd, length: Duration) -> Result<I
         }
         progress.count(0, 1);
     }
-    let costs = sample_usage(pids, length).await;
+    let usage = sample_usage(pids, length).await;
     Ok(Idle {
         regions: pd.region_count().await?,
-        cpu_percent: cpu(costs, length) * 100.0,
-        resident_bytes: costs.map_or(0, |costs| costs.resident_bytes),
+        cpu_percent: cpu(usage, length) * 100.0,
+        resident_bytes: usage.map_or(0, |usage| usage.resident_bytes),
     })
 }
 
@@ -144,8 +144,8 @@ async fn sample_usage(pids: &[u32], length: Duration) -> Option<ResourceUsage> {
 }
 
 /// Returns the average number of CPU cores in use over `length`.
-fn cpu(costs: Option<ResourceUsage>, length: Duration) -> f64 {
-    costs.map_or(0.0, |costs| costs.cpu.as_secs_f64() / length.as_secs_f64().max(0.001))
+fn cpu(usage: Option<ResourceUsage>, length: Duration) -> f64 {
+    usage.map_or(0.0, |usage| usage.cpu.as_secs_f64() / length.as_secs_f64().max(0.001))
 }
 
 impl fmt::Display for IdleReport {

@@ -76,8 +76,8 @@ impl Pd {
         Pd { address: address.to_owned(), security: security.clone() }
     }
 
-    async fn request(&self, what: &str, body: &str) -> Result<http::Response, Error> {
-        let response = http::send(&self.security, &self.address, what, body, TIMEOUT).await;
+    async fn request(&self, request_line: &str, body: &str) -> Result<http::Response, Error> {
+        let response = http::send(&self.security, &self.address, request_line, body, TIMEOUT).await;
         response.map_err(|error| self.failed(error))
     }
 
@@ -122,7 +122,7 @@ impl Pd {
     }
 
     /// Waits until no region has missing, learner or pending peers.
-    pub(crate) async fn until_replicated(&self) -> Result<(), Error> {
+    pub(crate) async fn wait_until_replicated(&self) -> Result<(), Error> {
         let deadline = clock::now() + Duration::from_secs(REPLICATED_SECONDS);
         loop {
             let mut unhealthy = 0;

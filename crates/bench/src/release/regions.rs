@@ -15,7 +15,7 @@ use crate::{
         measure::measure,
         open::open_cluster,
         progress::Progress,
-        report::{WindowStats, RunParams, print},
+        report::{RunParams, WindowStats, print},
         target::{Target, tikv::TikvTarget},
         workload::{Generator, Workload},
     },
@@ -64,7 +64,7 @@ pub(crate) async fn run(args: RegionsArgs, endpoints: &[String], json: bool) -> 
         let count = target.routes().count();
         let progress = Progress::new(&format!("{count} regions"));
         let (generator, plan) =
-            (writes(&target, &args.load, max_regions), args.load.plan(args.load.warmup));
+            (round_robin_puts(&target, &args.load, max_regions), args.load.plan(args.load.warmup));
         let measurement = measure(&target, generator, &plan, &progress).await?;
         let stats = WindowStats::new(&measurement);
         steps.push(Step::new(count, stats, steps.first().map(|step| &step.stats)));
@@ -79,8 +79,8 @@ pub(crate) async fn run(args: RegionsArgs, endpoints: &[String], json: bool) -> 
 /// Returns a generator of raw puts. The generator divides the dataset into `partitions` key ranges
 /// of equal size and writes to them round-robin. The key sequence does not depend on how many
 /// regions the cluster has, so every step writes the same keys.
-pub(crate) fn writes(target: &dyn Target, load: &LoadArgs, regions: u64) -> Generator {
-    let chooser = KeyChooser::round_robin(load.keys, regions);
+pub(crate) fn round_robin_puts(target: &dyn Target, load: &LoadArgs, partitions: u64) -> Generator {
+    let chooser = KeyChooser::round_robin(load.keys, partitions);
     Generator::new(Workload::RawPut, target.dataset(), chooser, 0, 0, load.seed)
 }
 

@@ -95,14 +95,14 @@ async fn move_replica(pd: &Pd, region: u64) -> Result<Duration, Error> {
     let before = pd.region(region).await?;
     let leader = before.leader.unwrap_or_default();
     let from = before.peers.iter().find(|peer| peer.id != leader.id);
-    let has_none = |store: &u64| before.peers.iter().all(|peer| peer.store_id != *store);
-    let to = pd.stores().await?.into_iter().find(has_none);
+    let lacks_replica = |store: &u64| before.peers.iter().all(|peer| peer.store_id != *store);
+    let to = pd.stores().await?.into_iter().find(lacks_replica);
     let (Some(from), Some(to)) = (from, to) else {
         let message = "cannot move a replica: the region needs a follower, and the cluster needs more \
              stores than replicas";
         return Err(Error::Usage(message.to_owned()));
     };
-    let began = clock::now();
+    let started = clock::now();
     let (from, name) = (from.store_id, "transfer-peer");
     let operator =
         json!({ "name": name, "region_id": region, "from_store_id": from, "to_store_id": to });
@@ -111,9 +111,9 @@ async fn move_replica(pd: &Pd, region: u64) -> Result<Duration, Error> {
         let now = pd.region(region).await?;
         let new = now.peers.iter().find(|peer| peer.store_id == to && !peer.is_learner);
         if new.is_some_and(|new| !now.pending_peers.contains(new)) {
-            return Ok(clock::now() - began);
+            return Ok(clock::now() - started);
         }
-        if MOVE_TIMEOUT < clock::now() - began {
+        if MOVE_TIMEOUT < clock::now() - started {
             let (program, seconds) = ("the new replica", MOVE_TIMEOUT.as_secs());
             return Err(Error::NotReady { program, seconds, reason: format!("{now:?}") });
         }

@@ -117,12 +117,12 @@ async fn step(
         connected.push(client);
     }
     let latencies = RefCell::new(histogram());
-    let began = clock::now();
-    let end = began + args.seconds;
+    let started = clock::now();
+    let end = started + args.seconds;
     let callers =
         (0..clients).map(|caller| fetch_timestamps(&connected[caller % streams], end, &latencies));
     try_join_all(callers).await?;
-    Ok(Step::new((clients, streams, true), clock::now() - began, &latencies.into_inner()))
+    Ok(Step::new((clients, streams, true), clock::now() - started, &latencies.into_inner()))
 }
 
 /// Measures with one timestamp per message, keeping a fixed number of messages in flight.
@@ -140,11 +140,11 @@ async fn unbatched_step(args: &TimestampsArgs, endpoints: &[String]) -> Result<S
         ..TsoRequest::default()
     };
     let latencies = RefCell::new(histogram());
-    let began = clock::now();
-    let end = began + args.seconds;
+    let started = clock::now();
+    let end = started + args.seconds;
     try_join_all((0..STREAMS).map(|_| exchange(&dialer, &request, end, &latencies))).await?;
     let configuration = (STREAMS * IN_FLIGHT_PER_STREAM, STREAMS, false);
-    Ok(Step::new(configuration, clock::now() - began, &latencies.into_inner()))
+    Ok(Step::new(configuration, clock::now() - started, &latencies.into_inner()))
 }
 
 /// Sends unbatched requests on one TSO stream until `end`, recording their latencies.
@@ -165,14 +165,14 @@ async fn exchange(
     }
     let responses = PdClient::new(channel).tso(ReceiverStream::new(receiver)).await;
     let mut responses = responses.map_err(|status| failed(&status))?.into_inner();
-    while let Some(began) = sent.pop_front() {
+    while let Some(started) = sent.pop_front() {
         let response = responses.message().await.map_err(|status| failed(&status))?;
         let response = response.ok_or_else(|| failed(&"scheduler closed the stream"))?;
         if let Some(error) = response.header.and_then(|header| header.error) {
             return Err(failed(&error.message));
         }
         let now = clock::now();
-        latencies.borrow_mut().saturating_record((now - began).as_micros() as u64);
+        latencies.borrow_mut().saturating_record((now - started).as_micros() as u64);
         if now < end {
             sent.push_back(now);
             let _ = sender.send(request.clone()).await;
@@ -184,14 +184,14 @@ async fn exchange(
 impl Step {
     fn new(
         (clients, streams, together): (usize, usize, bool),
-        lasted: Duration,
+        elapsed: Duration,
         latencies: &Histogram<u64>,
     ) -> Step {
         Step {
             clients,
             streams,
             together,
-            per_second: latencies.len() as f64 / lasted.as_secs_f64(),
+            per_second: latencies.len() as f64 / elapsed.as_secs_f64(),
             p50_us: latencies.value_at_quantile(0.5),
             p99_us: latencies.value_at_quantile(0.99),
         }
@@ -204,12 +204,12 @@ async fn fetch_timestamps(
     end: Instant,
     latencies: &RefCell<Histogram<u64>>,
 ) -> Result<(), client::Error> {
-    let mut began = clock::now();
-    while began < end {
+    let mut started = clock::now();
+    while started < end {
         client.timestamp().await?;
         let now = clock::now();
-        latencies.borrow_mut().saturating_record((now - began).as_micros() as u64);
-        began = now;
+        latencies.borrow_mut().saturating_record((now - started).as_micros() as u64);
+        started = now;
     }
     Ok(())
 }

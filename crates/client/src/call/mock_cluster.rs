@@ -8,7 +8,7 @@ use types::{Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId};
 use super::*;
 use crate::{
     request::{Checksum, Direction, Pair, Route, TimeToLive},
-    txn::mock_store::{MockTxnStore, command_range},
+    txn::mock_store::{MockTxnStore, accessed_keys},
 };
 
 /// A fault to inject into a store request or a scheduler query.
@@ -163,9 +163,9 @@ impl MockCluster {
                     Output::Done(result) => {
                         // Inputs that arrive after `Done` must produce no outputs.
                         for late in inputs {
-                            let mut nothing = Vec::new();
-                            call.step(late.at, late.input, &mut self.cache, &mut nothing);
-                            assert_eq!(nothing, []);
+                            let mut late_outputs = Vec::new();
+                            call.step(late.at, late.input, &mut self.cache, &mut late_outputs);
+                            assert_eq!(late_outputs, []);
                         }
                         return result;
                     }
@@ -240,8 +240,8 @@ impl MockCluster {
         (Duration::from_millis(1), Input::Route(id, Ok(route)))
     }
 
-    fn route(&self, found: impl Fn(&Region) -> bool) -> Route {
-        match self.regions.iter().find(|(region, _)| found(region)) {
+    fn route(&self, predicate: impl Fn(&Region) -> bool) -> Route {
+        match self.regions.iter().find(|(region, _)| predicate(region)) {
             Some((region, leader)) => {
                 Route::Region { region: region.clone(), leader: Some(*leader) }
             }
@@ -272,9 +272,13 @@ impl MockCluster {
                 "lock wait must not be zero, because zero selects the store's default wait time"
             );
         }
-        let what =
-            format!("{} to region {} on {}", show(request), target.context.region_id, target.store);
-        let soon = Duration::from_millis(1);
+        let description = format!(
+            "{} to region {} on {}",
+            describe(request),
+            target.context.region_id,
+            target.store
+        );
+        let latency = Duration::from_millis(1);
         let (result, after, input) = match self.fault() {
             fault @ (Fault::None | Fault::Scheduler(_) | Fault::Route(_) | Fault::Split(_)) => {
                 if let Fault::Split(at) = fault {
@@ -289,21 +293,21 @@ impl MockCluster {
                     Err(StoreError::Region(error)) => error.to_string(),
                     Err(other) => format!("{other:?}"),
                 };
-                (result, soon, Input::Reply(id, reply))
+                (result, latency, Input::Reply(id, reply))
             }
             Fault::Store(error) => {
                 let result = match &error {
                     StoreError::Region(error) => error.to_string(),
                     other => format!("{other:?}"),
                 };
-                (result, soon, Input::Reply(id, Err(error)))
+                (result, latency, Input::Reply(id, Err(error)))
             }
             Fault::Response(response) => {
-                (format!("{response:?}"), soon, Input::Reply(id, Ok(response)))
+                (format!("{response:?}"), latency, Input::Reply(id, Ok(response)))
             }
             Fault::NotSent => (
                 "not sent".to_owned(),
-                soon,
+                latency,
                 Input::Failed(id, Failure::NotSent("refused".to_owned())),
             ),
             fault @ (Fault::ResponseLost | Fault::RequestLost | Fault::Late | Fault::Crash(_)) => {
@@ -319,7 +323,7 @@ impl MockCluster {
                 ("no response".to_owned(), timeout, Input::Failed(id, failure))
             }
         };
-        self.log.push(format!("{what}: {result}"));
+        self.log.push(format!("{description}: {result}"));
         (after, input)
     }
 
@@ -338,10 +342,10 @@ impl MockCluster {
             return Err(StoreError::Region(RegionError::EpochNotMatch { regions }));
         }
         let range = region.range.clone();
-        let inside = |key: &Bytes| {
+        let assert_key_in_region = |key: &Bytes| {
             assert!(range.contains(&self.layout.region_key(key)), "{request:?} to {range:?}")
         };
-        let within = |part: &KeyRange| {
+        let assert_range_in_region = |part: &KeyRange| {
             assert!(!part.is_empty());
             let end =
                 if part.end.is_empty() { Bytes::new() } else { self.layout.region_key(&part.end) };
@@ -350,53 +354,53 @@ impl MockCluster {
         };
         Ok(match request.clone() {
             Request::Txn(command) => {
-                let part = command_range(&command);
-                part.keys.iter().for_each(inside);
-                part.range.iter().for_each(within);
+                let part = accessed_keys(&command);
+                part.keys.iter().for_each(assert_key_in_region);
+                part.range.iter().for_each(assert_range_in_region);
                 Response::Txn(Box::new(self.txn_store.run(command)))
             }
             Request::Get { key, .. } => {
-                inside(&key);
+                assert_key_in_region(&key);
                 Response::Value(self.data.get(&key).cloned())
             }
             Request::Ttl { key, .. } => {
-                inside(&key);
+                assert_key_in_region(&key);
                 let found = self.data.contains_key(&key);
                 Response::Ttl(if found { TimeToLive::Forever } else { TimeToLive::NotFound })
             }
             Request::BatchGet { keys, .. } => {
-                keys.iter().for_each(inside);
+                keys.iter().for_each(assert_key_in_region);
                 let pair =
                     |key: Bytes| self.data.get(&key).cloned().map(|value| Pair { key, value });
                 self.pairs(keys.into_iter().filter_map(pair).collect())?
             }
             Request::Put { key, value, .. } => {
-                inside(&key);
+                assert_key_in_region(&key);
                 self.data.insert(key, value);
                 Response::Done
             }
             Request::BatchPut { pairs, .. } => {
-                pairs.iter().for_each(|pair| inside(&pair.key));
+                pairs.iter().for_each(|pair| assert_key_in_region(&pair.key));
                 self.data.extend(pairs.into_iter().map(|pair| (pair.key, pair.value)));
                 Response::Done
             }
             Request::Delete { key, .. } => {
-                inside(&key);
+                assert_key_in_region(&key);
                 self.data.remove(&key);
                 Response::Done
             }
             Request::BatchDelete { keys, .. } => {
-                keys.iter().for_each(inside);
+                keys.iter().for_each(assert_key_in_region);
                 keys.iter().for_each(|key| drop(self.data.remove(key)));
                 Response::Done
             }
             Request::DeleteRange { range, .. } => {
-                within(&range);
+                assert_range_in_region(&range);
                 self.data.retain(|key, _| !range.contains(key));
                 Response::Done
             }
             Request::CompareAndSwap { key, expected, new, .. } => {
-                inside(&key);
+                assert_key_in_region(&key);
                 let previous = self.data.get(&key).cloned();
                 let swapped = previous == expected;
                 match new {
@@ -407,7 +411,7 @@ impl MockCluster {
                 Response::Swapped { swapped, previous }
             }
             Request::Scan { range, limit, keys_only, direction, .. } => {
-                within(&range);
+                assert_range_in_region(&range);
                 let pairs =
                     self.data.iter().filter(|(key, _)| range.contains(key)).map(|(key, value)| {
                         Pair {
@@ -421,7 +425,7 @@ impl MockCluster {
                 })?
             }
             Request::Checksum { range } => {
-                within(&range);
+                assert_range_in_region(&range);
                 let mut sum = Checksum::default();
                 for (key, value) in self.data.iter().filter(|(key, _)| range.contains(key)) {
                     sum.crc64_xor ^= fingerprint(key, value);
@@ -449,7 +453,7 @@ pub(crate) fn fingerprint(key: &[u8], value: &[u8]) -> u64 {
     key.iter().chain(value).fold(17, |sum, byte| splitmix64(&mut (sum ^ u64::from(*byte))))
 }
 
-fn show(request: &Request) -> String {
+fn describe(request: &Request) -> String {
     match request {
         Request::BatchGet { keys, .. } | Request::BatchDelete { keys, .. } => {
             let keys: Vec<String> = keys.iter().map(|key| display(key)).collect();

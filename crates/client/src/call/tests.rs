@@ -442,8 +442,11 @@ fn batches_split_by_region_and_preserve_key_order() {
     batch put f to region 3 on 1: ok
     ");
     cluster.log.clear();
-    let wanted = ["f", "zz", "a", "d", "a"].map(Bytes::from).to_vec();
-    assert_eq!(keys(cluster.run(Request::BatchGet { cf: CF, keys: wanted })), ["f", "a", "d", "a"]);
+    let requested = ["f", "zz", "a", "d", "a"].map(Bytes::from).to_vec();
+    assert_eq!(
+        keys(cluster.run(Request::BatchGet { cf: CF, keys: requested })),
+        ["f", "a", "d", "a"]
+    );
     insta::assert_snapshot!(log(&cluster), @r"
     batch get a to region 1 on 1: ok
     batch get d to region 2 on 1: ok
@@ -689,7 +692,7 @@ fn undecodable_region_boundary_returns_error() {
 /// compare-and-swap.
 #[test]
 fn random_operations_match_map_model() {
-    let (mut done, mut failed) = (0, 0);
+    let (mut succeeded, mut undetermined_count) = (0, 0);
     for seed in 0..300 {
         let mut random = seed;
         let mut next = |n: u64| splitmix64(&mut random) % n;
@@ -775,7 +778,7 @@ fn random_operations_match_map_model() {
                         "seed {seed} step {step}: {request:?}\n{}",
                         log(&cluster)
                     );
-                    done += 1;
+                    succeeded += 1;
                 }
                 Err(Error::Undetermined { .. }) => {
                     assert_eq!(
@@ -784,7 +787,7 @@ fn random_operations_match_map_model() {
                         "seed {seed} step {step}: {request:?}"
                     );
                     model = user_data(&cluster);
-                    failed += 1;
+                    undetermined_count += 1;
                 }
                 Err(error) => {
                     panic!("seed {seed} step {step}: {request:?}: {error}\n{}", log(&cluster))
@@ -794,7 +797,10 @@ fn random_operations_match_map_model() {
             cluster.faults.clear();
         }
     }
-    assert!(done > 10_000 && failed > 100, "{done} operations succeeded and {failed} were undetermined");
+    assert!(
+        succeeded > 10_000 && undetermined_count > 100,
+        "{succeeded} operations succeeded and {undetermined_count} were undetermined"
+    );
 }
 
 /// Returns the cluster's data, keyed by user key.

@@ -33,14 +33,14 @@ fn cache(regions: impl IntoIterator<Item = Region>) -> RegionCache {
 
 /// Looks up `key` and formats the resulting region and store, or the route query on a miss.
 fn find(cache: &RegionCache, key: &str) -> String {
-    show(cache.locate(key.as_bytes()))
+    describe(cache.locate(key.as_bytes()))
 }
 
 fn find_before(cache: &RegionCache, end: &str) -> String {
-    show(cache.locate_before(end.as_bytes()))
+    describe(cache.locate_before(end.as_bytes()))
 }
 
-fn show(located: Located) -> String {
+fn describe(located: Located) -> String {
     match located {
         Located::At(location) => {
             let target = location.target;
@@ -108,10 +108,10 @@ fn stale_regions_are_rejected() {
         "a pre-split region from a lagging scheduler must be rejected"
     );
     assert_eq!(find(&cache, "g"), "region 3 on s1:1");
-    let mut fewer = region(3, "f", "m", 2);
-    fewer.epoch.conf_ver = 5;
-    fewer.peers.pop();
-    assert!(cache.insert(fewer, None));
+    let mut after_conf_change = region(3, "f", "m", 2);
+    after_conf_change.epoch.conf_ver = 5;
+    after_conf_change.peers.pop();
+    assert!(cache.insert(after_conf_change, None));
     assert!(!cache.insert(region(3, "f", "m", 2), None), "an older conf version must be rejected");
 }
 

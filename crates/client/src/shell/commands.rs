@@ -130,8 +130,8 @@ impl Connection {
     pub(super) async fn send<C: Command>(&self, request: C) -> Result<C::Response, Status> {
         let Some(stream) = &self.stream else { return request.call(&mut self.unary()).await };
         let reply = stream.send(request.pack()).await?;
-        let unknown = || Status::unimplemented("the store does not support this command");
-        reply.and_then(C::unpack).ok_or_else(unknown)
+        let unsupported = || Status::unimplemented("the store does not support this command");
+        reply.and_then(C::unpack).ok_or_else(unsupported)
     }
 }
 

@@ -67,10 +67,10 @@ pub fn host_port_for<'a>(address: &'a str, security: &Security) -> Result<&'a st
 /// # Errors
 /// Returns an error if the address is invalid or requires TLS.
 pub fn endpoint(address: &str, connect_timeout: Duration) -> Result<Endpoint> {
-    Ok(settings(address, host_port(address)?)?.connect_timeout(connect_timeout))
+    Ok(base_endpoint(address, host_port(address)?)?.connect_timeout(connect_timeout))
 }
 
-fn settings(address: &str, host_port: &str) -> Result<Endpoint> {
+fn base_endpoint(address: &str, host_port: &str) -> Result<Endpoint> {
     let endpoint = Endpoint::from_shared(format!("http://{host_port}")).map_err(|error| {
         Error::refused(
             Code::InvalidRequest,
@@ -112,7 +112,7 @@ impl Dialer {
     /// has no certificates.
     pub fn to(address: &str, connect_timeout: Duration, security: &Security) -> Result<Dialer> {
         let host_port = host_port_for(address, security)?.to_owned();
-        let mut endpoint = settings(address, &host_port)?;
+        let mut endpoint = base_endpoint(address, &host_port)?;
         if !security.has_tls() {
             endpoint = endpoint.connect_timeout(connect_timeout);
         } else if let Ok(origin) = Uri::try_from(format!("https://{host_port}")) {
@@ -314,8 +314,8 @@ mod tests {
             assert_eq!(host_port(text), Ok(address));
             assert!(endpoint(text, Duration::from_secs(1)).is_ok());
         }
-        for wrong in ["", "localhost", "h:0", "ftp://h:1"] {
-            assert_eq!(host_port(wrong).unwrap_err().code(), Code::InvalidRequest, "{wrong}");
+        for invalid in ["", "localhost", "h:0", "ftp://h:1"] {
+            assert_eq!(host_port(invalid).unwrap_err().code(), Code::InvalidRequest, "{invalid}");
         }
         assert_eq!(host_port("https://h:1").unwrap_err().code(), Code::TlsMismatch);
     }

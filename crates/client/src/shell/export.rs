@@ -78,7 +78,7 @@ impl Client {
         let request_range = store.export(RawExportRequest { context, start_key, end_key }).await;
         let parts = match request_range {
             Ok(parts) => parts.into_inner(),
-            Err(status) => return Err(self.failed(&target, &status)),
+            Err(status) => return Err(self.rpc_error(&target, &status)),
         };
         Ok(RawExport { client: self.clone(), target, range, parts, is_finished: false })
     }
@@ -105,9 +105,9 @@ impl Client {
         let mut store = TxnExportClient::new(channel).max_decoding_message_size(usize::MAX);
         let response = match store.written(request).await {
             Ok(response) => response.into_inner(),
-            Err(status) => return Err(self.failed(&target, &status)),
+            Err(status) => return Err(self.rpc_error(&target, &status)),
         };
-        self.check(&target, response.region_error, &response.error)?;
+        self.check_response(&target, response.region_error, &response.error)?;
         let user_key = |key: Bytes| {
             let key = layout.user_key(&key).filter(|key| range.contains(key));
             key.ok_or_else(|| invalid_response(&target, "key outside the requested range"))
@@ -151,7 +151,7 @@ impl Client {
 
     /// Converts the error fields of a response into an error, and updates the region cache on a
     /// region error.
-    fn check(
+    fn check_response(
         &self,
         target: &Target,
         region_error: Option<Box<errorpb::Error>>,
@@ -177,7 +177,7 @@ impl Client {
     }
 
     /// Converts the status of a failed RPC or a broken stream into an error.
-    fn failed(&self, target: &Target, status: &tonic::Status) -> Error {
+    fn rpc_error(&self, target: &Target, status: &tonic::Status) -> Error {
         match send::classify_status(status) {
             Ok(StoreError::Refused { code: Code::Unsupported, .. }) => {
                 let (store, address) = (target.store, &target.address);
@@ -238,9 +238,9 @@ impl RawExport {
                 let reason = "the export stream ended before its last chunk".to_owned();
                 return Err(unreachable(&self.target, reason));
             }
-            Err(status) => return Err(self.client.failed(&self.target, &status)),
+            Err(status) => return Err(self.client.rpc_error(&self.target, &status)),
         };
-        self.client.check(&self.target, part.region_error, &part.error)?;
+        self.client.check_response(&self.target, part.region_error, &part.error)?;
         let layout = self.client.layout();
         let invalid = |what| invalid_response(&self.target, what);
         let cf = Cf::parse(&part.cf).ok_or_else(|| invalid("unknown column family"))?;

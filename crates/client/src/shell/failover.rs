@@ -47,12 +47,12 @@ pub(super) struct Failover<'a> {
     /// The failures in this round.
     failures: Vec<EndpointFailure>,
     /// Addresses at which a different cluster responded.
-    foreign: Vec<String>,
+    other_clusters: Vec<String>,
 }
 
 impl<'a> Failover<'a> {
     pub(super) fn new(scheduler: &'a Scheduler) -> Failover<'a> {
-        let (started, failures, foreign) = (Instant::now(), Vec::new(), Vec::new());
+        let (started, failures, other_clusters) = (Instant::now(), Vec::new(), Vec::new());
         Failover {
             scheduler,
             started,
@@ -60,7 +60,7 @@ impl<'a> Failover<'a> {
             is_leaderless: false,
             leader: None,
             failures,
-            foreign,
+            other_clusters,
         }
     }
 
@@ -127,8 +127,8 @@ impl<'a> Failover<'a> {
         if error.code() != Code::ClusterMismatch {
             return Err(error);
         }
-        self.foreign.push(endpoint.clone());
-        if self.scheduler.configured().iter().all(|address| self.foreign.contains(address)) {
+        self.other_clusters.push(endpoint.clone());
+        if self.scheduler.configured().iter().all(|address| self.other_clusters.contains(address)) {
             return Err(error);
         }
         self.on_unavailable(endpoint, error.to_string());

@@ -19,7 +19,7 @@ use crate::{
 
 /// The number of keyspaces to list per request. Even if every keyspace has the maximum amount of
 /// settings, a page stays below the gRPC message limit.
-const PAGE: u32 = 256;
+const PAGE_SIZE: u32 = 256;
 
 /// The keys that a client addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,10 +41,10 @@ impl Scope {
         }
     }
 
-    pub(super) fn layout(self, kind: KeyMode) -> KeyLayout {
-        match (self, kind) {
+    pub(super) fn layout(self, key_mode: KeyMode) -> KeyLayout {
+        match (self, key_mode) {
             (Scope::V1, KeyMode::Raw) => KeyLayout::RawV1,
-            (Scope::Keyspace(id), kind) => KeyLayout::in_keyspace(kind, id),
+            (Scope::Keyspace(id), key_mode) => KeyLayout::in_keyspace(key_mode, id),
             // Full keys are sent unchanged, and their region boundaries are memcomparable-encoded.
             // The v1 transactional layout behaves in exactly this way.
             (Scope::V1, KeyMode::Txn) | (Scope::FullKeys, _) => KeyLayout::TxnV1,
@@ -127,7 +127,7 @@ impl Client {
                 let request = keyspacepb::GetAllKeyspacesRequest {
                     header: scheduler.header(),
                     start_keyspace: Some(start),
-                    limit: PAGE,
+                    limit: PAGE_SIZE,
                     ..Default::default()
                 };
                 async move { KeyspaceClient::new(channel).get_all_keyspaces(request).await }
@@ -141,7 +141,7 @@ impl Client {
                 page => page?,
             };
             check(page.header.as_ref())?;
-            let is_last = page.keyspaces.len() < PAGE as usize;
+            let is_last = page.keyspaces.len() < PAGE_SIZE as usize;
             for meta in page.keyspaces {
                 all.push(keyspace(meta)?);
             }
@@ -165,16 +165,18 @@ impl Client {
         // An earlier attempt may have created the keyspace even though its response was lost. If
         // the request fails, check whether the same keyspace already exists.
         let is_same = |found: &Keyspace| (found.id, &found.name) == (*id, name);
-        let mut reached = KeyspaceState::Enabled;
+        let mut current_state = KeyspaceState::Enabled;
         if !response.is_success() {
             let text = serde_json::from_str(&response.body).unwrap_or(response.body);
             let (code, reason) = wire::split_code(text.trim());
             let message = format!("cannot create keyspace {name}: {reason}");
             let error = Error::Scheduler { code: code.unwrap_or(Code::InvalidRequest), message };
-            reached = self.keyspaces().await?.into_iter().find(is_same).ok_or(error)?.state;
+            current_state = self.keyspaces().await?.into_iter().find(is_same).ok_or(error)?.state;
         }
         let scheduler = &self.inner.scheduler;
-        for next in KeyspaceState::ALL.into_iter().filter(|next| reached < *next && next <= state) {
+        for next in
+            KeyspaceState::ALL.into_iter().filter(|next| current_state < *next && next <= state)
+        {
             let updated = scheduler.call_with_failover(|channel| {
                 let request = keyspacepb::UpdateKeyspaceStateRequest {
                     header: scheduler.header(),

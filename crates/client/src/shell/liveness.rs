@@ -83,9 +83,9 @@ impl Liveness {
         let Some(wait_limit) = *self.wait_limit() else { return Err(timed_out()) };
         let started = Instant::now();
         let mut connecting = Box::pin(timeout(connect_timeout, connecting));
-        if let Ok(done) = timeout(wait_limit, &mut connecting).await {
-            self.record_attempt(matches!(done, Ok(Ok(_))), started);
-            return done.unwrap_or_else(|_| Err(timed_out()));
+        if let Ok(result) = timeout(wait_limit, &mut connecting).await {
+            self.record_attempt(matches!(result, Ok(Ok(_))), started);
+            return result.unwrap_or_else(|_| Err(timed_out()));
         }
         *self.wait_limit() = None;
         tokio::spawn(async move {

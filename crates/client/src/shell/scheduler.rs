@@ -117,8 +117,8 @@ impl Members {
     /// timeout for the `GetMembers` request.
     fn record_response(&mut self, address: &str, now: Instant) -> Option<Duration> {
         self.unresponsive.remove(address);
-        let is_known = self.preferred.as_deref() == Some(address);
-        if is_known
+        let is_same_member = self.preferred.as_deref() == Some(address);
+        if is_same_member
             && self
                 .refreshed_at
                 .is_some_and(|refreshed_at| now < refreshed_at + MEMBERS_REFRESH_INTERVAL)
@@ -127,7 +127,7 @@ impl Members {
         }
         self.preferred = Some(address.to_owned());
         self.refreshed_at = Some(now);
-        Some(if is_known { LEADER_PROBE_TIMEOUT } else { Duration::MAX })
+        Some(if is_same_member { LEADER_PROBE_TIMEOUT } else { Duration::MAX })
     }
 
     /// Records the first `GetMembers` response, which came from `address`.
@@ -142,8 +142,8 @@ impl Members {
 
     fn update(&mut self, response: &pdpb::GetMembersResponse) {
         let urls = |member: &pdpb::Member| -> Vec<String> {
-            let known = |url: &String| address::host_port_with_tls(url).ok().map(str::to_owned);
-            member.client_urls.iter().filter_map(known).collect()
+            let host_port = |url: &String| address::host_port_with_tls(url).ok().map(str::to_owned);
+            member.client_urls.iter().filter_map(host_port).collect()
         };
         let advertised: Vec<String> = response.members.iter().flat_map(urls).collect();
         if !advertised.is_empty() {
@@ -367,7 +367,7 @@ impl Scheduler {
             let channel = self.channel(&address)?;
             requests.push(async move {
                 let result = with_timeout(self.timeout, get_members(channel)).await;
-                let result = result.and_then(|response| Ok((cluster_of(&response)?, response)));
+                let result = result.and_then(|response| Ok((cluster_id_of(&response)?, response)));
                 (address, result)
             });
         }
@@ -420,7 +420,7 @@ impl Scheduler {
         }
         while let Some(result) = requests.next().await {
             let Ok(response) = result else { continue };
-            if cluster_of(&response) != Ok(self.cluster_id()) {
+            if cluster_id_of(&response) != Ok(self.cluster_id()) {
                 continue;
             }
             let mut members = self.members();
@@ -736,7 +736,7 @@ fn region_route(response: Result<pdpb::GetRegionResponse>) -> Result<Route> {
 }
 
 /// Returns the cluster ID in a `GetMembers` response, or the reason why the response is unusable.
-fn cluster_of(response: &pdpb::GetMembersResponse) -> Result<ClusterId, String> {
+fn cluster_id_of(response: &pdpb::GetMembersResponse) -> Result<ClusterId, String> {
     check(response.header.as_ref()).map_err(|error| error.to_string())?;
     match response.header.as_ref().map_or(0, |header| header.cluster_id) {
         0 => Err("response has no cluster id".to_owned()),
@@ -837,16 +837,16 @@ mod tests {
 
     #[test]
     fn member_list_refreshes_after_failover_and_periodically() {
-        let (mut members, begin) = (Members::default(), Instant::now());
-        assert_eq!(members.record_response("a:1", begin), Some(Duration::MAX));
-        assert_eq!(members.record_response("a:1", begin), None);
-        assert_eq!(members.record_response("b:1", begin), Some(Duration::MAX));
-        assert_eq!(members.record_response("b:1", begin + MEMBERS_REFRESH_INTERVAL / 2), None);
+        let (mut members, start) = (Members::default(), Instant::now());
+        assert_eq!(members.record_response("a:1", start), Some(Duration::MAX));
+        assert_eq!(members.record_response("a:1", start), None);
+        assert_eq!(members.record_response("b:1", start), Some(Duration::MAX));
+        assert_eq!(members.record_response("b:1", start + MEMBERS_REFRESH_INTERVAL / 2), None);
         assert_eq!(
-            members.record_response("b:1", begin + MEMBERS_REFRESH_INTERVAL),
+            members.record_response("b:1", start + MEMBERS_REFRESH_INTERVAL),
             Some(LEADER_PROBE_TIMEOUT)
         );
-        assert_eq!(members.record_response("b:1", begin + MEMBERS_REFRESH_INTERVAL), None);
+        assert_eq!(members.record_response("b:1", start + MEMBERS_REFRESH_INTERVAL), None);
     }
 
     #[test]

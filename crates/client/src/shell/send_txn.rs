@@ -20,7 +20,7 @@ pub(super) async fn exchange(
     store: &Connection,
     mut context: pb::Context,
     command: Command,
-    at: &RequestContext,
+    request_context: &RequestContext,
 ) -> Result<StoreReply, Status> {
     let txn_response = match command {
         Command::Get { key, at: ReadAt { version, resolved } } => {
@@ -33,7 +33,7 @@ pub(super) async fn exchange(
                 ..pb::GetRequest::default()
             };
             let response = store.send(request).await?;
-            response_errors(response.region_error, response.error, at).map(|errors| {
+            response_errors(response.region_error, response.error, request_context).map(|errors| {
                 let pair = (!response.not_found).then(|| Pair { key, value: response.value });
                 all_or_nothing(errors, Reply::Pairs(pair.into_iter().collect()))
             })
@@ -48,13 +48,15 @@ pub(super) async fn exchange(
                 ..pb::BatchGetRequest::default()
             };
             let response = store.send(request).await?;
-            response_errors(response.region_error, response.error, at).and_then(|errors| {
-                match errors[..] {
-                    [] => pairs(response.pairs),
-                    // Ignore the pairs, because they only repeat the response-level error.
-                    _ => Ok(TxnResponse::rejected(errors)),
-                }
-            })
+            response_errors(response.region_error, response.error, request_context).and_then(
+                |errors| {
+                    match errors[..] {
+                        [] => pairs(response.pairs),
+                        // Ignore the pairs, because they only repeat the response-level error.
+                        _ => Ok(TxnResponse::rejected(errors)),
+                    }
+                },
+            )
         }
         Command::Scan { range, limit, keys_only, direction, at: ReadAt { version, resolved } } => {
             context.resolved_locks = resolved.into_iter().map(|ts| ts.0).collect();
@@ -74,16 +76,16 @@ pub(super) async fn exchange(
                 ..pb::ScanRequest::default()
             };
             let response = store.send(request).await?;
-            response_errors(response.region_error, response.error, at).and_then(|errors| {
-                match errors[..] {
+            response_errors(response.region_error, response.error, request_context).and_then(
+                |errors| match errors[..] {
                     [] => pairs_before_lock(response.pairs),
                     _ => Ok(TxnResponse::rejected(errors)),
-                }
-            })
+                },
+            )
         }
         Command::Prewrite(prewrite) => {
             let response = store.send(prewrite_to_proto(prewrite, context)).await?;
-            check_region_error(response.region_error, at).and_then(|()| {
+            check_region_error(response.region_error, request_context).and_then(|()| {
                 let reply = Reply::Prewritten {
                     min_commit_ts: TimeStamp(response.min_commit_ts),
                     one_phase_ts: TimeStamp(response.one_pc_commit_ts),
@@ -100,7 +102,7 @@ pub(super) async fn exchange(
                 ..pb::CommitRequest::default()
             };
             let response = store.send(request).await?;
-            response_errors(response.region_error, response.error, at).map(|errors| {
+            response_errors(response.region_error, response.error, request_context).map(|errors| {
                 all_or_nothing(errors, Reply::Committed(TimeStamp(response.commit_version)))
             })
         }
@@ -112,14 +114,14 @@ pub(super) async fn exchange(
                 ..pb::BatchRollbackRequest::default()
             };
             let response = store.send(request).await?;
-            response_errors(response.region_error, response.error, at)
+            response_errors(response.region_error, response.error, request_context)
                 .map(|errors| all_or_nothing(errors, Reply::Done))
         }
         Command::Lock(lock) => {
             let (keys, wants_values) = (lock.keys.clone(), lock.wants_values);
             let request = lock_to_proto(lock, context);
             let response = store.send(request).await?;
-            check_region_error(response.region_error, at).and_then(|()| {
+            check_region_error(response.region_error, request_context).and_then(|()| {
                 let errors = key_errors(response.errors)?;
                 if !errors.is_empty() || !wants_values {
                     return Ok(all_or_nothing(errors, Reply::Pairs(Vec::new())));
@@ -145,7 +147,7 @@ pub(super) async fn exchange(
                 keys,
             };
             let response = store.send(request).await?;
-            check_region_error(response.region_error, at)
+            check_region_error(response.region_error, request_context)
                 .and_then(|()| Ok(all_or_nothing(key_errors(response.errors)?, Reply::Done)))
         }
         Command::CheckStatus(check) => {
@@ -157,7 +159,7 @@ pub(super) async fn exchange(
                 }
                 _ => Action::None,
             };
-            response_errors(response.region_error, response.error, at).map(|errors| {
+            response_errors(response.region_error, response.error, request_context).map(|errors| {
                 let reply = Reply::Status {
                     ttl_ms: response.lock_ttl,
                     commit_ts: TimeStamp(response.commit_version),
@@ -172,7 +174,7 @@ pub(super) async fn exchange(
             let request =
                 pb::CheckSecondaryLocksRequest { context, keys, start_version: start_ts.0 };
             let response = store.send(request).await?;
-            response_errors(response.region_error, response.error, at).map(|errors| {
+            response_errors(response.region_error, response.error, request_context).map(|errors| {
                 let reply = Reply::Secondaries {
                     locks: response.locks.into_iter().map(lock).collect(),
                     commit_ts: TimeStamp(response.commit_ts),
@@ -189,7 +191,7 @@ pub(super) async fn exchange(
                 ..pb::ResolveLockRequest::default()
             };
             let response = store.send(request).await?;
-            response_errors(response.region_error, response.error, at)
+            response_errors(response.region_error, response.error, request_context)
                 .map(|errors| all_or_nothing(errors, Reply::Done))
         }
         Command::HeartBeat { primary, start_ts, ttl_ms } => {
@@ -201,7 +203,7 @@ pub(super) async fn exchange(
                 ..pb::TxnHeartBeatRequest::default()
             };
             let response = store.send(request).await?;
-            response_errors(response.region_error, response.error, at)
+            response_errors(response.region_error, response.error, request_context)
                 .map(|errors| all_or_nothing(errors, Reply::Done))
         }
     };

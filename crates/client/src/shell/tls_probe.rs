@@ -22,7 +22,8 @@ impl Client {
         let urls = members.iter().flat_map(|member| &member.client_urls);
         let schedulers = urls.filter_map(|url| dial::host_port_for(url, self.security()).ok());
         let schedulers = schedulers.map(str::to_owned);
-        let stores = stores.iter().flat_map(|store| [Some(store.address.clone()), status(store)]);
+        let stores =
+            stores.iter().flat_map(|store| [Some(store.address.clone()), status_address(store)]);
         let mut ports: Vec<String> = schedulers.chain(stores.flatten()).collect();
         ports.retain(|port| port.parse::<Address>().is_ok_and(|address| !address.is_loopback()));
         ports.sort_unstable();
@@ -76,7 +77,7 @@ impl Client {
 
 /// Returns a store's dialable status address. A wildcard host is replaced with the host of the
 /// store's address.
-fn status(store: &StoreInfo) -> Option<String> {
+fn status_address(store: &StoreInfo) -> Option<String> {
     let status: Address = store.status_address.parse().ok()?;
     if !status.is_wildcard() {
         return Some(status.to_string());

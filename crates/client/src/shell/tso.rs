@@ -165,9 +165,9 @@ async fn exchange(
     let count = u32::try_from(count).unwrap_or(u32::MAX);
     let request =
         pdpb::TsoRequest { header: scheduler.header(), count, ..pdpb::TsoRequest::default() };
-    let ended = || TsoError::Unavailable("the TSO stream was closed".to_owned());
-    stream.requests.send(request).await.map_err(|_| ended())?;
-    let response = stream.responses.message().await?.ok_or_else(ended)?;
+    let closed = || TsoError::Unavailable("the TSO stream was closed".to_owned());
+    stream.requests.send(request).await.map_err(|_| closed())?;
+    let response = stream.responses.message().await?.ok_or_else(closed)?;
     scheduler::check(response.header.as_ref())?;
     last_timestamp(&response, count).map_err(|what| {
         TsoError::Rejected(Error::BadAnswer {
@@ -211,7 +211,7 @@ mod tests {
     #[test]
     fn invalid_tso_responses_are_rejected() {
         assert_eq!(last_timestamp(&response(3, 1000, 2), 3), Ok(TimeStamp::compose(1000, 2)));
-        for wrong in [
+        for invalid in [
             response(2, 1000, 2),
             response(3, 1000, 1),
             response(3, 1000, 1 << 18),
@@ -219,7 +219,7 @@ mod tests {
             response(3, 1 << 46, 2),
             pdpb::TsoResponse { count: 3, ..Default::default() },
         ] {
-            assert!(last_timestamp(&wrong, 3).is_err(), "{wrong:?}");
+            assert!(last_timestamp(&invalid, 3).is_err(), "{invalid:?}");
         }
     }
 }

@@ -89,7 +89,7 @@ impl TxnClient {
         ttl: Duration,
     ) -> Result<bool> {
         let scheduler = &self.client.inner.scheduler;
-        let smallest = scheduler
+        let min_safe_point = scheduler
             .update_service_gc_safe_point(pdpb::UpdateServiceGcSafePointRequest {
                 header: None,
                 service_id: Bytes::copy_from_slice(service.as_bytes()),
@@ -101,7 +101,7 @@ impl TxnClient {
         // GC checks the service safe points before advancing the GC safe point. Read the GC safe
         // point only after registering the service safe point, so that no advance is missed.
         let safe_point = scheduler.get_gc_safe_point(pdpb::GetGcSafePointRequest::default());
-        Ok(smallest <= at.0 && safe_point.await?.safe_point <= at.0)
+        Ok(min_safe_point <= at.0 && safe_point.await?.safe_point <= at.0)
     }
 
     /// The former name of [`Self::set_service_safe_point`].
@@ -116,14 +116,14 @@ impl TxnClient {
     ///
     /// # Errors
     /// Returns an error if the scheduler is unreachable.
-    pub async fn report_backup(&self, at: TimeStamp) -> Result<()> {
+    pub async fn report_backup(&self, backup_ts: TimeStamp) -> Result<()> {
         // The scheduler reserves this service ID for backup reports. An older scheduler treats the
         // report as an ordinary service safe point that expires after one second.
         let request = pdpb::UpdateServiceGcSafePointRequest {
             header: None,
             service_id: Bytes::from_static(b"tinykv-last-backup"),
             ttl: 1,
-            safe_point: at.0,
+            safe_point: backup_ts.0,
         };
         self.client.inner.scheduler.update_service_gc_safe_point(request).await.map(drop)
     }

@@ -283,8 +283,8 @@ mod tests {
             stale_command: Some(errorpb::StaleCommand {}),
             ..Default::default()
         };
-        let unknown = RegionError::Undetermined { reason: "it stopped".into() };
-        assert_eq!(convert(stale), StoreError::Region(unknown));
+        let undetermined = RegionError::Undetermined { reason: "it stopped".into() };
+        assert_eq!(convert(stale), StoreError::Region(undetermined));
         assert!(matches!(convert(errorpb::Error::default()), StoreError::NotNow(_)));
         let full =
             errorpb::Error { disk_full: Some(errorpb::DiskFull::default()), ..Default::default() };

@@ -92,7 +92,7 @@ pub struct Commit {
     plan: Plan,
     timeout: Duration,
     /// The mutations that remain to be prewritten.
-    left: Prewrite,
+    pending_prewrite: Prewrite,
     /// The largest minimum commit timestamp returned by any store.
     min_commit_ts: TimeStamp,
     /// Whether the client has sent a request that may have committed the transaction: the commit of
@@ -114,15 +114,15 @@ impl Commit {
         // A transaction with `CheckNotExists` mutations must use 2PC, because these mutations leave
         // no lock. A client that resolves an async commit could not see that the check failed, and
         // would commit the other keys.
-        let checks = secondaries.len() < plan.mutations.len();
-        if checks || !plan::may_be_async(&secondaries) {
+        let has_existence_checks = secondaries.len() < plan.mutations.len();
+        if has_existence_checks || !plan::may_be_async(&secondaries) {
             mode = CommitMode::TwoPhase;
         }
         match mode {
             CommitMode::TwoPhase => secondaries.clear(),
             CommitMode::Async | CommitMode::OnePhase => secondaries.retain(|key| *key != primary),
         }
-        let left = Prewrite {
+        let pending_prewrite = Prewrite {
             mutations: plan.mutations.clone(),
             primary,
             start_ts: plan.start_ts,
@@ -138,7 +138,16 @@ impl Commit {
         let state = State::FetchingMinCommitTs;
         let min_commit_ts = TimeStamp::ZERO;
         let may_be_decided = false;
-        Commit { plan, timeout, left, min_commit_ts, may_be_decided, state, budget, seed }
+        Commit {
+            plan,
+            timeout,
+            pending_prewrite,
+            min_commit_ts,
+            may_be_decided,
+            state,
+            budget,
+            seed,
+        }
     }
 
     fn advance(&mut self, now: Duration, input: Input) -> Result<Output<Finished>, Error> {
@@ -149,7 +158,8 @@ impl Commit {
             (State::FetchingMinCommitTs, Input::Timestamp(Ok(ts))) => {
                 // Every transaction that committed before this commit started has a commit
                 // timestamp at or below `ts`.
-                self.left.min_commit_ts = self.left.min_commit_ts.max(TimeStamp(ts.0 + 1));
+                self.pending_prewrite.min_commit_ts =
+                    self.pending_prewrite.min_commit_ts.max(TimeStamp(ts.0 + 1));
                 self.prewrite(now)
             }
             (State::Prewriting, Input::Ran(Ok(response))) => self.on_prewritten(now, response),
@@ -184,7 +194,7 @@ impl Commit {
         if self.plan.mutations.is_empty() {
             return Ok(Output::Done(Finished { result: Ok(None), then: None }));
         }
-        match self.left.mode {
+        match self.pending_prewrite.mode {
             CommitMode::TwoPhase => self.prewrite(now),
             // With async commit and 1PC, the stores derive the commit timestamp from the timestamps
             // that they have seen. First fetch a lower bound for the commit timestamp from the TSO.
@@ -197,10 +207,10 @@ impl Commit {
 
     fn prewrite(&mut self, now: Duration) -> Result<Output<Finished>, Error> {
         let lock_ttl = now.saturating_sub(self.plan.began).saturating_add(self.plan.ttl);
-        self.left.ttl_ms = u64::try_from(lock_ttl.as_millis()).unwrap_or(u64::MAX);
-        self.may_be_decided |= self.left.mode != CommitMode::TwoPhase;
+        self.pending_prewrite.ttl_ms = u64::try_from(lock_ttl.as_millis()).unwrap_or(u64::MAX);
+        self.may_be_decided |= self.pending_prewrite.mode != CommitMode::TwoPhase;
         self.state = State::Prewriting;
-        self.budget.run(now, Command::Prewrite(self.left.clone()))
+        self.budget.run(now, Command::Prewrite(self.pending_prewrite.clone()))
     }
 
     fn on_prewritten(
@@ -215,7 +225,7 @@ impl Commit {
             // If any store falls back to 2PC, the whole transaction must use 2PC. The commit
             // timestamp then comes from the TSO instead of from the stores.
             Reply::Prewritten { min_commit_ts: TimeStamp::ZERO, .. } => {
-                self.left.mode = CommitMode::TwoPhase;
+                self.pending_prewrite.mode = CommitMode::TwoPhase;
             }
             Reply::Prewritten { min_commit_ts, .. } => {
                 self.min_commit_ts = self.min_commit_ts.max(min_commit_ts);
@@ -239,16 +249,16 @@ impl Commit {
                 error => return Err(to_client_error(&error, self.plan.start_ts)),
             }
         }
-        if let Some(Command::Prewrite(left)) = response.left.map(|left| *left) {
-            let mode = left.mode.min(self.left.mode);
-            self.left = Prewrite { mode, is_retry: true, ..left };
+        if let Some(Command::Prewrite(unfinished)) = response.left.map(|unfinished| *unfinished) {
+            let mode = unfinished.mode.min(self.pending_prewrite.mode);
+            self.pending_prewrite = Prewrite { mode, is_retry: true, ..unfinished };
             return self.resolve(now, Resolver::new(locks, TimeStamp::ZERO), ResolverInput::Start);
         }
         if self.plan.primary.is_none() {
             // The transaction had only `CheckNotExists` mutations, and they all passed.
             return Ok(Output::Done(Finished { result: Ok(None), then: None }));
         }
-        match self.left.mode {
+        match self.pending_prewrite.mode {
             CommitMode::TwoPhase => self.fetch_commit_ts(),
             CommitMode::Async | CommitMode::OnePhase => {
                 let commit_ts = self.min_commit_ts;
@@ -276,11 +286,12 @@ impl Commit {
             Step::Run(command) => self.budget.run(now, command)?,
             Step::Timestamp => Output::Timestamp,
             Step::Done(resolved) => {
-                return match resolved.alive {
+                return match resolved.blocked_by {
                     None => self.prewrite(now),
-                    Some((error, left)) => {
+                    Some((error, remaining_ttl)) => {
                         self.state = State::Waiting;
-                        let wait = self.budget.wait(now, BackoffReason::Lock, left, error)?;
+                        let wait =
+                            self.budget.wait(now, BackoffReason::Lock, remaining_ttl, error)?;
                         Ok(Output::Wait(wait))
                     }
                 };
@@ -309,7 +320,7 @@ impl Commit {
         }
         self.state = State::Committing(ts);
         self.may_be_decided = true;
-        let command = self.commit(vec![self.left.primary.clone()], ts, true);
+        let command = self.commit(vec![self.pending_prewrite.primary.clone()], ts, true);
         self.budget.run(now, command)
     }
 
@@ -325,7 +336,7 @@ impl Commit {
         match result?.errors.first() {
             None => {
                 let mut keys = locked_keys(&self.plan.mutations);
-                keys.retain(|key| *key != self.left.primary);
+                keys.retain(|key| *key != self.pending_prewrite.primary);
                 let then = (!keys.is_empty()).then(|| self.commit(keys, commit_ts, false));
                 Ok(Output::Done(Finished { result: Ok(Some(commit_ts)), then }))
             }
@@ -380,7 +391,8 @@ impl Commit {
     fn check_status(&mut self, now: Duration, error: Error) -> Output<Finished> {
         self.budget = RetryBudget::new("commit", self.timeout, self.seed.wrapping_add(1));
         self.budget.start(now);
-        let resolver = Resolver::for_own_txn(self.plan.start_ts, self.left.primary.clone());
+        let resolver =
+            Resolver::for_own_txn(self.plan.start_ts, self.pending_prewrite.primary.clone());
         self.step_status_check(now, resolver, error, ResolverInput::Start)
     }
 
@@ -437,7 +449,7 @@ impl Commit {
     /// Reads the primary key at the start timestamp. The store rejects this read if the GC safe
     /// point has passed that timestamp.
     fn check_safe_point(&mut self, now: Duration, error: Error, at: ReadAt) -> Output<Finished> {
-        let read = Command::Get { key: self.left.primary.clone(), at: at.clone() };
+        let read = Command::Get { key: self.pending_prewrite.primary.clone(), at: at.clone() };
         match self.budget.run(now, read) {
             Ok(output) => {
                 self.state = State::CheckingSafePoint(error, at);
@@ -500,8 +512,8 @@ impl Commit {
 /// Returns the keys that the prewrite will lock. `CheckNotExists` mutations take no lock, so their
 /// keys are omitted.
 fn locked_keys(mutations: &[Mutation]) -> Vec<Bytes> {
-    let locks = |mutation: &&Mutation| mutation.op != Op::CheckNotExists;
-    mutations.iter().filter(locks).map(|mutation| mutation.key.clone()).collect()
+    let takes_lock = |mutation: &&Mutation| mutation.op != Op::CheckNotExists;
+    mutations.iter().filter(takes_lock).map(|mutation| mutation.key.clone()).collect()
 }
 
 impl Machine for Commit {

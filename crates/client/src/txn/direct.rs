@@ -142,9 +142,9 @@ pub fn prewritten(result: PrewriteResponse) -> TxnResponse {
 /// Converts a pessimistic lock request.
 pub fn lock(lock: LockKeys) -> PessimisticLock {
     let should_not_exist = lock.must_not_exist;
-    let wanted = |key: Bytes| PessimisticKey { key, should_not_exist };
+    let to_pessimistic_key = |key: Bytes| PessimisticKey { key, should_not_exist };
     PessimisticLock {
-        keys: lock.keys.into_iter().map(wanted).collect(),
+        keys: lock.keys.into_iter().map(to_pessimistic_key).collect(),
         primary: lock.primary,
         start_ts: lock.start_ts,
         for_update_ts: lock.for_update_ts,

@@ -18,7 +18,7 @@ use super::{
 pub struct HeartBeat {
     primary: Bytes,
     start_ts: TimeStamp,
-    began: Duration,
+    started_at: Duration,
     ttl: Duration,
 }
 
@@ -26,8 +26,13 @@ impl HeartBeat {
     /// Creates a heartbeat for transaction `start_ts`. `started_at` is the transaction's start time
     /// on the clock passed to [`Machine::step`]. Each heartbeat keeps the locks valid for another
     /// `ttl`.
-    pub fn new(primary: Bytes, start_ts: TimeStamp, began: Duration, ttl: Duration) -> HeartBeat {
-        HeartBeat { primary, start_ts, began, ttl }
+    pub fn new(
+        primary: Bytes,
+        start_ts: TimeStamp,
+        started_at: Duration,
+        ttl: Duration,
+    ) -> HeartBeat {
+        HeartBeat { primary, start_ts, started_at, ttl }
     }
 }
 
@@ -35,7 +40,7 @@ impl Machine for HeartBeat {
     type Result = ();
 
     fn step(&mut self, now: Duration, input: Input) -> Output<()> {
-        let age = now.saturating_sub(self.began);
+        let age = now.saturating_sub(self.started_at);
         match input {
             _ if limits::CLIENT_TXN_LIFE < age => Output::Done(()),
             Input::Ran(Ok(response)) if !response.errors.is_empty() => Output::Done(()),

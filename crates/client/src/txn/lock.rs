@@ -93,7 +93,7 @@ pub struct Lock {
     plan: Plan,
     for_update_ts: TimeStamp,
     /// The keys that remain to be locked.
-    left: Vec<Bytes>,
+    remaining_keys: Vec<Bytes>,
     pairs: Vec<Pair>,
     state: State,
     budget: RetryBudget,
@@ -103,7 +103,7 @@ impl Lock {
     /// Creates a lock request that may take up to `timeout`. `seed` only affects backoff jitter.
     pub fn new(plan: Plan, timeout: Duration, seed: u64) -> Lock {
         Lock {
-            left: plan.keys.clone(),
+            remaining_keys: plan.keys.clone(),
             plan,
             for_update_ts: TimeStamp::ZERO,
             pairs: Vec::new(),
@@ -122,8 +122,8 @@ impl Lock {
                 // Lock all keys again at the new timestamp, because values read earlier may be
                 // stale.
                 self.for_update_ts = ts?;
-                if !mutant!("client_keeps_old_values") || self.left.is_empty() {
-                    self.left = self.plan.keys.clone();
+                if !mutant!("client_keeps_old_values") || self.remaining_keys.is_empty() {
+                    self.remaining_keys = self.plan.keys.clone();
                     self.pairs.clear();
                 }
                 self.lock(now)
@@ -144,7 +144,7 @@ impl Lock {
     fn lock(&mut self, now: Duration) -> Result<Output<Finished>> {
         let lock_ttl = now.saturating_sub(self.plan.began).saturating_add(self.plan.ttl);
         let command = Command::Lock(LockKeys {
-            keys: self.left.clone(),
+            keys: self.remaining_keys.clone(),
             must_not_exist: self.plan.wish == LockIntent::Absence,
             wants_values: self.plan.wish == LockIntent::Values,
             primary: self.plan.primary.clone(),
@@ -182,14 +182,14 @@ impl Lock {
             let wait = self.budget.wait(now, BackoffReason::Conflict, Duration::MAX, error)?;
             return Ok(if wait.is_zero() { Output::Timestamp } else { Output::Wait(wait) });
         }
-        let Some(left) = response.left else {
+        let Some(unfinished) = response.left else {
             self.pairs.sort_unstable_by(|a, b| a.key.cmp(&b.key));
             let pairs = std::mem::take(&mut self.pairs);
             let locked = Locked { pairs, for_update_ts: self.for_update_ts };
             return Ok(Output::Done(Finished { result: Ok(locked), then: None }));
         };
-        if let Command::Lock(left) = *left {
-            self.left = left.keys;
+        if let Command::Lock(unfinished) = *unfinished {
+            self.remaining_keys = unfinished.keys;
         }
         self.resolve(now, Box::new(Resolver::new(locks, TimeStamp::ZERO)), ResolverInput::Start)
     }
@@ -204,11 +204,12 @@ impl Lock {
             Step::Run(command) => self.budget.run(now, command)?,
             Step::Timestamp => Output::Timestamp,
             Step::Done(resolved) => {
-                return match resolved.alive {
+                return match resolved.blocked_by {
                     None => self.lock(now),
-                    Some((error, left)) => {
+                    Some((error, remaining_ttl)) => {
                         self.state = State::Locking;
-                        let wait = self.budget.wait(now, BackoffReason::Lock, left, error)?;
+                        let wait =
+                            self.budget.wait(now, BackoffReason::Lock, remaining_ttl, error)?;
                         Ok(Output::Wait(wait))
                     }
                 };

@@ -134,7 +134,7 @@ impl RetryBudget {
     /// Returns `Timeout` if no time remains.
     pub(super) fn run<T>(&mut self, now: Duration, command: Command) -> Result<Output<T>, Error> {
         match self.remaining(now) {
-            Duration::ZERO => Err(self.give_up(now)),
+            Duration::ZERO => Err(self.timeout_error(now)),
             timeout => Ok(Output::Run { command, timeout }),
         }
     }
@@ -147,18 +147,18 @@ impl RetryBudget {
         &mut self,
         now: Duration,
         reason: BackoffReason,
-        at_most: Duration,
+        max_delay: Duration,
         error: Error,
     ) -> Result<Duration, Error> {
         self.first_error.get_or_insert(error);
-        let duration = self.backoff.next(reason).min(at_most);
+        let duration = self.backoff.next(reason).min(max_delay);
         if self.remaining(now) <= duration {
-            return Err(self.give_up(now));
+            return Err(self.timeout_error(now));
         }
         Ok(duration)
     }
 
-    fn give_up(&mut self, now: Duration) -> Error {
+    fn timeout_error(&mut self, now: Duration) -> Error {
         Error::Timeout {
             operation: self.operation.to_owned(),
             after: now.saturating_sub(self.started),

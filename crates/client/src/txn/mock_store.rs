@@ -27,15 +27,15 @@ pub(crate) struct MockTxnStore {
 }
 
 /// The request keys or range that a command accesses.
-pub(crate) struct Touched {
+pub(crate) struct AccessedKeys {
     pub(crate) keys: Vec<Bytes>,
     pub(crate) range: Option<KeyRange>,
 }
 
-pub(crate) fn command_range(command: &Command) -> Touched {
+pub(crate) fn accessed_keys(command: &Command) -> AccessedKeys {
     let keys = match command {
         Command::Scan { range, .. } => {
-            return Touched { keys: Vec::new(), range: Some(range.clone()) };
+            return AccessedKeys { keys: Vec::new(), range: Some(range.clone()) };
         }
         Command::Get { key, .. } | Command::HeartBeat { primary: key, .. } => vec![key.clone()],
         Command::CheckStatus(check) => vec![check.primary.clone()],
@@ -50,7 +50,7 @@ pub(crate) fn command_range(command: &Command) -> Touched {
         | Command::CheckSecondaries { keys, .. }
         | Command::Resolve { keys, .. } => keys.clone(),
     };
-    Touched { keys, range: None }
+    AccessedKeys { keys, range: None }
 }
 
 impl MockTxnStore {
@@ -86,7 +86,7 @@ impl MockTxnStore {
                 self.respond(&commit, |commit_ts| TxnResponse::ok(Reply::Committed(commit_ts)))
             }
             Command::Rollback { keys, start_ts } => {
-                self.respond(&txn::commands::BatchRollback { keys, start_ts }, |()| done())
+                self.respond(&txn::commands::BatchRollback { keys, start_ts }, |()| done_response())
             }
             Command::Lock(lock) => {
                 let keys = lock.keys.clone();
@@ -94,7 +94,7 @@ impl MockTxnStore {
             }
             Command::Unlock { keys, start_ts, for_update_ts } => {
                 let command = txn::commands::PessimisticRollback { keys, start_ts, for_update_ts };
-                self.respond(&command, |()| done())
+                self.respond(&command, |()| done_response())
             }
             Command::CheckStatus(check) => {
                 self.respond(&direct::check_status(check), direct::status)
@@ -105,11 +105,11 @@ impl MockTxnStore {
             }
             Command::Resolve { keys, start_ts, commit_ts } => {
                 let txns = [(start_ts, commit_ts)].into();
-                self.respond(&txn::commands::ResolveLocks { keys, txns }, |_| done())
+                self.respond(&txn::commands::ResolveLocks { keys, txns }, |_| done_response())
             }
             Command::HeartBeat { primary, start_ts, ttl_ms } => {
                 let command = txn::commands::TxnHeartBeat { primary, start_ts, advise_ttl: ttl_ms };
-                self.respond(&command, |_| done())
+                self.respond(&command, |_| done_response())
             }
         }
     }
@@ -128,8 +128,8 @@ impl MockTxnStore {
         }
         self.memory.raise_max_ts(at.version);
         let resolved = direct::resolved(at);
-        let by = txn::Read { resolved: &resolved, ..txn::Read::at(at.version) };
-        read(&by, &*self.snapshot()).unwrap()
+        let options = txn::Read { resolved: &resolved, ..txn::Read::at(at.version) };
+        read(&options, &*self.snapshot()).unwrap()
     }
 
     fn execute<C: txn::commands::Command>(&mut self, command: &C) -> Result<C::Response, KeyError> {
@@ -194,7 +194,7 @@ impl MockTxnStore {
     }
 }
 
-fn done() -> TxnResponse {
+fn done_response() -> TxnResponse {
     TxnResponse::ok(Reply::Done)
 }
 

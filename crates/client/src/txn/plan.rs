@@ -18,48 +18,51 @@ use crate::{
 /// Validates a command, converts its keys to request keys, and splits it into commands that respect
 /// the batch size limits.
 pub(crate) fn prepare(command: Command, layout: KeyLayout) -> Result<Vec<Command>> {
-    let wrap = |key: Bytes| -> Result<Bytes> {
+    let to_request_key = |key: Bytes| -> Result<Bytes> {
         raw::check_key(&key)?;
         Ok(layout.request_key(key))
     };
-    let wrap_all = |keys: Vec<Bytes>| keys.into_iter().map(wrap).collect::<Result<Vec<Bytes>>>();
+    let to_request_keys =
+        |keys: Vec<Bytes>| keys.into_iter().map(to_request_key).collect::<Result<Vec<Bytes>>>();
     Ok(match command {
-        Command::Get { key, at } => vec![Command::Get { key: wrap(key)?, at }],
+        Command::Get { key, at } => vec![Command::Get { key: to_request_key(key)?, at }],
         Command::Scan { range, limit, .. } if range.is_empty() || limit == 0 => Vec::new(),
         Command::Scan { range, limit, keys_only, direction, at } => {
             let range = layout.request_range(range);
             vec![Command::Scan { range, limit, keys_only, direction, at }]
         }
         Command::Prewrite(mut prewrite) => {
-            prewrite.primary = wrap(prewrite.primary)?;
-            prewrite.secondaries = wrap_all(prewrite.secondaries)?;
+            prewrite.primary = to_request_key(prewrite.primary)?;
+            prewrite.secondaries = to_request_keys(prewrite.secondaries)?;
             let mut mutations = std::mem::take(&mut prewrite.mutations);
             for mutation in &mut mutations {
                 raw::check_value(&mutation.value)?;
-                mutation.key = wrap(std::mem::take(&mut mutation.key))?;
+                mutation.key = to_request_key(std::mem::take(&mut mutation.key))?;
             }
-            let runs: Vec<_> =
+            let batches: Vec<_> =
                 raw::chunks(mutations, |mutation| mutation.key.len() + mutation.value.len())
                     .collect();
-            if 1 < runs.len() {
+            if 1 < batches.len() {
                 prewrite.mode = prewrite.mode.min(super::CommitMode::Async);
             }
-            runs.into_iter()
+            batches
+                .into_iter()
                 .map(|mutations| Command::Prewrite(Prewrite { mutations, ..prewrite.clone() }))
                 .collect()
         }
         Command::CheckStatus(mut check) => {
-            check.primary = wrap(check.primary)?;
+            check.primary = to_request_key(check.primary)?;
             vec![Command::CheckStatus(check)]
         }
         Command::HeartBeat { primary, start_ts, ttl_ms } => {
-            vec![Command::HeartBeat { primary: wrap(primary)?, start_ts, ttl_ms }]
+            vec![Command::HeartBeat { primary: to_request_key(primary)?, start_ts, ttl_ms }]
         }
         mut keyed => {
             if let Command::Lock(lock) = &mut keyed {
-                lock.primary = wrap(std::mem::take(&mut lock.primary))?;
+                lock.primary = to_request_key(std::mem::take(&mut lock.primary))?;
             }
-            let keys = wrap_all(keys_of(&mut keyed).map(std::mem::take).unwrap_or_default())?;
+            let keys =
+                to_request_keys(keys_of(&mut keyed).map(std::mem::take).unwrap_or_default())?;
             raw::chunks(keys, Bytes::len).map(|keys| with_keys(&keyed, keys)).collect()
         }
     })
@@ -125,14 +128,14 @@ pub(crate) fn routing_key(command: &Command) -> RoutingKey {
 pub(crate) fn fit(
     command: &Command,
     region: &KeyRange,
-    page: usize,
+    page_size: usize,
     layout: KeyLayout,
 ) -> Result<(Command, Option<Command>)> {
     let in_region = |key: &Bytes| region.contains(&layout.region_key(key));
     let mut part = command.clone();
     let rest = match &mut part {
         Command::Scan { range, limit, .. } => {
-            *limit = (*limit).min(page);
+            *limit = (*limit).min(page_size);
             *range = raw::clamp(range, region, layout)?;
             None
         }
@@ -182,14 +185,14 @@ pub(crate) fn absorb(
     layout: KeyLayout,
 ) -> Result<Option<Command>, String> {
     let errors = response.errors;
-    let (mut left, mut next) = (None, None);
+    let (mut unfinished, mut next) = (None, None);
     let reply = match (sent, response.reply) {
         (_, Reply::Refused) => {
             if errors.is_empty() {
                 return Err("command rejected without a key error".to_owned());
             }
             // A scan must retry its whole remaining range, not only this region's part.
-            left = Some(match sent {
+            unfinished = Some(match sent {
                 Command::Scan { .. } => command.clone(),
                 _ => sent.clone(),
             });
@@ -201,29 +204,39 @@ pub(crate) fn absorb(
         (Command::BatchGet { .. }, Reply::Pairs(pairs)) => {
             let keys: Vec<Bytes> = errors.iter().filter_map(key_of).collect();
             if !errors.is_empty() {
-                left = Some(with_keys(sent, keys));
+                unfinished = Some(with_keys(sent, keys));
             }
             Reply::Pairs(user_pairs(pairs, layout)?)
         }
         (Command::Scan { range, limit, .. }, Reply::Pairs(pairs)) => {
             let mut rest = command.clone();
-            if let Command::Scan { range: all, limit: wanted, direction, .. } = &mut rest {
+            if let Command::Scan {
+                range: remaining_range, limit: remaining_limit, direction, ..
+            } = &mut rest
+            {
                 let locked = errors.iter().find_map(key_of);
                 let has_more = match &locked {
                     // The pairs before the first lock have been read, so resume at the lock.
                     Some(locked) => {
                         raw::check_page(range, *limit, *direction, &pairs)?;
-                        *wanted -= pairs.len();
+                        *remaining_limit -= pairs.len();
                         match direction {
-                            Direction::Forward => all.start = locked.clone(),
-                            Direction::Reverse => all.end = [&locked[..], &[0]].concat().into(),
+                            Direction::Forward => remaining_range.start = locked.clone(),
+                            Direction::Reverse => {
+                                remaining_range.end = [&locked[..], &[0]].concat().into()
+                            }
                         }
                         true
                     }
-                    None => raw::after_page((all, wanted, *direction), range, *limit, &pairs)?,
+                    None => raw::after_page(
+                        (remaining_range, remaining_limit, *direction),
+                        range,
+                        *limit,
+                        &pairs,
+                    )?,
                 };
                 match locked {
-                    Some(_) => left = has_more.then_some(rest),
+                    Some(_) => unfinished = has_more.then_some(rest),
                     None => next = has_more.then_some(rest),
                 }
             }
@@ -254,8 +267,9 @@ pub(crate) fn absorb(
     };
     let errors =
         errors.into_iter().map(|error| user_error(error, layout)).collect::<Result<Vec<_>, _>>()?;
-    let left = left.map(|left| user_command(left, layout)).transpose()?.map(Box::new);
-    let response = TxnResponse { reply, errors, left };
+    let unfinished =
+        unfinished.map(|unfinished| user_command(unfinished, layout)).transpose()?.map(Box::new);
+    let response = TxnResponse { reply, errors, left: unfinished };
     *merged = Some(match merged.take() {
         None => response,
         Some(before) => join(before, response),
@@ -291,14 +305,14 @@ fn join(a: TxnResponse, b: TxnResponse) -> TxnResponse {
     };
     let mut errors = a.errors;
     errors.extend(b.errors);
-    let left = match (a.left, b.left) {
+    let unfinished = match (a.left, b.left) {
         (Some(mut a), Some(b)) => {
             extend(&mut a, *b);
             Some(a)
         }
         (a, b) => a.or(b),
     };
-    TxnResponse { reply, errors, left }
+    TxnResponse { reply, errors, left: unfinished }
 }
 
 /// Merges the command `b` into the command `a`. The two must be parts of the same original command.
@@ -316,30 +330,33 @@ fn extend(a: &mut Command, mut b: Command) {
 
 /// Converts a command back to user keys, reversing [`prepare`].
 fn user_command(mut command: Command, layout: KeyLayout) -> Result<Command, String> {
-    let unwrap = |key: &mut Bytes| {
+    let to_user_key = |key: &mut Bytes| {
         *key = raw::user_key(key, layout)?;
         Ok::<(), String>(())
     };
     match &mut command {
-        Command::Get { key, .. } | Command::HeartBeat { primary: key, .. } => unwrap(key)?,
-        Command::CheckStatus(check) => unwrap(&mut check.primary)?,
+        Command::Get { key, .. } | Command::HeartBeat { primary: key, .. } => to_user_key(key)?,
+        Command::CheckStatus(check) => to_user_key(&mut check.primary)?,
         Command::Scan { range, .. } => {
-            unwrap(&mut range.start)?;
+            to_user_key(&mut range.start)?;
             // The keyspace's end key lacks the keyspace prefix, and maps to an unbounded end.
             range.end = layout.user_key(&range.end).unwrap_or_default();
         }
         Command::Prewrite(prewrite) => {
-            unwrap(&mut prewrite.primary)?;
-            prewrite.secondaries.iter_mut().try_for_each(unwrap)?;
-            prewrite.mutations.iter_mut().try_for_each(|mutation| unwrap(&mut mutation.key))?;
+            to_user_key(&mut prewrite.primary)?;
+            prewrite.secondaries.iter_mut().try_for_each(to_user_key)?;
+            prewrite
+                .mutations
+                .iter_mut()
+                .try_for_each(|mutation| to_user_key(&mut mutation.key))?;
         }
         Command::Lock(lock) => {
-            unwrap(&mut lock.primary)?;
-            lock.keys.iter_mut().try_for_each(unwrap)?;
+            to_user_key(&mut lock.primary)?;
+            lock.keys.iter_mut().try_for_each(to_user_key)?;
         }
         other => {
             if let Some(keys) = keys_of(other) {
-                keys.iter_mut().try_for_each(unwrap)?;
+                keys.iter_mut().try_for_each(to_user_key)?;
             }
         }
     }

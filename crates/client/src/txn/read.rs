@@ -19,7 +19,7 @@ use crate::{Error, Result, backoff::BackoffReason, request::Pair};
 #[derive(Debug)]
 pub struct Read {
     /// The command for the keys that remain to be read.
-    left: Option<Command>,
+    remaining: Option<Command>,
     pairs: Vec<Pair>,
     resolver: Option<Resolver>,
     budget: RetryBudget,
@@ -30,7 +30,7 @@ impl Read {
     /// jitter.
     pub fn new(command: Command, timeout: Duration, seed: u64) -> Read {
         let budget = RetryBudget::new(command.name(), timeout, seed);
-        Read { left: Some(command), pairs: Vec::new(), resolver: None, budget }
+        Read { remaining: Some(command), pairs: Vec::new(), resolver: None, budget }
     }
 
     fn advance(&mut self, now: Duration, input: Input) -> Result<Output<Result<Vec<Pair>>>> {
@@ -51,7 +51,7 @@ impl Read {
     }
 
     fn read_remaining(&mut self, now: Duration) -> Result<Output<Result<Vec<Pair>>>> {
-        match &self.left {
+        match &self.remaining {
             Some(command) => self.budget.run(now, command.clone()),
             None => Ok(Output::Done(Ok(std::mem::take(&mut self.pairs)))),
         }
@@ -67,8 +67,8 @@ impl Read {
             Reply::Refused => {}
             _ => return Err(unexpected_reply(&response)),
         }
-        let version = self.at().map(|at| at.version).unwrap_or_default();
-        self.left = response.left.map(|left| *left);
+        let version = self.read_at().map(|at| at.version).unwrap_or_default();
+        self.remaining = response.left.map(|unfinished| *unfinished);
         let mut locks = Vec::new();
         for error in response.errors {
             match error {
@@ -92,21 +92,22 @@ impl Read {
             Step::Run(command) => self.budget.run(now, command)?,
             Step::Timestamp => Output::Timestamp,
             Step::Done(resolved) => {
-                if let Some(at) = self.at() {
+                if let Some(at) = self.read_at() {
                     at.resolved.extend(resolved.pushed);
                     at.resolved.sort_unstable();
                     at.resolved.dedup();
                 }
-                return match resolved.alive {
+                return match resolved.blocked_by {
                     None => self.read_remaining(now),
                     Some((Error::Locked { lock_ts, .. }, _))
                         if mutant!("client_passes_live_locks") =>
                     {
-                        self.at().into_iter().for_each(|at| at.resolved.push(lock_ts));
+                        self.read_at().into_iter().for_each(|at| at.resolved.push(lock_ts));
                         self.read_remaining(now)
                     }
-                    Some((error, left)) => {
-                        let wait = self.budget.wait(now, BackoffReason::Lock, left, error)?;
+                    Some((error, remaining_ttl)) => {
+                        let wait =
+                            self.budget.wait(now, BackoffReason::Lock, remaining_ttl, error)?;
                         Ok(Output::Wait(wait))
                     }
                 };
@@ -116,8 +117,8 @@ impl Read {
         Ok(output)
     }
 
-    fn at(&mut self) -> Option<&mut ReadAt> {
-        match self.left.as_mut()? {
+    fn read_at(&mut self) -> Option<&mut ReadAt> {
+        match self.remaining.as_mut()? {
             Command::Get { at, .. } | Command::BatchGet { at, .. } | Command::Scan { at, .. } => {
                 Some(at)
             }

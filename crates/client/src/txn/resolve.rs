@@ -31,7 +31,7 @@ pub(super) struct Resolved {
     pub(super) pushed: Vec<TimeStamp>,
     /// Set if live transactions still block the caller. Holds the `Locked` error for the first such
     /// transaction, and the shortest remaining TTL among them.
-    pub(super) alive: Option<(Error, Duration)>,
+    pub(super) blocked_by: Option<(Error, Duration)>,
 }
 
 /// The next action for the resolver's caller.
@@ -98,12 +98,12 @@ impl Resolver {
     pub(super) fn new(locks: Vec<Lock>, caller_ts: TimeStamp) -> Resolver {
         let mut queue: VecDeque<LockHolder> = VecDeque::new();
         for lock in locks {
-            let known = queue.iter_mut().find(|holder| {
+            let existing = queue.iter_mut().find(|holder| {
                 holder.lock.start_ts == lock.start_ts
                     && holder.lock.is_pessimistic == lock.is_pessimistic
                     && holder.lock.primary == lock.primary
             });
-            match known {
+            match existing {
                 Some(holder) => holder.keys.push(lock.key),
                 None => queue.push_back(LockHolder {
                     keys: vec![lock.key.clone()],
@@ -279,8 +279,8 @@ impl Resolver {
             holder.force_two_phases = true;
             return Ok(self.check_status(holder));
         }
-        let earliest = locks.iter().map(|lock| lock.min_commit_ts).max().unwrap_or_default();
-        Ok(self.resolve_all(holder, primary, earliest.max(primary.min_commit_ts)))
+        let min_commit_ts = locks.iter().map(|lock| lock.min_commit_ts).max().unwrap_or_default();
+        Ok(self.resolve_all(holder, primary, min_commit_ts.max(primary.min_commit_ts)))
     }
 
     /// Commits or rolls back all keys of an async commit.
@@ -316,7 +316,7 @@ impl Resolver {
     /// Records that the transaction is still live, and moves on to the next transaction.
     fn record_live(&mut self, holder: &LockHolder, remaining_ttl: Duration) -> Result<Step> {
         let error = Error::Locked { lock_ts: holder.lock.start_ts, key: holder.lock.key.clone() };
-        self.resolved.alive = Some(match self.resolved.alive.take() {
+        self.resolved.blocked_by = Some(match self.resolved.blocked_by.take() {
             Some((first, shortest)) => (first, shortest.min(remaining_ttl)),
             None => (error, remaining_ttl),
         });

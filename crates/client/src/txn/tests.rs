@@ -28,7 +28,11 @@ fn begin(cluster: &mut MockCluster, locking: Locking, mode: CommitMode) -> Trans
 }
 
 /// Returns a transaction that sets all of `KEYS` to `value`.
-fn sets_all(cluster: &mut MockCluster, mode: CommitMode, value: &'static str) -> Transaction {
+fn txn_setting_all_keys(
+    cluster: &mut MockCluster,
+    mode: CommitMode,
+    value: &'static str,
+) -> Transaction {
     let mut txn = begin(cluster, Locking::Optimistic, mode);
     KEYS.into_iter().for_each(|key| txn.put(key.into(), value.into()));
     txn
@@ -45,7 +49,7 @@ fn commit(
     Some(finished.result)
 }
 
-fn committed(cluster: &mut MockCluster, txn: &Transaction) -> TimeStamp {
+fn must_commit(cluster: &mut MockCluster, txn: &Transaction) -> TimeStamp {
     commit(cluster, txn).unwrap().unwrap().unwrap()
 }
 
@@ -67,7 +71,7 @@ fn scan(cluster: &mut MockCluster) -> Vec<(String, String)> {
     scan_at(cluster, version)
 }
 
-fn all(value: &str) -> Vec<(String, String)> {
+fn all_keys_with(value: &str) -> Vec<(String, String)> {
     KEYS.map(|key| (key.to_owned(), value.to_owned())).to_vec()
 }
 
@@ -75,9 +79,9 @@ fn all(value: &str) -> Vec<(String, String)> {
 /// regions.
 fn seeded_cluster(layout: KeyLayout, bounds: &[&'static str]) -> MockCluster {
     let mut cluster = MockCluster::new(layout, bounds);
-    let txn = sets_all(&mut cluster, CommitMode::OnePhase, "old");
-    committed(&mut cluster, &txn);
-    assert_eq!(scan(&mut cluster), all("old"));
+    let txn = txn_setting_all_keys(&mut cluster, CommitMode::OnePhase, "old");
+    must_commit(&mut cluster, &txn);
+    assert_eq!(scan(&mut cluster), all_keys_with("old"));
     cluster.log.clear();
     cluster
 }
@@ -115,11 +119,11 @@ fn each_commit_mode_sends_minimal_requests() {
     let layout = KeyLayout::TxnV1;
     let requests = |mode, bounds: &[&'static str]| {
         let mut cluster = seeded_cluster(layout, bounds);
-        let txn = sets_all(&mut cluster, mode, "new");
-        let at = committed(&mut cluster, &txn);
+        let txn = txn_setting_all_keys(&mut cluster, mode, "new");
+        let at = must_commit(&mut cluster, &txn);
         let log = std::mem::take(&mut cluster.log);
-        assert_eq!(scan_at(&mut cluster, TimeStamp(at.0 - 1)), all("old"));
-        assert_eq!(scan_at(&mut cluster, at), all("new"));
+        assert_eq!(scan_at(&mut cluster, TimeStamp(at.0 - 1)), all_keys_with("old"));
+        assert_eq!(scan_at(&mut cluster, at), all_keys_with("new"));
         assert_eq!(commit_outcome(&mut cluster, &txn), Some(at));
         assert!(cluster.txn_store.locks().is_empty());
         log.join("\n")
@@ -145,7 +149,7 @@ fn each_commit_mode_sends_minimal_requests() {
 /// the reported result matches the real outcome. If `is_persistent` is set, all later requests fail
 /// too. Returns the number of runs that reached the fault.
 fn inject_at_every_request(fault: &Fault, is_persistent: bool) -> usize {
-    let mut hit = 0;
+    let mut faults_hit = 0;
     for layout in [KeyLayout::TxnV1, KeyLayout::TxnV2 { keyspace: 0 }] {
         for bounds in [&[][..], &["m"], &["b", "n"]] {
             for mode in MODES {
@@ -153,7 +157,7 @@ fn inject_at_every_request(fault: &Fault, is_persistent: bool) -> usize {
                     for at in 0..8 {
                         let mut cluster = seeded_cluster(layout, bounds);
                         cluster.txn_store.fall_back = fall_back.iter().copied().collect();
-                        let txn = sets_all(&mut cluster, mode, "new");
+                        let txn = txn_setting_all_keys(&mut cluster, mode, "new");
                         cluster.faults = vec![Fault::None; at].into();
                         cluster.faults.push_back(fault.clone());
                         if is_persistent {
@@ -162,12 +166,12 @@ fn inject_at_every_request(fault: &Fault, is_persistent: bool) -> usize {
                         let result = commit(&mut cluster, &txn);
                         let case = format!("{layout:?} {bounds:?} {mode:?} {fall_back:?} {at}");
                         let case = format!("{case}: {result:?}\n{}", cluster.log.join("\n"));
-                        hit += usize::from(cluster.faults.is_empty());
+                        faults_hit += usize::from(cluster.faults.is_empty());
                         recover(&mut cluster);
                         let found = scan(&mut cluster);
                         assert!(cluster.txn_store.locks().is_empty(), "{case}");
                         let outcome = commit_outcome(&mut cluster, &txn);
-                        let expected = all(if outcome.is_some() { "new" } else { "old" });
+                        let expected = all_keys_with(if outcome.is_some() { "new" } else { "old" });
                         assert_eq!(found, expected, "{case}");
                         assert_eq!(scan(&mut cluster), expected, "{case}");
                         match result {
@@ -187,7 +191,7 @@ fn inject_at_every_request(fault: &Fault, is_persistent: bool) -> usize {
             }
         }
     }
-    hit
+    faults_hit
 }
 
 #[test]
@@ -220,7 +224,7 @@ fn commit_result_is_accurate_under_store_outage() {
 fn commit_with_all_responses_lost_is_undetermined() {
     for mode in MODES {
         let mut cluster = seeded_cluster(KeyLayout::TxnV1, &["m"]);
-        let txn = sets_all(&mut cluster, mode, "new");
+        let txn = txn_setting_all_keys(&mut cluster, mode, "new");
         // In 2PC, let both prewrites succeed so that the primary's commit is the first lost
         // response.
         cluster.faults = vec![Fault::None; if mode == CommitMode::TwoPhase { 2 } else { 0 }].into();
@@ -237,14 +241,14 @@ fn permanent_rejection_is_definite_unless_response_was_lost() {
         let rejected = Error::Refused { code, message: message.clone() };
         for mode in MODES {
             let mut cluster = seeded_cluster(KeyLayout::TxnV1, &["m"]);
-            let txn = sets_all(&mut cluster, mode, "new");
+            let txn = txn_setting_all_keys(&mut cluster, mode, "new");
             cluster.default_fault =
                 Fault::Store(StoreError::Refused { code, message: message.clone() });
             assert_eq!(commit(&mut cluster, &txn), Some(Err(rejected.clone())), "{mode:?}");
         }
         // If an earlier response was lost, that attempt may have succeeded.
         let mut cluster = seeded_cluster(KeyLayout::TxnV1, &[]);
-        let txn = sets_all(&mut cluster, CommitMode::OnePhase, "new");
+        let txn = txn_setting_all_keys(&mut cluster, CommitMode::OnePhase, "new");
         cluster.faults = [Fault::ResponseLost].into();
         cluster.default_fault = Fault::Store(StoreError::Refused { code, message });
         let error = commit(&mut cluster, &txn).unwrap().unwrap_err();
@@ -256,7 +260,7 @@ fn permanent_rejection_is_definite_unless_response_was_lost() {
 fn commit_below_gc_safe_point_is_undetermined() {
     for mode in MODES {
         let mut cluster = seeded_cluster(KeyLayout::TxnV1, &[]);
-        let txn = sets_all(&mut cluster, mode, "new");
+        let txn = txn_setting_all_keys(&mut cluster, mode, "new");
         let mut writer = Running::new(Commit::new(txn.commit_plan(), TIMEOUT, 3));
         // The request that commits the transaction is executed, but all responses from then on are
         // lost.
@@ -267,9 +271,9 @@ fn commit_below_gc_safe_point_is_undetermined() {
             assert!(cluster.step(&mut writer).is_none(), "{mode:?}");
         }
         recover(&mut cluster);
-        assert_eq!(scan(&mut cluster), all("new"), "{mode:?}");
-        let newer = sets_all(&mut cluster, CommitMode::OnePhase, "newer");
-        committed(&mut cluster, &newer);
+        assert_eq!(scan(&mut cluster), all_keys_with("new"), "{mode:?}");
+        let newer = txn_setting_all_keys(&mut cluster, CommitMode::OnePhase, "newer");
+        must_commit(&mut cluster, &newer);
         let safe_point = cluster.next_timestamp();
         cluster.txn_store.gc(KEYS.map(Bytes::from).to_vec(), safe_point);
         let finished = loop {
@@ -279,7 +283,7 @@ fn commit_below_gc_safe_point_is_undetermined() {
         };
         let error = finished.result.unwrap_err();
         assert_eq!(error.kind(), Kind::Undetermined, "{mode:?}: {error}");
-        assert_eq!(scan(&mut cluster), all("newer"));
+        assert_eq!(scan(&mut cluster), all_keys_with("newer"));
     }
 }
 
@@ -287,16 +291,18 @@ fn commit_below_gc_safe_point_is_undetermined() {
 fn write_conflict_fails_and_leaves_no_locks() {
     for mode in MODES {
         let mut cluster = seeded_cluster(KeyLayout::TxnV1, &["m"]);
-        let (first, second) =
-            (sets_all(&mut cluster, mode, "first"), sets_all(&mut cluster, mode, "second"));
-        let at = committed(&mut cluster, &second);
+        let (first, second) = (
+            txn_setting_all_keys(&mut cluster, mode, "first"),
+            txn_setting_all_keys(&mut cluster, mode, "second"),
+        );
+        let at = must_commit(&mut cluster, &second);
         let error = commit(&mut cluster, &first).unwrap().unwrap_err();
         let key = "a".into();
         let start_ts = first.start_ts();
         assert_eq!(error, Error::WriteConflict { start_ts, conflict_commit_ts: at, key });
         assert_eq!(error.kind(), Kind::Conflict);
         assert!(cluster.txn_store.locks().is_empty());
-        assert_eq!(scan(&mut cluster), all("second"));
+        assert_eq!(scan(&mut cluster), all_keys_with("second"));
     }
 }
 
@@ -304,25 +310,27 @@ fn write_conflict_fails_and_leaves_no_locks() {
 fn older_txn_aborts_immediately_on_newer_lock() {
     for mode in MODES {
         let mut cluster = seeded_cluster(KeyLayout::TxnV1, &["m"]);
-        let (first, second) =
-            (sets_all(&mut cluster, mode, "first"), sets_all(&mut cluster, mode, "second"));
+        let (first, second) = (
+            txn_setting_all_keys(&mut cluster, mode, "first"),
+            txn_setting_all_keys(&mut cluster, mode, "second"),
+        );
         // The second transaction's client crashes after prewriting one region. Once the first
         // transaction prewrites too, each transaction holds locks that the other needs.
         cluster.faults = [Fault::None, Fault::Crash(false)].into();
         assert!(commit(&mut cluster, &second).is_none());
         cluster.is_crashed = false;
-        let (began, locks) = (cluster.now, cluster.txn_store.locks().len());
+        let (started_at, locks) = (cluster.now, cluster.txn_store.locks().len());
         assert!(0 < locks, "{mode:?}");
         let error = commit(&mut cluster, &first).unwrap().unwrap_err();
         assert_eq!(error.kind(), Kind::Conflict, "{mode:?}: {error}");
-        assert!(cluster.now - began < Duration::from_millis(100), "{mode:?}: {error}");
+        assert!(cluster.now - started_at < Duration::from_millis(100), "{mode:?}: {error}");
         assert_eq!(
             cluster.txn_store.locks().len(),
             locks,
             "{mode:?}: only the second transaction's locks must remain"
         );
         recover(&mut cluster);
-        assert_eq!(scan(&mut cluster), all("old"));
+        assert_eq!(scan(&mut cluster), all_keys_with("old"));
     }
 }
 
@@ -340,7 +348,7 @@ fn yielding_txn_gets_conflict_despite_lock_on_primary() {
     for mode in MODES {
         let mut cluster = seeded_cluster(KeyLayout::TxnV1, &[]);
         abandon_lock(&mut cluster, mode, "a");
-        let txn = sets_all(&mut cluster, mode, "new");
+        let txn = txn_setting_all_keys(&mut cluster, mode, "new");
         abandon_lock(&mut cluster, mode, "z");
         assert_eq!(txn.commit_plan().primary, Some("a".into()));
         let error = commit(&mut cluster, &txn).unwrap().unwrap_err();
@@ -351,7 +359,7 @@ fn yielding_txn_gets_conflict_despite_lock_on_primary() {
             "{mode:?}: only the other transactions' locks must remain"
         );
         recover(&mut cluster);
-        assert_eq!(scan(&mut cluster), all("old"));
+        assert_eq!(scan(&mut cluster), all_keys_with("old"));
     }
 }
 
@@ -368,7 +376,7 @@ fn insert_checks_existence_even_after_delete() {
             }
             let error = commit(&mut cluster, &txn).unwrap().unwrap_err();
             assert_eq!(error, Error::KeyExists { key: "m".into() }, "{mode:?}");
-            assert_eq!(scan(&mut cluster), all("old"));
+            assert_eq!(scan(&mut cluster), all_keys_with("old"));
             assert!(cluster.txn_store.locks().is_empty());
 
             let mut txn = begin(&mut cluster, Locking::Optimistic, mode);
@@ -381,7 +389,7 @@ fn insert_checks_existence_even_after_delete() {
             );
             txn.insert("b".into(), "1".into()).unwrap();
             assert!(txn.insert("b".into(), "1".into()).is_err());
-            committed(&mut cluster, &txn);
+            must_commit(&mut cluster, &txn);
             assert_eq!(scan(&mut cluster).len(), 4);
         }
     }
@@ -390,13 +398,13 @@ fn insert_checks_existence_even_after_delete() {
 #[test]
 fn reader_pushes_min_commit_ts_of_live_txn() {
     let mut cluster = seeded_cluster(KeyLayout::TxnV1, &["m"]);
-    let txn = sets_all(&mut cluster, CommitMode::TwoPhase, "new");
+    let txn = txn_setting_all_keys(&mut cluster, CommitMode::TwoPhase, "new");
     let mut writer = Running::new(Commit::new(txn.commit_plan(), TIMEOUT, 3));
     assert!(cluster.step(&mut writer).is_none());
     assert_eq!(cluster.txn_store.locks().len(), 3);
     let started = cluster.now;
     let version = cluster.next_timestamp();
-    assert_eq!(scan_at(&mut cluster, version), all("old"));
+    assert_eq!(scan_at(&mut cluster, version), all_keys_with("old"));
     assert!(
         cluster.now - started < Duration::from_millis(100),
         "the reader must not wait for the lock"
@@ -407,22 +415,22 @@ fn reader_pushes_min_commit_ts_of_live_txn() {
         }
     };
     assert!(version < finished.result.unwrap().unwrap());
-    assert_eq!(scan_at(&mut cluster, version), all("old"));
-    assert_eq!(scan(&mut cluster), all("new"));
+    assert_eq!(scan_at(&mut cluster, version), all_keys_with("old"));
+    assert_eq!(scan(&mut cluster), all_keys_with("new"));
 }
 
 #[test]
 fn resolver_does_not_commit_txn_after_2pc_fallback() {
     let mut cluster = seeded_cluster(KeyLayout::TxnV1, &["m"]);
     cluster.txn_store.fall_back = [false, true].into();
-    let txn = sets_all(&mut cluster, CommitMode::Async, "new");
+    let txn = txn_setting_all_keys(&mut cluster, CommitMode::Async, "new");
     let mut writer = Running::new(Commit::new(txn.commit_plan(), TIMEOUT, 3));
     for _ in 0..2 {
         assert!(cluster.step(&mut writer).is_none());
     }
     assert_eq!(cluster.txn_store.locks().len(), 3);
     cluster.now += Duration::from_secs(5);
-    assert_eq!(scan(&mut cluster), all("old"));
+    assert_eq!(scan(&mut cluster), all_keys_with("old"));
     let finished = loop {
         if let Some(finished) = cluster.step(&mut writer) {
             break finished;
@@ -492,8 +500,8 @@ fn pessimistic_lock_reads_latest_value_and_blocks_writers() {
     for mode in MODES {
         let mut cluster = seeded_cluster(KeyLayout::TxnV1, &["m"]);
         let mut first = begin(&mut cluster, Locking::Pessimistic, mode);
-        let newer = sets_all(&mut cluster, CommitMode::OnePhase, "newer");
-        committed(&mut cluster, &newer);
+        let newer = txn_setting_all_keys(&mut cluster, CommitMode::OnePhase, "newer");
+        must_commit(&mut cluster, &newer);
         lock_keys(&mut cluster, &mut first, &["a", "z"]).unwrap();
         assert_eq!(first.locked_value(&"a".into()), Some(Some("newer".into())));
         assert_eq!(first.locked_value(&"m".into()), None);
@@ -505,7 +513,7 @@ fn pessimistic_lock_reads_latest_value_and_blocks_writers() {
         assert!(matches!(error, Error::Timeout { .. }));
 
         first.put("a".into(), "first".into());
-        let at = committed(&mut cluster, &first);
+        let at = must_commit(&mut cluster, &first);
         assert_eq!(commit_outcome(&mut cluster, &first), Some(at));
         lock_keys(&mut cluster, &mut second, &["a"]).unwrap();
         assert_eq!(second.locked_value(&"a".into()), Some(Some("first".into())));
@@ -522,13 +530,13 @@ fn expired_pessimistic_locks_are_resolved() {
     let mut crashed = begin(&mut cluster, Locking::Pessimistic, CommitMode::OnePhase);
     lock_keys(&mut cluster, &mut crashed, &["a", "m"]).unwrap();
     // Pessimistic locks do not block readers.
-    assert_eq!(scan(&mut cluster), all("old"));
+    assert_eq!(scan(&mut cluster), all_keys_with("old"));
     cluster.now += Duration::from_secs(25);
     for key in ["m", "a"] {
         let mut next = begin(&mut cluster, Locking::Pessimistic, CommitMode::OnePhase);
         lock_keys(&mut cluster, &mut next, &[key]).unwrap();
         next.put(key.into(), "next".into());
-        committed(&mut cluster, &next);
+        must_commit(&mut cluster, &next);
     }
     crashed.put("a".into(), "gone".into());
     let error = commit(&mut cluster, &crashed).unwrap().unwrap_err();
@@ -542,10 +550,10 @@ fn heartbeat_extends_locks_and_stops_after_commit() {
     let mut cluster = seeded_cluster(KeyLayout::TxnV1, &[]);
     let mut txn = begin(&mut cluster, Locking::Pessimistic, CommitMode::OnePhase);
     lock_keys(&mut cluster, &mut txn, &["a"]).unwrap();
-    let mut beats = Running::new(txn.heart_beat().unwrap());
+    let mut heartbeat = Running::new(txn.heart_beat().unwrap());
     let until = cluster.now + Duration::from_secs(100);
     while cluster.now < until {
-        assert!(cluster.step(&mut beats).is_none());
+        assert!(cluster.step(&mut heartbeat).is_none());
     }
     let other = begin(&mut cluster, Locking::Pessimistic, CommitMode::OnePhase);
     let plan = other.lock_plan(["a".into()], lock::LockIntent::Nothing).unwrap();
@@ -553,9 +561,9 @@ fn heartbeat_extends_locks_and_stops_after_commit() {
     let waited = cluster.drive(Lock::new(plan, limits::CLIENT_LOCK_TTL_PROLONGED / 3, 9)).unwrap();
     assert_eq!(waited.result.unwrap_err().code(), Code::KeyLocked);
     txn.put("a".into(), "1".into());
-    committed(&mut cluster, &txn);
-    let ended = (0..9).find_map(|_| cluster.step(&mut beats));
-    assert_eq!(ended, Some(()));
+    must_commit(&mut cluster, &txn);
+    let result = (0..9).find_map(|_| cluster.step(&mut heartbeat));
+    assert_eq!(result, Some(()));
 }
 
 #[test]
@@ -780,7 +788,7 @@ fn writes(txn: &Transaction) -> Writes {
     txn.commit_plan().mutations.into_iter().filter_map(written).collect()
 }
 
-fn check(cluster: &mut MockCluster, history: History) {
+fn check_history(cluster: &mut MockCluster, history: History) {
     recover(cluster);
     let last = cluster.next_timestamp();
     let found = scan_at(cluster, last);
@@ -809,8 +817,12 @@ fn check(cluster: &mut MockCluster, history: History) {
             let other = commits.insert(at, writes(&txn));
             // Two transactions may share a commit timestamp only if their keys are disjoint.
             if let Some(other) = other {
-                let mine = writes(&txn);
-                assert!(mine.iter().all(|(key, _)| other.iter().all(|(theirs, _)| theirs != key)));
+                let own_writes = writes(&txn);
+                assert!(
+                    own_writes
+                        .iter()
+                        .all(|(key, _)| other.iter().all(|(other_key, _)| other_key != key))
+                );
                 commits.entry(at).and_modify(|writes| writes.extend(other));
             }
         }
@@ -871,6 +883,6 @@ proptest! {
         for (index, client) in clients.iter_mut().enumerate() {
             client.replace(&mut cluster, index, TxnEnd::Active, &mut history);
         }
-        check(&mut cluster, history);
+        check_history(&mut cluster, history);
     }
 }

@@ -60,7 +60,7 @@ pub struct Transaction {
     start_ts: TimeStamp,
     locking: Locking,
     mode: CommitMode,
-    began: Duration,
+    started_at: Duration,
     buffer: BTreeMap<Bytes, Entry>,
     /// The pessimistically locked keys. The value is `None` if the key has not been read, and
     /// `Some(None)` if the key does not exist.
@@ -83,7 +83,7 @@ impl Transaction {
             start_ts,
             locking,
             mode,
-            began: now,
+            started_at: now,
             buffer: BTreeMap::new(),
             locked: BTreeMap::new(),
             primary: None,
@@ -104,7 +104,7 @@ impl Transaction {
 
     /// Returns the buffered value of `key`, `Some(None)` for a buffered delete, or `None` if the
     /// key was not written.
-    fn written(&self, key: &Bytes) -> Option<Option<Bytes>> {
+    fn buffered_value(&self, key: &Bytes) -> Option<Option<Bytes>> {
         match self.buffer.get(key)? {
             Entry::Put(value) | Entry::Insert(value) => Some(Some(value.clone())),
             Entry::Delete | Entry::CheckNotExists => Some(None),
@@ -114,7 +114,7 @@ impl Transaction {
 
     /// Returns the buffered value of `key`, or the command that reads it from the snapshot.
     pub fn get(&self, key: &Bytes) -> Lookup {
-        match self.written(key) {
+        match self.buffered_value(key) {
             Some(value) => Lookup::Known(value),
             None => Lookup::Ask(Command::Get { key: key.clone(), at: read::at(self.start_ts) }),
         }
@@ -125,7 +125,7 @@ impl Transaction {
     pub fn batch_get(&self, keys: &[Bytes]) -> (Vec<Pair>, Option<Command>) {
         let (mut known, mut unknown) = (Vec::new(), Vec::new());
         for key in keys {
-            match self.written(key) {
+            match self.buffered_value(key) {
                 Some(Some(value)) => known.push(Pair::new(key.clone(), value)),
                 Some(None) => {}
                 None => unknown.push(key.clone()),
@@ -265,7 +265,7 @@ impl Transaction {
     /// `Some(None)` means that the key does not exist. `None` means that the value is unknown, and
     /// the key must first be locked with [`LockIntent::Values`].
     pub fn locked_value(&self, key: &Bytes) -> Option<Option<Bytes>> {
-        self.written(key).or_else(|| self.locked.get(key)?.clone())
+        self.buffered_value(key).or_else(|| self.locked.get(key)?.clone())
     }
 
     /// Returns the plan for pessimistically locking `keys`. Returns `None` if all keys are already
@@ -289,7 +289,7 @@ impl Transaction {
             wish: intent,
             primary: self.primary.clone().unwrap_or(first),
             start_ts: self.start_ts,
-            began: self.began,
+            began: self.started_at,
             ttl: limits::CLIENT_LOCK_TTL_PROLONGED,
             is_first: self.locked.is_empty(),
             keys,
@@ -316,7 +316,7 @@ impl Transaction {
     pub fn heart_beat(&self) -> Option<HeartBeat> {
         let primary = self.primary.clone()?;
         let ttl = limits::CLIENT_LOCK_TTL_PROLONGED;
-        Some(HeartBeat::new(primary, self.start_ts, self.began, ttl))
+        Some(HeartBeat::new(primary, self.start_ts, self.started_at, ttl))
     }
 
     /// Returns the plan for committing the transaction.
@@ -347,7 +347,7 @@ impl Transaction {
             mutations,
             start_ts: self.start_ts,
             for_update_ts: self.for_update_ts,
-            began: self.began,
+            began: self.started_at,
             ttl: match self.locking {
                 Locking::Optimistic => limits::CLIENT_LOCK_TTL,
                 Locking::Pessimistic => limits::CLIENT_LOCK_TTL_PROLONGED,

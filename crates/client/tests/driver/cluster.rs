@@ -64,7 +64,7 @@ pub(crate) enum Fault {
 }
 
 #[derive(Default)]
-struct World {
+struct MockState {
     regions: Vec<(metapb::Region, u64)>,
     stores: BTreeMap<u64, String>,
     schedulers: Vec<String>,
@@ -80,7 +80,7 @@ struct World {
     streams: Vec<tokio::sync::watch::Sender<()>>,
 }
 
-type Shared = Arc<Mutex<World>>;
+type Shared = Arc<Mutex<MockState>>;
 
 pub(crate) struct Cluster {
     world: Shared,
@@ -132,7 +132,7 @@ impl Cluster {
         Cluster { world, timestamp_requests, schedulers: running, stores: Mutex::new(serving) }
     }
 
-    fn world(&self) -> MutexGuard<'_, World> {
+    fn world(&self) -> MutexGuard<'_, MockState> {
         self.world.lock().unwrap()
     }
 
@@ -452,7 +452,7 @@ struct Store {
 
 /// The result of validating a request and applying any injected fault.
 enum Admitted<'a> {
-    Work(MutexGuard<'a, World>, Option<Status>),
+    Work(MutexGuard<'a, MockState>, Option<Status>),
     Region(Box<errorpb::Error>),
     Text(String),
 }
@@ -586,14 +586,14 @@ impl Tikv for Store {
                 let message = message.decode().unwrap();
                 store.world.lock().unwrap().messages += 1;
                 for (id, request) in message.request_ids.into_iter().zip(message.requests) {
-                    let answer =
+                    let response =
                         store.command(request.cmd).await.map(|cmd| BatchCommandsResponse {
                             responses: vec![CommandResponse { cmd }],
                             request_ids: vec![id],
                             ..Default::default()
                         });
-                    let is_broken = answer.is_err();
-                    if responses.send(answer).await.is_err() || is_broken {
+                    let is_broken = response.is_err();
+                    if responses.send(response).await.is_err() || is_broken {
                         return;
                     }
                 }

@@ -36,15 +36,15 @@ fn keys(pairs: &[Pair]) -> Vec<String> {
 
 #[tokio::test]
 async fn raw_operations_work_across_regions_and_stores() {
-    every_operation(options()).await;
+    run_all_raw_operations(options()).await;
 }
 
 #[tokio::test]
 async fn raw_operations_work_with_batch_commands() {
-    every_operation(Options { batch: Some(8), ..options() }).await;
+    run_all_raw_operations(Options { batch: Some(8), ..options() }).await;
 }
 
-async fn every_operation(options: Options) {
+async fn run_all_raw_operations(options: Options) {
     let cluster = Cluster::start(1, 2);
     cluster.split("m", 2);
     let client = Client::connect(cluster.endpoints(), options).await.unwrap();
@@ -71,8 +71,8 @@ async fn every_operation(options: Options) {
     );
 
     assert_eq!(raw.compare_and_swap("c", None, Some("1".into()), None).await, Ok((true, None)));
-    let lost = raw.compare_and_swap("c", None, Some("2".into()), None).await;
-    assert_eq!(lost, Ok((false, Some("1".into()))));
+    let not_swapped = raw.compare_and_swap("c", None, Some("2".into()), None).await;
+    assert_eq!(not_swapped, Ok((false, Some("1".into()))));
     assert_eq!(
         raw.compare_and_swap("c", Some("1".into()), None, None).await,
         Ok((true, Some("1".into())))

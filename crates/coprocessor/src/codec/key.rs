@@ -54,7 +54,7 @@ pub fn index_values(table: i64, index: i64, key: &[u8]) -> Result<&[u8], DecodeE
 pub fn table_of(key: &[u8]) -> Result<i64, DecodeError> {
     let not_records = DecodeError::Invalid("record key prefix");
     let (start, _) = key.split_first_chunk().ok_or(not_records)?;
-    split(start, RECORD).ok_or(not_records)
+    decode_table_id(start, RECORD).ok_or(not_records)
 }
 
 /// Decodes the table and index IDs from an index key or an index key prefix, such as the start key
@@ -62,7 +62,7 @@ pub fn table_of(key: &[u8]) -> Result<i64, DecodeError> {
 pub fn index_of(key: &[u8]) -> Result<(i64, i64), DecodeError> {
     let not_entries = DecodeError::Invalid("index key prefix");
     let (start, rest) = key.split_first_chunk().ok_or(not_entries)?;
-    let table = split(start, INDEX).ok_or(not_entries)?;
+    let table = decode_table_id(start, INDEX).ok_or(not_entries)?;
     let (index, _) = rest.split_first_chunk().ok_or(not_entries)?;
     Ok((table, int_of_ordered(u64::from_be_bytes(*index))))
 }
@@ -90,7 +90,7 @@ fn prefix(table: i64, separator: [u8; 2], id: i64) -> [u8; PREFIX_LEN] {
 
 /// Returns the table ID from a key prefix, or `None` if the prefix is malformed or does not end
 /// with `separator`.
-fn split(key: &[u8; PREFIX_LEN - 8], separator: [u8; 2]) -> Option<i64> {
+fn decode_table_id(key: &[u8; PREFIX_LEN - 8], separator: [u8; 2]) -> Option<i64> {
     let (_, table) = key.split_first()?;
     let table = int_of_ordered(u64::from_be_bytes(*table.first_chunk()?));
     (*key == start(table, separator)).then_some(table)

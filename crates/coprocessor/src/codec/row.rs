@@ -56,7 +56,7 @@ impl<'a> Row<'a> {
     #[inline]
     pub fn parse(value: &'a [u8]) -> Result<Row<'a>, DecodeError> {
         match value {
-            [VERSION, rest @ ..] => RowV2::parse(rest).map(|table| Row(Format::V2(table))),
+            [VERSION, rest @ ..] => RowV2::parse(rest).map(|row| Row(Format::V2(row))),
             // A row without cells is encoded as a single NULL datum, because a stored value cannot
             // be empty.
             [0] => Ok(Row(Format::V1(&[]))),
@@ -88,7 +88,7 @@ impl<'a> Row<'a> {
         hint: &mut usize,
     ) -> Result<Cell<'a>, DecodeError> {
         match &self.0 {
-            Format::V2(table) => table.cell(column_id, hint),
+            Format::V2(row) => row.cell(column_id, hint),
             Format::V1(pairs) => find_v1_cell(pairs, column_id),
         }
     }

@@ -57,7 +57,7 @@ pub(crate) struct Chain<'p> {
     pub(crate) response: ResponseBuilder,
     /// The number of stages at the start of the plan that have finished, because a later executor
     /// needs no more input. The scan counts as the first stage.
-    done: usize,
+    finished_stages: usize,
 }
 
 impl<'p> Chain<'p> {
@@ -66,7 +66,7 @@ impl<'p> Chain<'p> {
         response: ResponseBuilder,
     ) -> Chain<'p> {
         let done = executors.iter().rposition(|executor| executor.is_done());
-        Chain { executors, response, done: done.map_or(0, |last| last + 1) }
+        Chain { executors, response, finished_stages: done.map_or(0, |last| last + 1) }
     }
 
     /// Runs the plan to completion.
@@ -77,11 +77,11 @@ impl<'p> Chain<'p> {
         cx: &mut Context<'_>,
     ) -> Result<()> {
         let mut batch = scan.new_batch();
-        while self.done == 0 && scan.fill(&mut batch, source, cx)? {
+        while self.finished_stages == 0 && scan.fill(&mut batch, source, cx)? {
             self.push_batch(&mut batch, 0, cx)?;
         }
         for producer in 0..self.executors.len() {
-            while self.done <= producer + 1 {
+            while self.finished_stages <= producer + 1 {
                 self.executors[producer].drain(&mut batch, cx)?;
                 if batch.is_empty() {
                     break;
@@ -115,7 +115,7 @@ impl<'p> Chain<'p> {
             }
             next += 1;
             if executor.is_done() {
-                self.done = self.done.max(next);
+                self.finished_stages = self.finished_stages.max(next);
                 failure = None;
             }
         }
@@ -125,7 +125,7 @@ impl<'p> Chain<'p> {
         self.response.add(batch, cx)?;
         // The batch has been consumed, so leave it out of the total. Its memory is counted again
         // when the batch is refilled.
-        let kept: usize = self.executors.iter().map(|executor| executor.memory()).sum();
-        cx.report_memory(kept + self.response.memory())
+        let executor_bytes: usize = self.executors.iter().map(|executor| executor.memory()).sum();
+        cx.report_memory(executor_bytes + self.response.memory())
     }
 }

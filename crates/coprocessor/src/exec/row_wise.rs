@@ -46,19 +46,19 @@ impl Executor for Selection<'_> {
 #[derive(Debug)]
 pub(crate) struct Limit {
     /// The number of rows that can still be output before the limit is reached.
-    pub(crate) left: u64,
+    pub(crate) remaining: u64,
 }
 
 impl Executor for Limit {
     fn push(&mut self, batch: &mut Batch, _: &mut Context<'_>) -> Result<(), RowError> {
-        let left = usize::try_from(self.left).unwrap_or(usize::MAX);
-        batch.truncate(left);
-        self.left -= batch.len() as u64;
+        let remaining = usize::try_from(self.remaining).unwrap_or(usize::MAX);
+        batch.truncate(remaining);
+        self.remaining -= batch.len() as u64;
         Ok(())
     }
 
     fn is_done(&self) -> bool {
-        self.left == 0
+        self.remaining == 0
     }
 }
 

@@ -189,7 +189,7 @@ fn handle_of_value(
 /// For a unique index, the start key must contain a non-NULL value for every indexed column,
 /// because uniqueness does not apply to NULLs.
 fn is_point_range(schema: &Schema, range: &KeyRange) -> bool {
-    if !is_next(&range.start, &range.end) {
+    if !is_successor(&range.start, &range.end) {
         return false;
     }
     match schema.source {
@@ -208,7 +208,7 @@ fn is_point_range(schema: &Schema, range: &KeyRange) -> bool {
 
 /// Returns whether `end` is `start` with a zero byte appended, or `start` incremented as a
 /// big-endian number.
-fn is_next(start: &[u8], end: &[u8]) -> bool {
+fn is_successor(start: &[u8], end: &[u8]) -> bool {
     if start.len() != end.len() {
         return end.strip_prefix(start) == Some(&[0]);
     }

@@ -39,7 +39,7 @@ pub(crate) struct Aggregate {
 enum Values {
     Int(Vec<Option<i64>>),
     Real(Vec<Option<f64>>),
-    Bytes { values: Vec<Option<Vec<u8>>>, held: usize },
+    Bytes { values: Vec<Option<Vec<u8>>>, string_bytes: usize },
 }
 
 /// Maps each row of a batch to its group.
@@ -77,7 +77,7 @@ impl Aggregate {
         let values = match ty.kind() {
             Kind::Int => Values::Int(Vec::new()),
             Kind::Real => Values::Real(Vec::new()),
-            Kind::Bytes => Values::Bytes { values: Vec::new(), held: 0 },
+            Kind::Bytes => Values::Bytes { values: Vec::new(), string_bytes: 0 },
         };
         Some(Aggregate { function, ty, counts: Vec::new(), values })
     }
@@ -89,7 +89,7 @@ impl Aggregate {
 
     /// Returns the types of the result columns.
     pub(crate) fn result(&self) -> Vec<Type> {
-        let sum = self.ty.kind().signed(false);
+        let sum = self.ty.kind().with_signedness(false);
         match self.function {
             Function::Count => vec![Type::Int],
             Function::Sum => vec![sum],
@@ -145,17 +145,21 @@ impl Aggregate {
                     Ok(sum.unwrap_or(0.0) + item)
                 })?,
             },
-            (Values::Bytes { values, held }, Some(Vector::Bytes(items))) => {
+            (Values::Bytes { values, string_bytes }, Some(Vector::Bytes(items))) => {
                 let before = values.len();
                 match self.function {
                     Function::First => first(values, items, row_groups, |item| item.to_vec()),
                     Function::Min => {
-                        keep_best(values, held, items, row_groups, groups, |new, old| new < old)
+                        keep_best(values, string_bytes, items, row_groups, groups, |new, old| {
+                            new < old
+                        })
                     }
-                    _ => keep_best(values, held, items, row_groups, groups, |new, old| old < new),
+                    _ => keep_best(values, string_bytes, items, row_groups, groups, |new, old| {
+                        old < new
+                    }),
                 }
                 if self.function == Function::First {
-                    *held += values[before..].iter().flatten().map(Vec::len).sum::<usize>();
+                    *string_bytes += values[before..].iter().flatten().map(Vec::len).sum::<usize>();
                 }
             }
             _ => unreachable!("aggregate argument does not match the compiled type"),
@@ -199,9 +203,9 @@ impl Aggregate {
         match &mut self.values {
             Values::Int(values) => keep_last(values),
             Values::Real(values) => keep_last(values),
-            Values::Bytes { values, held } => {
+            Values::Bytes { values, string_bytes } => {
                 keep_last(values);
-                *held = values.iter().flatten().map(Vec::len).sum();
+                *string_bytes = values.iter().flatten().map(Vec::len).sum();
             }
         }
     }
@@ -211,8 +215,8 @@ impl Aggregate {
         let values = match &self.values {
             Values::Int(values) => values.capacity() * size_of::<Option<i64>>(),
             Values::Real(values) => values.capacity() * size_of::<Option<f64>>(),
-            Values::Bytes { values, held } => {
-                values.capacity() * size_of::<Option<Vec<u8>>>() + held
+            Values::Bytes { values, string_bytes } => {
+                values.capacity() * size_of::<Option<Vec<u8>>>() + string_bytes
             }
         };
         values + self.counts.capacity() * size_of::<i64>()
@@ -264,7 +268,7 @@ fn fold<T: Copy>(
 /// true.
 fn keep_best(
     values: &mut Vec<Option<Vec<u8>>>,
-    held: &mut usize,
+    string_bytes: &mut usize,
     items: &Items<'_, Cow<'_, [u8]>>,
     row_groups: RowGroups<'_>,
     groups: usize,
@@ -276,12 +280,12 @@ fn keep_best(
         match &mut values[row_groups.group(nth)] {
             Some(old) if !better(item, old) => {}
             Some(old) => {
-                *held = *held + item.len() - old.len();
+                *string_bytes = *string_bytes + item.len() - old.len();
                 old.clear();
                 old.extend_from_slice(item);
             }
             none => {
-                *held += item.len();
+                *string_bytes += item.len();
                 *none = Some(item.to_vec());
             }
         }
@@ -294,11 +298,11 @@ fn first<T: Clone, U>(
     values: &mut Vec<Option<U>>,
     items: &Items<'_, T>,
     row_groups: RowGroups<'_>,
-    own: impl Fn(&T) -> U,
+    to_owned: impl Fn(&T) -> U,
 ) {
     for nth in 0..items.len() {
         if row_groups.group(nth) == values.len() {
-            values.push(items.get(nth).map(&own));
+            values.push(items.get(nth).map(&to_owned));
         }
     }
 }

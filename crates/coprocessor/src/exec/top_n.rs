@@ -49,7 +49,7 @@ struct BoundedHeap {
     limit: usize,
     heap: BinaryHeap<Entry>,
     /// The total size in bytes of the keys and rows in the heap.
-    held: usize,
+    entry_bytes: usize,
     /// The number of rows offered so far. Used as a sequence number to break ties.
     count: u64,
 }
@@ -64,8 +64,8 @@ impl<'p> TopN<'p> {
     ) -> TopN<'p> {
         let (order_by, orders) = order_by.into_iter().unzip();
         let limit = usize::try_from(limit).unwrap_or(usize::MAX);
-        let first = BoundedHeap { limit, heap: BinaryHeap::new(), held: 0, count: 0 };
-        TopN { order_by, orders, schema, top: first, sorted: None }
+        let top = BoundedHeap { limit, heap: BinaryHeap::new(), entry_bytes: 0, count: 0 };
+        TopN { order_by, orders, schema, top, sorted: None }
     }
 }
 
@@ -76,12 +76,13 @@ impl BoundedHeap {
     fn offer(&mut self, key: &mut Vec<u8>, row: &[u8]) {
         self.count += 1;
         if self.heap.len() < self.limit {
-            self.held += key.len() + row.len();
+            self.entry_bytes += key.len() + row.len();
             self.heap.push(Entry { key: key.clone(), number: self.count, row: row.to_vec() });
         } else if let Some(mut last) = self.heap.peek_mut()
             && *key < last.key
         {
-            self.held = self.held + key.len() + row.len() - last.key.len() - last.row.len();
+            self.entry_bytes =
+                self.entry_bytes + key.len() + row.len() - last.key.len() - last.row.len();
             std::mem::swap(&mut last.key, key);
             last.number = self.count;
             last.row.clear();
@@ -134,7 +135,7 @@ impl Executor for TopN<'_> {
     }
 
     fn memory(&self) -> usize {
-        self.top.held + self.top.heap.capacity() * size_of::<Entry>()
+        self.top.entry_bytes + self.top.heap.capacity() * size_of::<Entry>()
     }
 }
 

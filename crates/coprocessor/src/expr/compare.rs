@@ -78,18 +78,18 @@ fn pairs<'a, T: Clone>(
 
 /// Evaluates `AND`: false if either operand is false, otherwise NULL if either is NULL.
 pub(super) fn and<'a>(a: &Items<'a, i64>, b: &Items<'a, i64>) -> Items<'a, i64> {
-    decide(a, b, 0)
+    and_or(a, b, 0)
 }
 
 /// Evaluates `OR`: true if either operand is true, otherwise NULL if either is NULL.
 pub(super) fn or<'a>(a: &Items<'a, i64>, b: &Items<'a, i64>) -> Items<'a, i64> {
-    decide(a, b, 1)
+    and_or(a, b, 1)
 }
 
 /// Implements `AND` and `OR`. `decisive` is the truth value that determines the result by itself: 0
 /// for `AND` and 1 for `OR`. If neither operand is decisive, the result is NULL if an operand is
 /// NULL, and `1 - decisive` if not.
-fn decide<'a>(a: &Items<'a, i64>, b: &Items<'a, i64>, decisive: i64) -> Items<'a, i64> {
+fn and_or<'a>(a: &Items<'a, i64>, b: &Items<'a, i64>, decisive: i64) -> Items<'a, i64> {
     let is_decisive = |value: i64| i64::from(value != 0) == decisive;
     if a.nulls.is_empty() && b.nulls.is_empty() {
         return pairs(a, b, |a, b| {

@@ -56,10 +56,10 @@ impl<'p> Program<'p> {
     ) -> Result<Program<'p>> {
         let (mut steps, mut columns, mut calls) = (Vec::new(), Vec::new(), Vec::<Call<'p>>::new());
         let mut next = expression;
-        let whole = 'whole: loop {
+        let root = 'whole: loop {
             cx.grow(size_of::<Step<'_>>())?;
             let node = Node::read(next)?;
-            let mut done = None;
+            let mut compiled = None;
             if node.tp == ExprType::ScalarFunc as i32 {
                 if calls.len() == EXPRESSION_DEPTH_MAX {
                     let message = format!(
@@ -74,14 +74,14 @@ impl<'p> Program<'p> {
                     columns.push(index);
                 }
                 steps.push(step);
-                done = Some(Operand { ty, can_fail: false });
+                compiled = Some(Operand { ty, can_fail: false });
             }
             next = loop {
                 let Some(call) = calls.last_mut() else {
-                    break 'whole done
+                    break 'whole compiled
                         .expect("root operand must be compiled when the call stack is empty");
                 };
-                if let Some(operand) = done.take() {
+                if let Some(operand) = compiled.take() {
                     call.accept(operand, &mut steps);
                 }
                 if let Some(child) = next_child(&mut call.children)? {
@@ -89,20 +89,20 @@ impl<'p> Program<'p> {
                     break child;
                 }
                 if let Some(call) = calls.pop() {
-                    done = Some(call.close(&mut steps)?);
+                    compiled = Some(call.close(&mut steps)?);
                 }
             };
         };
         columns.sort_unstable();
         columns.dedup();
-        Ok(Program { steps, ty: whole.ty, columns })
+        Ok(Program { steps, ty: root.ty, columns })
     }
 
     /// Returns the program with its result converted to kind `to`.
     pub(crate) fn converted(mut self, to: Kind) -> Program<'p> {
         convert_last(&mut self.steps, self.ty, to);
         if self.ty.kind() != to {
-            self.ty = to.signed(false);
+            self.ty = to.with_signedness(false);
         }
         self
     }
@@ -145,7 +145,7 @@ impl<'p> Call<'p> {
         let kind = self.function.operand(self.operands, self.kind);
         let may_warn = convert_last(steps, operand.ty, kind);
         let can_fail = operand.can_fail || may_warn;
-        let ty = if operand.ty.kind() == kind { operand.ty } else { kind.signed(false) };
+        let ty = if operand.ty.kind() == kind { operand.ty } else { kind.with_signedness(false) };
 
         if let (Some((_, list)), Some(Step::Constant(_))) = (&mut self.list, steps.last()) {
             if let Some(Step::Constant(constant)) = steps.pop() {
@@ -206,7 +206,7 @@ impl<'p> Call<'p> {
         }
         let result = self.function.result(self.kind, self.types);
         let is_unsigned = self.type_flag.map_or(result == Type::Uint, value::is_unsigned);
-        Ok(Operand { ty: result.kind().signed(is_unsigned), can_fail: self.can_fail })
+        Ok(Operand { ty: result.kind().with_signedness(is_unsigned), can_fail: self.can_fail })
     }
 }
 
@@ -268,7 +268,7 @@ fn leaf<'p>(node: &Node<'p>, schema: &Schema) -> Result<(Step<'p>, Type)> {
         }
     };
     let is_unsigned = node.field_type.1.map_or(ty == Type::Uint, value::is_unsigned);
-    Ok((step, ty.kind().signed(is_unsigned)))
+    Ok((step, ty.kind().with_signedness(is_unsigned)))
 }
 
 fn number(value: &[u8]) -> Result<[u8; 8]> {

@@ -62,11 +62,11 @@ fn convert_with<'a>(
         (Vector::Real(reals), Kind::Bytes) => {
             Vector::Bytes(map(reals, |value| text(text_of_real(value))))
         }
-        (Vector::Bytes(texts), Kind::Int) => {
-            Vector::Int(parse(texts, int_of_text, "INTEGER", on_truncate))
+        (Vector::Bytes(strings), Kind::Int) => {
+            Vector::Int(parse(strings, int_of_text, "INTEGER", on_truncate))
         }
-        (Vector::Bytes(texts), Kind::Real) => {
-            Vector::Real(parse(texts, real_of_text, "DOUBLE", on_truncate))
+        (Vector::Bytes(strings), Kind::Real) => {
+            Vector::Real(parse(strings, real_of_text, "DOUBLE", on_truncate))
         }
         (same, _) => same,
     }
@@ -84,20 +84,20 @@ fn text<'a>(text: String) -> Cow<'a, [u8]> {
 /// Parses strings as numbers. `number` returns the parsed value and whether the conversion was
 /// exact.
 fn parse<'a, T: Clone + Default>(
-    texts: Items<'a, Cow<'a, [u8]>>,
+    strings: Items<'a, Cow<'a, [u8]>>,
     number: impl Fn(&[u8]) -> (T, bool),
     ty: &str,
     on_truncate: &mut OnTruncate<'_>,
 ) -> Items<'a, T> {
-    let mut values = Vec::with_capacity(texts.len());
-    for (nth, text) in texts.iter().enumerate() {
+    let mut values = Vec::with_capacity(strings.len());
+    for (nth, text) in strings.iter().enumerate() {
         let (value, is_exact) = text.map_or((T::default(), true), |text| number(text));
         if let (Some(text), false) = (text, is_exact) {
             on_truncate(nth, ty, text);
         }
         values.push(value);
     }
-    Items { values: Cow::Owned(values), nulls: texts.nulls }
+    Items { values: Cow::Owned(values), nulls: strings.nulls }
 }
 
 /// Rounds to the nearest integer, with ties away from zero.

@@ -128,11 +128,11 @@ impl Function {
     pub(crate) fn result(self, kind: Kind, operands: [Type; 2]) -> Type {
         match self {
             Function::Plus | Function::Minus | Function::Multiply => {
-                kind.signed(operands.contains(&Type::Uint))
+                kind.with_signedness(operands.contains(&Type::Uint))
             }
-            Function::Divide | Function::Negate => kind.signed(false),
-            Function::IfNull => kind.signed(operands[0] == Type::Uint),
-            Function::If => kind.signed(operands[1] == Type::Uint),
+            Function::Divide | Function::Negate => kind.with_signedness(false),
+            Function::IfNull => kind.with_signedness(operands[0] == Type::Uint),
+            Function::If => kind.with_signedness(operands[1] == Type::Uint),
             _ => Type::Int,
         }
     }

@@ -236,7 +236,7 @@ fn equal<'a>(a: &Vector<'a>, b: &Vector<'a>, types: [Type; 2]) -> Items<'a, i64>
         (Vector::Int(a), Vector::Int(b)) => compare::ints(EQ, a, b, types),
         (Vector::Real(a), Vector::Real(b)) => compare::reals(EQ, a, b),
         (Vector::Bytes(a), Vector::Bytes(b)) => compare::bytes(EQ, a, b),
-        _ => mismatch(Function::In),
+        _ => panic_on_wrong_operand(Function::In),
     }
 }
 
@@ -255,7 +255,7 @@ fn call<'a>(
         Function::Not => match last {
             Int(a) => Int(compare::not(a)),
             Real(a) => Int(compare::not(a)),
-            Bytes(_) => mismatch(function),
+            Bytes(_) => panic_on_wrong_operand(function),
         },
         Function::Negate => match last {
             Int(a) => Int(arithmetic::negate(&a, types[0])?),
@@ -263,11 +263,11 @@ fn call<'a>(
                 let values = a.values.iter().map(|value| -value).collect();
                 Real(Items { values: Cow::Owned(values), nulls: a.nulls })
             }
-            Bytes(_) => mismatch(function),
+            Bytes(_) => panic_on_wrong_operand(function),
         },
         Function::IsNull => Int(compare::is_null(&last)),
         Function::Length => {
-            let Bytes(a) = last else { mismatch(function) };
+            let Bytes(a) = last else { panic_on_wrong_operand(function) };
             let values = a.values.iter().map(|text| text.len() as i64).collect();
             Int(Items { values: Cow::Owned(values), nulls: a.nulls })
         }
@@ -278,7 +278,7 @@ fn call<'a>(
                 (Int(a), Int(b)) => Int(compare::choose(&condition, &a, &b)),
                 (Real(a), Real(b)) => Real(compare::choose(&condition, &a, &b)),
                 (Bytes(a), Bytes(b)) => Bytes(compare::choose(&condition, &a, &b)),
-                _ => mismatch(function),
+                _ => panic_on_wrong_operand(function),
             }
         }
         _ => match (stack.pop(), last) {
@@ -290,7 +290,7 @@ fn call<'a>(
                 Function::And => compare::and(&a, &b),
                 Function::Or => compare::or(&a, &b),
                 Function::IfNull => compare::if_null(a, &b),
-                _ => mismatch(function),
+                _ => panic_on_wrong_operand(function),
             }),
             (Real(a), Real(b)) => match function {
                 Function::Compare(comparison) => Int(compare::reals(comparison, &a, &b)),
@@ -299,21 +299,21 @@ fn call<'a>(
                 Function::Multiply => Real(arithmetic::reals(Operation::Multiply, &a, &b)?),
                 Function::Divide => Real(arithmetic::divide(&a, &b, cx)?),
                 Function::IfNull => Real(compare::if_null(a, &b)),
-                _ => mismatch(function),
+                _ => panic_on_wrong_operand(function),
             },
             (Bytes(a), Bytes(b)) => match function {
                 Function::Compare(comparison) => Int(compare::bytes(comparison, &a, &b)),
                 Function::Strcmp => Int(compare::strcmp(&a, &b)),
                 Function::IfNull => Bytes(compare::if_null(a, &b)),
-                _ => mismatch(function),
+                _ => panic_on_wrong_operand(function),
             },
-            _ => mismatch(function),
+            _ => panic_on_wrong_operand(function),
         },
     })
 }
 
 /// Panics because `function` received an operand of the wrong kind. That would be a bug in
 /// [`Program::compile`], which converts every operand to the kind that the signature requires.
-fn mismatch(function: Function) -> ! {
+fn panic_on_wrong_operand(function: Function) -> ! {
     unreachable!("operand kind does not match the compiled signature of {function:?}")
 }

@@ -287,16 +287,16 @@ impl<'p> Builder<'p> {
     }
 
     fn limit(&mut self, mut fields: Fields<'p>) -> Result<Limit> {
-        let mut left = 0;
+        let mut remaining = 0;
         while let Some((tag, field)) = fields.next()? {
             if tag == 1 {
-                left = field.number()?;
+                remaining = field.number()?;
             }
         }
         if self.executors.is_empty() {
-            self.reads.limit = Some(left);
+            self.reads.limit = Some(remaining);
         }
-        Ok(Limit { left })
+        Ok(Limit { remaining })
     }
 
     fn top_n(&mut self, mut fields: Fields<'p>, cx: &mut Context<'_>) -> Result<TopN<'p>> {

@@ -36,19 +36,19 @@ fn table_for(plan: &DagRequest) -> Table {
         (Some(scan), _) => &scan.columns,
         (None, scan) => &scan.as_ref().unwrap().columns,
     };
-    let seen: Vec<_> = infos.iter().filter(|info| info.column_id() != -1).collect();
+    let columns_info: Vec<_> = infos.iter().filter(|info| info.column_id() != -1).collect();
     let column = |info: &&ColumnInfo| Column::new(info.column_id(), info.tp(), info.flag() as u32);
-    let handle = seen.iter().position(|info| info.pk_handle());
+    let handle = columns_info.iter().position(|info| info.pk_handle());
     let indexes = index_scan.iter().map(|scan| Index {
         id: scan.index_id(),
         unique: scan.unique(),
-        columns: (0..seen.len()).filter(|&at| handle != Some(at)).collect(),
+        columns: (0..columns_info.len()).filter(|&at| handle != Some(at)).collect(),
     });
     Table {
         id: table_scan
             .as_ref()
             .map_or_else(|| index_scan.as_ref().unwrap().table_id(), |scan| scan.table_id()),
-        columns: seen.iter().map(column).collect(),
+        columns: columns_info.iter().map(column).collect(),
         handle,
         indexes: indexes.collect(),
     }

@@ -28,7 +28,7 @@ fn table(rows: i64, text_len: usize) -> (Table, Pairs) {
     let table = Table { id: 1, columns, handle: Some(0), indexes: Vec::new() };
     let row = |handle| {
         let text = format!("{handle:0text_len$}").into_bytes();
-        Row { handle, values: vec![None, Some(Value::Text(text))], format: Format::New }
+        Row { handle, values: vec![None, Some(Value::Text(text))], format: Format::V2 }
     };
     let entries = table.entries(&(0..rows).map(row).collect::<Vec<_>>());
     (table, pairs(&entries, &[]))
@@ -72,8 +72,11 @@ fn plans_over_memory_budget_abort_early() {
                 other.map(|response| response.len())
             ),
         }
-        let held = meter.held.get();
-        assert!(held < 16 * MIB, "{name}: used {held} bytes before checking the budget");
+        let peak_bytes = meter.peak_bytes.get();
+        assert!(
+            peak_bytes < 16 * MIB,
+            "{name}: used {peak_bytes} bytes before checking the budget"
+        );
     }
 }
 
@@ -119,7 +122,7 @@ fn field(tag: u64, message: &[u8], out: &mut Vec<u8>) {
 
 /// Encodes a plan with the condition `NOT NOT ... 1`. The condition is built from the inside out,
 /// because recursive encoding would overflow the stack.
-fn deep(depth: usize, table: &Table) -> Vec<u8> {
+fn deeply_nested_plan(depth: usize, table: &Table) -> Vec<u8> {
     let mut expr = int(1).encode_to_vec();
     let not = Expr { children: Vec::new(), ..call(Sig::UnaryNotInt, Kind::Int, Vec::new()) };
     let not = not.encode_to_vec();
@@ -142,13 +145,16 @@ fn deep(depth: usize, table: &Table) -> Vec<u8> {
 fn deep_and_wide_plans_do_not_crash() {
     let (table, rows) = table(10, 8);
     let run = |plan: Vec<u8>| select(plan, &[all_records(1)], &rows, &Meter::new(64 * MIB));
-    assert!(run(deep(40, &table)).is_ok(), "a realistic nesting depth must be accepted");
+    assert!(
+        run(deeply_nested_plan(40, &table)).is_ok(),
+        "a realistic nesting depth must be accepted"
+    );
     for depth in [90, 200, 5_000] {
-        let result = run(deep(depth, &table));
+        let result = run(deeply_nested_plan(depth, &table));
         let is_clean = matches!(result, Ok(_) | Err(Error::Invalid(_) | Error::Unsupported(_)));
         assert!(is_clean, "{depth}: {result:?}");
     }
-    assert!(matches!(run(deep(5_000, &table)), Err(Error::Invalid(_))));
+    assert!(matches!(run(deeply_nested_plan(5_000, &table)), Err(Error::Invalid(_))));
     let wide = [
         plan([vec![scan(&table)], vec![limit(9); 50_000]].concat(), [0]),
         plan([vec![scan(&table)], vec![selection(vec![int(1); 100_000])]].concat(), [0]),

@@ -88,7 +88,7 @@ fn random_plans_match_oracle() {
         }
         unspecified += u64::from(expected.is_unspecified());
         succeeded += u64::from(expected.failure.is_none());
-        seen.extend(expected.notes.seen);
+        seen.extend(expected.side_effects.covered_functions);
     }
     if 1_000 <= plans {
         let names: BTreeSet<_> = seen.iter().map(|sig| sig.as_str_name()).collect();

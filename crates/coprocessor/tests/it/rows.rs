@@ -30,7 +30,7 @@ pub(crate) fn pairs(entries: &[Entry], locked: &[Vec<u8>]) -> Pairs {
 pub(crate) struct Meter {
     pub(crate) bytes_max: usize,
     /// The peak reported memory usage in bytes.
-    pub(crate) held: Cell<usize>,
+    pub(crate) peak_bytes: Cell<usize>,
     pub(crate) checks: Cell<usize>,
     /// The total number of scanned pairs and point gets. `since_check` counts only those since the
     /// last budget check.
@@ -46,7 +46,7 @@ impl Meter {
     pub(crate) fn new(bytes_max: usize) -> Meter {
         Meter {
             bytes_max,
-            held: Cell::default(),
+            peak_bytes: Cell::default(),
             checks: Cell::default(),
             read: Cell::default(),
             since_check: Cell::default(),
@@ -68,7 +68,7 @@ impl Meter {
 impl Budget for &Meter {
     fn check(&mut self, bytes: usize) -> Result<()> {
         self.checks.set(self.checks.get() + 1);
-        self.held.set(self.held.get().max(bytes));
+        self.peak_bytes.set(self.peak_bytes.get().max(bytes));
         self.since_check.set(0);
         if self.bytes_max < bytes {
             self.is_aborted.set(true);

@@ -32,7 +32,7 @@ fn one_row() -> (Table, Row) {
         Value::Null,
     ];
     let values = values.into_iter().map(Some).collect();
-    (table, Row { handle: 1, values, format: Format::New })
+    (table, Row { handle: 1, values, format: Format::V2 })
 }
 
 fn column_ref(at: usize) -> Expr {
@@ -142,7 +142,7 @@ fn expression_results_match_mysql() {
 fn top_n_fixture() -> (Expected, ResultSet) {
     let table =
         Table { id: 1, columns: vec![Column::new(1, 8, 0)], handle: None, indexes: Vec::new() };
-    let row = |(handle, value)| Row { handle, values: vec![Some(value)], format: Format::New };
+    let row = |(handle, value)| Row { handle, values: vec![Some(value)], format: Format::V2 };
     let rows = [(1, Value::Int(7)), (2, Value::Null), (3, Value::Int(7))].map(row);
     let columns = vec![table.columns[0].info(false), table.handle_column().info(true)];
     let value = || column(0, table.columns[0].field_type());

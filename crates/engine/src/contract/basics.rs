@@ -17,13 +17,13 @@ pub fn batch_spans_column_families(subject: &dyn Subject) {
     let engine = subject.open();
     let before = engine.snapshot().unwrap();
     let mut batch = WriteBatch::new();
-    for family in ColumnFamily::ALL {
-        batch.put(family, "key", family.name());
+    for cf in ColumnFamily::ALL {
+        batch.put(cf, "key", cf.name());
     }
     engine.write(batch).unwrap();
-    for family in ColumnFamily::ALL {
-        assert_eq!(get(&*engine, family, b"key").unwrap(), family.name());
-        assert_eq!(before.get(family, b"key").unwrap(), None);
+    for cf in ColumnFamily::ALL {
+        assert_eq!(get(&*engine, cf, b"key").unwrap(), cf.name());
+        assert_eq!(before.get(cf, b"key").unwrap(), None);
     }
     engine.write(WriteBatch::new()).unwrap();
 }
@@ -240,8 +240,8 @@ pub fn concurrent_readers_see_atomic_batches(subject: &dyn Subject) {
     let write = |engine: &dyn Engine, number: u64| {
         let mut batch = WriteBatch::new();
         for i in 0..KEYS {
-            for family in ColumnFamily::ALL {
-                batch.put(family, i.to_be_bytes().to_vec(), number.to_be_bytes().to_vec());
+            for cf in ColumnFamily::ALL {
+                batch.put(cf, i.to_be_bytes().to_vec(), number.to_be_bytes().to_vec());
             }
         }
         engine.write(batch).unwrap();
@@ -269,8 +269,8 @@ pub fn concurrent_readers_see_atomic_batches(subject: &dyn Subject) {
                 assert!(last <= first, "snapshot regressed from {last:?} to {first:?}");
                 last = first;
                 for _ in 0..2 {
-                    for family in ColumnFamily::ALL {
-                        let all = pairs(&*snapshot, family);
+                    for cf in ColumnFamily::ALL {
+                        let all = pairs(&*snapshot, cf);
                         assert_eq!(all.len() as u64, KEYS);
                         assert!(
                             all.iter().all(|(_, value)| *value == first),
@@ -304,10 +304,10 @@ pub fn compaction_removes_overwritten_values(subject: &dyn Subject) {
         engine.flush().unwrap();
     }
     engine.compact().unwrap();
-    let found = engine.statistics();
-    let tables = found.disk_bytes - found.wal_bytes;
+    let statistics = engine.statistics();
+    let sst_bytes = statistics.disk_bytes - statistics.wal_bytes;
     let live = u64::from(KEYS) * VALUE_BYTES as u64;
-    assert!(tables <= live * 3 / 2, "SSTs use {tables} bytes for {live} bytes of live data");
+    assert!(sst_bytes <= live * 3 / 2, "SSTs use {sst_bytes} bytes for {live} bytes of live data");
     assert_eq!(pairs(&*engine.snapshot().unwrap(), ColumnFamily::Default).len(), usize::from(KEYS));
     assert_eq!(get(&*engine, ColumnFamily::Default, &[KEYS - 1]).unwrap(), value);
 }

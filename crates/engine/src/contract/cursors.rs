@@ -10,7 +10,7 @@ use crate::{ColumnFamily, Engine, Error, Iter, KEY_BYTES_MAX, WriteBatch};
 
 use std::sync::Arc;
 
-const F: ColumnFamily = ColumnFamily::Write;
+const CF: ColumnFamily = ColumnFamily::Write;
 
 /// Opens an engine with `keys` in [`CF`], half of them flushed to SSTs. The adjacent column
 /// families hold an unrelated key.
@@ -18,7 +18,7 @@ fn with_keys(subject: &dyn Subject, keys: &[&str]) -> Arc<dyn Engine> {
     let engine = subject.open();
     for (i, key) in keys.iter().enumerate() {
         if i % 2 == 0 {
-            put(&*engine, F, key.as_bytes(), key.as_bytes());
+            put(&*engine, CF, key.as_bytes(), key.as_bytes());
         }
     }
     put(&*engine, ColumnFamily::Lock, b"a0", b"");
@@ -26,14 +26,14 @@ fn with_keys(subject: &dyn Subject, keys: &[&str]) -> Arc<dyn Engine> {
     engine.flush().unwrap();
     for (i, key) in keys.iter().enumerate() {
         if i % 2 == 1 {
-            put(&*engine, F, key.as_bytes(), key.as_bytes());
+            put(&*engine, CF, key.as_bytes(), key.as_bytes());
         }
     }
     engine
 }
 
 fn cursor(engine: &dyn Engine, start: &'static str, end: &'static str) -> Box<dyn Iter> {
-    engine.snapshot().unwrap().iter(F, &KeyRange::new(start, end)).unwrap()
+    engine.snapshot().unwrap().iter(CF, &KeyRange::new(start, end)).unwrap()
 }
 
 /// Returns the key that a move landed on, or "-" if the iterator is invalid.
@@ -161,21 +161,21 @@ pub fn oversized_seek_keys_are_ordered_correctly(subject: &dyn Subject) {
     let long = |first: char| format!("{first}{}", "x".repeat(KEY_BYTES_MAX + 10));
     let mut longest = long('b').into_bytes();
     longest.truncate(KEY_BYTES_MAX);
-    put(&*engine, F, &longest, b"");
+    put(&*engine, CF, &longest, b"");
     let snapshot = engine.snapshot().unwrap();
-    let mut iter = snapshot.iter(F, &KeyRange::all()).unwrap();
+    let mut iter = snapshot.iter(CF, &KeyRange::all()).unwrap();
     assert_eq!(go!(iter.seek(long('b'))), "c");
     assert_eq!(go!(iter.seek(long('a'))), "b");
     assert!(iter.seek_for_prev(long('b').as_bytes()).unwrap());
     assert_eq!(iter.key(), longest);
-    let mut iter = snapshot.iter(F, &KeyRange::new(long('a'), long('b'))).unwrap();
+    let mut iter = snapshot.iter(CF, &KeyRange::new(long('a'), long('b'))).unwrap();
     assert_eq!(go!(iter.seek_to_first()), "b");
     assert!(iter.next().unwrap());
     assert_eq!(iter.key(), longest);
     assert_eq!(go!(iter.next()), "-");
     assert!(iter.seek_to_last().unwrap());
     assert_eq!(iter.key(), longest);
-    assert_eq!(engine.snapshot().unwrap().get(F, long('b').as_bytes()).unwrap(), None);
+    assert_eq!(engine.snapshot().unwrap().get(CF, long('b').as_bytes()).unwrap(), None);
 }
 
 /// Compares thousands of random iterator moves with a model. The data spans SSTs and the memtable,
@@ -190,11 +190,11 @@ pub fn random_iterator_moves_match_model(subject: &dyn Subject) {
     for round in 0..400_u32 {
         let key = random_key(&mut rng);
         if rng.chance(0.7) {
-            put(&*engine, F, &key, &round.to_be_bytes());
+            put(&*engine, CF, &key, &round.to_be_bytes());
             model.insert(key, round.to_be_bytes().to_vec());
         } else {
             let mut batch = WriteBatch::new();
-            batch.delete(F, key.clone());
+            batch.delete(CF, key.clone());
             engine.write(batch).unwrap();
             model.remove(&key);
         }
@@ -213,7 +213,7 @@ pub fn random_iterator_moves_match_model(subject: &dyn Subject) {
         };
         let range = KeyRange::new(start, end);
         let inside: Vec<_> = model.iter().filter(|(key, _)| range.contains(key)).collect();
-        let mut iter = snapshot.iter(F, &range).unwrap();
+        let mut iter = snapshot.iter(CF, &range).unwrap();
         let mut position: Option<usize> = None;
         for step in 0..60 {
             let key = random_key(&mut rng);
@@ -256,16 +256,16 @@ pub fn bounded_iterator_skips_tombstones_or_fails(subject: &dyn Subject) {
         let key = |number: u32| number.to_be_bytes();
         for first in (0..=removed).step_by(1000) {
             let mut batch = WriteBatch::new();
-            (first..=removed).take(1000).for_each(|n| batch.put(F, key(n).to_vec(), "value"));
+            (first..=removed).take(1000).for_each(|n| batch.put(CF, key(n).to_vec(), "value"));
             engine.write(batch).unwrap();
         }
         for first in (0..removed).step_by(1000) {
             let mut batch = WriteBatch::new();
-            (first..removed).take(1000).for_each(|n| batch.delete(F, key(n).to_vec()));
+            (first..removed).take(1000).for_each(|n| batch.delete(CF, key(n).to_vec()));
             engine.write(batch).unwrap();
         }
         for _ in 0..2 {
-            let mut iter = engine.snapshot().unwrap().iter_bounded(F, &KeyRange::all()).unwrap();
+            let mut iter = engine.snapshot().unwrap().iter_bounded(CF, &KeyRange::all()).unwrap();
             for from in [0, removed] {
                 match iter.seek(&key(from)) {
                     Ok(moved) => assert!(moved && iter.key() == key(removed)),

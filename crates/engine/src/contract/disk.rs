@@ -17,13 +17,9 @@ pub type Open = dyn Fn(&Path) -> Result<Arc<dyn Engine>>;
 /// Writes the test batch with the given `number`. The batch puts three keys in each column family.
 pub fn write_numbered(engine: &dyn Engine, number: u32) -> Result<()> {
     let mut batch = WriteBatch::new();
-    for family in ColumnFamily::ALL {
+    for cf in ColumnFamily::ALL {
         for part in 0..3_u8 {
-            batch.put(
-                family,
-                [&number.to_be_bytes()[..], &[part]].concat(),
-                vec![number as u8; 100],
-            );
+            batch.put(cf, [&number.to_be_bytes()[..], &[part]].concat(), vec![number as u8; 100]);
         }
     }
     engine.write(batch)
@@ -34,8 +30,8 @@ pub fn write_numbered(engine: &dyn Engine, number: u32) -> Result<()> {
 pub fn count_numbered(engine: &dyn Engine) -> Result<u32> {
     let snapshot = engine.snapshot()?;
     let count = pairs_of(&*snapshot, ColumnFamily::Default)?.len() / 3;
-    for family in ColumnFamily::ALL {
-        let found = pairs_of(&*snapshot, family)?;
+    for cf in ColumnFamily::ALL {
+        let found = pairs_of(&*snapshot, cf)?;
         let expected = (0..count as u32).flat_map(|number| {
             (0..3_u8).map(move |part| {
                 ([&number.to_be_bytes()[..], &[part]].concat(), vec![number as u8; 100])
@@ -43,14 +39,14 @@ pub fn count_numbered(engine: &dyn Engine) -> Result<u32> {
         });
         assert!(
             found.into_iter().eq(expected),
-            "{family:?} does not hold a prefix of the written batches"
+            "{cf:?} does not hold a prefix of the written batches"
         );
     }
     Ok(count as u32)
 }
 
-fn pairs_of(snapshot: &dyn Snapshot, family: ColumnFamily) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
-    let mut iter = snapshot.iter(family, &KeyRange::all())?;
+fn pairs_of(snapshot: &dyn Snapshot, cf: ColumnFamily) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
+    let mut iter = snapshot.iter(cf, &KeyRange::all())?;
     let mut out = Vec::new();
     let mut more = iter.seek_to_first()?;
     while more {

@@ -32,13 +32,16 @@ pub fn loaded_pairs_are_visible_and_persistent(subject: &dyn Subject) {
         assert_eq!(pairs(&*before, ColumnFamily::Default), neighbours);
         drop(before);
         let check = |engine: &dyn Engine, removed: Option<u32>| {
-            let left = (0..count).filter(|number| Some(*number) != removed).map(pair);
+            let remaining = (0..count).filter(|number| Some(*number) != removed).map(pair);
             let mut expected: Vec<_> =
-                left.map(|(key, value)| (key.to_vec(), value.to_vec())).collect();
+                remaining.map(|(key, value)| (key.to_vec(), value.to_vec())).collect();
             expected.extend(neighbours.clone());
             expected.sort();
             let snapshot = engine.snapshot().unwrap();
-            assert!(pairs(&*snapshot, ColumnFamily::Default) == expected, "wrong contents after loading {count} pairs");
+            assert!(
+                pairs(&*snapshot, ColumnFamily::Default) == expected,
+                "wrong contents after loading {count} pairs"
+            );
             assert_eq!(pairs(&*snapshot, ColumnFamily::Lock), neighbours);
             let (key, value) = pair(count / 2);
             let exists = count != 0 && removed.is_none();

@@ -74,19 +74,19 @@ macro_rules! engine_contract {
     };
 }
 
-pub(crate) fn put(engine: &dyn Engine, family: ColumnFamily, key: &[u8], value: &[u8]) {
+pub(crate) fn put(engine: &dyn Engine, cf: ColumnFamily, key: &[u8], value: &[u8]) {
     let mut batch = WriteBatch::new();
-    batch.put(family, key.to_vec(), value.to_vec());
+    batch.put(cf, key.to_vec(), value.to_vec());
     engine.write(batch).unwrap();
 }
 
-pub(crate) fn get(engine: &dyn Engine, family: ColumnFamily, key: &[u8]) -> Option<Bytes> {
-    engine.snapshot().unwrap().get(family, key).unwrap()
+pub(crate) fn get(engine: &dyn Engine, cf: ColumnFamily, key: &[u8]) -> Option<Bytes> {
+    engine.snapshot().unwrap().get(cf, key).unwrap()
 }
 
 /// Returns the keys in `range`, using a forward scan.
-pub(crate) fn keys(snapshot: &dyn Snapshot, family: ColumnFamily, range: &KeyRange) -> Vec<Bytes> {
-    let mut iter = snapshot.iter(family, range).unwrap();
+pub(crate) fn keys(snapshot: &dyn Snapshot, cf: ColumnFamily, range: &KeyRange) -> Vec<Bytes> {
+    let mut iter = snapshot.iter(cf, range).unwrap();
     let mut out = Vec::new();
     let mut more = iter.seek_to_first().unwrap();
     while more {
@@ -97,8 +97,8 @@ pub(crate) fn keys(snapshot: &dyn Snapshot, family: ColumnFamily, range: &KeyRan
 }
 
 /// Returns all pairs in a column family, using a forward scan.
-pub(crate) fn pairs(snapshot: &dyn Snapshot, family: ColumnFamily) -> Vec<(Vec<u8>, Vec<u8>)> {
-    let mut iter = snapshot.iter(family, &KeyRange::all()).unwrap();
+pub(crate) fn pairs(snapshot: &dyn Snapshot, cf: ColumnFamily) -> Vec<(Vec<u8>, Vec<u8>)> {
+    let mut iter = snapshot.iter(cf, &KeyRange::all()).unwrap();
     let mut out = Vec::new();
     let mut more = iter.seek_to_first().unwrap();
     while more {

@@ -18,18 +18,18 @@ pub fn random_operations_match_model(subject: &dyn Subject) {
         let mut rng = Rng::new(seed);
         let mut engine = subject.open();
         let mut model = Model::default();
-        for family in ColumnFamily::ALL {
-            engine.delete_range(family, &KeyRange::all()).unwrap();
+        for cf in ColumnFamily::ALL {
+            engine.delete_range(cf, &KeyRange::all()).unwrap();
         }
         let mut snapshots: Vec<(Arc<dyn Snapshot>, Model)> = Vec::new();
         for step in 0..600 {
             match rng.range(0..100) {
-                0..80 => change(&*engine, &mut model, &mut rng),
+                0..80 => write_random_batch(&*engine, &mut model, &mut rng),
                 80..88 => {
-                    let family = ColumnFamily::ALL[rng.range(0..4) as usize];
+                    let cf = ColumnFamily::ALL[rng.range(0..4) as usize];
                     let range = random_range(&mut rng);
-                    engine.delete_range(family, &range).unwrap();
-                    model[family as usize].retain(|key, _| !range.contains(key));
+                    engine.delete_range(cf, &range).unwrap();
+                    model[cf as usize].retain(|key, _| !range.contains(key));
                 }
                 88..94 => snapshots.push((engine.snapshot().unwrap(), model.clone())),
                 94..96 => engine.sync().unwrap(),
@@ -67,52 +67,52 @@ pub fn random_operations_match_model(subject: &dyn Subject) {
     }
 }
 
-fn change(engine: &dyn Engine, model: &mut Model, rng: &mut Rng) {
+fn write_random_batch(engine: &dyn Engine, model: &mut Model, rng: &mut Rng) {
     let mut batch = WriteBatch::new();
     for _ in 0..rng.range(1..20) {
-        let family = ColumnFamily::ALL[rng.range(0..4) as usize];
+        let cf = ColumnFamily::ALL[rng.range(0..4) as usize];
         let mut key = random_key(rng);
-        if family == ColumnFamily::Write && rng.chance(0.7) {
+        if cf == ColumnFamily::Write && rng.chance(0.7) {
             key.extend_from_slice(&rng.range(0..4).to_be_bytes());
         }
         if rng.chance(0.75) {
             let mut value =
                 vec![0; if rng.chance(0.05) { 10_000 } else { rng.range(0..40) as usize }];
             rng.fill(&mut value);
-            batch.put(family, key.clone(), value.clone());
-            model[family as usize].insert(key, value);
+            batch.put(cf, key.clone(), value.clone());
+            model[cf as usize].insert(key, value);
         } else {
-            batch.delete(family, key.clone());
-            model[family as usize].remove(&key);
+            batch.delete(cf, key.clone());
+            model[cf as usize].remove(&key);
         }
     }
     engine.write(batch).unwrap();
 }
 
-fn compare(snapshot: &dyn Snapshot, model: &Model, rng: &mut Rng, when: &str) {
-    for family in ColumnFamily::ALL {
-        let expected = &model[family as usize];
-        let found = pairs(snapshot, family);
-        assert!(found.iter().map(|(k, v)| (k, v)).eq(expected), "{when}: {family:?} forward");
-        let mut iter = snapshot.iter(family, &KeyRange::all()).unwrap();
+fn compare(snapshot: &dyn Snapshot, model: &Model, rng: &mut Rng, context: &str) {
+    for cf in ColumnFamily::ALL {
+        let expected = &model[cf as usize];
+        let found = pairs(snapshot, cf);
+        assert!(found.iter().map(|(k, v)| (k, v)).eq(expected), "{context}: {cf:?} forward");
+        let mut iter = snapshot.iter(cf, &KeyRange::all()).unwrap();
         let mut more = iter.seek_to_last().unwrap();
         for (key, value) in expected.iter().rev() {
             assert!(
                 more && iter.key() == key && iter.value() == value,
-                "{when}: {family:?} backward at {key:?}"
+                "{context}: {cf:?} backward at {key:?}"
             );
             more = iter.prev().unwrap();
         }
-        assert!(!more, "{when}: {family:?} backward");
+        assert!(!more, "{context}: {cf:?} backward");
         for _ in 0..20 {
             let key = random_key(rng);
             // Read twice, because the first read may fill a cache that serves the second read.
             for _ in 0..2 {
-                let found = snapshot.get(family, &key).unwrap();
+                let found = snapshot.get(cf, &key).unwrap();
                 assert_eq!(
                     found.as_deref(),
                     expected.get(&key).map(|v| &v[..]),
-                    "{when}: {family:?} {key:?}"
+                    "{context}: {cf:?} {key:?}"
                 );
             }
         }
@@ -127,7 +127,7 @@ fn compare(snapshot: &dyn Snapshot, model: &Model, rng: &mut Rng, when: &str) {
         for _ in 0..2 {
             let found = snapshot.newest(&key).unwrap();
             let found = found.map(|(version, value)| (version, value.to_vec()));
-            assert_eq!(found, newest, "{when}: wrong newest version of {key:?}");
+            assert_eq!(found, newest, "{context}: wrong newest version of {key:?}");
         }
     }
 }

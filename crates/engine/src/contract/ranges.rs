@@ -12,34 +12,36 @@ use std::sync::Arc;
 pub fn delete_range_keeps_other_keys(subject: &dyn Subject) {
     for flushed in [false, true] {
         let engine = subject.open();
-        for family in [ColumnFamily::Default, ColumnFamily::Lock] {
+        for cf in [ColumnFamily::Default, ColumnFamily::Lock] {
             for key in ["a", "b", "c", "d", "e"] {
-                put(&*engine, family, key.as_bytes(), b"1");
+                put(&*engine, cf, key.as_bytes(), b"1");
             }
         }
         if flushed {
             engine.flush().unwrap();
         }
-        let left = |family| keys(&*engine.snapshot().unwrap(), family, &KeyRange::all());
+        let remaining_keys = |cf| keys(&*engine.snapshot().unwrap(), cf, &KeyRange::all());
         let range = KeyRange::new("b", "d");
         for _ in 0..2 {
             engine.delete_range(ColumnFamily::Default, &range).unwrap();
-            assert_eq!(left(ColumnFamily::Default), ["a", "d", "e"]);
+            assert_eq!(remaining_keys(ColumnFamily::Default), ["a", "d", "e"]);
         }
-        assert_eq!(left(ColumnFamily::Lock), ["a", "b", "c", "d", "e"]);
+        assert_eq!(remaining_keys(ColumnFamily::Lock), ["a", "b", "c", "d", "e"]);
         assert_eq!(get(&*engine, ColumnFamily::Default, b"b"), None);
-        for nothing in [KeyRange::new("d", "b"), KeyRange::new("d", "d"), KeyRange::new("x", "")] {
-            engine.delete_range(ColumnFamily::Default, &nothing).unwrap();
+        for empty_range in
+            [KeyRange::new("d", "b"), KeyRange::new("d", "d"), KeyRange::new("x", "")]
+        {
+            engine.delete_range(ColumnFamily::Default, &empty_range).unwrap();
         }
-        assert_eq!(left(ColumnFamily::Default), ["a", "d", "e"]);
+        assert_eq!(remaining_keys(ColumnFamily::Default), ["a", "d", "e"]);
         put(&*engine, ColumnFamily::Default, b"c", b"2");
-        assert_eq!(left(ColumnFamily::Default), ["a", "c", "d", "e"]);
+        assert_eq!(remaining_keys(ColumnFamily::Default), ["a", "c", "d", "e"]);
         engine.delete_range(ColumnFamily::Default, &KeyRange::new("", "c")).unwrap();
-        assert_eq!(left(ColumnFamily::Default), ["c", "d", "e"]);
+        assert_eq!(remaining_keys(ColumnFamily::Default), ["c", "d", "e"]);
         engine.delete_range(ColumnFamily::Default, &KeyRange::new("d", "")).unwrap();
-        assert_eq!(left(ColumnFamily::Default), ["c"]);
+        assert_eq!(remaining_keys(ColumnFamily::Default), ["c"]);
         engine.delete_range(ColumnFamily::Default, &KeyRange::all()).unwrap();
-        assert!(left(ColumnFamily::Default).is_empty());
+        assert!(remaining_keys(ColumnFamily::Default).is_empty());
         let after =
             || keys(&*subject.open().snapshot().unwrap(), ColumnFamily::Lock, &KeyRange::all());
         drop(engine);
@@ -81,7 +83,7 @@ const PAIRS: u32 = 6000;
 
 /// Opens an engine with [`PAIRS`] pairs of about 1 KiB each, spread over three SSTs and the
 /// memtable.
-fn filled(subject: &dyn Subject) -> Arc<dyn Engine> {
+fn open_filled(subject: &dyn Subject) -> Arc<dyn Engine> {
     let engine = subject.open();
     let mut rng = runtime::Rng::new(3);
     for part in 0..4_u32 {
@@ -102,7 +104,7 @@ fn filled(subject: &dyn Subject) -> Arc<dyn Engine> {
 /// Checks that size estimates are within a third of the true size for data in SSTs. Unflushed data
 /// may skew an estimate by up to its own size. Empty ranges must have a size close to zero.
 pub fn approximate_size_is_within_tolerance(subject: &dyn Subject) {
-    let engine = filled(subject);
+    let engine = open_filled(subject);
     let size = |start: &str, end: &str| {
         engine
             .approximate_size(
@@ -111,12 +113,12 @@ pub fn approximate_size_is_within_tolerance(subject: &dyn Subject) {
             )
             .unwrap() as f64
     };
-    let check = |pair_in_memory: f64| {
+    let check = |unflushed_fraction: f64| {
         for (start, end, pairs) in
             [("", "", 6000.0), ("key-001500", "key-004500", 3000.0), ("key-003000", "", 3000.0)]
         {
             let (found, actual) = (size(start, end), pairs * 1010.0);
-            let low = actual * (0.67 - pair_in_memory);
+            let low = actual * (0.67 - unflushed_fraction);
             // Allow some absolute error too. Engines resolve range boundaries through SST indexes,
             // at a granularity of up to 256 KiB.
             assert!(
@@ -129,8 +131,8 @@ pub fn approximate_size_is_within_tolerance(subject: &dyn Subject) {
     check(0.25);
     engine.flush().unwrap();
     check(0.0);
-    for nothing in [("x", ""), ("key-003000", "key-001500"), ("", "a")] {
-        assert!(size(nothing.0, nothing.1) < 1000.0, "{nothing:?}");
+    for empty_range in [("x", ""), ("key-003000", "key-001500"), ("", "a")] {
+        assert!(size(empty_range.0, empty_range.1) < 1000.0, "{empty_range:?}");
     }
     assert_eq!(engine.approximate_size(ColumnFamily::Lock, &KeyRange::all()).unwrap(), 0);
 }
@@ -169,7 +171,7 @@ pub fn middle_key_is_strictly_inside_range(subject: &dyn Subject) {
 /// Checks that between one third and two thirds of a large range's bytes precede its middle key.
 /// Covers full and partial ranges, before and after a flush.
 pub fn middle_key_splits_range_evenly(subject: &dyn Subject) {
-    let engine = filled(subject);
+    let engine = open_filled(subject);
     let number = |key: &[u8]| std::str::from_utf8(&key[4..]).unwrap().parse::<f64>().unwrap();
     for _ in 0..2 {
         for (start, end, low, high) in [

@@ -26,7 +26,7 @@ const SEEK_STEPS_MAX: usize = 8;
 pub(super) struct FjallIter {
     view: Arc<View>,
     core: Arc<Core>,
-    family: ColumnFamily,
+    cf: ColumnFamily,
     range: KeyRange,
     /// The underlying fjall iterator and its direction. The iterator yields the pairs that follow
     /// the current pair in that direction.
@@ -44,15 +44,11 @@ pub(super) enum Direction {
 }
 
 impl FjallIter {
-    pub(super) fn new(
-        snapshot: &FjallSnapshot,
-        family: ColumnFamily,
-        range: &KeyRange,
-    ) -> FjallIter {
+    pub(super) fn new(snapshot: &FjallSnapshot, cf: ColumnFamily, range: &KeyRange) -> FjallIter {
         FjallIter {
             view: Arc::clone(&snapshot.view),
             core: snapshot.core.clone(),
-            family,
+            cf,
             range: range.clone(),
             source: None,
             current: None,
@@ -81,7 +77,7 @@ impl FjallIter {
             (Direction::Forward, Some(key)) => ahead.start = key,
             (Direction::Backward, Some(key)) => ahead.end = key,
         }
-        match tombstones::may_have_long_run(&self.view, self.family, &ahead, direction) {
+        match tombstones::may_have_long_run(&self.view, self.cf, &ahead, direction) {
             true => Err(Error::Interrupted),
             false => Ok(()),
         }
@@ -109,7 +105,7 @@ impl FjallIter {
             self.check_tombstones(direction, key)?;
         }
         let bounds = (low.map(Slice::from), high.map(Slice::from));
-        let source = self.core.read(|| Ok(self.view.range(self.family, &bounds)))?;
+        let source = self.core.read(|| Ok(self.view.range(self.cf, &bounds)))?;
         self.source = Some((direction, source));
         self.step()
     }

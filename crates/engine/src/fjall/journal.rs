@@ -48,7 +48,7 @@ const JOURNALS_TO_REWRITE: usize = 2;
 
 /// The size of a disk sector, the unit of atomic writes. An unsynced page may have only some of its
 /// sectors on disk.
-const SECTOR: usize = 512;
+const SECTOR_BYTES: usize = 512;
 
 /// The size of the chunks in which a journal is rewritten.
 const CHUNK_BYTES: u64 = 1 << 20;
@@ -122,7 +122,7 @@ pub(super) fn journals(dir: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
 }
 
 /// Returns true if the journal holds a batch. A batch always starts with a non-zero byte.
-pub(super) fn is_used(journal: &File) -> io::Result<bool> {
+pub(super) fn has_batches(journal: &File) -> io::Result<bool> {
     let mut first = [0];
     Ok(journal.read_at(&mut first, 0)? == 1 && first != [0])
 }
@@ -177,14 +177,14 @@ fn read(journal: &Path) -> io::Result<Contents> {
 /// Returns true if any full sector between `start` and `end` is all zeros. An all-zero sector most
 /// likely never reached the disk.
 fn has_hole(file: &File, start: u64, end: u64) -> io::Result<bool> {
-    let mut at = start.next_multiple_of(SECTOR as u64);
-    let mut sector = [0; SECTOR];
-    while at + SECTOR as u64 <= end {
+    let mut at = start.next_multiple_of(SECTOR_BYTES as u64);
+    let mut sector = [0; SECTOR_BYTES];
+    while at + SECTOR_BYTES as u64 <= end {
         file.read_exact_at(&mut sector, at)?;
-        if sector == [0; SECTOR] {
+        if sector == [0; SECTOR_BYTES] {
             return Ok(true);
         }
-        at += SECTOR as u64;
+        at += SECTOR_BYTES as u64;
     }
     Ok(false)
 }
@@ -212,7 +212,7 @@ fn read_batch(reader: &mut BufReader<File>) -> io::Result<BatchState> {
                 let value = u32::from_le_bytes([header[16], header[17], header[18], header[19]]);
                 hash.update(&[2]);
                 hash.update(&header);
-                skip(reader, u64::from(key) + u64::from(value), &mut hash)?;
+                hash_bytes(reader, u64::from(key) + u64::from(value), &mut hash)?;
                 items += 1;
             }
             [4] => {
@@ -241,14 +241,14 @@ fn array<const N: usize>(reader: &mut impl Read) -> io::Result<[u8; N]> {
 
 /// Hashes the next `len` bytes without buffering them all, because a corrupt length can be
 /// arbitrarily large.
-fn skip(reader: &mut impl Read, len: u64, hash: &mut Xxh3) -> io::Result<()> {
+fn hash_bytes(reader: &mut impl Read, len: u64, hash: &mut Xxh3) -> io::Result<()> {
     let mut chunk = [0; 4096];
-    let mut left = len;
-    while 0 < left {
-        let part = usize::try_from(left).unwrap_or(usize::MAX).min(chunk.len());
+    let mut remaining = len;
+    while 0 < remaining {
+        let part = usize::try_from(remaining).unwrap_or(usize::MAX).min(chunk.len());
         reader.read_exact(&mut chunk[..part])?;
         hash.update(&chunk[..part]);
-        left -= part as u64;
+        remaining -= part as u64;
     }
     Ok(())
 }
@@ -275,7 +275,7 @@ mod tests {
     }
 
     /// Writes three batches and returns the journal offset at which each ends.
-    fn written(dir: &Path) -> Vec<u64> {
+    fn write_three_batches(dir: &Path) -> Vec<u64> {
         let engine = open(dir).unwrap();
         let ends = (0..3).map(|number| {
             engine.write(batch(number, 40_000)).unwrap();
@@ -285,7 +285,7 @@ mod tests {
         ends.collect()
     }
 
-    fn hole(dir: &Path, at: u64) {
+    fn zero_page(dir: &Path, at: u64) {
         let mut bytes = fs::read(dir.join("0.jnl")).unwrap();
         bytes[at as usize..][..4096].fill(0);
         bytes.truncate(content_end(&bytes) + 1000);
@@ -301,7 +301,7 @@ mod tests {
     fn valid_journal_is_not_truncated() {
         let dir = tempfile::tempdir().unwrap();
         make_durable(dir.path()).unwrap();
-        let ends = written(dir.path());
+        let ends = write_three_batches(dir.path());
         let journal = dir.path().join("0.jnl");
         let before = fs::metadata(&journal).unwrap().len();
         make_durable(dir.path()).unwrap();
@@ -318,8 +318,8 @@ mod tests {
     #[test]
     fn hole_in_last_batch_drops_only_that_batch() {
         let dir = tempfile::tempdir().unwrap();
-        let ends = written(dir.path());
-        hole(dir.path(), ends[1] + 10_000);
+        let ends = write_three_batches(dir.path());
+        zero_page(dir.path(), ends[1] + 10_000);
         let contents = read(&dir.path().join("0.jnl")).unwrap();
         assert_eq!(contents, Contents { end: ends[1], is_torn: true });
         assert_eq!(values(dir.path()).iter().filter(|value| value.is_some()).count(), 2);
@@ -334,8 +334,8 @@ mod tests {
     fn hole_drops_its_batch_and_all_later_ones() {
         for holes in [vec![0, 1], vec![0]] {
             let dir = tempfile::tempdir().unwrap();
-            let ends = written(dir.path());
-            holes.iter().for_each(|&before| hole(dir.path(), ends[before] + 10_000));
+            let ends = write_three_batches(dir.path());
+            holes.iter().for_each(|&before| zero_page(dir.path(), ends[before] + 10_000));
             assert_eq!(values(dir.path()).iter().filter(|value| value.is_some()).count(), 1);
         }
     }
@@ -343,7 +343,7 @@ mod tests {
     #[test]
     fn corruption_before_valid_batch_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
-        let ends = written(dir.path());
+        let ends = write_three_batches(dir.path());
         let journal = OpenOptions::new().write(true).open(dir.path().join("0.jnl")).unwrap();
         journal.write_all_at(&[0xff], ends[0] + 10_000).unwrap();
         let contents = read(&dir.path().join("0.jnl")).unwrap();

@@ -98,7 +98,7 @@ mod tests {
     use crate::{ColumnFamily, Engine, Options, WriteBatch, fjall::FjallEngine};
 
     /// Adds one SST to the database in `dir`.
-    fn fill(dir: &Path) {
+    fn add_sst(dir: &Path) {
         let engine = FjallEngine::open(dir, &Options::default()).unwrap();
         let mut batch = WriteBatch::new();
         batch.put(ColumnFamily::Default, "k", "v");
@@ -106,22 +106,22 @@ mod tests {
         engine.flush().unwrap();
     }
 
-    fn created() -> tempfile::TempDir {
+    fn create_database() -> tempfile::TempDir {
         let dir = tempfile::tempdir().unwrap();
-        fill(dir.path());
+        add_sst(dir.path());
         dir
     }
 
     #[test]
     fn valid_manifests_are_accepted() {
-        let dir = created();
+        let dir = create_database();
         verify(dir.path()).unwrap();
         verify(&dir.path().join("missing")).unwrap();
         verify(&dir.path().join("lock")).unwrap();
     }
 
     /// Returns the directory of the last keyspace that has SSTs.
-    fn filled(dir: &Path) -> PathBuf {
+    fn keyspace_with_ssts(dir: &Path) -> PathBuf {
         let mut keyspaces = list(&dir.join("keyspaces")).unwrap();
         keyspaces.retain(|keyspace| !list(&keyspace.join("tables")).unwrap().is_empty());
         keyspaces.into_iter().max().unwrap()
@@ -129,15 +129,15 @@ mod tests {
 
     #[test]
     fn every_manifest_bit_flip_is_rejected() {
-        let dir = created();
-        let keyspace = filled(dir.path());
+        let dir = create_database();
+        let keyspace = keyspace_with_ssts(dir.path());
         let current = keyspace.join("current");
         let newest = || {
             let number = u64::from_le_bytes(fs::read(&current).unwrap()[..8].try_into().unwrap());
             (number, fs::read(keyspace.join(format!("v{number}"))).unwrap())
         };
         let (_, before) = newest();
-        fill(dir.path());
+        add_sst(dir.path());
         let (number, now) = newest();
         assert_ne!(now, before);
         // Keep the previous manifest, to check that verification does not fall back to that
@@ -159,8 +159,8 @@ mod tests {
 
     #[test]
     fn missing_current_file_is_rejected() {
-        let dir = created();
-        let keyspace = filled(dir.path());
+        let dir = create_database();
+        let keyspace = keyspace_with_ssts(dir.path());
         fs::remove_file(keyspace.join("current")).unwrap();
         assert!(matches!(verify(dir.path()), Err(Error::Corrupt { .. })));
     }

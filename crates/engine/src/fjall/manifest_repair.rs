@@ -32,10 +32,10 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::startup;
 
-const END_MAGIC: &[u8] = b"SFA!\x01\0";
+const TRAILER_MAGIC: &[u8] = b"SFA!\x01\0";
 
 /// The size of the trailer that follows the table of contents.
-const END_BYTES: usize = END_MAGIC.len() + 16 + 8 + 8;
+const TRAILER_BYTES: usize = TRAILER_MAGIC.len() + 16 + 8 + 8;
 
 /// Repairs a keyspace's `current` file so that it refers to a complete manifest. On entry,
 /// `current` holds `number` and `checksum`, but the manifest's `contents` do not match that
@@ -47,7 +47,7 @@ pub(super) fn repair_current(
     keyspace: &Path,
     number: u64,
     checksum: u128,
-    found: &[u8],
+    contents: &[u8],
 ) -> io::Result<bool> {
     let path = |number: u64| keyspace.join(format!("v{number}"));
     // Only the newest manifest can have been written twice. If a newer manifest exists, the number
@@ -56,11 +56,11 @@ pub(super) fn repair_current(
         return Ok(false);
     }
     let (number, manifest) = match number.checked_sub(1) {
-        Some(before) if is_unwritten(found) => match fs::read(path(before)) {
+        Some(before) if is_unwritten(contents) => match fs::read(path(before)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
             manifest => (before, manifest?),
         },
-        _ => (number, found.to_owned()),
+        _ => (number, contents.to_owned()),
     };
     let Ok(tables) = tables(&manifest) else { return Ok(false) };
     for table in tables {
@@ -68,7 +68,7 @@ pub(super) fn repair_current(
             return Ok(false);
         }
     }
-    if is_flipped(found, checksum) {
+    if is_single_bit_flip(contents, checksum) {
         return Ok(false);
     }
     // Rewrite the manifest, because its earlier fsync may have failed too.
@@ -83,12 +83,12 @@ pub(super) fn repair_current(
 /// Returns true if the manifest is empty or has zeros in place of its trailer. A power failure
 /// leaves an unsynced file in one of these states.
 fn is_unwritten(manifest: &[u8]) -> bool {
-    manifest.iter().rev().take(END_BYTES).all(|byte| *byte == 0)
+    manifest.iter().rev().take(TRAILER_BYTES).all(|byte| *byte == 0)
 }
 
 /// Returns true if a single flipped bit in the manifest or the checksum explains the mismatch. This
 /// takes about a second for a manifest with a thousand SSTs.
-fn is_flipped(manifest: &[u8], checksum: u128) -> bool {
+fn is_single_bit_flip(manifest: &[u8], checksum: u128) -> bool {
     let mut manifest = manifest.to_owned();
     (xxh3_128(&manifest) ^ checksum).is_power_of_two()
         || (0..manifest.len() * 8).any(|bit| {
@@ -108,18 +108,18 @@ fn tables(manifest: &[u8]) -> Result<Vec<u64>, DecodeError> {
         let (start, len) = (usize::try_from(start).ok()?, usize::try_from(len).ok()?);
         manifest.get(start..start.checked_add(len)?)
     };
-    let mut end = Reader::new(manifest.last_chunk::<END_BYTES>().ok_or(MALFORMED)?);
-    let (magic, checksum) = (end.take(END_MAGIC.len())?, end.take(16)?);
-    let list = part(end.u64()?.swap_bytes(), end.u64()?.swap_bytes()).ok_or(MALFORMED)?;
-    if magic != END_MAGIC || checksum != xxh3_128(list).to_le_bytes() {
+    let mut trailer = Reader::new(manifest.last_chunk::<TRAILER_BYTES>().ok_or(MALFORMED)?);
+    let (magic, checksum) = (trailer.take(TRAILER_MAGIC.len())?, trailer.take(16)?);
+    let toc = part(trailer.u64()?.swap_bytes(), trailer.u64()?.swap_bytes()).ok_or(MALFORMED)?;
+    if magic != TRAILER_MAGIC || checksum != xxh3_128(toc).to_le_bytes() {
         return Err(MALFORMED);
     }
-    let (mut list, mut section) = (Reader::new(list), None);
-    list.take(4)?;
-    for _ in 0..list.u32()?.swap_bytes() {
-        let found = part(list.u64()?.swap_bytes(), list.u64()?.swap_bytes());
-        let name_len = list.u16()?.swap_bytes();
-        if list.take(name_len.into())? == b"tables" {
+    let (mut toc, mut section) = (Reader::new(toc), None);
+    toc.take(4)?;
+    for _ in 0..toc.u32()?.swap_bytes() {
+        let found = part(toc.u64()?.swap_bytes(), toc.u64()?.swap_bytes());
+        let name_len = toc.u16()?.swap_bytes();
+        if toc.take(name_len.into())? == b"tables" {
             section = found;
         }
     }

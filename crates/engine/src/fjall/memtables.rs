@@ -21,9 +21,9 @@ impl Core {
     }
 
     fn largest_memtable(&self) -> (u64, ColumnFamily) {
-        let sizes = ColumnFamily::ALL.map(|family| {
-            let size = self.keyspace(family).tree.active_memtable().size();
-            (size, family)
+        let sizes = ColumnFamily::ALL.map(|cf| {
+            let size = self.keyspace(cf).tree.active_memtable().size();
+            (size, cf)
         });
         sizes.into_iter().max_by_key(|(size, _)| *size).unwrap_or((0, ColumnFamily::Default))
     }
@@ -40,11 +40,11 @@ impl FjallEngine {
             if core.memtable_memory() <= limit / 3 * 2 || core.is_memtable_sealed() {
                 return Ok(());
             }
-            let (size, family) = core.largest_memtable();
+            let (size, cf) = core.largest_memtable();
             if size == 0 {
                 return Ok(());
             }
-            self.rotate(&[family])?;
+            self.rotate_memtables(&[cf])?;
         }
     }
 }
@@ -64,8 +64,8 @@ mod tests {
         let mut peak = 0;
         for number in 0..64_u8 {
             let mut batch = WriteBatch::new();
-            for family in ColumnFamily::ALL {
-                batch.put(family, vec![number], vec![number; VALUE]);
+            for cf in ColumnFamily::ALL {
+                batch.put(cf, vec![number], vec![number; VALUE]);
             }
             engine.write(batch).unwrap();
             peak = peak.max(engine.core.memtable_memory());
@@ -73,10 +73,8 @@ mod tests {
         let batch = (2 * ColumnFamily::ALL.len() * VALUE) as u64;
         assert!((1 << 20) < peak && peak <= memtables_bytes + batch, "{peak} bytes");
         let snapshot = engine.snapshot().unwrap();
-        for (number, family) in
-            (0..64).flat_map(|number| ColumnFamily::ALL.map(|family| (number, family)))
-        {
-            let found = snapshot.get(family, &[number]).unwrap();
+        for (number, cf) in (0..64).flat_map(|number| ColumnFamily::ALL.map(|cf| (number, cf))) {
+            let found = snapshot.get(cf, &[number]).unwrap();
             assert_eq!(found.unwrap(), vec![number; VALUE]);
         }
     }

@@ -16,11 +16,11 @@ use types::{Bytes, KeyRange};
 use super::{Core, FjallSnapshot, iter::FjallIter};
 use crate::{
     ColumnFamily, Result,
-    middle::{Chunk, EXACT_BYTES, every_pair, middle_of, settle},
+    middle::{Chunk, EXACT_SCAN_BYTES_MAX, chunk_per_pair, middle_of, resolve_guess},
 };
 
 /// The number of bytes between sampled keys. A full 64 MiB SST yields 256 samples.
-const CHUNK: u64 = 256 << 10;
+const CHUNK_BYTES: u64 = 256 << 10;
 
 /// Scans an SST into the form that [`sample`] expects. This is a macro because the SST types are
 /// not public.
@@ -44,8 +44,8 @@ pub(super) struct Samples {
 
 impl Samples {
     /// Returns the approximate size of the keys and values in `range`.
-    pub(super) fn bytes(&self, core: &Core, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
-        let tree = &core.keyspace(family).tree;
+    pub(super) fn bytes(&self, core: &Core, cf: ColumnFamily, range: &KeyRange) -> Result<u64> {
+        let tree = &core.keyspace(cf).tree;
         let mut sum = 0;
         tree.active_memtable().iter().filter(|item| range.contains(&item.key.user_key)).for_each(
             |item| {
@@ -53,14 +53,13 @@ impl Samples {
             },
         );
         let version = tree.current_version();
-        self.prune(family, |id| version.iter_tables().any(|table| table.id() == id));
+        self.prune(cf, |id| version.iter_tables().any(|table| table.id() == id));
         for table in version.iter_tables() {
             let keys = &table.metadata.key_range;
             if range.contains(keys.min()) && range.contains(keys.max()) {
                 sum += table.metadata.file_size;
             } else if overlaps(range, keys.min(), keys.max()) {
-                let chunks =
-                    self.sst_chunks(core, (family, table.id()), || sample(scan!(table)))?;
+                let chunks = self.sst_chunks(core, (cf, table.id()), || sample(scan!(table)))?;
                 sum += chunks
                     .iter()
                     .filter(|chunk| range.contains(&chunk.last))
@@ -75,20 +74,20 @@ impl Samples {
     pub(super) fn middle_key(
         &self,
         snapshot: &FjallSnapshot,
-        family: ColumnFamily,
+        cf: ColumnFamily,
         range: &KeyRange,
     ) -> Result<Option<Bytes>> {
-        let mut iter = FjallIter::new(snapshot, family, range);
-        let mut chunks = self.chunks(&snapshot.core, family, range)?;
-        if chunks.iter().map(|chunk| chunk.bytes).sum::<u64>() <= EXACT_BYTES {
-            chunks = every_pair(&mut iter)?;
+        let mut iter = FjallIter::new(snapshot, cf, range);
+        let mut chunks = self.chunks(&snapshot.core, cf, range)?;
+        if chunks.iter().map(|chunk| chunk.bytes).sum::<u64>() <= EXACT_SCAN_BYTES_MAX {
+            chunks = chunk_per_pair(&mut iter)?;
         }
-        settle(&mut iter, &middle_of(&chunks))
+        resolve_guess(&mut iter, &middle_of(&chunks))
     }
 
     /// Returns the memtable and SST chunks that end in `range`, sorted by key.
-    fn chunks(&self, core: &Core, family: ColumnFamily, range: &KeyRange) -> Result<Vec<Chunk>> {
-        let tree = &core.keyspace(family).tree;
+    fn chunks(&self, core: &Core, cf: ColumnFamily, range: &KeyRange) -> Result<Vec<Chunk>> {
+        let tree = &core.keyspace(cf).tree;
         let mut chunks: Vec<Chunk> = tree
             .active_memtable()
             .iter()
@@ -102,7 +101,7 @@ impl Samples {
             let keys = &table.metadata.key_range;
             if overlaps(range, keys.min(), keys.max()) {
                 chunks.extend_from_slice(
-                    &self.sst_chunks(core, (family, table.id()), || sample(scan!(table)))?,
+                    &self.sst_chunks(core, (cf, table.id()), || sample(scan!(table)))?,
                 );
             }
         }
@@ -118,8 +117,8 @@ impl Samples {
         table: (ColumnFamily, u64),
         sample: impl FnOnce() -> ::fjall::Result<Vec<Chunk>>,
     ) -> Result<Arc<[Chunk]>> {
-        if let Some(known) = self.tables().get(&table) {
-            return Ok(known.clone());
+        if let Some(cached) = self.tables().get(&table) {
+            return Ok(cached.clone());
         }
         let chunks: Arc<[Chunk]> = core.read(sample)?.into();
         self.tables().insert(table, chunks.clone());
@@ -127,8 +126,8 @@ impl Samples {
     }
 
     /// Drops the cached samples of deleted SSTs in column family `cf`.
-    fn prune(&self, family: ColumnFamily, is_live: impl Fn(u64) -> bool) {
-        self.tables().retain(|(f, id), _| *f != family || is_live(*id));
+    fn prune(&self, cf: ColumnFamily, is_live: impl Fn(u64) -> bool) {
+        self.tables().retain(|(f, id), _| *f != cf || is_live(*id));
     }
 
     fn tables(&self) -> MutexGuard<'_, ChunkCache> {
@@ -146,7 +145,7 @@ fn sample(
         let (key, bytes) = entry?;
         let before = open.take().map_or(0, |chunk| chunk.bytes);
         let chunk = Chunk { last: key.into(), bytes: before + bytes };
-        if CHUNK <= chunk.bytes { chunks.push(detach(&chunk)) } else { open = Some(chunk) }
+        if CHUNK_BYTES <= chunk.bytes { chunks.push(detach(&chunk)) } else { open = Some(chunk) }
     }
     chunks.extend(open.as_ref().map(detach));
     Ok(chunks)
@@ -169,9 +168,9 @@ mod tests {
 
     #[test]
     fn entries_are_grouped_into_chunks() {
-        let entries = (0..10_u8).map(|i| Ok((Slice::from([i]), CHUNK / 4 + 1)));
+        let entries = (0..10_u8).map(|i| Ok((Slice::from([i]), CHUNK_BYTES / 4 + 1)));
         let chunks = sample(entries).unwrap();
         assert_eq!(chunks.iter().map(|chunk| chunk.last[0]).collect::<Vec<_>>(), [3, 7, 9]);
-        assert_eq!(chunks.iter().map(|chunk| chunk.bytes).sum::<u64>(), 10 * (CHUNK / 4 + 1));
+        assert_eq!(chunks.iter().map(|chunk| chunk.bytes).sum::<u64>(), 10 * (CHUNK_BYTES / 4 + 1));
     }
 }

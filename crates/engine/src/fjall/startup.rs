@@ -52,7 +52,7 @@ pub(super) fn prepare(dir: &Path) -> Result<()> {
 
 fn has_data(dir: &Path) -> io::Result<bool> {
     for (_, path) in journal::journals(dir)? {
-        if journal::is_used(&File::open(path)?)? {
+        if journal::has_batches(&File::open(path)?)? {
             return Ok(true);
         }
     }
@@ -137,12 +137,13 @@ mod tests {
 
     #[test]
     fn interrupted_creation_is_restarted() {
-        for done in 1..=STEPS.len() {
+        for completed in 1..=STEPS.len() {
             let parent = tempfile::tempdir().unwrap();
             let dir = parent.path().join("engine");
-            STEPS[..done].iter().for_each(|step| step(&dir).unwrap());
+            STEPS[..completed].iter().for_each(|step| step(&dir).unwrap());
             for number in 0..2 {
-                let engine = open(&dir).unwrap_or_else(|error| panic!("{done} steps: {error}"));
+                let engine =
+                    open(&dir).unwrap_or_else(|error| panic!("{completed} steps: {error}"));
                 write_numbered(&engine, number).unwrap();
                 assert_eq!(count_numbered(&engine).unwrap(), number + 1);
             }

@@ -45,7 +45,7 @@ impl JournalSyncer {
 
     /// Starts tracking any journals that fjall has created since the last call. Must be called
     /// after each write, before the next write starts.
-    pub(super) fn follow(&self) -> io::Result<()> {
+    pub(super) fn track_new(&self) -> io::Result<()> {
         let mut journals = self.journals();
         loop {
             let number = journals.last().expect("at least one journal must be tracked").number + 1;
@@ -54,7 +54,7 @@ impl JournalSyncer {
                 return Ok(());
             }
             let journal = Journal::open(number, &path)?;
-            if journal::is_used(&journal.file)? {
+            if journal::has_batches(&journal.file)? {
                 // The preceding write already went to this journal. An fsync may have failed before
                 // this handle was opened, so rewrite the data.
                 journal::rewrite_contents(&path, &journal.file)?;
@@ -68,7 +68,7 @@ impl JournalSyncer {
         let journals = self.journals().clone();
         // Find the newest journal that has data. Older journals receive no more writes.
         let mut current = journals.len() - 1;
-        while 0 < current && !journal::is_used(&journals[current].file)? {
+        while 0 < current && !journal::has_batches(&journals[current].file)? {
             current -= 1;
         }
         for journal in &journals {
@@ -78,9 +78,9 @@ impl JournalSyncer {
             File::open(&self.dir)?.sync_all()?;
         }
         let (first, last) = (journals[current].number, journals[journals.len() - 1].number);
-        let mut now = self.journals();
-        now.retain(|journal| first <= journal.number);
-        now.iter_mut().for_each(|journal| journal.is_entry_durable |= journal.number <= last);
+        let mut tracked = self.journals();
+        tracked.retain(|journal| first <= journal.number);
+        tracked.iter_mut().for_each(|journal| journal.is_entry_durable |= journal.number <= last);
         Ok(())
     }
 
@@ -114,10 +114,10 @@ mod tests {
         write_journal(dir.path(), 3, b"");
         write_journal(dir.path(), 4, &[1]);
         let syncer = JournalSyncer::new(dir.path()).unwrap();
-        syncer.follow().unwrap();
+        syncer.track_new().unwrap();
         assert_eq!(numbers(&syncer), [4]);
         write_journal(dir.path(), 5, &[0; 10]);
-        syncer.follow().unwrap();
+        syncer.track_new().unwrap();
         syncer.sync().unwrap();
         assert_eq!(numbers(&syncer), [4, 5], "fjall may still be writing to the old journal");
         write_journal(dir.path(), 5, &[1; 10]);
@@ -125,7 +125,7 @@ mod tests {
         assert_eq!(numbers(&syncer), [5]);
         write_journal(dir.path(), 6, &[0]);
         write_journal(dir.path(), 7, &[1]);
-        syncer.follow().unwrap();
+        syncer.track_new().unwrap();
         assert_eq!(numbers(&syncer), [5, 6, 7]);
         syncer.sync().unwrap();
         assert_eq!(numbers(&syncer), [7]);

@@ -41,29 +41,29 @@ fn one_compaction_removes_all_tombstones() {
     let options = Options { write_buffer_bytes: 256 << 10, ..Options::default() };
     let fjall = Arc::new(FjallEngine::open(dir.path(), &options).unwrap());
     let engine = WriteBuffer::new(fjall.clone(), dir.path(), &options).unwrap();
-    let families = [ColumnFamily::Default, ColumnFamily::Lock, ColumnFamily::Write];
+    let cfs = [ColumnFamily::Default, ColumnFamily::Lock, ColumnFamily::Write];
     let keys: Vec<u32> = (0..KEYS).collect();
     let write = |change: &dyn Fn(&mut WriteBatch, ColumnFamily, Vec<u8>)| {
         for keys in keys.chunks(BATCH) {
             let mut batch = WriteBatch::new();
-            for (key, family) in keys.iter().flat_map(|key| families.map(|family| (key, family))) {
-                change(&mut batch, family, key.to_be_bytes().to_vec());
+            for (key, cf) in keys.iter().flat_map(|key| cfs.map(|cf| (key, cf))) {
+                change(&mut batch, cf, key.to_be_bytes().to_vec());
             }
             engine.write(batch).unwrap();
         }
     };
-    write(&|batch, family, key| batch.put(family, key, "value"));
+    write(&|batch, cf, key| batch.put(cf, key, "value"));
     engine.flush().unwrap();
     // Hold a snapshot while the keys are deleted.
     let before = engine.snapshot().unwrap();
-    write(&|batch, family, key| batch.delete(family, key));
+    write(&|batch, cf, key| batch.delete(cf, key));
     drop(before);
     engine.compact().unwrap();
-    for family in families {
-        let version = ::fjall::AbstractTree::current_version(&fjall.core.keyspace(family).tree);
+    for cf in cfs {
+        let version = ::fjall::AbstractTree::current_version(&fjall.core.keyspace(cf).tree);
         let rows: u64 = version.iter_tables().map(|table| table.metadata.item_count).sum();
         // New SSTs may contain the engine's no-op key.
-        assert!(rows < 10, "column family {} still has {rows} entries", family.name());
+        assert!(rows < 10, "column family {} still has {rows} entries", cf.name());
     }
 }
 

@@ -106,7 +106,7 @@ impl Throttle {
 /// A FIFO semaphore that limits concurrent compactions.
 struct Permits {
     /// The ticket number for the next compaction.
-    arrived: AtomicU64,
+    next_ticket: AtomicU64,
     /// A compaction may run once its ticket number is below this value.
     admitted: Mutex<u64>,
     released: Condvar,
@@ -118,11 +118,11 @@ struct Permit(Arc<Permits>);
 impl Permits {
     fn new(count: usize) -> Arc<Permits> {
         let admitted = Mutex::new(count as u64);
-        Arc::new(Permits { arrived: AtomicU64::new(0), admitted, released: Condvar::new() })
+        Arc::new(Permits { next_ticket: AtomicU64::new(0), admitted, released: Condvar::new() })
     }
 
     fn acquire(self: &Arc<Permits>) -> Permit {
-        let number = self.arrived.fetch_add(1, Ordering::Relaxed);
+        let number = self.next_ticket.fetch_add(1, Ordering::Relaxed);
         let admitted = self.admitted.lock().expect("permit lock poisoned");
         drop(self.released.wait_while(admitted, |admitted| *admitted <= number));
         Permit(Arc::clone(self))
@@ -212,7 +212,7 @@ mod tests {
                     let _permit = permits.acquire();
                     ran.lock().unwrap().push(number);
                 });
-                while permits.arrived.load(Ordering::Relaxed) <= number {
+                while permits.next_ticket.load(Ordering::Relaxed) <= number {
                     thread::yield_now();
                 }
             }

@@ -15,11 +15,11 @@ pub(super) const CHECK_STEPS: usize = 64;
 /// visited yet.
 pub(super) fn may_have_long_run(
     view: &View,
-    family: ColumnFamily,
+    cf: ColumnFamily,
     ahead: &KeyRange,
     direction: Direction,
 ) -> bool {
-    let in_tables = view.has_table(family, |table| {
+    let in_ssts = view.any_sst(cf, |table| {
         let (meta, tombstones) = (&table.metadata, table.metadata.tombstone_count);
         let keys = &meta.key_range;
         // Assume that an SST has a long run only if most of its entries are tombstones.
@@ -27,11 +27,11 @@ pub(super) fn may_have_long_run(
             && meta.item_count < 2 * tombstones
             && overlaps(ahead, keys.min(), keys.max())
     });
-    if in_tables {
+    if in_ssts {
         return true;
     }
     // The memtable is cheap to scan, so check it directly.
-    let memtable = view.memtable(family);
+    let memtable = view.memtable(cf);
     let Some(mut from) = memtable.items.front().map(|first| first.key().clone()) else {
         return false;
     };
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
     use crate::{Engine, Error, Iter, Result, WriteBatch, fjall::FjallEngine};
 
-    const F: ColumnFamily = ColumnFamily::Default;
+    const CF: ColumnFamily = ColumnFamily::Default;
 
     fn key(number: u32) -> Bytes {
         number.to_be_bytes().to_vec().into()
@@ -97,7 +97,7 @@ mod tests {
         range: &KeyRange,
         direction: Direction,
     ) -> Result<usize, usize> {
-        let mut iter = engine.snapshot().unwrap().iter_bounded(F, range).unwrap();
+        let mut iter = engine.snapshot().unwrap().iter_bounded(CF, range).unwrap();
         let step = |iter: &mut dyn Iter| match direction {
             Direction::Forward => iter.next(),
             Direction::Backward => iter.prev(),
@@ -122,10 +122,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let engine = FjallEngine::open(dir.path(), &crate::Options::default()).unwrap();
         let mut batch = WriteBatch::new();
-        (0..5000).for_each(|number| batch.put(F, key(number), "value"));
+        (0..5000).for_each(|number| batch.put(CF, key(number), "value"));
         // Write scattered tombstones, plus one long run in the middle.
-        (0..5000).step_by(5).for_each(|number| batch.delete(F, key(number)));
-        (2000..3500).for_each(|number| batch.delete(F, key(number)));
+        (0..5000).step_by(5).for_each(|number| batch.delete(CF, key(number)));
+        (2000..3500).for_each(|number| batch.delete(CF, key(number)));
         engine.write(batch).unwrap();
         let all = KeyRange::all();
         for direction in [Direction::Forward, Direction::Backward] {
@@ -140,7 +140,7 @@ mod tests {
         engine.flush().unwrap();
         assert_eq!(count_pairs(&engine, &all, Direction::Forward), Ok(2800));
         let mut batch = WriteBatch::new();
-        (0..4000).for_each(|number| batch.delete(F, key(number)));
+        (0..4000).for_each(|number| batch.delete(CF, key(number)));
         engine.write(batch).unwrap();
         engine.flush().unwrap();
         assert_eq!(count_pairs(&engine, &all, Direction::Forward), Err(0));

@@ -26,12 +26,12 @@ pub(super) type Bounds = (Bound<Slice>, Bound<Slice>);
 pub(super) struct View {
     /// Prevents compactions from dropping the versions that this view can see.
     snapshot: ::fjall::Snapshot,
-    families: [FamilyView; ColumnFamily::ALL.len()],
+    cfs: [CfView; ColumnFamily::ALL.len()],
 }
 
 /// The memtables and SSTs of one column family. lsm-tree's version types are not public, so they
 /// are stored inside closures.
-struct FamilyView {
+struct CfView {
     /// The active memtable followed by the sealed ones, newest first.
     memtables: Vec<Arc<Memtable>>,
     /// True if `memtables` includes every sealed memtable.
@@ -51,43 +51,39 @@ impl View {
     /// concurrent writes.
     pub(super) fn of(core: &Core, previous: Option<&View>) -> View {
         let snapshot = core.database.snapshot();
-        let cf = |family| {
-            let previous = previous.map(|view| &*view.family(family).memtables);
-            FamilyView::of(core.keyspace(family), previous.unwrap_or_default())
+        let capture = |cf| {
+            let previous = previous.map(|view| &*view.cf_view(cf).memtables);
+            CfView::of(core.keyspace(cf), previous.unwrap_or_default())
         };
-        View { snapshot, families: ColumnFamily::ALL.map(cf) }
+        View { snapshot, cfs: ColumnFamily::ALL.map(capture) }
     }
 
-    fn family(&self, family: ColumnFamily) -> &FamilyView {
-        &self.families[family as usize]
+    fn cf_view(&self, cf: ColumnFamily) -> &CfView {
+        &self.cfs[cf as usize]
     }
 
-    pub(super) fn get(&self, family: ColumnFamily, key: &[u8]) -> lsm_tree::Result<Option<Slice>> {
-        let (cf, seqno) = (self.family(family), self.snapshot.seqno());
-        let found = if cf.is_complete {
-            match cf.memtables.iter().find_map(|memtable| memtable.get(key, seqno)) {
+    pub(super) fn get(&self, cf: ColumnFamily, key: &[u8]) -> lsm_tree::Result<Option<Slice>> {
+        let (cf_view, seqno) = (self.cf_view(cf), self.snapshot.seqno());
+        let found = if cf_view.is_complete {
+            match cf_view.memtables.iter().find_map(|memtable| memtable.get(key, seqno)) {
                 Some(found) => Some(found),
-                None => cf.in_tables(key, seqno)?,
+                None => cf_view.get_from_ssts(key, seqno)?,
             }
         } else {
             let only = || Bound::Included(Slice::from(key));
-            self.range(family, &(only(), only())).next().transpose()?
+            self.range(cf, &(only(), only())).next().transpose()?
         };
         Ok(found.filter(|found| !found.is_tombstone()).map(|found| found.value))
     }
 
-    pub(super) fn range(&self, family: ColumnFamily, bounds: &Bounds) -> Pairs {
-        (self.family(family).range)(bounds, self.snapshot.seqno())
+    pub(super) fn range(&self, cf: ColumnFamily, bounds: &Bounds) -> Pairs {
+        (self.cf_view(cf).range)(bounds, self.snapshot.seqno())
     }
 
     /// Returns true if any SST of column family `cf` satisfies `predicate`.
-    pub(super) fn has_table(
-        &self,
-        family: ColumnFamily,
-        predicate: impl Fn(&Table) -> bool,
-    ) -> bool {
+    pub(super) fn any_sst(&self, cf: ColumnFamily, predicate: impl Fn(&Table) -> bool) -> bool {
         let mut found = false;
-        (self.family(family).tables)(None, &mut |table| {
+        (self.cf_view(cf).tables)(None, &mut |table| {
             found = predicate(table);
             found
         });
@@ -95,13 +91,13 @@ impl View {
     }
 
     /// Returns the memtable that was active when the view was captured.
-    pub(super) fn memtable(&self, family: ColumnFamily) -> &Memtable {
-        &self.family(family).memtables[0]
+    pub(super) fn memtable(&self, cf: ColumnFamily) -> &Memtable {
+        &self.cf_view(cf).memtables[0]
     }
 }
 
-impl FamilyView {
-    fn of(keyspace: &Keyspace, previous: &[Arc<Memtable>]) -> FamilyView {
+impl CfView {
+    fn of(keyspace: &Keyspace, previous: &[Arc<Memtable>]) -> CfView {
         let tree = &keyspace.tree;
         let latest = tree.get_version_history_lock().latest_version();
         // Count the sealed memtables before reading the SST list. If a memtable is flushed between
@@ -115,7 +111,7 @@ impl FamilyView {
         // This can happen if a large batch fills several memtables that no earlier view has seen.
         let is_complete = sealed < memtables.len()
             && memtables.windows(2).all(|pair| pair[0].id() == pair[1].id() + 1);
-        FamilyView {
+        CfView {
             memtables,
             is_complete,
             tables: Box::new(move |key, visit| {
@@ -131,7 +127,7 @@ impl FamilyView {
         }
     }
 
-    fn in_tables(&self, key: &[u8], seqno: SeqNo) -> lsm_tree::Result<Option<InternalValue>> {
+    fn get_from_ssts(&self, key: &[u8], seqno: SeqNo) -> lsm_tree::Result<Option<InternalValue>> {
         let (hash, mut found) = (Builder::get_hash(key), Ok(None));
         (self.tables)(Some(key), &mut |table| {
             found = table.get(key, seqno, hash);

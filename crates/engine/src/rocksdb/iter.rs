@@ -21,22 +21,22 @@ pub(super) struct RocksIter {
 }
 
 impl RocksIter {
-    pub(super) fn new(view: &View, family: ColumnFamily, range: &KeyRange) -> RocksIter {
-        RocksIter::with(ReadOptions::default(), view, family, range)
+    pub(super) fn new(view: &View, cf: ColumnFamily, range: &KeyRange) -> RocksIter {
+        RocksIter::with_options(ReadOptions::default(), view, cf, range)
     }
 
     /// Creates an iterator for a large scan. It uses readahead and does not fill the block cache.
-    pub(super) fn scan(view: &View, family: ColumnFamily, range: &KeyRange) -> RocksIter {
+    pub(super) fn scan(view: &View, cf: ColumnFamily, range: &KeyRange) -> RocksIter {
         let mut options = ReadOptions::default();
         options.fill_cache(false);
         options.set_readahead_size(SCAN_READAHEAD);
-        RocksIter::with(options, view, family, range)
+        RocksIter::with_options(options, view, cf, range)
     }
 
-    fn with(
+    fn with_options(
         mut options: ReadOptions,
         view: &View,
-        family: ColumnFamily,
+        cf: ColumnFamily,
         range: &KeyRange,
     ) -> RocksIter {
         let view = view.0.clone();
@@ -45,7 +45,7 @@ impl RocksIter {
         if !range.end.is_empty() {
             options.set_iterate_upper_bound(&range.end[..]);
         }
-        let iter = view.core.database.raw_iterator_cf_opt(view.core.family(family), options);
+        let iter = view.core.database.raw_iterator_cf_opt(view.core.cf_handle(cf), options);
         // SAFETY: the transmute only extends the lifetime. The iterator borrows the database and
         // uses the snapshot, and neither moves nor is dropped while `view` is alive. `RocksIter`
         // holds `view` and drops the iterator first, because fields are dropped in declaration
@@ -57,7 +57,7 @@ impl RocksIter {
 
     /// Returns whether the last move landed on a pair. A RocksDB iterator becomes invalid both at
     /// the end of the range and on an error, so an invalid iterator's status must be checked.
-    fn found(&self) -> Result<bool> {
+    fn check_position(&self) -> Result<bool> {
         if self.iter.valid() {
             return Ok(true);
         }
@@ -73,7 +73,7 @@ impl Iter for RocksIter {
             return Ok(false);
         }
         self.iter.seek(key.max(&self.range.start));
-        self.found()
+        self.check_position()
     }
 
     fn seek_for_prev(&mut self, key: &[u8]) -> Result<bool> {
@@ -85,7 +85,7 @@ impl Iter for RocksIter {
             return Ok(false);
         }
         self.iter.seek_for_prev(key);
-        self.found()
+        self.check_position()
     }
 
     fn seek_to_first(&mut self) -> Result<bool> {
@@ -94,7 +94,7 @@ impl Iter for RocksIter {
             return Ok(false);
         }
         self.iter.seek_to_first();
-        self.found()
+        self.check_position()
     }
 
     fn seek_to_last(&mut self) -> Result<bool> {
@@ -103,7 +103,7 @@ impl Iter for RocksIter {
             return Ok(false);
         }
         self.iter.seek_to_last();
-        self.found()
+        self.check_position()
     }
 
     fn next(&mut self) -> Result<bool> {
@@ -111,7 +111,7 @@ impl Iter for RocksIter {
             return Ok(false);
         }
         self.iter.next();
-        self.found()
+        self.check_position()
     }
 
     fn prev(&mut self) -> Result<bool> {
@@ -119,7 +119,7 @@ impl Iter for RocksIter {
             return Ok(false);
         }
         self.iter.prev();
-        self.found()
+        self.check_position()
     }
 
     fn valid(&self) -> bool {

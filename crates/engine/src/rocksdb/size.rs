@@ -10,7 +10,7 @@ use types::{Bytes, KeyRange};
 use super::{Core, View, iter::RocksIter};
 use crate::{
     ColumnFamily, Iter, KEY_BYTES_MAX, Result,
-    middle::{EXACT_BYTES, every_pair, middle_of, settle},
+    middle::{EXACT_SCAN_BYTES_MAX, chunk_per_pair, middle_of, resolve_guess},
 };
 
 /// The maximum number of bisection steps. Each step halves the interval, using the first eight
@@ -18,7 +18,7 @@ use crate::{
 const STEPS_MAX: usize = 128;
 
 /// Returns the approximate size of the keys and values in `range`.
-pub(super) fn bytes(core: &Core, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
+pub(super) fn bytes(core: &Core, cf: ColumnFamily, range: &KeyRange) -> Result<u64> {
     if range.is_empty() {
         return Ok(0);
     }
@@ -28,7 +28,7 @@ pub(super) fn bytes(core: &Core, family: ColumnFamily, range: &KeyRange) -> Resu
     let found = core
         .database
         .get_approximate_sizes_cf_with_flags(
-            core.family(family),
+            core.cf_handle(cf),
             flags,
             &[Range::new(&range.start, end)],
         )
@@ -37,17 +37,13 @@ pub(super) fn bytes(core: &Core, family: ColumnFamily, range: &KeyRange) -> Resu
 }
 
 /// Returns a key that splits `range` roughly in half by size.
-pub(super) fn middle_key(
-    view: &View,
-    family: ColumnFamily,
-    range: &KeyRange,
-) -> Result<Option<Bytes>> {
+pub(super) fn middle_key(view: &View, cf: ColumnFamily, range: &KeyRange) -> Result<Option<Bytes>> {
     let core = &view.0.core;
-    let mut iter = RocksIter::new(view, family, range);
-    let total = bytes(core, family, range)?;
-    if total <= EXACT_BYTES {
-        let pairs = every_pair(&mut iter)?;
-        return settle(&mut iter, &middle_of(&pairs));
+    let mut iter = RocksIter::new(view, cf, range);
+    let total = bytes(core, cf, range)?;
+    if total <= EXACT_SCAN_BYTES_MAX {
+        let pairs = chunk_per_pair(&mut iter)?;
+        return resolve_guess(&mut iter, &middle_of(&pairs));
     }
     if !iter.seek_to_first()? {
         return Ok(None);
@@ -57,10 +53,10 @@ pub(super) fn middle_key(
     let mut high = iter.key().to_vec();
     for _ in 0..STEPS_MAX {
         let Some(middle) = between(&low, &high) else { break };
-        let before = bytes(core, family, &KeyRange::new(range.start.clone(), middle.clone()))?;
+        let before = bytes(core, cf, &KeyRange::new(range.start.clone(), middle.clone()))?;
         if before < total / 2 { low = middle } else { high = middle }
     }
-    settle(&mut iter, &high)
+    resolve_guess(&mut iter, &high)
 }
 
 /// Returns a key about halfway between `low` and `high`. The eight bytes that follow the common

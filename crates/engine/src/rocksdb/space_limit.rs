@@ -37,7 +37,7 @@ pub(super) struct SpaceLimit {
     dir: PathBuf,
     /// The disk space in bytes that compactions must leave free.
     reserve: Arc<AtomicU64>,
-    pub(super) tables: SstFileManager,
+    pub(super) sst_manager: SstFileManager,
 }
 
 impl SpaceLimit {
@@ -45,12 +45,12 @@ impl SpaceLimit {
     pub(super) fn new(dir: &Path) -> SpaceLimit {
         let reserve = Arc::new(AtomicU64::new(limits::DISK_COMPACTION_RESERVE_BYTES));
         let space_limit =
-            SpaceLimit { dir: dir.to_owned(), reserve, tables: SstFileManager::new() };
+            SpaceLimit { dir: dir.to_owned(), reserve, sst_manager: SstFileManager::new() };
         if space_limit.low_free_space().is_some() {
             // RocksDB has not counted the existing SSTs yet, so block compactions until the first
             // update.
-            space_limit.tables.set_compaction_buffer_size(NO_COMPACTIONS);
-            space_limit.tables.set_max_allowed_space_usage(NO_COMPACTIONS);
+            space_limit.sst_manager.set_compaction_buffer_size(NO_COMPACTIONS);
+            space_limit.sst_manager.set_max_allowed_space_usage(NO_COMPACTIONS);
         }
         space_limit
     }
@@ -67,10 +67,10 @@ impl SpaceLimit {
     pub(super) fn update(&self) {
         let limit = self
             .low_free_space()
-            .map_or(0, |available| self.tables.get_total_size() + available + SLACK);
-        self.tables.set_max_allowed_space_usage(limit);
+            .map_or(0, |available| self.sst_manager.get_total_size() + available + SLACK);
+        self.sst_manager.set_max_allowed_space_usage(limit);
         let reserve = self.reserve.load(Ordering::Relaxed);
-        self.tables.set_compaction_buffer_size(reserve + SLACK);
+        self.sst_manager.set_compaction_buffer_size(reserve + SLACK);
     }
 
     /// Returns the free disk space if it is low enough to require a limit.

@@ -9,18 +9,18 @@ use super::{Entry, Position, Tree, Value};
 pub(crate) struct Cursor<V> {
     tree: Tree<V>,
     range: KeyRange,
-    at: Option<Position<V>>,
+    position: Option<Position<V>>,
 }
 
 impl<V: Value> Cursor<V> {
     /// Creates a cursor over `range`. It is invalid until the first seek.
     pub(crate) fn new(tree: &Tree<V>, range: &KeyRange) -> Cursor<V> {
-        Cursor { tree: tree.clone(), range: range.clone(), at: None }
+        Cursor { tree: tree.clone(), range: range.clone(), position: None }
     }
 
     /// Returns the current entry, or `None` if the cursor is invalid.
     pub(crate) fn entry(&self) -> Option<&Entry<V>> {
-        self.at.as_ref().map(|at| &**at.entry())
+        self.position.as_ref().map(|position| &**position.entry())
     }
 
     /// Moves to the first entry at or after `key`.
@@ -52,32 +52,33 @@ impl<V: Value> Cursor<V> {
 
     /// Moves to the next entry. An invalid cursor stays invalid.
     pub(crate) fn next(&mut self) {
-        self.move_to(self.at.as_ref().and_then(|at| at.next(&self.tree)));
+        self.move_to(self.position.as_ref().and_then(|position| position.next(&self.tree)));
     }
 
     /// Moves to the previous entry. An invalid cursor stays invalid.
     pub(crate) fn prev(&mut self) {
-        self.move_to(self.at.as_ref().and_then(|at| at.prev(&self.tree)));
+        self.move_to(self.position.as_ref().and_then(|position| position.prev(&self.tree)));
     }
 
     /// Looks ahead over up to `entries` entries in the direction of `step`, starting with the
     /// current entry, and returns the key of the last entry. The cursor does not move. The key may
     /// be outside the cursor's range.
-    pub(crate) fn ahead(
+    pub(crate) fn peek_ahead(
         &self,
         entries: usize,
         step: fn(&Position<V>, &Tree<V>) -> Option<Position<V>>,
     ) -> Option<Bytes> {
-        let steps = std::iter::successors(self.at.clone(), |at| step(at, &self.tree));
-        steps.take(entries).last().map(|at| at.entry().key.clone())
+        let steps =
+            std::iter::successors(self.position.clone(), |position| step(position, &self.tree));
+        steps.take(entries).last().map(|position| position.entry().key.clone())
     }
 
     /// Invalidates the cursor.
     pub(crate) fn invalidate(&mut self) {
-        self.at = None;
+        self.position = None;
     }
 
-    fn move_to(&mut self, at: Option<Position<V>>) {
-        self.at = at.filter(|at| self.range.contains(&at.entry().key));
+    fn move_to(&mut self, position: Option<Position<V>>) {
+        self.position = position.filter(|position| self.range.contains(&position.entry().key));
     }
 }

@@ -27,7 +27,7 @@ pub(super) struct LockKeys(Option<Arc<[Bytes]>>);
 
 impl LockKeys {
     /// Builds the index by scanning `snapshot`.
-    fn find(snapshot: &dyn Snapshot) -> Result<LockKeys> {
+    fn build(snapshot: &dyn Snapshot) -> Result<LockKeys> {
         let mut iter = snapshot.iter(LOCK_CF, &KeyRange::all())?;
         let mut keys = Vec::new();
         let mut is_valid = iter.seek_to_first()?;
@@ -42,7 +42,7 @@ impl LockKeys {
     }
 
     /// Returns the index as it will be after `changes` has been drained to the backing engine.
-    pub(super) fn after(&self, changes: &Tree<Change>) -> LockKeys {
+    pub(super) fn with_changes(&self, changes: &Tree<Change>) -> LockKeys {
         let Some(keys) = &self.0 else { return LockKeys(None) };
         let mut keys: BTreeSet<Bytes> = keys.iter().cloned().collect();
         let mut cursor = Cursor::new(changes, &KeyRange::all());
@@ -60,8 +60,10 @@ impl LockKeys {
         LockKeys(Some(keys.into_iter().collect()))
     }
 
-    fn may_have(&self, key: &[u8]) -> bool {
-        self.0.as_ref().is_none_or(|keys| keys.binary_search_by(|known| known[..].cmp(key)).is_ok())
+    fn may_contain(&self, key: &[u8]) -> bool {
+        self.0
+            .as_ref()
+            .is_none_or(|keys| keys.binary_search_by(|indexed| indexed[..].cmp(key)).is_ok())
     }
 }
 
@@ -81,7 +83,7 @@ impl BackingSnapshot {
     /// Takes a snapshot of `engine` and indexes its lock keys.
     pub(super) fn of(engine: &dyn Engine) -> Result<Arc<BackingSnapshot>> {
         let snapshot = engine.snapshot()?;
-        let lock_keys = LockKeys::find(&*snapshot)?;
+        let lock_keys = LockKeys::build(&*snapshot)?;
         Ok(BackingSnapshot::new(snapshot, lock_keys))
     }
 
@@ -92,36 +94,36 @@ impl BackingSnapshot {
     /// Returns an iterator over the indexed lock keys. Unlike an engine iterator, it does not have
     /// to skip lock tombstones. Returns `None` for other column families or if the index is
     /// disabled.
-    fn lock_iter(&self, family: ColumnFamily, range: &KeyRange) -> Option<Box<dyn Iter>> {
-        let keys = self.lock_keys.0.as_ref().filter(|_| family == LOCK_CF)?;
+    fn lock_iter(&self, cf: ColumnFamily, range: &KeyRange) -> Option<Box<dyn Iter>> {
+        let keys = self.lock_keys.0.as_ref().filter(|_| cf == LOCK_CF)?;
         Some(Box::new(LockIter::new(Arc::clone(&self.snapshot), Arc::clone(keys), range)))
     }
 }
 
 impl Snapshot for BackingSnapshot {
-    fn get(&self, family: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
-        match family == LOCK_CF && !self.lock_keys.may_have(key) {
+    fn get(&self, cf: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
+        match cf == LOCK_CF && !self.lock_keys.may_contain(key) {
             true => Ok(None),
-            false => self.snapshot.get(family, key),
+            false => self.snapshot.get(cf, key),
         }
     }
 
-    fn iter(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
-        match self.lock_iter(family, range) {
-            Some(known) => Ok(known),
-            None => self.snapshot.iter(family, range),
+    fn iter(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
+        match self.lock_iter(cf, range) {
+            Some(iter) => Ok(iter),
+            None => self.snapshot.iter(cf, range),
         }
     }
 
-    fn iter_bounded(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
-        match self.lock_iter(family, range) {
-            Some(known) => Ok(known),
-            None => self.snapshot.iter_bounded(family, range),
+    fn iter_bounded(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
+        match self.lock_iter(cf, range) {
+            Some(iter) => Ok(iter),
+            None => self.snapshot.iter_bounded(cf, range),
         }
     }
 
-    fn scan(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
-        self.snapshot.scan(family, range)
+    fn scan(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
+        self.snapshot.scan(cf, range)
     }
 }
 
@@ -137,8 +139,8 @@ mod tests {
     #[test]
     fn index_is_disabled_above_key_limit() {
         let engine = MemoryEngine::new();
-        let mut known = BackingSnapshot::of(&engine).unwrap().lock_keys();
-        assert!(!known.may_have(&key(0)));
+        let mut index = BackingSnapshot::of(&engine).unwrap().lock_keys();
+        assert!(!index.may_contain(&key(0)));
         // Each round adds locks and deletes those of the previous round. The third round exceeds
         // the limit.
         for (round, count) in [1, 500, KEYS_MAX + 1].into_iter().enumerate() {
@@ -149,14 +151,14 @@ mod tests {
                     changes.insert(&key(10 * i + round - 1), Change::Removed);
                 }
             }
-            known = known.after(&changes);
-            let is_known = count <= KEYS_MAX;
-            assert_eq!(known.0.as_ref().map(|keys| keys.len()), is_known.then_some(count));
-            assert!(known.may_have(&key(round)));
-            assert_eq!(known.may_have(&key(round + 1)), !is_known);
+            index = index.with_changes(&changes);
+            let is_enabled = count <= KEYS_MAX;
+            assert_eq!(index.0.as_ref().map(|keys| keys.len()), is_enabled.then_some(count));
+            assert!(index.may_contain(&key(round)));
+            assert_eq!(index.may_contain(&key(round + 1)), !is_enabled);
         }
         assert!(
-            known.after(&Tree::default()).may_have(&key(0)),
+            index.with_changes(&Tree::default()).may_contain(&key(0)),
             "the index must stay disabled until it is rebuilt"
         );
         let mut batch = WriteBatch::new();
@@ -165,6 +167,6 @@ mod tests {
         let backing = BackingSnapshot::of(&engine).unwrap();
         assert_eq!(backing.get(LOCK_CF, &key(7)).unwrap(), Some(Bytes::from("lock")));
         assert_eq!(backing.get(LOCK_CF, &key(8)).unwrap(), None);
-        assert!(backing.lock_keys.may_have(&key(7)) && !backing.lock_keys.may_have(&key(8)));
+        assert!(backing.lock_keys.may_contain(&key(7)) && !backing.lock_keys.may_contain(&key(8)));
     }
 }

@@ -10,36 +10,36 @@ use super::{
 };
 use crate::{
     ColumnFamily, Error, Iter, Result, Snapshot, TOMBSTONES_MAX,
-    families::Families,
+    cf_trees::CfTrees,
     tree::{Cursor, Entry, Position},
 };
 
 /// A set of puts and deletes on top of the `base` snapshot.
 #[derive(Clone, Debug)]
 pub(super) struct Layer {
-    pub(super) changes: Families<Change>,
+    pub(super) changes: CfTrees<Change>,
     pub(super) base: Arc<dyn Snapshot>,
 }
 
 impl Snapshot for Layer {
-    fn get(&self, family: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
-        match self.changes[family].get(key) {
+    fn get(&self, cf: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
+        match self.changes[cf].get(key) {
             Some(change) => Ok(change.value().cloned()),
-            None => self.base.get(family, key),
+            None => self.base.get(cf, key),
         }
     }
 
-    fn iter(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
-        self.merged_iter(|base, family, range| base.iter(family, range), family, range, usize::MAX)
+    fn iter(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
+        self.merged_iter(|base, cf, range| base.iter(cf, range), cf, range, usize::MAX)
     }
 
-    fn iter_bounded(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
-        let open: Open = |base, family, range| base.iter_bounded(family, range);
-        self.merged_iter(open, family, range, TOMBSTONES_MAX)
+    fn iter_bounded(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
+        let open: Open = |base, cf, range| base.iter_bounded(cf, range);
+        self.merged_iter(open, cf, range, TOMBSTONES_MAX)
     }
 
-    fn scan(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
-        self.merged_iter(|base, family, range| base.scan(family, range), family, range, usize::MAX)
+    fn scan(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
+        self.merged_iter(|base, cf, range| base.scan(cf, range), cf, range, usize::MAX)
     }
 }
 
@@ -49,16 +49,16 @@ impl Layer {
     fn merged_iter(
         &self,
         open: Open,
-        family: ColumnFamily,
+        cf: ColumnFamily,
         range: &KeyRange,
         tombstones_max: usize,
     ) -> Result<Box<dyn Iter>> {
-        let changes = &self.changes[family];
+        let changes = &self.changes[cf];
         if changes.first_in(range).is_none() {
-            return open(&*self.base, family, range);
+            return open(&*self.base, cf, range);
         }
         let changes = Cursor::new(changes, range);
-        let base = Window::new(Arc::clone(&self.base), open, family, range);
+        let base = Window::new(Arc::clone(&self.base), open, cf, range);
         let (direction, lookahead) = (Direction::Forward, 1);
         Ok(Box::new(LayerIter {
             changes,
@@ -105,7 +105,7 @@ impl LayerIter {
         self.current = None;
         changes(&mut self.changes);
         base(&mut self.base)?;
-        self.settle()
+        self.find_visible()
     }
 
     /// Moves to the first pair of the range in `direction`.
@@ -125,8 +125,8 @@ impl LayerIter {
     /// change, the window covers the rest of the range.
     fn extend_base(&mut self) -> Result<()> {
         let until = match self.changes.entry() {
-            Some(change) if self.base.has_seen(&change.key) => return Ok(()),
-            Some(_) => self.changes.ahead(
+            Some(change) if self.base.has_reached(&change.key) => return Ok(()),
+            Some(_) => self.changes.peek_ahead(
                 self.lookahead,
                 match self.direction {
                     Direction::Forward => Position::next,
@@ -140,7 +140,7 @@ impl LayerIter {
     }
 
     /// Moves to the first visible pair in the current direction, skipping deleted keys.
-    fn settle(&mut self) -> Result<bool> {
+    fn find_visible(&mut self) -> Result<bool> {
         self.current = None;
         let mut tombstones = 0;
         loop {
@@ -177,8 +177,8 @@ impl LayerIter {
     /// too.
     fn skip_change(&mut self) -> Result<()> {
         let base = self.base.pair();
-        let hides = |entry: &Entry<_>| base.is_some_and(|base| base.key() == entry.key);
-        if self.changes.entry().is_some_and(hides) {
+        let is_shadowing = |entry: &Entry<_>| base.is_some_and(|base| base.key() == entry.key);
+        if self.changes.entry().is_some_and(is_shadowing) {
             self.base.step()?;
         }
         match self.direction {
@@ -204,7 +204,7 @@ impl LayerIter {
             Some(Source::Base) => self.base.step()?,
             None => return Ok(false),
         }
-        self.settle()
+        self.find_visible()
     }
 
     fn change(&self) -> &Entry<Change> {
@@ -300,13 +300,13 @@ mod tests {
     }
 
     impl Snapshot for RecordingSnapshot {
-        fn get(&self, family: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
-            self.snapshot.get(family, key)
+        fn get(&self, cf: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
+            self.snapshot.get(cf, key)
         }
 
-        fn iter(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
+        fn iter(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
             self.ranges.lock().unwrap().push(range.clone());
-            self.snapshot.iter(family, range)
+            self.snapshot.iter(cf, range)
         }
     }
 
@@ -326,7 +326,7 @@ mod tests {
             snapshot: engine.snapshot().unwrap(),
             ranges: Mutex::default(),
         });
-        let mut layer = Layer { changes: Families::default(), base: base.clone() };
+        let mut layer = Layer { changes: CfTrees::default(), base: base.clone() };
         for number in 10..60 {
             layer.changes[ColumnFamily::Default].insert(&key(number), Change::Put("above".into()));
         }

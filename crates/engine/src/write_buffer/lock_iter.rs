@@ -12,7 +12,7 @@ pub(super) struct LockIter {
     /// The indexed lock keys, sorted.
     keys: Arc<[Bytes]>,
     /// The positions in `keys` that fall within the iterator's key range.
-    inside: Range<usize>,
+    in_range: Range<usize>,
     current: Option<(usize, Bytes)>,
 }
 
@@ -28,18 +28,18 @@ impl LockIter {
             true => keys.len(),
             false => keys.partition_point(|key| *key < range.end),
         };
-        LockIter { snapshot, keys, inside: start..end.max(start), current: None }
+        LockIter { snapshot, keys, in_range: start..end.max(start), current: None }
     }
 
     /// Moves to the first existing key at or after `index`.
     fn forward(&mut self, index: usize) -> Result<bool> {
-        let mut indexes = index.max(self.inside.start)..self.inside.end;
+        let mut indexes = index.max(self.in_range.start)..self.in_range.end;
         self.find(&mut indexes)
     }
 
     /// Moves to the last existing key before `index`.
     fn backward(&mut self, index: usize) -> Result<bool> {
-        let mut indexes = (self.inside.start..index.min(self.inside.end)).rev();
+        let mut indexes = (self.in_range.start..index.min(self.in_range.end)).rev();
         self.find(&mut indexes)
     }
 
@@ -61,11 +61,11 @@ impl LockIter {
 
 impl Iter for LockIter {
     fn seek(&mut self, key: &[u8]) -> Result<bool> {
-        self.forward(self.keys.partition_point(|known| &known[..] < key))
+        self.forward(self.keys.partition_point(|indexed| &indexed[..] < key))
     }
 
     fn seek_for_prev(&mut self, key: &[u8]) -> Result<bool> {
-        self.backward(self.keys.partition_point(|known| &known[..] <= key))
+        self.backward(self.keys.partition_point(|indexed| &indexed[..] <= key))
     }
 
     fn seek_to_first(&mut self) -> Result<bool> {

@@ -14,9 +14,9 @@ fn buffered(engine: &MemoryEngine, bytes: u64) -> WriteBuffer {
 
 fn put(engine: &dyn Engine, number: u64) -> Result<()> {
     let mut batch = WriteBatch::new();
-    for family in ColumnFamily::ALL {
+    for cf in ColumnFamily::ALL {
         // Reuse seven keys, so that most writes are overwrites.
-        batch.put(family, (number % 7).to_be_bytes().to_vec(), number.to_be_bytes().to_vec());
+        batch.put(cf, (number % 7).to_be_bytes().to_vec(), number.to_be_bytes().to_vec());
     }
     batch.put(ColumnFamily::Meta, "last", number.to_be_bytes().to_vec());
     engine.write(batch)
@@ -41,7 +41,7 @@ fn last(engine: &dyn Engine) -> u64 {
 #[test]
 fn write_to_full_buffer_counts_as_stall() {
     let engine = buffered(&MemoryEngine::new(), 1);
-    let no_drain = engine.core.lock_keys();
+    let drain_guard = engine.core.lock_keys();
     put(&engine, 1).unwrap();
     assert_eq!(engine.statistics().stalls, Stalls::default());
     std::thread::scope(|scope| {
@@ -49,7 +49,7 @@ fn write_to_full_buffer_counts_as_stall() {
         while engine.statistics().stalls.count == 0 {
             std::thread::yield_now();
         }
-        drop(no_drain);
+        drop(drain_guard);
     });
     let Stalls { count, total, longest } = engine.statistics().stalls;
     assert!(count == 1 && total == longest && !total.is_zero());

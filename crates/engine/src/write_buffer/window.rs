@@ -26,25 +26,25 @@ pub(super) type Open = fn(&dyn Snapshot, ColumnFamily, &KeyRange) -> Result<Box<
 pub(super) struct Window {
     base: Arc<dyn Snapshot>,
     open: Open,
-    family: ColumnFamily,
+    cf: ColumnFamily,
     range: KeyRange,
     direction: Direction,
     /// The iterator over the current window.
     iter: Option<Box<dyn Iter>>,
     /// The part of the range that follows the current window in the direction of iteration, or
     /// `None` if nothing remains.
-    rest: Option<KeyRange>,
+    remaining: Option<KeyRange>,
 }
 
 impl Window {
     pub(super) fn new(
         base: Arc<dyn Snapshot>,
         open: Open,
-        family: ColumnFamily,
+        cf: ColumnFamily,
         range: &KeyRange,
     ) -> Window {
         let (range, direction) = (range.clone(), Direction::Forward);
-        Window { base, open, family, range, direction, iter: None, rest: None }
+        Window { base, open, cf, range, direction, iter: None, remaining: None }
     }
 
     /// Starts a forward scan at the first key at or after `key`.
@@ -52,7 +52,7 @@ impl Window {
         // Reuse the open iterator if `key` is in the current window, at or after the iterator's
         // position.
         if self.direction == Direction::Forward
-            && self.has_seen(key)
+            && self.has_reached(key)
             && let Some(iter) = &mut self.iter
             && iter.valid()
             && iter.key() <= key
@@ -60,7 +60,7 @@ impl Window {
             return iter.seek(key).map(drop);
         }
         let start = Bytes::copy_from_slice(key.max(&self.range.start));
-        self.begin(Direction::Forward, KeyRange { start, end: self.range.end.clone() });
+        self.reset(Direction::Forward, KeyRange { start, end: self.range.end.clone() });
         Ok(())
     }
 
@@ -70,51 +70,52 @@ impl Window {
             end if !end.is_empty() && end <= key => end.clone(),
             _ => successor(key),
         };
-        self.begin(Direction::Backward, KeyRange { start: self.range.start.clone(), end });
+        self.reset(Direction::Backward, KeyRange { start: self.range.start.clone(), end });
     }
 
     /// Starts a scan of the whole range in `direction`.
     pub(super) fn seek_to_first(&mut self, direction: Direction) {
-        self.begin(direction, self.range.clone());
+        self.reset(direction, self.range.clone());
     }
 
-    fn begin(&mut self, direction: Direction, range: KeyRange) {
+    fn reset(&mut self, direction: Direction, range: KeyRange) {
         self.direction = direction;
         self.iter = None;
-        self.rest = Some(range).filter(|range| !range.is_empty());
+        self.remaining = Some(range).filter(|range| !range.is_empty());
     }
 
     /// Returns true if `key` is in the current window, or precedes that window in the direction of
     /// iteration.
-    pub(super) fn has_seen(&self, key: &[u8]) -> bool {
-        self.rest.as_ref().is_none_or(|rest| match self.direction {
-            Direction::Forward => key < &rest.start[..],
-            Direction::Backward => !rest.end.is_empty() && &rest.end[..] <= key,
+    pub(super) fn has_reached(&self, key: &[u8]) -> bool {
+        self.remaining.as_ref().is_none_or(|remaining| match self.direction {
+            Direction::Forward => key < &remaining.start[..],
+            Direction::Backward => !remaining.end.is_empty() && &remaining.end[..] <= key,
         })
     }
 
     /// Opens the next window. The window extends up to and including `until`, or to the end of the
     /// range if `until` is `None`. The current window must be exhausted.
     pub(super) fn open_next(&mut self, until: Option<&[u8]>) -> Result<()> {
-        let Some(rest) = self.rest.take() else { return Ok(()) };
+        let Some(remaining) = self.remaining.take() else { return Ok(()) };
         let split = until.map(|until| match self.direction {
             Direction::Forward => successor(until),
             Direction::Backward => Bytes::copy_from_slice(until),
         });
-        let is_inside =
-            |split: &Bytes| rest.start < split && (rest.end.is_empty() || split < &rest.end);
+        let is_inside = |split: &Bytes| {
+            remaining.start < split && (remaining.end.is_empty() || split < &remaining.end)
+        };
         let window = match (split.filter(is_inside), self.direction) {
-            (None, _) => rest,
+            (None, _) => remaining,
             (Some(split), Direction::Forward) => {
-                self.rest = Some(KeyRange { start: split.clone(), end: rest.end });
-                KeyRange { start: rest.start, end: split }
+                self.remaining = Some(KeyRange { start: split.clone(), end: remaining.end });
+                KeyRange { start: remaining.start, end: split }
             }
             (Some(split), Direction::Backward) => {
-                self.rest = Some(KeyRange { start: rest.start, end: split.clone() });
-                KeyRange { start: split, end: rest.end }
+                self.remaining = Some(KeyRange { start: remaining.start, end: split.clone() });
+                KeyRange { start: split, end: remaining.end }
             }
         };
-        let mut iter = (self.open)(&*self.base, self.family, &window)?;
+        let mut iter = (self.open)(&*self.base, self.cf, &window)?;
         match self.direction {
             Direction::Forward => iter.seek_to_first()?,
             Direction::Backward => iter.seek_to_last()?,

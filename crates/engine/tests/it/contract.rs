@@ -27,9 +27,9 @@ struct Disk {
 
 #[cfg(any(feature = "fjall", feature = "rocksdb"))]
 impl Disk {
-    fn new(kind: engine::Kind, change: impl FnOnce(&mut engine::Options)) -> Disk {
+    fn new(kind: engine::Kind, configure: impl FnOnce(&mut engine::Options)) -> Disk {
         let mut options = engine::Options::default();
-        change(&mut options);
+        configure(&mut options);
         Disk { dir: tempfile::tempdir().unwrap(), kind, options }
     }
 }

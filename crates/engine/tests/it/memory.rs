@@ -12,12 +12,12 @@ type Model = BTreeMap<(ColumnFamily, Vec<u8>), Vec<u8>>;
 fn random_batch(rng: &mut Rng) -> WriteBatch {
     let mut batch = WriteBatch::new();
     for _ in 0..rng.range(1..6) {
-        let family = ColumnFamily::ALL[rng.range(0..4) as usize];
+        let cf = ColumnFamily::ALL[rng.range(0..4) as usize];
         let key = vec![rng.range(0..40) as u8];
         if rng.chance(0.7) {
-            batch.put(family, key, rng.u64().to_be_bytes().to_vec());
+            batch.put(cf, key, rng.u64().to_be_bytes().to_vec());
         } else {
-            batch.delete(family, key);
+            batch.delete(cf, key);
         }
     }
     batch
@@ -26,10 +26,8 @@ fn random_batch(rng: &mut Rng) -> WriteBatch {
 fn apply(model: &mut Model, batch: &WriteBatch) {
     for op in batch.ops() {
         match op {
-            Op::Put(family, key, value) => {
-                drop(model.insert((*family, key.to_vec()), value.to_vec()))
-            }
-            Op::Delete(family, key) => drop(model.remove(&(*family, key.to_vec()))),
+            Op::Put(cf, key, value) => drop(model.insert((*cf, key.to_vec()), value.to_vec())),
+            Op::Delete(cf, key) => drop(model.remove(&(*cf, key.to_vec()))),
         }
     }
 }
@@ -37,11 +35,11 @@ fn apply(model: &mut Model, batch: &WriteBatch) {
 fn contents(engine: &MemoryEngine) -> Model {
     let snapshot = engine.snapshot().unwrap();
     let mut out = Model::new();
-    for family in ColumnFamily::ALL {
-        let mut iter = snapshot.iter(family, &KeyRange::all()).unwrap();
+    for cf in ColumnFamily::ALL {
+        let mut iter = snapshot.iter(cf, &KeyRange::all()).unwrap();
         let mut more = iter.seek_to_first().unwrap();
         while more {
-            out.insert((family, iter.key().to_vec()), iter.value().to_vec());
+            out.insert((cf, iter.key().to_vec()), iter.value().to_vec());
             more = iter.next().unwrap();
         }
     }
@@ -53,7 +51,7 @@ fn contents(engine: &MemoryEngine) -> Model {
 /// outcomes occur: none, some or all of the unsynced writes survive.
 #[test]
 fn crash_keeps_prefix_with_all_synced_writes() {
-    let mut kept = [0_u32; 3];
+    let mut outcome_counts = [0_u32; 3];
     for seed in 0..300 {
         let mut rng = Rng::new(seed);
         let mut engine = MemoryEngine::with_journal();
@@ -83,7 +81,8 @@ fn crash_keeps_prefix_with_all_synced_writes() {
                     let index = index.unwrap_or_else(|| {
                         panic!("seed {seed}: recovered state is not a prefix of the writes")
                     });
-                    kept[if index == states.len() - 1 { 2 } else { usize::from(0 < index) }] += 1;
+                    outcome_counts
+                        [if index == states.len() - 1 { 2 } else { usize::from(0 < index) }] += 1;
                     assert_eq!(found.unsynced(), 0, "recovered data must be durable");
                     (engine, states) = (found, vec![state]);
                 }
@@ -99,8 +98,8 @@ fn crash_keeps_prefix_with_all_synced_writes() {
         assert_eq!(&contents(&engine), states.last().unwrap());
     }
     assert!(
-        kept.iter().all(|n| 200 < *n),
-        "too few crashes kept none, some or all unsynced writes: {kept:?}"
+        outcome_counts.iter().all(|n| 200 < *n),
+        "too few crashes kept none, some or all unsynced writes: {outcome_counts:?}"
     );
 }
 

@@ -280,7 +280,7 @@ fn segment_without_spare_preallocates_ahead_of_writes() {
     // The file grows by 64 KiB first, and then doubles until the growth step reaches `grow_bytes`.
     assert!((64 << 10..70 << 10).contains(&lengths[0]), "{lengths:?}");
     assert!(lengths.len() <= 8, "{lengths:?}");
-    assert!(lengths.windows(2).all(|two| two[1] - two[0] < 270 << 10), "{lengths:?}");
+    assert!(lengths.windows(2).all(|pair| pair[1] - pair[0] < 270 << 10), "{lengths:?}");
     drop((log, writer));
     // After a restart, the log reuses the preallocated space.
     let before = len();

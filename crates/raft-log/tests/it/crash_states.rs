@@ -42,7 +42,7 @@ fn tiny() -> Options {
     }
 }
 
-fn short(rng: &mut Rng) -> usize {
+fn short_len(rng: &mut Rng) -> usize {
     rng.range(0..40) as usize
 }
 
@@ -61,7 +61,7 @@ fn files(fs: &SimFs) -> Files {
 
 /// Returns the path and write group ranges of the active segment. The active segment is the last
 /// segment that contains a write group.
-fn open_segment(files: &Files) -> (&Path, Vec<Range<usize>>) {
+fn active_segment(files: &Files) -> (&Path, Vec<Range<usize>>) {
     let segment_files = files.iter().rev().filter(|(path, _)| path.extension().unwrap() == "log");
     segment_files
         .map(|(path, bytes)| (path.as_path(), groups(path, bytes)))
@@ -139,14 +139,14 @@ fn torn_write_group_is_recovered_atomically() {
         // segment. The first segment grows on demand, and later segments are preallocated or
         // recycled.
         for _ in 0..rng.range(0..25) {
-            run.append(rng, short);
+            run.append(rng, short_len);
             run.writer.sync().unwrap();
             while run.writer.maintain(300).unwrap().more {}
         }
         let before = copy(&run.fs);
         // Make the last write group span either about eight sectors or just one.
         let len: fn(&mut Rng) -> usize =
-            if rng.chance(0.5) { |rng| rng.range(200..1200) as usize } else { short };
+            if rng.chance(0.5) { |rng| rng.range(200..1200) as usize } else { short_len };
         run.append(rng, len);
         run.writer.sync().unwrap();
         check_torn_writes(&before, &files(&run.fs), &run.history, rng, &mut counts);
@@ -164,7 +164,7 @@ fn check_torn_writes(
     rng: &mut Rng,
     counts: &mut Counts,
 ) {
-    let (path, groups) = open_segment(after);
+    let (path, groups) = active_segment(after);
     let group = groups.last().unwrap().clone();
     let new = &after[path][..group.end];
     let is_new_segment = group.start == 0;
@@ -185,13 +185,13 @@ fn check_torn_writes(
         counts.states += 1;
         let (log, _writer) = open(&fs, &tiny()).unwrap();
         let found = Model::from_log(&log).unwrap();
-        let [.., without, with] = history else {
+        let [.., without_last, with_last] = history else {
             panic!("history should have at least two states")
         };
-        if found == *with {
+        if found == *with_last {
             counts.intact += 1;
         } else {
-            assert_eq!(found, *without);
+            assert_eq!(found, *without_last);
             counts.truncated += 1;
         }
     };
@@ -241,14 +241,14 @@ fn corruption_is_detected_or_harmless() {
         let rng = &mut Rng::new(seed);
         let mut run = Run::new(SimFs::new());
         for step in 0..rng.range(2..20) {
-            run.append(rng, short);
+            run.append(rng, short_len);
             run.writer.sync().unwrap();
             // Skip maintenance in some runs, to leave full segments without footers.
             if seed % 3 != 0 || step < 6 {
                 while run.writer.maintain(300).unwrap().more {}
             }
         }
-        run.append(rng, short);
+        run.append(rng, short_len);
         run.writer.sync().unwrap();
         drop((run.log, run.writer));
         check_bit_flips(&copy(&run.fs), &run.history, &mut counts);
@@ -264,7 +264,7 @@ fn corruption_is_detected_or_harmless() {
 /// and one bit of every other byte in the segment files.
 fn check_bit_flips(fs: &SimFs, history: &[Model], counts: &mut Counts) {
     let files = files(fs);
-    let (last_path, last_groups) = open_segment(&files);
+    let (last_path, last_groups) = active_segment(&files);
     let last_group = last_groups.last().unwrap().clone();
     for (path, bytes) in files.iter().filter(|(path, _)| path.extension().unwrap() == "log") {
         let all_bits = if path == last_path { 0..last_group.end } else { 0..0 };
@@ -287,7 +287,9 @@ fn check_corrupted_state(
     counts: &mut Counts,
     bit: usize,
 ) {
-    let [.., without, with] = history else { panic!("history should have at least two states") };
+    let [.., without_last, with_last] = history else {
+        panic!("history should have at least two states")
+    };
     let assert_corruption = |error: &Error| match error {
         Error::Failed(engine::Error::Corrupt { path: reported_path, detail }) => {
             assert!(
@@ -307,8 +309,8 @@ fn check_corrupted_state(
         }
     };
     match Model::from_log(&log) {
-        Ok(found) if found == *with => counts.intact += 1,
-        Ok(found) if found == *without && in_last_group => counts.last_group_lost += 1,
+        Ok(found) if found == *with_last => counts.intact += 1,
+        Ok(found) if found == *without_last && in_last_group => counts.last_group_lost += 1,
         Ok(found) => panic!("flipped bit {bit} of {} was not detected: {found:?}", path.display()),
         Err(error) => {
             assert_corruption(&error);
@@ -338,7 +340,7 @@ impl Script {
             script.steps.push(match rng.range(0..10) {
                 0..4 => {
                     let mut model = script.history.last().unwrap().clone();
-                    let ops = model.random_ops(rng, short);
+                    let ops = model.random_ops(rng, short_len);
                     model.apply(&ops);
                     script.history.push(model);
                     Step::Append(ops)
@@ -356,15 +358,15 @@ impl Script {
         let (mut appended, mut durable) = (0, 0);
         let Ok((log, mut writer)) = open(fs, &tiny()) else { return (appended, durable) };
         for step in &self.steps {
-            let done = match step {
+            let result = match step {
                 Step::Append(ops) => {
                     appended += 1;
                     log.append(batch(ops))
                 }
                 Step::Sync => writer.sync(),
-                Step::Maintain => writer.maintain(200).map(|done| done.durable),
+                Step::Maintain => writer.maintain(200).map(|result| result.durable),
             };
-            if done.is_err() {
+            if result.is_err() {
                 break;
             }
             durable = log.durable().0 as usize;
@@ -388,7 +390,7 @@ fn log_survives_power_loss_at_every_operation() {
             let (appended, durable) = script.perform(&fs);
             let allowed = &script.history[durable..=appended];
             for _ in 0..3 {
-                restart(&fs.crash(rng), allowed, rng, &mut counts);
+                check_recovery_after_power_loss(&fs.crash(rng), allowed, rng, &mut counts);
             }
             if fs.operations() <= operations {
                 break;
@@ -419,15 +421,20 @@ fn rewritten_by(script: &Script) -> u64 {
 /// An interrupted recovery never exposed its result, so the next recovery may return more batches.
 /// For example, zeroing a torn write group can complete the group, if the missing bytes happened to
 /// be zeros.
-fn restart(crashed: &SimFs, allowed: &[Model], rng: &mut Rng, counts: &mut Counts) {
-    let mut survived: Option<Model> = None;
+fn check_recovery_after_power_loss(
+    crashed: &SimFs,
+    allowed: &[Model],
+    rng: &mut Rng,
+    counts: &mut Counts,
+) {
+    let mut recovered: Option<Model> = None;
     for operations in 0.. {
         // Start from the same state each time, and lose power one operation later.
         let fs = copy(crashed);
         fs.cut_power_after(operations);
         if let Ok((log, _writer)) = open(&fs, &tiny()) {
             fs.cut_power_after(u64::MAX);
-            survived = Some(Model::from_log(&log).unwrap());
+            recovered = Some(Model::from_log(&log).unwrap());
         }
         counts.states += 1;
         let (log, _writer) = open(&fs.crash(rng), &tiny()).unwrap();
@@ -436,12 +443,12 @@ fn restart(crashed: &SimFs, allowed: &[Model], rng: &mut Rng, counts: &mut Count
             allowed.contains(&found),
             "recovered contents are not an allowed prefix: {found:?}"
         );
-        if let Some(survived) = &survived {
-            assert_eq!(*survived, found);
+        if let Some(recovered) = &recovered {
+            assert_eq!(*recovered, found);
             break;
         }
     }
-    let mut model = survived.unwrap();
+    let mut model = recovered.unwrap();
     if allowed.last() == Some(&model) {
         counts.intact += 1;
     } else {
@@ -451,7 +458,7 @@ fn restart(crashed: &SimFs, allowed: &[Model], rng: &mut Rng, counts: &mut Count
     {
         let (log, mut writer) = open(&fs, &tiny()).unwrap();
         for _ in 0..2 {
-            let ops = model.random_ops(rng, short);
+            let ops = model.random_ops(rng, short_len);
             model.apply(&ops);
             log.append(batch(&ops)).unwrap();
             writer.sync().unwrap();

@@ -294,7 +294,7 @@ fn newer_format_version_is_rejected() {
     fs.open(path).unwrap().write_all_at(&frame, 0).unwrap();
     let error = open(&fs, &small()).unwrap_err();
     assert!(
-        matches!(error, Error::Failed(engine::Error::NewerFormat { found: 2, known: 1, .. })),
+        matches!(error, Error::Failed(engine::Error::NewerFormat { found: 2, supported: 1, .. })),
         "{error}"
     );
 }

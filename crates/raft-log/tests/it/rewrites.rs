@@ -34,8 +34,8 @@ impl HookSlot {
         *self.0.lock().unwrap() = Some((point, hook));
     }
 
-    fn fire(&self, now: IoPoint) {
-        let hook = self.0.lock().unwrap().take_if(|(point, _)| *point == now);
+    fn fire(&self, current: IoPoint) {
+        let hook = self.0.lock().unwrap().take_if(|(point, _)| *point == current);
         if let Some((_, hook)) = hook {
             hook();
         }
@@ -170,14 +170,14 @@ fn rewrite(point: IoPoint, ops: &[Op]) {
         writer.sync().unwrap();
     }
     let mut model = Model::from_log(&log).unwrap();
-    let done = Arc::new(AtomicBool::new(false));
-    while !done.load(Ordering::Relaxed) {
-        let (log, ops, done) = (log.clone(), ops.to_vec(), done.clone());
+    let injected = Arc::new(AtomicBool::new(false));
+    while !injected.load(Ordering::Relaxed) {
+        let (log, ops, injected) = (log.clone(), ops.to_vec(), injected.clone());
         let hook = move || {
             // Skip the fsyncs of footers and spares that precede the rewrite.
             if point == IoPoint::Read || 0 < log.statistics().rewritten_bytes {
                 log.append(batch(&ops)).unwrap();
-                done.store(true, Ordering::Relaxed);
+                injected.store(true, Ordering::Relaxed);
             }
         };
         hook_slot.set(point, Box::new(hook));

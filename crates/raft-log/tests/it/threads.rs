@@ -84,9 +84,9 @@ fn concurrent_appends_during_rewrites_are_preserved() {
     let options = Options { cache_bytes: 0, ..small() };
     let (log, mut writer) = open(&fs, &options).unwrap();
     let done = Arc::new(AtomicBool::new(false));
-    let passes = Arc::new(AtomicU64::new(0));
+    let writer_iterations = Arc::new(AtomicU64::new(0));
     let appender = {
-        let (log, done, passes) = (log.clone(), done.clone(), passes.clone());
+        let (log, done, writer_iterations) = (log.clone(), done.clone(), writer_iterations.clone());
         task::spawn("appender", move || {
             let (mut rng, mut model) = (Rng::new(1), Model::default());
             // Keep appending until at least one rewrite has run concurrently.
@@ -95,7 +95,7 @@ fn concurrent_appends_during_rewrites_are_preserved() {
                 appends += 1;
                 // Wait for the writer thread, so that the appender cannot outrun it under any
                 // thread scheduling.
-                while passes.load(Ordering::Relaxed) < appends / 20 {
+                while writer_iterations.load(Ordering::Relaxed) < appends / 20 {
                     thread::yield_now();
                 }
                 let ops = model.random_ops(&mut rng, |rng| rng.range(0..60) as usize);
@@ -110,7 +110,7 @@ fn concurrent_appends_during_rewrites_are_preserved() {
     while !done.load(Ordering::Relaxed) {
         writer.sync().unwrap();
         writer.maintain(1000).unwrap();
-        passes.fetch_add(1, Ordering::Relaxed);
+        writer_iterations.fetch_add(1, Ordering::Relaxed);
     }
     let model = appender.join().unwrap();
     writer.sync().unwrap();

@@ -94,7 +94,7 @@ impl CourseNode {
     }
 
     /// Processes all pending Readies synchronously.
-    pub fn pump(&mut self) {
+    pub fn process_readies(&mut self) {
         while self.node.has_ready() {
             let ready = self.node.ready();
             self.write(ready);
@@ -137,7 +137,7 @@ impl CourseNode {
 
     /// Returns the messages sent since the last call, sorted by recipient.
     pub fn read_messages(&mut self) -> Vec<Message> {
-        self.pump();
+        self.process_readies();
         let mut messages = std::mem::take(&mut self.messages);
         messages.sort_by_key(|message| message.to);
         messages
@@ -145,20 +145,20 @@ impl CourseNode {
 
     /// Returns the messages sent since the last call, in send order.
     fn take_messages(&mut self) -> Vec<Message> {
-        self.pump();
+        self.process_readies();
         std::mem::take(&mut self.messages)
     }
 
     /// Returns the entries submitted for persisting since the last call. The course calls these
     /// unstable entries.
     pub fn unstable_entries(&mut self) -> Vec<Entry> {
-        self.pump();
+        self.process_readies();
         std::mem::take(&mut self.persisted)
     }
 
     /// Returns the committed but unapplied entries, and marks them as applied.
     pub fn next_entries(&mut self) -> Vec<Entry> {
-        self.pump();
+        self.process_readies();
         let entries = std::mem::take(&mut self.committed);
         if let Some(last) = entries.last() {
             self.node.applied(last.index);
@@ -169,39 +169,39 @@ impl CourseNode {
     /// Starts an election, like `MsgHup` in the course.
     pub fn hup(&mut self) {
         self.node.campaign();
-        self.pump();
+        self.process_readies();
     }
 
     /// Broadcasts a heartbeat, like `MsgBeat` in the course.
     pub fn beat(&mut self) {
         self.node.broadcast_heartbeat();
-        self.pump();
+        self.process_readies();
     }
 
     /// Advances the logical clock by one tick.
     pub fn tick(&mut self) {
         self.node.tick();
-        self.pump();
+        self.process_readies();
     }
 
     /// Proposes a command, like `MsgPropose` in the course.
     pub fn propose(&mut self, data: &'static [u8]) -> Result<(u64, u64), ProposeError> {
         let result = self.node.propose(Bytes::from_static(data));
-        self.pump();
+        self.process_readies();
         result
     }
 
     /// Proposes a conf change.
     pub fn propose_conf_change(&mut self, change: ConfChange) -> Result<(u64, u64), ProposeError> {
         let result = self.node.propose_conf_change(change);
-        self.pump();
+        self.process_readies();
         result
     }
 
     /// Requests a leader transfer to `target`, like `MsgTransferLeader` in the course.
     pub fn transfer_leader(&mut self, target: u64) -> Result<(), TransferError> {
         let result = self.node.transfer_leader(target);
-        self.pump();
+        self.process_readies();
         result
     }
 
@@ -210,7 +210,7 @@ impl CourseNode {
     pub fn step(&mut self, from: u64, term: u64, body: MessageBody) -> Result<(), Error> {
         let message = Message { from, to: self.node.id(), term, body };
         let result = self.node.step_unchecked(message);
-        self.pump();
+        self.process_readies();
         result
     }
 
@@ -233,7 +233,7 @@ impl CourseNode {
     pub fn become_leader(&mut self) {
         self.node.become_leader();
         self.reset_invariant_state();
-        self.pump();
+        self.process_readies();
     }
 
     /// Sets the term.
@@ -275,7 +275,7 @@ impl CourseNode {
         self.node.term = self.node.term.max(snapshot.meta.term);
         self.reset_invariant_state();
         self.node.restore(snapshot).expect("in-memory storage should not fail");
-        self.pump();
+        self.process_readies();
     }
 
     /// Returns the current role.
@@ -342,8 +342,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
 pub struct Network {
     /// The nodes, keyed by ID. Black holes have no entry.
     pub nodes: BTreeMap<u64, CourseNode>,
-    cuts: BTreeSet<(u64, u64)>,
-    ignored: BTreeSet<&'static str>,
+    blocked_links: BTreeSet<(u64, u64)>,
+    dropped_kinds: BTreeSet<&'static str>,
 }
 
 impl Network {
@@ -357,7 +357,7 @@ impl Network {
     }
 
     /// Creates a network from existing nodes.
-    pub fn of(nodes: impl IntoIterator<Item = CourseNode>) -> Network {
+    pub fn from_nodes(nodes: impl IntoIterator<Item = CourseNode>) -> Network {
         let nodes = nodes.into_iter().map(|node| (node.node.id(), node)).collect();
         Network { nodes, ..Network::default() }
     }
@@ -371,8 +371,8 @@ impl Network {
     }
 
     /// Runs `action` on node `id`, then delivers messages until the network is idle.
-    pub fn at(&mut self, id: u64, act: impl FnOnce(&mut CourseNode)) {
-        act(self.node(id));
+    pub fn run_on(&mut self, id: u64, action: impl FnOnce(&mut CourseNode)) {
+        action(self.node(id));
         self.deliver(&[id]);
     }
 
@@ -395,7 +395,9 @@ impl Network {
         }
         while let Some(message) = queue.pop_front() {
             let Message { from, to, .. } = message;
-            if self.cuts.contains(&(from, to)) || self.ignored.contains(message.body.name()) {
+            if self.blocked_links.contains(&(from, to))
+                || self.dropped_kinds.contains(message.body.name())
+            {
                 continue;
             }
             let Some(node) = self.nodes.get_mut(&to) else { continue };
@@ -406,7 +408,7 @@ impl Network {
 
     /// Drops all messages between `a` and `b`, in both directions.
     pub fn cut(&mut self, a: u64, b: u64) {
-        self.cuts.extend([(a, b), (b, a)]);
+        self.blocked_links.extend([(a, b), (b, a)]);
     }
 
     /// Drops all messages to and from node `id`.
@@ -418,12 +420,12 @@ impl Network {
 
     /// Drops all messages of the given type.
     pub fn ignore(&mut self, kind: &'static str) {
-        self.ignored.insert(kind);
+        self.dropped_kinds.insert(kind);
     }
 
     /// Unblocks all links and stops dropping messages by type.
     pub fn recover(&mut self) {
-        self.cuts.clear();
-        self.ignored.clear();
+        self.blocked_links.clear();
+        self.dropped_kinds.clear();
     }
 }

@@ -72,7 +72,7 @@ pub enum Event {
     /// A message was delivered.
     Delivered(Message),
     /// A message was dropped.
-    Lost(Message),
+    Dropped(Message),
     /// The given node rejected a message.
     Rejected(u64, Error),
     /// The given node applied an entry.
@@ -95,9 +95,9 @@ pub struct Group {
     /// The in-flight messages, in send order.
     pub network: VecDeque<Message>,
     /// The `(from, to)` links on which all messages are dropped.
-    pub cuts: BTreeSet<(u64, u64)>,
+    pub blocked_links: BTreeSet<(u64, u64)>,
     /// The names of the message types that are dropped.
-    pub lost_kinds: BTreeSet<String>,
+    pub dropped_kinds: BTreeSet<String>,
     /// The events recorded since the test last drained this list.
     pub events: Vec<Event>,
 }
@@ -304,19 +304,19 @@ impl Group {
     /// empty. Does not process the resulting Readies. Returns the number of messages, including
     /// dropped ones.
     pub fn deliver(&mut self, to: &[u64]) -> usize {
-        let (now, later): (VecDeque<Message>, VecDeque<Message>) =
+        let (selected, remaining): (VecDeque<Message>, VecDeque<Message>) =
             std::mem::take(&mut self.network)
                 .into_iter()
                 .partition(|message| to.is_empty() || to.contains(&message.to));
-        self.network = later;
-        let count = now.len();
-        for message in now {
+        self.network = remaining;
+        let count = selected.len();
+        for message in selected {
             let is_up = self.machines.get(&message.to).is_some_and(|m| m.node.is_some());
-            let is_lost = !is_up
-                || self.cuts.contains(&(message.from, message.to))
-                || self.lost_kinds.contains(message.body.name());
-            if is_lost {
-                self.events.push(Event::Lost(message));
+            let is_dropped = !is_up
+                || self.blocked_links.contains(&(message.from, message.to))
+                || self.dropped_kinds.contains(message.body.name());
+            if is_dropped {
+                self.events.push(Event::Dropped(message));
                 continue;
             }
             let id = message.to;
@@ -352,13 +352,13 @@ impl Group {
     /// Partitions the network into `groups`, replacing any previously blocked links. A node that is
     /// in no group is isolated.
     pub fn partition(&mut self, groups: &[Vec<u64>]) {
-        self.cuts.clear();
+        self.blocked_links.clear();
         let side = |id: u64| groups.iter().position(|group| group.contains(&id));
         let ids: Vec<u64> = self.machines.keys().copied().collect();
         for &from in &ids {
             for &to in &ids {
                 if from != to && (side(from).is_none() || side(from) != side(to)) {
-                    self.cuts.insert((from, to));
+                    self.blocked_links.insert((from, to));
                 }
             }
         }

@@ -13,7 +13,7 @@ use crate::{
 pub fn event(event: &Event) -> String {
     match event {
         Event::Delivered(message) => render_message(message, '→'),
-        Event::Lost(message) => render_message(message, '⇥'),
+        Event::Dropped(message) => render_message(message, '⇥'),
         Event::Rejected(id, error) => format!("n{id} refuses: {error}"),
         Event::Applied(id, entry) => format!("n{id} applies {}", render_entry(entry)),
         Event::Restored(id, meta) => {
@@ -84,8 +84,11 @@ pub fn progress(machine: &Machine) -> Vec<String> {
                 ProgressKind::Replicate => "replicate",
                 ProgressKind::Snapshot => "snapshot",
             };
-            let silent = if peer.is_active { "" } else { " silent" };
-            format!("n{} {kind} matched={} next={}{silent}", peer.id, peer.matched, peer.next)
+            let inactive_suffix = if peer.is_active { "" } else { " silent" };
+            format!(
+                "n{} {kind} matched={} next={}{inactive_suffix}",
+                peer.id, peer.matched, peer.next
+            )
         })
         .collect()
 }
@@ -105,8 +108,10 @@ pub fn ready(ready: &Ready) -> Vec<String> {
         lines.push(format!("  persist {}", entries(&ready.entries)));
     }
     lines.extend(ready.messages.iter().map(|m| format!("  send {}", render_message(m, '→'))));
-    let later = &ready.messages_after_persist;
-    lines.extend(later.iter().map(|m| format!("  send when durable {}", render_message(m, '→'))));
+    let after_persist = &ready.messages_after_persist;
+    lines.extend(
+        after_persist.iter().map(|m| format!("  send when durable {}", render_message(m, '→'))),
+    );
     if !ready.committed.is_empty() {
         lines.push(format!("  apply {}", entries(&ready.committed)));
     }

@@ -43,13 +43,13 @@ fn number(choice: u8, near: u64) -> u64 {
 
 /// Maps `choice` to a message term, usually the node's current term. Terms near the upper limit are
 /// rare, because the node would adopt such a term and the remaining steps would test very little.
-fn term(choice: u8, own: u64) -> u64 {
+fn term(choice: u8, current: u64) -> u64 {
     match choice {
-        0..180 => own.max(1),
-        180..215 => own.saturating_sub(1),
-        215..253 => own.saturating_add(1 + u64::from(choice % 2)),
+        0..180 => current.max(1),
+        180..215 => current.saturating_sub(1),
+        215..253 => current.saturating_add(1 + u64::from(choice % 2)),
         253 => 0,
-        _ => number(246 + choice % 10, own),
+        _ => number(246 + choice % 10, current),
     }
 }
 

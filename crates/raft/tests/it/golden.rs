@@ -73,7 +73,7 @@ struct Script {
 struct Arguments<'a>(&'a Command);
 
 impl<'a> Arguments<'a> {
-    fn words(&self) -> Vec<&'a str> {
+    fn positional(&self) -> Vec<&'a str> {
         self.0
             .args
             .iter()
@@ -84,7 +84,7 @@ impl<'a> Arguments<'a> {
             .collect()
     }
 
-    fn key(&self, name: &str) -> Option<&'a str> {
+    fn value_of(&self, name: &str) -> Option<&'a str> {
         self.0.args.iter().find_map(|argument| match argument {
             Argument::KeyValue(key, value) if key == name => Some(value.as_str()),
             _ => None,
@@ -92,18 +92,18 @@ impl<'a> Arguments<'a> {
     }
 
     fn number(&self, name: &str, default: u64) -> Fallible<u64> {
-        self.key(name).map_or(Ok(default), |value| Ok(value.parse()?))
+        self.value_of(name).map_or(Ok(default), |value| Ok(value.parse()?))
     }
 
     fn ids(&self) -> Fallible<Vec<u64>> {
-        self.words().into_iter().map(|word| Ok(word.parse()?)).collect()
+        self.positional().into_iter().map(|word| Ok(word.parse()?)).collect()
     }
 
     /// Returns the first positional argument as a node ID, along with the remaining positional
     /// arguments.
-    fn id_and_words(&self) -> Fallible<(u64, Vec<&'a str>)> {
-        let words = self.words();
-        let (first, rest) = words.split_first().ok_or("missing node id")?;
+    fn id_and_rest(&self) -> Fallible<(u64, Vec<&'a str>)> {
+        let positional = self.positional();
+        let (first, rest) = positional.split_first().ok_or("missing node id")?;
         Ok((first.parse()?, rest.to_vec()))
     }
 }
@@ -111,15 +111,16 @@ impl<'a> Arguments<'a> {
 impl Script {
     fn new_group(&mut self, arguments: &Arguments<'_>) -> Fallible<()> {
         let nodes = arguments.number("nodes", 3)?;
-        let words = arguments.words();
-        for word in &words {
+        let positional = arguments.positional();
+        for word in &positional {
             if !["prevote", "quorum", "lazy"].contains(word) {
                 return Err(format!("unknown group option {word}").into());
             }
         }
-        let (pre_vote, check_quorum) = (words.contains(&"prevote"), words.contains(&"quorum"));
-        let lazy_commit = words.contains(&"lazy");
-        let read_mode = match arguments.key("lease") {
+        let (pre_vote, check_quorum) =
+            (positional.contains(&"prevote"), positional.contains(&"quorum"));
+        let lazy_commit = positional.contains(&"lazy");
+        let read_mode = match arguments.value_of("lease") {
             Some(ticks) => ReadMode::Lease {
                 ticks: ticks.parse()?,
                 drift_percent: arguments.number("drift", 0)? as u32,
@@ -134,7 +135,7 @@ impl Script {
         let max_entry_bytes = arguments.number("entry", 1 << 20)? as usize;
         let max_apply_bytes = arguments.number("apply", 1 << 20)? as usize;
         let snapshot_ticks = arguments.number("snapshot_ticks", 0)? as u32;
-        let low = arguments.number("low_priority", 0)?;
+        let low_priority_id = arguments.number("low_priority", 0)?;
         let make_config = move |id| Config {
             election_ticks,
             heartbeat_ticks: 2,
@@ -149,11 +150,11 @@ impl Script {
             max_entry_bytes,
             max_apply_bytes,
             snapshot_ticks,
-            priority: if id == low { 2 } else { Config::PRIORITY_MAX },
+            priority: if id == low_priority_id { 2 } else { Config::PRIORITY_MAX },
             ..Config::new(id)
         };
         let mut conf = ConfState::of_voters(1..=nodes);
-        if let Some(learners) = arguments.key("learners") {
+        if let Some(learners) = arguments.value_of("learners") {
             for id in learners.split('-') {
                 conf.learners.push(id.parse()?);
             }
@@ -161,7 +162,7 @@ impl Script {
         }
         self.group = Group::new(&conf, make_config);
         self.make_config = Some(Box::new(make_config));
-        if let Some(leader) = arguments.key("leader") {
+        if let Some(leader) = arguments.value_of("leader") {
             let leader = leader.parse()?;
             self.group.node(leader).campaign();
             self.group.stabilize(&[]);
@@ -170,9 +171,9 @@ impl Script {
         Ok(())
     }
 
-    fn change(words: &[&str]) -> Fallible<ConfChange> {
+    fn change(positional: &[&str]) -> Fallible<ConfChange> {
         let mut change = ConfChange::default();
-        for word in words {
+        for word in positional {
             let (kind, id) = match word.split_once('-') {
                 Some(("add", id)) => (ConfChangeKind::AddVoter, id),
                 Some(("learner", id)) => (ConfChangeKind::AddLearner, id),
@@ -199,7 +200,7 @@ impl Script {
             "add" => {
                 let make_config =
                     self.make_config.as_ref().ok_or("no group exists; run `group` first")?;
-                for id in arguments.words() {
+                for id in arguments.positional() {
                     self.group.add(make_config(id.parse()?), ConfState::default());
                 }
                 self.group.events.clear();
@@ -217,8 +218,8 @@ impl Script {
                 }
             }
             "propose" => {
-                let (id, data) = arguments.id_and_words()?;
-                let result = match arguments.key("bytes") {
+                let (id, data) = arguments.id_and_rest()?;
+                let result = match arguments.value_of("bytes") {
                     Some(bytes) => {
                         group.node(id).propose(vec![b'x'; bytes.parse()?].into()).map(|_| ())
                     }
@@ -232,14 +233,14 @@ impl Script {
                 }
             }
             "change" | "leave" => {
-                let (id, words) = arguments.id_and_words()?;
-                let change = Script::change(&words)?;
+                let (id, positional) = arguments.id_and_rest()?;
+                let change = Script::change(&positional)?;
                 if let Err(error) = group.node(id).propose_conf_change(change) {
                     writeln!(out, "n{id} refuses: {error}")?;
                 }
             }
             "read" => {
-                let (id, contexts) = arguments.id_and_words()?;
+                let (id, contexts) = arguments.id_and_rest()?;
                 for context in contexts {
                     if let Err(error) = group.node(id).read_index(context.parse()?) {
                         writeln!(out, "n{id} refuses: {error}")?;
@@ -284,44 +285,44 @@ impl Script {
                 group.deliver(&arguments.ids()?);
             }
             "stabilize" => group.stabilize(&arguments.ids()?),
-            "stall" => set(arguments.ids()?, |id| group.machine(id).is_stalled = true),
+            "stall" => for_each_id(arguments.ids()?, |id| group.machine(id).is_stalled = true),
             "unstall" => {
                 for id in arguments.ids()? {
                     group.machine(id).is_stalled = false;
                     while group.persist_one(id) {}
                 }
             }
-            "slow" => set(arguments.ids()?, |id| group.machine(id).is_apply_paused = true),
+            "slow" => for_each_id(arguments.ids()?, |id| group.machine(id).is_apply_paused = true),
             "unslow" => {
                 for id in arguments.ids()? {
                     group.machine(id).is_apply_paused = false;
                     group.apply(id);
                 }
             }
-            "tear" => set(arguments.ids()?, |id| group.crash_with_torn_writes(id)),
-            "crash" => set(arguments.ids()?, |id| group.crash(id)),
-            "start" => set(arguments.ids()?, |id| group.start(id)),
-            "compact" => set(arguments.ids()?, |id| group.snapshot(id)),
+            "tear" => for_each_id(arguments.ids()?, |id| group.crash_with_torn_writes(id)),
+            "crash" => for_each_id(arguments.ids()?, |id| group.crash(id)),
+            "start" => for_each_id(arguments.ids()?, |id| group.start(id)),
+            "compact" => for_each_id(arguments.ids()?, |id| group.snapshot(id)),
             "cut" => {
                 let ids = arguments.ids()?;
-                group.cuts.insert((ids[0], ids[1]));
+                group.blocked_links.insert((ids[0], ids[1]));
             }
             "partition" => {
                 let parse = |word: &str| word.split('-').map(str::parse).collect();
                 let groups: Result<Vec<Vec<u64>>, _> =
-                    arguments.words().into_iter().map(parse).collect();
+                    arguments.positional().into_iter().map(parse).collect();
                 group.partition(&groups?);
             }
             "heal" => {
-                group.cuts.clear();
-                group.lost_kinds.clear();
+                group.blocked_links.clear();
+                group.dropped_kinds.clear();
             }
             "lose" => {
-                group.lost_kinds.extend(arguments.words().into_iter().map(str::to_owned));
+                group.dropped_kinds.extend(arguments.positional().into_iter().map(str::to_owned));
             }
             "drop" => {
                 let dropped = std::mem::take(&mut group.network);
-                group.events.extend(dropped.into_iter().map(raft::testing::Event::Lost));
+                group.events.extend(dropped.into_iter().map(raft::testing::Event::Dropped));
             }
             "double" => {
                 let duplicates = group.network.clone();
@@ -332,13 +333,13 @@ impl Script {
                 group.node(ids[0]).report_unreachable(ids[1]);
             }
             "snapshot-sent" => {
-                let (id, words) = arguments.id_and_words()?;
-                let status = match words[1] {
+                let (id, positional) = arguments.id_and_rest()?;
+                let status = match positional[1] {
                     "ok" => SnapshotStatus::Finished,
                     "failed" => SnapshotStatus::Failed,
                     other => return Err(format!("unknown snapshot status {other}").into()),
                 };
-                group.node(id).report_snapshot(words[0].parse()?, status);
+                group.node(id).report_snapshot(positional[0].parse()?, status);
             }
             "status" => {
                 for id in self.ids_or_all(&arguments)? {
@@ -399,8 +400,8 @@ impl Script {
     }
 }
 
-fn set(ids: Vec<u64>, act: impl FnMut(u64)) {
-    ids.into_iter().for_each(act);
+fn for_each_id(ids: Vec<u64>, action: impl FnMut(u64)) {
+    ids.into_iter().for_each(action);
 }
 
 impl Runner for Script {

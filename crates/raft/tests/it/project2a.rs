@@ -227,7 +227,7 @@ mod project2aa {
         ];
         for (at, (is_node, role)) in cases.into_iter().enumerate() {
             let mut network = Network::new(is_node);
-            network.at(1, CourseNode::hup);
+            network.run_on(1, CourseNode::hup);
             let r = network.node(1);
             assert_eq!((r.role(), r.node.term()), (role, 1), "case {at}");
         }
@@ -237,7 +237,7 @@ mod project2aa {
     fn test_leader_cycle_2aa() {
         let mut network = Network::new(&[true; 3]);
         for candidate in 1..=3 {
-            network.at(candidate, CourseNode::hup);
+            network.run_on(candidate, CourseNode::hup);
             for (&id, r) in &network.nodes {
                 let role = if id == candidate { RoleKind::Leader } else { RoleKind::Follower };
                 assert_eq!(r.role(), role, "role of node {id} after node {candidate} campaigned");
@@ -273,20 +273,20 @@ mod project2aa {
     #[test]
     fn test_single_node_candidate_2aa() {
         let mut network = Network::new(&[true]);
-        network.at(1, CourseNode::hup);
+        network.run_on(1, CourseNode::hup);
         assert_eq!(network.node(1).role(), RoleKind::Leader);
     }
 
     fn candidate_reset_term(leader_message: MessageBody) {
         let mut network = Network::new(&[true; 3]);
-        network.at(1, CourseNode::hup);
+        network.run_on(1, CourseNode::hup);
         for (id, role) in [(1, RoleKind::Leader), (2, RoleKind::Follower), (3, RoleKind::Follower)]
         {
             assert_eq!(network.node(id).role(), role);
         }
         network.isolate(3);
-        network.at(2, CourseNode::hup);
-        network.at(1, CourseNode::hup);
+        network.run_on(2, CourseNode::hup);
+        network.run_on(1, CourseNode::hup);
         assert_eq!(network.node(1).role(), RoleKind::Leader);
         assert_eq!(network.node(2).role(), RoleKind::Follower);
         while network.node(3).role() != RoleKind::Candidate {
@@ -315,7 +315,7 @@ mod project2aa {
         for r in network.nodes.values_mut() {
             r.become_follower(1, NONE);
         }
-        network.at(1, CourseNode::hup);
+        network.run_on(1, CourseNode::hup);
         network
     }
 
@@ -396,7 +396,7 @@ mod project2aa {
             let r = network.node(id);
             assert_eq!((r.role(), r.node.term()), (RoleKind::Candidate, 3), "node {id}");
         }
-        network.at(2, CourseNode::hup);
+        network.run_on(2, CourseNode::hup);
         for (id, role) in [(2, RoleKind::Leader), (3, RoleKind::Follower)] {
             let r = network.node(id);
             assert_eq!((r.role(), r.node.term()), (role, 4), "node {id}");
@@ -561,7 +561,7 @@ mod project2ab {
 
     #[test]
     fn test_leader_sync_follower_log_2ab() {
-        let leaders = [1, 1, 1, 4, 4, 5, 5, 6, 6, 6];
+        let leader_terms = [1, 1, 1, 4, 4, 5, 5, 6, 6, 6];
         let followers: [&[u64]; 6] = [
             &[1, 1, 1, 4, 4, 5, 5, 6, 6],
             &[1, 1, 1, 4],
@@ -571,20 +571,21 @@ mod project2ab {
             &[1, 1, 1, 2, 2, 2, 3, 3, 3, 3, 3],
         ];
         for (at, terms) in followers.into_iter().enumerate() {
-            let mut lead = CourseNode::new(1, &ids(3), 10, 1, storage(&entries(&leaders)));
-            lead.set_term(8);
-            lead.set_committed(lead.last_index());
+            let mut leader_node =
+                CourseNode::new(1, &ids(3), 10, 1, storage(&entries(&leader_terms)));
+            leader_node.set_term(8);
+            leader_node.set_committed(leader_node.last_index());
             let mut follower = CourseNode::new(2, &ids(3), 10, 1, storage(&entries(terms)));
             follower.set_term(7);
-            let mut network = Network::of([lead, follower]);
-            network.at(1, CourseNode::hup);
+            let mut network = Network::from_nodes([leader_node, follower]);
+            network.run_on(1, CourseNode::hup);
             // Node 3 is a black hole, so inject its vote.
             network.send(3, 1, 9, MessageBody::VoteResponse { granted: true });
-            network.at(1, |lead| {
-                lead.propose(b"").unwrap();
+            network.run_on(1, |leader_node| {
+                leader_node.propose(b"").unwrap();
             });
-            let lead = network.node(1).log_state();
-            assert_eq!(network.node(2).log_state(), lead, "case {at}");
+            let leader_node = network.node(1).log_state();
+            assert_eq!(network.node(2).log_state(), leader_node, "case {at}");
         }
     }
 
@@ -659,12 +660,17 @@ mod project2ab {
             storage.set_hard_state(raft::HardState { term: 2, vote: 3, commit: 0 });
             CourseNode::new(id, &ids(5), 5, 1, storage)
         };
-        let mut network =
-            Network::of([with_log(1, 1), with_log(2, 1), with_log(3, 2), voted(4), voted(5)]);
-        network.at(1, CourseNode::hup);
+        let mut network = Network::from_nodes([
+            with_log(1, 1),
+            with_log(2, 1),
+            with_log(3, 2),
+            voted(4),
+            voted(5),
+        ]);
+        network.run_on(1, CourseNode::hup);
         let r = network.node(1);
         assert_eq!((r.role(), r.node.term()), (RoleKind::Follower, 2));
-        network.at(1, CourseNode::hup);
+        network.run_on(1, CourseNode::hup);
         let r = network.node(1);
         assert_eq!((r.role(), r.node.term()), (RoleKind::Leader, 3));
         for r in network.nodes.values() {
@@ -675,7 +681,7 @@ mod project2ab {
     #[test]
     fn test_log_replication_2ab() {
         let propose = |network: &mut Network, id| {
-            network.at(id, |r| {
+            network.run_on(id, |r| {
                 r.propose(b"somedata").unwrap();
             });
         };
@@ -689,14 +695,14 @@ mod project2ab {
             }
         };
         let mut network = Network::new(&[true; 3]);
-        network.at(1, CourseNode::hup);
+        network.run_on(1, CourseNode::hup);
         propose(&mut network, 1);
         check(network, 2, 1);
 
         let mut network = Network::new(&[true; 3]);
-        network.at(1, CourseNode::hup);
+        network.run_on(1, CourseNode::hup);
         propose(&mut network, 1);
-        network.at(2, CourseNode::hup);
+        network.run_on(2, CourseNode::hup);
         propose(&mut network, 2);
         check(network, 4, 2);
     }
@@ -704,9 +710,9 @@ mod project2ab {
     #[test]
     fn test_single_node_commit_2ab() {
         let mut network = Network::new(&[true]);
-        network.at(1, CourseNode::hup);
+        network.run_on(1, CourseNode::hup);
         for _ in 0..2 {
-            network.at(1, |r| {
+            network.run_on(1, |r| {
                 r.propose(b"some data").unwrap();
             });
         }
@@ -716,34 +722,34 @@ mod project2ab {
     #[test]
     fn test_commit_without_new_term_entry_2ab() {
         let mut network = Network::new(&[true; 5]);
-        network.at(1, CourseNode::hup);
+        network.run_on(1, CourseNode::hup);
         for id in 3..=5 {
             network.cut(1, id);
         }
         for _ in 0..2 {
-            network.at(1, |r| {
+            network.run_on(1, |r| {
                 r.propose(b"some data").unwrap();
             });
         }
         assert_eq!(network.node(1).committed(), 1);
         network.recover();
-        network.at(2, CourseNode::hup);
+        network.run_on(2, CourseNode::hup);
         assert_eq!(network.node(1).committed(), 4);
     }
 
     #[test]
     fn test_commit_with_heartbeat_2ab() {
         let mut network = Network::new(&[true; 5]);
-        network.at(1, CourseNode::hup);
+        network.run_on(1, CourseNode::hup);
         network.isolate(5);
         for _ in 0..2 {
-            network.at(1, |r| {
+            network.run_on(1, |r| {
                 r.propose(b"some data").unwrap();
             });
         }
         assert_eq!(network.node(5).committed(), 1);
         network.recover();
-        network.at(1, CourseNode::beat);
+        network.run_on(1, CourseNode::beat);
         assert_eq!(network.node(5).committed(), 3);
     }
 
@@ -751,12 +757,12 @@ mod project2ab {
     fn test_dueling_candidates_2ab() {
         let mut network = Network::new(&[true; 3]);
         network.cut(1, 3);
-        network.at(1, CourseNode::hup);
-        network.at(3, CourseNode::hup);
+        network.run_on(1, CourseNode::hup);
+        network.run_on(3, CourseNode::hup);
         assert_eq!(network.node(1).role(), RoleKind::Leader);
         assert_eq!(network.node(3).role(), RoleKind::Candidate);
         network.recover();
-        network.at(3, CourseNode::hup);
+        network.run_on(3, CourseNode::hup);
         for (id, committed, terms) in [(1, 1, &[1][..]), (2, 1, &[1]), (3, 0, &[])] {
             let r = network.node(id);
             assert_eq!((r.role(), r.node.term()), (RoleKind::Follower, 2), "node {id}");
@@ -768,14 +774,14 @@ mod project2ab {
     fn test_candidate_concede_2ab() {
         let mut network = Network::new(&[true; 3]);
         network.isolate(1);
-        network.at(1, CourseNode::hup);
-        network.at(3, CourseNode::hup);
+        network.run_on(1, CourseNode::hup);
+        network.run_on(3, CourseNode::hup);
         network.recover();
-        network.at(3, CourseNode::beat);
-        network.at(3, |r| {
+        network.run_on(3, CourseNode::beat);
+        network.run_on(3, |r| {
             r.propose(b"force follower").unwrap();
         });
-        network.at(3, CourseNode::beat);
+        network.run_on(3, CourseNode::beat);
         let r = network.node(1);
         assert_eq!((r.role(), r.node.term()), (RoleKind::Follower, 1));
         assert_same_logs(&network, 2, &[entry(1, 1), data(1, 2, b"force follower")]);
@@ -785,10 +791,10 @@ mod project2ab {
     fn test_old_messages_2ab() {
         let mut network = Network::new(&[true; 3]);
         for id in [1, 2, 1] {
-            network.at(id, CourseNode::hup);
+            network.run_on(id, CourseNode::hup);
         }
         network.send(2, 1, 2, append(0, 0, vec![entry(2, 3)], 0));
-        network.at(1, |r| {
+        network.run_on(1, |r| {
             r.propose(b"somedata").unwrap();
         });
         let log = [entry(1, 1), entry(2, 2), entry(3, 3), data(3, 4, b"somedata")];
@@ -806,8 +812,8 @@ mod project2ab {
         ];
         for (is_node, succeeds) in cases {
             let mut network = Network::new(is_node);
-            network.at(1, CourseNode::hup);
-            network.at(1, |r| assert_eq!(r.propose(b"somedata").is_ok(), succeeds));
+            network.run_on(1, CourseNode::hup);
+            network.run_on(1, |r| assert_eq!(r.propose(b"somedata").is_ok(), succeeds));
             match succeeds {
                 true => assert_same_logs(&network, 2, &[entry(1, 1), data(1, 2, b"somedata")]),
                 false => assert_same_logs(&network, 0, &[]),
@@ -928,17 +934,17 @@ mod project2ab {
     fn test_heartbeat_update_commit_2ab() {
         for (failures, successes) in [(1, 1), (5, 3), (5, 10)] {
             let mut network = Network::new(&[true; 3]);
-            network.at(1, CourseNode::hup);
+            network.run_on(1, CourseNode::hup);
             network.isolate(1);
             for _ in 0..failures {
-                network.at(1, |r| {
+                network.run_on(1, |r| {
                     r.propose(b"").unwrap();
                 });
             }
             assert!(network.node(1).committed() <= 1);
-            network.at(2, CourseNode::hup);
+            network.run_on(2, CourseNode::hup);
             for _ in 0..successes {
-                network.at(2, |r| {
+                network.run_on(2, |r| {
                     r.propose(b"").unwrap();
                 });
             }
@@ -947,7 +953,7 @@ mod project2ab {
             }
             network.recover();
             network.ignore("Append");
-            network.at(2, CourseNode::beat);
+            network.run_on(2, CourseNode::beat);
             assert!(network.node(1).committed() <= 1);
         }
     }
@@ -956,9 +962,9 @@ mod project2ab {
     fn test_leader_increase_next_2ab() {
         let first = CourseNode::new(1, &ids(2), 10, 1, storage(&entries(&[1, 1, 1])));
         let others = [2, 3].map(|id| CourseNode::new(id, &ids(3), 10, 1, MemStorage::new([])));
-        let mut network = Network::of(others.into_iter().chain([first]));
-        network.at(1, CourseNode::hup);
-        network.at(1, |r| {
+        let mut network = Network::from_nodes(others.into_iter().chain([first]));
+        network.run_on(1, CourseNode::hup);
+        network.run_on(1, |r| {
             r.propose(b"somedata").unwrap();
         });
         assert_eq!(network.node(1).progress(2).unwrap().1, 6);

@@ -71,7 +71,7 @@ fn receive_snapshot(r: &mut CourseNode, snapshot: Snapshot) {
     assert!(matches!(r.node.step(message(2)), Err(Error::Malformed(_))));
     assert_eq!(r.node.status(), before);
     r.node.step(message(11)).unwrap();
-    r.pump();
+    r.process_readies();
 }
 
 #[test]
@@ -92,23 +92,23 @@ fn test_restore_from_snap_with_overlaping_peers_msg_2c() {
 #[test]
 fn test_slow_node_restore_2c() {
     let mut network = Network::new(&[true; 3]);
-    network.at(1, CourseNode::hup);
+    network.run_on(1, CourseNode::hup);
     network.isolate(3);
     let propose = |network: &mut Network| {
-        network.at(1, |r| {
+        network.run_on(1, |r| {
             r.propose(b"").unwrap();
         });
     };
     for _ in 0..=100 {
         propose(&mut network);
     }
-    let lead = network.node(1);
-    lead.next_entries();
-    let (applied, conf) = (lead.node.status().applied, lead.node.conf().clone());
-    lead.node.storage_mut().create_snapshot(applied, conf, Bytes::new()).unwrap();
-    lead.node.storage_mut().compact(applied).unwrap();
+    let leader = network.node(1);
+    leader.next_entries();
+    let (applied, conf) = (leader.node.status().applied, leader.node.conf().clone());
+    leader.node.storage_mut().create_snapshot(applied, conf, Bytes::new()).unwrap();
+    leader.node.storage_mut().compact(applied).unwrap();
     network.recover();
-    network.at(1, CourseNode::beat);
+    network.run_on(1, CourseNode::beat);
     propose(&mut network);
     propose(&mut network);
     let committed = network.node(1).committed();

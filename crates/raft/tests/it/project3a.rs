@@ -65,17 +65,17 @@ fn test_commit_after_remove_node_3a() {
 }
 
 /// Returns a three-node network in which node 1 is the leader.
-fn led_by_1() -> Network {
+fn network_with_leader_1() -> Network {
     let mut network = Network::new(&[true; 3]);
-    network.at(1, CourseNode::hup);
+    network.run_on(1, CourseNode::hup);
     assert_eq!(network.node(1).leader(), 1);
     network
 }
 
 /// Asks node `on` to transfer leadership to `target`. The course sends
 /// `MsgTransferLeader{from: target, to: on}`.
-fn transfer(network: &mut Network, at: u64, target: u64) {
-    network.at(at, |r| r.transfer_leader(target).unwrap());
+fn transfer(network: &mut Network, on: u64, target: u64) {
+    network.run_on(on, |r| r.transfer_leader(target).unwrap());
 }
 
 fn assert_state(network: &mut Network, role: RoleKind, leader: u64) {
@@ -85,14 +85,14 @@ fn assert_state(network: &mut Network, role: RoleKind, leader: u64) {
 
 fn propose(network: &mut Network) {
     // Ignore errors. Some course tests propose on a former leader, which drops the proposal.
-    network.at(1, |r| {
+    network.run_on(1, |r| {
         let _ = r.propose(b"");
     });
 }
 
 #[test]
 fn test_leader_transfer_to_up_to_date_node_3a() {
-    let mut network = led_by_1();
+    let mut network = network_with_leader_1();
     transfer(&mut network, 1, 2);
     assert_state(&mut network, RoleKind::Follower, 2);
     propose(&mut network);
@@ -102,7 +102,7 @@ fn test_leader_transfer_to_up_to_date_node_3a() {
 
 #[test]
 fn test_leader_transfer_to_up_to_date_node_from_follower_3a() {
-    let mut network = led_by_1();
+    let mut network = network_with_leader_1();
     transfer(&mut network, 2, 2);
     assert_state(&mut network, RoleKind::Follower, 2);
     propose(&mut network);
@@ -112,7 +112,7 @@ fn test_leader_transfer_to_up_to_date_node_from_follower_3a() {
 
 #[test]
 fn test_leader_transfer_to_slow_follower_3a() {
-    let mut network = led_by_1();
+    let mut network = network_with_leader_1();
     network.isolate(3);
     propose(&mut network);
     network.recover();
@@ -123,14 +123,14 @@ fn test_leader_transfer_to_slow_follower_3a() {
 
 #[test]
 fn test_leader_transfer_after_snapshot_3a() {
-    let mut network = led_by_1();
+    let mut network = network_with_leader_1();
     network.isolate(3);
     propose(&mut network);
-    let lead = network.node(1);
-    lead.next_entries();
-    let (applied, conf) = (lead.node.status().applied, lead.node.conf().clone());
-    lead.node.storage_mut().create_snapshot(applied, conf, "".into()).unwrap();
-    lead.node.storage_mut().compact(applied).unwrap();
+    let leader = network.node(1);
+    leader.next_entries();
+    let (applied, conf) = (leader.node.status().applied, leader.node.conf().clone());
+    leader.node.storage_mut().create_snapshot(applied, conf, "".into()).unwrap();
+    leader.node.storage_mut().compact(applied).unwrap();
     network.recover();
     assert_eq!(network.node(1).progress(3).unwrap().0, 1);
     transfer(&mut network, 1, 3);
@@ -140,15 +140,15 @@ fn test_leader_transfer_after_snapshot_3a() {
 
 #[test]
 fn test_leader_transfer_to_self_3a() {
-    let mut network = led_by_1();
+    let mut network = network_with_leader_1();
     transfer(&mut network, 1, 1);
     assert_state(&mut network, RoleKind::Leader, 1);
 }
 
 #[test]
 fn test_leader_transfer_to_non_existing_node_3a() {
-    let mut network = led_by_1();
-    network.at(1, |r| {
+    let mut network = network_with_leader_1();
+    network.run_on(1, |r| {
         assert_eq!(r.transfer_leader(4), Err(TransferError::NotVoter { target: 4 }));
     });
     network.send(4, 1, 1, MessageBody::TransferLeader { target: 4 });
@@ -157,18 +157,18 @@ fn test_leader_transfer_to_non_existing_node_3a() {
 
 #[test]
 fn test_leader_transfer_receive_higher_term_vote_3a() {
-    let mut network = led_by_1();
+    let mut network = network_with_leader_1();
     network.isolate(3);
     transfer(&mut network, 1, 3);
-    network.at(2, CourseNode::hup);
+    network.run_on(2, CourseNode::hup);
     assert_state(&mut network, RoleKind::Follower, 2);
 }
 
 #[test]
 fn test_leader_transfer_remove_node_3a() {
-    let mut network = led_by_1();
+    let mut network = network_with_leader_1();
     network.node(1).node.apply_conf_change(&remove(3));
-    network.at(1, |r| {
+    network.run_on(1, |r| {
         assert_eq!(r.transfer_leader(3), Err(TransferError::NotVoter { target: 3 }));
     });
     network.send(3, 1, 1, MessageBody::TransferLeader { target: 3 });
@@ -177,7 +177,7 @@ fn test_leader_transfer_remove_node_3a() {
 
 #[test]
 fn test_leader_transfer_back_3a() {
-    let mut network = led_by_1();
+    let mut network = network_with_leader_1();
     network.isolate(3);
     transfer(&mut network, 1, 3);
     transfer(&mut network, 1, 1);
@@ -186,7 +186,7 @@ fn test_leader_transfer_back_3a() {
 
 #[test]
 fn test_leader_transfer_second_transfer_to_another_node_3a() {
-    let mut network = led_by_1();
+    let mut network = network_with_leader_1();
     network.isolate(3);
     transfer(&mut network, 1, 3);
     transfer(&mut network, 1, 2);

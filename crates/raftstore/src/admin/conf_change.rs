@@ -44,7 +44,7 @@ impl Peer {
             let (id, store) = (member.id, member.store_id);
             let kind = match role {
                 Some(PeerRole::Learner) => ConfChangeKind::AddLearner,
-                Some(_) if self.may_vote(member, timeout, &is_reachable) => {
+                Some(_) if self.can_be_voter(member, timeout, &is_reachable) => {
                     ConfChangeKind::AddVoter
                 }
                 Some(_) if changes.len() == 1 && self.find_member(member).is_none() => {
@@ -62,8 +62,9 @@ impl Peer {
                 }
                 None => ConfChangeKind::Remove,
             };
-            let votes = self.find_member(member).is_some_and(|peer| peer.role != PeerRole::Learner);
-            if kind == ConfChangeKind::Remove && votes && 1 < changes.len() {
+            let is_voter =
+                self.find_member(member).is_some_and(|peer| peer.role != PeerRole::Learner);
+            if kind == ConfChangeKind::Remove && is_voter && 1 < changes.len() {
                 let reason = format!(
                     "cannot remove voter {id} in a joint change: demote it to a learner first"
                 );
@@ -92,20 +93,20 @@ impl Peer {
 
     /// Returns whether a peer can be a voter. The peer must not need a snapshot. A learner must
     /// also be responsive.
-    fn may_vote(
+    fn can_be_voter(
         &self,
         member: &Member,
         timeout: u64,
         is_reachable: impl Fn(StoreId) -> bool,
     ) -> bool {
         let status = self.node.status();
-        let votes = self.find_member(member).map(|peer| peer.role != PeerRole::Learner);
+        let is_voter = self.find_member(member).map(|peer| peer.role != PeerRole::Learner);
         let can_vote = |peer: &raft::PeerStatus| {
             let is_responsive = peer.ticks_since_contact < timeout && is_reachable(member.store_id);
-            let is_eligible = votes == Some(true) || is_responsive;
+            let is_eligible = is_voter == Some(true) || is_responsive;
             peer.id == member.id.0 && status.first_index <= peer.matched + 1 && is_eligible
         };
-        votes.is_some() && status.peers.iter().any(can_vote)
+        is_voter.is_some() && status.peers.iter().any(can_vote)
     }
 }
 
@@ -141,7 +142,8 @@ impl<M: StateMachine> Applier<M> {
             Err(reason) => return reject(Outcome::Rejected(reason), effects),
         };
         // Save this store's peer. If the change removes the peer, the tombstone must still list it.
-        let old_own = replica.region.peers.iter().find(|peer| peer.id == replica.peer_id).copied();
+        let local_peer =
+            replica.region.peers.iter().find(|peer| peer.id == replica.peer_id).copied();
         replica.set_conf(conf, region.clone());
         if region.peers.iter().any(|peer| peer.id == replica.peer_id) {
             self.put_region(&region);
@@ -152,7 +154,7 @@ impl<M: StateMachine> Applier<M> {
             // revive the peer (tikv#1262).
             replica.is_removed = true;
             let mut tombstone = Region::clone(&region);
-            tombstone.peers.extend(old_own);
+            tombstone.peers.extend(local_peer);
             let state = RegionState { state: PeerState::Tombstone, region: tombstone };
             state::put_region_state(&mut self.batch, &state);
         }

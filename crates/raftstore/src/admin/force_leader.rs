@@ -101,10 +101,10 @@ impl<A> Store<A> {
         let reject = |reason: &str| {
             Ok(Err(RegionError::Invalid { region: region_id, reason: reason.to_owned() }.into()))
         };
-        let [own] = target.peers[..] else {
+        let [local_peer] = target.peers[..] else {
             return reject("cannot create empty region: it must have exactly one peer");
         };
-        if own.store_id != self.cx.config.store_id || target.range.is_empty() {
+        if local_peer.store_id != self.cx.config.store_id || target.range.is_empty() {
             return reject(
                 "cannot create empty region: its range is empty or its peer is on another store",
             );
@@ -120,7 +120,9 @@ impl<A> Store<A> {
         }
         sometimes!("store: empty region is created for a lost range");
         self.regions.reserve_unsynced(target.range.clone());
-        self.cx.out.push(Output::Apply(Task::CreateEmpty { peer_id: own.id, region: target }));
+        self.cx
+            .out
+            .push(Output::Apply(Task::CreateEmpty { peer_id: local_peer.id, region: target }));
         Ok(Ok(()))
     }
 
@@ -151,8 +153,8 @@ impl<A> Store<A> {
         if bounds.is_none_or(|bounds| bounds.base_index < FIRST_INDEX) {
             self.cx.log.append(initial_log(region.id, self.cx.log.state(region.id.0)))?;
         }
-        let Some(own) = region.peers.first().copied() else { return Ok(()) };
-        self.restore_peer(region.into(), own, applied)
+        let Some(local_peer) = region.peers.first().copied() else { return Ok(()) };
+        self.restore_peer(region.into(), local_peer, applied)
     }
 }
 
@@ -177,8 +179,9 @@ impl<M: StateMachine> Applier<M> {
             version: target.epoch.version.max(version),
         };
         // A split in the log tail may have shrunk the region since the operator inspected it.
-        let kept = target.range.intersect(&replica.region.range);
-        let range = if kept.is_empty() { replica.region.range.clone() } else { kept };
+        let intersection = target.range.intersect(&replica.region.range);
+        let range =
+            if intersection.is_empty() { replica.region.range.clone() } else { intersection };
         let region = Arc::new(Region { range, epoch, ..target });
         replica.set_conf(conf_of(&region), region.clone());
         let applied = replica.applied;
@@ -209,16 +212,21 @@ fn is_sole_voter(region: &Region, peer: PeerId) -> bool {
 
 /// Returns a region's unapplied entries in chunks. A conf change that removes `survivor` is
 /// replaced by a no-op, because the region has no other peer left.
-fn log_tail(log: &RaftLog, region: RegionId, own: PeerId, applied: u64) -> Result<Vec<Vec<Entry>>> {
+fn log_tail(
+    log: &RaftLog,
+    region: RegionId,
+    survivor: PeerId,
+    applied: u64,
+) -> Result<Vec<Vec<Entry>>> {
     let last = log.bounds(region.0).map_or(applied, |bounds| bounds.last_index);
-    let (mut chunks, mut done) = (Vec::new(), applied);
-    while done < last {
+    let (mut chunks, mut last_read) = (Vec::new(), applied);
+    while last_read < last {
         let mut chunk = Vec::new();
-        for entry in log.entries(region.0, done + 1, last + 1, CHUNK_BYTES)? {
+        for entry in log.entries(region.0, last_read + 1, last + 1, CHUNK_BYTES)? {
             let entry =
                 from_log(entry).map_err(|error| Error::Raft { region, error: error.into() })?;
-            done = entry.index;
-            chunk.push(if removes(&entry, own) {
+            last_read = entry.index;
+            chunk.push(if removes_peer(&entry, survivor) {
                 Entry { kind: EntryKind::Normal, data: Bytes::new(), ..entry }
             } else {
                 entry
@@ -230,12 +238,12 @@ fn log_tail(log: &RaftLog, region: RegionId, own: PeerId, applied: u64) -> Resul
 }
 
 /// Returns whether `entry` is a conf change that removes `peer_id`.
-fn removes(entry: &Entry, own: PeerId) -> bool {
+fn removes_peer(entry: &Entry, peer_id: PeerId) -> bool {
     entry.kind == EntryKind::ConfChange
         && ConfChange::decode(&entry.data).is_ok_and(|change| {
-            let removes_own = |single: &raft::ConfChangeSingle| {
-                single.kind == ConfChangeKind::Remove && single.id == own.0
+            let is_removal = |single: &raft::ConfChangeSingle| {
+                single.kind == ConfChangeKind::Remove && single.id == peer_id.0
             };
-            change.changes.iter().any(removes_own)
+            change.changes.iter().any(is_removal)
         })
 }

@@ -62,26 +62,26 @@ impl<M: StateMachine> Applier<M> {
         if epoch != replica.region.epoch {
             return Ok(Outcome::EpochNotMatch);
         }
-        let before = replica.region.clone();
-        if let Some(reason) = split_error(&before.range, before.peers.len(), children) {
+        let parent = replica.region.clone();
+        if let Some(reason) = split_error(&parent.range, parent.peers.len(), children) {
             return Ok(Outcome::Rejected(reason));
         }
-        let regions = split_regions(&before, children);
+        let regions = split_regions(&parent, children);
         let shared: Vec<Arc<Region>> = regions.iter().cloned().map(Arc::new).collect();
         replica.region = shared[0].clone();
         self.put_region(&shared[0]);
         let store =
-            before.peers.iter().find(|peer| peer.id == replica.peer_id).map(|peer| peer.store_id);
+            parent.peers.iter().find(|peer| peer.id == replica.peer_id).map(|peer| peer.store_id);
         let snapshot = self.engine.snapshot()?;
         for region in &shared[1..] {
-            let Some(own) = store.and_then(|store| region.peer_on(store)) else { continue };
-            if let Some(found) = state::region_state(&*snapshot, region.id)? {
+            let Some(local_peer) = store.and_then(|store| region.peer_on(store)) else { continue };
+            if let Some(existing) = state::region_state(&*snapshot, region.id)? {
                 // Skip the child if a different region on this store has the same ID. Also skip the
                 // child if its peer on this store was already destroyed, because a recreated peer
                 // would have lost its votes and acknowledged entries.
-                let is_taken = found.state == PeerState::Normal
-                    && is_id_collision(&found.region, &region.range.start);
-                if is_taken || found.is_tombstone_for(own.id, own.store_id) {
+                let is_collision = existing.state == PeerState::Normal
+                    && is_id_collision(&existing.region, &region.range.start);
+                if is_collision || existing.is_tombstone_for(local_peer.id, local_peer.store_id) {
                     continue;
                 }
             }
@@ -90,8 +90,12 @@ impl<M: StateMachine> Applier<M> {
             if replica.safe_point != TimeStamp::ZERO {
                 state::put_safe_point(&mut self.batch, region.id, replica.safe_point);
             }
-            let child =
-                AppliedRegion::new(region.clone(), own.id, ApplyState::FIRST, replica.safe_point);
+            let child = AppliedRegion::new(
+                region.clone(),
+                local_peer.id,
+                ApplyState::FIRST,
+                replica.safe_point,
+            );
             self.regions.insert(region.id, Box::new(child));
         }
         effects.push(Effect::Split { regions: shared });
@@ -104,11 +108,11 @@ impl<A> Store<A> {
     pub(crate) fn find_used_id(&self, children: &[SplitChild]) -> Option<RegionId> {
         let snapshot = self.cx.engine.snapshot();
         let is_known = |id: &RegionId| {
-            let is_here = self.cx.peers.contains_key(id) || self.cx.log.bounds(id.0).is_some();
+            let is_local = self.cx.peers.contains_key(id) || self.cx.log.bounds(id.0).is_some();
             // Treat an engine error as a used ID. The error will stop the store, and no split may
             // proceed in the meantime.
-            let found = snapshot.as_ref().map(|snapshot| state::region_state(&**snapshot, *id));
-            is_here || !matches!(found, Ok(Ok(None)))
+            let existing = snapshot.as_ref().map(|snapshot| state::region_state(&**snapshot, *id));
+            is_local || !matches!(existing, Ok(Ok(None)))
         };
         children.iter().map(|child| child.region_id).find(is_known)
     }
@@ -142,15 +146,17 @@ impl<A> Store<A> {
         resolved_ts: TimeStamp,
     ) -> Result<()> {
         let store = self.cx.config.store_id;
-        let Some(own) = region.peer_on(store).copied() else { return Ok(()) };
+        let Some(local_peer) = region.peer_on(store).copied() else { return Ok(()) };
         let same_id_peer = self.cx.peers.get(&region.id);
-        if same_id_peer.is_some_and(|found| is_id_collision(&found.region, &region.range.start)) {
+        if same_id_peer
+            .is_some_and(|existing| is_id_collision(&existing.region, &region.range.start))
+        {
             sometimes!("store: split finds a different region with a child's ID");
             let ranges = vec![region.range.clone()];
             self.cx.out.push(Output::Apply(Task::Sweep { ranges }));
             return Ok(());
         }
-        if !self.clear_peer_for_child(region, own)? {
+        if !self.clear_peer_for_child(region, local_peer)? {
             return Ok(());
         }
         let bounds = self.cx.log.bounds(region.id.0);
@@ -163,7 +169,7 @@ impl<A> Store<A> {
         {
             self.cx.log.append(initial_log(region.id, self.cx.log.state(region.id.0)))?;
         }
-        let peer = self.create_peer(own.id, region.clone(), ApplyState::FIRST)?;
+        let peer = self.create_peer(local_peer.id, region.clone(), ApplyState::FIRST)?;
         peer.resolved = Progress::inherit(resolved_ts);
         if should_campaign || region.peers.len() == 1 {
             peer.node.campaign();
@@ -181,45 +187,45 @@ impl<A> Store<A> {
     /// Removes any peer that a message created for the child before the split was applied. If
     /// `local_peer` has already been removed from the child region, deletes the child's data and
     /// returns false.
-    fn clear_peer_for_child(&mut self, region: &Region, own: Member) -> Result<bool> {
+    fn clear_peer_for_child(&mut self, region: &Region, local_peer: Member) -> Result<bool> {
         // A snapshot may have created the child's peer before the parent applied the split, and
         // that peer may since have been removed.
         let tombstone = state::region_state(&*self.cx.engine.snapshot()?, region.id)?
-            .filter(|found| found.is_tombstone_for(own.id, own.store_id));
-        let mut moved_away = tombstone.is_some();
-        if let Some(found) = self.cx.peers.get_mut(&region.id) {
+            .filter(|existing| existing.is_tombstone_for(local_peer.id, local_peer.store_id));
+        let mut was_removed = tombstone.is_some();
+        if let Some(existing) = self.cx.peers.get_mut(&region.id) {
             // A message created this peer before the split was applied. Its votes stay in the log.
             sometimes!("store: split replaces a peer created by a message");
-            moved_away |= own.id < found.id && !mutant!("split_revives_who_moved_away");
-            found.abort_requests(&mut self.cx.out);
-            self.regions.remove(&found.region);
+            was_removed |= local_peer.id < existing.id && !mutant!("split_revives_who_moved_away");
+            existing.abort_requests(&mut self.cx.out);
+            self.regions.remove(&existing.region);
             self.hibernator.wake(&mut self.cx, region.id);
             self.cx.peers.remove(&region.id);
         }
-        if moved_away {
+        if was_removed {
             // No peer owns the child's data. If the region has a newer peer on this store, a
             // message recreates it after the data is deleted.
             sometimes!("store: split finds that the child's peer was already removed");
-            let last = tombstone.map_or_else(|| Region::clone(region), |found| found.region);
+            let last = tombstone.map_or_else(|| Region::clone(region), |existing| existing.region);
             self.remove_data(
                 Region { range: region.range.clone(), ..last },
                 ApplyState::FIRST,
                 None,
             );
         }
-        Ok(!moved_away)
+        Ok(!was_removed)
     }
 }
 
 /// Returns the regions that result from a split, in key order.
-fn split_regions(before: &Region, children: &[SplitChild]) -> Vec<Region> {
-    let version = before.epoch.version + children.len() as u64;
-    let epoch = RegionEpoch { version, ..before.epoch };
-    let ends = children[1..].iter().map(|child| &child.start).chain([&before.range.end]);
+fn split_regions(parent: &Region, children: &[SplitChild]) -> Vec<Region> {
+    let version = parent.epoch.version + children.len() as u64;
+    let epoch = RegionEpoch { version, ..parent.epoch };
+    let ends = children[1..].iter().map(|child| &child.start).chain([&parent.range.end]);
     let mut regions = vec![Region {
-        range: KeyRange::new(before.range.start.clone(), children[0].start.clone()),
+        range: KeyRange::new(parent.range.start.clone(), children[0].start.clone()),
         epoch,
-        ..Region::clone(before)
+        ..Region::clone(parent)
     }];
     for (child, end) in children.iter().zip(ends) {
         let successor = |(peer, id): (&Member, &PeerId)| Member { id: *id, ..*peer };
@@ -227,7 +233,7 @@ fn split_regions(before: &Region, children: &[SplitChild]) -> Vec<Region> {
             id: child.region_id,
             range: KeyRange::new(child.start.clone(), end.clone()),
             epoch,
-            peers: before.peers.iter().zip(&child.peer_ids).map(successor).collect(),
+            peers: parent.peers.iter().zip(&child.peer_ids).map(successor).collect(),
         });
     }
     regions
@@ -236,12 +242,12 @@ fn split_regions(before: &Region, children: &[SplitChild]) -> Vec<Region> {
 /// Returns the reason why a split of `range` is invalid, or `None` if it is valid. `peers` is the
 /// parent's peer count.
 fn split_error(range: &KeyRange, peers: usize, children: &[SplitChild]) -> Option<&'static str> {
-    let mut before = &range.start;
+    let mut previous_start = &range.start;
     if children.is_empty() {
         return Some("cannot split: no split keys given");
     }
     for child in children {
-        if child.start <= *before || !range.contains(&child.start) {
+        if child.start <= *previous_start || !range.contains(&child.start) {
             return Some(
                 "cannot split: split keys must be ascending and strictly inside the region",
             );
@@ -249,7 +255,7 @@ fn split_error(range: &KeyRange, peers: usize, children: &[SplitChild]) -> Optio
         if child.peer_ids.len() != peers {
             return Some("cannot split: each new region must have as many peers as the parent");
         }
-        before = &child.start;
+        previous_start = &child.start;
     }
     None
 }

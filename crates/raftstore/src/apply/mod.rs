@@ -394,9 +394,9 @@ impl<M: StateMachine> Applier<M> {
         let (region_id, region) = (region.id, Arc::new(region));
         let safe_point = source.safe_point();
         self.machine.before_install(safe_point);
-        let before = self.regions.remove(&region_id).map(|replica| replica.region.range.clone());
+        let old_range = self.regions.remove(&region_id).map(|replica| replica.region.range.clone());
         // Clear the old range too, because it may be larger than the snapshot's range.
-        for range in before.iter().chain([&region.range]) {
+        for range in old_range.iter().chain([&region.range]) {
             if !mutant!("snapshot_keeps_old_data") {
                 self.clear(range)?;
             }
@@ -414,7 +414,9 @@ impl<M: StateMachine> Applier<M> {
                         return Some(pair);
                     }
                     match source.next() {
-                        Ok(Some((same, more))) if same == cf => pairs = more.into_iter(),
+                        Ok(Some((next_cf, next_pairs))) if next_cf == cf => {
+                            pairs = next_pairs.into_iter()
+                        }
                         other => end = Some(other),
                     }
                 }
@@ -450,11 +452,11 @@ impl<M: StateMachine> Applier<M> {
         let peer_id = replica.as_ref().map_or(PeerId(0), |replica| replica.peer_id);
         // Prefer the applier's range to the ranges in the task. The store may not know yet that a
         // recently applied split moved part of the old range to other regions.
-        let own = replica.map(|replica| [replica.region.range.clone()]);
-        let ranges = match &own {
-            Some(own) => {
-                region.range = own[0].clone();
-                &own[..]
+        let applied_ranges = replica.map(|replica| [replica.region.range.clone()]);
+        let ranges = match &applied_ranges {
+            Some(applied_ranges) => {
+                region.range = applied_ranges[0].clone();
+                &applied_ranges[..]
             }
             None => ranges,
         };

@@ -37,13 +37,13 @@ impl StateMachine for SafePointMachine {
     }
 }
 
-const OWN: PeerId = PeerId(10);
+const LOCAL_PEER: PeerId = PeerId(10);
 
 fn region() -> Region {
     Region {
         id: RegionId(1),
         epoch: RegionEpoch::FIRST,
-        peers: vec![Peer { id: OWN, store_id: StoreId(1), role: PeerRole::Voter }],
+        peers: vec![Peer { id: LOCAL_PEER, store_id: StoreId(1), role: PeerRole::Voter }],
         ..Region::default()
     }
 }
@@ -64,7 +64,7 @@ fn restarted(engine: &MemoryEngine) -> Applier<SafePointMachine> {
     let region = state::region_state(&*engine.snapshot().unwrap(), RegionId(1)).unwrap().unwrap();
     let applied = state::apply_state(&*engine.snapshot().unwrap(), RegionId(1)).unwrap().unwrap();
     applier
-        .apply(vec![Task::Register { region: region.region.into(), peer_id: OWN, applied }])
+        .apply(vec![Task::Register { region: region.region.into(), peer_id: LOCAL_PEER, applied }])
         .unwrap();
     applier
 }
@@ -73,13 +73,15 @@ fn entry(index: u64, payload: &Payload) -> Entry {
     Entry { term: 5, index, kind: EntryKind::Normal, data: payload.encode() }
 }
 
-fn raise(index: u64, safe_point: u64) -> Entry {
+fn raise_entry(index: u64, safe_point: u64) -> Entry {
     let command = Bytes::copy_from_slice(&safe_point.to_be_bytes());
     entry(index, &Payload::Write { version: 1, command })
 }
 
 fn apply(applier: &mut Applier<SafePointMachine>, entries: Vec<Entry>) {
-    applier.apply(vec![Task::Entries { region_id: RegionId(1), peer_id: OWN, entries }]).unwrap();
+    applier
+        .apply(vec![Task::Entries { region_id: RegionId(1), peer_id: LOCAL_PEER, entries }])
+        .unwrap();
 }
 
 fn safe_point(engine: &MemoryEngine, region: u64) -> u64 {
@@ -90,12 +92,12 @@ fn safe_point(engine: &MemoryEngine, region: u64) -> u64 {
 fn safe_point_is_monotonic_across_restarts() {
     let (mut applier, engine) = applier();
     assert_eq!(safe_point(&engine, 1), 0);
-    apply(&mut applier, vec![raise(6, 20), raise(7, 10)]);
+    apply(&mut applier, vec![raise_entry(6, 20), raise_entry(7, 10)]);
     assert_eq!(safe_point(&engine, 1), 20);
     let mut applier = restarted(&engine);
-    apply(&mut applier, vec![raise(8, 15)]);
+    apply(&mut applier, vec![raise_entry(8, 15)]);
     assert_eq!(safe_point(&engine, 1), 20, "the safe point should be loaded on restart");
-    apply(&mut applier, vec![raise(9, 25)]);
+    apply(&mut applier, vec![raise_entry(9, 25)]);
     assert_eq!(safe_point(&engine, 1), 25);
 }
 
@@ -111,7 +113,7 @@ fn split_children_inherit_safe_point() {
     let split = Payload::Admin { epoch: RegionEpoch::FIRST, command };
     // Apply both entries in one batch, so that the safe point is not in the engine yet when the
     // region splits.
-    apply(&mut applier, vec![raise(6, 20), entry(7, &split)]);
+    apply(&mut applier, vec![raise_entry(6, 20), entry(7, &split)]);
     assert_eq!((safe_point(&engine, 1), safe_point(&engine, 2)), (20, 20));
     let newest = state::newest_safe_point(&*engine.snapshot().unwrap()).unwrap();
     assert_eq!(newest, TimeStamp(20));
@@ -120,7 +122,7 @@ fn split_children_inherit_safe_point() {
 #[test]
 fn snapshot_install_restores_and_reports_safe_point() {
     let (mut sender, engine) = applier();
-    apply(&mut sender, vec![raise(6, 20)]);
+    apply(&mut sender, vec![raise_entry(6, 20)]);
     let fs = SimFs::new();
     fs.create_dir_all(Path::new("/store")).unwrap();
     let snapshots = Snapshots::open(Arc::new(fs.clone()), Path::new("/store/snapshots")).unwrap();
@@ -137,7 +139,7 @@ fn snapshot_install_restores_and_reports_safe_point() {
     let mut receiver = Applier::new(Arc::new(engine.clone()), machine);
     let source = snapshots.source(&generated).unwrap();
     let (region, applied) = (generated.region, generated.applied);
-    receiver.apply(vec![Task::Install { peer_id: OWN, region, applied, source }]).unwrap();
+    receiver.apply(vec![Task::Install { peer_id: LOCAL_PEER, region, applied, source }]).unwrap();
     assert_eq!(safe_point(&engine, 1), 20);
     assert_eq!(*installed.0.lock().unwrap(), [TimeStamp(20)]);
 }

@@ -175,8 +175,8 @@ impl Peer {
 
     /// Returns this peer's metadata: its ID, store and role.
     pub(crate) fn member(&self) -> Member {
-        let own = self.region.peers.iter().find(|peer| peer.id == self.id).copied();
-        own.unwrap_or(Member { id: self.id, store_id: self.store_id, ..Member::default() })
+        let local_peer = self.region.peers.iter().find(|peer| peer.id == self.id).copied();
+        local_peer.unwrap_or(Member { id: self.id, store_id: self.store_id, ..Member::default() })
     }
 
     /// Looks up a peer by ID, among the region's members and the senders of received messages.

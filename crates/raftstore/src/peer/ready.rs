@@ -73,7 +73,7 @@ impl Peer {
             messages_after_persist,
             committed,
             reads,
-            reads_rejected: reads_refused,
+            reads_rejected: rejected_reads,
             role: _,
         } = self.node.ready();
         let snapshot = match snapshot {
@@ -108,7 +108,7 @@ impl Peer {
             let (region_id, peer_id) = (region, self.id);
             out.push(Output::Apply(Task::Entries { region_id, peer_id, entries: committed }));
         }
-        self.on_read_states(reads, reads_refused, out);
+        self.on_read_states(reads, rejected_reads, out);
         let ready = UnpersistedReady {
             number,
             ticket: Ticket(0),
@@ -121,8 +121,8 @@ impl Peer {
     /// Records that a Ready's log writes were appended with `ticket`.
     pub(crate) fn appended(&mut self, persisting: Persisting, ticket: Ticket) {
         let Persisting { mut ready, unsent, must_sync } = persisting;
-        let before = self.unpersisted.back().map_or(Ticket(0), |ready| ready.ticket);
-        ready.ticket = if must_sync { ticket } else { before };
+        let previous_ticket = self.unpersisted.back().map_or(Ticket(0), |ready| ready.ticket);
+        ready.ticket = if must_sync { ticket } else { previous_ticket };
         self.unpersisted.push_back(ready);
         for to in unsent {
             self.node.report_snapshot(to, SnapshotStatus::Failed);
@@ -132,9 +132,9 @@ impl Peer {
     /// Completes the Readies that are durable up to `ticket`, and sends their messages. Returns
     /// whether any Ready was completed.
     pub(crate) fn synced<A>(&mut self, ticket: Ticket, out: &mut Vec<Output<A>>) -> bool {
-        let mut any = false;
+        let mut has_completed = false;
         while let Some(ready) = self.unpersisted.pop_front_if(|ready| ready.ticket <= ticket) {
-            any = true;
+            has_completed = true;
             self.node.persisted(ready.number);
             for message in ready.messages {
                 self.send(message, out);
@@ -145,7 +145,7 @@ impl Peer {
                 out.push(Output::Install { peer_id: self.id, descriptor: *descriptor });
             }
         }
-        any
+        has_completed
     }
 
     /// Returns whether any Ready is waiting for an fsync.
@@ -168,7 +168,7 @@ impl Peer {
         // covered by a snapshot. An overwritten proposal has definitely failed. The outcome of a
         // proposal covered by a snapshot is unknown.
         while let Some((index, term, token)) = self.pop_proposal(state.index) {
-            let error = if self.node.log_term(index).is_some_and(|found| found != term) {
+            let error = if self.node.log_term(index).is_some_and(|log_term| log_term != term) {
                 self.not_leader()
             } else {
                 sometimes!("store: write is undetermined because a snapshot covered its entry");
@@ -197,7 +197,7 @@ impl Peer {
             let result = match outcome.take_if(|_| is_match) {
                 // A different entry was committed at this index, so the proposal failed.
                 None => Err(self.not_leader()),
-                Some(Outcome::Written(answer)) => Ok(Response::Written(answer)),
+                Some(Outcome::Written(response)) => Ok(Response::Written(response)),
                 Some(Outcome::Changed(regions)) => Ok(Response::Changed(regions)),
                 Some(Outcome::EpochNotMatch) => Err(self.epoch_not_match()),
                 Some(Outcome::Rejected(reason)) => Err(self.invalid(reason)),

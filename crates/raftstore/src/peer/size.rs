@@ -62,8 +62,8 @@ impl ApproximateSize {
         self.checking.take()
     }
 
-    pub(crate) fn record(&mut self, found: &SplitCheck) {
-        (self.bytes, self.keys) = (found.size, found.keys);
-        self.is_within_limits = found.split_keys.is_empty();
+    pub(crate) fn record(&mut self, check: &SplitCheck) {
+        (self.bytes, self.keys) = (check.size, check.keys);
+        self.is_within_limits = check.split_keys.is_empty();
     }
 }

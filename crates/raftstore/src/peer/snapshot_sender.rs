@@ -30,12 +30,12 @@ impl Peer {
         let sender = &mut self.snapshot_sender;
         // A removed peer cannot generate a snapshot, because its region state is a tombstone. The
         // next leader will generate the snapshot instead.
-        let starts = is_requested
+        let should_start = is_requested
             && !sender.is_generating
             && !self.lifecycle.is_removed()
             && sender.retry_at <= now;
-        sender.is_generating |= starts;
-        starts
+        sender.is_generating |= should_start;
+        should_start
     }
 
     /// Caches a generated snapshot, unless it is already stale. Returns whether Raft can send the
@@ -53,9 +53,10 @@ impl Peer {
             self.delete_snapshot_file(generated.map(|generated| generated.applied), out);
             return false;
         };
-        let (own, epoch) = (self.region.epoch, generated.region.epoch);
-        let is_usable =
-            own.conf_ver <= epoch.conf_ver && own.version <= epoch.version && self.is_leader();
+        let (current_epoch, epoch) = (self.region.epoch, generated.region.epoch);
+        let is_usable = current_epoch.conf_ver <= epoch.conf_ver
+            && current_epoch.version <= epoch.version
+            && self.is_leader();
         let storage = self.node.storage();
         let previous = if is_usable {
             storage.cache_snapshot(generated.to_raft())
@@ -89,8 +90,8 @@ impl Peer {
         self.delete_snapshot_file(self.node.storage().drop_snapshot(), out);
     }
 
-    fn delete_snapshot_file<A>(&self, at: Option<ApplyState>, out: &mut Vec<Output<A>>) {
-        out.extend(at.map(|applied| Output::DeleteGeneratedSnapshot {
+    fn delete_snapshot_file<A>(&self, position: Option<ApplyState>, out: &mut Vec<Output<A>>) {
+        out.extend(position.map(|applied| Output::DeleteGeneratedSnapshot {
             region_id: self.region_id(),
             applied,
         }));

@@ -165,7 +165,7 @@ impl Peer {
         }
         match self.node.lease() {
             CoreLease::None => Lease::None,
-            CoreLease::Ticks(ago) => Lease::Since(ticks.saturating_sub(ago)),
+            CoreLease::Ticks(age_ticks) => Lease::Since(ticks.saturating_sub(age_ticks)),
             CoreLease::SoleVoter => Lease::SoleVoter,
         }
     }

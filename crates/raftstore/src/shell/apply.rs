@@ -53,7 +53,7 @@ impl Work {
 }
 
 /// Returns whether `work` is small enough for the poll thread to apply inline.
-pub(super) fn is_short(work: &[Work]) -> bool {
+pub(super) fn can_apply_inline(work: &[Work]) -> bool {
     let sum =
         |(entries, bytes), (more_entries, more_bytes)| (entries + more_entries, bytes + more_bytes);
     let cost = work.iter().try_fold((0, 0), |cost, work| Some(sum(cost, work.cost()?)));
@@ -141,9 +141,8 @@ impl<M: StateMachine> ApplyWorker<M> {
             };
             let count = work.len();
             match self.apply(work) {
-                Ok(applied) => {
-                    inbox.done(InboxItem::Applied { applied: Input::Applied(applied), count })
-                }
+                Ok(applied) => inbox
+                    .push_unbounded(InboxItem::Applied { applied: Input::Applied(applied), count }),
                 Err(error) => {
                     inbox.fail(error);
                     return;

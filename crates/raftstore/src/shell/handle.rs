@@ -68,25 +68,25 @@ impl<A: Send + 'static, W: Waiter<A>> StoreHandle<A, W> {
 
     /// Triggers a region heartbeat from every leader on this store.
     pub fn report_all(&self) {
-        self.inbox.done(InboxItem::Done(Input::ReportAll));
+        self.inbox.push_unbounded(InboxItem::Input(Input::ReportAll));
     }
 
     /// Starts transferring all leaders away before a shutdown, while the store keeps serving
     /// requests. Stores in `stopping` are not used as targets. The store calls
     /// [`Events::leaders_drained`](super::Events::leaders_drained) when the drain is complete.
     pub fn drain_leaders(&self, stopping: Vec<StoreId>) {
-        self.inbox.done(InboxItem::Done(Input::DrainLeaders { stopping }));
+        self.inbox.push_unbounded(InboxItem::Input(Input::DrainLeaders { stopping }));
     }
 
     /// Delivers the scheduler's response to [`Events::fetch_region`](super::Events::fetch_region).
     pub fn region_fetched(&self, region: Region) {
-        self.inbox.done(InboxItem::Done(Input::RegionFetched(region)));
+        self.inbox.push_unbounded(InboxItem::Input(Input::RegionFetched(region)));
     }
 
     /// Delivers the result of [`Events::scan_locks`](super::Events::scan_locks). See
     /// [`Input::LocksScanned`] for the arguments.
     pub fn locks_scanned(&self, since: u64, ts: TimeStamp, locked: Vec<(KeyRange, TimeStamp)>) {
-        self.inbox.done(InboxItem::Done(Input::LocksScanned { since, ts, locked }));
+        self.inbox.push_unbounded(InboxItem::Input(Input::LocksScanned { since, ts, locked }));
     }
 
     /// Returns the published views of this store's peers.
@@ -137,10 +137,10 @@ where
     }
 
     fn snapshot_sent(&self, region_id: RegionId, to: PeerId, arrived: bool) {
-        self.inbox.done(InboxItem::Done(Input::SnapshotSent { region_id, to, arrived }));
+        self.inbox.push_unbounded(InboxItem::Input(Input::SnapshotSent { region_id, to, arrived }));
     }
 
     fn unreachable(&self, region_id: RegionId, peer: PeerId) {
-        self.inbox.done(InboxItem::Done(Input::Unreachable { region_id, peer }));
+        self.inbox.push_unbounded(InboxItem::Input(Input::Unreachable { region_id, peer }));
     }
 }

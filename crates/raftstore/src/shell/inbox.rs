@@ -37,7 +37,7 @@ pub(super) enum InboxItem<A, W> {
     /// A message from another store.
     Message(Box<StoreMessage>),
     /// The result of background work, or another input that bypasses the limits.
-    Done(Input<A>),
+    Input(Input<A>),
     /// The apply thread's results for `count` work items.
     Applied { applied: Input<A>, count: usize },
     /// The log thread has released the Raft log writer.
@@ -135,7 +135,7 @@ impl<A, W> Inbox<A, W> {
     /// Enqueues messages until the inbox is full. Returns the number of messages accepted.
     pub(super) fn messages(&self, messages: Vec<StoreMessage>) -> usize {
         let mut queue = self.queue();
-        let mut taken = 0;
+        let mut accepted = 0;
         for message in messages {
             let cost = MESSAGE_COST + message_data(&message);
             let is_full =
@@ -145,16 +145,16 @@ impl<A, W> Inbox<A, W> {
             }
             queue.message_bytes += cost;
             queue.items.push_back(InboxItem::Message(Box::new(message)));
-            taken += 1;
+            accepted += 1;
         }
-        if 0 < taken {
+        if 0 < accepted {
             self.notify(queue);
         }
-        taken
+        accepted
     }
 
     /// Enqueues an item regardless of the limits, even if the inbox is closed.
-    pub(super) fn done(&self, item: InboxItem<A, W>) {
+    pub(super) fn push_unbounded(&self, item: InboxItem<A, W>) {
         let mut queue = self.queue();
         queue.items.push_back(item);
         self.notify(queue);

@@ -45,8 +45,8 @@ pub(super) fn run<A, W>(
     inbox: &Arc<Inbox<A, W>>,
 ) {
     for job in jobs {
-        match work(job, context) {
-            Ok(Some(input)) => inbox.done(InboxItem::Done(input)),
+        match run_job(job, context) {
+            Ok(Some(input)) => inbox.push_unbounded(InboxItem::Input(input)),
             Ok(None) => {}
             Err(error) => {
                 inbox.fail(error);
@@ -56,7 +56,7 @@ pub(super) fn run<A, W>(
     }
 }
 
-fn work<A>(job: Job, context: &JobContext) -> Result<Option<Input<A>>> {
+fn run_job<A>(job: Job, context: &JobContext) -> Result<Option<Input<A>>> {
     let JobContext { engine, snapshots, limits, key_encoding } = context;
     match job {
         Job::SyncEngine => {

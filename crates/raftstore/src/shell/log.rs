@@ -70,8 +70,8 @@ impl LogWriter {
         let ticket = writer.sync()?;
         let elapsed = self.clock.monotonic().saturating_sub(start);
         let mut stats = self.stats.lock().unwrap_or_else(PoisonError::into_inner);
-        let before = std::mem::replace(&mut stats.appended, appended);
-        stats.entries.add(appended.saturating_sub(before));
+        let previously_appended = std::mem::replace(&mut stats.appended, appended);
+        stats.entries.add(appended.saturating_sub(previously_appended));
         stats.micros.add(u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX));
         Ok(ticket)
     }
@@ -121,13 +121,13 @@ impl LogWriter {
             };
             match result {
                 Ok((ticket, more)) => {
-                    inbox.done(InboxItem::Done(Input::LogSynced(ticket)));
+                    inbox.push_unbounded(InboxItem::Input(Input::LogSynced(ticket)));
                     let requests = self.requests.lock().unwrap_or_else(PoisonError::into_inner);
                     if more && !requests.sync && !requests.stop {
                         drop(requests);
                         self.request(|requests| requests.maintain = true);
                     } else if !requests.sync {
-                        inbox.done(InboxItem::LogIdle);
+                        inbox.push_unbounded(InboxItem::LogIdle);
                     }
                 }
                 Err(error) => {

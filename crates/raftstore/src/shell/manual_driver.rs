@@ -40,8 +40,8 @@ impl<A: Send + 'static, W: Waiter<A>> ManualDriver<A, W> {
         self.inbox.take(&mut incoming, Duration::ZERO);
         let admit = |incoming| match incoming {
             InboxItem::Request(request) => Some(Input::Request(self.waiters.admit(request))),
-            InboxItem::Done(Input::LocksScanned { since, ts, locked: held }) => {
-                Some(Input::LocksScanned { since, ts, locked: held })
+            InboxItem::Input(Input::LocksScanned { since, ts, locked: locked_ranges }) => {
+                Some(Input::LocksScanned { since, ts, locked: locked_ranges })
             }
             _ => None,
         };

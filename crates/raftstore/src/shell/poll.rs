@@ -109,7 +109,7 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
     /// Performs the store's initial outputs, so that the peers' views are published before startup
     /// completes.
     pub(super) fn start(&mut self) -> Result<()> {
-        self.settle()
+        self.process_outputs()
     }
 
     /// Runs the poll thread. A panic stops the store like any fatal error, because the other
@@ -139,9 +139,9 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
                 for incoming in incoming.drain(..batch) {
                     self.step(incoming)?;
                 }
-                self.settle()?;
+                self.process_outputs()?;
             }
-            self.settle()?;
+            self.process_outputs()?;
         }
     }
 
@@ -159,10 +159,10 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
         if has_missed_ticks {
             self.store.step(Input::TicksMissed)?;
         }
-        let space = (self.disk_space)();
-        if space != self.state.disk_space {
-            self.state.disk_space = space;
-            self.store.step(Input::DiskSpace(space))?;
+        let disk_space = (self.disk_space)();
+        if disk_space != self.state.disk_space {
+            self.state.disk_space = disk_space;
+            self.store.step(Input::DiskSpace(disk_space))?;
         }
         if self.state.log_grew && !self.state.log_busy {
             (self.state.log_grew, self.state.log_busy) = (false, true);
@@ -182,7 +182,7 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
                 self.state.log_bytes += inbox::message_data(&message);
                 self.store.step(Input::Message(message))
             }
-            InboxItem::Done(input) => self.store.step(input),
+            InboxItem::Input(input) => self.store.step(input),
             InboxItem::Applied { applied, count } => {
                 self.state.applying -= count;
                 self.store.step(applied)
@@ -195,12 +195,12 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
     }
 
     /// Performs the store's outputs until the store has to wait for new input.
-    fn settle(&mut self) -> Result<()> {
+    fn process_outputs(&mut self) -> Result<()> {
         loop {
             for output in self.store.handle_ready()? {
                 self.perform(output);
             }
-            self.send();
+            self.flush();
             if !self.state.cleared_reads.is_empty() {
                 for number in std::mem::take(&mut self.state.cleared_reads) {
                     self.store.step(Input::ReadCleared(number))?;
@@ -210,7 +210,7 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
             let is_inbox_empty = self.inbox.is_empty();
             if !self.state.work.is_empty() {
                 let work = std::mem::take(&mut self.state.work);
-                if is_inbox_empty && self.state.applying == 0 && apply::is_short(&work) {
+                if is_inbox_empty && self.state.applying == 0 && apply::can_apply_inline(&work) {
                     let applied = self.apply.apply(work)?;
                     self.store.step(Input::Applied(applied))?;
                     continue;
@@ -315,7 +315,7 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
 
     /// Sends the buffered messages and wakes the tasks whose requests have completed. The views
     /// from this loop iteration are already published.
-    fn send(&mut self) {
+    fn flush(&mut self) {
         if !self.state.outbox.is_empty() {
             let next_outbox = Vec::with_capacity(self.state.outbox.len());
             self.transport.send(std::mem::replace(&mut self.state.outbox, next_outbox));
@@ -352,7 +352,7 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
             let reason = "the store stopped while the request was in flight".to_owned();
             self.wake(waiter.respond(Err(RegionError::Undetermined { reason })));
         }
-        self.send();
+        self.flush();
         self.log.stop();
         self.apply.stop();
         if let Some(error) = self.inbox.failure() {

@@ -54,7 +54,7 @@ struct ViewEntry {
     /// snapshots taken later.
     stamp: AtomicU64,
     /// The lease expiry in nanoseconds on the monotonic clock, or 0 if there is no lease.
-    until: AtomicU64,
+    expires_at: AtomicU64,
     /// The peer's resolved timestamp. It is stored only after the entries that it covers are
     /// applied.
     resolved_ts: AtomicU64,
@@ -134,12 +134,12 @@ impl Views {
         inspect: impl FnOnce(&PeerView, bool) -> T,
     ) -> Option<T> {
         self.with(region, |entry| {
-            let until = entry.until.load(Ordering::Acquire);
+            let expires_at = entry.expires_at.load(Ordering::Acquire);
             let is_older = entry.is_older(read_stamp) || mutant!("lease_newer_than_the_snapshot");
             let is_lease_valid = is_older
-                && (until == UNLIMITED
-                    || (until != 0 && nanos(self.clock.monotonic()) < until)
-                    || (until != 0 && mutant!("lease_outlives_its_time")));
+                && (expires_at == UNLIMITED
+                    || (expires_at != 0 && nanos(self.clock.monotonic()) < expires_at)
+                    || (expires_at != 0 && mutant!("lease_outlives_its_time")));
             inspect(&entry.view, is_lease_valid)
         })
     }
@@ -168,8 +168,9 @@ impl Views {
     pub fn resolved_ts(&self, range: &KeyRange) -> TimeStamp {
         let slots = self.read();
         let regions = slots.by_start.values().filter_map(|id| slots.find(*id));
-        let inside = regions.filter(|entry| !entry.view.region.range.intersect(range).is_empty());
-        let entry = inside.map(|entry| entry.resolved_ts.load(Ordering::Acquire));
+        let overlapping =
+            regions.filter(|entry| !entry.view.region.range.intersect(range).is_empty());
+        let entry = overlapping.map(|entry| entry.resolved_ts.load(Ordering::Acquire));
         TimeStamp(entry.filter(|ts| *ts != 0).min().unwrap_or(0))
     }
 
@@ -190,22 +191,22 @@ impl Views {
     /// Publishes a view. `ticks` provides the start times for computing the lease expiry. Returns
     /// whether the peer has lost the leadership.
     pub fn put(&self, view: PeerView, ticks: &TickTimes) -> bool {
-        let until = AtomicU64::new(self.until(view.lease, ticks));
+        let expires_at = AtomicU64::new(self.expires_at(view.lease, ticks));
         let region = Arc::clone(&view.region);
         let stamp = AtomicU64::new(self.next_stamp());
         let resolved_ts = AtomicU64::new(view.resolved_ts.0);
-        let entry = Arc::new(ViewEntry { view, stamp, until, resolved_ts });
-        let (mut moved, mut led) = (true, false);
+        let entry = Arc::new(ViewEntry { view, stamp, expires_at, resolved_ts });
+        let (mut start_changed, mut was_leader) = (true, false);
         if let Some(slot) = self.read().by_id.get(&region.id) {
-            let before = slot.load();
+            let previous = slot.load();
             // Revoke the old view's lease. A reader may still hold the old view, but it checks the
             // lease after taking its engine snapshot.
-            before.until.store(0, Ordering::Release);
-            moved = before.view.region.range.start != region.range.start;
-            led = before.view.is_leader();
+            previous.expires_at.store(0, Ordering::Release);
+            start_changed = previous.view.region.range.start != region.range.start;
+            was_leader = previous.view.is_leader();
             slot.store(Arc::clone(&entry));
         }
-        if moved {
+        if start_changed {
             let mut slots = self.write();
             if slots.by_id.contains_key(&region.id) {
                 slots.by_start.retain(|_, id| *id != region.id);
@@ -213,19 +214,19 @@ impl Views {
             slots.by_start.insert(region.range.start.clone(), region.id);
             slots.by_id.entry(region.id).or_insert_with(|| ArcSwap::new(Arc::clone(&entry)));
         }
-        led && !entry.view.is_leader()
+        was_leader && !entry.view.is_leader()
     }
 
     /// Updates a region's lease. If the region had no lease, the new lease is valid only for engine
     /// snapshots taken from now on.
     pub fn renew(&self, region: RegionId, lease: Lease, ticks: &TickTimes) {
-        let until = self.until(lease, ticks);
+        let expires_at = self.expires_at(lease, ticks);
         self.with(region, |entry| {
             // Store the stamp first, so that a reader that sees the new lease also sees its stamp.
-            if until != 0 && entry.until.load(Ordering::Acquire) == 0 {
+            if expires_at != 0 && entry.expires_at.load(Ordering::Acquire) == 0 {
                 entry.stamp.store(self.next_stamp(), Ordering::Release);
             }
-            entry.until.store(until, Ordering::Release);
+            entry.expires_at.store(expires_at, Ordering::Release);
         });
     }
 
@@ -240,7 +241,7 @@ impl Views {
         let mut slots = self.write();
         if let Some(slot) = slots.by_id.remove(&region) {
             let entry = slot.load();
-            entry.until.store(0, Ordering::Release);
+            entry.expires_at.store(0, Ordering::Release);
             let start = &entry.view.region.range.start;
             if slots.by_start.get(start) == Some(&region) {
                 slots.by_start.remove(start);
@@ -256,7 +257,7 @@ impl Views {
         self.slots.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn until(&self, lease: Lease, ticks: &TickTimes) -> u64 {
+    fn expires_at(&self, lease: Lease, ticks: &TickTimes) -> u64 {
         match lease {
             Lease::None => 0,
             Lease::SoleVoter => UNLIMITED,

@@ -102,8 +102,8 @@ impl Sending {
     /// # Errors
     /// Returns an error if the read fails.
     pub fn read(&self, offset: u64, max: usize) -> Result<Bytes> {
-        let rest = usize::try_from(self.bytes.saturating_sub(offset)).unwrap_or(usize::MAX);
-        let mut bytes = vec![0; rest.min(max)];
+        let remaining = usize::try_from(self.bytes.saturating_sub(offset)).unwrap_or(usize::MAX);
+        let mut bytes = vec![0; remaining.min(max)];
         self.file.read_exact_at(&mut bytes, offset).map_err(|error| io_error(&self.path, error))?;
         Ok(bytes.into())
     }
@@ -274,10 +274,10 @@ mod tests {
     #[test]
     fn crash_leaves_complete_file_or_none() {
         let mut rng = Rng::new(1);
-        for cut in 0.. {
+        for crash_after in 0.. {
             let fs = SimFs::new();
             let snapshots = snapshots(&fs);
-            fs.cut_power_after(cut);
+            fs.cut_power_after(crash_after);
             let receive = || {
                 let mut receiving = snapshots.receive(&descriptor(9_000))?;
                 receiving.write(&[1; 4_500])?;
@@ -293,7 +293,7 @@ mod tests {
             }
             assert!(files(&fs).iter().all(|path| *path == received(&snapshots)));
             if arrived {
-                assert!(4 < cut, "earlier iterations should have crashed mid-transfer");
+                assert!(4 < crash_after, "earlier iterations should have crashed mid-transfer");
                 return;
             }
         }

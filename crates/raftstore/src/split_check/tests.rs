@@ -13,8 +13,8 @@ fn limits(max_bytes: u64, split_bytes: u64) -> SplitLimits {
 fn engine(pairs: impl IntoIterator<Item = (ColumnFamily, Vec<u8>, usize)>) -> MemoryEngine {
     let engine = MemoryEngine::new();
     let mut batch = WriteBatch::new();
-    for (family, key, len) in pairs {
-        batch.put(family, key, vec![b'v'; len]);
+    for (cf, key, len) in pairs {
+        batch.put(cf, key, vec![b'v'; len]);
     }
     engine.write(batch).unwrap();
     engine
@@ -98,18 +98,21 @@ fn split_never_separates_versions_of_a_key() {
     assert_eq!(found.split_keys, [key::encode(b"b"), key::encode(b"c")]);
     assert_eq!(halve(&engine, &all, KeyEncoding::Encoded).unwrap().split_keys, [key::encode(b"b")]);
     // A single user key cannot be split, regardless of the size of its versions.
-    let one = KeyRange::new(key::encode(b"a"), key::encode(b"b"));
-    let found = check(&engine, &one, &limits(10, 5), KeyEncoding::Encoded).unwrap();
+    let single_key_range = KeyRange::new(key::encode(b"a"), key::encode(b"b"));
+    let found = check(&engine, &single_key_range, &limits(10, 5), KeyEncoding::Encoded).unwrap();
     assert_eq!((found.keys, found.split_keys.len()), (1, 0));
-    assert!(halve(&engine, &one, KeyEncoding::Encoded).unwrap().split_keys.is_empty());
+    assert!(halve(&engine, &single_key_range, KeyEncoding::Encoded).unwrap().split_keys.is_empty());
 }
 
 #[test]
 fn empty_region_is_not_split() {
     let engine = ten_byte_pairs(0);
-    let nothing = SplitCheck::default();
-    assert_eq!(check(&engine, &KeyRange::all(), &limits(0, 0), KeyEncoding::Raw).unwrap(), nothing);
-    assert_eq!(halve(&engine, &KeyRange::all(), KeyEncoding::Raw).unwrap(), nothing);
+    let empty_result = SplitCheck::default();
+    assert_eq!(
+        check(&engine, &KeyRange::all(), &limits(0, 0), KeyEncoding::Raw).unwrap(),
+        empty_result
+    );
+    assert_eq!(halve(&engine, &KeyRange::all(), KeyEncoding::Raw).unwrap(), empty_result);
 }
 
 /// If a region is well below the limits, the check scans only its start and estimates the rest.

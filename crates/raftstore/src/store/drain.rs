@@ -36,7 +36,7 @@ pub(super) struct LeaderDrain {
 struct Attempts {
     count: u32,
     /// The tick of the last attempt.
-    at: u64,
+    last_attempt_at: u64,
 }
 
 impl LeaderDrain {
@@ -49,20 +49,20 @@ impl LeaderDrain {
     pub(super) fn tick<A>(&mut self, cx: &mut Context<A>, hibernator: &mut Hibernator) {
         let timeout = u64::from(cx.config.core.election_ticks);
         let mut in_flight = 0;
-        let mut next: Vec<RegionId> = Vec::new();
+        let mut candidates: Vec<RegionId> = Vec::new();
         for (region_id, peer) in &cx.peers {
             if peer.node.is_transferring_leader() {
                 in_flight += 1;
             } else if peer.is_leader() && self.can_transfer(peer, cx.config.store_id, timeout) {
-                next.push(*region_id);
+                candidates.push(*region_id);
             }
         }
-        let is_done = in_flight == 0 && next.is_empty() && !self.awaits_successors(cx);
-        next.sort_unstable();
-        next.truncate(IN_FLIGHT_MAX.saturating_sub(in_flight));
-        for region_id in next {
+        let is_done = in_flight == 0 && candidates.is_empty() && !self.awaits_new_leaders(cx);
+        candidates.sort_unstable();
+        candidates.truncate(IN_FLIGHT_MAX.saturating_sub(in_flight));
+        for region_id in candidates {
             let attempts = self.attempts.entry(region_id).or_default();
-            *attempts = Attempts { count: attempts.count + 1, at: cx.ticks };
+            *attempts = Attempts { count: attempts.count + 1, last_attempt_at: cx.ticks };
             hibernator.wake(cx, region_id);
             if let Some(peer) = cx.peers.get_mut(&region_id) {
                 peer.transfer_leader_away(&self.stopping);
@@ -79,14 +79,15 @@ impl LeaderDrain {
 
     /// Returns whether the region has transfer attempts left and has a responsive voter on a store
     /// that is not shutting down.
-    fn can_transfer(&self, peer: &Peer, own: StoreId, timeout: u64) -> bool {
+    fn can_transfer(&self, peer: &Peer, local_store: StoreId, timeout: u64) -> bool {
         let count = self.attempts.get(&peer.region_id()).map_or(0, |attempts| attempts.count);
         let is_responsive = |id: u64| {
             let mut members = peer.node.peers();
             members.any(|member| member.id == id && member.ticks_since_contact < timeout)
         };
         let can_lead = |member: &Member| {
-            let is_elsewhere = member.store_id != own && !self.stopping.contains(&member.store_id);
+            let is_elsewhere =
+                member.store_id != local_store && !self.stopping.contains(&member.store_id);
             is_elsewhere && member.role != PeerRole::Learner && is_responsive(member.id.0)
         };
         count < ATTEMPTS_MAX
@@ -96,14 +97,14 @@ impl LeaderDrain {
 
     /// Returns whether any transferred region still has no known leader or has pending proposals.
     /// The drain waits at most two election timeouts for each region.
-    fn awaits_successors<A>(&self, cx: &Context<A>) -> bool {
+    fn awaits_new_leaders<A>(&self, cx: &Context<A>) -> bool {
         let timeout = 2 * u64::from(cx.config.core.election_ticks);
         self.attempts.iter().any(|(region_id, attempts)| {
             let Some(peer) = cx.peers.get(region_id).filter(|peer| !peer.is_leader()) else {
                 return false;
             };
-            let is_settled = is_led_elsewhere(peer) && !peer.has_proposals();
-            !is_settled && cx.ticks < attempts.at + timeout
+            let is_transferred = is_led_elsewhere(peer) && !peer.has_proposals();
+            !is_transferred && cx.ticks < attempts.last_attempt_at + timeout
         })
     }
 }

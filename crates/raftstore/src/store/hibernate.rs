@@ -219,10 +219,11 @@ impl Hibernator {
                 cx.send_to_store(store, MessageBody::Ping);
             }
         }
-        let limit = cx.config.store_timeout_ticks;
-        let own = cx.config.store_id;
-        let leaders = self.by_leader.keys().filter(|store| **store != own);
-        let unreachable = leaders.filter(|store| limit <= self.ticks_since_contact(**store, now));
+        let store_timeout = cx.config.store_timeout_ticks;
+        let local_store = cx.config.store_id;
+        let leaders = self.by_leader.keys().filter(|store| **store != local_store);
+        let unreachable =
+            leaders.filter(|store| store_timeout <= self.ticks_since_contact(**store, now));
         let unreachable: Vec<StoreId> = unreachable.copied().collect();
         if !unreachable.is_empty() {
             let mut woken = Vec::new();
@@ -234,7 +235,7 @@ impl Hibernator {
                 {
                     // Count the time since the store's last message towards the follower's election
                     // timeout.
-                    peer.node.add_missed_ticks(u32::try_from(limit).unwrap_or(u32::MAX));
+                    peer.node.add_missed_ticks(u32::try_from(store_timeout).unwrap_or(u32::MAX));
                     woken.push(*region_id);
                 }
             }
@@ -248,14 +249,15 @@ impl Hibernator {
     /// Wakes hibernated followers whose leader has not been confirmed recently (`resolved.rs`). The
     /// scan is incremental, and visits each region once per recheck period.
     fn wake_unconfirmed<A>(&mut self, cx: &mut Context<A>, regions: &RegionMap) {
-        let (period, own) = (cx.config.hibernate_recheck_ticks.max(1), cx.config.store_id);
+        let (period, local_store) = (cx.config.hibernate_recheck_ticks.max(1), cx.config.store_id);
         let batch_size = cx.peers.len().div_ceil(usize::try_from(period).unwrap_or(usize::MAX));
         let after = self.scan_cursor.take();
         let (mut last, mut due) = (None, Vec::new());
         for (start, region_id) in regions.after(after.as_deref()).take(batch_size) {
             last = Some(start.clone());
             let Some(peer) = cx.peers.get(&region_id) else { continue };
-            let is_follower = peer.hibernation.leader_store().is_some_and(|leader| leader != own);
+            let is_follower =
+                peer.hibernation.leader_store().is_some_and(|leader| leader != local_store);
             if is_follower && peer.hibernation.confirmed_at() + period <= cx.ticks {
                 due.push(region_id);
             }
@@ -327,9 +329,9 @@ pub(super) fn missed_heartbeat<A>(
 }
 
 /// Returns the stores of the region's other members.
-fn other_stores(peer: &Peer, own: StoreId) -> impl Iterator<Item = StoreId> {
+fn other_stores(peer: &Peer, local_store: StoreId) -> impl Iterator<Item = StoreId> {
     let stores = peer.region.peers.iter().map(|member| member.store_id);
-    stores.filter(move |store| *store != own)
+    stores.filter(move |store| *store != local_store)
 }
 
 fn decrement(counts: &mut BTreeMap<StoreId, usize>, store: StoreId) {

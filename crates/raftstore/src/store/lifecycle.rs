@@ -41,12 +41,12 @@ impl<A> Store<A> {
     pub(crate) fn restore_peer(
         &mut self,
         region: Arc<Region>,
-        own: types::Peer,
+        local_peer: types::Peer,
         applied: ApplyState,
     ) -> Result<()> {
-        let task = Task::Register { region: region.clone(), peer_id: own.id, applied };
+        let task = Task::Register { region: region.clone(), peer_id: local_peer.id, applied };
         self.cx.out.push(Output::Apply(task));
-        let peer = self.create_peer(own.id, region, applied)?;
+        let peer = self.create_peer(local_peer.id, region, applied)?;
         if peer.region.peers.len() == 1 {
             peer.node.campaign();
         }
@@ -64,14 +64,22 @@ impl<A> Store<A> {
     /// Stops a peer and deletes its data.
     pub(super) fn destroy(&mut self, region_id: RegionId) {
         let Some(peer) = self.stop_peer(region_id) else { return };
-        let (own, is_initialized) = (peer.member(), peer.lifecycle.is_initialized());
+        let (local_peer, is_initialized) = (peer.member(), peer.lifecycle.is_initialized());
         if let Some(snapshot) = peer.lifecycle.installing() {
             // The applier may be installing the snapshot. The applier may also still have an
             // earlier split to apply, and that split creates regions in the peer's old range.
             let old_range = is_initialized.then(|| peer.region.range.clone());
-            self.remove_data(with_own(snapshot.region.clone(), own), snapshot.applied, old_range);
+            self.remove_data(
+                with_local_peer(snapshot.region.clone(), local_peer),
+                snapshot.applied,
+                old_range,
+            );
         } else if is_initialized {
-            self.remove_data(with_own(Arc::unwrap_or_clone(peer.region), own), peer.applied, None);
+            self.remove_data(
+                with_local_peer(Arc::unwrap_or_clone(peer.region), local_peer),
+                peer.applied,
+                None,
+            );
         } else {
             // An uninitialized peer has no data to delete. Its votes stay in the log.
             sometimes!("store: uninitialized peer is destroyed");
@@ -110,10 +118,10 @@ impl<A> Store<A> {
 
 /// Adds this store's peer to `region` if it is missing. A tombstone must record the destroyed peer,
 /// even if that peer is no longer a member.
-fn with_own(mut region: Region, own: types::Peer) -> Region {
-    let is_missing = region.peers.iter().all(|peer| peer.id != own.id);
+fn with_local_peer(mut region: Region, local_peer: types::Peer) -> Region {
+    let is_missing = region.peers.iter().all(|peer| peer.id != local_peer.id);
     if is_missing && !mutant!("tombstone_forgets_who_lived_there") {
-        region.peers.push(own);
+        region.peers.push(local_peer);
     }
     region
 }

@@ -69,7 +69,7 @@ impl<A> Store<A> {
             MessageBody::ReadAt { message: raft, ts } => {
                 let body = MessageBody::Raft { message: raft, range: KeyRange::default() };
                 let message = StoreMessage { body, ..message };
-                if let Some(message) = self.follower_reads.hold(&self.cx, message, ts) {
+                if let Some(message) = self.follower_reads.enqueue(&self.cx, message, ts) {
                     return self.on_message(message);
                 }
             }
@@ -144,7 +144,7 @@ impl<A> Store<A> {
     /// Steps a peer's Raft node, and wakes the peer unless the message needs no action.
     fn step_peer(&mut self, region_id: RegionId, raft: Message) -> Result<()> {
         let Some(peer) = self.cx.peers.get_mut(&region_id) else { return Ok(()) };
-        let (idle, is_hibernated) =
+        let (idle_ticks, is_hibernated) =
             (peer.hibernation.idle_ticks(), peer.hibernation.is_hibernated());
         let is_heartbeat =
             matches!(raft.body, RaftBody::Heartbeat { .. } | RaftBody::HeartbeatResponse { .. });
@@ -183,7 +183,7 @@ impl<A> Store<A> {
         }
         if is_heartbeat && let Some(peer) = self.cx.peers.get_mut(&region_id) {
             // Heartbeats do not count as activity, so restore the idle tick count.
-            peer.hibernation.set_idle_ticks(idle);
+            peer.hibernation.set_idle_ticks(idle_ticks);
         }
         Ok(())
     }
@@ -196,18 +196,18 @@ impl<A> Store<A> {
             return Ok(false);
         };
         let snapshot = self.cx.engine.snapshot()?;
-        if let Some(found) = state::region_state(&*snapshot, region_id)? {
-            if found.state != PeerState::Tombstone {
+        if let Some(region_state) = state::region_state(&*snapshot, region_id)? {
+            if region_state.state != PeerState::Tombstone {
                 // A split has created the region in the engine, but the applier has not reported
                 // the split yet.
-                self.keep_early_vote(message);
+                self.buffer_early_vote(message);
                 return Ok(false);
             }
             // Never recreate a removed peer. Peer IDs are not reused, and newer peers have higher
             // IDs.
-            if found.is_tombstone_for(message.to.id, self.cx.config.store_id) {
+            if region_state.is_tombstone_for(message.to.id, self.cx.config.store_id) {
                 sometimes!("store: message to a tombstoned peer is rejected");
-                self.cx.out.extend(removal_notice(message, &found.region));
+                self.cx.out.extend(removal_notice(message, &region_state.region));
                 return Ok(false);
             }
         }
@@ -217,7 +217,7 @@ impl<A> Store<A> {
             if matches!(body, RaftBody::Snapshot(_)) {
                 sometimes!("store: snapshot arrives before the split that creates its region");
             }
-            self.keep_early_vote(message);
+            self.buffer_early_vote(message);
             return Ok(false);
         }
         let is_vote_request = matches!(body, RaftBody::Vote { .. } | RaftBody::PreVote { .. });
@@ -231,7 +231,7 @@ impl<A> Store<A> {
 
     /// Buffers a vote request for a region that a pending split will create. Other messages are
     /// dropped.
-    fn keep_early_vote(&mut self, message: &StoreMessage) {
+    fn buffer_early_vote(&mut self, message: &StoreMessage) {
         let MessageBody::Raft { message: raft, .. } = &message.body else { return };
         if matches!(raft.body, RaftBody::Vote { .. } | RaftBody::PreVote { .. }) {
             if self.cx.config.early_votes_max <= self.early_votes.len() {
@@ -259,11 +259,11 @@ impl<A> Store<A> {
     /// other voters may not know of the change yet, and may still need this peer's vote.
     fn on_peer_removed(&mut self, from: PeerId, peer_id: PeerId, region: &Region) {
         let Some(peer) = self.cx.peers.get_mut(&region.id) else { return };
-        let is_later = peer.region.epoch.conf_ver < region.epoch.conf_ver;
+        let is_newer = peer.region.epoch.conf_ver < region.epoch.conf_ver;
         let is_member = region.peers.iter().any(|member| member.id == peer_id);
         let is_collision = is_id_collision(&peer.region, &region.range.start);
         if peer.id != peer_id
-            || !is_later
+            || !is_newer
             || is_member
             || is_collision
             || peer.lifecycle.installing().is_some()
@@ -291,11 +291,11 @@ impl<A> Store<A> {
     /// peer proves that it was removed.
     pub(super) fn on_region_fetched(&mut self, region: &Region) {
         let Some(peer) = self.cx.peers.get(&region.id) else { return };
-        let known = peer.region.epoch.conf_ver.max(peer.max_seen_conf_ver);
+        let known_conf_ver = peer.region.epoch.conf_ver.max(peer.max_seen_conf_ver);
         let is_member = region.peers.iter().any(|member| member.id == peer.id);
         let is_collision = is_id_collision(&peer.region, &region.range.start);
-        let is_later = 0 < known && known < region.epoch.conf_ver;
-        if !is_later || is_member || is_collision || peer.lifecycle.installing().is_some() {
+        let is_newer = 0 < known_conf_ver && known_conf_ver < region.epoch.conf_ver;
+        if !is_newer || is_member || is_collision || peer.lifecycle.installing().is_some() {
             return;
         }
         sometimes!("store: peer learns of its removal from the scheduler");
@@ -311,10 +311,10 @@ impl<A> Store<A> {
         // An uninitialized peer leaves no tombstone.
         if peer.lifecycle.is_initialized() {
             let store = self.cx.config.store_id;
-            let elsewhere = region.peers.iter().filter(|member| member.store_id != store);
-            let last = Arc::make_mut(&mut peer.region);
-            last.epoch.conf_ver = region.epoch.conf_ver;
-            last.peers = elsewhere.copied().collect();
+            let remote_members = region.peers.iter().filter(|member| member.store_id != store);
+            let tombstone_region = Arc::make_mut(&mut peer.region);
+            tombstone_region.epoch.conf_ver = region.epoch.conf_ver;
+            tombstone_region.peers = remote_members.copied().collect();
         }
         self.destroy(region.id);
     }
@@ -327,8 +327,8 @@ impl<A> Store<A> {
             return Ok(());
         }
         let snapshot = self.cx.engine.snapshot()?;
-        if let Some(found) = state::region_state(&*snapshot, message.region_id)? {
-            self.cx.out.extend(removal_notice(message, &found.region));
+        if let Some(region_state) = state::region_state(&*snapshot, message.region_id)? {
+            self.cx.out.extend(removal_notice(message, &region_state.region));
         }
         Ok(())
     }

@@ -130,7 +130,7 @@ impl<A> Store<A> {
                 }
             }
             Input::EngineSynced => self.on_engine_synced()?,
-            Input::DiskSpace(space) => self.disk_space = space,
+            Input::DiskSpace(disk_space) => self.disk_space = disk_space,
             Input::ReportAll => self.reporter.report_all(cx, &mut self.split_checker),
             Input::DrainLeaders { stopping } => {
                 self.drain.insert(drain::LeaderDrain::new(stopping)).tick(cx, &mut self.hibernator);
@@ -155,8 +155,8 @@ impl<A> Store<A> {
                 self.split_checker.on_split_checked(cx, region_id, epoch, found);
             }
             Input::Unreachable { region_id, peer } => {
-                if let Some(own) = self.cx.peers.get_mut(&region_id) {
-                    own.node.report_unreachable(peer.0);
+                if let Some(local_peer) = self.cx.peers.get_mut(&region_id) {
+                    local_peer.node.report_unreachable(peer.0);
                     self.cx.dirty.push(region_id);
                 }
             }
@@ -439,8 +439,8 @@ impl<A> Store<A> {
 
     fn on_engine_synced(&mut self) -> Result<()> {
         let mut batch = LogBatch::new();
-        for after in self.syncing.take().unwrap_or_default() {
-            match after {
+        for action in self.syncing.take().unwrap_or_default() {
+            match action {
                 AfterSync::CompactLog(region_id, peer_id, index) => {
                     let is_same_peer =
                         self.cx.peers.get(&region_id).is_some_and(|peer| peer.id == peer_id);

@@ -82,7 +82,7 @@ impl<A> Store<A> {
         };
         let snapshot = store.cx.engine.snapshot()?;
         let found = state::region_states(&*snapshot)?;
-        let live: Vec<&Region> = found
+        let live_regions: Vec<&Region> = found
             .iter()
             .filter(|found| found.state == PeerState::Normal)
             .map(|found| &found.region)
@@ -91,7 +91,7 @@ impl<A> Store<A> {
             let applied = state::apply_state(&*snapshot, found.region.id)?;
             match found.state {
                 PeerState::Tombstone => {
-                    store.finish_tombstone(&found.region, applied, &live, snapshots)?;
+                    store.finish_tombstone(&found.region, applied, &live_regions, snapshots)?;
                 }
                 PeerState::Normal => {
                     let applied = applied.unwrap_or(ApplyState::FIRST);
@@ -124,7 +124,7 @@ impl<A> Store<A> {
         &mut self,
         region: &Region,
         applied: Option<ApplyState>,
-        live: &[&Region],
+        live_regions: &[&Region],
         snapshots: &Snapshots,
     ) -> Result<()> {
         if applied.is_none() {
@@ -134,11 +134,12 @@ impl<A> Store<A> {
                 return Ok(());
             }
             let position = ApplyState { index: bounds.base_index, term: bounds.base_term };
-            let own = |region: &Region| region.peer_on(self.cx.config.store_id).map(|peer| peer.id);
+            let local_peer_id =
+                |region: &Region| region.peer_on(self.cx.config.store_id).map(|peer| peer.id);
             // The log may belong to a newer peer that has acknowledged a snapshot. In that case the
             // snapshot must be installed.
             if let Some(descriptor) = snapshots.find_received(region.id, position)?
-                && own(region) < own(&descriptor.region)
+                && local_peer_id(region) < local_peer_id(&descriptor.region)
             {
                 return self.resume_install(descriptor);
             }
@@ -148,7 +149,8 @@ impl<A> Store<A> {
             return Ok(());
         }
         // Other regions may now own part of the range, and their data must not be deleted.
-        let is_free = live.iter().all(|other| other.range.intersect(&region.range).is_empty());
+        let is_free =
+            live_regions.iter().all(|other| other.range.intersect(&region.range).is_empty());
         let ranges = if is_free { vec![region.range.clone()] } else { Vec::new() };
         sometimes!("store: peer destruction resumes after a crash");
         let applied = applied.unwrap_or_default();
@@ -164,7 +166,7 @@ impl<A> Store<A> {
         snapshots: &Snapshots,
     ) -> Result<()> {
         let (region_id, region) = (region.id, Arc::new(region));
-        let Some(own) = region.peer_on(self.cx.config.store_id).copied() else {
+        let Some(local_peer) = region.peer_on(self.cx.config.store_id).copied() else {
             // Every region state except a tombstone must include this store's peer.
             return Err(Error::Raft {
                 region: region_id,
@@ -192,7 +194,7 @@ impl<A> Store<A> {
             let last = bounds.map_or(0, |bounds| bounds.last_index);
             return Err(Error::Gap { region: region_id, applied: applied.index, base: last });
         }
-        self.restore_peer(region, own, applied)
+        self.restore_peer(region, local_peer, applied)
     }
 
     /// Restarts a snapshot installation. The store crashed after resetting the log to the snapshot,
@@ -200,16 +202,16 @@ impl<A> Store<A> {
     fn resume_install(&mut self, descriptor: crate::snapshot::Descriptor) -> Result<()> {
         sometimes!("store: snapshot installation resumes after a crash");
         let region = Arc::new(descriptor.region.clone());
-        let Some(own) = region.peer_on(self.cx.config.store_id).copied() else {
+        let Some(local_peer) = region.peer_on(self.cx.config.store_id).copied() else {
             return Err(Error::Raft {
                 region: region.id,
                 error: raft::Error::State("received snapshot has no peer on this store"),
             });
         };
         self.regions.reserve_installing(&region);
-        let peer = self.create_peer(own.id, region, descriptor.applied)?;
+        let peer = self.create_peer(local_peer.id, region, descriptor.applied)?;
         peer.lifecycle.start_install(Box::new(descriptor.clone()));
-        self.cx.out.push(Output::Install { peer_id: own.id, descriptor });
+        self.cx.out.push(Output::Install { peer_id: local_peer.id, descriptor });
         Ok(())
     }
 
@@ -222,9 +224,9 @@ impl<A> Store<A> {
         let is_at_first_index = |id: &u64| {
             self.cx.log.bounds(*id).is_some_and(|bounds| bounds.base_index == FIRST_INDEX)
         };
-        let (first, later): (Vec<u64>, Vec<u64>) =
+        let (at_first_index, others): (Vec<u64>, Vec<u64>) =
             self.cx.log.regions().into_iter().partition(is_at_first_index);
-        for id in later.into_iter().chain(first) {
+        for id in others.into_iter().chain(at_first_index) {
             let region_id = RegionId(id);
             if self.cx.peers.contains_key(&region_id)
                 || self.regions.destroying(region_id).is_some()

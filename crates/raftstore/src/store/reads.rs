@@ -23,10 +23,10 @@ use crate::{
 
 /// A follower's ReadIndex request that waits for its timestamp check.
 #[derive(Debug)]
-struct HeldRead {
+struct PendingRead {
     number: u64,
     /// The tick at which the request arrived.
-    since: u64,
+    arrived_at: u64,
     message: StoreMessage,
     ts: TimeStamp,
 }
@@ -34,14 +34,14 @@ struct HeldRead {
 /// The follower ReadIndex requests that wait for a timestamp check on this store.
 #[derive(Debug, Default)]
 pub(super) struct FollowerReads {
-    held: VecDeque<HeldRead>,
+    pending: VecDeque<PendingRead>,
     last_number: u64,
 }
 
 impl FollowerReads {
     /// Queues a follower's request to read at `ts` for a timestamp check. Returns the message
     /// unchanged if the local peer is not the leader.
-    pub(super) fn hold<A>(
+    pub(super) fn enqueue<A>(
         &mut self,
         cx: &Context<A>,
         message: StoreMessage,
@@ -51,11 +51,16 @@ impl FollowerReads {
         if !is_leader || mutant!("leader_is_not_told_of_reads") {
             return Some(message);
         }
-        if limits::HELD_READS_MAX <= self.held.len() {
-            self.held.pop_front();
+        if limits::HELD_READS_MAX <= self.pending.len() {
+            self.pending.pop_front();
         }
         self.last_number += 1;
-        self.held.push_back(HeldRead { number: self.last_number, since: cx.ticks, message, ts });
+        self.pending.push_back(PendingRead {
+            number: self.last_number,
+            arrived_at: cx.ticks,
+            message,
+            ts,
+        });
         None
     }
 
@@ -63,10 +68,10 @@ impl FollowerReads {
     pub(super) fn poll<A>(&mut self, cx: &mut Context<A>) {
         // Drop requests older than an election timeout, because the follower has given up on them.
         let timeout = u64::from(cx.config.core.election_ticks);
-        self.held.retain(|held| cx.ticks < held.since + timeout);
-        for held in &self.held {
-            let Some(peer) = cx.peers.get(&held.message.region_id) else { continue };
-            let (number, range, ts) = (held.number, peer.region.range.clone(), held.ts);
+        self.pending.retain(|pending| cx.ticks < pending.arrived_at + timeout);
+        for pending in &self.pending {
+            let Some(peer) = cx.peers.get(&pending.message.region_id) else { continue };
+            let (number, range, ts) = (pending.number, peer.region.range.clone(), pending.ts);
             cx.out.push(Output::CheckReadTs { number, range, ts });
         }
     }
@@ -74,8 +79,8 @@ impl FollowerReads {
     /// Removes and returns a request that has passed its timestamp check, if the request is still
     /// pending.
     pub(super) fn release(&mut self, number: u64) -> Option<StoreMessage> {
-        let at = self.held.iter().position(|held| held.number == number)?;
-        self.held.remove(at).map(|held| held.message)
+        let position = self.pending.iter().position(|pending| pending.number == number)?;
+        self.pending.remove(position).map(|pending| pending.message)
     }
 }
 

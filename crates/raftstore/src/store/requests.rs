@@ -11,10 +11,10 @@ use crate::{
 impl<A> Store<A> {
     pub(super) fn on_request(&mut self, request: Request) -> Result<()> {
         let Request { token, region_id, epoch, store_id, .. } = request;
-        let own = self.cx.config.store_id;
+        let local_store = self.cx.config.store_id;
         let peer = self.cx.peers.get(&region_id).filter(|peer| peer.lifecycle.is_initialized());
-        let admission = if !store_id.is_none() && store_id != own {
-            Err(RegionError::StoreNotMatch { request: store_id, actual: own }.into())
+        let admission = if !store_id.is_none() && store_id != local_store {
+            Err(RegionError::StoreNotMatch { request: store_id, actual: local_store }.into())
         } else if let Some(is_leader) = peer.map(|peer| peer.is_leader()) {
             // Wake a follower only for reads that it must forward to the leader. A follower rejects
             // all other requests with `NotLeader` and stays hibernated.
@@ -24,7 +24,7 @@ impl<A> Store<A> {
             };
             // Only the leader checks for disk space. A follower must apply all committed entries.
             let admission = if is_leader && self.disk_space < request.kind.required_space() {
-                Err(RegionError::DiskFull { store: own, region: region_id }.into())
+                Err(RegionError::DiskFull { store: local_store, region: region_id }.into())
             } else {
                 self.dispatch(request)?
             };

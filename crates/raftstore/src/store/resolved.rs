@@ -27,7 +27,7 @@ const TIMEOUT_TICKS: u64 = 2;
 
 /// The interval, in rounds, at which hibernated regions are included. They are not included in
 /// every round, because they can outnumber awake regions tenfold.
-const HIBERNATED_EVERY: u64 = 5;
+const HIBERNATED_ROUND_INTERVAL: u64 = 5;
 
 /// Tracks the `CheckLeader` rounds started by this store and by other stores.
 #[derive(Debug, Default)]
@@ -55,7 +55,7 @@ struct Round {
 }
 
 impl Round {
-    fn agrees(&self, store: StoreId, region: RegionId) -> bool {
+    fn has_confirmed(&self, store: StoreId, region: RegionId) -> bool {
         let response = self.responses.get(&store).and_then(Option::as_ref);
         response.is_some_and(|except| !except.contains(&region))
     }
@@ -81,20 +81,20 @@ impl Resolver {
     pub(super) fn on_locks_scanned<A>(
         &mut self,
         cx: &mut Context<A>,
-        led: impl Iterator<Item = RegionId>,
+        led_regions: impl Iterator<Item = RegionId>,
         since: u64,
         ts: TimeStamp,
         locked: &BTreeMap<RegionId, TimeStamp>,
     ) {
         self.finish_round(cx);
         self.rounds += 1;
-        let with_hibernated = self.rounds.is_multiple_of(HIBERNATED_EVERY);
-        let own = cx.config.store_id;
+        let with_hibernated = self.rounds.is_multiple_of(HIBERNATED_ROUND_INTERVAL);
+        let local_store = cx.config.store_id;
         let (mut regions, mut claims) = (Vec::new(), BTreeMap::<StoreId, Vec<_>>::new());
-        for region_id in led {
+        for region_id in led_regions {
             let Some(peer) = cx.peers.get(&region_id) else { continue };
-            let takes_part = with_hibernated || !peer.hibernation.is_hibernated();
-            if !takes_part || !peer.has_led_since(since) {
+            let is_included = with_hibernated || !peer.hibernation.is_hibernated();
+            if !is_included || !peer.has_led_since(since) {
                 continue;
             }
             let resolved = ResolvedRegion {
@@ -104,7 +104,7 @@ impl Resolver {
                 ts: locked.get(&region_id).copied().unwrap_or(ts),
             };
             regions.push((resolved, peer.region.epoch.conf_ver));
-            for member in peer.region.peers.iter().filter(|member| member.store_id != own) {
+            for member in peer.region.peers.iter().filter(|member| member.store_id != local_store) {
                 claims.entry(member.store_id).or_default().push(resolved);
             }
         }
@@ -165,18 +165,20 @@ impl Resolver {
     /// Finishes the current round with the responses received so far.
     fn finish_round<A>(&mut self, cx: &mut Context<A>) {
         let Some(round) = self.current_round.take() else { return };
-        let own = cx.config.store_id;
+        let local_store = cx.config.store_id;
         let (mut resolved, mut except) = (Vec::new(), Vec::new());
         for &(region, conf_ver) in &round.regions {
             let region_id = region.region_id;
             let peer = cx.peers.get(&region_id).filter(|peer| {
-                let agrees = |id| {
+                let has_confirmed = |id| {
                     let member = peer.find(id).map(|member| member.store_id);
-                    member.is_some_and(|store| store == own || round.agrees(store, region_id))
+                    member.is_some_and(|store| {
+                        store == local_store || round.has_confirmed(store, region_id)
+                    })
                 };
                 // The quorum is valid only if the membership has not changed since the round
                 // started.
-                peer.region.epoch.conf_ver == conf_ver && peer.node.is_quorum(agrees)
+                peer.region.epoch.conf_ver == conf_ver && peer.node.is_quorum(has_confirmed)
             });
             match peer {
                 Some(_) => resolved.push(region),
@@ -233,8 +235,8 @@ pub(super) fn locked_regions(
     let mut regions = BTreeMap::new();
     for (range, ts) in locked.iter().filter(|(range, _)| !range.is_empty()) {
         for region_id in map.overlapping(range) {
-            let until = regions.entry(region_id).or_insert(*ts);
-            *until = (*until).min(*ts);
+            let min_ts = regions.entry(region_id).or_insert(*ts);
+            *min_ts = (*min_ts).min(*ts);
         }
     }
     regions

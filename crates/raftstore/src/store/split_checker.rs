@@ -51,9 +51,9 @@ impl SplitChecker {
     }
 
     fn check_next<A>(&mut self, cx: &mut Context<A>) {
-        let mut rest = std::mem::take(&mut self.to_check);
+        let mut remaining = std::mem::take(&mut self.to_check);
         while self.checking < cx.config.split_checks_max
-            && let Some(region_id) = rest.pop_first()
+            && let Some(region_id) = remaining.pop_first()
         {
             // If the peer has lost the leadership, the new leader checks the region.
             let Some(peer) = cx.peers.get_mut(&region_id).filter(|peer| peer.is_leader()) else {
@@ -64,7 +64,7 @@ impl SplitChecker {
             let (epoch, range) = (peer.region.epoch, peer.region.range.clone());
             cx.out.push(Output::CheckSplit(SplitJob { region_id, epoch, range, kind }));
         }
-        self.to_check.append(&mut rest);
+        self.to_check.append(&mut remaining);
     }
 
     /// Handles the result of a split check, and starts the next queued check.
@@ -73,10 +73,10 @@ impl SplitChecker {
         cx: &mut Context<A>,
         region_id: RegionId,
         epoch: RegionEpoch,
-        found: SplitCheck,
+        check: SplitCheck,
     ) {
         self.checking = self.checking.saturating_sub(1);
-        self.record(cx, region_id, epoch.version, found);
+        self.record(cx, region_id, epoch.version, check);
         self.check_next(cx);
     }
 
@@ -85,7 +85,7 @@ impl SplitChecker {
         cx: &mut Context<A>,
         region_id: RegionId,
         version: u64,
-        found: SplitCheck,
+        check: SplitCheck,
     ) {
         let Some(peer) = cx.peers.get_mut(&region_id) else { return };
         let kind = peer.size.finish_check();
@@ -97,14 +97,14 @@ impl SplitChecker {
             return;
         }
         if kind == Some(SplitCheckKind::Limits) {
-            peer.size.record(&found);
-            if !found.split_keys.is_empty() {
+            peer.size.record(&check);
+            if !check.split_keys.is_empty() {
                 // Keep checking the region until it splits, because the scheduler may fail to
                 // allocate IDs this time.
                 self.grown.insert(region_id);
             }
         }
-        let split_keys = found.split_keys;
+        let split_keys = check.split_keys;
         if peer.is_leader() && !split_keys.is_empty() && are_inside(&peer.region.range, &split_keys)
         {
             let region = Region::clone(&peer.region);
@@ -115,6 +115,6 @@ impl SplitChecker {
 
 /// Returns whether `keys` are ascending and strictly inside `range`.
 fn are_inside(range: &KeyRange, keys: &[Bytes]) -> bool {
-    let first = [&range.start].into_iter().chain(keys);
-    first.zip(keys).all(|(before, key)| before < key && range.contains(key))
+    let predecessors = [&range.start].into_iter().chain(keys);
+    predecessors.zip(keys).all(|(previous, key)| previous < key && range.contains(key))
 }

@@ -24,14 +24,14 @@ impl StateMachine for KvMachine {
         command: &Bytes,
         changes: &mut Changes<'_>,
     ) -> Result<Option<Bytes>, engine::Error> {
-        let mut before = None;
+        let mut old_value = None;
         for change in decode(command) {
             if let Modify::Put { cf, key, .. } | Modify::Delete { cf, key } = &change {
-                before = before.or(changes.get(*cf, key)?);
+                old_value = old_value.or(changes.get(*cf, key)?);
             }
             changes.push(change);
         }
-        Ok(before)
+        Ok(old_value)
     }
 }
 

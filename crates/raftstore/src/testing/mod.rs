@@ -53,8 +53,8 @@ pub struct Node {
     pub store: Store<OldValue>,
     applier: Applier<KvMachine>,
     tasks: VecDeque<Task>,
-    syncs_log: bool,
-    syncs_engine: bool,
+    needs_log_sync: bool,
+    needs_engine_sync: bool,
     snapshot_jobs: VecDeque<RegionId>,
     /// The peak number of concurrent snapshot generation jobs.
     pub max_snapshot_jobs: usize,
@@ -258,8 +258,8 @@ impl Cluster {
             store,
             applier,
             tasks: VecDeque::new(),
-            syncs_log: false,
-            syncs_engine: false,
+            needs_log_sync: false,
+            needs_engine_sync: false,
             snapshot_jobs: VecDeque::new(),
             max_snapshot_jobs: 0,
             checks: VecDeque::new(),
@@ -398,15 +398,15 @@ impl Cluster {
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let outputs =
             node.store.handle_ready().unwrap_or_else(|error| panic!("store {id}: {error}"));
-        if let Err(both) = node.store.check_ranges() {
-            panic!("store {id} has overlapping regions: {both:?}");
+        if let Err(overlapping) = node.store.check_ranges() {
+            panic!("store {id} has overlapping regions: {overlapping:?}");
         }
         let (mut messages, mut split_requests, mut cleared) = (Vec::new(), Vec::new(), Vec::new());
         for output in outputs {
             match output {
                 Output::Send(message) => messages.push(*message),
-                Output::SyncLog => node.syncs_log = true,
-                Output::SyncEngine => node.syncs_engine = true,
+                Output::SyncLog => node.needs_log_sync = true,
+                Output::SyncEngine => node.needs_engine_sync = true,
                 Output::Apply(task) => node.tasks.push_back(task),
                 Output::Install { peer_id, descriptor } => {
                     let source = node.snapshots.source(&descriptor).unwrap();
@@ -517,8 +517,8 @@ impl Cluster {
         let Some(node) = self.nodes.get_mut(&id) else { return false };
         let mut ready_jobs: Vec<u64> = Vec::new();
         let is_ready = [
-            node.syncs_log,
-            node.syncs_engine && !self.engine_sync_paused.contains(&id),
+            node.needs_log_sync,
+            node.needs_engine_sync && !self.engine_sync_paused.contains(&id),
             !node.tasks.is_empty() && !self.stalled.contains(&id),
             !node.snapshot_jobs.is_empty(),
             !node.checks.is_empty(),
@@ -534,11 +534,11 @@ impl Cluster {
         let chosen = ready_jobs[self.rng.range(0..ready_jobs.len() as u64) as usize];
         let input = match chosen {
             0 => {
-                node.syncs_log = false;
+                node.needs_log_sync = false;
                 Input::LogSynced(node.log_writer.sync().unwrap())
             }
             1 => {
-                node.syncs_engine = false;
+                node.needs_engine_sync = false;
                 node.engine.sync().unwrap();
                 Input::EngineSynced
             }
@@ -591,7 +591,7 @@ impl Cluster {
     ///
     /// # Panics
     /// Panics if `done` is still false after `max_ticks` rounds.
-    pub fn until(
+    pub fn run_until(
         &mut self,
         max_ticks: u32,
         condition: &str,
@@ -603,11 +603,11 @@ impl Cluster {
                 self.tick(*id);
             }
             for _ in 0..10_000 {
-                let mut any = self.deliver();
+                let mut made_progress = self.deliver();
                 for id in &ids {
-                    any |= self.work(*id);
+                    made_progress |= self.work(*id);
                 }
-                if !any {
+                if !made_progress {
                     break;
                 }
             }

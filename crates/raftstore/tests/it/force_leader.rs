@@ -14,15 +14,15 @@ const SURVIVOR: StoreId = StoreId(1);
 /// voter.
 fn recovered_region(region: &Region, store: StoreId) -> Region {
     let RegionEpoch { conf_ver, version } = region.epoch;
-    let own = Peer { role: PeerRole::Voter, ..*region.peer_on(store).unwrap() };
+    let survivor_peer = Peer { role: PeerRole::Voter, ..*region.peer_on(store).unwrap() };
     let epoch = RegionEpoch { conf_ver: conf_ver + 1000, version: version + 1 };
-    Region { epoch, peers: vec![own], ..region.clone() }
+    Region { epoch, peers: vec![survivor_peer], ..region.clone() }
 }
 
 /// Sends force leader requests to the surviving store until its peer is the leader and only member
 /// of each of its regions.
 fn recover(cluster: &mut Cluster) {
-    cluster.until(400, "all regions are recovered", |cluster| {
+    cluster.run_until(400, "all regions are recovered", |cluster| {
         let regions: Vec<Region> = cluster.nodes[&SURVIVOR].store.regions().cloned().collect();
         for region in regions.iter().filter(|region| region.peers.len() > 1) {
             let target = recovered_region(region, SURVIVOR);
@@ -32,9 +32,9 @@ fn recover(cluster: &mut Cluster) {
             let status = cluster.nodes[&SURVIVOR].store.raft_status(region.id);
             status.is_some_and(|status| status.role == raft::RoleKind::Leader)
         };
-        let covers = regions.iter().map(|region| &region.range);
-        covers.clone().any(|range| range.start.is_empty())
-            && covers.clone().any(|range| range.end.is_empty())
+        let ranges = regions.iter().map(|region| &region.range);
+        ranges.clone().any(|range| range.start.is_empty())
+            && ranges.clone().any(|range| range.end.is_empty())
             && regions.iter().all(|region| region.peers.len() == 1 && is_leader(region))
     });
 }
@@ -53,7 +53,7 @@ fn lost_majority(seed: u64) -> Cluster {
         must_put(&mut cluster, key, "v");
     }
     converge(&mut cluster);
-    cluster.until(400, "the leader is on another store", |cluster| {
+    cluster.run_until(400, "the leader is on another store", |cluster| {
         let Some((leader, region)) = cluster.leader_of(b"k") else { return false };
         if leader != SURVIVOR {
             return true;
@@ -83,8 +83,9 @@ fn lost_majority(seed: u64) -> Cluster {
     }
     cluster.stalled.clear();
     let survivor = &cluster.nodes[&SURVIVOR].store;
-    let (known, log) = (survivor.regions().count(), survivor.raft_status(RegionId(1)).unwrap());
-    assert!(known == 1 && log.applied + 30 < log.last_index, "{}", cluster.describe());
+    let (region_count, log) =
+        (survivor.regions().count(), survivor.raft_status(RegionId(1)).unwrap());
+    assert!(region_count == 1 && log.applied + 30 < log.last_index, "{}", cluster.describe());
     cluster
 }
 
@@ -111,8 +112,8 @@ fn force_leader_keeps_unapplied_entries_and_rereplicates() {
         for role in [PeerRole::Learner, PeerRole::Voter] {
             let id = cluster.new_id();
             must_change_region(&mut cluster, key, |_, region| {
-                let known = region.peer_on(StoreId(4)).map_or(id, |peer| peer.id.0);
-                let changes = vec![(Some(role), member(known, 4, role))];
+                let peer_id = region.peer_on(StoreId(4)).map_or(id, |peer| peer.id.0);
+                let changes = vec![(Some(role), member(peer_id, 4, role))];
                 RequestKind::ConfChange { changes }
             });
         }
@@ -155,7 +156,7 @@ fn returning_peers_are_destroyed_after_recovery() {
     // learn of the recovery.
     cluster.start(StoreId(2));
     cluster.start(StoreId(3));
-    cluster.until(600, "the old peers are destroyed", |cluster| {
+    cluster.run_until(600, "the old peers are destroyed", |cluster| {
         [2, 3].iter().all(|id| cluster.nodes[&StoreId(*id)].store.regions().count() == 0)
     });
     assert_eq!(must_get(&mut cluster, "k05").as_deref(), Some("new"));
@@ -187,9 +188,12 @@ fn empty_region_is_created_only_in_unowned_range() {
         epoch: RegionEpoch { conf_ver: 1, version: 9 },
         peers: vec![member(id + 1, store, PeerRole::Voter)],
     };
-    let taken = new(50, 1, KeyRange::new("m", ""));
-    let token =
-        cluster.request(SURVIVOR, &taken, RequestKind::CreateEmpty { region: taken.clone() });
+    let overlapping = new(50, 1, KeyRange::new("m", ""));
+    let token = cluster.request(
+        SURVIVOR,
+        &overlapping,
+        RequestKind::CreateEmpty { region: overlapping.clone() },
+    );
     assert!(matches!(cluster.outcomes[&token], Outcome::Error(RegionError::Invalid { .. })));
 
     cluster.crash(SURVIVOR);

@@ -23,7 +23,7 @@ fn hibernated_cluster(seed: u64, config: StoreConfig) -> (Cluster, StoreId, Regi
 }
 
 fn wait_all_hibernated(cluster: &mut Cluster) {
-    cluster.until(80, "all regions hibernate", |cluster| {
+    cluster.run_until(80, "all regions hibernate", |cluster| {
         let is_hibernated = |node: &raftstore::testing::Node| {
             node.store.hibernated_count() == node.store.regions().count()
         };
@@ -45,8 +45,9 @@ fn idle_region_hibernates_and_wakes_on_request() {
     wait_all_hibernated(&mut cluster);
     let follower = *cluster.nodes.keys().find(|id| **id != leader).unwrap();
     let token = cluster.get(follower, &region, "b", true);
-    cluster
-        .until(20, "the follower read completes", |cluster| cluster.outcomes.contains_key(&token));
+    cluster.run_until(20, "the follower read completes", |cluster| {
+        cluster.outcomes.contains_key(&token)
+    });
     assert_eq!(cluster.outcomes[&token], Outcome::Read(Some(Bytes::from_static(b"2"))));
     // A write sent to a follower is rejected without waking any peer.
     wait_all_hibernated(&mut cluster);
@@ -79,7 +80,7 @@ fn followers_wake_and_elect_when_leader_store_fails() {
         cluster.crash(leader);
         // The followers wake after the store timeout of 8 ticks. The election usually finishes
         // within another 8 ticks.
-        cluster.until(60, "a new leader is elected", |cluster| {
+        cluster.run_until(60, "a new leader is elected", |cluster| {
             cluster.leader_of(b"a").is_some_and(|(other, _)| other != leader)
         });
         must_put(&mut cluster, "b", "2");
@@ -157,9 +158,9 @@ fn woken_leader_confirms_leadership_before_reading() {
         let (mut cluster, leader, region) = hibernated_cluster(seed, config);
         let term =
             |cluster: &Cluster| cluster.nodes[&leader].store.raft_status(RegionId(1)).unwrap().term;
-        let old = term(&cluster);
+        let old_term = term(&cluster);
         cluster.isolated.insert(leader);
-        let others = |cluster: &Cluster| {
+        let find_new_leader = |cluster: &Cluster| {
             let is_leader = |node: &raftstore::testing::Node| {
                 node.store.raft_status(RegionId(1)).unwrap().role == raft::RoleKind::Leader
             };
@@ -169,12 +170,14 @@ fn woken_leader_confirms_leadership_before_reading() {
                 .find(|(id, node)| **id != leader && is_leader(node))
                 .map(|(id, _)| *id)
         };
-        cluster.until(40, "a new leader is elected", |cluster| others(cluster).is_some());
-        let other = others(&cluster).unwrap();
+        cluster
+            .run_until(40, "a new leader is elected", |cluster| find_new_leader(cluster).is_some());
+        let other = find_new_leader(&cluster).unwrap();
         let token = cluster.put(other, &region, "a", "2");
-        cluster.until(20, "the write completes", |cluster| cluster.outcomes.contains_key(&token));
+        cluster
+            .run_until(20, "the write completes", |cluster| cluster.outcomes.contains_key(&token));
         assert!(matches!(cluster.outcomes[&token], Outcome::Written(_)));
-        assert_eq!(term(&cluster), old, "the isolated leader should still be in its old term");
+        assert_eq!(term(&cluster), old_term, "the isolated leader should still be in its old term");
         assert_eq!(cluster.nodes[&leader].store.hibernated_count(), 1);
         let token = cluster.get(leader, &region, "a", false);
         assert!(!matches!(cluster.outcomes.get(&token), Some(Outcome::Read(_))), "seed {seed}");

@@ -59,7 +59,7 @@ fn region_survives_split_that_reuses_its_id() {
         });
         converge(&mut cluster);
     }
-    cluster.until(300, "store 4 is the leader", |cluster| {
+    cluster.run_until(300, "store 4 is the leader", |cluster| {
         let Some((leader, region)) = cluster.leader_of(b"a") else { return false };
         let to = region.peer_on(fourth).unwrap().id;
         if leader != fourth {

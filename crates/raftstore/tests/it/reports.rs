@@ -9,7 +9,7 @@ use raftstore::{
 };
 use types::{PeerRole, RegionId, StoreId};
 
-fn last(cluster: &Cluster) -> &RegionReport {
+fn last_report(cluster: &Cluster) -> &RegionReport {
     &cluster.reports[&RegionId(1)]
 }
 
@@ -19,7 +19,7 @@ fn leader_reports_on_election_and_periodically() {
     must_put(&mut cluster, "a", "1");
     ticks(&mut cluster, 5);
     let (leader, region) = cluster.leader_of(b"a").unwrap();
-    let report = last(&cluster);
+    let report = last_report(&cluster);
     assert_eq!((&report.region, report.leader.store_id), (&region, leader));
     assert_eq!((report.pending_peers.len(), report.down_peers.len()), (0, 0));
     let before = cluster.reported;
@@ -29,9 +29,11 @@ fn leader_reports_on_election_and_periodically() {
     // A new leader sends a heartbeat without waiting for the interval.
     let to = *region.peers.iter().find(|peer| peer.store_id != leader).unwrap();
     cluster.request(leader, &region, RequestKind::TransferLeader { to: to.id });
-    let term = last(&cluster).term;
-    cluster.until(20, "the new leader sends a heartbeat", |cluster| last(cluster).leader == to);
-    assert!(term < last(&cluster).term);
+    let term = last_report(&cluster).term;
+    cluster.run_until(20, "the new leader sends a heartbeat", |cluster| {
+        last_report(cluster).leader == to
+    });
+    assert!(term < last_report(&cluster).term);
 }
 
 #[test]
@@ -45,16 +47,16 @@ fn pending_and_down_peers_are_reported_immediately() {
     must_change_region(&mut cluster, "a", |_, _| RequestKind::ConfChange {
         changes: vec![(Some(PeerRole::Learner), learner)],
     });
-    cluster.until(3, "the learner is reported as pending", |cluster| {
-        last(cluster).pending_peers == [learner]
+    cluster.run_until(3, "the learner is reported as pending", |cluster| {
+        last_report(cluster).pending_peers == [learner]
     });
-    assert_eq!(last(&cluster).region.peers.len(), 4);
-    cluster.until(40, "the learner is reported as down", |cluster| {
-        last(cluster).down_peers.iter().any(|(peer, ticks)| *peer == learner && 30 <= *ticks)
+    assert_eq!(last_report(&cluster).region.peers.len(), 4);
+    cluster.run_until(40, "the learner is reported as down", |cluster| {
+        last_report(cluster).down_peers.iter().any(|(peer, ticks)| *peer == learner && 30 <= *ticks)
     });
     cluster.isolated.clear();
-    cluster.until(50, "the learner catches up", |cluster| {
-        last(cluster).pending_peers.is_empty() && last(cluster).down_peers.is_empty()
+    cluster.run_until(50, "the learner catches up", |cluster| {
+        last_report(cluster).pending_peers.is_empty() && last_report(cluster).down_peers.is_empty()
     });
 
     // A follower that needs compacted entries is reported as pending.
@@ -68,23 +70,25 @@ fn pending_and_down_peers_are_reported_immediately() {
     for number in 0..100 {
         must_put(&mut cluster, &format!("k{number:03}"), "v");
     }
-    cluster.until(100, "the follower is reported as pending", |cluster| {
-        last(cluster).pending_peers == [lagging]
+    cluster.run_until(100, "the follower is reported as pending", |cluster| {
+        last_report(cluster).pending_peers == [lagging]
     });
     cluster.isolated.clear();
-    cluster.until(100, "the follower catches up", |cluster| last(cluster).pending_peers.is_empty());
+    cluster.run_until(100, "the follower catches up", |cluster| {
+        last_report(cluster).pending_peers.is_empty()
+    });
     converge(&mut cluster);
 }
 
 /// Returns a configuration with the given split threshold and target region size, in bytes.
-fn tiny(max_bytes: u64, split_bytes: u64) -> StoreConfig {
+fn split_config(max_bytes: u64, split_bytes: u64) -> StoreConfig {
     let split = SplitLimits { max_bytes, split_bytes, ..SplitLimits::default() };
     StoreConfig { split, split_check_ticks: 10, ..config() }
 }
 
 #[test]
 fn growing_region_splits_repeatedly() {
-    let mut cluster = Cluster::new(3, 3, 3, tiny(300, 200));
+    let mut cluster = Cluster::new(3, 3, 3, split_config(300, 200));
     cluster.splits = true;
     for number in 0..100 {
         must_put(&mut cluster, &format!("k{number:03}"), "123456");
@@ -109,11 +113,12 @@ fn growing_region_splits_repeatedly() {
 
 #[test]
 fn large_region_splits_at_multiple_keys() {
-    let mut cluster = Cluster::new(4, 3, 3, tiny(300, 200));
+    let mut cluster = Cluster::new(4, 3, 3, split_config(300, 200));
     for number in 0..100 {
         must_put(&mut cluster, &format!("k{number:03}"), "123456");
     }
-    cluster.until(30, "the leader requests a split", |cluster| !cluster.split_requests.is_empty());
+    cluster
+        .run_until(30, "the leader requests a split", |cluster| !cluster.split_requests.is_empty());
     ticks(&mut cluster, 10);
     let request_count = cluster.split_requests.len();
     let (region, keys) = cluster.split_requests[request_count - 1].clone();
@@ -122,7 +127,7 @@ fn large_region_splits_at_multiple_keys() {
     ticks(&mut cluster, 10);
     assert_eq!(cluster.split_requests[request_count], (region, keys));
     cluster.splits = true;
-    cluster.until(30, "the region splits", |cluster| {
+    cluster.run_until(30, "the region splits", |cluster| {
         cluster.nodes[&StoreId(1)].store.regions().count() == 5
     });
     assert_eq!(cluster.reported_splits.len(), 1);
@@ -140,7 +145,8 @@ fn region_splits_in_half_on_request() {
     assert!(matches!(cluster.outcomes[&token], Outcome::Error(_)));
     let token = cluster.request(leader, &region, RequestKind::SplitHalf);
     assert_eq!(cluster.outcomes[&token], Outcome::Accepted);
-    cluster.until(5, "the leader requests a split", |cluster| !cluster.split_requests.is_empty());
+    cluster
+        .run_until(5, "the leader requests a split", |cluster| !cluster.split_requests.is_empty());
     assert_eq!(cluster.split_requests, [(region, vec!["k020".into()])]);
     ticks(&mut cluster, 120);
     assert_eq!(cluster.split_requests.len(), 1, "the split should be requested only once");

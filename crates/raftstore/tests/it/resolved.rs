@@ -18,8 +18,9 @@ fn resolved(cluster: &Cluster, region: RegionId) -> Vec<u64> {
 /// Waits for the leader's next lock scan, completes the scan with `ts` and `locked`, and runs the
 /// cluster until the `CheckLeader` round has finished.
 fn resolve(cluster: &mut Cluster, leader: StoreId, ts: u64, locked: &[(KeyRange, TimeStamp)]) {
-    cluster
-        .until(30, "the store requests a lock scan", |cluster| cluster.resolve(leader, ts, locked));
+    cluster.run_until(30, "the store requests a lock scan", |cluster| {
+        cluster.resolve(leader, ts, locked)
+    });
     ticks(cluster, 3);
 }
 
@@ -83,7 +84,7 @@ fn leader_without_quorum_does_not_advance_resolved_ts() {
     let mut cluster = Cluster::new(4, 3, 3, config());
     must_put(&mut cluster, "a", "1");
     let (leader, region) = cluster.leader_of(b"a").unwrap();
-    cluster.until(30, "the store requests a lock scan", |cluster| {
+    cluster.run_until(30, "the store requests a lock scan", |cluster| {
         cluster.nodes[&leader].lock_scan_since.is_some()
     });
     cluster.isolated.insert(leader);
@@ -91,7 +92,7 @@ fn leader_without_quorum_does_not_advance_resolved_ts() {
     ticks(&mut cluster, 5);
     assert_eq!(resolved(&cluster, region.id), [0; 3]);
     // The timestamp also does not advance after the deposed leader reconnects.
-    cluster.until(60, "a new leader is elected", |cluster| {
+    cluster.run_until(60, "a new leader is elected", |cluster| {
         cluster.leader_of(b"a").is_some_and(|(other, _)| other != leader)
     });
     cluster.isolated.clear();
@@ -120,11 +121,11 @@ fn resolved_ts_waits_for_apply() {
     must_put(&mut cluster, "a", "1");
     converge(&mut cluster);
     let (leader, region) = cluster.leader_of(b"a").unwrap();
-    let behind = *cluster.nodes.keys().find(|id| **id != leader).unwrap();
-    cluster.stalled.insert(behind);
+    let lagging = *cluster.nodes.keys().find(|id| **id != leader).unwrap();
+    cluster.stalled.insert(lagging);
     must_put(&mut cluster, "a", "2");
     resolve(&mut cluster, leader, 100, &[]);
-    let resolved_ts = |cluster: &Cluster| cluster.nodes[&behind].resolved.get(&region.id).copied();
+    let resolved_ts = |cluster: &Cluster| cluster.nodes[&lagging].resolved.get(&region.id).copied();
     assert_eq!(resolved_ts(&cluster), None);
     cluster.stalled.clear();
     ticks(&mut cluster, 1);
@@ -140,7 +141,7 @@ fn hibernated_regions_advance_resolved_ts_without_waking() {
         children: keys.iter().map(|key| cluster.split_child(region, key)).collect(),
     });
     converge(&mut cluster);
-    cluster.until(80, "all regions hibernate", |cluster| {
+    cluster.run_until(80, "all regions hibernate", |cluster| {
         let is_hibernated = |node: &raftstore::testing::Node| {
             node.store.hibernated_count() == node.store.regions().count()
         };
@@ -149,7 +150,7 @@ fn hibernated_regions_advance_resolved_ts_without_waking() {
     let (before, stores) = (cluster.sent, cluster.nodes.keys().copied().collect::<Vec<_>>());
     let mut ts = 0;
     // Run ten `CheckLeader` rounds on each store. Two of the rounds include hibernated regions.
-    cluster.until(100, "100 ticks have passed", |cluster| {
+    cluster.run_until(100, "100 ticks have passed", |cluster| {
         ts += 1;
         for store in &stores {
             cluster.resolve(*store, ts, &[]);
@@ -161,8 +162,8 @@ fn hibernated_regions_advance_resolved_ts_without_waking() {
     assert!(cluster.nodes.values().all(|node| node.resolved.values().all(|ts| 45 < ts.0)));
     // Besides pings, each round costs at most three messages per pair of stores, regardless of the
     // number of regions. The bound is 2 rounds * 3 stores * 2 other stores * 3 messages.
-    let rounds = 2 * 3 * 2 * 3;
-    assert!(cluster.sent - before <= 300 + rounds, "{} messages", cluster.sent - before);
+    let round_messages = 2 * 3 * 2 * 3;
+    assert!(cluster.sent - before <= 300 + round_messages, "{} messages", cluster.sent - before);
 }
 
 #[test]
@@ -176,7 +177,7 @@ fn leader_checks_follower_read_ts_before_responding() {
     ticks(&mut cluster, 3);
     assert_eq!(cluster.outcomes.get(&token), None, "the read should wait for the in-flight commit");
     cluster.commit_in_flight = false;
-    cluster.until(20, "the read completes", |cluster| cluster.outcomes.contains_key(&token));
+    cluster.run_until(20, "the read completes", |cluster| cluster.outcomes.contains_key(&token));
     assert_eq!(cluster.outcomes[&token], Outcome::Read(Some(Bytes::from_static(b"1"))));
     assert_eq!(cluster.read_at, [(leader, TimeStamp(7))]);
 }
@@ -192,14 +193,15 @@ fn view_shows_snapshot_install_in_progress() {
     let lagging = *cluster.nodes.keys().find(|id| **id != leader).unwrap();
     cluster.isolated.insert(lagging);
     (0..60).for_each(|number| must_put(&mut cluster, &format!("b{number}"), "v"));
-    cluster.until(100, "the log is compacted", |cluster| {
+    cluster.run_until(100, "the log is compacted", |cluster| {
         let base = cluster.nodes[&leader].log.bounds(region.id.0).map(|bounds| bounds.base_index);
         base.is_some_and(|base| 30 < base)
     });
     cluster.isolated.clear();
     cluster.stalled.insert(lagging);
     let installs = |cluster: &Cluster| cluster.nodes[&lagging].views[&region.id].installs;
-    cluster.until(200, "the snapshot installation starts", |cluster| installs(cluster).is_none());
+    cluster
+        .run_until(200, "the snapshot installation starts", |cluster| installs(cluster).is_none());
     ticks(&mut cluster, 5);
     assert_eq!(installs(&cluster), None, "the installation should still be in progress");
     cluster.stalled.clear();

@@ -72,7 +72,7 @@ impl Network {
 struct Link {
     network: Arc<Network>,
     fs: SimFs,
-    own: StoreId,
+    store_id: StoreId,
 }
 
 impl Transport for Link {
@@ -97,7 +97,7 @@ impl Transport for Link {
             }
             _ => false,
         };
-        if let Some((handle, _)) = self.network.inbox(self.own) {
+        if let Some((handle, _)) = self.network.inbox(self.store_id) {
             handle.snapshot_sent(region_id, to, arrived);
         }
     }
@@ -180,7 +180,7 @@ impl Cluster {
             transport: Arc::new(Link {
                 network: Arc::clone(&self.network),
                 fs: fs.clone(),
-                own: id,
+                store_id: id,
             }),
             events: Arc::new(NoopHooks),
             commits: Arc::new(NoopHooks),
@@ -252,7 +252,7 @@ impl Cluster {
         });
     }
 
-    fn get_by_index(&self, key: &str) -> Option<Bytes> {
+    fn get_by_read_index(&self, key: &str) -> Option<Bytes> {
         let (store, _) =
             self.request(key.as_bytes(), |_| RequestKind::Read { replica_read: false });
         self.value(&*self.nodes[&store].engine.snapshot().unwrap(), key)
@@ -295,7 +295,7 @@ fn writes_survive_repeated_leader_loss() {
         cluster.stop(leader);
         for n in 0..20 {
             let (key, value) = (format!("k{n}"), Some(Bytes::from(format!("{round}"))));
-            assert_eq!(cluster.get_by_index(&key), value, "round {round}");
+            assert_eq!(cluster.get_by_read_index(&key), value, "round {round}");
             assert_eq!(cluster.get_by_lease(&key), value, "round {round}");
         }
         cluster.start(leader);
@@ -313,7 +313,7 @@ fn single_store_serves_lease_reads_and_recovers() {
     let engine = Arc::new(engine.crash(&mut Rng::new(1)));
     cluster.disks.insert(StoreId(1), (fs, engine));
     cluster.start(StoreId(1));
-    assert_eq!(cluster.get_by_index("a"), Some(Bytes::from_static(b"1")));
+    assert_eq!(cluster.get_by_read_index("a"), Some(Bytes::from_static(b"1")));
 }
 
 #[test]

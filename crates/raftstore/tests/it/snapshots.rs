@@ -6,7 +6,7 @@ use types::{Peer, PeerId, PeerRole, Region, RegionId, StoreId};
 
 /// Builds a cluster with five regions on three stores, where one store needs a snapshot of every
 /// region. Returns the cluster and that store.
-fn far_behind(seed: u64, config: StoreConfig) -> (Cluster, StoreId) {
+fn cluster_with_lagging_store(seed: u64, config: StoreConfig) -> (Cluster, StoreId) {
     let mut cluster = Cluster::new(seed, 3, 3, config);
     for (from, at) in [("a", "c"), ("c", "e"), ("e", "g"), ("g", "i")] {
         must_put(&mut cluster, from, "1");
@@ -23,7 +23,7 @@ fn far_behind(seed: u64, config: StoreConfig) -> (Cluster, StoreId) {
             must_put(&mut cluster, &format!("{prefix}{number}"), "v");
         }
     }
-    cluster.until(100, "the logs are compacted", |cluster| {
+    cluster.run_until(100, "the logs are compacted", |cluster| {
         let bounds = |node: &raftstore::testing::Node| {
             let regions = node.store.regions().map(|region| region.id.0).collect::<Vec<_>>();
             regions.iter().all(|region| 20 < node.log.bounds(*region).unwrap().base_index)
@@ -43,7 +43,7 @@ fn snapshot_concurrency_is_limited_and_files_are_deleted() {
         snapshot_ticks: 20,
         ..config()
     };
-    let (mut cluster, _) = far_behind(1, config);
+    let (mut cluster, _) = cluster_with_lagging_store(1, config);
     converge(&mut cluster);
     for node in cluster.nodes.values() {
         assert!(
@@ -52,7 +52,7 @@ fn snapshot_concurrency_is_limited_and_files_are_deleted() {
             node.max_snapshot_jobs
         );
     }
-    cluster.until(100, "all snapshot files are deleted", |cluster| {
+    cluster.run_until(100, "all snapshot files are deleted", |cluster| {
         cluster.snapshot_files().is_empty()
     });
 }
@@ -61,8 +61,9 @@ fn snapshot_concurrency_is_limited_and_files_are_deleted() {
 /// crash.
 #[test]
 fn restart_removes_leftover_snapshot_files() {
-    let (mut cluster, lagging) = far_behind(2, config());
-    cluster.until(100, "a snapshot is generated", |cluster| !cluster.snapshot_files().is_empty());
+    let (mut cluster, lagging) = cluster_with_lagging_store(2, config());
+    cluster
+        .run_until(100, "a snapshot is generated", |cluster| !cluster.snapshot_files().is_empty());
     converge(&mut cluster);
     for id in 1..=3 {
         cluster.crash(StoreId(id));
@@ -77,10 +78,11 @@ fn restart_removes_leftover_snapshot_files() {
 
 #[test]
 fn failed_snapshot_generation_is_retried() {
-    let (mut cluster, lagging) = far_behind(3, StoreConfig { snapshot_ticks: 20, ..config() });
+    let (mut cluster, lagging) =
+        cluster_with_lagging_store(3, StoreConfig { snapshot_ticks: 20, ..config() });
     cluster.fail_snapshots = true;
     let mut ticks = 0;
-    cluster.until(200, "the follower catches up", |cluster| {
+    cluster.run_until(200, "the follower catches up", |cluster| {
         ticks += 1;
         cluster.fail_snapshots = ticks < 10;
         let applied = |id: StoreId| cluster.nodes[&id].store.applied(RegionId(1));
@@ -97,7 +99,7 @@ const SECOND: StoreId = StoreId(2);
 /// Adds a learner on the second store, and splits the region while the learner's snapshot is
 /// delayed. If `delay_child` is set, the child's snapshot is delayed too. Returns the cluster and
 /// the child region.
-fn split_before_the_snapshot(seed: u64, both: bool) -> (Cluster, Region) {
+fn split_before_the_snapshot(seed: u64, delay_child: bool) -> (Cluster, Region) {
     let mut cluster = Cluster::new(seed, 2, 1, config());
     must_put(&mut cluster, "a", "1");
     must_put(&mut cluster, "n", "1");
@@ -107,12 +109,12 @@ fn split_before_the_snapshot(seed: u64, both: bool) -> (Cluster, Region) {
             Peer { id: PeerId(cluster.new_id()), store_id: SECOND, role: PeerRole::Learner };
         RequestKind::ConfChange { changes: vec![(Some(PeerRole::Learner), learner)] }
     });
-    cluster.until(100, "the parent's snapshot is in flight", |cluster| {
+    cluster.run_until(100, "the parent's snapshot is in flight", |cluster| {
         cluster.late_snapshots.len() == 1
     });
     let regions = must_change_region(&mut cluster, "a", |cluster, region| {
         let child = cluster.split_child(region, "m");
-        if both {
+        if delay_child {
             cluster.slow_snapshots.insert(child.region_id);
         }
         RequestKind::Split { children: vec![child] }
@@ -123,7 +125,9 @@ fn split_before_the_snapshot(seed: u64, both: bool) -> (Cluster, Region) {
 #[test]
 fn only_one_of_two_overlapping_snapshots_is_accepted() {
     let (mut cluster, _) = split_before_the_snapshot(4, true);
-    cluster.until(100, "both snapshots are in flight", |cluster| cluster.late_snapshots.len() == 2);
+    cluster.run_until(100, "both snapshots are in flight", |cluster| {
+        cluster.late_snapshots.len() == 2
+    });
     cluster.end_slow_snapshots();
     converge(&mut cluster);
     assert_eq!(cluster.nodes[&SECOND].store.regions().count(), 2);
@@ -134,26 +138,26 @@ fn split_does_not_recreate_removed_peer() {
     let (mut cluster, child) = split_before_the_snapshot(5, false);
     let peer_exists =
         |cluster: &Cluster| cluster.nodes[&SECOND].store.raft_status(child.id).is_some();
-    cluster.until(200, "the child exists on the second store", |cluster| {
+    cluster.run_until(200, "the child exists on the second store", |cluster| {
         cluster.nodes[&SECOND].store.regions().any(|region| region.id == child.id)
     });
-    let own = *child.peer_on(SECOND).unwrap();
+    let child_peer = *child.peer_on(SECOND).unwrap();
     must_change_region(&mut cluster, "n", |_, _| RequestKind::ConfChange {
-        changes: vec![(None, own)],
+        changes: vec![(None, child_peer)],
     });
-    cluster.until(200, "the child's peer is destroyed", |cluster| !peer_exists(cluster));
+    cluster.run_until(200, "the child's peer is destroyed", |cluster| !peer_exists(cluster));
     // The peer's log is removed after the next engine fsync. Until then, the store rejects
     // snapshots for the peer's range.
-    cluster.until(200, "the child's log is removed", |cluster| {
+    cluster.run_until(200, "the child's log is removed", |cluster| {
         cluster.nodes[&SECOND].log.bounds(child.id.0).is_none()
     });
     cluster.end_slow_snapshots();
-    cluster.until(200, "the split is applied", |cluster| {
-        let leaders = cluster.nodes[&FIRST].store.applied(RegionId(1));
-        cluster.nodes[&SECOND].store.applied(RegionId(1)) == leaders
+    cluster.run_until(200, "the split is applied", |cluster| {
+        let leader_applied = cluster.nodes[&FIRST].store.applied(RegionId(1));
+        cluster.nodes[&SECOND].store.applied(RegionId(1)) == leader_applied
     });
     assert!(!peer_exists(&cluster), "the split should not recreate the removed peer");
-    cluster.until(100, "the child's data is deleted", |cluster| {
+    cluster.run_until(100, "the child's data is deleted", |cluster| {
         cluster.pairs(SECOND, &child).is_empty()
     });
     converge(&mut cluster);
@@ -174,29 +178,30 @@ fn conf_change_older_than_snapshot_is_ignored() {
         |cluster: &Cluster, id: StoreId| cluster.nodes[&id].store.raft_status(region.id).unwrap();
     let mut others =
         region.peers.iter().filter(|peer| ![leader, StoreId(4)].contains(&peer.store_id));
-    let (late, demoted) = (others.next().unwrap().store_id, *others.next().unwrap());
+    let (lagging_store, demoted) = (others.next().unwrap().store_id, *others.next().unwrap());
 
     // Enter a joint configuration. Isolate one store after it has committed the conf change but
     // before it has applied the change. That store then misses the entry that leaves the joint
     // configuration.
-    cluster.stalled.insert(late);
+    cluster.stalled.insert(lagging_store);
     let changes = vec![(Some(PeerRole::Voter), added), (Some(PeerRole::Learner), demoted)];
     cluster.request(leader, &region, RequestKind::ConfChange { changes });
     let change = status(&cluster, leader).last_index;
-    while status(&cluster, late).committed < change {
+    while status(&cluster, lagging_store).committed < change {
         cluster.random_step();
     }
-    cluster.isolated.insert(late);
+    cluster.isolated.insert(lagging_store);
     for number in 0..40 {
         must_put(&mut cluster, &format!("a{number}"), "v");
     }
-    cluster
-        .until(100, "the log is compacted", |cluster| change < status(cluster, leader).first_index);
+    cluster.run_until(100, "the log is compacted", |cluster| {
+        change < status(cluster, leader).first_index
+    });
     cluster.isolated.clear();
-    cluster.until(100, "the follower receives a snapshot", |cluster| {
-        change < status(cluster, late).first_index
+    cluster.run_until(100, "the follower receives a snapshot", |cluster| {
+        change < status(cluster, lagging_store).first_index
     });
     cluster.stalled.clear();
     converge(&mut cluster);
-    assert_eq!(status(&cluster, late).conf, status(&cluster, leader).conf);
+    assert_eq!(status(&cluster, lagging_store).conf, status(&cluster, leader).conf);
 }

@@ -67,14 +67,15 @@ fn follower_returns_not_leader_with_hint() {
     assert!(matches!(cluster.outcomes[&token], Outcome::Error(RegionError::RegionNotFound { .. })));
     // A follower serves a replica read after getting a read index from the leader.
     let token = cluster.get(other, &region, "a", true);
-    cluster
-        .until(20, "the follower read completes", |cluster| cluster.outcomes.contains_key(&token));
+    cluster.run_until(20, "the follower read completes", |cluster| {
+        cluster.outcomes.contains_key(&token)
+    });
     assert_eq!(cluster.outcomes[&token], Outcome::Read(Some("1".into())));
 }
 
 #[test]
 fn read_waits_for_new_leaders_first_commit() {
-    for loses in [false, true] {
+    for loses_leadership in [false, true] {
         let mut cluster = Cluster::new(4, 3, 3, config());
         must_put(&mut cluster, "a", "1");
         let (old, _) = cluster.leader_of(b"a").unwrap();
@@ -86,19 +87,20 @@ fn read_waits_for_new_leaders_first_commit() {
             }
             _ => false,
         });
-        cluster.until(100, "a new leader is elected", |cluster| {
+        cluster.run_until(100, "a new leader is elected", |cluster| {
             cluster.leader_of(b"a").is_some_and(|(leader, _)| leader != old)
         });
         let (new, region) = cluster.leader_of(b"a").unwrap();
         let token = cluster.get(new, &region, "a", false);
         assert_eq!(cluster.outcomes.get(&token), None);
-        if loses {
+        if loses_leadership {
             cluster.isolated.insert(new);
         }
         cluster.isolated.remove(&old);
         cluster.clear_filters();
-        cluster.until(100, "the read completes", |cluster| cluster.outcomes.contains_key(&token));
-        match (&cluster.outcomes[&token], loses) {
+        cluster
+            .run_until(100, "the read completes", |cluster| cluster.outcomes.contains_key(&token));
+        match (&cluster.outcomes[&token], loses_leadership) {
             (Outcome::Read(value), false) => assert_eq!(value.as_deref(), Some(&b"1"[..])),
             (Outcome::Error(RegionError::NotLeader { .. }), true) => {}
             (other, _) => panic!("{other:?}"),
@@ -116,7 +118,7 @@ fn lagging_follower_catches_up_by_snapshot() {
     for number in 0..100 {
         must_put(&mut cluster, &format!("k{number:03}"), "v");
     }
-    cluster.until(100, "the log is compacted", |cluster| {
+    cluster.run_until(100, "the log is compacted", |cluster| {
         let (leader, _) = cluster.leader_of(b"a").unwrap();
         cluster.nodes[&leader].store.raft_status(RegionId(1)).unwrap().first_index > 60
     });
@@ -181,7 +183,7 @@ fn conf_change_adds_and_removes_peers() {
     must_change_region(&mut cluster, "a", |_, _| RequestKind::ConfChange {
         changes: vec![(None, removed)],
     });
-    cluster.until(200, "the removed peer is destroyed", |cluster| {
+    cluster.run_until(200, "the removed peer is destroyed", |cluster| {
         cluster.nodes[&removed.store_id].store.regions().count() == 0
     });
     assert!(
@@ -192,15 +194,15 @@ fn conf_change_adds_and_removes_peers() {
     converge(&mut cluster);
     // Add a new peer on the same store. The first request adds a learner, and the second promotes
     // it.
-    let again = member(55, removed.store_id.0, PeerRole::Voter);
+    let readded = member(55, removed.store_id.0, PeerRole::Voter);
     for _ in 0..2 {
         must_change_region(&mut cluster, "a", |_, _| RequestKind::ConfChange {
-            changes: vec![(Some(PeerRole::Voter), again)],
+            changes: vec![(Some(PeerRole::Voter), readded)],
         });
         converge(&mut cluster);
     }
     let (_, region) = cluster.leader_of(b"a").unwrap();
-    assert!(region.peers.contains(&again), "the new peer should be promoted to voter");
+    assert!(region.peers.contains(&readded), "the new peer should be promoted to voter");
     assert_eq!(cluster.nodes[&removed.store_id].store.regions().count(), 1);
 }
 
@@ -209,12 +211,12 @@ fn removed_leader_is_destroyed_and_replaced() {
     let mut cluster = Cluster::new(7, 3, 3, config());
     must_put(&mut cluster, "a", "1");
     let (leader, region) = cluster.leader_of(b"a").unwrap();
-    let own = *region.peer_on(leader).unwrap();
+    let leader_peer = *region.peer_on(leader).unwrap();
     must_change_region(&mut cluster, "a", |_, _| RequestKind::ConfChange {
-        changes: vec![(None, own)],
+        changes: vec![(None, leader_peer)],
     });
     must_put(&mut cluster, "b", "2");
-    cluster.until(200, "the old leader is destroyed", |cluster| {
+    cluster.run_until(200, "the old leader is destroyed", |cluster| {
         cluster.nodes[&leader].store.regions().count() == 0
     });
     assert_ne!(cluster.leader_of(b"a").unwrap().0, leader);
@@ -231,7 +233,7 @@ fn peer_that_missed_its_removal_is_notified() {
         changes: vec![(None, removed)],
     });
     cluster.isolated.clear();
-    cluster.until(200, "the removed peer is destroyed", |cluster| {
+    cluster.run_until(200, "the removed peer is destroyed", |cluster| {
         cluster.nodes[&removed.store_id].store.regions().count() == 0
     });
 }
@@ -246,7 +248,7 @@ fn isolated_peer_learns_of_removal_from_scheduler() {
     must_change_region(&mut cluster, "a", |_, _| RequestKind::ConfChange {
         changes: vec![(None, removed)],
     });
-    cluster.until(200, "the peer queries the scheduler", |cluster| {
+    cluster.run_until(200, "the peer queries the scheduler", |cluster| {
         cluster.fetched_regions.contains(&(removed.store_id, before.id))
     });
     let (_, after) = cluster.leader_of(b"a").unwrap();
@@ -263,7 +265,7 @@ fn isolated_peer_learns_of_removal_from_scheduler() {
         "a current member should not be destroyed"
     );
     cluster.region_fetched(removed.store_id, after);
-    cluster.until(200, "the removed peer is destroyed", |cluster| {
+    cluster.run_until(200, "the removed peer is destroyed", |cluster| {
         cluster.nodes[&removed.store_id].store.regions().count() == 0
     });
     assert!(
@@ -284,27 +286,27 @@ fn uninitialized_peer_learns_of_removal_from_scheduler() {
     let peer_exists =
         |cluster: &Cluster, region| cluster.nodes[&StoreId(4)].store.raft_status(region).is_some();
     let region_id = cluster.leader_of(b"a").unwrap().1.id;
-    cluster.until(200, "the learner is created", |cluster| peer_exists(cluster, region_id));
-    let (_, with) = cluster.leader_of(b"a").unwrap();
+    cluster.run_until(200, "the learner is created", |cluster| peer_exists(cluster, region_id));
+    let (_, with_learner) = cluster.leader_of(b"a").unwrap();
     cluster.isolated.insert(StoreId(4));
     must_change_region(&mut cluster, "a", |_, _| RequestKind::ConfChange {
         changes: vec![(None, learner)],
     });
-    cluster.until(200, "the learner queries the scheduler", |cluster| {
+    cluster.run_until(200, "the learner queries the scheduler", |cluster| {
         cluster.fetched_regions.contains(&(StoreId(4), region_id))
     });
-    let (_, without) = cluster.leader_of(b"a").unwrap();
-    let mut before = with.clone();
+    let (_, without_learner) = cluster.leader_of(b"a").unwrap();
+    let mut before = with_learner.clone();
     before.peers.pop();
     before.epoch.conf_ver -= 1;
-    for old in [before, with] {
+    for old in [before, with_learner] {
         cluster.region_fetched(StoreId(4), old);
         assert!(
             peer_exists(&cluster, region_id),
             "an old region state should not destroy the peer"
         );
     }
-    cluster.region_fetched(StoreId(4), without);
+    cluster.region_fetched(StoreId(4), without_learner);
     assert!(!peer_exists(&cluster, region_id));
 }
 
@@ -323,7 +325,7 @@ fn joint_conf_change_replaces_peer() {
             (Some(PeerRole::Learner), old),
         ],
     });
-    cluster.until(200, "the region leaves the joint configuration", |cluster| {
+    cluster.run_until(200, "the region leaves the joint configuration", |cluster| {
         let (_, region) = cluster.leader_of(b"a").unwrap();
         region.peers.iter().all(|peer| matches!(peer.role, PeerRole::Voter | PeerRole::Learner))
     });
@@ -413,12 +415,12 @@ fn readded_peer_keeps_acknowledged_entries_after_crash() {
         must_change_region(&mut cluster, "a", |_, _| RequestKind::ConfChange {
             changes: vec![(None, removed)],
         });
-        cluster.until(200, "the removed peer is destroyed", |cluster| {
+        cluster.run_until(200, "the removed peer is destroyed", |cluster| {
             cluster.nodes[&removed.store_id].store.regions().count() == 0
         });
         let (leader, region) = cluster.leader_of(b"a").unwrap();
-        let again = Peer { id: PeerId(55), role: PeerRole::Learner, ..removed };
-        let changes = vec![(Some(PeerRole::Learner), again)];
+        let readded = Peer { id: PeerId(55), role: PeerRole::Learner, ..removed };
+        let changes = vec![(Some(PeerRole::Learner), readded)];
         cluster.request(leader, &region, RequestKind::ConfChange { changes });
         let mut matched = 0;
         while matched == 0 {
@@ -448,7 +450,7 @@ fn store_fails_to_open_if_engine_lost_entries() {
     for number in 0..100 {
         must_put(&mut cluster, &format!("k{number}"), "v");
     }
-    cluster.until(100, "the log is compacted", |cluster| {
+    cluster.run_until(100, "the log is compacted", |cluster| {
         cluster.nodes[&StoreId(1)].store.raft_status(RegionId(1)).unwrap().first_index > 60
     });
     cluster.crash(StoreId(1));
@@ -476,7 +478,7 @@ fn tombstone_blocks_removed_peer_but_not_newer_one() {
     must_change_region(&mut cluster, "a", |_, _| RequestKind::ConfChange {
         changes: vec![(None, removed)],
     });
-    cluster.until(200, "the removed peer is destroyed", |cluster| {
+    cluster.run_until(200, "the removed peer is destroyed", |cluster| {
         cluster.nodes[&removed.store_id].store.regions().count() == 0
     });
     let (_, newer) = cluster.leader_of(b"a").unwrap();
@@ -513,8 +515,8 @@ fn message_does_not_create_peer_of_pending_split() {
         children: vec![cluster.split_child(region, "m")],
     });
     let child = regions[1].clone();
-    let own = *child.peer_on(lagging.store_id).unwrap();
-    inject_heartbeat(&mut cluster, &child, own);
+    let child_peer = *child.peer_on(lagging.store_id).unwrap();
+    inject_heartbeat(&mut cluster, &child, child_peer);
     let status = cluster.nodes[&lagging.store_id].store.raft_status(child.id);
     assert!(status.is_none(), "no peer should be created while the parent owns the range");
     cluster.isolated.clear();
@@ -542,11 +544,11 @@ fn snapshot_waits_until_range_change_is_durable() {
     let base = |cluster: &Cluster| {
         cluster.nodes[&third].log.bounds(child.0).map_or(0, |bounds| bounds.base_index)
     };
-    cluster.until(200, "the split is applied", |cluster| {
+    cluster.run_until(200, "the split is applied", |cluster| {
         cluster.nodes[&third].store.regions().any(|region| region.id == child)
     });
     let mut rounds = 0;
-    cluster.until(100, "60 ticks have passed", |cluster| {
+    cluster.run_until(100, "60 ticks have passed", |cluster| {
         rounds += 1;
         assert_eq!(base(cluster), 5, "the snapshot should be rejected until the split is durable");
         rounds == 60
@@ -604,7 +606,7 @@ fn log_is_compacted_by_size() {
     for number in 0..100 {
         must_put(&mut cluster, &format!("k{number:03}"), &value);
     }
-    cluster.until(20, "the logs are compacted", |cluster| {
+    cluster.run_until(20, "the logs are compacted", |cluster| {
         cluster.nodes.keys().all(|id| *id == lagging || bytes(cluster, *id) <= 21_000)
     });
     // The leader retains up to the byte limit for the isolated follower.
@@ -642,15 +644,15 @@ fn low_disk_space_rejects_non_urgent_writes() {
     let key = types::Bytes::from_static(b"b");
     let delete = types::Modify::Delete { cf: types::Cf::Default, key: key.clone() };
     let delete = command(&[delete]);
-    let free = RequestKind::Write {
+    let urgent_delete = RequestKind::Write {
         first: key.clone(),
         last: key,
         command: delete,
         term: None,
         is_urgent: true,
     };
-    let token = cluster.request(leader, &region, free);
-    cluster.until(20, "the delete completes", |cluster| cluster.outcomes.contains_key(&token));
+    let token = cluster.request(leader, &region, urgent_delete);
+    cluster.run_until(20, "the delete completes", |cluster| cluster.outcomes.contains_key(&token));
     assert!(matches!(cluster.outcomes[&token], Outcome::Written(_)));
     // The same rules apply to a write that is bound to a term. At low disk space, it is accepted
     // only if it is urgent. A full disk rejects even urgent writes.
@@ -667,7 +669,8 @@ fn low_disk_space_rejects_non_urgent_writes() {
             command,
         };
         let token = cluster.request(leader, &region, kind);
-        cluster.until(20, "the write completes", |cluster| cluster.outcomes.contains_key(&token));
+        cluster
+            .run_until(20, "the write completes", |cluster| cluster.outcomes.contains_key(&token));
         let is_accepted = is_urgent && space == DiskSpace::Low;
         assert_eq!(matches!(cluster.outcomes[&token], Outcome::Written(_)), is_accepted);
     }
@@ -695,11 +698,11 @@ fn split_child_survives_destroyed_parent() {
     must_change_region(&mut cluster, "a", |_, _| RequestKind::ConfChange {
         changes: vec![(None, slow)],
     });
-    let again = member(55, slow.store_id.0, PeerRole::Learner);
+    let readded = member(55, slow.store_id.0, PeerRole::Learner);
     must_change_region(&mut cluster, "a", |_, _| RequestKind::ConfChange {
-        changes: vec![(Some(PeerRole::Learner), again)],
+        changes: vec![(Some(PeerRole::Learner), readded)],
     });
-    cluster.until(200, "the old peer is destroyed", |cluster| {
+    cluster.run_until(200, "the old peer is destroyed", |cluster| {
         let mut regions = cluster.nodes[&slow.store_id].store.regions();
         regions.all(|region| region.peer_on(slow.store_id).is_none_or(|peer| peer.id != slow.id))
     });
@@ -734,7 +737,7 @@ fn readded_peer_waits_for_unapplied_split() {
     }
     cluster.isolated.clear();
     let base = |cluster: &Cluster| cluster.nodes[&slow].log.bounds(region.id.0).unwrap().base_index;
-    cluster.until(200, "the follower receives a snapshot", |cluster| 40 < base(cluster));
+    cluster.run_until(200, "the follower receives a snapshot", |cluster| 40 < base(cluster));
 
     for (key, id) in [("a", 5001), ("z", 5002)] {
         let old = *cluster.leader_of(key.as_bytes()).unwrap().1.peer_on(slow).unwrap();
@@ -775,17 +778,18 @@ fn term_bound_write_is_rejected_in_later_term() {
             command,
         };
         let token = cluster.request(id, &region, kind);
-        cluster.until(20, "the write completes", |cluster| cluster.outcomes.contains_key(&token));
+        cluster
+            .run_until(20, "the write completes", |cluster| cluster.outcomes.contains_key(&token));
         cluster.outcomes[&token].clone()
     };
     assert!(matches!(write_in(&mut cluster, leader, before), Outcome::Written(_)));
 
     // Transfer the leadership away and back. Another leader could have written in between.
     let other = *region.peers.iter().find(|peer| peer.store_id != leader).unwrap();
-    let own = *region.peer_on(leader).unwrap();
-    for (from, to) in [(leader, other), (other.store_id, own)] {
+    let leader_peer = *region.peer_on(leader).unwrap();
+    for (from, to) in [(leader, other), (other.store_id, leader_peer)] {
         cluster.request(from, &region, RequestKind::TransferLeader { to: to.id });
-        cluster.until(60, "the leader transfer completes", |cluster| {
+        cluster.run_until(60, "the leader transfer completes", |cluster| {
             leader_term(cluster, to.store_id).is_some() && leader_term(cluster, from).is_none()
         });
     }

@@ -63,7 +63,7 @@ impl LargeRequestPool {
     pub async fn serve(&self, connection: impl Future<Output = ()> + Send + 'static) {
         let mut connection: Connection = Box::pin(connection);
         while let Some(migrating) = RunOnPool::new(Pool::Main, connection, self.0.cooldown).await {
-            let Some(threads) = self.0.threads() else { return migrating.await };
+            let Some(threads) = self.0.handle() else { return migrating.await };
             // The `JoinSet` aborts the connection if this future is dropped.
             let mut tasks = JoinSet::new();
             tasks
@@ -91,7 +91,7 @@ impl Default for LargeRequestPool {
 }
 
 impl Threads {
-    fn threads(&self) -> Option<Handle> {
+    fn handle(&self) -> Option<Handle> {
         let mut state = self.state();
         if let State::NotStarted = &*state {
             let threads = Builder::new_multi_thread()
@@ -164,14 +164,15 @@ impl Future for RunOnPool {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Connection>> {
         let this = &mut *self;
         let Some(connection) = &mut this.connection else { return Poll::Ready(None) };
-        let (polled, is_busy) = offload::poll_on(this.pool, || connection.as_mut().poll(cx));
+        let (polled, has_large_request) =
+            offload::poll_on(this.pool, || connection.as_mut().poll(cx));
         if polled.is_ready() {
             this.connection = None;
             return Poll::Ready(None);
         }
         let should_migrate = match this.pool {
-            Pool::Main => is_busy,
-            _ if is_busy => {
+            Pool::Main => has_large_request,
+            _ if has_large_request => {
                 this.last_large_request = Instant::now();
                 this.cooldown.is_zero()
             }

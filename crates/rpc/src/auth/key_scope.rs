@@ -23,10 +23,10 @@ pub enum Primary {
     Inside,
     /// A primary alias. It stands for the primary of the lock on the contained key, and the
     /// contained key is under the caller's prefix.
-    Of(Bytes),
+    Alias(Bytes),
     /// A primary alias that omits the locked key, because the alias would have exceeded the maximum
     /// key size.
-    Unnamed,
+    TruncatedAlias,
     /// A key outside the prefix that is not a valid alias.
     Outside,
 }
@@ -37,20 +37,21 @@ pub struct KeyScope {
     prefix: Bytes,
     /// The number of leading key bytes to skip before matching the prefix. In API v2, the skipped
     /// bytes are the mode byte and the keyspace ID.
-    skipped: usize,
+    keyspace_len: usize,
 }
 
 impl KeyScope {
     pub(super) fn new(prefix: Bytes, api: ApiMode) -> KeyScope {
-        let skipped = if api == ApiMode::V2 { 4 } else { 0 };
-        KeyScope { prefix, skipped }
+        let keyspace_len = if api == ApiMode::V2 { 4 } else { 0 };
+        KeyScope { prefix, keyspace_len }
     }
 
     /// Returns whether `key` is in the scope.
     pub fn contains(&self, key: &[u8]) -> bool {
         // In API v2, SQL keys (`m…`, `t…`) belong to no keyspace and are never in a scope.
-        let is_in_keyspace = self.skipped == 0 || matches!(key.first(), Some(b'r' | b'x'));
-        is_in_keyspace && key.get(self.skipped..).is_some_and(|key| key.starts_with(&self.prefix))
+        let is_in_keyspace = self.keyspace_len == 0 || matches!(key.first(), Some(b'r' | b'x'));
+        is_in_keyspace
+            && key.get(self.keyspace_len..).is_some_and(|key| key.starts_with(&self.prefix))
     }
 
     /// Returns whether the key `stored` is in the scope. `stored` uses the same encoding as region
@@ -58,7 +59,7 @@ impl KeyScope {
     pub fn contains_stored(&self, stored: &[u8], mode: Option<KeyMode>) -> bool {
         let contains_encoded = || key::decode_exact(stored).is_some_and(|key| self.contains(&key));
         match mode {
-            _ if self.skipped != 0 => contains_encoded(),
+            _ if self.keyspace_len != 0 => contains_encoded(),
             Some(KeyMode::Txn) => contains_encoded(),
             Some(KeyMode::Raw) => self.contains(stored),
             None => self.contains(stored) || contains_encoded(),
@@ -72,7 +73,7 @@ impl KeyScope {
     /// A store running an older version therefore rejects the alias as out of scope, and does not
     /// mistake it for a missing primary.
     pub(super) fn primary_alias(&self, key: &[u8]) -> Bytes {
-        let (keyspace, name) = key.split_at(self.skipped.min(key.len()));
+        let (keyspace, name) = key.split_at(self.keyspace_len.min(key.len()));
         let fits = key.len() + 1 + ALIAS_MARKER.len() <= KEY_BYTES_MAX;
         [keyspace, &[self.alias_byte()], ALIAS_MARKER, if fits { name } else { &[] }]
             .concat()
@@ -80,18 +81,18 @@ impl KeyScope {
     }
 
     /// Classifies the primary key in a request.
-    pub fn primary(&self, named: &[u8]) -> Primary {
-        if self.contains(named) {
+    pub fn classify_primary(&self, primary: &[u8]) -> Primary {
+        if self.contains(primary) {
             return Primary::Inside;
         }
-        let Some((keyspace, rest)) = named.split_at_checked(self.skipped) else {
+        let Some((keyspace, rest)) = primary.split_at_checked(self.keyspace_len) else {
             return Primary::Outside;
         };
         let name = rest.strip_prefix(&[self.alias_byte()]);
         match name.and_then(|name| name.strip_prefix(ALIAS_MARKER)) {
-            Some([]) => Primary::Unnamed,
+            Some([]) => Primary::TruncatedAlias,
             Some(name) => match [keyspace, name].concat() {
-                key if self.contains(&key) => Primary::Of(key.into()),
+                key if self.contains(&key) => Primary::Alias(key.into()),
                 _ => Primary::Outside,
             },
             None => Primary::Outside,
@@ -109,7 +110,8 @@ impl KeyScope {
 
     /// Returns whether the entire range `[low, high)` is in the scope.
     fn contains_range(&self, low: &[u8], high: &[u8]) -> bool {
-        let halves = (low.split_at_checked(self.skipped), high.split_at_checked(self.skipped));
+        let halves =
+            (low.split_at_checked(self.keyspace_len), high.split_at_checked(self.keyspace_len));
         let (Some((keyspace, _)), Some((high_keyspace, high))) = halves else { return false };
         let ends_at_prefix_end = !high.is_empty() && high == key::prefix_end(&self.prefix);
         self.contains(low)
@@ -174,7 +176,7 @@ requests! {
         scope.contains_all(keys.chain(&r.secondaries)) && scope.contains(&r.primary_lock)
     };
     kvrpcpb::CommitRequest: |r, scope| scope.contains_all(&r.keys);
-    kvrpcpb::CleanupRequest: |r, scope| scope.primary(&r.key) != Primary::Outside;
+    kvrpcpb::CleanupRequest: |r, scope| scope.classify_primary(&r.key) != Primary::Outside;
     kvrpcpb::BatchRollbackRequest: |r, scope| scope.contains_all(&r.keys);
     kvrpcpb::ScanLockRequest: |r, scope| scope.contains_range(&r.start_key, &r.end_key);
     kvrpcpb::ResolveLockRequest: |r, scope| scope.contains_all(&r.keys);
@@ -295,14 +297,17 @@ mod tests {
             (KeyScope::new(Bytes::from_static(&[0xff]), ApiMode::V1), b"\xff1"),
         ] {
             let alias = scope.primary_alias(key);
-            assert!(!scope.contains(&alias) && alias.starts_with(&key[..scope.skipped]));
-            assert_eq!(scope.primary(&alias), Primary::Of(key.to_vec().into()));
-            assert_eq!(scope.primary(key), Primary::Inside);
+            assert!(!scope.contains(&alias) && alias.starts_with(&key[..scope.keyspace_len]));
+            assert_eq!(scope.classify_primary(&alias), Primary::Alias(key.to_vec().into()));
+            assert_eq!(scope.classify_primary(key), Primary::Inside);
             let longest = [key, &vec![b'k'; KEY_BYTES_MAX - key.len()]].concat();
-            assert_eq!(scope.primary(&scope.primary_alias(&longest)), Primary::Unnamed);
-            let foreign = [&key[..scope.skipped], b"b/1"].concat();
-            assert_eq!(scope.primary(&scope.primary_alias(&foreign)), Primary::Outside);
-            assert_eq!(scope.primary(b""), Primary::Outside);
+            assert_eq!(
+                scope.classify_primary(&scope.primary_alias(&longest)),
+                Primary::TruncatedAlias
+            );
+            let foreign = [&key[..scope.keyspace_len], b"b/1"].concat();
+            assert_eq!(scope.classify_primary(&scope.primary_alias(&foreign)), Primary::Outside);
+            assert_eq!(scope.classify_primary(b""), Primary::Outside);
         }
     }
 

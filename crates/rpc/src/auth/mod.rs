@@ -92,7 +92,7 @@ impl TryFrom<String> for Grant {
 /// Checks certificate common names against the roles file.
 #[derive(Debug)]
 pub struct Authorizer {
-    names: Watched<BTreeMap<String, Grant>>,
+    grants: Watched<BTreeMap<String, Grant>>,
     api: std::sync::Mutex<ApiMode>,
 }
 
@@ -109,9 +109,9 @@ impl Authorizer {
             let text = std::fs::read_to_string(&path).map_err(|error| failed(&error))?;
             toml::from_str(&text).map_err(|error| failed(&error.message()))
         };
-        let names = Watched::open(vec![file.to_owned()], load)
+        let grants = Watched::open(vec![file.to_owned()], load)
             .map_err(|reason| StartError::new(Code::InvalidSetting, reason))?;
-        Ok(Authorizer { names, api: api.into() })
+        Ok(Authorizer { grants, api: api.into() })
     }
 
     /// Sets the cluster's API mode. A node that has no `storage.api` setting learns the mode from
@@ -127,14 +127,14 @@ impl Authorizer {
     /// Returns the key scope that the common name `name` is limited to, or `None` if its grant has
     /// no key prefix.
     pub(crate) fn key_scope(&self, name: &str) -> Option<KeyScope> {
-        let prefix = self.names.current().get(name)?.prefix.clone();
+        let prefix = self.grants.current().get(name)?.prefix.clone();
         (!prefix.is_empty()).then(|| KeyScope::new(prefix, self.api()))
     }
 
     /// Returns whether the common name `name` has `role` or a higher role.
     pub(crate) fn has_role(&self, name: Option<&str>, role: Role) -> bool {
-        let names = self.names.current();
-        name.and_then(|name| names.get(name)).is_some_and(|grant| role <= grant.role)
+        let grants = self.grants.current();
+        name.and_then(|name| grants.get(name)).is_some_and(|grant| role <= grant.role)
     }
 
     /// Checks that the common name `name` has `role` or a higher role.
@@ -150,7 +150,7 @@ impl Authorizer {
                  [{code}]"
             ));
         };
-        match self.names.current().get(name) {
+        match self.grants.current().get(name) {
             Some(grant) if role <= grant.role => Ok(()),
             grant => Err(format!(
                 "permission denied: role {} is required, but the role of {name} is {} [{code}]",
@@ -164,9 +164,9 @@ impl Authorizer {
 /// Returns the role that a request requires. If the path names a known gRPC method, that method
 /// determines the role. Any other gRPC request requires `peer`. For a plain HTTP request, the HTTP
 /// method determines the role.
-pub(crate) fn required_by_request(method: &Method, path: &str, is_grpc: bool) -> Role {
-    let named = path.strip_prefix('/').and_then(|path| path.split_once('/'));
-    match named.and_then(|(service, method)| methods::required_role(service, method)) {
+pub(crate) fn role_for_request(method: &Method, path: &str, is_grpc: bool) -> Role {
+    let grpc_method = path.strip_prefix('/').and_then(|path| path.split_once('/'));
+    match grpc_method.and_then(|(service, method)| methods::required_role(service, method)) {
         Some(role) => role,
         None if is_grpc => Role::Peer,
         None => methods::required_role(methods::HTTP, method.as_str()).unwrap_or(Role::Admin),
@@ -183,22 +183,22 @@ mod tests {
         let file = dir.path().join("roles.toml");
         std::fs::write(&file, "\"app\" = \"write\"\n\"ops@home\" = \"admin\"\n").unwrap();
         let roles = Authorizer::open(&file, ApiMode::V1).unwrap();
-        let may = |name| Role::ALL.map(|role| roles.check(Some(name), role).is_ok());
-        assert_eq!(may("app"), [true, true, false, false]);
-        assert_eq!(may("ops@home"), [true, true, true, false]);
-        assert_eq!(may("nobody"), [false; 4]);
+        let allowed_roles = |name| Role::ALL.map(|role| roles.check(Some(name), role).is_ok());
+        assert_eq!(allowed_roles("app"), [true, true, false, false]);
+        assert_eq!(allowed_roles("ops@home"), [true, true, true, false]);
+        assert_eq!(allowed_roles("nobody"), [false; 4]);
         assert_eq!(
             roles.check(Some("app"), Role::Admin).unwrap_err(),
             "permission denied: role admin is required, but the role of app is write [TK2013]"
         );
         assert!(roles.check(None, Role::Read).is_err());
 
-        for (wrong, reason) in [
+        for (invalid, reason) in [
             ("cook", "unknown role \"cook\": expected read, write, admin or peer"),
             ("read ", "invalid role \"read \": the key prefix after the space is empty"),
             ("admin a/", "role admin applies to all keys and cannot have a key prefix"),
         ] {
-            std::fs::write(&file, format!("app = \"{wrong}\"\n")).unwrap();
+            std::fs::write(&file, format!("app = \"{invalid}\"\n")).unwrap();
             let error = Authorizer::open(&file, ApiMode::V1).unwrap_err();
             assert_eq!(error.code(), Code::InvalidSetting);
             assert!(error.to_string().contains(reason), "{error}");
@@ -207,12 +207,12 @@ mod tests {
 
     #[test]
     fn http_reads_require_read_and_changes_require_admin() {
-        let needs = |method, path| required_by_request(&method, path, false);
-        assert_eq!(needs(Method::GET, "/metrics"), Role::Read);
-        assert_eq!(needs(Method::POST, "/compact"), Role::Admin);
-        assert_eq!(needs(Method::DELETE, "/pd/api/v1/store/1"), Role::Admin);
-        assert_eq!(needs(Method::PUT, "/metrics"), Role::Admin);
-        assert_eq!(needs(Method::POST, "/tikvpb.Tikv/KvGet"), Role::Read);
-        assert_eq!(required_by_request(&Method::POST, "/of.a/LaterRelease", true), Role::Peer);
+        let role_for = |method, path| role_for_request(&method, path, false);
+        assert_eq!(role_for(Method::GET, "/metrics"), Role::Read);
+        assert_eq!(role_for(Method::POST, "/compact"), Role::Admin);
+        assert_eq!(role_for(Method::DELETE, "/pd/api/v1/store/1"), Role::Admin);
+        assert_eq!(role_for(Method::PUT, "/metrics"), Role::Admin);
+        assert_eq!(role_for(Method::POST, "/tikvpb.Tikv/KvGet"), Role::Read);
+        assert_eq!(role_for_request(&Method::POST, "/of.a/LaterRelease", true), Role::Peer);
     }
 }

@@ -69,28 +69,28 @@ pub fn seen(request: &internal::ReportSeenRequest) -> Seen {
 }
 
 /// Decodes a store's registration state.
-pub fn registration_state(standing: internal::Standing) -> RegistrationState {
+pub fn registration_state(state: internal::Standing) -> RegistrationState {
     let incarnation = |incarnation: internal::Incarnation| Incarnation {
         counter: incarnation.counter,
         number: incarnation.number,
     };
     RegistrationState {
-        level: FeatureLevel::from_wire(standing.feature_level),
-        confirmed: standing.confirmed.map(incarnation),
-        proposed: standing.proposed.into_iter().map(incarnation).collect(),
+        level: FeatureLevel::from_wire(state.feature_level),
+        confirmed: state.confirmed.map(incarnation),
+        proposed: state.proposed.into_iter().map(incarnation).collect(),
     }
 }
 
 /// Encodes a store's registration state.
-pub fn registration_state_to_proto(standing: &RegistrationState) -> internal::Standing {
+pub fn registration_state_to_proto(state: &RegistrationState) -> internal::Standing {
     let incarnation = |incarnation: &Incarnation| internal::Incarnation {
         counter: incarnation.counter,
         number: incarnation.number,
     };
     internal::Standing {
-        feature_level: standing.level.0,
-        confirmed: standing.confirmed.as_ref().map(incarnation),
-        proposed: standing.proposed.iter().map(incarnation).collect(),
+        feature_level: state.level.0,
+        confirmed: state.confirmed.as_ref().map(incarnation),
+        proposed: state.proposed.iter().map(incarnation).collect(),
     }
 }
 
@@ -105,32 +105,34 @@ pub fn pair_to_proto(pair: KvPair) -> kvrpcpb::KvPair {
 }
 
 /// Encodes an operator step as a region heartbeat response. The caller must fill in the header.
-pub fn operator_step_to_proto(order: DispatchedStep) -> pdpb::RegionHeartbeatResponse {
-    let mut out = pdpb::RegionHeartbeatResponse {
-        region_id: order.region.0,
-        region_epoch: Some(epoch_to_proto(order.epoch)),
-        target_peer: Some(peer_to_proto(&order.leader)),
+pub fn operator_step_to_proto(step: DispatchedStep) -> pdpb::RegionHeartbeatResponse {
+    let mut response = pdpb::RegionHeartbeatResponse {
+        region_id: step.region.0,
+        region_epoch: Some(epoch_to_proto(step.epoch)),
+        target_peer: Some(peer_to_proto(&step.leader)),
         ..pdpb::RegionHeartbeatResponse::default()
     };
-    match order.instruction {
-        Instruction::ChangePeer(change) => out.change_peer = Some(peer_change_to_proto(&change)),
+    match step.instruction {
+        Instruction::ChangePeer(change) => {
+            response.change_peer = Some(peer_change_to_proto(&change))
+        }
         Instruction::ChangePeers(changes) => {
             let changes = changes.iter().map(peer_change_to_proto).collect();
-            out.change_peer_v2 = Some(pdpb::ChangePeerV2 { changes });
+            response.change_peer_v2 = Some(pdpb::ChangePeerV2 { changes });
         }
         Instruction::TransferLeader { to } => {
             let (peer, peers) = (Some(peer_to_proto(&to)), Vec::new());
-            out.transfer_leader = Some(pdpb::TransferLeader { peer, peers });
+            response.transfer_leader = Some(pdpb::TransferLeader { peer, peers });
         }
         Instruction::Split { keys } => {
             let policy = match keys.as_slice() {
                 [] => pdpb::CheckPolicy::Approximate,
                 _ => pdpb::CheckPolicy::Usekey,
             };
-            out.split_region = Some(pdpb::SplitRegion { policy: policy.into(), keys });
+            response.split_region = Some(pdpb::SplitRegion { policy: policy.into(), keys });
         }
     }
-    out
+    response
 }
 
 /// Decodes an operator step from a region heartbeat response. Returns `None` if the response has no

@@ -173,8 +173,8 @@ mod tests {
         assert_eq!(read(&path), "next\n");
         let mut backups = log.backups().unwrap();
         backups.sort();
-        let kept: Vec<String> = backups.iter().map(|path| read(path)).collect();
-        assert_eq!(kept, ["1", "12345\n123\n"]);
+        let contents: Vec<String> = backups.iter().map(|path| read(path)).collect();
+        assert_eq!(contents, ["1", "12345\n123\n"]);
         assert_eq!(read(&unrelated), "x", "unrelated log files must not be deleted");
     }
 

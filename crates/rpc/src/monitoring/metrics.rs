@@ -116,8 +116,8 @@ pub fn histograms<'a, const N: usize>(
                 // `Histogram` bucket bounds are exclusive, but Prometheus's `le` label is
                 // inclusive. For integer counts, `< bound` is equivalent to `<= bound - 1`.
                 let bound = Histogram::<N>::bound(index)?;
-                let below = if scale == Scale::One { bound - 1 } else { bound };
-                Some((scaled(below), histogram.buckets[index]))
+                let inclusive_bound = if scale == Scale::One { bound - 1 } else { bound };
+                Some((scaled(inclusive_bound), histogram.buckets[index]))
             })
             .collect();
         let count: u64 = histogram.buckets.iter().sum();

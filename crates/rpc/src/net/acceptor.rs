@@ -38,7 +38,7 @@ use types::{ApiMode, Code, limits::HANDSHAKE_TIMEOUT};
 use super::{listen::Phase, mux::is_grpc};
 use crate::{
     admission::large_requests::LargeRequestPool,
-    auth::{Authorizer, InScope, KeyScope, Role, required_by_request},
+    auth::{Authorizer, InScope, KeyScope, Role, role_for_request},
 };
 
 /// The header that identifies the original sender of a forwarded request.
@@ -354,7 +354,7 @@ fn check_role<B>(caller: &Caller, request: &Request<B>) -> Result<(), Status> {
         return Ok(());
     }
     let path = request.uri().path();
-    caller.check(required_by_request(request.method(), path, is_grpc(request)))?;
+    caller.check(role_for_request(request.method(), path, is_grpc(request)))?;
     match caller.scope() {
         // Only the TiKV services enforce key scopes, so a prefix-limited caller may not use the
         // `tinykvpb` services.
@@ -390,21 +390,21 @@ struct RejectionLog(Mutex<RejectionLogState>);
 
 #[derive(Debug, Default)]
 struct RejectionLogState {
-    next: Option<Instant>,
-    left_out: u64,
+    next_log_at: Option<Instant>,
+    suppressed: u64,
 }
 
 impl RejectionLog {
     fn record(&self, from: SocketAddr, name: Option<&str>, reason: &dyn fmt::Display) {
         let mut state = self.0.lock().expect("rejection log mutex should not be poisoned");
         let now = Instant::now();
-        if state.next.is_some_and(|next| now < next) {
-            state.left_out += 1;
+        if state.next_log_at.is_some_and(|next| now < next) {
+            state.suppressed += 1;
             return;
         }
-        state.next = Some(now + REJECTION_LOG_INTERVAL);
-        let left_out = std::mem::take(&mut state.left_out);
+        state.next_log_at = Some(now + REJECTION_LOG_INTERVAL);
+        let suppressed = std::mem::take(&mut state.suppressed);
         drop(state);
-        tracing::warn!(%from, name = name.unwrap_or_default(), left_out, "client rejected: {reason}");
+        tracing::warn!(%from, name = name.unwrap_or_default(), left_out = suppressed, "client rejected: {reason}");
     }
 }

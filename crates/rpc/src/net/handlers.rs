@@ -30,10 +30,10 @@ impl Handlers {
 
 impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Handlers {
     fn execute(&self, handler: F) {
-        let guarded = AssertUnwindSafe(handler).catch_unwind().map(|ended| {
+        let guarded = AssertUnwindSafe(handler).catch_unwind().map(|result| {
             // A panic drops the handler and thereby resets its HTTP/2 stream. Other requests on the
             // connection are unaffected.
-            if ended.is_err() {
+            if result.is_err() {
                 tracing::error!("request handler panicked, see the panic message for details");
             }
         });
@@ -73,8 +73,8 @@ impl<C: Future> Future for WithHandlers<C> {
             runtime::notify::batch(|| {
                 while let Poll::Ready(Some(())) = this.running.poll_next_unpin(cx) {}
             });
-            if let Poll::Ready(ended) = this.connection.as_mut().poll(cx) {
-                return Poll::Ready(ended);
+            if let Poll::Ready(output) = this.connection.as_mut().poll(cx) {
+                return Poll::Ready(output);
             }
             let mut started = this.handlers.started();
             if started.is_empty() {
@@ -98,7 +98,7 @@ mod tests {
     struct FakeConnection {
         executor: Handlers,
         starts: Vec<Handler>,
-        ended: Arc<Mutex<usize>>,
+        finished: Arc<Mutex<usize>>,
         polls: Vec<usize>,
         ends_at_poll: usize,
     }
@@ -107,8 +107,8 @@ mod tests {
         type Output = Vec<usize>;
 
         fn poll(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Vec<usize>> {
-            let ended = *self.ended.lock().unwrap();
-            self.polls.push(ended);
+            let finished = *self.finished.lock().unwrap();
+            self.polls.push(finished);
             for handler in std::mem::take(&mut self.starts) {
                 self.executor.execute(handler);
             }
@@ -121,14 +121,14 @@ mod tests {
 
     fn connection(
         handlers: Vec<Handler>,
-        ended: &Arc<Mutex<usize>>,
+        finished: &Arc<Mutex<usize>>,
         ends_at_poll: usize,
     ) -> WithHandlers<FakeConnection> {
         let executor = Handlers::default();
         let connection = FakeConnection {
             executor: executor.clone(),
             starts: handlers,
-            ended: ended.clone(),
+            finished: finished.clone(),
             polls: Vec::new(),
             ends_at_poll,
         };
@@ -141,21 +141,21 @@ mod tests {
 
     #[test]
     fn ready_responses_share_one_connection_poll() {
-        let ended = Arc::new(Mutex::new(0));
+        let finished = Arc::new(Mutex::new(0));
         let (gates, handlers): (Vec<_>, Vec<_>) = (0..16)
             .map(|_| {
                 let (gate, opened) = oneshot::channel::<()>();
-                let ended = ended.clone();
+                let finished = finished.clone();
                 let handler: Handler = Box::pin(async move {
                     opened.await.unwrap();
-                    *ended.lock().unwrap() += 1;
+                    *finished.lock().unwrap() += 1;
                 });
                 (gate, handler)
             })
             .unzip();
         // The connection is polled twice during startup: once to submit the handlers, and once more
         // after the handlers have been polled.
-        let mut connection = connection(handlers, &ended, 3);
+        let mut connection = connection(handlers, &finished, 3);
         assert!(poll(&mut connection).is_pending());
         gates.into_iter().for_each(|gate| gate.send(()).unwrap());
         let Poll::Ready(polls) = poll(&mut connection) else {
@@ -166,13 +166,13 @@ mod tests {
 
     #[test]
     fn handler_panic_does_not_affect_other_requests() {
-        let ended = Arc::new(Mutex::new(0));
-        let counted = ended.clone();
+        let finished = Arc::new(Mutex::new(0));
+        let counter = finished.clone();
         let handlers: Vec<Handler> = vec![
             Box::pin(async { panic!("injected panic") }),
-            Box::pin(async move { *counted.lock().unwrap() += 1 }),
+            Box::pin(async move { *counter.lock().unwrap() += 1 }),
         ];
-        let mut connection = connection(handlers, &ended, 2);
+        let mut connection = connection(handlers, &finished, 2);
         let Poll::Ready(polls) = poll(&mut connection) else {
             panic!("the connection should finish on its second poll")
         };

@@ -63,17 +63,17 @@ pub async fn bind(addr: &str) -> io::Result<TcpListener> {
 /// same host name to connect.
 fn bind_first(mut addrs: Vec<SocketAddr>) -> io::Result<TcpListener> {
     addrs.sort_by_key(|addr| addr.ip().is_loopback());
-    let mut last = None;
+    let mut last_error = None;
     for addr in addrs {
         match bind_one(addr) {
             Ok(listener) => return Ok(listener),
             // Do not try the next address. Two servers would then be listening under the same host
             // name and port.
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => return Err(error),
-            Err(error) => last = Some(error),
+            Err(error) => last_error = Some(error),
         }
     }
-    Err(last.unwrap_or_else(|| {
+    Err(last_error.unwrap_or_else(|| {
         io::Error::new(io::ErrorKind::InvalidInput, "the host name did not resolve to any address")
     }))
 }
@@ -136,14 +136,14 @@ where
                 }
             },
             Some(_) = connections.join_next() => {}
-            () = until(&mut phase, Phase::Draining) => break,
+            () = wait_for_phase(&mut phase, Phase::Draining) => break,
         }
     }
     drop(listener);
     loop {
         tokio::select! {
-            ended = connections.join_next() => if ended.is_none() { return },
-            () = until(&mut phase, Phase::Stopped) => return connections.shutdown().await,
+            joined = connections.join_next() => if joined.is_none() { return },
+            () = wait_for_phase(&mut phase, Phase::Stopped) => return connections.shutdown().await,
         }
     }
 }
@@ -164,11 +164,11 @@ async fn connection<S>(
     let mut phase = acceptor.phase.clone();
     let admitted = tokio::select! {
         admitted = acceptor.admit(stream, from) => admitted,
-        () = until(&mut phase, Phase::Draining) => None,
+        () = wait_for_phase(&mut phase, Phase::Draining) => None,
     };
-    let Some((stream, arrival)) = admitted else { return };
-    let is_rejected = matches!(arrival, ConnectionKind::RejectedPlaintext);
-    let service = AuthorizingService { service, kind: arrival };
+    let Some((stream, kind)) = admitted else { return };
+    let is_rejected = matches!(kind, ConnectionKind::RejectedPlaintext);
+    let service = AuthorizingService { service, kind };
     let handlers = Handlers::default();
     let mut builder = auto::Builder::new(handlers.clone());
     if protocol == Protocol::Http2 {
@@ -190,9 +190,12 @@ async fn connection<S>(
     let mut connection = WithHandlers::new(Box::pin(connection), handlers);
     let shutdown = async {
         if is_rejected {
-            drop(timeout(REJECTED_PLAINTEXT_TIMEOUT, until(&mut phase, Phase::Draining)).await)
+            drop(
+                timeout(REJECTED_PLAINTEXT_TIMEOUT, wait_for_phase(&mut phase, Phase::Draining))
+                    .await,
+            )
         } else {
-            until(&mut phase, Phase::Draining).await
+            wait_for_phase(&mut phase, Phase::Draining).await
         }
     };
     let served = accounting.serve(async move {
@@ -227,12 +230,12 @@ pub fn while_running<S: Stream + Send + 'static>(
 
 /// Waits until the process is draining or stopped.
 pub async fn until_draining(mut phase: watch::Receiver<Phase>) {
-    until(&mut phase, Phase::Draining).await;
+    wait_for_phase(&mut phase, Phase::Draining).await;
 }
 
-async fn until(phase: &mut watch::Receiver<Phase>, wanted: Phase) {
+async fn wait_for_phase(phase: &mut watch::Receiver<Phase>, target: Phase) {
     // An error means that the phase sender was dropped, which also counts as shutdown.
-    let _ = phase.wait_for(|phase| *phase >= wanted).await;
+    let _ = phase.wait_for(|phase| *phase >= target).await;
 }
 
 /// Opens a listening socket, or returns `None` if `addr` is empty. Retries if the address is not

@@ -71,7 +71,7 @@ impl Fs for RealFs {
         let metadata = file.metadata()?;
         // On some network file systems, `flock` only excludes other processes. `HELD_LOCKS`
         // excludes other callers in this process.
-        let Some(entry) = HeldEntry::take((metadata.dev(), metadata.ino())) else {
+        let Some(entry) = HeldLock::take((metadata.dev(), metadata.ino())) else {
             return Ok(None);
         };
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
@@ -166,10 +166,10 @@ pub fn disk_space(path: &Path) -> (u64, u64) {
 pub fn start_writeback(file: &fs::File) -> io::Result<()> {
     #[cfg(target_os = "linux")]
     {
-        let how = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE;
+        let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE;
         // SAFETY: the descriptor stays open while `file` is borrowed, and the call takes no
         // pointers.
-        if unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, how) } != 0 {
+        if unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, flags) } != 0 {
             return Err(io::Error::last_os_error());
         }
     }
@@ -193,24 +193,24 @@ fn or_current_dir(dir: &Path) -> &Path {
 }
 
 /// The lock files that this process holds, as (device, inode).
-static HELD: Mutex<BTreeSet<(u64, u64)>> = Mutex::new(BTreeSet::new());
+static HELD_LOCKS: Mutex<BTreeSet<(u64, u64)>> = Mutex::new(BTreeSet::new());
 
-fn held() -> MutexGuard<'static, BTreeSet<(u64, u64)>> {
-    HELD.lock().unwrap_or_else(PoisonError::into_inner)
+fn held_locks() -> MutexGuard<'static, BTreeSet<(u64, u64)>> {
+    HELD_LOCKS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// An entry in [`HELD_LOCKS`]. The entry is removed when this guard is dropped.
-struct HeldEntry((u64, u64));
+struct HeldLock((u64, u64));
 
-impl HeldEntry {
-    fn take(file: (u64, u64)) -> Option<HeldEntry> {
-        held().insert(file).then(|| HeldEntry(file))
+impl HeldLock {
+    fn take(file: (u64, u64)) -> Option<HeldLock> {
+        held_locks().insert(file).then(|| HeldLock(file))
     }
 }
 
-impl Drop for HeldEntry {
+impl Drop for HeldLock {
     fn drop(&mut self) {
-        held().remove(&self.0);
+        held_locks().remove(&self.0);
     }
 }
 

@@ -34,7 +34,7 @@ pub struct SimFs {
 struct Disk {
     state: Mutex<State>,
     /// Notified when `holds_syncs` or `syncs_waiting` changes.
-    gate: Condvar,
+    syncs_changed: Condvar,
 }
 
 #[derive(Default)]
@@ -49,8 +49,8 @@ struct State {
     capacity: Option<u64>,
     /// The number of syncs that will succeed before the injected failure.
     syncs_until_failure: Option<u64>,
-    supply: Supply,
-    held: bool,
+    power_supply: PowerSupply,
+    holds_syncs: bool,
     syncs_waiting: usize,
     operations: u64,
     syncs: u64,
@@ -72,7 +72,7 @@ struct NameChange {
 
 /// The state of the simulated power supply.
 #[derive(Clone, Copy, Default)]
-enum Supply {
+enum PowerSupply {
     #[default]
     Steady,
     /// The power fails after this many more successful operations, during the operation that
@@ -100,14 +100,14 @@ impl SimFs {
     pub fn crash(&self, rng: &mut Rng) -> SimFs {
         let state = self.state();
         let mut names = state.synced_names.clone();
-        let fate = CrashMode::random(rng);
+        let mode = CrashMode::random(rng);
         for change in &state.name_changes {
-            let kept = match fate {
+            let survives = match mode {
                 CrashMode::AllOld => false,
                 CrashMode::AllNew => true,
                 CrashMode::Mixed => rng.chance(0.5),
             };
-            if kept {
+            if survives {
                 change.apply(&mut names);
             }
         }
@@ -122,12 +122,12 @@ impl SimFs {
         names.retain(|path, _| reachable.contains(path));
         for entry in names.values_mut() {
             if let Entry::File(image) = entry {
-                let left = lock(image).crash(rng);
-                *entry = Entry::File(Arc::new(Mutex::new(Image::synced(left))));
+                let contents = lock(image).crash(rng);
+                *entry = Entry::File(Arc::new(Mutex::new(Image::synced(contents))));
             }
         }
         let state = State { synced_names: names.clone(), names, ..State::default() };
-        SimFs { disk: Arc::new(Disk { state: Mutex::new(state), gate: Condvar::new() }) }
+        SimFs { disk: Arc::new(Disk { state: Mutex::new(state), syncs_changed: Condvar::new() }) }
     }
 
     /// Injects one sync failure. The next `successes` file or directory syncs succeed, and the
@@ -154,20 +154,20 @@ impl SimFs {
 
     /// Makes every sync block until [`release_syncs`](SimFs::release_syncs) is called.
     pub fn hold_syncs(&self) {
-        self.state().held = true;
+        self.state().holds_syncs = true;
     }
 
     /// Unblocks all syncs that [`hold_syncs`](SimFs::hold_syncs) is blocking, and lets new syncs
     /// proceed.
     pub fn release_syncs(&self) {
-        self.state().held = false;
-        self.disk.gate.notify_all();
+        self.state().holds_syncs = false;
+        self.disk.syncs_changed.notify_all();
     }
 
     /// Waits until at least one sync is blocked by [`hold_syncs`](SimFs::hold_syncs).
     pub fn wait_for_held_sync(&self) {
         let state = self.state();
-        let waited = self.disk.gate.wait_while(state, |state| state.syncs_waiting == 0);
+        let waited = self.disk.syncs_changed.wait_while(state, |state| state.syncs_waiting == 0);
         drop(waited.unwrap_or_else(PoisonError::into_inner));
     }
 
@@ -175,7 +175,7 @@ impl SimFs {
     /// All later file system operations fail, and the test can call [`crash`](SimFs::crash) to get
     /// the surviving state.
     pub fn cut_power_after(&self, operations: u64) {
-        self.state().supply = Supply::CutAfter(operations);
+        self.state().power_supply = PowerSupply::CutAfter(operations);
     }
 
     /// Returns the number of mutating operations and syncs so far.
@@ -201,7 +201,7 @@ impl Disk {
     /// Counts a sync, blocks while syncs are held, and returns an error if the sync is due to fail.
     fn pass_sync(&self) -> io::Result<()> {
         let mut state = self.state();
-        if state.operate()? == Power::Failing {
+        if state.begin_operation()? == Power::Failing {
             return Err(power_is_off());
         }
         state.syncs += 1;
@@ -210,16 +210,16 @@ impl Disk {
                 state.syncs_until_failure = None;
                 true
             }
-            Some(left) => {
-                *left -= 1;
+            Some(remaining) => {
+                *remaining -= 1;
                 false
             }
             None => false,
         };
-        if state.held {
+        if state.holds_syncs {
             state.syncs_waiting += 1;
-            self.gate.notify_all();
-            let waited = self.gate.wait_while(state, |state| state.held);
+            self.syncs_changed.notify_all();
+            let waited = self.syncs_changed.wait_while(state, |state| state.holds_syncs);
             state = waited.unwrap_or_else(PoisonError::into_inner);
             state.syncs_waiting -= 1;
             state.check_power()?;
@@ -229,24 +229,24 @@ impl Disk {
 }
 
 impl State {
-    fn operate(&mut self) -> io::Result<Power> {
+    fn begin_operation(&mut self) -> io::Result<Power> {
         self.check_power()?;
         self.operations += 1;
-        match &mut self.supply {
-            Supply::CutAfter(0) => {
-                self.supply = Supply::Off;
+        match &mut self.power_supply {
+            PowerSupply::CutAfter(0) => {
+                self.power_supply = PowerSupply::Off;
                 Ok(Power::Failing)
             }
-            Supply::CutAfter(left) => {
-                *left -= 1;
+            PowerSupply::CutAfter(remaining) => {
+                *remaining -= 1;
                 Ok(Power::On)
             }
-            Supply::Steady | Supply::Off => Ok(Power::On),
+            PowerSupply::Steady | PowerSupply::Off => Ok(Power::On),
         }
     }
 
     fn check_power(&self) -> io::Result<()> {
-        if matches!(self.supply, Supply::Off) { Err(power_is_off()) } else { Ok(()) }
+        if matches!(self.power_supply, PowerSupply::Off) { Err(power_is_off()) } else { Ok(()) }
     }
 
     fn file(&self, path: &Path) -> io::Result<Arc<Mutex<Image>>> {
@@ -324,7 +324,7 @@ impl Fs for SimFs {
             if state.names.contains_key(dir) {
                 return Err(io::ErrorKind::AlreadyExists.into());
             }
-            let power = state.operate()?;
+            let power = state.begin_operation()?;
             state.change_name(NameChange {
                 from: None,
                 to: Some(dir.to_owned()),
@@ -340,7 +340,7 @@ impl Fs for SimFs {
         state.check_power()?;
         if !state.names.contains_key(path) {
             state.check_dir(parent(path))?;
-            let power = state.operate()?;
+            let power = state.begin_operation()?;
             let entry = Entry::File(Arc::default());
             state.change_name(NameChange { from: None, to: Some(path.to_owned()), entry });
             power.check()?;
@@ -369,7 +369,7 @@ impl Fs for SimFs {
         if matches!(state.names.get(to), Some(Entry::Dir)) {
             return Err(io::ErrorKind::IsADirectory.into());
         }
-        let power = state.operate()?;
+        let power = state.begin_operation()?;
         let (from, to) = (Some(from.to_owned()), Some(to.to_owned()));
         state.change_name(NameChange { from, to, entry: Entry::File(image) });
         power.check()
@@ -378,7 +378,7 @@ impl Fs for SimFs {
     fn remove(&self, path: &Path) -> io::Result<()> {
         let mut state = self.state();
         let image = state.file(path)?;
-        let power = state.operate()?;
+        let power = state.begin_operation()?;
         state.change_name(NameChange {
             from: Some(path.to_owned()),
             to: None,
@@ -462,7 +462,7 @@ impl File for SimFile {
 
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         let mut state = self.disk.state();
-        let power = state.operate()?;
+        let power = state.begin_operation()?;
         let free_space = state.free_space();
         let mut image = lock(&self.image);
         let fits = (image.len() as u64).saturating_add(free_space).saturating_sub(offset);
@@ -474,7 +474,7 @@ impl File for SimFile {
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         let mut state = self.disk.state();
-        let power = state.operate()?;
+        let power = state.begin_operation()?;
         let free_space = state.free_space();
         let mut image = lock(&self.image);
         if (image.len() as u64).saturating_add(free_space) < len {
@@ -485,12 +485,12 @@ impl File for SimFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        let began = lock(&self.image).begin_sync();
+        let sync_start = lock(&self.image).begin_sync();
         let result = self.disk.pass_sync();
         let mut image = lock(&self.image);
         match &result {
-            Ok(()) => image.finish_sync(began),
-            Err(_) => image.fail_sync(began),
+            Ok(()) => image.finish_sync(sync_start),
+            Err(_) => image.fail_sync(sync_start),
         }
         result
     }

@@ -99,13 +99,13 @@ impl Image {
     }
 
     /// Completes the sync that started at `sync_start`, making all earlier writes durable.
-    pub(super) fn finish_sync(&mut self, began: Sequence) {
-        if let Some(len) = settle(&mut self.lens, began) {
+    pub(super) fn finish_sync(&mut self, sync_start: Sequence) {
+        if let Some(len) = take_synced(&mut self.lens, sync_start) {
             self.synced_len = len;
             self.synced.resize(self.synced.len().max(len.next_multiple_of(SECTOR)), 0);
         }
         self.sectors.retain(|&sector, versions| {
-            if let Some(content) = settle(versions, began) {
+            if let Some(content) = take_synced(versions, sync_start) {
                 let start = sector * SECTOR;
                 self.synced.resize(self.synced.len().max(start + SECTOR), 0);
                 self.synced[start..start + SECTOR].copy_from_slice(&content);
@@ -116,12 +116,12 @@ impl Image {
 
     /// Fails the sync that started at `sync_start`. Later syncs will not persist the writes that
     /// the failed sync covered.
-    pub(super) fn fail_sync(&mut self, began: Sequence) {
+    pub(super) fn fail_sync(&mut self, sync_start: Sequence) {
         for version in self.sectors.values_mut().flatten() {
-            version.sync_failed |= version.written <= began;
+            version.sync_failed |= version.written <= sync_start;
         }
         for version in &mut self.lens {
-            version.sync_failed |= version.written <= began;
+            version.sync_failed |= version.written <= sync_start;
         }
     }
 
@@ -213,8 +213,8 @@ impl Image {
 /// Removes the versions that were written before `sync_start`, and returns the newest of them as
 /// the new durable value. If an earlier sync of that newest version failed, removes nothing and
 /// returns `None`.
-fn settle<T: Clone>(versions: &mut Vec<Version<T>>, began: Sequence) -> Option<T> {
-    let covered = versions.iter().take_while(|version| version.written <= began).count();
+fn take_synced<T: Clone>(versions: &mut Vec<Version<T>>, sync_start: Sequence) -> Option<T> {
+    let covered = versions.iter().take_while(|version| version.written <= sync_start).count();
     let newest = versions[..covered].last()?;
     if newest.sync_failed {
         return None;
@@ -272,9 +272,9 @@ mod tests {
     fn sync_covers_only_earlier_writes() {
         let mut image = Image::default();
         image.write(b"one", 0).unwrap();
-        let began = image.begin_sync();
+        let sync_start = image.begin_sync();
         image.write(b"two", 3).unwrap();
-        image.finish_sync(began);
+        image.finish_sync(sync_start);
         // "two" was written after the sync began. It may be intact, zeroed, torn or beyond the
         // recovered length.
         let states = crashes(&image);

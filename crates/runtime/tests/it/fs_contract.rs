@@ -258,13 +258,13 @@ fn unsynced_rename_and_removal_are_atomic() {
     fs.rename(Path::new("/d/a"), Path::new("/d/b")).unwrap();
     fs.remove(Path::new("/d/c")).unwrap();
     let c = ("c", "gone");
-    let either = [
+    let expected = [
         files([("a", "new"), ("b", "old"), c]),
         files([("a", "new"), ("b", "old")]),
         files([("b", "new"), c]),
         files([("b", "new")]),
     ];
-    assert_eq!(crashes(&fs), BTreeSet::from(either));
+    assert_eq!(crashes(&fs), BTreeSet::from(expected));
     fs.sync_dir(Path::new("/d")).unwrap();
     assert_eq!(crashes(&fs), BTreeSet::from([files([("b", "new")])]));
 }
@@ -291,22 +291,22 @@ fn replace_is_atomic_at_every_crash_point() {
         let fs = disk();
         fs.replace(path, b"old").unwrap();
         fs.cut_power_after(operations);
-        let done = fs.replace(path, &[b'n'; 1500]).is_ok();
+        let is_replaced = fs.replace(path, &[b'n'; 1500]).is_ok();
         for _ in 0..50 {
-            let left = fs
+            let recovered = fs
                 .crash(&mut rng)
                 .read(path)
                 .unwrap()
                 .expect("the file must exist after any crash");
             assert!(
-                left == b"old" || left == [b'n'; 1500],
+                recovered == b"old" || recovered == [b'n'; 1500],
                 "power failure after {operations} operations left {} bytes",
-                left.len()
+                recovered.len()
             );
-            assert!(!done || left.len() == 1500, "a completed replace was lost");
-            seen.insert(left);
+            assert!(!is_replaced || recovered.len() == 1500, "a completed replace was lost");
+            seen.insert(recovered);
         }
-        if done {
+        if is_replaced {
             break;
         }
     }
@@ -371,9 +371,9 @@ fn held_sync_blocks_and_covers_only_earlier_writes() {
     fs.release_syncs();
     is_done.recv().unwrap().unwrap();
     thread.join().unwrap().unwrap();
-    let left = crashes(&fs);
-    assert!(left.iter().all(|files| files[0].1.starts_with('x')), "{left:?}");
-    assert!(left.contains(&files([("a", "x")])), "the sync must not cover later writes");
+    let states = crashes(&fs);
+    assert!(states.iter().all(|files| files[0].1.starts_with('x')), "{states:?}");
+    assert!(states.contains(&files([("a", "x")])), "the sync must not cover later writes");
 }
 
 #[test]
@@ -392,7 +392,7 @@ fn operations_fail_after_power_cut() {
 #[test]
 fn crash_releases_locks_and_bit_flip_is_visible() {
     let fs = disk();
-    let _held = fs.lock(Path::new("/d/LOCK")).unwrap().unwrap();
+    let _lock = fs.lock(Path::new("/d/LOCK")).unwrap().unwrap();
     write(&fs, Path::new("/d/a"), b"a");
     fs.flip_bit(Path::new("/d/a"), 1).unwrap();
     assert_eq!(fs.read(Path::new("/d/a")).unwrap().unwrap(), b"c");

@@ -21,11 +21,11 @@ pub(super) async fn safe_points(State(pd): State<PdService>) -> ApiResult {
     .await?;
     let barrier = |barrier: &ServiceSafePoint| {
         let expires = i64::try_from(now_s).unwrap_or(0).saturating_add(barrier.ttl_seconds);
-        service(&String::from_utf8_lossy(&barrier.service), expires, barrier.safe_point.0)
+        service_json(&String::from_utf8_lossy(&barrier.service), expires, barrier.safe_point.0)
     };
     let listed = state.barriers.iter().filter(|barrier| !is_owner_record(barrier));
     let mut services: Vec<Value> = listed.map(barrier).collect();
-    services.push(service(GC_WORKER, i64::MAX, state.txn_safe_point.0));
+    services.push(service_json(GC_WORKER, i64::MAX, state.txn_safe_point.0));
     Ok(axum::Json(json!({
         "service_gc_safe_points": services,
         "min_service_gc_safe_point": state.txn_safe_point.0,
@@ -42,6 +42,6 @@ pub(super) async fn delete_service_safe_point(
     success("Delete service GC safepoint successfully.")
 }
 
-fn service(id: &str, expired_at: i64, safe_point: u64) -> Value {
+fn service_json(id: &str, expired_at: i64, safe_point: u64) -> Value {
     json!({ "service_id": id, "expired_at": expired_at, "safe_point": safe_point })
 }

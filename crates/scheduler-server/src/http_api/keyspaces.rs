@@ -18,9 +18,9 @@ use crate::service::pd::PdService;
 
 pub(super) fn router() -> Router<PdService> {
     Router::new()
-        .route("/keyspaces", get(all).post(create))
+        .route("/keyspaces", get(list).post(create))
         .route("/keyspaces/id/{id}", get(by_id))
-        .route("/keyspaces/{name}", get(one).post(create_with_id))
+        .route("/keyspaces/{name}", get(by_name).post(create_with_id))
         .route("/keyspaces/{name}/state", put(set_state))
 }
 
@@ -76,7 +76,7 @@ async fn create_with_id(
     request.create(&pd).await
 }
 
-async fn one(State(pd): State<PdService>, Path(name): Path<String>) -> ApiResult {
+async fn by_name(State(pd): State<PdService>, Path(name): Path<String>) -> ApiResult {
     Ok(Json(to_json(&*call_core(&pd, move |scheduler, _| scheduler.keyspace(&name)).await?)))
 }
 
@@ -94,7 +94,7 @@ struct Page {
 }
 
 /// Lists up to `limit` keyspaces, starting at `page_token`. A missing or zero limit means no limit.
-async fn all(State(pd): State<PdService>, Query(page): Query<Page>) -> ApiResult {
+async fn list(State(pd): State<PdService>, Query(page): Query<Page>) -> ApiResult {
     let number = |text: &str, name| match text {
         "" => Ok(0),
         text => text.parse::<u32>().map_err(|_| {

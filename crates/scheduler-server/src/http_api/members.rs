@@ -22,7 +22,7 @@ use crate::{
 pub(super) fn router() -> Router<PdService> {
     Router::new()
         .route("/health", get(health))
-        .route("/members", get(all))
+        .route("/members", get(list))
         .route("/members/name/{name}", delete(remove_by_name))
         .route("/members/id/{id}", delete(remove_by_id))
         .route("/leader", get(leader))
@@ -58,7 +58,7 @@ fn to_json(member: &Member) -> Value {
     })
 }
 
-async fn all(State(pd): State<PdService>, caller: Option<Extension<Caller>>) -> ApiResult {
+async fn list(State(pd): State<PdService>, caller: Option<Extension<Caller>>) -> ApiResult {
     let (members, leader) = pd.members()?;
     let leader = leader.as_ref().map(to_json);
     let members = json!({
@@ -95,7 +95,7 @@ async fn remove_by_id(State(pd): State<PdService>, Path(id): Path<u64>) -> ApiRe
 }
 
 async fn remove(pd: &PdService, member: Member) -> ApiResult {
-    pd.scheduler().change(|core, now| core.remove_member(now, member.id)).await?;
+    pd.scheduler().change_membership(|core, now| core.remove_member(now, member.id)).await?;
     // The message is copied from PD.
     success(&format!("removed, pd: {}", member.name))
 }

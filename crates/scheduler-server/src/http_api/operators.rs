@@ -15,21 +15,21 @@ use crate::service::pd::PdService;
 const SPLIT_KEYS_MAX: usize = SPLIT_REGIONS_MAX as usize;
 
 /// Lists the running operators, one line each.
-pub(super) async fn all(State(pd): State<PdService>) -> ApiResult {
+pub(super) async fn list(State(pd): State<PdService>) -> ApiResult {
     let operators = call_core(&pd, |scheduler, _| Ok(scheduler.operators())).await?;
     Ok(Json(operators.iter().map(format_operator).collect()))
 }
 
 /// Returns the region's running operator, or an operator of the region that finished in the last
 /// few minutes.
-pub(super) async fn one(State(pd): State<PdService>, Path(region): Path<u64>) -> ApiResult {
+pub(super) async fn by_region(State(pd): State<PdService>, Path(region): Path<u64>) -> ApiResult {
     let info = call_core(&pd, move |scheduler, _| scheduler.operator(RegionId(region))).await?;
     let status = match info.status {
         Status::Running => "RUNNING".to_owned(),
         Status::Success => "SUCCESS".to_owned(),
         Status::Timeout => "TIMEOUT".to_owned(),
         Status::Replaced => "REPLACED".to_owned(),
-        Status::Canceled(why) => format!("CANCEL ({why})"),
+        Status::Canceled(reason) => format!("CANCEL ({reason})"),
     };
     Ok(Json(format!("status: {status}, operator: {}", format_operator(&info)).into()))
 }
@@ -37,15 +37,16 @@ pub(super) async fn one(State(pd): State<PdService>, Path(region): Path<u64>) ->
 /// Creates an operator for a region.
 pub(super) async fn add(State(pd): State<PdService>, body: String) -> ApiResult {
     let (region, mut change) = parse_request(&parse_object(&body)?)?;
-    let left = match &mut change {
+    let remaining = match &mut change {
         Change::Split { keys } => keys.split_off(keys.len().min(SPLIT_KEYS_MAX)).len(),
         _ => 0,
     };
     call_core(&pd, move |scheduler, _| scheduler.add_operator(region, change)).await?;
-    match left {
+    match remaining {
         0 => success("The operator is created."),
-        left => success(&format!(
-            "The operator is created. It splits the region at the first {SPLIT_KEYS_MAX} keys. Send another request for the remaining {left} keys."
+        remaining => success(&format!(
+            "The operator is created. It splits the region at the first {SPLIT_KEYS_MAX} keys. \
+             Send another request for the remaining {remaining} keys."
         )),
     }
 }
@@ -63,7 +64,7 @@ pub(super) async fn schedulers() -> Json<Value> {
 }
 
 fn format_operator(info: &OperatorInfo) -> String {
-    let OperatorInfo { region, desc, kinds, steps, done, .. } = info;
+    let OperatorInfo { region, desc, kinds, steps, finished_steps: done, .. } = info;
     let steps: Vec<String> = steps.iter().map(ToString::to_string).collect();
     format!(
         "{desc} (kind:{}, region:{region}, currentStep:{done}, steps:[{}])",
@@ -125,7 +126,7 @@ fn split_keys(request: &Map<String, Value>) -> Result<Vec<Bytes>, ApiError> {
 mod tests {
     use super::*;
 
-    fn read(request: Value) -> Result<(RegionId, Change), String> {
+    fn parse(request: Value) -> Result<(RegionId, Change), String> {
         parse_request(request.as_object().expect("request should be a JSON object"))
             .map_err(|error| error.1)
     }
@@ -160,7 +161,7 @@ mod tests {
             ),
         ];
         for (request, change) in cases {
-            assert_eq!(read(request), Ok((RegionId(2), change)));
+            assert_eq!(parse(request), Ok((RegionId(2), change)));
         }
     }
 
@@ -180,7 +181,7 @@ mod tests {
                 "invalid hex key",
             ),
         ] {
-            let error = read(request).expect_err("request should be rejected");
+            let error = parse(request).expect_err("request should be rejected");
             assert!(error.contains(expected), "{error}");
         }
     }

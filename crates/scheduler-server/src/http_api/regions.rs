@@ -37,9 +37,9 @@ pub(super) async fn count(State(pd): State<PdService>) -> ApiResult {
 /// Lists up to `limit` regions from `key` to `end_key`. A zero or negative limit means no limit.
 pub(super) async fn from_key(State(pd): State<PdService>, RawQuery(query): RawQuery) -> ListResult {
     let query = query.unwrap_or_default();
-    let key = |name| stored_key(value(&query, name), &query);
+    let key = |name| stored_key(query_value(&query, name), &query);
     let range = KeyRange { start: key("key")?, end: key("end_key")? };
-    let limit = match value(&query, "limit").as_slice() {
+    let limit = match query_value(&query, "limit").as_slice() {
         [] => SCAN_LIMIT,
         limit => std::str::from_utf8(limit)
             .ok()
@@ -48,7 +48,7 @@ pub(super) async fn from_key(State(pd): State<PdService>, RawQuery(query): RawQu
             .ok_or_else(|| ApiError::bad_request("invalid limit: expected an integer"))?,
     };
     let limit = if limit == 0 { usize::MAX } else { limit };
-    Ok(list(&scan(&pd, range, limit, |_, _| true).await?).await)
+    Ok(serialize_regions(&scan(&pd, range, limit, |_, _| true).await?).await)
 }
 
 /// Lists the regions that have a peer on the given store.
@@ -58,8 +58,8 @@ pub(super) async fn by_store(State(pd): State<PdService>, Path(id): Path<u64>) -
 
 /// Lists the regions that match one of PD's checks, such as `miss-peer`. The `one-machine` check is
 /// a tinykv extension. It lists the regions that would lose quorum if a single machine failed.
-pub(super) async fn by_check(State(pd): State<PdService>, Path(what): Path<String>) -> ListResult {
-    let predicate: fn(&Scheduler, &RegionInfo, usize) -> bool = match what.as_str() {
+pub(super) async fn by_check(State(pd): State<PdService>, Path(check): Path<String>) -> ListResult {
+    let predicate: fn(&Scheduler, &RegionInfo, usize) -> bool = match check.as_str() {
         "miss-peer" => |_, info, max_replicas| info.region.peers.len() < max_replicas,
         "extra-peer" => |_, info, max_replicas| max_replicas < info.region.peers.len(),
         "down-peer" => |_, info, _| !info.down_peers.is_empty(),
@@ -69,14 +69,16 @@ pub(super) async fn by_check(State(pd): State<PdService>, Path(what): Path<Strin
         }
         "empty-region" => |_, info, _| info.approximate_size <= types::limits::REGION_WEIGHT_MIN,
         "one-machine" => |scheduler, info, _| scheduler.has_single_point_of_failure(info),
-        _ => return Err(ApiError::bad_request(format!("unknown region check {what}"))),
+        _ => return Err(ApiError::bad_request(format!("unknown region check {check}"))),
     };
     regions_where(&pd, predicate).await
 }
 
 /// Returns the region with the given ID.
 pub(super) async fn by_id(State(pd): State<PdService>, Path(id): Path<u64>) -> ApiResult {
-    one(call_core(&pd, move |scheduler, _| scheduler.get_region_by_id(RegionId(id))).await?)
+    region_or_not_found(
+        call_core(&pd, move |scheduler, _| scheduler.get_region_by_id(RegionId(id))).await?,
+    )
 }
 
 /// Returns the region that contains a key. The key is in its stored encoding, and is either
@@ -86,10 +88,10 @@ pub(super) async fn by_key(State(pd): State<PdService>, uri: Uri) -> ApiResult {
     // only UTF-8.
     let (_, key) = uri.path().rsplit_once('/').unwrap_or_default();
     let key = stored_key(typed::bytes::from_url(key), uri.query().unwrap_or_default())?;
-    one(call_core(&pd, move |scheduler, _| scheduler.get_region(&key)).await?)
+    region_or_not_found(call_core(&pd, move |scheduler, _| scheduler.get_region(&key)).await?)
 }
 
-fn one(found: Option<Arc<RegionInfo>>) -> ApiResult {
+fn region_or_not_found(found: Option<Arc<RegionInfo>>) -> ApiResult {
     match found {
         Some(info) => Ok(Json(region_json(&info))),
         None => Err(ApiError(StatusCode::NOT_FOUND, "region not found".to_owned())),
@@ -106,7 +108,7 @@ async fn regions_where(
     let replicas = usize::try_from(config.max_peer_count).unwrap_or(usize::MAX);
     let predicate =
         move |scheduler: &Scheduler, info: &RegionInfo| predicate(scheduler, info, replicas);
-    Ok(list(&scan(pd, KeyRange::all(), usize::MAX, predicate).await?).await)
+    Ok(serialize_regions(&scan(pd, KeyRange::all(), usize::MAX, predicate).await?).await)
 }
 
 /// Scans the first `limit` regions that overlap `range`, and returns those that match `predicate`.
@@ -116,9 +118,9 @@ async fn scan(
     limit: usize,
     predicate: impl Fn(&Scheduler, &RegionInfo) -> bool + Copy + Send,
 ) -> Result<Vec<Arc<RegionInfo>>, ApiError> {
-    let (mut found, mut left) = (Vec::new(), limit);
-    while 0 < left {
-        let (part, count) = (range.clone(), left.min(SCAN_BATCH_SIZE));
+    let (mut found, mut remaining) = (Vec::new(), limit);
+    while 0 < remaining {
+        let (part, count) = (range.clone(), remaining.min(SCAN_BATCH_SIZE));
         let part = call_core(pd, move |scheduler, _| {
             let scheduler::Response { value: part, after } =
                 scheduler.scan_regions(&part, count)?;
@@ -128,7 +130,7 @@ async fn scan(
         });
         let (matching, end) = part.await?;
         found.extend(matching);
-        left -= count;
+        remaining -= count;
         if end.is_empty() || (!range.end.is_empty() && range.end <= end) {
             break;
         }
@@ -143,7 +145,7 @@ type SerializedJson = ([(HeaderName, &'static str); 1], Vec<u8>);
 
 type ListResult = Result<SerializedJson, ApiError>;
 
-async fn list(regions: &[Arc<RegionInfo>]) -> SerializedJson {
+async fn serialize_regions(regions: &[Arc<RegionInfo>]) -> SerializedJson {
     let mut body = format!("{{\"count\":{},\"regions\":[", regions.len()).into_bytes();
     for (at, part) in regions.chunks(SERIALIZE_BATCH_SIZE).enumerate() {
         for (nth, info) in part.iter().enumerate() {
@@ -197,7 +199,7 @@ fn hex(key: &[u8]) -> String {
 }
 
 /// Returns the value of the query parameter `name`, or an empty value if it is absent.
-fn value(query: &str, name: &str) -> Vec<u8> {
+fn query_value(query: &str, name: &str) -> Vec<u8> {
     let mut pairs = typed::bytes::from_query(query);
     pairs.find(|(found, _)| found == name.as_bytes()).map(|(_, value)| value).unwrap_or_default()
 }
@@ -205,7 +207,7 @@ fn value(query: &str, name: &str) -> Vec<u8> {
 /// Decodes a key from a URL. Hex-decodes the key if the query has `format=hex`, and returns it
 /// unchanged if not.
 fn stored_key(key: Vec<u8>, query: &str) -> Result<Bytes, ApiError> {
-    match value(query, "format").as_slice() {
+    match query_value(query, "format").as_slice() {
         b"hex" => from_hex(&String::from_utf8_lossy(&key)),
         _ => Ok(key.into()),
     }
@@ -229,22 +231,22 @@ mod tests {
     #[tokio::test]
     async fn serializing_many_regions_yields_to_other_tasks() {
         let polls = Arc::<AtomicUsize>::default();
-        let counted = Arc::clone(&polls);
+        let task_polls = Arc::clone(&polls);
         let other = tokio::spawn(async move {
             loop {
-                counted.fetch_add(1, Ordering::Relaxed);
+                task_polls.fetch_add(1, Ordering::Relaxed);
                 tokio::task::yield_now().await;
             }
         });
         let region = Arc::new(RegionInfo::default());
         let regions = vec![region; 10 * SERIALIZE_BATCH_SIZE + 1];
-        let (_, body) = list(&regions).await;
+        let (_, body) = serialize_regions(&regions).await;
         assert!(10 <= polls.load(Ordering::Relaxed));
         other.abort();
         let listed: Value = serde_json::from_slice(&body).unwrap();
         assert_eq!(listed["count"], regions.len());
         assert_eq!(listed["regions"].as_array().unwrap().len(), regions.len());
-        assert_eq!(list(&[]).await.1, br#"{"count":0,"regions":[]}"#);
+        assert_eq!(serialize_regions(&[]).await.1, br#"{"count":0,"regions":[]}"#);
     }
 
     #[test]

@@ -64,10 +64,10 @@ async fn min_resolved_ts(
     Ok((min_ts, store_ids.iter().map(|id| (id.to_string(), resolved_ts_of(id).into())).collect()))
 }
 
-fn to_response(least: u64, stores: Value) -> Json<Value> {
+fn to_response(min_ts: u64, stores: Value) -> Json<Value> {
     Json(json!({
         "is_real_time": true,
-        "min_resolved_ts": least,
+        "min_resolved_ts": min_ts,
         "persist_interval": "1s",
         "stores_min_resolved_ts": stores,
     }))

@@ -34,9 +34,9 @@ pub(super) async fn change_any(
     body: String,
 ) -> ApiResult {
     if query.is_some_and(|query| query.contains("ttlSecond=")) {
-        let why = "temporary settings (ttlSecond) are not supported: change the setting and revert it \
+        let reason = "temporary settings (ttlSecond) are not supported: change the setting and revert it \
              later";
-        return Err(ApiError::bad_request(why));
+        return Err(ApiError::bad_request(reason));
     }
     let (mut schedule, mut replication) = (Map::new(), Map::new());
     for (name, value) in parse_object(&body)? {
@@ -60,11 +60,11 @@ pub(super) async fn change_any(
 
 /// Returns the `schedule` section.
 pub(super) async fn schedule(State(pd): State<PdService>) -> ApiResult {
-    let shown = call_core(&pd, |scheduler, _| {
+    let settings = call_core(&pd, |scheduler, _| {
         let value = placement_to_json(scheduler.schedule_config(), Section::Schedule);
         Ok(CoreResponse { value, after: LogPosition::default() })
     });
-    Ok(Json(json!(shown.await?)))
+    Ok(Json(json!(settings.await?)))
 }
 
 /// Updates the `schedule` section.
@@ -75,13 +75,13 @@ pub(super) async fn change_schedule(State(pd): State<PdService>, body: String) -
 
 /// Returns the `replication` section.
 pub(super) async fn replication(State(pd): State<PdService>) -> ApiResult {
-    let shown = call_core(&pd, |scheduler, _| {
+    let settings = call_core(&pd, |scheduler, _| {
         let CoreResponse { value, after } = scheduler.cluster_config()?;
-        let mut shown = placement_to_json(scheduler.schedule_config(), Section::Replication);
-        shown.insert(MAX_REPLICAS, json!(value.max_peer_count));
-        Ok(CoreResponse { value: shown, after })
+        let mut settings = placement_to_json(scheduler.schedule_config(), Section::Replication);
+        settings.insert(MAX_REPLICAS, json!(value.max_peer_count));
+        Ok(CoreResponse { value: settings, after })
     });
-    Ok(Json(json!(shown.await?)))
+    Ok(Json(json!(settings.await?)))
 }
 
 /// Updates the `replication` section.
@@ -91,7 +91,8 @@ pub(super) async fn change_replication(State(pd): State<PdService>, body: String
 }
 
 async fn put_schedule(pd: &PdService, values: Map<String, Value>) -> Result<(), ApiError> {
-    let changed = call_core(pd, move |scheduler, _| Ok(put(scheduler, Section::Schedule, &values)));
+    let changed =
+        call_core(pd, move |scheduler, _| Ok(apply_section(scheduler, Section::Schedule, &values)));
     changed.await?.map_err(ApiError::bad_request)
 }
 
@@ -103,16 +104,16 @@ async fn put_replication(pd: &PdService, mut values: Map<String, Value>) -> Resu
     });
     let max_peer_count = match number {
         Some(None) => {
-            let why = format!("invalid {MAX_REPLICAS}: expected a non-negative integer");
-            return Err(ApiError::bad_request(why));
+            let reason = format!("invalid {MAX_REPLICAS}: expected a non-negative integer");
+            return Err(ApiError::bad_request(reason));
         }
         number => number.flatten(),
     };
     let changed = call_core(pd, move |scheduler, _| {
         // Validate everything before persisting anything, so that the update is atomic.
-        let mut trial = scheduler.schedule_config().clone();
-        if let Err(why) = change_placement(&mut trial, Section::Replication, &values) {
-            return Ok(CoreResponse { value: Err(why), after: LogPosition::default() });
+        let mut candidate = scheduler.schedule_config().clone();
+        if let Err(reason) = change_placement(&mut candidate, Section::Replication, &values) {
+            return Ok(CoreResponse { value: Err(reason), after: LogPosition::default() });
         }
         let configured = match max_peer_count {
             Some(max_peer_count) => {
@@ -120,14 +121,14 @@ async fn put_replication(pd: &PdService, mut values: Map<String, Value>) -> Resu
             }
             None => LogPosition::default(),
         };
-        let CoreResponse { value, after } = put(scheduler, Section::Replication, &values);
+        let CoreResponse { value, after } = apply_section(scheduler, Section::Replication, &values);
         Ok(CoreResponse { value, after: after.max(configured) })
     });
     changed.await?.map_err(ApiError::bad_request)
 }
 
 /// Applies and persists the settings of one section. Changes nothing if any value is invalid.
-fn put(
+fn apply_section(
     scheduler: &mut Scheduler,
     section: Section,
     values: &Map<String, Value>,
@@ -139,6 +140,6 @@ fn put(
             let CoreResponse { value, after } = scheduler.put_settings(settings);
             CoreResponse { value: Ok(value), after }
         }
-        Err(why) => CoreResponse { value: Err(why), after: LogPosition::default() },
+        Err(reason) => CoreResponse { value: Err(reason), after: LogPosition::default() },
     }
 }

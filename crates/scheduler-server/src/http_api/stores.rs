@@ -17,7 +17,7 @@ type Parameters = Query<Vec<(String, String)>>;
 
 /// Lists all stores except tombstones. With one or more `?state=N` parameters, lists the stores in
 /// those states instead.
-pub(super) async fn all(State(pd): State<PdService>, Query(parameters): Parameters) -> ApiResult {
+pub(super) async fn list(State(pd): State<PdService>, Query(parameters): Parameters) -> ApiResult {
     let states: Vec<u8> = parameters
         .iter()
         .filter(|(name, _)| name == "state")
@@ -30,11 +30,11 @@ pub(super) async fn all(State(pd): State<PdService>, Query(parameters): Paramete
     let filter = if states.is_empty() { StoreFilter::ExceptTombstone } else { StoreFilter::All };
     let stores = call_core(&pd, move |scheduler, now| {
         let stores = scheduler.all_stores(filter)?;
-        let shown = stores
+        let matching = stores
             .value
             .iter()
             .filter(|info| states.is_empty() || states.contains(&info.store.state.to_byte()));
-        let value: Vec<Value> = shown.map(|info| store_json(scheduler, info, now)).collect();
+        let value: Vec<Value> = matching.map(|info| store_json(scheduler, info, now)).collect();
         Ok(scheduler::Response { value, after: stores.after })
     });
     let stores = stores.await?;
@@ -42,7 +42,7 @@ pub(super) async fn all(State(pd): State<PdService>, Query(parameters): Paramete
 }
 
 /// Returns one store, even if it is a tombstone.
-pub(super) async fn one(State(pd): State<PdService>, Path(id): Path<u64>) -> ApiResult {
+pub(super) async fn by_id(State(pd): State<PdService>, Path(id): Path<u64>) -> ApiResult {
     let store = call_core(&pd, move |scheduler, now| {
         let store = scheduler.get_store(StoreId(id))?;
         let value = store_json(scheduler, &store.value, now);
@@ -114,7 +114,7 @@ fn store_json(scheduler: &Scheduler, info: &StoreInfo, now: Now) -> Value {
     let nanoseconds = |now: &Now| now.wall_ms.saturating_mul(1_000_000);
     let heartbeat_age =
         last_heartbeat.map(|received| now.monotonic.saturating_sub(received.monotonic));
-    let mut shown = json!({
+    let mut object = json!({
         "store": {
             "id": store.id.0,
             "address": store.address,
@@ -144,10 +144,10 @@ fn store_json(scheduler: &Scheduler, info: &StoreInfo, now: Now) -> Value {
             "is_busy": stats.is_busy,
         },
     });
-    if let Some(obstacle) = scheduler.decommission_blocker(store.id) {
-        shown["status"]["removal_obstacle"] = obstacle.into();
+    if let Some(blocker) = scheduler.decommission_blocker(store.id) {
+        object["status"]["removal_obstacle"] = blocker.into();
     }
-    shown
+    object
 }
 
 /// Returns PD's name for a store's state. A store in service is `Up`, `Disconnected` or `Down`,

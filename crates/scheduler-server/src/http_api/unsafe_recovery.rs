@@ -18,15 +18,15 @@ use crate::recovery::{Stage, quorum_loss::QuorumRecovery};
 
 pub(super) fn router(recovery: QuorumRecovery) -> Router {
     Router::new()
-        .route("/admin/unsafe/remove-failed-stores", post(begin))
+        .route("/admin/unsafe/remove-failed-stores", post(start))
         .route("/admin/unsafe/remove-failed-stores/show", get(show))
         .with_state(recovery)
 }
 
 /// Starts unsafe recovery for the failed stores in the body, such as `{"stores": [4, 5]}`. The
 /// `timeout` field is ignored. Recovery runs until every recoverable region is available again.
-async fn begin(State(recovery): State<QuorumRecovery>, body: String) -> ApiResult {
-    recovery.begin(&stores(&parse_object(&body)?)?).await?;
+async fn start(State(recovery): State<QuorumRecovery>, body: String) -> ApiResult {
+    recovery.start(&parse_store_ids(&parse_object(&body)?)?).await?;
     success("Request has been accepted.")
 }
 
@@ -40,7 +40,7 @@ async fn show(State(recovery): State<QuorumRecovery>) -> Json<Value> {
     }
 }
 
-fn stores(request: &Map<String, Value>) -> Result<Vec<StoreId>, ApiError> {
+fn parse_store_ids(request: &Map<String, Value>) -> Result<Vec<StoreId>, ApiError> {
     if request.get("auto-detect").and_then(Value::as_bool) == Some(true) {
         return Err(ApiError::bad_request(
             "auto-detect is not supported: list the failed stores explicitly",
@@ -78,15 +78,15 @@ mod tests {
     #[test]
     fn request_and_response_formats_match_pd() {
         let read = |request: Value| {
-            stores(request.as_object().expect("request should be a JSON object"))
+            parse_store_ids(request.as_object().expect("request should be a JSON object"))
                 .map_err(|error| error.1)
         };
         assert_eq!(
             read(json!({ "stores": [4, 5], "timeout": 300 })),
             Ok(vec![StoreId(4), StoreId(5)])
         );
-        for wrong in [json!({}), json!({ "stores": "4" }), json!({ "stores": [-1] })] {
-            assert_eq!(read(wrong), Err("Store ids are invalid".to_owned()));
+        for invalid in [json!({}), json!({ "stores": "4" }), json!({ "stores": [-1] })] {
+            assert_eq!(read(invalid), Err("Store ids are invalid".to_owned()));
         }
         assert!(read(json!({ "auto-detect": true })).is_err());
 

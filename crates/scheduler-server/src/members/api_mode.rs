@@ -62,13 +62,17 @@ impl LocalMember {
 
 /// Passes the cluster's API mode to the authorizer, which needs it to interpret the key prefixes of
 /// roles. Sets the current mode immediately, and returns a future that applies later changes.
-pub(crate) fn follow(own: &LocalMember, process: &Process) -> impl Future<Output = ()> + use<> {
-    let (mut modes, source) = (own.scheduler.api_modes(), own.api_source);
-    let rights = process.access.authorizer.clone();
-    let apply = move |mode| rights.iter().for_each(|rights| rights.set_api(mode));
+pub(crate) fn sync_to_authorizer(
+    local_member: &LocalMember,
+    process: &Process,
+) -> impl Future<Output = ()> + use<> {
+    let (mut modes, source) =
+        (local_member.scheduler.subscribe_api_mode(), local_member.api_source);
+    let authorizer = process.access.authorizer.clone();
+    let apply = move |mode| authorizer.iter().for_each(|authorizer| authorizer.set_api(mode));
     apply(*modes.borrow_and_update());
     let draining = listen::until_draining(process.phase());
-    let following = async move {
+    let apply_changes = async move {
         while modes.changed().await.is_ok() {
             let api = *modes.borrow_and_update();
             apply(api);
@@ -85,7 +89,7 @@ pub(crate) fn follow(own: &LocalMember, process: &Process) -> impl Future<Output
     };
     async move {
         tokio::select! {
-            () = following => {}
+            () = apply_changes => {}
             () = draining => {}
         }
     }

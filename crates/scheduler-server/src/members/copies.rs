@@ -32,35 +32,37 @@ pub(crate) async fn claim_address(
     security: &Security,
 ) -> Result<(), StartError> {
     let path = dir.join(ADDRESS_FILE);
-    let failed = |operation, path: &Path, source| engine::Error::Io {
+    let io_error = |operation, path: &Path, source| engine::Error::Io {
         operation,
         path: path.to_owned(),
         source: Arc::new(source),
     };
     let (reader, address_file) = (Arc::clone(&fs), path.clone());
-    let last = blocking(move || {
-        reader.read(&address_file).map_err(|error| failed("read", &address_file, error))
+    let last_address = blocking(move || {
+        reader.read(&address_file).map_err(|error| io_error("read", &address_file, error))
     });
-    let last = last.await?.unwrap_or_default();
-    if last == address.as_bytes() {
+    let last_address = last_address.await?.unwrap_or_default();
+    if last_address == address.as_bytes() {
         return Ok(());
     }
-    let last = String::from_utf8_lossy(&last);
-    let own = (scheduler.cluster_id().0, scheduler.member_id());
-    if !last.is_empty()
-        && let Some(remote) = introduce(&last, security).await
-        && (remote.cluster_id, remote.member_id) == own
+    let last_address = String::from_utf8_lossy(&last_address);
+    let local_ids = (scheduler.cluster_id().0, scheduler.member_id());
+    if !last_address.is_empty()
+        && let Some(remote) = introduce(&last_address, security).await
+        && (remote.cluster_id, remote.member_id) == local_ids
     {
         let message = format!(
-            "scheduler member {} is already running at {last}, and this data directory is a copy of that member's directory",
-            own.1
+            "scheduler member {} is already running at {last_address}, and this data directory is \
+             a copy of that member's directory",
+            local_ids.1
         );
-        let remedy = "to move the member here, stop the running process first; to add a member, start with an empty data directory and --join";
+        let remedy = "to move the member here, stop the running process first; to add a member, start with \
+             an empty data directory and --join";
         return Err(StartError::new(Code::OutdatedData, message).with_remedy(remedy));
     }
     let address = address.to_owned();
     let write_address = move || {
-        fs.replace(&path, address.as_bytes()).map_err(|error| failed("write", &path, error))
+        fs.replace(&path, address.as_bytes()).map_err(|error| io_error("write", &path, error))
     };
     blocking(write_address).await
 }

@@ -52,7 +52,7 @@ impl Forwarder {
         clippy::result_large_err,
         reason = "the request is moved only once, so boxing it would cost more"
     )]
-    pub(crate) fn call(
+    pub(crate) fn forward_grpc(
         &self,
         mut request: Request<Incoming>,
     ) -> Result<ResponseFuture, Request<Incoming>> {
@@ -75,7 +75,7 @@ impl Forwarder {
         let forward = self.clone();
         let response = async move {
             let response = forward.send_to_leader(&leader, request).await;
-            Ok(response.unwrap_or_else(|why| Status::unavailable(why).into_http()))
+            Ok(response.unwrap_or_else(|reason| Status::unavailable(reason).into_http()))
         };
         Ok(response.boxed())
     }
@@ -89,7 +89,7 @@ impl Forwarder {
         clippy::result_large_err,
         reason = "the request is moved only once, so boxing it would cost more"
     )]
-    pub(crate) fn http(
+    pub(crate) fn forward_http(
         &self,
         mut request: Request<Incoming>,
     ) -> Result<ResponseFuture, Request<Incoming>> {
@@ -103,10 +103,10 @@ impl Forwarder {
         if request.headers().contains_key(REDIRECTOR) {
             // Another member already forwarded this request, but this member is not the leader
             // either. Reject the request to avoid a forwarding loop. The message is PD's.
-            let why = "redirect to not leader";
+            let reason = "redirect to not leader";
             return Ok(std::future::ready(Ok(error_response(
                 StatusCode::INTERNAL_SERVER_ERROR,
-                why,
+                reason,
             )))
             .boxed());
         }
@@ -123,7 +123,8 @@ impl Forwarder {
                 Ok((_, Some(leader))) => forward.send_to_leader(&leader, request).await,
                 _ => Err("no leader".to_owned()),
             };
-            Ok(response.unwrap_or_else(|why| error_response(StatusCode::SERVICE_UNAVAILABLE, &why)))
+            Ok(response
+                .unwrap_or_else(|reason| error_response(StatusCode::SERVICE_UNAVAILABLE, &reason)))
         };
         Ok(response.boxed())
     }
@@ -135,10 +136,11 @@ impl Forwarder {
     ) -> Result<HttpResponse, String> {
         let response = forward(self.pd.channel(&leader.client_address)?, request).await;
         // Clients match on the phrase "not leader" and then look up the leader again.
-        response.map_err(|why| format!("not leader, and forwarding to the leader failed: {why}"))
+        response
+            .map_err(|reason| format!("not leader, and forwarding to the leader failed: {reason}"))
     }
 }
 
-fn error_response(code: StatusCode, why: &str) -> HttpResponse {
-    (code, Json(why)).into_response().map(Body::new)
+fn error_response(code: StatusCode, reason: &str) -> HttpResponse {
+    (code, Json(reason)).into_response().map(Body::new)
 }

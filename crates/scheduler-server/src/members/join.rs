@@ -73,8 +73,8 @@ impl Members for JoiningService {
 /// # Errors
 /// Fails if `dir` cannot be read.
 pub(crate) fn must_join(config: &Config, fs: &dyn Fs, dir: &Path) -> Result<bool, StartError> {
-    let others = !config.scheduler.join.is_empty() || 1 < initial_members(config).len();
-    Ok(others && !scheduler::exists(fs, dir)?)
+    let has_other_members = !config.scheduler.join.is_empty() || 1 < initial_members(config).len();
+    Ok(has_other_members && !scheduler::exists(fs, dir)?)
 }
 
 /// Joins the cluster, retrying until the leader adds this member, and then initialises `dir` for
@@ -120,18 +120,18 @@ enum Discovery {
 
 async fn find_cluster(
     initial: &BTreeSet<String>,
-    own: &str,
+    own_address: &str,
     security: &Security,
 ) -> Result<Discovery, StartError> {
     let invalid = |why: String| StartError::new(Code::InvalidSetting, why);
-    if !initial.contains(own) {
+    if !initial.contains(own_address) {
         let all = Vec::from_iter(initial.iter().map(String::as_str)).join(",");
         return Err(invalid(format!(
-            "this scheduler's address {own} is not in scheduler.initial-cluster ({all})"
+            "this scheduler's address {own_address} is not in scheduler.initial-cluster ({all})"
         )));
     }
     loop {
-        let others: Vec<&String> = initial.iter().filter(|other| *other != own).collect();
+        let others: Vec<&String> = initial.iter().filter(|other| *other != own_address).collect();
         let probes =
             others.iter().map(|other| async move { (*other, introduce(other, security).await) });
         let (mut members, mut uninitialized) = (Vec::new(), 1);
@@ -139,10 +139,10 @@ async fn find_cluster(
             match response {
                 Some(response) if response.cluster_id != 0 => members.push(other.clone()),
                 Some(response) if response.first_members.iter().ne(initial) => {
-                    let theirs = response.first_members.join(",");
+                    let remote_members = response.first_members.join(",");
                     return Err(invalid(format!(
                         "scheduler.initial-cluster mismatch: the scheduler at {other} is \
-                         configured with {theirs}"
+                         configured with {remote_members}"
                     )));
                 }
                 Some(_) => uninitialized += 1,
@@ -152,7 +152,7 @@ async fn find_cluster(
         if !members.is_empty() {
             return Ok(Discovery::Cluster(members));
         }
-        if initial.first().is_some_and(|initial| initial == own)
+        if initial.first().is_some_and(|initial| initial == own_address)
             && initial.len() < 2 * uninitialized
         {
             return Ok(Discovery::Bootstrap);

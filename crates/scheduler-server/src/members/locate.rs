@@ -40,29 +40,30 @@ pub(crate) fn seeds(config: &Config) -> Vec<String> {
 }
 
 /// Searches for unreachable members until the process drains.
-pub(crate) async fn run(own: LocalMember, seeds: Vec<String>, process: Process) {
+pub(crate) async fn run(local_member: LocalMember, seeds: Vec<String>, process: Process) {
     tokio::select! {
-        () = watch(&own, &seeds) => {}
+        () = search_periodically(&local_member, &seeds) => {}
         () = listen::until_draining(process.phase()) => {}
     }
 }
 
-async fn watch(own: &LocalMember, seeds: &[String]) {
-    let mut leadership = own.scheduler.leadership();
+async fn search_periodically(local_member: &LocalMember, seeds: &[String]) {
+    let mut leadership = local_member.scheduler.leadership();
     let mut warn_at = Some(Instant::now() + WARN_AFTER);
     loop {
         sleep(SEARCH_INTERVAL).await;
-        let mut missing = own.take_unreachable();
+        let mut missing = local_member.take_unreachable();
         let has_leader = leadership.borrow().leader.is_some();
         if !missing.is_empty() || !has_leader {
-            search(own, seeds, &mut missing).await;
+            search(local_member, seeds, &mut missing).await;
         }
         if has_leader {
             let leaderless = leadership.wait_for(|leadership| leadership.leader.is_none());
             let _ = timeout(SEARCH_INTERVAL_WITH_LEADER, leaderless).await;
             warn_at = Some(Instant::now() + WARN_AFTER);
         } else if !missing.is_empty() && warn_at.take_if(|at| *at <= Instant::now()).is_some() {
-            let describe = |id| format!("{id} at {}", own.address_of(id).unwrap_or_default());
+            let describe =
+                |id| format!("{id} at {}", local_member.address_of(id).unwrap_or_default());
             let members = Vec::from_iter(missing.into_iter().map(describe)).join(", ");
             tracing::warn!(
                 members,
@@ -76,28 +77,28 @@ async fn watch(own: &LocalMember, seeds: &[String]) {
 
 /// Probes every known address. For each member in `missing` that responds, updates its route and
 /// removes it from `missing`.
-async fn search(own: &LocalMember, seeds: &[String], missing: &mut BTreeSet<u64>) {
+async fn search(local_member: &LocalMember, seeds: &[String], missing: &mut BTreeSet<u64>) {
     let probe = async |address: String| {
-        let response = introduce(&address, &own.security).await;
+        let response = introduce(&address, &local_member.security).await;
         (address, response)
     };
-    let mut probed = BTreeSet::from([own.address.clone()]);
-    let mut candidates = [own.addresses(), with_resolved(seeds).await].concat();
+    let mut probed = BTreeSet::from([local_member.address.clone()]);
+    let mut candidates = [local_member.addresses(), with_resolved(seeds).await].concat();
     let mut pending = FuturesUnordered::new();
     loop {
         pending.extend(candidates.drain(..).filter(|new| probed.insert(new.clone())).map(&probe));
         let Some((address, response)) = pending.next().await else { return };
         let Some(response) = response else { continue };
         let member = response.member_id;
-        if response.cluster_id != own.scheduler.cluster_id().0
-            || [0, own.scheduler.member_id()].contains(&member)
+        if response.cluster_id != local_member.scheduler.cluster_id().0
+            || [0, local_member.scheduler.member_id()].contains(&member)
         {
             continue;
         }
-        let known = own.address_of(member);
+        let known = local_member.address_of(member);
         if (missing.remove(&member) || known.is_none()) && known.as_ref() != Some(&address) {
             tracing::info!(member, address, "found a scheduler member at a new address");
-            own.record_address(member, &address);
+            local_member.record_address(member, &address);
         }
         candidates = response.member_addresses;
     }

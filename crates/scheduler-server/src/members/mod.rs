@@ -59,14 +59,14 @@ pub(crate) type Queue = mpsc::Receiver<Vec<raft::Message>>;
 
 /// Creates the callback through which the scheduler sends messages, and the queue that the callback
 /// writes to. Messages are dropped when the queue is full.
-pub(crate) fn carrier() -> (Transport, Queue) {
+pub(crate) fn transport() -> (Transport, Queue) {
     const QUEUE_CAPACITY: usize = 1024;
     let (sender, queue) = mpsc::channel(QUEUE_CAPACITY);
-    let carrier = move |messages| {
+    let transport = move |messages| {
         // Sending fails if the queue is full or the process is shutting down.
         let _ = sender.try_send(messages);
     };
-    (Arc::new(carrier), queue)
+    (Arc::new(transport), queue)
 }
 
 /// The local member's identity and its routes to the other members. Clones share state.
@@ -126,7 +126,7 @@ impl LocalMember {
     /// Returns the IDs of the other members, including those known only from their hello messages.
     /// The replicated member list is not enough: it is empty if this member was removed before it
     /// received a snapshot.
-    fn others(&self) -> Vec<u64> {
+    fn other_member_ids(&self) -> Vec<u64> {
         let mut others: BTreeSet<u64> = self.advertised().keys().copied().collect();
         let known = self
             .scheduler

@@ -22,13 +22,13 @@ use crate::service::pd::status;
 /// Handles incoming `Members` RPCs. Clones share state.
 #[derive(Clone, Debug)]
 pub(crate) struct MembersService {
-    own: LocalMember,
+    local_member: LocalMember,
     phase: watch::Receiver<Phase>,
 }
 
 impl MembersService {
-    pub(crate) fn new(own: LocalMember, phase: watch::Receiver<Phase>) -> MembersService {
-        MembersService { own, phase }
+    pub(crate) fn new(local_member: LocalMember, phase: watch::Receiver<Phase>) -> MembersService {
+        MembersService { local_member, phase }
     }
 
     /// Checks that a stream comes from a member of this cluster and is addressed to this member,
@@ -36,8 +36,8 @@ impl MembersService {
     fn accept_hello(&self, hello: Option<MemberHello>) -> Result<MemberHello, Status> {
         let hello =
             hello.ok_or_else(|| Status::invalid_argument("stream does not start with a hello"))?;
-        let scheduler = &self.own.scheduler;
-        let reject = |why: String| Err(Status::failed_precondition(why));
+        let scheduler = &self.local_member.scheduler;
+        let reject = |reason: String| Err(Status::failed_precondition(reason));
         if hello.version != VERSION {
             return reject(format!("unsupported member protocol version {}", hello.version));
         }
@@ -50,17 +50,17 @@ impl MembersService {
             ));
         }
         if scheduler.inspect(|member| member.is_removed(hello.from)).map_err(status)? {
-            let gone = Error::MemberRemoved { id: hello.from };
-            return reject(format!("{gone} [{}]", gone.code()));
+            let removed = Error::MemberRemoved { id: hello.from };
+            return reject(format!("{removed} [{}]", removed.code()));
         }
-        self.own.record_address(hello.from, &hello.address);
-        self.own.record_api_source(&hello);
+        self.local_member.record_address(hello.from, &hello.address);
+        self.local_member.record_api_source(&hello);
         scheduler.update_member_address(hello.from, &hello.address);
         Ok(hello)
     }
 
     fn check_cluster(&self, found: u64) -> Result<(), Status> {
-        let expected = self.own.scheduler.cluster_id();
+        let expected = self.local_member.scheduler.cluster_id();
         if found == expected.0 {
             Ok(())
         } else {
@@ -73,7 +73,7 @@ impl MembersService {
 
     async fn receive_messages(&self, mut batches: BoxStream<MemberBatch>) -> Result<(), Status> {
         let mut sender = None;
-        let mut leadership = self.own.scheduler.leadership();
+        let mut leadership = self.local_member.scheduler.leadership();
         while let Some(batch) = batches.next().await {
             let MemberBatch { hello, messages } = batch?;
             let sender = match &sender {
@@ -85,11 +85,11 @@ impl MembersService {
             if leadership.has_changed().unwrap_or_default()
                 && leadership.borrow_and_update().is_serving
             {
-                self.own.scheduler.update_member_address(sender.from, &sender.address);
+                self.local_member.scheduler.update_member_address(sender.from, &sender.address);
             }
             for message in messages {
                 let message = raft_message::raft_from_wire(message).map_err(invalid)?;
-                self.own.scheduler.receive(message.0);
+                self.local_member.scheduler.receive(message.0);
             }
         }
         Ok(())
@@ -122,7 +122,7 @@ impl MembersService {
             ));
         };
         snapshot.data = Bytes::from(data);
-        self.own.scheduler.receive(message);
+        self.local_member.scheduler.receive(message);
         Ok(())
     }
 }
@@ -154,18 +154,18 @@ impl Members for MembersService {
         &self,
         _: Request<IntroduceRequest>,
     ) -> Result<Response<IntroduceResponse>, Status> {
-        let cluster_id = self.own.scheduler.cluster_id().0;
-        let learners = self.own.scheduler.inspect(|core| {
+        let cluster_id = self.local_member.scheduler.cluster_id().0;
+        let learners = self.local_member.scheduler.inspect(|core| {
             let members = core.state().members().keys().copied();
             members.filter(|id| !core.voters().contains(id)).collect()
         });
         let learners = learners.map_err(status)?;
-        let member_id = self.own.scheduler.member_id();
+        let member_id = self.local_member.scheduler.member_id();
         let response = IntroduceResponse {
             cluster_id,
             learners,
             member_id,
-            member_addresses: self.own.addresses(),
+            member_addresses: self.local_member.addresses(),
             ..IntroduceResponse::default()
         };
         Ok(Response::new(response))
@@ -177,12 +177,12 @@ impl Members for MembersService {
     ) -> Result<Response<TakeInResponse>, Status> {
         let TakeInRequest { cluster_id, name, address, api_mode } = request.into_inner();
         self.check_cluster(cluster_id)?;
-        let scheduler = &self.own.scheduler;
+        let scheduler = &self.local_member.scheduler;
         let (requested, mut mode) = (convert::api_mode(api_mode), scheduler.api_mode());
         // Like the first store, a joining member with a configured API mode can choose the
         // cluster's mode.
         if let Some(requested) = requested.filter(|requested| *requested != mode) {
-            mode = self.own.choose_api_mode(requested).await.map_err(status)?;
+            mode = self.local_member.choose_api_mode(requested).await.map_err(status)?;
         }
         if requested != Some(mode) {
             return Err(Status::unknown(format!(
@@ -191,7 +191,8 @@ impl Members for MembersService {
                 Code::ApiVersionMismatch
             )));
         }
-        let added = scheduler.change(move |member, now| member.add_member(now, &name, &address));
+        let added =
+            scheduler.change_membership(move |member, now| member.add_member(now, &name, &address));
         let member = added.await.map_err(status)?;
         tracing::info!(member = member.id, member.address, "scheduler member added");
         Ok(Response::new(TakeInResponse { member_id: member.id }))
@@ -203,8 +204,10 @@ impl Members for MembersService {
     ) -> Result<Response<MemberDone>, Status> {
         let MemberRequest { cluster_id, member_id } = request.into_inner();
         self.check_cluster(cluster_id)?;
-        let removed =
-            self.own.scheduler.change(move |member, now| member.remove_member(now, member_id));
+        let removed = self
+            .local_member
+            .scheduler
+            .change_membership(move |member, now| member.remove_member(now, member_id));
         removed.await.map_err(status)?;
         tracing::info!(member = member_id, "scheduler member removed");
         Ok(Response::new(MemberDone {}))
@@ -217,7 +220,7 @@ impl Members for MembersService {
         let MemberRequest { cluster_id, member_id } = request.into_inner();
         self.check_cluster(cluster_id)?;
         let to = Some(member_id).filter(|&id| id != 0);
-        self.own.scheduler.transfer_leader(to).map_err(status)?;
+        self.local_member.scheduler.transfer_leader(to).map_err(status)?;
         Ok(Response::new(MemberDone {}))
     }
 }

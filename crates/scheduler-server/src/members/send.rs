@@ -38,9 +38,9 @@ const IDLE_HELLO_INTERVAL: Duration = Duration::from_secs(2);
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Sends queued messages until the process drains.
-pub(crate) async fn run_sender(mut queue: Queue, own: LocalMember, process: Process) {
+pub(crate) async fn run_sender(mut queue: Queue, local_member: LocalMember, process: Process) {
     let mut streams = Streams {
-        own,
+        local_member,
         process: process.clone(),
         handles: BTreeMap::new(),
         tasks: JoinSet::new(),
@@ -71,7 +71,7 @@ struct StreamHandle {
 
 /// This member's outgoing streams.
 struct Streams {
-    own: LocalMember,
+    local_member: LocalMember,
     process: Process,
     handles: BTreeMap<u64, StreamHandle>,
     tasks: JoinSet<()>,
@@ -86,18 +86,19 @@ impl Streams {
     /// removed learner receives no more messages, so it only finds out about its removal when its
     /// hello is rejected.
     fn send_hello_if_idle(&mut self) {
-        let others = self.own.others();
+        let others = self.local_member.other_member_ids();
         if std::mem::take(&mut self.has_sent) || others.is_empty() {
             return;
         }
         let to = others[self.hellos_sent % others.len()];
         self.hellos_sent += 1;
-        let (own, process) = (self.own.clone(), self.process.clone());
+        let (local_member, process) = (self.local_member.clone(), self.process.clone());
         self.tasks.spawn(async move {
-            let hello = MemberBatch { hello: Some(own.hello(to)), messages: Vec::new() };
-            let request = async { dial(&own, to).await?.messages(stream::iter([hello])).await };
+            let hello = MemberBatch { hello: Some(local_member.hello(to)), messages: Vec::new() };
+            let request =
+                async { dial(&local_member, to).await?.messages(stream::iter([hello])).await };
             if let Err(status) = request.await {
-                handle_send_error(&own, &process, to, &status);
+                handle_send_error(&local_member, &process, to, &status);
             }
         });
     }
@@ -106,27 +107,28 @@ impl Streams {
         self.has_sent = true;
         let to = message.to;
         if let MessageBody::Snapshot(_) = message.body {
-            let (own, process) = (self.own.clone(), self.process.clone());
+            let (local_member, process) = (self.local_member.clone(), self.process.clone());
             self.tasks.spawn(async move {
                 let sent =
-                    tokio::time::timeout(SNAPSHOT_TIMEOUT, send_snapshot(&own, message)).await;
+                    tokio::time::timeout(SNAPSHOT_TIMEOUT, send_snapshot(&local_member, message))
+                        .await;
                 let sent = sent
                     .unwrap_or_else(|_| Err(Status::deadline_exceeded("snapshot send timed out")));
                 if let Err(status) = &sent {
-                    handle_send_error(&own, &process, to, status);
+                    handle_send_error(&local_member, &process, to, status);
                 }
-                own.scheduler.report_snapshot(to, sent.is_ok());
+                local_member.scheduler.report_snapshot(to, sent.is_ok());
             });
             return;
         }
-        let is_open = self.handles.get(&to).is_some_and(|outlet| !outlet.task.is_finished());
+        let is_open = self.handles.get(&to).is_some_and(|handle| !handle.task.is_finished());
         if !is_open {
             let (messages, queued) = mpsc::channel(QUEUE_CAPACITY);
-            let (own, process) = (self.own.clone(), self.process.clone());
+            let (local_member, process) = (self.local_member.clone(), self.process.clone());
             let task = self.tasks.spawn(async move {
-                let ended = stream_messages(&own, to, queued).await;
-                handle_send_error(&own, &process, to, &ended);
-                own.scheduler.unreachable(to);
+                let end_status = stream_messages(&local_member, to, queued).await;
+                handle_send_error(&local_member, &process, to, &end_status);
+                local_member.scheduler.unreachable(to);
             });
             self.handles.insert(to, StreamHandle { messages, task });
         }
@@ -136,41 +138,45 @@ impl Streams {
 }
 
 /// Streams messages to a member until the stream ends, and returns the reason it ended.
-async fn stream_messages(own: &LocalMember, to: u64, queued: mpsc::Receiver<Message>) -> Status {
-    let mut hello = Some(own.hello(to));
+async fn stream_messages(
+    local_member: &LocalMember,
+    to: u64,
+    queued: mpsc::Receiver<Message>,
+) -> Status {
+    let mut hello = Some(local_member.hello(to));
     let batches = ReceiverStream::new(queued).ready_chunks(BATCH_MAX).map(move |messages| {
         let messages = messages.into_iter();
         let messages = messages.map(|message| raft_message::raft_to_wire(message, KeyRange::all()));
         MemberBatch { hello: hello.take(), messages: messages.collect() }
     });
-    let request = async { dial(own, to).await?.messages(batches).await };
+    let request = async { dial(local_member, to).await?.messages(batches).await };
     match request.await {
         Ok(_) => Status::unavailable("member closed the stream"),
         Err(status) => status,
     }
 }
 
-async fn dial(own: &LocalMember, to: u64) -> Result<MembersClient<Channel>, Status> {
-    let unavailable = |why: String| Status::unavailable(why);
-    let address = own.address_of(to);
+async fn dial(local_member: &LocalMember, to: u64) -> Result<MembersClient<Channel>, Status> {
+    let unavailable = |reason: String| Status::unavailable(reason);
+    let address = local_member.address_of(to);
     let address =
         address.ok_or_else(|| unavailable(format!("no known address for member {to}")))?;
-    let target = dial::Dialer::to(&address, DIAL_TIMEOUT, &own.security);
+    let target = dial::Dialer::to(&address, DIAL_TIMEOUT, &local_member.security);
     let target = target.map_err(|error| unavailable(error.to_string()))?.with(|endpoint| {
         endpoint.http2_keep_alive_interval(PING_INTERVAL).keep_alive_timeout(PING_INTERVAL)
     });
     let channel = target.connect().await.map_err(|error| {
-        own.forget_address(to, &address);
+        local_member.forget_address(to, &address);
         unavailable(dial::innermost(&error))
     })?;
     Ok(MembersClient::new(channel))
 }
 
 /// Sends a snapshot in chunks.
-async fn send_snapshot(own: &LocalMember, message: Message) -> Result<(), Status> {
+async fn send_snapshot(local_member: &LocalMember, message: Message) -> Result<(), Status> {
     let to = message.to;
-    let mut client = dial(own, to).await?;
-    client.state(snapshot_chunks(own, message)).await?;
+    let mut client = dial(local_member, to).await?;
+    client.state(snapshot_chunks(local_member, message)).await?;
     tracing::info!(member = to, "sent scheduler snapshot to member");
     Ok(())
 }
@@ -178,7 +184,7 @@ async fn send_snapshot(own: &LocalMember, message: Message) -> Result<(), Status
 /// Splits a snapshot into chunks. The first chunk carries the hello and the Raft message, and the
 /// remaining chunks carry the snapshot data.
 fn snapshot_chunks(
-    own: &LocalMember,
+    local_member: &LocalMember,
     mut message: Message,
 ) -> impl Stream<Item = StatePart> + Send + 'static {
     let data = match &mut message.body {
@@ -188,7 +194,7 @@ fn snapshot_chunks(
         }
         _ => Default::default(),
     };
-    let hello = Some(own.hello(message.to));
+    let hello = Some(local_member.hello(message.to));
     let message = Some(raft_message::raft_to_wire(message, KeyRange::all()));
     let first = StatePart { hello, message, ..StatePart::default() };
     let rest = stream::unfold((data, 0, false), |(mut rest, crc32c, is_done)| async move {
@@ -205,8 +211,8 @@ fn snapshot_chunks(
 
 /// Marks `member` as unreachable and logs the reason. Stops the process if the error says that the
 /// local member was removed from the group.
-fn handle_send_error(own: &LocalMember, process: &Process, member: u64, status: &Status) {
-    own.mark_unreachable(member);
+fn handle_send_error(local_member: &LocalMember, process: &Process, member: u64, status: &Status) {
+    local_member.mark_unreachable(member);
     let error = client::scheduler::status_to_error(status);
     if error.code() == Code::MemberGone {
         process.stop(StopCause { code: Code::MemberGone, message: error.to_string() });

@@ -50,7 +50,7 @@ struct RegionCounts {
 
 /// The store states and the replica count, which are needed to classify a region's health.
 #[derive(Debug)]
-struct Stores {
+struct StoreSummary {
     /// The configured number of replicas per region.
     replicas: usize,
     connected: BTreeSet<StoreId>,
@@ -142,7 +142,7 @@ impl ClusterMetrics {
         )
     }
 
-    fn regions(&self, stores: &Stores) -> RegionCounts {
+    fn count_regions(&self, stores: &StoreSummary) -> RegionCounts {
         let mut regions = RegionCounts::default();
         let mut rest = KeyRange::all();
         loop {
@@ -185,8 +185,8 @@ impl RegionCounts {
         )
     }
 
-    fn count(&mut self, info: &RegionInfo, stores: &Stores) {
-        let &Stores { replicas, ref connected, ref offline } = stores;
+    fn count(&mut self, info: &RegionInfo, stores: &StoreSummary) {
+        let &StoreSummary { replicas, ref connected, ref offline } = stores;
         let is_down = |peer: &Peer| info.down_peers.iter().any(|(down, _)| down.id == peer.id);
         let (mut voters, mut live_voters) = (0, 0);
         for peer in info.region.peers.iter().filter(|peer| peer.role != PeerRole::Learner) {
@@ -194,7 +194,7 @@ impl RegionCounts {
             live_voters += usize::from(connected.contains(&peer.store_id) && !is_down(peer));
         }
         let has_leader = info.leader.is_some_and(|leader| connected.contains(&leader.store_id));
-        for (counter, counts) in [
+        for (counter, applies) in [
             (&mut self.all, true),
             (&mut self.with_leader, info.leader.is_some()),
             (&mut self.missing, info.region.peers.len() < replicas),
@@ -210,7 +210,7 @@ impl RegionCounts {
             (&mut self.leaderless, !has_leader),
             (&mut self.without_quorum, 2 * live_voters <= voters),
         ] {
-            *counter += u64::from(counts);
+            *counter += u64::from(applies);
         }
     }
 }
@@ -231,7 +231,7 @@ impl Collector for ClusterMetrics {
         // The query fails if the cluster is not bootstrapped yet or this member is not serving.
         // Scheduler failures are reported by `stop_on_failure`.
         let Some((stores, replicas, config, now)) = result else { return Ok(()) };
-        let seen: Vec<(&StoreInfo, Liveness)> = stores
+        let liveness_by_store: Vec<(&StoreInfo, Liveness)> = stores
             .iter()
             .map(|info| (info, store_liveness(info, &config, self.started_at, now)))
             .collect();
@@ -239,40 +239,43 @@ impl Collector for ClusterMetrics {
         let is_connected = |(info, liveness): &&(&StoreInfo, Liveness)| {
             info.store.state != StoreState::Tombstone && *liveness == Liveness::Connected
         };
-        let connected = seen.iter().filter(is_connected).map(|(info, _)| info.store.id).collect();
+        let connected =
+            liveness_by_store.iter().filter(is_connected).map(|(info, _)| info.store.id).collect();
         let in_state = |state| stores.iter().filter(move |info| info.store.state == state);
         let offline = in_state(StoreState::Offline).map(|info| info.store.id).collect();
         let replicas = usize::try_from(replicas).unwrap_or(usize::MAX);
-        let regions = self.regions(&Stores { replicas, connected, offline });
+        let regions = self.count_regions(&StoreSummary { replicas, connected, offline });
 
-        let up = |wanted: Liveness| {
-            seen.iter().filter(|(info, liveness)| in_service(info) && *liveness == wanted).count()
-                as f64
+        let count_in_service = |expected: Liveness| {
+            liveness_by_store
+                .iter()
+                .filter(|(info, liveness)| in_service(info) && *liveness == expected)
+                .count() as f64
         };
         let non_tombstone = stores.iter().filter(|info| info.store.state != StoreState::Tombstone);
         let disks = non_tombstone.clone().filter_map(|info| info.stats.as_ref());
-        let space =
+        let sum_bytes =
             |of: fn(&scheduler::StoreStats) -> u64| disks.clone().map(of).sum::<u64>() as f64;
-        let low = disks.clone().filter(|stats| config.is_low_on_space(stats)).count();
+        let low_space_count = disks.clone().filter(|stats| config.is_low_on_space(stats)).count();
         gauges(
             &mut encoder,
             "pd_cluster_status",
             "Number of stores in each state, number of regions and leaders, and total disk space \
              in bytes",
             [
-                (type_label("store_up_count"), up(Liveness::Connected)),
-                (type_label("store_disconnected_count"), up(Liveness::Disconnected)),
-                (type_label("store_down_count"), up(Liveness::Down)),
+                (type_label("store_up_count"), count_in_service(Liveness::Connected)),
+                (type_label("store_disconnected_count"), count_in_service(Liveness::Disconnected)),
+                (type_label("store_down_count"), count_in_service(Liveness::Down)),
                 (type_label("store_offline_count"), in_state(StoreState::Offline).count() as f64),
                 (
                     type_label("store_tombstone_count"),
                     in_state(StoreState::Tombstone).count() as f64,
                 ),
-                (type_label("store_low_space_count"), low as f64),
+                (type_label("store_low_space_count"), low_space_count as f64),
                 (type_label("region_count"), regions.all as f64),
                 (type_label("leader_count"), regions.with_leader as f64),
-                (type_label("storage_capacity"), space(|stats| stats.capacity)),
-                (type_label("storage_size"), space(|stats| stats.used)),
+                (type_label("storage_capacity"), sum_bytes(|stats| stats.capacity)),
+                (type_label("storage_size"), sum_bytes(|stats| stats.used)),
             ],
         )?;
         regions.encode(&mut encoder)?;
@@ -297,7 +300,7 @@ mod tests {
             info.down_peers = down.iter().map(|id| (peer(id), 9)).collect();
             info
         };
-        let stores = Stores {
+        let stores = StoreSummary {
             replicas: 3,
             connected: [1, 2, 3].map(StoreId).into(),
             offline: [StoreId(5)].into(),

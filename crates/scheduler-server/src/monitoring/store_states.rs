@@ -111,7 +111,7 @@ pub(crate) fn store_liveness(
 
 /// Logs store state changes until the process drains.
 pub(crate) async fn run(scheduler: SchedulerHandle, process: Process) {
-    let mut watch = StoreWatcher::default();
+    let mut watcher = StoreWatcher::default();
     // The first poll runs immediately, so stores that start along with the scheduler are logged as
     // joining.
     let mut ticks = tokio::time::interval(INTERVAL);
@@ -121,7 +121,7 @@ pub(crate) async fn run(scheduler: SchedulerHandle, process: Process) {
             _ = ticks.tick() => {}
             () = listen::until_draining(process.phase()) => return,
         }
-        let seen = scheduler.run(|scheduler, now| {
+        let polled = scheduler.run(|scheduler, now| {
             let stores = match scheduler.all_stores(StoreFilter::All) {
                 Ok(stores) => stores.value,
                 Err(Error::NotBootstrapped) => Vec::new(),
@@ -132,8 +132,8 @@ pub(crate) async fn run(scheduler: SchedulerHandle, process: Process) {
         });
         // The call fails if this member is not serving. Scheduler failures are reported by
         // `stop_on_failure`.
-        let Ok((stores, config, now)) = seen.await else { continue };
-        for (id, event) in watch.poll(&stores, &config, now) {
+        let Ok((stores, config, now)) = polled.await else { continue };
+        for (id, event) in watcher.poll(&stores, &config, now) {
             if let Some(info) = stores.iter().find(|info| info.store.id == id) {
                 log(info, event);
             }
@@ -179,9 +179,9 @@ mod tests {
     #[test]
     fn reports_each_change_once() {
         use StoreState::{Offline, Tombstone, Up};
-        let (mut watch, config) = (StoreWatcher::default(), ScheduleConfig::default());
+        let (mut watcher, config) = (StoreWatcher::default(), ScheduleConfig::default());
         let mut poll = |now, stores: &[StoreInfo]| {
-            let news = watch.poll(stores, &config, Duration::from_secs(now));
+            let news = watcher.poll(stores, &config, Duration::from_secs(now));
             news.into_iter().map(|(id, news)| (id.0, news)).collect::<Vec<_>>()
         };
         // A restarted scheduler knows its stores but has not received a heartbeat from them yet.
@@ -193,15 +193,15 @@ mod tests {
             [(1, StoreEvent::Disconnected)]
         );
         assert_eq!(poll(122, &[store(1, Up, None), store(2, Up, Some(120))]), []);
-        let hung_up = StoreInfo { is_stream_closed: true, ..store(2, Up, Some(120)) };
+        let stream_closed = StoreInfo { is_stream_closed: true, ..store(2, Up, Some(120)) };
         assert_eq!(
-            poll(123, &[store(1, Up, Some(122)), hung_up]),
+            poll(123, &[store(1, Up, Some(122)), stream_closed]),
             [(1, StoreEvent::Reconnected), (2, StoreEvent::Disconnected)]
         );
         let down = poll(1_921, &[store(1, Offline, Some(1_920)), store(2, Up, Some(120))]);
         assert_eq!(down, [(1, StoreEvent::Decommissioning), (2, StoreEvent::Down)]);
-        let gone = poll(1_999, &[store(1, Tombstone, Some(1_920)), store(2, Up, Some(1_999))]);
-        assert_eq!(gone, [(1, StoreEvent::Removed), (2, StoreEvent::Reconnected)]);
+        let removed = poll(1_999, &[store(1, Tombstone, Some(1_920)), store(2, Up, Some(1_999))]);
+        assert_eq!(removed, [(1, StoreEvent::Removed), (2, StoreEvent::Reconnected)]);
         assert_eq!(poll(3_000, &[store(1, Tombstone, None), store(2, Up, Some(2_999))]), []);
     }
 }

@@ -10,7 +10,7 @@ use super::quorum_loss::{Assessment, Progress, Stage};
 pub(crate) fn assessment_to_proto(assessment: Assessment) -> internal::RecoveryPlan {
     let Assessment {
         plan: RegionsPlan { force_leaders: alone, empty, waiting, healthy },
-        unreachable: silent,
+        unreachable,
         alive,
     } = assessment;
     let alone = alone.into_iter().map(|alone| internal::RegionAlone {
@@ -18,7 +18,7 @@ pub(crate) fn assessment_to_proto(assessment: Assessment) -> internal::RecoveryP
         epoch: Some(convert::epoch_to_proto(alone.epoch)),
         region: Some(convert::region_to_proto(&alone.region)),
         last: Some(internal::LogPoint { term: alone.last.term, index: alone.last.index }),
-        lost: numbers(&alone.lost),
+        lost: to_raw_ids(&alone.lost),
     });
     let empty = empty.into_iter().map(|empty| internal::RegionEmpty {
         store_id: empty.store.0,
@@ -28,17 +28,18 @@ pub(crate) fn assessment_to_proto(assessment: Assessment) -> internal::RecoveryP
     });
     let waiting = waiting.into_iter().map(|waiting| internal::RegionWaiting {
         region_id: waiting.region.0,
-        stores: numbers(&waiting.stores),
+        stores: to_raw_ids(&waiting.stores),
     });
-    let silent =
-        silent.into_iter().map(|(store, why)| internal::StoreSilent { store_id: store.0, why });
+    let unreachable = unreachable
+        .into_iter()
+        .map(|(store, reason)| internal::StoreSilent { store_id: store.0, why: reason });
     internal::RecoveryPlan {
         alone: alone.collect(),
         empty: empty.collect(),
         waiting: waiting.collect(),
         healthy: healthy as u64,
-        silent: silent.collect(),
-        alive: numbers(&alive),
+        silent: unreachable.collect(),
+        alive: to_raw_ids(&alive),
     }
 }
 
@@ -50,7 +51,7 @@ pub(super) fn assessment_from_proto(plan: internal::RecoveryPlan) -> Assessment 
             epoch: alone.epoch.as_ref().map(convert::epoch).unwrap_or_default(),
             region: alone.region.map(convert::region).unwrap_or_default(),
             last: LogPoint { term, index },
-            lost: ids(&alone.lost),
+            lost: from_raw_ids(&alone.lost),
         }
     });
     let empty = plan.empty.into_iter().map(|empty| EmptyRegion {
@@ -60,9 +61,10 @@ pub(super) fn assessment_from_proto(plan: internal::RecoveryPlan) -> Assessment 
     });
     let waiting = plan.waiting.into_iter().map(|waiting| BlockedRegion {
         region: RegionId(waiting.region_id),
-        stores: ids(&waiting.stores),
+        stores: from_raw_ids(&waiting.stores),
     });
-    let silent = plan.silent.into_iter().map(|silent| (StoreId(silent.store_id), silent.why));
+    let unreachable =
+        plan.silent.into_iter().map(|unreachable| (StoreId(unreachable.store_id), unreachable.why));
     Assessment {
         plan: RegionsPlan {
             force_leaders: alone.collect(),
@@ -70,8 +72,8 @@ pub(super) fn assessment_from_proto(plan: internal::RecoveryPlan) -> Assessment 
             waiting: waiting.collect(),
             healthy: usize::try_from(plan.healthy).unwrap_or(usize::MAX),
         },
-        unreachable: silent.collect(),
-        alive: ids(&plan.alive),
+        unreachable: unreachable.collect(),
+        alive: from_raw_ids(&plan.alive),
     }
 }
 
@@ -83,7 +85,7 @@ pub(crate) fn progress_to_proto(progress: Progress) -> internal::RecoveryProgres
         internal::RecoveryStage { time_ms, info, actions: actions.collect(), details }
     };
     internal::RecoveryProgress {
-        is_over: progress.is_over,
+        is_over: progress.is_finished,
         stages: progress.stages.into_iter().map(stage).collect(),
     }
 }
@@ -94,15 +96,18 @@ pub(super) fn progress_from_proto(progress: internal::RecoveryProgress) -> Progr
         let actions = actions.into_iter().map(|actions| (StoreId(actions.store_id), actions.lines));
         Stage { time_ms, info, actions: actions.collect(), details }
     };
-    Progress { is_over: progress.is_over, stages: progress.stages.into_iter().map(stage).collect() }
+    Progress {
+        is_finished: progress.is_over,
+        stages: progress.stages.into_iter().map(stage).collect(),
+    }
 }
 
-fn numbers(ids: &[StoreId]) -> Vec<u64> {
+fn to_raw_ids(ids: &[StoreId]) -> Vec<u64> {
     ids.iter().map(|id| id.0).collect()
 }
 
-fn ids(numbers: &[u64]) -> Vec<StoreId> {
-    numbers.iter().copied().map(StoreId).collect()
+fn from_raw_ids(raw_ids: &[u64]) -> Vec<StoreId> {
+    raw_ids.iter().copied().map(StoreId).collect()
 }
 
 #[cfg(test)]
@@ -139,7 +144,7 @@ mod tests {
             actions: vec![(StoreId(2), vec!["goes on".to_owned()])],
             details: vec!["waits".to_owned()],
         };
-        let sent = Progress { is_over: true, stages: vec![stage] };
+        let sent = Progress { is_finished: true, stages: vec![stage] };
         assert_eq!(progress_from_proto(progress_to_proto(sent.clone())), sent);
     }
 }

@@ -65,7 +65,7 @@ pub struct Stage {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
     /// True if no recovery is running.
-    pub is_over: bool,
+    pub is_finished: bool,
     /// The stages recorded since the scheduler started, oldest first.
     pub stages: Vec<Stage>,
 }
@@ -100,7 +100,7 @@ struct Inner {
     /// Number of recovery requests so far. `completed` counts the requests that have finished, so
     /// recovery is idle when the two counters are equal.
     requested: AtomicU64,
-    done: AtomicU64,
+    completed: AtomicU64,
 }
 
 impl QuorumRecovery {
@@ -127,7 +127,7 @@ impl QuorumRecovery {
     /// # Errors
     /// Returns `StoreAlive` if one of the stores still responds. Also returns the errors of
     /// [`plan`](QuorumRecovery::plan). Nothing is changed in either case.
-    pub(crate) async fn begin(&self, failed_stores: &[StoreId]) -> Result<(), Error> {
+    pub(crate) async fn start(&self, failed_stores: &[StoreId]) -> Result<(), Error> {
         let assessment = self.plan(failed_stores).await?;
         if let Some(&id) = assessment.alive.first() {
             return Err(Error::StoreAlive { id });
@@ -145,9 +145,9 @@ impl QuorumRecovery {
 
     /// Returns the recovery progress.
     pub(crate) fn progress(&self) -> Progress {
-        let Inner { requested: asked, done, .. } = &*self.inner;
-        let is_over = done.load(Ordering::Acquire) == asked.load(Ordering::Acquire);
-        Progress { is_over, stages: self.lock().iter().cloned().collect() }
+        let Inner { requested, completed, .. } = &*self.inner;
+        let is_finished = completed.load(Ordering::Acquire) == requested.load(Ordering::Acquire);
+        Progress { is_finished, stages: self.lock().iter().cloned().collect() }
     }
 
     /// Runs recoveries as they are requested, until the process drains.
@@ -173,11 +173,11 @@ impl QuorumRecovery {
     /// stopped.
     async fn run_as_leader(&self) -> bool {
         // Resume a recovery that was interrupted by a leader change or a restart.
-        let is_lost = self.scheduler.run(|scheduler, _| {
+        let has_lost_regions = self.scheduler.run(|scheduler, _| {
             let value = scheduler.has_lost_regions();
             Ok(Response { value, after: LogPosition::default() })
         });
-        if matches!(is_lost.await, Ok(true)) {
+        if matches!(has_lost_regions.await, Ok(true)) {
             self.record_stage(Stage {
                 info: "Unsafe recovery resumed".to_owned(),
                 ..Stage::default()
@@ -197,7 +197,7 @@ impl QuorumRecovery {
                 info: "Unsafe recovery finished".to_owned(),
                 ..Stage::default()
             });
-            self.inner.done.store(requested, Ordering::Release);
+            self.inner.completed.store(requested, Ordering::Release);
         }
     }
 
@@ -211,7 +211,7 @@ impl QuorumRecovery {
         let (short, long) = ROUND_DELAYS;
         // A key range can briefly appear to have no region while its region moves between stores.
         // Create an empty region only if the same gap is seen in two consecutive rounds.
-        let mut seen = Vec::new();
+        let mut previous_gaps = Vec::new();
         loop {
             let Assessment { plan, unreachable, .. } = self.assess(&[]).await?;
             if plan.is_complete() {
@@ -223,23 +223,23 @@ impl QuorumRecovery {
             let commands: Vec<_> = plan
                 .force_leaders
                 .iter()
-                .map(|alone| self.clone().force_leader(alone.clone()))
+                .map(|force_leader| self.clone().force_leader(force_leader.clone()))
                 .collect();
             let mut result = stream::iter(commands).buffered(COMMAND_CONCURRENCY);
-            for alone in &plan.force_leaders {
+            for force_leader in &plan.force_leaders {
                 let Some(result) = result.next().await else { break };
-                let action = format!("force leader for region {}", alone.region.id);
-                record_result(&mut stage, alone.store, result?, action);
+                let action = format!("force leader for region {}", force_leader.region.id);
+                record_result(&mut stage, force_leader.store, result?, action);
             }
             drop(result);
             if plan.force_leaders.is_empty() && unreachable.is_empty() {
-                for empty in plan.empty.iter().filter(|empty| seen.contains(*empty)) {
+                for empty in plan.empty.iter().filter(|empty| previous_gaps.contains(*empty)) {
                     has_acted = true;
                     self.create_empty_region(empty, &mut stage).await?;
                 }
             }
-            has_acted |= plan.empty != seen;
-            seen = plan.empty;
+            has_acted |= plan.empty != previous_gaps;
+            previous_gaps = plan.empty;
             stage.info = if stage.actions.is_empty() {
                 "Unsafe recovery is waiting".to_owned()
             } else {
@@ -260,15 +260,15 @@ impl QuorumRecovery {
     /// `failed_stores` as failed.
     async fn assess(&self, failed_stores: &[StoreId]) -> Result<Assessment, Error> {
         let lost = failed_stores.to_vec();
-        let (gone, stores, known) = self
+        let (lost_stores, stores, known) = self
             .scheduler
             .run(move |scheduler, _| {
-                let mut gone = scheduler.removed_stores();
-                gone.extend(lost);
+                let mut lost_stores = scheduler.removed_stores();
+                lost_stores.extend(lost);
                 let stores = scheduler.all_stores(StoreFilter::ExceptTombstone)?;
                 let known = scheduler.scan_regions(&KeyRange::all(), 0)?;
                 let after = stores.after.max(known.after);
-                Ok(Response { value: (gone, stores.value, known.value), after })
+                Ok(Response { value: (lost_stores, stores.value, known.value), after })
             })
             .await?;
         let cluster = self.scheduler.cluster_id();
@@ -289,8 +289,8 @@ impl QuorumRecovery {
         let (mut inventories, mut assessment) = (Vec::new(), Assessment::default());
         while let Some((id, response)) = responses.next().await {
             match response {
-                Ok(_) if gone.contains(&id) => assessment.alive.push(id),
-                Err(_) if gone.contains(&id) => {}
+                Ok(_) if lost_stores.contains(&id) => assessment.alive.push(id),
+                Err(_) if lost_stores.contains(&id) => {}
                 Ok(survivor) => inventories.push(survivor.inventory),
                 Err(error) => assessment.unreachable.push((id, error.to_string())),
             }
@@ -298,15 +298,18 @@ impl QuorumRecovery {
         inventories.sort_by_key(|inventory| inventory.store_id);
         assessment.unreachable.sort();
         let known: Vec<Region> = known.iter().map(|info| info.region.clone()).collect();
-        assessment.plan = plan_regions(&gone, &inventories, &known);
+        assessment.plan = plan_regions(&lost_stores, &inventories, &known);
         Ok(assessment)
     }
 
     /// Sends a force-leader command. Takes its arguments by value so that many of these futures can
     /// run concurrently.
-    fn force_leader(self, alone: ForceLeader) -> BoxFuture<'static, Result<CommandResult, Error>> {
+    fn force_leader(
+        self,
+        force_leader: ForceLeader,
+    ) -> BoxFuture<'static, Result<CommandResult, Error>> {
         async move {
-            let ForceLeader { store, epoch, region, .. } = alone;
+            let ForceLeader { store, epoch, region, .. } = force_leader;
             self.send_command(store, epoch, &region, store_commands::Command::ForceLeader).await
         }
         .boxed()
@@ -383,7 +386,7 @@ fn record_result(stage: &mut Stage, store: StoreId, result: CommandResult, actio
 /// Describes the stores and regions that recovery is waiting for.
 fn describe_waits(plan: &RegionsPlan, unreachable: &[(StoreId, String)]) -> Vec<String> {
     let unreachable =
-        unreachable.iter().map(|(store, why)| format!("store {store} is unreachable: {why}"));
+        unreachable.iter().map(|(store, reason)| format!("store {store} is unreachable: {reason}"));
     let regions = plan.waiting.iter().map(|waiting| {
         let stores: Vec<String> = waiting.stores.iter().map(ToString::to_string).collect();
         format!("region {} is waiting for store {}", waiting.region, stores.join(", "))

@@ -48,7 +48,7 @@ impl RegionsRecovery {
     ///
     /// # Errors
     /// Fails in the same cases as [`plan`](RegionsRecovery::plan).
-    pub async fn begin(&self, failed_stores: &[StoreId]) -> client::Result<()> {
+    pub async fn start(&self, failed_stores: &[StoreId]) -> client::Result<()> {
         self.0.begin_recovery(to_request(failed_stores)).await.map(drop)
     }
 

@@ -49,7 +49,9 @@ pub(crate) fn open_error(data: &Path, error: scheduler::Error) -> StartError {
     }
     let data = data.display();
     start.with_remedy(format!(
-        "move {data}/scheduler aside; then restart this member if the other schedulers have a quorum, or else rebuild the scheduler from the stores: tinykv recover scheduler --data {data}"
+        "move {data}/scheduler aside; then restart this member if the other schedulers have a \
+         quorum, or else rebuild the scheduler from the stores: tinykv recover scheduler --data \
+         {data}"
     ))
 }
 

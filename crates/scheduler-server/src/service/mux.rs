@@ -66,8 +66,11 @@ impl SchedulerMux {
     ];
 
     fn route(&self, request: Request<Incoming>) -> ResponseFuture {
-        let forwarded =
-            if is_grpc(&request) { self.forward.call(request) } else { self.forward.http(request) };
+        let forwarded = if is_grpc(&request) {
+            self.forward.forward_grpc(request)
+        } else {
+            self.forward.forward_http(request)
+        };
         match forwarded {
             Ok(response) => Either::Left(response),
             Err(local_request) => self.serve_locally(local_request),

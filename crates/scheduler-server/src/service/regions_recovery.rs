@@ -22,7 +22,7 @@ impl RegionsRecovery for RegionsRecoveryService {
     }
 
     async fn begin(&self, request: Request<StoresLost>) -> Result<Response<RecoveryBegun>, Status> {
-        self.0.begin(&stores(&request)).await.map_err(status)?;
+        self.0.start(&stores(&request)).await.map_err(status)?;
         Ok(Response::new(RecoveryBegun {}))
     }
 

@@ -29,20 +29,20 @@ pub(crate) fn balance(view: &ClusterView<'_>, rng: &mut Rng) -> Option<Plan> {
         view.stores().filter(|&store| view.filter_leader_target(store).is_none()).collect();
     sources.sort_by_key(|&store| Reverse(view.load(store).leaders));
     targets.sort_by_key(|&store| view.load(store).leaders);
-    let (&most, &least) = (sources.first()?, targets.first()?);
-    if view.load(most).leaders - view.load(least).leaders < min_difference(view) {
+    let (&first_source, &first_target) = (sources.first()?, targets.first()?);
+    if view.load(first_source).leaders - view.load(first_target).leaders < min_difference(view) {
         return None;
     }
     for i in 0..sources.len().max(targets.len()) {
         if let Some(&source) = sources.get(i)
-            && let Some(found) = transfer_out(view, source, rng)
+            && let Some(plan) = transfer_out(view, source, rng)
         {
-            return Some(found);
+            return Some(plan);
         }
         if let Some(&target) = targets.get(i)
-            && let Some(found) = transfer_in(view, target, rng)
+            && let Some(plan) = transfer_in(view, target, rng)
         {
-            return Some(found);
+            return Some(plan);
         }
     }
     None

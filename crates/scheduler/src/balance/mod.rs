@@ -20,7 +20,7 @@ use crate::{
 
 /// The number of regions to sample per store. Several are sampled because some regions may not be
 /// movable.
-const TRIES: usize = 5;
+const SAMPLE_SIZE: usize = 5;
 
 fn plan(region: &RegionInfo, desc: &'static str, change: Change) -> Plan {
     let (cause, priority) = (Cause::Balance, Priority::Normal);
@@ -34,9 +34,9 @@ fn sample_regions(
     role: StoreRole,
     rng: &mut Rng,
 ) -> Vec<RegionId> {
-    let all = view.regions.on_store(store, role);
-    if all.is_empty() {
+    let regions = view.regions.on_store(store, role);
+    if regions.is_empty() {
         return Vec::new();
     }
-    (0..TRIES).map(|_| all[rng.range(0..all.len() as u64) as usize]).collect()
+    (0..SAMPLE_SIZE).map(|_| regions[rng.range(0..regions.len() as u64) as usize]).collect()
 }

@@ -34,11 +34,11 @@ pub(crate) fn balance(view: &ClusterView<'_>, rng: &mut Rng) -> Option<Plan> {
         return None;
     }
     sources.sort_by_key(|&store| Reverse(weight(store)));
-    let lightest = weight(*view.targets().first()?);
+    let min_weight = weight(*view.targets().first()?);
     for source in sources {
         // This source's load is too close to the minimum to justify moving even the smallest
         // region. The remaining sources are even less loaded, so stop here.
-        if weight(source) - lightest <= min_difference(limits::REGION_WEIGHT_MIN.cast_signed()) {
+        if weight(source) - min_weight <= min_difference(limits::REGION_WEIGHT_MIN.cast_signed()) {
             return None;
         }
         if view.filter_peer_source(source).is_some() {
@@ -65,10 +65,10 @@ fn min_difference(weight: i64) -> i64 {
 
 /// Returns the store that the region's peer on `source` should move to, if any.
 fn target(view: &ClusterView<'_>, region: &RegionInfo, source: StoreId) -> Option<StoreId> {
-    let target = view.lightest_target(region, source)?;
+    let target = view.least_loaded_target(region, source)?;
     let difference = view.load(source).weight - view.load(target).weight;
     let may_move = min_difference(region.weight()) < difference
-        && view.is_settled(region, source)
+        && view.is_stable(region, source)
         && view.is_schedulable(region)
         && !view.has_operator(region.region.id)
         && !is_leader_at_snapshot_limit(view, region);

@@ -18,8 +18,8 @@ pub(crate) fn check(view: &ClusterView<'_>, region: &RegionInfo) -> Option<Plan>
 pub(crate) fn check_schedulable(view: &ClusterView<'_>, region: &RegionInfo) -> Option<Plan> {
     // Move the leader off a full store first, because restoring write availability is more urgent
     // than repairing replicas.
-    let found = leader::check(view, region).or_else(|| replica::check(view, region));
-    let (desc, change) = found?;
+    let repair = leader::check(view, region).or_else(|| replica::check(view, region));
+    let (desc, change) = repair?;
     let (cause, priority) = (Cause::Replica, Priority::High);
     Some(Plan { region: region.region.id, desc, cause, priority, change })
 }

@@ -26,18 +26,18 @@ pub(super) fn check(view: &ClusterView<'_>, region: &RegionInfo) -> Option<(&'st
         let change = ("leave-joint-state", Change::LeaveJoint);
         return (!mutant!("joint_states_stay")).then_some(change);
     }
-    let is_bad = |peer: &Peer| health.is_lost(region, peer) || health.is_offline(peer);
+    let must_replace = |peer: &Peer| health.is_lost(region, peer) || health.is_offline(peer);
     let (voters, learners): (Vec<&Peer>, Vec<&Peer>) = region
         .region
         .peers
         .iter()
         .partition(|peer| peer.role == PeerRole::Voter || mutant!("learners_are_replicas"));
     if view.max_replicas < voters.len() {
-        let store = worst(view, region, &voters)?;
+        let store = select_voter_to_remove(view, region, &voters)?;
         return Some(("remove-extra-replica", Change::Remove { store }));
     }
 
-    let good = voters.iter().filter(|voter| !is_bad(voter)).count();
+    let retained_voters = voters.iter().filter(|voter| !must_replace(voter)).count();
     // Select the learners to keep for promotion, preferring learners that have caught up.
     let mut candidates: Vec<&Peer> = learners
         .iter()
@@ -45,7 +45,7 @@ pub(super) fn check(view: &ClusterView<'_>, region: &RegionInfo) -> Option<(&'st
         .filter(|learner| health.is_serving(learner.store_id) && !health.is_lost(region, learner))
         .collect();
     candidates.sort_by_key(|candidate| !health.is_healthy(region, candidate));
-    candidates.truncate(view.max_replicas - good);
+    candidates.truncate(view.max_replicas - retained_voters);
     if let Some(extra) = learners.iter().find(|learner| !candidates.contains(learner)) {
         return Some(("remove-learner", Change::Remove { store: extra.store_id }));
     }
@@ -65,25 +65,28 @@ pub(super) fn check(view: &ClusterView<'_>, region: &RegionInfo) -> Option<(&'st
 
     // Replace lost voters first. A voter on an offline store is less urgent, because it still
     // counts towards the quorum.
-    let bad = voters.iter().filter(|voter| is_bad(voter));
-    let Some(bad) = bad.max_by_key(|voter| health.is_lost(region, voter)) else {
-        return move_apart(view, region);
+    let to_replace = voters.iter().filter(|voter| must_replace(voter));
+    let Some(to_replace) = to_replace.max_by_key(|voter| health.is_lost(region, voter)) else {
+        return improve_isolation(view, region);
     };
-    let desc = match health.is_lost(region, bad) {
+    let desc = match health.is_lost(region, to_replace) {
         true => "replace-down-replica",
         false => "replace-offline-replica",
     };
     let to = match candidates.first() {
         Some(candidate) => candidate.store_id,
-        None => view.best_target(region, Some(bad.store_id))?,
+        None => view.best_target(region, Some(to_replace.store_id))?,
     };
-    Some((desc, Change::Replace { from: bad.store_id, to }))
+    Some((desc, Change::Replace { from: to_replace.store_id, to }))
 }
 
 /// Moves a voter to another store if that improves the region's isolation.
-fn move_apart(view: &ClusterView<'_>, region: &RegionInfo) -> Option<(&'static str, Change)> {
+fn improve_isolation(
+    view: &ClusterView<'_>,
+    region: &RegionInfo,
+) -> Option<(&'static str, Change)> {
     let may_move =
-        |store| view.is_settled(region, store) && view.filter_peer_source(store).is_none();
+        |store| view.is_stable(region, store) && view.filter_peer_source(store).is_none();
     let (from, to) = view.better_location(region, may_move)?;
     Some(("move-to-better-location", Change::Replace { from, to }))
 }
@@ -91,7 +94,11 @@ fn move_apart(view: &ClusterView<'_>, region: &RegionInfo) -> Option<(&'static s
 /// Selects the voter to remove and returns its store. Only removals that leave a healthy quorum are
 /// considered. In order of preference, the selected voter is lost, on an offline store, on a
 /// disconnected store, lagging, poorly isolated, or on the most loaded store.
-fn worst(view: &ClusterView<'_>, region: &RegionInfo, voters: &[&Peer]) -> Option<StoreId> {
+fn select_voter_to_remove(
+    view: &ClusterView<'_>,
+    region: &RegionInfo,
+    voters: &[&Peer],
+) -> Option<StoreId> {
     let health = &view.health;
     let rank = |peer: &Peer| {
         let weight = view.load(peer.store_id).weight;
@@ -109,11 +116,11 @@ fn worst(view: &ClusterView<'_>, region: &RegionInfo, voters: &[&Peer]) -> Optio
         (faults, isolation, weight)
     };
     let is_removable = |peer: &Peer| {
-        let rest = voters.iter().copied().filter(|other| other.id != peer.id);
-        health.has_majority(region, rest) || mutant!("removals_ignore_the_majority")
+        let remaining = voters.iter().copied().filter(|other| other.id != peer.id);
+        health.has_majority(region, remaining) || mutant!("removals_ignore_the_majority")
     };
-    let worst = voters.iter().filter(|peer| is_removable(peer)).max_by_key(|peer| rank(peer))?;
-    let store = worst.store_id;
-    let is_bad = health.is_lost(region, worst) || health.is_offline(worst);
-    (is_bad || view.filter_peer_source(store).is_none()).then_some(store)
+    let selected = voters.iter().filter(|peer| is_removable(peer)).max_by_key(|peer| rank(peer))?;
+    let store = selected.store_id;
+    let must_replace = health.is_lost(region, selected) || health.is_offline(selected);
+    (must_replace || view.filter_peer_source(store).is_none()).then_some(store)
 }

@@ -140,12 +140,12 @@ impl<'a> Health<'a> {
         region: &RegionInfo,
         voters: impl IntoIterator<Item = &'p Peer>,
     ) -> bool {
-        let (mut all, mut healthy) = (0, 0);
+        let (mut total, mut healthy) = (0, 0);
         for voter in voters {
-            all += 1;
+            total += 1;
             healthy += usize::from(self.is_healthy(region, voter));
         }
-        all < 2 * healthy
+        total < 2 * healthy
     }
 }
 

@@ -21,9 +21,9 @@ pub(crate) struct Isolation(Vec<usize>);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Relation {
     /// The stores are in different failure domains at this level and at all smaller levels.
-    ApartFrom(usize),
+    IsolatedFrom(usize),
     /// The stores may share a failure domain at every level.
-    Together,
+    Colocated,
 }
 
 impl ScheduleConfig {
@@ -39,17 +39,17 @@ impl ScheduleConfig {
             |store: &Store| labels.iter().any(|label| label_value(store, label).is_some());
         if !is_labelled(one) || !is_labelled(other) {
             return match host(&one.address) == host(&other.address) {
-                true => Relation::Together,
-                false => Relation::ApartFrom(self.levels() - 1),
+                true => Relation::Colocated,
+                false => Relation::IsolatedFrom(self.levels() - 1),
             };
         }
-        let are_apart = |label: &String| match (label_value(one, label), label_value(other, label))
-        {
-            (Some(one), Some(other)) => !one.eq_ignore_ascii_case(other),
-            // As in PD, a missing label is assumed to match any value.
-            _ => false,
-        };
-        labels.iter().position(are_apart).map_or(Relation::Together, Relation::ApartFrom)
+        let labels_differ =
+            |label: &String| match (label_value(one, label), label_value(other, label)) {
+                (Some(one), Some(other)) => !one.eq_ignore_ascii_case(other),
+                // As in PD, a missing label is assumed to match any value.
+                _ => false,
+            };
+        labels.iter().position(labels_differ).map_or(Relation::Colocated, Relation::IsolatedFrom)
     }
 
     /// Returns the level at which replicas must be in different failure domains, if
@@ -63,17 +63,17 @@ impl ScheduleConfig {
     /// `isolation_level`.
     pub(crate) fn replica_capacity<'a>(&self, stores: impl Iterator<Item = &'a Store>) -> usize {
         let Some(required) = self.required_level() else { return stores.count() };
-        let mut apart: Vec<&Store> = Vec::new();
+        let mut isolated: Vec<&Store> = Vec::new();
         for store in stores {
-            let is_apart = |other: &&Store| match self.relation(store, other) {
-                Relation::ApartFrom(level) => level <= required,
-                Relation::Together => false,
+            let is_isolated = |other: &&Store| match self.relation(store, other) {
+                Relation::IsolatedFrom(level) => level <= required,
+                Relation::Colocated => false,
             };
-            if apart.iter().all(is_apart) {
-                apart.push(store);
+            if isolated.iter().all(is_isolated) {
+                isolated.push(store);
             }
         }
-        apart.len()
+        isolated.len()
     }
 }
 
@@ -94,10 +94,10 @@ impl Scheduler {
     pub fn has_single_point_of_failure(&self, region: &RegionInfo) -> bool {
         let (health, config) = (self.health(), self.schedule_config());
         let voters = region.region.peers.iter().filter(|peer| peer.role != PeerRole::Learner);
-        let stores: Vec<&Store> = health.others(voters, StoreId(0)).collect();
+        let stores: Vec<&Store> = health.stores_except(voters, StoreId(0)).collect();
         stores.iter().any(|store| {
             let is_colocated =
-                |other: &&&Store| config.relation(store, other) == Relation::Together;
+                |other: &&&Store| config.relation(store, other) == Relation::Colocated;
             stores.len() <= 2 * stores.iter().filter(is_colocated).count()
         })
     }
@@ -105,7 +105,7 @@ impl Scheduler {
 
 impl Health<'_> {
     /// Returns the stores of the given peers, excluding `except`.
-    fn others<'p>(
+    fn stores_except<'p>(
         &self,
         peers: impl IntoIterator<Item = &'p Peer>,
         except: StoreId,
@@ -124,17 +124,17 @@ impl ClusterView<'_> {
         store: StoreId,
         except: StoreId,
     ) -> Isolation {
-        let mut apart = vec![0; self.config.levels()];
-        let Some(known) = self.health.store(store) else { return Isolation(apart) };
+        let mut isolated = vec![0; self.config.levels()];
+        let Some(known) = self.health.store(store) else { return Isolation(isolated) };
         let others = region.region.peers.iter().filter(|peer| peer.store_id != store);
-        for other in self.health.others(others, except) {
-            if let Relation::ApartFrom(level) = self.config.relation(&known.store, other) {
+        for other in self.health.stores_except(others, except) {
+            if let Relation::IsolatedFrom(level) = self.config.relation(&known.store, other) {
                 // Stores in different zones are also in different racks, and so on for all lower
                 // levels.
-                apart[level..].iter_mut().for_each(|count| *count += 1);
+                isolated[level..].iter_mut().for_each(|count| *count += 1);
             }
         }
-        Isolation(apart)
+        Isolation(isolated)
     }
 
     /// Returns whether moving the region's peer from store `except` to `store` would violate
@@ -159,15 +159,16 @@ impl ClusterView<'_> {
     ) -> Option<(StoreId, StoreId)> {
         let others = region.region.peers.len() - 1;
         let stores = region.region.peers.iter().map(|peer| peer.store_id);
-        let placed = stores.map(|store| (self.isolation(region, store, store), store));
+        let scored = stores.map(|store| (self.isolation(region, store, store), store));
         // Consider only peers that share their largest failure domain, such as a zone, with another
         // peer. Usually there are none.
-        let mut close: Vec<_> = placed.filter(|(isolation, _)| isolation.0[0] < others).collect();
+        let mut colocated: Vec<_> =
+            scored.filter(|(isolation, _)| isolation.0[0] < others).collect();
         // Among equally isolated peers, prefer moving a follower over the leader.
-        close.sort_by_cached_key(|(isolation, store)| {
+        colocated.sort_by_cached_key(|(isolation, store)| {
             (isolation.clone(), region.is_led_by(*store), Reverse(self.load(*store).weight))
         });
-        let moves = close.into_iter().filter(|(_, store)| may_move(*store));
+        let moves = colocated.into_iter().filter(|(_, store)| may_move(*store));
         moves.into_iter().find_map(|(isolation, from)| {
             let to = self.best_target(region, Some(from))?;
             (isolation < self.isolation(region, to, from)).then_some((from, to))
@@ -193,10 +194,10 @@ mod tests {
     fn unlabelled_stores_are_compared_by_host() {
         let config = config(&[]);
         let relation = |one, other| config.relation(&store(one, &[]), &store(other, &[]));
-        assert_eq!(relation("10.0.0.1:20160", "10.0.0.1:20161"), Relation::Together);
-        assert_eq!(relation("10.0.0.1:20160", "10.0.0.2:20160"), Relation::ApartFrom(0));
-        assert_eq!(relation("[::1]:20160", "[::1]:20161"), Relation::Together);
-        assert_eq!(relation("[::1]:20160", "[::2]:20160"), Relation::ApartFrom(0));
+        assert_eq!(relation("10.0.0.1:20160", "10.0.0.1:20161"), Relation::Colocated);
+        assert_eq!(relation("10.0.0.1:20160", "10.0.0.2:20160"), Relation::IsolatedFrom(0));
+        assert_eq!(relation("[::1]:20160", "[::1]:20161"), Relation::Colocated);
+        assert_eq!(relation("[::1]:20160", "[::2]:20160"), Relation::IsolatedFrom(0));
     }
 
     #[test]
@@ -205,18 +206,24 @@ mod tests {
         let relation = |one: &[(&str, &str)], other: &[(&str, &str)]| {
             config.relation(&store("a:1", one), &store("b:1", other))
         };
-        let here = [("zone", "z1"), ("host", "h1")];
-        assert_eq!(relation(&here, &[("host", "h1"), ("zone", "Z1")]), Relation::Together);
-        assert_eq!(relation(&here, &[("host", "h2"), ("zone", "z1")]), Relation::ApartFrom(1));
-        assert_eq!(relation(&here, &[("host", "h1"), ("zone", "z2")]), Relation::ApartFrom(0));
+        let reference = [("zone", "z1"), ("host", "h1")];
+        assert_eq!(relation(&reference, &[("host", "h1"), ("zone", "Z1")]), Relation::Colocated);
         assert_eq!(
-            relation(&here, &[("zone", "z1")]),
-            Relation::Together,
+            relation(&reference, &[("host", "h2"), ("zone", "z1")]),
+            Relation::IsolatedFrom(1)
+        );
+        assert_eq!(
+            relation(&reference, &[("host", "h1"), ("zone", "z2")]),
+            Relation::IsolatedFrom(0)
+        );
+        assert_eq!(
+            relation(&reference, &[("zone", "z1")]),
+            Relation::Colocated,
             "a missing label should match any value"
         );
         assert_eq!(
-            relation(&here, &[("disk", "ssd")]),
-            Relation::ApartFrom(1),
+            relation(&reference, &[("disk", "ssd")]),
+            Relation::IsolatedFrom(1),
             "an unlabelled store should be located by its address"
         );
     }

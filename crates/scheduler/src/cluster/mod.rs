@@ -130,7 +130,7 @@ impl Cluster {
         check_store_id(store)?;
         let mut ids = BTreeSet::new();
         let mut peers = BTreeSet::new();
-        let mut end_so_far: Option<Bytes> = None;
+        let mut previous_end: Option<Bytes> = None;
         for region in regions {
             check_region(region)?;
             let [peer] = region.peers[..] else {
@@ -151,7 +151,7 @@ impl Cluster {
                     region.id
                 )));
             }
-            let is_contiguous = match &end_so_far {
+            let is_contiguous = match &previous_end {
                 None => region.range.start.is_empty(),
                 Some(end) => !end.is_empty() && region.range.start == end,
             };
@@ -161,9 +161,9 @@ impl Cluster {
                     region.id
                 )));
             }
-            end_so_far = Some(region.range.end.clone());
+            previous_end = Some(region.range.end.clone());
         }
-        match end_so_far {
+        match previous_end {
             Some(end) if !end.is_empty() => Err(Error::invalid(format!(
                 "cannot bootstrap: the regions of store {} do not cover the end of the key range",
                 store.id
@@ -200,7 +200,7 @@ impl Cluster {
             }
             // The other store has the same address. This happens when a machine loses its disk and
             // comes back with a new store ID.
-            let has_no_regions = self.regions.of_store(other.id).regions == 0;
+            let has_no_regions = self.regions.store_counts(other.id).regions == 0;
             let is_empty = has_no_regions && health.is_heartbeat_overdue(other.id);
             is_disk_restored |=
                 claim == AddressClaim::Verified && has_no_regions && store.id < other.id;
@@ -273,7 +273,7 @@ impl Cluster {
         };
         let (known, reported_at) = self.regions.get_with_time(region.id).unzip();
         if let Some(known) = known
-            && is_behind(region.epoch, known.region.epoch)
+            && is_stale_epoch(region.epoch, known.region.epoch)
             && !mutant!("stale_reports_are_believed")
         {
             return Err(stale(&known.region));
@@ -314,13 +314,13 @@ impl Cluster {
             last_heartbeat: known.last_heartbeat,
             resolved_ts: known.resolved_ts,
             is_stream_closed: known.is_stream_closed,
-            regions: self.regions.of_store(known.store.id),
+            regions: self.regions.store_counts(known.store.id),
         }
     }
 }
 
 /// Returns whether `epoch` is older than the `known` epoch of the same region.
-pub(crate) fn is_behind(epoch: RegionEpoch, known: RegionEpoch) -> bool {
+pub(crate) fn is_stale_epoch(epoch: RegionEpoch, known: RegionEpoch) -> bool {
     epoch.version < known.version || epoch.conf_ver < known.conf_ver
 }
 

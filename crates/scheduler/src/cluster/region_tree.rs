@@ -225,18 +225,18 @@ impl RegionTree {
     }
 
     /// Returns the region counts and sizes of `store`.
-    pub(crate) fn of_store(&self, store: StoreId) -> StoreRegions {
+    pub(crate) fn store_counts(&self, store: StoreId) -> StoreRegions {
         self.by_store.get(&store).map(|index| index.counts).unwrap_or_default()
     }
 
     /// Returns the total weight of the regions on `store`.
-    pub(crate) fn weight_of(&self, store: StoreId) -> i64 {
+    pub(crate) fn store_weight(&self, store: StoreId) -> i64 {
         self.by_store.get(&store).map_or(0, |index| index.weight)
     }
 
     /// Returns the number of regions on `store` that have sent a heartbeat since the scheduler
     /// started.
-    pub(crate) fn reported_of(&self, store: StoreId) -> u64 {
+    pub(crate) fn reported_on_store(&self, store: StoreId) -> u64 {
         self.by_store.get(&store).map_or(0, |index| index.reported)
     }
 
@@ -254,7 +254,7 @@ impl RegionTree {
         let range = &info.region.range;
         assert!(!range.is_empty(), "region key range must not be empty");
         if self.is_stats_only_update(&info) {
-            return self.resize(info, reported_at);
+            return self.update_stats(info, reported_at);
         }
         let mut replaced: Vec<RegionId> =
             self.overlapping(range).map(|other| other.region.id).collect();
@@ -269,7 +269,7 @@ impl RegionTree {
             self.remove(id);
         }
         let cached = CachedRegion { info: Arc::new(info), reported_at };
-        self.count(&cached, Change::Add);
+        self.update_aggregates(&cached, Change::Add);
         let region = &cached.info.region;
         self.start_by_id.insert(region.id, region.range.start.clone());
         self.by_start.insert(region.range.start.clone(), cached);
@@ -285,15 +285,15 @@ impl RegionTree {
         })
     }
 
-    fn resize(&mut self, info: RegionInfo, reported_at: Option<Duration>) {
+    fn update_stats(&mut self, info: RegionInfo, reported_at: Option<Duration>) {
         let cached = self
             .by_start
             .get_mut(&info.region.range.start)
             .expect("the resized region should be cached");
         let new = CachedRegion { info: Arc::new(info), reported_at };
         let old = std::mem::replace(cached, new.clone());
-        self.count_size(&old, Change::Remove);
-        self.count_size(&new, Change::Add);
+        self.update_sizes(&old, Change::Remove);
+        self.update_sizes(&new, Change::Add);
     }
 
     /// Updates the heartbeat time of a region whose heartbeat contained no changes.
@@ -317,23 +317,23 @@ impl RegionTree {
         let Some(start) = self.start_by_id.remove(&id) else { return };
         let cached =
             self.by_start.remove(&start).expect("the id and key indexes should be consistent");
-        self.count(&cached, Change::Remove);
+        self.update_aggregates(&cached, Change::Remove);
     }
 
     /// Adds a region to, or subtracts it from, the aggregates of its stores.
-    fn count(&mut self, cached: &CachedRegion, change: Change) {
+    fn update_aggregates(&mut self, cached: &CachedRegion, change: Change) {
         // A store's entry is dropped when its region counts reach zero. When adding, update the
         // region counts before the sizes. When removing, update them after the sizes.
         if change == Change::Add {
-            self.count_roles(&cached.info, change);
+            self.update_role_counts(&cached.info, change);
         }
-        self.count_size(cached, change);
+        self.update_sizes(cached, change);
         if change == Change::Remove {
-            self.count_roles(&cached.info, change);
+            self.update_role_counts(&cached.info, change);
         }
     }
 
-    fn count_size(&mut self, cached: &CachedRegion, change: Change) {
+    fn update_sizes(&mut self, cached: &CachedRegion, change: Change) {
         let CachedRegion { info, reported_at } = cached;
         let (bytes, weight) = (info.approximate_size, info.weight());
         let reported = u64::from(reported_at.is_some());
@@ -358,7 +358,7 @@ impl RegionTree {
         }
     }
 
-    fn count_roles(&mut self, info: &RegionInfo, change: Change) {
+    fn update_role_counts(&mut self, info: &RegionInfo, change: Change) {
         let id = info.region.id;
         for peer in &info.region.peers {
             let role = if info.is_led_by(peer.store_id) {
@@ -569,7 +569,7 @@ mod tests {
                 region_bytes: list.iter().filter(has_peer).map(|info| info.approximate_size).sum(),
                 leader_bytes: list.iter().filter(is_led).map(|info| info.approximate_size).sum(),
             };
-            assert_eq!(tree.of_store(store), expected);
+            assert_eq!(tree.store_counts(store), expected);
         }
     }
 }

@@ -52,8 +52,8 @@ impl<'a> ClusterView<'a> {
         let max_replicas = usize::try_from(cluster.config.max_peer_count).unwrap_or(usize::MAX);
         let current_load = |(&id, known): (&StoreId, &KnownStore)| {
             let regions = &cluster.regions;
-            let leaders = i64::try_from(regions.of_store(id).leaders).unwrap_or(i64::MAX);
-            let load = Load { weight: regions.weight_of(id), leaders, ..Load::default() };
+            let leaders = i64::try_from(regions.store_counts(id).leaders).unwrap_or(i64::MAX);
+            let load = Load { weight: regions.store_weight(id), leaders, ..Load::default() };
             (known.store.state != StoreState::Tombstone).then_some((id, load))
         };
         let mut loads: BTreeMap<StoreId, Load> =
@@ -91,8 +91,8 @@ impl<'a> ClusterView<'a> {
     /// Returns the stores that can receive a new peer, least loaded first.
     pub(crate) fn targets(&self) -> &[StoreId] {
         self.targets.get_or_init(|| {
-            let may_get = |store: &StoreId| self.filter_peer_target(*store).is_none();
-            let mut targets: Vec<StoreId> = self.stores().filter(may_get).collect();
+            let is_target = |store: &StoreId| self.filter_peer_target(*store).is_none();
+            let mut targets: Vec<StoreId> = self.stores().filter(is_target).collect();
             targets.sort_by_key(|&store| self.load(store).weight);
             targets
         })
@@ -112,12 +112,12 @@ impl<'a> ClusterView<'a> {
     /// leader that sent a recent heartbeat. If a peer is on an unregistered store, the region is
     /// not scheduled until that store registers or the peer is considered lost.
     pub(crate) fn is_schedulable(&self, region: &RegionInfo) -> bool {
-        self.is_schedulable_since(region, self.regions.reported_at(region.region.id))
+        self.is_schedulable_with_heartbeat(region, self.regions.reported_at(region.region.id))
     }
 
     /// Like `is_schedulable`, but takes the time of the region's last heartbeat instead of looking
     /// it up.
-    pub(crate) fn is_schedulable_since(
+    pub(crate) fn is_schedulable_with_heartbeat(
         &self,
         region: &RegionInfo,
         reported_at: Option<Duration>,
@@ -137,15 +137,15 @@ impl<'a> ClusterView<'a> {
     /// Returns whether the region is stable enough to move its peer off store `source`. The region
     /// must have exactly `max_replicas` peers, and all of them must be healthy voters. As an
     /// exception, the peer on `source` may be pending.
-    pub(crate) fn is_settled(&self, region: &RegionInfo, leaving: StoreId) -> bool {
+    pub(crate) fn is_stable(&self, region: &RegionInfo, source: StoreId) -> bool {
         let peers = &region.region.peers;
         peers.len() == self.max_replicas
             && peers.iter().all(|peer| peer.role == PeerRole::Voter)
             && peers.iter().all(|peer| {
                 self.health.is_healthy(region, peer)
-                    || (peer.store_id == leaving
+                    || (peer.store_id == source
                         && is_pending(region, peer)
-                        && self.health.is_serving(leaving))
+                        && self.health.is_serving(source))
             })
     }
 }

@@ -86,7 +86,9 @@ impl Task {
         let SnapshotTask { records, position, group, is_awaited } = *state;
         match &group {
             None => storage.put_snapshot(&records, position)?,
-            Some((meta, rest)) => storage.put_group_snapshot(meta, &records, position, rest)?,
+            Some((meta, raft_state)) => {
+                storage.put_group_snapshot(meta, &records, position, raft_state)?
+            }
         }
         Ok(TaskResult { encoded: is_awaited.then(|| encode_state(&records, position)) })
     }
@@ -128,7 +130,7 @@ pub(super) enum InFlight {
 /// The reasons for taking a checkpoint.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct CheckpointReasons {
-    pub(super) log_is_long: bool,
+    pub(super) is_log_too_large: bool,
     /// Another member needs a snapshot.
     pub(super) is_awaited: bool,
     /// A standalone member is about to add other members and must switch to the group format.
@@ -164,7 +166,7 @@ impl Replicated {
             return Ok(Some(task));
         }
         self.propose();
-        self.begin_checkpoint();
+        self.maybe_start_checkpoint();
         self.drain_ready(now)?;
         if self.needs_reload {
             return Ok(None);
@@ -194,7 +196,7 @@ impl Replicated {
     /// Returns whether [`next_task`](Replicated::next_task) might return a task. If this returns
     /// false, the shell need not call `next_task`.
     pub fn has_task(&self) -> bool {
-        let is_reached =
+        let is_checkpoint_ready =
             self.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.meta.is_some());
         let has_reason = self.checkpoint_reasons != CheckpointReasons::default()
             || self.node.storage().is_snapshot_requested();
@@ -203,7 +205,7 @@ impl Replicated {
             && !self.needs_reload
             && (!self.batch.is_empty()
                 || self.unpersisted.is_some()
-                || is_reached
+                || is_checkpoint_ready
                 || needs_checkpoint
                 || self.node.has_ready())
     }
@@ -212,13 +214,13 @@ impl Replicated {
     ///
     /// # Errors
     /// Any error is fatal, and the member must stop.
-    pub fn task_done(&mut self, done: TaskResult, now: Now) -> Result<()> {
+    pub fn task_done(&mut self, result: TaskResult, now: Now) -> Result<()> {
         match self.in_flight.take().expect("a task should be in flight") {
-            InFlight::Readies(unpersisted) => self.confirm(unpersisted),
+            InFlight::Readies(unpersisted) => self.mark_persisted(unpersisted),
             InFlight::Checkpoint { meta, converts_to_group } => {
                 self.is_standalone &= !converts_to_group;
-                if let Some(data) = done.encoded {
-                    self.node.storage_mut().keep_snapshot(Snapshot { meta, data });
+                if let Some(data) = result.encoded {
+                    self.node.storage_mut().cache_snapshot(Snapshot { meta, data });
                     self.node.report_snapshot_generated();
                 }
             }
@@ -228,7 +230,7 @@ impl Replicated {
 
     /// Requests a checkpoint to compact the log.
     pub fn request_compaction(&mut self) {
-        self.checkpoint_reasons.log_is_long = true;
+        self.checkpoint_reasons.is_log_too_large = true;
     }
 
     /// Queues a `Ready` for persistence, along with the messages that must not be sent until the
@@ -258,7 +260,7 @@ impl Replicated {
 
     /// Marks the queued `Ready`s as persisted if they need no disk write and no task is in flight.
     /// Returns whether any were marked.
-    pub(super) fn confirm_without_disk(&mut self) -> bool {
+    pub(super) fn mark_persisted_without_write(&mut self) -> bool {
         if self.in_flight.is_some() || self.needs_reload {
             return false;
         }
@@ -266,10 +268,10 @@ impl Replicated {
             !unpersisted.must_write && unpersisted.records.is_none()
         };
         let unpersisted = self.unpersisted.take_if(needs_no_disk);
-        unpersisted.map(|unpersisted| self.confirm(unpersisted)).is_some()
+        unpersisted.map(|unpersisted| self.mark_persisted(unpersisted)).is_some()
     }
 
-    fn confirm(&mut self, unpersisted: Unpersisted) {
+    fn mark_persisted(&mut self, unpersisted: Unpersisted) {
         self.node.persisted(unpersisted.number);
         self.messages.extend(unpersisted.messages);
     }
@@ -297,24 +299,24 @@ impl Replicated {
     }
 
     /// Copies the state if a checkpoint is needed and all applied records have been proposed.
-    fn begin_checkpoint(&mut self) {
+    fn maybe_start_checkpoint(&mut self) {
         self.checkpoint_reasons.is_awaited |= self.node.storage().take_snapshot_request();
-        let is_ahead = self.is_serving() && !self.batch.is_empty();
+        let has_unproposed_records = self.is_serving() && !self.batch.is_empty();
         if self.checkpoint_reasons == CheckpointReasons::default()
             || self.checkpoint.is_some()
-            || is_ahead
+            || has_unproposed_records
         {
             return;
         }
         sometimes!("group: a checkpoint replaces the log");
         let (applied, term) = self.applied;
         let index = if self.is_serving() { self.node.last_index() } else { applied };
-        let here = SnapshotMeta { index, term, conf: self.node.conf().clone() };
+        let current_meta = SnapshotMeta { index, term, conf: self.node.conf().clone() };
         self.checkpoint = Some(Checkpoint {
             index,
             records: self.scheduler.snapshot(),
             position: self.scheduler.position(),
-            meta: (index == applied || mutant!("checkpoints_run_ahead")).then_some(here),
+            meta: (index == applied || mutant!("checkpoints_run_ahead")).then_some(current_meta),
             reasons: std::mem::take(&mut self.checkpoint_reasons),
             stall: (self.node.committed(), 0),
         });
@@ -340,17 +342,17 @@ impl Replicated {
 
     /// Marks the pending checkpoint as ready to write if `entry` is its last entry, and compacts
     /// the in-memory log. Called after each entry is applied.
-    pub(super) fn reach_checkpoint(&mut self, entry: &Entry) {
+    pub(super) fn on_entry_applied(&mut self, entry: &Entry) {
         if let Some(checkpoint) = &mut self.checkpoint
             && checkpoint.index == entry.index
         {
             let (index, term, conf) = (entry.index, entry.term, self.node.conf().clone());
             checkpoint.meta = Some(SnapshotMeta { index, term, conf });
         }
-        let kept = if self.is_standalone { 0 } else { SCHEDULER_LOG_BYTES_KEPT };
+        let retained_bytes = if self.is_standalone { 0 } else { SCHEDULER_LOG_BYTES_KEPT };
         // Keep the entries after the checkpoint, because they are rewritten to the new log file.
         let needed = self.checkpoint.as_ref().map_or(u64::MAX, |checkpoint| checkpoint.index);
-        self.node.storage_mut().compact(entry.index.min(needed), kept);
+        self.node.storage_mut().compact(entry.index.min(needed), retained_bytes);
     }
 
     /// Returns a task that writes the pending checkpoint, once the checkpoint's last entry is

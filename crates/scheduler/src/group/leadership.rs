@@ -7,7 +7,7 @@ use crate::{Now, Result, ScheduleConfig, storage::Batch};
 
 /// A function that applies the persisted settings, a map from name to value, to a scheduling
 /// configuration.
-pub type Restore = fn(&mut ScheduleConfig, &BTreeMap<String, String>);
+pub type ApplySettings = fn(&mut ScheduleConfig, &BTreeMap<String, String>);
 
 impl Replicated {
     /// Starts serving requests. The new leader must have applied an entry from its own term. That
@@ -18,7 +18,7 @@ impl Replicated {
         self.batch = Batch::new(self.scheduler.position());
         self.scheduler.become_leader();
         let mut schedule = self.settings.schedule.clone();
-        (self.settings.restore)(&mut schedule, self.scheduler.settings());
+        (self.settings.apply_settings)(&mut schedule, self.scheduler.settings());
         self.scheduler.set_schedule_config(schedule);
         self.scheduler.set_rng(self.settings.rng.fork());
         if self.settings.recover_from_stores && !self.process_state.is_log_current {
@@ -30,7 +30,7 @@ impl Replicated {
         if self.scheduler.members().contains_key(&self.settings.member.id) {
             let _ = self.put_member(self.local_member());
         }
-        self.collect();
+        self.drain_outbox();
     }
 
     /// Reinitializes a deposed leader from its persisted state.

@@ -68,20 +68,20 @@ impl Log {
 
     /// Drops the oldest entries until at most `retained_bytes` bytes remain. Entries after `index`
     /// are never dropped.
-    pub(super) fn compact(&mut self, index: u64, kept: usize) {
-        if self.bytes <= kept {
+    pub(super) fn compact(&mut self, index: u64, retained_bytes: usize) {
+        if self.bytes <= retained_bytes {
             return;
         }
-        let (mut left, mut last) = (self.bytes, 0);
+        let (mut remaining, mut last) = (self.bytes, 0);
         for entry in self.entries.log().take_while(|entry| entry.index <= index) {
-            if left <= kept {
+            if remaining <= retained_bytes {
                 break;
             }
-            (left, last) = (left - entry.cost(), entry.index);
+            (remaining, last) = (remaining - entry.cost(), entry.index);
         }
         if 0 < last {
             self.entries.compact(last).expect("the compaction index should be in the log");
-            self.bytes = left;
+            self.bytes = remaining;
         }
     }
 
@@ -95,7 +95,7 @@ impl Log {
         self.snapshot_requested.take()
     }
 
-    pub(super) fn keep_snapshot(&mut self, snapshot: Snapshot) {
+    pub(super) fn cache_snapshot(&mut self, snapshot: Snapshot) {
         self.snapshot = Some(snapshot);
     }
 
@@ -135,10 +135,10 @@ impl Storage for Log {
     /// snapshot taken before member `to` joined is unusable, because its membership does not
     /// include `to`.
     fn snapshot(&self, request_index: u64, to: u64) -> Result<Snapshot, StorageError> {
-        let fits = |snapshot: &&Snapshot| {
+        let is_usable = |snapshot: &&Snapshot| {
             request_index <= snapshot.meta.index && snapshot.meta.conf.contains(to)
         };
-        match self.snapshot.as_ref().filter(fits) {
+        match self.snapshot.as_ref().filter(is_usable) {
             Some(snapshot) => Ok(snapshot.clone()),
             None => {
                 self.snapshot_requested.set(true);

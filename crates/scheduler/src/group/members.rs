@@ -60,8 +60,8 @@ impl Replicated {
     /// level is too low.
     pub fn add_member(&mut self, now: Now, name: &str, address: &str) -> Result<Response<Member>> {
         self.check_serving()?;
-        let own = self.local_member();
-        let known = self.scheduler.members().values().chain([&own]);
+        let local = self.local_member();
+        let known = self.scheduler.members().values().chain([&local]);
         let known = known.filter(|known| known.address == address || known.name == name);
         if let Some(known) = known.min_by_key(|known| known.address != address).cloned() {
             // A learner at this address is left over from an interrupted attempt to join. It has
@@ -86,7 +86,7 @@ impl Replicated {
         while self.node.conf().contains(id) || self.scheduler.is_member_removed(id) {
             id = self.scheduler.alloc_id(1)?.value.first;
         }
-        self.collect();
+        self.drain_outbox();
         let name = if name.is_empty() { format!("tinykv-{id}") } else { name.to_owned() };
         let member = Member { id, name, address: address.to_owned() };
         self.propose_member_change(
@@ -111,7 +111,7 @@ impl Replicated {
                 )));
             }
             self.scheduler.advance_level(Member::RECORDED_SINCE);
-            self.collect();
+            self.drain_outbox();
         }
         if self.is_standalone {
             self.checkpoint_reasons.converts_to_group = true;
@@ -131,7 +131,7 @@ impl Replicated {
         let has_changed = self.scheduler.members().get(&id) != Some(&member);
         if has_changed && !self.is_standalone && self.node.conf().contains(id) {
             self.scheduler.commit(Record::MemberPut(member));
-            self.collect();
+            self.drain_outbox();
         }
         Ok(self.scheduler.cluster_response(()))
     }
@@ -139,10 +139,10 @@ impl Replicated {
     /// Returns this member's identity as it should be replicated. To keep names unique, an already
     /// registered name takes precedence over the configured name.
     pub(super) fn local_member(&self) -> Member {
-        let own = &self.settings.member;
-        let known = self.scheduler.members().get(&own.id);
-        let name = known.map_or(&own.name, |known| &known.name).clone();
-        Member { name, ..own.clone() }
+        let local = &self.settings.member;
+        let known = self.scheduler.members().get(&local.id);
+        let name = known.map_or(&local.name, |known| &known.name).clone();
+        Member { name, ..local.clone() }
     }
 
     /// Removes a member from the group. The member stops once it learns of its removal.
@@ -157,13 +157,15 @@ impl Replicated {
         if !conf.contains(id) || self.is_standalone {
             return Err(Error::invalid(format!("scheduler member {id} not found")));
         }
-        let rest: Vec<u64> = conf.voters.iter().copied().filter(|&voter| voter != id).collect();
+        let remaining: Vec<u64> =
+            conf.voters.iter().copied().filter(|&voter| voter != id).collect();
         let unreachable: Vec<u64> =
-            rest.iter().copied().filter(|&voter| self.is_unreachable(voter)).collect();
-        if rest.len() <= 2 * unreachable.len() {
+            remaining.iter().copied().filter(|&voter| self.is_unreachable(voter)).collect();
+        if remaining.len() <= 2 * unreachable.len() {
             return Err(Error::invalid(format!(
-                "cannot remove scheduler member {id}: the remaining voters would have no quorum ({} remaining, {} unreachable)",
-                rest.len(),
+                "cannot remove scheduler member {id}: the remaining voters would have no quorum \
+                 ({} remaining, {} unreachable)",
+                remaining.len(),
                 unreachable.len()
             )));
         }
@@ -186,14 +188,14 @@ impl Replicated {
     /// there is no other voter.
     pub fn transfer_leader(&mut self, now: Now, to: Option<u64>) -> Result<()> {
         self.check_serving()?;
-        let lacks_vote = match to {
+        let has_no_voter_target = match to {
             Some(to) => self.node.conf().is_learner(to),
             None => self.voters() == [self.node.id()],
         };
-        if lacks_vote && self.should_promote(self.learners().count()) {
+        if has_no_voter_target && self.should_promote(self.learners().count()) {
             return Err(CONF_CHANGE_PENDING);
         }
-        if to.is_none() && lacks_vote {
+        if to.is_none() && has_no_voter_target {
             return Err(Error::invalid(format!(
                 "cannot transfer leadership: scheduler member {} is the only voter",
                 self.node.id()
@@ -243,13 +245,13 @@ impl Replicated {
             return;
         }
         let _ = self.put_member(self.local_member());
-        let ready: Vec<u64> = self
+        let caught_up: Vec<u64> = self
             .learners()
             .filter(|learner| self.has_caught_up(learner))
             .map(|learner| learner.id)
             .collect();
-        if let Some(&next) = ready.first()
-            && self.should_promote(ready.len())
+        if let Some(&next) = caught_up.first()
+            && self.should_promote(caught_up.len())
             && self.propose_member_change(ConfChangeKind::AddVoter, next, None).is_ok()
         {
             sometimes!("group: a learner is promoted to voter");

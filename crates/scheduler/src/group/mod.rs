@@ -61,7 +61,7 @@ use crate::{
 };
 use disk::{Checkpoint, CheckpointReasons, InFlight, Unpersisted};
 pub use disk::{SnapshotTask, Task, TaskResult};
-pub use leadership::Restore;
+pub use leadership::ApplySettings;
 use log::Log;
 pub use members::Member;
 use time::Ticks;
@@ -76,7 +76,7 @@ pub struct Settings {
     pub schedule: ScheduleConfig,
     /// The function that overrides `schedule` with the persisted settings that were changed at
     /// runtime.
-    pub restore: Restore,
+    pub apply_settings: ApplySettings,
     /// Whether to run ID and TSO recovery before allocating, in case the log was restored from an
     /// old backup.
     pub recover_from_stores: bool,
@@ -141,7 +141,7 @@ struct ProcessState {
     /// allocated IDs or timestamps from the log since this process started.
     is_log_current: bool,
     /// The last Raft log index when the process started.
-    last_at_start: u64,
+    last_index_at_start: u64,
 }
 
 /// Adapts [`Rng`] to the Raft node's random number generator trait.
@@ -198,7 +198,7 @@ impl Replicated {
         };
         let applied = (group.base.index, group.base.term);
         let log = Log::new(group);
-        let last_at_start = raft::Storage::last_index(&log);
+        let last_index_at_start = raft::Storage::last_index(&log);
         let node = Node::new(config, log, RaftRng(settings.rng.fork()))
             .map_err(ready::fatal_raft_error)?;
         let position = scheduler.position();
@@ -220,7 +220,7 @@ impl Replicated {
             messages: Vec::new(),
             ticks: Ticks::new(now.monotonic),
             process_state: process_state
-                .unwrap_or(ProcessState { is_log_current: false, last_at_start }),
+                .unwrap_or(ProcessState { is_log_current: false, last_index_at_start }),
         };
         if member.node.is_quorum(|voter| voter == id) {
             member.node.campaign();
@@ -237,14 +237,14 @@ impl Replicated {
     pub fn tick(&mut self, now: Now) -> Result<()> {
         // A sole member needs no Raft ticks once it is the leader, but it does need them until
         // then. Its campaign at startup fails if its log still lists other members.
-        let needs_ticks = self.has_others() || self.leader().is_none();
-        if needs_ticks && self.ticks.is_due(now.monotonic) {
+        let needs_ticks = self.has_other_members() || self.leader().is_none();
+        if needs_ticks && self.ticks.start_if_due(now.monotonic) {
             self.node.tick();
             self.maintain_members();
         }
         if self.is_serving() {
             self.scheduler.tick(now);
-            self.collect();
+            self.drain_outbox();
         }
         self.drain_ready(now)
     }
@@ -279,8 +279,8 @@ impl Replicated {
     ///
     /// # Errors
     /// Any error is fatal, and the member must stop.
-    pub fn report_snapshot(&mut self, id: u64, has_arrived: bool, now: Now) -> Result<()> {
-        let status = if has_arrived { SnapshotStatus::Finished } else { SnapshotStatus::Failed };
+    pub fn report_snapshot(&mut self, id: u64, is_delivered: bool, now: Now) -> Result<()> {
+        let status = if is_delivered { SnapshotStatus::Finished } else { SnapshotStatus::Failed };
         self.node.report_snapshot(id, status);
         self.drain_ready(now)
     }
@@ -299,7 +299,7 @@ impl Replicated {
     ) -> Result<(Result<T>, LogPosition)> {
         self.check_admission()?;
         let response = call(&mut self.scheduler, now);
-        self.collect();
+        self.drain_outbox();
         Ok(match response {
             Ok(Response { value, after }) => (Ok(value), after),
             // An error depends on all earlier records.
@@ -327,16 +327,16 @@ impl Replicated {
     }
 
     /// Moves new records from the scheduler's outbox into the next batch.
-    fn collect(&mut self) {
+    fn drain_outbox(&mut self) {
         for record in self.scheduler.take_outbox() {
             self.batch.push(&record);
-            self.snapshot_after(&record);
+            self.maybe_request_snapshot(&record);
         }
     }
 
     /// Requests a snapshot if `record` is `ApiModeChosen`. Older binaries cannot decode that
     /// record, but they can read the snapshot that replaces it.
-    fn snapshot_after(&mut self, record: &Record) {
+    fn maybe_request_snapshot(&mut self, record: &Record) {
         if matches!(record, Record::ApiModeChosen(_)) {
             self.request_compaction();
         }
@@ -391,7 +391,7 @@ impl Replicated {
     }
 
     /// Returns whether the group has any other members.
-    fn has_others(&self) -> bool {
+    fn has_other_members(&self) -> bool {
         let conf = self.node.conf();
         conf.members() != [self.node.id()]
     }

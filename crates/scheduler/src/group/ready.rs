@@ -21,7 +21,7 @@ impl Replicated {
                 let ready = self.node.ready();
                 self.handle_ready(ready, now)?;
             }
-            if !self.confirm_without_disk() {
+            if !self.mark_persisted_without_write() {
                 return Ok(());
             }
         }
@@ -77,7 +77,7 @@ impl Replicated {
     /// Applies a committed entry. A serving leader skips the entry's records, because it already
     /// applied them before proposing the entry.
     fn apply(&mut self, entry: &Entry, now: Now) -> Result<()> {
-        let is_own = self.is_serving();
+        let is_serving_leader = self.is_serving();
         let encoded_records = match entry.kind {
             EntryKind::Normal => entry.data.clone(),
             EntryKind::ConfChange => {
@@ -90,7 +90,7 @@ impl Replicated {
                 change.context
             }
         };
-        if !is_own && !encoded_records.is_empty() {
+        if !is_serving_leader && !encoded_records.is_empty() {
             for record in decode_records(&encoded_records).map_err(|error| decode_error(&error))? {
                 self.scheduler.apply_committed(&record, now).map_err(|error| {
                     inconsistent(format!(
@@ -100,13 +100,15 @@ impl Replicated {
                     ))
                 })?;
                 self.observe_record(&record, entry.index);
-                self.snapshot_after(&record);
+                self.maybe_request_snapshot(&record);
             }
         }
         self.node.applied(entry.index);
         self.applied = (entry.index, entry.term);
-        if is_own {
-            while let Some((_, end)) = self.proposed.pop_front_if(|own| own.0 <= entry.index) {
+        if is_serving_leader {
+            while let Some((_, end)) =
+                self.proposed.pop_front_if(|proposal| proposal.0 <= entry.index)
+            {
                 self.committed = end;
             }
         } else {
@@ -115,7 +117,7 @@ impl Replicated {
         if self.role == Role::Elected && entry.term == self.node.term() {
             self.start_serving(now);
         }
-        self.reach_checkpoint(entry);
+        self.on_entry_applied(entry);
         Ok(())
     }
 
@@ -123,7 +125,8 @@ impl Replicated {
     /// an ID or TSO window since this process started.
     fn observe_record(&mut self, record: &Record, index: u64) {
         let is_window = matches!(record, Record::IdWindow { .. } | Record::TsoWindow { .. });
-        self.process_state.is_log_current |= is_window && self.process_state.last_at_start < index;
+        self.process_state.is_log_current |=
+            is_window && self.process_state.last_index_at_start < index;
     }
 }
 

@@ -44,7 +44,7 @@ impl Ticks {
     }
 
     /// Starts a tick at `now` if one is due. Returns whether a tick was started.
-    pub(super) fn is_due(&mut self, now: Duration) -> bool {
+    pub(super) fn start_if_due(&mut self, now: Duration) -> bool {
         if now < self.due {
             return false;
         }
@@ -59,10 +59,10 @@ impl Ticks {
 
     /// Returns the start time of an earlier tick. `ticks_ago` is 0 for the current tick, 1 for the
     /// previous tick, and so on.
-    fn start_time(&self, ago: u64) -> Option<Duration> {
+    fn start_time(&self, ticks_ago: u64) -> Option<Duration> {
         let last = self.started.len().checked_sub(1)?;
-        let ago = usize::try_from(ago).ok()?;
-        self.started.get(last.checked_sub(ago)?).copied()
+        let ticks_ago = usize::try_from(ticks_ago).ok()?;
+        self.started.get(last.checked_sub(ticks_ago)?).copied()
     }
 }
 
@@ -76,7 +76,7 @@ impl Replicated {
         match self.node.lease() {
             Lease::None => false,
             Lease::SoleVoter => true,
-            Lease::Ticks(ago) => self.ticks.start_time(ago).is_some_and(|since| {
+            Lease::Ticks(ticks_ago) => self.ticks.start_time(ticks_ago).is_some_and(|since| {
                 now < since + SCHEDULER_TICK * LEASE_TICKS * 100 / (100 + DRIFT_PERCENT)
             }),
         }
@@ -100,7 +100,7 @@ mod tests {
                 0 => Duration::from_millis(rng.range(0..1000)),
                 _ => Duration::from_millis(rng.range(1..80)),
             };
-            if ticks.is_due(now) {
+            if ticks.start_if_due(now) {
                 started.push(now);
             }
         }

@@ -164,16 +164,16 @@ fn superseded_store_cannot_renew_registration() {
 fn restored_scheduler_adopts_level_and_incarnation_from_stores() {
     let mut scheduler = Scheduler::new(ClusterId(7), ApiMode::V1);
     let _ = scheduler.bootstrap(store(1, "a"), Vec::new(), ApiMode::V1).unwrap();
-    let yesterday = restarted(&scheduler);
+    let older_backup = restarted(&scheduler);
     join(&mut scheduler, join_request(1, "a", None)).unwrap();
     let _ = scheduler.raise_level(FeatureLevel::NEWEST).unwrap();
     let mut data = RegistrationState::default();
     start(&mut scheduler, 1, "a", &mut data).unwrap();
-    let this_morning = restarted(&scheduler);
+    let newer_backup = restarted(&scheduler);
     for _ in 0..3 {
         start(&mut scheduler, 1, "a", &mut data).unwrap();
     }
-    for mut restored in [yesterday, this_morning] {
+    for mut restored in [older_backup, newer_backup] {
         let _ = restored
             .renew_registration(StoreId(1), FeatureLevel::NEWEST, Some(data.clone()))
             .unwrap();
@@ -234,7 +234,7 @@ fn store_with_new_disk_replaces_old_store() {
         leader: Some(peer(11, 1)),
         ..RegionInfo::default()
     };
-    let alive = |scheduler: &mut Scheduler, now: Now, stores: &[u64]| {
+    let heartbeat_and_tick = |scheduler: &mut Scheduler, now: Now, stores: &[u64]| {
         for &id in stores {
             let (store_id, region_count) = (StoreId(id), u32::from(id < 3));
             let (capacity, available) = (1 << 40, 1 << 40);
@@ -244,7 +244,7 @@ fn store_with_new_disk_replaces_old_store() {
         }
         scheduler.tick(now);
     };
-    alive(&mut scheduler, now, &[1, 2, 3]);
+    heartbeat_and_tick(&mut scheduler, now, &[1, 2, 3]);
     let _ = scheduler.region_heartbeat(report.clone()).unwrap();
 
     // Store 3 has just sent a heartbeat, but its machine comes back with a new disk as store 4.
@@ -252,7 +252,7 @@ fn store_with_new_disk_replaces_old_store() {
     assert_eq!((state(&scheduler, 3), state(&scheduler, 4)), (StoreState::Offline, StoreState::Up));
     for _ in 0..60 {
         now.monotonic += Duration::from_secs(1);
-        alive(&mut scheduler, now, &[1, 2, 4]);
+        heartbeat_and_tick(&mut scheduler, now, &[1, 2, 4]);
         let step = scheduler.region_heartbeat(report.clone()).unwrap().value;
         if let Some(step) = step {
             crate::testing::execute(&mut report, &step.instruction, false).unwrap();

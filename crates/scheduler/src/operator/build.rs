@@ -43,7 +43,7 @@ pub(crate) fn build(
     plan: &Plan,
     region: &RegionInfo,
     view: &ClusterView<'_>,
-    new: PeerId,
+    new_peer_id: PeerId,
 ) -> Option<Vec<Step>> {
     let peer_on = |store| region.region.peer_on(store).copied();
     let style = view.config.change_style;
@@ -52,7 +52,7 @@ pub(crate) fn build(
     }
     match plan.change {
         Change::Add { store } => {
-            let peer = new_peer(region, store, new)?;
+            let peer = new_peer(region, store, new_peer_id)?;
             Some(match style {
                 ChangeStyle::Direct => vec![Step::AddPeer { peer }],
                 ChangeStyle::Joint | ChangeStyle::OneByOne => {
@@ -74,17 +74,19 @@ pub(crate) fn build(
             steps.push(Step::RemovePeer { peer });
             Some(steps)
         }
-        Change::Replace { from, to } => replace(region, view, from, to, new),
+        Change::Replace { from, to } => replace(region, view, from, to, new_peer_id),
         Change::TransferLeader { to } => {
             let from = region.leader?.store_id;
             let voter = peer_on(to).filter(|peer| peer.role != PeerRole::Learner);
             (voter.is_some() && from != to).then(|| vec![Step::TransferLeader { from, to }])
         }
         Change::LeaveJoint => {
-            let changing = |role| region.region.peers.iter().filter(move |peer| peer.role == role);
+            let peers_with_role =
+                |role| region.region.peers.iter().filter(move |peer| peer.role == role);
             let mut steps = Vec::new();
-            let leaving = changing(PeerRole::DemotingVoter);
-            if let Some(leader) = leaving.map(|peer| peer.store_id).find(|&s| region.is_led_by(s)) {
+            let demoting = peers_with_role(PeerRole::DemotingVoter);
+            if let Some(leader) = demoting.map(|peer| peer.store_id).find(|&s| region.is_led_by(s))
+            {
                 sometimes!("the leader is a demoting voter in a joint configuration");
                 let to = view.best_leader(region, leader)?;
                 steps.push(Step::TransferLeader { from: leader, to });
@@ -108,7 +110,7 @@ fn replace(
     view: &ClusterView<'_>,
     from: StoreId,
     to: StoreId,
-    new: PeerId,
+    new_peer_id: PeerId,
 ) -> Option<Vec<Step>> {
     let old = region.region.peer_on(from).copied()?;
     if from == to || old.role != PeerRole::Voter {
@@ -120,7 +122,7 @@ fn replace(
         Some(learner) if learner.role == PeerRole::Learner => *learner,
         Some(_) => return None,
         None => {
-            let peer = new_peer(region, to, new)?;
+            let peer = new_peer(region, to, new_peer_id)?;
             steps.push(match style {
                 ChangeStyle::Direct => Step::AddPeer { peer },
                 ChangeStyle::Joint | ChangeStyle::OneByOne => Step::AddLearner { peer },
@@ -133,7 +135,7 @@ fn replace(
     // has caught up.
     let next_leader = view.best_leader(region, from);
     let transfer = |to| Step::TransferLeader { from, to };
-    let is_dead =
+    let is_source_down =
         view.health.is_lost(region, &old) || view.health.liveness(from) != Liveness::Serving;
     let remove = Step::RemovePeer { peer: old };
     match style {
@@ -151,7 +153,7 @@ fn replace(
         }
         // Remove the down voter first. If the new voter were added first, the down voter and the
         // empty new voter together could cost the region its quorum.
-        ChangeStyle::Direct if is_dead => steps.insert(0, remove),
+        ChangeStyle::Direct if is_source_down => steps.insert(0, remove),
         ChangeStyle::Direct => {
             steps.extend(is_leader.then(|| transfer(next_leader.unwrap_or(to))));
             steps.push(remove);

@@ -111,10 +111,10 @@ impl Operators {
     ) {
         if self.running.contains_key(&operator.region) {
             sometimes!("an operator replaces a lower-priority one");
-            self.end(operator.region, Status::Replaced, now);
+            self.finish(operator.region, Status::Replaced, now);
         }
         self.running.insert(operator.region, operator);
-        if let Some((step, after)) = self.on_report(region, health, now) {
+        if let Some((step, after)) = self.on_heartbeat(region, health, now) {
             self.push(step, after);
         }
     }
@@ -123,7 +123,7 @@ impl Operators {
     pub(crate) fn cancel(&mut self, region: RegionId, now: Duration) -> bool {
         let is_running = self.running.contains_key(&region);
         if is_running {
-            self.end(region, Status::Canceled("requested by an administrator"), now);
+            self.finish(region, Status::Canceled("requested by an administrator"), now);
         }
         is_running
     }
@@ -131,7 +131,7 @@ impl Operators {
     /// Advances the region's operator after a heartbeat. If a step is due, returns the step
     /// together with a log position. The step must not be sent until the log is durable up to that
     /// position.
-    pub(crate) fn on_report(
+    pub(crate) fn on_heartbeat(
         &mut self,
         region: &RegionInfo,
         health: &Health<'_>,
@@ -145,7 +145,7 @@ impl Operators {
             Progress::Dispatch(instruction) => instruction,
             Progress::Wait => return None,
             Progress::Finished(status) => {
-                self.end(region.region.id, status, now);
+                self.finish(region.region.id, status, now);
                 return None;
             }
         };
@@ -172,15 +172,15 @@ impl Operators {
         for id in due {
             let operator = self.running.get_mut(&id).expect("a due operator should be running");
             operator.next_push = now + PUSH_INTERVAL;
-            let late = operator.is_timed_out(now);
+            let is_timed_out = operator.is_timed_out(now);
             let Some(region) = regions.get(id) else {
-                self.end(id, Status::Canceled("the region no longer exists"), now);
+                self.finish(id, Status::Canceled("the region no longer exists"), now);
                 continue;
             };
-            if late {
+            if is_timed_out {
                 sometimes!("an operator times out");
-                self.end(id, Status::Timeout, now);
-            } else if let Some((step, after)) = self.on_report(region, health, now) {
+                self.finish(id, Status::Timeout, now);
+            } else if let Some((step, after)) = self.on_heartbeat(region, health, now) {
                 self.push(step, after);
             }
         }
@@ -200,7 +200,7 @@ impl Operators {
         }
     }
 
-    fn end(&mut self, region: RegionId, status: Status, now: Duration) {
+    fn finish(&mut self, region: RegionId, status: Status, now: Duration) {
         let operator = self.running.remove(&region).expect("only a running operator can end");
         self.outbox.steps.remove(&region);
         self.finished.insert(region, (operator.info(status), now));

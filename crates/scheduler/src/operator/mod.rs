@@ -173,13 +173,13 @@ pub struct OperatorInfo {
     pub region: RegionId,
     /// The operator's short name, such as `balance-region`.
     pub desc: &'static str,
-    /// The operator kinds used in PD's API. They name what the operator changes (`leader`, `region`)
-    /// and which component created the operator.
+    /// The operator kinds used in PD's API. They name what the operator changes (`leader`,
+    /// `region`) and which component created the operator.
     pub kinds: Vec<&'static str>,
     /// All steps of the operator, in order.
     pub steps: Vec<Step>,
     /// The number of finished steps.
-    pub done: usize,
+    pub finished_steps: usize,
     /// The operator's status.
     pub status: Status,
 }
@@ -192,9 +192,9 @@ pub(crate) struct Operator {
     pub(crate) cause: Cause,
     pub(crate) priority: Priority,
     /// The region epoch when the operator was created.
-    origin: RegionEpoch,
+    initial_epoch: RegionEpoch,
     steps: Vec<Step>,
-    done: usize,
+    finished_steps: usize,
     started: Duration,
     /// When to resend the current step.
     next_push: Duration,
@@ -215,7 +215,12 @@ enum Progress {
 }
 
 impl Operator {
-    pub(crate) fn new(plan: &Plan, draft: Draft, origin: RegionEpoch, now: Duration) -> Operator {
+    pub(crate) fn new(
+        plan: &Plan,
+        draft: Draft,
+        initial_epoch: RegionEpoch,
+        now: Duration,
+    ) -> Operator {
         let Draft { steps, depends_on } = draft;
         assert!(!steps.is_empty(), "an operator must have at least one step");
         let Plan { region, desc, cause, priority, .. } = *plan;
@@ -225,9 +230,9 @@ impl Operator {
             desc,
             cause,
             priority,
-            origin,
+            initial_epoch,
             steps,
-            done: 0,
+            finished_steps: 0,
             started,
             next_push,
             depends_on,
@@ -263,30 +268,32 @@ impl Operator {
             desc: self.desc,
             kinds: self.kinds(),
             steps: self.steps.clone(),
-            done: self.done,
+            finished_steps: self.finished_steps,
             status,
         }
     }
 
     /// Advances past the steps that the heartbeat shows as finished, and returns what to do next.
     fn advance(&mut self, region: &RegionInfo, health: &Health<'_>) -> Progress {
-        while let Some(step) = self.steps.get(self.done)
-            && step.is_done(region, self.origin)
+        while let Some(step) = self.steps.get(self.finished_steps)
+            && step.is_finished(region, self.initial_epoch)
         {
-            self.done += 1;
+            self.finished_steps += 1;
         }
-        let Some(step) = self.steps.get(self.done) else {
+        let Some(step) = self.steps.get(self.finished_steps) else {
             return Progress::Finished(Status::Success);
         };
         let epoch = region.region.epoch;
         if !mutant!("operators_ignore_the_epoch") {
-            if epoch.version != self.origin.version {
+            if epoch.version != self.initial_epoch.version {
                 sometimes!("an operator is cancelled by a region split");
                 return Progress::Finished(Status::Canceled("the region's key range changed"));
             }
-            let ours: u64 =
-                self.steps[..=self.done].iter().map(|step| step.conf_ver_changes(region)).sum();
-            if self.origin.conf_ver + ours < epoch.conf_ver {
+            let expected_conf_changes: u64 = self.steps[..=self.finished_steps]
+                .iter()
+                .map(|step| step.conf_ver_changes(region))
+                .sum();
+            if self.initial_epoch.conf_ver + expected_conf_changes < epoch.conf_ver {
                 sometimes!("an operator is cancelled by an unrelated conf change");
                 return Progress::Finished(Status::Canceled(
                     "an unrelated conf change was applied to the region",
@@ -308,7 +315,7 @@ impl Operator {
                 change(load);
             }
         };
-        for step in &self.steps[self.done..] {
+        for step in &self.steps[self.finished_steps..] {
             match step {
                 Step::AddLearner { peer } | Step::AddPeer { peer } => {
                     if region.region.peer_on(peer.store_id).is_none() {

@@ -82,7 +82,7 @@ impl Step {
 
     /// Returns whether the heartbeat shows the step as finished. `initial_epoch` is the region
     /// epoch when the operator started.
-    pub(super) fn is_done(&self, region: &RegionInfo, origin: RegionEpoch) -> bool {
+    pub(super) fn is_finished(&self, region: &RegionInfo, initial_epoch: RegionEpoch) -> bool {
         let role = |peer: &Peer| peer_by_id(region, peer.id).map(|peer| peer.role);
         match self {
             Step::AddLearner { peer } => match role(peer) {
@@ -99,7 +99,7 @@ impl Step {
                     && !matches!(role(demote), Some(PeerRole::Voter | PeerRole::IncomingVoter))
             }
             Step::LeaveJoint { .. } => !region.is_joint(),
-            Step::Split { .. } => origin.version < region.region.epoch.version,
+            Step::Split { .. } => initial_epoch.version < region.region.epoch.version,
         }
     }
 
@@ -170,18 +170,19 @@ impl Step {
                 if known(demote).is_none_or(|voter| voter.role != PeerRole::Voter) {
                     return Precondition::Failed("the peer to demote is no longer a voter");
                 }
-                let afterwards = voters().filter(|voter| voter.id != demote.id).chain([learner]);
-                check_promotion(region, health, learner, afterwards)
+                let resulting_voters =
+                    voters().filter(|voter| voter.id != demote.id).chain([learner]);
+                check_promotion(region, health, learner, resulting_voters)
             }
             Step::LeaveJoint { .. } => {
                 let is_leader_demoting = region.leader.is_some_and(|leader| {
                     peer_by_id(region, leader.id)
                         .is_some_and(|leader| leader.role == PeerRole::DemotingVoter)
                 });
-                let afterwards = voters().filter(|peer| peer.role != PeerRole::DemotingVoter);
+                let resulting_voters = voters().filter(|peer| peer.role != PeerRole::DemotingVoter);
                 if is_leader_demoting {
                     Precondition::Failed("leaving the joint state would demote the leader")
-                } else if health.has_majority(region, afterwards) {
+                } else if health.has_majority(region, resulting_voters) {
                     Precondition::Met
                 } else {
                     Precondition::Wait
@@ -195,9 +196,9 @@ impl Step {
                 if is_joint(peer.role) {
                     return Precondition::Failed("the peer to remove is in a joint state");
                 }
-                let rest = voters().filter(|voter| voter.id != peer.id);
+                let remaining = voters().filter(|voter| voter.id != peer.id);
                 if peer.role == PeerRole::Learner
-                    || health.has_majority(region, rest)
+                    || health.has_majority(region, remaining)
                     || mutant!("removals_ignore_the_majority")
                 {
                     Precondition::Met
@@ -261,7 +262,7 @@ fn check_promotion<'p>(
     region: &RegionInfo,
     health: &Health<'_>,
     learner: &Peer,
-    afterwards: impl IntoIterator<Item = &'p Peer>,
+    resulting_voters: impl IntoIterator<Item = &'p Peer>,
 ) -> Precondition {
     match health.state(learner.store_id) {
         Some(StoreState::Up) => {}
@@ -271,7 +272,7 @@ fn check_promotion<'p>(
     }
     if health.is_lost(region, learner) {
         Precondition::Failed("the learner's store is down")
-    } else if health.is_healthy(region, learner) && health.has_majority(region, afterwards) {
+    } else if health.is_healthy(region, learner) && health.has_majority(region, resulting_voters) {
         Precondition::Met
     } else {
         Precondition::Wait
@@ -284,12 +285,12 @@ fn has_quorum_without<'p>(
     health: &Health<'_>,
     region: &RegionInfo,
     voters: impl IntoIterator<Item = &'p Peer>,
-    empty: &Peer,
+    new_peer: &Peer,
 ) -> bool {
     let voters: Vec<_> = voters.into_iter().collect();
     let healthy = voters
         .iter()
-        .filter(|voter| voter.id != empty.id && health.is_healthy(region, voter))
+        .filter(|voter| voter.id != new_peer.id && health.is_healthy(region, voter))
         .count();
     voters.len() < 2 * healthy
 }

@@ -28,17 +28,17 @@ pub struct Survivor {
 
 /// Returns the key ranges that `ranges` do not cover. The input must be sorted by start key and may
 /// overlap.
-fn holes<'a>(ranges: impl Iterator<Item = &'a KeyRange>) -> Vec<KeyRange> {
-    let mut holes = Vec::new();
+fn gaps<'a>(ranges: impl Iterator<Item = &'a KeyRange>) -> Vec<KeyRange> {
+    let mut gaps = Vec::new();
     // The first key not covered so far, or `None` if the end of the key range has been reached.
     let mut next = Some(Bytes::new());
     for range in ranges {
         let Some(start) = next else { break };
         if start < range.start {
-            holes.push(KeyRange { start: start.clone(), end: range.start.clone() });
+            gaps.push(KeyRange { start: start.clone(), end: range.start.clone() });
         }
         next = if range.end.is_empty() { None } else { Some(start.max(range.end.clone())) };
     }
-    holes.extend(next.map(|start| KeyRange { start, end: Bytes::new() }));
-    holes
+    gaps.extend(next.map(|start| KeyRange { start, end: Bytes::new() }));
+    gaps
 }

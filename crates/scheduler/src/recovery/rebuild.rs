@@ -12,7 +12,7 @@ use types::{
     ApiMode, ClusterId, KeyRange, Region, ReplicaContents, Seen, StoreId, TimeStamp, limits,
 };
 
-use super::{Survivor, holes};
+use super::{Survivor, gaps};
 use crate::{ClusterConfig, Now, Record, Scheduler, Store, StoreState};
 
 /// The reason why a scheduler cannot be rebuilt from the stores' reports.
@@ -54,7 +54,7 @@ pub struct Rebuilt {
     /// The regions in key order.
     pub regions: Vec<Region>,
     /// The key ranges that no region on the queried stores covers.
-    pub holes: Vec<KeyRange>,
+    pub gaps: Vec<KeyRange>,
     /// The combined high-water marks of the queried stores.
     pub seen: Seen,
 }
@@ -69,8 +69,12 @@ pub fn rebuild(survivors: &[Survivor]) -> Result<Rebuilt, RebuildError> {
     let mut seen = Seen::default();
     for Survivor { store, inventory } in survivors {
         if inventory.cluster_id != first.cluster_id {
-            let of = |inventory: &types::Inventory| (inventory.store_id, inventory.cluster_id);
-            return Err(RebuildError::SeveralClusters { one: of(first), other: of(inventory) });
+            let store_and_cluster =
+                |inventory: &types::Inventory| (inventory.store_id, inventory.cluster_id);
+            return Err(RebuildError::SeveralClusters {
+                one: store_and_cluster(first),
+                other: store_and_cluster(inventory),
+            });
         }
         let id = inventory.store_id;
         let store = Store { id, state: StoreState::Up, ..store.clone() };
@@ -91,7 +95,7 @@ pub fn rebuild(survivors: &[Survivor]) -> Result<Rebuilt, RebuildError> {
         api_mode: first.api_mode,
         missing: referenced.into_iter().filter(|id| !stores.contains_key(id)).collect(),
         stores: stores.into_values().collect(),
-        holes: holes(regions.iter().map(|region| &region.range)),
+        gaps: gaps(regions.iter().map(|region| &region.range)),
         regions,
         seen,
     })
@@ -219,25 +223,25 @@ mod tests {
         .unwrap();
         assert_eq!(rebuilt.regions, [left, right]);
         assert_eq!(rebuilt.missing, [StoreId(3), StoreId(4)]);
-        assert_eq!(rebuilt.holes, []);
+        assert_eq!(rebuilt.gaps, []);
         assert_eq!(rebuilt.seen.id, 504);
 
         let only = rebuild(&[survivor(1, &[region(50, ("m", "p"), (5, 2), &[1])])]).unwrap();
-        assert_eq!(only.holes, [KeyRange::new("", "m"), KeyRange::new("p", "")]);
+        assert_eq!(only.gaps, [KeyRange::new("", "m"), KeyRange::new("p", "")]);
     }
 
     #[test]
     fn rebuild_rejects_conflicting_or_empty_reports() {
-        let everything = [region(2, ("", ""), (1, 1), &[1])];
-        let mut other = survivor(2, &everything);
+        let regions = [region(2, ("", ""), (1, 1), &[1])];
+        let mut other = survivor(2, &regions);
         other.inventory.cluster_id = ClusterId(8);
         let error_message = |survivors: &[Survivor]| rebuild(survivors).unwrap_err().to_string();
         assert_eq!(
-            error_message(&[survivor(1, &everything), other]),
+            error_message(&[survivor(1, &regions), other]),
             "store 1 belongs to cluster 7, but store 2 belongs to cluster 8"
         );
         assert!(
-            error_message(&[survivor(1, &everything), survivor(1, &[])]).contains("one is a copy")
+            error_message(&[survivor(1, &regions), survivor(1, &[])]).contains("one is a copy")
         );
         assert_eq!(rebuild(&[survivor(1, &[])]), Err(RebuildError::NoRegions));
         assert_eq!(rebuild(&[]), Err(RebuildError::NoStores));

@@ -97,9 +97,9 @@ pub fn plan_regions(
             plan.healthy += 1;
         } else {
             match planner.plan_force_leader(found) {
-                Ok(force_leaders) => {
-                    range = force_leaders.region.range.clone();
-                    plan.force_leaders.push(force_leaders);
+                Ok(force_leader) => {
+                    range = force_leader.region.range.clone();
+                    plan.force_leaders.push(force_leader);
                 }
                 Err(stores) if stores.is_empty() => continue,
                 Err(stores) => plan.waiting.push(BlockedRegion { region: *id, stores }),
@@ -108,8 +108,8 @@ pub fn plan_regions(
         covered.push(range);
     }
     covered.sort_by(|one, other| one.start.cmp(&other.start));
-    for hole in super::holes(covered.iter()) {
-        planner.fill(&hole, &mut plan);
+    for gap in super::gaps(covered.iter()) {
+        planner.plan_gap(&gap, &mut plan);
     }
     plan
 }
@@ -156,12 +156,12 @@ impl<'a> Planner<'a> {
     /// Returns whether these peers can no longer form a quorum. A joint configuration needs a
     /// majority of both the old and the new voters.
     fn has_lost_majority(&self, peers: &[Peer]) -> bool {
-        let is_lost = |votes: fn(PeerRole) -> bool| {
-            let voters = peers.iter().filter(|peer| votes(peer.role));
+        let is_lost = |is_voter: fn(PeerRole) -> bool| {
+            let voters = peers.iter().filter(|peer| is_voter(peer.role));
             let alive =
                 voters.clone().filter(|peer| !self.lost_stores.contains(&peer.store_id)).count();
-            let all = voters.count();
-            0 < all && 2 * alive <= all
+            let total = voters.count();
+            0 < total && 2 * alive <= total
         };
         let is_joint = peers
             .iter()
@@ -178,23 +178,24 @@ impl<'a> Planner<'a> {
             .iter()
             .map(|peer| peer.store_id)
             .filter(|store| !self.lost_stores.contains(store) && !self.survivors.contains(store));
-        let busy =
+        let partial =
             found.replicas.iter().filter(|(_, replica)| replica.holds == ReplicaContents::Part);
-        let waits: BTreeSet<StoreId> = unreachable.chain(busy.map(|(store, _)| *store)).collect();
-        if !waits.is_empty() {
-            return Err(waits.into_iter().collect());
+        let blocking_stores: BTreeSet<StoreId> =
+            unreachable.chain(partial.map(|(store, _)| *store)).collect();
+        if !blocking_stores.is_empty() {
+            return Err(blocking_stores.into_iter().collect());
         }
         let complete = found.replicas.iter().filter(|(_, replica)| {
             let is_member = members.iter().any(|peer| peer.id == replica.peer);
             is_member && replica.holds == ReplicaContents::Data
         });
-        let furthest = complete.max_by_key(|(store, replica)| {
-            let votes = members
+        let most_up_to_date = complete.max_by_key(|(store, replica)| {
+            let is_voter = members
                 .iter()
                 .any(|peer| peer.id == replica.peer && peer.role != PeerRole::Learner);
-            (replica.last, replica.applied, votes, std::cmp::Reverse(*store))
+            (replica.last, replica.applied, is_voter, std::cmp::Reverse(*store))
         });
-        let Some((store, replica)) = furthest else { return Err(Vec::new()) };
+        let Some((store, replica)) = most_up_to_date else { return Err(Vec::new()) };
         let region = &replica.region;
         let lost = members.iter().filter(|peer| {
             peer.role != PeerRole::Learner && self.lost_stores.contains(&peer.store_id)
@@ -202,7 +203,7 @@ impl<'a> Planner<'a> {
         let recovered = Region {
             id: region.id,
             range: self.remaining_range(region),
-            epoch: self.later_epoch(region),
+            epoch: self.superseding_epoch(region),
             peers: vec![Peer { id: replica.peer, store_id: *store, role: PeerRole::Voter }],
         };
         Ok(ForceLeader {
@@ -230,7 +231,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Returns an epoch that supersedes every known epoch for this region and its key range.
-    fn later_epoch(&self, region: &Region) -> RegionEpoch {
+    fn superseding_epoch(&self, region: &Region) -> RegionEpoch {
         let overlapping = self.known.iter().filter(|known| {
             known.id == region.id || !known.range.intersect(&region.range).is_empty()
         });
@@ -249,15 +250,15 @@ impl<'a> Planner<'a> {
     /// Plans the recovery of a key range that no responding store covers. The range is recreated as
     /// an empty region only if the cached region in that range has lost its quorum, and each of
     /// that region's stores is either lost or has responded.
-    fn fill(&self, hole: &KeyRange, plan: &mut RegionsPlan) {
-        let mut start = hole.start.clone();
+    fn plan_gap(&self, gap: &KeyRange, plan: &mut RegionsPlan) {
+        let mut start = gap.start.clone();
         let mut inside: Vec<&Region> =
-            self.known.iter().filter(|known| !known.range.intersect(hole).is_empty()).collect();
+            self.known.iter().filter(|known| !known.range.intersect(gap).is_empty()).collect();
         inside.sort_by(|one, other| one.range.start.cmp(&other.range.start));
         for region in inside {
-            let part = region.range.intersect(hole);
+            let part = region.range.intersect(gap);
             if start < part.start {
-                self.fill_unknown(KeyRange { start, end: part.start.clone() }, plan);
+                self.plan_uncached_gap(KeyRange { start, end: part.start.clone() }, plan);
             }
             start = part.end.clone();
             let alive = region.peers.iter().map(|peer| peer.store_id);
@@ -273,13 +274,13 @@ impl<'a> Planner<'a> {
                 return;
             }
         }
-        if hole.end.is_empty() || start < hole.end {
-            self.fill_unknown(KeyRange { start, end: hole.end.clone() }, plan);
+        if gap.end.is_empty() || start < gap.end {
+            self.plan_uncached_gap(KeyRange { start, end: gap.end.clone() }, plan);
         }
     }
 
     /// Plans an empty region for a key range that the scheduler's cache does not cover either.
-    fn fill_unknown(&self, range: KeyRange, plan: &mut RegionsPlan) {
+    fn plan_uncached_gap(&self, range: KeyRange, plan: &mut RegionsPlan) {
         let versions = self.regions.values().map(|found| found.newest.epoch.version);
         self.plan_empty_region(range, versions.max().unwrap_or(0) + 1, plan);
     }

@@ -31,21 +31,21 @@ pub fn create(fs: Arc<dyn Fs>, dir: &Path, scheduler: &Scheduler) -> Result<()> 
     if locked.is_new() && !Storage::is_initialized(&*fs, dir)? {
         return init_directory(fs, locked, scheduler, member_id, SCHEDULER_LOG_BYTES).map(drop);
     }
-    let found = recover(fs, dir, SCHEDULER_LOG_BYTES).map(|(found, _)| found.scheduler);
-    if let Ok(found) = &found
+    let existing = recover(fs, dir, SCHEDULER_LOG_BYTES).map(|(existing, _)| existing.scheduler);
+    if let Ok(existing) = &existing
         && locked.is_new()
-        && found.cluster_id() == scheduler.cluster_id()
+        && existing.cluster_id() == scheduler.cluster_id()
     {
         // An earlier call was interrupted just before writing FORMAT.
-        return Ok(locked.create(identity(found, member_id)).map(drop)?);
+        return Ok(locked.create(identity(existing, member_id)).map(drop)?);
     }
-    let contents = match found {
-        Ok(found) if found.is_bootstrapped().value => {
-            format!("the scheduler of cluster {}", found.cluster_id())
+    let contents = match existing {
+        Ok(existing) if existing.is_bootstrapped().value => {
+            format!("the scheduler of cluster {}", existing.cluster_id())
         }
-        Ok(found) => format!(
+        Ok(existing) => format!(
             "the scheduler of cluster {}, which no store has joined yet",
-            found.cluster_id()
+            existing.cluster_id()
         ),
         Err(error) => format!("unreadable scheduler data ({error})"),
     };

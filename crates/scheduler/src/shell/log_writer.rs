@@ -33,7 +33,7 @@ fn serve(shared: &Shared, mut storage: Storage, dir: &Directory) -> Result<()> {
         match next(shared)? {
             Next::Write(task) => {
                 let api_mode = task.api_mode();
-                let done = task.perform(&mut storage).map_err(poisoned)?;
+                let result = task.perform(&mut storage).map_err(poisoned)?;
                 if let Some(api_mode) = api_mode {
                     dir.update_api_mode(api_mode).map_err(poisoned)?;
                 }
@@ -41,15 +41,16 @@ fn serve(shared: &Shared, mut storage: Storage, dir: &Directory) -> Result<()> {
                 if storage.needs_snapshot() {
                     locked_state.member.request_compaction();
                 }
-                locked_state.member.task_done(done, shared.now())?;
+                locked_state.member.task_done(result, shared.now())?;
                 shared.flush_and_unlock(locked_state);
             }
             Next::Reload => {
                 let dir = storage.dir().to_owned();
-                let (found, reopened) = rebuild_state(&dir, storage.reopen().map_err(poisoned)?)?;
+                let (persisted, reopened) =
+                    rebuild_state(&dir, storage.reopen().map_err(poisoned)?)?;
                 storage = reopened;
                 let mut locked_state = shared.lock()?;
-                locked_state.member.reload(found, shared.now())?;
+                locked_state.member.reload(persisted, shared.now())?;
                 shared.flush_and_unlock(locked_state);
             }
             Next::Stop => return Ok(()),

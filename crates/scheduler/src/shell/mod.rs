@@ -31,7 +31,7 @@ use types::{ApiMode, ClusterId, TimeStamp, limits::SCHEDULER_LOG_BYTES};
 use crate::{
     DispatchedStep, Error, LogPosition, Member, Now, RecoveryOutcome, Response, Result,
     ScheduleConfig, Scheduler,
-    group::{PersistedState, Replicated, Restore, Settings},
+    group::{ApplySettings, PersistedState, Replicated, Settings},
     storage::{Recovered, Storage},
 };
 pub use create::{create, create_joining, exists};
@@ -60,7 +60,7 @@ pub struct Options {
     pub schedule: ScheduleConfig,
     /// The function that overrides `schedule` with the persisted settings that were changed at
     /// runtime.
-    pub restore: Restore,
+    pub apply_settings: ApplySettings,
     /// Whether to run ID and TSO recovery against the stores before allocating IDs or timestamps.
     pub recover_from_stores: bool,
     /// Sends Raft messages to the other members.
@@ -82,7 +82,7 @@ impl Options {
             rng,
             log_bytes: SCHEDULER_LOG_BYTES,
             schedule: ScheduleConfig::default(),
-            restore: |_, _| {},
+            apply_settings: |_, _| {},
             recover_from_stores: false,
             transport: Arc::new(|_| {}),
         }
@@ -92,7 +92,7 @@ impl Options {
         Settings {
             member: Member { id: member_id, ..self.member.clone() },
             schedule: self.schedule.clone(),
-            restore: self.restore,
+            apply_settings: self.apply_settings,
             recover_from_stores: self.recover_from_stores,
             rng: self.rng.clone(),
         }
@@ -184,7 +184,7 @@ impl SchedulerHandle {
         mut options: Options,
     ) -> Result<SchedulerHandle> {
         let locked = LockedDir::lock(Arc::clone(&fs), dir)?;
-        let (files, mut was_interrupted) = (Arc::clone(&fs), false);
+        let (dir_fs, mut was_interrupted) = (Arc::clone(&fs), false);
         let (data_dir, persisted, storage) = if locked.is_new()
             && Storage::is_initialized(&*fs, dir)?
         {
@@ -221,10 +221,10 @@ impl SchedulerHandle {
             // The process may have stopped after the first store chose the API mode but before
             // FORMAT was updated.
             was_interrupted = identity.api_mode == ApiMode::V1 && state.api_mode() != ApiMode::V1;
-            let modes_fit = state.api_mode() == identity.api_mode
+            let api_modes_match = state.api_mode() == identity.api_mode
                 || was_interrupted
-                || state.is_api_mode_open();
-            if state.cluster_id() != identity.cluster_id || !modes_fit {
+                || state.can_choose_api_mode();
+            if state.cluster_id() != identity.cluster_id || !api_modes_match {
                 let detail = format!(
                     "SNAPSHOT (cluster {}, API mode {}) does not match FORMAT (cluster {}, API \
                      mode {})",
@@ -236,7 +236,7 @@ impl SchedulerHandle {
                 return Err(engine::Error::Corrupt { path: dir.to_owned(), detail }.into());
             }
             if was_interrupted {
-                data_dir.set_api_mode(&*files, state.api_mode())?;
+                data_dir.set_api_mode(&*dir_fs, state.api_mode())?;
             }
             let api_mode = (!options.adopts_api_mode).then_some(options.api_mode);
             data_dir.check(&Expected { api_mode, ..expected })?;
@@ -254,10 +254,11 @@ impl SchedulerHandle {
             });
         }
         let cluster_id = data_dir.identity().cluster_id;
-        let directory = Arc::new(Directory { fs: files, data_dir: Mutex::new(data_dir) });
-        let (for_writer, written) = (Arc::clone(&shared), Arc::clone(&directory));
-        let log_writer =
-            task::spawn("scheduler-log", move || log_writer::run(&for_writer, storage, &written));
+        let directory = Arc::new(Directory { fs: dir_fs, data_dir: Mutex::new(data_dir) });
+        let (writer_shared, writer_directory) = (Arc::clone(&shared), Arc::clone(&directory));
+        let log_writer = task::spawn("scheduler-log", move || {
+            log_writer::run(&writer_shared, storage, &writer_directory)
+        });
         let log_writer = log_writer.map_err(|error| engine::Error::Io {
             operation: "thread spawn",
             path: dir.to_owned(),
@@ -280,7 +281,7 @@ impl SchedulerHandle {
 
     /// Subscribes to changes of the API mode. The mode can change when the first store chooses it
     /// ([`Scheduler::choose_api_mode`]).
-    pub fn api_modes(&self) -> watch::Receiver<ApiMode> {
+    pub fn subscribe_api_mode(&self) -> watch::Receiver<ApiMode> {
         self.inner.shared.api_mode.subscribe()
     }
 
@@ -308,8 +309,8 @@ impl SchedulerHandle {
     pub fn deposed(&self) -> impl Future<Output = Error> + Send + use<> {
         let mut leadership = self.leadership();
         async move {
-            let follows = leadership.wait_for(|leadership| !leadership.is_serving).await;
-            Error::NotLeader { leader: follows.ok().and_then(|leadership| leadership.leader) }
+            let changed = leadership.wait_for(|leadership| !leadership.is_serving).await;
+            Error::NotLeader { leader: changed.ok().and_then(|leadership| leadership.leader) }
         }
     }
 
@@ -392,9 +393,9 @@ impl SchedulerHandle {
     where
         F: FnOnce(&mut Scheduler, Now) -> Result<Response<T>>,
     {
-        let stepped = self.inner.shared.execute(|member, now| member.handle_request(now, call));
+        let executed = self.inner.shared.execute(|member, now| member.handle_request(now, call));
         async move {
-            let (response, wait) = stepped?;
+            let (response, wait) = executed?;
             wait.wait().await?;
             response
         }
@@ -418,7 +419,7 @@ impl SchedulerHandle {
     ///
     /// # Errors
     /// Returns the same errors as `run`.
-    pub async fn change<T>(
+    pub async fn change_membership<T>(
         &self,
         call: impl FnOnce(&mut Replicated, Now) -> Result<Response<T>>,
     ) -> Result<T> {
@@ -558,7 +559,7 @@ impl Shared {
         call: impl FnOnce(&mut Replicated, Now) -> Result<(Result<T>, LogPosition)>,
     ) -> Result<(Result<T>, Wait)> {
         let (mut call, mut response) = (Some(call), None);
-        let wait = self.step(&mut |member, now| {
+        let wait = self.execute_dyn(&mut |member, now| {
             let call = call.take().expect("the closure should be called only once");
             let (found, after) = call(member, now)?;
             response = Some(found);
@@ -569,7 +570,7 @@ impl Shared {
 
     /// Implements the non-generic part of `execute`, which is thus compiled once instead of once
     /// per request type. `call` stores its own result and returns the log position to wait for.
-    fn step(
+    fn execute_dyn(
         &self,
         call: &mut dyn FnMut(&mut Replicated, Now) -> Result<LogPosition>,
     ) -> Result<Wait> {
@@ -578,7 +579,7 @@ impl Shared {
         if locked_state.closing {
             return Err(Error::ShutDown);
         }
-        let called = call(&mut locked_state.member, self.now()).and_then(|after| {
+        let result = call(&mut locked_state.member, self.now()).and_then(|after| {
             // Read the clock again for the lease check, since the process may have been paused
             // during the call.
             match locked_state.member.may_respond(after, self.clock.monotonic()) {
@@ -589,7 +590,7 @@ impl Shared {
         // Flush even on error. A rejected membership change may have queued preparatory work, such
         // as converting the log to the group format.
         self.flush_and_unlock(locked_state);
-        called
+        result
     }
 
     /// Feeds the core an input that has no response. Any error stops the scheduler. Does nothing if
@@ -676,9 +677,9 @@ fn recover(fs: Arc<dyn Fs>, dir: &Path, log_bytes: u64) -> Result<(PersistedStat
 }
 
 /// Rebuilds the scheduler state from the records recovered from `dir`.
-fn rebuild_state(dir: &Path, found: Recovered) -> Result<(PersistedState, Storage)> {
+fn rebuild_state(dir: &Path, recovered: Recovered) -> Result<(PersistedState, Storage)> {
     let corrupt = |detail: String| engine::Error::Corrupt { path: dir.to_owned(), detail };
-    let Recovered { storage, records, position, group, .. } = found;
+    let Recovered { storage, records, position, group, .. } = recovered;
     let scheduler = Scheduler::recover(records, position).map_err(corrupt)?;
     Ok((PersistedState { scheduler, group }, storage))
 }

@@ -71,8 +71,8 @@ impl Progress {
         }
         let mut waiting = self.waiting();
         self.durable.fetch_max(position.0, Ordering::Release);
-        let later = waiting.split_off(&LogPosition(position.0 + 1));
-        let reached = std::mem::replace(&mut *waiting, later);
+        let still_waiting = waiting.split_off(&LogPosition(position.0 + 1));
+        let reached = std::mem::replace(&mut *waiting, still_waiting);
         drop(waiting);
         for sender in reached.into_values().flatten() {
             // The send fails only if the request was cancelled.
@@ -82,8 +82,8 @@ impl Progress {
 
     /// Fails all currently waiting requests with `cause`.
     pub(super) fn fail(&self, cause: &Error) {
-        let all = std::mem::take(&mut *self.waiting());
-        for sender in all.into_values().flatten() {
+        let waiters = std::mem::take(&mut *self.waiting());
+        for sender in waiters.into_values().flatten() {
             let _ = sender.send(Err(cause.clone()));
         }
     }
@@ -97,9 +97,9 @@ impl Progress {
             stopped.get_or_insert_with(|| cause.clone());
             is_first
         });
-        let all = std::mem::take(&mut *waiting);
+        let waiters = std::mem::take(&mut *waiting);
         drop(waiting);
-        for sender in all.into_values().flatten() {
+        for sender in waiters.into_values().flatten() {
             let _ = sender.send(Err(cause.clone()));
         }
     }

@@ -31,9 +31,9 @@ impl TestEnv {
 
     /// Blocks fsyncs until the returned guard is dropped. If a test fails, the guard is dropped
     /// before the scheduler, so that the scheduler's shutdown does not hang on a blocked fsync.
-    fn hold_syncs(&self) -> Gate<'_> {
+    fn hold_syncs(&self) -> SyncGuard<'_> {
         self.fs.hold_syncs();
-        Gate(&self.fs)
+        SyncGuard(&self.fs)
     }
 
     fn open_with(&self, options: Options) -> Result<SchedulerHandle> {
@@ -56,9 +56,9 @@ impl TestEnv {
     }
 }
 
-struct Gate<'a>(&'a SimFs);
+struct SyncGuard<'a>(&'a SimFs);
 
-impl Drop for Gate<'_> {
+impl Drop for SyncGuard<'_> {
     fn drop(&mut self) {
         self.0.release_syncs();
     }
@@ -120,7 +120,7 @@ fn expect_ready<T>(future: impl Future<Output = T>) -> T {
 fn response_waits_for_fsync_of_its_dependencies() {
     let env = TestEnv::new();
     let handle = env.bootstrapped();
-    let gate = env.hold_syncs();
+    let sync_guard = env.hold_syncs();
     let mut put = pin!(put_store(&handle, 5));
     assert!(poll(put.as_mut()).is_pending());
     env.fs.wait_for_held_sync();
@@ -133,7 +133,7 @@ fn response_waits_for_fsync_of_its_dependencies() {
     assert_eq!(region.region.id, RegionId(2), "region queries should not wait for the fsync");
     expect_ready(handle.run(|s, _| Ok(s.is_bootstrapped()))).unwrap();
 
-    drop(gate);
+    drop(sync_guard);
     block_on(put).unwrap();
     assert_eq!(block_on(read).unwrap().store, store(5));
 }
@@ -144,7 +144,7 @@ fn timestamps_and_ids_wait_only_for_their_window() {
     let handle = env.bootstrapped();
     let first = block_on(handle.tso(1)).unwrap();
     let ids = block_on(handle.run(|s, _| s.alloc_id(1))).unwrap();
-    let gate = env.hold_syncs();
+    let sync_guard = env.hold_syncs();
     let put = pin!(put_store(&handle, 5));
     assert!(poll(put).is_pending());
     let mut last = first;
@@ -156,27 +156,27 @@ fn timestamps_and_ids_wait_only_for_their_window() {
     assert_eq!(expect_ready(handle.run(|s, _| s.alloc_id(5))).unwrap().first, ids.last + 1);
 
     env.clock.advance(Duration::from_secs(4));
-    let mut beyond = pin!(handle.tso(1));
+    let mut beyond_window = pin!(handle.tso(1));
     assert!(
-        poll(beyond.as_mut()).is_pending(),
+        poll(beyond_window.as_mut()).is_pending(),
         "a timestamp should wait until its window is durable"
     );
-    drop(gate);
-    assert!(last < block_on(beyond).unwrap());
+    drop(sync_guard);
+    assert!(last < block_on(beyond_window).unwrap());
 }
 
 #[test]
 fn waiting_requests_share_one_fsync() {
     let env = TestEnv::new();
     let handle = env.bootstrapped();
-    let gate = env.hold_syncs();
+    let sync_guard = env.hold_syncs();
     let mut first = pin!(put_store(&handle, 100));
     assert!(poll(first.as_mut()).is_pending());
     env.fs.wait_for_held_sync();
     let before = env.fs.syncs();
     let mut rest: Vec<_> = (200..300).map(|id| Box::pin(put_store(&handle, id))).collect();
     assert!(rest.iter_mut().all(|put| poll(put.as_mut()).is_pending()));
-    drop(gate);
+    drop(sync_guard);
     block_on(first).unwrap();
     rest.into_iter().for_each(|put| block_on(put).unwrap());
     assert_eq!(env.fs.syncs() - before, 1);
@@ -193,9 +193,9 @@ fn ticks_extend_tso_window_in_advance() {
         // Once this write is durable, all records from the tick are durable too.
         let config = ClusterConfig { max_peer_count: 1 + env.fs.syncs() as u32 };
         block_on(handle.run(|s, _| s.put_cluster_config(config))).unwrap();
-        let gate = env.hold_syncs();
+        let sync_guard = env.hold_syncs();
         expect_ready(handle.tso(1)).unwrap();
-        drop(gate);
+        drop(sync_guard);
     }
 }
 
@@ -251,12 +251,12 @@ fn failed_fsync_poisons_scheduler_until_restart() {
 fn failed_fsync_fails_all_waiting_requests() {
     let env = TestEnv::new();
     let handle = env.bootstrapped();
-    let gate = env.hold_syncs();
+    let sync_guard = env.hold_syncs();
     env.fs.fail_sync(0);
     let mut waiting: Vec<_> = (5..15).map(|id| Box::pin(put_store(&handle, id))).collect();
     assert!(waiting.iter_mut().all(|put| poll(put.as_mut()).is_pending()));
     env.fs.wait_for_held_sync();
-    drop(gate);
+    drop(sync_guard);
     for put in waiting {
         assert!(matches!(block_on(put), Err(Error::Poisoned { .. })));
     }
@@ -266,13 +266,13 @@ fn failed_fsync_fails_all_waiting_requests() {
 fn shutdown_flushes_pending_records() {
     let env = TestEnv::new();
     let handle = env.bootstrapped();
-    let gate = env.hold_syncs();
+    let sync_guard = env.hold_syncs();
     let mut put = Box::pin(put_store(&handle, 5));
     assert!(poll(put.as_mut()).is_pending());
     let closing = handle.clone();
     let thread = task::spawn("closing", move || closing.shutdown()).unwrap();
     env.fs.wait_for_held_sync();
-    drop(gate);
+    drop(sync_guard);
     thread.join().unwrap().unwrap();
     block_on(put.as_mut()).unwrap();
     assert!(matches!(block_on(handle.stopped()), Error::ShutDown));
@@ -392,7 +392,7 @@ fn interrupted_first_start_can_be_retried() {
     for operations in 0.. {
         let env = TestEnv::new();
         env.fs.cut_power_after(operations);
-        let done = env.open_with(options()).is_ok();
+        let succeeded = env.open_with(options()).is_ok();
         for _ in 0..10 {
             let after = TestEnv { fs: env.fs.crash(&mut rng), ..TestEnv::new() };
             let handle = after.bootstrapped();
@@ -400,7 +400,7 @@ fn interrupted_first_start_can_be_retried() {
             drop(handle);
             after.open();
         }
-        if done {
+        if succeeded {
             break;
         }
     }
@@ -436,7 +436,7 @@ fn log_is_compacted_while_serving_requests() {
 fn slow_disk_rejects_requests_when_backlog_is_full() {
     let env = TestEnv::new();
     let handle = env.bootstrapped();
-    let gate = env.hold_syncs();
+    let sync_guard = env.hold_syncs();
     let first = pin!(put_store(&handle, 5));
     assert!(poll(first).is_pending());
     env.fs.wait_for_held_sync();
@@ -452,7 +452,7 @@ fn slow_disk_rejects_requests_when_backlog_is_full() {
     let rejected = expect_ready(handle.run(|s, _| s.region_heartbeat(report(18)))).unwrap_err();
     assert!(matches!(rejected, Error::Busy { .. }), "{rejected}");
     assert_eq!(rejected.class(), types::ErrorClass::BackOff);
-    drop(gate);
+    drop(sync_guard);
     // Requests are accepted again once the disk has caught up.
     while matches!(block_on(put_store(&handle, 6)), Err(Error::Busy { .. })) {
         thread::yield_now();
@@ -474,11 +474,11 @@ fn operator_steps_wait_for_durable_peer_ids() {
     };
     assert_eq!(block_on(handle.run(heartbeats)).unwrap(), None);
 
-    let gate = env.hold_syncs();
+    let sync_guard = env.hold_syncs();
     handle.tick();
     let mut steps = pin!(handle.take_dispatched_steps());
     assert!(poll(steps.as_mut()).is_pending(), "a step should wait until its peer id is durable");
-    drop(gate);
+    drop(sync_guard);
     let steps = block_on(steps).unwrap();
     assert_eq!(steps.len(), 1);
     assert!(matches!(steps[0].instruction, Instruction::ChangePeer(_)));

@@ -39,7 +39,7 @@ impl FileFormat {
     }
 
     /// Returns the payload type that is appended to a log in this format.
-    fn appended(self) -> u8 {
+    fn append_kind(self) -> u8 {
         match self {
             FileFormat::Standalone => kind::BATCH,
             FileFormat::Group => kind::WRITE,
@@ -58,13 +58,17 @@ pub(super) struct Snapshot {
 }
 
 impl Snapshot {
-    pub(super) fn form(&self) -> FileFormat {
+    pub(super) fn file_format(&self) -> FileFormat {
         if self.meta.is_some() { FileFormat::Group } else { FileFormat::Standalone }
     }
 }
 
-pub(super) fn encode_log_header(form: FileFormat, sequence: u64, position: LogPosition) -> Vec<u8> {
-    form.record(&Writer::new().u8(kind::LOG_HEADER).u64(sequence).u64(position.0).finish())
+pub(super) fn encode_log_header(
+    file_format: FileFormat,
+    sequence: u64,
+    position: LogPosition,
+) -> Vec<u8> {
+    file_format.record(&Writer::new().u8(kind::LOG_HEADER).u64(sequence).u64(position.0).finish())
 }
 
 pub(super) fn encode_batch(batch: Batch) -> Vec<u8> {
@@ -136,7 +140,7 @@ pub(crate) fn decode_records(data: &[u8]) -> Result<Vec<Record>, DecodeError> {
 
 pub(super) fn decode_snapshot(bytes: &[u8]) -> Result<Snapshot, DecodeError> {
     let (version, payload, read) = codec::get_record(bytes)?;
-    let form = match version {
+    let file_format = match version {
         1 => FileFormat::Standalone,
         2 => FileFormat::Group,
         found => return Err(DecodeError::Newer { found: found.into(), known: 2 }),
@@ -149,7 +153,7 @@ pub(super) fn decode_snapshot(bytes: &[u8]) -> Result<Snapshot, DecodeError> {
         return Err(DecodeError::Invalid("payload type"));
     }
     let sequence = payload.u64()?;
-    let meta = match form {
+    let meta = match file_format {
         FileFormat::Standalone => None,
         FileFormat::Group => Some(SnapshotMeta::decode(&mut payload)?),
     };
@@ -206,8 +210,8 @@ pub(super) struct Replayed {
 /// Replays a log file, stopping at a torn tail. For a standalone member, the log's records are
 /// appended to `snapshot.records`.
 pub(super) fn replay(bytes: &[u8], path: &Path, snapshot: &mut Snapshot) -> Result<Replayed> {
-    let form = snapshot.form();
-    let header = encode_log_header(form, snapshot.sequence, snapshot.position);
+    let file_format = snapshot.file_format();
+    let header = encode_log_header(file_format, snapshot.sequence, snapshot.position);
     if !bytes.starts_with(&header) {
         return Err(corrupt(path, 0, "the log header does not match SNAPSHOT"));
     }
@@ -222,12 +226,12 @@ pub(super) fn replay(bytes: &[u8], path: &Path, snapshot: &mut Snapshot) -> Resu
     while replayed.len < bytes.len() as u64 {
         let offset = replayed.len as usize;
         let rest = &bytes[offset..];
-        let before = match form {
+        let before = match file_format {
             FileFormat::Standalone => replayed.position.0,
             FileFormat::Group => replayed.writes,
         };
         if let Err(error) = codec::get_record(rest) {
-            let Some(distance) = find_later(rest, form, before) else { break };
+            let Some(distance) = find_later_intact_frame(rest, file_format, before) else { break };
             let next = offset + distance;
             let detail = format!(
                 "{error}; intact data follows at offset {next}, so this is not a torn write"
@@ -250,12 +254,12 @@ impl Replayed {
         snapshot: &mut Snapshot,
     ) -> Result<usize, DecodeError> {
         let (version, payload, read) = codec::get_record(bytes)?;
-        let form = snapshot.form();
-        let (known, mut payload) = (form as u8, Reader::new(payload));
+        let file_format = snapshot.file_format();
+        let (known, mut payload) = (file_format as u8, Reader::new(payload));
         if version != known {
             return Err(DecodeError::Newer { found: version.into(), known: known.into() });
         }
-        if payload.u8()? != form.appended() {
+        if payload.u8()? != file_format.append_kind() {
             return Err(DecodeError::Invalid("payload type"));
         }
         if payload.u64()? != before {
@@ -306,15 +310,15 @@ impl Replayed {
 
 /// Searches `bytes`, which starts with a corrupt batch or write, for an intact batch or write that
 /// was appended later. Returns its offset in `bytes`.
-fn find_later(bytes: &[u8], form: FileFormat, before: u64) -> Option<usize> {
+fn find_later_intact_frame(bytes: &[u8], file_format: FileFormat, before: u64) -> Option<usize> {
     (1..bytes.len()).find(|&distance| {
         // Run the cheap checks first, so that the checksum is computed for very few offsets.
         let candidate = &bytes[distance..];
         let mut front = Reader::new(candidate);
         let is_later = || -> Result<bool, DecodeError> {
             front.take(codec::RECORD_HEADER - 1)?;
-            Ok(front.u8()? == form as u8
-                && front.u8()? == form.appended()
+            Ok(front.u8()? == file_format as u8
+                && front.u8()? == file_format.append_kind()
                 && before < front.u64()?)
         }();
         is_later == Ok(true) && codec::get_record(candidate).is_ok()

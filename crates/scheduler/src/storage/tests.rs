@@ -255,12 +255,12 @@ fn snapshot_is_needed_once_log_exceeds_limit_and_snapshot_size() {
 #[test]
 fn log_rotation_is_atomic_at_every_crash_point() {
     let mut rng = Rng::new(9);
-    let mut seen = [0, 0];
+    let mut outcome_counts = [0, 0];
     for operations in 0.. {
         let (sim, fs, _) = three_batches();
         let mut storage = open(&fs).unwrap().storage;
         sim.cut_power_after(operations);
-        let done =
+        let succeeded =
             storage.put_snapshot(&[vec![CREATED], records([6])].concat(), LogPosition(6)).is_ok();
         // Removing the old log file is the last step, and may fail harmlessly.
         let intact = sim.operations();
@@ -269,18 +269,21 @@ fn log_rotation_is_atomic_at_every_crash_point() {
             let mut recovered = open(&fs).unwrap();
             let is_new = recovered.records == [vec![CREATED], records([6])].concat();
             assert!(is_new || recovered.records == [vec![CREATED], records(2..=5)].concat());
-            assert!(is_new || !done, "an acknowledged snapshot was lost");
-            seen[usize::from(is_new)] += 1;
+            assert!(is_new || !succeeded, "an acknowledged snapshot was lost");
+            outcome_counts[usize::from(is_new)] += 1;
             append(&mut recovered.storage, [100]).unwrap();
             let reopened = open(&fs).unwrap();
             assert_eq!(reopened.records.last(), Some(&Record::IdWindow { end: 100 }));
             assert_eq!(fs.list(dir()).unwrap().len(), 2, "leftover files should be removed");
         }
-        if done && sim.operations() == intact && operations > 20 {
+        if succeeded && sim.operations() == intact && operations > 20 {
             break;
         }
     }
-    assert!(seen.iter().all(|&count| count > 50), "both outcomes should occur often: {seen:?}");
+    assert!(
+        outcome_counts.iter().all(|&count| count > 50),
+        "both outcomes should occur often: {outcome_counts:?}"
+    );
 }
 
 #[test]
@@ -358,8 +361,8 @@ mod group {
         let mut storage = open(&fs).unwrap().storage;
         let conf = ConfState { learners: vec![8], ..ConfState::of_voters([1]) };
         let meta = SnapshotMeta { index: 5, term: 2, conf };
-        let (records, rest) = ([vec![CREATED], records([9])].concat(), write(2, vec![]));
-        storage.put_group_snapshot(&meta, &records, LogPosition(7), &rest).unwrap();
+        let (records, raft_state) = ([vec![CREATED], records([9])].concat(), write(2, vec![]));
+        storage.put_group_snapshot(&meta, &records, LogPosition(7), &raft_state).unwrap();
         (sim, fs, storage)
     }
 
@@ -382,17 +385,21 @@ mod group {
              0000000000000001 00000000 00000001 0000000000000008 00000000 00 0000000000000007 \
              0000000000000002 0000000a 01 0000000000000007 00 00000009 07 0000000000000009";
         let header = "00000012 SSSSSSSS 02  02 0000000000000002 0000000000000007";
-        let rest = "0000002e SSSSSSSS 02  04 0000000000000000 0000000000000002 0000000000000001 \
-                    0000000000000005 0000000000000000 00000000";
+        let raft_state = "0000002e SSSSSSSS 02  04 0000000000000000 0000000000000002 0000000000000001 \
+             0000000000000005 0000000000000000 00000000";
         let written = "0000003d SSSSSSSS 02  04 0000000000000001 0000000000000003 0000000000000001 \
              0000000000000005 0000000000000006 00000001 0000000000000003 00 00000002 6162";
-        let same = |found: &str, golden: &str| {
+        let matches_golden = |found: &str, golden: &str| {
             let golden = golden.replace(' ', "");
             found.len() == golden.len()
                 && found.chars().zip(golden.chars()).all(|(a, b)| a == b || b == 'S')
         };
-        assert!(same(&hex("SNAPSHOT"), snapshot), "{}", hex("SNAPSHOT"));
-        assert!(same(&hex("LOG-2"), &[header, rest, written].concat()), "{}", hex("LOG-2"));
+        assert!(matches_golden(&hex("SNAPSHOT"), snapshot), "{}", hex("SNAPSHOT"));
+        assert!(
+            matches_golden(&hex("LOG-2"), &[header, raft_state, written].concat()),
+            "{}",
+            hex("LOG-2")
+        );
     }
 
     #[test]
@@ -434,21 +441,25 @@ mod group {
     #[test]
     fn conversion_to_group_format_is_atomic() {
         let mut rng = Rng::new(4);
-        let mut seen = [0, 0];
+        let mut outcome_counts = [0, 0];
         for operations in 0..40 {
             let (sim, fs, _) = three_batches();
             let mut storage = open(&fs).unwrap().storage;
             sim.cut_power_after(operations);
-            let (meta, rest) = (SnapshotMeta::default(), Write::default());
-            let done = storage.put_group_snapshot(&meta, &[CREATED], LogPosition(5), &rest).is_ok();
+            let (meta, raft_state) = (SnapshotMeta::default(), Write::default());
+            let succeeded =
+                storage.put_group_snapshot(&meta, &[CREATED], LogPosition(5), &raft_state).is_ok();
             for _ in 0..20 {
                 let fs: Arc<dyn Fs> = Arc::new(sim.crash(&mut rng));
                 let recovered = open(&fs).unwrap();
-                assert!(recovered.group.is_some() || !done);
+                assert!(recovered.group.is_some() || !succeeded);
                 assert_eq!(recovered.position, LogPosition(5));
-                seen[usize::from(recovered.group.is_some())] += 1;
+                outcome_counts[usize::from(recovered.group.is_some())] += 1;
             }
         }
-        assert!(seen.iter().all(|&count| count > 50), "both outcomes should occur often: {seen:?}");
+        assert!(
+            outcome_counts.iter().all(|&count| count > 50),
+            "both outcomes should occur often: {outcome_counts:?}"
+        );
     }
 }

@@ -53,7 +53,7 @@ impl World {
     }
 
     fn step(&mut self, counts: &mut BTreeMap<&'static str, u64>) {
-        let mut count = |what, times: usize| *counts.entry(what).or_default() += times as u64;
+        let mut count = |kind, times: usize| *counts.entry(kind).or_default() += times as u64;
         match self.rng.range(0..20) {
             0..=5 => {
                 let report = self.report();
@@ -91,7 +91,7 @@ impl World {
                     0 => self.scheduler.remove_store(id).map(drop),
                     1..=3 => self.scheduler.restore_store(id).map(drop),
                     4 => self.scheduler.purge_tombstones().map(drop),
-                    _ => self.scheduler.oldest_version().map(drop),
+                    _ => self.scheduler.min_store_version().map(drop),
                 };
             }
             18 => {
@@ -142,12 +142,12 @@ impl World {
             info.region.epoch.conf_ver += rng.range(0..3);
         }
         let peers = info.region.peers.clone();
-        let mut some = |chance| -> Vec<Peer> {
+        let mut sample_peers = |chance| -> Vec<Peer> {
             peers.iter().filter(|_| rng.chance(chance)).copied().collect()
         };
-        info.leader = some(0.5).first().copied();
-        info.pending_peers = some(0.1);
-        info.down_peers = some(0.1).into_iter().map(|peer| (peer, 3000)).collect();
+        info.leader = sample_peers(0.5).first().copied();
+        info.pending_peers = sample_peers(0.1);
+        info.down_peers = sample_peers(0.1).into_iter().map(|peer| (peer, 3000)).collect();
         info.approximate_size = [0, 1 << 20, 1 << 30, u64::MAX][rng.range(0..4) as usize];
         if rng.chance(0.05) {
             info.leader = Some(random_peer(rng));

@@ -30,12 +30,12 @@ fn acknowledged_writes_survive_random_power_failures() {
         let mut member = Member::create(log_bytes);
         for _ in 0..CRASHES_PER_ROUND {
             member.disk.cut_power_after(rng.range(0..40));
-            while member.batch_of_requests(&mut rng, &mut coverage) {}
+            while member.run_batch(&mut rng, &mut coverage) {}
             member = member.power_cut(&mut rng, &mut coverage);
         }
     }
     println!("{ROUNDS} rounds: {coverage:?}");
-    assert_eq!(coverage.cuts, ROUNDS * CRASHES_PER_ROUND);
+    assert_eq!(coverage.power_cuts, ROUNDS * CRASHES_PER_ROUND);
     assert!(
         coverage.acknowledged > 30 * ROUNDS && coverage.immediate > 20 * ROUNDS,
         "too few requests were acknowledged"
@@ -54,12 +54,12 @@ fn acknowledged_writes_survive_power_failure_at_every_operation() {
             let mut rng = Rng::new(seed);
             let mut member = Member::create(700);
             member.disk.cut_power_after(operations);
-            while member.batch_of_requests(&mut rng, &mut coverage) {}
+            while member.run_batch(&mut rng, &mut coverage) {}
             // The same disk state can have many different crash outcomes.
             for crash_seed in 0..4 {
                 let mut after = member.copy().power_cut(&mut Rng::new(crash_seed), &mut coverage);
                 assert!(
-                    after.batch_of_requests(&mut Rng::new(crash_seed), &mut coverage),
+                    after.run_batch(&mut Rng::new(crash_seed), &mut coverage),
                     "the member should serve requests after recovery"
                 );
             }
@@ -71,7 +71,7 @@ fn acknowledged_writes_survive_power_failure_at_every_operation() {
 /// Coverage counters, used to check that the test exercised enough cases.
 #[derive(Debug, Default)]
 struct Coverage {
-    cuts: u64,
+    power_cuts: u64,
     acknowledged: u64,
     immediate: u64,
     torn: u64,
@@ -88,7 +88,7 @@ struct Member {
     now: Now,
     observed: Observed,
     /// A counter used for written values, so that later writes always have larger values.
-    issued: u64,
+    write_counter: u64,
 }
 
 /// The values that clients have observed. These values only increase, so each recovered value must
@@ -132,7 +132,7 @@ impl Member {
             log_bytes,
             now,
             observed: Observed::default(),
-            issued: 0,
+            write_counter: 0,
         }
     }
 
@@ -145,7 +145,7 @@ impl Member {
 
     /// Runs a few requests that share one fsync, then releases their responses. Returns `false` if
     /// the disk has failed.
-    fn batch_of_requests(&mut self, rng: &mut Rng, coverage: &mut Coverage) -> bool {
+    fn run_batch(&mut self, rng: &mut Rng, coverage: &mut Coverage) -> bool {
         let mut batch = Batch::new(self.scheduler.position());
         let mut waiting: Vec<(LogPosition, Observation)> = Vec::new();
         for _ in 0..rng.range(1..6) {
@@ -157,7 +157,7 @@ impl Member {
                     observe(&mut self.observed);
                     coverage.immediate += 1;
                 }
-                later => waiting.extend(later),
+                pending => waiting.extend(pending),
             }
             self.scheduler.take_outbox().iter().for_each(|record| batch.push(record));
         }
@@ -182,12 +182,12 @@ impl Member {
     }
 
     fn advance_time(&mut self, rng: &mut Rng) {
-        let passed = rng.range(0..200);
-        self.now.monotonic += Duration::from_millis(passed);
+        let elapsed_ms = rng.range(0..200);
+        self.now.monotonic += Duration::from_millis(elapsed_ms);
         self.now.wall_ms = match rng.range(0..20) {
             0 => self.now.wall_ms + rng.range(0..100_000),
             1 => self.now.wall_ms.saturating_sub(rng.range(0..100_000)),
-            _ => self.now.wall_ms + passed,
+            _ => self.now.wall_ms + elapsed_ms,
         };
     }
 
@@ -205,8 +205,8 @@ impl Member {
             Some((after, Box::new(move |observed| observe(value, observed))))
         }
         let (now, scheduler) = (self.now, &mut self.scheduler);
-        self.issued += 1;
-        let issued = self.issued;
+        self.write_counter += 1;
+        let write_counter = self.write_counter;
         match rng.range(0..12) {
             0 => {
                 let response =
@@ -219,40 +219,49 @@ impl Member {
             }
             2 => {
                 let id = rng.range(1..5);
-                on_release(scheduler.put_store(store(id, issued)).ok()?, move |(), observed| {
-                    observed.stores.insert(id, issued);
-                })
+                on_release(
+                    scheduler.put_store(store(id, write_counter)).ok()?,
+                    move |(), observed| {
+                        observed.stores.insert(id, write_counter);
+                    },
+                )
             }
             3 => {
-                let report = RegionInfo { region: region(issued), ..RegionInfo::default() };
+                let report = RegionInfo { region: region(write_counter), ..RegionInfo::default() };
                 let response = scheduler.region_heartbeat(report).ok()?;
-                on_release(response, move |_, observed| observed.region_version = issued)
+                on_release(response, move |_, observed| observed.region_version = write_counter)
             }
             4 => {
-                let config = ClusterConfig { max_peer_count: issued as u32 };
+                let config = ClusterConfig { max_peer_count: write_counter as u32 };
                 let response = scheduler.put_cluster_config(config).ok()?;
-                on_release(response, move |(), observed| observed.config = issued as u32)
+                on_release(response, move |(), observed| observed.config = write_counter as u32)
             }
             5 => {
                 let mode = if rng.chance(0.5) { KeyMode::Raw } else { KeyMode::Txn };
-                let response = scheduler.latch_key_mode(mode).ok()?;
-                on_release(response, |decided, observed| {
+                let response = scheduler.pin_key_mode(mode).ok()?;
+                on_release(response, |pinned, observed| {
                     assert_eq!(
-                        *observed.key_mode.get_or_insert(decided),
-                        decided,
+                        *observed.key_mode.get_or_insert(pinned),
+                        pinned,
                         "the key mode was pinned to two different values"
                     );
                 })
             }
             6 => {
-                let response = scheduler.update_gc_safe_point(now, TimeStamp(issued)).ok()?;
+                let response =
+                    scheduler.update_gc_safe_point(now, TimeStamp(write_counter)).ok()?;
                 on_release(response, |safe_point, observed| {
                     observed.safe_point = observed.safe_point.max(safe_point)
                 })
             }
             7 => {
                 let response = scheduler
-                    .update_service_safe_point(now, b"gc_worker", i64::MAX, TimeStamp(issued))
+                    .update_service_safe_point(
+                        now,
+                        b"gc_worker",
+                        i64::MAX,
+                        TimeStamp(write_counter),
+                    )
                     .ok()?;
                 on_release(response, |min, observed| {
                     assert!(observed.service_safe_point <= min.safe_point);
@@ -282,7 +291,7 @@ impl Member {
     /// Cuts the power, restarts the member, and checks the recovered state against what clients
     /// observed.
     fn power_cut(self, rng: &mut Rng, coverage: &mut Coverage) -> Member {
-        coverage.cuts += 1;
+        coverage.power_cuts += 1;
         let disk = self.disk.crash(rng);
         let fs: Arc<dyn Fs> = Arc::new(disk.clone());
         let Recovered { storage, records, position, truncated_bytes, .. } =

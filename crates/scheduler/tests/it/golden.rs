@@ -177,7 +177,7 @@ struct World {
     /// All records since the cluster was created.
     log: Vec<Record>,
     durable: usize,
-    holding: bool,
+    is_disk_stalled: bool,
 }
 
 impl World {
@@ -185,10 +185,14 @@ impl World {
         let scheduler = Scheduler::new(ClusterId(7), api_mode);
         let log: Vec<Record> = vec![Record::Created { cluster_id: ClusterId(7), api_mode }];
         let now = Now { monotonic: Duration::ZERO, wall_ms: 1_000_000 };
-        World { durable: log.len(), scheduler, now, log, holding: false }
+        World { durable: log.len(), scheduler, now, log, is_disk_stalled: false }
     }
 
-    fn show<T>(&self, response: Result<Response<T>>, render: impl FnOnce(T) -> String) -> String {
+    fn format_response<T>(
+        &self,
+        response: Result<Response<T>>,
+        render: impl FnOnce(T) -> String,
+    ) -> String {
         match response {
             Ok(Response { value, after }) => match render(value) {
                 text if self.is_durable(after) => text,
@@ -220,7 +224,7 @@ impl Runner for World {
             self.log.push(record);
             writeln!(out, "  @{} {}", self.log.len(), format_record(self.log.last().unwrap()))?;
         }
-        if !self.holding {
+        if !self.is_disk_stalled {
             self.durable = self.log.len();
         }
         Ok(out)
@@ -252,7 +256,7 @@ impl World {
                     s.take_outbox().into_iter().for_each(|record| self.log.push(record));
                 }
                 let response = s.tso(now, count);
-                self.show(response, |last| match count {
+                self.format_response(response, |last| match count {
                     1 => format_timestamp(last),
                     _ => format!(
                         "{} to {}",
@@ -267,7 +271,7 @@ impl World {
             }
             Command::Id(count) => {
                 let response = s.alloc_id(count.unwrap_or(0));
-                self.show(response, |batch| match batch.last - batch.first {
+                self.format_response(response, |batch| match batch.last - batch.first {
                     0 => format!("{}", batch.first),
                     _ => format!("{} to {}", batch.first, batch.last),
                 })
@@ -290,7 +294,7 @@ impl World {
                 };
                 let regions = (1..).zip(ranges).map(region).collect();
                 let response = s.bootstrap(new_store(*store), regions, api.unwrap_or_default());
-                self.show(response, |()| "ok".into())
+                self.format_response(response, |()| "ok".into())
             }
             Command::BootstrapRegion { store, region, start, end, peers } => {
                 let region = Region {
@@ -300,11 +304,11 @@ impl World {
                     peers: peers.0.clone(),
                 };
                 let response = s.bootstrap(new_store(*store), vec![region], ApiMode::V1);
-                self.show(response, |()| "ok".into())
+                self.format_response(response, |()| "ok".into())
             }
             Command::IsBootstrapped => {
                 let response = s.is_bootstrapped();
-                self.show(Ok(response), |is| format!("{is}"))
+                self.format_response(Ok(response), |is_bootstrapped| format!("{is_bootstrapped}"))
             }
             Command::Store { id, address, state, version } => {
                 let store = Store {
@@ -318,17 +322,17 @@ impl World {
                     ..new_store(*id)
                 };
                 let response = s.put_store(store);
-                self.show(response, |()| "ok".into())
+                self.format_response(response, |()| "ok".into())
             }
             Command::GetStore(id) => {
                 let response = s.get_store(StoreId(*id));
-                self.show(response, |info| format_store_info(&info))
+                self.format_response(response, |info| format_store_info(&info))
             }
             Command::Stores(filter) => {
                 let filter =
                     if filter.is_some() { StoreFilter::ExceptTombstone } else { StoreFilter::All };
                 let response = s.all_stores(filter);
-                self.show(response, |all| {
+                self.format_response(response, |all| {
                     all.iter().map(format_store_info).collect::<Vec<_>>().join("\n")
                 })
             }
@@ -339,7 +343,7 @@ impl World {
                     ..StoreStats::default()
                 };
                 let response = s.store_heartbeat(now, stats);
-                self.show(response, |()| "ok".into())
+                self.format_response(response, |()| "ok".into())
             }
             Command::Region { id, start, end, epoch, peers, leader, pending, size } => {
                 let report = RegionInfo {
@@ -358,23 +362,23 @@ impl World {
                     ..RegionInfo::default()
                 };
                 let response = s.region_heartbeat(report);
-                self.show(response, |_| "ok".into())
+                self.format_response(response, |_| "ok".into())
             }
             Command::Find(key) => {
                 let response = s.get_region(key.as_bytes());
-                self.show(response, |found| format_optional_region(found.as_ref()))
+                self.format_response(response, |found| format_optional_region(found.as_ref()))
             }
             Command::Prev(key) => {
                 let response = s.get_prev_region(key.as_bytes());
-                self.show(response, |found| format_optional_region(found.as_ref()))
+                self.format_response(response, |found| format_optional_region(found.as_ref()))
             }
             Command::GetRegion(id) => {
                 let response = s.get_region_by_id(RegionId(*id));
-                self.show(response, |found| format_optional_region(found.as_ref()))
+                self.format_response(response, |found| format_optional_region(found.as_ref()))
             }
             Command::Regions { start, end, limit } => {
                 let response = s.scan_regions(&KeyRange::new(start.clone(), end.clone()), *limit);
-                self.show(response, |all| match &all[..] {
+                self.format_response(response, |all| match &all[..] {
                     [] => "none".into(),
                     all => all.iter().map(format_region_info).collect::<Vec<_>>().join("\n"),
                 })
@@ -382,63 +386,71 @@ impl World {
             Command::Config { max_peer_count: Some(max_peer_count) } => {
                 let response =
                     s.put_cluster_config(ClusterConfig { max_peer_count: *max_peer_count });
-                self.show(response, |()| "ok".into())
+                self.format_response(response, |()| "ok".into())
             }
             Command::Config { max_peer_count: None } => {
                 let response = s.cluster_config();
-                self.show(response, |config| format!("max_peer_count={}", config.max_peer_count))
+                self.format_response(response, |config| {
+                    format!("max_peer_count={}", config.max_peer_count)
+                })
             }
             Command::Setting { name, value } => {
                 let settings = [(name.clone(), value.clone())].into_iter().collect();
                 let response = s.put_settings(settings);
-                self.show(Ok(response), |()| "ok".into())
+                self.format_response(Ok(response), |()| "ok".into())
             }
             Command::Settings => format!("{:?}", s.settings()),
             Command::KeyMode(Some(mode)) => {
                 let response =
-                    s.latch_key_mode(if mode == "raw" { KeyMode::Raw } else { KeyMode::Txn });
-                self.show(response, |decided| format!("{decided}"))
+                    s.pin_key_mode(if mode == "raw" { KeyMode::Raw } else { KeyMode::Txn });
+                self.format_response(response, |pinned| format!("{pinned}"))
             }
             Command::KeyMode(None) => {
                 let response = s.key_mode();
-                self.show(response, |mode| {
+                self.format_response(response, |mode| {
                     mode.map_or("undecided".into(), |mode| format!("{mode}"))
                 })
             }
             Command::SafePoint(Some(safe_point)) => {
                 let response = s.update_gc_safe_point(now, TimeStamp(*safe_point));
-                self.show(response, |safe_point| format!("{safe_point}"))
+                self.format_response(response, |safe_point| format!("{safe_point}"))
             }
             Command::SafePoint(None) => {
                 let response = s.gc_safe_point();
-                self.show(response, |safe_point| format!("{safe_point}"))
+                self.format_response(response, |safe_point| format!("{safe_point}"))
             }
             Command::TxnSafePoint(target) => {
                 let response = s.advance_txn_safe_point(now, TimeStamp(*target));
-                self.show(response, |advanced| format_advance(&advanced))
+                self.format_response(response, |advanced| format_advance(&advanced))
             }
             Command::Collect(target) => {
                 let response = s.advance_gc_safe_point(now, TimeStamp(*target));
-                self.show(response, |advanced| format_advance(&advanced))
+                self.format_response(response, |advanced| format_advance(&advanced))
             }
             Command::Barrier { name, at: 0, .. } => {
                 let response = s.remove_gc_barrier(now, name.as_bytes());
-                self.show(response, |removed| {
+                self.format_response(response, |removed| {
                     removed.map_or("there was none".into(), |barrier| format_barrier(&barrier))
                 })
             }
             Command::Barrier { name, ttl, at } => {
                 let response = s.put_gc_barrier(now, name.as_bytes(), *ttl, TimeStamp(*at));
-                self.show(response, |barrier| format_barrier(&barrier))
+                self.format_response(response, |barrier| format_barrier(&barrier))
             }
             Command::GcState => {
                 let response = s.gc_state(now);
-                self.show(response, |GcState { txn_safe_point, gc_safe_point, barriers }| {
-                    let barriers: Vec<_> = barriers.iter().map(format_barrier).collect();
-                    let barriers =
-                        if barriers.is_empty() { "none".to_owned() } else { barriers.join(", ") };
-                    format!("txn {txn_safe_point}, GC {gc_safe_point}, barriers: {barriers}")
-                })
+                self.format_response(
+                    response,
+                    |GcState { txn_safe_point, gc_safe_point, barriers }| {
+                        let barriers: Vec<_> = barriers.iter().map(format_barrier).collect();
+                        let barriers = if barriers.is_empty() {
+                            "none".to_owned()
+                        } else {
+                            barriers.join(", ")
+                        };
+                        format!("txn {txn_safe_point}, GC {gc_safe_point}, barriers: {barriers}")
+                    },
+                )
             }
             Command::Service { name, ttl, safe_point } => {
                 let ttl = match ttl.as_deref() {
@@ -447,7 +459,7 @@ impl World {
                 };
                 let response =
                     s.update_service_safe_point(now, name.as_bytes(), ttl, TimeStamp(*safe_point));
-                self.show(response, |min| {
+                self.format_response(response, |min| {
                     let ttl = match min.ttl_seconds {
                         seconds if seconds > 1 << 40 => "never".to_owned(),
                         seconds => format!("{seconds} s"),
@@ -461,24 +473,24 @@ impl World {
             }
             Command::Operator(region) => {
                 let response = s.operator(RegionId(*region));
-                self.show(response, |info| info.desc.to_owned())
+                self.format_response(response, |info| info.desc.to_owned())
             }
             Command::CheckCluster(id) => match s.check_cluster(ClusterId(*id)) {
                 Ok(()) => "ok".into(),
                 Err(error) => format!("refused: {error}"),
             },
             Command::Hold => {
-                self.holding = true;
+                self.is_disk_stalled = true;
                 String::new()
             }
             Command::Sync => {
-                self.holding = false;
+                self.is_disk_stalled = false;
                 String::new()
             }
             Command::Crash => {
                 let lost = self.log.split_off(self.durable);
                 self.restart_with(self.log.clone(), self.durable);
-                self.holding = false;
+                self.is_disk_stalled = false;
                 lost.iter().map(|record| format!("lost: {}\n", format_record(record))).collect()
             }
             Command::Restart => {
@@ -507,8 +519,8 @@ impl std::str::FromStr for Peers {
             let (id, store_id) = (PeerId(id.parse().ok()?), StoreId(store.parse().ok()?));
             Some(Peer { id, store_id, role: PeerRole::Voter })
         };
-        let texts = text.split('/').filter(|text| !text.is_empty());
-        texts
+        let items = text.split('/').filter(|text| !text.is_empty());
+        items
             .map(|text| peer(text).ok_or(format!("invalid peer: {text}")))
             .collect::<Result<_, _>>()
             .map(Peers)
@@ -531,8 +543,9 @@ fn format_barrier(barrier: &ServiceSafePoint) -> String {
 }
 
 fn format_advance(SafePointAdvance { old, new, blocker }: &SafePointAdvance) -> String {
-    let held = blocker.as_ref().map(|by| format!(", held by {}", format_barrier(by)));
-    format!("from {old} to {new}{}", held.unwrap_or_default())
+    let blocker_suffix =
+        blocker.as_ref().map(|barrier| format!(", held by {}", format_barrier(barrier)));
+    format!("from {old} to {new}{}", blocker_suffix.unwrap_or_default())
 }
 
 fn format_timestamp(ts: TimeStamp) -> String {
@@ -554,12 +567,16 @@ fn format_store_info(info: &StoreInfo) -> String {
         write!(out, ", available {} at {}", stats.available, info.last_heartbeat.unwrap().wall_ms)
             .unwrap();
     }
-    let held = info.regions;
-    if held != scheduler::StoreRegions::default() {
+    let counts = info.regions;
+    if counts != scheduler::StoreRegions::default() {
         write!(
             out,
             ", {} regions ({} bytes), leads {} ({} bytes), {} pending",
-            held.regions, held.region_bytes, held.leaders, held.leader_bytes, held.pending
+            counts.regions,
+            counts.region_bytes,
+            counts.leaders,
+            counts.leader_bytes,
+            counts.pending
         )
         .unwrap();
     }

@@ -25,7 +25,7 @@ use runtime::Rng;
 use scheduler::{LogPosition, Member, Now, Response, Scheduler, Store, group::Replicated};
 use types::{ApiMode, StoreId, TimeStamp, limits};
 
-use machine::{BEGIN_MS, Machine};
+use machine::{Machine, START_MS};
 
 /// The commands available in the scripts.
 #[derive(goldenscript::Command)]
@@ -84,8 +84,8 @@ struct World {
     machines: Vec<Machine>,
     /// The ID of the current or most recent member on each machine.
     ids: Vec<u64>,
-    cut: BTreeSet<usize>,
-    held: BTreeSet<usize>,
+    partitioned: BTreeSet<usize>,
+    stalled_disks: BTreeSet<usize>,
     /// Responses that are waiting for a commit, each with its machine index and log position.
     waiting: Vec<(usize, LogPosition, String)>,
     printed_roles: BTreeMap<usize, String>,
@@ -99,8 +99,8 @@ impl World {
             time: Duration::from_secs(1),
             machines: Vec::new(),
             ids: Vec::new(),
-            cut: BTreeSet::new(),
-            held: BTreeSet::new(),
+            partitioned: BTreeSet::new(),
+            stalled_disks: BTreeSet::new(),
             waiting: Vec::new(),
             printed_roles: BTreeMap::new(),
             out: String::new(),
@@ -110,11 +110,11 @@ impl World {
         first.start(world.time, &mut world.rng);
         world.machines.push(first);
         world.ids.push(1);
-        world.settle();
+        world.run_until_idle();
         while world.machines.len() < members {
             world.add(0);
         }
-        world.pass(500, None);
+        world.advance_time(500, None);
         world.out.clear();
         world.printed_roles.clear();
         world.print_roles();
@@ -151,15 +151,15 @@ impl World {
                         self.machines[number - 1] = machine;
                     }
                     writeln!(self.out, "taken in as member {number}").unwrap();
-                    return self.settle();
+                    return self.run_until_idle();
                 }
-                Err(scheduler::Error::Busy { .. }) => self.pass(100, None),
+                Err(scheduler::Error::Busy { .. }) => self.advance_time(100, None),
                 Err(error) => return writeln!(self.out, "refused: {error}").unwrap(),
             }
         }
     }
 
-    fn pass(&mut self, ms: u64, except: Option<usize>) {
+    fn advance_time(&mut self, ms: u64, except: Option<usize>) {
         let step = limits::TSO_UPDATE_INTERVAL;
         for _ in 0..ms / step.as_millis() as u64 {
             self.time += step;
@@ -169,12 +169,12 @@ impl World {
                     core.tick(now).unwrap();
                 }
             }
-            self.settle();
+            self.run_until_idle();
         }
     }
 
     /// Delivers messages and performs disk writes until the group is idle.
-    fn settle(&mut self) {
+    fn run_until_idle(&mut self) {
         loop {
             let mut messages = Vec::new();
             let mut has_written = false;
@@ -192,8 +192,9 @@ impl World {
                 let (from, to) = (index_of(message.from), index_of(message.to));
                 let (Some(from), Some(to)) = (from, to) else { continue };
                 let now = self.machines[to].now(self.time);
-                let is_cut = self.cut.contains(&from) || self.cut.contains(&to);
-                if !is_cut {
+                let is_partitioned =
+                    self.partitioned.contains(&from) || self.partitioned.contains(&to);
+                if !is_partitioned {
                     self.step_core(to, |core| core.step(message, now));
                 }
             }
@@ -217,7 +218,7 @@ impl World {
     /// Performs a machine's next disk write or reload. Returns whether there was anything to do.
     fn write(&mut self, machine: usize) -> bool {
         let now = self.machines[machine].now(self.time);
-        let is_held = self.held.contains(&machine);
+        let is_disk_stalled = self.stalled_disks.contains(&machine);
         let Some(process) = &mut self.machines[machine].process else { return false };
         if process.task.is_none() && process.core.needs_reload() {
             self.waiting.retain(|(via, ..)| *via != machine);
@@ -230,13 +231,13 @@ impl World {
         if process.task.is_none() {
             process.task = process.core.next_task(now).unwrap();
         }
-        let Some(task) = process.task.take_if(|_| !is_held) else { return false };
-        let done = task.perform(&mut process.storage).unwrap();
+        let Some(task) = process.task.take_if(|_| !is_disk_stalled) else { return false };
+        let result = task.perform(&mut process.storage).unwrap();
         if process.storage.needs_snapshot() {
             process.core.request_compaction();
         }
         if !process.core.needs_reload() {
-            self.step_core(machine, |core| core.task_done(done, now));
+            self.step_core(machine, |core| core.task_done(result, now));
         }
         true
     }
@@ -250,8 +251,8 @@ impl World {
         let is_ready = |(via, after, _): &(usize, LogPosition, String)| {
             committed[*via].is_some_and(|committed| *after <= committed)
         };
-        let (ready, later) = waiting.into_iter().partition(is_ready);
-        self.waiting = later;
+        let (ready, still_waiting) = waiting.into_iter().partition(is_ready);
+        self.waiting = still_waiting;
         for (via, _, response) in ready {
             writeln!(self.out, "{}: {response}", via + 1).unwrap();
         }
@@ -292,13 +293,13 @@ impl World {
                     Err(error) => format!("refused: {error}"),
                 };
                 self.waiting.push((machine, after, response));
-                return self.settle();
+                return self.run_until_idle();
             }
             Ok(_) => core.not_leader(),
             Err(error) => error,
         };
         writeln!(self.out, "{number}: refused: {rejection}").unwrap();
-        self.settle();
+        self.run_until_idle();
     }
 }
 
@@ -308,23 +309,23 @@ impl Runner for World {
     fn run(&mut self, command: &Command, _: &Context) -> Result<String, Box<dyn Error>> {
         match command {
             Command::Group(members) => *self = World::new(*members),
-            Command::Pass { ms, except } => self.pass(*ms, *except),
-            Command::Clock { member, ms } => self.machines[member - 1].wall_error_ms += ms,
-            Command::Cut(member) => drop(self.cut.insert(member - 1)),
-            Command::Heal => self.cut.clear(),
-            Command::Hold(member) => drop(self.held.insert(member - 1)),
+            Command::Pass { ms, except } => self.advance_time(*ms, *except),
+            Command::Clock { member, ms } => self.machines[member - 1].wall_offset_ms += ms,
+            Command::Cut(member) => drop(self.partitioned.insert(member - 1)),
+            Command::Heal => self.partitioned.clear(),
+            Command::Hold(member) => drop(self.stalled_disks.insert(member - 1)),
             Command::Sync(member) => {
-                self.held.remove(&(member - 1));
-                self.settle();
+                self.stalled_disks.remove(&(member - 1));
+                self.run_until_idle();
             }
             Command::Kill(member) => {
                 self.machines[member - 1].kill();
                 self.waiting.retain(|(via, ..)| *via != member - 1);
-                self.settle();
+                self.run_until_idle();
             }
             Command::Start(member) => {
                 self.machines[member - 1].start(self.time, &mut self.rng);
-                self.settle();
+                self.run_until_idle();
             }
             Command::Tso(member) => self.request(*member, |s, now| s.tso(now, 1), format_timestamp),
             Command::Id(member) => {
@@ -332,8 +333,8 @@ impl Runner for World {
             }
             Command::Bootstrap(member) => {
                 let store = Store { id: StoreId(1), address: "s".into(), ..Store::default() };
-                let begin = |s: &mut Scheduler, _| s.bootstrap(store, Vec::new(), ApiMode::V1);
-                self.request(*member, begin, |()| "begun".into());
+                let bootstrap = |s: &mut Scheduler, _| s.bootstrap(store, Vec::new(), ApiMode::V1);
+                self.request(*member, bootstrap, |()| "begun".into());
             }
             Command::Note { member, word } => {
                 let settings = BTreeMap::from([("word".to_owned(), word.clone())]);
@@ -355,7 +356,7 @@ impl Runner for World {
                 if let Some(Err(error)) = removed {
                     writeln!(self.out, "{member}: refused: {error}")?;
                 }
-                self.settle();
+                self.run_until_idle();
             }
             Command::Transfer { member, to } => {
                 let (now, id) = (self.machines[member - 1].now(self.time), self.ids[to - 1]);
@@ -363,7 +364,7 @@ impl Runner for World {
                 if let Some(Err(error)) = result {
                     writeln!(self.out, "{member}: refused: {error}")?;
                 }
-                self.settle();
+                self.run_until_idle();
             }
             Command::Members(member) => {
                 let index_of =
@@ -381,7 +382,7 @@ impl Runner for World {
 /// Formats a timestamp as its physical part, in seconds since the start of the script, followed by
 /// its logical counter.
 fn format_timestamp(ts: TimeStamp) -> String {
-    let ms = ts.physical_ms() - BEGIN_MS;
+    let ms = ts.physical_ms() - START_MS;
     format!("timestamp {}.{:03} s, {}", ms / 1000, ms % 1000, ts.logical())
 }
 

@@ -99,10 +99,10 @@ impl Pair {
     }
 
     fn request(&mut self, errors: &mut BTreeMap<&'static str, u64>) {
-        let passed = self.rng.range(0..500);
+        let elapsed_ms = self.rng.range(0..500);
         self.now = Now {
-            monotonic: self.now.monotonic + Duration::from_millis(passed),
-            wall_ms: self.now.wall_ms + passed,
+            monotonic: self.now.monotonic + Duration::from_millis(elapsed_ms),
+            wall_ms: self.now.wall_ms + elapsed_ms,
         };
         let (actual, expected) = match self.rng.range(0..16) {
             0 => self.bootstrap(),
@@ -198,7 +198,7 @@ impl Pair {
             ..StoreStats::default()
         };
         let actual = self.scheduler.store_heartbeat(self.now, stats.clone());
-        let expected = self.model.reporting(id).map(|()| String::new());
+        let expected = self.model.check_reporting_store(id).map(|()| String::new());
         if expected.is_ok() {
             let info = self.scheduler.get_store(StoreId(id)).unwrap().value;
             assert_eq!((info.stats, info.last_heartbeat), (Some(stats), Some(self.now)));
@@ -265,7 +265,7 @@ impl Pair {
 
     fn key_mode(&mut self) -> Outcome {
         let mode = if self.rng.chance(0.5) { KeyMode::Raw } else { KeyMode::Txn };
-        let actual = self.scheduler.latch_key_mode(mode);
+        let actual = self.scheduler.pin_key_mode(mode);
         // The test's region boundaries are single letters, which are not valid transactional keys.
         let has_raw_bounds =
             self.model.regions.iter().any(|info| !info.region.range.start.is_empty());
@@ -282,7 +282,7 @@ impl Pair {
         let safe_point = self.rng.range(0..100);
         let actual = self.scheduler.update_gc_safe_point(self.now, TimeStamp(safe_point));
         let expected = if self.model.bootstrapped {
-            let allowed = self.model.barrier(self.now.wall_ms / 1000).min(safe_point);
+            let allowed = self.model.lowest_barrier(self.now.wall_ms / 1000).min(safe_point);
             self.model.gc = self.model.gc.max(allowed);
             Ok(format!("{:?}", TimeStamp(self.model.gc)))
         } else {
@@ -393,7 +393,7 @@ impl Pair {
 }
 
 impl Model {
-    fn reporting(&self, id: u64) -> Result<(), &'static str> {
+    fn check_reporting_store(&self, id: u64) -> Result<(), &'static str> {
         if !self.bootstrapped {
             return Err("NotBootstrapped");
         }
@@ -413,18 +413,19 @@ impl Model {
             return Err("Invalid");
         }
         if let Some(leader) = &report.leader {
-            self.reporting(leader.store_id.0)?;
+            self.check_reporting_store(leader.store_id.0)?;
         }
         let overlaps = |other: &RegionInfo| !other.region.range.intersect(range).is_empty();
         for known in &self.regions {
-            let theirs = known.region.epoch;
+            let known_epoch = known.region.epoch;
             let stale = if known.region.id == *id {
-                epoch.version < theirs.version || epoch.conf_ver < theirs.conf_ver
+                epoch.version < known_epoch.version || epoch.conf_ver < known_epoch.conf_ver
             } else {
-                let older = epoch.version < theirs.version;
+                let older = epoch.version < known_epoch.version;
                 overlaps(known)
                     && (older
-                        || epoch.version == theirs.version && epoch.conf_ver < theirs.conf_ver)
+                        || epoch.version == known_epoch.version
+                            && epoch.conf_ver < known_epoch.conf_ver)
             };
             if stale {
                 return Err("StaleRegion");
@@ -437,9 +438,9 @@ impl Model {
     }
 
     /// Returns the lowest unexpired service safe point, excluding `gc_worker`.
-    fn barrier(&self, seconds: u64) -> u64 {
+    fn lowest_barrier(&self, seconds: u64) -> u64 {
         let others = self.services.iter().filter(|(service, ..)| service != b"gc_worker");
-        let alive = others.filter(|(_, _, last)| seconds <= *last);
+        let alive = others.filter(|(_, _, expires_at)| seconds <= *expires_at);
         alive.map(|(_, safe_point, _)| *safe_point).min().unwrap_or(u64::MAX)
     }
 
@@ -456,7 +457,7 @@ impl Model {
         if service.is_empty() || service == b"gc_worker" && ttl != i64::MAX {
             return Err("Invalid");
         }
-        self.services.retain(|(_, _, last)| seconds <= *last);
+        self.services.retain(|(_, _, expires_at)| seconds <= *expires_at);
         for (service, safe_point, _) in &mut self.services {
             // The txn safe point is never below the GC safe point.
             if service == b"gc_worker" {
@@ -474,19 +475,19 @@ impl Model {
             self.services.retain(|(known, ..)| known != service);
         } else if service == b"gc_worker" {
             // The txn safe point never passes a barrier and never moves backwards.
-            let allowed = self.barrier(seconds).min(safe_point);
+            let allowed = self.lowest_barrier(seconds).min(safe_point);
             let gc_worker = self.services.iter_mut().find(|(known, ..)| known == service).unwrap();
             gc_worker.1 = gc_worker.1.max(allowed);
         } else if smallest(&self.services).1 <= safe_point {
             self.services.retain(|(known, ..)| known != service);
-            let last = (seconds as i64).saturating_add(ttl) as u64;
-            self.services.push((service.to_vec(), safe_point, last));
+            let expires_at = (seconds as i64).saturating_add(ttl) as u64;
+            self.services.push((service.to_vec(), safe_point, expires_at));
         }
-        let (service, safe_point, last) = smallest(&self.services);
+        let (service, safe_point, expires_at) = smallest(&self.services);
         let response = scheduler::ServiceSafePoint {
             service: service.into(),
             safe_point: TimeStamp(safe_point),
-            ttl_seconds: (last - seconds) as i64,
+            ttl_seconds: (expires_at - seconds) as i64,
         };
         Ok(format!("{response:?}"))
     }

@@ -232,9 +232,9 @@ impl Harness {
                         return Ok(format!("refused: {error}"));
                     }
                 }
-                let machine = self.stores.entry(*id).or_default();
-                machine.silent = silent.unwrap_or(machine.silent);
-                let stats = &mut machine.stats;
+                let sim_store = self.stores.entry(*id).or_default();
+                sim_store.is_disconnected = silent.unwrap_or(sim_store.is_disconnected);
+                let stats = &mut sim_store.stats;
                 stats.store_id = StoreId(*id);
                 stats.is_busy = busy.unwrap_or(stats.is_busy);
                 stats.capacity = capacity.unwrap_or(stats.capacity);
@@ -243,23 +243,24 @@ impl Harness {
                 stats.receiving_snapshots = receiving.unwrap_or(stats.receiving_snapshots);
                 stats.region_count = regions.unwrap_or(stats.region_count);
                 if weight.is_some() || leaders.is_some() {
-                    let held = self.load_overrides.entry(StoreId(*id)).or_default();
-                    held.weight = weight.map_or(held.weight, |weight| weight << 20);
-                    held.leaders = leaders.unwrap_or(held.leaders);
+                    let load_override = self.load_overrides.entry(StoreId(*id)).or_default();
+                    load_override.weight =
+                        weight.map_or(load_override.weight, |weight| weight << 20);
+                    load_override.leaders = leaders.unwrap_or(load_override.leaders);
                 }
                 self.store_heartbeat(*id);
             }
             Command::Region { id, peers, keys, size, pending, down, epoch, term } => {
                 let (peers, leader) = parse_peers(*id, peers)?;
-                let on = |store: &str| -> Fallible<_> {
+                let peer_on = |store: &str| -> Fallible<_> {
                     let store = StoreId(store.parse()?);
                     Ok(*peers.iter().find(|peer| peer.store_id == store).ok_or("no such peer")?)
                 };
-                let pending = pending.split_whitespace().map(on).collect::<Fallible<_>>()?;
+                let pending = pending.split_whitespace().map(peer_on).collect::<Fallible<_>>()?;
                 let down_peer = |text: &str| -> Fallible<_> {
                     let (store, seconds) =
                         text.split_once(':').ok_or("invalid down peer: expected STORE:SECONDS")?;
-                    Ok((on(store)?, seconds.parse()?))
+                    Ok((peer_on(store)?, seconds.parse()?))
                 };
                 let down = down.split_whitespace().map(down_peer).collect::<Fallible<_>>()?;
                 let epoch = epoch.as_deref().map_or(Ok(RegionEpoch::FIRST), parse_epoch)?;
@@ -315,7 +316,7 @@ impl Harness {
                 config.isolation_level = isolation.clone().or(config.isolation_level);
                 self.scheduler.set_schedule_config(config);
             }
-            Command::Pass(seconds) => self.pass(*seconds),
+            Command::Pass(seconds) => self.advance_time(*seconds),
             Command::Run(seconds) => out = self.run_for(Duration::from_secs_f64(*seconds)),
             Command::Check(Some(id)) => {
                 out = format_operator(self.decide(Decision::Replicas(RegionId(*id))).as_ref());
@@ -328,8 +329,8 @@ impl Harness {
                     writeln!(out, "region {id}: {decision}")?;
                 }
             }
-            Command::Balance(what) => {
-                let decision_kind = match what.as_str() {
+            Command::Balance(balancer) => {
+                let decision_kind = match balancer.as_str() {
                     "region" => Decision::BalanceRegion,
                     "leader" => Decision::BalanceLeader,
                     other => return Err(format!("unknown balancer: {other}").into()),
@@ -350,7 +351,7 @@ impl Harness {
                 let step = self.steps.get(id).ok_or("no step was sent to this region")?.clone();
                 out = self.execute_step(*id, &step);
             }
-            Command::DoAll => out = self.do_all(),
+            Command::DoAll => out = self.execute_all_steps(),
             Command::Mute(id) => {
                 self.muted.insert(*id);
             }
@@ -389,19 +390,19 @@ impl Harness {
                 out = self.scheduler.decommission_blocker(StoreId(*id)).unwrap_or("nothing".into());
             }
             Command::Forget => {
-                let gone = self.scheduler.purge_tombstones()?.value;
-                out = format!("forgotten: {gone:?}");
+                let purged = self.scheduler.purge_tombstones()?.value;
+                out = format!("forgotten: {purged:?}");
             }
             Command::ListStores => {
                 for info in self.scheduler.all_stores(StoreFilter::All)?.value {
-                    let (store, held) = (&info.store, info.regions);
+                    let (store, load_override) = (&info.store, info.regions);
                     writeln!(
                         out,
                         "store {} {}: {} regions, leads {}",
                         store.id,
                         store.state.name(),
-                        held.regions,
-                        held.leaders
+                        load_override.regions,
+                        load_override.leaders
                     )?;
                 }
             }
@@ -411,7 +412,7 @@ impl Harness {
                 }
             }
             Command::OldestVersion => {
-                out = self.scheduler.oldest_version()?.value.unwrap_or("unknown".to_owned());
+                out = self.scheduler.min_store_version()?.value.unwrap_or("unknown".to_owned());
             }
             Command::AskSplit { region, count, epoch } => {
                 let mut parent = self.regions[region].region.clone();

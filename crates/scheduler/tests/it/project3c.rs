@@ -112,7 +112,7 @@ fn check(scheduler: &Scheduler, regions: &[RegionInfo]) {
 
 /// Sends two heartbeats for each of three regions: the original, and a version modified by
 /// `change`. Checks the cache after each heartbeat.
-fn changed_regions(change: impl Fn(&mut RegionInfo)) {
+fn check_change_is_accepted(change: impl Fn(&mut RegionInfo)) {
     let mut scheduler = cluster(3);
     let mut regions = regions(3, 3);
     for i in 0..regions.len() {
@@ -126,7 +126,7 @@ fn changed_regions(change: impl Fn(&mut RegionInfo)) {
 
 /// Like `check_change_is_accepted`, but expects each modified heartbeat to be rejected as stale and
 /// to leave the cache unchanged.
-fn stale_regions(change: impl Fn(&mut RegionInfo)) {
+fn check_change_is_rejected(change: impl Fn(&mut RegionInfo)) {
     let mut scheduler = cluster(3);
     let regions = regions(3, 3);
     for i in 0..regions.len() {
@@ -140,17 +140,17 @@ fn stale_regions(change: impl Fn(&mut RegionInfo)) {
 
 #[test]
 fn test_region_not_update_3c() {
-    changed_regions(|_| {});
+    check_change_is_accepted(|_| {});
 }
 
 #[test]
 fn test_region_update_version_3c() {
-    changed_regions(|info| info.region.epoch.version += 1);
+    check_change_is_accepted(|info| info.region.epoch.version += 1);
 }
 
 #[test]
 fn test_region_with_stale_version_3c() {
-    stale_regions(|info| {
+    check_change_is_rejected(|info| {
         info.region.epoch.version -= 1;
         info.region.epoch.conf_ver += 1;
     });
@@ -158,7 +158,7 @@ fn test_region_with_stale_version_3c() {
 
 #[test]
 fn test_region_update_version_and_confver_3c() {
-    changed_regions(|info| {
+    check_change_is_accepted(|info| {
         info.region.epoch.version += 1;
         info.region.epoch.conf_ver += 1;
     });
@@ -166,8 +166,8 @@ fn test_region_update_version_and_confver_3c() {
 
 #[test]
 fn test_region_with_stale_conf_ver_3c() {
-    stale_regions(|info| info.region.epoch.conf_ver -= 1);
-    stale_regions(|info| {
+    check_change_is_rejected(|info| info.region.epoch.conf_ver -= 1);
+    check_change_is_rejected(|info| {
         info.region.epoch.conf_ver -= 1;
         info.region.epoch.version += 1;
     });
@@ -175,7 +175,7 @@ fn test_region_with_stale_conf_ver_3c() {
 
 #[test]
 fn test_region_add_pending_peer_3c() {
-    changed_regions(|info| info.pending_peers = vec![info.region.peers[1]]);
+    check_change_is_accepted(|info| info.pending_peers = vec![info.region.peers[1]]);
 }
 
 #[test]
@@ -196,7 +196,7 @@ fn test_region_remove_pending_peer_3c() {
 
 #[test]
 fn test_region_remove_peers_3c() {
-    changed_regions(|info| info.region.peers.truncate(1));
+    check_change_is_accepted(|info| info.region.peers.truncate(1));
 }
 
 #[test]
@@ -216,17 +216,17 @@ fn test_region_add_back_peers_3c() {
 
 #[test]
 fn test_region_change_leader_3c() {
-    changed_regions(|info| info.leader = Some(info.region.peers[1]));
+    check_change_is_accepted(|info| info.leader = Some(info.region.peers[1]));
 }
 
 #[test]
 fn test_region_change_approximate_size_3c() {
-    changed_regions(|info| info.approximate_size = 144 * MIB);
-    changed_regions(|info| info.approximate_keys = 144_000);
+    check_change_is_accepted(|info| info.approximate_size = 144 * MIB);
+    check_change_is_accepted(|info| info.approximate_keys = 144_000);
 }
 
 /// Returns a cluster that has received heartbeats for three regions with three peers each.
-fn three_by_three() -> (Scheduler, Vec<RegionInfo>) {
+fn cluster_with_three_regions() -> (Scheduler, Vec<RegionInfo>) {
     let (mut scheduler, mut regions) = (cluster(3), regions(3, 3));
     for region in &mut regions {
         region.approximate_size = 10 * MIB;
@@ -237,17 +237,17 @@ fn three_by_three() -> (Scheduler, Vec<RegionInfo>) {
 
 #[test]
 fn test_region_counts_3c() {
-    let (scheduler, regions) = three_by_three();
+    let (scheduler, regions) = cluster_with_three_regions();
     assert_eq!(scheduler.region_count().unwrap().value, 3);
     for info in scheduler.all_stores(StoreFilter::All).unwrap().value {
-        let on_it = |region: &&RegionInfo| region.region.peer_on(info.store.id).is_some();
-        assert_eq!(info.regions.regions, regions.iter().filter(on_it).count() as u64);
+        let on_store = |region: &&RegionInfo| region.region.peer_on(info.store.id).is_some();
+        assert_eq!(info.regions.regions, regions.iter().filter(on_store).count() as u64);
     }
 }
 
 #[test]
 fn test_region_get_regions_3c() {
-    let (scheduler, regions) = three_by_three();
+    let (scheduler, regions) = cluster_with_three_regions();
     let known = scheduler.scan_regions(&KeyRange::all(), 0).unwrap().value;
     assert!(known.iter().map(|info| &**info).eq(&regions));
     for region in &regions {
@@ -258,7 +258,7 @@ fn test_region_get_regions_3c() {
 
 #[test]
 fn test_region_get_stores_3c() {
-    let (scheduler, regions) = three_by_three();
+    let (scheduler, regions) = cluster_with_three_regions();
     for region in &regions {
         let on = region.region.peers.iter().map(|peer| peer.store_id);
         let found = on.map(|id| scheduler.get_store(id).unwrap().value.store.id);
@@ -272,19 +272,19 @@ fn test_region_get_stores_3c() {
 
 #[test]
 fn test_region_get_stores_info_3c() {
-    let (scheduler, regions) = three_by_three();
+    let (scheduler, regions) = cluster_with_three_regions();
     for info in scheduler.all_stores(StoreFilter::All).unwrap().value {
         let id = info.store.id;
-        let on_it = || regions.iter().filter(|region| region.region.peer_on(id).is_some());
+        let on_store = || regions.iter().filter(|region| region.region.peer_on(id).is_some());
         let led = || regions.iter().filter(|region| region.leader.unwrap().store_id == id);
         let size = |regions: &mut dyn Iterator<Item = &RegionInfo>| -> u64 {
             regions.map(|region| region.approximate_size).sum()
         };
         let expected = StoreRegions {
-            regions: on_it().count() as u64,
+            regions: on_store().count() as u64,
             leaders: led().count() as u64,
             pending: 0,
-            region_bytes: size(&mut on_it()),
+            region_bytes: size(&mut on_store()),
             leader_bytes: size(&mut led()),
         };
         assert_eq!(info.regions, expected);
@@ -432,23 +432,23 @@ fn test_concurrent_handle_region_3c() {
             Ok(response)
         })
         .unwrap();
-    let all = |regions: &[RegionInfo]| -> u64 {
+    let send_heartbeats = |regions: &[RegionInfo]| -> u64 {
         thread::scope(|scope| {
             let threads: Vec<_> = (0..THREADS)
                 .map(|thread| {
-                    let mine =
+                    let assigned =
                         regions.iter().filter(move |info| info.region.id.0 % THREADS == thread);
                     let handle = &handle;
                     let report = move |info: &RegionInfo| {
                         handle.run_blocking(|s, _| s.region_heartbeat(info.clone())).unwrap()
                     };
-                    scope.spawn(move || mine.filter_map(report).count() as u64)
+                    scope.spawn(move || assigned.filter_map(report).count() as u64)
                 })
                 .collect();
             threads.into_iter().map(|thread| thread.join().unwrap()).sum()
         })
     };
-    assert_eq!(all(&regions), 0, "no operator steps were expected");
+    assert_eq!(send_heartbeats(&regions), 0, "no operator steps were expected");
     // Transfer the leader of region 1 away from store 1. Exactly one of the next 1000 heartbeats
     // must return a step.
     handle
@@ -460,7 +460,7 @@ fn test_concurrent_handle_region_3c() {
             scheduler.add_operator(RegionId(1), Change::TransferLeader { to: StoreId(2) })
         })
         .unwrap();
-    assert_eq!(all(&regions), 1);
+    assert_eq!(send_heartbeats(&regions), 1);
     let step = handle.run_blocking(|s, _| s.region_heartbeat(regions[0].clone())).unwrap().unwrap();
     assert_eq!((step.leader.store_id, step.region), (StoreId(1), RegionId(1)));
     assert!(matches!(step.instruction, Instruction::TransferLeader { .. }));
@@ -472,8 +472,8 @@ fn test_concurrent_handle_region_3c() {
 struct Mock {
     scheduler: Scheduler,
     now: Duration,
-    held: BTreeMap<StoreId, LoadOverride>,
-    silent: Vec<u64>,
+    load_overrides: BTreeMap<StoreId, LoadOverride>,
+    down_stores: Vec<u64>,
 }
 
 impl Mock {
@@ -482,7 +482,8 @@ impl Mock {
         let change_style = ChangeStyle::Direct;
         scheduler.set_schedule_config(ScheduleConfig { change_style, ..ScheduleConfig::default() });
         let now = Duration::from_secs(10_000);
-        let mut mock = Mock { scheduler, now, held: BTreeMap::new(), silent: Vec::new() };
+        let mut mock =
+            Mock { scheduler, now, load_overrides: BTreeMap::new(), down_stores: Vec::new() };
         mock.set_max_replicas(max_replicas);
         mock
     }
@@ -499,13 +500,14 @@ impl Mock {
     }
 
     fn update_region_count(&mut self, id: u64, regions: u64) {
-        self.held.insert(StoreId(id), LoadOverride { weight: 10 * MIB * regions, leaders: 0 });
+        self.load_overrides
+            .insert(StoreId(id), LoadOverride { weight: 10 * MIB * regions, leaders: 0 });
     }
 
     fn heartbeats(&mut self) {
         testing::set_time(&mut self.scheduler, self.now);
         let now = Now { monotonic: self.now, wall_ms: 0 };
-        for &id in self.held.keys().filter(|id| !self.silent.contains(&id.0)) {
+        for &id in self.load_overrides.keys().filter(|id| !self.down_stores.contains(&id.0)) {
             let stats = StoreStats { store_id: id, ..StoreStats::default() };
             let _ = self.scheduler.store_heartbeat(now, stats).unwrap();
         }
@@ -519,7 +521,7 @@ impl Mock {
 
     /// Stops a store's heartbeats and advances time past `max_store_down_time`.
     fn set_store_down(&mut self, id: u64, regions: &[RegionInfo]) {
-        self.silent.push(id);
+        self.down_stores.push(id);
         self.now += Duration::from_secs(30 * 60 + 1);
         self.heartbeats();
         regions.iter().for_each(|region| heartbeat(&mut self.scheduler, region));
@@ -539,7 +541,7 @@ impl Mock {
 
     fn schedule(&self) -> Option<OperatorInfo> {
         let mut rng = Rng::new(1);
-        testing::decide(&self.scheduler, Decision::BalanceRegion, &self.held, &mut rng)
+        testing::decide(&self.scheduler, Decision::BalanceRegion, &self.load_overrides, &mut rng)
     }
 }
 

@@ -134,7 +134,7 @@ fn safe_point_and_key_mode_are_recovered_from_stores() -> Result<()> {
     let key_mode = Some(KeyMode::Txn);
     send_seen(&mut scheduler, now, 1, Seen { safe_point, key_mode, ..Seen::default() });
     assert_eq!(scheduler.gc_safe_point()?.value, safe_point);
-    assert_eq!(scheduler.latch_key_mode(KeyMode::Raw)?.value, KeyMode::Txn);
+    assert_eq!(scheduler.pin_key_mode(KeyMode::Raw)?.value, KeyMode::Txn);
     // A backup's service safe point below the recovered GC safe point is ignored.
     let requested = TimeStamp(safe_point.0 - 1);
     let smallest = scheduler.update_service_safe_point(now, b"backup", 60, requested)?.value;

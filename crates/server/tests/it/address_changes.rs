@@ -16,14 +16,14 @@ pub(crate) const SCHEDULER: Roles = Roles { scheduler: true, store: false };
 pub(crate) const STORE: Roles = Roles { scheduler: false, store: true };
 
 /// The data directories and addresses of one test.
-pub(crate) struct Site {
+pub(crate) struct TestNetwork {
     root: TempDir,
     port: u16,
 }
 
-impl Site {
-    pub(crate) fn new(port: u16) -> Site {
-        Site { root: tempfile::tempdir().unwrap(), port }
+impl TestNetwork {
+    pub(crate) fn new(port: u16) -> TestNetwork {
+        TestNetwork { root: tempfile::tempdir().unwrap(), port }
     }
 
     /// Returns the scheduler address for host number `host`, which becomes the last byte of the IP
@@ -73,7 +73,7 @@ impl Site {
 
 /// Waits until all schedulers are voters, agree on a leader and list each other at their current
 /// addresses.
-pub(crate) async fn wait_until_settled(servers: &[Server]) -> ClusterId {
+pub(crate) async fn wait_until_converged(servers: &[Server]) -> ClusterId {
     let servers: Vec<&Server> = servers.iter().collect();
     let urls: BTreeSet<String> = servers.iter().map(|server| url(server)).collect();
     let client = Scheduler::new(&urls, Duration::from_secs(60)).unwrap();
@@ -99,10 +99,10 @@ pub(crate) async fn stop(servers: Vec<Server>) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn any_number_of_schedulers_can_change_address() {
-    let (site, mut cluster) = (Site::new(2401), None);
+    let (network, mut cluster) = (TestNetwork::new(2401), None);
     for hosts in [[1, 2, 3], [1, 2, 13], [21, 22, 13], [31, 32, 33]] {
-        let servers = site.start_listed(&hosts, SCHEDULER).await;
-        let id = wait_until_settled(&servers).await;
+        let servers = network.start_listed(&hosts, SCHEDULER).await;
+        let id = wait_until_converged(&servers).await;
         assert_eq!(*cluster.get_or_insert(id), id);
         stop(servers).await;
     }
@@ -110,14 +110,14 @@ async fn any_number_of_schedulers_can_change_address() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn joined_members_rediscover_each_other_via_join_address() {
-    let (site, mut cluster) = (Site::new(2402), None);
+    let (network, mut cluster) = (TestNetwork::new(2402), None);
     for hosts in [[1, 2, 3], [11, 12, 13]] {
         let join = |node, config: &mut Config| {
             config.scheduler.join =
-                if node == 0 { Vec::new() } else { site.addresses(&hosts[..1]) };
+                if node == 0 { Vec::new() } else { network.addresses(&hosts[..1]) };
         };
-        let servers = site.start(&hosts, SCHEDULER, join).await;
-        let id = wait_until_settled(&servers).await;
+        let servers = network.start(&hosts, SCHEDULER, join).await;
+        let id = wait_until_converged(&servers).await;
         assert_eq!(*cluster.get_or_insert(id), id);
         stop(servers).await;
     }
@@ -125,17 +125,17 @@ async fn joined_members_rediscover_each_other_via_join_address() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_can_swap_addresses() {
-    let site = Site::new(2403);
-    let servers = site.start_listed(&[1, 2, 3], Roles::ALL).await;
-    wait_until_settled(&servers).await;
-    let connect = async || Client::connect(site.addresses(&[1, 2, 3]), Options::default()).await;
+    let network = TestNetwork::new(2403);
+    let servers = network.start_listed(&[1, 2, 3], Roles::ALL).await;
+    wait_until_converged(&servers).await;
+    let connect = async || Client::connect(network.addresses(&[1, 2, 3]), Options::default()).await;
     connect().await.unwrap().raw().put("key", "before").await.unwrap();
     stop(servers).await;
 
     // No addresses are configured, so the members must find each other by probing the addresses in
     // the member list.
-    let servers = site.start(&[2, 3, 1], Roles::ALL, |_, _| {}).await;
-    wait_until_settled(&servers).await;
+    let servers = network.start(&[2, 3, 1], Roles::ALL, |_, _| {}).await;
+    wait_until_converged(&servers).await;
     let client = connect().await.unwrap();
     assert_eq!(client.raw().get("key").await.unwrap().unwrap(), "before");
     let stores = client.stores().await.unwrap();
@@ -151,29 +151,29 @@ async fn nodes_can_swap_addresses() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ignores_other_cluster_at_old_addresses() {
-    let site = Site::new(2404);
-    let servers = site.start_listed(&[1, 2, 3], Roles::ALL).await;
-    let cluster = wait_until_settled(&servers).await;
-    let old = Client::connect(site.addresses(&[1]), Options::default()).await.unwrap();
+    let network = TestNetwork::new(2404);
+    let servers = network.start_listed(&[1, 2, 3], Roles::ALL).await;
+    let cluster = wait_until_converged(&servers).await;
+    let old = Client::connect(network.addresses(&[1]), Options::default()).await.unwrap();
     old.raw().put("key", "before").await.unwrap();
     stop(servers).await;
 
     // Start another cluster at the old addresses. The first members of the two clusters have the
     // same member ID.
-    let other_site = Site::new(2404);
-    let others = other_site.start_listed(&[1, 2, 3], SCHEDULER).await;
-    let other = wait_until_settled(&others).await;
-    let servers = site.start_listed(&[11, 12, 13], Roles::ALL).await;
+    let other_network = TestNetwork::new(2404);
+    let others = other_network.start_listed(&[1, 2, 3], SCHEDULER).await;
+    let other = wait_until_converged(&others).await;
+    let servers = network.start_listed(&[11, 12, 13], Roles::ALL).await;
     assert_eq!(
-        (wait_until_settled(&servers).await, wait_until_settled(&others).await),
+        (wait_until_converged(&servers).await, wait_until_converged(&others).await),
         (cluster, other)
     );
-    let client = Client::connect(site.addresses(&[11]), Options::default()).await.unwrap();
+    let client = Client::connect(network.addresses(&[11]), Options::default()).await.unwrap();
     assert_eq!(client.raw().get("key").await.unwrap().unwrap(), "before");
     assert_eq!(old.timestamp().await.unwrap_err().code(), types::Code::ClusterMismatch);
 
     // A client that knows both an old address and a current address skips the other cluster.
-    let both = Scheduler::new(site.addresses(&[1, 11]), Duration::from_secs(60)).unwrap();
+    let both = Scheduler::new(network.addresses(&[1, 11]), Duration::from_secs(60)).unwrap();
     assert!(
         both.of_cluster(cluster).is_bootstrapped(Default::default()).await.unwrap().bootstrapped
     );
@@ -181,34 +181,34 @@ async fn ignores_other_cluster_at_old_addresses() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn last_remaining_scheduler_can_change_address() {
-    let site = Site::new(2405);
-    stop(site.start(&[1], SCHEDULER, |_, _| {}).await).await;
-    let first = site.start(&[11], SCHEDULER, |_, _| {}).await;
-    let cluster = wait_until_settled(&first).await;
+    let network = TestNetwork::new(2405);
+    stop(network.start(&[1], SCHEDULER, |_, _| {}).await).await;
+    let first = network.start(&[11], SCHEDULER, |_, _| {}).await;
+    let cluster = wait_until_converged(&first).await;
 
-    let mut config = site.config(1, 12);
-    config.scheduler.join = site.addresses(&[11]);
+    let mut config = network.config(1, 12);
+    config.scheduler.join = network.addresses(&[11]);
     let second = Server::start(config, SCHEDULER).await.unwrap();
     let listed = wait_for_agreement(&[&first[0], &second]).await.members;
     let id = listed.iter().find(|member| member.client_urls[0] == url(&second)).unwrap().member_id;
-    let client = Scheduler::new(site.addresses(&[11]), Duration::from_secs(60)).unwrap();
+    let client = Scheduler::new(network.addresses(&[11]), Duration::from_secs(60)).unwrap();
     while client.remove_member(id).await.is_err() {}
     stop(first).await;
 
-    let moved = site.start(&[21], SCHEDULER, |_, _| {}).await;
-    assert_eq!(wait_until_settled(&moved).await, cluster);
+    let moved = network.start(&[21], SCHEDULER, |_, _| {}).await;
+    assert_eq!(wait_until_converged(&moved).await, cluster);
     assert_eq!(members(&moved[0]).await.members.len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unresolvable_name_does_not_block_startup() {
     // A name with an empty label fails to resolve without a DNS query being sent.
-    let (site, unknown) = (Site::new(2406), "not..there:2379".to_owned());
-    let list = [site.addresses(&[1, 2]), vec![unknown.clone()]].concat();
+    let (network, unknown) = (TestNetwork::new(2406), "not..there:2379".to_owned());
+    let list = [network.addresses(&[1, 2]), vec![unknown.clone()]].concat();
     let listed = |_, config: &mut Config| config.scheduler.initial_cluster = list.clone();
-    let schedulers = site.start(&[1, 2], SCHEDULER, listed).await;
-    let mut config = site.config(9, 9);
-    config.scheduler.endpoints = vec![unknown, site.address(1)];
+    let schedulers = network.start(&[1, 2], SCHEDULER, listed).await;
+    let mut config = network.config(9, 9);
+    config.scheduler.endpoints = vec![unknown, network.address(1)];
     let store = Server::start(config, STORE).await.unwrap();
     assert_eq!(store.ready().cluster_id, schedulers[1].ready().cluster_id);
 }

@@ -37,14 +37,14 @@ const ROLES: [&str; 4] = ["read", "write", "admin", "peer"];
 /// Starts a cluster with a roles file. The file has an entry for the node, one client per role that
 /// is named after the role, and the lines in `extra_roles`.
 async fn with_roles(
-    authority: &TestCa,
+    test_ca: &TestCa,
     extra_roles: &str,
     change: impl FnOnce(&mut Config),
 ) -> Server {
     let mut config = config();
     change(&mut config);
-    authority.enable_tls(&mut config);
-    config.security.roles_path = authority.dir().join("roles.toml");
+    test_ca.enable_tls(&mut config);
+    config.security.roles_path = test_ca.dir().join("roles.toml");
     let mut roles = format!("node = \"peer\"\n{extra_roles}");
     for role in ROLES {
         roles += &format!("{role} = \"{role}\"\n");
@@ -183,11 +183,11 @@ fn all_routes() -> [Vec<(&'static str, String)>; 2] {
 
 #[tokio::test]
 async fn every_endpoint_requires_its_documented_role() {
-    let (ours, theirs) = (TestCa::new(), TestCa::new());
-    let server = with_roles(&ours, "", |_| {}).await;
-    let ca = ours.dir().join("ca.pem");
+    let (trusted_ca, foreign_ca) = (TestCa::new(), TestCa::new());
+    let server = with_roles(&trusted_ca, "", |_| {}).await;
+    let ca = trusted_ca.dir().join("ca.pem");
     let foreign =
-        CertificateFiles { ca: ca.clone(), ..theirs.issue("peer", Purpose::Client, today()) };
+        CertificateFiles { ca: ca.clone(), ..foreign_ca.issue("peer", Purpose::Client, today()) };
     let expired = today().start - DAY..today().start;
     let with = |files: CertificateFiles| Security::open(files).unwrap();
     // Each entry holds a label, the caller's TLS settings and the caller's access. The access is
@@ -197,10 +197,14 @@ async fn every_endpoint_requires_its_documented_role() {
         ("plain text", Security::default(), Err(Outcome::Plaintext)),
         ("none", with(CertificateFiles { ca, ..Default::default() }), Err(Outcome::NoConnection)),
         ("foreign", with(foreign), Err(Outcome::NoConnection)),
-        ("expired", with(ours.issue("late", Purpose::Client, expired)), Err(Outcome::NoConnection)),
+        (
+            "expired",
+            with(trusted_ca.issue("late", Purpose::Client, expired)),
+            Err(Outcome::NoConnection),
+        ),
     ];
     for (rank, role) in ROLES.into_iter().enumerate() {
-        callers.push((role, with(ours.issue(role, Purpose::Client, today())), Ok(rank)));
+        callers.push((role, with(trusted_ca.issue(role, Purpose::Client, today())), Ok(rank)));
     }
 
     let ready = server.ready();
@@ -256,11 +260,11 @@ async fn commit(client: &Client, key: &'static str) -> client::Result<()> {
 
 #[tokio::test]
 async fn client_is_limited_to_its_role_and_prefix() {
-    let authority = TestCa::new();
+    let test_ca = TestCa::new();
     let extra_roles = "orders = \"write orders/\"\n";
-    let server = with_roles(&authority, extra_roles, |_| {}).await;
+    let server = with_roles(&test_ca, extra_roles, |_| {}).await;
     let client = async |name: &str, batch: Option<usize>| {
-        let files = authority.issue(name, Purpose::Client, today());
+        let files = test_ca.issue(name, Purpose::Client, today());
         let security = Security::open(files).unwrap();
         let options = Options { batch, ..Options::default() };
         Client::with_security([server.ready().scheduler.unwrap().to_string()], options, security)
@@ -275,7 +279,10 @@ async fn client_is_limited_to_its_role_and_prefix() {
         let reader = client("read", batch).await.unwrap();
         let error = reader.raw().put("orders/1", "x").await.unwrap_err();
         assert_eq!(error.code(), Code::RoleMissing, "{error}");
-        assert_eq!(error.to_string(), "permission denied: role write is required, but the role of read is read");
+        assert_eq!(
+            error.to_string(),
+            "permission denied: role write is required, but the role of read is read"
+        );
 
         let orders = client("orders", batch).await.unwrap();
         assert_reads_and_writes(&orders, "orders/1").await;
@@ -298,19 +305,19 @@ async fn client_is_limited_to_its_role_and_prefix() {
     assert_eq!(error.code(), Code::RoleMissing, "{error}");
 
     // Revoking a role takes effect without reconnecting.
-    let file = authority.dir().join("roles.toml");
+    let file = test_ca.dir().join("roles.toml");
     let roles = std::fs::read_to_string(&file).unwrap().replace("write = \"write\"\n", "");
     std::fs::write(&file, roles).unwrap();
-    let lost = async { while writer.raw().put("a", "b").await.is_ok() {} };
-    tokio::time::timeout(TIMEOUT, lost).await.expect("roles file should be reloaded");
+    let until_revoked = async { while writer.raw().put("a", "b").await.is_ok() {} };
+    tokio::time::timeout(TIMEOUT, until_revoked).await.expect("roles file should be reloaded");
 }
 
 #[tokio::test]
 async fn resolve_lock_without_keys_stays_within_callers_prefix() {
-    let authority = TestCa::new();
-    let server = with_roles(&authority, "orders = \"write orders/\"\n", |_| {}).await;
+    let test_ca = TestCa::new();
+    let server = with_roles(&test_ca, "orders = \"write orders/\"\n", |_| {}).await;
     let security = |name| {
-        let files = authority.issue(name, Purpose::Client, today());
+        let files = test_ca.issue(name, Purpose::Client, today());
         Security::open(files).unwrap()
     };
     let scheduler = server.ready().scheduler.unwrap().to_string();
@@ -335,7 +342,7 @@ async fn resolve_lock_without_keys_stays_within_callers_prefix() {
             Dialer::to(&server.ready().store_addresses[0], TIMEOUT, &security(name)).unwrap();
         TikvClient::new(endpoint.connect().await.unwrap())
     };
-    let (mut all, mut orders) = (store("write").await, store("orders").await);
+    let (mut unrestricted, mut orders) = (store("write").await, store("orders").await);
     let mutation = |key: &[u8]| Mutation { key: key.to_vec().into(), ..Mutation::default() };
     let prewrite = PrewriteRequest {
         context: context.clone(),
@@ -345,26 +352,26 @@ async fn resolve_lock_without_keys_stays_within_callers_prefix() {
         lock_ttl: 60_000,
         ..Default::default()
     };
-    assert_eq!(all.kv_prewrite(prewrite).await.unwrap().into_inner().errors, []);
+    assert_eq!(unrestricted.kv_prewrite(prewrite).await.unwrap().into_inner().errors, []);
 
     let resolve =
         ResolveLockRequest { context: context.clone(), start_version: 10, ..Default::default() };
     assert_eq!(orders.kv_resolve_lock(resolve).await.unwrap().into_inner().error, None);
     let scan = ScanLockRequest { context, max_version: 20, limit: 10, ..Default::default() };
-    let left = all.kv_scan_lock(scan).await.unwrap().into_inner().locks;
-    assert_eq!(left.iter().map(|lock| &lock.key[..]).collect::<Vec<_>>(), [keys[1]]);
+    let remaining = unrestricted.kv_scan_lock(scan).await.unwrap().into_inner().locks;
+    assert_eq!(remaining.iter().map(|lock| &lock.key[..]).collect::<Vec<_>>(), [keys[1]]);
 }
 
 #[tokio::test]
 async fn forwarded_call_is_authorized_as_original_sender() {
-    let authority = TestCa::new();
+    let test_ca = TestCa::new();
     let extra_roles = "orders = \"write orders/\"\n";
-    let server = with_roles(&authority, extra_roles, |config| config.node.stores = 2).await;
+    let server = with_roles(&test_ca, extra_roles, |config| config.node.stores = 2).await;
     let stores = server.ready().store_addresses;
     // For `BatchCommands`, the required role depends on the commands in the message, and not only
     // on the RPC method.
     let put = async |name: &str, key: &'static [u8], on_behalf_of: Option<&'static str>| {
-        let files = authority.issue(name, Purpose::Client, today());
+        let files = test_ca.issue(name, Purpose::Client, today());
         let security = Security::open(files).unwrap();
         let endpoint = Dialer::to(&stores[1], TIMEOUT, &security).unwrap();
         let put = RawPutRequest { key: key.into(), value: "v".into(), ..Default::default() };
@@ -386,7 +393,10 @@ async fn forwarded_call_is_authorized_as_original_sender() {
     assert!(put("write", other, None).await.unwrap());
     assert!(put("orders", orders, None).await.unwrap());
     for (denied, why) in [
-        (put("read", other, None).await, "permission denied: role write is required, but the role of read is read"),
+        (
+            put("read", other, None).await,
+            "permission denied: role write is required, but the role of read is read",
+        ),
         (put("orders", other, None).await, "orders may touch only keys that begin with orders/"),
         (
             put("read", other, Some("tls:write")).await,
@@ -400,21 +410,21 @@ async fn forwarded_call_is_authorized_as_original_sender() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn scheduler_forwarding_uses_tls_and_callers_role() {
-    let authority = TestCa::new();
-    let server = with_roles(&authority, "", |config| config.node.schedulers = 3).await;
+    let test_ca = TestCa::new();
+    let server = with_roles(&test_ca, "", |config| config.node.schedulers = 3).await;
     let schedulers = server.ready().schedulers;
     assert_eq!(schedulers.len(), 3);
     for (role, status) in [("read", 403), ("admin", 200)] {
-        let security = Security::open(authority.issue(role, Purpose::Client, today())).unwrap();
+        let security = Security::open(test_ca.issue(role, Purpose::Client, today())).unwrap();
         for scheduler in &schedulers {
-            let ask = async |request_line: &str, body: &str| {
+            let request_as_role = async |request_line: &str, body: &str| {
                 send(&security, &scheduler.to_string(), request_line, body, TIMEOUT).await.unwrap()
             };
-            let members = ask("GET /pd/api/v1/members", "").await.body;
+            let members = request_as_role("GET /pd/api/v1/members", "").await.body;
             assert!(members.contains("https://") && !members.contains("http://"), "{members}");
-            assert_eq!(ask("GET /pd/api/v1/stores", "").await.status, 200);
+            assert_eq!(request_as_role("GET /pd/api/v1/stores", "").await.status, 200);
             let change = r#"{"max-replicas": 5}"#;
-            let changed = ask("POST /pd/api/v1/config/replicate", change).await;
+            let changed = request_as_role("POST /pd/api/v1/config/replicate", change).await;
             assert_eq!(changed.status, status, "{role}: {}", changed.body);
         }
     }

@@ -83,18 +83,18 @@ async fn stream_survives_exceeding_in_flight_limit() {
         let requests = ids.clone().map(|id| Request { cmd: Some(Cmd::RawPut(put(id))) }).collect();
         BatchCommandsRequest { requests, request_ids: ids.collect(), ..Default::default() }
     };
-    let many = limits::STREAM_COMMANDS_MAX as u64 + 1000;
+    let command_count = limits::STREAM_COMMANDS_MAX as u64 + 1000;
     let (sender, receiver) = tokio::sync::mpsc::unbounded_channel();
     let requests =
         stream::unfold(
             receiver,
             |mut receiver| async move { Some((receiver.recv().await?, receiver)) },
         );
-    sender.send(batch(0..many)).unwrap();
+    sender.send(batch(0..command_count)).unwrap();
     let mut client = tikv(&server).await;
     let mut responses = client.batch_commands(requests).await.unwrap().into_inner();
     let (mut responded_ids, mut rejected) = (BTreeSet::new(), 0);
-    while (responded_ids.len() as u64) < many {
+    while (responded_ids.len() as u64) < command_count {
         let response = responses.message().await.unwrap().unwrap();
         for (id, reply) in response.request_ids.into_iter().zip(response.responses) {
             let Some(Reply::RawPut(put)) = reply.cmd else { panic!("{reply:?}") };
@@ -103,9 +103,9 @@ async fn stream_survives_exceeding_in_flight_limit() {
             assert!(responded_ids.insert(id) && put.error.is_empty());
         }
     }
-    assert!(0 < rejected && rejected < many as usize, "{rejected} of {many}");
-    sender.send(batch(many..many + 1)).unwrap();
-    assert_eq!(responses.message().await.unwrap().unwrap().request_ids, [many]);
+    assert!(0 < rejected && rejected < command_count as usize, "{rejected} of {command_count}");
+    sender.send(batch(command_count..command_count + 1)).unwrap();
+    assert_eq!(responses.message().await.unwrap().unwrap().request_ids, [command_count]);
 }
 
 #[tokio::test]

@@ -145,7 +145,7 @@ impl Table {
     }
 
     /// Returns a request that scans too many rows to finish during a test.
-    fn endless(&self) -> Request {
+    fn endless_request(&self) -> Request {
         self.request(100, vec![rows(0, 1000); 100_000])
     }
 }
@@ -239,14 +239,15 @@ async fn checks_region_epoch_and_clamps_ranges_to_region() {
     assert_eq!(error.current_regions.len(), 2);
     assert_eq!(error.current_regions[1].start_key, key::encode(&row(3)));
     assert_eq!(stale.data, Bytes::new());
-    let left = Some(kvrpcpb::Context {
+    let left_region = Some(kvrpcpb::Context {
         region_epoch: response.regions[0].region_epoch,
         ..table.txn.context.clone()
     });
-    let here = table.send(Request { context: left, ..table.request(20, all.clone()) }).await;
-    assert_eq!(handles(&here), [0, 1, 2]);
-    let nowhere = Request { context: None, ..table.request(20, all) };
-    assert!(table.send(nowhere).await.region_error.unwrap().region_not_found.is_some());
+    let in_region =
+        table.send(Request { context: left_region, ..table.request(20, all.clone()) }).await;
+    assert_eq!(handles(&in_region), [0, 1, 2]);
+    let no_context = Request { context: None, ..table.request(20, all) };
+    assert!(table.send(no_context).await.region_error.unwrap().region_not_found.is_some());
 }
 
 #[tokio::test]
@@ -260,7 +261,10 @@ async fn rejects_invalid_requests() {
     }
     let unknown = Request { tp: 105, ..table.request(20, vec![rows(0, 1)]) };
     let rejected = table.send(unknown.clone()).await;
-    assert!(rejected.other_error.contains("unsupported coprocessor request type 105 [TK4109]"), "{rejected:?}");
+    assert!(
+        rejected.other_error.contains("unsupported coprocessor request type 105 [TK4109]"),
+        "{rejected:?}"
+    );
     let mut course = TinyKvClient::new(dial(table.server.ready().store()).await);
     assert_eq!(course.coprocessor(unknown).await.unwrap().into_inner(), rejected);
     let broken = Bytes::from_static(b"\xff\xff");
@@ -281,12 +285,12 @@ async fn enforces_memory_quota() {
 #[tokio::test]
 async fn request_stops_on_deadline_or_client_disconnect() {
     let mut table = Table::with(0..1000, |_| {}).await;
-    let mut with_deadline = table.endless();
+    let mut with_deadline = table.endless_request();
     with_deadline.context.as_mut().unwrap().max_execution_duration_ms = 50;
     let timed_out = table.send(with_deadline).await;
     assert!(timed_out.other_error.contains("took longer than 50ms"), "{timed_out:?}");
 
-    let (mut client, request) = (table.txn.client.clone(), table.endless());
+    let (mut client, request) = (table.txn.client.clone(), table.endless_request());
     let task = tokio::spawn(async move { client.coprocessor(request).await });
     let running = "tikv_unified_read_pool_running_tasks";
     while metric(&table.server, running).await == 0.0 {}

@@ -141,14 +141,14 @@ async fn tls_cluster_serves_clients_with_valid_certificates() {
 
 #[tokio::test]
 async fn rejects_clients_without_valid_certificate() {
-    let (ours, theirs) = (TestCa::new(), TestCa::new());
+    let (trusted_ca, foreign_ca) = (TestCa::new(), TestCa::new());
     let mut config = config();
-    ours.enable_tls(&mut config);
+    trusted_ca.enable_tls(&mut config);
     let server = Server::start(config, Roles::ALL).await.unwrap();
-    let ca = ours.dir().join("ca.pem");
+    let ca = trusted_ca.dir().join("ca.pem");
     let yesterday = today().start - DAY..today().start;
     let foreign =
-        CertificateFiles { ca: ca.clone(), ..theirs.issue("app", Purpose::Client, today()) };
+        CertificateFiles { ca: ca.clone(), ..foreign_ca.issue("app", Purpose::Client, today()) };
     for (files, code, why) in [
         (None, Code::TlsMismatch, "requires TLS, but the request was sent in plaintext"),
         (
@@ -163,7 +163,7 @@ async fn rejects_clients_without_valid_certificate() {
              intermediate",
         ),
         (
-            Some(ours.issue("late", Purpose::Client, yesterday)),
+            Some(trusted_ca.issue("late", Purpose::Client, yesterday)),
             Code::CertificateRefused,
             "peer rejected the local certificate: it has expired (at ",
         ),
@@ -186,8 +186,8 @@ async fn rejects_clients_without_valid_certificate() {
     let mut stream = TcpStream::connect(ready.scheduler.unwrap()).await.unwrap();
     stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: test\r\n\r\n").await.unwrap();
     let mut response = Vec::new();
-    let ended = tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut response));
-    ended.await.expect("server should close the connection").unwrap();
+    let closed = tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut response));
+    closed.await.expect("server should close the connection").unwrap();
 }
 
 #[tokio::test]
@@ -244,16 +244,20 @@ async fn rotates_certificates_and_ca_without_restart() {
         std::fs::rename(temporary, path).unwrap();
     };
     put("ca.pem", [read(&old, "ca.pem"), read(&new, "ca.pem")].concat());
-    let seen = async { while !is_accepted(&after).await {} };
-    tokio::time::timeout(TIMEOUT, seen).await.expect("server should accept the new CA");
+    let step_applied = async { while !is_accepted(&after).await {} };
+    tokio::time::timeout(TIMEOUT, step_applied).await.expect("server should accept the new CA");
     for file in ["node.pem", "node-key.pem"] {
         put(file, read(&new, file));
     }
-    let seen = async { while connect(&server, Some(after.clone())).await.is_err() {} };
-    tokio::time::timeout(TIMEOUT, seen).await.expect("server should present its new certificate");
+    let step_applied = async { while connect(&server, Some(after.clone())).await.is_err() {} };
+    tokio::time::timeout(TIMEOUT, step_applied)
+        .await
+        .expect("server should present its new certificate");
     put("ca.pem", read(&new, "ca.pem"));
-    let seen = async { while is_accepted(&before).await {} };
-    tokio::time::timeout(TIMEOUT, seen).await.expect("server should stop trusting the old CA");
+    let step_applied = async { while is_accepted(&before).await {} };
+    tokio::time::timeout(TIMEOUT, step_applied)
+        .await
+        .expect("server should stop trusting the old CA");
 
     // Existing connections keep working, and a new node can join with the new certificates.
     assert_reads_and_writes(&open, "b").await;

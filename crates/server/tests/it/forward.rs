@@ -41,8 +41,8 @@ async fn forwards_calls_and_streams_to_named_store() {
     };
     let rejected = second.raw_put(put.clone()).await.unwrap().into_inner().region_error.unwrap();
     assert!(rejected.store_not_match.is_some(), "{rejected:?}");
-    let done = second.raw_put(for_store(first, put)).await.unwrap().into_inner();
-    assert_eq!((done.region_error, &done.error[..]), (None, ""));
+    let forwarded = second.raw_put(for_store(first, put)).await.unwrap().into_inner();
+    assert_eq!((forwarded.region_error, &forwarded.error[..]), (None, ""));
 
     let get = RawGetRequest { context, key: "k".into(), ..Default::default() };
     let batch = BatchCommandsRequest {

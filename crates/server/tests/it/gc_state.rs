@@ -53,9 +53,9 @@ async fn barrier_blocks_both_safe_points_until_deleted() {
     let server = cluster(ApiMode::V1).await;
     let barrier = set_barrier(&server, "backup", 100).await.new_barrier_info.unwrap();
     assert_eq!((&barrier.barrier_id[..], barrier.barrier_ts), ("backup", 100));
-    let held = advance_txn(&server, 200).await;
-    assert_eq!((held.old_txn_safe_point, held.new_txn_safe_point), (0, 100));
-    assert!(held.blocker_description.contains("backup"), "{held:?}");
+    let blocked = advance_txn(&server, 200).await;
+    assert_eq!((blocked.old_txn_safe_point, blocked.new_txn_safe_point), (0, 100));
+    assert!(blocked.blocker_description.contains("backup"), "{blocked:?}");
     assert!(error_message(advance_gc(&server, 101).await.header).contains("txn safe point"));
     assert_eq!(advance_gc(&server, 100).await.new_gc_safe_point, 100);
     assert!(error_message(set_barrier(&server, "late", 99).await.header).contains("is already at"));
@@ -65,17 +65,13 @@ async fn barrier_blocks_both_safe_points_until_deleted() {
     assert_eq!(found[0].keyspace_scope, cluster_scope());
     assert_eq!(found[0].gc_barriers.len(), 1);
 
-    let (status, shown) =
-        http(server.ready().scheduler, "GET", "/pd/api/v1/gc/safepoint", "").await;
-    let shown: serde_json::Value = serde_json::from_str(&shown).unwrap();
-    assert_eq!(
-        (status, &shown["service_gc_safe_points"][0]["service_id"]),
-        (200, &"backup".into())
-    );
+    let (status, body) = http(server.ready().scheduler, "GET", "/pd/api/v1/gc/safepoint", "").await;
+    let body: serde_json::Value = serde_json::from_str(&body).unwrap();
+    assert_eq!((status, &body["service_gc_safe_points"][0]["service_id"]), (200, &"backup".into()));
     let path = "/pd/api/v1/gc/safepoint/backup";
     assert_eq!(http(server.ready().scheduler, "DELETE", path, "").await.0, 200);
-    let free = advance_txn(&server, 200).await;
-    assert_eq!((free.new_txn_safe_point, &free.blocker_description[..]), (200, ""));
+    let unblocked = advance_txn(&server, 200).await;
+    assert_eq!((unblocked.new_txn_safe_point, &unblocked.blocker_description[..]), (200, ""));
     assert!(error_message(advance_txn(&server, 150).await.header).contains("safe point back"));
 
     set_barrier(&server, "cdc", 300).await;

@@ -317,8 +317,8 @@ async fn rollback_without_keys_releases_all_transaction_locks() {
         max_version: 100,
         ..Default::default()
     };
-    let left = client.client.clone().kv_scan_lock(scan).await.unwrap().into_inner().locks;
-    assert_eq!(left.iter().map(|lock| &lock.key[..]).collect::<Vec<_>>(), [b"d"]);
+    let remaining = client.client.clone().kv_scan_lock(scan).await.unwrap().into_inner().locks;
+    assert_eq!(remaining.iter().map(|lock| &lock.key[..]).collect::<Vec<_>>(), [b"d"]);
 }
 
 #[tokio::test]

@@ -289,15 +289,15 @@ async fn test_deleted_pd_joins_previous_cluster() {
     assert_eq!(http(first.ready().scheduler, "DELETE", &path, "").await.0, 200);
     drop(third);
     let dir = tempfile::tempdir().unwrap();
-    let own = address(20, 4);
-    let begin = || {
-        start(&own, |config: &mut Config| {
+    let fourth_address = address(20, 4);
+    let start_fourth = || {
+        start(&fourth_address, |config: &mut Config| {
             config.scheduler.join = vec![url(&first)];
             config.node.data_dir = dir.path().to_owned();
             config.storage.engine = EngineKind::Fjall;
         })
     };
-    let fourth = begin().await.unwrap();
+    let fourth = start_fourth().await.unwrap();
     let client = Scheduler::new([url(&first)], Duration::from_secs(60)).unwrap();
     while !client.describe_members().await.unwrap().learners.is_empty() {}
     let name = name_of(&first, &fourth).await;
@@ -305,7 +305,7 @@ async fn test_deleted_pd_joins_previous_cluster() {
     assert_eq!(http(first.ready().scheduler, "DELETE", &path, "").await.0, 200);
     assert_eq!(fourth.stopped().await.code, types::Code::MemberGone);
     fourth.shutdown(SHUTDOWN_TIMEOUT).await;
-    let code = match begin().await {
+    let code = match start_fourth().await {
         Ok(server) => server.stopped().await.code,
         Err(error) => error.code(),
     };
@@ -316,12 +316,12 @@ async fn test_deleted_pd_joins_previous_cluster() {
 #[tokio::test(flavor = "multi_thread")]
 async fn test_failed_pd_joins_previous_cluster() {
     let [first, second, third] = start_three(21).await;
-    let lost = url(&third).replace("http://", "");
+    let third_address = url(&third).replace("http://", "");
     third.shutdown(SHUTDOWN_TIMEOUT).await;
     // The member restarts without its data. PD rejects it until the old member has been removed
     // explicitly, but tinykv lets it rejoin.
     let join = |config: &mut Config| config.scheduler.join = vec![url(&first)];
-    let third = start(&lost, join).await.unwrap();
+    let third = start(&third_address, join).await.unwrap();
     assert_eq!(wait_for_agreement(&[&first, &second, &third]).await.members.len(), 3);
 }
 

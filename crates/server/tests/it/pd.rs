@@ -202,9 +202,9 @@ async fn etcd_health_and_keyspace_services_share_the_port() {
     // PD's Go client sends this request at startup, without a header, and blocks until it gets a
     // response.
     let request = meta_storagepb::GetRequest { key: "/ms/tso".into(), ..Default::default() };
-    let processes =
+    let microservices =
         MetaStorageClient::new(channel.clone()).get(request).await.unwrap().into_inner();
-    assert!(processes.kvs.is_empty() && processes.header.unwrap().error.is_none());
+    assert!(microservices.kvs.is_empty() && microservices.header.unwrap().error.is_none());
 
     let mut keyspaces = KeyspaceClient::new(channel);
     let load = |name: &str| LoadKeyspaceRequest {
@@ -316,8 +316,8 @@ async fn exports_all_metrics_used_by_alerts() {
     use crate::encrypted::{TIMEOUT, TestCa, config};
 
     // Only a node with TLS has certificate metrics.
-    let (authority, mut config) = (TestCa::new(), config());
-    authority.enable_tls(&mut config);
+    let (test_ca, mut config) = (TestCa::new(), config());
+    test_ca.enable_tls(&mut config);
     config.storage.api = ApiMode::V1;
     let server = Server::start(config, server::Roles::ALL).await.unwrap();
     let mut metrics = String::new();
@@ -331,9 +331,9 @@ async fn exports_all_metrics_used_by_alerts() {
     for rule in rules.lines().filter_map(|line| line.trim().strip_prefix("expr: ")) {
         let is_word = |c: char| c.is_ascii_alphanumeric() || c == '_';
         let words = rule.split(|c| !is_word(c));
-        let is_own_metric =
-            |word: &&str| ["pd_", "tikv_", "tinykv_"].iter().any(|own| word.starts_with(own));
-        for name in words.filter(is_own_metric) {
+        let is_cluster_metric =
+            |word: &&str| ["pd_", "tikv_", "tinykv_"].iter().any(|prefix| word.starts_with(prefix));
+        for name in words.filter(is_cluster_metric) {
             assert!(
                 metrics.contains(&format!("\n{name}{{")),
                 "metric {name} from rule {rule} is missing:\n{metrics}"

@@ -42,10 +42,14 @@ async fn region_and_store_json_matches_pd() {
 
     // Scan two regions, starting at the second region's start key.
     let key = all["regions"][1]["start_key"].as_str().unwrap();
-    let some = get(&server, &format!("/pd/api/v1/regions/key?key={key}&format=hex&limit=2")).await;
-    assert_eq!((&some["count"], &some["regions"][0]), (&json!(2), &all["regions"][1]));
-    let one = get(&server, &format!("/pd/api/v1/region/key/{key}?format=hex")).await;
-    assert_eq!(one, all["regions"][1]);
+    let two_regions =
+        get(&server, &format!("/pd/api/v1/regions/key?key={key}&format=hex&limit=2")).await;
+    assert_eq!(
+        (&two_regions["count"], &two_regions["regions"][0]),
+        (&json!(2), &all["regions"][1])
+    );
+    let region = get(&server, &format!("/pd/api/v1/region/key/{key}?format=hex")).await;
+    assert_eq!(region, all["regions"][1]);
     // A key in a URL may contain arbitrary bytes.
     let (percent, hex) = ("%72%ff+%2B", "72FF202B");
     for (path, as_hex) in
@@ -79,18 +83,18 @@ async fn store_decommission_can_be_forced_and_cancelled() {
     let id = get(&server, "/pd/api/v1/stores").await["stores"][0]["store"]["id"].as_u64().unwrap();
     let path = format!("/pd/api/v1/store/{id}");
     let state = async || get(&server, &path).await["store"]["state_name"].clone();
-    let (status, why) = call(&server, "DELETE", &path, Value::Null).await;
-    let why = why.as_str().unwrap();
+    let (status, message) = call(&server, "DELETE", &path, Value::Null).await;
+    let message = message.as_str().unwrap();
     assert_eq!(
         (status, state().await),
         (409, json!("Up")),
         "decommissioning should be rejected when no other store can take the region"
     );
     assert!(
-        why.contains(
+        message.contains(
             "it holds 1 region(s) and max-replicas is 3, but the remaining stores can hold only 0"
         ),
-        "{why}"
+        "{message}"
     );
     let forced = format!("{path}?force=true");
     assert_eq!(call(&server, "DELETE", &forced, Value::Null).await.0, 200);
@@ -107,8 +111,8 @@ async fn operators_are_added_shown_and_cancelled() {
     bootstrap_three_stores(&server).await;
     let region = get(&server, "/pd/api/v1/regions").await["regions"][0]["id"].clone();
     assert_eq!(get(&server, "/pd/api/v1/operators").await, json!([]));
-    let one = format!("/pd/api/v1/operators/{region}");
-    assert_eq!(call(&server, "GET", &one, Value::Null).await.0, 404);
+    let operator_path = format!("/pd/api/v1/operators/{region}");
+    assert_eq!(call(&server, "GET", &operator_path, Value::Null).await.0, 404);
 
     let split =
         json!({ "name": "split-region", "region_id": region, "policy": "usekey", "keys": ["6D"] });
@@ -120,25 +124,31 @@ async fn operators_are_added_shown_and_cancelled() {
     let text = running[0].as_str().unwrap();
     assert!(text.starts_with("admin-split-region (kind:admin, region:"), "{text}");
     assert!(text.contains("steps:[split at 1 keys]"), "{text}");
-    assert!(get(&server, &one).await.as_str().unwrap().starts_with("status: RUNNING"), "{text}");
-    assert_eq!(call(&server, "DELETE", &one, Value::Null).await.0, 200);
-    assert!(get(&server, &one).await.as_str().unwrap().starts_with("status: CANCEL"));
+    assert!(
+        get(&server, &operator_path).await.as_str().unwrap().starts_with("status: RUNNING"),
+        "{text}"
+    );
+    assert_eq!(call(&server, "DELETE", &operator_path, Value::Null).await.0, 200);
+    assert!(get(&server, &operator_path).await.as_str().unwrap().starts_with("status: CANCEL"));
 
     let split = |keys: Vec<String>| {
         let split = json!({ "name": "split-region", "region_id": region, "policy": "usekey", "keys": keys });
         call(&server, "POST", "/pd/api/v1/operators", split)
     };
-    let (status, why) = split(vec!["6D".repeat(limits::KEY_BYTES_MAX + 1)]).await;
-    assert!(why.as_str().unwrap().contains(Code::KeyTooLarge.entry().code), "{status} {why}");
+    let (status, message) = split(vec!["6D".repeat(limits::KEY_BYTES_MAX + 1)]).await;
+    assert!(
+        message.as_str().unwrap().contains(Code::KeyTooLarge.entry().code),
+        "{status} {message}"
+    );
     let (_, created) = split((1..=10_000).map(|key| format!("{key:08X}")).collect()).await;
     assert!(created.as_str().unwrap().contains("first 4096 keys"), "{created}");
-    let text = get(&server, &one).await;
+    let text = get(&server, &operator_path).await;
     assert!(text.as_str().unwrap().contains("steps:[split at 4096 keys]"), "{text}");
 
     let unknown_store = json!({ "name": "add-peer", "region_id": region, "store_id": 999 });
     assert_eq!(call(&server, "POST", "/pd/api/v1/operators", unknown_store).await.0, 400);
-    let (status, why) = call(&server, "POST", "/pd/api/v1/operators", json!({})).await;
-    assert_eq!((status, why), (400, json!("missing operator name")));
+    let (status, message) = call(&server, "POST", "/pd/api/v1/operators", json!({})).await;
+    assert_eq!((status, message), (400, json!("missing operator name")));
     assert_eq!(get(&server, "/pd/api/v1/schedulers").await.as_array().unwrap().len(), 2);
 }
 

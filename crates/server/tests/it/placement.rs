@@ -344,7 +344,11 @@ async fn max_replicas_is_fixed_at_bootstrap() {
     assert_eq!(replicas(&server).await, 5);
     server.shutdown(Duration::from_secs(10)).await;
     let server = scheduler(config(3)).await;
-    assert_eq!(replicas(&server).await, 5, "replica count should keep the value that it had at bootstrap");
+    assert_eq!(
+        replicas(&server).await,
+        5,
+        "replica count should keep the value that it had at bootstrap"
+    );
 }
 
 #[tokio::test]

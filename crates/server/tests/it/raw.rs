@@ -73,8 +73,8 @@ async fn unary_put_get_scan_and_cas() {
         previous_value: expected.unwrap_or_default().into(),
         ..RawCasRequest::default()
     };
-    let lost = client.raw_compare_and_swap(cas(None, "2")).await.unwrap().into_inner();
-    assert!(!lost.succeed && lost.previous_value == "1");
+    let failed_cas = client.raw_compare_and_swap(cas(None, "2")).await.unwrap().into_inner();
+    assert!(!failed_cas.succeed && failed_cas.previous_value == "1");
     assert!(client.raw_compare_and_swap(cas(Some("1"), "2")).await.unwrap().into_inner().succeed);
     assert_eq!(client.raw_get(get(&context, "a")).await.unwrap().into_inner().value, "2");
 }
@@ -164,14 +164,14 @@ async fn batch_may_exceed_single_request_size_limit() {
     assert!(types::limits::MESSAGE_BYTES_MAX < 5 * value.len());
     let mut responses =
         client.batch_commands(tokio_stream::iter([batch])).await.unwrap().into_inner();
-    let mut done = 0;
+    let mut completed = 0;
     while let Some(batch_response) = responses.message().await.unwrap() {
         for response in batch_response.responses {
             assert_eq!(response.cmd, Some(Reply::RawPut(Default::default())));
-            done += 1;
+            completed += 1;
         }
     }
-    assert_eq!(done, 5);
+    assert_eq!(completed, 5);
 }
 
 #[tokio::test]
@@ -356,7 +356,7 @@ async fn delete_range_removes_all_keys_or_none() {
     assert_eq!(client.raw_batch_put(put).await.unwrap().into_inner().error, "");
     let scan = RawScanRequest { context: context.clone(), limit: 5000, ..Default::default() };
 
-    for (start, end, error, left) in
+    for (start, end, error, remaining) in
         [(2990, 10, true, 3000), (10, 10, true, 3000), (10, 2990, false, 20), (0, 3000, false, 0)]
     {
         let delete = RawDeleteRangeRequest {
@@ -368,6 +368,6 @@ async fn delete_range_removes_all_keys_or_none() {
         let response = client.raw_delete_range(delete).await.unwrap().into_inner();
         assert_eq!((!response.error.is_empty(), response.region_error), (error, None));
         let found = client.raw_scan(scan.clone()).await.unwrap().into_inner().kvs;
-        assert_eq!(found.len(), left, "after {start}..{end}");
+        assert_eq!(found.len(), remaining, "after {start}..{end}");
     }
 }

@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// The metric that counts reads executed in the read pool.
-const IN_POOL: &str = "tinykv_read_pool_wait_seconds_count{}";
+const READ_POOL_READS: &str = "tinykv_read_pool_wait_seconds_count{}";
 
 fn key(number: usize) -> Bytes {
     format!("key{number:05}").into()
@@ -42,14 +42,18 @@ async fn scan_over_many_deleted_keys_moves_to_read_pool() {
     write(&mut txn, 10, Op::Put, 5).await;
     assert_eq!(txn.scan(11).await.len(), 5);
     assert_eq!(
-        metric(&server, IN_POOL).await,
+        metric(&server, READ_POOL_READS).await,
         0.0,
         "a short scan should run inline regardless of its limit"
     );
     write(&mut txn, 20, Op::Put, 3000).await;
     write(&mut txn, 30, Op::Del, 2995).await;
     assert_eq!(txn.scan(31).await.len(), 5);
-    assert_eq!(metric(&server, IN_POOL).await, 2.0, "both scans should run in the read pool");
+    assert_eq!(
+        metric(&server, READ_POOL_READS).await,
+        2.0,
+        "both scans should run in the read pool"
+    );
 }
 
 #[tokio::test]
@@ -76,9 +80,9 @@ async fn raw_scan_moves_to_read_pool_for_many_keys_or_tombstones() {
         ..RawScanRequest::default()
     };
     let few = client.raw_scan(scan(100)).await.unwrap().into_inner().kvs;
-    assert_eq!(metric(&server, IN_POOL).await, 0.0);
+    assert_eq!(metric(&server, READ_POOL_READS).await, 0.0);
     let many = client.raw_scan(scan(1000)).await.unwrap().into_inner().kvs;
-    assert_eq!(metric(&server, IN_POOL).await, 1.0);
+    assert_eq!(metric(&server, READ_POOL_READS).await, 1.0);
     assert_eq!((few.len(), many.len(), &few[..]), (100, 1000, &many[..100]));
 
     let delete = RawBatchDeleteRequest {
@@ -89,7 +93,7 @@ async fn raw_scan_moves_to_read_pool_for_many_keys_or_tombstones() {
     assert_eq!(client.raw_batch_delete(delete).await.unwrap().into_inner().error, "");
     let last = client.raw_scan(scan(5)).await.unwrap().into_inner().kvs;
     assert_eq!((last.len(), &last[0].key), (5, &key(2990)));
-    assert_eq!(metric(&server, IN_POOL).await, 2.0);
+    assert_eq!(metric(&server, READ_POOL_READS).await, 2.0);
 }
 
 #[tokio::test]
@@ -145,6 +149,6 @@ async fn responses_share_memory_quota_and_oversized_ones_are_rejected() {
     let context = Some(txn.context.clone());
     let scan = ScanRequest { context, limit: 12, version: 30, ..ScanRequest::default() };
     let rejected = txn.client.kv_scan(scan).await.unwrap().into_inner();
-    let why = rejected.error.unwrap().abort;
-    assert!(why.contains("end-point-memory-quota"), "{why}");
+    let message = rejected.error.unwrap().abort;
+    assert!(message.contains("end-point-memory-quota"), "{message}");
 }

@@ -78,7 +78,7 @@ async fn rejects_copied_data_dir_whether_or_not_original_runs() {
     stop(running).await;
     let rejected = store(&scheduler, &copied, |_| {}).await.unwrap_err();
     assert_eq!(rejected.code(), Code::OutdatedData);
-    assert!(rejected.to_string().contains("copied or rolled back"), "{rejected}");
+    assert!(rejected.to_string().contains("copy or rollback"), "{rejected}");
     stop(store(&scheduler, &original, |_| {}).await.unwrap()).await;
 }
 

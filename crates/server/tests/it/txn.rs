@@ -246,10 +246,10 @@ async fn one_pc_and_async_commit_ts_exceed_prior_reads() {
         try_one_pc,
         ..PrewriteRequest::default()
     };
-    let one = txn.client.kv_prewrite(request("a", true)).await.unwrap().into_inner();
-    assert!(one.errors.is_empty() && read_at < one.one_pc_commit_ts, "{one:?}");
+    let one_pc = txn.client.kv_prewrite(request("a", true)).await.unwrap().into_inner();
+    assert!(one_pc.errors.is_empty() && read_at < one_pc.one_pc_commit_ts, "{one_pc:?}");
     assert!(txn.get(read_at, "a").await.not_found);
-    assert_eq!(txn.get(one.one_pc_commit_ts, "a").await.value, "1");
+    assert_eq!(txn.get(one_pc.one_pc_commit_ts, "a").await.value, "1");
     let asynchronous = txn.client.kv_prewrite(request("b", false)).await.unwrap().into_inner();
     assert!(read_at < asynchronous.min_commit_ts, "{asynchronous:?}");
     let at = asynchronous.min_commit_ts;
@@ -278,8 +278,8 @@ async fn raw_cluster_rejects_transactions() {
     // Raw data in the lock and write column families is not misread as MVCC records, and remains
     // readable.
     let scanned = txn.scan(u64::MAX).await;
-    let why = &scanned[0].error.as_ref().unwrap().abort;
-    assert!(why.contains("raw data"), "{scanned:?}");
+    let message = &scanned[0].error.as_ref().unwrap().abort;
+    assert!(message.contains("raw data"), "{scanned:?}");
     let context = Some(txn.context.clone());
     let get = kvrpcpb::RawGetRequest { context, key: "k".into(), ..Default::default() };
     assert_eq!(txn.client.raw_get(get).await.unwrap().into_inner().value, "v");

@@ -111,8 +111,8 @@ async fn mvcc_info_by_key_and_by_start_ts() {
     let mut unknown_region = context.clone().unwrap();
     unknown_region.region_id += 1000;
     let by_key = MvccGetByKeyRequest { context: Some(unknown_region), key: "a".into() };
-    let lost = txn.client.mvcc_get_by_key(by_key).await.unwrap().into_inner();
-    assert!(lost.region_error.unwrap().region_not_found.is_some());
+    let rejected = txn.client.mvcc_get_by_key(by_key).await.unwrap().into_inner();
+    assert!(rejected.region_error.unwrap().region_not_found.is_some());
 }
 
 #[tokio::test]

@@ -285,8 +285,8 @@ async fn gc_revisits_region_after_regaining_leadership() {
     for start in [10, 20, 30] {
         txn.put(start, start + 1, &["a"], "1").await;
     }
-    let (region, own) = (txn.context.region_id, txn.context.peer.unwrap().store_id);
-    let other = replicas.iter().map(|replica| replica.peer.store_id).find(|id| *id != own);
+    let (region, local_store) = (txn.context.region_id, txn.context.peer.unwrap().store_id);
+    let other = replicas.iter().map(|replica| replica.peer.store_id).find(|id| *id != local_store);
     transfer(&server, region, other.unwrap()).await;
     let storage = server.storage().unwrap();
     let mut pass = GcPass::new(storage, TimeStamp(25));
@@ -295,7 +295,7 @@ async fn gc_revisits_region_after_regaining_leadership() {
         removed += pass.step(storage).await.unwrap();
     }
     assert_eq!(removed, 0, "GC should skip a region that another store leads");
-    transfer(&server, region, own).await;
+    transfer(&server, region, local_store).await;
     while removed == 0 {
         pass.queue_new_leaders(storage);
         removed += pass.step(storage).await.unwrap();

@@ -23,7 +23,7 @@ pub struct Driven {
     pub(super) handle: StoreHandle<CommandResult, Ticket>,
     pub(super) log: RaftLog,
     pub(super) safe_point: SafePoint,
-    pub(super) memory: Arc<Concurrency>,
+    pub(super) concurrency: Arc<Concurrency>,
 }
 
 impl fmt::Debug for Driven {
@@ -52,15 +52,15 @@ impl Driven {
         api: ApiMode,
         log: RaftLog,
         views: Arc<Views>,
-        last: Token,
+        last_token: Token,
     ) -> (Driven, Driver, EntryApplier) {
-        let (handle, manual_driver) = ManualDriver::open(views, last);
+        let (handle, manual_driver) = ManualDriver::open(views, last_token);
         let safe_point = SafePoint::default();
         let machine = CommandMachine { api, safe_point: safe_point.clone() };
-        let memory = Arc::new(Concurrency::new());
-        let commits = Transactions(Arc::clone(&memory));
+        let concurrency = Arc::new(Concurrency::new());
+        let commits = Transactions(Arc::clone(&concurrency));
         (
-            Driven { handle, log, safe_point, memory },
+            Driven { handle, log, safe_point, concurrency },
             Driver { manual_driver, commits },
             EntryApplier(machine),
         )
@@ -75,7 +75,7 @@ impl Driver {
 
     /// Raises `max_ts` to `ts` for a read of the stored key range `range`. Returns true if no
     /// in-memory lock in the range can still commit at or below `ts`.
-    pub fn are_over(&self, range: &KeyRange, ts: TimeStamp) -> bool {
+    pub fn check_read_ts(&self, range: &KeyRange, ts: TimeStamp) -> bool {
         self.commits.check_read_ts(range, ts)
     }
 
@@ -106,7 +106,7 @@ impl EntryApplier {
 
     /// Raises the GC safe point before a Raft snapshot is installed. The snapshot may lack versions
     /// below `safe_point`.
-    pub fn installing(&mut self, safe_point: TimeStamp) {
+    pub fn before_install(&mut self, safe_point: TimeStamp) {
         self.0.before_install(safe_point);
     }
 }

@@ -58,10 +58,10 @@ pub(super) struct Executor {
     /// Per-region permits for large commands. A command acquires its permit before any key latches.
     permits: LatchTable,
     waits: WaitTable,
-    memory: Arc<Concurrency>,
+    concurrency: Arc<Concurrency>,
     /// For each region, the leader term in which `max_ts` was last synced with the TSO. Syncing
     /// raises `max_ts` above all reads that earlier leaders served.
-    synced: Mutex<BTreeMap<RegionId, u64>>,
+    synced_terms: Mutex<BTreeMap<RegionId, u64>>,
     pub(super) timestamps: Option<Arc<dyn TimestampOracle>>,
     pub(super) ts_limit: TsLimit,
     /// An upper bound on the timestamps that the store saw before its last restart.
@@ -72,7 +72,7 @@ pub(super) struct Executor {
 /// The guards of an evaluated command. They are held until its proposal completes.
 #[derive(Debug)]
 pub(super) struct CommandGuards {
-    _published: Published,
+    _memory_locks: MemoryLockGuard,
     _latched: Latched,
     _unlocks: Unlocks,
     _permit: Option<Latched>,
@@ -111,20 +111,20 @@ impl Drop for Unlocks {
 
 /// Releases a command's in-memory locks when dropped. Readers see the in-memory locks until the
 /// command's changes are applied.
-struct Published {
-    memory: Arc<Concurrency>,
+struct MemoryLockGuard {
+    concurrency: Arc<Concurrency>,
     keys: Vec<Bytes>,
 }
 
-impl Drop for Published {
+impl Drop for MemoryLockGuard {
     fn drop(&mut self) {
         if !self.keys.is_empty() && !mutant!("txn_published_locks_stay") {
-            self.memory.release(&self.keys);
+            self.concurrency.release(&self.keys);
         }
     }
 }
 
-impl fmt::Debug for Published {
+impl fmt::Debug for MemoryLockGuard {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("MemoryLockGuard").field(&self.keys).finish()
     }
@@ -142,18 +142,25 @@ pub(super) enum LockAttempt {
 
 impl Executor {
     pub(super) fn new(
-        memory: Arc<Concurrency>,
+        concurrency: Arc<Concurrency>,
         timestamps: Option<Arc<dyn TimestampOracle>>,
         safe_point: SafePoint,
         seen_before: TimeStamp,
     ) -> Executor {
         let ts_limit = TsLimit::new(seen_before);
-        Executor { memory, timestamps, safe_point, seen_before, ts_limit, ..Executor::default() }
+        Executor {
+            concurrency,
+            timestamps,
+            safe_point,
+            seen_before,
+            ts_limit,
+            ..Executor::default()
+        }
     }
 
     /// Returns the concurrency manager, through which reads and async commits coordinate.
-    pub(super) fn memory(&self) -> &Concurrency {
-        &self.memory
+    pub(super) fn concurrency(&self) -> &Concurrency {
+        &self.concurrency
     }
 
     /// Acquires the latch for a user key. Waits for any in-flight command on the key. New commands
@@ -164,7 +171,7 @@ impl Executor {
 
     /// Acquires the exclusive permit to persist a timestamp. The permit is stored under the empty
     /// key, so it cannot collide with the per-region permits, which are keyed by region ID.
-    pub(super) async fn acquire_record_permit(&self) -> Latched {
+    pub(super) async fn acquire_persist_permit(&self) -> Latched {
         self.permits.acquire(vec![Bytes::new()]).await
     }
 
@@ -174,8 +181,8 @@ impl Executor {
         self.safe_point.check_read(version)
     }
 
-    fn synced(&self) -> MutexGuard<'_, BTreeMap<RegionId, u64>> {
-        self.synced.lock().unwrap_or_else(PoisonError::into_inner)
+    fn synced_terms(&self) -> MutexGuard<'_, BTreeMap<RegionId, u64>> {
+        self.synced_terms.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -266,7 +273,7 @@ impl Storage {
         let latched_keys = if mutant!("txn_latches_are_not_held") { Vec::new() } else { keys };
         let latched = executor.latches.acquire(latched_keys).await;
         if let Some(ts) = command.raises_max_ts() {
-            executor.memory.raise_max_ts(ts);
+            executor.concurrency.raise_max_ts(ts);
         }
         let gc_safe_point = command.gc_safe_point();
         let mut attempts = 0;
@@ -290,7 +297,7 @@ impl Storage {
                 self.view_by_index(ctx).await?;
                 continue;
             };
-            if command.needs_max_ts() && executor.synced().get(&region.id) != Some(&term) {
+            if command.needs_max_ts() && executor.synced_terms().get(&region.id) != Some(&term) {
                 continue;
             }
             if let Some(start_ts) = command.start_ts_to_check()
@@ -298,9 +305,9 @@ impl Storage {
             {
                 return Ok(Err(on_key_error(error)));
             }
-            let result = command.run(&*snapshot, &executor.memory);
-            let writes = matches!(&result, Ok(outcome) if !outcome.changes.is_empty());
-            if !writes && !has_lease {
+            let result = command.run(&*snapshot, &executor.concurrency);
+            let has_changes = matches!(&result, Ok(outcome) if !outcome.changes.is_empty());
+            if !has_changes && !has_lease {
                 // Writes need no lease, because a proposal from a stale term is rejected. This
                 // command proposes nothing, so use a read index to confirm that this peer is still
                 // the leader.
@@ -315,11 +322,11 @@ impl Storage {
                 Err(error) => return Err(self.txn_error(error)),
             }
         };
-        let keys = C::published(&response).to_vec();
-        let published = Published { memory: Arc::clone(&executor.memory), keys };
+        let keys = C::memory_lock_keys(&response).to_vec();
+        let memory_locks = MemoryLockGuard { concurrency: Arc::clone(&executor.concurrency), keys };
         let unlocks = Unlocks::of(&changes, &executor.waits);
         let guards = CommandGuards {
-            _published: published,
+            _memory_locks: memory_locks,
             _latched: latched,
             _unlocks: unlocks,
             _permit: permit,
@@ -352,11 +359,11 @@ impl Storage {
         if let Err(error) = self.check_allocated(version).await? {
             return Ok(Err(error));
         }
-        let memory = &self.inner().executor().memory;
+        let concurrency = &self.inner().executor().concurrency;
         if version != TimeStamp::MAX {
-            memory.raise_max_ts(version);
+            concurrency.raise_max_ts(version);
         }
-        Ok(memory.check_no_lock(range, version))
+        Ok(concurrency.check_no_lock(range, version))
     }
 
     /// Raises `max_ts` above all reads that earlier leaders of the region have served. Without this
@@ -364,16 +371,16 @@ impl Storage {
     async fn sync_max_ts(&self, region: &Region) -> Result<()> {
         let executor = self.inner().executor();
         let Some(term) = self.inner().leader_term(region.id) else { return Ok(()) };
-        if executor.synced().get(&region.id) == Some(&term) {
+        if executor.synced_terms().get(&region.id) == Some(&term) {
             return Ok(());
         }
         if mutant!("txn_max_ts_is_not_synced") {
-            executor.synced().insert(region.id, term);
+            executor.synced_terms().insert(region.id, term);
             return Ok(());
         }
         let Some(timestamps) = &executor.timestamps else {
             // Without a TSO this is a standalone store, so no other store has served reads.
-            executor.synced().insert(region.id, term);
+            executor.synced_terms().insert(region.id, term);
             return Ok(());
         };
         let now = timestamps.timestamp().await.map_err(|reason| {
@@ -381,8 +388,8 @@ impl Storage {
             RegionError::ServerIsBusy { reason, retry_after: limits::RETRY_STOPPED_AFTER }
         })?;
         self.observe_tso(now).await?;
-        executor.memory.raise_max_ts(now);
-        executor.synced().insert(region.id, term);
+        executor.concurrency.raise_max_ts(now);
+        executor.synced_terms().insert(region.id, term);
         Ok(())
     }
 

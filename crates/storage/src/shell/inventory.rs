@@ -15,7 +15,7 @@ impl Storage {
     /// Returns an error if the engine or Raft log is unreadable or corrupt.
     pub fn inventory(&self) -> Result<Inventory> {
         let replicated = self.inner().replicated();
-        inventory::take(replicated.engine(), replicated.log(), self.seen()?)
+        inventory::build(replicated.engine(), replicated.log(), self.seen()?)
     }
 
     /// Recovers a region that has lost its quorum. `kind` is [`RequestKind::ForceLeader`] or

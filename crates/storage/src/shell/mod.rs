@@ -22,7 +22,7 @@ mod waiting;
 pub use driven::{Driven, Driver, EntryApplier};
 pub use executor::{TimestampFuture, TimestampOracle, user_range};
 pub use proposal::Proposal;
-pub(crate) use replicated::to_engine;
+pub(crate) use replicated::to_engine_error;
 pub use replicated::{RaftHandle, Replication};
 pub use storage::{Storage, StorageOptions};
 pub use txn_read::{ReadTarget, TxnView};

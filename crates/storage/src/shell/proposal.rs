@@ -259,12 +259,12 @@ impl<T: FromCommandResult> Future for Proposal<T> {
                         self.state = State::PinningKeyMode(pending);
                         return Poll::Pending;
                     }
-                    Poll::Ready(held) => {
+                    Poll::Ready(pinned) => {
                         let command = pending
                             .command
                             .take()
                             .expect("command should be present until the key mode is pinned");
-                        self.state = pending.storage.propose_pinned::<T>(held, command).state;
+                        self.state = pending.storage.propose_pinned::<T>(pinned, command).state;
                     }
                 },
                 State::Proposed(slot) => {

@@ -106,9 +106,9 @@ impl RaftHandle {
         &self,
         since: u64,
         ts: TimeStamp,
-        held: Vec<(KeyRange, TimeStamp)>,
+        locked: Vec<(KeyRange, TimeStamp)>,
     ) {
-        self.0.locks_scanned(since, ts, held);
+        self.0.locks_scanned(since, ts, locked);
     }
 
     /// Stops the store if `error` is fatal.
@@ -161,8 +161,8 @@ impl fmt::Debug for Replicated {
 /// Returns the key encoding that split keys must respect. Raw keys can be split anywhere, but all
 /// MVCC versions of a key must stay in one region. If the key mode is not known yet, as can happen
 /// on a new leader, assumes transactional data.
-fn key_form(api: ApiMode, held: Option<KeyMode>) -> KeyEncoding {
-    match (api, held) {
+fn split_key_encoding(api: ApiMode, key_mode: Option<KeyMode>) -> KeyEncoding {
+    match (api, key_mode) {
         (ApiMode::V1, Some(KeyMode::Raw)) | (ApiMode::V1Ttl, _) => KeyEncoding::Raw,
         (ApiMode::V1 | ApiMode::V2, _) => KeyEncoding::Encoded,
     }
@@ -203,12 +203,10 @@ impl Replicated {
         };
         let key_mode = Arc::new(key_mode);
         let mode = Arc::clone(&key_mode);
-        let key_encoding = Arc::new(move || key_form(api, mode.get()));
-        let shell = StoreShell::start(
-            shell::Options { config, tick, key_encoding, disk_space },
-            parts,
-        )
-        .map_err(|error| Error::Engine(to_engine(&error)))?;
+        let key_encoding = Arc::new(move || split_key_encoding(api, mode.get()));
+        let shell =
+            StoreShell::start(shell::Options { config, tick, key_encoding, disk_space }, parts)
+                .map_err(|error| Error::Engine(to_engine_error(&error)))?;
         let handle = RaftHandle(shell.handle().clone());
         let shell = Mutex::new(Some(shell));
         let commands = AtomicU64::new(0);
@@ -247,17 +245,17 @@ impl Replicated {
     /// Persists the pinned key mode, unless it is already persisted. The write is fsynced only if
     /// the store has no scheduler. A store that has a scheduler can fetch the key mode again after
     /// a crash.
-    pub(super) fn record_key_mode(&self, mode: KeyMode) -> engine::Result<()> {
-        if self.key_mode.is_recorded() {
+    pub(super) fn persist_key_mode(&self, mode: KeyMode) -> engine::Result<()> {
+        if self.key_mode.is_persisted() {
             return Ok(());
         }
         let mut batch = WriteBatch::new();
-        identity::record_key_mode(&mut batch, mode);
+        identity::put_key_mode(&mut batch, mode);
         self.engine.write(batch)?;
         if !self.has_pinner {
             self.engine.sync()?;
         }
-        self.key_mode.mark_recorded();
+        self.key_mode.mark_persisted();
         Ok(())
     }
 
@@ -287,10 +285,11 @@ impl Replicated {
         region: RegionId,
     ) -> engine::Result<Option<LeaderSnapshot>> {
         let views = self.handle.views();
-        let moment = views.read_stamp();
+        let read_stamp = views.read_stamp();
         let snapshot = self.engine.snapshot()?;
-        let has_lease = views.check(region, moment, |_, lease_valid| lease_valid).unwrap_or(false);
-        let term = views.leader_term(region, moment);
+        let has_lease =
+            views.check(region, read_stamp, |_, lease_valid| lease_valid).unwrap_or(false);
+        let term = views.leader_term(region, read_stamp);
         Ok(term.map(|term| LeaderSnapshot { snapshot, term, has_lease }))
     }
 
@@ -327,7 +326,7 @@ impl Replicated {
             }
             Ok(region) => Ok((snapshot, Arc::new(region))),
             Err(Ok(error)) => Err(error.into()),
-            Err(Err(error)) => Err(to_engine(&error).into()),
+            Err(Err(error)) => Err(to_engine_error(&error).into()),
         }
     }
 
@@ -340,8 +339,8 @@ impl Replicated {
         let (engine, handle) = (Arc::clone(&self.engine), self.handle.clone());
         let (slot, ticket) = Slot::new();
         runtime::task::spawn("destroy-range", move || {
-            let mut families = Cf::ALL.into_iter().filter(|_| !range.is_empty());
-            let removed = families.try_for_each(|cf| engine.delete_range(cf.into(), &range));
+            let mut cfs = Cf::ALL.into_iter().filter(|_| !range.is_empty());
+            let removed = cfs.try_for_each(|cf| engine.delete_range(cf.into(), &range));
             let done = removed.and_then(|()| engine.sync());
             // Part of the range may already be deleted, so the outcome is undetermined.
             let result = done.map(|()| CommandResult::Done).map_err(|error| {
@@ -357,7 +356,7 @@ impl Replicated {
 
     /// Returns the error that requests should fail with, if the store has stopped after a failure.
     pub(super) fn stopped(&self) -> Option<engine::Error> {
-        let cause = Arc::new(to_engine(self.handle.0.failure()?));
+        let cause = Arc::new(to_engine_error(self.handle.0.failure()?));
         Some(engine::Error::Poisoned { cause })
     }
 
@@ -390,7 +389,7 @@ impl Waiter<CommandResult> for Ticket {
         Ticket::complete(
             self,
             match result {
-                Ok(Response::Written(answer)) => Ok(answer),
+                Ok(Response::Written(command_result)) => Ok(command_result),
                 Ok(Response::Changed(regions)) => Ok(CommandResult::Changed(regions)),
                 Ok(Response::Accepted) => Ok(CommandResult::Done),
                 Err(error) => Err(error.into()),
@@ -404,7 +403,7 @@ impl Waiter<CommandResult> for Ticket {
 }
 
 /// Converts a fatal raftstore error to an engine error.
-pub(crate) fn to_engine(error: &raftstore::Error) -> engine::Error {
+pub(crate) fn to_engine_error(error: &raftstore::Error) -> engine::Error {
     match error {
         raftstore::Error::Engine(error) => error.clone(),
         raftstore::Error::Log(raft_log::Error::Failed(error)) => error.clone(),
@@ -421,8 +420,8 @@ mod tests {
 
     #[test]
     fn unknown_key_mode_keeps_versions_together() {
-        assert_eq!(key_form(ApiMode::V1, None), KeyEncoding::Encoded);
-        assert_eq!(key_form(ApiMode::V1, Some(KeyMode::Txn)), KeyEncoding::Encoded);
-        assert_eq!(key_form(ApiMode::V1, Some(KeyMode::Raw)), KeyEncoding::Raw);
+        assert_eq!(split_key_encoding(ApiMode::V1, None), KeyEncoding::Encoded);
+        assert_eq!(split_key_encoding(ApiMode::V1, Some(KeyMode::Txn)), KeyEncoding::Encoded);
+        assert_eq!(split_key_encoding(ApiMode::V1, Some(KeyMode::Raw)), KeyEncoding::Raw);
     }
 }

@@ -62,9 +62,9 @@ impl Storage {
     /// Returns an error if the engine fails.
     pub fn resolve(&self, since: u64, ts: TimeStamp) -> Result<()> {
         let replicated = self.inner().replicated();
-        let memory = self.inner().executor().memory();
-        memory.raise_max_ts(ts);
-        let in_flight = memory.pending_locks(&KeyRange::all(), ts);
+        let concurrency = self.inner().executor().concurrency();
+        concurrency.raise_max_ts(ts);
+        let in_flight = concurrency.pending_locks(&KeyRange::all(), ts);
         let snapshot = replicated.snapshot()?;
         // Check the key mode after taking the snapshot, because the cluster's first write can pin
         // the mode at any time.
@@ -77,11 +77,12 @@ impl Storage {
         let views = replicated.handle.views();
         let region =
             |key: &[u8]| views.at(key).map(|view| (view.region.range.clone(), view.is_leader()));
-        let mut held = self
+        let mut locked = self
             .with_txn_records(&*snapshot, |records| resolved::held_back(records, ts, region))
             .map_err(|error| self.txn_error(error))?;
-        held.extend(in_flight.iter().map(|(key, until)| (resolved::single_key_range(key), *until)));
-        replicated.handle.locks_scanned(since, ts, held);
+        locked
+            .extend(in_flight.iter().map(|(key, until)| (resolved::single_key_range(key), *until)));
+        replicated.handle.locks_scanned(since, ts, locked);
         Ok(())
     }
 

@@ -16,7 +16,7 @@ impl Storage {
     pub fn seen(&self) -> Result<Seen> {
         let (replicated, executor) = (self.inner().replicated(), self.inner().executor());
         let on_disk = seen::seen_on_disk(replicated.engine(), replicated.log())?;
-        let latest = executor.ts_limit.latest().max(executor.memory().max_ts());
+        let latest = executor.ts_limit.latest().max(executor.concurrency().max_ts());
         Ok(Seen {
             // Report only timestamps that came directly from the TSO. Requests may have carried
             // higher timestamps, but the store cannot tell whether the TSO allocated them.
@@ -39,9 +39,9 @@ impl Storage {
     /// # Errors
     ///
     /// Returns an error if the engine fails.
-    pub fn record_seen(&self, ts: TimeStamp) -> Result<()> {
-        seen::write(self.inner().replicated().engine(), ts)?;
-        self.inner().executor().ts_limit.cover(seen::bound_after_crash(ts));
+    pub fn persist_seen(&self, ts: TimeStamp) -> Result<()> {
+        seen::persist_ts(self.inner().replicated().engine(), ts)?;
+        self.inner().executor().ts_limit.raise_persisted_bound(seen::bound_after_crash(ts));
         Ok(())
     }
 }

@@ -93,14 +93,14 @@ impl Storage {
         replication: Replication,
         options: StorageOptions,
     ) -> Result<Storage> {
-        let (safe_point, memory) = (SafePoint::default(), Arc::<Concurrency>::default());
+        let (safe_point, concurrency) = (SafePoint::default(), Arc::<Concurrency>::default());
         let (ident, key_mode) = load_identity(&*engine, &safe_point)?;
-        let seen_before = seen::before_start(&*engine)?;
+        let seen_before = seen::bound_before_start(&*engine)?;
         let machine = CommandMachine { api: ident.api, safe_point: safe_point.clone() };
-        let commits = Arc::new(Transactions(Arc::clone(&memory)));
+        let commits = Arc::new(Transactions(Arc::clone(&concurrency)));
         let key_mode = (key_mode, options.key_mode_pinner.is_some());
         let replicated = Replicated::start(machine, engine, clock, key_mode, commits, replication)?;
-        Ok(Storage::new(ident, replicated, options, (memory, seen_before), safe_point))
+        Ok(Storage::new(ident, replicated, options, (concurrency, seen_before), safe_point))
     }
 
     /// Like [`open`](Storage::open), but starts no threads. The store's state machines are driven
@@ -115,19 +115,20 @@ impl Storage {
         driven: Driven,
         options: StorageOptions,
     ) -> Result<Storage> {
-        let (safe_point, memory) = (driven.safe_point.clone(), Arc::clone(&driven.memory));
+        let (safe_point, concurrency) =
+            (driven.safe_point.clone(), Arc::clone(&driven.concurrency));
         let (ident, key_mode) = load_identity(&*engine, &safe_point)?;
-        let seen_before = seen::before_start(&*engine)?;
+        let seen_before = seen::bound_before_start(&*engine)?;
         let key_mode = (key_mode, options.key_mode_pinner.is_some());
         let replicated = Replicated::driven(engine, clock, key_mode, driven);
-        Ok(Storage::new(ident, replicated, options, (memory, seen_before), safe_point))
+        Ok(Storage::new(ident, replicated, options, (concurrency, seen_before), safe_point))
     }
 
     fn new(
         ident: StoreIdent,
         replicated: Replicated,
         options: StorageOptions,
-        (memory, seen_before): (Arc<Concurrency>, TimeStamp),
+        (concurrency, seen_before): (Arc<Concurrency>, TimeStamp),
         safe_point: SafePoint,
     ) -> Storage {
         let regions = Regions::new(&ident, Arc::clone(replicated.handle.views()));
@@ -136,7 +137,7 @@ impl Storage {
             checks: Checks { layout: Layout::new(ident.api), regions },
             replicated,
             key_mode_pinner: options.key_mode_pinner,
-            executor: Executor::new(memory, options.timestamps, safe_point, seen_before),
+            executor: Executor::new(concurrency, options.timestamps, safe_point, seen_before),
             sweep: Mutex::new(None),
         };
         Storage { inner: Arc::new(inner) }
@@ -178,8 +179,8 @@ impl Storage {
 
     /// Caches the key mode that the scheduler reported. This is how a store that has not served a
     /// write learns the mode.
-    pub fn set_key_mode(&self, held: KeyMode) {
-        self.inner.replicated.key_mode.get_or_set(held);
+    pub fn set_key_mode(&self, pinned: KeyMode) {
+        self.inner.replicated.key_mode.get_or_set(pinned);
     }
 
     /// Returns the handle for delivering Raft messages and scheduler commands.
@@ -200,10 +201,10 @@ impl Storage {
         }
         // The order matters. The read stamp for the lease check must be taken before the snapshot.
         // The wall clock reading and all region checks must come after the snapshot.
-        let moment = replicated.handle.views().read_stamp();
+        let read_stamp = replicated.handle.views().read_stamp();
         let snapshot = replicated.snapshot()?;
         let now_ms = self.inner.now_ms();
-        Ok(View::new(self.inner.clone(), snapshot, Access::Leases(moment), now_ms))
+        Ok(View::new(self.inner.clone(), snapshot, Access::Lease(read_stamp), now_ms))
     }
 
     /// Requests a read index from the region's leader, and then returns a view of that region. Use
@@ -385,21 +386,28 @@ impl Storage {
             return Ok(true);
         };
         let cursor = cursor.filter(|_| from == region.range.start);
-        let found = {
+        let batch = {
             let snapshot = self.view()?.into_snapshot();
             let remaining = keys_max - sweep.examined as usize;
-            expiry::find(inner.checks.layout, &*snapshot, &region.range, cursor, remaining, now_ms)
-                .inspect_err(|error| inner.on_engine_error(error))?
+            expiry::find_expired(
+                inner.checks.layout,
+                &*snapshot,
+                &region.range,
+                cursor,
+                remaining,
+                now_ms,
+            )
+            .inspect_err(|error| inner.on_engine_error(error))?
         };
-        let ended = found.next.is_none();
-        let next = match found.next {
+        let reached_region_end = batch.next.is_none();
+        let next = match batch.next {
             Some(next) => Some((region.range.start.clone(), Some(next))),
             None => Some((region.range.end.clone(), None)).filter(|(end, _)| !end.is_empty()),
         };
-        sweep.examined += found.examined as u64;
+        sweep.examined += batch.examined as u64;
         sweep.finished = next.is_none();
-        if !found.expired.is_empty() {
-            let command = Command::RemoveExpired { now_ms, keys: found.expired };
+        if !batch.expired.is_empty() {
+            let command = Command::RemoveExpired { now_ms, keys: batch.expired };
             match inner.propose::<u64>(Routed::new(region, command, true)).await {
                 Ok(removed) => sweep.removed += removed,
                 // The region has changed or its leader has moved. The region's current leader will
@@ -409,7 +417,7 @@ impl Storage {
             }
         }
         *inner.sweep_cursor() = next;
-        Ok(ended)
+        Ok(reached_region_end)
     }
 
     /// Validates a raw write with `check` and proposes it.
@@ -427,7 +435,7 @@ impl Storage {
     /// Proposes a raw write in a v1 cluster, after making sure that the key mode is pinned to raw.
     fn pin_and_write<T: FromCommandResult>(&self, command: Routed) -> Proposal<T> {
         match (self.inner.replicated.key_mode.get(), &self.inner.key_mode_pinner) {
-            (Some(held), _) => self.inner.propose_pinned(Ok(held), command),
+            (Some(pinned), _) => self.inner.propose_pinned(Ok(pinned), command),
             (None, None) => self.inner.propose_pinned(Ok(KeyMode::Raw), command),
             (None, Some(key_mode_pinner)) => Proposal::pinning_key_mode(
                 key_mode_pinner.pin_key_mode(KeyMode::Raw),
@@ -454,15 +462,17 @@ impl Inner {
     /// Proposes a raw write in a v1 cluster, given the result of pinning the key mode.
     pub(super) fn propose_pinned<T>(
         &self,
-        held: Result<KeyMode, String>,
+        pinned: Result<KeyMode, String>,
         command: Routed,
     ) -> Proposal<T> {
-        match held.map(|held| self.replicated.key_mode.get_or_set(held)) {
-            Ok(KeyMode::Raw) => match self.replicated.record_key_mode(KeyMode::Raw) {
+        match pinned.map(|pinned| self.replicated.key_mode.get_or_set(pinned)) {
+            Ok(KeyMode::Raw) => match self.replicated.persist_key_mode(KeyMode::Raw) {
                 Ok(()) => self.propose(command),
                 Err(error) => Proposal::rejected(error.into()),
             },
-            Ok(held) => Proposal::rejected(Error::KeyModeConflict { held, wanted: KeyMode::Raw }),
+            Ok(pinned) => {
+                Proposal::rejected(Error::KeyModeConflict { pinned, requested: KeyMode::Raw })
+            }
             Err(reason) => Proposal::rejected(Error::KeyModeUnavailable { reason }),
         }
     }
@@ -501,23 +511,23 @@ impl Inner {
 
     /// Pins a v1 cluster's key mode to `requested`, and fails if the other mode is already pinned.
     /// Does nothing in other API modes.
-    pub(super) async fn pin_key_mode(&self, wanted: KeyMode) -> Result<()> {
+    pub(super) async fn pin_key_mode(&self, requested: KeyMode) -> Result<()> {
         if self.ident.api != ApiMode::V1 {
             return Ok(());
         }
         let key_mode = &self.replicated.key_mode;
-        let held = match (key_mode.get(), &self.key_mode_pinner) {
-            (Some(held), _) => held,
-            (None, None) => key_mode.get_or_set(wanted),
-            (None, Some(key_mode_pinner)) => match key_mode_pinner.pin_key_mode(wanted).await {
-                Ok(held) => key_mode.get_or_set(held),
+        let pinned = match (key_mode.get(), &self.key_mode_pinner) {
+            (Some(pinned), _) => pinned,
+            (None, None) => key_mode.get_or_set(requested),
+            (None, Some(key_mode_pinner)) => match key_mode_pinner.pin_key_mode(requested).await {
+                Ok(pinned) => key_mode.get_or_set(pinned),
                 Err(reason) => return Err(Error::KeyModeUnavailable { reason }),
             },
         };
-        if held == wanted {
-            Ok(self.replicated.record_key_mode(wanted)?)
+        if pinned == requested {
+            Ok(self.replicated.persist_key_mode(requested)?)
         } else {
-            Err(Error::KeyModeConflict { held, wanted })
+            Err(Error::KeyModeConflict { pinned, requested })
         }
     }
 
@@ -526,8 +536,8 @@ impl Inner {
     pub(super) fn check_txn_read(&self, ctx: &RequestContext, keys: &[Bytes]) -> Result<()> {
         self.checks.layout.check_txn(ctx.api_version, keys)?;
         match self.replicated.key_mode.get() {
-            Some(held @ KeyMode::Raw) if self.ident.api == ApiMode::V1 => {
-                Err(Error::KeyModeConflict { held, wanted: KeyMode::Txn })
+            Some(pinned @ KeyMode::Raw) if self.ident.api == ApiMode::V1 => {
+                Err(Error::KeyModeConflict { pinned, requested: KeyMode::Txn })
             }
             _ => Ok(()),
         }
@@ -567,8 +577,8 @@ impl fmt::Debug for Inner {
 /// safe point.
 fn load_identity(engine: &dyn Engine, safe_point: &SafePoint) -> Result<(StoreIdent, KeyModeCell)> {
     let Some(Identity { ident, key_mode, .. }) = identity::load(engine)? else {
-        return Err(identity::missing());
+        return Err(identity::missing_identity_error());
     };
     safe_point.raise(raftstore::state::newest_safe_point(&*engine.snapshot()?)?);
-    Ok((ident, KeyModeCell::recorded(key_mode)))
+    Ok((ident, KeyModeCell::from_persisted(key_mode)))
 }

@@ -29,27 +29,27 @@ pub(super) struct TsLimit {
     last_tso_ms: AtomicU64,
     /// The upper bound on seen timestamps that the store would report after a crash. It is derived
     /// from the last persisted timestamp, and is zero if no timestamp was ever persisted.
-    covered: AtomicU64,
+    persisted_bound: AtomicU64,
 }
 
 impl TsLimit {
     /// Creates a limit. `persisted_bound` is the bound derived from the last persisted timestamp.
-    pub(super) fn new(covered: TimeStamp) -> TsLimit {
-        TsLimit { covered: AtomicU64::new(covered.0), ..TsLimit::default() }
+    pub(super) fn new(persisted_bound: TimeStamp) -> TsLimit {
+        TsLimit { persisted_bound: AtomicU64::new(persisted_bound.0), ..TsLimit::default() }
     }
 
     /// Raises the upper bound that the store would report after a crash. Called after the store has
     /// persisted a new timestamp.
-    pub(super) fn cover(&self, covered: TimeStamp) {
-        self.covered.fetch_max(covered.0, Ordering::Relaxed);
+    pub(super) fn raise_persisted_bound(&self, persisted_bound: TimeStamp) {
+        self.persisted_bound.fetch_max(persisted_bound.0, Ordering::Relaxed);
     }
 
     /// Returns whether the TSO timestamp `now` is near or above the persisted bound, which happens
     /// when the scheduler's clock jumps forward. In that case `now` must be persisted, or the store
     /// could report too low a bound after a crash.
     fn needs_persisting(&self, now: TimeStamp) -> bool {
-        let covered = self.covered.load(Ordering::Relaxed);
-        covered != 0 && covered < now.0.saturating_add(AHEAD / 2)
+        let persisted_bound = self.persisted_bound.load(Ordering::Relaxed);
+        persisted_bound != 0 && persisted_bound < now.0.saturating_add(AHEAD_MAX / 2)
     }
 
     /// Updates the limit from `now`, a timestamp just received from the TSO. The limit is set
@@ -71,7 +71,7 @@ impl TsLimit {
 
     /// Returns the highest timestamp received from the TSO, or zero if there is none.
     pub(super) fn last_tso(&self) -> TimeStamp {
-        TimeStamp(self.limit.load(Ordering::Relaxed).saturating_sub(AHEAD))
+        TimeStamp(self.limit.load(Ordering::Relaxed).saturating_sub(AHEAD_MAX))
     }
 
     /// Estimates the current TSO timestamp without contacting the scheduler. The estimate is never
@@ -85,10 +85,10 @@ impl TsLimit {
     /// before the first TSO response.
     fn extrapolated(&self, clock: &dyn Clock) -> TimeStamp {
         let last_tso_ms = self.last_tso_ms.load(Ordering::Relaxed);
-        let passed = millis(clock.monotonic()).saturating_sub(last_tso_ms);
+        let elapsed_ms = millis(clock.monotonic()).saturating_sub(last_tso_ms);
         match self.last_tso() {
             TimeStamp::ZERO => TimeStamp::ZERO,
-            last_tso => TimeStamp::compose(last_tso.physical_ms() + passed, 0),
+            last_tso => TimeStamp::compose(last_tso.physical_ms() + elapsed_ms, 0),
         }
     }
 
@@ -119,10 +119,10 @@ impl Storage {
         if limit.needs_persisting(now) {
             // Only the first caller persists the timestamp. Concurrent callers wait for the permit
             // and then check again.
-            let _permit = executor.acquire_record_permit().await;
+            let _permit = executor.acquire_persist_permit().await;
             if limit.needs_persisting(now) {
                 runtime::offload::enter_heavy().await;
-                self.record_seen(now)?;
+                self.persist_seen(now)?;
             }
         }
         Ok(limit.observe(now, &*self.inner().replicated().clock))
@@ -132,12 +132,14 @@ impl Storage {
     /// request. Clients reuse a timestamp when they retry, so the store's estimate of the TSO time
     /// is usually more accurate. However, if `request_ts` is more than a day behind that estimate,
     /// the client evidently does not use the TSO, and `request_ts` is returned unchanged.
-    pub(super) fn client_time(&self, fetched: TimeStamp) -> TimeStamp {
-        const RETRIES_MAX: Duration = Duration::from_secs(24 * 3600);
+    pub(super) fn client_time(&self, request_ts: TimeStamp) -> TimeStamp {
+        const RETRY_DURATION_MAX: Duration = Duration::from_secs(24 * 3600);
         let now = self.inner().executor().ts_limit.extrapolated(&*self.inner().replicated().clock);
-        match now.physical_ms().saturating_sub(fetched.physical_ms()) <= millis(RETRIES_MAX) {
-            true => now.max(fetched),
-            false => fetched,
+        match now.physical_ms().saturating_sub(request_ts.physical_ms())
+            <= millis(RETRY_DURATION_MAX)
+        {
+            true => now.max(request_ts),
+            false => request_ts,
         }
     }
 
@@ -159,8 +161,8 @@ impl Storage {
         match timestamps.timestamp().await {
             Ok(now) => {
                 let limit = self.observe_tso(now).await?;
-                let is_near = executor.ts_limit.accepts(ts);
-                Ok(if is_near { Ok(()) } else { Err(KeyError::InTheFuture { ts, limit }) })
+                let is_accepted = executor.ts_limit.accepts(ts);
+                Ok(if is_accepted { Ok(()) } else { Err(KeyError::InTheFuture { ts, limit }) })
             }
             Err(reason) => {
                 if ts <= ahead_of(executor.ts_limit.estimate(clock)) {
@@ -175,14 +177,14 @@ impl Storage {
 }
 
 /// How far a request timestamp may be ahead of the last TSO timestamp.
-const AHEAD: u64 = (limits::TS_AHEAD_MAX.as_secs() * 1000) << LOGICAL_BITS;
+const AHEAD_MAX: u64 = (limits::TS_AHEAD_MAX.as_secs() * 1000) << LOGICAL_BITS;
 
 fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 fn ahead_of(now: TimeStamp) -> TimeStamp {
-    TimeStamp(now.0.saturating_add(AHEAD).min(u64::MAX - 1))
+    TimeStamp(now.0.saturating_add(AHEAD_MAX).min(u64::MAX - 1))
 }
 
 #[cfg(test)]
@@ -198,9 +200,9 @@ mod tests {
             "must not trigger the first persisted timestamp, which older binaries cannot read"
         );
         let limit = TsLimit::new(seen::bound_after_crash(at(1_000)));
-        assert!(!limit.needs_persisting(at(1_000 + seen::RECORD_INTERVAL.as_secs())));
+        assert!(!limit.needs_persisting(at(1_000 + seen::PERSIST_INTERVAL.as_secs())));
         assert!(limit.needs_persisting(at(2_200)));
-        limit.cover(seen::bound_after_crash(at(2_200)));
+        limit.raise_persisted_bound(seen::bound_after_crash(at(2_200)));
         assert!(!limit.needs_persisting(at(2_201)));
     }
 }

@@ -188,7 +188,7 @@ impl Storage {
         if let Err(error) = self.check_allocated(at.version).await? {
             return Ok(Err(error));
         }
-        self.inner().executor().memory().raise_max_ts(at.version);
+        self.inner().executor().concurrency().raise_max_ts(at.version);
         let _latch = match self.wait_for_memory_locks(target, at).await {
             Ok(latch) => latch,
             Err(error) => return Ok(Err(error)),
@@ -218,13 +218,15 @@ impl Storage {
         at: &Read<'_>,
     ) -> Result<Option<Latched>, KeyError> {
         let executor = self.inner().executor();
-        let memory = executor.memory();
+        let concurrency = executor.concurrency();
         let mut latched = None;
         for waits in 0.. {
             let locked = match target {
-                ReadTarget::Keys(keys) => keys.iter().try_for_each(|key| memory.check_key(key, at)),
-                ReadTarget::Range(range) => memory.check_range(range, at),
-                ReadTarget::Ranges(ranges) => memory.check_ranges(ranges, at),
+                ReadTarget::Keys(keys) => {
+                    keys.iter().try_for_each(|key| concurrency.check_key(key, at))
+                }
+                ReadTarget::Range(range) => concurrency.check_range(range, at),
+                ReadTarget::Ranges(ranges) => concurrency.check_ranges(ranges, at),
             };
             match locked {
                 Err(KeyError::Locked(lock)) if waits < MEMORY_LOCK_WAITS_MAX => {
@@ -265,7 +267,7 @@ impl Storage {
         // replaced in the meantime.
         let (region, _) = self.inner().checks().regions.find(ctx)?;
         match views.replica(ctx.region_id) {
-            Some((now, _)) if now == replica => Ok(Ok((snapshot, region))),
+            Some((current_replica, _)) if current_replica == replica => Ok(Ok((snapshot, region))),
             _ => Ok(Err(TimeStamp::ZERO)),
         }
     }

@@ -10,7 +10,7 @@ use types::{
 };
 
 use super::{Storage, user_range};
-use crate::{Error, Result, covered::Covered};
+use crate::{Error, Result, range_set::RangeSet};
 
 /// The limits of one GC step: the number of keys to collect, the number of records to scan, and the
 /// approximate number of changes per proposal.
@@ -26,13 +26,17 @@ pub struct GcPass {
     /// that its keys require.
     remaining: Vec<(ApiVersion, KeyRange)>,
     /// The ranges that this pass has already collected.
-    covered: Covered,
+    scanned_ranges: RangeSet,
 }
 
 impl GcPass {
     /// Creates a pass that starts at the first key of `storage`.
     pub fn new(storage: &Storage, safe_point: TimeStamp) -> GcPass {
-        GcPass { safe_point, remaining: txn_key_ranges(storage), covered: Covered::default() }
+        GcPass {
+            safe_point,
+            remaining: txn_key_ranges(storage),
+            scanned_ranges: RangeSet::default(),
+        }
     }
 
     /// Queues the regions that this store now leads but that the pass has not scanned. This happens
@@ -43,7 +47,9 @@ impl GcPass {
         for region in storage.inner().checks().regions.led() {
             let region_range = user_range(&region);
             for (api_version, txn_range) in &ranges {
-                if let Some(gap) = self.covered.first_gap(&txn_range.intersect(&region_range)) {
+                if let Some(gap) =
+                    self.scanned_ranges.first_gap(&txn_range.intersect(&region_range))
+                {
                     self.remaining.push((*api_version, gap));
                 }
             }
@@ -70,21 +76,21 @@ impl GcPass {
     /// the new leader.
     pub async fn step(&mut self, storage: &Storage) -> Result<usize> {
         let Some((api_version, range)) = self.remaining.last_mut() else { return Ok(0) };
-        let Some(region) = first_led(storage, range) else {
+        let Some(region) = first_led_region(storage, range) else {
             self.remaining.pop();
             return Ok(0);
         };
         let ctx = context(storage, &region, *api_version);
-        let part = range.intersect(&user_range(&region));
-        let (removed, next) = match collect_page(storage, &ctx, &part, self.safe_point).await {
+        let subrange = range.intersect(&user_range(&region));
+        let (removed, next) = match collect_page(storage, &ctx, &subrange, self.safe_point).await {
             Ok((removed, next)) => {
-                let next = next.unwrap_or(part.end);
-                self.covered.add(KeyRange { start: part.start, end: next.clone() });
+                let next = next.unwrap_or(subrange.end);
+                self.scanned_ranges.add(KeyRange { start: subrange.start, end: next.clone() });
                 (removed, next)
             }
             // The region was split. The next step continues with the new regions.
             Err(Error::Region(RegionError::EpochNotMatch { .. })) => return Ok(0),
-            Err(Error::Region(_)) => (0, part.end),
+            Err(Error::Region(_)) => (0, subrange.end),
             Err(error) => return Err(error),
         };
         match next {
@@ -115,11 +121,11 @@ fn txn_key_ranges(storage: &Storage) -> Vec<(ApiVersion, KeyRange)> {
 async fn collect_page(
     storage: &Storage,
     ctx: &RequestContext,
-    part: &KeyRange,
+    subrange: &KeyRange,
     safe_point: TimeStamp,
 ) -> Result<(usize, Option<Bytes>)> {
     let scanned = storage.txn_inspect(ctx, |snapshot, _| {
-        find_garbage(snapshot, part, safe_point, KEYS_PER_STEP, RECORDS_PER_STEP)
+        find_garbage(snapshot, subrange, safe_point, KEYS_PER_STEP, RECORDS_PER_STEP)
     });
     let (keys, next) = scanned.await?;
     let removed = keys.len();
@@ -137,7 +143,7 @@ async fn collect(
     while !keys.is_empty() {
         let command = Gc { keys, safe_point, limit: CHANGES_PER_PROPOSAL };
         keys = match storage.txn_write(ctx, command).await? {
-            Ok(rest) => rest,
+            Ok(remaining_keys) => remaining_keys,
             Err(error) => return Err(Error::InvalidRequest(error.to_string())),
         };
     }
@@ -146,7 +152,7 @@ async fn collect(
 
 /// Returns the first region that overlaps the user key range `range`, among the regions that this
 /// store leads.
-fn first_led(storage: &Storage, range: &KeyRange) -> Option<Region> {
+fn first_led_region(storage: &Storage, range: &KeyRange) -> Option<Region> {
     let stored = txn::layout::stored_range(range);
     let mut led = storage.inner().checks().regions.led();
     led.retain(|region| !region.range.intersect(&stored).is_empty());

@@ -46,7 +46,7 @@ pub trait LockWaitEnv: Send + Sync {
     fn sleep(&self, duration: Duration) -> WaitFuture<'_, ()>;
 
     /// Runs `callback` after `delay`, even if the caller is cancelled in the meantime.
-    fn run_after(&self, after: Duration, then: Box<dyn FnOnce() + Send>);
+    fn run_after(&self, delay: Duration, callback: Box<dyn FnOnce() + Send>);
 
     /// Completes with a deadlock error if transaction `start_ts` would form a wait-for cycle by
     /// waiting for `locked`. Never completes otherwise.
@@ -96,7 +96,7 @@ impl Storage {
         loop {
             let mut wait = match self.try_lock(context, &command).await {
                 Ok(LockAttempt::Waits(wait)) => wait,
-                Ok(LockAttempt::Done(Ok(answer))) => return Ok(Ok(answer)),
+                Ok(LockAttempt::Done(Ok(response))) => return Ok(Ok(response)),
                 Ok(LockAttempt::Done(Err(error))) => {
                     self.wake_next_after_delay(woken_key, env);
                     return Ok(Err(error));
@@ -107,7 +107,7 @@ impl Storage {
                 }
             };
             let mut locked = wait.locked.clone();
-            let since = self.inner().replicated().clock.monotonic();
+            let wait_start = self.inner().replicated().clock.monotonic();
             let outcome = {
                 let mut woken = pin!(wait.notified());
                 // A transaction that holds no other locks cannot be part of a deadlock.
@@ -137,8 +137,8 @@ impl Storage {
                     // Leave the queue before pausing, so that this request does not consume the
                     // next waiter's wakeup.
                     drop(wait);
-                    let end_ms = locked.start_ts.physical_ms().saturating_add(locked.ttl);
-                    if command.for_update_ts.physical_ms() <= end_ms {
+                    let expiry_ms = locked.start_ts.physical_ms().saturating_add(locked.ttl);
+                    if command.for_update_ts.physical_ms() <= expiry_ms {
                         env.sleep(EXPIRY_PAUSE).await;
                     }
                     // Leave `unchanged_ms` at zero. client-go does not try to resolve a lock that
@@ -148,7 +148,8 @@ impl Storage {
                 WaitOutcome::TimedOut => {
                     // Report the wait time, because clients check a transaction's status only after
                     // its lock has been unchanged for a while.
-                    let waited = self.inner().replicated().clock.monotonic().saturating_sub(since);
+                    let waited =
+                        self.inner().replicated().clock.monotonic().saturating_sub(wait_start);
                     locked.unchanged_ms = (waited.as_millis() as u64).max(1);
                     return Ok(Err(KeyError::Locked(locked)));
                 }

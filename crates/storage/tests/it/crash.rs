@@ -72,7 +72,7 @@ const OPERATIONS: u64 = 40;
 
 /// Proposes batches of random writes until a simulated power loss, then restarts the store and
 /// checks its data. Returns the number of acknowledged writes.
-fn round(seed: u64) -> usize {
+fn run_round(seed: u64) -> usize {
     let mut rng = Rng::new(seed);
     let engine = MemoryEngine::with_journal();
     let store = Store::with(ApiMode::V1, Arc::new(engine.clone()), StorageOptions::default());
@@ -97,7 +97,7 @@ fn round(seed: u64) -> usize {
     }
 
     store.storage.shutdown();
-    let found = restarted(&store, engine.crash(&mut rng), store.disk.crash(&mut rng));
+    let found = restart(&store, engine.crash(&mut rng), store.disk.crash(&mut rng));
     let found: State = found.all().into_iter().map(|pair| (pair.key, pair.value)).collect();
     assert!(
         states[acknowledged..].contains(&found),
@@ -108,13 +108,13 @@ fn round(seed: u64) -> usize {
 }
 
 /// Restarts the store from a crashed engine and disk.
-fn restarted(store: &Store, engine: MemoryEngine, disk: SimFs) -> Store {
+fn restart(store: &Store, engine: MemoryEngine, disk: SimFs) -> Store {
     Store::open(Arc::new(engine), disk, store.clock.clone(), StorageOptions::default())
 }
 
 #[test]
 fn acknowledged_writes_survive_power_loss_at_any_step() {
-    let acknowledged: usize = (0..200).map(round).sum();
+    let acknowledged: usize = (0..200).map(run_round).sum();
     assert!(1000 < acknowledged, "only {acknowledged} commands were acknowledged");
 }
 
@@ -152,7 +152,8 @@ fn concurrent_acknowledged_writes_survive_crash() {
                     std::thread::yield_now();
                 }
                 let before = acknowledged.each_ref().map(|n| n.load(Ordering::SeqCst));
-                let seen: [u64; WRITERS] = std::array::from_fn(|writer| number(&store, writer));
+                let seen: [u64; WRITERS] =
+                    std::array::from_fn(|writer| stored_number(&store, writer));
                 // Take the engine's crash image first, so that it is never ahead of the Raft log's
                 // crash image.
                 (engine.crash(&mut rng), store.disk.crash(&mut rng), before, seen)
@@ -163,12 +164,14 @@ fn concurrent_acknowledged_writes_survive_crash() {
     });
 
     for (engine, disk, before, seen) in images {
-        let found = restarted(&store, engine, disk);
+        let found = restart(&store, engine, disk);
         for writer in 0..WRITERS {
-            let (before, seen, recovered) = (before[writer], seen[writer], number(&found, writer));
+            let (before, seen, recovered) =
+                (before[writer], seen[writer], stored_number(&found, writer));
             assert!(
                 before <= recovered,
-                "writer {writer}: value {before} was acknowledged, but value {recovered} was recovered"
+                "writer {writer}: value {before} was acknowledged, but value {recovered} was \
+                 recovered"
             );
             assert!(
                 seen <= recovered,
@@ -179,7 +182,7 @@ fn concurrent_acknowledged_writes_survive_crash() {
 }
 
 /// Returns the last number that a writer has stored.
-fn number(store: &Store, writer: usize) -> u64 {
+fn stored_number(store: &Store, writer: usize) -> u64 {
     let value = store.get(&format!("writer {writer}"));
     value.map_or(0, |value| u64::from_be_bytes(value[..].try_into().unwrap()))
 }

@@ -23,22 +23,22 @@ use types::{
 
 use crate::support::{
     Store, bytes, pair,
-    planned::{Change, PlannedEngine},
+    planned::{Outcome, PlannedEngine},
 };
 
 /// A store whose engine and disk support fault injection.
-struct Faulty {
+struct FaultyStore {
     store: Store,
     engine: Arc<PlannedEngine>,
     ctx: RequestContext,
 }
 
-impl Faulty {
-    fn new(api: ApiMode) -> Faulty {
+impl FaultyStore {
+    fn new(api: ApiMode) -> FaultyStore {
         let engine = PlannedEngine::new();
         let store = Store::with(api, engine.clone(), StorageOptions::default());
         let ctx = store.context(b"k");
-        Faulty { store, engine, ctx }
+        FaultyStore { store, engine, ctx }
     }
 
     fn propose(&self, key: &str, value: &str) -> Proposal<()> {
@@ -68,12 +68,12 @@ impl Faulty {
         assert_rejected(storage.raw_delete(&self.ctx, "", bytes("later")).wait());
         let read = self.get("later");
         assert!(matches!(read, Err(Error::Engine(engine::Error::Poisoned { .. }))), "{read:?}");
-        let errors = self.store.stops.errors();
+        let errors = self.store.events.errors();
         assert_eq!(errors.len(), 1, "the failure should be reported exactly once: {errors:?}");
     }
 
     /// Simulates a power loss and restarts the store without faults.
-    fn restarted(&self) -> Store {
+    fn restart(&self) -> Store {
         self.store.storage.shutdown();
         let mut rng = Rng::new(1);
         let (engine, disk) = (self.engine.memory.crash(&mut rng), self.store.disk.crash(&mut rng));
@@ -104,7 +104,7 @@ fn assert_undetermined<T: std::fmt::Debug>(result: Result<T>) {
 
 #[test]
 fn write_is_not_acknowledged_or_visible_before_fsync() {
-    let faulty = Faulty::new(ApiMode::V1);
+    let faulty = FaultyStore::new(ApiMode::V1);
     faulty.store.put("a", "old");
     let mut proposal = faulty.propose_and_hold("a", "new");
     assert!(poll(&mut proposal).is_pending());
@@ -120,7 +120,7 @@ fn write_is_not_acknowledged_or_visible_before_fsync() {
 #[test]
 fn writes_queued_during_fsync_share_the_next_one() {
     const WRITES: u64 = 500;
-    let faulty = Faulty::new(ApiMode::V1);
+    let faulty = FaultyStore::new(ApiMode::V1);
     faulty.store.put("a", "1");
     let (syncs, before) = (faulty.store.disk.syncs(), faulty.store.storage.statistics());
 
@@ -144,7 +144,7 @@ fn writes_queued_during_fsync_share_the_next_one() {
 #[test]
 fn apply_writes_bounded_engine_batches() {
     const VALUE_BYTES: usize = 1 << 20;
-    let faulty = Faulty::new(ApiMode::V1);
+    let faulty = FaultyStore::new(ApiMode::V1);
     let first = faulty.propose_and_hold("first", "x");
     let value = "v".repeat(VALUE_BYTES);
     let queued: Vec<_> = (0..20).map(|n| faulty.propose(&format!("key {n}"), &value)).collect();
@@ -153,12 +153,15 @@ fn apply_writes_bounded_engine_batches() {
     let largest = faulty.engine.largest_batch.load(Ordering::Relaxed);
     // A batch may exceed the limit by the size of its last write.
     let limit = limits::WRITE_BATCH_BYTES_MAX + 2 * VALUE_BYTES;
-    assert!(VALUE_BYTES < largest && largest < limit, "unexpected size of the largest batch: {largest} bytes");
+    assert!(
+        VALUE_BYTES < largest && largest < limit,
+        "unexpected size of the largest batch: {largest} bytes"
+    );
 }
 
 #[test]
 fn nothing_is_acknowledged_after_failed_fsync() {
-    let faulty = Faulty::new(ApiMode::V1);
+    let faulty = FaultyStore::new(ApiMode::V1);
     faulty.store.put("a", "old");
     let syncs = faulty.store.disk.syncs();
     faulty.store.disk.fail_sync(0);
@@ -172,20 +175,20 @@ fn nothing_is_acknowledged_after_failed_fsync() {
     faulty.assert_stopped();
     assert_eq!(faulty.store.disk.syncs(), syncs + 1, "a failed fsync must not be retried");
 
-    let found = faulty.restarted();
+    let found = faulty.restart();
     assert!([Some(bytes("old")), Some(bytes("new"))].contains(&found.get("a")));
     assert_eq!(found.get("b"), None);
 }
 
 #[test]
 fn failed_engine_write_is_replayed_on_restart() {
-    let faulty = Faulty::new(ApiMode::V1);
+    let faulty = FaultyStore::new(ApiMode::V1);
     faulty.store.put("a", "old");
     faulty.engine.memory.fail_next_write(io::ErrorKind::Other);
     assert_undetermined(faulty.propose("a", "new").wait());
     faulty.assert_stopped();
     assert_eq!(
-        faulty.restarted().get("a"),
+        faulty.restart().get("a"),
         Some(bytes("new")),
         "the write should be replayed from the Raft log"
     );
@@ -193,9 +196,9 @@ fn failed_engine_write_is_replayed_on_restart() {
 
 #[test]
 fn interrupted_destroy_range_is_undetermined() {
-    let faulty = Faulty::new(ApiMode::V1);
+    let faulty = FaultyStore::new(ApiMode::V1);
     faulty.store.put("a", "1");
-    faulty.engine.plan(&[Change::Done, Change::DiskFull]);
+    faulty.engine.plan(&[Outcome::Success, Outcome::DiskFull]);
     let destroy = || faulty.store.storage.unsafe_destroy_range(Bytes::new(), Bytes::new()).wait();
     assert_undetermined(destroy());
     assert_eq!(faulty.get("a").unwrap(), None);
@@ -208,7 +211,7 @@ fn interrupted_destroy_range_is_undetermined() {
 
 #[test]
 fn corrupt_read_stops_store() {
-    let faulty = Faulty::new(ApiMode::V1);
+    let faulty = FaultyStore::new(ApiMode::V1);
     faulty.store.put("a", "1");
     let view = faulty.store.storage.view().unwrap();
     faulty.engine.memory.corrupt_next_read();
@@ -219,7 +222,7 @@ fn corrupt_read_stops_store() {
 
 #[test]
 fn undecodable_value_stops_store() {
-    let faulty = Faulty::new(ApiMode::V1Ttl);
+    let faulty = FaultyStore::new(ApiMode::V1Ttl);
     let mut batch = WriteBatch::new();
     batch.put(Cf::Default, "a", "no flags \x7f");
     faulty.engine.write(batch).unwrap();
@@ -232,21 +235,21 @@ fn undecodable_value_stops_store() {
 
 #[test]
 fn engine_panic_does_not_hang_requests() {
-    let faulty = Faulty::new(ApiMode::V1);
+    let faulty = FaultyStore::new(ApiMode::V1);
     faulty.store.put("a", "1");
-    faulty.engine.plan(&[Change::Panic]);
+    faulty.engine.plan(&[Outcome::Panic]);
     assert_undetermined(faulty.propose("a", "2").wait());
     while faulty.store.storage.stopped().is_none() {
         std::thread::yield_now();
     }
     assert_rejected(faulty.propose("later", "x").wait());
     faulty.store.storage.shutdown();
-    assert_eq!(faulty.store.stops.errors().len(), 1, "the panic should be reported once");
+    assert_eq!(faulty.store.events.errors().len(), 1, "the panic should be reported once");
 }
 
 #[test]
 fn shutdown_completes_pending_writes() {
-    let faulty = Faulty::new(ApiMode::V1);
+    let faulty = FaultyStore::new(ApiMode::V1);
     let mut writes = vec![("first".to_owned(), faulty.propose_and_hold("first", "x"))];
     writes.extend((0..20).map(|n| {
         let key = format!("key {n}");
@@ -262,7 +265,7 @@ fn shutdown_completes_pending_writes() {
     assert_rejected(faulty.propose("after", "x").wait());
     assert!(faulty.store.storage.stopped().is_none(), "a clean shutdown is not a failure");
 
-    let found = faulty.restarted();
+    let found = faulty.restart();
     for (key, write) in writes {
         match write.wait() {
             Ok(()) => assert_eq!(found.get(&key), Some(bytes("x")), "{key} was acknowledged"),
@@ -274,7 +277,7 @@ fn shutdown_completes_pending_writes() {
 
 #[test]
 fn dropped_proposal_is_still_applied() {
-    let faulty = Faulty::new(ApiMode::V1);
+    let faulty = FaultyStore::new(ApiMode::V1);
     drop(faulty.propose("a", "1"));
     faulty.store.put("b", "1");
     assert_eq!(faulty.get("a").unwrap(), Some(bytes("1")));
@@ -282,17 +285,17 @@ fn dropped_proposal_is_still_applied() {
 
 #[test]
 fn full_queue_rejects_writes_and_recovers() {
-    let faulty = Faulty::new(ApiMode::V1);
+    let faulty = FaultyStore::new(ApiMode::V1);
     let large = Bytes::from(vec![0; limits::VALUE_BYTES_MAX]);
     let put_large =
         || faulty.store.storage.raw_put(&faulty.ctx, "", bytes("large"), large.clone(), 0);
     let put_small = || faulty.propose("small", "x");
-    let fits = limits::WRITE_BYTES_WAITING_MAX / limits::VALUE_BYTES_MAX;
+    let capacity = limits::WRITE_BYTES_WAITING_MAX / limits::VALUE_BYTES_MAX;
     let kinds: [(&dyn Fn() -> Proposal<()>, usize); 2] =
-        [(&put_small, limits::WRITES_WAITING_MAX), (&put_large, fits)];
-    for (put, fits) in kinds {
+        [(&put_small, limits::WRITES_WAITING_MAX), (&put_large, capacity)];
+    for (put, capacity) in kinds {
         let first = faulty.propose_and_hold("first", "x");
-        let waiting: Vec<_> = (0..fits).map(|_| put()).collect();
+        let waiting: Vec<_> = (0..capacity).map(|_| put()).collect();
         let rejected = put().wait();
         assert!(
             matches!(rejected, Err(Error::Region(RegionError::ServerIsBusy { .. }))),
@@ -316,7 +319,7 @@ impl Wake for Counter {
 
 #[test]
 fn batched_results_wake_latest_waker_once() {
-    let faulty = Faulty::new(ApiMode::V1);
+    let faulty = FaultyStore::new(ApiMode::V1);
     let (old, new) = (Arc::new(Counter::default()), Arc::new(Counter::default()));
     let first = faulty.propose_and_hold("first", "x");
     let mut proposals: Vec<_> = (0..10).map(|_| faulty.propose("a", "1")).collect();
@@ -337,7 +340,7 @@ fn batched_results_wake_latest_waker_once() {
 
 #[test]
 fn dropping_last_handle_stops_threads() {
-    let faulty = Faulty::new(ApiMode::V1);
+    let faulty = FaultyStore::new(ApiMode::V1);
     faulty.store.put("a", "1");
     let engine = Arc::downgrade(&faulty.engine);
     drop(faulty);
@@ -347,32 +350,32 @@ fn dropping_last_handle_stops_threads() {
 /// A fake scheduler that does not pin the key mode until the test responds.
 #[derive(Default)]
 struct SlowPinner {
-    content: Arc<Mutex<PinnerState>>,
+    state: Arc<Mutex<PinnerState>>,
 }
 
 #[derive(Default)]
 struct PinnerState {
-    held: Option<KeyMode>,
+    pinned: Option<KeyMode>,
     waiting: Vec<Waker>,
 }
 
 impl SlowPinner {
     fn respond(&self, mode: KeyMode) {
-        let mut content = self.content.lock().unwrap();
-        content.held = Some(mode);
-        content.waiting.drain(..).for_each(Waker::wake);
+        let mut state = self.state.lock().unwrap();
+        state.pinned = Some(mode);
+        state.waiting.drain(..).for_each(Waker::wake);
     }
 }
 
 impl KeyModePinner for SlowPinner {
     fn pin_key_mode(&self, _: KeyMode) -> PinKeyModeFuture {
-        let content = self.content.clone();
+        let state = self.state.clone();
         Box::pin(std::future::poll_fn(move |cx| {
-            let mut content = content.lock().unwrap();
-            match content.held {
+            let mut state = state.lock().unwrap();
+            match state.pinned {
                 Some(mode) => Poll::Ready(Ok(mode)),
                 None => {
-                    content.waiting.push(cx.waker().clone());
+                    state.waiting.push(cx.waker().clone());
                     Poll::Pending
                 }
             }
@@ -406,7 +409,7 @@ fn first_writes_wait_for_key_mode_without_blocking_reads() {
         } else {
             for result in results {
                 assert!(
-                    matches!(result, Err(Error::KeyModeConflict { held: KeyMode::Txn, .. })),
+                    matches!(result, Err(Error::KeyModeConflict { pinned: KeyMode::Txn, .. })),
                     "{result:?}"
                 );
             }
@@ -416,21 +419,22 @@ fn first_writes_wait_for_key_mode_without_blocking_reads() {
 }
 
 #[test]
-fn key_mode_is_recorded_before_first_write() {
+fn key_mode_is_persisted_before_first_write() {
     let engine = PlannedEngine::new();
     let pinner = Arc::new(SlowPinner::default());
     pinner.respond(KeyMode::Raw);
     let store = store_with_pinner(engine.clone(), pinner);
-    let recorded = || storage::identity::load(&*engine as &dyn Engine).unwrap().unwrap().key_mode;
+    let persisted_mode =
+        || storage::identity::load(&*engine as &dyn Engine).unwrap().unwrap().key_mode;
     let ctx = store.context(b"a");
     let put = |key: &str| store.storage.raw_put(&ctx, "", bytes(key), bytes("1"), 0).wait();
 
-    engine.plan(&[Change::DiskFull]);
+    engine.plan(&[Outcome::DiskFull]);
     assert_eq!(put("a").unwrap_err().class(), ErrorClass::BackOff);
-    assert_eq!((store.get("a"), recorded()), (None, None));
+    assert_eq!((store.get("a"), persisted_mode()), (None, None));
     // The store now knows the key mode, but has not persisted it. The next write persists it.
     put("b").unwrap();
-    assert_eq!(recorded(), Some(KeyMode::Raw));
+    assert_eq!(persisted_mode(), Some(KeyMode::Raw));
 }
 
 #[test]

@@ -36,7 +36,7 @@ use types::{
     RegionError, RegionId, RequestContext, StoreId, key,
 };
 
-use crate::support::{BEGIN_S, Store};
+use crate::support::{START_TIME_S, Store};
 
 #[test]
 fn scripts() {
@@ -63,11 +63,11 @@ type Fallible<T> = std::result::Result<T, Box<dyn StdError>>;
 #[derive(Default)]
 struct Script {
     store: Option<Store>,
-    latch: Option<Arc<TestPinner>>,
+    pinner: Option<Arc<TestPinner>>,
     views: BTreeMap<String, View>,
     /// Writes that were proposed while log fsyncs were blocked, each with the text of its script
     /// command.
-    later: Vec<(String, PendingWrite)>,
+    deferred: Vec<(String, PendingWrite)>,
 }
 
 enum PendingWrite {
@@ -78,19 +78,19 @@ enum PendingWrite {
 /// A fake scheduler that pins the key mode.
 #[derive(Debug)]
 struct TestPinner {
-    held: Mutex<Option<KeyMode>>,
+    pinned: Mutex<Option<KeyMode>>,
     down: bool,
     calls: AtomicU64,
 }
 
 impl KeyModePinner for TestPinner {
-    fn pin_key_mode(&self, wanted: KeyMode) -> PinKeyModeFuture {
+    fn pin_key_mode(&self, requested: KeyMode) -> PinKeyModeFuture {
         self.calls.fetch_add(1, Ordering::Relaxed);
         if self.down {
             return Box::pin(future::ready(Err("connection refused".to_owned())));
         }
-        let held = *self.held.lock().unwrap().get_or_insert(wanted);
-        Box::pin(future::ready(Ok(held)))
+        let pinned = *self.pinned.lock().unwrap().get_or_insert(requested);
+        Box::pin(future::ready(Ok(pinned)))
     }
 }
 
@@ -105,17 +105,17 @@ impl Runner for Script {
             "clock" => self.clock(&mut args),
             "put" | "delete" | "batch_put" | "batch_delete" | "delete_range" | "destroy"
             | "cas" => {
-                let shown = command.to_string();
-                let later = context.tags.contains("later");
-                if later {
+                let command_text = command.to_string();
+                let deferred = context.tags.contains("later");
+                if deferred {
                     self.store()?.block_syncs();
                 }
                 let write = self.write(&command.name, &mut args)?;
-                if later {
-                    self.later.push((shown, write));
+                if deferred {
+                    self.deferred.push((command_text, write));
                     Ok(String::new())
                 } else {
-                    Ok(format!("{shown} → {}\n", self.settle(write)))
+                    Ok(format!("{command_text} → {}\n", self.wait_and_format(write)))
                 }
             }
             "commit" => self.commit(),
@@ -151,19 +151,19 @@ impl Script {
 
     fn open(&mut self, args: &mut ArgumentConsumer<'_>) -> Fallible<String> {
         let api: ApiMode = args.take_key("api").unwrap_or("v1").parse()?;
-        self.latch = args.take_key("latch").map(|latch| {
-            let held = match latch {
+        self.pinner = args.take_key("latch").map(|pinner| {
+            let pinned = match pinner {
                 "raw" => Some(KeyMode::Raw),
                 "txn" => Some(KeyMode::Txn),
                 _ => None,
             };
             Arc::new(TestPinner {
-                held: Mutex::new(held),
-                down: latch == "down",
+                pinned: Mutex::new(pinned),
+                down: pinner == "down",
                 calls: AtomicU64::new(0),
             })
         });
-        *self = Script { latch: self.latch.take(), ..Script::default() };
+        *self = Script { pinner: self.pinner.take(), ..Script::default() };
         self.store = Some(Store::with(api, Arc::new(MemoryEngine::new()), self.options()));
         Ok(String::new())
     }
@@ -178,8 +178,8 @@ impl Script {
     }
 
     fn options(&self) -> StorageOptions {
-        let latch = self.latch.clone().map(|latch| latch as Arc<dyn KeyModePinner>);
-        StorageOptions { key_mode_pinner: latch, ..StorageOptions::default() }
+        let pinner = self.pinner.clone().map(|pinner| pinner as Arc<dyn KeyModePinner>);
+        StorageOptions { key_mode_pinner: pinner, ..StorageOptions::default() }
     }
 
     fn clock(&mut self, args: &mut ArgumentConsumer<'_>) -> Fallible<String> {
@@ -188,7 +188,7 @@ impl Script {
             clock.advance(Duration::from_millis(ms.parse()?));
         }
         if let Some(s) = args.take_key("at_s") {
-            clock.set_wall(Duration::from_secs(BEGIN_S + s.parse::<u64>()?));
+            clock.set_wall(Duration::from_secs(START_TIME_S + s.parse::<u64>()?));
         }
         Ok(String::new())
     }
@@ -199,7 +199,7 @@ impl Script {
         let expected = args.take_key("expected").map(parse_value).transpose()?.flatten();
         let new = args.take_key("new").map(parse_value).transpose()?;
         let ctx_args = ContextArgs::take(args);
-        let mut texts = Vec::new();
+        let mut positional = Vec::new();
         let mut pairs = Vec::new();
         if name == "batch_put" {
             while let Some((key, value)) = args.next_key() {
@@ -207,21 +207,21 @@ impl Script {
             }
         }
         while let Some(text) = args.next_pos() {
-            texts.push(parse_bytes(text)?);
+            positional.push(parse_bytes(text)?);
         }
         let first =
-            pairs.first().map(|pair| &pair.key).or(texts.first()).cloned().unwrap_or_default();
+            pairs.first().map(|pair| &pair.key).or(positional.first()).cloned().unwrap_or_default();
         let ctx = ctx_args.context(self, &first)?;
         let storage = &self.store()?.storage;
-        let mut texts = texts.into_iter();
-        let mut next = || texts.next().unwrap_or_default();
+        let mut positional = positional.into_iter();
+        let mut next = || positional.next().unwrap_or_default();
         let ttl_s = ttls.first().copied().unwrap_or(0);
         Ok(match name {
             "put" => PendingWrite::Done(storage.raw_put(&ctx, &cf, next(), next(), ttl_s)),
             "batch_put" => PendingWrite::Done(storage.raw_batch_put(&ctx, &cf, pairs, &ttls)),
             "delete" => PendingWrite::Done(storage.raw_delete(&ctx, &cf, next())),
             "batch_delete" => {
-                PendingWrite::Done(storage.raw_batch_delete(&ctx, &cf, texts.collect()))
+                PendingWrite::Done(storage.raw_batch_delete(&ctx, &cf, positional.collect()))
             }
             "delete_range" => {
                 PendingWrite::Done(storage.raw_delete_range(&ctx, &cf, next(), next()))
@@ -242,7 +242,7 @@ impl Script {
         })
     }
 
-    fn settle(&self, write: PendingWrite) -> String {
+    fn wait_and_format(&self, write: PendingWrite) -> String {
         let store = self.store.as_ref().expect("a store should be open");
         match write {
             PendingWrite::Done(proposal) => {
@@ -255,17 +255,17 @@ impl Script {
     /// Unblocks log fsyncs and prints the results of the pending writes.
     fn commit(&mut self) -> Fallible<String> {
         let mut cx = Context::from_waker(Waker::noop());
-        for (shown, write) in &mut self.later {
+        for (command_text, write) in &mut self.deferred {
             // A write that is waiting for the key mode is only proposed when it is polled.
             let pending = match write {
                 PendingWrite::Done(proposal) => Pin::new(proposal).poll(&mut cx).is_pending(),
                 PendingWrite::Swapped(proposal) => Pin::new(proposal).poll(&mut cx).is_pending(),
             };
-            assert!(pending, "{shown} completed before the fsync");
+            assert!(pending, "{command_text} completed before the fsync");
         }
         let mut out = String::new();
-        for (shown, write) in std::mem::take(&mut self.later) {
-            writeln!(out, "{shown} → {}", self.settle(write))?;
+        for (command_text, write) in std::mem::take(&mut self.deferred) {
+            writeln!(out, "{command_text} → {}", self.wait_and_format(write))?;
         }
         Ok(out)
     }
@@ -280,26 +280,28 @@ impl Script {
         let key_only = args.take_key("key_only") == Some("true");
         let reverse = args.take_key("reverse") == Some("true");
         let ctx_args = ContextArgs::take(args);
-        let mut texts = Vec::new();
+        let mut positional = Vec::new();
         while let Some(text) = args.next_pos() {
-            texts.push(text);
+            positional.push(text);
         }
-        let first = texts.first().copied().unwrap_or_default();
+        let first = positional.first().copied().unwrap_or_default();
         let first = parse_bytes(first.split("..").next().unwrap_or_default())?;
         let ctx = ctx_args.context(self, &first)?;
-        let at = |n: usize| texts.get(n).map_or(Ok(Bytes::new()), |text| parse_bytes(text));
+        let at = |n: usize| positional.get(n).map_or(Ok(Bytes::new()), |text| parse_bytes(text));
         let ranges = || -> Fallible<Vec<KeyRange>> {
             let range = |text: &&str| {
                 let (start, end) = text.split_once("..").ok_or("START..END")?;
                 Ok(KeyRange { start: parse_bytes(start)?, end: parse_bytes(end)? })
             };
-            texts.iter().map(range).collect()
+            positional.iter().map(range).collect()
         };
         let result = match command.name.as_str() {
             "get" => show(view.raw_get(&ctx, &cf, &first), |value| show_value(value.as_ref())),
             "batch_get" => {
-                let keys =
-                    texts.iter().map(|text| parse_bytes(text)).collect::<Fallible<Vec<_>>>()?;
+                let keys = positional
+                    .iter()
+                    .map(|text| parse_bytes(text))
+                    .collect::<Fallible<Vec<_>>>()?;
                 show(view.raw_batch_get(&ctx, &cf, &keys), show_pairs)
             }
             "ttl" => show(view.raw_key_ttl(&ctx, &cf, &first), |ttl| match ttl {
@@ -337,16 +339,15 @@ impl Script {
         let with_meta = args.next_pos() == Some("meta");
         let snapshot = self.store()?.engine.snapshot()?;
         let mut out = String::new();
-        for family in ColumnFamily::ALL
-            .into_iter()
-            .filter(|family| with_meta == (*family == ColumnFamily::Meta))
+        for cf in
+            ColumnFamily::ALL.into_iter().filter(|cf| with_meta == (*cf == ColumnFamily::Meta))
         {
-            let mut iter = snapshot.iter(family, &KeyRange::all())?;
+            let mut iter = snapshot.iter(cf, &KeyRange::all())?;
             let mut valid = iter.seek_to_first()?;
             while valid {
                 // The metadata encoding is covered by other golden tests.
                 let value = if with_meta { "…".to_owned() } else { key::display(iter.value()) };
-                writeln!(out, "{} {} = {value}", family.name(), key::display(iter.key()))?;
+                writeln!(out, "{} {} = {value}", cf.name(), key::display(iter.key()))?;
                 valid = iter.next()?;
             }
         }
@@ -359,13 +360,13 @@ impl Script {
             Some(mode) => writeln!(out, "key mode {mode}")?,
             None => writeln!(out, "no key mode")?,
         }
-        if let Some(latch) = &self.latch {
-            let held = *latch.held.lock().unwrap();
-            let held = held.map_or("nothing".to_owned(), |held| held.to_string());
+        if let Some(pinner) = &self.pinner {
+            let pinned = *pinner.pinned.lock().unwrap();
+            let pinned = pinned.map_or("nothing".to_owned(), |pinned| pinned.to_string());
             writeln!(
                 out,
-                "latch asked {} times, holds {held}",
-                latch.calls.load(Ordering::Relaxed)
+                "latch asked {} times, holds {pinned}",
+                pinner.calls.load(Ordering::Relaxed)
             )?;
         }
         Ok(out)

@@ -122,15 +122,21 @@ struct World {
     model: Model,
     ctx: RequestContext,
     /// The pending proposals. `pending_swaps` pairs each compare-and-swap with its expected result.
-    done: Vec<Proposal<()>>,
-    swapped: Vec<(Proposal<Swapped>, Swapped)>,
+    pending_writes: Vec<Proposal<()>>,
+    pending_swaps: Vec<(Proposal<Swapped>, Swapped)>,
 }
 
 impl World {
     fn new(api: ApiMode) -> World {
         let store = Store::new(api);
         let ctx = store.context(&key(api, 0));
-        World { store, model: Model::default(), ctx, done: Vec::new(), swapped: Vec::new() }
+        World {
+            store,
+            model: Model::default(),
+            ctx,
+            pending_writes: Vec::new(),
+            pending_swaps: Vec::new(),
+        }
     }
 
     fn key(&self, n: u8) -> Bytes {
@@ -146,35 +152,35 @@ impl World {
         let ttl = |ttl_s: u64| if self.store.api.has_ttl() { ttl_s } else { 0 };
         match action {
             Action::Put { key, value, ttl_s } => {
-                let (key, value, ttl_s) = (self.key(key), text(value), ttl(ttl_s));
+                let (key, value, ttl_s) = (self.key(key), value_bytes(value), ttl(ttl_s));
                 self.model.put(key.clone(), value.clone(), now_ms, ttl_s);
-                self.done.push(storage.raw_put(&ctx, "", key, value, ttl_s));
+                self.pending_writes.push(storage.raw_put(&ctx, "", key, value, ttl_s));
             }
             Action::BatchPut { pairs, ttl_s } => {
                 let ttl_s = ttl(ttl_s);
                 let pairs: Vec<KvPair> = pairs
                     .into_iter()
-                    .map(|(k, v)| KvPair { key: self.key(k), value: text(v) })
+                    .map(|(k, v)| KvPair { key: self.key(k), value: value_bytes(v) })
                     .collect();
                 for KvPair { key, value } in &pairs {
                     self.model.put(key.clone(), value.clone(), now_ms, ttl_s);
                 }
-                self.done.push(storage.raw_batch_put(&ctx, "", pairs, &[ttl_s]));
+                self.pending_writes.push(storage.raw_batch_put(&ctx, "", pairs, &[ttl_s]));
             }
             Action::Delete { key } => {
                 let key = self.key(key);
                 self.model.0.remove(&key);
-                self.done.push(storage.raw_delete(&ctx, "", key));
+                self.pending_writes.push(storage.raw_delete(&ctx, "", key));
             }
             Action::BatchDelete { keys } => {
                 let keys: Vec<Bytes> = keys.into_iter().map(|key| self.key(key)).collect();
                 self.model.0.retain(|key, _| !keys.contains(key));
-                self.done.push(storage.raw_batch_delete(&ctx, "", keys));
+                self.pending_writes.push(storage.raw_batch_delete(&ctx, "", keys));
             }
             Action::DeleteRange { start, len } => {
                 let (start, end) = (self.key(start), self.key(start + len));
                 self.model.remove_range(&start, &end);
-                self.done.push(storage.raw_delete_range(&ctx, "", start, end));
+                self.pending_writes.push(storage.raw_delete_range(&ctx, "", start, end));
             }
             Action::Destroy { start, len } => {
                 // Destroying a range bypasses the Raft log, so wait for the pending writes first.
@@ -185,7 +191,7 @@ impl World {
             }
             Action::CompareAndSwap { key, expected, new, ttl_s } => {
                 let (key, expected, new, ttl_s) =
-                    (self.key(key), expected.map(text), new.map(text), ttl(ttl_s));
+                    (self.key(key), expected.map(value_bytes), new.map(value_bytes), ttl(ttl_s));
                 let previous = self.model.get(&key, now_ms);
                 let succeeded = previous == expected;
                 match &new {
@@ -196,7 +202,7 @@ impl World {
                     _ => {}
                 }
                 let proposal = storage.raw_compare_and_swap(&ctx, "", key, expected, new, ttl_s);
-                self.swapped.push((proposal, Swapped { succeeded, previous }));
+                self.pending_swaps.push((proposal, Swapped { succeeded, previous }));
             }
             Action::Commit => self.commit(),
             Action::Sweep { keys_max } => {
@@ -229,10 +235,10 @@ impl World {
 
     /// Waits for all pending proposals, and compares their results and all data with the model.
     fn commit(&mut self) {
-        for proposal in self.done.drain(..) {
+        for proposal in self.pending_writes.drain(..) {
             self.store.release_and_wait(proposal).unwrap();
         }
-        for (proposal, expected) in self.swapped.drain(..) {
+        for (proposal, expected) in self.pending_swaps.drain(..) {
             assert_eq!(self.store.release_and_wait(proposal).unwrap(), expected);
         }
         let now_ms = self.store.clock.wall_ms();
@@ -262,7 +268,7 @@ fn key(api: ApiMode, n: u8) -> Bytes {
     }
 }
 
-fn text(value: u8) -> Bytes {
+fn value_bytes(value: u8) -> Bytes {
     // 0 maps to the empty value.
     Bytes::from(vec![b'v'; usize::from(value)])
 }

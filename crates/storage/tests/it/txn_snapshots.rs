@@ -82,9 +82,9 @@ fn read_is_repeatable_on_a_newer_snapshot() {
         (value("old"), value("new"))
     );
 
-    let mut collection = GcPass::new(storage, TimeStamp(35));
-    while !collection.is_finished() {
-        versions.store.release_and_wait(collection.step(storage)).unwrap();
+    let mut gc_pass = GcPass::new(storage, TimeStamp(35));
+    while !gc_pass.is_finished() {
+        versions.store.release_and_wait(gc_pass.step(storage)).unwrap();
     }
     let below_safe_point = storage.txn_view_again(&ctx, TimeStamp(20)).unwrap();
     assert!(below_safe_point.is_err(), "a read below the GC safe point should fail");
@@ -110,7 +110,7 @@ fn read_timestamp_after_clock_jump_survives_crash() {
     let (engine, tso) = (MemoryEngine::with_journal(), Arc::<FakeTso>::default());
     let options = || StorageOptions { timestamps: Some(tso.clone()), ..Default::default() };
     let store = Store::with(ApiMode::V2, Arc::new(engine.clone()), options());
-    store.storage.record_seen(TimeStamp::compose(1_000_000, 0)).unwrap();
+    store.storage.persist_seen(TimeStamp::compose(1_000_000, 0)).unwrap();
     let ahead = TimeStamp::compose(2_200_000, 0);
     tso.0.store(ahead.0, Ordering::Relaxed);
     store

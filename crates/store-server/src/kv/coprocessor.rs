@@ -66,15 +66,15 @@ impl KvService {
     ) -> Result<Response, Error> {
         let ranges = Arc::new(ranges);
         let (keyspace, ranges_to_read) = without_keyspace(&ranges)?;
-        let wanted = ReadTarget::Ranges(&ranges);
+        let target = ReadTarget::Ranges(&ranges);
         let read = move |budget: &ReadBudget<'_>,
                          read: &Read<'_>,
                          snapshot: &dyn Snapshot,
                          region: &Region| {
             let (keys, keyspace) = (storage::user_range(region), keyspace.clone());
-            let mut rows = Rows { read, snapshot, keys, keyspace, cursor: None };
+            let mut rows = Rows { read, snapshot, region_range: keys, keyspace, cursor: None };
             match compute(plan.clone(), &ranges_to_read, &mut rows, &mut RequestBudget(budget)) {
-                Ok(data) => Ok(Ok(budget.held().keep(data.into()))),
+                Ok(data) => Ok(Ok(budget.take_reservation().resize_and_attach(data.into()))),
                 // Pass engine and lock errors to the storage layer. It handles them in the same way
                 // for all reads.
                 Err(coprocessor::Error::Read(error)) => Err(error),
@@ -83,7 +83,7 @@ impl KvService {
         };
         // Discard the returned reservation. It is empty, because the closure has already attached
         // the reserved memory to the response data.
-        let (computed, _) = self.read_as_of(context, start_ts, wanted, read).await?;
+        let (computed, _) = self.read_as_of(context, start_ts, target, read).await?;
         Ok(match computed {
             Ok(Ok(data)) => Response { data, ..Response::default() },
             Ok(Err(response)) => response,
@@ -157,7 +157,7 @@ struct Rows<'a> {
     read: &'a Read<'a>,
     snapshot: &'a dyn Snapshot,
     /// The region's range, in user keys.
-    keys: KeyRange,
+    region_range: KeyRange,
     /// The keyspace prefix. Keys in the plan do not include this prefix.
     keyspace: Bytes,
     cursor: Option<Cursor<'a>>,
@@ -180,9 +180,9 @@ impl Source for Rows<'_> {
         let options =
             CursorOptions { reverse: direction == Direction::Reverse, key_only: keys_only };
         let range = if self.keyspace.is_empty() {
-            self.keys.intersect(range)
+            self.region_range.intersect(range)
         } else {
-            self.keys.intersect(&KeyRange::new(
+            self.region_range.intersect(&KeyRange::new(
                 self.with_keyspace(&range.start),
                 self.with_keyspace(&range.end),
             ))
@@ -203,7 +203,11 @@ impl Source for Rows<'_> {
 
     fn get(&mut self, key: &[u8]) -> coprocessor::Result<Option<Bytes>> {
         let key = self.with_keyspace(key);
-        if self.keys.contains(&key) { Ok(self.read.get(self.snapshot, &key)?) } else { Ok(None) }
+        if self.region_range.contains(&key) {
+            Ok(self.read.get(self.snapshot, &key)?)
+        } else {
+            Ok(None)
+        }
     }
 }
 

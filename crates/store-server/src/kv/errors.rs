@@ -238,9 +238,9 @@ pub(crate) trait KeyErrorResponse: ErrorResponse {
 
     /// Creates a response that contains only the given key error.
     fn from_key_error(error: txn::KeyError) -> Self {
-        let mut answer = Self::default();
-        answer.set_key_error(crate::kv::txn::convert_txn::key_error(error));
-        answer
+        let mut response = Self::default();
+        response.set_key_error(crate::kv::txn::convert_txn::key_error(error));
+        response
     }
 }
 
@@ -251,8 +251,8 @@ pub(crate) trait KeyErrorResponse: ErrorResponse {
 /// `StaleCommand`. Resending is safe because transactional commands are idempotent, and the retry
 /// reports the outcome of the first attempt.
 fn make_retryable(mut error: Box<errorpb::Error>) -> Box<errorpb::Error> {
-    if let Some(unknown) = error.undetermined_result.take() {
-        error.message = format!("{} [{}]", unknown.message, Code::Undetermined);
+    if let Some(undetermined) = error.undetermined_result.take() {
+        error.message = format!("{} [{}]", undetermined.message, Code::Undetermined);
         error.stale_command = Some(errorpb::StaleCommand {});
     }
     error

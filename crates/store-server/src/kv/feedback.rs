@@ -36,14 +36,14 @@ pub(crate) struct Feedback(Arc<FeedbackState>);
 #[derive(Debug)]
 struct FeedbackState {
     /// The sequence number of the last feedback message.
-    last: AtomicU64,
+    last_seq_no: AtomicU64,
     disk: Mutex<Disk>,
 }
 
 /// The disk statistics and slow score as of the last update.
 #[derive(Debug)]
 struct Disk {
-    at: Duration,
+    updated_at: Duration,
     syncs: Histogram<24>,
     score: u64,
 }
@@ -52,9 +52,10 @@ impl Feedback {
     /// Creates the feedback state for a store that started at Unix time `started_s`. Sequence
     /// numbers are derived from the start time, so they keep increasing across restarts.
     pub(crate) fn new(started_s: u64) -> Feedback {
-        let disk = Disk { at: Duration::ZERO, syncs: Histogram::default(), score: SCORES.0 };
+        let disk =
+            Disk { updated_at: Duration::ZERO, syncs: Histogram::default(), score: SCORES.0 };
         let last = AtomicU64::new(started_s.saturating_mul(1000));
-        Feedback(Arc::new(FeedbackState { last, disk: Mutex::new(disk) }))
+        Feedback(Arc::new(FeedbackState { last_seq_no: last, disk: Mutex::new(disk) }))
     }
 
     /// Returns the next feedback message for `storage`. Updates the score first if [`INTERVAL`] has
@@ -62,14 +63,14 @@ impl Feedback {
     pub(crate) fn report(&self, storage: &Storage, now: Duration) -> HealthFeedback {
         let score = {
             let mut disk = self.0.disk.lock().unwrap_or_else(PoisonError::into_inner);
-            if disk.at + INTERVAL <= now {
+            if disk.updated_at + INTERVAL <= now {
                 disk.update(now, &storage.statistics());
             }
             disk.score
         };
         HealthFeedback {
             store_id: storage.ident().store_id.0,
-            feedback_seq_no: self.0.last.fetch_add(1, Ordering::Relaxed) + 1,
+            feedback_seq_no: self.0.last_seq_no.fetch_add(1, Ordering::Relaxed) + 1,
             slow_score: i32::try_from(score).unwrap_or(i32::MAX),
         }
     }
@@ -78,19 +79,19 @@ impl Feedback {
 impl Disk {
     fn update(&mut self, now: Duration, stats: &Statistics) {
         let before = std::mem::replace(&mut self.syncs, stats.sync_micros);
-        let since = |from: usize| {
+        let count_from = |from: usize| {
             let counts = self.syncs.buckets[from..].iter().zip(&before.buckets[from..]);
             counts.map(|(now, before)| now.saturating_sub(*before)).sum::<u64>()
         };
-        let (all, slow) = (since(0), since(FIRST_SLOW_BUCKET));
+        let (total, slow) = (count_from(0), count_from(FIRST_SLOW_BUCKET));
         let (healthy, slowest) = SCORES;
-        let score = match all {
+        let score = match total {
             0 if 0 < stats.waiting => slowest,
             0 => healthy,
-            all => healthy + (slowest - healthy) * slow / all,
+            total => healthy + (slowest - healthy) * slow / total,
         };
         self.score = u64::midpoint(self.score, score);
-        self.at = now;
+        self.updated_at = now;
     }
 }
 
@@ -102,12 +103,13 @@ mod tests {
     /// element lists that second's fsync latencies in milliseconds. `None` stands for a write that
     /// is waiting on a stalled fsync.
     fn scores(syncs: &[&[Option<u64>]]) -> Vec<u64> {
-        let mut disk = Disk { at: Duration::ZERO, syncs: Histogram::default(), score: SCORES.0 };
+        let mut disk =
+            Disk { updated_at: Duration::ZERO, syncs: Histogram::default(), score: SCORES.0 };
         let mut stats = Statistics::default();
         let seconds = syncs.iter().map(|second| {
             stats.waiting = second.iter().filter(|sync| sync.is_none()).count() as u64;
             second.iter().flatten().for_each(|ms| stats.sync_micros.add(ms * 1000));
-            disk.update(disk.at + INTERVAL, &stats);
+            disk.update(disk.updated_at + INTERVAL, &stats);
             disk.score
         });
         seconds.collect()
@@ -120,7 +122,11 @@ mod tests {
         assert_eq!((&slow, slow[0] < 80, 80 < slow[2]), (&stuck, true, true), "{slow:?}");
         let mut seconds: Vec<&[Option<u64>]> = vec![&[Some(900)]; 9];
         seconds.extend([&[] as &[_]; 9]);
-        assert_eq!(scores(&seconds)[17], 1, "the score should return to 1 once fsyncs are no longer slow");
+        assert_eq!(
+            scores(&seconds)[17],
+            1,
+            "the score should return to 1 once fsyncs are no longer slow"
+        );
         assert!(scores(&[&[Some(900), Some(1), Some(1), Some(1)][..]; 9])[8] < 30);
     }
 }

@@ -68,8 +68,8 @@ impl RpcLatency {
     /// Records the same latency for a group of requests that started at `start` and have just
     /// completed together. `requests` is the number of requests.
     pub(crate) fn record(&self, method: KvMethod, start: Duration, requests: u64) {
-        let took = self.now().saturating_sub(start);
-        let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+        let elapsed = self.now().saturating_sub(start);
+        let micros = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
         let counts = &self.methods[method as usize];
         counts.buckets[LatencyHistogram::bucket(micros)].fetch_add(requests, Relaxed);
         counts.micros.fetch_add(micros.saturating_mul(requests), Relaxed);
@@ -77,38 +77,43 @@ impl RpcLatency {
 
     fn histogram(&self, method: KvMethod) -> LatencyHistogram {
         let counts = &self.methods[method as usize];
-        let mut times =
+        let mut histogram =
             LatencyHistogram { sum: counts.micros.load(Relaxed), ..LatencyHistogram::default() };
-        for (count, bucket) in counts.buckets.iter().zip(&mut times.buckets) {
+        for (count, bucket) in counts.buckets.iter().zip(&mut histogram.buckets) {
             *bucket = count.load(Relaxed);
         }
-        times
+        histogram
     }
 }
 
 impl Collector for RpcLatency {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let seen: Vec<_> = KvMethod::ALL
+        let histograms: Vec<_> = KvMethod::ALL
             .iter()
             .copied()
             .map(|method| (format!("{method:?}"), self.histogram(method)))
-            .filter(|(_, times)| times.buckets.iter().any(|count| *count > 0))
+            .filter(|(_, histogram)| histogram.buckets.iter().any(|count| *count > 0))
             .collect();
         metrics::histograms(
             &mut encoder,
             "tinykv_rpc_seconds",
             "Time the store took to handle a key-value RPC, by method",
             Scale::Micros,
-            seen.iter().map(|(method, times)| (vec![("method", method.as_str())], times)),
+            histograms
+                .iter()
+                .map(|(method, histogram)| (vec![("method", method.as_str())], histogram)),
         )?;
-        let seen: Vec<_> = seen.iter().map(|(method, times)| (snake_case(method), times)).collect();
+        let histograms: Vec<_> =
+            histograms.iter().map(|(method, histogram)| (snake_case(method), histogram)).collect();
         metrics::histograms(
             &mut encoder,
             "tikv_grpc_msg_duration_seconds",
             "Time the store took to handle a key-value RPC, by type (TiKV-compatible name for \
              tinykv_rpc_seconds)",
             Scale::Micros,
-            seen.iter().map(|(method, times)| (vec![("type", method.as_str())], *times)),
+            histograms
+                .iter()
+                .map(|(method, histogram)| (vec![("type", method.as_str())], *histogram)),
         )
     }
 }
@@ -137,14 +142,14 @@ mod tests {
     #[test]
     fn records_latency_by_method() {
         let clock = Arc::new(SimClock::new(Duration::ZERO));
-        let times = RpcLatency::new(clock.clone());
-        let start = times.now();
+        let latency = RpcLatency::new(clock.clone());
+        let start = latency.now();
         clock.advance(Duration::from_micros(3));
-        times.record(KvMethod::RawGet, start, 16);
+        latency.record(KvMethod::RawGet, start, 16);
         clock.advance(Duration::from_secs(2));
-        times.record(KvMethod::RawPut, start, 1);
+        latency.record(KvMethod::RawPut, start, 1);
 
-        let text = Metrics::new(vec![Box::new(times)]).encode();
+        let text = Metrics::new(vec![Box::new(latency)]).encode();
         let lines: Vec<&str> = text.lines().filter(|line| !line.contains('#')).collect();
         for line in [
             "tinykv_rpc_seconds_count{method=\"RawGet\"} 16",

@@ -157,7 +157,7 @@ impl KvService {
     /// Returns true if the caller may access `key`. The gRPC layer authorizes only the keys that a
     /// request lists, so any other key needs this check.
     pub(crate) fn may_access(&self, key: &[u8]) -> bool {
-        self.limits().and_then(Limits::scope).is_none_or(|space| space.contains(key))
+        self.limits().and_then(Limits::scope).is_none_or(|scope| scope.contains(key))
     }
 
     pub(crate) fn detector(&self) -> Option<&DeadlockDetector> {
@@ -200,7 +200,7 @@ impl KvService {
     /// Returns `None` if the request has to wait, and the caller must then use
     /// [`raw_get`](Self::raw_get). A request waits if it needs a ReadIndex, if its region epoch is
     /// stale, or if its value does not fit in the memory quota.
-    pub(crate) fn raw_get_in(
+    pub(crate) fn try_raw_get(
         &self,
         view: &View,
         request: &RawGetRequest,
@@ -218,9 +218,9 @@ impl KvService {
 
     pub(crate) async fn raw_get(&self, request: RawGetRequest) -> RawGetResponse {
         let context = context(request.context.as_ref());
-        let got =
+        let result =
             self.point_read(&context, |view| view.raw_get(&context, &request.cf, &request.key));
-        let got = match got.await {
+        let result = match result.await {
             Ok(Some(value)) => match self.charge_memory(value) {
                 Some(value) => {
                     offload_if_large(value.len()).await;
@@ -231,13 +231,15 @@ impl KvService {
                 None => {
                     let timeout = self.timeout_for(request.context.as_ref());
                     let get = move |view: &View| view.raw_get(&context, &request.cf, &request.key);
-                    let got = self.read(&context, timeout, GET_STEPS, get).await;
-                    got.map(|(value, held)| value.map(|value| held.keep(value)))
+                    let result = self.read(&context, timeout, GET_STEPS, get).await;
+                    result.map(|(value, reservation)| {
+                        value.map(|value| reservation.resize_and_attach(value))
+                    })
                 }
             },
-            got => got,
+            result => result,
         };
-        match got {
+        match result {
             Ok(Some(value)) => RawGetResponse { value, ..RawGetResponse::default() },
             Ok(None) => RawGetResponse { not_found: true, ..RawGetResponse::default() },
             Err(error) => RawGetResponse::failed(&error),
@@ -520,7 +522,7 @@ impl KvService {
         read: impl Fn(&View) -> Result<T, Error> + Send + Sync + 'static,
     ) -> Result<(T, Reservation), Error> {
         let read = Arc::new(read);
-        let done = async {
+        let read_with_retry = async {
             let (first_read, storage) = (Arc::clone(&read), self.storage.clone());
             // Take a new snapshot for each attempt. A snapshot held while waiting would keep all
             // concurrent writes in memory.
@@ -537,7 +539,7 @@ impl KvService {
                 result => result,
             }
         };
-        self.await_split_reports(pin!(done)).await
+        self.await_split_reports(pin!(read_with_retry)).await
     }
 
     /// Runs `read_fn` on the MVCC data of a region that this store leads. `steps` is a lower bound
@@ -557,7 +559,7 @@ impl KvService {
 
     /// Scans `range` for locks that match `filter`. `range` is in user keys and is clamped to the
     /// region. Returns at most `limit` locks, and the key to resume from.
-    pub(crate) async fn locks(
+    pub(crate) async fn scan_locks(
         &self,
         context: &RequestContext,
         range: KeyRange,
@@ -573,17 +575,17 @@ impl KvService {
 }
 
 /// Converts pairs to protobuf, attaching the memory reservation to the last pair.
-fn pairs_to_proto((pairs, held): (Vec<KvPair>, Reservation)) -> Vec<kvrpcpb::KvPair> {
+fn pairs_to_proto((pairs, reservation): (Vec<KvPair>, Reservation)) -> Vec<kvrpcpb::KvPair> {
     let mut pairs: Vec<_> = pairs.into_iter().map(pair_to_proto).collect();
-    attach_reservation(&mut pairs, held);
+    attach_reservation(&mut pairs, reservation);
     pairs
 }
 
 /// Attaches a response's memory reservation to its last pair, so that the reservation is released
 /// once the pairs have been sent.
-pub(crate) fn attach_reservation(pairs: &mut [kvrpcpb::KvPair], held: Reservation) {
+pub(crate) fn attach_reservation(pairs: &mut [kvrpcpb::KvPair], reservation: Reservation) {
     if let Some(last) = pairs.last_mut() {
-        last.key = held.keep_with(std::mem::take(&mut last.key));
+        last.key = reservation.attach_to(std::mem::take(&mut last.key));
     }
 }
 

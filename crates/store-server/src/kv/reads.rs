@@ -49,7 +49,7 @@ pub(crate) struct ReadBudget<'a> {
     /// Counts the read's cursor steps and the bytes that it retains.
     pub(crate) meter: &'a Arc<Meter>,
     may_continue: &'a dyn Fn() -> bool,
-    growth: &'a SharedReservation,
+    reservation: &'a SharedReservation,
 }
 
 impl ReadBudget<'_> {
@@ -59,7 +59,7 @@ impl ReadBudget<'_> {
     /// # Errors
     /// Returns `Interrupted` if the read must stop. The read must propagate this error.
     pub(crate) fn check(&self, bytes: usize) -> Result<(), engine::Error> {
-        if (self.may_continue)() && self.growth.grow(bytes) {
+        if (self.may_continue)() && self.reservation.grow(bytes) {
             Ok(())
         } else {
             Err(engine::Error::Interrupted)
@@ -67,15 +67,15 @@ impl ReadBudget<'_> {
     }
 
     /// Takes the memory reservation of the completed response.
-    pub(crate) fn held(&self) -> Reservation {
-        self.growth.take()
+    pub(crate) fn take_reservation(&self) -> Reservation {
+        self.reservation.take()
     }
 }
 
 /// Decides whether a read in the pool may continue.
 #[derive(Clone, Debug)]
 struct PoolReadControl {
-    turn: Arc<Permit>,
+    permit: Arc<Permit>,
     client: Weak<()>,
     clock: Arc<dyn Clock>,
     deadline: Duration,
@@ -83,7 +83,7 @@ struct PoolReadControl {
 
 impl PoolReadControl {
     fn may_continue(&self) -> bool {
-        !self.is_cancelled() && !self.is_timed_out() && self.turn.may_continue()
+        !self.is_cancelled() && !self.is_timed_out() && self.permit.may_continue()
     }
 
     /// Returns true if the client is no longer waiting for the response.
@@ -148,29 +148,33 @@ impl Reads {
         mut read: impl FnMut(&ReadBudget<'_>) -> Result<T, Error> + Send + 'static,
     ) -> Result<(T, Reservation), Error> {
         let now = self.clock.monotonic();
-        let mut growth = SharedReservation::new(self.memory.begin());
+        let mut reservation = SharedReservation::new(self.memory.empty_reservation());
         if steps as u64 <= limits::READ_STEPS_INLINE {
             let deadline = now + limits::READ_TIME_INLINE;
-            let meter = Meter::bounded(limits::READ_STEPS_INLINE, growth.grow_fn());
-            let done = {
+            let meter = Meter::bounded(limits::READ_STEPS_INLINE, reservation.grow_fn());
+            let inline_result = {
                 let may_continue = || self.clock.monotonic() < deadline;
-                read(&ReadBudget { meter: &meter, may_continue: &may_continue, growth: &growth })
+                read(&ReadBudget {
+                    meter: &meter,
+                    may_continue: &may_continue,
+                    reservation: &reservation,
+                })
             };
-            if !matches!(done, Err(Error::Engine(engine::Error::Interrupted))) {
-                return finish_read(done, growth.take()).await;
+            if !matches!(inline_result, Err(Error::Engine(engine::Error::Interrupted))) {
+                return finish_read(inline_result, reservation.take()).await;
             }
         }
         let deadline = self.deadline_after(timeout);
         loop {
-            if let Some(bytes) = growth.denied_bytes() {
+            if let Some(bytes) = reservation.denied_bytes() {
                 // Release the reservation before waiting, so that waiting reads cannot block each
                 // other.
-                drop(growth.take());
-                growth = SharedReservation::new(self.wait_for_memory(bytes, deadline).await?);
+                drop(reservation.take());
+                reservation = SharedReservation::new(self.wait_for_memory(bytes, deadline).await?);
             }
-            match self.run_in_pool((timeout, deadline), &growth, read).await? {
-                PoolOutcome::Done(result) => return finish_read(result, growth.take()).await,
-                PoolOutcome::OutOfQuota(again) => read = again,
+            match self.run_in_pool((timeout, deadline), &reservation, read).await? {
+                PoolOutcome::Done(result) => return finish_read(result, reservation.take()).await,
+                PoolOutcome::OutOfQuota(returned_read) => read = returned_read,
             }
         }
     }
@@ -191,15 +195,15 @@ impl Reads {
         bytes: usize,
         deadline: Duration,
     ) -> Result<Reservation, Error> {
-        let left = deadline.saturating_sub(self.clock.monotonic());
-        let waited = tokio::time::timeout(left, self.memory.wait(bytes)).await;
+        let remaining = deadline.saturating_sub(self.clock.monotonic());
+        let waited = tokio::time::timeout(remaining, self.memory.wait(bytes)).await;
         waited.unwrap_or_else(|_| Err(memory_quota::busy()))
     }
 
     async fn run_in_pool<T, R>(
         &self,
         (timeout, deadline): (Duration, Duration),
-        growth: &SharedReservation,
+        reservation: &SharedReservation,
         read: R,
     ) -> Result<PoolOutcome<T, R>, Error>
     where
@@ -212,29 +216,29 @@ impl Reads {
         // that the token is gone and treats the request as cancelled.
         let client_alive = Arc::new(());
         let (client, clock) = (Arc::downgrade(&client_alive), Arc::clone(&self.clock));
-        let growth = growth.clone();
-        let work = move |turn: &Arc<Permit>| {
+        let reservation = reservation.clone();
+        let work = move |permit: &Arc<Permit>| {
             let Some((mut read, result_tx)) = pending.take() else { return Outcome::Done };
-            let turn = Arc::clone(turn);
+            let permit = Arc::clone(permit);
             let control = PoolReadControl {
-                turn,
+                permit,
                 client: client.clone(),
                 clock: Arc::clone(&clock),
                 deadline,
             };
             let meter_control = control.clone();
-            let more = move || if meter_control.may_continue() { STEPS_PER_CHECK } else { 0 };
-            let meter = Meter::refillable(more, growth.grow_fn());
+            let refill = move || if meter_control.may_continue() { STEPS_PER_CHECK } else { 0 };
+            let meter = Meter::refillable(refill, reservation.grow_fn());
             let may_continue = || control.may_continue();
             let outcome = match read(&ReadBudget {
                 meter: &meter,
                 may_continue: &may_continue,
-                growth: &growth,
+                reservation: &reservation,
             }) {
                 Err(Error::Engine(engine::Error::Interrupted)) => match control.is_timed_out() {
                     _ if control.is_cancelled() => return Outcome::Done,
                     true => PoolOutcome::Done(Err(timeout_error(timeout))),
-                    false if growth.denied_bytes().is_some() => PoolOutcome::OutOfQuota(read),
+                    false if reservation.denied_bytes().is_some() => PoolOutcome::OutOfQuota(read),
                     false => {
                         pending = Some((read, result_tx));
                         return Outcome::Requeue;
@@ -273,10 +277,10 @@ impl Reads {
 /// to the large-request pool, because encoding a large response is slow.
 async fn finish_read<T>(
     result: Result<T, Error>,
-    held: Reservation,
+    reservation: Reservation,
 ) -> Result<(T, Reservation), Error> {
-    offload_if_large(held.bytes()).await;
-    result.map(|found| (found, held))
+    offload_if_large(reservation.bytes()).await;
+    result.map(|found| (found, reservation))
 }
 
 /// Moves the task to the large-request pool if `bytes` is at least [`LARGE_RESPONSE_BYTES`].

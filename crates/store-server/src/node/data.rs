@@ -119,20 +119,21 @@ pub(crate) async fn agree_on_api_mode(
             return Ok(cluster);
         }
     }
-    let wanted = config.storage.api;
+    let configured = config.storage.api;
     if cluster.is_api_undecided {
-        (cluster.api, cluster.is_api_undecided) = (scheduler.choose_api_mode(wanted).await?, false);
+        (cluster.api, cluster.is_api_undecided) =
+            (scheduler.choose_api_mode(configured).await?, false);
     }
     let api = cluster.api;
-    if api != wanted && process.api_source != ApiModeSource::Cluster {
+    if api != configured && process.api_source != ApiModeSource::Cluster {
         let message = format!(
             "the cluster was created with storage.api = \"{api}\", but this store is configured \
-             with \"{wanted}\""
+             with \"{configured}\""
         );
         let remedy = format!(
             "to join this cluster, remove storage.api (or TiKV's storage.api-version and \
-             storage.enable-ttl) from the store's settings; for a {wanted} cluster, start new \
-             schedulers with empty data directories and storage.api = \"{wanted}\""
+             storage.enable-ttl) from the store's settings; for a {configured} cluster, start new \
+             schedulers with empty data directories and storage.api = \"{configured}\""
         );
         return Err(StartError::new(Code::DataDirMismatch, message).with_remedy(remedy));
     }
@@ -252,12 +253,12 @@ fn engine_options(config: &Config, capacity: u64) -> engine::Options {
         memtable_bytes,
         // The other half of the budget is used by the write buffers.
         memtables_bytes: config.memory.memtables().0 / 2,
-        table_bytes: config.memory.table().0,
+        sst_bytes: config.memory.table().0,
         worker_threads: config.memory.compactions(),
         // Buffered writes are lost in a crash, which is safe because they are replayed from the
         // Raft log.
         write_buffer_bytes: memtable_bytes,
-        table_bytes_per_second: config.rocksdb.rate_bytes_per_sec.0,
+        sst_bytes_per_second: config.rocksdb.rate_bytes_per_sec.0,
         ..engine::Options::default()
     }
 }

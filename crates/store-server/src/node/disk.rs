@@ -33,16 +33,16 @@ pub(crate) fn space_checker(path: PathBuf, engine: Arc<dyn Engine>) -> DiskSpace
         let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
         let (capacity, available) = space(&path);
         let headroom = headroom(&*engine, available);
-        let room = match capacity {
+        let level = match capacity {
             0 => DiskSpace::Sufficient,
             _ => space_level(available, headroom, *last),
         };
-        if room != DiskSpace::Sufficient {
+        if level != DiskSpace::Sufficient {
             engine.reclaim_space();
         }
-        if room != *last {
+        if level != *last {
             let path = path.display();
-            match room {
+            match level {
                 DiskSpace::Sufficient => {
                     tracing::info!(%path, available, "disk space recovered, accepting writes")
                 }
@@ -54,9 +54,9 @@ pub(crate) fn space_checker(path: PathBuf, engine: Arc<dyn Engine>) -> DiskSpace
                     tracing::warn!(%path, available, "disk full, rejecting writes")
                 }
             }
-            *last = room;
+            *last = level;
         }
-        room
+        level
     })
 }
 
@@ -71,14 +71,14 @@ fn headroom(engine: &dyn Engine, available: u64) -> u64 {
 }
 
 /// Returns the disk space level for `available` free bytes, given the previous level.
-fn space_level(available: u64, headroom: u64, before: DiskSpace) -> DiskSpace {
-    let has = |room: DiskSpace, reserve: u64| {
-        let slack = if before < room { HYSTERESIS_BYTES } else { 0 };
+fn space_level(available: u64, headroom: u64, previous: DiskSpace) -> DiskSpace {
+    let meets = |level: DiskSpace, reserve: u64| {
+        let slack = if previous < level { HYSTERESIS_BYTES } else { 0 };
         reserve + slack <= available
     };
-    if has(DiskSpace::Sufficient, limits::DISK_RESERVE_BYTES + headroom) {
+    if meets(DiskSpace::Sufficient, limits::DISK_RESERVE_BYTES + headroom) {
         DiskSpace::Sufficient
-    } else if has(DiskSpace::Low, limits::DISK_LAST_RESERVE_BYTES) {
+    } else if meets(DiskSpace::Low, limits::DISK_LAST_RESERVE_BYTES) {
         DiskSpace::Low
     } else {
         DiskSpace::None

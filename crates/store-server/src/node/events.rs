@@ -50,7 +50,7 @@ pub(super) struct StoreEvents {
     /// are dropped, and `connect` requests them again.
     receivers: OnceLock<Receivers>,
     /// The outcome of the leader transfers during graceful shutdown.
-    handed_over: watch::Sender<Option<Outcome>>,
+    transfer_outcome: watch::Sender<Option<Outcome>>,
     leadership: Leadership,
 }
 
@@ -97,7 +97,7 @@ impl Events for StoreEvents {
     }
 
     fn report_split(&self, regions: Vec<Region>) {
-        let report = self.unreported.begin(&regions);
+        let report = self.unreported.track(&regions);
         let scheduler = self.scheduler.clone();
         self.runtime.spawn(async move {
             if let Err(error) = scheduler.report_batch_split(&regions).await {
@@ -114,8 +114,8 @@ impl Events for StoreEvents {
         }
     }
 
-    fn leaders_drained(&self, gone: usize, stayed: usize) {
-        self.handed_over.send_replace(Some(Outcome { gone, stayed }));
+    fn leaders_drained(&self, transferred: usize, remaining: usize) {
+        self.transfer_outcome.send_replace(Some(Outcome { transferred, remaining }));
     }
 
     fn stopped(&self, error: &raftstore::Error) {
@@ -132,7 +132,7 @@ impl StoreEvents {
             unreported: context.unreported.clone(),
             lookups: Arc::new(Semaphore::new(limits::REGION_LOOKUPS_MAX)),
             receivers: OnceLock::new(),
-            handed_over: watch::Sender::new(None),
+            transfer_outcome: watch::Sender::new(None),
             leadership: Leadership::new(context.meta.id, context.process.clock.clone()),
         }
     }
@@ -160,8 +160,8 @@ impl StoreEvents {
         let transfer = LeaderTransfer {
             heartbeats: heartbeats.clone(),
             is_stopping,
-            outcome: self.handed_over.subscribe(),
-            within: config.server.graceful_shutdown_timeout,
+            outcome: self.transfer_outcome.subscribe(),
+            timeout: config.server.graceful_shutdown_timeout,
         };
         let resolver = Resolver::new(storage.clone(), scheduler.clone(), process.clock.clone());
         let _ =

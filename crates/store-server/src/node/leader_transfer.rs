@@ -23,9 +23,9 @@ use crate::scheduler_client::heartbeats::Heartbeats;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Outcome {
     /// The number of regions whose leader moved to another store.
-    pub(crate) gone: usize,
+    pub(crate) transferred: usize,
     /// The number of regions whose leader could not be transferred.
-    pub(crate) stayed: usize,
+    pub(crate) remaining: usize,
 }
 
 /// Transfers a store's leaders before it shuts down.
@@ -37,7 +37,7 @@ pub(crate) struct LeaderTransfer {
     /// Receives the outcome once the raftstore has finished the transfers.
     pub(crate) outcome: watch::Receiver<Option<Outcome>>,
     /// The maximum time to wait for the transfers.
-    pub(crate) within: Duration,
+    pub(crate) timeout: Duration,
 }
 
 impl LeaderTransfer {
@@ -49,7 +49,7 @@ impl LeaderTransfer {
         let led = views.iter().filter(|view| view.is_leader());
         let is_elsewhere = |peer: &types::Peer| !stopping.contains(&peer.store_id);
         let regions = led.filter(|view| view.region.peers.iter().any(is_elsewhere)).count();
-        if regions == 0 || self.within.is_zero() {
+        if regions == 0 || self.timeout.is_zero() {
             return;
         }
         tracing::info!(regions, "transferring leaders before shutdown");
@@ -57,16 +57,22 @@ impl LeaderTransfer {
         self.heartbeats.report_store();
         raft.transfer_leaders(stopping);
         let mut outcome = self.outcome.clone();
-        let result = tokio::time::timeout(self.within, outcome.wait_for(Option::is_some)).await;
+        let result = tokio::time::timeout(self.timeout, outcome.wait_for(Option::is_some)).await;
         match result.ok().and_then(Result::ok).and_then(|outcome| *outcome) {
-            Some(Outcome { gone, stayed: 0 }) => tracing::info!(gone, "transferred all leaders"),
-            Some(Outcome { gone, stayed }) => {
-                tracing::warn!(gone, stayed, "some leaders had no transfer target");
+            Some(Outcome { transferred, remaining: 0 }) => {
+                tracing::info!(gone = transferred, "transferred all leaders")
+            }
+            Some(Outcome { transferred, remaining }) => {
+                tracing::warn!(
+                    gone = transferred,
+                    stayed = remaining,
+                    "some leaders had no transfer target"
+                );
             }
             None => {
                 let led = raft.views().all().iter().filter(|view| view.is_leader()).count();
-                let within = self.within;
-                tracing::warn!(regions, stayed = led, ?within, "leader transfer timed out");
+                let timeout = self.timeout;
+                tracing::warn!(regions, stayed = led, within = ?timeout, "leader transfer timed out");
             }
         }
     }

@@ -41,7 +41,7 @@ struct LeaderState {
 #[derive(Debug, Default)]
 struct RateLimiter {
     /// The start of the current period. `count` is the number of changes since then.
-    since: Duration,
+    period_start: Duration,
     count: usize,
 }
 
@@ -91,9 +91,9 @@ impl Leadership {
         }
     }
 
-    fn update(&self, note: impl FnOnce(&mut LeaderState, Duration) -> LogDecision) -> LogDecision {
+    fn update(&self, apply: impl FnOnce(&mut LeaderState, Duration) -> LogDecision) -> LogDecision {
         let now = self.clock.monotonic();
-        note(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner), now)
+        apply(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner), now)
     }
 }
 
@@ -114,9 +114,9 @@ impl LeaderState {
 impl RateLimiter {
     fn record(&mut self, is_change: bool, now: Duration) -> LogDecision {
         let mut decision = LogDecision::default();
-        if PERIOD <= now.saturating_sub(self.since) {
+        if PERIOD <= now.saturating_sub(self.period_start) {
             decision.suppressed = self.count.saturating_sub(LOGGED_PER_PERIOD);
-            (self.since, self.count) = (now, 0);
+            (self.period_start, self.count) = (now, 0);
         }
         if is_change {
             self.count += 1;

@@ -233,13 +233,13 @@ impl Collector for ReadMetrics {
             "Reads rejected because the read pool's queue was full",
             pool.rejected,
         )?;
-        let held = self.0.memory().held() as f64;
+        let reserved = self.0.memory().reserved_bytes() as f64;
         gauge(
             e,
             "tinykv_coprocessor_memory_bytes",
             "Memory reserved for read and coprocessor responses, in bytes",
             None,
-            held,
+            reserved,
         )
     }
 }
@@ -330,9 +330,9 @@ impl TransportMetrics {
 
 impl Collector for TransportMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        for (counted, name, help) in TransportMetrics::METRICS {
+        for (id, name, help) in TransportMetrics::METRICS {
             let name = format!("tinykv_transport_{name}");
-            counter(&mut encoder, &name, help, self.0.get(counted))?;
+            counter(&mut encoder, &name, help, self.0.get(id))?;
         }
         Ok(())
     }

@@ -84,13 +84,13 @@ impl StoreNode {
 
         // Open the port before registering, because the scheduler calls the store back during
         // registration.
-        let start = Rng::from_entropy().u64();
-        let gate = StoreGate::new(PresenceService { cluster_id, store_id, start });
+        let start_nonce = Rng::from_entropy().u64();
+        let gate = StoreGate::new(PresenceService { cluster_id, store_id, start_nonce });
         if let Some(listener) = listener {
             tasks.spawn(listen::serve(listener, Protocol::Http2, gate.clone(), process.acceptor()));
         }
         let registrar =
-            Registrar::register(&scheduler, &meta, &data.engine, &data.log, &cluster, start)
+            Registrar::register(&scheduler, &meta, &data.engine, &data.log, &cluster, start_nonce)
                 .await?;
         let level = registrar.level();
         let options = transport::Options::for_memory(bytes(config.memory.messages()));
@@ -259,8 +259,8 @@ fn adopt_api_mode(config: &Arc<Config>, process: &Process, api: ApiMode) -> Arc<
         tracing::info!(%api, "using the cluster's API mode");
         Arc::make_mut(&mut config).storage.api = api;
     }
-    if let Some(rights) = &process.access.authorizer {
-        rights.set_api(api);
+    if let Some(authorizer) = &process.access.authorizer {
+        authorizer.set_api(api);
     }
     config
 }

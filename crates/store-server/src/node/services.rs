@@ -59,7 +59,7 @@ pub(super) fn grpc(
     let on_missing =
         if config.compat.tinykv_commit_missing { OnMissing::Succeed } else { OnMissing::Fail };
     let memory = reads.memory().clone();
-    let response_quota = ResponseQuota::counted(move |chunk| memory.charge(chunk));
+    let response_quota = ResponseQuota::new(move |chunk| memory.charge(chunk));
     let (requests, backlog) = (config.memory.requests(), config.memory.backlog());
     let requests = request_quota(bytes(requests), bytes(backlog), reads.memory().clone());
     StoreMux {

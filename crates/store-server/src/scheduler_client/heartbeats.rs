@@ -160,7 +160,7 @@ impl ReportQueue {
     }
 
     /// Hands the queue over to a new stream and returns that stream's ID.
-    fn begin_stream(&self) -> u64 {
+    fn start_stream(&self) -> u64 {
         let mut reports = self.lock();
         reports.stream += 1;
         // Wake the previous stream, so that it notices the replacement and ends.
@@ -206,7 +206,7 @@ impl Reporter {
         let mut backoff = shortest;
         let mut is_first = true;
         loop {
-            let lost = match self.open().await {
+            let cause = match self.open().await {
                 Ok(responses) => {
                     if !is_first {
                         tracing::info!("reconnected to scheduler");
@@ -214,22 +214,22 @@ impl Reporter {
                     }
                     is_first = false;
                     backoff = shortest;
-                    let lost = tokio::select! {
-                        lost = self.handle_responses(responses) => lost,
+                    let cause = tokio::select! {
+                        cause = self.handle_responses(responses) => cause,
                         removed = self.report_store() => removed,
                         never = self.report_resolved() => match never {},
                     };
-                    let remedy = lost.code.entry().remedy;
-                    tracing::warn!(error = %lost, code = %lost.code, remedy, "scheduler heartbeat stream disconnected");
-                    lost
+                    let remedy = cause.code.entry().remedy;
+                    tracing::warn!(error = %cause, code = %cause.code, remedy, "scheduler heartbeat stream disconnected");
+                    cause
                 }
                 Err(error) => {
                     tracing::debug!(%error, code = %error.code, "failed to open scheduler heartbeat stream");
                     error
                 }
             };
-            if lost.code == Code::StoreRemoved {
-                return lost;
+            if cause.code == Code::StoreRemoved {
+                return cause;
             }
             tokio::time::sleep(backoff).await;
             backoff = (2 * backoff).min(longest);
@@ -237,12 +237,12 @@ impl Reporter {
     }
 
     async fn open(&self) -> Result<BoxStream<pdpb::RegionHeartbeatResponse>> {
-        self.introduce().await?;
+        self.handshake().await?;
         let (queue, reporting) = (Arc::clone(&self.queue), Arc::clone(&self.reporting));
         let reports = move || {
-            let stream = queue.begin_stream();
-            let greeting = stream::iter([greeting(reporting.store.id)]);
-            greeting.chain(reports(Arc::clone(&queue), Arc::clone(&reporting), stream)).boxed()
+            let stream = queue.start_stream();
+            let hello = stream::iter([stream_hello(reporting.store.id)]);
+            hello.chain(reports(Arc::clone(&queue), Arc::clone(&reporting), stream)).boxed()
         };
         self.scheduler.open_heartbeats(Arc::new(reports)).await
     }
@@ -250,7 +250,7 @@ impl Reporter {
     /// Reports the highest IDs and timestamps that this store has seen, and checks that the store
     /// is still registered. Runs before any heartbeat is sent, because a scheduler that was
     /// restored from an old backup may have lost the high-water marks or the registration.
-    async fn introduce(&self) -> Result<()> {
+    async fn handshake(&self) -> Result<()> {
         // Check that the scheduler is reachable before doing the expensive scan of all regions.
         self.scheduler.is_bootstrapped().await?;
         let reporting = Arc::clone(&self.reporting);
@@ -363,7 +363,7 @@ impl Reporter {
 /// Builds the first message of a heartbeat stream. The message identifies the store and contains no
 /// region. If the stream later breaks, the scheduler knows which store may be down. An older
 /// scheduler rejects this message but keeps the stream open.
-fn greeting(store: StoreId) -> pdpb::RegionHeartbeatRequest {
+fn stream_hello(store: StoreId) -> pdpb::RegionHeartbeatRequest {
     let leader = Some(metapb::Peer { store_id: store.0, ..metapb::Peer::default() });
     pdpb::RegionHeartbeatRequest { leader, ..pdpb::RegionHeartbeatRequest::default() }
 }
@@ -372,7 +372,7 @@ impl Drop for Reporter {
     /// Ends the current heartbeat stream. Without this call, the connection would keep the stream
     /// alive, and the stream holds a reference to the store's data.
     fn drop(&mut self) {
-        self.queue.begin_stream();
+        self.queue.start_stream();
     }
 }
 
@@ -454,7 +454,7 @@ mod tests {
     fn sends_newest_report_per_region_round_robin() {
         let heartbeats = Heartbeats::default();
         let queue = &heartbeats.queue;
-        let stream = queue.begin_stream();
+        let stream = queue.start_stream();
         for (region, term) in [(1, 5), (2, 5), (3, 5), (1, 6)] {
             heartbeats.send(report(region, term));
         }
@@ -470,7 +470,7 @@ mod tests {
     fn signals_dropped_reports_once_queue_drains() {
         let heartbeats = Heartbeats::default();
         let queue = &heartbeats.queue;
-        let stream = queue.begin_stream();
+        let stream = queue.start_stream();
         let max = REGION_REPORTS_WAITING_MAX as u64;
         (1..=max + 1).for_each(|region| heartbeats.send(report(region, 5)));
         heartbeats.send(report(1, 6));
@@ -488,7 +488,7 @@ mod tests {
     fn superseded_stream_takes_no_reports() {
         let heartbeats = Heartbeats::default();
         let queue = &heartbeats.queue;
-        let (older, newer) = (queue.begin_stream(), queue.begin_stream());
+        let (older, newer) = (queue.start_stream(), queue.start_stream());
         heartbeats.send(report(1, 5));
         assert!(matches!(queue.take(older), Dequeued::Superseded));
         assert_eq!(take(queue, newer), Some((1, 5)));

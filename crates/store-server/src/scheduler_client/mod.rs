@@ -172,15 +172,15 @@ impl SchedulerClient {
         if !matches!(local.scheduler.check_leader(), Err(scheduler::Error::NotLeader { .. })) {
             return Ok(self.clone());
         }
-        if let Some(others) = local.remote.get() {
-            return Ok(SchedulerClient::Remote(Arc::clone(others)));
+        if let Some(remote) = local.remote.get() {
+            return Ok(SchedulerClient::Remote(Arc::clone(remote)));
         }
         let (addresses, security) = ((local.addresses)(), local.security.clone());
         // Pin the cluster ID. If a member has moved, a scheduler of another cluster may now be
         // listening at its old address.
-        let others = Scheduler::with_security(addresses, TIMEOUT, security)?;
-        let others = Arc::new(others.of_cluster(local.cluster_id));
-        Ok(SchedulerClient::Remote(Arc::clone(local.remote.get_or_init(|| others))))
+        let remote = Scheduler::with_security(addresses, TIMEOUT, security)?;
+        let remote = Arc::new(remote.of_cluster(local.cluster_id));
+        Ok(SchedulerClient::Remote(Arc::clone(local.remote.get_or_init(|| remote))))
     }
 
     /// Fetches the cluster-wide settings.
@@ -206,9 +206,9 @@ impl SchedulerClient {
 
     /// Proposes `requested` as the API mode of an empty cluster. Returns the mode that the cluster
     /// has chosen.
-    pub(crate) async fn choose_api_mode(&self, wanted: ApiMode) -> Result<ApiMode> {
-        let wanted = convert::api_mode_to_proto(wanted).into();
-        let mut request = internal::ChooseApiModeRequest { cluster_id: 0, wanted };
+    pub(crate) async fn choose_api_mode(&self, requested: ApiMode) -> Result<ApiMode> {
+        let requested = convert::api_mode_to_proto(requested).into();
+        let mut request = internal::ChooseApiModeRequest { cluster_id: 0, wanted: requested };
         let response = match &self.leader_client()? {
             SchedulerClient::Local(local) => {
                 request.cluster_id = local.cluster_id.0;
@@ -292,7 +292,8 @@ impl SchedulerClient {
     /// Returns `StoreRemoved` if the store is a tombstone, and `InvalidRequest` if there is no such
     /// store.
     pub(crate) async fn store_address(&self, id: StoreId) -> Result<String> {
-        let response = call_pd!(self.get_store(pdpb::GetStoreRequest { header: None, store_id: id.0 }));
+        let response =
+            call_pd!(self.get_store(pdpb::GetStoreRequest { header: None, store_id: id.0 }));
         let store = response.store.unwrap_or_default();
         if store.state() == metapb::StoreState::Tombstone {
             let message = format!("store {id} was removed from the cluster");
@@ -334,7 +335,7 @@ impl SchedulerClient {
     }
 
     /// Returns the store that leads the first region, according to the scheduler.
-    pub(crate) async fn first_leader(&self) -> Result<Option<StoreId>> {
+    pub(crate) async fn first_region_leader(&self) -> Result<Option<StoreId>> {
         let request = pdpb::GetRegionRequest::default();
         let response = call_pd!(self.get_region(request));
         Ok(client::wire::leader(response.leader.as_ref()))

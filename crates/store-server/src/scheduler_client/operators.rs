@@ -50,7 +50,7 @@ impl OperatorRunner {
         let DispatchedStep { region: id, epoch, instruction, .. } = step;
         match operator::action(instruction) {
             Some(Action::Submit(kind)) => (self.inner.admin)(id, epoch, kind),
-            Some(Action::SplitAt(keys)) => self.begin_split(id, async move |inner| {
+            Some(Action::SplitAt(keys)) => self.spawn_split(id, async move |inner| {
                 match inner.scheduler.region_by_id(id).await? {
                     Some(region) if region.epoch == epoch => inner.split(region, keys).await,
                     _ => Ok(()),
@@ -62,12 +62,12 @@ impl OperatorRunner {
 
     /// Allocates IDs and proposes a split at `keys`, for a region that this store leads.
     pub(crate) fn split(&self, region: Region, keys: Vec<Bytes>) {
-        self.begin_split(region.id, async move |inner| inner.split(region, keys).await);
+        self.spawn_split(region.id, async move |inner| inner.split(region, keys).await);
     }
 
     /// Runs a split in the background. Does nothing if the region is already splitting or too many
     /// splits are in flight.
-    fn begin_split<S>(&self, region: RegionId, split: impl FnOnce(Arc<Inner>) -> S)
+    fn spawn_split<S>(&self, region: RegionId, split: impl FnOnce(Arc<Inner>) -> S)
     where
         S: Future<Output = Result<()>> + Send + 'static,
     {

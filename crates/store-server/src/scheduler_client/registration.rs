@@ -44,7 +44,7 @@ pub(crate) struct Registrar {
     api: ApiMode,
     /// A random nonce that identifies this run of the store. The store returns the nonce when the
     /// scheduler calls back.
-    start: u64,
+    start_nonce: u64,
     state: Registration,
     rng: Rng,
 }
@@ -62,21 +62,21 @@ impl Registrar {
         engine: &Arc<dyn Engine>,
         log: &RaftLog,
         cluster: &ClusterState,
-        start: u64,
+        start_nonce: u64,
     ) -> Result<Registrar, StartError> {
         let mut registrar = Registrar {
             scheduler: scheduler.clone(),
             engine: Arc::clone(engine),
             store: store.clone(),
             api: cluster.api,
-            start,
+            start_nonce,
             state: Registration::load(&**engine, cluster.level)?,
             rng: Rng::from_entropy(),
         };
         let was_registered =
-            registrar.state.standing().is_some_and(|standing| standing.confirmed.is_some());
+            registrar.state.state().is_some_and(|registration| registration.confirmed.is_some());
         let first_regions =
-            if was_registered { Vec::new() } else { first_regions(&**engine, log)? };
+            if was_registered { Vec::new() } else { initial_regions(&**engine, log)? };
         registrar.begin_incarnation().await?;
         // Retry DNS failures, because a new machine's DNS record may appear only after the store
         // has started.
@@ -149,8 +149,8 @@ impl Registrar {
                 store: Some(store_to_proto(&self.store)),
                 first_regions: first_regions.iter().map(convert::region_to_proto).collect(),
                 knows_level: FeatureLevel::NEWEST.0,
-                start: self.start,
-                standing: self.state.standing().map(convert::registration_state_to_proto),
+                start: self.start_nonce,
+                standing: self.state.state().map(convert::registration_state_to_proto),
                 api_mode: Some(convert::api_mode_to_proto(self.api).into()),
             };
             match self.scheduler.join(request).await {
@@ -198,7 +198,7 @@ impl Registrar {
             cluster_id: 0,
             store_id: self.store.id.0,
             knows_level: FeatureLevel::NEWEST.0,
-            standing: self.state.standing().map(convert::registration_state_to_proto),
+            standing: self.state.state().map(convert::registration_state_to_proto),
         };
         let response = self.scheduler.renew(request).await?;
         let level = FeatureLevel::from_wire(response.feature_level);
@@ -233,7 +233,7 @@ fn is_unresolved(error: &StartError) -> bool {
 ///
 /// A region that has a Raft log is excluded, because it has already served requests. Such a region
 /// must never be deleted, even if the scheduler has lost its record of the region.
-fn first_regions(engine: &dyn Engine, log: &RaftLog) -> Result<Vec<Region>, StartError> {
+fn initial_regions(engine: &dyn Engine, log: &RaftLog) -> Result<Vec<Region>, StartError> {
     let mut regions = identity::load(engine)?.map_or(Vec::new(), |identity| identity.serving());
     regions
         .retain(|region| region.epoch == RegionEpoch::FIRST && log.bounds(region.id.0).is_none());

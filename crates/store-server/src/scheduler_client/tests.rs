@@ -108,7 +108,7 @@ fn store_report(id: u64) -> StoreReport {
 /// A store's heartbeat task, with channels that record its callbacks.
 struct Reporter {
     heartbeats: Heartbeats,
-    orders: mpsc::UnboundedReceiver<DispatchedStep>,
+    steps: mpsc::UnboundedReceiver<DispatchedStep>,
     resends: mpsc::UnboundedReceiver<()>,
     process: Process,
     _tasks: JoinSet<()>,
@@ -116,7 +116,7 @@ struct Reporter {
 
 impl Reporter {
     fn start(client: SchedulerClient, id: u64) -> Reporter {
-        let (on_step, orders) = mpsc::unbounded_channel();
+        let (on_step, steps) = mpsc::unbounded_channel();
         let (on_resend, resends) = mpsc::unbounded_channel();
         let reporting = Reporting {
             reregister: Arc::default(),
@@ -128,24 +128,24 @@ impl Reporter {
             resolved_ts: Box::new(|| TimeStamp(7)),
             resolve_interval: Duration::from_millis(20),
             resend: Box::new(move || on_resend.send(()).unwrap()),
-            on_step: Box::new(move |order| drop(on_step.send(order))),
+            on_step: Box::new(move |step| drop(on_step.send(step))),
         };
         let (process, mut tasks) = (Process::new(Access::default()), JoinSet::new());
         let heartbeats = Heartbeats::start(client, reporting, &process, &mut tasks);
-        Reporter { heartbeats, orders, resends, process, _tasks: tasks }
+        Reporter { heartbeats, steps, resends, process, _tasks: tasks }
     }
 
     /// Waits for the next operator step and checks that it adds a learner to the region.
     async fn expect_learner(&mut self) {
-        let order = self.orders.recv().await.expect("expected an operator step");
+        let step = self.steps.recv().await.expect("expected an operator step");
         let Instruction::ChangePeer(PeerChange { kind: PeerChangeKind::Learner, peer }) =
-            order.instruction
+            step.instruction
         else {
-            panic!("expected a step that adds a learner, got {order:?}");
+            panic!("expected a step that adds a learner, got {step:?}");
         };
         assert!([2, 3].contains(&peer.store_id.0), "{peer:?}");
         let expected = (region().id, region().epoch, region().peers[0]);
-        assert_eq!((order.region, order.epoch, order.leader), expected);
+        assert_eq!((step.region, step.epoch, step.leader), expected);
     }
 
     async fn stopped(&self) -> StopCause {
@@ -186,7 +186,7 @@ async fn resends_reports_after_scheduler_restart() {
     running.stop().await;
     let running = TestScheduler::start(config).await;
     reporter.resends.recv().await.expect("expected a resend after reconnecting");
-    while reporter.orders.try_recv().is_ok() {}
+    while reporter.steps.try_recv().is_ok() {}
     send_other_store_heartbeats(&running.local()).await;
     reporter.heartbeats.send(report());
     reporter.expect_learner().await;
@@ -275,14 +275,14 @@ async fn split_allocates_ids_and_is_visible_once_reported() {
     let running = TestScheduler::start(config()).await;
     bootstrap(&running.local()).await;
     for client in [running.local(), running.remote()] {
-        let (orders, mut proposals) = operator_runner(client);
+        let (runner, mut proposals) = operator_runner(client);
         // Invalid and duplicate split keys are dropped, and the remaining keys are sorted.
         let keys: Vec<Bytes> = ["m", "", "d", "m"].map(Bytes::from).to_vec();
-        orders.split(region(), keys.clone());
-        let from_size = proposals.recv().await.unwrap();
-        orders.execute(operator_step(Instruction::Split { keys }));
+        runner.split(region(), keys.clone());
+        let from_split_check = proposals.recv().await.unwrap();
+        runner.execute(operator_step(Instruction::Split { keys }));
         let from_step = proposals.recv().await.unwrap();
-        for (id, epoch, kind) in [from_size, from_step] {
+        for (id, epoch, kind) in [from_split_check, from_step] {
             assert_eq!((id, epoch), (region().id, region().epoch));
             let RequestKind::Split { children } = kind else {
                 panic!("expected a split request, got {kind:?}")
@@ -332,9 +332,9 @@ async fn admin_operators_reach_the_leader() {
         scheduler.add_operator(RegionId(10), split)
     });
     replace.await.unwrap();
-    let mut instruction = reporter.orders.recv().await.unwrap().instruction;
+    let mut instruction = reporter.steps.recv().await.unwrap().instruction;
     while matches!(instruction, Instruction::ChangePeer(_)) {
-        instruction = reporter.orders.recv().await.unwrap().instruction;
+        instruction = reporter.steps.recv().await.unwrap().instruction;
     }
     assert_eq!(instruction, Instruction::Split { keys });
     running.stop().await;

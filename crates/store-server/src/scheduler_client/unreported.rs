@@ -32,7 +32,7 @@ struct Inner {
 impl Unreported {
     /// Marks the `regions` that resulted from a split as unreported, until the returned guard is
     /// dropped.
-    pub(crate) fn begin(&self, regions: &[Region]) -> ReportGuard {
+    pub(crate) fn track(&self, regions: &[Region]) -> ReportGuard {
         let ids: Vec<RegionId> = regions.iter().map(|region| region.id).collect();
         self.lock().extend(&ids);
         ReportGuard { unreported: self.clone(), ids }
@@ -99,23 +99,23 @@ mod tests {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
         let _entered = runtime.enter();
         let unreported = Unreported::default();
-        let (one, other) = ([region(1)], [region(3)]);
+        let (split_region, unrelated) = ([region(1)], [region(3)]);
         assert!(
-            unreported.wait(&one).now_or_never().is_some(),
+            unreported.wait(&split_region).now_or_never().is_some(),
             "should not wait without a pending split"
         );
 
-        let report = unreported.begin(&[region(1), region(2)]);
+        let report = unreported.track(&[region(1), region(2)]);
         assert!(
-            unreported.wait(&other).now_or_never().is_some(),
+            unreported.wait(&unrelated).now_or_never().is_some(),
             "should not wait for an unrelated split"
         );
-        let mut waiter = Box::pin(unreported.wait(&one));
+        let mut waiter = Box::pin(unreported.wait(&split_region));
         assert!(waiter.as_mut().now_or_never().is_none());
         drop(report);
         assert!(waiter.as_mut().now_or_never().is_some(), "should wake once the split is reported");
 
-        let _lost = unreported.begin(&one);
-        runtime.block_on(unreported.wait(&one));
+        let _lost = unreported.track(&split_region);
+        runtime.block_on(unreported.wait(&split_region));
     }
 }

@@ -56,7 +56,7 @@ pub struct Waiting {
 
 impl Waiting {
     /// Starts the wait at the current time.
-    pub fn begin(clock: Arc<dyn Clock>) -> Waiting {
+    pub fn start(clock: Arc<dyn Clock>) -> Waiting {
         let (start, backoff) = (clock.monotonic(), BACKOFF.0);
         Waiting { clock, start, backoff, reminders: Reminders { next: REMINDERS.0 } }
     }

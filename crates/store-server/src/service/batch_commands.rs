@@ -66,7 +66,7 @@ pub(crate) struct BatchCommands {
     /// have completed.
     permits: StreamPermits,
     /// The authorizer for the client's commands, or `None` if roles are not enforced.
-    permissions: Option<StreamAuthorizer>,
+    authorizer: Option<StreamAuthorizer>,
     /// Messages that are waiting for a memory permit to decode their next part.
     undecoded: FuturesUnordered<BoxFuture<'static, (Message, Permit)>>,
     /// Set when the client has closed its side, the connection has failed, or the process is
@@ -153,13 +153,13 @@ impl BatchCommands {
         kv: KvService,
         requests: Requests,
         permits: StreamPermits,
-        permissions: Option<StreamAuthorizer>,
+        authorizer: Option<StreamAuthorizer>,
     ) -> BatchCommands {
         BatchCommands {
             kv: Arc::new(kv),
             requests,
             permits,
-            permissions,
+            authorizer,
             undecoded: FuturesUnordered::new(),
             ended: false,
             error: None,
@@ -216,9 +216,7 @@ impl BatchCommands {
     ) -> Result<(), Status> {
         match part {
             Part::Commands(batch) => {
-                self.permissions
-                    .as_ref()
-                    .map_or(Ok(()), |permissions| permissions.check(&batch))?;
+                self.authorizer.as_ref().map_or(Ok(()), |authorizer| authorizer.check(&batch))?;
                 self.on_batch(batch, permit, cx);
             }
             Part::Rejected { id, request, reason } => {
@@ -251,13 +249,13 @@ impl BatchCommands {
             let Some(id) = ids.next() else { break };
             match request.cmd {
                 Some(Command::RawGet(get)) if !self.ready.is_large() => {
-                    match view.as_ref().and_then(|view| self.kv.raw_get_in(view, &get)) {
+                    match view.as_ref().and_then(|view| self.kv.try_raw_get(view, &get)) {
                         Some(reply) => {
                             self.ready.push(id, Some(Reply::RawGet(reply)));
                             gets += 1;
                         }
                         // The get has to wait, for example for a ReadIndex or for memory quota.
-                        None => self.begin(id, Some(Command::RawGet(get)), permit, cx),
+                        None => self.start_or_reject(id, Some(Command::RawGet(get)), permit, cx),
                     }
                 }
                 // Also attach the feedback to the enclosing `BatchCommandsResponse`, because
@@ -271,7 +269,7 @@ impl BatchCommands {
                     };
                     self.ready.push(id, Some(Reply::GetHealthFeedback(response)));
                 }
-                command => self.begin(id, command, permit, cx),
+                command => self.start_or_reject(id, command, permit, cx),
             }
         }
         if gets > 0 {
@@ -297,7 +295,7 @@ impl BatchCommands {
     }
 
     /// Starts a command, or rejects it if too many commands are in flight.
-    fn begin(
+    fn start_or_reject(
         &mut self,
         id: u64,
         command: Option<Command>,

@@ -11,7 +11,7 @@ use txn::deadlock::{Cycle, key_hash};
 use types::TimeStamp;
 
 use crate::{
-    kv::txn::convert_txn::{wait, wait_to_proto},
+    kv::txn::convert_txn::{wait_from_proto, wait_to_proto},
     workers::deadlock_detector::DeadlockDetector,
 };
 
@@ -55,14 +55,14 @@ impl Deadlock for DeadlockService {
                     let edge = request.entry.clone().unwrap_or_default();
                     match request.tp() {
                         DeadlockRequestType::Detect => {
-                            session.wait(wait(edge.clone())).map(|cycle| Ok(response(edge, cycle)))
+                            session.add_edge(wait_from_proto(edge.clone())).map(|cycle| Ok(response(edge, cycle)))
                         }
                         DeadlockRequestType::CleanUpWaitFor => {
-                            session.forget(&wait(edge));
+                            session.remove_edge(&wait_from_proto(edge));
                             None
                         }
                         DeadlockRequestType::CleanUp => {
-                            session.forget_txn(TimeStamp(edge.txn));
+                            session.remove_txn(TimeStamp(edge.txn));
                             None
                         }
                     }

@@ -13,7 +13,7 @@ pub(crate) struct PresenceService {
     pub(crate) store_id: StoreId,
     /// A random nonce chosen at startup. It distinguishes this process from another process that
     /// runs on a copy of the same data.
-    pub(crate) start: u64,
+    pub(crate) start_nonce: u64,
 }
 
 impl Presence for PresenceService {
@@ -24,7 +24,7 @@ impl Presence for PresenceService {
         Ok(Response::new(WhoIsThereResponse {
             cluster_id: self.cluster_id.0,
             store_id: self.store_id.0,
-            start: self.start,
+            start: self.start_nonce,
         }))
     }
 }

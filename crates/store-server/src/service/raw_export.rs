@@ -68,10 +68,10 @@ struct Export {
 impl Export {
     async fn next(&mut self) -> Option<RawExportPart> {
         let (cf, range) = self.remaining.pop_front()?;
-        let (view, context, wanted) = (self.view.clone(), self.context, range.clone());
+        let (view, context, scan_range) = (self.view.clone(), self.context, range.clone());
         let timeout = self.reads.timeout();
         let read = self.reads.run(usize::MAX, timeout, move |budget| {
-            view.metered(budget.meter).raw_page(&context, cf, &wanted, PART_BYTES)
+            view.metered(budget.meter).raw_page(&context, cf, &scan_range, PART_BYTES)
         });
         let RawPage { pairs, has_more } = match read.await {
             // Parts are small, so release the memory reservation right away.

@@ -30,7 +30,7 @@ impl TxnExport for TxnExportService {
         let kv = self.0.for_caller(&request);
         let WrittenRequest { context, start_key, end_key, since, until } = request.into_inner();
         let range = KeyRange { start: start_key, end: end_key };
-        let (wanted, requested) = (ReadTarget::Range(&range), range.clone());
+        let (target, requested) = (ReadTarget::Range(&range), range.clone());
         let read = move |_: &ReadBudget<'_>,
                          _: &Read<'_>,
                          snapshot: &dyn Snapshot,
@@ -40,7 +40,7 @@ impl TxnExport for TxnExportService {
         };
         // Run the scan as a read at `until`. Any transaction that can still commit at or below
         // `until` then already has its locks in the snapshot.
-        let found = kv.read_as_of(context, until, wanted, read);
+        let found = kv.read_as_of(context, until, target, read);
         WrittenResponse::into_unary(match self.0.await_split_reports(pin!(found)).await {
             Ok((Ok(found), _)) => WrittenResponse {
                 keys: found.keys,

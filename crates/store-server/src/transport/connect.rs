@@ -52,7 +52,7 @@ pub(super) struct Connection {
     /// Whether the address must be resolved again before the next attempt.
     is_stale: bool,
     /// The last error that was logged, used to suppress duplicates.
-    logged: Option<String>,
+    last_logged: Option<String>,
 }
 
 /// The reason that a connection ended.
@@ -78,7 +78,7 @@ impl Connection {
             backoff: Backoff::new(rng),
             address: None,
             is_stale: false,
-            logged: None,
+            last_logged: None,
         }
     }
 
@@ -119,15 +119,15 @@ impl Connection {
                     self.backoff.set_to_max();
                 } else if limits::TRANSPORT_RETRY_MAX <= *lasted {
                     self.backoff.reset();
-                    self.logged = None;
+                    self.last_logged = None;
                 }
                 format!("{}: {}", status.code(), status.message())
             }
         };
-        if self.logged.as_ref() != Some(&problem) {
+        if self.last_logged.as_ref() != Some(&problem) {
             let address = self.address.as_deref().unwrap_or("unknown");
             tracing::warn!(store = %self.outbox.store(), address, problem, "store disconnected or unreachable");
-            self.logged = Some(problem);
+            self.last_logged = Some(problem);
         }
     }
 
@@ -167,7 +167,7 @@ impl Connection {
 
     async fn report_unreachable_loop(&self) -> std::convert::Infallible {
         loop {
-            self.outbox.wait_for_lost().await;
+            self.outbox.wait_for_unreachable().await;
             self.report_unreachable();
             sleep(limits::TRANSPORT_RETRY_MAX / 4).await;
         }
@@ -176,7 +176,7 @@ impl Connection {
     /// Tells the raftstore which remote peers have had messages dropped, so that their leaders
     /// treat them as unreachable.
     fn report_unreachable(&self) {
-        let lost = self.outbox.take_lost();
+        let lost = self.outbox.take_unreachable();
         let Some(running) = self.shared.running() else { return };
         for (region, peer) in lost {
             running.inbox.unreachable(region, peer);

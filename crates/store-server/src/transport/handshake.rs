@@ -143,7 +143,7 @@ impl RejectionLog {
 
     /// Clears the last rejection of `sender` after a successful handshake, so that the sender's
     /// next rejection is logged.
-    pub(super) fn forget(&self, sender: u64) {
+    pub(super) fn clear(&self, sender: u64) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(&sender);
     }
 }
@@ -173,7 +173,7 @@ mod tests {
         assert!(!rejections.is_new(1, "wrong"));
         assert!(rejections.is_new(2, "wrong"));
         assert!(rejections.is_new(1, "wrong in another way"));
-        rejections.forget(1);
+        rejections.clear(1);
         assert!(rejections.is_new(1, "wrong in another way"));
         for sender in 0..2 * TRACKED_SENDERS_MAX as u64 {
             rejections.is_new(sender, "many");

@@ -30,7 +30,7 @@ use super::{
 };
 
 /// The remote peers whose messages were dropped.
-pub(super) type Lost = BTreeSet<(RegionId, PeerId)>;
+pub(super) type UnreachablePeers = BTreeSet<(RegionId, PeerId)>;
 
 /// The outgoing messages for one store. Shared by the senders and the connection task.
 #[derive(Debug)]
@@ -40,7 +40,7 @@ pub(super) struct Outbox {
     bytes_max: usize,
     state: Mutex<State>,
     /// Notified when there are newly dropped messages to report.
-    lost: Notify,
+    unreachable: Notify,
     /// Notified when the remote store is seen to be alive.
     alive: Notify,
 }
@@ -57,7 +57,7 @@ struct State {
     stream: u64,
     /// The waker of the task that is waiting for messages, if any.
     waker: Option<Waker>,
-    lost: Lost,
+    unreachable: UnreachablePeers,
 }
 
 /// The capacity that message buffers retain when they are shrunk, to avoid reallocating.
@@ -109,8 +109,8 @@ impl State {
 
 impl Outbox {
     pub(super) fn new(store: StoreId, bytes_max: usize) -> Outbox {
-        let (lost, alive) = (Notify::new(), Notify::new());
-        Outbox { store, bytes_max, state: Mutex::default(), lost, alive }
+        let (unreachable, alive) = (Notify::new(), Notify::new());
+        Outbox { store, bytes_max, state: Mutex::default(), unreachable, alive }
     }
 
     /// Returns the destination store.
@@ -127,30 +127,30 @@ impl Outbox {
     pub(super) fn push(&self, messages: impl Iterator<Item = StoreMessage>, counters: &Counters) {
         let (mut disconnected, mut full, mut invalid) = (0, 0, 0);
         let mut state = self.state();
-        let (was_empty, nothing_lost) = (state.is_empty(), state.lost.is_empty());
+        let (was_empty, had_no_unreachable) = (state.is_empty(), state.unreachable.is_empty());
         for message in messages {
             let weight = wire::weight(&message);
             if !can_be_sent(&message, weight) {
                 invalid += 1;
                 continue;
             }
-            let State { control, appends, is_open, lost, .. } = &mut *state;
+            let State { control, appends, is_open, unreachable, .. } = &mut *state;
             let lane = if is_append(&message) { appends } else { control };
             if *is_open && lane.fits(weight, self.bytes_max) {
                 lane.push(QueuedMessage { message, weight });
                 continue;
             }
             *if *is_open { &mut full } else { &mut disconnected } += 1;
-            record_lost(lost, &message);
+            record_unreachable(unreachable, &message);
         }
         let waker = if was_empty && !state.is_empty() { state.waker.take() } else { None };
-        let should_notify = nothing_lost && !state.lost.is_empty();
+        let should_notify = had_no_unreachable && !state.unreachable.is_empty();
         drop(state);
         if let Some(waker) = waker {
             waker.wake();
         }
         if should_notify {
-            self.lost.notify_one();
+            self.unreachable.notify_one();
         }
         counters.add(Counter::DroppedFull, full);
         counters.add(Counter::DroppedDisconnected, disconnected);
@@ -169,11 +169,11 @@ impl Outbox {
     /// outbox is reopened.
     pub(super) fn close(&self, counters: &Counters) {
         let mut state = self.state();
-        let State { control, appends, lost, .. } = &mut *state;
+        let State { control, appends, unreachable, .. } = &mut *state;
         let mut dropped = 0;
         for lane in [control, appends] {
             for queued in std::mem::take(lane).messages {
-                record_lost(lost, &queued.message);
+                record_unreachable(unreachable, &queued.message);
                 dropped += 1;
             }
         }
@@ -229,13 +229,13 @@ impl Outbox {
     }
 
     /// Waits until there are dropped messages to report. May wake spuriously.
-    pub(super) async fn wait_for_lost(&self) {
-        self.lost.notified().await;
+    pub(super) async fn wait_for_unreachable(&self) {
+        self.unreachable.notified().await;
     }
 
     /// Returns the distinct peers whose messages were dropped since the last call.
-    pub(super) fn take_lost(&self) -> Lost {
-        std::mem::take(&mut self.state().lost)
+    pub(super) fn take_unreachable(&self) -> UnreachablePeers {
+        std::mem::take(&mut self.state().unreachable)
     }
 
     /// Signals that the remote store is alive, which ends any reconnect backoff.
@@ -269,10 +269,10 @@ fn is_append(message: &StoreMessage) -> bool {
 
 /// Records the destination of a dropped append or heartbeat. The leader then treats that follower
 /// as unreachable, and probes its log position before sending more entries.
-fn record_lost(lost: &mut Lost, message: &StoreMessage) {
+fn record_unreachable(unreachable: &mut UnreachablePeers, message: &StoreMessage) {
     let StoreBody::Raft { message: raft, .. } = &message.body else { return };
     if matches!(raft.body, MessageBody::Append { .. } | MessageBody::Heartbeat { .. }) {
-        lost.insert((message.region_id, message.to.id));
+        unreachable.insert((message.region_id, message.to.id));
     }
 }
 
@@ -337,11 +337,11 @@ mod tests {
         outbox.push(sent, &counters);
         outbox.push([heartbeat(1000, OTHER)].into_iter(), &counters);
         assert_eq!(counters.get(Counter::DroppedFull), 3);
-        let lost = outbox.take_lost();
-        assert_eq!(lost.len(), 3);
-        assert!(lost.iter().all(|(region, _)| fit as u64 <= region.0 && region.0 != 1000));
-        assert!(outbox.wait_for_lost().now_or_never().is_some());
-        assert!(outbox.take_lost().is_empty());
+        let unreachable = outbox.take_unreachable();
+        assert_eq!(unreachable.len(), 3);
+        assert!(unreachable.iter().all(|(region, _)| fit as u64 <= region.0 && region.0 != 1000));
+        assert!(outbox.wait_for_unreachable().now_or_never().is_some());
+        assert!(outbox.take_unreachable().is_empty());
         assert_eq!(batch(&outbox)[0].region_id, RegionId(1000));
     }
 
@@ -352,7 +352,7 @@ mod tests {
         outbox.push((0..sent).map(|_| vote(1, OTHER)), &counters);
         assert_eq!(counters.get(Counter::DroppedFull), 5);
         assert!(
-            outbox.take_lost().is_empty(),
+            outbox.take_unreachable().is_empty(),
             "a dropped vote should not mark the peer unreachable"
         );
     }
@@ -365,7 +365,8 @@ mod tests {
         outbox.close(&counters);
         outbox.push([heartbeat(1, OTHER), heartbeat(3, OTHER)].into_iter(), &counters);
         assert_eq!(counters.get(Counter::DroppedDisconnected), 5);
-        let regions: Vec<u64> = outbox.take_lost().iter().map(|(region, _)| region.0).collect();
+        let regions: Vec<u64> =
+            outbox.take_unreachable().iter().map(|(region, _)| region.0).collect();
         assert_eq!(regions, [1, 3]);
         let mut cx = Context::from_waker(Waker::noop());
         assert_eq!(outbox.poll_batch(stream, &mut Vec::new(), &mut cx), Poll::Ready(false));

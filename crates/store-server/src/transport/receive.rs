@@ -90,7 +90,7 @@ impl Receiver {
     /// from the sender's last rejection.
     fn record_handshake<T>(&self, sender: u64, checked: Result<T, Status>) -> Result<T, Status> {
         match &checked {
-            Ok(_) => self.rejections.forget(sender),
+            Ok(_) => self.rejections.clear(sender),
             Err(status) => {
                 self.shared.counters.add(Counter::Rejected, 1);
                 if self.rejections.is_new(sender, status.message()) {

@@ -73,10 +73,10 @@ struct QueueGuard<'a>(&'a AtomicUsize);
 
 impl<'a> QueueGuard<'a> {
     /// Takes a slot in the queue, or returns `None` if the queue is full.
-    fn begin(waiting: &'a AtomicUsize) -> Option<QueueGuard<'a>> {
+    fn enter(waiting: &'a AtomicUsize) -> Option<QueueGuard<'a>> {
         let before = waiting.fetch_add(1, Ordering::Relaxed);
-        let counted = QueueGuard(waiting);
-        (before < limits::SNAPSHOT_SENDS_WAITING_MAX).then_some(counted)
+        let guard = QueueGuard(waiting);
+        (before < limits::SNAPSHOT_SENDS_WAITING_MAX).then_some(guard)
     }
 }
 
@@ -141,7 +141,7 @@ async fn send_one(
     file: &Path,
 ) -> Result<(), String> {
     let waiting =
-        QueueGuard::begin(&sends.waiting).ok_or("too many snapshots are queued for sending")?;
+        QueueGuard::enter(&sends.waiting).ok_or("too many snapshots are queued for sending")?;
     let permit = timeout(limits::SNAPSHOT_WAIT_MAX, sends.permits.acquire());
     let permit = permit.await.map_err(|_| "timed out in the snapshot send queue")?;
     let _permit = permit.map_err(|error| error.to_string())?;
@@ -153,11 +153,12 @@ async fn send_one(
         let (found, expected) = (sending.bytes(), descriptor.bytes);
         return Err(format!("snapshot file has {found} bytes, expected {expected}"));
     }
-    let slowest = match shared.options.snapshot_bytes_per_second {
+    let min_bytes_per_second = match shared.options.snapshot_bytes_per_second {
         Some(rate) => rate.get().div_ceil(2).min(limits::SNAPSHOT_BYTES_PER_SECOND_MIN),
         None => limits::SNAPSHOT_BYTES_PER_SECOND_MIN,
     };
-    let deadline = limits::SNAPSHOT_STALL_MAX + Duration::from_secs(descriptor.bytes / slowest);
+    let deadline =
+        limits::SNAPSHOT_STALL_MAX + Duration::from_secs(descriptor.bytes / min_bytes_per_second);
     let store = message.to.store_id;
     let sent = timeout(deadline, async {
         // Use a separate connection. Streams on one connection share a flow control window, so a
@@ -175,13 +176,13 @@ async fn send_one(
 struct Progress {
     shared: Arc<Shared>,
     sending: Sending,
-    next: Next,
+    next: NextPart,
     offset: u64,
     crc32c: u32,
     start: Instant,
 }
 
-enum Next {
+enum NextPart {
     Begin(SnapshotPart),
     Data,
     Done,
@@ -198,7 +199,7 @@ fn parts(
     let message = Bytes::from(wire::to_wire(message.clone()).encode_to_vec());
     let crc32c = crc32c::crc32c(&message);
     let begin = Part::Begin(SnapshotBegin { hello: Some(hello), message, crc32c });
-    let next = Next::Begin(SnapshotPart { part: Some(begin) });
+    let next = NextPart::Begin(SnapshotPart { part: Some(begin) });
     let start = Instant::now();
     let progress = Progress { shared, sending, next, offset: 0, crc32c: 0, start };
     stream::unfold(progress, |mut progress| async {
@@ -209,13 +210,13 @@ fn parts(
 
 impl Progress {
     async fn part(&mut self) -> Option<SnapshotPart> {
-        match std::mem::replace(&mut self.next, Next::Data) {
-            Next::Begin(part) => Some(part),
-            Next::Done => None,
-            Next::Data => {
+        match std::mem::replace(&mut self.next, NextPart::Data) {
+            NextPart::Begin(part) => Some(part),
+            NextPart::Done => None,
+            NextPart::Data => {
                 let part = match self.sending.bytes() - self.offset {
                     0 => {
-                        self.next = Next::Done;
+                        self.next = NextPart::Done;
                         Part::End(SnapshotEnd { bytes: self.offset, crc32c: self.crc32c })
                     }
                     _ => Part::Data(self.data().await?),
@@ -271,7 +272,7 @@ pub(super) async fn receive(
     let Some(running) = shared.running() else {
         return Err(Status::unavailable("store is starting"));
     };
-    let Some(Part::Begin(begin)) = next(&mut parts).await? else {
+    let Some(Part::Begin(begin)) = next_part(&mut parts).await? else {
         return Err(Status::invalid_argument("snapshot stream does not start with a Begin part"));
     };
     let sender = begin.hello.as_ref().map_or(0, |hello| hello.from_store);
@@ -301,7 +302,7 @@ pub(super) async fn receive(
     );
     let mut file_crc32c = 0;
     let end = loop {
-        match next(&mut parts).await? {
+        match next_part(&mut parts).await? {
             Some(Part::Data(part)) => {
                 wire::check(&part.data, part.crc32c).map_err(|error| reject(shared, &error))?;
                 file_crc32c = crc32c::crc32c_append(file_crc32c, &part.data);
@@ -334,7 +335,7 @@ pub(super) async fn receive(
 }
 
 /// Reads the next part of a snapshot stream. Fails if no part arrives within the stall timeout.
-async fn next(parts: &mut Streaming<SnapshotPart>) -> Result<Option<Part>, Status> {
+async fn next_part(parts: &mut Streaming<SnapshotPart>) -> Result<Option<Part>, Status> {
     match timeout(limits::SNAPSHOT_STALL_MAX, parts.message()).await {
         Ok(Ok(Some(SnapshotPart { part: Some(part) }))) => Ok(Some(part)),
         Ok(Ok(Some(SnapshotPart { part: None }))) => {

@@ -68,7 +68,7 @@ impl DeadlockDetector {
     pub(crate) async fn detect(&self, edge: WaitFor) -> KeyError {
         if self.is_leader() {
             let mut session = self.session();
-            return match session.wait(edge.clone()) {
+            return match session.add_edge(edge.clone()) {
                 Some(cycle) => cycle.into_error(&edge),
                 None => pending().await,
             };
@@ -77,7 +77,7 @@ impl DeadlockDetector {
             Ok(cycle) => cycle.into_error(&edge),
             Err(error) => {
                 tracing::debug!(error = %error, "deadlock detection request failed");
-                self.forget_channel();
+                self.reset_channel();
                 pending().await
             }
         }
@@ -109,7 +109,7 @@ impl DeadlockDetector {
         self.inner.channel.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn forget_channel(&self) {
+    fn reset_channel(&self) {
         *self.channel() = None;
     }
 
@@ -126,7 +126,8 @@ impl DeadlockDetector {
         let mut responses = DeadlockClient::new(channel).detect(requests).await?.into_inner();
         match responses.next().await {
             Some(Ok(found)) => {
-                let chain = found.wait_chain.into_iter().map(convert_txn::wait).collect();
+                let chain =
+                    found.wait_chain.into_iter().map(convert_txn::wait_from_proto).collect();
                 Ok(Cycle { chain, key: found.deadlock_key })
             }
             Some(Err(status)) => Err(status.into()),
@@ -144,7 +145,7 @@ impl DeadlockDetector {
             return Ok(channel);
         }
         let unreachable = |reason: String| SchedulerError::new(Code::SchedulerUnreachable, reason);
-        let leader = scheduler.first_leader().await?;
+        let leader = scheduler.first_region_leader().await?;
         let leader = leader.ok_or_else(|| unreachable("the first region has no leader".into()))?;
         let address = scheduler.store_address(leader).await?;
         let endpoint = client::dial::Dialer::to(&address, DIAL_TIMEOUT, scheduler.security())?;
@@ -165,7 +166,7 @@ pub(crate) struct Session {
 impl Session {
     /// Adds an edge to the graph. If the edge would create a cycle, does not add it and returns the
     /// cycle.
-    pub(crate) fn wait(&mut self, edge: WaitFor) -> Option<Cycle> {
+    pub(crate) fn add_edge(&mut self, edge: WaitFor) -> Option<Cycle> {
         let now = self.detector.inner.clock.monotonic().as_millis() as u64;
         let cycle = self.detector.graph().wait(edge.clone(), now);
         if cycle.is_none() {
@@ -175,13 +176,13 @@ impl Session {
     }
 
     /// Removes an edge.
-    pub(crate) fn forget(&mut self, edge: &WaitFor) {
+    pub(crate) fn remove_edge(&mut self, edge: &WaitFor) {
         self.detector.graph().remove_edge(edge);
         self.edges.retain(|other| other != edge);
     }
 
     /// Removes all outgoing edges of the transaction `start_ts`.
-    pub(crate) fn forget_txn(&mut self, start_ts: TimeStamp) {
+    pub(crate) fn remove_txn(&mut self, start_ts: TimeStamp) {
         self.detector.graph().remove_txn(start_ts);
         self.edges.retain(|other| other.start_ts != start_ts);
     }

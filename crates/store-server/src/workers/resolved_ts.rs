@@ -50,9 +50,9 @@ impl Resolver {
         }
         let this = self.clone();
         self.runtime.spawn(async move {
-            let took = this.scan(since).await;
-            if Duration::from_millis(1) < took {
-                tokio::time::sleep(took * COOLDOWN_FACTOR).await;
+            let elapsed = this.scan(since).await;
+            if Duration::from_millis(1) < elapsed {
+                tokio::time::sleep(elapsed * COOLDOWN_FACTOR).await;
             }
             this.is_busy.store(false, Ordering::Release);
         });

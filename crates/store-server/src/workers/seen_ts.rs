@@ -11,7 +11,7 @@ use types::{ClusterLevel, Seen};
 
 /// Periodically fetches a TSO timestamp and persists it. Runs until the process drains.
 pub(crate) async fn run(storage: Storage, level: ClusterLevel, process: Process) {
-    let mut tick = timer::ticks(storage::RECORD_INTERVAL);
+    let mut tick = timer::ticks(storage::PERSIST_INTERVAL);
     loop {
         tokio::select! {
             _ = tick.tick() => {}
@@ -22,7 +22,7 @@ pub(crate) async fn run(storage: Storage, level: ClusterLevel, process: Process)
         }
         let Some(ts) = storage.ts_to_resolve().await else { continue };
         let recorder = storage.clone();
-        let recorded = blocking(move || recorder.record_seen(ts)).await;
+        let recorded = blocking(move || recorder.persist_seen(ts)).await;
         if let Err(error) = recorded {
             tracing::warn!(%error, "failed to persist the latest seen timestamp");
         }

@@ -26,11 +26,12 @@ const NEVER_AFTER_SECONDS: u64 = 253_402_300_799;
 #[derive(Debug, Args)]
 #[command(
     after_long_help = "Examples:\n  tinykv barriers               list the barriers\n  tinykv barriers remove \
-     NAME   remove a barrier (requires the admin role)\n\n\
-     A GC barrier (service safe point) stops garbage collection from removing MVCC versions that \
-     a backup or another client still needs. Each backup leaves the barrier tinykv-backup-NAME in \
-     place for two days, so that the next backup can be incremental. If you remove that barrier, \
-     a running backup can fail, and the next backup may have to read all data."
+         NAME   remove a barrier (requires the admin role)\n\n\
+         A GC barrier (service safe point) stops garbage collection from removing MVCC versions \
+         that a backup or another client still needs. Each backup leaves the barrier \
+         tinykv-backup-NAME in place for two days, so that the next backup can be incremental. If \
+         you remove that barrier, a running backup can fail, and the next backup may have to read \
+         all data."
 )]
 pub(super) struct BarriersArgs {
     #[command(subcommand)]
@@ -67,7 +68,8 @@ pub(super) fn run(global: &Global, args: BarriersArgs) -> Result<(), CliError> {
         return Ok(io::stdout().lock().write_all(show(&barriers, global.output).as_bytes())?);
     };
     // The table shows names escaped, so accept both the escaped and the raw name.
-    let is_named = |found: &&Barrier| found.name == name || escape(found.name.as_bytes()) == name;
+    let is_named =
+        |candidate: &&Barrier| candidate.name == name || escape(candidate.name.as_bytes()) == name;
     let Some(barrier) = barriers.iter().find(is_named) else {
         return Err(CliError::new(Code::InvalidRequest, format!("no GC barrier is named {name}"))
             .with_cause("The name is misspelled, or the barrier has expired or was removed.")

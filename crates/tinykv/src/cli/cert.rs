@@ -104,10 +104,10 @@ enum Role {
 /// Runs `tinykv cert`.
 pub(super) fn run(global: &Global, args: CertArgs) -> Result<(), CliError> {
     let now = RealClock::new().wall();
-    let valid = |days: u32| now.saturating_sub(BACKDATE)..now + DAY * days;
+    let validity = |days: u32| now.saturating_sub(BACKDATE)..now + DAY * days;
     let files = match args.command {
         CertCommand::Ca { dir, days } => {
-            let certificate = authority::create(&dir, valid(days)).map_err(cert_error)?;
+            let certificate = authority::create(&dir, validity(days)).map_err(cert_error)?;
             vec![("ca", certificate)]
         }
         CertCommand::Issue { dir, name, role, prefix, mut hosts, days } => {
@@ -133,16 +133,16 @@ pub(super) fn run(global: &Global, args: CertArgs) -> Result<(), CliError> {
             if purpose == Purpose::Node {
                 hosts.extend(LOOPBACK_HOSTS.map(str::to_owned));
             }
-            let wanted = CertificateSpec { name, hosts, purpose, valid: valid(days) };
-            let (certificate, key) = authority::issue(&dir, &wanted).map_err(cert_error)?;
+            let spec = CertificateSpec { name, hosts, purpose, valid: validity(days) };
+            let (certificate, key) = authority::issue(&dir, &spec).map_err(cert_error)?;
             let roles = dir.join("roles.toml");
-            write_role(&roles, &wanted.name, role, prefix.as_ref()).map_err(|error| {
+            write_role(&roles, &spec.name, role, prefix.as_ref()).map_err(|error| {
                 cert_error(tls::Error::new(format!("{}: {error}", roles.display())))
             })?;
             if !global.quiet {
                 let files =
                     Files { ca: dir.join("ca.pem"), cert: certificate.clone(), key: key.clone() };
-                io::stderr().lock().write_all(advice(files, &roles, now).as_bytes())?;
+                io::stderr().lock().write_all(post_issue_notes(files, &roles, now).as_bytes())?;
             }
             vec![("cert", certificate), ("key", key), ("roles", roles)]
         }
@@ -153,7 +153,7 @@ pub(super) fn run(global: &Global, args: CertArgs) -> Result<(), CliError> {
 
 /// Returns the notes to print after issuing a certificate: how to enforce roles, and a warning if
 /// the CA is near or past its expiry.
-fn advice(files: Files, roles: &Path, now: Duration) -> String {
+fn post_issue_notes(files: Files, roles: &Path, now: Duration) -> String {
     let mut text = format!(
         "note: roles are not enforced unless every node sets security.roles-path to a copy of {}; \
          without it, every certificate has full access\n",

@@ -49,7 +49,7 @@ struct Report {
 /// Runs the competition and prints its score.
 pub(super) fn run(global: &Global, args: CompetitionArgs) -> Result<(), CliError> {
     let runtime = crate::runtime(1)?;
-    let report = runtime.block_on(compete(args))?;
+    let report = runtime.block_on(run_workload(args))?;
     let mut stdout = std::io::stdout().lock();
     if global.output == Format::Json {
         let json = serde_json::to_string_pretty(&report).unwrap_or_default();
@@ -68,7 +68,7 @@ pub(super) fn run(global: &Global, args: CompetitionArgs) -> Result<(), CliError
     Ok(())
 }
 
-async fn compete(args: CompetitionArgs) -> Result<Report, CliError> {
+async fn run_workload(args: CompetitionArgs) -> Result<Report, CliError> {
     let dir = tempfile::tempdir()?;
     let cluster = Cluster::builder()
         .data_dir(dir.path())
@@ -86,9 +86,9 @@ async fn compete(args: CompetitionArgs) -> Result<Report, CliError> {
 
     let clock = Arc::new(RealClock::new());
     let shared = Arc::new(Shared {
-        next: AtomicU64::new(0),
+        next_task: AtomicU64::new(0),
         tasks: if args.seconds.is_some() { u64::MAX } else { args.tasks },
-        until: args.seconds.map(|seconds| clock.monotonic() + seconds),
+        deadline: args.seconds.map(|seconds| clock.monotonic() + seconds),
         clock: Arc::clone(&clock),
     });
     let start = clock.monotonic();
@@ -125,9 +125,9 @@ async fn compete(args: CompetitionArgs) -> Result<Report, CliError> {
 
 /// State shared by all client tasks.
 struct Shared {
-    next: AtomicU64,
+    next_task: AtomicU64,
     tasks: u64,
-    until: Option<Duration>,
+    deadline: Option<Duration>,
     clock: Arc<RealClock>,
 }
 
@@ -147,8 +147,8 @@ async fn run_client(
     let mut stats = ClientStats::default();
     loop {
         let start = shared.clock.monotonic();
-        let task = shared.next.fetch_add(1, Ordering::Relaxed);
-        if shared.tasks <= task || shared.until.is_some_and(|until| until <= start) {
+        let task = shared.next_task.fetch_add(1, Ordering::Relaxed);
+        if shared.tasks <= task || shared.deadline.is_some_and(|deadline| deadline <= start) {
             return Ok(stats);
         }
         let key = Bytes::from(format!("{number:02}{task:08}"));

@@ -117,8 +117,8 @@ pub(super) fn security(global: &Global) -> Result<Security, CliError> {
 /// Loads the settings for a client command from the configuration file, the environment and the
 /// flags.
 pub(super) fn client_settings(global: &Global) -> Result<ClientSettings, CliError> {
-    let none = Roles { scheduler: false, store: false };
-    Ok(ClientSettings::load(sources(global, Base::Server, none, Vec::new())?)?)
+    let no_roles = Roles { scheduler: false, store: false };
+    Ok(ClientSettings::load(sources(global, Base::Server, no_roles, Vec::new())?)?)
 }
 
 fn sources(
@@ -217,7 +217,7 @@ fn show(loaded: &Loaded, with_origin: bool, format: Format) -> String {
 }
 
 fn format_check_result(file: &Path, loaded: &Loaded, format: Format) -> String {
-    let set =
+    let setting_count =
         loaded.origins.values().filter(|origin| matches!(origin, config::Origin::File(_))).count();
     match format {
         Format::Json => {
@@ -230,14 +230,14 @@ fn format_check_result(file: &Path, loaded: &Loaded, format: Format) -> String {
                 .collect();
             format!(
                 "{}\n",
-                json!({ "format": 1, "ok": true, "settings": set, "warnings": warnings })
+                json!({ "format": 1, "ok": true, "settings": setting_count, "warnings": warnings })
             )
         }
         Format::Table | Format::Plain => {
             let mut text: String = loaded.warnings.iter().map(warning_text).collect();
             let warnings = super::output::count(loaded.warnings.len(), "warning");
-            let set = super::output::count(set, "setting");
-            text.push_str(&format!("{}: valid, {set}, {warnings}\n", file.display()));
+            let setting_count = super::output::count(setting_count, "setting");
+            text.push_str(&format!("{}: valid, {setting_count}, {warnings}\n", file.display()));
             text
         }
     }
@@ -266,11 +266,11 @@ mod tests {
     fn show_prints_origin_of_each_value() {
         let loaded = loaded("[memory]\nlimit = \"1GB\"\n");
         let table = show(&loaded, true, Format::Table);
-        let some: Vec<&str> = table
+        let selected_lines: Vec<&str> = table
             .lines()
             .filter(|line| line.contains("addr") || line.starts_with("memory"))
             .collect();
-        insta::assert_snapshot!(some.join("\n"), @r#"
+        insta::assert_snapshot!(selected_lines.join("\n"), @r#"
         server.addr                                   127.0.0.1:7      flag --addr
         server.advertise-addr                         ""               default
         server.status-addr                            127.0.0.1:20180  default

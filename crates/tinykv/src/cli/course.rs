@@ -35,7 +35,7 @@ use super::{
     CliError, Exit, Format, Global,
     config::{environment, read, warning_text},
     output::{Color, Style},
-    process::{self, FlagNames, Launch, Stopped},
+    process::{self, FlagNames, Launch, StopSignal},
 };
 use crate::course_flags::{normalise, parse_bool};
 
@@ -137,10 +137,10 @@ struct SchedulerFlags {
 
 /// The parsed command line of either course binary.
 #[derive(Debug)]
-struct Program {
+struct Invocation {
     name: &'static str,
     roles: Roles,
-    names: FlagNames,
+    flag_names: FlagNames,
     config: Option<PathBuf>,
     config_check: bool,
     flags: Vec<Flag>,
@@ -174,7 +174,7 @@ pub(super) fn commands() -> [clap::Command; 2] {
     [StoreFlags::command(), SchedulerFlags::command()]
 }
 
-fn main<F: CommandFactory + FromArgMatches + Into<Program>>() -> ExitCode {
+fn main<F: CommandFactory + FromArgMatches + Into<Invocation>>() -> ExitCode {
     match parse::<F>(std::env::args_os()) {
         Ok(flags) => run(flags.into()),
         Err(error) => {
@@ -195,8 +195,8 @@ fn parse<F: CommandFactory + FromArgMatches>(
     F::from_arg_matches(&matches).map_err(|error| error.format(&mut command))
 }
 
-impl From<StoreFlags> for Program {
-    fn from(flags: StoreFlags) -> Program {
+impl From<StoreFlags> for Invocation {
+    fn from(flags: StoreFlags) -> Invocation {
         let settings = [
             ("-scheduler", "pd.endpoints", flags.scheduler),
             ("-addr", "server.addr", flags.addr.map(expand_wildcard_addr)),
@@ -204,10 +204,10 @@ impl From<StoreFlags> for Program {
             ("-loglevel", "log.level", flags.loglevel),
             ("-status-addr", "server.status-addr", flags.status_addr),
         ];
-        Program {
+        Invocation {
             name: "tinykv-server",
             roles: Roles { scheduler: false, store: true },
-            names: FlagNames {
+            flag_names: FlagNames {
                 scheduler_addr: "-scheduler",
                 store_addr: "-addr",
                 status_addr: "-status-addr",
@@ -221,8 +221,8 @@ impl From<StoreFlags> for Program {
     }
 }
 
-impl From<SchedulerFlags> for Program {
-    fn from(flags: SchedulerFlags) -> Program {
+impl From<SchedulerFlags> for Invocation {
+    fn from(flags: SchedulerFlags) -> Invocation {
         let settings = [
             ("-name", "name", flags.name),
             ("-data-dir", "data-dir", flags.data_dir),
@@ -242,10 +242,10 @@ impl From<SchedulerFlags> for Program {
                 flags.force_new_cluster.map(|force| force.to_string()),
             ),
         ];
-        Program {
+        Invocation {
             name: "tinyscheduler-server",
             roles: Roles { scheduler: true, store: false },
-            names: FlagNames {
+            flag_names: FlagNames {
                 scheduler_addr: "-client-urls",
                 store_addr: "-addr",
                 status_addr: "-status-addr",
@@ -276,7 +276,7 @@ fn expand_wildcard_addr(addr: String) -> String {
     if addr.starts_with(':') { format!("0.0.0.0{addr}") } else { addr }
 }
 
-fn run(program: Program) -> ExitCode {
+fn run(program: Invocation) -> ExitCode {
     match try_run(program) {
         Ok(code) => code,
         Err(error) => {
@@ -291,7 +291,7 @@ fn run(program: Program) -> ExitCode {
     }
 }
 
-fn try_run(program: Program) -> Result<ExitCode, CliError> {
+fn try_run(program: Invocation) -> Result<ExitCode, CliError> {
     let mut out = io::stdout().lock();
     if program.version {
         writeln!(out, "{} {}", program.name, env!("CARGO_PKG_VERSION"))?;
@@ -321,11 +321,11 @@ fn try_run(program: Program) -> Result<ExitCode, CliError> {
         print_ready: false,
         interactive: false,
         color: Color::Auto.stderr() == Style::Coloured,
-        flags: program.names,
+        flags: program.flag_names,
     };
     Ok(match process::run(&launch)? {
-        Stopped::Terminated => ExitCode::SUCCESS,
-        Stopped::Interrupted => Exit::Failed.into(),
+        StopSignal::Terminated => ExitCode::SUCCESS,
+        StopSignal::Interrupted => Exit::Failed.into(),
     })
 }
 
@@ -351,13 +351,13 @@ fn default_global() -> Global {
 mod tests {
     use super::*;
 
-    fn program<F: CommandFactory + FromArgMatches + Into<Program>>(line: &str) -> Program {
+    fn program<F: CommandFactory + FromArgMatches + Into<Invocation>>(line: &str) -> Invocation {
         let args =
             std::iter::once("program").chain(line.split_ascii_whitespace()).map(OsString::from);
         parse::<F>(args).unwrap().into()
     }
 
-    fn configured(program: Program) -> Result<config::Loaded, config::LoadError> {
+    fn load_config(program: Invocation) -> Result<config::Loaded, config::LoadError> {
         config::load(Sources {
             roles: program.roles,
             flags: program.flags,
@@ -369,18 +369,18 @@ mod tests {
     fn store_flags_map_to_settings() {
         let line = "-scheduler http://10.0.0.1:2379,10.0.0.2:2379 --addr=127.0.0.1:20161 -path=d \
              -loglevel warn";
-        let config = configured(program::<StoreFlags>(line)).unwrap().config;
+        let config = load_config(program::<StoreFlags>(line)).unwrap().config;
         assert_eq!(config.scheduler.endpoints, ["10.0.0.1:2379", "10.0.0.2:2379"]);
         assert_eq!(config.server.addr, "127.0.0.1:20161");
         assert_eq!(config.node.data_dir, PathBuf::from("d"));
         assert_eq!(config.log.level, config::LogLevel::Warn);
 
-        let config = configured(program::<StoreFlags>("-addr= -path=")).unwrap().config;
+        let config = load_config(program::<StoreFlags>("-addr= -path=")).unwrap().config;
         assert_eq!(
             (config.server.addr.as_str(), config.node.data_dir),
             ("127.0.0.1:20160", "./tinykv-data".into())
         );
-        let everywhere = configured(program::<StoreFlags>("-addr :20160")).unwrap().config;
+        let everywhere = load_config(program::<StoreFlags>("-addr :20160")).unwrap().config;
         assert_eq!(everywhere.server.addr, "0.0.0.0:20160");
     }
 
@@ -392,7 +392,7 @@ mod tests {
              -cacert=";
         let program = program::<SchedulerFlags>(line);
         assert!(program.config_check);
-        let loaded = configured(program).unwrap();
+        let loaded = load_config(program).unwrap();
         assert_eq!(loaded.config.node.name, "pd");
         assert_eq!(loaded.config.scheduler.addr, "127.0.0.1:1234");
         assert_eq!(loaded.config.scheduler.advertise_addr, "h:1234");
@@ -403,7 +403,7 @@ mod tests {
     #[test]
     fn multi_member_initial_cluster_is_rejected() {
         let line = "-initial-cluster a=http://h:1,b=http://h:2";
-        let error = CliError::from(configured(program::<SchedulerFlags>(line)).unwrap_err());
+        let error = CliError::from(load_config(program::<SchedulerFlags>(line)).unwrap_err());
         assert_eq!(error.exit(), Exit::Refused);
     }
 

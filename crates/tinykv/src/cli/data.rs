@@ -238,7 +238,11 @@ pub(super) fn get(global: &Global, args: GetArgs) -> Result<(), CliError> {
 
 /// Runs `tinykv put KEY VALUE`.
 pub(super) fn put(global: &Global, args: PutArgs) -> Result<(), CliError> {
-    run(global, &args.scope, Op::Put { key: args.key.0, value: value(args.value)?, ttl: args.ttl })
+    run(
+        global,
+        &args.scope,
+        Op::Put { key: args.key.0, value: read_value_arg(args.value)?, ttl: args.ttl },
+    )
 }
 
 /// Runs `tinykv delete KEY`.
@@ -268,7 +272,7 @@ fn delete_keys(
     yes: bool,
 ) -> Result<(), CliError> {
     if !yes {
-        let found = block_on(async {
+        let key_count = block_on(async {
             let client = scope.connect(global).await?;
             let (page, direction) = (limits::CLIENT_SCAN_PAGE, Direction::Forward);
             Ok(match scope.mode(&client).await? {
@@ -282,8 +286,8 @@ fn delete_keys(
                 }
             })
         })?;
-        let many = if found < limits::CLIENT_SCAN_PAGE { "" } else { "more than " };
-        confirm(yes, &format!("Delete {many}{}?", output::count(found, "key")))?;
+        let qualifier = if key_count < limits::CLIENT_SCAN_PAGE { "" } else { "more than " };
+        confirm(yes, &format!("Delete {qualifier}{}?", output::count(key_count, "key")))?;
     }
     run(global, scope, Op::DeleteRange { range })
 }
@@ -313,7 +317,11 @@ pub(super) fn cas(global: &Global, args: CasArgs) -> Result<(), CliError> {
         }
         (true, Some(_)) => return Err(cas_usage("EXPECTED cannot be used with --absent")),
     };
-    run(global, &args.scope, Op::Cas { key: args.key.0, expected, new: value(new)?, ttl: args.ttl })
+    run(
+        global,
+        &args.scope,
+        Op::Cas { key: args.key.0, expected, new: read_value_arg(new)?, ttl: args.ttl },
+    )
 }
 
 fn cas_usage(message: &str) -> CliError {
@@ -328,7 +336,7 @@ pub(super) fn prefix_range(prefix: Bytes) -> KeyRange {
 }
 
 /// Resolves a value argument, reading standard input if the argument is `-`.
-fn value(text: String) -> Result<Bytes, CliError> {
+fn read_value_arg(text: String) -> Result<Bytes, CliError> {
     if text != "-" {
         return Ok(text.into());
     }
@@ -430,7 +438,7 @@ pub(super) async fn connect(global: &Global) -> Result<Client, CliError> {
         Err(error) if error.code() == Code::SchedulerUnreachable && error.cause().is_none() => {
             Err(CliError::from(error).with_remedy(
                 "start a local cluster with tinykv dev, or connect to another one with -e \
-                     HOST:PORT",
+                 HOST:PORT",
             ))
         }
         Err(error) if error.code() == Code::InvalidRequest => Err(CliError::from(error)
@@ -482,7 +490,7 @@ pub(super) async fn perform(
                 write_swap(out, swapped, previous.as_deref())?;
             }
             if !swapped {
-                return Err(mismatch(&key, previous.as_deref()));
+                return Err(cas_mismatch(&key, previous.as_deref()));
             }
             Ok(1)
         }
@@ -542,7 +550,7 @@ pub(super) fn not_found(key: &[u8]) -> CliError {
 
 /// Builds the error for a failed compare-and-swap. The message omits the values, because errors are
 /// often logged and values may be sensitive.
-fn mismatch(key: &[u8], previous: Option<&[u8]>) -> CliError {
+fn cas_mismatch(key: &[u8], previous: Option<&[u8]>) -> CliError {
     let cause = match previous {
         Some(_) => "The key's current value differs from the expected value.",
         None => "The key does not exist.",
@@ -738,7 +746,7 @@ mod tests {
           cause  The key was never written, was deleted, or has expired.
           try    run `tinykv scan` to list keys
         ");
-        insta::assert_snapshot!(mismatch(b"k", Some(b"secret")).to_text(Style::Plain), @r"
+        insta::assert_snapshot!(cas_mismatch(b"k", Some(b"secret")).to_text(Style::Plain), @r"
         error[TK4002]: compare-and-swap failed for key k
           cause  The key's current value differs from the expected value.
           try    read the current value, and retry if the update still applies
@@ -766,14 +774,18 @@ mod tests {
         assert_eq!(args.scope.cf, Cf::Write);
         assert_eq!(prefix_range(args.prefix.unwrap().0), KeyRange::new("a", "b"));
         assert_eq!(prefix_range(Bytes::from_static(b"\xff")), KeyRange::new(&b"\xff"[..], ""));
-        for wrong in [
+        for invalid_args in [
             vec!["t", "get", "0xzz"],
             vec!["t", "get", "a", "--cf", "nope"],
             vec!["t", "get", "a", "--raw", "--txn"],
             vec!["t", "scan", "a", "--prefix", "b"],
             vec!["t", "put", "a", "b", "--ttl", "0"],
         ] {
-            assert_eq!(Cli::try_parse_from(&wrong).unwrap_err().exit_code(), 2, "{wrong:?}");
+            assert_eq!(
+                Cli::try_parse_from(&invalid_args).unwrap_err().exit_code(),
+                2,
+                "{invalid_args:?}"
+            );
         }
     }
 

@@ -28,17 +28,17 @@ use super::{
     data::{block_on, connect},
     output::{self, Align, Style, table},
     process::OPEN_FILES_WARN,
-    status::{Facts, Reports, Status, Warning},
+    status::{ClusterSnapshot, Reports, Status, Warning},
 };
 
 /// The number of samples per latency measurement.
-const ROUNDS: usize = 16;
+const SAMPLES: usize = 16;
 
 /// The size of each write in the fsync test, comparable to a small Raft log entry.
-const SYNCED_BYTES: usize = 4096;
+const FSYNC_WRITE_BYTES: usize = 4096;
 
 /// The warning threshold for fsync latency. Above this threshold, fsync dominates write latency.
-const SYNC_WARN: Duration = Duration::from_millis(10);
+const FSYNC_WARN: Duration = Duration::from_millis(10);
 
 /// The warning threshold for the round-trip time to the scheduler. Above this threshold, fetching
 /// timestamps dominates transaction latency.
@@ -77,11 +77,11 @@ struct Finding {
 }
 
 impl Finding {
-    fn good(check: &'static str, found: impl Into<String>) -> Finding {
+    fn passed(check: &'static str, found: impl Into<String>) -> Finding {
         Finding { check, good: true, found: found.into(), remedy: None }
     }
 
-    fn bad(check: &'static str, found: impl Into<String>, remedy: impl Into<String>) -> Finding {
+    fn failed(check: &'static str, found: impl Into<String>, remedy: impl Into<String>) -> Finding {
         Finding { check, good: false, found: found.into(), remedy: Some(remedy.into()) }
     }
 }
@@ -94,16 +94,15 @@ pub(super) fn run(global: &Global, args: DoctorArgs) -> Result<(), CliError> {
     {
         Ok(loaded) => {
             findings.extend(
-                loaded
-                    .warnings
-                    .iter()
-                    .map(|warning| Finding::bad("settings", warning.to_string(), warning.remedy())),
+                loaded.warnings.iter().map(|warning| {
+                    Finding::failed("settings", warning.to_string(), warning.remedy())
+                }),
             );
-            findings.push(Finding::good("settings", "the configuration is valid"));
+            findings.push(Finding::passed("settings", "the configuration is valid"));
             findings.push(check_memory(&loaded.config, &Machine::detect()));
             findings.extend(probe_disk(&loaded.config.node.data_dir));
         }
-        Err(error) => findings.push(Finding::bad(
+        Err(error) => findings.push(Finding::failed(
             "settings",
             error.to_string(),
             "run `tinykv config check FILE` to list all problems",
@@ -111,8 +110,8 @@ pub(super) fn run(global: &Global, args: DoctorArgs) -> Result<(), CliError> {
     }
     // Check the local certificates even if the cluster is unreachable, because a bad certificate
     // may have caused the connection failure.
-    let own = config::security(global).ok().and_then(|security| security.report());
-    let mut tls = Reports { own, nodes: Vec::new() };
+    let local_report = config::security(global).ok().and_then(|security| security.report());
+    let mut tls = Reports { local: local_report, nodes: Vec::new() };
     match block_on(probe_cluster(global, &mut tls)) {
         Ok(found) => findings.extend(found),
         // Invalid settings also prevent connecting to the cluster. The settings error is already in
@@ -123,9 +122,9 @@ pub(super) fn run(global: &Global, args: DoctorArgs) -> Result<(), CliError> {
         Err(error) if error.code() == Some(types::Code::SchedulerUnreachable) => {
             let remedy = "check the addresses (-e HOST:PORT), and that a majority of the scheduler members \
                  is running";
-            findings.push(Finding::bad("cluster", error.to_string(), remedy));
+            findings.push(Finding::failed("cluster", error.to_string(), remedy));
         }
-        Err(error) => findings.push(Finding::bad("cluster", error.to_string(), error.remedy())),
+        Err(error) => findings.push(Finding::failed("cluster", error.to_string(), error.remedy())),
     }
     findings.extend(check_certificates(&tls, RealClock::new().wall()));
     let text = match global.output {
@@ -165,7 +164,7 @@ fn to_text(findings: &[Finding], style: Style) -> String {
 /// Checks the hard limit on open files. `None` means unlimited.
 fn check_open_files(hard: Option<u64>) -> Finding {
     match hard {
-        Some(limit) if limit < OPEN_FILES_WARN => Finding::bad(
+        Some(limit) if limit < OPEN_FILES_WARN => Finding::failed(
             "files",
             format!("the open-file limit is {limit}"),
             format!(
@@ -173,8 +172,8 @@ fn check_open_files(hard: Option<u64>) -> Finding {
                  --ulimit nofile in Docker"
             ),
         ),
-        Some(limit) => Finding::good("files", format!("the open-file limit is {limit}")),
-        None => Finding::good("files", "the open-file limit is unlimited"),
+        Some(limit) => Finding::passed("files", format!("the open-file limit is {limit}")),
+        None => Finding::passed("files", "the open-file limit is unlimited"),
     }
 }
 
@@ -182,13 +181,13 @@ fn check_memory(config: &Config, machine: &Machine) -> Finding {
     let limit = config.memory.limit;
     // Round the total down to whole MiB, so that it prints as a readable size.
     match machine.memory.map(|memory| ByteSize::mib(memory.0 >> 20)) {
-        Some(memory) if memory.share(3, 4) < limit => Finding::bad(
+        Some(memory) if memory.share(3, 4) < limit => Finding::failed(
             "memory",
             format!("memory.limit is {limit}, more than 75% of the {memory} available"),
             "lower memory.limit to leave memory for the operating system and the page cache",
         ),
-        Some(memory) => Finding::good("memory", format!("memory.limit is {limit} of {memory}")),
-        None => Finding::good("memory", format!("memory.limit is {limit}")),
+        Some(memory) => Finding::passed("memory", format!("memory.limit is {limit} of {memory}")),
+        None => Finding::passed("memory", format!("memory.limit is {limit}")),
     }
 }
 
@@ -197,8 +196,8 @@ fn probe_disk(data: &Path) -> Vec<Finding> {
     let mut findings = vec![check_free_space(data, capacity, available)];
     let dir = data.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("."));
     findings.push(match measure_fsync_latencies(dir) {
-        Ok(times) => check_fsync_latency(median(times)),
-        Err(error) => Finding::bad(
+        Ok(latencies) => check_fsync_latency(median(latencies)),
+        Err(error) => Finding::failed(
             "disk",
             format!("cannot write to {}: {error}", dir.display()),
             "fix the directory's permissions, or choose another directory with --data DIR",
@@ -208,66 +207,66 @@ fn probe_disk(data: &Path) -> Vec<Finding> {
 }
 
 fn check_free_space(data: &Path, capacity: u64, available: u64) -> Finding {
-    let found = format!(
+    let summary = format!(
         "{} of {} free for {}",
         output::bytes(available),
         output::bytes(capacity),
         data.display()
     );
     match 0 < capacity && (available < DISK_WARN_BYTES || available < capacity / 20) {
-        true => Finding::bad(
+        true => Finding::failed(
             "disk",
-            found,
+            summary,
             "free up disk space; a store rejects writes when its disk is full",
         ),
-        false => Finding::good("disk", found),
+        false => Finding::passed("disk", summary),
     }
 }
 
 fn check_fsync_latency(median: Duration) -> Finding {
-    let found = format!("median fsync latency is {}", output::duration(median));
-    match SYNC_WARN < median {
-        true => Finding::bad(
+    let summary = format!("median fsync latency is {}", output::duration(median));
+    match FSYNC_WARN < median {
+        true => Finding::failed(
             "disk",
-            found,
+            summary,
             "use a disk with lower fsync latency, because every write waits for an fsync; measure \
              it with `tinykv bench disk`",
         ),
-        false => Finding::good("disk", found),
+        false => Finding::passed("disk", summary),
     }
 }
 
 /// Measures the latency of `SAMPLES` small writes to a temporary file, each followed by an fsync.
 fn measure_fsync_latencies(dir: &Path) -> io::Result<Vec<Duration>> {
     let (clock, mut file) = (RealClock::new(), tempfile::tempfile_in(dir)?);
-    let mut times = Vec::new();
-    for _ in 0..ROUNDS {
+    let mut latencies = Vec::new();
+    for _ in 0..SAMPLES {
         let start = clock.monotonic();
-        file.write_all(&[0; SYNCED_BYTES])?;
+        file.write_all(&[0; FSYNC_WRITE_BYTES])?;
         file.sync_data()?;
-        times.push(clock.monotonic().saturating_sub(start));
+        latencies.push(clock.monotonic().saturating_sub(start));
     }
-    Ok(times)
+    Ok(latencies)
 }
 
-fn median(mut times: Vec<Duration>) -> Duration {
-    times.sort_unstable();
-    times.get(times.len() / 2).copied().unwrap_or_default()
+fn median(mut latencies: Vec<Duration>) -> Duration {
+    latencies.sort_unstable();
+    latencies.get(latencies.len() / 2).copied().unwrap_or_default()
 }
 
 /// Runs the cluster checks. Overwrites `tls` with the certificate reports of this command and of
 /// all reachable nodes.
 async fn probe_cluster(global: &Global, tls: &mut Reports) -> Result<Vec<Finding>, CliError> {
     let (client, clock) = (connect(global).await?, RealClock::new());
-    let mut facts = Facts::gather(global, &client).await?;
+    let mut snapshot = ClusterSnapshot::gather(global, &client).await?;
     // Move the TLS reports out of `snapshot`. Certificate problems get their own findings, and
     // should not also be listed as cluster problems.
-    *tls = std::mem::take(&mut facts.tls);
+    *tls = std::mem::take(&mut snapshot.tls);
     let mut findings = Vec::new();
-    if facts.tso_available {
+    if snapshot.tso_available {
         let mut round_trips = Vec::new();
         let mut scheduler_ms = 0;
-        for _ in 0..ROUNDS {
+        for _ in 0..SAMPLES {
             let start = clock.monotonic();
             scheduler_ms = client.timestamp().await?.physical_ms();
             round_trips.push(clock.monotonic().saturating_sub(start));
@@ -275,13 +274,14 @@ async fn probe_cluster(global: &Global, tls: &mut Reports) -> Result<Vec<Finding
         findings.push(check_round_trip(median(round_trips)));
         findings.push(check_clock_skew(clock.wall_ms(), scheduler_ms));
     }
-    let status = Status::new(&facts);
+    let status = Status::new(&snapshot);
     let remedy = "run `tinykv status` to see the state of each store; check the processes, logs and disks \
          of the affected nodes";
-    findings
-        .extend(status.problems().iter().map(|problem| Finding::bad("cluster", problem, remedy)));
+    findings.extend(
+        status.problems().iter().map(|problem| Finding::failed("cluster", problem, remedy)),
+    );
     if status.problems().is_empty() {
-        findings.push(Finding::good("cluster", "all keys are available for reads and writes"));
+        findings.push(Finding::passed("cluster", "all keys are available for reads and writes"));
     }
     Ok(findings)
 }
@@ -293,11 +293,11 @@ fn check_certificates(tls: &Reports, now: Duration) -> Vec<Finding> {
         let remedy = warning
             .remedy
             .unwrap_or("replace the certificate and key files; running nodes reload them");
-        Finding::bad("tls", warning.found, remedy)
+        Finding::failed("tls", warning.message, remedy)
     };
     let mut findings: Vec<Finding> = tls.warnings(now).into_iter().map(finding).collect();
     if let (true, Some(first)) = (findings.is_empty(), tls.first_to_expire()) {
-        findings.push(Finding::good("tls", first.describe(now)));
+        findings.push(Finding::passed("tls", first.describe(now)));
     }
     // Running without roles is valid and matches TiKV. Print the warning, but mark the finding as
     // passed.
@@ -306,15 +306,16 @@ fn check_certificates(tls: &Reports, now: Duration) -> Vec<Finding> {
 }
 
 fn check_round_trip(median: Duration) -> Finding {
-    let found = format!("median round-trip time to the scheduler is {}", output::duration(median));
+    let summary =
+        format!("median round-trip time to the scheduler is {}", output::duration(median));
     match ROUND_TRIP_WARN < median {
-        true => Finding::bad(
+        true => Finding::failed(
             "network",
-            found,
+            summary,
             "run clients closer to the scheduler, because each transaction fetches two timestamps \
              from it",
         ),
-        false => Finding::good("network", found),
+        false => Finding::passed("network", summary),
     }
 }
 
@@ -322,17 +323,17 @@ fn check_round_trip(median: Duration) -> Finding {
 /// scheduler's clock gradually, so a temporary lag of the TSO also shows up as skew.
 fn check_clock_skew(local_ms: u64, scheduler_ms: u64) -> Finding {
     let skew_ms = local_ms.abs_diff(scheduler_ms);
-    let found = format!(
+    let summary = format!(
         "the local clock and the cluster's timestamps differ by {}",
         output::duration(Duration::from_millis(skew_ms))
     );
     match CLOCK_WARN_MS < skew_ms {
-        true => Finding::bad(
+        true => Finding::failed(
             "clock",
-            found,
+            summary,
             "run NTP on every machine, because each store expires keys with a TTL by its own clock",
         ),
-        false => Finding::good("clock", found),
+        false => Finding::passed("clock", summary),
     }
 }
 

@@ -85,11 +85,7 @@ fn format_entry(entry: &Entry, format: Format, style: Style) -> String {
             row("try", entry.remedy);
             row(
                 "retry",
-                if entry.retryable {
-                    "may succeed later"
-                } else {
-                    "will fail in the same way"
-                },
+                if entry.retryable { "may succeed later" } else { "will fail in the same way" },
             );
             if !entry.alias.is_empty() {
                 row("alias", entry.alias);
@@ -203,9 +199,9 @@ mod tests {
     #[test]
     fn remedies_reference_existing_commands_flags_and_settings() {
         fn flags(command: &clap::Command) -> Vec<String> {
-            let own =
+            let direct_flags =
                 command.get_arguments().filter_map(|arg| Some(format!("--{}", arg.get_long()?)));
-            own.chain(command.get_subcommands().flat_map(flags)).collect()
+            direct_flags.chain(command.get_subcommands().flat_map(flags)).collect()
         }
         let mut tinykv = crate::cli::Cli::command();
         tinykv.build();

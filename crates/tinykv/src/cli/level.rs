@@ -17,8 +17,8 @@ use super::{
 #[derive(Debug, Args)]
 #[command(
     after_long_help = "Examples:\n  tinykv level            show the cluster's level and the highest level that \
-     each store supports\n  tinykv level raise      finalize an upgrade, once all stores and \
-     scheduler members run the new version"
+         each store supports\n  tinykv level raise      finalize an upgrade, once all stores and \
+         scheduler members run the new version"
 )]
 pub(super) struct LevelArgs {
     #[command(subcommand)]

@@ -105,13 +105,13 @@ impl Global {
     pub fn endpoints(&self) -> Vec<String> {
         // Strip the `http://` scheme. Pass `https://` URLs and invalid addresses through unchanged,
         // because the client validates them and reports any error.
-        let normalise = |texts: &[String]| -> Vec<String> {
-            let each = texts.iter().flat_map(|text| address::split_list(text));
-            each.map(|text| address::host_port(text).unwrap_or(text).to_owned()).collect()
+        let normalise = |lists: &[String]| -> Vec<String> {
+            let addresses = lists.iter().flat_map(|text| address::split_list(text));
+            addresses.map(|text| address::host_port(text).unwrap_or(text).to_owned()).collect()
         };
-        let named = normalise(&self.named_endpoints);
-        if !named.is_empty() {
-            return named;
+        let from_flag = normalise(&self.named_endpoints);
+        if !from_flag.is_empty() {
+            return from_flag;
         }
         // If the settings are invalid, return no endpoints. The caller gets the error later, when
         // it loads the TLS settings.
@@ -186,8 +186,8 @@ enum Command {
 /// Runs the `tinykv` command line. If the process was invoked as `tinykv-server` or
 /// `tinyscheduler-server`, runs that TinyKV course binary instead.
 pub fn main() -> ExitCode {
-    if let Some(program) = course::entry_point_for_argv0() {
-        return program();
+    if let Some(entry_point) = course::entry_point_for_argv0() {
+        return entry_point();
     }
     let cli = Cli::parse();
     let global = &cli.global;

@@ -132,8 +132,8 @@ async fn request_body(global: &Global, action: Action) -> Result<Value, CliError
         Action::Split { region, keys, scope } => {
             let client = scope.connect(global).await?;
             let state = client.cluster_state().await?;
-            let is_known = scope.raw || scope.txn || state.key_mode.is_some();
-            if state.api_mode == ApiMode::V1 && !is_known {
+            let has_key_mode = scope.raw || scope.txn || state.key_mode.is_some();
+            if state.api_mode == ApiMode::V1 && !has_key_mode {
                 let message = "cannot encode the split keys: the cluster has no key mode yet, because \
                      nothing has been written";
                 return Err(CliError::usage(message).with_remedy(

@@ -292,18 +292,21 @@ mod tests {
     fn parses_and_formats_durations() {
         assert_eq!(parse_duration("1.5"), Ok(Duration::from_millis(1500)));
         assert!(parse_duration("0s").is_err(), "a zero duration should be rejected");
-        let shown: Vec<String> =
+        let formatted: Vec<String> =
             [812, 1_900, 99_960, 250_000, 1_200_000, 61_000_000, 7_200_000_000]
                 .map(|us| duration(Duration::from_micros(us)))
                 .into();
-        assert_eq!(shown, ["812 µs", "1.9 ms", "100 ms", "250 ms", "1.2 s", "61.0 s", "120 min"]);
+        assert_eq!(
+            formatted,
+            ["812 µs", "1.9 ms", "100 ms", "250 ms", "1.2 s", "61.0 s", "120 min"]
+        );
     }
 
     #[test]
     fn formats_sizes_in_binary_units() {
-        let shown: Vec<String> =
+        let formatted: Vec<String> =
             [0, 1023, 1024, 1_288_490_189, 80 << 30, u64::MAX].map(bytes).into();
-        assert_eq!(shown, ["0 B", "1023 B", "1.0 KiB", "1.2 GiB", "80.0 GiB", "16384 PiB"]);
+        assert_eq!(formatted, ["0 B", "1023 B", "1.0 KiB", "1.2 GiB", "80.0 GiB", "16384 PiB"]);
     }
 
     #[test]

@@ -76,7 +76,7 @@ pub(super) struct FlagNames {
 
 /// The signal that caused a graceful shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Stopped {
+pub(super) enum StopSignal {
     /// The process received SIGTERM.
     Terminated,
     /// The process received SIGINT (Ctrl-C), SIGHUP or SIGQUIT.
@@ -88,7 +88,7 @@ pub(super) enum Stopped {
 /// # Errors
 /// Returns an error if startup fails or the server hits a fatal error. Returns
 /// [`Exit::Interrupted`] if a second signal interrupts the graceful shutdown.
-pub(super) fn run(launch: &Launch) -> Result<Stopped, CliError> {
+pub(super) fn run(launch: &Launch) -> Result<StopSignal, CliError> {
     let clock = RealClock::new();
     let start_time = clock.monotonic();
     let log = logging::install(&launch.loaded.config.log, launch.color).map_err(|error| {
@@ -133,7 +133,7 @@ async fn serve(
     launch: &Launch,
     reopen: Option<logging::Reopen>,
     elapsed: &dyn Fn() -> Duration,
-) -> Result<Stopped, CliError> {
+) -> Result<StopSignal, CliError> {
     let mut signals = Signals::new(reopen)?;
     let server = tokio::select! {
         biased;
@@ -180,9 +180,9 @@ async fn start(launch: &Launch) -> Result<Server, StartError> {
 /// Converts a startup error for display. If a port is in use, the error names the process that
 /// holds the port, and the flag that selects another address.
 fn explain_start(launch: &Launch, error: &StartError) -> CliError {
-    let plain = CliError::new(error.code(), error.to_string()).with_remedy(error.remedy());
+    let generic_error = CliError::new(error.code(), error.to_string()).with_remedy(error.remedy());
     if error.code() != Code::AddressInUse {
-        return plain;
+        return generic_error;
     }
     let config = &launch.loaded.config;
     let listeners = [
@@ -193,20 +193,21 @@ fn explain_start(launch: &Launch, error: &StartError) -> CliError {
     let message = error.to_string();
     let Some((_, addr, flag)) = listeners
         .into_iter()
-        .find(|(is_ours, addr, _)| *is_ours && mentions_address(&message, addr))
+        .find(|(is_enabled, addr, _)| *is_enabled && mentions_address(&message, addr))
     else {
-        return plain;
+        return generic_error;
     };
     let owner = addr.to_socket_addrs().ok().and_then(|mut addrs| addrs.find_map(port_owner::owner));
-    let by = owner.map_or_else(
+    let reason = owner.map_or_else(
         || "in use by another process".to_owned(),
         |owner| format!("in use by {owner}"),
     );
-    let free = format!("{}:0", addr.rsplit_once(':').map_or("127.0.0.1", |(host, _)| host));
-    CliError::new(Code::AddressInUse, format!("cannot listen on {addr}: {by}")).with_remedy(
+    let ephemeral_addr =
+        format!("{}:0", addr.rsplit_once(':').map_or("127.0.0.1", |(host, _)| host));
+    CliError::new(Code::AddressInUse, format!("cannot listen on {addr}: {reason}")).with_remedy(
         format!(
-            "choose another address with {flag} {free}, or run tinykv status to check whether \
-             your cluster is already running"
+            "choose another address with {flag} {ephemeral_addr}, or run tinykv status to check \
+             whether your cluster is already running"
         ),
     )
 }
@@ -284,7 +285,7 @@ impl Launch {
 
 /// Logs all non-default settings in a single record.
 fn log_settings(loaded: &Loaded) {
-    let set: Vec<String> = loaded
+    let overrides: Vec<String> = loaded
         .rows()
         .filter(|(.., origin)| *origin != Origin::Default)
         .map(|(name, value, _)| format!("{name}={value}"))
@@ -294,7 +295,12 @@ fn log_settings(loaded: &Loaded) {
     } else {
         loaded.config.node.data_dir.display().to_string()
     };
-    tracing::info!(version = env!("CARGO_PKG_VERSION"), data, settings = set.join(" "), "starting");
+    tracing::info!(
+        version = env!("CARGO_PKG_VERSION"),
+        data,
+        settings = overrides.join(" "),
+        "starting"
+    );
 }
 
 /// The advertised addresses of this process's servers.
@@ -312,7 +318,7 @@ impl Addresses {
         let status = |bound| advertised(&as_configured(&config.server.status_addr, bound), bound);
         let schedulers: Vec<String> = match &ready.schedulers[..] {
             [] => config.scheduler.endpoints.clone(),
-            own => own.iter().enumerate().map(scheduler).collect(),
+            bound_addrs => bound_addrs.iter().enumerate().map(scheduler).collect(),
         };
         Addresses {
             scheduler: schedulers.first().cloned(),
@@ -416,14 +422,14 @@ impl Signals {
     }
 
     /// Waits for the next shutdown signal. This method is cancel-safe.
-    async fn next(&mut self) -> Stopped {
+    async fn next(&mut self) -> StopSignal {
         loop {
             tokio::select! {
-                _ = self.terminate.recv() => return Stopped::Terminated,
-                _ = self.interrupt.recv() => return Stopped::Interrupted,
-                _ = self.quit.recv() => return Stopped::Interrupted,
+                _ = self.terminate.recv() => return StopSignal::Terminated,
+                _ = self.interrupt.recv() => return StopSignal::Interrupted,
+                _ = self.quit.recv() => return StopSignal::Interrupted,
                 _ = self.hang_up.recv() => match &self.reopen {
-                    None => return Stopped::Interrupted,
+                    None => return StopSignal::Interrupted,
                     Some(reopen) => {
                         reopen.request();
                         tracing::info!("reopening the log file");

@@ -16,17 +16,17 @@ use super::{
     data::{Key, ScopeArgs, block_on, parse_key},
     output::{self, Align, escape, table},
     pd::{self, Method},
-    status::{Facts, is_available},
+    status::{ClusterSnapshot, is_available},
 };
 
 /// Arguments for `tinykv regions`.
 #[derive(Debug, Args)]
 #[command(
-    after_long_help = "Examples:\n  tinykv regions                        list all regions in key order\n  tinykv \
-     regions user/5000              show the region that contains this key\n  tinykv regions \
-     --check down-peer      list regions with an unresponsive replica\n\n\
-     The STATE column is \"serves\" if the region is available for reads and writes, and \"stands \
-     still\" if it is unavailable."
+    after_long_help = "Examples:\n  tinykv regions                        list all regions in key order\n  \
+         tinykv regions user/5000              show the region that contains this key\n  tinykv \
+         regions --check down-peer      list regions with an unresponsive replica\n\n\
+         The STATE column is \"serves\" if the region is available for reads and writes, and \
+         \"stands still\" if it is unavailable."
 )]
 pub(super) struct RegionsArgs {
     /// Show only the region that contains this key.
@@ -55,27 +55,27 @@ pub(super) fn run(global: &Global, args: RegionsArgs) -> Result<(), CliError> {
         let matching_ids = match &args.check {
             None => None,
             Some(condition) => {
-                let found =
+                let response =
                     pd::request(global, Method::Get, &format!("regions/check/{condition}")).await?;
-                let regions = found["regions"].as_array().into_iter().flatten();
+                let regions = response["regions"].as_array().into_iter().flatten();
                 Some(regions.filter_map(|region| region["id"].as_u64()).collect::<BTreeSet<u64>>())
             }
         };
         let key = args.key.map(|Key(key)| layout.region_key(&layout.request_key(key)));
-        let mut facts = Facts::gather(global, &client).await?;
-        facts.regions.retain(|info| {
+        let mut snapshot = ClusterSnapshot::gather(global, &client).await?;
+        snapshot.regions.retain(|info| {
             let region = &info.region;
             key.as_ref().is_none_or(|key| region.range.contains(key))
                 && args.store.is_none_or(|store| region.peer_on(StoreId(store)).is_some())
                 && matching_ids.as_ref().is_none_or(|ids| ids.contains(&region.id.0))
         });
-        Ok(show(&facts, layout, global.output))
+        Ok(show(&snapshot, layout, global.output))
     })?;
     Ok(io::stdout().lock().write_all(text.as_bytes())?)
 }
 
-fn show(facts: &Facts, layout: KeyLayout, format: Format) -> String {
-    let present = facts.available_stores();
+fn show(snapshot: &ClusterSnapshot, layout: KeyLayout, format: Format) -> String {
+    let available = snapshot.available_stores();
     let stores = |info: &RegionInfo| {
         let ids: Vec<String> =
             info.region.peers.iter().map(|peer| peer.store_id.to_string()).collect();
@@ -88,13 +88,13 @@ fn show(facts: &Facts, layout: KeyLayout, format: Format) -> String {
             bound(&info.region.range.end, layout, "∞"),
             info.leader.map_or_else(|| "none".to_owned(), |store| store.to_string()),
             stores(info),
-            if is_available(info, &present) { "serves" } else { "stands still" }.to_owned(),
+            if is_available(info, &available) { "serves" } else { "stands still" }.to_owned(),
         ]
     };
     match format {
-        Format::Json => facts.regions.iter().map(|info| region_json(info) + "\n").collect(),
-        Format::Plain => facts.regions.iter().map(|info| row(info).join("\t") + "\n").collect(),
-        Format::Table if facts.regions.is_empty() => String::new(),
+        Format::Json => snapshot.regions.iter().map(|info| region_json(info) + "\n").collect(),
+        Format::Plain => snapshot.regions.iter().map(|info| row(info).join("\t") + "\n").collect(),
+        Format::Table if snapshot.regions.is_empty() => String::new(),
         Format::Table => {
             let columns = [
                 ("REGION", Align::Left),
@@ -104,7 +104,7 @@ fn show(facts: &Facts, layout: KeyLayout, format: Format) -> String {
                 ("STORES", Align::Left),
                 ("STATE", Align::Left),
             ];
-            table(&columns, facts.regions.iter().map(row))
+            table(&columns, snapshot.regions.iter().map(row))
         }
     }
 }

@@ -21,11 +21,12 @@ use super::{
 /// Arguments for `tinykv dev`.
 #[derive(Debug, Args)]
 #[command(
-    after_long_help = "Examples:\n  tinykv dev                              store data in ./tinykv-data\n  tinykv \
-     dev --memory                     keep data in memory only\n  tinykv dev --stores \
-     3                   run three stores, with three replicas per region\n  tinykv dev --config \
-     storage.api=v2      allow both raw and transactional data\n  tinykv dev --scheduler-addr \
-     127.0.0.1:0 --store-addr 127.0.0.1:0 --status-addr 127.0.0.1:0 --ready-file ready.json"
+    after_long_help = "Examples:\n  tinykv dev                              store data in ./tinykv-data\n  \
+         tinykv dev --memory                     keep data in memory only\n  tinykv dev --stores \
+         3                   run three stores, with three replicas per region\n  tinykv dev \
+         --config storage.api=v2      allow both raw and transactional data\n  tinykv dev \
+         --scheduler-addr 127.0.0.1:0 --store-addr 127.0.0.1:0 --status-addr 127.0.0.1:0 \
+         --ready-file ready.json"
 )]
 pub(super) struct DevArgs {
     /// Number of stores [default: as many as the data directory holds, or 1 for a new cluster].
@@ -59,11 +60,11 @@ pub(super) struct DevArgs {
 /// Arguments for `tinykv start`.
 #[derive(Debug, Args)]
 #[command(
-    after_long_help = "Examples:\n  tinykv start --roles scheduler --data /var/lib/tinykv\n  tinykv start --roles \
-     scheduler --scheduler-addr 10.0.0.1:2379 --initial-cluster \
-     10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379\n  tinykv start --roles scheduler --scheduler-addr \
-     10.0.0.4:2379 --join 10.0.0.1:2379\n  tinykv start --roles store --data /var/lib/tinykv -e \
-     10.0.0.1:2379 --addr 10.0.0.2:20160"
+    after_long_help = "Examples:\n  tinykv start --roles scheduler --data /var/lib/tinykv\n  tinykv start \
+         --roles scheduler --scheduler-addr 10.0.0.1:2379 --initial-cluster \
+         10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379\n  tinykv start --roles scheduler \
+         --scheduler-addr 10.0.0.4:2379 --join 10.0.0.1:2379\n  tinykv start --roles store --data \
+         /var/lib/tinykv -e 10.0.0.1:2379 --addr 10.0.0.2:20160"
 )]
 pub(super) struct StartArgs {
     /// Comma-separated list of the roles that this node runs.

@@ -21,12 +21,12 @@ use super::{
 #[derive(Debug, Args)]
 #[command(
     after_long_help = "Examples:\n  tinykv scheduler                 list the members and their roles\n  tinykv \
-     scheduler transfer        transfer leadership, e.g. before restarting the leader's \
-     machine\n  tinykv scheduler remove 4001     remove a member that is lost or no longer \
-     needed\n\n\
-     The ROLE column is \"leads\" for the leader, \"votes\" for a follower (voter), and \
-     \"learns\" for a learner, which does not count towards the quorum.\n\n\
-     To add a member, start it with: tinykv start --roles scheduler --join HOST:PORT"
+         scheduler transfer        transfer leadership, e.g. before restarting the leader's \
+         machine\n  tinykv scheduler remove 4001     remove a member that is lost or no longer \
+         needed\n\n\
+         The ROLE column is \"leads\" for the leader, \"votes\" for a follower (voter), and \
+         \"learns\" for a learner, which does not count towards the quorum.\n\n\
+         To add a member, start it with: tinykv start --roles scheduler --join HOST:PORT"
 )]
 pub(super) struct SchedulerArgs {
     #[command(subcommand)]
@@ -74,11 +74,11 @@ pub(super) fn run(global: &Global, args: SchedulerArgs) -> Result<(), CliError> 
             },
         })
     })?;
-    let shown = match wants_leader {
+    let text = match wants_leader {
         true => show_leader(&members.members, global.output),
         false => members.show(global.output),
     };
-    Ok(io::stdout().lock().write_all(shown.as_bytes())?)
+    Ok(io::stdout().lock().write_all(text.as_bytes())?)
 }
 
 fn address(member: &MemberInfo) -> &str {
@@ -112,18 +112,18 @@ struct Members {
 }
 
 impl Members {
-    fn votes(&self, member: &MemberInfo) -> bool {
+    fn is_voter(&self, member: &MemberInfo) -> bool {
         !self.learners.contains(&member.id)
     }
 
     fn role(&self, member: &MemberInfo) -> String {
-        let role = match (member.is_leader, self.votes(member)) {
+        let role = match (member.is_leader, self.is_voter(member)) {
             (true, _) => "leads",
             (false, true) => "votes",
             (false, false) => "learns",
         };
         match self.unreachable.get(&member.id) {
-            Some(why) => format!("{role}, but does not answer: {why}"),
+            Some(reason) => format!("{role}, but does not answer: {reason}"),
             None => role.to_owned(),
         }
     }
@@ -137,7 +137,7 @@ impl Members {
             Format::Json => {
                 let member_json = |member: &MemberInfo| {
                     let mut object = to_json(member);
-                    object["votes"] = self.votes(member).into();
+                    object["votes"] = self.is_voter(member).into();
                     object["answers"] = (!self.unreachable.contains_key(&member.id)).into();
                     object
                 };

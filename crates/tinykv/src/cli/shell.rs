@@ -72,7 +72,7 @@ pub(super) fn run(global: &Global, args: ShellArgs) -> Result<(), CliError> {
         global: global.clone(),
         mode,
         is_interactive,
-        shows_time: is_interactive,
+        timing_enabled: is_interactive,
         clock: RealClock::new(),
     };
     let result = match is_interactive {
@@ -102,7 +102,7 @@ struct Repl {
     global: Global,
     mode: KeyMode,
     is_interactive: bool,
-    shows_time: bool,
+    timing_enabled: bool,
     clock: RealClock,
 }
 
@@ -110,7 +110,7 @@ impl Repl {
     /// Reads and executes commands from the terminal until the user quits.
     fn run_interactive(&mut self) -> Result<(), CliError> {
         let endpoints = self.global.endpoints().join(",");
-        let mode = prompt_word(self.mode);
+        let mode = mode_name(self.mode);
         eprintln!(
             "connected to {endpoints} · cluster {} · mode {mode} · help: \\?",
             self.client.cluster_id()
@@ -129,7 +129,7 @@ impl Repl {
         loop {
             let prompt = match &self.txn {
                 Some(_) => "txn*> ".to_owned(),
-                None => format!("{}> ", prompt_word(self.mode)),
+                None => format!("{}> ", mode_name(self.mode)),
             };
             let line = match editor.readline(&prompt) {
                 Ok(line) => line,
@@ -155,7 +155,7 @@ impl Repl {
 
     /// Executes a script line by line.
     fn run_script(&mut self, script: impl io::BufRead, keep_going: bool) -> Result<(), CliError> {
-        let mut first = None;
+        let mut first_exit = None;
         for (number, line) in script.lines().enumerate() {
             let error = match self.execute(&line?) {
                 Ok(Next::Line) => continue,
@@ -168,9 +168,9 @@ impl Repl {
                 return Err(error);
             }
             error.report(&self.global);
-            first.get_or_insert(error.exit());
+            first_exit.get_or_insert(error.exit());
         }
-        first.map_or(Ok(()), |exit| Err(CliError::silent(exit)))
+        first_exit.map_or(Ok(()), |exit| Err(CliError::silent(exit)))
     }
 
     fn execute(&mut self, line: &str) -> Result<Next, CliError> {
@@ -185,9 +185,9 @@ impl Repl {
             Some(Command::Quit) => return Ok(Next::Quit),
             Some(Command::Help) => eprint!("{}", parse::HELP),
             Some(Command::Out(format)) => self.global.output = format,
-            Some(Command::Time(shows)) => {
-                self.shows_time = shows.unwrap_or(!self.shows_time);
-                self.note(if self.shows_time { "timing is on" } else { "timing is off" });
+            Some(Command::Time(enabled)) => {
+                self.timing_enabled = enabled.unwrap_or(!self.timing_enabled);
+                self.note(if self.timing_enabled { "timing is on" } else { "timing is off" });
             }
             Some(Command::Raw) => self.mode = KeyMode::Raw,
             Some(Command::Txn) => self.mode = KeyMode::Txn,
@@ -262,7 +262,7 @@ impl Repl {
         let mut out = io::BufWriter::new(io::stdout().lock());
         let format = self.global.output;
         let mut txn = self.txn.take();
-        let performed = self.wait(async {
+        let result = self.wait(async {
             match (&mut txn, self.mode) {
                 (Some(txn), _) => txn_data::perform(op, txn, format, &mut out).await,
                 (None, KeyMode::Raw) => data::perform(op, &self.raw, format, &mut out).await,
@@ -272,11 +272,11 @@ impl Repl {
             }
         });
         self.txn = txn;
-        let pairs = performed?;
+        let pairs = result?;
         out.flush()?;
         drop(out);
-        if self.shows_time {
-            self.note(&outcome(op, pairs, self.clock.monotonic() - started));
+        if self.timing_enabled {
+            self.note(&summary_line(op, pairs, self.clock.monotonic() - started));
         } else if self.is_interactive && reached_limit(op, pairs) {
             self.note("there may be more keys; use scan … limit N");
         }
@@ -288,8 +288,8 @@ impl Repl {
             (None, KeyMode::Raw) => self.client.layout(),
             (Some(_), _) | (None, KeyMode::Txn) => self.client.txn_layout(),
         };
-        let found = self.wait(async { Ok(self.client.region_of(layout, key.clone()).await?) })?;
-        let info = found.ok_or_else(|| {
+        let region = self.wait(async { Ok(self.client.region_of(layout, key.clone()).await?) })?;
+        let info = region.ok_or_else(|| {
             CliError::new(Code::RegionNotFound, format!("no region found for key {}", escape(&key)))
         })?;
         let text = match self.global.output {
@@ -310,7 +310,7 @@ impl Repl {
 }
 
 /// Returns the name of the key mode, as shown in the prompt.
-fn prompt_word(mode: KeyMode) -> &'static str {
+fn mode_name(mode: KeyMode) -> &'static str {
     match mode {
         KeyMode::Raw => "raw",
         KeyMode::Txn => "txn",
@@ -318,7 +318,7 @@ fn prompt_word(mode: KeyMode) -> &'static str {
 }
 
 /// Formats the summary line that follows a data command, including its latency.
-fn outcome(op: &Op, pairs: usize, elapsed: Duration) -> String {
+fn summary_line(op: &Op, pairs: usize, elapsed: Duration) -> String {
     let elapsed = output::duration(elapsed);
     match op {
         Op::Get { .. } | Op::Ttl { .. } => format!("({elapsed})"),
@@ -412,13 +412,13 @@ mod tests {
             keys_only: false,
         };
         assert_eq!(
-            outcome(&Op::Put { key: key.clone(), value: key.clone(), ttl: None }, 1, elapsed),
+            summary_line(&Op::Put { key: key.clone(), value: key.clone(), ttl: None }, 1, elapsed),
             "ok (1.9 ms)"
         );
-        assert_eq!(outcome(&Op::Get { key, bare: false }, 1, elapsed), "(1.9 ms)");
-        assert_eq!(outcome(&scan, 1, elapsed), "1 key (1.9 ms)");
+        assert_eq!(summary_line(&Op::Get { key, bare: false }, 1, elapsed), "(1.9 ms)");
+        assert_eq!(summary_line(&scan, 1, elapsed), "1 key (1.9 ms)");
         assert_eq!(
-            outcome(&scan, 3, elapsed),
+            summary_line(&scan, 3, elapsed),
             "3 keys (1.9 ms); there may be more keys, use scan … limit N"
         );
     }

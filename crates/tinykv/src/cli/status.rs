@@ -13,9 +13,9 @@
 //! the output can be tested without a server.
 
 mod certificates;
-mod facts;
 mod health;
 mod machines;
+mod snapshot;
 
 use std::io::{self, Write as _};
 
@@ -31,20 +31,20 @@ use super::{
 };
 
 pub(super) use certificates::{Reports, Warning};
-pub(super) use facts::Facts;
 pub(super) use health::is_available;
+pub(super) use snapshot::ClusterSnapshot;
 
 /// Arguments for `tinykv status`.
 #[derive(Debug, Args)]
 #[command(
-    after_long_help = "Store states:\n  up          healthy\n  busy        overloaded\n  unreached   unreachable \
-     from this machine\n  silent      disconnected: the scheduler has received no heartbeat for \
-     30 s\n  down        no heartbeat for longer than schedule.max-store-down-time\n  leaving     \
-     being decommissioned (PD's Offline state)\n  gone        decommissioned (PD's Tombstone \
-     state)\n\n\
-     Lines that start with ! are problems, and lines that start with · are notes.\n\n\
-     Exits with code 0 if the cluster is healthy, 8 if it has problems, and 4 if no scheduler \
-     responds."
+    after_long_help = "Store states:\n  up          healthy\n  busy        overloaded\n  unreached   \
+         unreachable from this machine\n  silent      disconnected: the scheduler has received no \
+         heartbeat for 30 s\n  down        no heartbeat for longer than \
+         schedule.max-store-down-time\n  leaving     being decommissioned (PD's Offline state)\n  \
+         gone        decommissioned (PD's Tombstone state)\n\n\
+         Lines that start with ! are problems, and lines that start with · are notes.\n\n\
+         Exits with code 0 if the cluster is healthy, 8 if it has problems, and 4 if no scheduler \
+         responds."
 )]
 pub(super) struct StatusArgs {}
 
@@ -59,7 +59,7 @@ pub(super) struct Status {
     key_mode: Option<&'static str>,
     schedulers: Vec<Member>,
     stores: Vec<Store>,
-    regions: Regions,
+    regions: RegionCounts,
     /// Human-readable problems. Any problem makes the cluster unhealthy.
     problems: Vec<String>,
     /// Human-readable notes about unavoidable or temporary conditions. Notes do not affect
@@ -106,7 +106,7 @@ struct Store {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
-struct Regions {
+struct RegionCounts {
     count: usize,
     /// The number of regions that cannot serve reads or writes, because they have no leader or no
     /// quorum.
@@ -143,7 +143,7 @@ pub(super) fn run(global: &Global, _: StatusArgs) -> Result<(), CliError> {
 
 /// Fetches the cluster's state and evaluates its health.
 pub(super) async fn gather(global: &Global, client: &Client) -> Result<Status, CliError> {
-    Ok(Status::new(&Facts::gather(global, client).await?))
+    Ok(Status::new(&ClusterSnapshot::gather(global, client).await?))
 }
 
 impl Status {
@@ -226,7 +226,9 @@ impl Status {
                     // The store has not reported its disk usage to the current scheduler leader
                     // yet.
                     0 => String::new(),
-                    all => format!("{} / {}", output::bytes(store.used), output::bytes(all)),
+                    capacity => {
+                        format!("{} / {}", output::bytes(store.used), output::bytes(capacity))
+                    }
                 },
                 if store.program.is_empty() { &store.version } else { &store.program }.clone(),
             ];
@@ -313,7 +315,10 @@ mod tests {
         }
     }
 
-    fn facts(stores: Vec<(StoreInfo, StoreStats)>, regions: &[RegionInfo]) -> Facts {
+    fn make_snapshot(
+        stores: Vec<(StoreInfo, StoreStats)>,
+        regions: &[RegionInfo],
+    ) -> ClusterSnapshot {
         let member = MemberInfo {
             name: "scheduler-1".to_owned(),
             id: 5,
@@ -321,7 +326,7 @@ mod tests {
             is_leader: true,
         };
         let state = ClusterState { api_mode: ApiMode::V1, key_mode: Some(KeyMode::Raw) };
-        Facts {
+        ClusterSnapshot {
             cluster_id: 7_312_099,
             state,
             members: vec![member],
@@ -337,23 +342,23 @@ mod tests {
             removal_blockers: Vec::new(),
             plaintext_ports: Vec::new(),
             regions: regions.to_vec(),
-            down_after: Some(Duration::from_secs(30 * 60)),
+            max_store_down_time: Some(Duration::from_secs(30 * 60)),
             barriers: Ok(Vec::new()),
             tls: Reports::default(),
         }
     }
 
     fn status(stores: Vec<(StoreInfo, StoreStats)>, regions: &[RegionInfo]) -> Status {
-        Status::new(&facts(stores, regions))
+        Status::new(&make_snapshot(stores, regions))
     }
 
     #[test]
     fn unreachable_scheduler_and_missing_tso_are_problems() {
         let regions = [region(2, Some(1), &[])];
-        let mut facts = facts(vec![store(1, 3), store(2, 9), store(3, 0)], &regions);
-        facts.unreachable_members.insert(5, "Connection refused".to_owned());
-        facts.tso_available = false;
-        let status = Status::new(&facts);
+        let mut snapshot = make_snapshot(vec![store(1, 3), store(2, 9), store(3, 0)], &regions);
+        snapshot.unreachable_members.insert(5, "Connection refused".to_owned());
+        snapshot.tso_available = false;
+        let status = Status::new(&snapshot);
         assert_eq!(
             status.problems,
             [
@@ -368,12 +373,12 @@ mod tests {
     fn scheduler_learner_is_a_problem_unless_it_is_a_spare() {
         let status = |members: u64, learners: &[u64]| {
             let stores = vec![store(1, 0), store(2, 0), store(3, 0)];
-            let mut facts = facts(stores, &[region(2, Some(1), &[])]);
-            let leader = facts.members[0].clone();
+            let mut snapshot = make_snapshot(stores, &[region(2, Some(1), &[])]);
+            let leader = snapshot.members[0].clone();
             let member = |id| MemberInfo { id, is_leader: id == 1, ..leader.clone() };
-            facts.members = (1..=members).map(member).collect();
-            facts.learners = learners.to_vec();
-            let status = Status::new(&facts);
+            snapshot.members = (1..=members).map(member).collect();
+            snapshot.learners = learners.to_vec();
+            let status = Status::new(&snapshot);
             (status.healthy, status.problems.len(), status.notes.len())
         };
         assert_eq!(status(3, &[]), (true, 0, 0));
@@ -404,10 +409,10 @@ mod tests {
     #[test]
     fn plaintext_ports_are_noted_with_remedy() {
         let regions = [region(1, Some(1), &[])];
-        let notes = |open: &[&str]| {
-            let mut facts = facts(vec![store(1, 3), store(2, 9), store(3, 0)], &regions);
-            facts.plaintext_ports = open.iter().map(|port| (*port).to_owned()).collect();
-            let status = Status::new(&facts);
+        let notes = |ports: &[&str]| {
+            let mut snapshot = make_snapshot(vec![store(1, 3), store(2, 9), store(3, 0)], &regions);
+            snapshot.plaintext_ports = ports.iter().map(|port| (*port).to_owned()).collect();
+            let status = Status::new(&snapshot);
             assert!(status.healthy, "plaintext ports should not make the cluster unhealthy");
             status.notes.join("\n")
         };
@@ -433,18 +438,18 @@ mod tests {
         ! 1 region without a leader
         ! 3 regions with fewer than 3 live replicas
         ");
-        let found = status.regions;
-        assert_eq!((found.count, found.leaderless, found.under_replicated), (3, 1, 3));
+        let counts = status.regions;
+        assert_eq!((counts.count, counts.leaderless, counts.under_replicated), (3, 1, 3));
     }
 
     #[test]
     fn summary_line_reports_unavailable_regions() {
         let regions = [region(1, Some(2), &[]), region(2, Some(1), &[])];
-        let mut facts = facts(vec![store(1, 3), store(2, 5), store(3, 5)], &regions);
+        let mut snapshot = make_snapshot(vec![store(1, 3), store(2, 5), store(3, 5)], &regions);
         for killed in [2, 3] {
-            facts.unreachable_stores.insert(StoreId(killed), "Connection refused".to_owned());
+            snapshot.unreachable_stores.insert(StoreId(killed), "Connection refused".to_owned());
         }
-        let status = Status::new(&facts);
+        let status = Status::new(&snapshot);
         assert!(!status.healthy);
         assert_eq!((status.regions.unavailable, status.regions.leaderless), (2, 1));
         insta::assert_snapshot!(status.to_text(Style::Plain), @r"
@@ -483,9 +488,11 @@ mod tests {
         let mut stores = vec![store(1, 0), store(2, 0), store(3, 0)];
         stores[2].0.state = StoreState::Offline;
         let regions = [region(1, Some(1), &[])];
-        let obstacles = vec![(StoreId(3), "store 3 cannot be removed".to_owned())];
-        let stuck =
-            Status::new(&Facts { removal_blockers: obstacles, ..facts(stores.clone(), &regions) });
+        let blockers = vec![(StoreId(3), "store 3 cannot be removed".to_owned())];
+        let stuck = Status::new(&ClusterSnapshot {
+            removal_blockers: blockers,
+            ..make_snapshot(stores.clone(), &regions)
+        });
         assert_eq!(stuck.problems, ["store 3 cannot be removed"]);
         stores.push(store(4, 0));
         let progressing = status(stores, &regions);
@@ -497,11 +504,11 @@ mod tests {
     fn reports_mixed_versions_full_disks_and_range_gaps() {
         let mut stores = vec![store(1, 0), store(2, 0), store(3, 0)];
         stores[2].1.available = 1 << 20;
-        let mut half = region(1, Some(3), &[]);
-        half.region.range = KeyRange::new("b", "d");
-        let mut facts = facts(stores, &[half]);
-        facts.binaries.insert(StoreId(2), "tinykv-0.2.0".to_owned());
-        let status = Status::new(&facts);
+        let mut partial = region(1, Some(3), &[]);
+        partial.region.range = KeyRange::new("b", "d");
+        let mut snapshot = make_snapshot(stores, &[partial]);
+        snapshot.binaries.insert(StoreId(2), "tinykv-0.2.0".to_owned());
+        let status = Status::new(&snapshot);
         assert_eq!(
             status.notes,
             ["mixed versions: tinykv-0.1.0 on stores 1, 3; tinykv-0.2.0 on store 2"]
@@ -512,28 +519,28 @@ mod tests {
 
     #[test]
     fn reports_regions_that_depend_on_one_machine() {
-        let on_one = |id: u64| {
+        let on_first_machine = |id: u64| {
             let (info, stats) = store(id, 0);
             (StoreInfo { address: format!("10.0.0.1:{id}"), ..info }, stats)
         };
         let regions = [region(1, Some(1), &[])];
-        let mut stores = vec![on_one(1), on_one(2), on_one(3)];
-        let alone = status(stores.clone(), &regions);
+        let mut stores = vec![on_first_machine(1), on_first_machine(2), on_first_machine(3)];
+        let one_machine = status(stores.clone(), &regions);
         assert!(
-            alone.healthy && alone.notes.is_empty(),
+            one_machine.healthy && one_machine.notes.is_empty(),
             "a single-machine cluster should get no warning"
         );
         stores[2] = store(3, 0);
-        let two = status(stores.clone(), &regions);
+        let two_machines = status(stores.clone(), &regions);
         assert!(
-            two.healthy,
+            two_machines.healthy,
             "two machines allow no better placement, so the cluster should be healthy"
         );
-        assert_eq!(two.notes, ["1 region would lose quorum if machine 10.0.0.1 failed"]);
+        assert_eq!(two_machines.notes, ["1 region would lose quorum if machine 10.0.0.1 failed"]);
         stores.push(store(4, 0));
-        let enough = status(stores, &regions);
-        assert!(!enough.healthy && enough.problems == two.notes);
-        assert_eq!(enough.regions.on_one_machine, 1);
+        let three_machines = status(stores, &regions);
+        assert!(!three_machines.healthy && three_machines.problems == two_machines.notes);
+        assert_eq!(three_machines.regions.on_one_machine, 1);
     }
 
     #[test]
@@ -555,9 +562,9 @@ mod tests {
     #[test]
     fn store_is_down_after_max_store_down_time() {
         let state = |heartbeat_age_secs, down_after_secs| {
-            let mut facts = facts(vec![store(1, heartbeat_age_secs)], &[]);
-            facts.down_after = Some(Duration::from_secs(down_after_secs));
-            Status::new(&facts).stores[0].state
+            let mut snapshot = make_snapshot(vec![store(1, heartbeat_age_secs)], &[]);
+            snapshot.max_store_down_time = Some(Duration::from_secs(down_after_secs));
+            Status::new(&snapshot).stores[0].state
         };
         assert_eq!([state(59, 60), state(61, 60), state(3600, 7200)], ["silent", "down", "silent"]);
     }
@@ -572,17 +579,17 @@ mod tests {
         let mut stores = vec![store(1, 1), store(2, 0)];
         stores[0].0.state = StoreState::Offline;
         stores[1].0.address = stores[0].0.address.clone();
-        let mut replaced = facts(stores, std::slice::from_ref(&only));
+        let mut replaced = make_snapshot(stores, std::slice::from_ref(&only));
         replaced.removal_blockers.push((StoreId(1), "add a store".to_owned()));
         let problems = Status::new(&replaced).problems.join("\n");
         assert!(problems.contains(advice) && !problems.contains("add a store"), "{problems}");
 
         // The scheduler has restarted since store 1 was lost.
-        let mut forgotten = facts(vec![store(1, 0), store(2, 0)], &[only]);
-        forgotten.unreachable_stores.insert(StoreId(1), "Connection refused".to_owned());
-        assert!(!Status::new(&forgotten).problems.join("\n").contains("recover"));
-        forgotten.stores[0].0.last_heartbeat_ms = 0;
-        assert!(Status::new(&forgotten).problems.join("\n").contains(advice));
+        let mut after_restart = make_snapshot(vec![store(1, 0), store(2, 0)], &[only]);
+        after_restart.unreachable_stores.insert(StoreId(1), "Connection refused".to_owned());
+        assert!(!Status::new(&after_restart).problems.join("\n").contains("recover"));
+        after_restart.stores[0].0.last_heartbeat_ms = 0;
+        assert!(Status::new(&after_restart).problems.join("\n").contains(advice));
     }
 
     #[test]
@@ -593,10 +600,10 @@ mod tests {
             { "service_id": "cdc", "safe_point": ago(900_000), "expired_at": i64::MAX - 1 },
             { "service_id": "gc_worker", "safe_point": 0, "expired_at": i64::MAX },
         ] });
-        let mut facts =
-            facts(vec![store(1, 0), store(2, 0), store(3, 0)], &[region(1, Some(1), &[])]);
-        facts.barriers = Ok(barriers::parse(&response, NOW));
-        let status = Status::new(&facts);
+        let mut snapshot =
+            make_snapshot(vec![store(1, 0), store(2, 0), store(3, 0)], &[region(1, Some(1), &[])]);
+        snapshot.barriers = Ok(barriers::parse(&response, NOW));
+        let status = Status::new(&snapshot);
         assert!(status.healthy);
         let text = status.to_text(Style::Plain);
         insta::assert_snapshot!(text[text.find("GC BARRIER").unwrap()..], @r"
@@ -620,11 +627,13 @@ mod tests {
             report.enforces_roles = true;
             let not_after = Duration::from_secs(NOW / 1000 + days * 86_400);
             report.certificates.push(Certificate::new(kind, "n", not_after));
-            let mut facts =
-                facts(vec![store(1, 0), store(2, 0), store(3, 0)], &[region(1, Some(1), &[])]);
-            facts.tls.nodes =
+            let mut snapshot = make_snapshot(
+                vec![store(1, 0), store(2, 0), store(3, 0)],
+                &[region(1, Some(1), &[])],
+            );
+            snapshot.tls.nodes =
                 ["store 1", "store 2"].map(|node| (node.to_owned(), report.clone())).into();
-            Status::new(&facts)
+            Status::new(&snapshot)
         };
         let counts = |kind, days| {
             let status = status(kind, days);

@@ -16,10 +16,10 @@ use super::{
 #[derive(Debug, Args)]
 #[command(
     after_long_help = "Examples:\n  tinykv stores             list all stores, as in `tinykv status`\n  tinykv \
-     stores remove 3    decommission store 3\n\n\
-     A store is in the state \"leaving\" (PD's Offline) while it is being decommissioned, and in \
-     the state \"gone\" (PD's Tombstone) afterwards. See `tinykv status --help` for the other \
-     states."
+         stores remove 3    decommission store 3\n\n\
+         A store is in the state \"leaving\" (PD's Offline) while it is being decommissioned, and \
+         in the state \"gone\" (PD's Tombstone) afterwards. See `tinykv status --help` for the \
+         other states."
 )]
 pub(super) struct StoresArgs {
     #[command(subcommand)]

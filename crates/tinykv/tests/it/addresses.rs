@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::{
     processes::{Running, TINYKV, output},
-    schedulers::own_host,
+    schedulers::unique_loopback_host,
 };
 
 const STORE: &str = env!("CARGO_BIN_EXE_tinykv-server");
@@ -51,14 +51,17 @@ fn cluster_on(host: &str) {
     let (_first, ready) = node("first", &scheduler);
     let first = ready["scheduler"].as_str().unwrap();
     let (_second, ready) = node("second", &format!("{scheduler} --join {first}"));
-    let both = format!("{first},https://{}", ready["scheduler"].as_str().unwrap());
-    let store = format!("--roles store --addr {host}:0 --status-addr {host}:0 -e {both}");
+    let endpoints = format!("{first},https://{}", ready["scheduler"].as_str().unwrap());
+    let store = format!("--roles store --addr {host}:0 --status-addr {host}:0 -e {endpoints}");
     let (_store, ready) = node("store", &store);
     for list in ["schedulers", "stores", "status"] {
         assert!(ready[list][0].as_str().unwrap().starts_with(&format!("{host}:")), "{ready}");
     }
-    run(root, &format!("put key value {tls} -e {both}"));
-    assert_eq!(run(root, &format!("get key {tls} --config scheduler.endpoints={both}")), "value\n");
+    run(root, &format!("put key value {tls} -e {endpoints}"));
+    assert_eq!(
+        run(root, &format!("get key {tls} --config scheduler.endpoints={endpoints}")),
+        "value\n"
+    );
     for (command, rows) in [("scheduler", 2), ("stores", 1)] {
         let listed = run(root, &format!("{command} {tls} -e {first}"));
         assert_eq!(listed.matches(&format!("{host}:")).count(), rows, "{listed}");
@@ -90,7 +93,7 @@ fn course_binaries_accept_ipv6() {
 fn tls_cluster_restarts_on_new_addresses() {
     let root = tempfile::tempdir().unwrap();
     let root = root.path();
-    let hosts: Vec<String> = (241..=246).map(own_host).collect();
+    let hosts: Vec<String> = (241..=246).map(unique_loopback_host).collect();
     let tls = certificates(root, &hosts);
     let roles = format!("--config security.roles-path={}/tls/roles.toml", root.display());
     for (hosts, command, expected) in
@@ -98,9 +101,10 @@ fn tls_cluster_restarts_on_new_addresses() {
     {
         let all = Vec::from_iter(hosts.iter().map(|host| format!("{host}:2379"))).join(",");
         let node = |(nth, host): (usize, &String)| {
-            let own =
+            let listen_flags =
                 format!("--scheduler-addr {host}:2379 --addr {host}:0 --status-addr {host}:0");
-            let args = format!("start --data data {tls} {roles} {own} --initial-cluster {all}");
+            let args =
+                format!("start --data data {tls} {roles} {listen_flags} --initial-cluster {all}");
             move || start(TINYKV, root, &nth.to_string(), &args).0
         };
         let nodes: Vec<Running> = thread::scope(|scope| {

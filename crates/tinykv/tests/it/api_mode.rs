@@ -23,8 +23,8 @@ fn role_prefixes_follow_adopted_api_mode() {
         let args = format!("{node} --roles scheduler --scheduler-addr 127.0.0.1:0 {scheduler}");
         let (_scheduler, ready) = start(TINYKV, root, "scheduler", &args);
         let endpoint = ready["scheduler"].as_str().unwrap();
-        let own = "--addr 127.0.0.1:0 --status-addr 127.0.0.1:0";
-        let args = format!("{node} --roles store {own} -e {endpoint} {store}");
+        let listen_flags = "--addr 127.0.0.1:0 --status-addr 127.0.0.1:0";
+        let args = format!("{node} --roles store {listen_flags} -e {endpoint} {store}");
         let _store = start(TINYKV, root, "store", &args);
 
         let [ca, cert, key] =

@@ -38,7 +38,7 @@ pub(crate) async fn cluster(api: ApiMode) -> (Cluster, Client) {
     (cluster, client)
 }
 
-pub(crate) fn folder_repository(dir: &Path) -> Repository {
+pub(crate) fn local_repository(dir: &Path) -> Repository {
     Repository::new(Arc::new(LocalStorage::new(dir)))
 }
 
@@ -84,25 +84,26 @@ async fn wait_for_splits(client: &Client) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backup_preserves_transaction_atomicity() {
     const ACCOUNTS: usize = 40;
-    const MONEY: i64 = 100;
+    const INITIAL_BALANCE: i64 = 100;
     let account = |number: usize| Bytes::from(format!("account-{number:03}"));
     let (_cluster, client) = cluster(ApiMode::V1).await;
-    let opening: Vec<_> =
-        (0..ACCOUNTS).map(|number| (format!("account-{number:03}"), MONEY.to_string())).collect();
-    put_all(&client, &opening).await;
+    let initial_balances: Vec<_> = (0..ACCOUNTS)
+        .map(|number| (format!("account-{number:03}"), INITIAL_BALANCE.to_string()))
+        .collect();
+    put_all(&client, &initial_balances).await;
     wait_for_splits(&client).await;
 
     // This transaction starts before the first backup and commits just before the last backup.
-    let mut across = client.txn().begin_pessimistic().await.unwrap();
-    across.put("across/1", "1").await.unwrap();
-    across.put("zz/across/2", "2").await.unwrap();
-    let movers = (0..4).map(|mover| {
+    let mut long_txn = client.txn().begin_pessimistic().await.unwrap();
+    long_txn.put("across/1", "1").await.unwrap();
+    long_txn.put("zz/across/2", "2").await.unwrap();
+    let workers = (0..4).map(|worker| {
         let txns = client.txn();
         tokio::spawn(async move {
             // Each task transfers money between its own accounts. The two accounts of a transfer
             // are in different regions.
             for round in 0usize.. {
-                let (from, to) = (mover + 4 * (round % 5), mover + 20 + 4 * (round % 5));
+                let (from, to) = (worker + 4 * (round % 5), worker + 20 + 4 * (round % 5));
                 let mut txn = txns.begin().await.unwrap();
                 let mut balances = [0; 2];
                 for (balances, number) in balances.iter_mut().zip([from, to]) {
@@ -115,37 +116,41 @@ async fn backup_preserves_transaction_atomicity() {
             }
         })
     });
-    let movers: Vec<_> = movers.collect();
+    let workers: Vec<_> = workers.collect();
     let dir = tempfile::tempdir().unwrap();
-    let repository = folder_repository(dir.path());
+    let repository = local_repository(dir.path());
     let mut backup_timestamps = Vec::new();
     for _ in 0..5 {
         backup_timestamps.push(take_backup(&client, &repository).await.unwrap().header.backup_ts);
     }
-    across.commit().await.unwrap();
+    long_txn.commit().await.unwrap();
     take_backup(&client, &repository).await.unwrap();
-    movers.iter().for_each(|mover| mover.abort());
+    workers.iter().for_each(|worker| worker.abort());
 
-    let mut different = Vec::new();
+    let mut snapshots = Vec::new();
     for name in repository.names().await.unwrap() {
         let (_cluster, client) = cluster(ApiMode::V1).await;
         let manifest = repository.manifest(&name).await.unwrap();
         let (options, progress) = (RestoreOptions::default(), Progress::default());
         restore(&client, &repository, &manifest, &options, &progress).await.unwrap();
         let mut pairs = scan_all(&client).await;
-        let across = pairs.extract_if(.., |pair| !pair.key.starts_with(b"account-")).count();
+        let long_txn = pairs.extract_if(.., |pair| !pair.key.starts_with(b"account-")).count();
         assert_eq!(
-            across,
+            long_txn,
             if backup_timestamps.contains(&manifest.header.backup_ts) { 0 } else { 2 }
         );
         let amount =
             |pair: &Pair| std::str::from_utf8(&pair.value).unwrap().parse::<i64>().unwrap();
         assert_eq!(pairs.len(), ACCOUNTS);
-        assert_eq!(pairs.iter().map(amount).sum::<i64>(), MONEY * ACCOUNTS as i64, "{name}");
-        different.push(pairs);
+        assert_eq!(
+            pairs.iter().map(amount).sum::<i64>(),
+            INITIAL_BALANCE * ACCOUNTS as i64,
+            "{name}"
+        );
+        snapshots.push(pairs);
     }
-    different.dedup();
-    assert!(1 < different.len(), "the backups should differ, because transfers ran concurrently");
+    snapshots.dedup();
+    assert!(1 < snapshots.len(), "the backups should differ, because transfers ran concurrently");
 }
 
 #[tokio::test]
@@ -162,19 +167,19 @@ async fn raw_restore_preserves_column_families_and_ttls() {
     wait_for_splits(&client).await;
 
     let dir = tempfile::tempdir().unwrap();
-    let repository = folder_repository(dir.path());
+    let repository = local_repository(dir.path());
     assert_eq!(take_backup(&client, &repository).await.unwrap().pairs, 53);
     let (_cluster, restored) = cluster(ApiMode::V2).await;
-    let done = restore_newest(&restored, &repository, RestoreOptions::default()).await.unwrap();
-    assert_eq!(done, RestoreSummary { written: 53, ..RestoreSummary::default() });
+    let summary = restore_newest(&restored, &repository, RestoreOptions::default()).await.unwrap();
+    assert_eq!(summary, RestoreSummary { written: 53, ..RestoreSummary::default() });
     let sums =
         (raw.checksum(KeyRange::all()).await, restored.raw().checksum(KeyRange::all()).await);
     assert_eq!(sums.0, sums.1);
     assert_eq!(scan_all(&client).await, scan_all(&restored).await);
-    let family = restored.raw().with_cf(Cf::Write).get("other").await.unwrap();
-    assert_eq!(family, Some("family".into()));
-    let left = restored.raw().ttl("ends").await.unwrap();
-    assert!(matches!(left, TimeToLive::Seconds(4000..=5000)), "{left:?}");
+    let write_cf_value = restored.raw().with_cf(Cf::Write).get("other").await.unwrap();
+    assert_eq!(write_cf_value, Some("family".into()));
+    let ttl = restored.raw().ttl("ends").await.unwrap();
+    assert!(matches!(ttl, TimeToLive::Seconds(4000..=5000)), "{ttl:?}");
     assert_eq!(restored.raw().ttl("00").await.unwrap(), TimeToLive::Forever);
 }
 
@@ -190,32 +195,32 @@ async fn raw_backup_is_consistent_within_region() {
     raw.batch_put([Pair::new("a", "0"), Pair::new("z", "0")], None).await.unwrap();
     let writer = tokio::spawn(async move {
         for number in 1.. {
-            let both = ["a", "z"].map(|key| Pair::new(key, number.to_string()));
-            raw.batch_put(both, None).await.unwrap();
+            let batch = ["a", "z"].map(|key| Pair::new(key, number.to_string()));
+            raw.batch_put(batch, None).await.unwrap();
         }
     });
     let dir = tempfile::tempdir().unwrap();
-    let repository = folder_repository(dir.path());
-    let mut seen = Vec::new();
+    let repository = local_repository(dir.path());
+    let mut values = Vec::new();
     for _ in 0..5 {
         // Throttle the backup, so that concurrent writes happen between the messages of the scan
         // response.
         let options = BackupOptions { bytes_per_second: Some(20 << 20) };
-        let done = back_up(&client, &repository, &options, &Progress::default()).await.unwrap();
-        assert_eq!(done.pairs, 42);
-        let manifest = repository.manifest(&done.name).await.unwrap();
+        let summary = back_up(&client, &repository, &options, &Progress::default()).await.unwrap();
+        assert_eq!(summary.pairs, 42);
+        let manifest = repository.manifest(&summary.name).await.unwrap();
         let mut pairs = Vec::new();
-        for piece in manifest.chunks() {
-            pairs.extend(repository.pairs(piece).await.unwrap());
+        for chunk in manifest.chunks() {
+            pairs.extend(repository.pairs(chunk).await.unwrap());
         }
         let (first, last) = (&pairs[0], &pairs[41]);
         assert_eq!((&first.key[..], &last.key[..]), (&b"a"[..], &b"z"[..]));
         assert_eq!(first.value, last.value);
-        seen.push(first.value.clone());
+        values.push(first.value.clone());
     }
     writer.abort();
-    seen.dedup();
-    assert!(1 < seen.len(), "the backups should differ, because writes ran concurrently");
+    values.dedup();
+    assert!(1 < values.len(), "the backups should differ, because writes ran concurrently");
 }
 
 /// Local backup storage that calls a hook before each read and write. If the hook returns an error,
@@ -248,8 +253,8 @@ impl<F: Fn(Access<'_>) -> Result<(), Error> + Send + Sync> Storage for Hooked<F>
         ready(self.1(Access::Read(name))).and_then(|()| self.0.get(name)).boxed()
     }
 
-    fn list<'a>(&'a self, folder: &'a str) -> BoxFuture<'a, Result<Vec<String>, Error>> {
-        self.0.list(folder)
+    fn list<'a>(&'a self, dir: &'a str) -> BoxFuture<'a, Result<Vec<String>, Error>> {
+        self.0.list(dir)
     }
 
     fn remove<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<(), Error>> {
@@ -272,11 +277,11 @@ impl<F: Fn(Access<'_>) -> Result<(), Error> + Send + Sync> Storage for Hooked<F>
 /// Returns a repository that accepts `writes` writes and fails all later writes, as if the process
 /// had been killed at that point.
 fn failing_after(dir: &Path, writes: usize) -> Repository {
-    let done = AtomicUsize::new(0);
+    let write_count = AtomicUsize::new(0);
     Repository::new(Arc::new(Hooked(
         LocalStorage::new(dir),
         move |access: Access<'_>| match access {
-            Access::Write if writes <= done.fetch_add(1, Ordering::Relaxed) => {
+            Access::Write if writes <= write_count.fetch_add(1, Ordering::Relaxed) => {
                 Err(Error::Storage { name: "killed".to_owned(), reason: String::new() })
             }
             _ => Ok(()),
@@ -291,12 +296,12 @@ async fn interrupted_backup_is_invisible_until_resumed() {
     wait_for_splits(&client).await;
     let before = scan_all(&client).await;
     let dir = tempfile::tempdir().unwrap();
-    let repository = folder_repository(dir.path());
+    let repository = local_repository(dir.path());
     let mut interruptions = 0;
-    let done = loop {
+    let summary = loop {
         // Allow one more write than in the previous attempt.
         match take_backup(&client, &failing_after(dir.path(), interruptions)).await {
-            Ok(done) => break done,
+            Ok(summary) => break summary,
             Err(error) => assert_eq!(error.code(), Code::BackupStorage),
         }
         interruptions += 1;
@@ -311,9 +316,9 @@ async fn interrupted_backup_is_invisible_until_resumed() {
         put_all(&client, &numbered(1, &format!("later {interruptions}"))).await;
     };
     assert!(2 < interruptions);
-    assert!(done.resumed);
-    assert_eq!(repository.names().await.unwrap(), std::slice::from_ref(&done.name));
-    let manifest = repository.manifest(&done.name).await.unwrap();
+    assert!(summary.resumed);
+    assert_eq!(repository.names().await.unwrap(), std::slice::from_ref(&summary.name));
+    let manifest = repository.manifest(&summary.name).await.unwrap();
     let (_cluster, restored) = cluster(ApiMode::V1).await;
     let (options, progress) = (RestoreOptions::default(), Progress::default());
     restore(&restored, &repository, &manifest, &options, &progress).await.unwrap();
@@ -329,7 +334,7 @@ async fn backups_share_chunks_and_prune_keeps_referenced_ones() {
     put_all(&client, &numbered(60, "first")).await;
     wait_for_splits(&client).await;
     let dir = tempfile::tempdir().unwrap();
-    let repository = folder_repository(dir.path());
+    let repository = local_repository(dir.path());
     let first = take_backup(&client, &repository).await.unwrap();
     assert!(3 < first.chunks);
     assert_eq!(first.new_chunks, first.chunks);
@@ -337,13 +342,13 @@ async fn backups_share_chunks_and_prune_keeps_referenced_ones() {
     let second = take_backup(&client, &repository).await.unwrap();
     assert!((1..=2).contains(&second.new_chunks), "{second:?}");
 
-    let kept = prune(&repository, Duration::from_secs(3600), &[]).await.unwrap();
-    assert_eq!((kept.backups.len(), kept.remaining), (0, 2));
+    let unpruned = prune(&repository, Duration::from_secs(3600), &[]).await.unwrap();
+    assert_eq!((unpruned.backups.len(), unpruned.remaining), (0, 2));
     let pruned = prune(&repository, Duration::ZERO, &[]).await.unwrap();
     assert_eq!((pruned.backups, pruned.remaining), (vec![first.name], 1));
     assert!(0 < pruned.chunks);
-    let left = verify(&repository, &[second.name], &Progress::default()).await.unwrap();
-    assert_eq!((left.corrupt, left.chunks), (vec![], second.chunks));
+    let verified = verify(&repository, &[second.name], &Progress::default()).await.unwrap();
+    assert_eq!((verified.corrupt, verified.chunks), (vec![], second.chunks));
 }
 
 /// Restores each backup into a new cluster, and asserts that the result equals the source cluster's
@@ -369,12 +374,12 @@ async fn incremental_backup_reads_only_changes() {
     put_all(&client, &numbered(200, &"long ".repeat(100))).await;
     wait_for_splits(&client).await;
     let dir = tempfile::tempdir().unwrap();
-    let repository = folder_repository(dir.path());
+    let repository = local_repository(dir.path());
     let backup = async || {
         let progress = Progress::default();
         let options = BackupOptions::default();
-        let done = back_up(&client, &repository, &options, &progress).await.unwrap();
-        (done, progress.get().2)
+        let summary = back_up(&client, &repository, &options, &progress).await.unwrap();
+        (summary, progress.get().2)
     };
     let (first, all_bytes) = backup().await;
     assert_eq!(first.backup_type, BackupType::Full);
@@ -391,17 +396,17 @@ async fn incremental_backup_reads_only_changes() {
     let (second, bytes) = backup().await;
     assert_eq!(second.backup_type, BackupType::Incremental(first.name.clone()));
     assert!(0 < bytes && bytes < all_bytes / 10, "{bytes} of {all_bytes} bytes were read");
-    let mut before = second.name.clone();
+    let mut previous_name = second.name.clone();
     let third = loop {
         let (third, bytes) = backup().await;
-        assert_eq!((&third.backup_type, bytes), (&BackupType::Incremental(before), 0));
+        assert_eq!((&third.backup_type, bytes), (&BackupType::Incremental(previous_name), 0));
         assert_eq!(third.pairs, second.pairs);
         if third.new_chunks == 0 {
             break third;
         }
         // Regions were still splitting, so the chunk boundaries changed. Repeat the backup until
         // the boundaries are stable.
-        before = third.name;
+        previous_name = third.name;
     };
     assert_restorable(&client, &repository).await;
 
@@ -409,7 +414,8 @@ async fn incremental_backup_reads_only_changes() {
     // notice the missing keys.
     put_all(&client, &numbered(1, "once more")).await;
     let destroyed = KeyRange::new("key/0050", "key/0060");
-    let left = scan_all(&client).await.iter().filter(|pair| !destroyed.contains(&pair.key)).count();
+    let remaining_keys =
+        scan_all(&client).await.iter().filter(|pair| !destroyed.contains(&pair.key)).count();
     let store = Dialer::to(&cluster.stores()[0], RPC_TIMEOUT, &Security::default()).unwrap();
     let KeyRange { start: start_key, end: end_key } = destroyed;
     let request = UnsafeDestroyRangeRequest { start_key, end_key, ..Default::default() };
@@ -419,7 +425,7 @@ async fn incremental_backup_reads_only_changes() {
     let (fourth, _) = backup().await;
     assert_eq!(
         (fourth.backup_type, fourth.pairs),
-        (BackupType::Incremental(third.name), left as u64)
+        (BackupType::Incremental(third.name), remaining_keys as u64)
     );
     let pruned = prune(&repository, Duration::ZERO, &[]).await.unwrap();
     assert_eq!(pruned.remaining, 1);
@@ -437,7 +443,7 @@ async fn incremental_backup_reads_only_changes() {
     let (fifth, _) = backup().await;
     assert_eq!(
         (fifth.backup_type, fifth.pairs),
-        (BackupType::BaseExpired(fourth.name), left as u64)
+        (BackupType::BaseExpired(fourth.name), remaining_keys as u64)
     );
     prune(&repository, Duration::ZERO, &[]).await.unwrap();
     assert_restorable(&client, &repository).await;
@@ -449,8 +455,8 @@ async fn corruption_is_detected_and_never_restored() {
     // Eight keys fit in one region, so the backup has a single chunk.
     put_all(&client, &numbered(8, "first")).await;
     let dir = tempfile::tempdir().unwrap();
-    let repository = folder_repository(dir.path());
-    let done = take_backup(&client, &repository).await.unwrap();
+    let repository = local_repository(dir.path());
+    let summary = take_backup(&client, &repository).await.unwrap();
     let files = std::fs::read_dir(dir.path().join("pieces")).unwrap();
     let (_cluster, restored) = cluster(ApiMode::V1).await;
     for file in files.map(|entry| entry.unwrap().path()) {
@@ -459,7 +465,7 @@ async fn corruption_is_detected_and_never_restored() {
             let mut corrupt = intact.clone();
             corrupt[at] ^= 1;
             std::fs::write(&file, corrupt).unwrap();
-            let names = [done.name.clone()];
+            let names = [summary.name.clone()];
             let found = verify(&repository, &names, &Progress::default()).await.unwrap();
             assert_eq!(found.corrupt.len(), 1);
             assert_eq!(found.corrupt[0].backups, names);
@@ -470,8 +476,8 @@ async fn corruption_is_detected_and_never_restored() {
         let error = restore_newest(&restored, &repository, RestoreOptions::default()).await;
         assert_eq!(error.unwrap_err().code(), Code::BackupDamaged);
         assert_eq!(scan_all(&restored).await, []);
-        let again = take_backup(&client, &repository).await.unwrap();
-        assert_eq!(again.new_chunks, 1, "the next backup should rewrite the missing chunk");
+        let next_backup = take_backup(&client, &repository).await.unwrap();
+        assert_eq!(next_backup.new_chunks, 1, "the next backup should rewrite the missing chunk");
         assert_eq!(std::fs::read(&file).unwrap(), intact);
     }
     restore_newest(&restored, &repository, RestoreOptions::default()).await.unwrap();
@@ -482,7 +488,7 @@ async fn corruption_is_detected_and_never_restored() {
 async fn corrupt_backup_is_removable_and_does_not_hide_others() {
     let (cluster, client) = cluster(ApiMode::V1).await;
     let dir = tempfile::tempdir().unwrap();
-    let repository = folder_repository(dir.path());
+    let repository = local_repository(dir.path());
     put_all(&client, &numbered(2, "first")).await;
     let lost = take_backup(&client, &repository).await.unwrap().name;
     put_all(&client, &numbered(2, "second")).await;
@@ -512,7 +518,7 @@ async fn v1_cluster_restores_one_key_mode_of_mixed_backup() {
     client.raw().put("user/1", "raw").await.unwrap();
     put_all(&client, &numbered(2, "beside it")).await;
     let dir = tempfile::tempdir().unwrap();
-    let repository = folder_repository(dir.path());
+    let repository = local_repository(dir.path());
     take_backup(&client, &repository).await.unwrap();
     let (_cluster, restored) = cluster(ApiMode::V1).await;
     let error =
@@ -530,7 +536,7 @@ async fn restore_keeps_existing_data_unless_overwriting() {
     put_all(&client, &numbered(20, "first")).await;
     let before = scan_all(&client).await;
     let dir = tempfile::tempdir().unwrap();
-    let repository = folder_repository(dir.path());
+    let repository = local_repository(dir.path());
     take_backup(&client, &repository).await.unwrap();
     let unchanged = restore_newest(&client, &repository, RestoreOptions::default()).await.unwrap();
     assert_eq!(unchanged, RestoreSummary::default());
@@ -551,8 +557,8 @@ async fn restore_keeps_existing_data_unless_overwriting() {
 
     let options =
         RestoreOptions { on_conflict: OnConflict::Overwrite, ..RestoreOptions::default() };
-    let done = restore_newest(&client, &repository, options).await.unwrap();
-    assert_eq!(done, RestoreSummary { written: 1, removed: 12, ..RestoreSummary::default() });
+    let summary = restore_newest(&client, &repository, options).await.unwrap();
+    assert_eq!(summary, RestoreSummary { written: 1, removed: 12, ..RestoreSummary::default() });
     assert_eq!(scan_all(&client).await, before);
 }
 
@@ -599,7 +605,7 @@ async fn rerunning_command_resumes_killed_backup() {
     // final name.
     while checkpoints()
         .iter()
-        .filter(|note| note.extension().is_some_and(|end| end != "tmp"))
+        .filter(|checkpoint| checkpoint.extension().is_some_and(|end| end != "tmp"))
         .count()
         < 2
     {
@@ -610,14 +616,14 @@ async fn rerunning_command_resumes_killed_backup() {
     slow.wait().unwrap();
     assert_eq!(tinykv(&from, &["backup", "list", path, "-o", "plain"]), "");
 
-    let done = tinykv(&from, &["backup", path, "-o", "json"]);
-    let done: serde_json::Value = serde_json::from_str(&done).unwrap();
-    assert_eq!((&done["keys"], &done["continued"]), (&60.into(), &true.into()));
+    let summary = tinykv(&from, &["backup", path, "-o", "json"]);
+    let summary: serde_json::Value = serde_json::from_str(&summary).unwrap();
+    assert_eq!((&summary["keys"], &summary["continued"]), (&60.into(), &true.into()));
     assert_eq!(checkpoints(), [] as [PathBuf; 0]);
     assert!(tinykv(&from, &["backup", "verify", path]).ends_with(": all whole\n"));
     let (to, restored) = cluster(ApiMode::V1).await;
-    let name = done["backup"].as_str().unwrap();
-    let stderr = tinykv(&to, &["restore", path, "--backup", &name[..8]]);
-    assert_eq!(stderr, format!("restored {name}: 60 keys written\n"));
+    let name = summary["backup"].as_str().unwrap();
+    let stdout = tinykv(&to, &["restore", path, "--backup", &name[..8]]);
+    assert_eq!(stdout, format!("restored {name}: 60 keys written\n"));
     assert_eq!(scan_all(&restored).await, scan_all(&client).await);
 }

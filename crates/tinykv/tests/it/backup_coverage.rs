@@ -58,12 +58,12 @@ impl TestCluster {
     }
 
     /// Writes a key. Returns whether the store accepted it.
-    async fn put(&mut self, family: &str, key: &Bytes, value: &Bytes, hours: u64) -> bool {
+    async fn put(&mut self, cf_name: &str, key: &Bytes, value: &Bytes, hours: u64) -> bool {
         let (bound, mut regions) = (self.bound(key), self.regions().await.into_iter());
         let region = regions.find(|region| region.range.contains(&bound)).unwrap();
         for version in VERSIONS {
             let (context, key, value) = (context(&region, version), key.clone(), value.clone());
-            let is_accepted = if family == TXN {
+            let is_accepted = if cf_name == TXN {
                 let request = pb::PrewriteRequest {
                     context,
                     mutations: vec![pb::Mutation { key: key.clone(), value, ..Default::default() }],
@@ -76,7 +76,7 @@ impl TestCluster {
                 let response = self.store.kv_prewrite(request).await;
                 response.is_ok_and(|response| response.get_ref().one_pc_commit_ts != 0)
             } else {
-                let (cf, ttl) = (family.to_owned(), hours * HOUR);
+                let (cf, ttl) = (cf_name.to_owned(), hours * HOUR);
                 let request = pb::RawPutRequest { context, key, value, cf, ttl, for_cas: false };
                 let response = self.store.raw_put(request).await.map(|r| r.into_inner());
                 response.is_ok_and(|r| r.error.is_empty() && r.region_error.is_none())
@@ -145,13 +145,13 @@ impl TestCluster {
         range: &KeyRange,
         found: &mut Contents,
     ) -> Option<bool> {
-        for family in COLUMN_FAMILIES {
+        for cf_name in COLUMN_FAMILIES {
             let request = pb::RawScanRequest {
                 context: context.clone(),
                 start_key: range.start.clone(),
                 end_key: range.end.clone(),
                 limit: 1000,
-                cf: family.to_owned(),
+                cf: cf_name.to_owned(),
                 ..Default::default()
             };
             let Ok(response) = self.store.raw_scan(request).await else { return Some(false) };
@@ -161,10 +161,10 @@ impl TestCluster {
                 return Some(false);
             }
             for pb::KvPair { key, value, .. } in response.kvs {
-                let (context, cf) = (context.clone(), family.to_owned());
+                let (context, cf) = (context.clone(), cf_name.to_owned());
                 let request = pb::RawGetKeyTtlRequest { context, key: key.clone(), cf };
                 let ttl = self.store.raw_get_key_ttl(request).await.unwrap().into_inner().ttl;
-                found.insert((family, key), (value, (ttl + HOUR / 2) / HOUR));
+                found.insert((cf_name, key), (value, (ttl + HOUR / 2) / HOUR));
             }
         }
         Some(true)
@@ -208,19 +208,19 @@ fn pick<T: Copy>(rng: &mut Rng, from: &[T]) -> T {
 
 /// The keyspace IDs to use. The test creates a named keyspace for only some of these IDs, but
 /// writes keys under all of them.
-const IDS: [u32; 6] = [0, 1, 2, 255, 0x01_0000, 0xff_ffff];
+const KEYSPACE_IDS: [u32; 6] = [0, 1, 2, 255, 0x01_0000, 0xff_ffff];
 
 fn random_key(rng: &mut Rng) -> Bytes {
     let any = rng.u64() as u8;
     let mut key = vec![pick(rng, &[b'm', b't', b'x', b'x', b'r', b'r', any])];
-    key.extend(&pick(rng, &IDS).to_be_bytes()[1..]);
+    key.extend(&pick(rng, &KEYSPACE_IDS).to_be_bytes()[1..]);
     key.extend(rng.u64().to_be_bytes());
     key.truncate(pick(rng, &[1, 3, 4, 5, 8, 12, 12, 12]));
     key.into()
 }
 
 async fn create_random_keyspaces(rng: &mut Rng, client: &Client) {
-    for id in &IDS[1..] {
+    for id in &KEYSPACE_IDS[1..] {
         let mut keyspace = Keyspace::new(*id, format!("tenant-{id}"));
         keyspace.state = KeyspaceState::from_byte(pick(rng, &[0, 0, 1, 2, 3])).unwrap();
         keyspace.config.insert("owner".to_owned(), rng.u64().to_string());
@@ -233,13 +233,13 @@ async fn create_random_keyspaces(rng: &mut Rng, client: &Client) {
 async fn round_trip(seed: u64) {
     let rng = &mut Rng::new(seed);
     let raw = &COLUMN_FAMILIES[..];
-    let (api, families) = match seed % 6 {
+    let (api, cf_names) = match seed % 6 {
         0 => (ApiMode::V1, &[TXN][..]),
         1 => (ApiMode::V1, raw),
         2 => (ApiMode::V1Ttl, raw),
         _ => (ApiMode::V2, &[TXN, TXN, TXN, "default", "lock", "write"][..]),
     };
-    let is_encoded = families.contains(&TXN);
+    let is_encoded = cf_names.contains(&TXN);
     let mut source = TestCluster::start(api, is_encoded).await;
     if api == ApiMode::V2 {
         create_random_keyspaces(rng, &source.client).await;
@@ -248,12 +248,12 @@ async fn round_trip(seed: u64) {
     let dir = dir.path().to_str().unwrap();
     let mut written = Contents::new();
     for number in 0..200 {
-        let (family, key) = (pick(rng, families), random_key(rng));
-        let has_ttl = api != ApiMode::V1 && family != TXN;
+        let (cf_name, key) = (pick(rng, cf_names), random_key(rng));
+        let has_ttl = api != ApiMode::V1 && cf_name != TXN;
         let hours = if has_ttl { pick(rng, &[0, 0, 2, 50]) } else { 0 };
         let value = Bytes::from(rng.u64().to_string());
-        if source.put(family, &key, &value, hours).await {
-            written.insert((family, key), (value, hours));
+        if source.put(cf_name, &key, &value, hours).await {
+            written.insert((cf_name, key), (value, hours));
         }
         // With an odd seed, take an early backup, so that the final backup is incremental.
         if number == 150 && seed % 2 == 1 {

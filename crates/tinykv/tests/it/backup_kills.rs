@@ -19,12 +19,12 @@ use types::{Bytes, KeyRange, TimeStamp};
 
 use crate::{
     processes::{TINYKV, command},
-    schedulers::own_host,
+    schedulers::unique_loopback_host,
 };
 
 const ACCOUNTS: usize = 40;
-const MONEY: i64 = 100;
-const MOVERS: usize = 4;
+const INITIAL_BALANCE: i64 = 100;
+const WORKERS: usize = 4;
 
 /// The startup timeout, which allows for a heavily loaded machine.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
@@ -63,11 +63,11 @@ impl TestCluster {
     /// Starts one process of the cluster. `nth` is 0 for the scheduler, or the number of a store,
     /// starting at 1.
     async fn run(dir: &Path, first_host: usize, nth: usize, stores: usize) -> Process {
-        let [scheduler, own] = [first_host, first_host + nth].map(own_host);
+        let [scheduler, host] = [first_host, first_host + nth].map(unique_loopback_host);
         let dir = dir.join(nth.to_string());
         std::fs::create_dir_all(&dir).unwrap();
         let scheduler = format!("{scheduler}:2379");
-        let [addr, status] = [20160, 20180].map(|port| format!("{own}:{port}"));
+        let [addr, status] = [20160, 20180].map(|port| format!("{host}:{port}"));
         let mut process = command(TINYKV, &dir);
         process.args(["start", "--data", "data"]);
         match nth {
@@ -94,7 +94,7 @@ impl TestCluster {
     }
 
     fn endpoint(&self) -> String {
-        format!("{}:2379", own_host(self.first_host))
+        format!("{}:2379", unique_loopback_host(self.first_host))
     }
 
     async fn client(&self) -> Client {
@@ -162,9 +162,9 @@ fn amount(value: &Bytes) -> i64 {
 }
 
 /// Transfers money between accounts in different regions, until the task is aborted.
-async fn move_money(txns: TxnClient, mover: usize) {
+async fn run_transfers(txns: TxnClient, worker: usize) {
     for round in 0usize.. {
-        let (from, to) = (mover + MOVERS * (round % 5), mover + 20 + MOVERS * (round % 5));
+        let (from, to) = (worker + WORKERS * (round % 5), worker + 20 + WORKERS * (round % 5));
         let moved = async {
             let mut txn = txns.begin().await?;
             for (number, change) in [(from, -1), (to, 1)] {
@@ -190,13 +190,13 @@ async fn backup_and_restore_stay_consistent_across_kills() {
     let mut from = TestCluster::start(&dir.path().join("from"), 131, 3).await;
     let mut to = TestCluster::start(&dir.path().join("to"), 141, 1).await;
     let (client, restored) = (from.client().await, to.client().await);
-    let mut opening = client.txn().begin().await.unwrap();
+    let mut setup_txn = client.txn().begin().await.unwrap();
     for number in 0..ACCOUNTS {
-        opening.put(account(number), MONEY.to_string()).await.unwrap();
+        setup_txn.put(account(number), INITIAL_BALANCE.to_string()).await.unwrap();
     }
-    opening.commit().await.unwrap();
-    let movers = (0..MOVERS).map(|mover| tokio::spawn(move_money(client.txn(), mover)));
-    let movers: Vec<_> = movers.collect();
+    setup_txn.commit().await.unwrap();
+    let workers = (0..WORKERS).map(|worker| tokio::spawn(run_transfers(client.txn(), worker)));
+    let workers: Vec<_> = workers.collect();
 
     let location = dir.path().join("backups");
     let (path, repository) = (location.to_str().unwrap(), LocalStorage::new(&location));
@@ -230,10 +230,10 @@ async fn backup_and_restore_stay_consistent_across_kills() {
         assert_eq!(pairs, scan_at(&client, at).await, "{name}");
         assert_eq!(pairs.len(), ACCOUNTS);
         let money: i64 = pairs.iter().map(|pair| amount(&pair.value)).sum();
-        assert_eq!(money, MONEY * ACCOUNTS as i64, "{name}");
+        assert_eq!(money, INITIAL_BALANCE * ACCOUNTS as i64, "{name}");
         snapshots.push(pairs);
     }
-    movers.iter().for_each(|mover| mover.abort());
+    workers.iter().for_each(|worker| worker.abort());
     println!("killed {} commands and {} stores", killer.command_kills, killer.store_kills);
     let count = snapshots.len();
     snapshots.dedup();

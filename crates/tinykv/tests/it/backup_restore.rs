@@ -145,12 +145,12 @@ async fn prune_keeps_backup_that_is_being_read() {
     }
     // Run a prune in another process just before each chunk is read.
     let prunes = Arc::new(AtomicUsize::new(0));
-    let counted = Arc::clone(&prunes);
+    let prune_count = Arc::clone(&prunes);
     let hook = move |access: Access<'_>| {
         if matches!(access, Access::Read(name) if name.starts_with("pieces/")) {
             let (_, _, stderr) = run(&source, &["backup", "prune", &path, "--keep", "1ms"], b"");
             assert!(stderr.contains("a restore or verify is reading it"), "{stderr}");
-            counted.fetch_add(1, Ordering::Relaxed);
+            prune_count.fetch_add(1, Ordering::Relaxed);
         }
         Ok(())
     };

@@ -53,9 +53,9 @@ impl Fixture {
 
     /// Runs a command, asserts that it succeeds with empty stderr, and returns its stdout.
     fn ok(&self, args: &[&str]) -> String {
-        let done = self.run(args);
-        assert_eq!((done.code, done.stderr.as_str()), (Some(0), ""), "{args:?}");
-        String::from_utf8(done.stdout).unwrap()
+        let result = self.run(args);
+        assert_eq!((result.code, result.stderr.as_str()), (Some(0), ""), "{args:?}");
+        String::from_utf8(result.stdout).unwrap()
     }
 }
 
@@ -97,10 +97,14 @@ fn failed_cas_exits_with_code_6() {
     let fixture = Fixture::start(ApiMode::V1);
     fixture.ok(&["cas", "--absent", "k", "1"]);
     fixture.ok(&["cas", "k", "1", "2"]);
-    let lost = fixture.run(&["cas", "k", "1", "3", "-o", "json"]);
-    assert_eq!(lost.code, Some(6));
-    assert_eq!(lost.stdout, b"{\"previous\":\"2\",\"swapped\":false}\n");
-    assert!(!lost.stderr.contains("\"2\""), "errors must not show values: {}", lost.stderr);
+    let failed_cas = fixture.run(&["cas", "k", "1", "3", "-o", "json"]);
+    assert_eq!(failed_cas.code, Some(6));
+    assert_eq!(failed_cas.stdout, b"{\"previous\":\"2\",\"swapped\":false}\n");
+    assert!(
+        !failed_cas.stderr.contains("\"2\""),
+        "errors must not show values: {}",
+        failed_cas.stderr
+    );
     assert_eq!(fixture.ok(&["get", "k"]), "2\n");
     // Negative numbers must be parsed as values, not as flags.
     fixture.ok(&["cas", "k", "2", "-3"]);
@@ -114,8 +118,8 @@ fn failed_cas_exits_with_code_6() {
 fn paged_scan_returns_all_keys() {
     let fixture = Fixture::start(ApiMode::V2);
     let script: String = (0..2500).map(|i| format!("put k{i:04} {i}\n")).collect();
-    let done = fixture.run_with(script.as_bytes(), &["shell"]);
-    assert_eq!((done.code, done.stderr.as_str()), (Some(0), ""));
+    let result = fixture.run_with(script.as_bytes(), &["shell"]);
+    assert_eq!((result.code, result.stderr.as_str()), (Some(0), ""));
     let forward = fixture.ok(&["scan", "-o", "plain"]);
     let expected: String = (0..2500).map(|i| format!("k{i:04}\t{i}\n")).collect();
     assert_eq!(forward, expected);
@@ -129,22 +133,22 @@ fn paged_scan_returns_all_keys() {
 fn script_stops_at_first_error_unless_keep_going() {
     let fixture = Fixture::start(ApiMode::V2);
     let script = b"# a comment\nput a '1 2'\nget nope\nget a\n";
-    let done = fixture.run_with(script, &["shell"]);
-    assert_eq!((done.code, &done.stdout[..]), (Some(5), &b""[..]));
+    let result = fixture.run_with(script, &["shell"]);
+    assert_eq!((result.code, &result.stdout[..]), (Some(5), &b""[..]));
     assert!(
-        done.stderr.starts_with("error[TK4001]: line 3: key not found: nope\n"),
+        result.stderr.starts_with("error[TK4001]: line 3: key not found: nope\n"),
         "{}",
-        done.stderr
+        result.stderr
     );
-    let done = fixture.run_with(script, &["shell", "--keep-going"]);
-    assert_eq!((done.code, &done.stdout[..]), (Some(5), &b"1 2\n"[..]));
+    let result = fixture.run_with(script, &["shell", "--keep-going"]);
+    assert_eq!((result.code, &result.stdout[..]), (Some(5), &b"1 2\n"[..]));
     let script = b"put t v ttl 100s\nttl t\nttl a\n\\out json\nttl a\n\\q\nget nope\n";
-    let done = fixture.run_with(script, &["shell"]);
+    let result = fixture.run_with(script, &["shell"]);
     assert_eq!(
-        String::from_utf8(done.stdout).unwrap(),
+        String::from_utf8(result.stdout).unwrap(),
         "100 s\nnever expires\n{\"key\":\"a\",\"ttl_seconds\":null}\n"
     );
-    assert_eq!(done.code, Some(0));
+    assert_eq!(result.code, Some(0));
 }
 
 #[test]
@@ -180,7 +184,9 @@ fn admin_commands_manage_stores_regions_and_operators() {
     let store = stores["id"].to_string();
     let rejected = fixture.run(&["stores", "remove", &store]);
     assert_eq!(rejected.code, Some(7));
-    assert!(rejected.stderr.starts_with(&format!("error[TK3009]: cannot decommission store {store}")));
+    assert!(
+        rejected.stderr.starts_with(&format!("error[TK3009]: cannot decommission store {store}"))
+    );
 
     let regions = || fixture.ok(&["regions", "-o", "plain"]);
     let (region, rest) =
@@ -215,8 +221,8 @@ fn admin_commands_manage_stores_regions_and_operators() {
 #[test]
 fn doctor_checks_machine_and_cluster() {
     let fixture = Fixture::start(ApiMode::V1);
-    let done = fixture.run(&["doctor", "-o", "json"]);
-    let findings: Vec<serde_json::Value> = String::from_utf8(done.stdout)
+    let result = fixture.run(&["doctor", "-o", "json"]);
+    let findings: Vec<serde_json::Value> = String::from_utf8(result.stdout)
         .unwrap()
         .lines()
         .map(|line| serde_json::from_str(line).unwrap())
@@ -227,7 +233,7 @@ fn doctor_checks_machine_and_cluster() {
     // The findings depend on the test machine, so only check that the exit code is consistent with
     // the findings.
     let all_passed = findings.iter().all(|finding| finding["good"] == true);
-    assert_eq!(done.code, Some(if all_passed { 0 } else { 8 }));
+    assert_eq!(result.code, Some(if all_passed { 0 } else { 8 }));
 }
 
 #[test]
@@ -257,9 +263,9 @@ fn shell_supports_transactions() {
     let fixture = Fixture::start(ApiMode::V1);
     let script = "begin\nput a 1\nput b 2\nget a\nscan\ncommit\n\\txn\nscan\n\
         begin pessimistic\ndelete a\nrollback\nput c 3\nscan\n";
-    let done = fixture.run_with(script.as_bytes(), &["shell", "-o", "plain"]);
-    assert_eq!((done.code, done.stderr.as_str()), (Some(0), ""));
-    let printed = String::from_utf8(done.stdout).unwrap();
+    let result = fixture.run_with(script.as_bytes(), &["shell", "-o", "plain"]);
+    assert_eq!((result.code, result.stderr.as_str()), (Some(0), ""));
+    let printed = String::from_utf8(result.stdout).unwrap();
     insta::assert_snapshot!(printed, @r"
     1
     a	1

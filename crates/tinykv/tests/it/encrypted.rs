@@ -10,7 +10,7 @@ use types::{Code, KeyRange, PeerRole};
 
 use crate::{
     processes::{EPHEMERAL_PORTS, Running, TINYKV, block_on, output},
-    schedulers::{own_host, run_counter},
+    schedulers::{run_counter, unique_loopback_host},
 };
 
 #[test]
@@ -88,18 +88,22 @@ fn issued_certificates_enforce_tls_and_roles() {
 
     let (code, _, stderr) = run("look", &["put", "hello", "you"]);
     assert_eq!(code, 7);
-    let rejected = "error[TK2013]: permission denied: role write is required, but the role of look is read\n";
+    let rejected =
+        "error[TK2013]: permission denied: role write is required, but the role of look is read\n";
     assert!(stderr.starts_with(rejected), "{stderr}");
     let (code, _, stderr) = run("app", &["stores", "forget"]);
     assert_eq!(code, 7);
-    assert!(stderr.starts_with("error[TK2013]: permission denied: role admin is required"), "{stderr}");
+    assert!(
+        stderr.starts_with("error[TK2013]: permission denied: role admin is required"),
+        "{stderr}"
+    );
 
     // Connect with incomplete TLS settings: no TLS at all, only the CA, and only a certificate.
     let (code, _, stderr) = output(TINYKV, dir, &["get", "hello", "-e", endpoint]);
     assert_eq!(code, 7);
     let plain = format!(
-        "error[TK2011]: scheduler unavailable: {endpoint} requires TLS, but the request was sent in \
-         plaintext\n"
+        "error[TK2011]: scheduler unavailable: {endpoint} requires TLS, but the request was sent \
+         in plaintext\n"
     );
     assert!(stderr.starts_with(&plain), "{stderr}");
     let (code, _, stderr) =
@@ -188,7 +192,7 @@ struct Nodes<'a> {
 
 impl Nodes<'_> {
     fn host(node: usize) -> String {
-        own_host(101 + node)
+        unique_loopback_host(101 + node)
     }
 
     fn run(&self, node: usize, more: &[&str]) -> Running {
@@ -206,7 +210,7 @@ impl Nodes<'_> {
 
 /// Waits until the scheduler and all regions have three voters, so that the cluster tolerates the
 /// loss of one node.
-async fn until_replicated(client: &Client) {
+async fn wait_until_replicated(client: &Client) {
     let is_replicated = |region: &client::RegionInfo| {
         let voters = region.region.peers.iter().filter(|peer| peer.role == PeerRole::Voter);
         voters.count() == NODES
@@ -236,8 +240,8 @@ fn rolling_migration_to_tls_fails_no_request() {
     };
     let [ca, cert, key] =
         [&files.ca, &files.cert, &files.key].map(|path| path.display().to_string());
-    let encrypted = ["--ca", &ca, "--cert", &cert, "--key", &key];
-    let both = [&encrypted[..], &["--config", "security.accept-plain=true"]].concat();
+    let tls_only = ["--ca", &ca, "--cert", &cert, "--key", &key];
+    let tls_and_plaintext = [&tls_only[..], &["--config", "security.accept-plain=true"]].concat();
 
     let schedulers = hosts.iter().map(|host| format!("{host}:2379")).collect();
     let cluster = Nodes { dir, schedulers };
@@ -254,23 +258,25 @@ fn rolling_migration_to_tls_fails_no_request() {
         // In the first pass, nodes enable TLS but still accept plaintext clients. In the second
         // pass, clients use TLS and nodes stop accepting plaintext.
         let security = Security::open(files).unwrap();
-        for (settings, security) in [(&both[..], Security::default()), (&encrypted[..], security)] {
+        for (settings, security) in
+            [(&tls_and_plaintext[..], Security::default()), (&tls_only[..], security)]
+        {
             let client = Client::with_security(&cluster.schedulers, Options::default(), security)
                 .await
                 .unwrap();
-            until_replicated(&client).await;
-            let (progress, mut counted) = watch::channel(0);
+            wait_until_replicated(&client).await;
+            let (progress, mut progress_rx) = watch::channel(0);
             let load = tokio::spawn(run_counter(client.raw(), client.txn(), progress));
             for node in 0..NODES {
                 nodes.remove(0).stop();
                 nodes.push(cluster.run(node, settings));
-                let before = *counted.borrow_and_update();
-                counted
+                let before = *progress_rx.borrow_and_update();
+                progress_rx
                     .wait_for(|&now| before + 20 < now)
                     .await
                     .expect("the load task should keep running without a failed request");
             }
-            drop(counted);
+            drop(progress_rx);
             load.await.unwrap();
         }
         let error = Client::connect(&cluster.schedulers, Options::default()).await.unwrap_err();

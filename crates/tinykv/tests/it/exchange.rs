@@ -28,8 +28,8 @@ async fn export_and_import_round_trip_exactly() {
         assert_eq!(tinykv(&to, &["import", file, "--raw"]), "4 keys imported\n");
         let raw = to.client().await.unwrap().raw();
         assert_eq!(raw.checksum(KeyRange::all()).await.unwrap(), sum, "{name}");
-        let left = raw.ttl("ends").await.unwrap();
-        assert!(matches!(left, TimeToLive::Seconds(4000..=5000)), "{left:?}");
+        let ttl = raw.ttl("ends").await.unwrap();
+        assert!(matches!(ttl, TimeToLive::Seconds(4000..=5000)), "{ttl:?}");
     }
     assert_eq!(
         tinykv(&from, &["export", "--raw", "--prefix", "end", "--format", "csv"]).lines().count(),
@@ -57,17 +57,19 @@ async fn import_accepts_scan_output_and_reports_bad_line() {
 async fn import_accepts_spreadsheet_and_reports_rejected_row() {
     let cluster = Cluster::builder().start().await.unwrap();
     let sheet = b"sep=;\r\nValue;Key\r\nC:\\new;Zo\xeb\r\n;\r\n";
-    let (code, out, warned) = run(&cluster, &["import", "--encoding", "windows-1252"], sheet);
-    assert_eq!((code, out.as_str()), (Some(0), "1 key imported\n"), "{warned}");
-    assert!(warned.contains("standard input:3: decoded backslash escapes"), "{warned}");
-    let (_, _, warned) = run(&cluster, &["import", "--encoding", "latin1", "--literal"], sheet);
+    let (code, out, warnings) = run(&cluster, &["import", "--encoding", "windows-1252"], sheet);
+    assert_eq!((code, out.as_str()), (Some(0), "1 key imported\n"), "{warnings}");
+    assert!(warnings.contains("standard input:3: decoded backslash escapes"), "{warnings}");
+    let (_, _, warnings) = run(&cluster, &["import", "--encoding", "latin1", "--literal"], sheet);
     assert_eq!(
-        (tinykv(&cluster, &["get", "Zoë"]), warned),
+        (tinykv(&cluster, &["get", "Zoë"]), warnings),
         ("C:\\new\n".to_owned(), String::new())
     );
 
     let long = format!("{},1,", "k".repeat(10_000));
-    for (row, reason) in [(",1,", "key must not be empty"), (&long, "10000 bytes"), ("a,1,5", "no TTLs")] {
+    for (row, reason) in
+        [(",1,", "key must not be empty"), (&long, "10000 bytes"), ("a,1,5", "no TTLs")]
+    {
         let text = format!("key,value,expire_at_ms\nfirst,1,\n{row}\n");
         let (_, _, stderr) = run(&cluster, &["import"], text.as_bytes());
         assert!(stderr.contains("standard input:3: ") && stderr.contains(reason), "{stderr}");

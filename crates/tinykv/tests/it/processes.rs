@@ -267,7 +267,7 @@ fn second_signal_exits_immediately() {
         let mut health = HealthClient::new(channel);
         tokio::select! {
             biased;
-            ended = stuck => panic!("the stuck call should not complete, but returned {:?}", ended.map(|_| ())),
+            result = stuck => panic!("the stuck call should not complete, but returned {:?}", result.map(|_| ())),
             // The health check follows the stuck call on the same connection, so a health response
             // proves that the server has received the stuck call.
             healthy = health.check(HealthCheckRequest::default()) => drop(healthy.unwrap()),

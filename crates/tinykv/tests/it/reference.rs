@@ -63,23 +63,23 @@ fn help_tree(path: Vec<String>) -> Vec<(Vec<String>, String)> {
 /// Removes the global options and any trailing spaces from a help text.
 fn without_global_options(help: &str) -> String {
     let mut is_global = false;
-    let mut kept = String::new();
+    let mut filtered = String::new();
     for line in help.lines().map(str::trim_end) {
         if line.starts_with(|c: char| !c.is_whitespace()) {
             is_global = line.starts_with("Global ");
         }
         if !is_global {
-            writeln!(kept, "{line}").unwrap();
+            writeln!(filtered, "{line}").unwrap();
         }
     }
     let repeated = [
         "  -h, --help\n          Print help (see a summary with '-h')\n\n",
         "  -V, --version\n          Print version\n\n",
     ];
-    let kept = repeated.iter().fold(kept, |kept, option| kept.replace(option, ""));
+    let filtered = repeated.iter().fold(filtered, |filtered, option| filtered.replace(option, ""));
     let is_empty_heading =
-        kept.split("Options:\n").nth(1).is_some_and(|rest| !rest.starts_with(' '));
-    if is_empty_heading { kept.replace("Options:\n", "") } else { kept }
+        filtered.split("Options:\n").nth(1).is_some_and(|rest| !rest.starts_with(' '));
+    if is_empty_heading { filtered.replace("Options:\n", "") } else { filtered }
 }
 
 #[test]
@@ -87,8 +87,11 @@ fn help_lists_global_options_last() {
     let commands = help_tree(Vec::new());
     assert!(commands.iter().any(|(path, _)| path == &["backup", "prune"]));
     for (path, text) in commands {
-        let (own, global) = text.split_once("\nGlobal options:\n").unwrap();
-        assert!(!own.contains("      --color <") && global.contains("      --color <"), "{path:?}");
+        let (command_help, global) = text.split_once("\nGlobal options:\n").unwrap();
+        assert!(
+            !command_help.contains("      --color <") && global.contains("      --color <"),
+            "{path:?}"
+        );
         let lines: Vec<&str> = global.lines().collect();
         let starts_options = |pair: &&[&str]| {
             !pair[0].starts_with(' ') && pair[0].ends_with(':') && pair[1].trim().starts_with('-')

@@ -16,7 +16,7 @@ const MEMBERS: usize = 3;
 
 /// Returns a loopback address that no other test uses. The address is derived from the process ID
 /// and ends in the octet `host`.
-pub(crate) fn own_host(host: usize) -> String {
+pub(crate) fn unique_loopback_host(host: usize) -> String {
     let [.., high, low] = std::process::id().to_be_bytes();
     format!("127.{}.{low}.{host}", high | 128)
 }
@@ -33,7 +33,8 @@ impl TestCluster {
     /// addresses, starting at the octet `host`.
     fn new(host: usize) -> TestCluster {
         let root = tempfile::tempdir().unwrap();
-        let addresses = (host..host + MEMBERS).map(|host| format!("{}:2379", own_host(host)));
+        let addresses =
+            (host..host + MEMBERS).map(|host| format!("{}:2379", unique_loopback_host(host)));
         TestCluster { root, addresses: addresses.collect(), members: Vec::new() }
     }
 
@@ -64,17 +65,19 @@ impl TestCluster {
     }
 
     fn run_with(&self, member: usize, others: &[&str]) -> Running {
-        let own = ["--roles", "scheduler", "--scheduler-addr", &self.addresses[member]];
-        self.run(&format!("scheduler-{member}"), &[&own, others].concat())
+        let role_flags = ["--roles", "scheduler", "--scheduler-addr", &self.addresses[member]];
+        self.run(&format!("scheduler-{member}"), &[&role_flags, others].concat())
     }
 
     fn run_store(&self, endpoints: &str) -> Running {
-        let free = ["--addr", "127.0.0.1:0", "--status-addr", "127.0.0.1:0"];
+        let ephemeral_ports = ["--addr", "127.0.0.1:0", "--status-addr", "127.0.0.1:0"];
         // The store discovers new scheduler members when it sends heartbeats, so use a short
         // heartbeat interval.
         let fast_heartbeats = ["--config", "raftstore.pd-store-heartbeat-tick-interval=1s"];
-        let args =
-            ["--roles", "store", "-e", endpoints].into_iter().chain(free).chain(fast_heartbeats);
+        let args = ["--roles", "store", "-e", endpoints]
+            .into_iter()
+            .chain(ephemeral_ports)
+            .chain(fast_heartbeats);
         self.run("store", &Vec::from_iter(args))
     }
 
@@ -149,21 +152,21 @@ fn transactions_survive_scheduler_leader_kills() {
     let _store = cluster.run_store(&cluster.addresses.join(","));
     block_on(async {
         let client = Client::connect(&cluster.addresses, Options::default()).await.unwrap();
-        let (progress, mut counted) = watch::channel(0);
+        let (progress, mut progress_rx) = watch::channel(0);
         let load = tokio::spawn(run_counter(client.raw(), client.txn(), progress));
         while !client.learner_members().await.unwrap().is_empty() {}
         for _ in 0..MEMBERS {
             let leader = cluster.leader().await;
             cluster.members[leader] = None;
-            let before = *counted.borrow_and_update();
-            counted
+            let before = *progress_rx.borrow_and_update();
+            progress_rx
                 .wait_for(|&now| before + 20 < now)
                 .await
                 .expect("the load task should keep running without a failed request");
             assert_ne!(cluster.leader().await, leader);
             cluster.members[leader] = Some(cluster.run_member(leader));
         }
-        drop(counted);
+        drop(progress_rx);
         load.await.unwrap();
     });
 }
@@ -178,9 +181,9 @@ fn first_scheduler_can_fail_after_others_join() {
     let _store = cluster.run_store(&first);
     block_on(async {
         let client = Client::connect([&first], Options::default()).await.unwrap();
-        let (progress, mut counted) = watch::channel(0);
+        let (progress, mut progress_rx) = watch::channel(0);
         let load = tokio::spawn(run_counter(client.raw(), client.txn(), progress));
-        counted
+        progress_rx
             .wait_for(|&now| 0 < now)
             .await
             .expect("the load task should keep running without a failed request");
@@ -196,12 +199,12 @@ fn first_scheduler_can_fail_after_others_join() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         cluster.members[0] = None;
-        let before = *counted.borrow_and_update();
-        counted
+        let before = *progress_rx.borrow_and_update();
+        progress_rx
             .wait_for(|&now| before + 20 < now)
             .await
             .expect("the load task should keep running without a failed request");
-        drop(counted);
+        drop(progress_rx);
         load.await.unwrap();
     });
 }

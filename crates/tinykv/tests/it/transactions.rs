@@ -62,8 +62,8 @@ async fn transactions_read_snapshots_and_commit_atomically() {
             let mut third = txns.begin().await.unwrap();
             third.insert("a", "5").await.unwrap();
             assert_eq!(third.commit().await, Err(Error::KeyExists { key: "a".into() }));
-            let nothing = txns.begin().await.unwrap();
-            assert_eq!(nothing.commit().await, Ok(None));
+            let empty_txn = txns.begin().await.unwrap();
+            assert_eq!(empty_txn.commit().await, Ok(None));
             txns.idle().await;
             let snapshot = txns.snapshot(committed_at);
             assert_eq!(text(&snapshot.scan(all, 10).await.unwrap()), "a=1 b=2 c=3");
@@ -76,12 +76,12 @@ async fn transactions_read_snapshots_and_commit_atomically() {
 #[tokio::test]
 async fn optimistic_conflict_fails_and_pessimistic_reads_latest() {
     let (_cluster, txns) = txns(ApiMode::V1).await;
-    let (mut lost, mut won) = (txns.begin().await.unwrap(), txns.begin().await.unwrap());
+    let (mut loser, mut winner) = (txns.begin().await.unwrap(), txns.begin().await.unwrap());
     let mut pessimistic = txns.begin_pessimistic().await.unwrap();
-    lost.put("a", "lost").await.unwrap();
-    won.put("a", "won").await.unwrap();
-    won.commit().await.unwrap();
-    let error = lost.commit().await.unwrap_err();
+    loser.put("a", "lost").await.unwrap();
+    winner.put("a", "won").await.unwrap();
+    winner.commit().await.unwrap();
+    let error = loser.commit().await.unwrap_err();
     assert!(matches!(error, Error::WriteConflict { .. }), "{error}");
     assert_eq!(error.kind(), Kind::Conflict);
 
@@ -106,7 +106,7 @@ async fn optimistic_conflict_fails_and_pessimistic_reads_latest() {
 }
 
 const ACCOUNTS: usize = 40;
-const MONEY: i64 = 100;
+const INITIAL_BALANCE: i64 = 100;
 
 fn account(number: usize) -> Bytes {
     format!("account-{number:03}").into()
@@ -144,18 +144,18 @@ async fn transfer(
         }
     }
     let change = if from == low { -money } else { money };
-    let now = [balance[0] + change, balance[1] - change];
-    if now.iter().any(|&balance| balance < 0) {
+    let new_balances = [balance[0] + change, balance[1] - change];
+    if new_balances.iter().any(|&balance| balance < 0) {
         txn.rollback();
         return Ok(false);
     }
-    txn.put(account(low), now[0].to_string()).await?;
-    txn.put(account(high), now[1].to_string()).await?;
+    txn.put(account(low), new_balances[0].to_string()).await?;
+    txn.put(account(high), new_balances[1].to_string()).await?;
     txn.commit().await.map(|_| true)
 }
 
 /// Returns the next pseudorandom number from a linear congruential generator.
-fn next(state: &mut u64) -> usize {
+fn next_random(state: &mut u64) -> usize {
     *state = state.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
     (*state >> 33) as usize
 }
@@ -163,17 +163,17 @@ fn next(state: &mut u64) -> usize {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_transfers_preserve_total_balance() {
     let (cluster, txns) = txns(ApiMode::V1).await;
-    let mut opening = txns.begin().await.unwrap();
+    let mut setup_txn = txns.begin().await.unwrap();
     for number in 0..ACCOUNTS {
-        opening.put(account(number), MONEY.to_string()).await.unwrap();
+        setup_txn.put(account(number), INITIAL_BALANCE.to_string()).await.unwrap();
     }
-    opening.commit().await.unwrap();
+    setup_txn.commit().await.unwrap();
     // Run transfers until the initial region has split, so that the concurrent workload below spans
     // several regions.
     let client = cluster.client().await.unwrap();
     let mut random = 99;
     while client.regions(KeyRange::all(), 3).await.unwrap().len() < 3 {
-        let (from, to) = (next(&mut random) % 20, 20 + next(&mut random) % 20);
+        let (from, to) = (next_random(&mut random) % 20, 20 + next_random(&mut random) % 20);
         transfer(&txns, Locking::Optimistic, (from, to), 1).await.unwrap();
     }
 
@@ -185,9 +185,9 @@ async fn concurrent_transfers_preserve_total_balance() {
             let mut random = worker as u64;
             let (mut moved, mut conflicts) = (0, 0);
             while moved < 25 {
-                let from = next(&mut random) % ACCOUNTS;
-                let to = (from + 1 + next(&mut random) % (ACCOUNTS - 1)) % ACCOUNTS;
-                let money = (next(&mut random) % 30) as i64;
+                let from = next_random(&mut random) % ACCOUNTS;
+                let to = (from + 1 + next_random(&mut random) % (ACCOUNTS - 1)) % ACCOUNTS;
+                let money = (next_random(&mut random) % 30) as i64;
                 match transfer(&txns, locking, (from, to), money).await {
                     Ok(_) => moved += 1,
                     Err(error) if error.kind() == Kind::Conflict => conflicts += 1,
@@ -204,15 +204,18 @@ async fn concurrent_transfers_preserve_total_balance() {
             let pairs = snapshot.scan(KeyRange::all(), 2 * ACCOUNTS).await.unwrap();
             assert_eq!(pairs.len(), ACCOUNTS);
             let sum: i64 = pairs.iter().map(|pair| amount(&pair.value)).sum();
-            assert_eq!(sum, MONEY * ACCOUNTS as i64, "at {}", snapshot.version());
+            assert_eq!(sum, INITIAL_BALANCE * ACCOUNTS as i64, "at {}", snapshot.version());
         }
     });
-    while let Some(ended) = clients.join_next().await {
-        ended.unwrap();
+    while let Some(result) = clients.join_next().await {
+        result.unwrap();
     }
     sums.await.unwrap();
     txns.idle().await;
     let txn = txns.begin().await.unwrap();
     let pairs = txn.scan(KeyRange::all(), 2 * ACCOUNTS).await.unwrap();
-    assert_eq!(pairs.iter().map(|pair| amount(&pair.value)).sum::<i64>(), MONEY * ACCOUNTS as i64);
+    assert_eq!(
+        pairs.iter().map(|pair| amount(&pair.value)).sum::<i64>(),
+        INITIAL_BALANCE * ACCOUNTS as i64
+    );
 }

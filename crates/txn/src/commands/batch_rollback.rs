@@ -3,7 +3,7 @@
 use engine::Snapshot;
 use types::{Bytes, TimeStamp};
 
-use super::{Command, Outcome, distinct, settle};
+use super::{Command, Outcome, actions, distinct};
 use crate::{
     Concurrency,
     changes::Changes,
@@ -35,7 +35,7 @@ impl Command for BatchRollback {
     /// The rollback record is stored at `start_ts`. Raising `max_ts` keeps other transactions from
     /// later choosing `start_ts` as their commit timestamp.
     fn raises_max_ts(&self) -> Option<TimeStamp> {
-        super::latest(&[self.start_ts])
+        super::highest_ts(&[self.start_ts])
     }
 
     fn run(&self, snapshot: &dyn Snapshot, _: &Concurrency) -> Result<Outcome<()>> {
@@ -56,19 +56,19 @@ pub(super) fn rollback(
     key: &Key,
     start_ts: TimeStamp,
 ) -> Result<()> {
-    let foreign = match reader.load_lock(key)? {
+    let other_lock = match reader.load_lock(key)? {
         Some(lock) if lock.start_ts == start_ts => {
-            let is_protected = settle::is_primary(key, &lock);
-            return settle::rollback_lock(changes, reader, key, &lock, is_protected);
+            let is_protected = actions::is_primary(key, &lock);
+            return actions::rollback_lock(changes, reader, key, &lock, is_protected);
         }
-        foreign => foreign,
+        other_lock => other_lock,
     };
     let record = reader.txn_record(key, start_ts)?;
     if let Some(commit_ts) = record.commit_ts() {
         return Err(KeyError::Committed { start_ts, commit_ts, key: key.user().clone() }.into());
     }
     if let TxnRecord::None { overlapped } = record {
-        settle::rollback_missing(changes, key, start_ts, foreign, overlapped, false);
+        actions::rollback_missing(changes, key, start_ts, other_lock, overlapped, false);
     }
     Ok(())
 }

@@ -4,7 +4,7 @@
 use engine::Snapshot;
 use types::{Bytes, TimeStamp, limits, marks::mutant};
 
-use super::{Command, Outcome, distinct, settle};
+use super::{Command, Outcome, actions, distinct};
 use crate::{
     Concurrency,
     changes::Changes,
@@ -43,7 +43,7 @@ impl Command for CheckSecondaryLocks {
     /// The command may write a rollback record at `start_ts`. Raising `max_ts` keeps other
     /// transactions from later choosing `start_ts` as their commit timestamp.
     fn raises_max_ts(&self) -> Option<TimeStamp> {
-        super::latest(&[self.start_ts])
+        super::highest_ts(&[self.start_ts])
     }
 
     fn run(&self, snapshot: &dyn Snapshot, _: &Concurrency) -> Result<Outcome<SecondaryLocks>> {
@@ -52,7 +52,7 @@ impl Command for CheckSecondaryLocks {
         let mut locks: Vec<LockInfo> = Vec::new();
         let mut bytes = 0;
         for key in distinct(&self.keys) {
-            let foreign = match reader.load_lock(&key)? {
+            let other_lock = match reader.load_lock(&key)? {
                 Some(lock) if lock.start_ts == self.start_ts => {
                     if !lock.is_pessimistic() {
                         let mut info = lock.info(&key);
@@ -74,10 +74,10 @@ impl Command for CheckSecondaryLocks {
                     }
                     // The key has only a pessimistic lock. Roll it back so that a late prewrite
                     // fails.
-                    settle::rollback_lock(&mut changes, &mut reader, &key, &lock, true)?;
+                    actions::rollback_lock(&mut changes, &mut reader, &key, &lock, true)?;
                     return Ok(Outcome::new(changes, SecondaryLocks::default()));
                 }
-                foreign => foreign,
+                other_lock => other_lock,
             };
             let record = reader.txn_record(&key, self.start_ts)?;
             let commit_ts = record.commit_ts().unwrap_or_default();
@@ -85,7 +85,14 @@ impl Command for CheckSecondaryLocks {
                 && !mutant!("txn_missing_secondary_is_free")
             {
                 let start_ts = self.start_ts;
-                settle::rollback_missing(&mut changes, &key, start_ts, foreign, overlapped, true);
+                actions::rollback_missing(
+                    &mut changes,
+                    &key,
+                    start_ts,
+                    other_lock,
+                    overlapped,
+                    true,
+                );
             }
             // The first key without a lock determines the outcome, so skip the remaining keys. The
             // keys before it were all locked and produced no changes.

@@ -4,7 +4,7 @@
 use engine::Snapshot;
 use types::{Bytes, TimeStamp, marks::mutant};
 
-use super::{Command, Outcome, settle};
+use super::{Command, Outcome, actions};
 use crate::{
     Concurrency,
     changes::Changes,
@@ -30,11 +30,11 @@ pub enum TtlRule {
 impl TtlRule {
     /// Returns true if `lock` has expired at `now`. Every lock is expired at `TimeStamp::MAX`.
     pub fn is_expired(self, lock: &Lock, now: TimeStamp) -> bool {
-        let end = lock.start_ts.physical_ms().saturating_add(lock.ttl);
+        let expiry_ms = lock.start_ts.physical_ms().saturating_add(lock.ttl);
         match self {
             _ if now == TimeStamp::MAX => true,
-            TtlRule::Tikv => end < now.physical_ms(),
-            TtlRule::TinyKv => end <= now.physical_ms(),
+            TtlRule::Tikv => expiry_ms < now.physical_ms(),
+            TtlRule::TinyKv => expiry_ms <= now.physical_ms(),
         }
     }
 }
@@ -100,7 +100,7 @@ pub struct TxnStatus {
 }
 
 impl TxnStatus {
-    fn ended(action: TxnAction) -> TxnStatus {
+    fn without_lock(action: TxnAction) -> TxnStatus {
         TxnStatus { action, ..TxnStatus::default() }
     }
 
@@ -118,7 +118,7 @@ impl Command for CheckTxnStatus {
     }
 
     fn raises_max_ts(&self) -> Option<TimeStamp> {
-        super::latest(&[self.lock_ts, self.current_ts, self.caller_start_ts])
+        super::highest_ts(&[self.lock_ts, self.current_ts, self.caller_start_ts])
     }
 
     fn run(&self, snapshot: &dyn Snapshot, _: &Concurrency) -> Result<Outcome<TxnStatus>> {
@@ -129,7 +129,7 @@ impl Command for CheckTxnStatus {
             Some(lock) if lock.start_ts == self.lock_ts => {
                 self.check_locked(&mut changes, &mut reader, &key, lock)?
             }
-            foreign => self.check_missing_lock(&mut changes, &mut reader, &key, foreign)?,
+            other_lock => self.check_missing_lock(&mut changes, &mut reader, &key, other_lock)?,
         };
         Ok(Outcome::new(changes, status))
     }
@@ -172,11 +172,11 @@ impl CheckTxnStatus {
         if self.ttl_rule.is_expired(&lock, self.current_ts) {
             if lock.is_pessimistic() && self.resolving_pessimistic_lock {
                 changes.delete_lock(key);
-                return Ok(TxnStatus::ended(TxnAction::TtlExpirePessimisticRollback));
+                return Ok(TxnStatus::without_lock(TxnAction::TtlExpirePessimisticRollback));
             }
-            let is_protected = lock.is_pessimistic() || settle::is_primary(key, &lock);
-            settle::rollback_lock(changes, reader, key, &lock, is_protected)?;
-            return Ok(TxnStatus::ended(TxnAction::TtlExpireRollback));
+            let is_protected = lock.is_pessimistic() || actions::is_primary(key, &lock);
+            actions::rollback_lock(changes, reader, key, &lock, is_protected)?;
+            return Ok(TxnStatus::without_lock(TxnAction::TtlExpireRollback));
         }
         Ok(self.push_min_commit_ts(changes, key, lock))
     }
@@ -185,12 +185,12 @@ impl CheckTxnStatus {
     /// `min_commit_ts` above the caller's timestamp, so that the caller can ignore the
     /// transaction's locks.
     fn push_min_commit_ts(&self, changes: &mut Changes, key: &Key, mut lock: Lock) -> TxnStatus {
-        let caller = self.caller_start_ts;
-        let can_be_pushed = lock.min_commit_ts != TimeStamp::ZERO && caller != TimeStamp::MAX;
-        if can_be_pushed && lock.min_commit_ts <= caller {
+        let caller_ts = self.caller_start_ts;
+        let can_be_pushed = lock.min_commit_ts != TimeStamp::ZERO && caller_ts != TimeStamp::MAX;
+        if can_be_pushed && lock.min_commit_ts <= caller_ts {
             // The new `min_commit_ts` must be persisted, because the caller will ignore the lock on
             // the assumption that the transaction commits later.
-            lock.min_commit_ts = TimeStamp(caller.0 + 1).max(match self.current_ts {
+            lock.min_commit_ts = TimeStamp(caller_ts.0 + 1).max(match self.current_ts {
                 TimeStamp::MAX => TimeStamp::ZERO,
                 now => now,
             });
@@ -198,8 +198,8 @@ impl CheckTxnStatus {
                 changes.put_lock(key, &lock);
             }
         }
-        let can_bypass =
-            caller == TimeStamp::MAX || (caller != TimeStamp::ZERO && caller < lock.min_commit_ts);
+        let can_bypass = caller_ts == TimeStamp::MAX
+            || (caller_ts != TimeStamp::ZERO && caller_ts < lock.min_commit_ts);
         let action = if can_bypass { TxnAction::MinCommitTsPushed } else { TxnAction::None };
         TxnStatus::in_flight(key, &lock, action)
     }
@@ -210,7 +210,7 @@ impl CheckTxnStatus {
         changes: &mut Changes,
         reader: &mut Reader<'_>,
         key: &Key,
-        foreign: Option<Lock>,
+        other_lock: Option<Lock>,
     ) -> Result<TxnStatus> {
         let record = reader.txn_record(key, self.lock_ts)?;
         if let Some(commit_ts) = record.commit_ts() {
@@ -224,9 +224,9 @@ impl CheckTxnStatus {
             return Err(KeyError::TxnNotFound { start_ts, primary }.into());
         }
         if self.resolving_pessimistic_lock {
-            return Ok(TxnStatus::ended(TxnAction::LockNotExistDoNothing));
+            return Ok(TxnStatus::without_lock(TxnAction::LockNotExistDoNothing));
         }
-        settle::rollback_missing(changes, key, self.lock_ts, foreign, overlapped, true);
-        Ok(TxnStatus::ended(TxnAction::LockNotExistRollback))
+        actions::rollback_missing(changes, key, self.lock_ts, other_lock, overlapped, true);
+        Ok(TxnStatus::without_lock(TxnAction::LockNotExistRollback))
     }
 }

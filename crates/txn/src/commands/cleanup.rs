@@ -4,7 +4,7 @@
 use engine::Snapshot;
 use types::{Bytes, TimeStamp};
 
-use super::{Command, Outcome, check_txn_status::TtlRule, settle};
+use super::{Command, Outcome, actions, check_txn_status::TtlRule};
 use crate::{
     Concurrency,
     changes::Changes,
@@ -39,14 +39,14 @@ impl Command for Cleanup {
     /// The rollback record is stored at `start_ts`. Raising `max_ts` keeps other transactions from
     /// later choosing `start_ts` as their commit timestamp.
     fn raises_max_ts(&self) -> Option<TimeStamp> {
-        super::latest(&[self.start_ts])
+        super::highest_ts(&[self.start_ts])
     }
 
     fn run(&self, snapshot: &dyn Snapshot, _: &Concurrency) -> Result<Outcome<Option<TimeStamp>>> {
         let mut reader = Reader::new(snapshot);
         let mut changes = Changes::new();
         let key = Key::new(self.key.clone());
-        let foreign = match reader.load_lock(&key)? {
+        let other_lock = match reader.load_lock(&key)? {
             Some(lock) if lock.start_ts == self.start_ts => {
                 let is_expired = self.current_ts == TimeStamp::ZERO
                     || TtlRule::Tikv.is_expired(&lock, self.current_ts);
@@ -54,25 +54,32 @@ impl Command for Cleanup {
                     return Err(KeyError::locked(lock.info(&key)).into());
                 }
                 if lock.use_async_commit
-                    && settle::is_primary(&key, &lock)
+                    && actions::is_primary(&key, &lock)
                     && lock.secondaries.is_empty()
                 {
                     // This async-commit transaction has a single key, which is prewritten. The
                     // transaction is therefore committed, and its client may already have reported
                     // success.
                     let commit_ts = lock.min_commit_ts;
-                    settle::commit_lock(&mut changes, &key, lock, commit_ts)?;
+                    actions::commit_lock(&mut changes, &key, lock, commit_ts)?;
                     return Ok(Outcome::new(changes, Some(commit_ts)));
                 }
-                settle::rollback_lock(&mut changes, &mut reader, &key, &lock, true)?;
+                actions::rollback_lock(&mut changes, &mut reader, &key, &lock, true)?;
                 return Ok(Outcome::new(changes, None));
             }
-            foreign => foreign,
+            other_lock => other_lock,
         };
         let record = reader.txn_record(&key, self.start_ts)?;
         let commit_ts = record.commit_ts();
         if let TxnRecord::None { overlapped } = record {
-            settle::rollback_missing(&mut changes, &key, self.start_ts, foreign, overlapped, true);
+            actions::rollback_missing(
+                &mut changes,
+                &key,
+                self.start_ts,
+                other_lock,
+                overlapped,
+                true,
+            );
         }
         Ok(Outcome::new(changes, commit_ts))
     }

@@ -3,7 +3,7 @@
 use engine::Snapshot;
 use types::{Bytes, TimeStamp, marks::mutant};
 
-use super::{Command, Outcome, distinct, settle};
+use super::{Command, Outcome, actions, distinct};
 use crate::{
     Concurrency,
     changes::Changes,
@@ -41,32 +41,32 @@ impl Command for Commit {
     }
 
     fn latest_ts(&self) -> Option<TimeStamp> {
-        super::latest_written([self.commit_ts])
+        super::highest_persisted_ts([self.commit_ts])
     }
 
     fn run(&self, snapshot: &dyn Snapshot, _: &Concurrency) -> Result<Outcome<TimeStamp>> {
         let (start_ts, commit_ts) = (self.start_ts, self.commit_ts);
         if !self.keys.is_empty() {
-            settle::check_commit_ts(start_ts, commit_ts)?;
+            actions::check_commit_ts(start_ts, commit_ts)?;
         }
         let mut reader = Reader::new(snapshot);
         let mut changes = Changes::new();
         let mut committed_at = commit_ts;
         for key in distinct(&self.keys) {
-            let foreign = match reader.load_lock(&key)? {
+            let other_lock = match reader.load_lock(&key)? {
                 Some(lock) if lock.start_ts == start_ts => {
-                    settle::commit_lock(&mut changes, &key, lock, commit_ts)?;
+                    actions::commit_lock(&mut changes, &key, lock, commit_ts)?;
                     continue;
                 }
-                foreign => foreign,
+                other_lock => other_lock,
             };
             let record = reader.txn_record(&key, start_ts)?;
             committed_at = record.commit_ts().unwrap_or(committed_at);
-            let is_unknown = foreign.is_none() && matches!(record, TxnRecord::None { .. });
-            let is_done = mutant!("txn_commits_without_its_lock")
+            let is_missing = other_lock.is_none() && matches!(record, TxnRecord::None { .. });
+            let is_committed = mutant!("txn_commits_without_its_lock")
                 || record.commit_ts().is_some()
-                || (is_unknown && self.missing_is_success);
-            if !is_done {
+                || (is_missing && self.missing_is_success);
+            if !is_committed {
                 return Err(KeyError::TxnLockNotFound { start_ts, key: key.user().clone() }.into());
             }
         }

@@ -30,40 +30,41 @@ impl Command for DeleteKeys {
 
     fn run(&self, snapshot: &dyn Snapshot, _: &Concurrency) -> Result<Outcome<Vec<Bytes>>> {
         let mut changes = Changes::new();
-        let mut rest = Vec::new();
+        let mut remaining = Vec::new();
         for key in distinct(&self.keys) {
             if self.limit <= changes.len() {
-                rest.push(key.user().clone());
+                remaining.push(key.user().clone());
                 continue;
             }
-            let found = mvcc::records_of(snapshot, key.user())?;
-            if found.lock.is_some() {
+            let records = mvcc::records_of(snapshot, key.user())?;
+            if records.lock.is_some() {
                 changes.delete_lock(&key);
             }
             // Delete the oldest versions first, so that stopping at the limit never exposes an
             // overwritten version. Each value is deleted together with its write record. Values
             // without a write record belong to a lock or are orphaned, and are deleted afterwards.
             let mut hit_limit = false;
-            for (commit_ts, write) in found.writes.iter().rev() {
+            for (commit_ts, write) in records.writes.iter().rev() {
                 hit_limit = self.limit <= changes.len();
                 if hit_limit {
                     break;
                 }
-                if found.values.iter().any(|(start_ts, _)| *start_ts == write.start_ts) {
+                if records.values.iter().any(|(start_ts, _)| *start_ts == write.start_ts) {
                     changes.delete_value(&key, write.start_ts);
                 }
                 changes.delete_write(&key, *commit_ts);
             }
             let has_record =
-                |start_ts| found.writes.iter().any(|(_, write)| write.start_ts == start_ts);
-            for (start_ts, _) in found.values.iter().filter(|(start_ts, _)| !has_record(*start_ts))
+                |start_ts| records.writes.iter().any(|(_, write)| write.start_ts == start_ts);
+            for (start_ts, _) in
+                records.values.iter().filter(|(start_ts, _)| !has_record(*start_ts))
             {
                 changes.delete_value(&key, *start_ts);
             }
             if hit_limit {
-                rest.push(key.user().clone());
+                remaining.push(key.user().clone());
             }
         }
-        Ok(Outcome::new(changes, rest))
+        Ok(Outcome::new(changes, remaining))
     }
 }

@@ -32,7 +32,7 @@ impl Command for Gc {
 
     /// The safe point must not be in the future, or the store would reject every read.
     fn latest_ts(&self) -> Option<TimeStamp> {
-        super::latest_written([self.safe_point])
+        super::highest_persisted_ts([self.safe_point])
     }
 
     fn gc_safe_point(&self) -> Option<TimeStamp> {
@@ -41,12 +41,12 @@ impl Command for Gc {
 
     fn run(&self, snapshot: &dyn Snapshot, _: &Concurrency) -> Result<Outcome<Vec<Bytes>>> {
         let mut changes = Changes::new();
-        let mut rest = Vec::new();
+        let mut remaining = Vec::new();
         for key in distinct(&self.keys) {
             if !gc::collect(&mut changes, snapshot, &key, self.safe_point, self.limit)? {
-                rest.push(key.user().clone());
+                remaining.push(key.user().clone());
             }
         }
-        Ok(Outcome::new(changes, rest))
+        Ok(Outcome::new(changes, remaining))
     }
 }

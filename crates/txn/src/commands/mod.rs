@@ -8,6 +8,7 @@
 //!
 //! A command that returns an error changes nothing.
 
+mod actions;
 mod batch_rollback;
 mod check_secondary_locks;
 mod check_txn_status;
@@ -20,7 +21,6 @@ mod pessimistic_lock;
 mod pessimistic_rollback;
 mod prewrite;
 mod resolve_locks;
-mod settle;
 
 use std::collections::BTreeSet;
 
@@ -121,7 +121,7 @@ pub trait Command {
 
     /// Returns the encoded keys of the in-memory locks that the command inserted into
     /// [`Concurrency`].
-    fn published(_response: &Self::Response) -> &[Bytes] {
+    fn memory_lock_keys(_response: &Self::Response) -> &[Bytes] {
         &[]
     }
 
@@ -136,8 +136,11 @@ pub trait Command {
     ///
     /// Returns [`Error::Key`](crate::Error::Key) if the state of a key prevents the command. The
     /// caller must not write anything in that case.
-    fn run(&self, snapshot: &dyn Snapshot, memory: &Concurrency)
-    -> Result<Outcome<Self::Response>>;
+    fn run(
+        &self,
+        snapshot: &dyn Snapshot,
+        concurrency: &Concurrency,
+    ) -> Result<Outcome<Self::Response>>;
 }
 
 /// Deduplicates `keys`, preserving the order of first occurrence.
@@ -153,13 +156,13 @@ fn write_records_size(keys: &[Bytes]) -> usize {
 }
 
 /// Returns the highest timestamp in `ts`, ignoring the `TimeStamp::MAX` sentinel.
-fn latest(ts: &[TimeStamp]) -> Option<TimeStamp> {
+fn highest_ts(ts: &[TimeStamp]) -> Option<TimeStamp> {
     ts.iter().copied().filter(|&ts| ts != TimeStamp::MAX).max()
 }
 
 /// Returns the highest of the timestamps that a command will persist. `TimeStamp::MAX` must never
 /// be persisted, so it is mapped to the next lower timestamp, which the executor then rejects as
 /// being in the future.
-fn latest_written(ts: impl IntoIterator<Item = TimeStamp>) -> Option<TimeStamp> {
+fn highest_persisted_ts(ts: impl IntoIterator<Item = TimeStamp>) -> Option<TimeStamp> {
     ts.into_iter().max().map(|ts| ts.min(TimeStamp(u64::MAX - 1)))
 }

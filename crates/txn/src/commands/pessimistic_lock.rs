@@ -70,7 +70,7 @@ pub struct PessimisticLock {
     pub is_first_lock: bool,
     /// How long the executor waits for a conflicting lock.
     pub wait_timeout: WaitTimeout,
-    /// How to handle a version newer than `for_update_ts`.
+    /// How to handle a version newer than `as_of`.
     pub wake_up_mode: WakeUpMode,
     /// Returns each key's value at `for_update_ts`.
     pub return_values: bool,
@@ -96,7 +96,7 @@ pub struct LockedKey {
 
 /// A version or lock that is newer than the request's `for_update_ts`.
 #[derive(Clone, Copy, Debug)]
-struct Newer {
+struct NewerVersion {
     /// The start timestamp of the writer, or zero if unknown.
     start_ts: TimeStamp,
     /// The version's commit timestamp, or the existing lock's `for_update_ts`.
@@ -132,7 +132,7 @@ impl Command for PessimisticLock {
     /// exactly `for_update_ts`. A duplicate of this request would then lock the key again without a
     /// conflict, and the transaction would continue with a stale value.
     fn raises_max_ts(&self) -> Option<TimeStamp> {
-        super::latest(&[self.for_update_ts])
+        super::highest_ts(&[self.for_update_ts])
     }
 
     fn start_ts_to_check(&self) -> Option<TimeStamp> {
@@ -140,7 +140,7 @@ impl Command for PessimisticLock {
     }
 
     fn latest_ts(&self) -> Option<TimeStamp> {
-        super::latest_written([self.start_ts, self.for_update_ts, self.min_commit_ts])
+        super::highest_persisted_ts([self.start_ts, self.for_update_ts, self.min_commit_ts])
     }
 
     fn run(
@@ -218,7 +218,7 @@ impl PessimisticLock {
             lock.min_commit_ts = lock.min_commit_ts.max(self.min_commit_ts);
             changes.put_lock(key, &lock);
         } else if self.for_update_ts < lock.for_update_ts {
-            let found = Newer { start_ts: TimeStamp::ZERO, commit_ts: lock.for_update_ts };
+            let found = NewerVersion { start_ts: TimeStamp::ZERO, commit_ts: lock.for_update_ts };
             match self.wake_up_mode {
                 // Report the lock's actual `for_update_ts`, which the client must pass to its
                 // prewrite.
@@ -229,7 +229,7 @@ impl PessimisticLock {
                 WakeUpMode::Normal => {}
             }
         }
-        self.result(reader, requested, key, newer)
+        self.build_result(reader, requested, key, newer)
     }
 
     /// Handles a key that is not locked.
@@ -256,14 +256,14 @@ impl PessimisticLock {
                 }
             }
             if self.for_update_ts < commit_ts && !mutant!("txn_locks_over_newer") {
-                let found = Newer { start_ts: write.start_ts, commit_ts };
+                let found = NewerVersion { start_ts: write.start_ts, commit_ts };
                 if self.wake_up_mode == WakeUpMode::Normal {
                     return Err(self.conflict(key, found).into());
                 }
                 newer = Some(found);
             }
         }
-        let result = self.result(reader, requested, key, newer)?;
+        let result = self.build_result(reader, requested, key, newer)?;
         if self.lock_only_if_exists && !result.exists {
             return match newer {
                 // No lock is taken, so the response cannot report "locked with conflict".
@@ -299,12 +299,12 @@ impl PessimisticLock {
 
     /// Builds the result for one key. Reads the key at the commit timestamp of `newer` if it is
     /// set, or else at `for_update_ts`.
-    fn result(
+    fn build_result(
         &self,
         reader: &mut Reader<'_>,
         requested: &PessimisticKey,
         key: &Key,
-        newer: Option<Newer>,
+        newer: Option<NewerVersion>,
     ) -> Result<LockedKey> {
         let mut result = LockedKey::default();
         if let Some(newer) = newer {
@@ -329,7 +329,7 @@ impl PessimisticLock {
         Ok(result)
     }
 
-    fn conflict(&self, key: &Key, newer: Newer) -> KeyError {
+    fn conflict(&self, key: &Key, newer: NewerVersion) -> KeyError {
         KeyError::WriteConflict {
             start_ts: self.start_ts,
             conflict_start_ts: newer.start_ts,

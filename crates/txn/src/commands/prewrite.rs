@@ -155,8 +155,11 @@ impl Command for Prewrite {
     fn bytes(&self) -> usize {
         let lock = Lock::new(LockKind::Put, self.primary.clone(), self.start_ts, self.lock_ttl);
         let lock = lock.encode().len();
-        let locks = self.mutations.iter().filter(|one| one.op != MutationOp::CheckNotExists);
-        locks.map(|one| key::encoded_len(one.key.len()) + lock + one.value.len()).sum()
+        let locks =
+            self.mutations.iter().filter(|mutation| mutation.op != MutationOp::CheckNotExists);
+        locks
+            .map(|mutation| key::encoded_len(mutation.key.len()) + lock + mutation.value.len())
+            .sum()
     }
 
     /// A prewrite that only deletes keys does not count as adding data. It adds locks, but
@@ -169,7 +172,7 @@ impl Command for Prewrite {
     fn raises_max_ts(&self) -> Option<TimeStamp> {
         let reads = |op| matches!(op, MutationOp::Insert | MutationOp::CheckNotExists);
         let is_read = self.mutations.iter().any(|mutation| reads(mutation.op));
-        if is_read { super::latest(&[self.start_ts]) } else { None }
+        if is_read { super::highest_ts(&[self.start_ts]) } else { None }
     }
 
     fn start_ts_to_check(&self) -> Option<TimeStamp> {
@@ -177,21 +180,21 @@ impl Command for Prewrite {
     }
 
     fn latest_ts(&self) -> Option<TimeStamp> {
-        super::latest_written([self.start_ts, self.for_update_ts, self.min_commit_ts])
+        super::highest_persisted_ts([self.start_ts, self.for_update_ts, self.min_commit_ts])
     }
 
     fn needs_max_ts(&self) -> bool {
         self.use_async_commit || self.try_one_pc
     }
 
-    fn published(response: &PrewriteResponse) -> &[Bytes] {
+    fn memory_lock_keys(response: &PrewriteResponse) -> &[Bytes] {
         &response.memory_locks
     }
 
     fn run(
         &self,
         snapshot: &dyn Snapshot,
-        memory: &Concurrency,
+        concurrency: &Concurrency,
     ) -> Result<Outcome<PrewriteResponse>> {
         let requested_mode = match (self.try_one_pc, self.use_async_commit) {
             (true, _) => Mode::OnePhase,
@@ -199,12 +202,12 @@ impl Command for Prewrite {
             (false, false) => Mode::TwoPhase,
         };
         for mode in [requested_mode, Mode::TwoPhase] {
-            let mut attempt = Attempt::new(self, mode, snapshot, memory);
-            let end = attempt.run();
-            let Attempt { changes, published, commit_ts, locked, .. } = attempt;
-            if matches!(end, Ok(End::Prewritten)) && locked.is_empty() {
+            let mut attempt = Attempt::new(self, mode, snapshot, concurrency);
+            let outcome = attempt.run();
+            let Attempt { changes, memory_lock_keys, commit_ts, locked, .. } = attempt;
+            if matches!(outcome, Ok(AttemptOutcome::Prewritten)) && locked.is_empty() {
                 let mut response =
-                    PrewriteResponse { memory_locks: published, ..Default::default() };
+                    PrewriteResponse { memory_locks: memory_lock_keys, ..Default::default() };
                 match mode {
                     Mode::TwoPhase => {}
                     Mode::Async => response.min_commit_ts = commit_ts,
@@ -212,12 +215,12 @@ impl Command for Prewrite {
                 }
                 return Ok(Outcome::new(changes, response));
             }
-            memory.release(&published);
+            concurrency.release(&memory_lock_keys);
             let mut response = PrewriteResponse::default();
-            match end {
-                Ok(End::FallBack) => continue,
-                Ok(End::Prewritten) => response.errors = locked,
-                Ok(End::Committed(at)) => match requested_mode {
+            match outcome {
+                Ok(AttemptOutcome::FallBack) => continue,
+                Ok(AttemptOutcome::Prewritten) => response.errors = locked,
+                Ok(AttemptOutcome::Committed(at)) => match requested_mode {
                     Mode::TwoPhase => {}
                     Mode::Async => response.min_commit_ts = at,
                     Mode::OnePhase => response.one_pc_commit_ts = at,
@@ -240,7 +243,7 @@ enum Mode {
 }
 
 /// The outcome of an attempt.
-enum End {
+enum AttemptOutcome {
     /// The attempt ran to completion, although it may have found conflicting locks.
     Prewritten,
     /// The commit timestamp would exceed `max_commit_ts`, or an earlier request already fell back.
@@ -251,9 +254,9 @@ enum End {
 }
 
 /// The state of a key's lock, for the cases in which the prewrite can proceed.
-enum Found {
+enum LockState {
     /// The key is not locked.
-    Free,
+    Unlocked,
     /// The key has this transaction's pessimistic lock.
     Pessimistic(Lock),
     /// The key has this transaction's lock from an earlier prewrite.
@@ -265,7 +268,7 @@ struct Attempt<'a> {
     request: &'a Prewrite,
     mode: Mode,
     reader: Reader<'a>,
-    memory: &'a Concurrency,
+    concurrency: &'a Concurrency,
     changes: Changes,
     /// The conflicting locks of other transactions. `locked_bytes` is their total size.
     locked: Vec<KeyError>,
@@ -273,7 +276,7 @@ struct Attempt<'a> {
     /// The first failed assertion.
     assertion: Option<KeyError>,
     /// The encoded keys of the locks that were inserted into the in-memory lock table.
-    published: Vec<Bytes>,
+    memory_lock_keys: Vec<Bytes>,
     /// The highest `min_commit_ts` chosen so far.
     commit_ts: TimeStamp,
     /// The keys to commit with 1PC. Each entry has the key, its lock, and whether a pessimistic
@@ -286,24 +289,24 @@ impl<'a> Attempt<'a> {
         request: &'a Prewrite,
         mode: Mode,
         snapshot: &'a dyn Snapshot,
-        memory: &'a Concurrency,
+        concurrency: &'a Concurrency,
     ) -> Attempt<'a> {
         Attempt {
             request,
             mode,
             reader: Reader::new(snapshot),
-            memory,
+            concurrency,
             changes: Changes::new(),
             locked: Vec::new(),
             locked_bytes: 0,
             assertion: None,
-            published: Vec::new(),
+            memory_lock_keys: Vec::new(),
             commit_ts: TimeStamp::ZERO,
             one_phase: Vec::new(),
         }
     }
 
-    fn run(&mut self) -> Result<End> {
+    fn run(&mut self) -> Result<AttemptOutcome> {
         let mutations = &self.request.mutations;
         let last: BTreeMap<&Bytes, usize> =
             mutations.iter().enumerate().map(|(index, mutation)| (&mutation.key, index)).collect();
@@ -321,10 +324,10 @@ impl<'a> Attempt<'a> {
                 && !mutant!("txn_retry_commits_again")
                 && let Some(at) = self.reader.txn_record(&key, self.request.start_ts)?.commit_ts()
             {
-                return Ok(End::Committed(at));
+                return Ok(AttemptOutcome::Committed(at));
             }
             match error {
-                KeyError::CommitTsTooLarge { .. } => return Ok(End::FallBack),
+                KeyError::CommitTsTooLarge { .. } => return Ok(AttemptOutcome::FallBack),
                 KeyError::Locked(ref lock) => {
                     self.locked_bytes += lock.size();
                     self.locked.push(error);
@@ -346,17 +349,17 @@ impl<'a> Attempt<'a> {
         if self.mode != Mode::TwoPhase && self.commit_ts == TimeStamp::ZERO {
             // The request has no keys to lock, but the transaction must still commit above all
             // earlier reads.
-            let max_ts = self.memory.max_ts();
-            self.commit_ts = self.earliest_commit(max_ts, TimeStamp::ZERO, TimeStamp::ZERO);
+            let max_ts = self.concurrency.max_ts();
+            self.commit_ts = self.earliest_commit_ts(max_ts, TimeStamp::ZERO, TimeStamp::ZERO);
             if self.exceeds_max_commit_ts(self.commit_ts) {
-                return Ok(End::FallBack);
+                return Ok(AttemptOutcome::FallBack);
             }
         }
         let one_phase = std::mem::take(&mut self.one_phase);
         one_phase.into_iter().for_each(|(key, lock, was_locked)| {
             self.commit_one_phase(&key, lock, was_locked);
         });
-        Ok(End::Prewritten)
+        Ok(AttemptOutcome::Prewritten)
     }
 
     /// Returns true if `error` could mean that this transaction has already committed, and that the
@@ -380,14 +383,14 @@ impl<'a> Attempt<'a> {
             )
             .into());
         }
-        let found = self.check_lock(index, mutation, key)?;
-        if let Found::Prewritten(lock) = &found {
+        let lock_state = self.check_lock(index, mutation, key)?;
+        if let LockState::Prewritten(lock) = &lock_state {
             return self.handle_duplicate(lock);
         }
         let skips_check = self.request.skips_check(mutation);
-        let newest = match (skips_check, &found) {
+        let newest = match (skips_check, &lock_state) {
             (false, _) => self.check_newer(mutation, key)?,
-            (true, Found::Free) => {
+            (true, LockState::Unlocked) => {
                 self.check_not_ended(key)?;
                 None
             }
@@ -409,7 +412,7 @@ impl<'a> Attempt<'a> {
         };
         let mut was_locked = false;
         let mut last_change = LastChange::Unknown;
-        if let Found::Pessimistic(old) = found {
+        if let LockState::Pessimistic(old) = lock_state {
             // The pessimistic lock's TTL and `min_commit_ts` may have been raised since it was
             // acquired.
             lock.ttl = lock.ttl.max(old.ttl);
@@ -443,10 +446,10 @@ impl<'a> Attempt<'a> {
 
     /// Checks the key's existing lock, if any, and verifies that a required pessimistic lock is
     /// present.
-    fn check_lock(&mut self, index: usize, mutation: &Mutation, key: &Key) -> Result<Found> {
+    fn check_lock(&mut self, index: usize, mutation: &Mutation, key: &Key) -> Result<LockState> {
         let request = self.request;
         let must_be_locked = mutation.pessimistic == PessimisticAction::DoPessimisticCheck;
-        let lost = || KeyError::PessimisticLockNotFound {
+        let lock_not_found = || KeyError::PessimisticLockNotFound {
             start_ts: request.start_ts,
             key: key.user().clone(),
         };
@@ -457,14 +460,14 @@ impl<'a> Attempt<'a> {
                 let newest = self.reader.seek_write(key, TimeStamp::MAX)?;
                 let is_newer = |(commit_ts, _): &(TimeStamp, Write)| request.start_ts <= *commit_ts;
                 if newest.as_ref().is_some_and(is_newer) && !mutant!("txn_lost_locks_are_made_up") {
-                    return Err(lost().into());
+                    return Err(lock_not_found().into());
                 }
             }
-            return Ok(Found::Free);
+            return Ok(LockState::Unlocked);
         };
         if lock.start_ts != request.start_ts {
             if must_be_locked && request.is_pessimistic() {
-                return Err(lost().into());
+                return Err(lock_not_found().into());
             }
             let mut info = lock.info(key);
             if request.is_pessimistic() {
@@ -475,7 +478,7 @@ impl<'a> Attempt<'a> {
             return Err(KeyError::locked(info).into());
         }
         if !lock.is_pessimistic() {
-            return Ok(Found::Prewritten(lock));
+            return Ok(LockState::Prewritten(lock));
         }
         if !request.is_pessimistic() {
             return Err(KeyError::InvalidRequest(format!(
@@ -485,13 +488,16 @@ impl<'a> Attempt<'a> {
             ))
             .into());
         }
-        let constraint = request.for_update_ts_constraints.iter().find(|(of, _)| *of == index);
+        let constraint = request
+            .for_update_ts_constraints
+            .iter()
+            .find(|(mutation_index, _)| *mutation_index == index);
         if constraint.is_some_and(|(_, ts)| lock.for_update_ts != *ts) {
             // The original lock was lost, and a stale request locked the key again. Other
             // transactions may have written the key in between.
-            return Err(lost().into());
+            return Err(lock_not_found().into());
         }
-        Ok(Found::Pessimistic(lock))
+        Ok(LockState::Pessimistic(lock))
     }
 
     /// Checks that the transaction has not already committed or rolled back on `key`, so that a
@@ -576,12 +582,12 @@ impl<'a> Attempt<'a> {
         }
         let change = self.reader.change_at(key, TimeStamp::MAX)?;
         let put = change.as_ref().filter(|(_, write)| write.kind == WriteKind::Put);
-        let holds = match mutation.assertion {
+        let is_satisfied = match mutation.assertion {
             Assertion::None => true,
             Assertion::Exist => put.is_some(),
             Assertion::NotExist => put.is_none(),
         };
-        if holds {
+        if is_satisfied {
             return Ok(());
         }
         if skipped {
@@ -603,15 +609,15 @@ impl<'a> Attempt<'a> {
 
     /// Returns the lowest valid commit timestamp. It is above `max_ts`, `start_ts` and
     /// `for_update_ts`, and at least the `min_commit_ts` of both the lock and the request.
-    fn earliest_commit(
+    fn earliest_commit_ts(
         &self,
         max_ts: TimeStamp,
         lock_min: TimeStamp,
         for_update_ts: TimeStamp,
     ) -> TimeStamp {
         let reads = if mutant!("txn_chooses_below_reads") { TimeStamp::ZERO } else { max_ts };
-        let seen = reads.max(self.request.start_ts).max(for_update_ts);
-        TimeStamp(seen.0.saturating_add(1)).max(lock_min).max(self.request.min_commit_ts)
+        let lower_bound = reads.max(self.request.start_ts).max(for_update_ts);
+        TimeStamp(lower_bound.0.saturating_add(1)).max(lock_min).max(self.request.min_commit_ts)
     }
 
     fn exceeds_max_commit_ts(&self, commit_ts: TimeStamp) -> bool {
@@ -645,16 +651,17 @@ impl<'a> Attempt<'a> {
             if key.user() == &lock.primary {
                 lock.secondaries = self.request.secondaries.clone();
             }
-            lock = self.memory.publish(key, |max_ts| {
-                let (own, for_update_ts) = (lock.min_commit_ts, lock.for_update_ts);
-                lock.min_commit_ts = self.earliest_commit(max_ts, own, for_update_ts);
+            lock = self.concurrency.publish(key, |max_ts| {
+                let (lock_min_commit_ts, for_update_ts) = (lock.min_commit_ts, lock.for_update_ts);
+                lock.min_commit_ts =
+                    self.earliest_commit_ts(max_ts, lock_min_commit_ts, for_update_ts);
                 match self.exceeds_max_commit_ts(lock.min_commit_ts) {
                     true => Err(self.commit_ts_too_large(lock.min_commit_ts)),
                     false => Ok(lock),
                 }
             })?;
             self.commit_ts = self.commit_ts.max(lock.min_commit_ts);
-            self.published.push(key.encoded().clone());
+            self.memory_lock_keys.push(key.encoded().clone());
         }
         match self.mode {
             Mode::TwoPhase | Mode::Async => self.changes.put_lock(key, &lock),

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use engine::Snapshot;
 use types::{Bytes, TimeStamp};
 
-use super::{Command, Outcome, distinct, settle};
+use super::{Command, Outcome, actions, distinct};
 use crate::{Concurrency, changes::Changes, error::Result, reader::Reader};
 
 /// Commits or rolls back locks, given the outcomes of their transactions.
@@ -38,7 +38,7 @@ impl Command for ResolveLocks {
 
     /// Returns the highest commit timestamp in the request.
     fn latest_ts(&self) -> Option<TimeStamp> {
-        super::latest_written(self.txns.values().copied())
+        super::highest_persisted_ts(self.txns.values().copied())
     }
 
     fn run(&self, snapshot: &dyn Snapshot, _: &Concurrency) -> Result<Outcome<usize>> {
@@ -50,12 +50,12 @@ impl Command for ResolveLocks {
             match self.txns.get(&lock.start_ts) {
                 None => continue,
                 Some(&TimeStamp::ZERO) => {
-                    let is_protected = settle::is_primary(&key, &lock);
-                    settle::rollback_lock(&mut changes, &mut reader, &key, &lock, is_protected)?;
+                    let is_protected = actions::is_primary(&key, &lock);
+                    actions::rollback_lock(&mut changes, &mut reader, &key, &lock, is_protected)?;
                 }
                 Some(&commit_ts) => {
-                    settle::check_commit_ts(lock.start_ts, commit_ts)?;
-                    settle::commit_lock(&mut changes, &key, lock, commit_ts)?;
+                    actions::check_commit_ts(lock.start_ts, commit_ts)?;
+                    actions::commit_lock(&mut changes, &key, lock, commit_ts)?;
                 }
             }
             resolved += 1;

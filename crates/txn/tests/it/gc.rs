@@ -12,7 +12,7 @@ fn gc(store: &mut Store, keys: &[&str], safe_point: u64, limit: usize) -> Vec<By
 
 /// Returns a store with three versions of `k`. The oldest version has its value in the `default`
 /// column family. A rollback record and a lock record are stored between the two newer versions.
-fn versions() -> Store {
+fn store_with_versions() -> Store {
     let store = Store::new();
     store.put_committed("k", 4, 5, "oldest");
     store.put_write("k", 10, &put_record(9, "old"));
@@ -24,7 +24,7 @@ fn versions() -> Store {
 
 #[test]
 fn keeps_newest_version_below_safe_point() {
-    let mut store = versions();
+    let mut store = store_with_versions();
     assert_eq!(gc(&mut store, &["k"], 16, 100), list::<&str>([]));
     assert_eq!(
         (store.must_get("k", 16), store.must_get("k", 20)),
@@ -37,7 +37,7 @@ fn keeps_newest_version_below_safe_point() {
 
 #[test]
 fn keeps_versions_above_safe_point() {
-    let mut store = versions();
+    let mut store = store_with_versions();
     let before = store.all();
     gc(&mut store, &["k"], 4, 100);
     assert_eq!(store.all(), before);
@@ -48,19 +48,19 @@ fn keeps_versions_above_safe_point() {
 #[test]
 fn removes_delete_record_after_older_versions() {
     for limit in 1..8 {
-        let mut store = versions();
+        let mut store = store_with_versions();
         store.put_write("k", 30, &Write::new(WriteKind::Delete, ts(29)));
         loop {
-            let rest = gc(&mut store, &["k"], 40, limit);
+            let remaining = gc(&mut store, &["k"], 40, limit);
             assert_eq!(
                 store.must_get("k", 40),
                 None,
                 "deleted key became visible with limit {limit}"
             );
-            if rest.is_empty() {
+            if remaining.is_empty() {
                 break;
             }
-            assert_eq!(rest, list(["k"]));
+            assert_eq!(remaining, list(["k"]));
         }
         assert_eq!(store.all(), []);
     }
@@ -68,7 +68,7 @@ fn removes_delete_record_after_older_versions() {
 
 #[test]
 fn find_garbage_paginates() {
-    let store = versions();
+    let store = store_with_versions();
     store.put_write("a", 5, &put_record(4, "only"));
     store.put_write("b", 5, &Write::new(WriteKind::Delete, ts(4)));
     store.put_write("m", 5, &Write::rollback(ts(5), false));
@@ -77,15 +77,16 @@ fn find_garbage_paginates() {
     let mut range = KeyRange::all();
     let mut found = Vec::new();
     for _ in 0..10 {
-        let (keys, rest) = find_garbage(snapshot.as_ref(), &range, ts(16), 1, 100).unwrap();
+        let (keys, remaining) = find_garbage(snapshot.as_ref(), &range, ts(16), 1, 100).unwrap();
         found.extend(keys);
-        let Some(next) = rest else { break };
+        let Some(next) = remaining else { break };
         range.start = next;
     }
     assert_eq!(found, list(["b", "k", "m"]));
-    let (keys, rest) = find_garbage(snapshot.as_ref(), &KeyRange::all(), ts(16), 10, 1).unwrap();
+    let (keys, remaining) =
+        find_garbage(snapshot.as_ref(), &KeyRange::all(), ts(16), 10, 1).unwrap();
     assert_eq!(
-        (keys, rest),
+        (keys, remaining),
         (list::<&str>([]), Some(bytes("b"))),
         "the page should end at the scan limit"
     );
@@ -100,8 +101,8 @@ fn find_locks_paginates() {
     let snapshot = store.snapshot();
     let old = |lock: &Lock| lock.start_ts <= ts(10);
     let find = |range: &KeyRange, limit| {
-        let (found, rest) = find_locks(snapshot.as_ref(), range, old, limit).unwrap();
-        (found.into_iter().map(|(key, _)| key).collect::<Vec<_>>(), rest)
+        let (found, remaining) = find_locks(snapshot.as_ref(), range, old, limit).unwrap();
+        (found.into_iter().map(|(key, _)| key).collect::<Vec<_>>(), remaining)
     };
     assert_eq!(find(&KeyRange::all(), 2), (list(["a", "b"]), Some(bytes("c"))));
     assert_eq!(find(&KeyRange::new("c", ""), 2), (list(["c"]), None));

@@ -97,9 +97,9 @@ impl Runner for Script {
         self.defer_apply = args.flag("later");
         let response = self.execute(&line.name, &mut args)?;
         args.finish()?;
-        let space = if response.starts_with('\n') { "" } else { " " };
-        let shown = format!("{line} →{space}{response}");
-        Ok(if response.is_empty() { String::new() } else { format!("{}\n", shown.trim_end()) })
+        let separator = if response.starts_with('\n') { "" } else { " " };
+        let output = format!("{line} →{separator}{response}");
+        Ok(if response.is_empty() { String::new() } else { format!("{}\n", output.trim_end()) })
     }
 }
 
@@ -149,7 +149,7 @@ impl Script {
             }
             "resolve" => {
                 let txns = [(args.ts()?, args.ts()?)].into();
-                self.run_command(&ResolveLocks { keys: args.keys(), txns }, resolved)
+                self.run_command(&ResolveLocks { keys: args.keys(), txns }, format_resolved)
             }
             "resolve-all" => self.resolve_all(args),
             "heart-beat" => {
@@ -184,12 +184,12 @@ impl Script {
                 let safe_point = args.ts()?;
                 let snapshot = self.store.snapshot();
                 let (keys, _) = find_garbage(&*snapshot, &range, safe_point, 100, 1000)?;
-                self.run_command(&Gc { keys, safe_point, limit }, unfinished)
+                self.run_command(&Gc { keys, safe_point, limit }, format_unfinished)
             }
             "delete-keys" => {
                 let (range, limit) = (args.range(), args.number("limit", 100)? as usize);
                 let keys = find_keys(&*self.store.snapshot(), &range, 100)?;
-                self.run_command(&DeleteKeys { keys, limit }, unfinished)
+                self.run_command(&DeleteKeys { keys, limit }, format_unfinished)
             }
             "records" => self.records(&args.key()?),
             "find-txn" => {
@@ -197,12 +197,12 @@ impl Script {
                 let (key, _) = find_txn(&*snapshot, &KeyRange::all(), args.ts()?, 1000)?;
                 Ok(format::value(key.as_ref()))
             }
-            "max-ts" => Ok(format::ts(self.store.memory.max_ts())),
+            "max-ts" => Ok(format::ts(self.store.concurrency.max_ts())),
             "arrive" => {
-                let (_, changes, published) =
+                let (_, changes, memory_lock_keys) =
                     self.pending.take().ok_or("no pending command to apply")?;
                 self.store.apply(&changes);
-                self.store.memory.release(&published);
+                self.store.concurrency.release(&memory_lock_keys);
                 Ok(format!("ok\n{}", format::changes(&changes)?))
             }
             _ => Err("unknown command".into()),
@@ -226,14 +226,14 @@ impl Script {
             Err(Error::Key(error)) => return Ok(format::error(&error)),
             Err(error) => return Err(error.into()),
         };
-        let published = C::published(&outcome.response).to_vec();
+        let memory_lock_keys = C::memory_lock_keys(&outcome.response).to_vec();
         let response = show(outcome.response);
         if self.defer_apply {
-            self.pending = Some((keys, outcome.changes, published));
+            self.pending = Some((keys, outcome.changes, memory_lock_keys));
             return Ok(response);
         }
         self.store.apply(&outcome.changes);
-        self.store.memory.release(&published);
+        self.store.concurrency.release(&memory_lock_keys);
         Ok(format!("{response}\n{}", format::changes(&outcome.changes)?))
     }
 
@@ -272,11 +272,11 @@ impl Script {
         // Raise `max_ts`, then check the in-memory locks, then take the snapshot. This order
         // guarantees that a concurrent commit either gets a higher timestamp or blocks the read
         // with its lock.
-        self.store.memory.raise_max_ts(version);
+        self.store.concurrency.raise_max_ts(version);
         let keys = args.keys();
         let in_memory = match name {
-            "scan" => self.store.memory.check_range(&range, &read),
-            _ => keys.iter().try_for_each(|key| self.store.memory.check_key(key, &read)),
+            "scan" => self.store.concurrency.check_range(&range, &read),
+            _ => keys.iter().try_for_each(|key| self.store.concurrency.check_key(key, &read)),
         };
         if let Err(error) = in_memory {
             return Ok(format!("{}, in memory", format::error(&error)));
@@ -316,24 +316,24 @@ impl Script {
         let filter = |lock: &txn::Lock| txns.contains_key(&lock.start_ts);
         let (locks, _) = find_locks(&*snapshot, &KeyRange::all(), filter, 100)?;
         let keys = locks.into_iter().map(|(key, _)| key).collect();
-        self.run_command(&ResolveLocks { keys, txns }, resolved)
+        self.run_command(&ResolveLocks { keys, txns }, format_resolved)
     }
 
     fn scan_lock(&self, args: &mut Arguments<'_>) -> Fallible<String> {
         let (range, limit) = (args.range(), args.number("limit", 100)? as usize);
         let max_version = args.ts()?;
-        self.store.memory.raise_max_ts(max_version);
-        if let Err(error) = self.store.memory.check_no_lock(&range, max_version) {
+        self.store.concurrency.raise_max_ts(max_version);
+        if let Err(error) = self.store.concurrency.check_no_lock(&range, max_version) {
             return Ok(format!("{}, in memory", format::error(&error)));
         }
         let filter = |lock: &txn::Lock| lock.start_ts <= max_version;
         let (locks, next) = find_locks(&*self.store.snapshot(), &range, filter, limit)?;
-        let mut shown: Vec<_> = locks
+        let mut output: Vec<_> = locks
             .into_iter()
             .map(|(key, lock)| format::lock_info(&lock.info(&Key::new(key))))
             .collect();
-        shown.extend(next.map(|next| format!("more from {} on", format::text(&next))));
-        Ok(if shown.is_empty() { "nothing".into() } else { shown.join("; ") })
+        output.extend(next.map(|next| format!("more from {} on", format::text(&next))));
+        Ok(if output.is_empty() { "nothing".into() } else { output.join("; ") })
     }
 
     fn records(&self, key: &Bytes) -> Fallible<String> {
@@ -352,12 +352,16 @@ impl Script {
     }
 }
 
-fn resolved(locks: usize) -> String {
+fn format_resolved(locks: usize) -> String {
     format!("{locks} resolved")
 }
 
-fn unfinished(keys: Vec<Bytes>) -> String {
-    if keys.is_empty() { "done".into() } else { format!("not finished: {}", format::texts(&keys)) }
+fn format_unfinished(keys: Vec<Bytes>) -> String {
+    if keys.is_empty() {
+        "done".into()
+    } else {
+        format!("not finished: {}", format::text_list(&keys))
+    }
 }
 
 fn prewrite(args: &mut Arguments<'_>) -> Fallible<Prewrite> {
@@ -407,7 +411,7 @@ fn prewrite(args: &mut Arguments<'_>) -> Fallible<Prewrite> {
         let (key, at) = expected.split_once('@').ok_or("expected KEY@TS")?;
         let index = keys
             .iter()
-            .position(|one| one == key)
+            .position(|candidate| candidate == key)
             .ok_or("`expect` names a key that has no mutation")?;
         for_update_ts_constraints.push((index, parse_ts(at)?));
     }
@@ -440,6 +444,11 @@ fn pessimistic_lock(args: &mut Arguments<'_>) -> Fallible<PessimisticLock> {
     let mut keys = args.keys();
     keys.extend(absent.iter().cloned());
     let primary = primary.or(keys.first().cloned()).unwrap_or_default();
-    let wanted = |key: Bytes| PessimisticKey { should_not_exist: absent.contains(&key), key };
-    Ok(PessimisticLock { keys: keys.into_iter().map(wanted).collect(), primary, ..command })
+    let to_pessimistic_key =
+        |key: Bytes| PessimisticKey { should_not_exist: absent.contains(&key), key };
+    Ok(PessimisticLock {
+        keys: keys.into_iter().map(to_pessimistic_key).collect(),
+        primary,
+        ..command
+    })
 }

@@ -21,7 +21,7 @@ use crate::support::{Store, mutation, prewrite, ts};
 
 /// The outcome of a generated transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum End {
+enum TxnOutcome {
     Committed,
     RolledBack,
     StillLocked,
@@ -29,7 +29,7 @@ enum End {
 
 /// A generated transaction and its outcome. Each mutation has a key index, an operation and a flag
 /// that selects a long value.
-type Txn = (Vec<(usize, MutationOp, bool)>, End);
+type Txn = (Vec<(usize, MutationOp, bool)>, TxnOutcome);
 
 /// A generated read. `start` and `end` are key indexes, and an out-of-range index means unbounded.
 #[derive(Clone, Copy, Debug)]
@@ -51,7 +51,9 @@ fn keys() -> impl Strategy<Value = Vec<Bytes>> {
 fn txn() -> impl Strategy<Value = Txn> {
     use MutationOp::{Del, Lock, Put};
     let change = (0..8_usize, select(vec![Put, Put, Put, Del, Lock]), any::<bool>());
-    let ends = [End::Committed; 6].into_iter().chain([End::RolledBack, End::StillLocked]);
+    let ends = [TxnOutcome::Committed; 6]
+        .into_iter()
+        .chain([TxnOutcome::RolledBack, TxnOutcome::StillLocked]);
     (vec(change, 1..4), select(ends.collect::<Vec<_>>()))
 }
 
@@ -109,23 +111,23 @@ impl Model {
                 let request = prewrite(start_ts, mutations);
                 store.must_prewrite(&request);
                 let keys = request.mutations.iter().map(|one| one.key.clone()).collect();
-                model.end(store, start_ts, end, keys, &request);
+                model.finish_txn(store, start_ts, end, keys, &request);
             }
         }
         model
     }
 
-    fn end(
+    fn finish_txn(
         &mut self,
         store: &mut Store,
         start: u64,
-        end: End,
+        end: TxnOutcome,
         keys: Vec<Bytes>,
         request: &txn::commands::Prewrite,
     ) {
         let start_ts = ts(start);
         match end {
-            End::Committed => {
+            TxnOutcome::Committed => {
                 let commit_ts = ts(start + 1);
                 store
                     .run(&Commit { keys, start_ts, commit_ts, missing_is_success: false })
@@ -135,8 +137,8 @@ impl Model {
                     self.versions.entry(one.key.clone()).or_default().insert(start + 1, value);
                 }
             }
-            End::RolledBack => store.run(&BatchRollback { keys, start_ts }).unwrap(),
-            End::StillLocked => {
+            TxnOutcome::RolledBack => store.run(&BatchRollback { keys, start_ts }).unwrap(),
+            TxnOutcome::StillLocked => {
                 for one in &request.mutations {
                     let changes = one.op != MutationOp::Lock;
                     self.locks

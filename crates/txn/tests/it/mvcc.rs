@@ -97,8 +97,11 @@ fn delete_keys_never_exposes_old_versions() {
         let mut keys = list(["a", "b"]);
         while !keys.is_empty() {
             keys = store.run(&DeleteKeys { keys, limit }).unwrap();
-            let now = store.must_get("a", 100);
-            assert!(now == before || now.is_none(), "an old version became visible with limit {limit}: {now:?}");
+            let current = store.must_get("a", 100);
+            assert!(
+                current == before || current.is_none(),
+                "an old version became visible with limit {limit}: {current:?}"
+            );
         }
         assert_eq!(store.all().len(), 1, "only the rollback record of c should remain");
     }

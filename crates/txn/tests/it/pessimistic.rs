@@ -48,9 +48,9 @@ fn lock_prewrite_and_commit() {
     let mut store = Store::new();
     store.put_write("k", 5, &put_record(4, "old"));
     store.run(&lock(10, 12, &["k"])).unwrap();
-    let taken = store.lock("k").unwrap();
-    assert_eq!((taken.kind, taken.for_update_ts), (LockKind::Pessimistic, ts(12)));
-    assert_eq!(taken.last_change, LastChange::At(ts(5)));
+    let acquired = store.lock("k").unwrap();
+    assert_eq!((acquired.kind, acquired.for_update_ts), (LockKind::Pessimistic, ts(12)));
+    assert_eq!(acquired.last_change, LastChange::At(ts(5)));
     assert_eq!(
         store.must_get("k", 20),
         Some(bytes("old")),
@@ -80,9 +80,9 @@ fn lock_fails_on_foreign_lock_or_newer_version() {
 fn relocking_never_lowers_for_update_ts() {
     let mut store = Store::new();
     store.run(&lock(10, 20, &["k"])).unwrap();
-    for (for_update_ts, kept) in [(20, 20), (15, 20), (25, 25)] {
+    for (for_update_ts, expected) in [(20, 20), (15, 20), (25, 25)] {
         store.run(&lock(10, for_update_ts, &["k"])).unwrap();
-        assert_eq!(store.lock("k").unwrap().for_update_ts, ts(kept));
+        assert_eq!(store.lock("k").unwrap().for_update_ts, ts(expected));
     }
 }
 
@@ -130,8 +130,8 @@ fn force_lock_returns_conflict_ts_and_value() {
     for _ in 0..2 {
         assert_eq!(store.run(&request).unwrap().results, std::slice::from_ref(&found));
     }
-    let taken = store.lock("k").unwrap();
-    assert_eq!((taken.for_update_ts, taken.is_locked_with_conflict), (ts(30), true));
+    let acquired = store.lock("k").unwrap();
+    assert_eq!((acquired.for_update_ts, acquired.is_locked_with_conflict), (ts(30), true));
     let error = key_error(store.run(&lock(10, 12, &["k"])));
     assert_eq!(conflict_of(error).0, ConflictReason::PessimisticRetry);
     store.run(&lock(10, 31, &["k"])).unwrap();
@@ -207,9 +207,9 @@ fn pessimistic_prewrite_reports_foreign_lock_with_zero_ttl() {
 fn prewrite_keeps_pushed_min_commit_ts_and_extended_ttl() {
     let mut store = Store::new();
     store.run(&PessimisticLock { min_commit_ts: ts(13), ..lock(10, 12, &["k"]) }).unwrap();
-    let beat = TxnHeartBeat { primary: bytes("k"), start_ts: ts(10), advise_ttl: 9000 };
-    assert_eq!(store.run(&beat).unwrap(), 9000);
-    assert_eq!(store.run(&TxnHeartBeat { advise_ttl: 5, ..beat.clone() }).unwrap(), 9000);
+    let heartbeat = TxnHeartBeat { primary: bytes("k"), start_ts: ts(10), advise_ttl: 9000 };
+    assert_eq!(store.run(&heartbeat).unwrap(), 9000);
+    assert_eq!(store.run(&TxnHeartBeat { advise_ttl: 5, ..heartbeat.clone() }).unwrap(), 9000);
     let push = CheckTxnStatus {
         primary: bytes("k"),
         lock_ts: ts(10),
@@ -221,7 +221,7 @@ fn prewrite_keeps_pushed_min_commit_ts_and_extended_ttl() {
     store.must_prewrite(&prewrite_locked(10, 12, "k"));
     let lock = store.lock("k").unwrap();
     assert_eq!((lock.ttl, lock.min_commit_ts), (9000, ts(51)));
-    let unknown = TxnHeartBeat { start_ts: ts(11), ..beat };
+    let unknown = TxnHeartBeat { start_ts: ts(11), ..heartbeat };
     let missing = KeyError::TxnNotFound { start_ts: ts(11), primary: bytes("k") };
     assert_eq!(key_error(store.run(&unknown)), missing);
 }
@@ -356,6 +356,6 @@ fn prewrite_reports_all_conflicting_locks() {
     request.use_async_commit = true;
     let response = store.prewrite(&request);
     assert_eq!(response.errors.len(), 2);
-    assert!(store.memory.is_empty());
+    assert!(store.concurrency.is_empty());
     assert_eq!(store.lock("c"), None);
 }

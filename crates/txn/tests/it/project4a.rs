@@ -14,7 +14,7 @@ fn key() -> Key {
 }
 
 /// Returns the single modification in `changes`.
-fn only(changes: Changes) -> Modify {
+fn single_modify(changes: Changes) -> Modify {
     let mut modifies = changes.into_modifies();
     assert_eq!(modifies.len(), 1);
     modifies.remove(0)
@@ -32,7 +32,7 @@ fn get(store: &Store, key: impl AsRef<[u8]>, at: u64) -> Option<Bytes> {
 }
 
 /// Returns a store with two versions of the key, committed at 42 and 52.
-fn two_versions() -> Store {
+fn store_with_two_versions() -> Store {
     let store = Store::new();
     store.put_committed(KEY, 40, 42, [1, 1, 2, 3, 5, 8, 13]);
     store.put_committed(KEY, 50, 52, [255, 0, 255]);
@@ -40,7 +40,7 @@ fn two_versions() -> Store {
 }
 
 /// Returns a store where the key was written at 42 and deleted at 52.
-fn deleted() -> Store {
+fn store_with_deleted_key() -> Store {
     let store = Store::new();
     store.put_committed(KEY, 40, 42, [1, 1, 2, 3, 5, 8, 13]);
     store.put_write(KEY, 52, &Write::new(WriteKind::Delete, ts(50)));
@@ -64,7 +64,7 @@ fn test_put_lock_4a() {
     let lock = Lock::new(LockKind::Put, &[16][..], ts(100), 100_000);
     let mut changes = Changes::new();
     changes.put_lock(&Key::new(&[1][..]), &lock);
-    let (cf, stored, value) = put_of(only(changes));
+    let (cf, stored, value) = put_of(single_modify(changes));
     assert_eq!((cf, &stored), (Cf::Lock, Key::new(&[1][..]).encoded()));
     assert_eq!(Lock::decode(&value).unwrap(), lock);
 }
@@ -76,7 +76,7 @@ fn test_put_write_4a() {
     let write = Write::new(WriteKind::Put, ts(0));
     let mut changes = Changes::new();
     changes.put_write(&key(), ts(453_325_345), &write);
-    let (cf, stored, value) = put_of(only(changes));
+    let (cf, stored, value) = put_of(single_modify(changes));
     assert_eq!((cf, stored), (Cf::Write, key().at(ts(453_325_345))));
     assert_eq!(Write::decode(&value).unwrap(), write);
 }
@@ -88,7 +88,7 @@ fn test_put_value_4a() {
     let value = bytes([1, 1, 2, 3, 5, 8, 13]);
     let mut changes = Changes::new();
     changes.put_value(&key(), ts(453_325_345), value.clone());
-    assert_eq!(put_of(only(changes)), (Cf::Default, key().at(ts(453_325_345)), value));
+    assert_eq!(put_of(single_modify(changes)), (Cf::Default, key().at(ts(453_325_345)), value));
 }
 
 /// `load_lock` returns the lock of a locked key, and `None` for any other key. Ports TinyKV's
@@ -110,7 +110,7 @@ fn test_delete_lock_4a() {
     let mut changes = Changes::new();
     changes.delete_lock(&Key::new(&[1][..]));
     let stored = Key::new(&[1][..]).encoded().clone();
-    assert_eq!(only(changes), Modify::Delete { cf: Cf::Lock, key: stored });
+    assert_eq!(single_modify(changes), Modify::Delete { cf: Cf::Lock, key: stored });
 }
 
 /// `delete_value` deletes the versioned key from the `default` column family. Ports TinyKV's
@@ -120,7 +120,7 @@ fn test_delete_value_4a() {
     let mut changes = Changes::new();
     changes.delete_value(&key(), ts(63_453_463_457));
     let stored = key().at(ts(63_453_463_457));
-    assert_eq!(only(changes), Modify::Delete { cf: Cf::Default, key: stored });
+    assert_eq!(single_modify(changes), Modify::Delete { cf: Cf::Default, key: stored });
 }
 
 /// A read above the commit timestamp returns the value. Ports TinyKV's `TestGetValueSimple4A`.
@@ -151,35 +151,35 @@ fn test_get_value_too_early_4a() {
 /// `TestGetValueOverwritten4A`.
 #[test]
 fn test_get_value_overwritten_4a() {
-    assert_eq!(get(&two_versions(), KEY, 52), Some(bytes([255, 0, 255])));
+    assert_eq!(get(&store_with_two_versions(), KEY, 52), Some(bytes([255, 0, 255])));
 }
 
 /// A read below the commit timestamp of an overwrite returns the old value. Ports TinyKV's
 /// `TestGetValueNotOverwritten4A`.
 #[test]
 fn test_get_value_not_overwritten_4a() {
-    assert_eq!(get(&two_versions(), KEY, 50), Some(bytes([1, 1, 2, 3, 5, 8, 13])));
+    assert_eq!(get(&store_with_two_versions(), KEY, 50), Some(bytes([1, 1, 2, 3, 5, 8, 13])));
 }
 
 /// A read above the commit timestamp of a delete returns `None`. Ports TinyKV's
 /// `TestGetValueDeleted4A`.
 #[test]
 fn test_get_value_deleted_4a() {
-    assert_eq!(get(&deleted(), KEY, 60), None);
+    assert_eq!(get(&store_with_deleted_key(), KEY, 60), None);
 }
 
 /// A read below the commit timestamp of a delete returns the old value. Ports TinyKV's
 /// `TestGetValueNotDeleted4A`.
 #[test]
 fn test_get_value_not_deleted_4a() {
-    assert_eq!(get(&deleted(), KEY, 45), Some(bytes([1, 1, 2, 3, 5, 8, 13])));
+    assert_eq!(get(&store_with_deleted_key(), KEY, 45), Some(bytes([1, 1, 2, 3, 5, 8, 13])));
 }
 
 /// `txn_record` finds a transaction's write record by its start timestamp. Ports TinyKV's
 /// `TestCurrentWrite4A`.
 #[test]
 fn test_current_write_4a() {
-    let store = two_versions();
+    let store = store_with_two_versions();
     let snapshot = store.snapshot();
     let mut reader = Reader::new(snapshot.as_ref());
     for (start_ts, commit_ts) in [(50, 52), (40, 42)] {
@@ -204,8 +204,12 @@ fn test_most_recent_write_4a() {
     };
     assert_eq!(newest(&Store::new(), &KEY), None);
     let put = Write::new(WriteKind::Put, ts(50));
-    assert_eq!(newest(&two_versions(), &KEY), Some((ts(52), put)));
-    assert_eq!(newest(&two_versions(), &[16]), None, "a prefix of the key should not match");
+    assert_eq!(newest(&store_with_two_versions(), &KEY), Some((ts(52), put)));
+    assert_eq!(
+        newest(&store_with_two_versions(), &[16]),
+        None,
+        "a prefix of the key should not match"
+    );
     let delete = Write::new(WriteKind::Delete, ts(50));
-    assert_eq!(newest(&deleted(), &KEY), Some((ts(52), delete)));
+    assert_eq!(newest(&store_with_deleted_key(), &KEY), Some((ts(52), delete)));
 }

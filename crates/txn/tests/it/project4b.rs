@@ -278,16 +278,16 @@ fn test_commit_multiple_keys_4b() {
     // Previously committed data.
     store.put_committed([1], 70, 74, [54]);
     store.put_committed([3], 60, 65, [55]);
-    let others: Vec<_> = store.all();
+    let before: Vec<_> = store.all();
     commit(&mut store, 100, 120, &[&[3], &[7], &[8]]).unwrap();
     for key in [3, 7, 8] {
         assert_eq!(store.lock([key]), None);
         assert_eq!(store.write([key], 120), Some(Write::new(WriteKind::Put, ts(100))));
     }
     let after = store.all();
-    let removed: Vec<_> = others.iter().filter(|pair| !after.contains(pair)).collect();
+    let removed: Vec<_> = before.iter().filter(|pair| !after.contains(pair)).collect();
     assert_eq!(removed.len(), 3, "only the three locks should be removed: {removed:?}");
-    assert_eq!(after.len(), others.len());
+    assert_eq!(after.len(), before.len());
 }
 
 /// A commit that lists a key twice writes a single record. Ports TinyKV's `TestRecommitKey4B`.

@@ -17,7 +17,7 @@ fn rollback(store: &mut Store, start_ts: u64, keys: &[u8]) -> Result<(), Error> 
     store.run(&BatchRollback { keys, start_ts: ts(start_ts) })
 }
 
-fn check(store: &mut Store, lock_ts: TimeStamp, current_ts: TimeStamp) -> TxnStatus {
+fn check_txn_status(store: &mut Store, lock_ts: TimeStamp, current_ts: TimeStamp) -> TxnStatus {
     let status = CheckTxnStatus {
         primary: bytes([3]),
         lock_ts,
@@ -129,7 +129,7 @@ fn test_check_txn_status_ttl_expired_4c() {
     let start_ts = ms(100);
     store.put_value([3], start_ts.0, [42]);
     store.put_lock([3], &Lock::new(LockKind::Put, &[3][..], start_ts, 8));
-    let status = check(&mut store, start_ts, ms(110));
+    let status = check_txn_status(&mut store, start_ts, ms(110));
     assert_eq!(status.action, TxnAction::TtlExpireRollback);
     assert_eq!((status.lock_ttl, status.commit_ts), (0, TimeStamp::ZERO));
     assert_eq!((store.len(ColumnFamily::Default), store.len(ColumnFamily::Lock)), (0, 0));
@@ -145,7 +145,7 @@ fn test_check_txn_status_ttl_not_expired_4c() {
     store.put_value([3], start_ts.0, [42]);
     store.put_lock([3], &Lock::new(LockKind::Put, &[3][..], start_ts, 8));
     let before = store.all();
-    let status = check(&mut store, start_ts, ms(104));
+    let status = check_txn_status(&mut store, start_ts, ms(104));
     assert_eq!(status.action, TxnAction::None);
     assert_eq!((status.lock_ttl, status.commit_ts), (8, TimeStamp::ZERO));
     assert_eq!(store.all(), before);
@@ -161,7 +161,7 @@ fn test_check_txn_status_rolled_back_4c() {
     store.put_lock([3], &Lock::new(LockKind::Put, &[3][..], other_ts, 8));
     store.put_write([3], start_ts.0, &Write::rollback(start_ts, false));
     let before = store.all();
-    assert_eq!(check(&mut store, start_ts, ms(111)), TxnStatus::default());
+    assert_eq!(check_txn_status(&mut store, start_ts, ms(111)), TxnStatus::default());
     assert_eq!(store.all(), before);
 }
 
@@ -173,7 +173,7 @@ fn test_check_txn_status_committed_4c() {
     let start_ts = ms(100);
     store.put_committed([3], start_ts.0, start_ts.0, [42]);
     let before = store.all();
-    let status = check(&mut store, start_ts, ms(111));
+    let status = check_txn_status(&mut store, start_ts, ms(111));
     assert_eq!(status, TxnStatus { commit_ts: start_ts, ..TxnStatus::default() });
     assert_eq!(store.all(), before);
 }
@@ -184,7 +184,7 @@ fn test_check_txn_status_committed_4c() {
 fn test_check_txn_status_no_lock_no_write_4c() {
     let mut store = Store::new();
     let start_ts = ms(100);
-    let status = check(&mut store, start_ts, ms(111));
+    let status = check_txn_status(&mut store, start_ts, ms(111));
     assert_eq!(status.action, TxnAction::LockNotExistRollback);
     assert_eq!((status.lock_ttl, status.commit_ts), (0, TimeStamp::ZERO));
     assert_eq!(store.write([3], start_ts.0), Some(Write::rollback(start_ts, true)));
@@ -200,7 +200,7 @@ fn test_empty_resolve_4c() {
 }
 
 /// Returns a store where transaction 100 has locked two keys and transaction 110 has locked one.
-fn three_locks() -> Store {
+fn store_with_three_locks() -> Store {
     let store = Store::new();
     store.put_prewritten([3], 100, [42]);
     store.put_prewritten([7], 100, [43]);
@@ -212,7 +212,7 @@ fn three_locks() -> Store {
 /// `TestResolveCommit4C`.
 #[test]
 fn test_resolve_commit_4c() {
-    let mut store = three_locks();
+    let mut store = store_with_three_locks();
     resolve(&mut store, 100, 120);
     for key in [3, 7] {
         assert_eq!(store.write([key], 120), Some(Write::new(WriteKind::Put, ts(100))));
@@ -226,7 +226,7 @@ fn test_resolve_commit_4c() {
 /// TinyKV's `TestResolveRollback4C`.
 #[test]
 fn test_resolve_rollback_4c() {
-    let mut store = three_locks();
+    let mut store = store_with_three_locks();
     resolve(&mut store, 100, 0);
     for key in [3, 7] {
         assert_eq!(store.write([key], 100), Some(Write::rollback(ts(100), false)));
@@ -238,7 +238,7 @@ fn test_resolve_rollback_4c() {
 
 /// Returns a store where transaction 100 has finished and left the record `write` at timestamp `at`
 /// on two keys. Transaction 110 still holds a lock.
-fn ended(write: &Write, at: u64) -> Store {
+fn store_with_finished_txn(write: &Write, at: u64) -> Store {
     let store = Store::new();
     for key in [3, 7] {
         store.put_value([key], 100, [42]);
@@ -252,7 +252,7 @@ fn ended(write: &Write, at: u64) -> Store {
 /// `TestResolveCommitWritten4C`.
 #[test]
 fn test_resolve_commit_written_4c() {
-    let mut store = ended(&Write::new(WriteKind::Put, ts(100)), 120);
+    let mut store = store_with_finished_txn(&Write::new(WriteKind::Put, ts(100)), 120);
     let before = store.all();
     resolve(&mut store, 100, 120);
     assert_eq!(store.all(), before);
@@ -262,14 +262,14 @@ fn test_resolve_commit_written_4c() {
 /// `TestResolveRollbackWritten4C`.
 #[test]
 fn test_resolve_rollback_written_4c() {
-    let mut store = ended(&Write::rollback(ts(100), false), 100);
+    let mut store = store_with_finished_txn(&Write::rollback(ts(100), false), 100);
     let before = store.all();
     resolve(&mut store, 100, 0);
     assert_eq!(store.all(), before);
 }
 
 /// Returns a store with eleven keys that are visible at timestamp 100, plus some later writes.
-fn scanned() -> Store {
+fn store_for_scans() -> Store {
     let store = Store::new();
     let visible: [(&[u8], u8); 11] = [
         (&[1], 50),
@@ -309,19 +309,19 @@ fn scan(store: &Store, start: &[u8], limit: usize, version: u64) -> Vec<(Vec<u8>
 /// A scan that starts after the last key returns nothing. Ports TinyKV's `TestScanEmpty4C`.
 #[test]
 fn test_scan_empty_4c() {
-    assert_eq!(scan(&scanned(), &[200, 1], 10_000, 100), []);
+    assert_eq!(scan(&store_for_scans(), &[200, 1], 10_000, 100), []);
 }
 
 /// A scan with a limit of zero returns nothing. Ports TinyKV's `TestScanLimitZero4C`.
 #[test]
 fn test_scan_limit_zero_4c() {
-    assert_eq!(scan(&scanned(), &[3], 0, 100), []);
+    assert_eq!(scan(&store_for_scans(), &[3], 0, 100), []);
 }
 
 /// A full scan returns all visible keys in order. Ports TinyKV's `TestScanAll4C`.
 #[test]
 fn test_scan_all_4c() {
-    let pairs = scan(&scanned(), &[0], 10_000, 100);
+    let pairs = scan(&store_for_scans(), &[0], 10_000, 100);
     assert_eq!(pairs.len(), 11);
     assert_eq!(pairs.first(), Some(&(vec![1], 50)));
     assert_eq!(pairs.last(), Some(&(vec![199], 54)));
@@ -331,7 +331,7 @@ fn test_scan_all_4c() {
 /// A scan stops at its limit. Ports TinyKV's `TestScanLimit4C`.
 #[test]
 fn test_scan_limit_4c() {
-    let pairs = scan(&scanned(), &[2], 6, 100);
+    let pairs = scan(&store_for_scans(), &[2], 6, 100);
     assert_eq!(pairs.len(), 6);
     assert_eq!(pairs.first(), Some(&(vec![3], 51)));
     assert_eq!(pairs.last(), Some(&(vec![4], 52)));
@@ -340,7 +340,7 @@ fn test_scan_limit_4c() {
 /// A scan omits a deleted key until the key is written again. Ports TinyKV's `TestScanDeleted4C`.
 #[test]
 fn test_scan_deleted_4c() {
-    let store = scanned();
+    let store = store_for_scans();
     let at = |version| {
         let pairs = scan(&store, &[100], 10_000, version);
         pairs.into_iter().find(|(key, _)| key[..] == [150]).map(|(_, value)| value)

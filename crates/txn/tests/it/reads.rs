@@ -9,7 +9,7 @@ use types::{Bytes, KeyRange, TimeStamp};
 use crate::support::{Store, bytes, key_error, list, put_record, ts};
 
 /// Returns a store where `k` was committed at 5 and is locked by a put of transaction 10.
-fn locked() -> Store {
+fn locked_store() -> Store {
     let store = Store::new();
     store.put_write("k", 5, &put_record(4, "old"));
     store.put_lock("k", &lock());
@@ -24,7 +24,7 @@ fn get(store: &Store, read: &Read<'_>) -> Result<Option<Bytes>, Error> {
     read.get(store.snapshot().as_ref(), &bytes("k"))
 }
 
-fn names(items: Vec<Result<KvPair, KeyError>>) -> String {
+fn format_keys(items: Vec<Result<KvPair, KeyError>>) -> String {
     let name = |item| match item {
         Ok(KvPair { key, .. }) => String::from_utf8(key.to_vec()).unwrap(),
         Err(KeyError::Locked(lock)) => format!("{}!", String::from_utf8_lossy(&lock.key)),
@@ -35,7 +35,7 @@ fn names(items: Vec<Result<KvPair, KeyError>>) -> String {
 
 #[test]
 fn lock_blocks_reads_at_or_above_start_ts() {
-    let store = locked();
+    let store = locked_store();
     assert_eq!(get(&store, &Read::at(ts(9))).unwrap(), Some(bytes("old")));
     for version in [10, 11, u64::MAX] {
         let error = key_error(get(&store, &Read::at(ts(version))));
@@ -47,11 +47,11 @@ fn lock_blocks_reads_at_or_above_start_ts() {
 #[test]
 fn reads_ignore_non_writing_and_pushed_locks() {
     for kind in [LockKind::Lock, LockKind::Pessimistic] {
-        let store = locked();
+        let store = locked_store();
         store.put_lock("k", &Lock { kind, ..lock() });
         assert_eq!(get(&store, &Read::at(ts(20))).unwrap(), Some(bytes("old")));
     }
-    let store = locked();
+    let store = locked_store();
     store.put_lock("k", &Lock { min_commit_ts: ts(21), ..lock() });
     assert_eq!(get(&store, &Read::at(ts(20))).unwrap(), Some(bytes("old")));
     key_error(get(&store, &Read::at(ts(21))));
@@ -59,7 +59,7 @@ fn reads_ignore_non_writing_and_pushed_locks() {
 
 #[test]
 fn reads_honour_resolved_and_committed_lists() {
-    let store = locked();
+    let store = locked_store();
     let resolved = Read { resolved: &[10], ..Read::at(ts(20)) };
     assert_eq!(get(&store, &resolved).unwrap(), Some(bytes("old")));
     let committed = Read { committed: &[10], ..Read::at(ts(20)) };
@@ -76,7 +76,7 @@ fn reads_honour_resolved_and_committed_lists() {
 
 #[test]
 fn latest_read_ignores_primary_lock_unless_async_commit() {
-    let store = locked();
+    let store = locked_store();
     store.put_lock("k", &Lock { primary: bytes("k"), ..lock() });
     assert_eq!(get(&store, &Read::at(TimeStamp::MAX)).unwrap(), Some(bytes("old")));
     store.put_lock("k", &Lock { primary: bytes("k"), use_async_commit: true, ..lock() });
@@ -85,7 +85,7 @@ fn latest_read_ignores_primary_lock_unless_async_commit() {
 
 #[test]
 fn isolation_level_controls_lock_and_version_checks() {
-    let store = locked();
+    let store = locked_store();
     let read = Read { isolation: Isolation::ReadCommitted, ..Read::at(ts(20)) };
     assert_eq!(get(&store, &read).unwrap(), Some(bytes("old")));
     let check = Read { isolation: Isolation::ReadCommittedCheckTs, ..Read::at(ts(20)) };
@@ -111,7 +111,7 @@ fn isolation_level_controls_lock_and_version_checks() {
 
 #[test]
 fn batch_get_continues_past_locked_key() {
-    let store = locked();
+    let store = locked_store();
     store.put_write("a", 5, &put_record(4, "va"));
     let snapshot = store.snapshot();
     let keys = list(["k", "none", "a"]);
@@ -132,18 +132,19 @@ fn reads_skip_rollback_and_lock_records() {
     let jump = Write { last_change: LastChange::At(ts(5)), ..Write::new(WriteKind::Lock, ts(50)) };
     store.put_write("k", 51, &jump);
     assert_eq!(store.must_get("k", 100), Some(bytes("v")));
-    let nothing = Write { last_change: LastChange::None, ..Write::new(WriteKind::Lock, ts(50)) };
-    store.put_write("l", 51, &nothing);
+    let never_changed =
+        Write { last_change: LastChange::None, ..Write::new(WriteKind::Lock, ts(50)) };
+    store.put_write("l", 51, &never_changed);
     assert_eq!(store.must_get("l", 100), None);
     for reverse in [false, true] {
         let options = ScanOptions { reverse, ..ScanOptions::limit(9) };
-        assert_eq!(names(store.scan("", "", 100, &options)), "k");
+        assert_eq!(format_keys(store.scan("", "", 100, &options)), "k");
     }
 }
 
 /// Returns a store with keys `a` to `h`. `b` is deleted, `d` has only a lock, `f` has a lock and an
 /// older version, and `h` has many versions.
-fn mixed() -> Store {
+fn mixed_store() -> Store {
     let store = Store::new();
     for key in ["a", "b", "c", "e", "f", "g"] {
         store.put_write(key, 5, &put_record(4, key));
@@ -159,16 +160,20 @@ fn mixed() -> Store {
 
 #[test]
 fn scans_merge_locks_and_records_in_both_directions() {
-    let store = mixed();
+    let store = mixed_store();
     let forward = ScanOptions::limit(100);
     let backward = ScanOptions { reverse: true, ..forward };
-    assert_eq!(names(store.scan("", "", 20, &forward)), "a c d! e f! g h");
-    assert_eq!(names(store.scan("", "", 20, &backward)), "h g f! e d! c a");
-    assert_eq!(names(store.scan("b", "g", 20, &forward)), "c d! e f!");
-    assert_eq!(names(store.scan("b", "g", 20, &backward)), "f! e d! c");
-    assert_eq!(names(store.scan("", "", 6, &forward)), "a b c e f g h");
-    assert_eq!(names(store.scan("", "", 6, &backward)), "h g f e c b a");
-    assert_eq!(names(store.scan("g", "b", 20, &forward)), "", "an inverted range should be empty");
+    assert_eq!(format_keys(store.scan("", "", 20, &forward)), "a c d! e f! g h");
+    assert_eq!(format_keys(store.scan("", "", 20, &backward)), "h g f! e d! c a");
+    assert_eq!(format_keys(store.scan("b", "g", 20, &forward)), "c d! e f!");
+    assert_eq!(format_keys(store.scan("b", "g", 20, &backward)), "f! e d! c");
+    assert_eq!(format_keys(store.scan("", "", 6, &forward)), "a b c e f g h");
+    assert_eq!(format_keys(store.scan("", "", 6, &backward)), "h g f e c b a");
+    assert_eq!(
+        format_keys(store.scan("g", "b", 20, &forward)),
+        "",
+        "an inverted range should be empty"
+    );
     for options in [forward, backward] {
         let items = store.scan("h", "", 41, &options);
         assert_eq!(items[0].as_ref().unwrap().value, bytes("20"));
@@ -177,20 +182,20 @@ fn scans_merge_locks_and_records_in_both_directions() {
 
 #[test]
 fn errors_count_towards_limit_but_not_sampling() {
-    let store = mixed();
-    assert_eq!(names(store.scan("", "", 20, &ScanOptions::limit(3))), "a c d!");
+    let store = mixed_store();
+    assert_eq!(format_keys(store.scan("", "", 20, &ScanOptions::limit(3))), "a c d!");
     let sample = ScanOptions { sample_step: 2, ..ScanOptions::limit(4) };
-    assert_eq!(names(store.scan("", "", 20, &sample)), "a d! e f!");
+    assert_eq!(format_keys(store.scan("", "", 20, &sample)), "a d! e f!");
 }
 
 #[test]
 fn key_only_scan_skips_values_but_checks_locks() {
-    let store = mixed();
+    let store = mixed_store();
     store.put_write("i", 5, &Write::new(WriteKind::Put, ts(4)));
     let options = ScanOptions { key_only: true, ..ScanOptions::limit(100) };
     let items = store.scan("f", "", 20, &options);
     assert!(items.iter().flatten().all(|pair| pair.value.is_empty()));
-    assert_eq!(names(items), "f! g h i");
+    assert_eq!(format_keys(items), "f! g h i");
 }
 
 #[test]

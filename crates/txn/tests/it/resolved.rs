@@ -19,8 +19,8 @@ fn stored(start: &str, end: &str) -> KeyRange {
 
 /// Runs `held_back` on two regions that are split at `m`. The second region is scanned only if
 /// `scan_second` is set.
-fn held(store: &Store, at: u64, both: bool) -> Vec<(KeyRange, TimeStamp)> {
-    let regions = [(stored("", "m"), true), (stored("m", ""), both)];
+fn held_ranges(store: &Store, at: u64, scan_second: bool) -> Vec<(KeyRange, TimeStamp)> {
+    let regions = [(stored("", "m"), true), (stored("m", ""), scan_second)];
     let region = |key: &[u8]| regions.iter().find(|(range, _)| range.contains(key)).cloned();
     held_back(&*store.snapshot(), ts(at), region).unwrap()
 }
@@ -28,35 +28,35 @@ fn held(store: &Store, at: u64, both: bool) -> Vec<(KeyRange, TimeStamp)> {
 #[test]
 fn oldest_lock_holds_back_resolved_ts() {
     let mut store = Store::new();
-    assert_eq!(held(&store, 100, true), []);
+    assert_eq!(held_ranges(&store, 100, true), []);
     store.run(&prewrite(50, vec![put("a", "1")])).unwrap();
     store.run(&prewrite(40, vec![put("b", "1"), put("z", "1")])).unwrap();
     let first = (stored("", "m"), ts(40));
-    assert_eq!(held(&store, 100, true), [first.clone(), (stored("m", ""), ts(40))]);
-    assert_eq!(held(&store, 100, false), [first]);
+    assert_eq!(held_ranges(&store, 100, true), [first.clone(), (stored("m", ""), ts(40))]);
+    assert_eq!(held_ranges(&store, 100, false), [first]);
     // Transactions that started after timestamp 30 cannot commit at or below it.
-    assert_eq!(held(&store, 30, true), []);
+    assert_eq!(held_ranges(&store, 30, true), []);
     let keys = vec![bytes("b"), bytes("z")];
     store.run(&Commit { keys, start_ts: ts(40), commit_ts: ts(60), ..Commit::default() }).unwrap();
-    assert_eq!(held(&store, 100, true), [(stored("", "m"), ts(50))]);
+    assert_eq!(held_ranges(&store, 100, true), [(stored("", "m"), ts(50))]);
 }
 
 #[test]
 fn min_commit_ts_lets_resolved_ts_advance() {
     let mut store = Store::new();
-    store.memory.raise_max_ts(ts(70));
+    store.concurrency.raise_max_ts(ts(70));
     let request = Prewrite { use_async_commit: true, ..prewrite(50, vec![put("a", "1")]) };
     let response = store.run(&request).unwrap();
     assert_eq!(response.min_commit_ts, ts(71));
     // The lock is in the in-memory table until it is released. After that, it is found only in the
     // snapshot.
-    let open = |ts| store.memory.pending_locks(&KeyRange::all(), ts);
-    assert_eq!(open(ts(70)), []);
-    assert_eq!(open(ts(71)), [(Key::new("a").encoded().clone(), ts(70))]);
-    store.memory.release(&response.memory_locks);
-    assert_eq!(open(ts(71)), []);
-    assert_eq!(held(&store, 100, true), [(stored("", "m"), ts(70))]);
-    assert_eq!(held(&store, 70, true), []);
+    let pending = |ts| store.concurrency.pending_locks(&KeyRange::all(), ts);
+    assert_eq!(pending(ts(70)), []);
+    assert_eq!(pending(ts(71)), [(Key::new("a").encoded().clone(), ts(70))]);
+    store.concurrency.release(&response.memory_locks);
+    assert_eq!(pending(ts(71)), []);
+    assert_eq!(held_ranges(&store, 100, true), [(stored("", "m"), ts(70))]);
+    assert_eq!(held_ranges(&store, 70, true), []);
 }
 
 #[test]
@@ -72,9 +72,9 @@ fn non_writing_locks_do_not_hold_back_resolved_ts() {
         ..PessimisticLock::default()
     };
     store.run(&lock).unwrap();
-    assert_eq!(held(&store, ms(9).0, true), []);
+    assert_eq!(held_ranges(&store, ms(9).0, true), []);
     store.put_lock("b", &Lock::new(LockKind::Lock, "b", ts(1), 1));
-    assert_eq!(held(&store, ms(9).0, true), []);
+    assert_eq!(held_ranges(&store, ms(9).0, true), []);
 }
 
 /// A stale read may ignore a lock, because the lock's transaction is known to commit above the read

@@ -40,9 +40,10 @@ fn size_estimate_is_close_to_bytes_written() {
     let commit = Commit { keys: keys.clone(), start_ts, commit_ts, missing_is_success: false };
     check_size(&mut store, &commit);
     check_size(&mut store, &BatchRollback { keys: keys.clone(), start_ts: ts(30) });
-    let wanted = keys.iter().map(|key| PessimisticKey { key: key.clone(), ..Default::default() });
+    let lock_keys =
+        keys.iter().map(|key| PessimisticKey { key: key.clone(), ..Default::default() });
     let lock = PessimisticLock {
-        keys: wanted.collect(),
+        keys: lock_keys.collect(),
         primary,
         start_ts: ts(40),
         for_update_ts: ts(40),
@@ -65,13 +66,17 @@ fn responses_limit_total_lock_size() {
     let response = store.prewrite(&prewrite(20, mutations));
     let is_locked = |error: &KeyError| matches!(error, KeyError::Locked(_));
     assert!(response.errors.iter().all(is_locked));
-    assert!((100..200).contains(&response.errors.len()), "unexpected number of reported locks: {}", response.errors.len());
+    assert!(
+        (100..200).contains(&response.errors.len()),
+        "unexpected number of reported locks: {}",
+        response.errors.len()
+    );
 
     // CheckSecondaryLocks must fail instead of truncating, because the client would treat a partial
     // list as complete.
     let check_request = |keys| CheckSecondaryLocks { keys, start_ts: ts(10) };
-    let some = store.run(&check_request(list(&names[..1000]))).unwrap();
-    assert_eq!((some.locks.len(), &some.locks[999].key), (1000, &bytes("0999")));
+    let within_limit = store.run(&check_request(list(&names[..1000]))).unwrap();
+    assert_eq!((within_limit.locks.len(), &within_limit.locks[999].key), (1000, &bytes("0999")));
     let rejected = key_error(store.run(&check_request(list(&names))));
     assert!(matches!(rejected, KeyError::InvalidRequest(_)), "{rejected:?}");
 }

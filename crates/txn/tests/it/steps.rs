@@ -13,25 +13,25 @@ use crate::support::{Store, bytes, list, put_record, ts};
 
 /// A snapshot wrapper that counts engine operations.
 #[derive(Debug)]
-struct Counted {
+struct CountingSnapshot {
     inner: Arc<dyn Snapshot>,
     steps: Arc<AtomicUsize>,
 }
 
-struct CountedIter {
+struct CountingIter {
     inner: Box<dyn Iter>,
     steps: Arc<AtomicUsize>,
 }
 
-impl Snapshot for Counted {
-    fn get(&self, family: ColumnFamily, key: &[u8]) -> engine::Result<Option<Bytes>> {
+impl Snapshot for CountingSnapshot {
+    fn get(&self, cf: ColumnFamily, key: &[u8]) -> engine::Result<Option<Bytes>> {
         self.steps.fetch_add(1, Relaxed);
-        self.inner.get(family, key)
+        self.inner.get(cf, key)
     }
 
-    fn iter(&self, family: ColumnFamily, range: &KeyRange) -> engine::Result<Box<dyn Iter>> {
-        let inner = self.inner.iter(family, range)?;
-        Ok(Box::new(CountedIter { inner, steps: Arc::clone(&self.steps) }))
+    fn iter(&self, cf: ColumnFamily, range: &KeyRange) -> engine::Result<Box<dyn Iter>> {
+        let inner = self.inner.iter(cf, range)?;
+        Ok(Box::new(CountingIter { inner, steps: Arc::clone(&self.steps) }))
     }
 }
 
@@ -44,7 +44,7 @@ macro_rules! counted {
     )*};
 }
 
-impl Iter for CountedIter {
+impl Iter for CountingIter {
     counted! {
         seek(key);
         seek_for_prev(key);
@@ -70,7 +70,7 @@ impl Iter for CountedIter {
 /// Returns the number of engine operations that `read` performs.
 fn steps(store: &Store, read: impl FnOnce(&dyn Snapshot)) -> usize {
     let steps = Arc::default();
-    read(&Counted { inner: store.snapshot(), steps: Arc::clone(&steps) });
+    read(&CountingSnapshot { inner: store.snapshot(), steps: Arc::clone(&steps) });
     steps.load(Relaxed)
 }
 
@@ -146,7 +146,10 @@ fn scan_seeks_past_many_versions() {
         let many = scan(&store, "many", reverse);
         // The scan takes a few steps before it falls back to a seek. This happens twice per key: to
         // reach the visible version, and to move past the key.
-        assert!(many <= one + 20, "scan took {many} steps, compared with {one} for a key with one version");
+        assert!(
+            many <= one + 20,
+            "scan took {many} steps, compared with {one} for a key with one version"
+        );
     }
     while !store
         .run(&Gc { keys: list(["many"]), safe_point: ts(20_015), limit: 100 })

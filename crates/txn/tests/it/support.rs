@@ -15,7 +15,7 @@ use types::{Bytes, Cf, KeyRange, Modify, TimeStamp};
 pub(crate) struct Store {
     engine: MemoryEngine,
     /// Tracks `max_ts` and the in-memory locks.
-    pub(crate) memory: Concurrency,
+    pub(crate) concurrency: Concurrency,
 }
 
 /// Creates a timestamp from its raw value.
@@ -99,9 +99,9 @@ impl Store {
         command: &C,
     ) -> Result<Outcome<C::Response>, Error> {
         if let Some(ts) = command.raises_max_ts() {
-            self.memory.raise_max_ts(ts);
+            self.concurrency.raise_max_ts(ts);
         }
-        let outcome = command.run(self.snapshot().as_ref(), &self.memory)?;
+        let outcome = command.run(self.snapshot().as_ref(), &self.concurrency)?;
         let latched: Vec<Key> = command.keys().into_iter().map(Key::new).collect();
         for change in &outcome.changes {
             let (cf, stored) = match change {
@@ -125,7 +125,7 @@ impl Store {
     /// Runs a prewrite and releases its in-memory locks.
     pub(crate) fn prewrite(&mut self, command: &Prewrite) -> PrewriteResponse {
         let response = self.run(command).unwrap();
-        self.memory.release(&response.memory_locks);
+        self.concurrency.release(&response.memory_locks);
         response
     }
 
@@ -213,11 +213,11 @@ impl Store {
     /// Returns the raw contents of all column families.
     pub(crate) fn all(&self) -> Vec<(ColumnFamily, Bytes, Bytes)> {
         let mut all = Vec::new();
-        for family in [ColumnFamily::Default, ColumnFamily::Lock, ColumnFamily::Write] {
-            let mut iter = self.snapshot().iter(family, &KeyRange::all()).unwrap();
+        for cf in [ColumnFamily::Default, ColumnFamily::Lock, ColumnFamily::Write] {
+            let mut iter = self.snapshot().iter(cf, &KeyRange::all()).unwrap();
             let mut found = iter.seek_to_first().unwrap();
             while found {
-                all.push((family, iter.key_bytes(), iter.value_bytes()));
+                all.push((cf, iter.key_bytes(), iter.value_bytes()));
                 found = iter.next().unwrap();
             }
         }
@@ -225,8 +225,8 @@ impl Store {
     }
 
     /// Returns the number of entries in a column family.
-    pub(crate) fn len(&self, family: ColumnFamily) -> usize {
-        self.all().iter().filter(|(of, _, _)| *of == family).count()
+    pub(crate) fn len(&self, cf: ColumnFamily) -> usize {
+        self.all().iter().filter(|(entry_cf, _, _)| *entry_cf == cf).count()
     }
 
     /// Reads `key` at `version` with snapshot isolation.

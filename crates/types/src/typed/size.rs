@@ -52,9 +52,9 @@ impl ByteSize {
 /// value.
 impl fmt::Display for ByteSize {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        const WRITTEN: [(u32, &str); 5] =
+        const DISPLAY_UNITS: [(u32, &str); 5] =
             [(50, "PiB"), (40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
-        for (shift, unit) in WRITTEN {
+        for (shift, unit) in DISPLAY_UNITS {
             if self.0 != 0 && self.0.is_multiple_of(1 << shift) {
                 return write!(f, "{}{unit}", self.0 >> shift);
             }

@@ -93,13 +93,13 @@ impl Graph {
     fn has_g_single(&self) -> bool {
         let flows = |edge: Edge| matches!(edge, Edge::WriteWrite | Edge::WriteRead);
         let reaches = |from: usize, to: usize| {
-            let (mut left, mut seen) = (vec![from], vec![false; self.edges.len()]);
-            while let Some(node) = left.pop() {
+            let (mut to_visit, mut visited) = (vec![from], vec![false; self.edges.len()]);
+            while let Some(node) = to_visit.pop() {
                 let next = self.edges[node].iter().filter(|(_, edge)| flows(*edge));
-                left.extend(next.map(|(next, _)| *next).filter(|next| !seen[*next]));
-                seen[node] = true;
+                to_visit.extend(next.map(|(next, _)| *next).filter(|next| !visited[*next]));
+                visited[node] = true;
             }
-            seen[to]
+            visited[to]
         };
         self.edges.iter().enumerate().any(|(reader, edges)| {
             let writers = edges.iter().filter(|(_, edge)| *edge == Edge::ReadWrite);
@@ -111,23 +111,23 @@ impl Graph {
     /// Returns the cycle's nodes, each with its outgoing edge.
     fn find_cycle(&self, kinds: &[Edge]) -> Option<Vec<(usize, Edge)>> {
         #[derive(Clone, Copy, PartialEq, Eq)]
-        enum Seen {
+        enum VisitState {
             Unvisited,
             OnStack,
             Done,
         }
-        let mut seen = vec![[Seen::Unvisited; 2]; self.edges.len()];
+        let mut visited = vec![[VisitState::Unvisited; 2]; self.edges.len()];
         for start in 0..self.edges.len() {
-            if seen[start][0] != Seen::Unvisited {
+            if visited[start][0] != VisitState::Unvisited {
                 continue;
             }
             // The DFS stack. Each entry holds a search state and the index of the next edge to try.
             let mut stack: Vec<(Visit, usize)> = vec![((start, false), 0)];
-            seen[start][0] = Seen::OnStack;
+            visited[start][0] = VisitState::OnStack;
             while let Some(((node, after_rw), tried)) = stack.last_mut() {
                 let (node, after_rw) = (*node, *after_rw);
                 let Some((next, edge)) = self.edges[node].get(*tried).copied() else {
-                    seen[node][usize::from(after_rw)] = Seen::Done;
+                    visited[node][usize::from(after_rw)] = VisitState::Done;
                     stack.pop();
                     continue;
                 };
@@ -136,13 +136,13 @@ impl Graph {
                 if !kinds.contains(&edge) || (is_rw && after_rw) {
                     continue;
                 }
-                match seen[next][usize::from(is_rw)] {
-                    Seen::Done => {}
-                    Seen::Unvisited => {
-                        seen[next][usize::from(is_rw)] = Seen::OnStack;
+                match visited[next][usize::from(is_rw)] {
+                    VisitState::Done => {}
+                    VisitState::Unvisited => {
+                        visited[next][usize::from(is_rw)] = VisitState::OnStack;
                         stack.push(((next, is_rw), 0));
                     }
-                    Seen::OnStack => {
+                    VisitState::OnStack => {
                         let begin = stack.iter().position(|(visit, _)| *visit == (next, is_rw))?;
                         let step = |&((node, _), tried): &(Visit, usize)| {
                             (node, self.edges[node][tried - 1].1)

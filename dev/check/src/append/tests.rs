@@ -177,22 +177,22 @@ fn accepts_random_valid_histories_and_detects_stale_read() {
         let mut lists: Vec<Vec<u64>> = vec![Vec::new(); 3];
         let mut history = History::default();
         // The state after each step, for transactions that read an older snapshot.
-        let mut past = vec![lists.clone()];
+        let mut snapshots = vec![lists.clone()];
         for number in 0..40 {
-            let at = past.len() - 1 - below(3.min(past.len() as u64)) as usize;
+            let at = snapshots.len() - 1 - below(3.min(snapshots.len() as u64)) as usize;
             let begin = 100 * at as u64 + number + 1;
             let transaction = history.begin(begin);
             let keys = [below(3), below(3)];
             for key in keys {
-                history.read(transaction, key, past[at][key as usize].clone());
+                history.read(transaction, key, snapshots[at][key as usize].clone());
             }
             let key = keys[0] as usize;
-            if past[at][key] == lists[key] && below(2) == 0 {
+            if snapshots[at][key] == lists[key] && below(2) == 0 {
                 history.append(transaction, key as u64, number);
                 lists[key].push(number);
             }
-            past.push(lists.clone());
-            history.committed(transaction, 100 * (past.len() as u64 - 1));
+            snapshots.push(lists.clone());
+            history.committed(transaction, 100 * (snapshots.len() as u64 - 1));
         }
         let last = history.begin(1_000_000);
         for (key, list) in lists.iter().enumerate() {

@@ -27,7 +27,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Action, Content, Seen};
+use super::{Action, Content, Observation};
 
 /// The search gives up after visiting this many configurations, plus one per completion.
 const CONFIGURATIONS_MAX: usize = 2_000_000;
@@ -37,7 +37,7 @@ const CONFIGURATIONS_MAX: usize = 2_000_000;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Candidate {
     pub(super) action: Action,
-    pub(super) seen: Seen,
+    pub(super) observed: Observation,
     pub(super) end: u64,
 }
 
@@ -78,7 +78,7 @@ pub(super) struct Completion {
 pub(super) enum SearchFailure<'a> {
     /// No linearization gets past this completion. `prior_states` lists the register states that
     /// were possible just before the completion.
-    NotLinearizable { completion: &'a Completion, held: BTreeSet<Content> },
+    NotLinearizable { completion: &'a Completion, prior_states: BTreeSet<Content> },
     /// The search exceeded its configuration limit.
     LimitExceeded { configurations: usize, completion: &'a Completion },
 }
@@ -89,7 +89,7 @@ struct Frame {
     completion: usize,
     config: Configuration,
     /// The number of indeterminate deletes linearized so far.
-    used: u32,
+    deletes_used: u32,
     /// The next candidate to try, as an index into the pending operations. The index just past the
     /// end stands for an indeterminate delete.
     next: usize,
@@ -112,7 +112,7 @@ impl Search {
     ) -> Search {
         let mut observers: BTreeMap<u64, Vec<usize>> = BTreeMap::new();
         for (index, operation) in &operations {
-            if let Seen::Was(Some(value)) = operation.seen {
+            if let Observation::Equals(Some(value)) = operation.observed {
                 observers.entry(value).or_default().push(*index);
             }
         }
@@ -137,10 +137,10 @@ impl Search {
     /// Searches for a linearization that is consistent with every response.
     pub(super) fn run(&self) -> Result<(), SearchFailure<'_>> {
         let mut visited: BTreeMap<(usize, Configuration), u32> = BTreeMap::new();
-        let (mut furthest, mut held) = (0, BTreeSet::new());
+        let (mut furthest, mut prior_states) = (0, BTreeSet::new());
         let begin = Configuration { content: None, linearized: Vec::new() };
         let mut path = Vec::new();
-        let mut entered = Some(Frame { completion: 0, config: begin, used: 0, next: 0 });
+        let mut entered = Some(Frame { completion: 0, config: begin, deletes_used: 0, next: 0 });
         loop {
             if let Some(mut frame) = entered.take() {
                 self.advance(&mut frame);
@@ -149,14 +149,14 @@ impl Search {
                 }
                 if furthest < frame.completion {
                     furthest = frame.completion;
-                    held.clear();
+                    prior_states.clear();
                 }
                 if furthest == frame.completion {
-                    held.insert(frame.config.content);
+                    prior_states.insert(frame.config.content);
                 }
                 let before = visited.get(&(frame.completion, frame.config.clone()));
-                if before.is_none_or(|used| frame.used < *used) {
-                    visited.insert((frame.completion, frame.config.clone()), frame.used);
+                if before.is_none_or(|deletes_used| frame.deletes_used < *deletes_used) {
+                    visited.insert((frame.completion, frame.config.clone()), frame.deletes_used);
                     path.push(frame);
                 }
                 if self.completions.len() + CONFIGURATIONS_MAX < visited.len() {
@@ -170,7 +170,7 @@ impl Search {
             let Some(frame) = path.last_mut() else {
                 return Err(SearchFailure::NotLinearizable {
                     completion: &self.completions[furthest],
-                    held,
+                    prior_states,
                 });
             };
             entered = self.step(frame);
@@ -201,7 +201,7 @@ impl Search {
     /// candidates remain.
     fn step(&self, frame: &mut Frame) -> Option<Frame> {
         let Completion { pending, deletes, time, .. } = &self.completions[frame.completion];
-        let Frame { completion, config, used, next } = frame;
+        let Frame { completion, config, deletes_used, next } = frame;
         while let Some(other) = pending.get(*next) {
             *next += 1;
             let operation = self.operations[other];
@@ -215,26 +215,31 @@ impl Search {
             if content == config.content || self.may_overwrite(config, *other, *time) {
                 let mut config = Configuration { content, linearized: config.linearized.clone() };
                 config.linearize(*other);
-                return Some(Frame { completion: *completion, config, used: *used, next: 0 });
+                return Some(Frame {
+                    completion: *completion,
+                    config,
+                    deletes_used: *deletes_used,
+                    next: 0,
+                });
             }
         }
         let is_tried = pending.len() < *next;
         *next = pending.len() + 1;
-        let is_possible = *used < *deletes && config.content.is_some();
+        let is_possible = *deletes_used < *deletes && config.content.is_some();
         if is_tried || !is_possible || !self.may_overwrite(config, usize::MAX, *time) {
             return None;
         }
         let config = Configuration { content: None, linearized: config.linearized.clone() };
-        Some(Frame { completion: *completion, config, used: *used + 1, next: 0 })
+        Some(Frame { completion: *completion, config, deletes_used: *deletes_used + 1, next: 0 })
     }
 
     /// Returns true if operation `writer` may overwrite the register's value. Each value is written
     /// only once, so every other operation that observed the value must already be linearized.
-    fn may_overwrite(&self, config: &Configuration, by: usize, time: u64) -> bool {
+    fn may_overwrite(&self, config: &Configuration, writer: usize, time: u64) -> bool {
         let observers = config.content.and_then(|value| self.observers.get(&value));
         observers.is_none_or(|observers| {
             observers.iter().all(|observer| {
-                *observer == by
+                *observer == writer
                     || self.operations[observer].end < time
                     || config.is_linearized(*observer)
             })
@@ -245,19 +250,19 @@ impl Search {
 /// Returns true if the response shows that the operation changed nothing, as for reads, failed
 /// swaps and deletes of an absent key.
 fn is_read_only(operation: Candidate) -> bool {
-    match (operation.action, operation.seen) {
+    match (operation.action, operation.observed) {
         (Action::Read, _) => true,
-        (Action::Swap { expected, .. }, Seen::WasNot(was)) => was == expected,
-        (action, Seen::Was(was)) => effect(action, was) == was,
+        (Action::Swap { expected, .. }, Observation::NotEquals(state)) => state == expected,
+        (action, Observation::Equals(state)) => effect(action, state) == state,
         _ => false,
     }
 }
 
 pub(super) fn is_consistent(operation: Candidate, content: Content) -> bool {
-    match operation.seen {
-        Seen::Nothing => true,
-        Seen::Was(was) => was == content,
-        Seen::WasNot(was) => was != content,
+    match operation.observed {
+        Observation::Nothing => true,
+        Observation::Equals(state) => state == content,
+        Observation::NotEquals(state) => state != content,
     }
 }
 

@@ -7,35 +7,35 @@ use super::{
 
 /// Builds a history from `(action, invocation time, completion time, observation)` tuples. A
 /// completion time of 0 marks an indeterminate operation.
-fn history(lines: &[(Action, u64, u64, Seen)]) -> History {
+fn history(lines: &[(Action, u64, u64, Observation)]) -> History {
     let mut history = History::default();
-    for &(action, begin, end, seen) in lines {
+    for &(action, begin, end, observed) in lines {
         let operation = history.begin(action, begin);
         if end > 0 {
-            history.completed(operation, end, seen);
+            history.completed(operation, end, observed);
         }
     }
     history
 }
 
-const NOTHING: Seen = Seen::Nothing;
+const NOTHING: Observation = Observation::Nothing;
 
-fn was(content: Content) -> Seen {
-    Seen::Was(content)
+fn equals(content: Content) -> Observation {
+    Observation::Equals(content)
 }
 
-fn property(lines: &[(Action, u64, u64, Seen)]) -> &'static str {
+fn property(lines: &[(Action, u64, u64, Observation)]) -> &'static str {
     history(lines).check().unwrap_err().property
 }
 
 #[test]
 fn accepts_sequential_history() {
     let good = [
-        (Action::Read, 1, 2, was(None)),
-        (Action::Put(1), 3, 4, was(None)),
-        (Action::Swap { expected: Some(1), new: 2 }, 5, 6, was(Some(1))),
-        (Action::Delete, 7, 8, was(Some(2))),
-        (Action::Read, 9, 10, was(None)),
+        (Action::Read, 1, 2, equals(None)),
+        (Action::Put(1), 3, 4, equals(None)),
+        (Action::Swap { expected: Some(1), new: 2 }, 5, 6, equals(Some(1))),
+        (Action::Delete, 7, 8, equals(Some(2))),
+        (Action::Read, 9, 10, equals(None)),
     ];
     history(&good).check().unwrap();
 }
@@ -43,7 +43,7 @@ fn accepts_sequential_history() {
 #[test]
 fn detects_lost_write() {
     assert_eq!(
-        property(&[(Action::Put(1), 1, 2, NOTHING), (Action::Read, 3, 4, was(None))]),
+        property(&[(Action::Put(1), 1, 2, NOTHING), (Action::Read, 3, 4, equals(None))]),
         "linearizability"
     );
 }
@@ -53,7 +53,7 @@ fn detects_stale_read() {
     let lines = [
         (Action::Put(1), 1, 2, NOTHING),
         (Action::Put(2), 3, 4, NOTHING),
-        (Action::Read, 5, 6, was(Some(1))),
+        (Action::Read, 5, 6, equals(Some(1))),
     ];
     assert_eq!(property(&lines), "linearizability");
 }
@@ -63,8 +63,8 @@ fn detects_read_regression_during_indeterminate_write() {
     let lines = [
         (Action::Put(1), 1, 2, NOTHING),
         (Action::Put(2), 3, 0, NOTHING),
-        (Action::Read, 4, 5, was(Some(2))),
-        (Action::Read, 6, 7, was(Some(1))),
+        (Action::Read, 4, 5, equals(Some(2))),
+        (Action::Read, 6, 7, equals(Some(1))),
     ];
     assert_eq!(property(&lines), "linearizability");
     history(&lines[..3]).check().unwrap();
@@ -75,13 +75,13 @@ fn indeterminate_delete_applies_late_but_only_once() {
     let late = [
         (Action::Delete, 1, 0, NOTHING),
         (Action::Put(1), 2, 3, NOTHING),
-        (Action::Read, 4, 5, was(Some(1))),
-        (Action::Read, 6, 7, was(None)),
+        (Action::Read, 4, 5, equals(Some(1))),
+        (Action::Read, 6, 7, equals(None)),
     ];
     history(&late).check().unwrap();
     let mut twice = late.to_vec();
     twice.push((Action::Put(2), 8, 9, NOTHING));
-    twice.push((Action::Read, 10, 11, was(None)));
+    twice.push((Action::Read, 10, 11, equals(None)));
     assert_eq!(property(&twice), "linearizability");
     twice.insert(0, (Action::Delete, 0, 0, NOTHING));
     history(&twice).check().unwrap();
@@ -93,58 +93,58 @@ fn detects_visible_rejected_write() {
     let put = history.begin(Action::Put(1), 1);
     history.rejected(put);
     let read = history.begin(Action::Read, 2);
-    history.completed(read, 3, was(Some(1)));
+    history.completed(read, 3, equals(Some(1)));
     let property = history.check().unwrap_err().property;
     assert_eq!(property, "rejected writes never take effect");
 }
 
 #[test]
 fn detects_unwritten_and_future_values() {
-    assert_eq!(property(&[(Action::Read, 1, 2, was(Some(9)))]), "reads return written values");
-    let early = [(Action::Read, 1, 2, was(Some(1))), (Action::Put(1), 3, 4, NOTHING)];
+    assert_eq!(property(&[(Action::Read, 1, 2, equals(Some(9)))]), "reads return written values");
+    let early = [(Action::Read, 1, 2, equals(Some(1))), (Action::Put(1), 3, 4, NOTHING)];
     assert_eq!(property(&early), "reads return written values");
 }
 
 #[test]
 fn detects_two_successful_conflicting_swaps() {
     let lines = [
-        (Action::Swap { expected: None, new: 1 }, 1, 5, was(None)),
-        (Action::Swap { expected: None, new: 2 }, 2, 6, was(None)),
+        (Action::Swap { expected: None, new: 1 }, 1, 5, equals(None)),
+        (Action::Swap { expected: None, new: 2 }, 2, 6, equals(None)),
     ];
     assert_eq!(property(&lines), "linearizability");
 }
 
 #[test]
 fn failed_swap_requires_a_mismatching_state() {
-    let fails = (Action::Swap { expected: None, new: 2 }, 3, 4, Seen::WasNot(None));
+    let fails = (Action::Swap { expected: None, new: 2 }, 3, 4, Observation::NotEquals(None));
     history(&[(Action::Put(1), 1, 0, NOTHING), fails]).check().unwrap();
     assert_eq!(property(&[fails]), "linearizability");
 }
 
 /// Checks linearizability by brute force, trying every order of the operations.
 fn brute_force_check(history: &History) -> bool {
-    fn search(left: &mut Vec<Entry>, content: Content) -> bool {
-        if left.iter().all(|entry| matches!(entry.state, State::Open)) {
+    fn search(remaining: &mut Vec<Entry>, content: Content) -> bool {
+        if remaining.iter().all(|entry| matches!(entry.state, State::Indeterminate)) {
             return true;
         }
         let end = |entry: &Entry| match entry.state {
             State::Completed { end, .. } => end,
             _ => u64::MAX,
         };
-        let first_end = left.iter().map(end).min().unwrap_or(u64::MAX);
-        for at in 0..left.len() {
-            let entry = left[at];
-            let seen = match entry.state {
-                State::Completed { seen, .. } => seen,
-                _ => Seen::Nothing,
+        let first_end = remaining.iter().map(end).min().unwrap_or(u64::MAX);
+        for at in 0..remaining.len() {
+            let entry = remaining[at];
+            let observed = match entry.state {
+                State::Completed { observed, .. } => observed,
+                _ => Observation::Nothing,
             };
-            let certain = Candidate { action: entry.action, seen, end: 0 };
+            let certain = Candidate { action: entry.action, observed, end: 0 };
             if entry.begin > first_end || !is_consistent(certain, content) {
                 continue;
             }
-            let taken = left.remove(at);
-            let found = search(left, effect(taken.action, content));
-            left.insert(at, taken);
+            let taken = remaining.remove(at);
+            let found = search(remaining, effect(taken.action, content));
+            remaining.insert(at, taken);
             if found {
                 return true;
             }
@@ -194,14 +194,14 @@ fn matches_brute_force_on_random_histories() {
             if rng.below(5) == 0 {
                 continue;
             }
-            let seen = content(rng.below(count));
-            let seen = match (action, rng.below(4)) {
-                (Action::Read, _) | (_, 0) => was(seen),
-                (Action::Swap { expected, .. }, 1) => Seen::WasNot(expected),
-                (Action::Swap { expected, .. }, _) => was(expected),
-                _ => Seen::Nothing,
+            let observed = content(rng.below(count));
+            let observed = match (action, rng.below(4)) {
+                (Action::Read, _) | (_, 0) => equals(observed),
+                (Action::Swap { expected, .. }, 1) => Observation::NotEquals(expected),
+                (Action::Swap { expected, .. }, _) => equals(expected),
+                _ => Observation::Nothing,
             };
-            history.completed(operation, end, seen);
+            history.completed(operation, end, observed);
         }
         let verdict = history.check().is_ok();
         assert_eq!(verdict, brute_force_check(&history), "{history:#?}");
@@ -223,8 +223,8 @@ fn checks_long_history_efficiently() {
             continue;
         }
         let read = history.begin(Action::Read, now + 2);
-        history.completed(put, now + 3, was(last));
-        history.completed(read, now + 4, was(Some(value)));
+        history.completed(put, now + 3, equals(last));
+        history.completed(read, now + 4, equals(Some(value)));
         if value % 500 == 0 {
             history.begin(Action::Delete, now + 5);
         }
@@ -248,12 +248,12 @@ fn checks_many_concurrent_no_ops_efficiently() {
     for value in 0..10 {
         let (put, begin) =
             (history.begin(Action::Put(10 + value), 100 + 4 * value), 100 + 4 * value);
-        history.completed(put, begin + 1, was(None));
+        history.completed(put, begin + 1, equals(None));
         let delete = history.begin(Action::Delete, begin + 2);
-        history.completed(delete, begin + 3, was(Some(10 + value)));
+        history.completed(delete, begin + 3, equals(Some(10 + value)));
     }
     for (number, operation) in (0..).zip(late) {
-        history.completed(operation, 200 + number, was(None));
+        history.completed(operation, 200 + number, equals(None));
     }
     history.check().unwrap();
 }
@@ -267,13 +267,13 @@ fn checks_many_delayed_responses_efficiently() {
     for round in 0..25 {
         let value = 1 + 2 * round;
         let swap = Action::Swap { expected: None, new: value + 1 };
-        for (action, seen) in [
+        for (action, observed) in [
             (Action::Put(value), None),
             (swap, Some(value)),
             (Action::Delete, Some(value)),
             (Action::Delete, None),
         ] {
-            late.push((history.begin(action, 1 + late.len() as u64), seen));
+            late.push((history.begin(action, 1 + late.len() as u64), observed));
         }
     }
     // Complete the operations in roughly their linearization order.
@@ -281,21 +281,21 @@ fn checks_many_delayed_responses_efficiently() {
     for at in (0..count - 3).step_by(3) {
         late.swap(at, at + 3);
     }
-    for (time, (operation, seen)) in (1000..).zip(late) {
-        history.completed(operation, time, was(seen));
+    for (time, (operation, observed)) in (1000..).zip(late) {
+        history.completed(operation, time, equals(observed));
     }
     history.check().unwrap();
 }
 
 #[test]
 fn check_lost_detects_missing_final_write() {
-    let lost = |lines: &[(Action, u64, u64, Seen)], last| history(lines).check_lost(last);
+    let lost = |lines: &[(Action, u64, u64, Observation)], last| history(lines).check_lost(last);
     let swap = Action::Swap { expected: Some(1), new: 2 };
     let put_twice = [(Action::Put(1), 1, 2, NOTHING), (Action::Put(2), 3, 4, NOTHING)];
     lost(&put_twice, Some(2)).unwrap();
     assert_eq!(lost(&put_twice, Some(1)).unwrap_err().property, "no acknowledged write is lost");
     lost(&put_twice, None).unwrap_err();
-    let swapped = [(Action::Put(1), 1, 2, NOTHING), (swap, 3, 4, was(Some(1)))];
+    let swapped = [(Action::Put(1), 1, 2, NOTHING), (swap, 3, 4, equals(Some(1)))];
     lost(&swapped, Some(1)).unwrap_err();
     let deleted = [(Action::Put(1), 1, 2, NOTHING), (Action::Delete, 3, 4, NOTHING)];
     lost(&deleted, Some(1)).unwrap_err();
@@ -304,7 +304,7 @@ fn check_lost_detects_missing_final_write() {
 
 #[test]
 fn check_lost_ignores_concurrent_indeterminate_and_failed_writes() {
-    let lost = |lines: &[(Action, u64, u64, Seen)], last| history(lines).check_lost(last);
+    let lost = |lines: &[(Action, u64, u64, Observation)], last| history(lines).check_lost(last);
     let overlap = [(Action::Put(1), 1, 4, NOTHING), (Action::Put(2), 3, 6, NOTHING)];
     lost(&overlap, Some(1)).unwrap();
     let open = [(Action::Put(1), 1, 2, NOTHING), (Action::Put(2), 3, 0, NOTHING)];
@@ -312,6 +312,6 @@ fn check_lost_ignores_concurrent_indeterminate_and_failed_writes() {
     let late = [(Action::Delete, 1, 0, NOTHING), (Action::Put(2), 3, 4, NOTHING)];
     lost(&late, None).unwrap();
     let swap = Action::Swap { expected: Some(7), new: 2 };
-    let failed = [(Action::Put(1), 1, 2, NOTHING), (swap, 3, 4, was(Some(1)))];
+    let failed = [(Action::Put(1), 1, 2, NOTHING), (swap, 3, 4, equals(Some(1)))];
     lost(&failed, Some(1)).unwrap();
 }

@@ -8,7 +8,7 @@ const B: Key = 1;
 /// Builds a test history. A counter supplies the start, commit and read timestamps.
 #[derive(Default)]
 struct Builder {
-    all: Transactions,
+    history: Transactions,
     now: u64,
     last: BTreeMap<Key, Writer>,
 }
@@ -22,13 +22,13 @@ impl Builder {
     /// Begins a transaction that reads `keys` and sends a commit that overwrites them.
     fn send(&mut self, keys: &[Key]) -> Writer {
         let start_ts = self.tick();
-        let writer = self.all.begin(start_ts);
+        let writer = self.history.begin(start_ts);
         let changes: Vec<(Key, Writer)> =
             keys.iter().map(|key| (*key, self.last_writer(*key))).collect();
         for (key, replaced) in &changes {
-            self.all.read(start_ts, *key, *replaced);
+            self.history.read(start_ts, *key, *replaced);
         }
-        self.all.sent(writer, &changes);
+        self.history.sent(writer, &changes);
         writer
     }
 
@@ -46,7 +46,7 @@ impl Builder {
         let writer = self.send(keys);
         self.apply(writer, keys);
         let commit_ts = self.tick();
-        self.all.committed(writer, commit_ts);
+        self.history.committed(writer, commit_ts);
         writer
     }
 
@@ -54,13 +54,13 @@ impl Builder {
     fn read(&mut self, keys: &[Key]) {
         let ts = self.tick();
         for key in keys {
-            self.all.read(ts, *key, self.last_writer(*key));
+            self.history.read(ts, *key, self.last_writer(*key));
         }
     }
 
     fn check(mut self) -> CheckResult {
         let ts = self.tick();
-        self.all.check(ts, &self.last)
+        self.history.check(ts, &self.last)
     }
 }
 
@@ -81,7 +81,7 @@ fn accepts_valid_history_with_indeterminate_transactions() {
     builder.tick();
     builder.apply(happened, &[A, B]);
     let aborted = builder.send(&[A]);
-    builder.all.aborted(aborted);
+    builder.history.aborted(aborted);
     builder.send(&[B]);
     builder.read(&[A, B]);
     builder.commit(&[B]);
@@ -96,7 +96,7 @@ fn detects_lost_commit() {
     let before = builder.last.clone();
     builder.commit(&[A]);
     builder.last = before;
-    let lines: Vec<String> = builder.all.lines().collect();
+    let lines: Vec<String> = builder.history.lines().collect();
     assert_eq!(lines[1], "transaction 2 (start_ts 3, Committed(4)): key 0 replacing writer 1");
     let result = builder.check();
     assert_eq!(result.lost.len(), 1, "{result:?}");
@@ -110,7 +110,7 @@ fn detects_lost_update() {
     for writer in [one, other] {
         builder.apply(writer, &[A]);
         let commit_ts = builder.tick();
-        builder.all.committed(writer, commit_ts);
+        builder.history.committed(writer, commit_ts);
     }
     let result = builder.check();
     assert_eq!(result.lost.len(), 1, "{result:?}");
@@ -146,7 +146,7 @@ fn detects_partial_commit() {
 fn detects_visible_rolled_back_transaction() {
     let mut builder = Builder::default();
     let writer = builder.send(&[A]);
-    builder.all.aborted(writer);
+    builder.history.aborted(writer);
     builder.apply(writer, &[A]);
     assert_violated(&builder.check().anomalies, "rolled-back transactions never take effect");
 }
@@ -160,8 +160,8 @@ fn detects_stale_and_future_reads() {
         let new = builder.commit(&[A]);
         let late = builder.tick();
         match is_stale {
-            true => builder.all.read(late, A, old),
-            false => builder.all.read(early, A, new),
+            true => builder.history.read(late, A, old),
+            false => builder.history.read(early, A, new),
         }
         let result = builder.check();
         assert_eq!(result.lost, []);
@@ -174,7 +174,7 @@ fn detects_read_that_misses_first_commit() {
     let mut builder = Builder::default();
     builder.commit(&[A]);
     let late = builder.tick();
-    builder.all.read(late, A, NO_WRITER);
+    builder.history.read(late, A, NO_WRITER);
     assert_violated(&builder.check().anomalies, "reads see a consistent snapshot");
 }
 
@@ -186,8 +186,8 @@ fn detects_read_skew_on_indeterminate_transaction() {
     builder.tick();
     builder.apply(open, &[A, B]);
     let ts = builder.tick();
-    builder.all.read(ts, A, open);
-    builder.all.read(ts, B, old);
+    builder.history.read(ts, A, open);
+    builder.history.read(ts, B, old);
     assert_violated(&builder.check().anomalies, "reads see a consistent snapshot");
 }
 
@@ -196,16 +196,16 @@ fn detects_dependency_cycles() {
     let mut builder = Builder::default();
     builder.commit(&[A, B]);
     // Each transaction overwrites the other's write on a different key.
-    let (one, other) = (builder.all.begin(10), builder.all.begin(10));
-    builder.all.sent(one, &[(A, 1), (B, other)]);
-    builder.all.sent(other, &[(A, one), (B, 1)]);
+    let (one, other) = (builder.history.begin(10), builder.history.begin(10));
+    builder.history.sent(one, &[(A, 1), (B, other)]);
+    builder.history.sent(other, &[(A, one), (B, 1)]);
     builder.now = 20;
     builder.last = BTreeMap::from([(A, other), (B, one)]);
     assert_violated(&builder.check().anomalies, "transaction dependencies are acyclic");
 
     let mut builder = Builder::default();
-    let writer = builder.all.begin(1);
-    builder.all.sent(writer, &[(A, writer)]);
+    let writer = builder.history.begin(1);
+    builder.history.sent(writer, &[(A, writer)]);
     builder.last = BTreeMap::from([(A, writer)]);
     assert_violated(&builder.check().anomalies, "transaction dependencies are acyclic");
 }
@@ -214,10 +214,10 @@ fn detects_dependency_cycles() {
 fn detects_timestamp_below_acknowledged_commit() {
     let mut builder = Builder::default();
     builder.commit(&[A]);
-    let newest = builder.all.newest_commit();
-    builder.all.timestamp(newest, newest);
-    assert_eq!(builder.all.anomalies, []);
-    builder.all.timestamp(newest, newest - 1);
+    let newest = builder.history.newest_commit();
+    builder.history.timestamp(newest, newest);
+    assert_eq!(builder.history.anomalies, []);
+    builder.history.timestamp(newest, newest - 1);
     assert_violated(
         &builder.check().anomalies,
         "new timestamps are not below acknowledged commits",
@@ -228,7 +228,7 @@ fn detects_timestamp_below_acknowledged_commit() {
 fn detects_read_of_unwritten_value() {
     let mut builder = Builder::default();
     builder.commit(&[A]);
-    builder.all.read(9, A, 7);
-    builder.all.read(9, B, 1);
+    builder.history.read(9, A, 7);
+    builder.history.read(9, B, 1);
     assert_eq!(builder.check().anomalies.len(), 2);
 }

@@ -48,14 +48,14 @@ pub struct Comparison {
     /// Messages that our core sends per proposal, at batch size 64.
     pub messages_per_proposal: f64,
     /// The median throughput of each variant.
-    pub proposals_per_second: Vec<Speed>,
+    pub proposals_per_second: Vec<Throughput>,
     /// Results for idle groups.
     pub idle: Vec<IdleComparison>,
 }
 
 /// The throughput of one variant.
 #[derive(Clone, Debug, Serialize)]
-pub struct Speed {
+pub struct Throughput {
     /// The variant's name.
     pub name: String,
     /// The number of proposals per batch.
@@ -83,7 +83,7 @@ struct Variant {
     name: &'static str,
     batch: usize,
     group: Box<dyn Group>,
-    speeds: Vec<f64>,
+    throughputs: Vec<f64>,
     messages: f64,
 }
 
@@ -99,15 +99,15 @@ pub fn compare(rounds: usize, idle: impl Fn(Kind, usize) -> IdleResult) -> Compa
             ("raft-rs batch_append", Box::new(theirs::Theirs::new(true))),
         ];
         for (name, group) in groups {
-            variants.push(Variant { name, batch, group, speeds: Vec::new(), messages: 0.0 });
+            variants.push(Variant { name, batch, group, throughputs: Vec::new(), messages: 0.0 });
         }
     }
     // The first round is a warm-up and is not recorded.
     for round in 0..=rounds {
         for variant in &mut variants {
-            let speed = run_slice(variant, &clock);
+            let throughput = run_slice(variant, &clock);
             if round > 0 {
-                variant.speeds.push(speed);
+                variant.throughputs.push(throughput);
             }
         }
     }
@@ -118,13 +118,13 @@ pub fn compare(rounds: usize, idle: impl Fn(Kind, usize) -> IdleResult) -> Compa
             .expect("every variant should have been run")
     };
     let ratio = |name: &str, batch: usize| {
-        let pairs = find("ours", batch).speeds.iter().zip(&find(name, batch).speeds);
+        let pairs = find("ours", batch).throughputs.iter().zip(&find(name, batch).throughputs);
         median(pairs.map(|(ours, theirs)| ours / theirs).collect())
     };
-    let speed = |variant: &Variant| Speed {
+    let throughput = |variant: &Variant| Throughput {
         name: variant.name.into(),
         batch: variant.batch,
-        proposals: median(variant.speeds.clone()),
+        proposals: median(variant.throughputs.clone()),
         messages: variant.messages,
     };
     Comparison {
@@ -133,7 +133,7 @@ pub fn compare(rounds: usize, idle: impl Fn(Kind, usize) -> IdleResult) -> Compa
         batch64_ratio: ratio("raft-rs", 64),
         batch64_append_ratio: ratio("raft-rs batch_append", 64),
         messages_per_proposal: find("ours", 64).messages,
-        proposals_per_second: variants.iter().map(speed).collect(),
+        proposals_per_second: variants.iter().map(throughput).collect(),
         idle: [1_000, 10_000].map(|groups| compare_idle(groups, rounds, &idle)).into(),
     }
 }
@@ -148,26 +148,30 @@ fn compare_idle(
     let pairs: Vec<(IdleResult, IdleResult)> = (0..rounds.min(3))
         .map(|_| (idle(Kind::Ours, groups), idle(Kind::RaftRs, groups)))
         .collect();
-    let middle = |of: fn(&(IdleResult, IdleResult)) -> f64| median(pairs.iter().map(of).collect());
+    let median_of =
+        |metric: fn(&(IdleResult, IdleResult)) -> f64| median(pairs.iter().map(metric).collect());
     IdleComparison {
         groups,
-        time_ratio: middle(|(ours, theirs)| ours.nanoseconds / theirs.nanoseconds),
-        ours: IdleResult { nanoseconds: middle(|p| p.0.nanoseconds), bytes: middle(|p| p.0.bytes) },
+        time_ratio: median_of(|(ours, theirs)| ours.nanoseconds / theirs.nanoseconds),
+        ours: IdleResult {
+            nanoseconds: median_of(|p| p.0.nanoseconds),
+            bytes: median_of(|p| p.0.bytes),
+        },
         theirs: IdleResult {
-            nanoseconds: middle(|p| p.1.nanoseconds),
-            bytes: middle(|p| p.1.bytes),
+            nanoseconds: median_of(|p| p.1.nanoseconds),
+            bytes: median_of(|p| p.1.bytes),
         },
     }
 }
 
 fn run_slice(variant: &mut Variant, clock: &RealClock) -> f64 {
-    let begin = clock.monotonic();
+    let started_at = clock.monotonic();
     let (messages, applied) = (variant.group.messages(), variant.group.applied());
     loop {
         for _ in 0..(256 / variant.batch).max(1) {
             variant.group.commit(variant.batch);
         }
-        let elapsed = clock.monotonic().saturating_sub(begin).as_secs_f64();
+        let elapsed = clock.monotonic().saturating_sub(started_at).as_secs_f64();
         if SLICE_SECONDS <= elapsed {
             let proposals = (variant.group.applied() - applied) as f64;
             variant.messages = (variant.group.messages() - messages) as f64 / proposals;

@@ -45,7 +45,7 @@ impl Ours {
             applied: 0,
         };
         group.nodes[0].campaign();
-        group.settle();
+        group.run_until_idle();
         assert_eq!(group.nodes[0].status().role, RoleKind::Leader);
         group
     }
@@ -55,11 +55,11 @@ impl Ours {
         for node in &mut self.nodes {
             node.tick();
         }
-        self.settle();
+        self.run_until_idle();
     }
 
     /// Processes Readies and delivers messages until the group is idle.
-    pub(super) fn settle(&mut self) {
+    pub(super) fn run_until_idle(&mut self) {
         loop {
             for id in 0..self.nodes.len() {
                 while self.nodes[id].has_ready() {
@@ -113,7 +113,7 @@ impl Group for Ours {
                 .propose(self.data.clone())
                 .expect("leader should accept proposals");
         }
-        self.settle();
+        self.run_until_idle();
     }
 
     fn messages(&self) -> u64 {

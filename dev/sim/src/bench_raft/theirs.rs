@@ -14,7 +14,7 @@ pub(super) struct Theirs {
     data: Vec<u8>,
     messages: u64,
     applied: u64,
-    unapplied: Vec<u64>,
+    applied_since_compaction: Vec<u64>,
 }
 
 impl Theirs {
@@ -44,10 +44,10 @@ impl Theirs {
             data: vec![7; PROPOSAL_BYTES],
             messages: 0,
             applied: 0,
-            unapplied: vec![0; 3],
+            applied_since_compaction: vec![0; 3],
         };
         group.nodes[0].campaign().expect("follower should be able to campaign");
-        group.settle();
+        group.run_until_idle();
         assert_eq!(group.nodes[0].raft.state, StateRole::Leader);
         group
     }
@@ -57,11 +57,11 @@ impl Theirs {
         for node in &mut self.nodes {
             node.tick();
         }
-        self.settle();
+        self.run_until_idle();
     }
 
     /// Processes Readies and delivers messages until the group is idle.
-    pub(super) fn settle(&mut self) {
+    pub(super) fn run_until_idle(&mut self) {
         loop {
             for id in 0..self.nodes.len() {
                 while self.nodes[id].has_ready() {
@@ -103,11 +103,11 @@ impl Theirs {
             let proposals = committed.iter().filter(|entry| !entry.data.is_empty());
             self.applied += proposals.count() as u64;
         }
-        self.unapplied[id] += committed.len() as u64;
+        self.applied_since_compaction[id] += committed.len() as u64;
         node.advance_apply();
         // Compact the log periodically, as a store would.
-        if self.unapplied[id] > 3072 {
-            self.unapplied[id] = 0;
+        if self.applied_since_compaction[id] > 3072 {
+            self.applied_since_compaction[id] = 0;
             let compact_to = node.raft.raft_log.applied.saturating_sub(1024);
             let _ = node.store().wl().compact(compact_to);
         }
@@ -122,7 +122,7 @@ impl Group for Theirs {
                 .propose(Vec::new(), data)
                 .expect("leader should accept proposals");
         }
-        self.settle();
+        self.run_until_idle();
     }
 
     fn messages(&self) -> u64 {

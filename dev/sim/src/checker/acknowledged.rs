@@ -8,7 +8,7 @@ use super::{Verdict, Violation};
 /// Tracks the proposal outcomes that were reported to clients.
 #[derive(Clone, Debug, Default)]
 pub struct Acknowledged {
-    kept: BTreeMap<u64, u64>,
+    acknowledged: BTreeMap<u64, u64>,
     lost: BTreeMap<u64, u64>,
 }
 
@@ -18,12 +18,12 @@ impl Acknowledged {
     /// # Errors
     /// Returns a violation if the proposal was already reported lost, or was acknowledged at a
     /// different index.
-    pub fn kept(&mut self, id: u64, index: u64) -> Verdict {
+    pub fn record_acknowledged(&mut self, id: u64, index: u64) -> Verdict {
         if self.lost.contains_key(&id) {
             let details = format!("proposal {id} was reported lost, then acknowledged");
             return Err(Violation::new("responses are consistent", details));
         }
-        let first = *self.kept.entry(id).or_insert(index);
+        let first = *self.acknowledged.entry(id).or_insert(index);
         if first == index {
             return Ok(());
         }
@@ -36,8 +36,8 @@ impl Acknowledged {
     ///
     /// # Errors
     /// Returns a violation if the proposal was already acknowledged.
-    pub fn lost(&mut self, id: u64, index: u64) -> Verdict {
-        if self.kept.contains_key(&id) {
+    pub fn record_lost(&mut self, id: u64, index: u64) -> Verdict {
+        if self.acknowledged.contains_key(&id) {
             let details = format!("proposal {id} was acknowledged, then reported lost");
             return Err(Violation::new("responses are consistent", details));
         }
@@ -47,7 +47,7 @@ impl Acknowledged {
 
     /// Returns the number of acknowledged proposals.
     pub fn count(&self) -> u64 {
-        self.kept.len() as u64
+        self.acknowledged.len() as u64
     }
 
     /// Checks the reported outcomes against the final committed log, which ends at index `last`.
@@ -57,11 +57,12 @@ impl Acknowledged {
     /// Returns a violation if an acknowledged proposal is missing from the log, or if the log
     /// contains a proposal that was reported lost.
     pub fn check(&self, last: u64, id_at: impl Fn(u64) -> Option<u64>) -> Verdict {
-        for (id, index) in &self.kept {
+        for (id, index) in &self.acknowledged {
             let actual = id_at(*index);
             if last < *index || actual != Some(*id) {
                 let details = format!(
-                    "proposal {id} was acknowledged at index {index}, but that index holds proposal {actual:?}"
+                    "proposal {id} was acknowledged at index {index}, but that index holds \
+                     proposal {actual:?}"
                 );
                 return Err(Violation::new("acknowledged proposals are durable", details));
             }
@@ -88,33 +89,33 @@ mod tests {
     #[test]
     fn detects_missing_acknowledged_proposal() {
         let mut checker = Acknowledged::default();
-        checker.kept(11, 1).unwrap();
-        checker.kept(13, 3).unwrap();
-        let (last, at) = log(&[11, 12, 13]);
-        checker.check(last, at).unwrap();
-        let (last, at) = log(&[11, 12]);
-        assert!(checker.check(last, at).is_err());
-        let (last, at) = log(&[11, 13, 12]);
-        assert!(checker.check(last, at).is_err());
+        checker.record_acknowledged(11, 1).unwrap();
+        checker.record_acknowledged(13, 3).unwrap();
+        let (last, id_at) = log(&[11, 12, 13]);
+        checker.check(last, id_at).unwrap();
+        let (last, id_at) = log(&[11, 12]);
+        assert!(checker.check(last, id_at).is_err());
+        let (last, id_at) = log(&[11, 13, 12]);
+        assert!(checker.check(last, id_at).is_err());
     }
 
     #[test]
     fn detects_commit_of_lost_proposal() {
         let mut checker = Acknowledged::default();
-        checker.lost(12, 2).unwrap();
-        let (last, at) = log(&[11, 13]);
-        checker.check(last, at).unwrap();
-        let (last, at) = log(&[11, 13, 12]);
-        assert!(checker.check(last, at).is_err());
+        checker.record_lost(12, 2).unwrap();
+        let (last, id_at) = log(&[11, 13]);
+        checker.check(last, id_at).unwrap();
+        let (last, id_at) = log(&[11, 13, 12]);
+        assert!(checker.check(last, id_at).is_err());
     }
 
     #[test]
     fn detects_contradictory_responses() {
         let mut checker = Acknowledged::default();
-        checker.kept(1, 1).unwrap();
-        checker.lost(2, 2).unwrap();
-        assert!(checker.kept(1, 2).is_err());
-        assert!(checker.lost(1, 1).is_err());
-        assert!(checker.kept(2, 2).is_err());
+        checker.record_acknowledged(1, 1).unwrap();
+        checker.record_lost(2, 2).unwrap();
+        assert!(checker.record_acknowledged(1, 2).is_err());
+        assert!(checker.record_lost(1, 1).is_err());
+        assert!(checker.record_acknowledged(2, 2).is_err());
     }
 }

@@ -17,7 +17,7 @@ impl Applied {
     ///
     /// # Errors
     /// Returns a violation if another peer had a different state at that index.
-    pub fn starts(&mut self, peer: u64, index: u64, fingerprint: u64) -> Verdict {
+    pub fn record_start(&mut self, peer: u64, index: u64, fingerprint: u64) -> Verdict {
         self.peers.insert(peer, index);
         self.compare(peer, index, fingerprint)
     }
@@ -27,10 +27,13 @@ impl Applied {
     /// # Errors
     /// Returns a violation if the peer skipped or repeated an index, or if another peer had a
     /// different state at that index.
-    pub fn applies(&mut self, peer: u64, index: u64, fingerprint: u64) -> Verdict {
-        let before = self.peers.insert(peer, index);
-        if before != Some(index.wrapping_sub(1)) {
-            let details = format!("peer {peer} applied index {index}, but its previous applied index was {before:?}");
+    pub fn record_apply(&mut self, peer: u64, index: u64, fingerprint: u64) -> Verdict {
+        let previous = self.peers.insert(peer, index);
+        if previous != Some(index.wrapping_sub(1)) {
+            let details = format!(
+                "peer {peer} applied index {index}, but its previous applied index was \
+                 {previous:?}"
+            );
             return Err(Violation::new("entries are applied in order", details));
         }
         self.compare(peer, index, fingerprint)
@@ -61,20 +64,23 @@ mod tests {
     #[test]
     fn detects_diverging_state() {
         let mut applied = Applied::default();
-        applied.starts(1, 0, 7).unwrap();
-        applied.starts(2, 0, 7).unwrap();
-        applied.applies(1, 1, 8).unwrap();
-        assert!(applied.clone().applies(2, 1, 9).is_err());
-        assert!(applied.starts(3, 1, 9).is_err(), "a diverging snapshot should be detected too");
+        applied.record_start(1, 0, 7).unwrap();
+        applied.record_start(2, 0, 7).unwrap();
+        applied.record_apply(1, 1, 8).unwrap();
+        assert!(applied.clone().record_apply(2, 1, 9).is_err());
+        assert!(
+            applied.record_start(3, 1, 9).is_err(),
+            "a diverging snapshot should be detected too"
+        );
     }
 
     #[test]
     fn detects_skipped_and_repeated_index() {
         let mut applied = Applied::default();
-        applied.starts(1, 4, 7).unwrap();
-        applied.applies(1, 5, 8).unwrap();
-        assert!(applied.clone().applies(1, 5, 8).is_err());
-        assert!(applied.clone().applies(1, 7, 8).is_err());
-        assert!(applied.applies(2, 1, 8).is_err(), "a peer should not apply before it starts");
+        applied.record_start(1, 4, 7).unwrap();
+        applied.record_apply(1, 5, 8).unwrap();
+        assert!(applied.clone().record_apply(1, 5, 8).is_err());
+        assert!(applied.clone().record_apply(1, 7, 8).is_err());
+        assert!(applied.record_apply(2, 1, 8).is_err(), "a peer should not apply before it starts");
     }
 }

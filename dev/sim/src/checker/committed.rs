@@ -15,16 +15,16 @@ pub struct Entry {
     /// A hash of the entry's content.
     pub fingerprint: u64,
     /// The lowest term in which any peer reported the entry as committed.
-    known_in: u64,
+    reported_term: u64,
     /// The first peer that reported the entry as committed.
-    first: u64,
+    first_peer: u64,
 }
 
 /// The committed prefix of the log, which must never change.
 #[derive(Clone, Debug, Default)]
 pub struct Committed {
     /// The index before the first tracked entry.
-    before: u64,
+    base_index: u64,
     /// The entry with index `i` is stored at offset `i - base_index - 1`. There are no gaps,
     /// because peers commit in order.
     entries: Vec<Entry>,
@@ -32,8 +32,8 @@ pub struct Committed {
 
 impl Committed {
     /// Creates a checker for a log that starts at index `base_index + 1`.
-    pub fn after(before: u64) -> Committed {
-        Committed { before, entries: Vec::new() }
+    pub fn after(base_index: u64) -> Committed {
+        Committed { base_index, entries: Vec::new() }
     }
 
     /// Returns the committed entry at `index`.
@@ -43,11 +43,11 @@ impl Committed {
 
     /// Returns the index of the last committed entry.
     pub fn last(&self) -> u64 {
-        self.before + self.entries.len() as u64
+        self.base_index + self.entries.len() as u64
     }
 
     fn offset(&self, index: u64) -> Option<usize> {
-        usize::try_from(index.checked_sub(self.before + 1)?).ok()
+        usize::try_from(index.checked_sub(self.base_index + 1)?).ok()
     }
 
     /// Forgets all entries from `index` on. This models the permanent loss of every replica that
@@ -65,13 +65,13 @@ impl Committed {
     pub fn commit(
         &mut self,
         peer: u64,
-        known_in: u64,
+        reported_term: u64,
         index: u64,
         term: u64,
         fingerprint: u64,
     ) -> Verdict {
         if index == self.last() + 1 {
-            self.entries.push(Entry { term, fingerprint, known_in, first: peer });
+            self.entries.push(Entry { term, fingerprint, reported_term, first_peer: peer });
             return Ok(());
         }
         let last = self.last();
@@ -80,14 +80,14 @@ impl Committed {
                 format!("peer {peer} committed index {index}, but the last known commit is {last}");
             return Err(Violation::new("entries are committed in order", details));
         };
-        entry.known_in = entry.known_in.min(known_in);
+        entry.reported_term = entry.reported_term.min(reported_term);
         if (entry.term, entry.fingerprint) == (term, fingerprint) {
             return Ok(());
         }
         let details = format!(
             "conflicting commits at index {index}: peer {} has term {} ({:016x}), peer {peer} has \
              term {term} ({fingerprint:016x})",
-            entry.first, entry.term, entry.fingerprint
+            entry.first_peer, entry.term, entry.fingerprint
         );
         Err(Violation::new("committed entries match", details))
     }
@@ -98,22 +98,24 @@ impl Committed {
     /// # Errors
     /// Returns a violation if an entry that was committed in an earlier term is missing or was
     /// replaced.
-    pub fn leads(
+    pub fn check_leader(
         &self,
         peer: u64,
         term: u64,
-        before: u64,
+        base_index: u64,
         term_at: impl Fn(u64) -> Option<u64>,
     ) -> Verdict {
-        for index in (before + 1..=self.last()).rev() {
-            let Some(entry) = self.at(index).filter(|entry| entry.known_in < term) else {
+        for index in (base_index + 1..=self.last()).rev() {
+            let Some(entry) = self.at(index).filter(|entry| entry.reported_term < term) else {
                 continue;
             };
-            let has = term_at(index);
-            if has != Some(entry.term) {
+            let actual_term = term_at(index);
+            if actual_term != Some(entry.term) {
                 let details = format!(
-                    "peer {peer}, the leader in term {term}, has an entry of term {has:?} at index {index}, but an entry of term {} was committed at that index no later than term {}",
-                    entry.term, entry.known_in
+                    "peer {peer}, the leader in term {term}, has an entry of term {actual_term:?} \
+                     at index {index}, but an entry of term {} was committed at that index no \
+                     later than term {}",
+                    entry.term, entry.reported_term
                 );
                 return Err(Violation::new("leader completeness", details));
             }
@@ -126,7 +128,7 @@ impl Committed {
 mod tests {
     use super::*;
 
-    fn three() -> Committed {
+    fn three_entries() -> Committed {
         let mut committed = Committed::default();
         committed.commit(1, 2, 1, 1, 100).unwrap();
         committed.commit(1, 2, 2, 2, 200).unwrap();
@@ -136,9 +138,9 @@ mod tests {
 
     #[test]
     fn detects_conflicting_commit() {
-        three().commit(2, 4, 2, 2, 200).unwrap();
-        assert!(three().commit(2, 4, 2, 3, 200).is_err());
-        assert!(three().commit(2, 4, 2, 2, 201).is_err());
+        three_entries().commit(2, 4, 2, 2, 200).unwrap();
+        assert!(three_entries().commit(2, 4, 2, 3, 200).is_err());
+        assert!(three_entries().commit(2, 4, 2, 2, 201).is_err());
     }
 
     #[test]
@@ -155,22 +157,22 @@ mod tests {
 
     #[test]
     fn detects_gap_in_commits() {
-        assert!(three().commit(2, 4, 5, 4, 500).is_err());
-        assert!(three().commit(2, 4, 0, 4, 500).is_err());
+        assert!(three_entries().commit(2, 4, 5, 4, 500).is_err());
+        assert!(three_entries().commit(2, 4, 0, 4, 500).is_err());
     }
 
     #[test]
     fn detects_leader_missing_committed_entry() {
-        let committed = three();
+        let committed = three_entries();
         let log = |terms: &'static [u64]| {
             move |index: u64| terms.get(usize::try_from(index).unwrap() - 1).copied()
         };
-        committed.leads(2, 5, 0, log(&[1, 2, 4])).unwrap();
-        assert!(committed.leads(2, 5, 0, log(&[1, 2])).is_err());
-        assert!(committed.leads(2, 5, 0, log(&[1, 3, 4])).is_err());
+        committed.check_leader(2, 5, 0, log(&[1, 2, 4])).unwrap();
+        assert!(committed.check_leader(2, 5, 0, log(&[1, 2])).is_err());
+        assert!(committed.check_leader(2, 5, 0, log(&[1, 3, 4])).is_err());
         // The entry committed in term 4 is only required of leaders in term 5 or later. Entries
         // covered by a snapshot are not checked.
-        committed.leads(2, 4, 0, log(&[1, 2])).unwrap();
-        committed.leads(2, 5, 2, log(&[9, 9, 4])).unwrap();
+        committed.check_leader(2, 4, 0, log(&[1, 2])).unwrap();
+        committed.check_leader(2, 5, 2, log(&[9, 9, 4])).unwrap();
     }
 }

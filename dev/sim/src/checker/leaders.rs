@@ -15,7 +15,7 @@ impl Leaders {
     ///
     /// # Errors
     /// Returns a violation if another peer was the leader in that term.
-    pub fn leads(&mut self, peer: u64, term: u64) -> Verdict {
+    pub fn record_leader(&mut self, peer: u64, term: u64) -> Verdict {
         let first = *self.by_term.entry(term).or_insert(peer);
         if first == peer {
             return Ok(());
@@ -39,10 +39,10 @@ mod tests {
     #[test]
     fn detects_two_leaders_in_one_term() {
         let mut leaders = Leaders::default();
-        leaders.leads(1, 5).unwrap();
-        leaders.leads(1, 5).unwrap();
-        leaders.leads(2, 6).unwrap();
-        assert!(leaders.leads(2, 5).is_err());
+        leaders.record_leader(1, 5).unwrap();
+        leaders.record_leader(1, 5).unwrap();
+        leaders.record_leader(2, 6).unwrap();
+        assert!(leaders.record_leader(2, 5).is_err());
         assert_eq!(leaders.elections(), 2);
     }
 }

@@ -25,25 +25,25 @@ pub struct PeerIndexes {
 
 /// Tracks one peer's term and indexes across restarts.
 #[derive(Clone, Debug, Default)]
-pub struct Order {
-    now: PeerIndexes,
+pub struct IndexOrder {
+    current: PeerIndexes,
     /// The state that was last reported as durable. A restart must recover this state.
     durable: PeerIndexes,
 }
 
-impl Order {
+impl IndexOrder {
     /// Records the peer's current term and indexes.
     ///
     /// # Errors
     /// Returns a violation if the indexes are out of order, or if a monotonic value has decreased.
     pub fn observe(&mut self, peer: u64, indexes: PeerIndexes) -> Verdict {
-        self.ordered(peer, indexes)?;
-        let before = self.now;
+        self.check_order(peer, indexes)?;
+        let before = self.current;
         let regressed = indexes.term < before.term
             || indexes.applied < before.applied
             || indexes.committed < before.committed
             || indexes.truncated < before.truncated;
-        self.now = indexes;
+        self.current = indexes;
         if regressed {
             let details = format!("peer {peer} regressed from {before:?} to {indexes:?}");
             return Err(Violation::new("term and indexes are monotonic", details));
@@ -65,14 +65,14 @@ impl Order {
     ///
     /// # Errors
     /// Returns a violation if the indexes are out of order, or if durable state was lost.
-    pub fn starts(&mut self, peer: u64, indexes: PeerIndexes) -> Verdict {
-        self.ordered(peer, indexes)?;
+    pub fn record_start(&mut self, peer: u64, indexes: PeerIndexes) -> Verdict {
+        self.check_order(peer, indexes)?;
         let durable = self.durable;
         let lost = indexes.term < durable.term
             || (indexes.term == durable.term && durable.vote != 0 && indexes.vote != durable.vote)
             || indexes.committed < durable.committed
             || indexes.truncated < durable.truncated;
-        self.now = indexes;
+        self.current = indexes;
         if lost {
             let details =
                 format!("peer {peer} persisted {durable:?} but restarted with {indexes:?}");
@@ -81,7 +81,7 @@ impl Order {
         Ok(())
     }
 
-    fn ordered(&self, peer: u64, indexes: PeerIndexes) -> Verdict {
+    fn check_order(&self, peer: u64, indexes: PeerIndexes) -> Verdict {
         let PeerIndexes { truncated, applied, committed, last, .. } = indexes;
         if truncated <= applied && applied <= committed && committed <= last {
             return Ok(());
@@ -100,14 +100,14 @@ mod tests {
 
     #[test]
     fn detects_indexes_out_of_order() {
-        Order::default().observe(1, GOOD).unwrap();
+        IndexOrder::default().observe(1, GOOD).unwrap();
         for bad in [
             PeerIndexes { truncated: 3, ..GOOD },
             PeerIndexes { applied: 4, ..GOOD },
             PeerIndexes { committed: 5, ..GOOD },
         ] {
-            assert!(Order::default().observe(1, bad).is_err());
-            assert!(Order::default().starts(1, bad).is_err());
+            assert!(IndexOrder::default().observe(1, bad).is_err());
+            assert!(IndexOrder::default().record_start(1, bad).is_err());
         }
     }
 
@@ -119,15 +119,15 @@ mod tests {
             PeerIndexes { committed: 2, ..GOOD },
             PeerIndexes { truncated: 0, ..GOOD },
         ] {
-            let mut order = Order::default();
+            let mut order = IndexOrder::default();
             order.observe(1, GOOD).unwrap();
             assert!(order.observe(1, bad).is_err(), "{bad:?}");
         }
         // A follower may truncate its log, and a restart may resume from an older applied index.
-        let mut order = Order::default();
+        let mut order = IndexOrder::default();
         order.observe(1, GOOD).unwrap();
         order.observe(1, PeerIndexes { last: 3, ..GOOD }).unwrap();
-        order.starts(1, PeerIndexes { applied: 1, ..GOOD }).unwrap();
+        order.record_start(1, PeerIndexes { applied: 1, ..GOOD }).unwrap();
     }
 
     #[test]
@@ -138,9 +138,9 @@ mod tests {
             PeerIndexes { vote: 2, ..GOOD },
             PeerIndexes { committed: 2, ..GOOD },
         ] {
-            let mut order = Order::default();
+            let mut order = IndexOrder::default();
             order.set_durable(GOOD);
-            assert!(order.starts(1, bad).is_err(), "{bad:?}");
+            assert!(order.record_start(1, bad).is_err(), "{bad:?}");
         }
     }
 }

@@ -32,12 +32,12 @@ pub struct Registers {
 
 impl Registers {
     /// Records the start of a write. `value` must be unique and non-zero.
-    pub fn write_begins(&mut self, register: u64, value: u64) {
+    pub fn write_started(&mut self, register: u64, value: u64) {
         self.writes.insert(value, (register, self.observed(register)));
     }
 
     /// Records the start of read `id`.
-    pub fn read_begins(&mut self, register: u64, id: u64) {
+    pub fn read_started(&mut self, register: u64, id: u64) {
         self.reads.insert(id, (register, self.observed(register)));
     }
 
@@ -75,7 +75,7 @@ impl Registers {
     }
 
     /// Records that the write of `value` was acknowledged.
-    pub fn written(&mut self, value: u64) {
+    pub fn write_acknowledged(&mut self, value: u64) {
         if let Some(&(register, position)) = self.positions.get(&value) {
             self.observe(register, position);
         }
@@ -126,46 +126,46 @@ mod tests {
 
     /// Commits values 1 and 2 to register 7, at positions 10 and 20. Only the first write is
     /// acknowledged.
-    fn written() -> Registers {
+    fn two_writes() -> Registers {
         let mut registers = Registers::default();
         for value in [1, 2] {
-            registers.write_begins(7, value);
+            registers.write_started(7, value);
             registers.committed(value, 10 * value).unwrap();
         }
-        registers.written(1);
+        registers.write_acknowledged(1);
         registers
     }
 
-    fn reads(registers: &mut Registers, value: u64) -> Verdict {
-        registers.read_begins(7, 0);
+    fn read_returns(registers: &mut Registers, value: u64) -> Verdict {
+        registers.read_started(7, 0);
         registers.read(0, value)
     }
 
     #[test]
     fn unacknowledged_write_stays_visible_once_read() {
-        let mut registers = written();
-        reads(&mut registers, 1).unwrap();
-        registers.read_begins(7, 5);
-        reads(&mut registers, 2).unwrap();
-        assert!(reads(&mut registers, 1).is_err());
+        let mut registers = two_writes();
+        read_returns(&mut registers, 1).unwrap();
+        registers.read_started(7, 5);
+        read_returns(&mut registers, 2).unwrap();
+        assert!(read_returns(&mut registers, 1).is_err());
         registers.read(5, 1).unwrap();
         assert_eq!(registers.responses(), 4);
     }
 
     #[test]
     fn detects_stale_and_unwritten_values() {
-        assert!(reads(&mut written(), 0).is_err());
-        assert!(reads(&mut written(), 3).is_err());
-        let mut registers = written();
-        registers.read_begins(8, 0);
+        assert!(read_returns(&mut two_writes(), 0).is_err());
+        assert!(read_returns(&mut two_writes(), 3).is_err());
+        let mut registers = two_writes();
+        registers.read_started(8, 0);
         assert!(registers.read(0, 2).is_err(), "value belongs to another register");
     }
 
     #[test]
     fn detects_commit_of_failed_or_reordered_write() {
-        let mut registers = written();
-        registers.write_begins(7, 3);
-        registers.write_begins(7, 4);
+        let mut registers = two_writes();
+        registers.write_started(7, 3);
+        registers.write_started(7, 4);
         registers.write_failed(3);
         assert!(registers.committed(3, 30).is_err());
         assert!(registers.committed(4, 10).is_err());

@@ -10,7 +10,7 @@ use super::{Verdict, Violation};
 /// Tracks every vote that was sent.
 #[derive(Clone, Debug, Default)]
 pub struct Votes {
-    given: BTreeMap<(u64, u64), u64>,
+    votes: BTreeMap<(u64, u64), u64>,
 }
 
 impl Votes {
@@ -19,8 +19,8 @@ impl Votes {
     ///
     /// # Errors
     /// Returns a violation if the peer already voted for a different candidate in that term.
-    pub fn given(&mut self, peer: u64, term: u64, candidate: u64) -> Verdict {
-        let first = *self.given.entry((peer, term)).or_insert(candidate);
+    pub fn record_vote(&mut self, peer: u64, term: u64, candidate: u64) -> Verdict {
+        let first = *self.votes.entry((peer, term)).or_insert(candidate);
         if first == candidate {
             return Ok(());
         }
@@ -36,10 +36,10 @@ mod tests {
     #[test]
     fn detects_double_vote() {
         let mut votes = Votes::default();
-        votes.given(1, 3, 2).unwrap();
-        votes.given(1, 3, 2).unwrap();
-        votes.given(1, 4, 3).unwrap();
-        votes.given(2, 3, 3).unwrap();
-        assert!(votes.given(1, 3, 1).is_err());
+        votes.record_vote(1, 3, 2).unwrap();
+        votes.record_vote(1, 3, 2).unwrap();
+        votes.record_vote(1, 4, 3).unwrap();
+        votes.record_vote(2, 3, 3).unwrap();
+        assert!(votes.record_vote(1, 3, 1).is_err());
     }
 }

@@ -9,10 +9,10 @@ use scheduler::{Response, Store, StoreFilter, StoreState};
 use types::{Peer, PeerId, PeerRole, RegionId, StoreId};
 
 use super::{
-    cluster::{Cluster, DOWN, Event, MINUTE, SECOND},
+    cluster::{Cluster, Event, MAX_STORE_DOWN_TIME, MINUTE, SECOND},
     group::Group,
 };
-use crate::counts::{count, count_all};
+use crate::counts::{count, count_by};
 
 const MACHINES_MAX: usize = 7;
 const REGIONS_MAX: usize = 24;
@@ -24,16 +24,16 @@ impl Cluster {
             0..=3 => self.join(),
             4..=9 => self.ask_split(),
             10..=12 => self.kill_one(),
-            13 => self.cut_off(),
+            13 => self.partition_one(),
             14..=15 => self.decommission(),
             16 => self.cancel_decommission(),
             17..=18 => self.change_replicas(),
             19..=20 | 28..=29 => self.external_conf_change(),
             30..=31 => self.crash_with_new_ids(),
             21..=23 => self.crash_scheduler(),
-            24..=25 => self.burn_ids(),
-            26 => self.forget_tombstones(),
-            27 | 32 => self.squeeze(),
+            24..=25 => self.consume_ids(),
+            26 => self.purge_tombstones(),
+            27 | 32 => self.stress_replica_removal(),
             other => unreachable!("random choice {other} is out of range"),
         }
     }
@@ -42,21 +42,21 @@ impl Cluster {
     /// Permanently failed machines stay down.
     pub(crate) fn end_chaos(&mut self) {
         for machine in self.machines.values_mut() {
-            machine.cut_off_until = self.now;
+            machine.partitioned_until = self.now;
         }
         while self.in_service().len() < self.max_replicas.max(3) {
             self.add_store();
         }
-        count_all("regions", self.groups.len() as u64);
+        count_by("regions", self.groups.len() as u64);
     }
 
-    pub(crate) fn state(&self, id: StoreId) -> Option<StoreState> {
-        self.scheduler().get_store(id).ok().map(|answer| answer.value.store.state)
+    pub(crate) fn store_state(&self, id: StoreId) -> Option<StoreState> {
+        self.scheduler().get_store(id).ok().map(|response| response.value.store.state)
     }
 
     /// Returns the stores that are in the `Up` state and whose machine is alive.
     pub(crate) fn in_service(&self) -> Vec<StoreId> {
-        let up = |id: &StoreId| self.state(*id) == Some(StoreState::Up);
+        let up = |id: &StoreId| self.store_state(*id) == Some(StoreState::Up);
         let alive = self.machines.iter().filter(|(_, machine)| machine.is_alive());
         alive.map(|(id, _)| *id).filter(up).collect()
     }
@@ -126,17 +126,19 @@ impl Cluster {
             return;
         }
         self.stop(id);
-        let back = match self.rng.range(0..3) {
-            0 => self.seconds(5..60),
-            1 => self.seconds(DOWN.as_secs() / 2..2 * DOWN.as_secs()),
+        let downtime = match self.rng.range(0..3) {
+            0 => self.random_seconds(5..60),
+            1 => self.random_seconds(
+                MAX_STORE_DOWN_TIME.as_secs() / 2..2 * MAX_STORE_DOWN_TIME.as_secs(),
+            ),
             _ => return,
         };
-        self.schedule_restart(back, id);
+        self.schedule_restart(downtime, id);
     }
 
     fn schedule_restart(&mut self, after: Duration, id: StoreId) {
-        self.returning += 1;
-        self.after(after, Event::Return(id));
+        self.pending_restarts += 1;
+        self.after(after, Event::Restart(id));
     }
 
     fn stop(&mut self, id: StoreId) {
@@ -146,18 +148,18 @@ impl Cluster {
         let led: Vec<RegionId> =
             self.groups.iter().filter(|(_, group)| led(group)).map(|(id, _)| *id).collect();
         for region in led {
-            let pause = self.seconds(1..8);
-            self.after(pause, Event::Elect(region));
+            let delay = self.random_seconds(1..8);
+            self.after(delay, Event::Elect(region));
         }
     }
 
     /// Partitions a healthy machine from the scheduler for a while.
-    fn cut_off(&mut self) {
+    fn partition_one(&mut self) {
         let all: Vec<StoreId> = self.machines.keys().copied().collect();
         if let Some(id) = self.pick(&all) {
             count("machines cut off");
-            let seconds = self.seconds(20..DOWN.as_secs() - 20);
-            self.machines.get_mut(&id).unwrap().cut_off_until = self.now + seconds;
+            let seconds = self.random_seconds(20..MAX_STORE_DOWN_TIME.as_secs() - 20);
+            self.machines.get_mut(&id).unwrap().partitioned_until = self.now + seconds;
         }
     }
 
@@ -174,9 +176,9 @@ impl Cluster {
 
     fn cancel_decommission(&mut self) {
         let all = self.scheduler().all_stores(StoreFilter::All).unwrap().value;
-        let leaving = all.iter().filter(|info| info.store.state == StoreState::Offline);
-        let leaving: Vec<StoreId> = leaving.map(|info| info.store.id).collect();
-        if let Some(id) = self.pick(&leaving) {
+        let offline = all.iter().filter(|info| info.store.state == StoreState::Offline);
+        let offline: Vec<StoreId> = offline.map(|info| info.store.id).collect();
+        if let Some(id) = self.pick(&offline) {
             count("stores called back");
             let _ = self.call(|core, _| core.restore_store(id)).unwrap();
         }
@@ -207,15 +209,15 @@ impl Cluster {
         let group = self.groups.get_mut(&id).unwrap();
         group.info.region.peers.push(peer);
         group.info.region.epoch.conf_ver += 1;
-        group.settle(now);
+        group.track_conf_change(now);
         self.external_peers.insert(peer.id);
         count("regions changed by others");
-        let seconds = self.seconds(2..40);
+        let seconds = self.random_seconds(2..40);
         self.after(seconds, Event::CatchUp(id, peer.id));
-        self.report(id);
+        self.send_region_heartbeat(id);
     }
 
-    fn burn_ids(&mut self) {
+    fn consume_ids(&mut self) {
         let count = self.rng.range(100..900) as u32;
         let _ = self.call(|core, _| core.alloc_id(count)).unwrap();
     }
@@ -232,13 +234,13 @@ impl Cluster {
         }
         let until = self.now + 20 * SECOND;
         self.world.disk_mut(0).stall(until.as_micros() as u64);
-        let pause = self.seconds(6..18);
-        self.after(pause, Event::Crash);
+        let delay = self.random_seconds(6..18);
+        self.after(delay, Event::Crash);
     }
 
-    fn forget_tombstones(&mut self) {
-        let gone = self.call(|core, _| core.purge_tombstones()).unwrap().value;
-        for id in gone {
+    fn purge_tombstones(&mut self) {
+        let purged = self.call(|core, _| core.purge_tombstones()).unwrap().value;
+        for id in purged {
             let store = Store { id, address: "again".into(), ..Store::default() };
             assert!(
                 self.call(|core, _| core.put_store(store)).is_err(),
@@ -250,15 +252,15 @@ impl Cluster {
     /// Sets up the worst case for replica removal. Two of a region's five replicas are
     /// disconnected, and a third is on a store that is being decommissioned. The replica count is
     /// then lowered to three.
-    pub(crate) fn squeeze(&mut self) {
-        let full = |group: &Group| group.voters() == 5;
-        let Some(group) = self.groups.values().find(|group| full(group)) else {
+    pub(crate) fn stress_replica_removal(&mut self) {
+        let has_five_voters = |group: &Group| group.voters() == 5;
+        let Some(group) = self.groups.values().find(|group| has_five_voters(group)) else {
             let missing = 7_usize.saturating_sub(self.in_service().len());
             (0..missing).for_each(|_| self.add_store());
             self.set_max_replicas(5);
             self.make_durable();
             // Retry later, after the scheduler has had time to give a region five voters.
-            self.after(4 * MINUTE, Event::Squeeze);
+            self.after(4 * MINUTE, Event::StressReplicaRemoval);
             return;
         };
         let stores: Vec<StoreId> = group.peers().iter().map(|peer| peer.store_id).collect();
@@ -271,7 +273,7 @@ impl Cluster {
             count("squeezes");
             self.stop(a);
             self.stop(b);
-            if self.state(c) == Some(StoreState::Up) {
+            if self.store_state(c) == Some(StoreState::Up) {
                 let _ = self.call(|core, _| core.remove_store(c)).unwrap();
             }
             // Wait until the two stores are considered disconnected, but not yet down.

@@ -10,13 +10,13 @@ use scheduler::{
 use types::{KeyRange, Peer, PeerRole, RegionId, StoreId};
 
 use super::{
-    cluster::{Cluster, DOWN, Event, SECOND},
+    cluster::{Cluster, Event, MAX_STORE_DOWN_TIME, SECOND},
     group::Group,
 };
 
 /// How long the scheduler may be unaware of a fault: two heartbeat intervals plus the network
 /// delay.
-const GRACE: Duration = Duration::from_secs(25);
+const GRACE_PERIOD: Duration = Duration::from_secs(25);
 
 impl Cluster {
     /// Records what `id` is used for, and asserts that it is not used for anything else.
@@ -27,11 +27,11 @@ impl Cluster {
     }
 
     /// Records the IDs in an outgoing scheduler response.
-    pub(crate) fn note_ids(&mut self, event: &Event) {
+    pub(crate) fn record_ids(&mut self, event: &Event) {
         match event {
-            Event::Order(order) => {
-                if let Instruction::ChangePeer(PeerChange { peer, .. }) = order.instruction {
-                    let DispatchedStep { region, .. } = **order;
+            Event::OperatorStep(step) => {
+                if let Instruction::ChangePeer(PeerChange { peer, .. }) = step.instruction {
+                    let DispatchedStep { region, .. } = **step;
                     let usage = format!("a peer of region {region} on store {}", peer.store_id);
                     self.use_id(peer.id.0, usage);
                 }
@@ -49,34 +49,34 @@ impl Cluster {
     }
 
     /// Asserts that an operator step would be safe if it were executed now.
-    pub(crate) fn check_order(&mut self, order: &DispatchedStep) {
-        if let Instruction::TransferLeader { to } = &order.instruction {
+    pub(crate) fn check_step(&mut self, step: &DispatchedStep) {
+        if let Instruction::TransferLeader { to } = &step.instruction {
             let is_dead = self.machines[&to.store_id].stream_closed;
-            assert!(!is_dead, "leader transfer to a dead store: {order:?}");
+            assert!(!is_dead, "leader transfer to a dead store: {step:?}");
         }
-        let Some(group) = self.groups.get(&order.region) else { return };
-        if group.info.region.epoch != order.epoch {
+        let Some(group) = self.groups.get(&step.region) else { return };
+        if group.info.region.epoch != step.epoch {
             return; // The leader ignores steps with a stale epoch.
         }
         let mut changed = group.clone();
-        if testing::execute(&mut changed.info, &order.instruction, false).is_err() {
-            if let Instruction::ChangePeer(PeerChange { kind, peer }) = order.instruction {
-                let leads = order.leader.id == peer.id;
+        if testing::execute(&mut changed.info, &step.instruction, false).is_err() {
+            if let Instruction::ChangePeer(PeerChange { kind, peer }) = step.instruction {
+                let is_leader = step.leader.id == peer.id;
                 assert!(
-                    !leads || kind != PeerChangeKind::Remove,
-                    "step removes the leader: {order:?}"
+                    !is_leader || kind != PeerChangeKind::Remove,
+                    "step removes the leader: {step:?}"
                 );
             }
             return;
         }
         for peer in changed.peers() {
-            let votes = peer.role != PeerRole::Learner;
-            let voted =
+            let is_voter = peer.role != PeerRole::Learner;
+            let was_voter =
                 group.peers().iter().any(|old| old.id == peer.id && old.role != PeerRole::Learner);
             let has_data = group.had_data.contains(&peer.id);
             assert!(
-                !votes || voted || has_data,
-                "step promotes a peer that has no data: {order:?}, {group:?}"
+                !is_voter || was_voter || has_data,
+                "step promotes a peer that has no data: {step:?}, {group:?}"
             );
         }
         let voters = |group: &Group| {
@@ -84,18 +84,22 @@ impl Cluster {
         };
         if voters(&changed) < voters(group) && !group.is_joint() {
             let former = self.former_replicas.iter().filter(|(_, until)| self.now < *until);
-            let least = former.map(|(max, _)| *max).chain([self.max_replicas]).min().unwrap();
-            assert!(least < voters(group), "step leaves too few voters: {order:?}, {group:?}");
+            let min_replicas =
+                former.map(|(max, _)| *max).chain([self.max_replicas]).min().unwrap();
+            assert!(
+                min_replicas < voters(group),
+                "step leaves too few voters: {step:?}, {group:?}"
+            );
         }
         let seems_available = |peer: &Peer| {
-            let recently = |since: Duration| self.now - since < GRACE;
-            let alive = self.machines[&peer.store_id].died.is_none_or(recently);
+            let recently = |since: Duration| self.now - since < GRACE_PERIOD;
+            let alive = self.machines[&peer.store_id].died_at.is_none_or(recently);
             let lag = changed.lagging.get(&peer.id);
             alive && changed.had_data.contains(&peer.id) && lag.is_none_or(|&since| recently(since))
         };
-        let had = group.has_majority(seems_available);
-        let has = changed.has_majority(seems_available);
-        assert!(!had || has, "step causes quorum loss: {order:?}, {group:?}");
+        let had_quorum = group.has_majority(seems_available);
+        let has_quorum = changed.has_majority(seems_available);
+        assert!(!had_quorum || has_quorum, "step causes quorum loss: {step:?}, {group:?}");
     }
 
     /// Asserts that a running operator is cancelled when a heartbeat shows that its region was
@@ -119,18 +123,18 @@ impl Cluster {
             return;
         }
         let after = self.scheduler().operator(report.region.id).unwrap().value;
-        let is_continuation = after.status == Status::Running && after.steps == before.steps;
-        assert!(!is_continuation, "operator kept running after its region changed: {after:?}");
+        let is_still_running = after.status == Status::Running && after.steps == before.steps;
+        assert!(!is_still_running, "operator kept running after its region changed: {after:?}");
     }
 
     pub(crate) fn check_every_tick(&mut self) {
-        self.check_tree();
+        self.check_region_tree();
         self.check_operators();
         self.check_stores();
     }
 
     /// Asserts that the scheduler's regions do not overlap and that their epochs never regress.
-    fn check_tree(&mut self) {
+    fn check_region_tree(&mut self) {
         let regions = self.scheduler().scan_regions(&KeyRange::all(), 0).unwrap().value;
         for pair in regions.windows(2) {
             let (KeyRange { end, .. }, KeyRange { start, .. }) =
@@ -140,10 +144,9 @@ impl Cluster {
         for info in regions {
             let epoch = info.region.epoch;
             let known = self.known_epochs.entry(info.region.id).or_insert(epoch);
-            let is_continuation =
-                known.version <= epoch.version && known.conf_ver <= epoch.conf_ver;
+            let is_monotonic = known.version <= epoch.version && known.conf_ver <= epoch.conf_ver;
             assert!(
-                is_continuation,
+                is_monotonic,
                 "epoch of region {} regressed from {known} to {epoch}",
                 info.region.id
             );
@@ -172,7 +175,9 @@ impl Cluster {
         let running = self.scheduler().operators().value;
         let mut adding: BTreeMap<StoreId, usize> = BTreeMap::new();
         for operator in &running {
-            if let (0, Some(Step::AddLearner { peer })) = (operator.done, operator.steps.first()) {
+            if let (0, Some(Step::AddLearner { peer })) =
+                (operator.finished_steps, operator.steps.first())
+            {
                 *adding.entry(peer.store_id).or_default() += 1;
             }
         }
@@ -195,7 +200,7 @@ impl Cluster {
     /// missed heartbeats for `MAX_STORE_DOWN_TIME`. Each operator is checked once, when it first
     /// appears.
     fn check_replacement(&mut self, operator: &OperatorInfo) {
-        let (Some(Step::AddLearner { peer: new }), Some(Step::RemovePeer { peer: gone })) =
+        let (Some(Step::AddLearner { peer: new }), Some(Step::RemovePeer { peer: removed })) =
             (operator.steps.first(), operator.steps.last())
         else {
             return;
@@ -203,20 +208,22 @@ impl Cluster {
         if !self.checked.insert(new.id) {
             return;
         }
-        let machine = &self.machines[&gone.store_id];
-        let silence = self.now - machine.missed_since(self.now).min(machine.last_heartbeat);
-        let is_gone = self.state(gone.store_id) == Some(StoreState::Tombstone);
+        let machine = &self.machines[&removed.store_id];
+        let time_without_heartbeat =
+            self.now - machine.missed_since(self.now).min(machine.last_heartbeat);
+        let is_tombstone = self.store_state(removed.store_id) == Some(StoreState::Tombstone);
         assert!(
-            is_gone || DOWN <= silence + SECOND,
-            "replica replaced after only {silence:?} without heartbeats: {operator:?}"
+            is_tombstone || MAX_STORE_DOWN_TIME <= time_without_heartbeat + SECOND,
+            "replica replaced after only {time_without_heartbeat:?} without heartbeats: \
+             {operator:?}"
         );
     }
 
     /// Asserts that dead peers are removed first when a region has too many replicas. Each operator
     /// is checked once, when it first appears.
     fn check_removal(&mut self, operator: &OperatorInfo) {
-        let Some(&Step::RemovePeer { peer: gone }) = operator.steps.last() else { return };
-        if !self.checked.insert(gone.id) {
+        let Some(&Step::RemovePeer { peer: removed }) = operator.steps.last() else { return };
+        if !self.checked.insert(removed.id) {
             return;
         }
         let known = self.scheduler().get_region_by_id(operator.region).unwrap().value.unwrap();
@@ -224,13 +231,15 @@ impl Cluster {
         let dead: Vec<&Peer> = voters
             .filter(|peer| {
                 let machine = &self.machines[&peer.store_id];
-                machine.died.is_some_and(|died| GRACE < self.now - died.max(machine.last_heartbeat))
+                machine
+                    .died_at
+                    .is_some_and(|died| GRACE_PERIOD < self.now - died.max(machine.last_heartbeat))
             })
             .collect();
-        let machine = &self.machines[&gone.store_id];
+        let machine = &self.machines[&removed.store_id];
         let was_healthy = machine.is_alive()
             && self.now - machine.last_heartbeat < 15 * SECOND
-            && self.state(gone.store_id) == Some(StoreState::Up);
+            && self.store_state(removed.store_id) == Some(StoreState::Up);
         assert!(
             dead.is_empty() || !was_healthy,
             "healthy peer removed while {dead:?} are dead: {operator:?}"
@@ -240,19 +249,19 @@ impl Cluster {
     /// Asserts that tombstone stores have no peers.
     fn check_stores(&mut self) {
         for &id in self.machines.keys() {
-            if self.state(id) != Some(StoreState::Tombstone) {
+            if self.store_state(id) != Some(StoreState::Tombstone) {
                 continue;
             }
             for group in self.groups.values() {
                 let Some(peer) = group.info.region.peer_on(id) else { continue };
                 let age = self.now - group.added_at[&peer.id];
-                assert!(age < GRACE, "tombstone store {id} still has {peer:?} in {group:?}");
+                assert!(age < GRACE_PERIOD, "tombstone store {id} still has {peer:?} in {group:?}");
             }
         }
     }
 
     /// Returns the reason why the cluster has not converged, or `None` if it has.
-    pub(crate) fn unsettled(&self) -> Option<String> {
+    pub(crate) fn convergence_blocker(&self) -> Option<String> {
         let in_service = self.in_service();
         for group in self.groups.values() {
             let region = &group.info.region;
@@ -288,28 +297,30 @@ impl Cluster {
                 ));
             }
         }
-        let leaving = self.machines.keys().find(|id| self.state(**id) == Some(StoreState::Offline));
-        if let Some(id) = leaving {
+        let offline =
+            self.machines.keys().find(|id| self.store_state(**id) == Some(StoreState::Offline));
+        if let Some(id) = offline {
             return Some(format!("store {id} is still being decommissioned"));
         }
         if let Some(operator) = self.scheduler().operators().value.first() {
             return Some(format!("{operator:?} is still running"));
         }
-        self.unbalanced(&in_service)
+        self.imbalance(&in_service)
     }
 
     /// Describes a peer move or leader transfer that is still needed to balance the stores. Returns
     /// `None` if they are balanced.
-    fn unbalanced(&self, in_service: &[StoreId]) -> Option<String> {
+    fn imbalance(&self, in_service: &[StoreId]) -> Option<String> {
         const REGION_WEIGHT_MIN: u64 = types::limits::REGION_WEIGHT_MIN;
         let weight = |group: &Group| group.info.approximate_size.max(REGION_WEIGHT_MIN);
-        let held = |store: StoreId| -> u64 {
-            let on_it = |group: &&Group| group.info.region.peer_on(store).is_some();
-            self.groups.values().filter(on_it).map(weight).sum()
+        let total_weight = |store: StoreId| -> u64 {
+            let is_on_store = |group: &&Group| group.info.region.peer_on(store).is_some();
+            self.groups.values().filter(is_on_store).map(weight).sum()
         };
-        let led = |store: StoreId| -> u64 {
-            let by_it = |group: &&Group| group.info.leader.is_some_and(|l| l.store_id == store);
-            self.groups.values().filter(by_it).count() as u64
+        let leader_count = |store: StoreId| -> u64 {
+            let is_led_by_store =
+                |group: &&Group| group.info.leader.is_some_and(|l| l.store_id == store);
+            self.groups.values().filter(is_led_by_store).count() as u64
         };
         for &from in in_service {
             for &to in in_service {
@@ -318,16 +329,19 @@ impl Cluster {
                     let (on_from, on_to) = (region.peer_on(from), region.peer_on(to));
                     if on_from.is_some()
                         && on_to.is_none()
-                        && held(to) + 2 * weight(group) < held(from)
+                        && total_weight(to) + 2 * weight(group) < total_weight(from)
                     {
                         return Some(format!(
                             "region {} should move from store {from} to store {to}",
                             region.id
                         ));
                     }
-                    let leads = group.info.leader.is_some_and(|leader| leader.store_id == from);
+                    let is_leader = group.info.leader.is_some_and(|leader| leader.store_id == from);
                     let tolerance = self.config.leader_tolerance;
-                    if leads && on_to.is_some() && led(to) + 2 * tolerance <= led(from) {
+                    if is_leader
+                        && on_to.is_some()
+                        && leader_count(to) + 2 * tolerance <= leader_count(from)
+                    {
                         return Some(format!(
                             "region {} should have its leader on store {to}",
                             region.id

@@ -31,20 +31,20 @@ use crate::{
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
 pub(crate) const MINUTE: Duration = Duration::from_secs(60);
 /// The time without heartbeats after which a store is considered down.
-pub(crate) const DOWN: Duration = Duration::from_secs(120);
+pub(crate) const MAX_STORE_DOWN_TIME: Duration = Duration::from_secs(120);
 const MIB: u64 = 1 << 20;
 const CLUSTER: ClusterId = ClusterId(7);
 
 /// The true state of a store.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Machine {
-    pub(crate) died: Option<Duration>,
+    pub(crate) died_at: Option<Duration>,
     /// The start of the current outage. A brief recovery does not reset this time, because reports
     /// of the outage may still be in flight.
     missed_since: Option<Duration>,
-    back_since: Duration,
+    restarted_at: Duration,
     /// The store is partitioned from the scheduler until this time.
-    pub(crate) cut_off_until: Duration,
+    pub(crate) partitioned_until: Duration,
     /// When the scheduler last received a heartbeat from the store.
     pub(crate) last_heartbeat: Duration,
     /// Whether the scheduler saw the store's heartbeat stream close and has had no heartbeat since.
@@ -55,12 +55,12 @@ impl Machine {
     /// Returns the earliest time from which the scheduler may count the store as missing. Returns
     /// `now` if the store is healthy.
     pub(crate) fn missed_since(&self, now: Duration) -> Duration {
-        let is_back = self.is_alive() && self.back_since + 90 * SECOND < now;
-        self.missed_since.filter(|_| !is_back).unwrap_or(now)
+        let has_recovered = self.is_alive() && self.restarted_at + 90 * SECOND < now;
+        self.missed_since.filter(|_| !has_recovered).unwrap_or(now)
     }
 
     pub(crate) fn is_alive(&self) -> bool {
-        self.died.is_none()
+        self.died_at.is_none()
     }
 }
 
@@ -68,19 +68,19 @@ impl Machine {
 #[derive(Clone, Debug)]
 pub(crate) enum Event {
     Tick,
-    StoreBeat(StoreId),
+    SendStoreHeartbeat(StoreId),
     StreamClosed(StoreId),
-    RegionBeat(RegionId),
-    StoreReport(StoreStats),
-    RegionReport(Box<RegionInfo>),
-    Order(Box<DispatchedStep>),
+    SendRegionHeartbeat(RegionId),
+    StoreHeartbeat(StoreStats),
+    RegionHeartbeat(Box<RegionInfo>),
+    OperatorStep(Box<DispatchedStep>),
     CatchUp(RegionId, PeerId),
     Elect(RegionId),
     Split(Box<Region>, SplitIds),
     SplitReport(Vec<Region>),
-    Return(StoreId),
+    Restart(StoreId),
     Crash,
-    Squeeze,
+    StressReplicaRemoval,
     Chaos,
 }
 
@@ -110,7 +110,7 @@ pub(crate) struct Cluster {
     pub(crate) external_peers: BTreeSet<PeerId>,
     pub(crate) config: ScheduleConfig,
     /// The number of dead machines that are scheduled to restart.
-    pub(super) returning: usize,
+    pub(super) pending_restarts: usize,
     loss: f64,
     delay: Duration,
 }
@@ -119,7 +119,7 @@ impl Cluster {
     pub(crate) fn new(seed: Seed, swarm: &Swarm, settings: Settings) -> Cluster {
         let mut rng = seed.stream("cluster");
         let config = ScheduleConfig {
-            max_store_down_time: DOWN,
+            max_store_down_time: MAX_STORE_DOWN_TIME,
             prepare_timeout: MINUTE,
             region_heartbeat_timeout: MINUTE,
             store_add_limit: 2,
@@ -146,7 +146,7 @@ impl Cluster {
             checked: BTreeSet::new(),
             external_peers: BTreeSet::new(),
             config,
-            returning: 0,
+            pending_restarts: 0,
             loss: [0.0, 0.05, 0.15][rng.range(0..3) as usize],
             delay: Duration::from_millis([10, 500, 3000][rng.range(0..3) as usize]),
             rng,
@@ -178,7 +178,7 @@ impl Cluster {
     /// Starts the scheduler from its disk.
     fn boot(&mut self) {
         let settings = machine::settings(
-            machine::first_member(1),
+            machine::initial_member(1),
             self.config.clone(),
             false,
             self.rng.fork(),
@@ -208,16 +208,16 @@ impl Cluster {
         machine::bootstrap(self.world.disk(SCHEDULER), &core, &[]);
         self.boot();
         let leader = Some(peer);
-        let size = self.size();
+        let size = self.random_size();
         let info =
             RegionInfo { region, leader, term: 1, approximate_size: size, ..RegionInfo::default() };
         self.groups.insert(RegionId(2), Group::new(info, self.now));
         self.start_machine(StoreId(1));
-        self.after(Duration::ZERO, Event::RegionBeat(RegionId(2)));
+        self.after(Duration::ZERO, Event::SendRegionHeartbeat(RegionId(2)));
         self.after(Duration::ZERO, Event::Tick);
     }
 
-    pub(crate) fn size(&mut self) -> u64 {
+    pub(crate) fn random_size(&mut self) -> u64 {
         self.rng.range(0..40) * MIB
     }
 
@@ -232,8 +232,8 @@ impl Cluster {
     }
 
     /// Returns true if the cluster has converged and no machine restart is pending.
-    pub(super) fn is_settled(&self) -> bool {
-        self.returning == 0 && self.unsettled().is_none()
+    pub(super) fn has_converged(&self) -> bool {
+        self.pending_restarts == 0 && self.convergence_blocker().is_none()
     }
 
     pub(crate) fn after(&mut self, delay: Duration, event: Event) {
@@ -244,11 +244,11 @@ impl Cluster {
         self.now = Duration::from_micros(self.world.now());
         match event {
             Event::Tick => self.tick(),
-            Event::StoreBeat(id) => self.store_beat(id),
-            Event::RegionBeat(id) => {
+            Event::SendStoreHeartbeat(id) => self.send_store_heartbeat(id),
+            Event::SendRegionHeartbeat(id) => {
                 if self.groups.contains_key(&id) {
-                    self.report(id);
-                    self.after(20 * SECOND, Event::RegionBeat(id));
+                    self.send_region_heartbeat(id);
+                    self.after(20 * SECOND, Event::SendRegionHeartbeat(id));
                 }
             }
             Event::StreamClosed(id) => {
@@ -258,14 +258,14 @@ impl Cluster {
                     self.call(|core, _| core.store_stream_closed(id));
                 }
             }
-            Event::StoreReport(stats) => {
+            Event::StoreHeartbeat(stats) => {
                 let machine = self.machines.get_mut(&stats.store_id).unwrap();
                 (machine.last_heartbeat, machine.stream_closed) = (self.now, false);
                 // Heartbeats from tombstone stores are rejected, so ignore errors.
                 let _ = self.call(|core, now| core.store_heartbeat(now, stats));
             }
-            Event::RegionReport(report) => self.on_region_report(*report),
-            Event::Order(order) => self.execute(&order),
+            Event::RegionHeartbeat(report) => self.on_region_heartbeat(*report),
+            Event::OperatorStep(step) => self.execute(&step),
             Event::CatchUp(region, peer) => self.catch_up(region, peer),
             Event::Elect(region) => self.elect(region),
             Event::Split(region, ids) => self.split(&region, &ids),
@@ -273,25 +273,25 @@ impl Cluster {
                 let response = self.call(|core, _| core.report_batch_split(regions));
                 assert!(response.is_ok(), "split report was rejected: {response:?}");
             }
-            Event::Return(id) => self.restart_machine(id),
+            Event::Restart(id) => self.restart_machine(id),
             Event::Crash => self.crash_scheduler(),
-            Event::Squeeze => self.squeeze(),
+            Event::StressReplicaRemoval => self.stress_replica_removal(),
             Event::Chaos => {
                 self.chaos();
-                let pause = self.seconds(5..90);
+                let pause = self.random_seconds(5..90);
                 self.after(pause, Event::Chaos);
             }
         }
-        self.release();
+        self.send_outgoing();
     }
 
     fn tick(&mut self) {
-        let Response { value: orders, after } = self.call(|core, now| {
+        let Response { value: steps, after } = self.call(|core, now| {
             core.tick(now);
             core.take_dispatched_steps()
         });
-        for order in orders {
-            self.issue(order, after);
+        for step in steps {
+            self.issue(step, after);
         }
         self.check_every_tick();
         self.after(SECOND, Event::Tick);
@@ -302,7 +302,7 @@ impl Cluster {
     pub(crate) fn make_durable(&mut self) {
         let flushed = self.world.with(SCHEDULER, |member, context| member.0.flush(context));
         flushed.expect("scheduler should be running").expect("disk I/O should succeed");
-        self.release();
+        self.send_outgoing();
     }
 
     pub(crate) fn is_durable(&self, after: LogPosition) -> bool {
@@ -314,24 +314,24 @@ impl Cluster {
         self.world.with(SCHEDULER, |member, context| {
             member.0.defer(after, Box::new(|context| context.harness.push(event)), context);
         });
-        self.release();
+        self.send_outgoing();
     }
 
     /// Passes the scheduler's outgoing messages to the lossy network.
-    pub(super) fn release(&mut self) {
+    pub(super) fn send_outgoing(&mut self) {
         for event in std::mem::take(&mut self.world.harness) {
-            self.note_ids(&event);
-            if !self.is_lost() && !self.is_cut_off(&event) {
+            self.record_ids(&event);
+            if !self.is_lost() && !self.is_unreachable(&event) {
                 let delay = self.random_delay();
                 self.after(delay, event);
             }
         }
     }
 
-    fn is_cut_off(&self, event: &Event) -> bool {
-        let Event::Order(order) = event else { return false };
-        let machine = &self.machines[&order.leader.store_id];
-        !machine.is_alive() || self.now < machine.cut_off_until
+    fn is_unreachable(&self, event: &Event) -> bool {
+        let Event::OperatorStep(step) = event else { return false };
+        let machine = &self.machines[&step.leader.store_id];
+        !machine.is_alive() || self.now < machine.partitioned_until
     }
 
     /// Cuts the power of the scheduler's machine and restarts it. Running operators and all other
@@ -361,7 +361,7 @@ impl Cluster {
         self.rng.chance(loss)
     }
 
-    pub(crate) fn seconds(&mut self, range: Range<u64>) -> Duration {
+    pub(crate) fn random_seconds(&mut self, range: Range<u64>) -> Duration {
         Duration::from_secs(self.rng.range(range))
     }
 
@@ -376,61 +376,61 @@ impl Cluster {
     pub(crate) fn start_machine(&mut self, id: StoreId) {
         let last_heartbeat = self.now;
         self.machines.insert(id, Machine { last_heartbeat, ..Machine::default() });
-        self.after(Duration::ZERO, Event::StoreBeat(id));
+        self.after(Duration::ZERO, Event::SendStoreHeartbeat(id));
     }
 
-    fn store_beat(&mut self, id: StoreId) {
+    fn send_store_heartbeat(&mut self, id: StoreId) {
         let machine = &self.machines[&id];
-        let passes = machine.is_alive() && machine.cut_off_until <= self.now;
-        if passes && !self.is_lost() {
-            let on_it = |group: &&Group| group.info.region.peer_on(id).is_some();
+        let is_connected = machine.is_alive() && machine.partitioned_until <= self.now;
+        if is_connected && !self.is_lost() {
+            let is_on_store = |group: &&Group| group.info.region.peer_on(id).is_some();
             let stats = StoreStats {
                 store_id: id,
                 capacity: 1 << 40,
                 available: 1 << 39,
-                region_count: self.groups.values().filter(on_it).count() as u32,
+                region_count: self.groups.values().filter(is_on_store).count() as u32,
                 ..StoreStats::default()
             };
             let delay = self.random_delay();
-            self.after(delay, Event::StoreReport(stats));
+            self.after(delay, Event::StoreHeartbeat(stats));
         }
-        self.after(10 * SECOND, Event::StoreBeat(id));
+        self.after(10 * SECOND, Event::SendStoreHeartbeat(id));
     }
 
     /// Sends a region heartbeat from the region's leader.
-    pub(crate) fn report(&mut self, id: RegionId) {
+    pub(crate) fn send_region_heartbeat(&mut self, id: RegionId) {
         let group = &self.groups[&id];
         let Some(leader) = group.info.leader else { return };
         let machine = &self.machines[&leader.store_id];
-        let passes = machine.is_alive() && machine.cut_off_until <= self.now;
-        let report = group.report(self.now, |store| self.machines[&store].died);
-        if passes && !self.is_lost() {
+        let is_connected = machine.is_alive() && machine.partitioned_until <= self.now;
+        let report = group.heartbeat(self.now, |store| self.machines[&store].died_at);
+        if is_connected && !self.is_lost() {
             let delay = self.random_delay();
-            self.after(delay, Event::RegionReport(Box::new(report.clone())));
+            self.after(delay, Event::RegionHeartbeat(Box::new(report.clone())));
             // Occasionally deliver a late duplicate.
             if self.rng.chance(0.05) {
-                let late = self.seconds(1..60);
-                self.after(late, Event::RegionReport(Box::new(report)));
+                let late_delay = self.random_seconds(1..60);
+                self.after(late_delay, Event::RegionHeartbeat(Box::new(report)));
             }
         }
     }
 
-    fn on_region_report(&mut self, report: RegionInfo) {
+    fn on_region_heartbeat(&mut self, report: RegionInfo) {
         let before =
             self.scheduler().operator(report.region.id).ok().map(|response| response.value);
         let known = self.scheduler().get_region_by_id(report.region.id).unwrap().value;
         let response = self.call(|core, _| core.region_heartbeat(report.clone()));
         if let Ok(Response { value, after }) = response {
             self.check_operator_after(before, known.as_deref(), &report);
-            if let Some(order) = value {
-                self.issue(order, after);
+            if let Some(step) = value {
+                self.issue(step, after);
             }
         }
     }
 
-    fn issue(&mut self, order: DispatchedStep, after: LogPosition) {
-        self.check_order(&order);
-        self.defer(after, Event::Order(Box::new(order)));
+    fn issue(&mut self, step: DispatchedStep, after: LogPosition) {
+        self.check_step(&step);
+        self.defer(after, Event::OperatorStep(Box::new(step)));
     }
 
     /// Returns true if `peer` is alive and caught up, so that it counts towards a quorum.
@@ -444,28 +444,28 @@ impl Cluster {
 
     /// Executes an operator step on the region's leader. The step is ignored if it names a stale
     /// epoch or a former leader.
-    fn execute(&mut self, order: &DispatchedStep) {
-        let Some(group) = self.groups.get(&order.region) else { return };
-        let is_leader = group.info.leader.is_some_and(|leader| leader.id == order.leader.id);
-        let is_alive = self.machines[&order.leader.store_id].is_alive();
-        if !is_leader || !is_alive || group.info.region.epoch != order.epoch {
+    fn execute(&mut self, step: &DispatchedStep) {
+        let Some(group) = self.groups.get(&step.region) else { return };
+        let is_leader = group.info.leader.is_some_and(|leader| leader.id == step.leader.id);
+        let is_alive = self.machines[&step.leader.store_id].is_alive();
+        if !is_leader || !is_alive || group.info.region.epoch != step.epoch {
             return;
         }
         let mut changed = group.clone();
         if !self.has_majority(group) {
             return;
         }
-        if testing::execute(&mut changed.info, &order.instruction, false).is_err() {
+        if testing::execute(&mut changed.info, &step.instruction, false).is_err() {
             return;
         }
-        if let Instruction::TransferLeader { to } = &order.instruction {
+        if let Instruction::TransferLeader { to } = &step.instruction {
             if !self.is_available(group, to) {
                 return;
             }
             changed.info.term += 1;
             count("transfers");
         }
-        let new = changed.settle(self.now);
+        let new = changed.track_conf_change(self.now);
         // Unlike the scheduler, the leader knows which peers are responding right now, so it
         // rejects a step that would cause quorum loss.
         if !self.has_majority(&changed) {
@@ -473,26 +473,27 @@ impl Cluster {
             return;
         }
         count("orders done");
-        self.groups.insert(order.region, changed);
+        self.groups.insert(step.region, changed);
         for peer in new {
-            let seconds = self.seconds(2..40);
-            self.after(seconds, Event::CatchUp(order.region, peer));
+            let seconds = self.random_seconds(2..40);
+            self.after(seconds, Event::CatchUp(step.region, peer));
         }
-        self.report(order.region);
+        self.send_region_heartbeat(step.region);
     }
 
     fn catch_up(&mut self, region: RegionId, id: PeerId) {
         let Some(group) = self.groups.get(&region) else { return };
         let Some(peer) = group.peers().iter().find(|peer| peer.id == id) else { return };
-        let leads = group.info.leader.is_some_and(|l| self.machines[&l.store_id].is_alive());
-        if !leads || !self.machines[&peer.store_id].is_alive() {
+        let has_live_leader =
+            group.info.leader.is_some_and(|l| self.machines[&l.store_id].is_alive());
+        if !has_live_leader || !self.machines[&peer.store_id].is_alive() {
             self.after(5 * SECOND, Event::CatchUp(region, id));
             return;
         }
         let group = self.groups.get_mut(&region).unwrap();
         group.lagging.remove(&id);
         group.had_data.insert(id);
-        self.report(region);
+        self.send_region_heartbeat(region);
     }
 
     pub(crate) fn elect(&mut self, region: RegionId) {
@@ -512,19 +513,20 @@ impl Cluster {
         let info = &mut self.groups.get_mut(&region).unwrap().info;
         info.leader = Some(chosen);
         info.term += 1;
-        self.report(region);
+        self.send_region_heartbeat(region);
     }
 
     fn split(&mut self, requested: &Region, ids: &SplitIds) {
         let Some(group) = self.groups.get(&requested.id) else { return };
-        let is_led = group.info.leader.is_some_and(|l| self.machines[&l.store_id].is_alive());
-        let may_split = is_led && self.has_majority(group) && !group.is_joint();
+        let has_live_leader =
+            group.info.leader.is_some_and(|l| self.machines[&l.store_id].is_alive());
+        let may_split = has_live_leader && self.has_majority(group) && !group.is_joint();
         if group.info.region != *requested || !may_split {
             return;
         }
-        let Some(middle) = middle(&requested.range) else { return };
+        let Some(middle) = split_key(&requested.range) else { return };
         let now = self.now;
-        let before = group.report(self.now, |store| self.machines[&store].died);
+        let before = group.heartbeat(self.now, |store| self.machines[&store].died_at);
         let mut old = group.clone();
         old.info.region.epoch.version += 1;
         old.info.approximate_size /= 2;
@@ -542,10 +544,10 @@ impl Cluster {
         for (peer, &id) in new.region.peers.iter_mut().zip(&ids.peers) {
             peer.id = id;
         }
-        let on = |old: &Peer| new.region.peer_on(old.store_id).copied();
+        let matching_peer = |old: &Peer| new.region.peer_on(old.store_id).copied();
         let had_data = old.peers().iter().filter(|peer| old.has_data(peer.id));
-        let had_data = had_data.filter_map(on).map(|peer| peer.id).collect();
-        new.leader = old.info.leader.and_then(|leader| on(&leader));
+        let had_data = had_data.filter_map(matching_peer).map(|peer| peer.id).collect();
+        new.leader = old.info.leader.and_then(|leader| matching_peer(&leader));
         let mut new = Group { had_data, ..Group::new(new, now) };
         let all: Vec<PeerId> = new.peers().iter().map(|peer| peer.id).collect();
         for id in all {
@@ -557,41 +559,41 @@ impl Cluster {
         count("splits");
         self.groups.insert(ids.region, new);
         self.groups.insert(requested.id, old);
-        self.after(Duration::ZERO, Event::RegionBeat(ids.region));
+        self.after(Duration::ZERO, Event::SendRegionHeartbeat(ids.region));
         if self.rng.chance(0.3) {
             // Skip the split report and deliver a stale pre-split heartbeat for the old region
             // instead.
-            let late = self.seconds(1..20);
-            self.after(late, Event::RegionReport(Box::new(before)));
+            let late_delay = self.random_seconds(1..20);
+            self.after(late_delay, Event::RegionHeartbeat(Box::new(before)));
             return;
         }
         if !self.is_lost() {
             let delay = self.random_delay();
             self.after(delay, Event::SplitReport(regions));
         }
-        self.report(requested.id);
+        self.send_region_heartbeat(requested.id);
     }
 
     pub(crate) fn stop_machine(&mut self, id: StoreId) {
         let now = self.now;
         let machine = self.machines.get_mut(&id).unwrap();
-        if machine.back_since + 90 * SECOND < now {
+        if machine.restarted_at + 90 * SECOND < now {
             machine.missed_since = None;
         }
         machine.missed_since.get_or_insert(now);
-        machine.died = Some(now);
+        machine.died_at = Some(now);
         // Close the stream only after all in-flight heartbeats have arrived.
         self.after(4 * SECOND, Event::StreamClosed(id));
     }
 
     /// Restarts a dead machine with its data intact.
     pub(crate) fn restart_machine(&mut self, id: StoreId) {
-        self.returning -= 1;
+        self.pending_restarts -= 1;
         let machine = self.machines.get_mut(&id).unwrap();
-        if machine.died.take().is_none() {
+        if machine.died_at.take().is_none() {
             return;
         }
-        machine.back_since = self.now;
+        machine.restarted_at = self.now;
         count("machines back");
         let regions: Vec<RegionId> = self.groups.keys().copied().collect();
         for region in regions {
@@ -601,7 +603,7 @@ impl Cluster {
             let Some(peer) = group.info.region.peer_on(id).copied() else { continue };
             if Some(peer.id) != leader && group.has_data(peer.id) {
                 group.lagging.insert(peer.id, now);
-                let seconds = self.seconds(1..10);
+                let seconds = self.random_seconds(1..10);
                 self.after(seconds, Event::CatchUp(region, peer.id));
             }
         }
@@ -609,9 +611,9 @@ impl Cluster {
 }
 
 /// Returns a split key strictly inside `range`, if there is one.
-fn middle(range: &KeyRange) -> Option<Vec<u8>> {
+fn split_key(range: &KeyRange) -> Option<Vec<u8>> {
     let number =
-        |key: &[u8], otherwise: u32| <[u8; 4]>::try_from(key).map_or(otherwise, u32::from_be_bytes);
+        |key: &[u8], default: u32| <[u8; 4]>::try_from(key).map_or(default, u32::from_be_bytes);
     let (low, high) = (number(&range.start, 0), number(&range.end, u32::MAX));
     let middle = low + (high - low) / 2;
     (low < middle && middle < high).then(|| middle.to_be_bytes().to_vec())

@@ -60,16 +60,16 @@ impl Group {
 
     /// Builds the region heartbeat at `now`. `died_at` returns the time at which a store died, or
     /// `None` if the store is alive.
-    pub(crate) fn report(
+    pub(crate) fn heartbeat(
         &self,
         now: Duration,
-        died: impl Fn(StoreId) -> Option<Duration>,
+        died_at: impl Fn(StoreId) -> Option<Duration>,
     ) -> RegionInfo {
         let mut report = self.info.clone();
         report.pending_peers =
             self.peers().iter().filter(|peer| !self.has_data(peer.id)).copied().collect();
         let down = |peer: &Peer| {
-            let seconds = (now - died(peer.store_id)?).as_secs();
+            let seconds = (now - died_at(peer.store_id)?).as_secs();
             (20 <= seconds).then_some((*peer, seconds))
         };
         report.down_peers = self.peers().iter().filter_map(down).collect();
@@ -77,7 +77,7 @@ impl Group {
     }
 
     /// Updates the per-peer state after a conf change, and returns the added peers.
-    pub(crate) fn settle(&mut self, now: Duration) -> Vec<PeerId> {
+    pub(crate) fn track_conf_change(&mut self, now: Duration) -> Vec<PeerId> {
         let current: BTreeSet<PeerId> = self.peers().iter().map(|peer| peer.id).collect();
         self.added_at.retain(|id, _| current.contains(id));
         self.lagging.retain(|id, _| current.contains(id));

@@ -64,7 +64,7 @@ enum Phase {
     /// Faults have stopped, and the scenario waits for the cluster to converge.
     Converging,
     /// The cluster has converged, but earlier messages may still be in flight.
-    Settled,
+    Converged,
     /// The scheduler must stay idle.
     Idle,
     Done,
@@ -81,9 +81,9 @@ pub struct Clusters {
 
 impl Simulation for Clusters {
     const COMMAND: &'static str = "scheduler ";
-    const DEFAULT_SETTINGS: Settings = Settings::of(20 * 60_000_000);
+    const DEFAULT_SETTINGS: Settings = Settings::with_chaos(20 * 60_000_000);
     const REQUIRED: &'static [Required] =
-        &[Required { from_seeds: 16, marks: REQUIRED_PROBES, counts: &[] }];
+        &[Required { min_seeds: 16, probes: REQUIRED_PROBES, counts: &[] }];
     const MUTANTS: &'static [&'static [Mutant]] = &[scheduler::MUTANTS];
 
     fn run(seed: u64, settings: Settings) -> Run {
@@ -110,7 +110,7 @@ impl Scenario for Clusters {
         &mut self.cluster.world
     }
 
-    fn begin(&mut self) -> Verdict {
+    fn start(&mut self) -> Verdict {
         for _ in 0..self.cluster.rng.range(0..14) {
             self.cluster.run_for(3 * SECOND);
             self.cluster.ask_split();
@@ -120,15 +120,15 @@ impl Scenario for Clusters {
     }
 
     fn act(&mut self, event: Event) -> Verdict {
-        let is_chaos = matches!(event, Event::Chaos | Event::Crash | Event::Squeeze);
+        let is_chaos = matches!(event, Event::Chaos | Event::Crash | Event::StressReplicaRemoval);
         if is_chaos && self.phase != Phase::Chaos {
             return Ok(());
         }
         let is_tick = matches!(event, Event::Tick);
         self.cluster.handle(event);
         match self.phase {
-            Phase::Converging if is_tick && self.cluster.is_settled() => {
-                self.enter(Phase::Settled, MINUTE + 5 * SECOND);
+            Phase::Converging if is_tick && self.cluster.has_converged() => {
+                self.enter(Phase::Converged, MINUTE + 5 * SECOND);
             }
             Phase::Idle if is_tick => {
                 let running = self.cluster.scheduler().operators().value;
@@ -143,7 +143,7 @@ impl Scenario for Clusters {
     }
 
     fn observe(&mut self) -> Verdict {
-        self.cluster.release();
+        self.cluster.send_outgoing();
         Ok(())
     }
 
@@ -151,22 +151,22 @@ impl Scenario for Clusters {
         (self.phase != Phase::Done).then_some(self.deadline.as_micros() as Time)
     }
 
-    fn deadline_passed(&mut self) -> Verdict {
+    fn on_deadline(&mut self) -> Verdict {
         match self.phase {
             Phase::Chaos => {
                 self.cluster.end_chaos();
                 self.enter(Phase::Converging, 30 * MINUTE);
                 self.convergence_deadline = self.deadline;
             }
-            Phase::Settled if self.cluster.unsettled().is_none() => {
+            Phase::Converged if self.cluster.convergence_blocker().is_none() => {
                 self.enter(Phase::Idle, 10 * MINUTE);
             }
-            Phase::Settled if self.cluster.now < self.convergence_deadline => {
+            Phase::Converged if self.cluster.now < self.convergence_deadline => {
                 self.phase = Phase::Converging;
                 self.deadline = self.convergence_deadline;
             }
-            Phase::Converging | Phase::Settled => {
-                let details = self.cluster.unsettled().unwrap_or_default();
+            Phase::Converging | Phase::Converged => {
+                let details = self.cluster.convergence_blocker().unwrap_or_default();
                 return Err(Violation::new("cluster converges", details));
             }
             Phase::Idle | Phase::Done => self.phase = Phase::Done,
@@ -181,8 +181,8 @@ impl Scenario for Clusters {
 }
 
 impl Clusters {
-    fn enter(&mut self, phase: Phase, lasts: Duration) {
+    fn enter(&mut self, phase: Phase, duration: Duration) {
         self.phase = phase;
-        self.deadline = self.cluster.now + lasts;
+        self.deadline = self.cluster.now + duration;
     }
 }

@@ -12,7 +12,7 @@ use super::{
 use crate::{
     checker::{
         Verdict, Violation, acknowledged::Acknowledged, applied::Applied, committed::Committed,
-        leaders::Leaders, order::Order, registers::Registers, votes::Votes,
+        leaders::Leaders, order::IndexOrder, registers::Registers, votes::Votes,
     },
     counts::count,
 };
@@ -26,7 +26,7 @@ pub(crate) struct Checkers {
     /// The value written at each committed index, starting after the group's initial index.
     writes_at: Vec<Option<u64>>,
     applied: Applied,
-    orders: BTreeMap<u64, Order>,
+    index_orders: BTreeMap<u64, IndexOrder>,
     acknowledged: Acknowledged,
     registers: Registers,
     /// The latest configuration that any peer has applied, and its log index.
@@ -41,13 +41,13 @@ impl Checkers {
     }
 
     /// Records the start of a client write.
-    pub(crate) fn write_begins(&mut self, command: Command) {
-        self.registers.write_begins(command.key, command.value);
+    pub(crate) fn write_started(&mut self, command: Command) {
+        self.registers.write_started(command.key, command.value);
     }
 
     /// Records the start of a client read.
-    pub(crate) fn read_begins(&mut self, id: u64, key: u64) {
-        self.registers.read_begins(key, id);
+    pub(crate) fn read_started(&mut self, id: u64, key: u64) {
+        self.registers.read_started(key, id);
     }
 
     /// Returns the latest configuration that any peer has applied, and its log index.
@@ -78,7 +78,7 @@ impl Checkers {
     /// Returns the durable commit index of `peer`. The peer recovers at least this index after any
     /// restart.
     pub(crate) fn durable_commit(&self, peer: u64) -> u64 {
-        self.orders.get(&peer).map_or(0, |order| order.durable().committed)
+        self.index_orders.get(&peer).map_or(0, |order| order.durable().committed)
     }
 
     /// Checks a report from a node. `log` is the node's log just after the event that produced the
@@ -89,24 +89,27 @@ impl Checkers {
     pub(crate) fn observe(&mut self, report: Report, log: Option<&DiskLog>) -> Verdict {
         match report {
             Report::Started { peer, indexes, fingerprint } => {
-                self.orders.entry(peer).or_default().starts(peer, indexes)?;
-                self.applied.starts(peer, indexes.applied, fingerprint)?;
+                self.index_orders.entry(peer).or_default().record_start(peer, indexes)?;
+                self.applied.record_start(peer, indexes.applied, fingerprint)?;
             }
-            Report::Voted { peer, term, candidate } => self.votes.given(peer, term, candidate)?,
-            Report::Leads { peer, term } => {
-                self.leaders.leads(peer, term)?;
+            Report::Voted { peer, term, candidate } => {
+                self.votes.record_vote(peer, term, candidate)?
+            }
+            Report::BecameLeader { peer, term } => {
+                self.leaders.record_leader(peer, term)?;
                 if let Some(log) = log {
                     let before = log.first_index() - 1;
-                    self.committed.leads(peer, term, before, |index| log.term(index).ok())?;
+                    self.committed
+                        .check_leader(peer, term, before, |index| log.term(index).ok())?;
                 }
             }
-            Report::Follows | Report::Campaigns | Report::Confirms { .. } => {}
-            Report::Committed { peer, known_in, entry } => {
+            Report::BecameFollower | Report::BecameCandidate | Report::ConfirmedLeader { .. } => {}
+            Report::Committed { peer, reported_term: known_in, entry } => {
                 let known = self.committed.last();
                 let fingerprint = entry_fingerprint(&entry);
                 self.committed.commit(peer, known_in, entry.index, entry.term, fingerprint)?;
                 if known < self.committed.last() {
-                    let value = Command::of(&entry).map(|command| command.value);
+                    let value = Command::from_entry(&entry).map(|command| command.value);
                     self.writes_at.push(value);
                     if let Some(value) = value {
                         self.registers.committed(value, entry.index)?;
@@ -114,23 +117,23 @@ impl Checkers {
                 }
             }
             Report::Applied { peer, index, fingerprint } => {
-                self.applied.applies(peer, index, fingerprint)?;
+                self.applied.record_apply(peer, index, fingerprint)?;
             }
             Report::Restored { peer, index, fingerprint } => {
-                self.applied.starts(peer, index, fingerprint)?;
+                self.applied.record_start(peer, index, fingerprint)?;
             }
             Report::Indexes { peer, indexes } => {
-                self.orders.entry(peer).or_default().observe(peer, indexes)?;
+                self.index_orders.entry(peer).or_default().observe(peer, indexes)?;
             }
             Report::Durable { peer, indexes } => {
-                self.orders.entry(peer).or_default().set_durable(indexes);
+                self.index_orders.entry(peer).or_default().set_durable(indexes);
             }
             Report::Members { index, conf } => {
                 if self.members.0 < index {
                     self.members = (index, conf);
                 }
             }
-            Report::Broken { peer, error } => {
+            Report::ContractViolation { peer, error } => {
                 return Err(Violation::new(
                     "Raft core honours its contract",
                     format!("{peer}: {error}"),
@@ -138,12 +141,12 @@ impl Checkers {
             }
             Report::Written { value, index } => {
                 count("writes_acknowledged");
-                self.acknowledged.kept(value, index)?;
-                self.registers.written(value);
+                self.acknowledged.record_acknowledged(value, index)?;
+                self.registers.write_acknowledged(value);
             }
             Report::Lost { value, index } => {
                 count("writes_lost_for_certain");
-                self.acknowledged.lost(value, index)?;
+                self.acknowledged.record_lost(value, index)?;
                 self.registers.write_failed(value);
             }
             Report::Rejected { value } => {

@@ -39,7 +39,7 @@ impl Command {
     }
 
     /// Returns the command in `entry`, or `None` for a no-op or a conf change.
-    pub(crate) fn of(entry: &Entry) -> Option<Command> {
+    pub(crate) fn from_entry(entry: &Entry) -> Option<Command> {
         if entry.kind != EntryKind::Normal || entry.data.is_empty() {
             return None;
         }
@@ -89,7 +89,7 @@ impl State {
         self.applied = entry.index;
         self.term = entry.term;
         self.chain = mix(self.chain ^ entry_fingerprint(entry)) ^ mix(entry.term);
-        if let Some(Command { key, value }) = Command::of(entry) {
+        if let Some(Command { key, value }) = Command::from_entry(entry) {
             self.registers.insert(key, value);
         }
     }

@@ -32,7 +32,7 @@ impl Traced for Input {
             Input::Message(message) => message.number(),
             Input::Timer(token) => 2 + token,
             Input::SyncDue => 10,
-            Input::Synced(works) => 12 + u64::from(*works),
+            Input::Synced(succeeded) => 12 + u64::from(*succeeded),
             Input::Request(_) => 11,
         }
     }
@@ -73,15 +73,15 @@ pub(crate) enum Report {
     /// The peer sent a vote for `candidate` in `term`.
     Voted { peer: u64, term: u64, candidate: u64 },
     /// The peer became the leader in `term`.
-    Leads { peer: u64, term: u64 },
+    BecameLeader { peer: u64, term: u64 },
     /// The peer became a follower.
-    Follows,
+    BecameFollower,
     /// The peer became a candidate or pre-candidate.
-    Campaigns,
+    BecameCandidate,
     /// The peer sent a heartbeat response to `leader`.
-    Confirms { leader: u64 },
+    ConfirmedLeader { leader: u64 },
     /// The peer committed an entry while in term `reported_term`.
-    Committed { peer: u64, known_in: u64, entry: Entry },
+    Committed { peer: u64, reported_term: u64, entry: Entry },
     /// The peer applied an entry.
     Applied { peer: u64, index: u64, fingerprint: u64 },
     /// The peer restored its state from a snapshot.
@@ -103,7 +103,7 @@ pub(crate) enum Report {
     /// A read was rejected and must be retried.
     ReadRejected { id: u64 },
     /// The core broke its contract, for example by rejecting a valid message.
-    Broken { peer: u64, error: String },
+    ContractViolation { peer: u64, error: String },
 }
 
 /// Summarises a Ready for the trace.

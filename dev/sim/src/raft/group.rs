@@ -20,12 +20,12 @@ use super::{
     events::{Input, Report, Request},
     log::DiskLog,
     members::{random_change, random_quorum, survives_loss},
-    node::{self, RaftNode, has_change, peer_id},
+    node::{self, RaftNode, has_conf_change, peer_id},
     options::Options,
 };
 use crate::{
     checker::{Verdict, Violation},
-    nemesis::{FaultKind, FollowUp, Nemesis, NodeEvent, Plan, Timeouts, View},
+    nemesis::{FaultKind, FollowUp, Nemesis, NemesisAction, NodeEvent, Timeouts, View},
     required::{REQUIRED, REQUIRED_COUNTS, Required},
     rng::{Seed, index, pick},
     runner::{self, Mutant, Run, Scenario, Settings, Simulation},
@@ -40,22 +40,22 @@ const BACKLOG_MAX: u64 = 200;
 #[derive(Clone, Debug)]
 pub(crate) enum Action {
     /// The nemesis injects or heals a fault.
-    Fault(Plan),
+    Fault(NemesisAction),
     /// A client sends a write.
     Write,
     /// A client sends a read.
     Read,
     /// The admin proposes a conf change.
-    Change,
+    ConfChange,
     /// The admin requests a leader transfer.
-    Transfer,
+    TransferLeader,
     /// Checks whether the current phase has reached its goal.
     CheckPhase,
 }
 
-impl From<Plan> for Action {
-    fn from(plan: Plan) -> Action {
-        Action::Fault(plan)
+impl From<NemesisAction> for Action {
+    fn from(nemesis_action: NemesisAction) -> Action {
+        Action::Fault(nemesis_action)
     }
 }
 
@@ -63,13 +63,13 @@ impl From<Plan> for Action {
 #[derive(Clone, Copy, Debug, Default)]
 struct MachineState {
     /// The disk generation, which is incremented each time the disk is wiped.
-    disk: u64,
+    disk_generation: u64,
     /// Whether the machine must stay down for now.
     dead: bool,
     /// Whether the machine's current peer has ever been a member of the group.
     was_member: bool,
     /// The term in which the machine's peer believes that it is the leader, if any.
-    leads_in: Option<u64>,
+    leader_term: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -78,7 +78,7 @@ enum Phase {
     /// One write and one read with IDs above `after_id` must succeed. `written` and `read` record
     /// which of the two has succeeded so far.
     Quorum {
-        from: u64,
+        after_id: u64,
         written: bool,
         read: bool,
     },
@@ -102,14 +102,14 @@ pub struct RaftGroup {
     /// The time by which the current phase must reach its goal.
     deadline: u64,
     /// The ID of the most recent write or read.
-    operations: u64,
+    last_operation_id: u64,
 }
 
 impl Simulation for RaftGroup {
     const COMMAND: &'static str = "";
-    const DEFAULT_SETTINGS: Settings = Settings::of(20 * SECOND);
+    const DEFAULT_SETTINGS: Settings = Settings::with_chaos(20 * SECOND);
     const REQUIRED: &'static [Required] =
-        &[Required { from_seeds: 400, marks: REQUIRED, counts: REQUIRED_COUNTS }];
+        &[Required { min_seeds: 400, probes: REQUIRED, counts: REQUIRED_COUNTS }];
     const MUTANTS: &'static [&'static [Mutant]] = &[raft::MUTANTS];
 
     fn run(seed: u64, settings: Settings) -> Run {
@@ -141,7 +141,8 @@ impl Scenario for RaftGroup {
 
     fn new(root: Seed, swarm: Swarm, settings: Settings) -> RaftGroup {
         let options = Options::sample(root, &swarm);
-        let first = ConfState::of_voters((0..options.voters).map(|machine| peer_id(machine, 0)));
+        let initial_conf =
+            ConfState::of_voters((0..options.voters).map(|machine| peer_id(machine, 0)));
         let world = World::new(root, swarm.world_options(settings.text), Vec::new());
         world.trace.line(0, || format!("{swarm:#?}\n{options:#?}"));
         let leader = options.election_min();
@@ -151,7 +152,7 @@ impl Scenario for RaftGroup {
             world,
             nemesis: Nemesis::new(&swarm, timeouts, root.stream("faults")),
             rng: root.stream("workload"),
-            checkers: Checkers::new(first),
+            checkers: Checkers::new(initial_conf),
             machines: (0..swarm.machines)
                 .map(|machine| MachineState {
                     was_member: machine < options.voters,
@@ -161,7 +162,7 @@ impl Scenario for RaftGroup {
             lost: BTreeSet::new(),
             phase: Phase::Chaos,
             deadline: settings.chaos,
-            operations: 0,
+            last_operation_id: 0,
             swarm,
             options,
         }
@@ -171,14 +172,18 @@ impl Scenario for RaftGroup {
         &mut self.world
     }
 
-    fn begin(&mut self) -> Verdict {
+    fn start(&mut self) -> Verdict {
         for machine in 0..self.swarm.machines {
             self.boot(machine)?;
         }
-        self.nemesis.begin(&mut self.world);
-        for action in
-            [Action::Write, Action::Read, Action::Change, Action::Transfer, Action::CheckPhase]
-        {
+        self.nemesis.start(&mut self.world);
+        for action in [
+            Action::Write,
+            Action::Read,
+            Action::ConfChange,
+            Action::TransferLeader,
+            Action::CheckPhase,
+        ] {
             self.reschedule(action);
         }
         Ok(())
@@ -190,17 +195,17 @@ impl Scenario for RaftGroup {
             return Ok(());
         }
         match &action {
-            Action::Fault(Plan::Boot(machine)) => {
+            Action::Fault(NemesisAction::Boot(machine)) => {
                 let machine = *machine;
                 if !self.machines[machine].dead && self.world.process(machine).is_none() {
                     self.boot(machine)?;
                 }
             }
-            Action::Fault(plan) => self.run_nemesis(*plan),
+            Action::Fault(nemesis_action) => self.run_nemesis(*nemesis_action),
             Action::Write => self.write(),
             Action::Read => self.read(),
-            Action::Change => self.change(),
-            Action::Transfer => self.transfer(),
+            Action::ConfChange => self.propose_conf_change(),
+            Action::TransferLeader => self.transfer_leader(),
             Action::CheckPhase => self.check_phase()?,
         }
         if !matches!(action, Action::Fault(_)) {
@@ -214,33 +219,33 @@ impl Scenario for RaftGroup {
     fn observe(&mut self) -> Verdict {
         for (machine, report) in std::mem::take(&mut self.world.harness) {
             match &report {
-                Report::Leads { term, .. } => {
-                    self.machines[machine].leads_in = Some(*term);
-                    self.nemesis.elected(&mut self.world, machine);
+                Report::BecameLeader { term, .. } => {
+                    self.machines[machine].leader_term = Some(*term);
+                    self.nemesis.on_elected(&mut self.world, machine);
                 }
                 Report::Committed { .. } => {
-                    self.nemesis.notice(&mut self.world, NodeEvent::Commits(machine));
+                    self.nemesis.on_event(&mut self.world, NodeEvent::Commits(machine));
                 }
-                Report::Confirms { leader } => {
-                    self.nemesis.notice(
+                Report::ConfirmedLeader { leader } => {
+                    self.nemesis.on_event(
                         &mut self.world,
                         NodeEvent::ResponseInFlight(node::machine_of(*leader)),
                     );
                 }
-                Report::Campaigns => {
-                    self.machines[machine].leads_in = None;
-                    self.nemesis.notice(&mut self.world, NodeEvent::Campaigns(machine));
+                Report::BecameCandidate => {
+                    self.machines[machine].leader_term = None;
+                    self.nemesis.on_event(&mut self.world, NodeEvent::Campaigns(machine));
                 }
-                Report::Started { .. } | Report::Follows => {
-                    self.machines[machine].leads_in = None;
+                Report::Started { .. } | Report::BecameFollower => {
+                    self.machines[machine].leader_term = None;
                 }
                 Report::Members { conf, .. } => {
                     for (machine, slot) in self.machines.iter_mut().enumerate() {
-                        slot.was_member |= conf.contains(peer_id(machine, slot.disk));
+                        slot.was_member |= conf.contains(peer_id(machine, slot.disk_generation));
                     }
                 }
-                Report::Written { value, .. } => self.succeeded(*value, true),
-                Report::Read { id, .. } => self.succeeded(*id, false),
+                Report::Written { value, .. } => self.on_success(*value, true),
+                Report::Read { id, .. } => self.on_success(*id, false),
                 _ => {}
             }
             let log = self.world.process(machine).map(RaftNode::log);
@@ -248,7 +253,7 @@ impl Scenario for RaftGroup {
         }
         for machine in self.world.take_stopped() {
             let delay = self.rng.range(1_000..2 * SECOND);
-            self.world.schedule(delay, Action::Fault(Plan::Boot(machine)));
+            self.world.schedule(delay, Action::Fault(NemesisAction::Boot(machine)));
         }
         Ok(())
     }
@@ -257,7 +262,7 @@ impl Scenario for RaftGroup {
         (self.phase != Phase::Done).then_some(self.deadline)
     }
 
-    fn deadline_passed(&mut self) -> Verdict {
+    fn on_deadline(&mut self) -> Verdict {
         match self.phase {
             Phase::Chaos => self.heal_quorum(),
             Phase::Quorum { written, read, .. } => {
@@ -330,10 +335,14 @@ impl RaftGroup {
     fn mean_interval(&self, action: &Action) -> Option<u64> {
         match action {
             Action::Fault(_) => None,
-            Action::Write => Some(self.options.write_every).filter(|_| self.phase != Phase::All),
-            Action::Read => Some(self.options.read_every).filter(|_| self.phase != Phase::All),
-            Action::Change => self.options.change_every.filter(|_| self.phase == Phase::Chaos),
-            Action::Transfer => self.options.transfer_every.filter(|_| self.phase == Phase::Chaos),
+            Action::Write => Some(self.options.write_interval).filter(|_| self.phase != Phase::All),
+            Action::Read => Some(self.options.read_interval).filter(|_| self.phase != Phase::All),
+            Action::ConfChange => {
+                self.options.conf_change_interval.filter(|_| self.phase == Phase::Chaos)
+            }
+            Action::TransferLeader => {
+                self.options.transfer_interval.filter(|_| self.phase == Phase::Chaos)
+            }
             Action::CheckPhase => Some(50_000),
         }
     }
@@ -341,17 +350,17 @@ impl RaftGroup {
     /// Starts a machine's process from the state on its disk.
     fn boot(&mut self, machine: MachineId) -> Verdict {
         let slot = self.machines[machine];
-        let first: Vec<u64> = match slot.disk {
+        let initial_voters: Vec<u64> = match slot.disk_generation {
             0 if machine < self.options.voters => {
                 (0..self.options.voters).map(|machine| peer_id(machine, 0)).collect()
             }
             _ => Vec::new(),
         };
         let disk = self.world.disk(machine);
-        let found = match DiskLog::open(disk, &first) {
-            Ok(found) => found,
+        let recovered = match DiskLog::open(disk, &initial_voters) {
+            Ok(recovered) => recovered,
             Err(_) if disk.is_space_limited() => {
-                self.world.schedule(SECOND / 10, Action::Fault(Plan::Boot(machine)));
+                self.world.schedule(SECOND / 10, Action::Fault(NemesisAction::Boot(machine)));
                 return Ok(());
             }
             Err(error) => {
@@ -360,8 +369,8 @@ impl RaftGroup {
             }
         };
         let rng = self.world.fork_rng(machine);
-        let peer = peer_id(machine, slot.disk);
-        let process = RaftNode::new(peer, &self.options, found, rng).map_err(|error| {
+        let peer = peer_id(machine, slot.disk_generation);
+        let process = RaftNode::new(peer, &self.options, recovered, rng).map_err(|error| {
             Violation::new("node restarts from its log", format!("peer {peer}: {error}"))
         })?;
         self.world.start(machine, process, Input::Started);
@@ -371,13 +380,17 @@ impl RaftGroup {
     /// Marks the machine's peer as lost and gives the machine a new peer ID.
     fn new_disk(&mut self, machine: MachineId) {
         let slot = &mut self.machines[machine];
-        self.lost.insert(peer_id(machine, slot.disk));
-        *slot = MachineState { disk: slot.disk + 1, dead: slot.dead, ..MachineState::default() };
+        self.lost.insert(peer_id(machine, slot.disk_generation));
+        *slot = MachineState {
+            disk_generation: slot.disk_generation + 1,
+            dead: slot.dead,
+            ..MachineState::default()
+        };
     }
 
-    fn run_nemesis(&mut self, plan: Plan) {
+    fn run_nemesis(&mut self, nemesis_action: NemesisAction) {
         let view = self.view();
-        match self.nemesis.act(&mut self.world, &view, plan) {
+        match self.nemesis.act(&mut self.world, &view, nemesis_action) {
             FollowUp::Nothing
             | FollowUp::ApplierStalls(..)
             | FollowUp::RollBackDisk(_)
@@ -386,8 +399,8 @@ impl RaftGroup {
         }
     }
 
-    fn succeeded(&mut self, operation: u64, is_write: bool) {
-        if let Phase::Quorum { from, written, read } = &mut self.phase
+    fn on_success(&mut self, operation: u64, is_write: bool) {
+        if let Phase::Quorum { after_id: from, written, read } = &mut self.phase
             && *from < operation
         {
             *(if is_write { written } else { read }) = true;
@@ -401,10 +414,11 @@ impl RaftGroup {
     /// expose bugs.
     fn pick_target(&mut self) -> MachineId {
         if self.rng.chance(self.options.leader_bias) {
-            let leads = |&machine: &MachineId| {
-                self.machines[machine].leads_in.is_some() && self.world.process(machine).is_some()
+            let is_leader = |&machine: &MachineId| {
+                self.machines[machine].leader_term.is_some()
+                    && self.world.process(machine).is_some()
             };
-            let leaders: Vec<MachineId> = (0..self.machines.len()).filter(leads).collect();
+            let leaders: Vec<MachineId> = (0..self.machines.len()).filter(is_leader).collect();
             if !leaders.is_empty() {
                 return *pick(&mut self.rng, &leaders);
             }
@@ -425,10 +439,10 @@ impl RaftGroup {
         let count = self.rng.range(1..=self.options.batch);
         let mut commands = Vec::new();
         for _ in 0..count {
-            self.operations += 1;
+            self.last_operation_id += 1;
             let key = self.rng.range(0..self.options.keys);
-            let command = Command { key, value: self.operations };
-            self.checkers.write_begins(command);
+            let command = Command { key, value: self.last_operation_id };
+            self.checkers.write_started(command);
             commands.push((command, self.rng.range(0..=self.options.padding) as usize));
         }
         let delay = self.rng.range(10..1_000);
@@ -440,18 +454,18 @@ impl RaftGroup {
         if self.world.process(machine).is_none() {
             return;
         }
-        self.operations += 1;
-        let id = self.operations;
+        self.last_operation_id += 1;
+        let id = self.last_operation_id;
         let key = self.rng.range(0..self.options.keys);
-        self.checkers.read_begins(id, key);
+        self.checkers.read_started(id, key);
         let delay = self.rng.range(10..1_000);
         self.world.schedule_input(delay, machine, Input::Request(Request::Read { id, key }));
     }
 
     // Admin operations.
 
-    fn change(&mut self) {
-        self.retire();
+    fn propose_conf_change(&mut self) {
+        self.recycle_removed_machine();
         let Some(leader) = self.leader() else { return };
         let Some(process) = self.world.process(leader) else { return };
         // Skip a frozen leader. It would process the change later, when the change may no longer be
@@ -473,15 +487,15 @@ impl RaftGroup {
 
     /// Occasionally wipes a machine whose peer was removed, so that the machine can rejoin as a new
     /// peer.
-    fn retire(&mut self) {
+    fn recycle_removed_machine(&mut self) {
         let (_, conf) = self.checkers.members();
         let retired: Vec<MachineId> = (0..self.machines.len())
             .filter(|&machine| {
                 let slot = &self.machines[machine];
-                slot.was_member && !conf.contains(peer_id(machine, slot.disk))
+                slot.was_member && !conf.contains(peer_id(machine, slot.disk_generation))
             })
             .collect();
-        if retired.is_empty() || self.rng.chance(0.7) || !self.is_settled() {
+        if retired.is_empty() || self.rng.chance(0.7) || !self.is_membership_stable() {
             return;
         }
         let machine = *pick(&mut self.rng, &retired);
@@ -489,11 +503,11 @@ impl RaftGroup {
             self.world.crash(machine);
             self.world.wipe(machine);
             self.new_disk(machine);
-            self.world.schedule(SECOND / 10, Action::Fault(Plan::Boot(machine)));
+            self.world.schedule(SECOND / 10, Action::Fault(NemesisAction::Boot(machine)));
         }
     }
 
-    fn transfer(&mut self) {
+    fn transfer_leader(&mut self) {
         let (_, conf) = self.checkers.members();
         let target = *pick(&mut self.rng, &conf.members());
         let machine = self.pick_target();
@@ -509,21 +523,21 @@ impl RaftGroup {
     fn leader(&self) -> Option<MachineId> {
         (0..self.machines.len())
             .filter(|&machine| self.world.process(machine).is_some())
-            .max_by_key(|&machine| self.machines[machine].leads_in)
-            .filter(|&machine| self.machines[machine].leads_in.is_some())
+            .max_by_key(|&machine| self.machines[machine].leader_term)
+            .filter(|&machine| self.machines[machine].leader_term.is_some())
     }
 
     /// Returns true if any log may contain a conf change that no peer has applied yet.
-    fn is_changing(&self) -> bool {
+    fn has_pending_conf_change(&self) -> bool {
         let (applied, _) = self.checkers.members();
         (0..self.machines.len()).any(|machine| match self.world.process(machine) {
             // Entries that the core has not written to the log yet may include a conf change.
             Some(process) => {
                 process.log().last_index() < process.status().last_index
-                    || has_change(process.log(), applied)
+                    || has_conf_change(process.log(), applied)
             }
             None => DiskLog::open(self.world.disk(machine), &[])
-                .is_ok_and(|(log, _)| has_change(&log, applied)),
+                .is_ok_and(|(log, _)| has_conf_change(&log, applied)),
         })
     }
 
@@ -534,27 +548,28 @@ impl RaftGroup {
     /// A removed peer may only be shut down, and a disk may only be wiped, while the membership is
     /// stable. At other times, a member with an older configuration may still need that peer for
     /// its quorum.
-    fn is_settled(&self) -> bool {
+    fn is_membership_stable(&self) -> bool {
         let (index, conf) = self.checkers.members();
-        let knows = |peer: &u64| {
+        let has_durable_conf = |peer: &u64| {
             let process = self.world.processes().find(|(_, process)| process.peer() == *peer);
             process.is_some_and(|(_, process)| {
                 process.conf() == conf && index <= self.checkers.durable_commit(*peer)
             })
         };
-        conf.members().iter().all(knows) && !self.is_changing()
+        conf.members().iter().all(has_durable_conf) && !self.has_pending_conf_change()
     }
 
     fn view(&self) -> View {
         let (_, conf) = self.checkers.members();
         let has_lost_member = conf.members().iter().any(|peer| self.lost.contains(peer));
-        let may_lose = !has_lost_member && self.is_settled();
+        let may_lose = !has_lost_member && self.is_membership_stable();
         let survives = |&machine: &MachineId| {
-            may_lose && survives_loss(conf, peer_id(machine, self.machines[machine].disk))
+            may_lose
+                && survives_loss(conf, peer_id(machine, self.machines[machine].disk_generation))
         };
         View {
             leaders: self.leader().into_iter().collect(),
-            spare: (0..self.machines.len()).filter(survives).collect(),
+            wipeable: (0..self.machines.len()).filter(survives).collect(),
             schedulers: 0..0,
         }
     }
@@ -562,19 +577,19 @@ impl RaftGroup {
     // Phase transitions.
 
     fn heal_quorum(&mut self) -> Verdict {
-        self.nemesis.end(&mut self.world, &self.swarm);
+        self.nemesis.stop(&mut self.world, &self.swarm);
         self.observe()?;
         let (_, conf) = self.checkers.members();
         let conf = conf.clone();
         // If the membership is not stable, a peer may still be using an older configuration, whose
         // quorum can include removed peers. In that case, keep all machines reachable.
-        let is_settled = self.is_settled();
-        let core = random_quorum(&mut self.rng, &conf, &self.lost, !is_settled);
+        let is_membership_stable = self.is_membership_stable();
+        let quorum = random_quorum(&mut self.rng, &conf, &self.lost, !is_membership_stable);
         for machine in 0..self.machines.len() {
-            let peer = peer_id(machine, self.machines[machine].disk);
+            let peer = peer_id(machine, self.machines[machine].disk_generation);
             let is_reachable = match conf.contains(peer) {
-                true => core.contains(&peer),
-                false if !is_settled => true,
+                true => quorum.contains(&peer),
+                false if !is_membership_stable => true,
                 false => !self.is_disruptive(machine) && self.rng.chance(0.5),
             };
             if is_reachable {
@@ -590,7 +605,8 @@ impl RaftGroup {
                 self.world.network.set_isolated(machine, Side::Both, true);
             }
         }
-        self.phase = Phase::Quorum { from: self.operations, written: false, read: false };
+        self.phase =
+            Phase::Quorum { after_id: self.last_operation_id, written: false, read: false };
         self.deadline = self.world.now() + self.options.liveness_bound();
         Ok(())
     }
@@ -599,8 +615,8 @@ impl RaftGroup {
     /// down, unless both pre-vote and check-quorum are enabled.
     fn stop_disruptive_peers(&mut self) {
         for machine in 0..self.machines.len() {
-            let is_on = self.world.process(machine).is_some();
-            if is_on && self.is_disruptive(machine) && self.is_settled() {
+            let is_running = self.world.process(machine).is_some();
+            if is_running && self.is_disruptive(machine) && self.is_membership_stable() {
                 self.machines[machine].dead = true;
                 self.world.crash(machine);
             }
@@ -614,7 +630,7 @@ impl RaftGroup {
         let core = &self.options.core;
         let (_, conf) = self.checkers.members();
         let slot = &self.machines[machine];
-        let is_removed = slot.was_member && !conf.contains(peer_id(machine, slot.disk));
+        let is_removed = slot.was_member && !conf.contains(peer_id(machine, slot.disk_generation));
         is_removed && !(core.pre_vote && core.check_quorum)
     }
 
@@ -635,7 +651,7 @@ impl RaftGroup {
     fn check_phase(&mut self) -> Verdict {
         match self.phase {
             Phase::Quorum { written: true, read: true, .. } => self.heal_all(),
-            Phase::All if self.are_equal()? => {
+            Phase::All if self.replicas_converged()? => {
                 self.phase = Phase::Done;
                 Ok(())
             }
@@ -649,7 +665,7 @@ impl RaftGroup {
 
     /// Returns true if all members have applied the entire log. Returns a violation if a member has
     /// applied the entire log but has the wrong state.
-    fn are_equal(&self) -> Result<bool, Violation> {
+    fn replicas_converged(&self) -> Result<bool, Violation> {
         let (_, conf) = self.checkers.members();
         let last = self.checkers.last_committed();
         for peer in conf.members().into_iter().filter(|peer| !self.lost.contains(peer)) {

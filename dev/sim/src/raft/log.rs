@@ -45,7 +45,7 @@ pub(crate) struct DiskLog {
     writer: RaftLogWriter,
     /// The minimum index of a requested snapshot, or 0 if none is requested. This field is a `Cell`
     /// because `Storage::snapshot` takes `&self`.
-    wanted: Cell<u64>,
+    requested_index: Cell<u64>,
 }
 
 impl DiskLog {
@@ -55,26 +55,26 @@ impl DiskLog {
     ///
     /// # Errors
     /// Returns an error if the disk fails or durable data is corrupt.
-    pub(crate) fn open(files: &Files, first_voters: &[u64]) -> Result<(DiskLog, State), String> {
+    pub(crate) fn open(files: &Files, initial_voters: &[u64]) -> Result<(DiskLog, State), String> {
         let fs = Arc::new(files.fs().clone());
         let opened = RaftLog::open(fs, Path::new("/raft"), &OPTIONS);
         let (log, writer) = opened.map_err(|error| error.to_string())?;
-        let mut found =
-            DiskLog { memory: MemStorage::default(), log, writer, wanted: Cell::new(0) };
-        let state = match found.log.state(CHECKPOINT) {
-            Some(checkpoint) => found.restore(&checkpoint).map_err(|error| error.to_string())?,
-            None => found.bootstrap(first_voters),
+        let mut disk_log =
+            DiskLog { memory: MemStorage::default(), log, writer, requested_index: Cell::new(0) };
+        let state = match disk_log.log.state(CHECKPOINT) {
+            Some(checkpoint) => disk_log.restore(&checkpoint).map_err(|error| error.to_string())?,
+            None => disk_log.bootstrap(initial_voters),
         };
-        Ok((found, state))
+        Ok((disk_log, state))
     }
 
-    fn bootstrap(&mut self, first_voters: &[u64]) -> State {
-        if first_voters.is_empty() {
+    fn bootstrap(&mut self, initial_voters: &[u64]) -> State {
+        if initial_voters.is_empty() {
             self.put_checkpoint(LogBatch::new(), &State::default(), &ConfState::default());
             return State::default();
         }
         let (index, term) = INITIAL_POSITION;
-        let conf = ConfState::of_voters(first_voters.iter().copied());
+        let conf = ConfState::of_voters(initial_voters.iter().copied());
         let data = State::initial().encode();
         self.install(&Snapshot { meta: SnapshotMeta { index, term, conf }, data }, None)
     }
@@ -91,8 +91,8 @@ impl DiskLog {
             // Apply a placeholder snapshot to set the log's base index and term. If the checkpoint
             // is at a later index, the placeholder is replaced below.
             let meta = SnapshotMeta { index, term, ..meta.clone() };
-            let before = memory.apply_snapshot(Snapshot { meta, data: data.clone() });
-            before.expect("empty storage should accept any snapshot");
+            let result = memory.apply_snapshot(Snapshot { meta, data: data.clone() });
+            result.expect("empty storage should accept any snapshot");
         }
         let entries = self.log.entries(GROUP, index + 1, bounds.last_index + 1, usize::MAX);
         let entries = entries.expect("log entries should be readable").into_iter().map(from_log);
@@ -186,12 +186,12 @@ impl DiskLog {
             // Ignore the error, because an existing snapshot at the same index is equivalent.
             let _ = self.memory.create_snapshot(state.applied, conf.clone(), state.encode());
         }
-        self.wanted.set(0);
+        self.requested_index.set(0);
     }
 
     /// Returns the minimum index of the requested snapshot, if there is a request.
-    pub(crate) fn wanted_snapshot(&self) -> Option<u64> {
-        Some(self.wanted.get()).filter(|index| *index > 0)
+    pub(crate) fn requested_snapshot(&self) -> Option<u64> {
+        Some(self.requested_index.get()).filter(|index| *index > 0)
     }
 
     /// Returns the latest hard state, which may not be durable yet.
@@ -224,7 +224,7 @@ impl Storage for DiskLog {
     fn snapshot(&self, request_index: u64, to: u64) -> Result<Snapshot, StorageError> {
         let snapshot = self.memory.snapshot(request_index, to);
         if snapshot.is_err() {
-            self.wanted.set(self.wanted.get().max(request_index).max(1));
+            self.requested_index.set(self.requested_index.get().max(request_index).max(1));
         }
         snapshot
     }

@@ -16,7 +16,7 @@ use crate::rng::{index, pick, shuffle};
 pub(crate) fn random_change(
     rng: &mut Rng,
     conf: &ConfState,
-    others: &[u64],
+    non_members: &[u64],
     lost: &BTreeSet<u64>,
 ) -> Option<ConfChange> {
     if conf.is_joint() {
@@ -26,23 +26,23 @@ pub(crate) fn random_change(
         return (!conf.auto_leave || rng.chance(0.1)).then(ConfChange::leave);
     }
     let mut changes = Vec::new();
-    let mut gone: Vec<u64> =
+    let mut lost_members: Vec<u64> =
         conf.members().into_iter().filter(|peer| lost.contains(peer)).collect();
-    if let Some(peer) = gone.pop() {
+    if let Some(peer) = lost_members.pop() {
         changes.push(ConfChangeSingle { kind: ConfChangeKind::Remove, id: peer });
         // Add the replacement either in the same change or in a later one.
-        if let Some(other) = others.first().filter(|_| rng.chance(0.5)) {
+        if let Some(other) = non_members.first().filter(|_| rng.chance(0.5)) {
             let kind = *pick(rng, &[ConfChangeKind::AddVoter, ConfChangeKind::AddLearner]);
             changes.push(ConfChangeSingle { kind, id: *other });
         }
-    } else if rng.chance(0.1) && !others.is_empty() {
+    } else if rng.chance(0.1) && !non_members.is_empty() {
         // Replace all voters, so that the old and new voter sets are disjoint.
         let remove = |id: &u64| ConfChangeSingle { kind: ConfChangeKind::Remove, id: *id };
         let add = |id: &u64| ConfChangeSingle { kind: ConfChangeKind::AddVoter, id: *id };
         changes.extend(conf.voters.iter().map(remove));
-        changes.extend(others.iter().map(add));
+        changes.extend(non_members.iter().map(add));
     } else {
-        let mut peers = [conf.members(), others.to_vec()].concat();
+        let mut peers = [conf.members(), non_members.to_vec()].concat();
         shuffle(rng, &mut peers);
         let count = *pick(rng, &[1, 1, 2, 3]);
         for &id in peers.iter().take(count) {
@@ -134,8 +134,8 @@ mod tests {
         let mut rng = Rng::new(1);
         let conf = ConfState::of_voters([1, 2, 3, 4, 5]);
         for _ in 0..100 {
-            let core = random_quorum(&mut rng, &conf, &BTreeSet::from([1, 2]), false);
-            assert!(core.len() >= 3 && core.iter().all(|peer| *peer > 2));
+            let quorum = random_quorum(&mut rng, &conf, &BTreeSet::from([1, 2]), false);
+            assert!(quorum.len() >= 3 && quorum.iter().all(|peer| *peer > 2));
         }
     }
 }

@@ -69,7 +69,7 @@ struct PendingReady {
 
 /// A proposal that waits for its log index to be applied.
 #[derive(Clone, Copy, Debug)]
-struct Waiting {
+struct PendingProposal {
     term: u64,
     value: u64,
 }
@@ -96,7 +96,7 @@ pub(crate) struct RaftNode {
     pending_readies_max: usize,
     snapshot_delay: u64,
     /// The indexes recovered at startup, kept for the `Started` report.
-    found: PeerIndexes,
+    recovered_indexes: PeerIndexes,
     pending_readies: VecDeque<PendingReady>,
     /// The last locally durable log index.
     durable_last: u64,
@@ -116,13 +116,13 @@ pub(crate) struct RaftNode {
     /// The number of the Ready that is installing a snapshot. The snapshot replaces the state
     /// machine once that Ready is durable.
     installing: Option<u64>,
-    proposals: BTreeMap<u64, Vec<Waiting>>,
+    proposals: BTreeMap<u64, Vec<PendingProposal>>,
     /// When the last message from each peer arrived, by this machine's clock.
     last_message_at: BTreeMap<u64, u64>,
     /// Pending read index requests, mapping each read ID to its register.
     reads: BTreeMap<u64, u64>,
     /// Reads that wait for their read index to be applied, as (index, ID, register).
-    reads_at: Vec<(u64, u64, u64)>,
+    reads_awaiting_apply: Vec<(u64, u64, u64)>,
     is_dirty: bool,
 }
 
@@ -164,7 +164,7 @@ impl RaftNode {
             apply_lag: options.apply_lag * pick(&mut rng, &[0, 1, 1, 8]),
             pending_readies_max: options.pending_readies_max,
             snapshot_delay: options.snapshot_delay,
-            found: indexes,
+            recovered_indexes: indexes,
             pending_readies: VecDeque::new(),
             durable_last: indexes.last,
             syncs: VecDeque::new(),
@@ -180,7 +180,7 @@ impl RaftNode {
             proposals: BTreeMap::new(),
             last_message_at: BTreeMap::new(),
             reads: BTreeMap::new(),
-            reads_at: Vec::new(),
+            reads_awaiting_apply: Vec::new(),
             is_dirty: false,
         })
     }
@@ -215,7 +215,7 @@ impl RaftNode {
         self.core.status()
     }
 
-    fn catch_up(&mut self, now: u64) {
+    fn deliver_due_ticks(&mut self, now: u64) {
         let Some(mut next) = self.next_tick else { return };
         let mut delivered = 0;
         while next <= now {
@@ -232,14 +232,14 @@ impl RaftNode {
 
     fn start(&mut self, context: &mut Context<'_, RaftNode>) {
         let (peer, fingerprint) = (self.peer, self.state.fingerprint());
-        report(context, Report::Started { peer, indexes: self.found, fingerprint });
+        report(context, Report::Started { peer, indexes: self.recovered_indexes, fingerprint });
         // Fire the first tick at a random point in the first interval.
         let first = context.rng.range(1..=self.tick);
         self.next_tick = Some(context.monotonic() + first);
         context.timer(first, Input::Timer(TICK));
     }
 
-    fn message(&mut self, message: Message, context: &mut Context<'_, RaftNode>) {
+    fn on_message(&mut self, message: Message, context: &mut Context<'_, RaftNode>) {
         if message.to != self.peer {
             return; // The message is for a peer that ran on this machine before its disk was wiped.
         }
@@ -249,12 +249,12 @@ impl RaftNode {
             Ok(()) | Err(raft::Error::UnknownPeer { .. }) => {}
             Err(error) => {
                 let (peer, error) = (self.peer, error.to_string());
-                report(context, Report::Broken { peer, error });
+                report(context, Report::ContractViolation { peer, error });
             }
         }
     }
 
-    fn request(&mut self, request: Request, context: &mut Context<'_, RaftNode>) {
+    fn on_request(&mut self, request: Request, context: &mut Context<'_, RaftNode>) {
         match request {
             Request::Write(commands) => self.write(&commands, context),
             Request::Read { id, key } => match self.core.read_index(id) {
@@ -280,22 +280,25 @@ impl RaftNode {
 
     fn write(&mut self, commands: &[(Command, usize)], context: &mut Context<'_, RaftNode>) {
         let data = commands.iter().map(|(command, padding)| command.encode(*padding));
-        let taken: Result<(u64, u64), ProposeError> = match commands {
+        let proposed: Result<(u64, u64), ProposeError> = match commands {
             [(command, padding)] => self.core.propose(command.encode(*padding)),
             _ => self.core.propose_batch(data).map(|(range, term)| (range.start, term)),
         };
-        if taken == Err(ProposeError::TransferInProgress)
+        if proposed == Err(ProposeError::TransferInProgress)
             && self.is_transfer_stuck(context.monotonic())
         {
             let error =
                 "leader rejects writes during a transfer to an unresponsive peer".to_owned();
-            report(context, Report::Broken { peer: self.peer, error });
+            report(context, Report::ContractViolation { peer: self.peer, error });
         }
         for (offset, (command, _)) in (0..).zip(commands) {
             let value = command.value;
-            match taken {
+            match proposed {
                 Ok((first, term)) => {
-                    self.proposals.entry(first + offset).or_default().push(Waiting { term, value });
+                    self.proposals
+                        .entry(first + offset)
+                        .or_default()
+                        .push(PendingProposal { term, value });
                 }
                 Err(_) => report(context, Report::Rejected { value }),
             }
@@ -311,11 +314,11 @@ impl RaftNode {
         transferee != 0
             && last_message_at + self.transfer_max < now
             && conf.is_voter(self.peer)
-            && !has_change(self.log(), self.state.applied)
+            && !has_conf_change(self.log(), self.state.applied)
     }
 
     /// Handles the completion of the oldest pending fsync.
-    fn synced(&mut self, context: &mut Context<'_, RaftNode>) {
+    fn on_synced(&mut self, context: &mut Context<'_, RaftNode>) {
         let (sync, hard_state) = self.syncs.pop_front().expect("an fsync should be pending");
         let HardState { term, vote, commit: committed } = hard_state;
         let indexes = PeerIndexes { term, vote, truncated: 0, applied: 0, committed, last: 0 };
@@ -359,7 +362,7 @@ impl RaftNode {
 
     /// Processes Readies until the core has no more or the limit on pending Readies is reached.
     /// Then applies entries and maintains the log.
-    fn work(&mut self, context: &mut Context<'_, RaftNode>) {
+    fn process_pending_work(&mut self, context: &mut Context<'_, RaftNode>) {
         let mut readies = 0;
         while self.core.has_ready() && self.pending_readies.len() < self.pending_readies_max {
             readies += 1;
@@ -391,27 +394,29 @@ impl RaftNode {
         if let Some(role) = ready.role {
             let term = term.unwrap_or_else(|| self.core.storage().hard_state().term);
             match role.role {
-                RoleKind::Leader => report(context, Report::Leads { peer, term }),
-                RoleKind::Follower => report(context, Report::Follows),
-                RoleKind::PreCandidate | RoleKind::Candidate => report(context, Report::Campaigns),
+                RoleKind::Leader => report(context, Report::BecameLeader { peer, term }),
+                RoleKind::Follower => report(context, Report::BecameFollower),
+                RoleKind::PreCandidate | RoleKind::Candidate => {
+                    report(context, Report::BecameCandidate)
+                }
             }
         }
         for message in &ready.messages {
             self.send(message, context);
         }
-        let known_in = self.core.storage().hard_state().term;
+        let reported_term = self.core.storage().hard_state().term;
         for entry in ready.committed {
             if self.durable_last < entry.index {
                 let error =
                     format!("entry {} was released for apply before it was durable", entry.index);
-                report(context, Report::Broken { peer, error });
+                report(context, Report::ContractViolation { peer, error });
             }
-            report(context, Report::Committed { peer, known_in, entry: entry.clone() });
+            report(context, Report::Committed { peer, reported_term, entry: entry.clone() });
             self.to_apply.push_back(entry);
         }
         for read in ready.reads {
             if let Some(key) = self.reads.remove(&read.context) {
-                self.reads_at.push((read.index, read.context, key));
+                self.reads_awaiting_apply.push((read.index, read.context, key));
             }
         }
         for id in ready.reads_rejected {
@@ -462,8 +467,8 @@ impl RaftNode {
             self.core.storage_mut().sync();
         }
         let now = context.now();
-        let begins = self.disk_busy_until.max(context.disk.free_at(now));
-        self.disk_busy_until = begins + context.disk.latency();
+        let starts_at = self.disk_busy_until.max(context.disk.free_at(now));
+        self.disk_busy_until = starts_at + context.disk.latency();
         context.after(self.disk_busy_until - now, Input::SyncDue);
         self.last_sync += 1;
         self.syncs.push_back((self.last_sync, self.log().hard_state()));
@@ -480,7 +485,7 @@ impl RaftNode {
                 report(context, Report::Voted { peer, term, candidate: message.to });
             }
             MessageBody::HeartbeatResponse { .. } => {
-                report(context, Report::Confirms { leader: message.to });
+                report(context, Report::ConfirmedLeader { leader: message.to });
             }
             _ => {}
         }
@@ -518,8 +523,8 @@ impl RaftNode {
         }
         let (peer, fingerprint) = (self.peer, self.state.fingerprint());
         report(context, Report::Applied { peer, index, fingerprint });
-        let command = Command::of(entry);
-        for Waiting { term, value } in self.proposals.remove(&index).unwrap_or_default() {
+        let command = Command::from_entry(entry);
+        for PendingProposal { term, value } in self.proposals.remove(&index).unwrap_or_default() {
             let is_match =
                 term == entry.term && command.is_some_and(|command| command.value == value);
             report(
@@ -537,7 +542,7 @@ impl RaftNode {
             return;
         }
         let (applied, registers) = (self.state.applied, &self.state.registers);
-        self.reads_at.retain(|(index, id, key)| {
+        self.reads_awaiting_apply.retain(|(index, id, key)| {
             if *index <= applied {
                 let value = registers.get(key).copied().unwrap_or(0);
                 report(context, Report::Read { id: *id, value });
@@ -554,16 +559,16 @@ impl RaftNode {
         }
         let log = self.core.storage();
         let applied = self.state.applied;
-        let behind = (applied + 1).saturating_sub(log.first_index());
-        if log.wanted_snapshot().is_some() && !self.snapshot_timer {
+        let applied_in_log = (applied + 1).saturating_sub(log.first_index());
+        if log.requested_snapshot().is_some() && !self.snapshot_timer {
             self.snapshot_timer = true;
             context.timer(self.snapshot_delay, Input::Timer(SNAPSHOT));
         }
         let is_durable = self.syncs.front().is_none_or(|(next, _)| self.checkpoint < *next);
-        if self.log_limit < behind && is_durable {
+        if self.log_limit < applied_in_log && is_durable {
             // Keep some entries, so that slightly lagging followers do not need a snapshot.
             let keep = index(context.rng, (self.log_limit / 2 + 1) as usize) as u64;
-            let compact_to = applied - keep.min(behind);
+            let compact_to = applied - keep.min(applied_in_log);
             self.core.storage_mut().checkpoint(&self.state, &self.conf, compact_to);
             self.checkpoint = self.sync(context);
             count("compactions");
@@ -592,7 +597,7 @@ impl Node for RaftNode {
     type Action = Action;
 
     fn handle(&mut self, input: Input, context: &mut Context<'_, RaftNode>) {
-        self.catch_up(context.monotonic());
+        self.deliver_due_ticks(context.monotonic());
         match input {
             Input::Started => self.start(context),
             Input::Timer(TICK) => context.timer(self.tick, Input::Timer(TICK)),
@@ -608,16 +613,16 @@ impl Node for RaftNode {
                     self.core.storage_mut().offer_snapshot(&self.state, &self.conf);
                 }
             }
-            Input::Message(message) => self.message(message, context),
+            Input::Message(message) => self.on_message(message, context),
             Input::SyncDue => {
-                let works = self.core.storage_mut().sync();
-                return self.handle(Input::Synced(works), context);
+                let succeeded = self.core.storage_mut().sync();
+                return self.handle(Input::Synced(succeeded), context);
             }
-            Input::Synced(true) => self.synced(context),
+            Input::Synced(true) => self.on_synced(context),
             Input::Synced(false) => return context.stop(),
-            Input::Request(request) => self.request(request, context),
+            Input::Request(request) => self.on_request(request, context),
         }
-        self.work(context);
+        self.process_pending_work(context);
     }
 
     /// Completes fsyncs while the process is frozen, because the disk keeps working.
@@ -635,7 +640,7 @@ impl Node for RaftNode {
 }
 
 /// Returns true if `log` contains a conf change after index `applied`.
-pub(crate) fn has_change(log: &DiskLog, applied: u64) -> bool {
+pub(crate) fn has_conf_change(log: &DiskLog, applied: u64) -> bool {
     let (low, high) = (log.first_index().max(applied + 1), log.last_index() + 1);
     let entries = || log.entries(low, high, usize::MAX);
     low < high && entries().is_ok_and(|found| found.iter().any(|e| e.kind == EntryKind::ConfChange))

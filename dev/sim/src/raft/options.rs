@@ -29,13 +29,13 @@ pub(crate) struct Options {
     /// The time it takes to build a snapshot, in microseconds.
     pub(crate) snapshot_delay: u64,
     /// The mean interval between client writes, in microseconds.
-    pub(crate) write_every: u64,
+    pub(crate) write_interval: u64,
     /// The mean interval between client reads, in microseconds.
-    pub(crate) read_every: u64,
+    pub(crate) read_interval: u64,
     /// The mean interval between conf changes, in microseconds. `None` disables them.
-    pub(crate) change_every: Option<u64>,
+    pub(crate) conf_change_interval: Option<u64>,
     /// The mean interval between leader transfers, in microseconds. `None` disables them.
-    pub(crate) transfer_every: Option<u64>,
+    pub(crate) transfer_interval: Option<u64>,
     /// The probability that a client contacts a leader rather than a random machine.
     pub(crate) leader_bias: f64,
     /// The number of registers.
@@ -65,12 +65,12 @@ impl Options {
             apply_lag: if rng.chance(0.5) { log_uniform(rng, 100.0, 300_000.0) as u64 } else { 0 },
             pending_readies_max: *pick(rng, &[1, 2, 4, 16]),
             snapshot_delay: log_uniform(rng, 10.0, 100_000.0) as u64,
-            write_every: log_uniform(rng, 5_000.0, 300_000.0) as u64,
-            read_every: log_uniform(rng, 5_000.0, 300_000.0) as u64,
-            change_every: rng
+            write_interval: log_uniform(rng, 5_000.0, 300_000.0) as u64,
+            read_interval: log_uniform(rng, 5_000.0, 300_000.0) as u64,
+            conf_change_interval: rng
                 .chance(0.6)
                 .then(|| (log_uniform(rng, 0.1, 3.0) * SECOND as f64) as u64),
-            transfer_every: rng
+            transfer_interval: rng
                 .chance(0.5)
                 .then(|| (log_uniform(rng, 0.2, 5.0) * SECOND as f64) as u64),
             leader_bias: *pick(rng, &[0.3, 0.8, 0.95]),
@@ -87,8 +87,8 @@ impl Options {
 
     /// Returns the maximum election timeout in microseconds.
     pub(crate) fn election_max(&self) -> u64 {
-        let waits = if self.priorities { 2 + u64::from(Config::PRIORITY_MAX) } else { 2 };
-        waits * u64::from(self.core.election_ticks) * self.tick
+        let multiplier = if self.priorities { 2 + u64::from(Config::PRIORITY_MAX) } else { 2 };
+        multiplier * u64::from(self.core.election_ticks) * self.tick
     }
 
     /// Returns the time within which a healed group must complete a write and a read. The bound

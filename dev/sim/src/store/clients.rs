@@ -8,27 +8,27 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use check::history::{Action as HistoryAction, History, Operation, Seen};
+use check::history::{Action as HistoryAction, History, Observation, Operation};
 use raftstore::store::{Request, RequestKind, Token};
 use runtime::Rng;
 use types::{Bytes, KeyRange, Peer, PeerRole, Region, RegionError, StoreId};
 
 use super::{
     Action,
-    command::{Command, value_of},
+    command::{Command, decode_value},
     harness::Outcome,
     options::Options,
     world::World,
 };
 use crate::{
     checker::Verdict,
-    counts::{count, count_all},
+    counts::{count, count_by},
     rng::{index, pick},
     world::network::exponential,
 };
 
 /// The number of outdated routes that a client keeps for deliberate reuse.
-const OLD_ROUTES: usize = 16;
+const STALE_ROUTES_MAX: usize = 16;
 
 /// A cached region and its presumed leader.
 #[derive(Clone, Debug)]
@@ -40,7 +40,7 @@ struct Route {
 /// An in-flight request.
 #[derive(Clone, Debug)]
 struct Pending {
-    thread: usize,
+    client_index: usize,
     region: Region,
     op: PendingOp,
 }
@@ -55,17 +55,17 @@ enum PendingOp {
     Read {
         keys: Vec<(usize, Operation)>,
         end: Bytes,
-        by_follower: bool,
+        is_follower_read: bool,
     },
 }
 
 /// The state of one client.
 #[derive(Debug, Default)]
-struct Thread {
+struct Client {
     /// Cached routes by start key. Their ranges may overlap.
     routes: BTreeMap<Bytes, Route>,
-    old: VecDeque<Route>,
-    waits_for: Option<Token>,
+    stale_routes: VecDeque<Route>,
+    in_flight: Option<Token>,
     /// The remaining range of a scan in progress.
     scan: Option<KeyRange>,
 }
@@ -78,14 +78,14 @@ pub(super) struct Clients {
     names: Vec<Bytes>,
     histories: Vec<History>,
     /// The likely current value of each key, used as the expected value for compare-and-swap.
-    last: Vec<u64>,
-    threads: Vec<Thread>,
+    likely_values: Vec<u64>,
+    clients: Vec<Client>,
     pending: BTreeMap<Token, Pending>,
     last_value: u64,
     logical_clock: u64,
     /// Keys that the liveness check has yet to complete, each with its `(written, read)` flags.
-    todo: BTreeMap<usize, (bool, bool)>,
-    stops: bool,
+    required_keys: BTreeMap<usize, (bool, bool)>,
+    is_stopped: bool,
 }
 
 /// Returns the key with the given index. The key is encoded like a transactional key, so that it is
@@ -101,13 +101,13 @@ impl Clients {
             options: options.clone(),
             names: (0..options.keys).map(name).collect(),
             histories: vec![History::default(); options.keys],
-            last: vec![0; options.keys],
-            threads: (0..options.threads).map(|_| Thread::default()).collect(),
+            likely_values: vec![0; options.keys],
+            clients: (0..options.clients).map(|_| Client::default()).collect(),
             pending: BTreeMap::new(),
             last_value: 0,
             logical_clock: 0,
-            todo: BTreeMap::new(),
-            stops: false,
+            required_keys: BTreeMap::new(),
+            is_stopped: false,
         }
     }
 
@@ -122,81 +122,88 @@ impl Clients {
     }
 
     /// Starts all clients.
-    pub(super) fn begin(&mut self, world: &mut World) {
-        for thread in 0..self.threads.len() {
-            self.schedule_next(world, thread);
+    pub(super) fn start(&mut self, world: &mut World) {
+        for client_index in 0..self.clients.len() {
+            self.schedule_next(world, client_index);
         }
     }
 
     /// Stops the clients from issuing new operations.
     pub(super) fn stop(&mut self) {
-        self.stops = true;
+        self.is_stopped = true;
     }
 
     /// Requires each of `keys` to be written and read at least once from now on.
     pub(super) fn require_keys(&mut self, keys: impl Iterator<Item = usize>) {
-        self.todo = keys.map(|key| (key, (false, false))).collect();
+        self.required_keys = keys.map(|key| (key, (false, false))).collect();
     }
 
     /// Returns the number of required keys that have not been both written and read yet.
-    pub(super) fn unserved(&self) -> usize {
-        self.todo.len()
+    pub(super) fn outstanding_keys(&self) -> usize {
+        self.required_keys.len()
     }
 
     /// Returns the first outstanding required key with its `(written, read)` flags.
-    pub(super) fn first_unserved(&self) -> Option<(Bytes, (bool, bool))> {
-        self.todo.iter().next().map(|(key, done)| (self.names[*key].clone(), *done))
+    pub(super) fn first_outstanding_key(&self) -> Option<(Bytes, (bool, bool))> {
+        self.required_keys.iter().next().map(|(key, done)| (self.names[*key].clone(), *done))
     }
 
-    fn schedule_next(&mut self, world: &mut World, thread: usize) {
-        let mean = if self.todo.is_empty() { self.options.think } else { 2_000 };
+    fn schedule_next(&mut self, world: &mut World, client_index: usize) {
+        let mean = if self.required_keys.is_empty() { self.options.think_time } else { 2_000 };
         let delay = exponential(&mut self.rng, mean) + 1;
-        world.schedule(delay, Action::Client(thread));
+        world.schedule(delay, Action::Client(client_index));
     }
 
     /// Issues a client's next operation.
-    pub(super) fn act(&mut self, world: &mut World, thread: usize) {
-        if self.stops {
+    pub(super) fn act(&mut self, world: &mut World, client_index: usize) {
+        if self.is_stopped {
             return;
         }
-        if self.threads[thread].waits_for.is_some() {
+        if self.clients[client_index].in_flight.is_some() {
             return;
         }
-        let (key, wants_read) = match (&self.threads[thread].scan, self.todo.is_empty()) {
-            (Some(range), true) => {
-                let start = range.start.clone();
-                (self.names.partition_point(|name| *name < start), true)
-            }
-            (_, true) => (index(&mut self.rng, self.names.len()), self.rng.chance(0.45)),
-            (_, false) => {
-                self.threads[thread].scan = None;
-                let at = index(&mut self.rng, self.todo.len());
-                let (key, (written, _)) =
-                    self.todo.iter().nth(at).expect("index should be within the required keys");
-                (*key, *written)
-            }
-        };
+        let (key, wants_read) =
+            match (&self.clients[client_index].scan, self.required_keys.is_empty()) {
+                (Some(range), true) => {
+                    let start = range.start.clone();
+                    (self.names.partition_point(|name| *name < start), true)
+                }
+                (_, true) => (index(&mut self.rng, self.names.len()), self.rng.chance(0.45)),
+                (_, false) => {
+                    self.clients[client_index].scan = None;
+                    let at = index(&mut self.rng, self.required_keys.len());
+                    let (key, (written, _)) = self
+                        .required_keys
+                        .iter()
+                        .nth(at)
+                        .expect("index should be within the required keys");
+                    (*key, *written)
+                }
+            };
         let Some(name) = self.names.get(key).cloned() else {
-            self.threads[thread].scan = None;
-            return self.schedule_next(world, thread);
+            self.clients[client_index].scan = None;
+            return self.schedule_next(world, client_index);
         };
-        let Some(route) = self.route(world, thread, &name) else {
-            return self.schedule_next(world, thread);
+        let Some(route) = self.route(world, client_index, &name) else {
+            return self.schedule_next(world, client_index);
         };
         if wants_read {
-            self.read(world, thread, key, route);
+            self.read(world, client_index, key, route);
         } else {
-            self.write(world, thread, key, route);
+            self.write(world, client_index, key, route);
         }
     }
 
     /// Returns a route for `key` from the client's cache, or from the scheduler on a cache miss.
-    fn route(&mut self, world: &World, thread: usize, key: &Bytes) -> Option<Route> {
+    fn route(&mut self, world: &World, client_index: usize, key: &Bytes) -> Option<Route> {
         let stale = self.rng.chance(self.options.stale_routes);
-        let client = &mut self.threads[thread];
+        let client = &mut self.clients[client_index];
         if stale {
-            let old: Vec<&Route> =
-                client.old.iter().filter(|route| route.region.range.contains(key)).collect();
+            let old: Vec<&Route> = client
+                .stale_routes
+                .iter()
+                .filter(|route| route.region.range.contains(key))
+                .collect();
             if !old.is_empty() {
                 return Some((*pick(&mut self.rng, &old)).clone());
             }
@@ -211,12 +218,12 @@ impl Clients {
         }
         let (region, leader) = world.route(key)?;
         let route = Route { region, leader: Some(leader) };
-        self.learn(thread, route.clone());
+        self.cache_route(client_index, route.clone());
         Some(route)
     }
 
-    fn learn(&mut self, thread: usize, route: Route) {
-        let client = &mut self.threads[thread];
+    fn cache_route(&mut self, client_index: usize, route: Route) {
+        let client = &mut self.clients[client_index];
         let start = route.region.range.start.clone();
         let replaced = match client.routes.get(&start) {
             Some(known) if route.region.epoch.version < known.region.epoch.version => return,
@@ -226,13 +233,13 @@ impl Clients {
                 None
             }
         };
-        client.retire(replaced);
+        client.keep_stale_route(replaced);
     }
 
-    fn write(&mut self, world: &mut World, thread: usize, key: usize, route: Route) {
+    fn write(&mut self, world: &mut World, client_index: usize, key: usize, route: Route) {
         self.last_value += 1;
         let value = self.last_value;
-        let last = Some(self.last[key]).filter(|value| *value > 0);
+        let last = Some(self.likely_values[key]).filter(|value| *value > 0);
         let (action, command) = match self.rng.range(0..10) {
             0 | 1 => (HistoryAction::Delete, Command::Delete),
             2..5 => {
@@ -254,18 +261,21 @@ impl Clients {
             is_urgent: false,
         };
         let region = route.region.clone();
-        let pending = Pending { thread, region, op: PendingOp::Write { key, operation } };
+        let pending = Pending { client_index, region, op: PendingOp::Write { key, operation } };
         self.send(world, route, kind, None, pending);
     }
 
-    fn read(&mut self, world: &mut World, thread: usize, key: usize, route: Route) {
+    fn read(&mut self, world: &mut World, client_index: usize, key: usize, route: Route) {
         let first = self.names[key].clone();
-        if self.threads[thread].scan.is_none() && self.todo.is_empty() && self.rng.chance(0.15) {
+        if self.clients[client_index].scan.is_none()
+            && self.required_keys.is_empty()
+            && self.rng.chance(0.15)
+        {
             let width = 1 + index(&mut self.rng, 20);
             let end = self.names.get(key + width).cloned().unwrap_or_default();
-            self.threads[thread].scan = Some(KeyRange::new(first.clone(), end));
+            self.clients[client_index].scan = Some(KeyRange::new(first.clone(), end));
         }
-        let range = match &self.threads[thread].scan {
+        let range = match &self.clients[client_index].scan {
             Some(range) => KeyRange::new(first, range.end.clone()).intersect(&route.region.range),
             // A point read uses the smallest range that contains the key.
             None => {
@@ -276,13 +286,14 @@ impl Clients {
         };
         let begin = self.next_time();
         let last = self.names.partition_point(|name| range.end.is_empty() || *name < range.end);
-        let keys: Vec<(usize, Operation)> =
-            (key..last).map(|key| (key, self.histories[key].begin(HistoryAction::Read, begin))).collect();
+        let keys: Vec<(usize, Operation)> = (key..last)
+            .map(|key| (key, self.histories[key].begin(HistoryAction::Read, begin)))
+            .collect();
         let replica_read = self.rng.chance(self.options.follower_reads);
         let region = route.region.clone();
         let end = range.end.clone();
-        let op = PendingOp::Read { keys, end, by_follower: replica_read };
-        let pending = Pending { thread, region, op };
+        let op = PendingOp::Read { keys, end, is_follower_read: replica_read };
+        let pending = Pending { client_index, region, op };
         let kind = RequestKind::Read { replica_read };
         self.send(world, route, kind, Some(range), pending);
     }
@@ -292,13 +303,13 @@ impl Clients {
         world: &mut World,
         route: Route,
         kind: RequestKind,
-        wanted: Option<KeyRange>,
+        read_range: Option<KeyRange>,
         pending: Pending,
     ) {
-        let thread = pending.thread;
+        let client_index = pending.client_index;
         let token = world.harness.token();
-        let asks_follower = matches!(kind, RequestKind::Read { replica_read: true });
-        let any_peer = self.rng.chance(0.04) || asks_follower;
+        let is_replica_read = matches!(kind, RequestKind::Read { replica_read: true });
+        let any_peer = self.rng.chance(0.04) || is_replica_read;
         let members: Vec<StoreId> = route.region.peers.iter().map(|peer| peer.store_id).collect();
         let store = match route.leader {
             Some(leader) if !any_peer => leader.store_id,
@@ -308,26 +319,26 @@ impl Clients {
         let store_id = if self.rng.chance(0.5) { store } else { StoreId(0) };
         let request = Request { token, region_id: region.id, epoch: region.epoch, store_id, kind };
         self.pending.insert(token, pending);
-        self.threads[thread].waits_for = Some(token);
+        self.clients[client_index].in_flight = Some(token);
         let mut delay = exponential(&mut self.rng, self.options.request_delay) + 1;
         if self.rng.chance(0.01) {
             delay *= 100;
         }
-        world.schedule(self.options.client_timeout, Action::Timeout(thread, token));
-        world.request(delay, store, request, wanted);
+        world.schedule(self.options.client_timeout, Action::Timeout(client_index, token));
+        world.request(delay, store, request, read_range);
     }
 
     /// Handles a request timeout. The client drops the cached route and moves on.
-    pub(super) fn on_timeout(&mut self, world: &mut World, thread: usize, token: Token) {
-        let client = &mut self.threads[thread];
-        if client.waits_for == Some(token) {
-            client.waits_for = None;
+    pub(super) fn on_timeout(&mut self, world: &mut World, client_index: usize, token: Token) {
+        let client = &mut self.clients[client_index];
+        if client.in_flight == Some(token) {
+            client.in_flight = None;
             client.scan = None;
             if let Some(pending) = self.pending.get(&token) {
                 let old = client.routes.remove(&pending.region.range.start);
-                client.retire(old);
+                client.keep_stale_route(old);
             }
-            self.schedule_next(world, thread);
+            self.schedule_next(world, client_index);
         }
     }
 
@@ -335,19 +346,19 @@ impl Clients {
     pub(super) fn on_response(&mut self, world: &mut World, token: Token, outcome: &Outcome) {
         let Some(pending) = self.pending.remove(&token) else { return };
         let end = self.next_time();
-        let thread = pending.thread;
+        let client_index = pending.client_index;
         self.record(world, &pending, outcome, end);
         if let Outcome::Error(error) = outcome {
-            self.on_region_error(thread, &pending.region, error);
+            self.on_region_error(client_index, &pending.region, error);
         }
-        let client = &mut self.threads[thread];
+        let client = &mut self.clients[client_index];
         if matches!(outcome, Outcome::Undelivered) {
             // The store was unreachable, so fetch the route from the scheduler again.
             let old = client.routes.remove(&pending.region.range.start);
-            client.retire(old);
+            client.keep_stale_route(old);
         }
-        if client.waits_for == Some(token) {
-            client.waits_for = None;
+        if client.in_flight == Some(token) {
+            client.in_flight = None;
             if let PendingOp::Read { end, .. } = pending.op
                 && let Some(scan) = &mut client.scan
             {
@@ -357,7 +368,7 @@ impl Clients {
                     _ => {}
                 }
             }
-            self.schedule_next(world, thread);
+            self.schedule_next(world, client_index);
         }
     }
 
@@ -366,16 +377,16 @@ impl Clients {
         match (&pending.op, outcome) {
             (PendingOp::Write { key, operation }, Outcome::Written(before)) => {
                 let before = Some(*before).filter(|value| *value > 0);
-                self.histories[*key].completed(*operation, end, Seen::Was(before));
+                self.histories[*key].completed(*operation, end, Observation::Equals(before));
                 count("writes_acknowledged");
-                self.serve(*key, |done| done.0 = true);
+                self.record_progress(*key, |done| done.0 = true);
                 if let Some(value) = before {
-                    self.last[*key] = value;
+                    self.likely_values[*key] = value;
                 }
                 // Sometimes assume that the key holds the latest value that any client wrote. This
                 // gives the next compare-and-swap a good chance to succeed.
                 if self.rng.chance(0.5) {
-                    self.last[*key] = self.last_value;
+                    self.likely_values[*key] = self.last_value;
                 }
             }
             (PendingOp::Write { .. }, Outcome::Error(RegionError::Undetermined { .. })) => {
@@ -385,22 +396,25 @@ impl Clients {
                 self.histories[*key].rejected(*operation);
                 count("requests_refused");
             }
-            (PendingOp::Read { keys, by_follower, .. }, Outcome::Read(pairs)) => {
+            (PendingOp::Read { keys, is_follower_read, .. }, Outcome::Read(pairs)) => {
                 let mut found = pairs.iter().peekable();
                 for (key, operation) in keys {
                     let name = &self.names[*key];
                     let value =
-                        found.next_if(|(at, _)| at == name).map(|(_, value)| value_of(value));
-                    self.histories[*key].completed(*operation, end, Seen::Was(value));
-                    self.last[*key] = value.unwrap_or(0);
-                    self.serve(*key, |done| done.1 = true);
+                        found.next_if(|(at, _)| at == name).map(|(_, value)| decode_value(value));
+                    self.histories[*key].completed(*operation, end, Observation::Equals(value));
+                    self.likely_values[*key] = value.unwrap_or(0);
+                    self.record_progress(*key, |done| done.1 = true);
                 }
                 if let Some((key, _)) = found.next() {
-                    world.harness.checker.fail("scans return only client keys", format!("scan returned unexpected key {key:?}"));
+                    world.harness.checker.fail(
+                        "scans return only client keys",
+                        format!("scan returned unexpected key {key:?}"),
+                    );
                 }
                 count("reads_answered");
-                count_all("scans", u64::from(keys.len() > 1));
-                count_all("reads_by_followers", u64::from(*by_follower));
+                count_by("scans", u64::from(keys.len() > 1));
+                count_by("reads_by_followers", u64::from(*is_follower_read));
             }
             (PendingOp::Read { keys, .. }, Outcome::Error(_) | Outcome::Undelivered) => {
                 for (key, operation) in keys {
@@ -418,52 +432,52 @@ impl Clients {
         }
     }
 
-    fn serve(&mut self, key: usize, note: impl FnOnce(&mut (bool, bool))) {
-        if let Some(done) = self.todo.get_mut(&key) {
-            note(done);
+    fn record_progress(&mut self, key: usize, update: impl FnOnce(&mut (bool, bool))) {
+        if let Some(done) = self.required_keys.get_mut(&key) {
+            update(done);
             if *done == (true, true) {
-                self.todo.remove(&key);
+                self.required_keys.remove(&key);
             }
         }
     }
 
     /// Updates the client's region cache based on a region error.
-    fn on_region_error(&mut self, thread: usize, region: &Region, error: &RegionError) {
+    fn on_region_error(&mut self, client_index: usize, region: &Region, error: &RegionError) {
         let start = &region.range.start;
         match error {
             RegionError::NotLeader { leader, .. } => {
                 count("not_leader");
-                let asks_placement = leader.is_none() && self.rng.chance(0.3);
-                let client = &mut self.threads[thread];
-                if asks_placement {
+                let should_reload_route = leader.is_none() && self.rng.chance(0.3);
+                let client = &mut self.clients[client_index];
+                if should_reload_route {
                     let old = client.routes.remove(start);
-                    client.retire(old);
+                    client.keep_stale_route(old);
                 } else if let Some(route) = client.routes.get_mut(start) {
                     route.leader = *leader;
                 }
             }
             RegionError::EpochNotMatch { regions } => {
                 count("epoch_not_match");
-                let client = &mut self.threads[thread];
+                let client = &mut self.clients[client_index];
                 let old = client.routes.remove(start);
                 let leader = old.as_ref().and_then(|route| route.leader);
-                client.retire(old);
+                client.keep_stale_route(old);
                 for region in regions {
-                    let on = leader.and_then(|leader| region.peer_on(leader.store_id));
-                    let route = Route { region: region.clone(), leader: on.copied() };
-                    self.learn(thread, route);
+                    let leader_peer = leader.and_then(|leader| region.peer_on(leader.store_id));
+                    let route = Route { region: region.clone(), leader: leader_peer.copied() };
+                    self.cache_route(client_index, route);
                 }
             }
             RegionError::RegionNotFound { .. } | RegionError::StoreNotMatch { .. } => {
                 count("region_not_found");
-                let client = &mut self.threads[thread];
+                let client = &mut self.clients[client_index];
                 let old = client.routes.remove(start);
-                client.retire(old);
+                client.keep_stale_route(old);
             }
             RegionError::KeyNotInRegion { region, .. } => {
                 count("key_not_in_region");
                 let route = Route { region: (**region).clone(), leader: None };
-                self.learn(thread, route);
+                self.cache_route(client_index, route);
             }
             _ => {}
         }
@@ -473,9 +487,9 @@ impl Clients {
     pub(super) fn finish(&mut self, stored: &BTreeMap<Bytes, Bytes>) -> Verdict {
         for key in 0..self.names.len() {
             let (begin, end) = (self.next_time(), self.next_time());
-            let value = stored.get(&self.names[key]).map(|bytes| value_of(bytes));
+            let value = stored.get(&self.names[key]).map(|bytes| decode_value(bytes));
             let last = self.histories[key].begin(HistoryAction::Read, begin);
-            self.histories[key].completed(last, end, Seen::Was(value));
+            self.histories[key].completed(last, end, Observation::Equals(value));
         }
         self.check_histories()
     }
@@ -494,16 +508,16 @@ impl Clients {
     /// Returns the total number of recorded operations and the number of indeterminate operations.
     pub(super) fn operations(&self) -> (u64, u64) {
         let count = |count: fn(&History) -> usize| self.histories.iter().map(count).sum::<usize>();
-        (count(History::len) as u64, count(History::open) as u64)
+        (count(History::len) as u64, count(History::indeterminate_count) as u64)
     }
 }
 
-impl Thread {
-    fn retire(&mut self, route: Option<Route>) {
+impl Client {
+    fn keep_stale_route(&mut self, route: Option<Route>) {
         if let Some(route) = route {
-            self.old.push_back(route);
-            if OLD_ROUTES < self.old.len() {
-                self.old.pop_front();
+            self.stale_routes.push_back(route);
+            if STALE_ROUTES_MAX < self.stale_routes.len() {
+                self.stale_routes.pop_front();
             }
         }
     }
@@ -511,6 +525,6 @@ impl Thread {
 
 /// Returns true if `peer` is a voter. In a joint configuration, both incoming and outgoing voters
 /// count.
-pub(super) fn votes(peer: &Peer) -> bool {
+pub(super) fn is_voter(peer: &Peer) -> bool {
     peer.role != PeerRole::Learner
 }

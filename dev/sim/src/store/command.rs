@@ -41,7 +41,7 @@ impl Command {
 
 /// Prefixes a transactional entry from the `storage` crate with a tag, so that the state machine
 /// can distinguish the entry from a non-transactional command.
-pub(super) fn of_txn(entry: &Bytes) -> Bytes {
+pub(super) fn tag_txn_entry(entry: &Bytes) -> Bytes {
     [&[TXN], &entry[..]].concat().into()
 }
 
@@ -60,7 +60,7 @@ impl StateMachine for Kv {
     type Response = u64;
 
     fn before_install(&mut self, safe_point: TimeStamp) {
-        self.entries.installing(safe_point);
+        self.entries.before_install(safe_point);
     }
 
     fn apply(&mut self, command: &Bytes, changes: &mut Changes<'_>) -> Result<u64, engine::Error> {
@@ -80,10 +80,10 @@ impl StateMachine for Kv {
         };
         let (key, expected, new) = parse(&mut Reader::new(command)).expect("command should decode");
         let cf = Cf::Default;
-        let before = changes.get(cf, &key)?.map_or(0, |bytes| value_of(&bytes));
+        let before = changes.get(cf, &key)?.map_or(0, |bytes| decode_value(&bytes));
         if expected.is_none_or(|expected| expected == before) {
             changes.push(match new {
-                Some(value) => Modify::Put { cf, key, value: stored(value, self.padding) },
+                Some(value) => Modify::Put { cf, key, value: encode_value(value, self.padding) },
                 None => Modify::Delete { cf, key },
             });
         }
@@ -92,14 +92,14 @@ impl StateMachine for Kv {
 }
 
 /// Encodes `value` as 8 big-endian bytes, followed by `padding` copies of its low byte.
-fn stored(value: u64, padding: usize) -> Bytes {
+fn encode_value(value: u64, padding: usize) -> Bytes {
     let mut bytes = value.to_be_bytes().to_vec();
     bytes.resize(8 + padding, value as u8);
     bytes.into()
 }
 
 /// Decodes a stored value and verifies its filler bytes.
-pub(super) fn value_of(bytes: &[u8]) -> u64 {
+pub(super) fn decode_value(bytes: &[u8]) -> u64 {
     let (number, padding) =
         bytes.split_first_chunk().expect("stored value should have at least 8 bytes");
     let value = u64::from_be_bytes(*number);

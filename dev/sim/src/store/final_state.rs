@@ -39,8 +39,8 @@ impl World {
             members.extend(region.peers.iter().map(|peer| ((peer.store_id, region.id), region)));
         }
         for (machine, store, process) in self.stores() {
-            let own: Vec<(RegionId, types::PeerId)> = process.store.peers().collect();
-            for (id, peer) in &own {
+            let local_peers: Vec<(RegionId, types::PeerId)> = process.store.peers().collect();
+            for (id, peer) in &local_peers {
                 let Some(region) = members.get(&(store, *id)) else {
                     return Some(format!(
                         "store {store} has peer {peer} of region {id} but is not a member"
@@ -52,8 +52,8 @@ impl World {
                     ));
                 }
                 let (leader, _) = &regions[&region.range.start];
-                let Some(leading) = self.store(*leader) else { continue };
-                if process.store.applied(*id) != leading.store.applied(*id) {
+                let Some(leader_store) = self.store(*leader) else { continue };
+                if process.store.applied(*id) != leader_store.store.applied(*id) {
                     return Some(format!(
                         "store {store} has not caught up with the leader of region {id}"
                     ));
@@ -64,9 +64,9 @@ impl World {
                     ));
                 }
             }
-            let missing = members
-                .keys()
-                .find(|(at, id)| *at == store && own.iter().all(|(own, _)| own != id));
+            let missing = members.keys().find(|(store_id, id)| {
+                *store_id == store && local_peers.iter().all(|(local_peers, _)| local_peers != id)
+            });
             if let Some((_, id)) = missing {
                 return Some(format!("store {store} is missing its peer of region {id}"));
             }

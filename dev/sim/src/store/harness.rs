@@ -46,15 +46,15 @@ pub(super) struct Harness {
     /// machines.
     pub(super) stores: Vec<StoreId>,
     /// The machine of the most recent scheduler leader.
-    leading: MachineId,
+    scheduler_leader: MachineId,
     /// The scheduler members and the machines that host them.
     pub(super) members: Members,
     /// The random stream that decides which scheduler member a client contacts.
-    clients: Rng,
+    client_rng: Rng,
     /// `pending_joins` holds each machine's pending registration request. `join_responses` holds
     /// the scheduler's responses to those requests.
-    pub(super) waiting: BTreeMap<MachineId, JoinRequest>,
-    pub(super) joined: Vec<(Registrant, Result<(), Error>)>,
+    pub(super) pending_joins: BTreeMap<MachineId, JoinRequest>,
+    pub(super) join_responses: Vec<(Registrant, Result<(), Error>)>,
     /// Stores that have reported their highest seen IDs and timestamps to the current scheduler
     /// leader.
     pub(super) reported_seen: BTreeSet<StoreId>,
@@ -66,9 +66,9 @@ pub(super) struct Harness {
     /// The time at which the scheduler last recovered from a rollback.
     pub(super) recovered_at: Time,
     /// The timestamp that each store persisted last, as (time of the request, timestamp).
-    pub(super) recorded: BTreeMap<StoreId, (Time, TimeStamp)>,
+    pub(super) persisted_timestamps: BTreeMap<StoreId, (Time, TimeStamp)>,
     /// A saved copy of the scheduler's disk, as (time of the copy, disk).
-    pub(super) old_disk: Option<(Time, Disks)>,
+    pub(super) saved_scheduler_disk: Option<(Time, Disks)>,
     pub(super) checker: Checker,
     /// Decides when a store handles several messages in one batch. `None` disables batching.
     pub(super) batching: Option<Rng>,
@@ -96,16 +96,16 @@ impl Harness {
         Harness {
             options: options.clone(),
             stores: (1..=stores as u64).map(StoreId).collect(),
-            leading: stores,
-            members: Members::first(stores..stores + options.schedulers),
-            clients: root.stream("whom clients ask"),
-            waiting: BTreeMap::new(),
-            joined: Vec::new(),
+            scheduler_leader: stores,
+            members: Members::initial(stores..stores + options.schedulers),
+            client_rng: root.stream("whom clients ask"),
+            pending_joins: BTreeMap::new(),
+            join_responses: Vec::new(),
             reported_seen: BTreeSet::new(),
             is_rolled_back: false,
             recovered_at: 0,
-            recorded: BTreeMap::new(),
-            old_disk: None,
+            persisted_timestamps: BTreeMap::new(),
+            saved_scheduler_disk: None,
             checker: Checker::default(),
             batching: Some(root.stream("mail")).filter(|rng| rng.clone().chance(0.3)),
             responses: Vec::new(),
@@ -127,7 +127,7 @@ impl Harness {
 
     /// Records that `store` has reported its highest seen IDs and timestamps to `scheduler`.
     pub(super) fn on_seen_reported(&mut self, store: StoreId, scheduler: MachineId, now: Time) {
-        if scheduler != self.leading {
+        if scheduler != self.scheduler_leader {
             return;
         }
         self.reported_seen.insert(store);
@@ -143,26 +143,26 @@ impl Harness {
     }
 
     /// Returns true if the scheduler has more than one member.
-    pub(super) fn has_group(&self) -> bool {
+    pub(super) fn has_scheduler_group(&self) -> bool {
         1 < self.options.schedulers
     }
 
     /// Returns the machine of the current or most recent scheduler leader.
     pub(super) fn scheduler(&self) -> MachineId {
-        self.leading
+        self.scheduler_leader
     }
 
     /// Picks the scheduler machine that a client contacts, which is usually the leader.
-    pub(super) fn some_scheduler(&mut self) -> MachineId {
-        match self.has_group() && self.clients.chance(0.3) {
-            true => self.stores.len() + index(&mut self.clients, self.options.schedulers),
-            false => self.leading,
+    pub(super) fn pick_scheduler(&mut self) -> MachineId {
+        match self.has_scheduler_group() && self.client_rng.chance(0.3) {
+            true => self.stores.len() + index(&mut self.client_rng, self.options.schedulers),
+            false => self.scheduler_leader,
         }
     }
 
     /// Records that the scheduler member on `machine` has become the leader.
     pub(super) fn set_scheduler_leader(&mut self, machine: MachineId) {
-        self.leading = machine;
+        self.scheduler_leader = machine;
         self.reported_seen.clear();
         self.checker.on_scheduler_elected();
     }
@@ -170,7 +170,7 @@ impl Harness {
     /// Checks a safe point returned by the scheduler. `known` is the highest safe point that had
     /// been observed when the request was sent.
     pub(super) fn on_safe_point(&mut self, safe_point: TimeStamp, known: TimeStamp) {
-        if safe_point < known && self.has_group() {
+        if safe_point < known && self.has_scheduler_group() {
             let details = format!("safe point regressed from {known} to {safe_point}");
             self.checker.fail("safe point is monotonic", details);
         }

@@ -72,7 +72,7 @@ pub(super) struct Checker {
     timestamps: BTreeSet<TimeStamp>,
     /// The current scheduler leader's first timestamp, as (leader process, leader's clock reading,
     /// timestamp).
-    first: Option<(ProcessId, Duration, TimeStamp)>,
+    first_timestamp: Option<(ProcessId, Duration, TimeStamp)>,
     /// All IDs that the scheduler has issued.
     ids: BTreeSet<u64>,
 }
@@ -80,10 +80,10 @@ pub(super) struct Checker {
 impl Checker {
     /// Records a violation of `property`.
     pub(super) fn fail(&mut self, property: &'static str, details: impl Into<String>) {
-        self.keep(Err(Violation::new(property, details)));
+        self.record_verdict(Err(Violation::new(property, details)));
     }
 
-    fn keep(&mut self, verdict: Result<(), Violation>) {
+    fn record_verdict(&mut self, verdict: Result<(), Violation>) {
         if let Err(violation) = verdict {
             self.violation.get_or_insert(violation);
         }
@@ -102,7 +102,7 @@ impl Checker {
     /// Records that a scheduler leader was elected or re-elected.
     pub(super) fn on_scheduler_elected(&mut self) {
         count("schedulers_elected");
-        self.first = None;
+        self.first_timestamp = None;
     }
 
     /// Checks a timestamp issued by the scheduler. `known` is the highest timestamp that had been
@@ -114,19 +114,23 @@ impl Checker {
         (pid, now): (ProcessId, Duration),
     ) {
         if timestamp <= known {
-            self.fail("timestamps are monotonic", format!("timestamp {timestamp} was issued after {known}"));
+            self.fail(
+                "timestamps are monotonic",
+                format!("timestamp {timestamp} was issued after {known}"),
+            );
         }
         if !self.timestamps.insert(timestamp) {
             self.fail("timestamps are unique", format!("timestamp {timestamp} was issued twice"));
         }
         self.timestamp = self.timestamp.max(timestamp);
-        self.first = self.first.filter(|(known, ..)| *known == pid);
-        let (_, since, first) = *self.first.get_or_insert((pid, now, timestamp));
+        self.first_timestamp = self.first_timestamp.filter(|(known, ..)| *known == pid);
+        let (_, since, first) = *self.first_timestamp.get_or_insert((pid, now, timestamp));
         // Responses may be reordered, so the subtraction saturates.
         let advanced = timestamp.physical_ms().saturating_sub(first.physical_ms());
         let (advanced, time) = (Duration::from_millis(advanced), now.saturating_sub(since));
         if advanced + TSO_STALL_MAX < time * 9 / 10 || time * 11 / 10 + TSO_JUMP_MAX < advanced {
-            let details = format!("timestamp {timestamp} was issued {time:?} after timestamp {first}");
+            let details =
+                format!("timestamp {timestamp} was issued {time:?} after timestamp {first}");
             self.fail("timestamps track physical time", details);
         }
     }
@@ -180,14 +184,16 @@ impl Checker {
         if status.role != raft::RoleKind::Leader {
             return;
         }
-        let before = status.first_index - 1;
+        let base_index = status.first_index - 1;
         let verdict =
-            self.leaders.entry(region).or_default().leads(status.id, status.term).and_then(|()| {
-                let Some(committed) = self.committed.get(&region) else { return Ok(()) };
-                let term_at = |index| process.log.term(region.0, index).ok();
-                committed.leads(status.id, status.term, before, term_at)
-            });
-        self.keep(verdict.map_err(|violation| of_region(region, violation)));
+            self.leaders.entry(region).or_default().record_leader(status.id, status.term).and_then(
+                |()| {
+                    let Some(committed) = self.committed.get(&region) else { return Ok(()) };
+                    let term_at = |index| process.log.term(region.0, index).ok();
+                    committed.check_leader(status.id, status.term, base_index, term_at)
+                },
+            );
+        self.record_verdict(verdict.map_err(|violation| with_region_context(region, violation)));
     }
 
     /// Records that `region` is about to be recovered from a single surviving peer.
@@ -216,13 +222,13 @@ impl Checker {
             log.forget_from(first.index);
             self.contents.retain(|(id, index), _| *id != region || *index < first.index);
         }
-        let known_in = term.unwrap_or_default();
+        let reported_term = term.unwrap_or_default();
         for entry in entries {
             let kind = u64::from(entry.kind == EntryKind::ConfChange);
             let content = mix(fingerprint(&entry.data) ^ kind);
-            let verdict = log.commit(peer.0, known_in, entry.index, entry.term, content);
+            let verdict = log.commit(peer.0, reported_term, entry.index, entry.term, content);
             if let Err(violation) = verdict {
-                self.violation.get_or_insert(of_region(region, violation));
+                self.violation.get_or_insert(with_region_context(region, violation));
             }
         }
     }
@@ -236,10 +242,10 @@ impl Checker {
         results: &[Applied<WriteResult>],
     ) {
         let snapshot = engine.snapshot().expect("memory engine snapshot should succeed");
-        let mut moved = false;
+        let mut regions_changed = false;
         for applied in results {
             for effect in &applied.effects {
-                moved |= !matches!(effect, Effect::CompactLog { .. });
+                regions_changed |= !matches!(effect, Effect::CompactLog { .. });
                 match effect {
                     Effect::ConfChange { .. } => count("conf_changes_applied"),
                     Effect::Split { .. } => count("splits_applied"),
@@ -258,7 +264,7 @@ impl Checker {
                 self.compare_content(store_id, &*snapshot, applied);
             }
         }
-        if moved {
+        if regions_changed {
             self.check_engine(store_id, &*snapshot);
         }
     }
@@ -283,12 +289,12 @@ impl Checker {
     ) {
         let region_id = applied.region_id;
         // A later task in the same batch may have advanced the region further.
-        let now = state::apply_state(snapshot, region_id).ok().flatten();
+        let current_state = state::apply_state(snapshot, region_id).ok().flatten();
         let Ok(Some(found)) = state::region_state(snapshot, region_id) else { return };
-        if found.state != PeerState::Normal || now != Some(applied.state) {
+        if found.state != PeerState::Normal || current_state != Some(applied.state) {
             return;
         }
-        let content = content_of(snapshot, &found.region.range)
+        let content = content_hash(snapshot, &found.region.range)
             ^ mix(found.region.epoch.version ^ found.region.epoch.conf_ver << 32);
         let index = applied.state.index;
         let first = *self.contents.entry((region_id, index)).or_insert(content);
@@ -349,7 +355,10 @@ impl Checker {
                 let details = format!(
                     "store {store_id}, region {region}: peer {peer} was created after peer {latest}"
                 );
-                self.keep(Err(Violation::new("peer ids on a store only increase", details)));
+                self.record_verdict(Err(Violation::new(
+                    "peer ids on a store only increase",
+                    details,
+                )));
                 return;
             }
             if latest.peer < peer {
@@ -365,24 +374,27 @@ impl Checker {
 
     /// Checks a store's regions after they may have changed.
     pub(super) fn check_regions(&mut self, store_id: StoreId, store: &Store<WriteResult>) {
-        if let Err(both) = store.check_ranges() {
-            self.fail("regions on a store never overlap", format!("store {store_id}: {both:?}"));
+        if let Err(overlapping) = store.check_ranges() {
+            self.fail(
+                "regions on a store never overlap",
+                format!("store {store_id}: {overlapping:?}"),
+            );
         }
         self.check_peers(store_id, store);
         let regions: Vec<Region> = store.regions().cloned().collect();
         for region in regions {
             self.check_region(store_id, &region);
-            let Some(own) = region.peer_on(store_id) else { continue };
-            let newest = self.epochs.entry((store_id, own.id)).or_default();
-            let now = region.epoch;
-            if now.conf_ver < newest.conf_ver || now.version < newest.version {
+            let Some(local_peer) = region.peer_on(store_id) else { continue };
+            let newest = self.epochs.entry((store_id, local_peer.id)).or_default();
+            let current_epoch = region.epoch;
+            if current_epoch.conf_ver < newest.conf_ver || current_epoch.version < newest.version {
                 let details = format!(
-                    "epoch of peer {} of region {} regressed from {newest} to {now}",
-                    own.id, region.id
+                    "epoch of peer {} of region {} regressed from {newest} to {current_epoch}",
+                    local_peer.id, region.id
                 );
                 self.fail("epochs are monotonic", details);
             } else {
-                *newest = now;
+                *newest = current_epoch;
             }
         }
     }
@@ -427,21 +439,21 @@ impl Checker {
         let indexes = [status.first_index - 1, applied.index, status.committed, status.last_index];
         // While a snapshot is being installed, the log is already truncated beyond the applied
         // index.
-        let installs = applied.index < status.first_index - 1;
-        if !installs && !indexes.is_sorted() {
+        let is_installing = applied.index < status.first_index - 1;
+        if !is_installing && !indexes.is_sorted() {
             let details = format!("store {store_id}, region {region}: {indexes:?}");
             self.fail("truncated <= applied <= committed <= last", details);
         }
     }
 }
 
-fn of_region(region: RegionId, violation: Violation) -> Violation {
+fn with_region_context(region: RegionId, violation: Violation) -> Violation {
     let details = format!("region {region}: {}", violation.details);
     Violation { details, ..violation }
 }
 
 /// Returns a hash of all key-value pairs in `range`.
-pub(super) fn content_of(snapshot: &dyn Snapshot, range: &KeyRange) -> u64 {
+pub(super) fn content_hash(snapshot: &dyn Snapshot, range: &KeyRange) -> u64 {
     let mut hash = 0;
     walk(snapshot, range, |_, pair| {
         hash = mix(hash ^ fingerprint(pair.key()));

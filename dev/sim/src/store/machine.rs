@@ -102,8 +102,8 @@ impl Node for Process {
         match (self, input) {
             (Process::Store(store), Input::Store(event)) => store.handle(event, context),
             (Process::Scheduler(scheduler), Input::Scheduler(input)) => {
-                let done = scheduler.handle(input, context);
-                check_scheduler_result(done, context);
+                let result = scheduler.handle(input, context);
+                check_scheduler_result(result, context);
             }
             (Process::Store(_), Input::Scheduler(_)) | (Process::Scheduler(_), Input::Store(_)) => {
                 unreachable!("input does not match the machine's process type")
@@ -151,10 +151,10 @@ impl Process {
 /// Handles the result of a scheduler call. On any error, the process exits. The error is expected
 /// if the member is being removed, and is treated as fatal in all other cases.
 pub(super) fn check_scheduler_result(
-    done: ::scheduler::Result<()>,
+    result: ::scheduler::Result<()>,
     context: &mut ProcessContext<'_>,
 ) {
-    let Err(error) = done else { return };
+    let Err(error) = result else { return };
     let machine = context.machine();
     if matches!(error, ::scheduler::Error::MemberRemoved { .. })
         && context.harness.members.on_removed(machine)

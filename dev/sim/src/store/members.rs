@@ -20,7 +20,7 @@ use super::{
 use crate::{
     counts::count,
     rng::index,
-    scheduler::{Change, Input, first_member, join},
+    scheduler::{Input, MembershipChange, initial_member, join},
     swarm::SECOND,
     world::{Disk, MachineId, Time},
 };
@@ -50,11 +50,11 @@ pub(super) struct Members {
     /// The machine of each current or former member.
     locations: BTreeMap<u64, MachineId>,
     /// The member whose data is on each machine.
-    on: BTreeMap<MachineId, u64>,
+    by_machine: BTreeMap<MachineId, u64>,
     /// Members that were removed.
     removed: BTreeSet<u64>,
     /// The machine whose member is being replaced, and the current step of the replacement.
-    replaced: Option<(MachineId, Step)>,
+    replacement: Option<(MachineId, Step)>,
     /// The latest join response, as (send time of the request, new member ID). The ID is `None` if
     /// the request was rejected.
     join_response: Option<(Time, Option<u64>)>,
@@ -62,14 +62,14 @@ pub(super) struct Members {
 
 impl Members {
     /// Places the initial members on `machines`.
-    pub(super) fn first(machines: Range<MachineId>) -> Members {
+    pub(super) fn initial(machines: Range<MachineId>) -> Members {
         let on: BTreeMap<MachineId, u64> = machines.clone().zip(1..).collect();
         Members {
             machines,
             locations: on.iter().map(|(machine, member)| (*member, *machine)).collect(),
-            on,
+            by_machine: on,
             removed: BTreeSet::new(),
-            replaced: None,
+            replacement: None,
             join_response: None,
         }
     }
@@ -77,48 +77,48 @@ impl Members {
     /// Returns the machine of a current or former member. An unknown member ID is assumed to belong
     /// to the member that is currently joining.
     pub(super) fn machine_of(&self, member: u64) -> MachineId {
-        let newcomer = self.replaced.map(|(machine, _)| machine);
-        let location = self.locations.get(&member).copied().or(newcomer);
+        let joining_machine = self.replacement.map(|(machine, _)| machine);
+        let location = self.locations.get(&member).copied().or(joining_machine);
         location.unwrap_or(self.machines.start)
     }
 
     /// Returns the member whose data is on `machine`.
-    pub(super) fn on(&self, machine: MachineId) -> Option<Member> {
-        let id = *self.on.get(&machine)?;
-        Some(Member { id, ..self.first_on(machine) })
+    pub(super) fn member_on(&self, machine: MachineId) -> Option<Member> {
+        let id = *self.by_machine.get(&machine)?;
+        Some(Member { id, ..self.initial_member_on(machine) })
     }
 
     /// Returns the machine whose member is being replaced.
-    pub(super) fn replaced(&self) -> Option<MachineId> {
-        self.replaced.map(|(machine, _)| machine)
+    pub(super) fn machine_being_replaced(&self) -> Option<MachineId> {
+        self.replacement.map(|(machine, _)| machine)
     }
 
     /// Records that the member on `machine` learned of its removal. Returns true if that removal
     /// was expected.
     pub(super) fn on_removed(&mut self, machine: MachineId) -> bool {
-        self.removed.extend(self.on.get(&machine));
-        self.replaced == Some((machine, Step::Removing))
+        self.removed.extend(self.by_machine.get(&machine));
+        self.replacement == Some((machine, Step::Removing))
     }
 
     /// Returns the initial member of `machine`. Later members on this machine reuse the initial
     /// member's address.
-    fn first_on(&self, machine: MachineId) -> Member {
-        first_member((machine - self.machines.start) as u64 + 1)
+    fn initial_member_on(&self, machine: MachineId) -> Member {
+        initial_member((machine - self.machines.start) as u64 + 1)
     }
 }
 
 impl World {
     /// Advances the member replacement in progress. If no replacement is in progress, starts a new
     /// one when `can_start` is set and all members are voters.
-    pub(super) fn replace_scheduler(&mut self, may_begin: bool, rng: &mut Rng) {
-        let Some(leading) = self.leading_scheduler() else { return };
-        let voters = leading.voters().to_vec();
+    pub(super) fn replace_scheduler(&mut self, can_start: bool, rng: &mut Rng) {
+        let Some(leader) = self.scheduler_leader() else { return };
+        let voters = leader.voters().to_vec();
         let (now, members) = (self.now(), &mut self.harness.members);
-        let Some((machine, step)) = members.replaced else {
-            let all_voters = members.on.values().all(|member| voters.contains(member));
-            if may_begin && all_voters && voters.len() == members.machines.len() {
+        let Some((machine, step)) = members.replacement else {
+            let all_voters = members.by_machine.values().all(|member| voters.contains(member));
+            if can_start && all_voters && voters.len() == members.machines.len() {
                 let machine = members.machines.start + index(rng, voters.len());
-                members.replaced = Some((machine, Step::Removing));
+                members.replacement = Some((machine, Step::Removing));
                 if rng.chance(0.5) {
                     count("disks_of_schedulers_lost");
                     self.wipe_scheduler(machine);
@@ -126,13 +126,13 @@ impl World {
             }
             return;
         };
-        match (step, members.on.get(&machine).copied()) {
+        match (step, members.by_machine.get(&machine).copied()) {
             (Step::Removing, Some(member)) if members.removed.contains(&member) => {
                 count("schedulers_sent_away");
                 self.wipe_scheduler(machine);
             }
             (Step::Removing, Some(member)) => {
-                self.change_schedulers(Box::new(move |group, now| {
+                self.send_membership_change(Box::new(move |group, now| {
                     let after = match group.remove_member(now, member) {
                         Ok(Response { after, .. }) => after,
                         // An earlier attempt succeeded, but its response was lost.
@@ -151,19 +151,19 @@ impl World {
                 else {
                     return;
                 };
-                members.replaced = Some((machine, Step::Joining(None)));
+                members.replacement = Some((machine, Step::Joining(None)));
                 if let Some(member) = added {
-                    members.replaced = Some((machine, Step::CatchingUp));
+                    members.replacement = Some((machine, Step::CatchingUp));
                     members.locations.insert(member, machine);
-                    members.on.insert(machine, member);
+                    members.by_machine.insert(machine, member);
                     join(self.disk(machine).files(), CLUSTER.0, CLUSTER.1);
                     self.boot(machine);
                 }
             }
             (Step::Joining(_), _) => {
-                members.replaced = Some((machine, Step::Joining(Some(now))));
-                let address = members.first_on(machine).address;
-                self.change_schedulers(Box::new(move |group, time| {
+                members.replacement = Some((machine, Step::Joining(Some(now))));
+                let address = members.initial_member_on(machine).address;
+                self.send_membership_change(Box::new(move |group, time| {
                     let added = group.add_member(time, "", &address);
                     let (member, after) = match added {
                         Ok(Response { value, after }) => (Some(value.id), after),
@@ -178,7 +178,7 @@ impl World {
             }
             (Step::CatchingUp, member) => {
                 if member.is_some_and(|member| voters.contains(&member)) {
-                    members.replaced = None;
+                    members.replacement = None;
                     count("schedulers_replaced");
                 }
             }
@@ -187,8 +187,8 @@ impl World {
     }
 
     /// Sends a membership change to the scheduler leader.
-    fn change_schedulers(&mut self, change: Change<Process>) {
-        self.schedule_input(0, self.harness.scheduler(), Input::Change(change).into());
+    fn send_membership_change(&mut self, change: MembershipChange<Process>) {
+        self.schedule_input(0, self.harness.scheduler(), Input::MembershipChange(change).into());
     }
 
     /// Wipes a scheduler machine's disk and prepares it to join as a new member.
@@ -196,7 +196,7 @@ impl World {
         self.crash(machine);
         self.wipe(machine);
         let members = &mut self.harness.members;
-        members.on.remove(&machine);
-        members.replaced = Some((machine, Step::Joining(None)));
+        members.by_machine.remove(&machine);
+        members.replacement = Some((machine, Step::Joining(None)));
     }
 }

@@ -32,7 +32,7 @@ mod world;
 
 pub use run::Stores;
 
-use crate::nemesis::Plan;
+use crate::nemesis::NemesisAction;
 use raftstore::store::Token;
 use types::RegionId;
 
@@ -44,28 +44,28 @@ pub(crate) enum Action {
     /// A client's request times out.
     Timeout(usize, Token),
     /// The stores send their heartbeats.
-    Report,
+    SendHeartbeats,
     /// The admin may make a random conf change.
     MovePeer,
     /// The admin splits a random region.
     Split,
     /// The admin splits the given region.
-    SplitOf(RegionId),
+    SplitRegion(RegionId),
     /// Advances the round trip that moves a newly split region off a store and back (see
     /// `placement::round_trip`).
     RoundTrip,
     /// The admin requests a leader transfer.
-    Transfer,
+    TransferLeader,
     /// The admin starts or continues replacing a scheduler member.
-    Members,
+    ReplaceScheduler,
     /// The nemesis injects or heals a fault.
-    Fault(Plan),
+    Fault(NemesisAction),
     /// Checks whether the current phase has reached its goal.
     CheckPhase,
 }
 
-impl From<Plan> for Action {
-    fn from(plan: Plan) -> Action {
-        Action::Fault(plan)
+impl From<NemesisAction> for Action {
+    fn from(action: NemesisAction) -> Action {
+        Action::Fault(action)
     }
 }

@@ -42,7 +42,7 @@ fn call_scheduler(context: &mut ProcessContext<'_>, request: CoreRequest<Process
 }
 
 /// Sends a region heartbeat. If the response contains an operator step, delivers the step.
-pub(super) fn report(report: RegionReport, context: &mut ProcessContext<'_>) {
+pub(super) fn send_region_heartbeat(report: RegionReport, context: &mut ProcessContext<'_>) {
     let tick = context.harness.options.tick;
     let RegionReport { region, leader, term, down_peers, pending_peers, .. } = report;
     let down_peers = down_peers.into_iter().map(|(peer, ticks)| (peer, ticks * tick / 1_000_000));
@@ -57,11 +57,11 @@ pub(super) fn report(report: RegionReport, context: &mut ProcessContext<'_>) {
         ..RegionInfo::default()
     };
     let request = move |core: &mut Scheduler, _| -> Deferred {
-        let Response { value: order, after } = core.region_heartbeat(info).ok()?;
+        let Response { value: step, after } = core.region_heartbeat(info).ok()?;
         let respond = move |context: &mut ProcessContext<'_>| {
             count("reports");
-            if let Some(order) = order {
-                deliver(order, context);
+            if let Some(step) = step {
+                deliver(step, context);
             }
         };
         Some((after, Box::new(respond)))
@@ -82,7 +82,7 @@ pub(super) fn ask_split(region: Region, keys: Vec<Bytes>, context: &mut ProcessC
 
 /// Fetches a region's metadata from the scheduler, for a peer that has lost contact with its
 /// leader.
-pub(super) fn ask_region(region: RegionId, context: &mut ProcessContext<'_>) {
+pub(super) fn fetch_region(region: RegionId, context: &mut ProcessContext<'_>) {
     let machine = context.machine();
     let request = move |core: &mut Scheduler, _| -> Deferred {
         let Response { value, after } = core.get_region_by_id(region).ok()?;
@@ -108,14 +108,14 @@ pub(super) fn split(
     let starts = operator::split_keys(&region, starts);
     let Response { value: ids, after } =
         core.ask_batch_split(&region, u32::try_from(starts.len()).ok()?).ok()?;
-    let all = |ids: &scheduler::SplitIds| {
-        let of_peers = ids.peers.iter().map(|peer| peer.0);
-        of_peers.chain([ids.region.0]).collect::<Vec<u64>>()
+    let flatten_ids = |ids: &scheduler::SplitIds| {
+        let peer_ids = ids.peers.iter().map(|peer| peer.0);
+        peer_ids.chain([ids.region.0]).collect::<Vec<u64>>()
     };
-    let given = ids.iter().flat_map(all).collect();
+    let allocated = ids.iter().flat_map(flatten_ids).collect();
     let children = operator::split_children(starts, ids);
     let respond = move |context: &mut ProcessContext<'_>| {
-        context.harness.checker.on_ids(given);
+        context.harness.checker.on_ids(allocated);
         send_admin_request(
             store,
             (region.id, region.epoch),
@@ -143,8 +143,8 @@ pub(super) fn send_admin_request(
 }
 
 /// Delivers an operator step that the scheduler generated.
-pub(super) fn deliver(given: DispatchedStep, context: &mut ProcessContext<'_>) {
-    let DispatchedStep { region: id, epoch, leader, instruction } = given;
+pub(super) fn deliver(step: DispatchedStep, context: &mut ProcessContext<'_>) {
+    let DispatchedStep { region: id, epoch, leader, instruction } = step;
     let Some(action) = operator::action(instruction).filter(|_| context.harness.executes_operators)
     else {
         return;

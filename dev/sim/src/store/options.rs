@@ -29,12 +29,12 @@ pub(super) struct Options {
     /// The number of filler bytes in each value.
     pub(super) padding: usize,
     /// The number of non-transactional clients.
-    pub(super) threads: usize,
+    pub(super) clients: usize,
     /// The number of transactional clients.
-    pub(super) txn_threads: usize,
+    pub(super) txn_clients: usize,
     /// The timeout for a single transactional RPC. The timeout exceeds the write latency of a
     /// healthy cluster.
-    pub(super) txn_attempt: u64,
+    pub(super) txn_rpc_timeout: u64,
     /// The timeout for a transactional operation. A commit may take up to twice this timeout to
     /// determine its outcome.
     pub(super) txn_timeout: u64,
@@ -43,7 +43,7 @@ pub(super) struct Options {
     /// The number of accounts in the bank workload.
     pub(super) accounts: usize,
     /// The mean think time between two operations of a client.
-    pub(super) think: u64,
+    pub(super) think_time: u64,
     /// The request timeout of non-transactional clients.
     pub(super) client_timeout: u64,
     /// The probability that a client deliberately uses a stale route.
@@ -55,16 +55,16 @@ pub(super) struct Options {
     /// The maximum number of regions.
     pub(super) regions_max: usize,
     /// The mean interval between admin splits.
-    pub(super) split_every: u64,
+    pub(super) split_interval: u64,
     /// The mean interval at which the admin considers moving a peer.
-    pub(super) move_every: u64,
+    pub(super) move_interval: u64,
     /// The probability that the admin makes a random conf change each time it considers moving a
     /// peer.
     pub(super) move_probability: f64,
     /// The mean interval between region round trips (see `placement::round_trip`). 0 disables them.
-    pub(super) round_trip_every: u64,
+    pub(super) round_trip_interval: u64,
     /// The mean interval between leader transfers.
-    pub(super) transfer_every: u64,
+    pub(super) transfer_interval: u64,
     /// The time without heartbeats after which the scheduler considers a store down.
     pub(super) down_after: u64,
     /// The mean latency of an engine fsync, in addition to the disk latency.
@@ -84,16 +84,16 @@ pub(super) struct Options {
     /// The number of scheduler members.
     pub(super) schedulers: usize,
     /// The mean interval between scheduler member replacements. 0 disables them.
-    pub(super) replace_every: u64,
+    pub(super) replace_interval: u64,
     /// The scheduling configuration.
     pub(super) schedule: ScheduleConfig,
     /// Whether the scheduler's operator steps are executed during the chaos phase.
     pub(super) executes_operators: bool,
     /// The interval at which stores persist the highest timestamp they have seen.
-    pub(super) record_every: u64,
+    pub(super) persist_timestamp_interval: u64,
     /// Whether the run ends by permanently losing at least half of the stores and recovering the
     /// cluster from the surviving stores.
-    pub(super) loses_majorities: bool,
+    pub(super) ends_with_quorum_loss: bool,
 }
 
 impl Options {
@@ -132,36 +132,36 @@ impl Options {
         let client_timeout = log_uniform(rng, 0.2e6, 3e6) as u64;
         let [apply_lag, applied_delay, read_delay] =
             [500_000.0, 100_000.0, 100_000.0].map(|max| lag(rng, max));
-        let txn_attempt = client_timeout + 6 * (apply_lag + applied_delay + 2 * read_delay);
-        let txn_timeout = 2 * txn_attempt + log_uniform(rng, 1e6, 6e6) as u64;
+        let txn_rpc_timeout = client_timeout + 6 * (apply_lag + applied_delay + 2 * read_delay);
+        let txn_timeout = 2 * txn_rpc_timeout + log_uniform(rng, 1e6, 6e6) as u64;
         let mut options = Options {
             tick,
             store,
             replicas,
             keys: log_uniform(rng, 3.0, 1_000.0) as usize,
             padding: *pick(rng, &[0, 0, 20, 300]),
-            threads: 1 + index(rng, 8),
-            txn_threads: *pick(rng, &[0, 2, 4, 8]),
+            clients: 1 + index(rng, 8),
+            txn_clients: *pick(rng, &[0, 2, 4, 8]),
             accounts: *pick(rng, &[4, 6, 12]),
-            txn_attempt,
+            txn_rpc_timeout,
             txn_timeout,
             gc: rng.chance(0.7).then(|| GcOptions {
-                every: log_uniform(rng, 0.2e6, 5e6) as u64,
+                interval: log_uniform(rng, 0.2e6, 5e6) as u64,
                 // Keep MVCC versions long enough that a client with an unknown commit outcome can
                 // still find the commit record.
                 lifetime_ms: 2 * txn_timeout / 1_000 + log_uniform(rng, 500.0, 10_000.0) as u64,
             }),
-            think: log_uniform(rng, 4_000.0, 150_000.0) as u64,
+            think_time: log_uniform(rng, 4_000.0, 150_000.0) as u64,
             client_timeout,
-            stale_routes: maybe(rng, 0.01, 0.3),
+            stale_routes: zero_or_log_uniform(rng, 0.01, 0.3),
             request_delay: log_uniform(rng, 20.0, 3_000.0) as u64,
             follower_reads: *pick(rng, &[0.0, 0.2, 0.5]),
             regions_max: log_uniform(rng, 3.0, 40.0) as usize,
-            split_every: log_uniform(rng, 0.3e6, 4e6) as u64,
-            move_every: log_uniform(rng, 0.1e6, 2e6) as u64,
+            split_interval: log_uniform(rng, 0.3e6, 4e6) as u64,
+            move_interval: log_uniform(rng, 0.1e6, 2e6) as u64,
             move_probability: *pick(rng, &[0.0, 0.2, 0.5, 0.9]),
-            round_trip_every: if rng.chance(0.3) { 5_000_000 } else { 0 },
-            transfer_every: log_uniform(rng, 0.3e6, 10e6) as u64,
+            round_trip_interval: if rng.chance(0.3) { 5_000_000 } else { 0 },
+            transfer_interval: log_uniform(rng, 0.3e6, 10e6) as u64,
             down_after: log_uniform(rng, 2e6, 20e6) as u64,
             engine_sync: lag(rng, 2_000_000.0),
             apply_lag,
@@ -171,26 +171,26 @@ impl Options {
             snapshots_max: 1 + index(rng, 4),
             segment_bytes: *pick(rng, &[16 << 10, 64 << 10, 1 << 20]),
             schedulers: *pick(&mut seed.stream("schedulers"), &[1, 3]),
-            replace_every: 0,
+            replace_interval: 0,
             schedule: ScheduleConfig::default(),
             executes_operators: false,
-            record_every: SECOND,
-            loses_majorities: false,
+            persist_timestamp_interval: SECOND,
+            ends_with_quorum_loss: false,
         };
         let rng = &mut seed.stream("schedule");
         options.executes_operators = rng.chance(0.7);
         options.schedule = schedule(rng, options.down_after);
         options.store.hibernate_ticks = *pick(rng, &[2, 24, 24]);
         let rng = &mut seed.stream("losses");
-        options.record_every = log_uniform(rng, 1e6, 10e6) as u64;
-        options.loses_majorities = 1 < swarm.machines && rng.chance(0.25);
+        options.persist_timestamp_interval = log_uniform(rng, 1e6, 10e6) as u64;
+        options.ends_with_quorum_loss = 1 < swarm.machines && rng.chance(0.25);
         let rng = &mut seed.stream("replacements");
         if 1 < options.schedulers && rng.chance(0.6) {
-            options.replace_every = log_uniform(rng, 1e6, 20e6) as u64;
+            options.replace_interval = log_uniform(rng, 1e6, 20e6) as u64;
         }
         let rng = &mut seed.stream("watchers");
         options.store.resolve_ticks = 0;
-        if 0 < options.txn_threads {
+        if 0 < options.txn_clients {
             // Vary the resolved-ts interval. Frequent updates keep each leader's max timestamp
             // high. A high max timestamp would hide bugs that let a transaction commit below the
             // timestamp of an earlier read.
@@ -262,7 +262,7 @@ fn lag(rng: &mut Rng, max: f64) -> u64 {
     if rng.chance(0.5) { log_uniform(rng, 100.0, max) as u64 } else { 20 }
 }
 
-fn maybe(rng: &mut Rng, low: f64, high: f64) -> f64 {
+fn zero_or_log_uniform(rng: &mut Rng, low: f64, high: f64) -> f64 {
     let strength = log_uniform(rng, low, high);
     if rng.chance(0.7) { strength } else { 0.0 }
 }

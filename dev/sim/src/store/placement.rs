@@ -20,12 +20,12 @@ use types::{Bytes, KeyRange, Peer, PeerId, PeerRole, Region, RegionEpoch, Region
 use self::round_trip::RoundTrip;
 use super::{
     Action,
-    clients::votes,
+    clients::is_voter,
     machine::{Process, ProcessContext},
     members::CLUSTER,
     operators::{self, RPC_LATENCY_MAX},
     options::Options,
-    registration::joining,
+    registration::join_request,
     world::World,
 };
 use crate::{
@@ -34,10 +34,10 @@ use crate::{
 };
 
 /// The number of IDs reserved for bootstrapping. The scheduler allocates IDs above this range.
-const FIRST_IDS: u32 = 1_000;
+const RESERVED_IDS: u32 = 1_000;
 
 /// Replacement stores get IDs above this value.
-const LATER_STORES: u64 = 500;
+const REPLACEMENT_STORE_ID_BASE: u64 = 500;
 
 /// The simulated admin. It also drives the store heartbeats.
 #[derive(Debug)]
@@ -56,7 +56,7 @@ impl Placement {
             rng,
             options: options.clone(),
             last_heartbeat: (1..=stores).map(|store| (StoreId(store), 0)).collect(),
-            last_store: LATER_STORES,
+            last_store: REPLACEMENT_STORE_ID_BASE,
             round_trip: None,
         }
     }
@@ -85,16 +85,16 @@ impl Placement {
         let config = ClusterConfig { max_peer_count: self.options.replicas as u32 };
         let leader = region.peers.first().copied();
         let initialise = || -> scheduler::Result<()> {
-            let _ = core.alloc_id(FIRST_IDS)?;
+            let _ = core.alloc_id(RESERVED_IDS)?;
             for (machine, store) in world.harness.stores.iter().enumerate() {
-                let _ = core.join(joining(*store, machine, None), config)?;
+                let _ = core.join(join_request(*store, machine, None), config)?;
             }
             let _ =
                 core.region_heartbeat(RegionInfo { region, leader, ..RegionInfo::default() })?;
             Ok(())
         };
         initialise().expect("bootstrapping the scheduler should succeed");
-        let members: Vec<u64> = match world.harness.has_group() {
+        let members: Vec<u64> = match world.harness.has_scheduler_group() {
             true => (1..=self.options.schedulers as u64).collect(),
             false => Vec::new(),
         };
@@ -138,8 +138,9 @@ impl Placement {
     /// Sends a round of store heartbeats, skipping the machines in `excluded`. If a store is not
     /// running, reports its heartbeat stream as closed instead, and retries its pending
     /// registration request, if any.
-    pub(super) fn send_heartbeats(&mut self, world: &mut World, away: &BTreeSet<MachineId>) {
-        for machine in (0..world.harness.stores.len()).filter(|machine| !away.contains(machine)) {
+    pub(super) fn send_heartbeats(&mut self, world: &mut World, excluded: &BTreeSet<MachineId>) {
+        for machine in (0..world.harness.stores.len()).filter(|machine| !excluded.contains(machine))
+        {
             let store = world.harness.stores[machine];
             if world.process(machine).is_none() {
                 world.call_scheduler(Box::new(move |core, _| {
@@ -159,30 +160,30 @@ impl Placement {
     }
 
     fn pick_region(&mut self, world: &World) -> Option<Arc<RegionInfo>> {
-        let regions = world.regions_known();
+        let regions = world.scheduler_regions();
         (!regions.is_empty()).then(|| Arc::clone(pick(&mut self.rng, &regions)))
     }
 
     /// Splits a random region at one or two of the keys in `names`.
     pub(super) fn split(&mut self, world: &mut World, names: &[Bytes]) {
         if let Some(known) = self.pick_region(world) {
-            self.split_of(world, names, known.region.id);
+            self.split_region(world, names, known.region.id);
         }
     }
 
     /// Splits `region` at one or two of the keys in `names`, unless the region limit has been
     /// reached.
-    pub(super) fn split_of(&mut self, world: &mut World, names: &[Bytes], region: RegionId) {
-        let regions = world.regions_known();
+    pub(super) fn split_region(&mut self, world: &mut World, names: &[Bytes], region: RegionId) {
+        let regions = world.scheduler_regions();
         if regions.len() < self.options.regions_max
             && let Some(known) = regions.iter().find(|known| known.region.id == region)
         {
-            self.split_somewhere(world, names, known);
+            self.split_at_random_keys(world, names, known);
         }
     }
 
     /// Requests a split regardless of the region limit, and returns the first split key.
-    fn split_somewhere(
+    fn split_at_random_keys(
         &mut self,
         world: &mut World,
         names: &[Bytes],
@@ -224,7 +225,7 @@ impl Placement {
     }
 
     /// Requests a conf change. A peer with ID 0 gets a newly allocated ID.
-    fn change(
+    fn request_conf_change(
         &mut self,
         world: &mut World,
         known: &RegionInfo,
@@ -256,12 +257,13 @@ impl Placement {
         let Some(known) = self.pick_region(world) else { return };
         let Some(changes) = self.random_change(world.now(), &known.region) else { return };
         // Sometimes split the region while the new peer is waiting for its snapshot.
-        let adds = changes.iter().any(|(_, peer)| known.region.peer_on(peer.store_id).is_none());
-        if adds && self.rng.chance(0.3) {
+        let adds_peer =
+            changes.iter().any(|(_, peer)| known.region.peer_on(peer.store_id).is_none());
+        if adds_peer && self.rng.chance(0.3) {
             let delay = self.rng.range(1_000..500_000);
-            world.schedule(delay, Action::SplitOf(known.region.id));
+            world.schedule(delay, Action::SplitRegion(known.region.id));
         }
-        self.change(world, &known, changes);
+        self.request_conf_change(world, &known, changes);
     }
 
     /// Generates a random conf change for `region`. Returns `None` if the region is in a joint
@@ -271,24 +273,24 @@ impl Placement {
         now: u64,
         region: &Region,
     ) -> Option<Vec<(Option<PeerRole>, Peer)>> {
-        let is_at_rest = |peer: &Peer| matches!(peer.role, PeerRole::Voter | PeerRole::Learner);
-        if !region.peers.iter().all(is_at_rest) {
+        let is_not_joint = |peer: &Peer| matches!(peer.role, PeerRole::Voter | PeerRole::Learner);
+        if !region.peers.iter().all(is_not_joint) {
             return None;
         }
         let (voters, learners): (Vec<Peer>, Vec<Peer>) =
-            region.peers.iter().copied().partition(votes);
+            region.peers.iter().copied().partition(is_voter);
         if !learners.is_empty() {
             let learner = *pick(&mut self.rng, &learners);
-            let votes = (Some(PeerRole::Voter), learner);
+            let promotion = (Some(PeerRole::Voter), learner);
             return Some(match self.rng.range(0..4) {
                 0 => vec![(None, learner)],
-                1 => vec![votes],
-                _ => vec![votes, (Some(PeerRole::Learner), *pick(&mut self.rng, &voters))],
+                1 => vec![promotion],
+                _ => vec![promotion, (Some(PeerRole::Learner), *pick(&mut self.rng, &voters))],
             });
         }
         if self.options.replicas < voters.len() {
-            let leaves = *pick(&mut self.rng, &voters);
-            return self.can_remove(region, &leaves, now).then(|| vec![(None, leaves)]);
+            let removed = *pick(&mut self.rng, &voters);
+            return self.can_remove(region, &removed, now).then(|| vec![(None, removed)]);
         }
         let is_free = |store: &StoreId| region.peer_on(*store).is_none() && self.is_up(*store, now);
         let free: Vec<StoreId> = self.last_heartbeat.keys().copied().filter(is_free).collect();
@@ -299,9 +301,9 @@ impl Placement {
 
     /// Returns true if a majority of the other voters is up, so that `peer` can be removed.
     fn can_remove(&self, region: &Region, peer: &Peer, now: u64) -> bool {
-        let others = region.peers.iter().filter(|other| votes(other) && other.id != peer.id);
-        let living = others.clone().filter(|other| self.is_up(other.store_id, now)).count();
-        others.count() < 2 * living
+        let others = region.peers.iter().filter(|other| is_voter(other) && other.id != peer.id);
+        let up_count = others.clone().filter(|other| self.is_up(other.store_id, now)).count();
+        others.count() < 2 * up_count
     }
 
     /// Returns true if every region has the target number of replicas, or as many as the live
@@ -310,16 +312,16 @@ impl Placement {
         let now = world.now();
         let up: Vec<StoreId> =
             self.last_heartbeat.keys().copied().filter(|store| self.is_up(*store, now)).collect();
-        let wanted = self.options.replicas;
-        let regions = world.regions_known();
+        let target = self.options.replicas;
+        let regions = world.scheduler_regions();
         let is_replicated = |known: &Arc<RegionInfo>| {
             let peers = &known.region.peers;
             let alive = peers.iter().filter(|peer| up.contains(&peer.store_id)).count();
-            let at_rest = peers.iter().all(|peer| peer.role == PeerRole::Voter);
+            let all_voters = peers.iter().all(|peer| peer.role == PeerRole::Voter);
             // Peers on down stores are kept if no other store is available to replace them.
             let no_store_is_free = up.len() == alive;
-            let is_replicated = peers.len() == alive && alive == wanted;
-            at_rest && (is_replicated || (no_store_is_free && peers.len() <= wanted))
+            let is_replicated = peers.len() == alive && alive == target;
+            all_voters && (is_replicated || (no_store_is_free && peers.len() <= target))
         };
         !regions.is_empty() && regions.iter().all(is_replicated)
     }

@@ -20,13 +20,13 @@ pub(super) struct Recovery {
     /// The key ranges that had no region at the previous check. A gap is only filled if two
     /// consecutive checks see it, because a region that is moving between stores can briefly look
     /// like a gap.
-    seen: Vec<EmptyRegion>,
+    previous_gaps: Vec<EmptyRegion>,
 }
 
 impl Recovery {
     /// Starts a recovery with the given surviving stores.
-    pub(super) fn with(survivors: BTreeSet<StoreId>) -> Recovery {
-        Recovery { survivors, seen: Vec::new() }
+    pub(super) fn new(survivors: BTreeSet<StoreId>) -> Recovery {
+        Recovery { survivors, previous_gaps: Vec::new() }
     }
 
     /// Performs the next recovery step. Returns true when the recovery is complete.
@@ -36,7 +36,7 @@ impl Recovery {
             core.all_stores(StoreFilter::ExceptTombstone).map_or(Vec::new(), |all| all.value);
         let known = known.into_iter().map(|info| info.store.id);
         let lost: Vec<StoreId> = known.filter(|store| !self.survivors.contains(store)).collect();
-        let gone = core.removed_stores();
+        let removed = core.removed_stores();
         if !lost.is_empty() {
             // The scheduler rejects this request until the stores have been disconnected for long
             // enough.
@@ -47,10 +47,10 @@ impl Recovery {
             return false;
         }
         let known: Vec<Region> =
-            world.regions_known().iter().map(|known| known.region.clone()).collect();
+            world.scheduler_regions().iter().map(|known| known.region.clone()).collect();
         let Some(survivors) = self.inventories(world) else { return false };
-        let plan = plan_regions(&gone, &survivors, &known);
-        let is_over = plan.is_complete();
+        let plan = plan_regions(&removed, &survivors, &known);
+        let is_complete = plan.is_complete();
         world.trace.line(world.now(), || format!("recovery plan: {plan:?}"));
         for ForceLeader { store, epoch, region, .. } in &plan.force_leaders {
             world.harness.checker.allow_force_leader(region.id);
@@ -59,7 +59,7 @@ impl Recovery {
         }
         if plan.force_leaders.is_empty() {
             for EmptyRegion { store, range, version } in
-                plan.empty.iter().filter(|empty| self.seen.contains(empty)).cloned()
+                plan.empty.iter().filter(|empty| self.previous_gaps.contains(empty)).cloned()
             {
                 world.call_scheduler(Box::new(move |core, _| {
                     let ids = core.alloc_id(2).ok()?;
@@ -72,10 +72,10 @@ impl Recovery {
                     };
                     let respond = move |context: &mut ProcessContext<'_>| {
                         context.harness.checker.on_ids(vec![ids.value.first, ids.value.last]);
-                        let named = (region.id, region.epoch);
+                        let target = (region.id, region.epoch);
                         operators::send_admin_request(
                             store,
-                            named,
+                            target,
                             RequestKind::CreateEmpty { region },
                             context,
                         );
@@ -84,8 +84,8 @@ impl Recovery {
                 }));
             }
         }
-        self.seen = plan.empty;
-        is_over
+        self.previous_gaps = plan.empty;
+        is_complete
     }
 
     /// Returns the inventory of each surviving store, or `None` if any of them is unavailable.

@@ -31,19 +31,19 @@ pub(super) struct Registrant {
     pub(super) store: StoreId,
     /// The store's machine. For a clone, this is the machine of the original store.
     pub(super) machine: MachineId,
-    pub(super) is_copy: bool,
+    pub(super) is_clone: bool,
 }
 
 /// Clones of store data directories. The clones later try to register as if they ran on other
 /// machines.
 #[derive(Debug, Default)]
-pub(super) struct Copies(Vec<(Registrant, Disks)>);
+pub(super) struct Clones(Vec<(Registrant, Disks)>);
 
-impl Copies {
+impl Clones {
     /// Clones the data directory of the store on `machine`.
     pub(super) fn make(&mut self, world: &mut World, machine: MachineId) {
         let store = world.harness.stores[machine];
-        let registrant = Registrant { store, machine, is_copy: true };
+        let registrant = Registrant { store, machine, is_clone: true };
         self.0.push((registrant, world.disk_mut(machine).copy()));
     }
 
@@ -52,10 +52,10 @@ impl Copies {
     pub(super) fn start(&self, world: &mut World, rng: &mut Rng) {
         for (registrant, disks) in &self.0 {
             if rng.chance(0.1) {
-                let standing = begin_incarnation(disks, &mut load(disks), rng);
-                let mut joining = joining(registrant.store, world.len(), standing);
-                joining.probe.is_duplicate = world.original_responds(registrant);
-                world.send_registration(*registrant, joining);
+                let registration_state = begin_incarnation(disks, &mut load(disks), rng);
+                let mut request = join_request(registrant.store, world.len(), registration_state);
+                request.probe.is_duplicate = world.original_responds(registrant);
+                world.send_registration(*registrant, request);
             }
         }
     }
@@ -68,16 +68,16 @@ impl Copies {
 }
 
 /// Builds a store's registration request.
-pub(super) fn joining(
+pub(super) fn join_request(
     store: StoreId,
     machine: MachineId,
-    standing: Option<RegistrationState>,
+    registration_state: Option<RegistrationState>,
 ) -> JoinRequest {
     JoinRequest {
         store: Store { id: store, address: format!("machine-{machine}"), ..Store::default() },
         first_regions: Vec::new(),
         supported_level: FeatureLevel::NEWEST,
-        registration: standing,
+        registration: registration_state,
         probe: ProbeResult { responder: Responder::SameProcess, is_duplicate: false },
     }
 }
@@ -95,19 +95,19 @@ fn begin_incarnation(
     rng: &mut Rng,
 ) -> Option<RegistrationState> {
     state.begin_incarnation(&*disks.engine, rng.u64()).expect("memory engine write should succeed");
-    state.standing().cloned()
+    state.state().cloned()
 }
 
 impl World {
     /// Starts registering the store on `machine`. The request is retried until it succeeds, and the
     /// store only starts after that.
     pub(super) fn register(&mut self, machine: MachineId) {
-        if !self.harness.waiting.contains_key(&machine) {
+        if !self.harness.pending_joins.contains_key(&machine) {
             let mut rng = self.fork_rng(machine);
             let disks = self.disk(machine);
-            let standing = begin_incarnation(disks, &mut load(disks), &mut rng);
-            let joining = joining(self.harness.stores[machine], machine, standing);
-            self.harness.waiting.insert(machine, joining);
+            let registration_state = begin_incarnation(disks, &mut load(disks), &mut rng);
+            let request = join_request(self.harness.stores[machine], machine, registration_state);
+            self.harness.pending_joins.insert(machine, request);
         }
         self.retry_registration(machine);
     }
@@ -115,10 +115,10 @@ impl World {
     /// Sends the pending registration request of `machine`, if there is such a request and the
     /// machine can reach the scheduler.
     pub(super) fn retry_registration(&mut self, machine: MachineId) {
-        let Some(joining) = self.harness.waiting.get(&machine).cloned() else { return };
-        let registrant = Registrant { store: joining.store.id, machine, is_copy: false };
+        let Some(request) = self.harness.pending_joins.get(&machine).cloned() else { return };
+        let registrant = Registrant { store: request.store.id, machine, is_clone: false };
         if self.reaches_scheduler(machine) {
-            self.send_registration(registrant, joining);
+            self.send_registration(registrant, request);
         }
     }
 
@@ -138,18 +138,18 @@ impl World {
         !is_blocked(machine, scheduler) && !is_blocked(scheduler, machine)
     }
 
-    fn send_registration(&mut self, registrant: Registrant, joining: JoinRequest) {
+    fn send_registration(&mut self, registrant: Registrant, request: JoinRequest) {
         self.call_scheduler(Box::new(move |core, _| {
             // While the original store is unreachable, the scheduler cannot tell an up-to-date
             // clone from the original. Drop the request in that case.
-            if registrant.is_copy && !joining.probe.is_duplicate && !is_outdated(core, &joining) {
+            if registrant.is_clone && !request.probe.is_duplicate && !is_outdated(core, &request) {
                 return None;
             }
-            let joined = core.join(joining, ClusterConfig::default());
+            let joined = core.join(request, ClusterConfig::default());
             let after = joined.as_ref().map_or(core.position(), |response| response.after);
             let joined = joined.map(|_| ());
             let respond = move |context: &mut ProcessContext<'_>| {
-                context.harness.joined.push((registrant, joined))
+                context.harness.join_responses.push((registrant, joined))
             };
             Some((after, Box::new(respond)))
         }));
@@ -157,16 +157,18 @@ impl World {
 }
 
 /// Returns true if the scheduler knows of a newer incarnation of this store's data.
-fn is_outdated(core: &Scheduler, joining: &JoinRequest) -> bool {
-    let of_store = |record| match record {
-        Record::StoreIncarnation { store, counter, number } if store == joining.store.id => {
+fn is_outdated(core: &Scheduler, request: &JoinRequest) -> bool {
+    let store_incarnation = |record| match record {
+        Record::StoreIncarnation { store, counter, number } if store == request.store.id => {
             Some(Incarnation { counter, number })
         }
         _ => None,
     };
-    let newest = core.snapshot().into_iter().find_map(of_store);
-    let standing = joining.registration.as_ref();
-    newest.zip(standing).is_some_and(|(known, own)| own.verdict(known) == Verdict::Outdated)
+    let newest = core.snapshot().into_iter().find_map(store_incarnation);
+    let registration_state = request.registration.as_ref();
+    newest
+        .zip(registration_state)
+        .is_some_and(|(known, state)| state.verdict(known) == Verdict::Outdated)
 }
 
 impl StoreProcess {
@@ -177,9 +179,10 @@ impl StoreProcess {
         if !self.registration.is_pending() && context.rng.chance(INCARNATION_PROBABILITY) {
             begin_incarnation(context.disk, &mut self.registration, context.rng);
         }
-        let is_known = context.harness.reported_seen.contains(&store_id);
-        let seen = if is_known { None } else { self.storage.seen().ok() };
-        let (standing, reports_seen) = (self.registration.standing().cloned(), seen.is_some());
+        let has_reported_seen = context.harness.reported_seen.contains(&store_id);
+        let seen = if has_reported_seen { None } else { self.storage.seen().ok() };
+        let (registration_state, reports_seen) =
+            (self.registration.state().cloned(), seen.is_some());
         let (newest, is_new) = (self.registration.incarnation(), self.registration.is_pending());
         let stats =
             StoreStats { store_id, capacity: 1 << 40, available: 1 << 39, ..StoreStats::default() };
@@ -187,16 +190,16 @@ impl StoreProcess {
             if let Some(seen) = seen {
                 let _ = core.report_seen(now, store_id, seen).ok()?;
             }
-            let mut kept =
-                core.renew_registration(store_id, FeatureLevel::NEWEST, standing.clone());
-            if matches!(kept, Err(Error::StoreNotFound { .. })) {
+            let mut renewal =
+                core.renew_registration(store_id, FeatureLevel::NEWEST, registration_state.clone());
+            if matches!(renewal, Err(Error::StoreNotFound { .. })) {
                 // The scheduler was rolled back to before this store registered.
-                let joining = joining(store_id, machine, standing);
+                let joining = join_request(store_id, machine, registration_state);
                 let joined = core.join(joining, ClusterConfig::default());
-                kept = joined.map(|Response { after, .. }| Response { value: (), after });
+                renewal = joined.map(|Response { after, .. }| Response { value: (), after });
             }
             let _ = core.store_heartbeat(now, stats);
-            let after = kept.as_ref().map_or(core.position(), |response| response.after);
+            let after = renewal.as_ref().map_or(core.position(), |response| response.after);
             let respond = move |context: &mut ProcessContext<'_>| {
                 if reports_seen {
                     let scheduler = context.machine();
@@ -205,8 +208,12 @@ impl StoreProcess {
                     // store to send heartbeats for all regions.
                     context.notify(1, pid, Event::Store(Box::new(StoreInput::ReportAll)).into());
                 }
-                if is_new || kept.is_err() {
-                    context.notify(1, pid, Event::RegistrationResult(kept.map(|_| newest)).into());
+                if is_new || renewal.is_err() {
+                    context.notify(
+                        1,
+                        pid,
+                        Event::RegistrationResult(renewal.map(|_| newest)).into(),
+                    );
                 }
             };
             Some((after, Box::new(respond)))

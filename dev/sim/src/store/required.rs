@@ -5,12 +5,12 @@ use crate::required::Required;
 /// The coverage required of a CI-sized batch of seeds, and the additional coverage required of a
 /// long run.
 pub(super) const REQUIRED: &[Required] = &[
-    Required { from_seeds: 150, marks: OFTEN, counts: COUNTS },
-    Required { from_seeds: 3_000, marks: RARELY, counts: &[] },
+    Required { min_seeds: 150, probes: COMMON_PROBES, counts: COUNTS },
+    Required { min_seeds: 3_000, probes: RARE_PROBES, counts: &[] },
 ];
 
 /// Coverage probes that a batch of 100 seeds hits many times, named as in their `sometimes!` calls.
-const OFTEN: &[&str] = &[
+const COMMON_PROBES: &[&str] = &[
     "group: the leader is deposed",
     "group: a learner is promoted to voter",
     "group: a member installs a snapshot",
@@ -30,7 +30,7 @@ const OFTEN: &[&str] = &[
 ];
 
 /// Coverage probes that a batch of 100 seeds may miss.
-const RARELY: &[&str] = &[
+const RARE_PROBES: &[&str] = &[
     "store: peer destruction resumes after a crash",
     "store: read is rejected because its peer was destroyed",
     "store: snapshot arrives before the split that creates its region",

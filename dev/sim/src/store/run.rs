@@ -22,22 +22,22 @@ use types::{PeerRole, Region, RegionId};
 
 use super::{
     Action,
-    clients::{Clients, votes},
+    clients::{Clients, is_voter},
     harness::{Harness, Outcome},
     machine::Process,
     options::Options,
     placement::Placement,
     process::Event,
     recovery::Recovery,
-    registration::{Copies, Registrant},
+    registration::{Clones, Registrant},
     required::REQUIRED,
     txn::Txns,
     world::World,
 };
 use crate::{
     checker::{Verdict, Violation},
-    counts::{count, count_all},
-    nemesis::{FaultKind, FollowUp, Nemesis, Plan, Timeouts, View},
+    counts::{count, count_by},
+    nemesis::{FaultKind, FollowUp, Nemesis, NemesisAction, Timeouts, View},
     required::Required,
     rng::{Seed, index, pick, shuffle},
     runner::{self, Mutant, Run, Scenario, Settings, Simulation},
@@ -82,8 +82,8 @@ struct Cluster {
     /// Machines that stay down in the current phase.
     dead: BTreeSet<MachineId>,
     /// The machine to take down as soon as every region tolerates its loss.
-    leaving: Option<MachineId>,
-    copies: Copies,
+    to_take_down: Option<MachineId>,
+    clones: Clones,
     recovery: Recovery,
     /// Whether the final history checks have already run.
     is_checked: bool,
@@ -91,7 +91,7 @@ struct Cluster {
 
 impl Simulation for Stores {
     const COMMAND: &'static str = "store ";
-    const DEFAULT_SETTINGS: Settings = Settings::of(60 * SECOND);
+    const DEFAULT_SETTINGS: Settings = Settings::with_chaos(60 * SECOND);
     const REQUIRED: &'static [Required] = REQUIRED;
     const MUTANTS: &'static [&'static [Mutant]] =
         &[raftstore::MUTANTS, txn::MUTANTS, client::MUTANTS, scheduler::MUTANTS_WITH_STORES];
@@ -111,8 +111,8 @@ impl Scenario for Cluster {
         (FaultKind::PowerLoss, 5.0, 40.0),
         (FaultKind::CrashLoop, 5.0, 40.0),
         (FaultKind::CrashScheduler, 2.0, 30.0),
-        (FaultKind::OldDisk, 5.0, 20.0),
-        (FaultKind::Copy, 5.0, 30.0),
+        (FaultKind::RollBackDisk, 5.0, 20.0),
+        (FaultKind::CloneDisk, 5.0, 30.0),
         (FaultKind::Partition, 2.0, 20.0),
         (FaultKind::IsolateLeader, 2.0, 20.0),
         (FaultKind::Clog, 1.0, 10.0),
@@ -151,8 +151,8 @@ impl Scenario for Cluster {
             phase: Phase::Chaos,
             deadline: settings.chaos,
             dead: BTreeSet::new(),
-            leaving: None,
-            copies: Copies::default(),
+            to_take_down: None,
+            clones: Clones::default(),
             recovery: Recovery::default(),
             is_checked: false,
             swarm,
@@ -164,22 +164,26 @@ impl Scenario for Cluster {
         &mut self.world
     }
 
-    fn begin(&mut self) -> Verdict {
+    fn start(&mut self) -> Verdict {
         self.placement.bootstrap(&mut self.world);
         self.boot_all();
-        self.nemesis.begin(&mut self.world);
-        self.clients.begin(&mut self.world);
-        self.txns.begin(&mut self.world);
-        for action in
-            [Action::Report, Action::MovePeer, Action::Split, Action::Transfer, Action::CheckPhase]
-        {
+        self.nemesis.start(&mut self.world);
+        self.clients.start(&mut self.world);
+        self.txns.start(&mut self.world);
+        for action in [
+            Action::SendHeartbeats,
+            Action::MovePeer,
+            Action::Split,
+            Action::TransferLeader,
+            Action::CheckPhase,
+        ] {
             self.reschedule(action);
         }
-        if 0 < self.options.round_trip_every {
-            self.world.schedule(self.options.round_trip_every, Action::RoundTrip);
+        if 0 < self.options.round_trip_interval {
+            self.world.schedule(self.options.round_trip_interval, Action::RoundTrip);
         }
-        if 0 < self.options.replace_every {
-            self.reschedule(Action::Members);
+        if 0 < self.options.replace_interval {
+            self.reschedule(Action::ReplaceScheduler);
         }
         Ok(())
     }
@@ -188,15 +192,15 @@ impl Scenario for Cluster {
     /// the async tasks.
     fn observe(&mut self) -> Verdict {
         for (token, outcome) in self.world.harness.take_responses() {
-            count_all("orders_done", u64::from(matches!(outcome, Outcome::Done(_))));
+            count_by("orders_done", u64::from(matches!(outcome, Outcome::Done(_))));
             self.clients.on_response(&mut self.world, token, &outcome);
         }
-        for (registrant, joined) in std::mem::take(&mut self.world.harness.joined) {
+        for (registrant, joined) in std::mem::take(&mut self.world.harness.join_responses) {
             self.on_registration_response(registrant, joined)?;
         }
         for machine in self.world.take_stopped() {
             let delay = 1 + self.rng.range(0..SECOND);
-            self.world.schedule(delay, Plan::Boot(machine).into());
+            self.world.schedule(delay, NemesisAction::Boot(machine).into());
         }
         self.txns.run_until_idle(&mut self.world);
         self.world.harness.checker.verdict()
@@ -204,13 +208,13 @@ impl Scenario for Cluster {
 
     fn act(&mut self, action: Action) -> Verdict {
         match action {
-            Action::Client(thread) => self.clients.act(&mut self.world, thread),
-            Action::Timeout(thread, token) => {
-                self.clients.on_timeout(&mut self.world, thread, token);
+            Action::Client(client) => self.clients.act(&mut self.world, client),
+            Action::Timeout(client, token) => {
+                self.clients.on_timeout(&mut self.world, client, token);
             }
-            Action::Report => {
+            Action::SendHeartbeats => {
                 self.placement.send_heartbeats(&mut self.world, &self.dead);
-                self.copies.start(&mut self.world, &mut self.rng);
+                self.clones.start(&mut self.world, &mut self.rng);
             }
             Action::MovePeer if self.phase == Phase::Chaos => {
                 self.placement.move_peer(&mut self.world)
@@ -218,28 +222,28 @@ impl Scenario for Cluster {
             Action::Split if self.phase == Phase::Chaos => {
                 self.placement.split(&mut self.world, self.clients.names());
             }
-            Action::Transfer if self.phase == Phase::Chaos => {
+            Action::TransferLeader if self.phase == Phase::Chaos => {
                 self.placement.transfer(&mut self.world);
-                if self.world.harness.has_group() && self.rng.chance(0.2) {
+                if self.world.harness.has_scheduler_group() && self.rng.chance(0.2) {
                     self.world.transfer_scheduler_leader();
                 }
             }
-            Action::SplitOf(region) if self.phase == Phase::Chaos => {
-                self.placement.split_of(&mut self.world, self.clients.names(), region);
+            Action::SplitRegion(region) if self.phase == Phase::Chaos => {
+                self.placement.split_region(&mut self.world, self.clients.names(), region);
             }
             Action::RoundTrip if self.phase == Phase::Chaos => {
                 self.placement.drive_round_trip(&mut self.world, self.clients.names());
             }
-            Action::SplitOf(_) | Action::RoundTrip => {}
-            Action::Members => self.replace_scheduler(),
-            Action::MovePeer | Action::Split | Action::Transfer => return Ok(()),
-            Action::Fault(Plan::Boot(machine)) => {
+            Action::SplitRegion(_) | Action::RoundTrip => {}
+            Action::ReplaceScheduler => self.replace_scheduler(),
+            Action::MovePeer | Action::Split | Action::TransferLeader => return Ok(()),
+            Action::Fault(NemesisAction::Boot(machine)) => {
                 if !self.dead.contains(&machine) {
                     self.world.boot(machine);
                 }
             }
             Action::Fault(_) if self.phase != Phase::Chaos => {}
-            Action::Fault(plan) => self.run_nemesis(plan),
+            Action::Fault(nemesis_action) => self.run_nemesis(nemesis_action),
             Action::CheckPhase => self.check_phase()?,
         }
         self.reschedule(action);
@@ -250,11 +254,11 @@ impl Scenario for Cluster {
         (self.phase != Phase::Done).then_some(self.deadline)
     }
 
-    fn deadline_passed(&mut self) -> Verdict {
+    fn on_deadline(&mut self) -> Verdict {
         let seconds = self.options.liveness_bound() / SECOND;
         match self.phase {
             Phase::Chaos => {
-                self.begin_survivors();
+                self.enter_survivors_phase();
                 Ok(())
             }
             Phase::Survivors => {
@@ -262,9 +266,9 @@ impl Scenario for Cluster {
                     "{seconds} s after healing, {} keys are still unavailable (for example {:?}); \
                      pending transactional workloads: {:?}; fully replicated: {}; dead machines: \
                      {:?}{}",
-                    self.clients.unserved(),
-                    self.clients.first_unserved(),
-                    self.txns.unserved(),
+                    self.clients.outstanding_keys(),
+                    self.clients.first_outstanding_key(),
+                    self.txns.outstanding_keys(),
                     self.placement.is_fully_replicated(&self.world),
                     self.dead,
                     self.world.describe()
@@ -272,9 +276,9 @@ impl Scenario for Cluster {
                 Err(Violation::new("surviving stores serve all keys and restore replicas", details))
             }
             Phase::All | Phase::Loss => {
-                let why = self.world.find_divergence().unwrap_or_default();
+                let reason = self.world.find_divergence().unwrap_or_default();
                 let details = format!(
-                    "phase {:?}, not converged after {seconds} s without faults: {why}; dead \
+                    "phase {:?}, not converged after {seconds} s without faults: {reason}; dead \
                      machines: {:?}{}",
                     self.phase,
                     self.dead,
@@ -307,14 +311,14 @@ impl Scenario for Cluster {
     }
 
     fn counts(&self) -> Vec<(&'static str, u64)> {
-        let (operations, open) = self.clients.operations();
+        let (operations, indeterminate) = self.clients.operations();
         let checker = &self.world.harness.checker;
         let mut counts = vec![
             ("elections", checker.elections()),
             ("entries_committed", checker.committed()),
             ("regions", checker.regions()),
             ("operations_checked", operations),
-            ("operations_open", open),
+            ("operations_open", indeterminate),
         ];
         counts.extend(self.txns.counts());
         counts
@@ -325,39 +329,42 @@ impl Cluster {
     /// Schedules the next occurrence of a recurring action.
     fn reschedule(&mut self, action: Action) {
         let mean = match action {
-            Action::Report | Action::CheckPhase | Action::Members => CHECK_INTERVAL,
-            Action::MovePeer => self.options.move_every,
-            Action::Split => self.options.split_every,
-            Action::Transfer => self.options.transfer_every,
+            Action::SendHeartbeats | Action::CheckPhase | Action::ReplaceScheduler => {
+                CHECK_INTERVAL
+            }
+            Action::MovePeer => self.options.move_interval,
+            Action::Split => self.options.split_interval,
+            Action::TransferLeader => self.options.transfer_interval,
             _ => return,
         };
         let delay = exponential(&mut self.rng, mean) + 1;
         self.world.schedule(delay, action);
     }
 
-    fn run_nemesis(&mut self, plan: Plan) {
-        let wipes = matches!(plan, Plan::Inject(kind) if kind.destroys());
+    fn run_nemesis(&mut self, nemesis_action: NemesisAction) {
+        let wipes =
+            matches!(nemesis_action, NemesisAction::Inject(kind) if kind.destroys_replica());
         let stores = 0..self.world.harness.stores.len();
         let mut leaders: Vec<MachineId> =
-            stores.clone().filter(|&machine| self.leads(machine)).collect();
-        if self.world.harness.has_group() && self.world.scheduler().is_some() {
+            stores.clone().filter(|&machine| self.hosts_leader(machine)).collect();
+        if self.world.harness.has_scheduler_group() && self.world.scheduler().is_some() {
             leaders.push(self.world.harness.scheduler());
         }
         let view = View {
             leaders,
-            spare: stores.filter(|&machine| wipes && self.tolerates_loss_of(machine)).collect(),
+            wipeable: stores.filter(|&machine| wipes && self.tolerates_loss_of(machine)).collect(),
             schedulers: self.world.harness.schedulers(),
         };
-        match self.nemesis.act(&mut self.world, &view, plan) {
+        match self.nemesis.act(&mut self.world, &view, nemesis_action) {
             FollowUp::Nothing => {}
             FollowUp::RollBackDisk(machine) => self.world.roll_back_scheduler(machine),
-            FollowUp::CloneDisk(machine) => self.copies.make(&mut self.world, machine),
+            FollowUp::CloneDisk(machine) => self.clones.make(&mut self.world, machine),
             FollowUp::DiskLost(machine) => {
                 let (old, now) = (self.world.harness.stores[machine], self.world.now());
                 self.world.harness.stores[machine] = self.placement.replace(old, now);
             }
-            FollowUp::ApplierStalls(machine, lasts) => {
-                let until = self.world.now() + lasts;
+            FollowUp::ApplierStalls(machine, duration) => {
+                let until = self.world.now() + duration;
                 self.world.with(machine, |process, _| process.stall_applier(until));
             }
         }
@@ -366,11 +373,11 @@ impl Cluster {
     /// Replaces scheduler members one at a time. New replacements only start during the chaos
     /// phase.
     fn replace_scheduler(&mut self) {
-        let is_away = |machine| self.dead.contains(&machine);
-        if !self.world.harness.members.replaced().is_some_and(is_away) {
-            let share = CHECK_INTERVAL as f64 / self.options.replace_every as f64;
-            let may_begin = self.phase == Phase::Chaos && self.rng.chance(share);
-            self.world.replace_scheduler(may_begin, &mut self.rng);
+        let is_dead = |machine| self.dead.contains(&machine);
+        if !self.world.harness.members.machine_being_replaced().is_some_and(is_dead) {
+            let probability = CHECK_INTERVAL as f64 / self.options.replace_interval as f64;
+            let can_start = self.phase == Phase::Chaos && self.rng.chance(probability);
+            self.world.replace_scheduler(can_start, &mut self.rng);
         }
     }
 
@@ -380,13 +387,14 @@ impl Cluster {
         registrant: Registrant,
         joined: Result<(), Error>,
     ) -> Verdict {
-        let Registrant { store, machine, is_copy } = registrant;
+        let Registrant { store, machine, is_clone: is_copy } = registrant;
         match joined {
-            Err(_) if is_copy => self.copies.on_rejected(registrant),
+            Err(_) if is_copy => self.clones.on_rejected(registrant),
             Ok(()) if !is_copy => {
                 let is_current = self.world.harness.stores[machine] == store;
-                let is_off = self.world.process(machine).is_none() && !self.dead.contains(&machine);
-                if is_current && is_off {
+                let should_start =
+                    self.world.process(machine).is_none() && !self.dead.contains(&machine);
+                if is_current && should_start {
                     self.world.open(machine);
                 }
             }
@@ -399,7 +407,7 @@ impl Cluster {
     }
 
     /// Returns true if `machine` hosts the leader of any region.
-    fn leads(&self, machine: MachineId) -> bool {
+    fn hosts_leader(&self, machine: MachineId) -> bool {
         self.world.store(machine).is_some_and(|process| {
             let mut statuses =
                 process.store.regions().filter_map(|region| process.store.raft_status(region.id));
@@ -421,13 +429,15 @@ impl Cluster {
     ///   every store.
     fn tolerates_loss_of(&self, machine: MachineId) -> bool {
         let stores = &self.world.harness.stores;
-        let gone = stores[machine];
+        let lost_store = stores[machine];
         // A frozen process may still have an admin request queued.
-        let is_awake = |machine| {
+        let is_responsive = |machine| {
             self.world.process(machine).is_some() && self.world.freeze_scope(machine).is_none()
         };
-        if !self.placement.others_are_healthy(&self.world, gone)
-            || !(0..self.world.len()).filter(|machine| !self.dead.contains(machine)).all(is_awake)
+        if !self.placement.others_are_healthy(&self.world, lost_store)
+            || !(0..self.world.len())
+                .filter(|machine| !self.dead.contains(machine))
+                .all(is_responsive)
             || self.world.harness.is_rolled_back
         {
             return false;
@@ -435,25 +445,30 @@ impl Cluster {
         let mut known: BTreeMap<RegionId, Region> = BTreeMap::new();
         for (_, store, process) in self.world.stores() {
             for region in process.store.regions() {
-                let is_at_rest = region
+                let is_not_joint = region
                     .peers
                     .iter()
                     .all(|peer| matches!(peer.role, PeerRole::Voter | PeerRole::Learner));
                 // Count a learner on the store to be lost as a voter, because the learner may be
                 // about to be promoted.
-                let counts = |peer: &&types::Peer| votes(peer) || peer.store_id == gone;
-                let voters = region.peers.iter().filter(counts);
-                let staying = voters
+                let counts_as_voter =
+                    |peer: &&types::Peer| is_voter(peer) || peer.store_id == lost_store;
+                let voters = region.peers.iter().filter(counts_as_voter);
+                let remaining = voters
                     .clone()
-                    .filter(|peer| peer.store_id != gone && stores.contains(&peer.store_id))
+                    .filter(|peer| peer.store_id != lost_store && stores.contains(&peer.store_id))
                     .count();
-                let is_quorum = voters.count() < 2 * staying;
-                let is_agreed =
+                let keeps_quorum = voters.count() < 2 * remaining;
+                let epochs_agree =
                     known.get(&region.id).is_none_or(|known| known.epoch == region.epoch);
                 let applied = process.store.applied(region.id).map_or(0, |applied| applied.index);
-                let concerns = region.peer_on(gone).is_some() || store == gone;
-                let changes = has_change(&process.log, region.id, applied);
-                if (concerns && !is_quorum) || !is_at_rest || !is_agreed || changes {
+                let is_affected = region.peer_on(lost_store).is_some() || store == lost_store;
+                let has_pending_change = has_conf_change(&process.log, region.id, applied);
+                if (is_affected && !keeps_quorum)
+                    || !is_not_joint
+                    || !epochs_agree
+                    || has_pending_change
+                {
                     return false;
                 }
                 known.insert(region.id, region.clone());
@@ -464,22 +479,23 @@ impl Cluster {
 
     // Phase transitions.
 
-    fn begin_survivors(&mut self) {
+    fn enter_survivors_phase(&mut self) {
         self.heal();
         self.boot_all();
         // A scheduler group tolerates the loss of one member.
-        if self.world.harness.has_group() && self.rng.chance(0.5) {
-            let any =
+        if self.world.harness.has_scheduler_group() && self.rng.chance(0.5) {
+            let random_member =
                 self.world.harness.stores.len() + index(&mut self.rng, self.options.schedulers);
             // If a member is being replaced, take down that member. The group may already be
             // running without it, and could not tolerate losing a second member.
-            let machine = self.world.harness.members.replaced().unwrap_or(any);
+            let machine =
+                self.world.harness.members.machine_being_replaced().unwrap_or(random_member);
             self.world.crash(machine);
             self.dead.insert(machine);
         }
         // Pick a store to take down later, once the cluster can tolerate its loss.
         if self.rng.chance(0.6) {
-            self.leaving = Some(index(&mut self.rng, self.world.harness.stores.len()));
+            self.to_take_down = Some(index(&mut self.rng, self.world.harness.stores.len()));
         }
         for machine in 0..self.world.harness.stores.len() {
             self.world.input(machine, Event::Store(Box::new(Input::ReportAll)).into());
@@ -497,18 +513,18 @@ impl Cluster {
         keys.truncate(LIVENESS_KEYS);
         // Include at least one key from each region.
         let names = self.clients.names();
-        let of_regions: Vec<usize> = self
+        let one_per_region: Vec<usize> = self
             .world
-            .regions_known()
+            .scheduler_regions()
             .iter()
             .filter_map(|known| names.iter().position(|name| known.region.range.contains(name)))
             .collect();
-        self.clients.require_keys(keys.into_iter().chain(of_regions));
+        self.clients.require_keys(keys.into_iter().chain(one_per_region));
         self.txns.require_progress(&mut self.world);
     }
 
     /// Takes a machine out of service by crashing it, isolating it or stalling its disk.
-    fn leave(&mut self, machine: MachineId) {
+    fn take_down(&mut self, machine: MachineId) {
         self.dead.insert(machine);
         match self.rng.range(0..3) {
             0 => self.world.crash(machine),
@@ -521,7 +537,7 @@ impl Cluster {
     }
 
     fn heal(&mut self) {
-        self.nemesis.end(&mut self.world, &self.swarm);
+        self.nemesis.stop(&mut self.world, &self.swarm);
         for machine in 0..self.world.len() {
             self.world.with(machine, |process, _| process.stall_applier(0));
             if self.world.disk(machine).files.is_faulty() {
@@ -530,7 +546,7 @@ impl Cluster {
         }
     }
 
-    fn begin_all(&mut self) {
+    fn enter_all_phase(&mut self) {
         self.clients.stop();
         self.txns.stop();
         self.world.network.heal();
@@ -545,7 +561,7 @@ impl Cluster {
     }
 
     /// Permanently loses at least half of the stores, so that most regions lose their quorum.
-    fn lose_majorities(&mut self) -> Verdict {
+    fn enter_loss_phase(&mut self) -> Verdict {
         let stores = self.world.harness.stores.clone();
         let mut machines: Vec<MachineId> = (0..stores.len()).collect();
         shuffle(&mut self.rng, &mut machines);
@@ -565,7 +581,7 @@ impl Cluster {
             self.placement.forget(stores[machine]);
         }
         count("majorities_lost");
-        self.recovery = Recovery::with(survivors);
+        self.recovery = Recovery::new(survivors);
         self.phase = Phase::Loss;
         self.deadline = self.world.now() + self.options.liveness_bound();
         Ok(())
@@ -582,28 +598,28 @@ impl Cluster {
         match self.phase {
             Phase::Survivors => {
                 // Take the chosen store down as soon as the cluster can tolerate its loss.
-                if let Some(machine) = self.leaving
+                if let Some(machine) = self.to_take_down
                     && self.tolerates_loss_of(machine)
                 {
-                    self.leaving = None;
-                    self.leave(machine);
+                    self.to_take_down = None;
+                    self.take_down(machine);
                     self.require_progress();
-                } else if self.clients.unserved() == 0
-                    && self.txns.unserved().is_empty()
+                } else if self.clients.outstanding_keys() == 0
+                    && self.txns.outstanding_keys().is_empty()
                     && self.placement.is_fully_replicated(&self.world)
                 {
-                    self.begin_all();
+                    self.enter_all_phase();
                 }
             }
             Phase::All if self.all_running() && self.world.find_divergence().is_none() => {
-                match self.options.loses_majorities {
-                    true => self.lose_majorities()?,
+                match self.options.ends_with_quorum_loss {
+                    true => self.enter_loss_phase()?,
                     false => self.phase = Phase::Done,
                 }
             }
             Phase::Loss => {
-                let is_over = self.recovery.step(&mut self.world);
-                if is_over
+                let is_recovered = self.recovery.step(&mut self.world);
+                if is_recovered
                     && self.placement.is_fully_replicated(&self.world)
                     && self.world.find_divergence().is_none()
                 {
@@ -612,7 +628,7 @@ impl Cluster {
                     // Crash a machine to check that an interrupted recovery resumes.
                     let machine = index(&mut self.rng, self.world.len());
                     self.world.crash(machine);
-                    self.world.schedule(SECOND / 10, Plan::Boot(machine).into());
+                    self.world.schedule(SECOND / 10, NemesisAction::Boot(machine).into());
                 }
             }
             Phase::All => {}
@@ -623,7 +639,7 @@ impl Cluster {
 }
 
 /// Returns true if the region's log contains a conf change after index `applied`.
-fn has_change(log: &RaftLog, region: RegionId, applied: u64) -> bool {
+fn has_conf_change(log: &RaftLog, region: RegionId, applied: u64) -> bool {
     let Some(bounds) = log.bounds(region.0) else { return false };
     let first = (applied + 1).max(bounds.base_index + 1);
     let entries = log.entries(region.0, first, bounds.last_index + 1, usize::MAX);

@@ -20,8 +20,8 @@ use crate::{
 };
 
 impl SchedulerEnv for Process {
-    fn deliver(order: DispatchedStep, context: &mut ProcessContext<'_>) {
-        operators::deliver(order, context);
+    fn deliver(step: DispatchedStep, context: &mut ProcessContext<'_>) {
+        operators::deliver(step, context);
     }
 
     fn machine_of(member: u64, harness: &Harness) -> MachineId {
@@ -44,8 +44,11 @@ impl World {
     pub(super) fn open_scheduler(&mut self, machine: MachineId) -> scheduler::Result<Process> {
         let rng = self.fork_rng(machine);
         let schedule = self.harness.options.schedule.clone();
-        let member =
-            self.harness.members.on(machine).expect("machine should host a scheduler member");
+        let member = self
+            .harness
+            .members
+            .member_on(machine)
+            .expect("machine should host a scheduler member");
         // Enable ID and TSO recovery, because the disk may have been rolled back.
         let settings = machine::settings(member, schedule, true, rng);
         let now = machine::now(self.monotonic(machine), self.wall(machine));
@@ -61,16 +64,16 @@ impl World {
     }
 
     /// Returns the scheduler leader's process, if there is a leader.
-    pub(super) fn leading_scheduler(&self) -> Option<&SchedulerProcess<Process>> {
+    pub(super) fn scheduler_leader(&self) -> Option<&SchedulerProcess<Process>> {
         match self.process(self.harness.scheduler())? {
-            Process::Scheduler(scheduler) if scheduler.serves() => Some(scheduler),
+            Process::Scheduler(scheduler) if scheduler.is_serving() => Some(scheduler),
             _ => None,
         }
     }
 
     /// Returns the scheduler leader's state, if there is a leader.
     pub(super) fn scheduler(&self) -> Option<&Scheduler> {
-        self.leading_scheduler().map(SchedulerProcess::core)
+        self.scheduler_leader().map(SchedulerProcess::core)
     }
 
     /// Sends a request to the scheduler leader.
@@ -80,7 +83,7 @@ impl World {
 
     /// Sends a request to a scheduler member that may not be the leader.
     pub(super) fn call_any_scheduler(&mut self, request: CoreRequest<Process>) {
-        let scheduler = self.harness.some_scheduler();
+        let scheduler = self.harness.pick_scheduler();
         self.schedule_input(0, scheduler, Input::CoreRequest(request).into());
     }
 
@@ -88,8 +91,8 @@ impl World {
     pub(super) fn transfer_scheduler_leader(&mut self) {
         self.with(self.harness.scheduler(), |process, context| {
             if let Process::Scheduler(scheduler) = process {
-                let done = scheduler.transfer_leader(context);
-                check_scheduler_result(done, context);
+                let result = scheduler.transfer_leader(context);
+                check_scheduler_result(result, context);
             }
         });
     }
@@ -105,18 +108,18 @@ impl World {
         &self,
         regions: impl Iterator<Item = &'a Region>,
     ) -> Option<String> {
-        let Some(leading) = self.scheduler() else { return Some("no scheduler leader".to_owned()) };
-        if let Some(machine) = self.harness.members.replaced() {
+        let Some(leader) = self.scheduler() else { return Some("no scheduler leader".to_owned()) };
+        if let Some(machine) = self.harness.members.machine_being_replaced() {
             return Some(format!("scheduler member on m{machine} is still being replaced"));
         }
-        let known = self.regions_known();
+        let known = self.scheduler_regions();
         if !known.iter().map(|known| &known.region).eq(regions) {
             return Some(format!("scheduler's regions differ from the stores': {known:?}"));
         }
         for (scheduler, machine) in self.schedulers().zip(self.harness.schedulers()) {
             let Some(scheduler) = scheduler else { return Some(format!("m{machine} is down")) };
             let core = scheduler.core();
-            if core.position() != leading.position() || core.snapshot() != leading.snapshot() {
+            if core.position() != leader.position() || core.snapshot() != leader.snapshot() {
                 return Some(format!(
                     "state of the scheduler member on m{machine} differs from the leader's"
                 ));

@@ -36,7 +36,7 @@ impl World {
     pub(super) fn boot(&mut self, machine: MachineId) {
         match self.process(machine) {
             Some(_) => {}
-            None if self.harness.members.on(machine).is_some() => self.open(machine),
+            None if self.harness.members.member_on(machine).is_some() => self.open(machine),
             // This scheduler machine has not joined the group yet.
             None if self.harness.schedulers().contains(&machine) => {}
             None => self.register(machine),
@@ -58,9 +58,9 @@ impl World {
             }
         };
         match opened {
-            Ok((process, begin)) => {
-                self.start(machine, process, begin);
-                self.harness.waiting.remove(&machine);
+            Ok((process, first_input)) => {
+                self.start(machine, process, first_input);
+                self.harness.pending_joins.remove(&machine);
             }
             Err(error) => {
                 self.harness.checker.fail("process starts", format!("m{machine}: {error}"));
@@ -79,14 +79,14 @@ impl World {
     ///   the store would not serve requests at the new timestamps, so no real client could have
     ///   used them.
     pub(super) fn roll_back_scheduler(&mut self, machine: MachineId) {
-        let Some((made, mut disks)) = self.harness.old_disk.take() else {
-            self.harness.old_disk = Some((self.now(), self.disk_mut(machine).copy()));
+        let Some((copied_at, mut disks)) = self.harness.saved_scheduler_disk.take() else {
+            self.harness.saved_scheduler_disk = Some((self.now(), self.disk_mut(machine).copy()));
             return;
         };
         let Harness {
-            stores, recorded, is_rolled_back: is_old, recovered_at: is_new_since, ..
+            stores, persisted_timestamps: recorded, is_rolled_back, recovered_at, ..
         } = &self.harness;
-        let since = made.max(*is_new_since) + TSO_WINDOW;
+        let since = copied_at.max(*recovered_at) + TSO_WINDOW;
         let latest = self.harness.checker.latest_timestamp().physical_ms();
         let is_recorded = |store| {
             let recorded = recorded.get(store);
@@ -94,13 +94,13 @@ impl World {
                 since < requested_at && latest <= ts.physical_ms() + CLOCK_JUMP_MS
             })
         };
-        if !is_old && stores.iter().all(is_recorded) {
+        if !is_rolled_back && stores.iter().all(is_recorded) {
             *self.disk_mut(machine) = disks.copy();
             self.harness.is_rolled_back = true;
             self.harness.checker.on_scheduler_rollback();
             count("old_disks_put_back");
         }
-        self.harness.old_disk = Some((made, disks));
+        self.harness.saved_scheduler_disk = Some((copied_at, disks));
     }
 
     /// Returns the store that is running on `machine`, if any.
@@ -113,13 +113,13 @@ impl World {
 
     /// Iterates over the running stores with their machines and IDs.
     pub(super) fn stores(&self) -> impl Iterator<Item = (MachineId, StoreId, &StoreProcess)> {
-        let of = |machine| self.store(machine).map(|store| (machine, store.store_id, store));
-        (0..self.len()).filter_map(of)
+        let entry = |machine| self.store(machine).map(|store| (machine, store.store_id, store));
+        (0..self.len()).filter_map(entry)
     }
 
     /// Returns the regions as the scheduler sees them. Returns an empty list if there is no
     /// scheduler leader.
-    pub(super) fn regions_known(&self) -> Vec<Arc<RegionInfo>> {
+    pub(super) fn scheduler_regions(&self) -> Vec<Arc<RegionInfo>> {
         let regions = self.scheduler().and_then(|core| core.scan_regions(&KeyRange::all(), 0).ok());
         regions.map(|response| response.value).unwrap_or_default()
     }
@@ -184,10 +184,10 @@ impl World {
         for (machine, _, process) in self.stores() {
             for region in process.store.regions().filter(|region| region.range.contains(key)) {
                 let Some(status) = process.store.raft_status(region.id) else { continue };
-                let newness = (region.epoch.version, status.term);
-                let leads = status.role == raft::RoleKind::Leader;
-                if leads && best.as_ref().is_none_or(|best| best.0 < newness) {
-                    best = Some((newness, machine, region));
+                let rank = (region.epoch.version, status.term);
+                let is_leader = status.role == raft::RoleKind::Leader;
+                if is_leader && best.as_ref().is_none_or(|best| best.0 < rank) {
+                    best = Some((rank, machine, region));
                 }
             }
         }

@@ -74,7 +74,10 @@ mod tests {
                 for start in [0, 1, 12_345] {
                     let end = start + clock.world_duration(local);
                     let elapsed = clock.monotonic(end) - clock.monotonic(start);
-                    assert!(local <= elapsed && elapsed <= local + 4, "timer of {local} us fired after {elapsed} us at a drift of {rate} ppm");
+                    assert!(
+                        local <= elapsed && elapsed <= local + 4,
+                        "timer of {local} us fired after {elapsed} us at a drift of {rate} ppm"
+                    );
                 }
             }
         }

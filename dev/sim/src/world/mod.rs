@@ -100,7 +100,7 @@ enum Event<N: Node> {
     Input { to: MachineId, pid: Option<ProcessId>, input: N::Input },
     Message { from: ProcessId, to: MachineId, message: N::Message },
     Thaw(ProcessId),
-    Later(Box<dyn FnOnce()>),
+    Callback(Box<dyn FnOnce()>),
     Action(N::Action),
 }
 
@@ -342,8 +342,8 @@ impl<N: Node> World<N> {
     }
 
     /// Runs a callback after `delay`, regardless of which processes are running.
-    pub fn later(&mut self, delay: Time, then: Box<dyn FnOnce()>) {
-        self.queue.schedule(self.now + delay, Event::Later(then));
+    pub fn run_after(&mut self, delay: Time, callback: Box<dyn FnOnce()>) {
+        self.queue.schedule(self.now + delay, Event::Callback(callback));
     }
 
     /// Schedules an input after `delay` for whichever process is then running on machine `to`.
@@ -362,21 +362,21 @@ impl<N: Node> World<N> {
     }
 
     /// Starts a process on an idle machine and delivers `first_input` to it.
-    pub fn start(&mut self, machine: MachineId, process: N, begin: N::Input) {
+    pub fn start(&mut self, machine: MachineId, process: N, first_input: N::Input) {
         let slot = &mut self.machines[machine];
         assert!(slot.process.is_none(), "machine {machine} already runs a process");
         slot.starts += 1;
         slot.process = Some(process);
         self.trace.note(mix(machine as u64));
         self.trace.line(self.now, || format!("m{machine} starts"));
-        self.input(machine, begin);
+        self.input(machine, first_input);
     }
 
     /// Cuts a machine's power. The disk keeps all fsynced data and an arbitrary part of the
     /// unsynced data.
     pub fn crash(&mut self, machine: MachineId) {
         self.trace.line(self.now, || format!("m{machine} loses power"));
-        self.end(machine);
+        self.terminate(machine);
         self.machines[machine].disk.crash();
     }
 
@@ -384,7 +384,7 @@ impl<N: Node> World<N> {
     /// disk fault was injected.
     pub fn kill(&mut self, machine: MachineId) {
         self.trace.line(self.now, || format!("m{machine} is killed"));
-        self.end(machine);
+        self.terminate(machine);
         self.machines[machine].disk.on_process_exit();
     }
 
@@ -443,9 +443,9 @@ impl<N: Node> World<N> {
             Event::Message { from, to, message } => {
                 let link = (from.machine as u64) << 32 | to as u64;
                 self.trace.event(time, 2, [link, message.number()]);
-                let gets_through = self.network.lets_through(from.machine, to);
+                let is_deliverable = self.network.try_deliver(from.machine, to);
                 let input = N::Input::from((from.machine, message));
-                match gets_through {
+                match is_deliverable {
                     true => self.deliver(Some(from), to, input),
                     false => self.bounce(Some(from), input),
                 }
@@ -456,9 +456,9 @@ impl<N: Node> World<N> {
                     self.thaw(pid.machine);
                 }
             }
-            Event::Later(then) => {
+            Event::Callback(callback) => {
                 self.trace.event(time, 4, [0, 0]);
-                then();
+                callback();
             }
             Event::Action(action) => {
                 let text = format!("{action:?}");
@@ -524,14 +524,14 @@ impl<N: Node> World<N> {
             self.with(to, |process, context| process.handle(input, context));
             return;
         };
-        let waits = match from {
+        let to_queue = match from {
             Some(_) => Some(input),
             None => self
                 .with(to, |process, context| process.handle_frozen(scope, input, context))
                 .flatten(),
         };
         if let Some(frozen) = &mut self.machines[to].frozen {
-            frozen.waiting.extend(waits.map(|input| (from, input)));
+            frozen.waiting.extend(to_queue.map(|input| (from, input)));
         }
     }
 
@@ -544,7 +544,7 @@ impl<N: Node> World<N> {
         }
     }
 
-    fn end(&mut self, machine: MachineId) {
+    fn terminate(&mut self, machine: MachineId) {
         let slot = &mut self.machines[machine];
         slot.process = None;
         // Notify the senders of queued messages that those messages were not delivered.

@@ -73,7 +73,7 @@ struct Link {
     /// Messages sent on this link arrive no earlier than this time.
     clogged_until: Time,
     /// The arrival time of the last in-order message.
-    last: Time,
+    last_arrival: Time,
 }
 
 impl Network {
@@ -115,7 +115,7 @@ impl Network {
 
     /// Returns true if an arriving message can be delivered. If the link is blocked, counts the
     /// message as blocked and returns false.
-    pub fn lets_through(&mut self, from: usize, to: usize) -> bool {
+    pub fn try_deliver(&mut self, from: usize, to: usize) -> bool {
         let blocked = self.links[self.link(from, to)].blocked;
         self.counters.blocked += u64::from(blocked);
         !blocked
@@ -170,8 +170,8 @@ impl Network {
         let link = &mut self.links[index];
         let mut arrival = (now + self.options.delay_min + delay).max(link.clogged_until);
         if in_order {
-            arrival = arrival.max(link.last);
-            link.last = arrival;
+            arrival = arrival.max(link.last_arrival);
+            link.last_arrival = arrival;
         }
         arrival
     }
@@ -226,9 +226,9 @@ mod tests {
         network.set_blocked(0, 1, true);
         assert!(network.send(0, 0, 1).is_empty());
         assert_eq!(network.send(0, 1, 0).len(), 1);
-        assert!(!network.lets_through(0, 1) && network.lets_through(1, 0));
+        assert!(!network.try_deliver(0, 1) && network.try_deliver(1, 0));
         network.heal();
-        assert!(network.lets_through(0, 1));
+        assert!(network.try_deliver(0, 1));
         assert_eq!(network.counters.blocked, 2);
     }
 

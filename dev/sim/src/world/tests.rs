@@ -147,7 +147,11 @@ fn timers_follow_machine_clock() {
     assert!(timers(2) < timers(0) && timers(0) < timers(1));
     for (machine, expected) in [1000_u64, 1040, 960].into_iter().enumerate() {
         let drift = timers(machine).abs_diff(expected);
-        assert!(drift <= 2, "m{machine} fired {} timers, expected about {expected}", timers(machine));
+        assert!(
+            drift <= 2,
+            "m{machine} fired {} timers, expected about {expected}",
+            timers(machine)
+        );
     }
 }
 

@@ -60,7 +60,7 @@ use world::{Trace, World};
 const FAULT_TICKS: u64 = 300;
 
 /// Events that every scenario must cover.
-const ALWAYS: &[&str] = &[
+const COMMON_EVENTS: &[&str] = &[
     "Ours leads",
     "Theirs leads",
     "Ours commits",
@@ -101,16 +101,19 @@ fn run(scenario: Scenario) {
         return;
     }
     let seeds = env_number("RAFT_MIXED_SEEDS").unwrap_or(scenario.rounds * ROUND);
-    let (mut seen, mut recovery_ticks) = (Coverage::default(), 0);
+    let (mut coverage, mut recovery_ticks) = (Coverage::default(), 0);
     for seed in 0..seeds {
         let _hint = ReplayHint { name, seed };
         let outcome = World::new(scenario, seed, Trace::Off).run(FAULT_TICKS);
-        seen.add(&outcome.coverage);
+        coverage.add(&outcome.coverage);
         recovery_ticks = recovery_ticks.max(outcome.recovery_ticks);
     }
-    println!("{name}: {seeds} seeds, converged within {recovery_ticks} ticks, {:#?}", seen.0);
-    for event in ALWAYS.iter().chain(scenario.must_see) {
-        assert!(0 < seen.count(event), "required event never occurred in {seeds} seeds: {event}");
+    println!("{name}: {seeds} seeds, converged within {recovery_ticks} ticks, {:#?}", coverage.0);
+    for event in COMMON_EVENTS.iter().chain(scenario.required_events) {
+        assert!(
+            0 < coverage.count(event),
+            "required event never occurred in {seeds} seeds: {event}"
+        );
     }
 }
 
@@ -121,7 +124,7 @@ fn they_elect_each_other() {
         acts: &[(Act::Propose, 20), (Act::Crash, 2), (Act::Partition, 2), (Act::Heal, 3)],
         loss_max: 0.3,
         has_short_logs: false,
-        must_see: &["Ours replaces entries of Theirs", "Theirs replaces entries of Ours"],
+        required_events: &["Ours replaces entries of Theirs", "Theirs replaces entries of Ours"],
         ..EVERYTHING
     });
 }
@@ -135,7 +138,7 @@ fn they_replicate_over_a_network_that_loses_doubles_and_reorders() {
         pause_max: 5 * TICK,
         loss_max: 0.3,
         has_short_logs: false,
-        must_see: &[],
+        required_events: &[],
     });
 }
 
@@ -152,7 +155,7 @@ fn they_give_each_other_snapshots() {
             (Act::LateSnapshot, 1),
         ],
         loss_max: 0.1,
-        must_see: &[
+        required_events: &[
             "Ours gives a snapshot to Ours",
             "Ours gives a snapshot to Theirs",
             "Theirs gives a snapshot to Ours",
@@ -168,7 +171,7 @@ fn they_hand_the_leadership_to_each_other() {
         name: "they_hand_the_leadership_to_each_other",
         acts: &[(Act::Propose, 10), (Act::Transfer, 4), (Act::Crash, 1)],
         has_short_logs: false,
-        must_see: &["Ours hands over to Theirs", "Theirs hands over to Ours"],
+        required_events: &["Ours hands over to Theirs", "Theirs hands over to Ours"],
         ..EVERYTHING
     });
 }
@@ -179,14 +182,14 @@ fn they_change_the_members_one_at_a_time() {
         name: "they_change_the_members_one_at_a_time",
         acts: &[
             (Act::Propose, 10),
-            (Act::Step, 10),
+            (Act::SimpleConfChange, 10),
             (Act::Transfer, 1),
             (Act::Crash, 1),
             (Act::Partition, 1),
             (Act::Heal, 1),
         ],
         loss_max: 0.1,
-        must_see: &[
+        required_events: &[
             "Ours changes the members",
             "Theirs changes the members",
             "Ours proposes a step, AddLearner",
@@ -208,14 +211,14 @@ fn they_change_the_members_through_joint_states() {
         name: "they_change_the_members_through_joint_states",
         acts: &[
             (Act::Propose, 10),
-            (Act::Joint, 10),
+            (Act::JointConfChange, 10),
             (Act::Transfer, 1),
             (Act::Crash, 1),
             (Act::Partition, 1),
             (Act::Heal, 1),
         ],
         loss_max: 0.1,
-        must_see: &[
+        required_events: &[
             "Ours changes the members",
             "Theirs changes the members",
             "Ours is in a joint state",
@@ -247,7 +250,7 @@ fn they_answer_each_others_reads() {
         ],
         loss_max: 0.1,
         has_short_logs: false,
-        must_see: &[
+        required_events: &[
             "Ours answers a read of Ours, itself",
             "Theirs answers a read of Theirs, itself",
             "Ours answers a read of Theirs, a follower",
@@ -264,8 +267,8 @@ const EVERYTHING: Scenario = Scenario {
         (Act::Propose, 24),
         (Act::Read, 8),
         (Act::Transfer, 2),
-        (Act::Step, 4),
-        (Act::Joint, 4),
+        (Act::SimpleConfChange, 4),
+        (Act::JointConfChange, 4),
         (Act::Crash, 2),
         (Act::Partition, 1),
         (Act::Heal, 1),
@@ -274,7 +277,7 @@ const EVERYTHING: Scenario = Scenario {
     pause_max: TICK,
     loss_max: 0.2,
     has_short_logs: true,
-    must_see: &[
+    required_events: &[
         "Ours gives a snapshot to Theirs",
         "Theirs gives a snapshot to Ours",
         "Ours changes the members",

@@ -14,7 +14,7 @@ use sim::{
     swarm::SECOND,
 };
 
-const SHORT: Settings = Settings::of(2 * SECOND);
+const SHORT: Settings = Settings::with_chaos(2 * SECOND);
 
 /// Asserts that a seed always produces the same run, and that different seeds produce different
 /// runs.
@@ -23,7 +23,7 @@ fn assert_deterministic<S: Simulation>(count: u64) {
     for seed in 1000..1000 + count {
         let (one, two) = (S::run(seed, SHORT), S::run(seed, SHORT));
         assert_eq!((one.hash, one.counts), (two.hash, two.counts), "seed {seed}");
-        assert_eq!(one.marks, two.marks, "seed {seed}");
+        assert_eq!(one.probes, two.probes, "seed {seed}");
         hashes.insert(one.hash);
     }
     assert_eq!(hashes.len() as u64, count, "different seeds should give different trace hashes");
@@ -55,10 +55,10 @@ fn raft_simulation_has_no_violations() {
 
 #[test]
 fn run_stops_after_given_event() {
-    let whole = RaftGroup::run(7, SHORT);
-    let part = RaftGroup::run(7, Settings { until: Some(500), ..SHORT });
-    assert!(part.counts["events"] < whole.counts["events"] && part.violation.is_none());
-    assert!(500 <= part.counts["events"]);
+    let full = RaftGroup::run(7, SHORT);
+    let partial = RaftGroup::run(7, Settings { until: Some(500), ..SHORT });
+    assert!(partial.counts["events"] < full.counts["events"] && partial.violation.is_none());
+    assert!(500 <= partial.counts["events"]);
 }
 
 #[test]
@@ -85,7 +85,7 @@ fn store_simulation_catches_mutant() {
 #[test]
 fn scheduler_converges_under_faults() {
     let count = std::env::var("CONVERGENCE_SEEDS").map_or(16, |text| text.parse().unwrap());
-    let seeds = Seeds { from: 1, count, time: None, failures_max: 1 };
+    let seeds = Seeds { from: 1, count, time_limit: None, failures_max: 1 };
     let totals = runner::run::<Clusters>(seeds, Clusters::DEFAULT_SETTINGS, runner::cores());
     assert!(totals.violations.is_empty(), "{:?}", totals.violations);
     assert_eq!((totals.seeds, totals.missing()), (count, Vec::new()));
@@ -93,7 +93,7 @@ fn scheduler_converges_under_faults() {
 
 #[test]
 fn scheduler_simulation_catches_all_mutants() {
-    let found = runner::mutants::<Clusters>(&Clusters::MUTANTS.concat(), 1, 16, runner::cores());
-    let missed: Vec<_> = found.iter().filter(|mutant| mutant.caught_by.is_none()).collect();
-    assert!(missed.is_empty() && 15 <= found.len(), "{missed:#?}");
+    let results = runner::mutants::<Clusters>(&Clusters::MUTANTS.concat(), 1, 16, runner::cores());
+    let missed: Vec<_> = results.iter().filter(|mutant| mutant.caught_by.is_none()).collect();
+    assert!(missed.is_empty() && 15 <= results.len(), "{missed:#?}");
 }

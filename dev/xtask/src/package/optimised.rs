@@ -68,8 +68,8 @@ fn compile(root: &Path, flags: &[&str]) -> anyhow::Result<PathBuf> {
     let flags = serde_json::to_string(flags)?;
     command.arg("--config").arg(format!("target.{target}.rustflags={flags}"));
     stream(&mut command).context(
-        "the portable build failed; it needs cargo-zigbuild and zig: pip install \
-             cargo-zigbuild ziglang",
+        "the portable build failed; it needs cargo-zigbuild and zig: pip install cargo-zigbuild \
+         ziglang",
     )?;
     Ok(target_dir(root)?.join(target).join("dist/tinykv"))
 }

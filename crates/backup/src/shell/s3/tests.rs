@@ -14,8 +14,8 @@ const KEYS: [(&str, &str); 2] =
     [("AWS_ACCESS_KEY_ID", "some"), ("AWS_SECRET_ACCESS_KEY", "secret")];
 
 fn storage(name: &str, variables: &[(&str, &str)]) -> Result<ObjectStorage> {
-    ObjectStorage::s3(name, |wanted| {
-        let found = variables.iter().find(|(name, _)| *name == wanted)?;
+    ObjectStorage::s3(name, |requested| {
+        let found = variables.iter().find(|(name, _)| *name == requested)?;
         Some(found.1.to_owned())
     })
 }
@@ -99,8 +99,9 @@ impl State {
         let tag = |body: &Bytes| format!("\"{}\"", ChunkId::of(body));
         let found = self.objects.get(&key).cloned();
         let is_rejected = (header("If-None-Match").is_some() && found.is_some())
-            || header("If-Match")
-                .is_some_and(|wanted| found.as_ref().map(tag).as_deref() != Some(wanted));
+            || header("If-Match").is_some_and(|expected_tag| {
+                found.as_ref().map(tag).as_deref() != Some(expected_tag)
+            });
         let response =
             http::Response::builder().header("Last-Modified", "Thu, 01 Jan 2026 00:00:00 GMT");
         let (response, body) = match (&request.method, found) {

@@ -52,7 +52,7 @@ impl ClusterHandle {
     /// Returns the API that `workload` will use, or an error if the cluster does not accept that
     /// API.
     pub(crate) fn api_of(&self, workload: Workload, load: &LoadArgs) -> Result<Api, Error> {
-        let api = workload.api().or(load.txns.over).unwrap_or_else(|| self.api());
+        let api = workload.api().or(load.txns.over).unwrap_or_else(|| self.default_api());
         self.check(api)?;
         Ok(api)
     }
@@ -69,7 +69,7 @@ impl ClusterHandle {
 
     /// Returns the default API for the cluster: `Txn` if the cluster accepts only transactional
     /// data, and `Raw` otherwise.
-    fn api(&self) -> Api {
+    fn default_api(&self) -> Api {
         match (self.api_mode(), self.state.key_mode) {
             (ApiMode::V1, Some(KeyMode::Txn)) => Api::Txn,
             _ => Api::Raw,

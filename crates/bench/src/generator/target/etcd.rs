@@ -44,7 +44,7 @@ use crate::{
         clock,
         keys::Dataset,
         load, loops,
-        window::{Plan, Shared},
+        window::{Plan, WindowState},
         workload::{Op, Txn},
     },
 };
@@ -126,11 +126,11 @@ impl Target for EtcdTarget {
     }
 
     fn load(&self, seed: u64) -> LocalFuture<'_, Result<(), Error>> {
-        Box::pin(load::ensure(&self.connections, &self.dataset, seed))
+        Box::pin(load::ensure_loaded(&self.connections, &self.dataset, seed))
     }
 
-    fn spawn(&self, plan: &Plan, shared: &Rc<Shared>) -> Vec<JoinHandle<()>> {
-        loops::calls(&self.connections, plan, shared)
+    fn spawn(&self, plan: &Plan, shared: &Rc<WindowState>) -> Vec<JoinHandle<()>> {
+        loops::spawn_unary(&self.connections, plan, shared)
     }
 
     fn conflicts(&self) -> Option<u64> {
@@ -193,12 +193,13 @@ impl EtcdConnection {
 
     /// Attempts a transaction once. Returns false if it conflicted with another write.
     async fn read_and_write(&mut self, Txn { reads, writes }: &Txn) -> Result<bool, OpError> {
-        let mut begin = self.shared.revision.get();
+        let mut start_revision = self.shared.revision.get();
         if !reads.is_empty() {
             let read = |key| request_op::Request::RequestRange(range_of(key));
             let success = reads.iter().map(|key| RequestOp { request: Some(read(key)) }).collect();
             let response = self.txn(TxnRequest { success, ..Default::default() }).await?;
-            begin = response.header.as_ref().map_or(begin, |header| header.revision);
+            start_revision =
+                response.header.as_ref().map_or(start_revision, |header| header.revision);
             for (key, ResponseOp { response }) in reads.iter().zip(&response.responses) {
                 match response {
                     Some(response_op::Response::ResponseRange(found)) => self.verify(key, found)?,
@@ -217,7 +218,7 @@ impl EtcdConnection {
             result: CompareResult::Less.into(),
             target: CompareTarget::Mod.into(),
             key: key.clone(),
-            target_union: Some(TargetUnion::ModRevision(begin + 1)),
+            target_union: Some(TargetUnion::ModRevision(start_revision + 1)),
             ..Default::default()
         };
         let compare = writes.iter().map(|(key, _)| unchanged(key)).collect();

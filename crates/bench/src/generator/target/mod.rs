@@ -36,7 +36,7 @@ use super::{
     keys::Dataset,
     process,
     record::Recording,
-    window::{Plan, Shared},
+    window::{Plan, WindowState},
     workload::Op,
 };
 use crate::error::{Error, OpError};
@@ -58,7 +58,7 @@ pub(crate) trait Connection: Clone + 'static {
 #[derive(Debug)]
 pub(crate) struct Completion {
     /// The start time that was passed to [`BatchConnection::start`].
-    pub(crate) began: Instant,
+    pub(crate) started: Instant,
     /// Whether the request was a write.
     pub(crate) is_put: bool,
     /// The result of the request.
@@ -104,7 +104,7 @@ impl Servers {
         let mut servers = Servers { pids, status, security };
         if servers.pids.is_empty() {
             let pids: Option<Vec<u32>> =
-                stores.iter().map(|(address, _)| process::listener(address)).collect();
+                stores.iter().map(|(address, _)| process::listener_pid(address)).collect();
             servers.pids = pids.unwrap_or_default();
             // Several stores, or a store and the scheduler, may run in the same process.
             servers.pids.sort_unstable();
@@ -138,7 +138,7 @@ pub(crate) trait Target {
     fn load(&self, seed: u64) -> LocalFuture<'_, Result<(), Error>>;
 
     /// Spawns the load loop for one measurement window.
-    fn spawn(&self, plan: &Plan, shared: &Rc<Shared>) -> Vec<JoinHandle<()>>;
+    fn spawn(&self, plan: &Plan, shared: &Rc<WindowState>) -> Vec<JoinHandle<()>>;
 
     /// Returns the number of transaction retries due to conflicts since the target was opened, or
     /// `None` if the target runs no transactions.

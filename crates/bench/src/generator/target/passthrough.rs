@@ -39,7 +39,7 @@ struct CoprocessorErrors {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Expected {
     /// The response contains no error.
-    Done,
+    NoError,
     /// The encoded response is at least this many bytes long.
     Found(usize),
     /// The encoded coprocessor response is at least this many bytes long.
@@ -81,17 +81,17 @@ impl PassthroughConnection {
     ) -> Result<Duration, OpError> {
         let mut route = match self.routes.find(key) {
             Some(route) => route,
-            None => self.routes.find_other(key, None).await?,
+            None => self.routes.refresh(key, None).await?,
         };
         let mut attempt = 0;
         loop {
             let frame = proto::frame(&make(Some(route.context.clone())));
             let mut client = route.store.client_of_any_size(self.index);
-            let began: Instant = clock::now();
+            let started: Instant = clock::now();
             let response = client.call(rpc.path, frame).await;
-            let took = clock::now() - began;
+            let latency = clock::now() - started;
             match rpc.expected.check(&response?)? {
-                None => return Ok(took),
+                None => return Ok(latency),
                 Some(error) => {
                     attempt += 1;
                     route = recover(&self.routes, key, route, error, attempt).await?;
@@ -111,13 +111,13 @@ impl Expected {
                 let errors = CoprocessorErrors::decode(response.clone()).map_err(unreadable)?;
                 (errors.region_error, errors.refusal.into())
             }
-            Expected::Done | Expected::Found(_) => {
+            Expected::NoError | Expected::Found(_) => {
                 let errors = ResponseErrors::decode(response.clone()).map_err(unreadable)?;
                 (errors.region_error, errors.refusal)
             }
         };
         let is_success = match self {
-            Expected::Done => rejection.is_empty(),
+            Expected::NoError => rejection.is_empty(),
             Expected::Found(bytes) | Expected::Rows(bytes) => bytes <= response.len(),
         };
         match (region_error, is_success) {
@@ -147,16 +147,16 @@ mod tests {
             encoded(kvrpcpb::RawGetResponse { value: vec![7; 100].into(), ..Default::default() });
         assert_eq!(Expected::Found(100).check(&found), Ok(None));
         assert!(matches!(Expected::Found(200).check(&found), Err(OpError::Rejected(_))));
-        assert_eq!(Expected::Done.check(&Bytes::new()), Ok(None));
+        assert_eq!(Expected::NoError.check(&Bytes::new()), Ok(None));
         let rejected =
             encoded(kvrpcpb::RawGetResponse { error: "disk full".into(), ..Default::default() });
-        let Err(OpError::Rejected(message)) = Expected::Done.check(&rejected) else {
+        let Err(OpError::Rejected(message)) = Expected::NoError.check(&rejected) else {
             panic!("response with an error should be rejected")
         };
         assert!(message.contains("disk full"), "{message}");
         let moved =
             kvrpcpb::RawGetResponse { region_error: Some(Box::default()), ..Default::default() };
-        assert_eq!(Expected::Done.check(&encoded(moved)), Ok(Some(errorpb::Error::default())));
+        assert_eq!(Expected::NoError.check(&encoded(moved)), Ok(Some(errorpb::Error::default())));
     }
 
     #[test]

@@ -24,8 +24,8 @@ pub(super) fn request_of<'a>(
 ) -> Result<Request<'a>, OpError> {
     Ok(match (op, reads) {
         (Op::Get { key } | Op::Modify { key, .. }, None) => Request::RawGet { key },
-        (Op::Get { key }, Some(&SnapshotReads { version, read_method: ask, .. })) => {
-            match (ask, dataset.table_part()) {
+        (Op::Get { key }, Some(&SnapshotReads { version, read_method, .. })) => {
+            match (read_method, dataset.table_part()) {
                 (ReadMethod::Get, _) => Request::Get { key, version },
                 (ReadMethod::Query, Some(part)) => {
                     Request::Query { plan: part.point_plan(), key, version }

@@ -94,8 +94,8 @@ impl Route {
 
     /// Returns the smaller of `end` and the region's end key.
     pub(crate) fn end_before<'a>(&'a self, end: &'a Bytes) -> &'a Bytes {
-        let own = &self.range.end;
-        if own.is_empty() || end < own { end } else { own }
+        let region_end = &self.range.end;
+        if region_end.is_empty() || end < region_end { end } else { region_end }
     }
 }
 
@@ -190,13 +190,13 @@ impl Routes {
     pub(crate) async fn of_key(&self, key: &[u8]) -> Result<Rc<Route>, OpError> {
         match self.find(key) {
             Some(route) => Ok(route),
-            None => self.find_other(key, None).await,
+            None => self.refresh(key, None).await,
         }
     }
 
     /// Evicts all routes to an unreachable store, so that the next request looks up the leader
     /// again. Does nothing for fixed routes.
-    pub(crate) fn forget(&self, store: StoreId) {
+    pub(crate) fn evict_store(&self, store: StoreId) {
         let Some(client) = &self.client else { return };
         self.table.borrow_mut().0.retain(|route| {
             let is_on_store = route.store.id == store;
@@ -221,7 +221,7 @@ impl Routes {
 
     /// Returns a route for `key` other than `rejected`. Uses the cache if possible, and falls back
     /// to a lookup through the client.
-    pub(crate) async fn find_other(
+    pub(crate) async fn refresh(
         &self,
         key: &[u8],
         rejected: Option<&Rc<Route>>,
@@ -294,7 +294,7 @@ pub(super) async fn recover(
     if reason != BackoffReason::Route || 1 < attempt {
         tokio::time::sleep(backoff(attempt)).await;
     }
-    routes.find_other(key, Some(&route)).await
+    routes.refresh(key, Some(&route)).await
 }
 
 #[cfg(test)]

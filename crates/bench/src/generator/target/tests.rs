@@ -399,7 +399,7 @@ fn run(
         let generator = Generator::new(workload, dataset.clone(), choice, 50, 5, 1);
         let plan = Plan {
             pace: Pace::Closed { in_flight: 16 },
-            ramp: Duration::ZERO,
+            warmup: Duration::ZERO,
             length: Duration::from_millis(300),
         };
         let disturbed = cluster.clone();

@@ -28,7 +28,7 @@ use crate::{
         args::LoadArgs,
         keys::Dataset,
         load, loops,
-        window::{Plan, Shared},
+        window::{Plan, WindowState},
         workload::{Op, ReadMethod},
     },
 };
@@ -218,13 +218,13 @@ impl Target for TikvTarget {
     }
 
     fn load(&self, seed: u64) -> LocalFuture<'_, Result<(), Error>> {
-        Box::pin(load::ensure(&self.connections, &self.dataset, seed))
+        Box::pin(load::ensure_loaded(&self.connections, &self.dataset, seed))
     }
 
-    fn spawn(&self, plan: &Plan, shared: &Rc<Shared>) -> Vec<JoinHandle<()>> {
+    fn spawn(&self, plan: &Plan, shared: &Rc<WindowState>) -> Vec<JoinHandle<()>> {
         match &self.batch {
-            None => loops::calls(&self.connections, plan, shared),
-            Some(batch) => loops::batches(&batch.streams, batch.size, plan, shared),
+            None => loops::spawn_unary(&self.connections, plan, shared),
+            Some(batch) => loops::spawn_batched(&batch.streams, batch.size, plan, shared),
         }
     }
 }
@@ -290,7 +290,7 @@ impl Connection for TikvConnection {
         loop {
             let outcome = self.send(&route, &op).await;
             if matches!(outcome, Err(OpError::Rpc(_))) {
-                self.routes.forget(route.store.id);
+                self.routes.evict_store(route.store.id);
             }
             match outcome? {
                 Outcome::Done(Ok(())) => match op.after_read() {
@@ -318,10 +318,10 @@ impl Connection for TikvConnection {
                 Some(route) => route,
                 None => self.routes.of_key(first).await?,
             };
-            let here = rest.partition_point(|(key, _)| route.contains(key)).max(1);
+            let keys_in_region = rest.partition_point(|(key, _)| route.contains(key)).max(1);
             let request = kvrpcpb::RawBatchPutRequest {
                 context: Some(route.context.clone()),
-                pairs: rest[..here]
+                pairs: rest[..keys_in_region]
                     .iter()
                     .map(|(key, value)| kvrpcpb::KvPair {
                         key: key.clone(),
@@ -343,7 +343,7 @@ impl Connection for TikvConnection {
                 }
             }
             attempt = 0;
-            rest = &rest[here..];
+            rest = &rest[keys_in_region..];
         }
         Ok(())
     }

@@ -66,7 +66,7 @@ struct Inner {
     /// The send queue of each store's stream, created on the first request to that store. The
     /// sender of a broken stream is closed.
     senders: RefCell<HashMap<StoreId, mpsc::Sender<BatchMessage>>>,
-    done: RefCell<Vec<Completion>>,
+    completions: RefCell<Vec<Completion>>,
     changed: Notify,
 }
 
@@ -79,7 +79,7 @@ struct Slot {
 
 struct InFlight {
     op: Op,
-    began: Instant,
+    started: Instant,
     /// The route that the request was sent on, or `None` while the request is not on any stream.
     route: Option<Rc<Route>>,
     /// The number of region errors that the request has received.
@@ -92,7 +92,7 @@ impl InFlight {
     }
 
     fn complete(self, result: Result<(), OpError>) -> Completion {
-        Completion { began: self.began, is_put: self.op.is_put(), result }
+        Completion { started: self.started, is_put: self.op.is_put(), result }
     }
 }
 
@@ -160,7 +160,7 @@ impl BatchStream {
             index,
             slots: RefCell::default(),
             senders: RefCell::default(),
-            done: RefCell::default(),
+            completions: RefCell::default(),
             changed: Notify::new(),
         }))
     }
@@ -180,7 +180,7 @@ impl BatchStream {
                 | mpsc::error::TrySendError::Closed(message) => message,
             };
             for id in message.ids() {
-                self.0.end(
+                self.0.complete(
                     *id,
                     Err(OpError::Rpc(
                         "stream to the store is broken or its send queue is full".to_owned(),
@@ -188,7 +188,7 @@ impl BatchStream {
                 );
             }
             self.0.changed.notify_one();
-            self.0.routes.forget(store.id);
+            self.0.routes.evict_store(store.id);
         }
     }
 
@@ -206,7 +206,7 @@ impl BatchStream {
             let (key, attempt) = found;
             let route = match rejection {
                 Some((route, error)) => recover(&inner.routes, &key, route, error, attempt).await,
-                None => inner.routes.find_other(&key, None).await,
+                None => inner.routes.refresh(&key, None).await,
             };
             match route {
                 Ok(route) => {
@@ -216,7 +216,7 @@ impl BatchStream {
                     }
                 }
                 Err(error) => {
-                    inner.end(id, Err(error));
+                    inner.complete(id, Err(error));
                     inner.changed.notify_one();
                 }
             }
@@ -257,7 +257,7 @@ impl BatchStream {
         spawn_local(async move {
             let inner = &stream.0;
             let result = read_locked(inner.reads.as_ref(), &inner.dataset, &key).await;
-            inner.end(id, result);
+            inner.complete(id, result);
             inner.changed.notify_one();
         });
     }
@@ -265,22 +265,22 @@ impl BatchStream {
 
 impl BatchConnection for BatchStream {
     fn start(&self, ops: &mut Vec<(Op, Instant)>) {
-        let in_flight = |(op, began)| InFlight { op, began, route: None, attempt: 0 };
+        let in_flight = |(op, started)| InFlight { op, started, route: None, attempt: 0 };
         self.dispatch(ops.drain(..).map(in_flight));
     }
 
     async fn completed(&self, out: &mut Vec<Completion>) {
-        while self.0.done.borrow().is_empty() {
+        while self.0.completions.borrow().is_empty() {
             self.0.changed.notified().await;
         }
-        out.append(&mut self.0.done.borrow_mut());
+        out.append(&mut self.0.completions.borrow_mut());
     }
 
     fn abandon(&self) -> Vec<Instant> {
         let requests = self.0.slots.borrow_mut().remove_all(|_| true);
-        let ended = std::mem::take(&mut *self.0.done.borrow_mut());
-        let ended = ended.into_iter().map(|completion| completion.began);
-        requests.into_iter().map(|request| request.began).chain(ended).collect()
+        let completed = std::mem::take(&mut *self.0.completions.borrow_mut());
+        let completed = completed.into_iter().map(|completion| completion.started);
+        requests.into_iter().map(|request| request.started).chain(completed).collect()
     }
 }
 
@@ -294,7 +294,7 @@ impl Inner {
             Ok(request) => message.push(id, &route.context_field, request),
             Err(error) => {
                 drop(slots);
-                self.end(id, Err(error));
+                self.complete(id, Err(error));
                 self.changed.notify_one();
                 return false;
             }
@@ -305,9 +305,9 @@ impl Inner {
 
     /// Completes the request with the given ID. Does nothing if the request was already completed
     /// or abandoned.
-    fn end(&self, id: u64, result: Result<(), OpError>) {
+    fn complete(&self, id: u64, result: Result<(), OpError>) {
         let request = self.slots.borrow_mut().remove(id);
-        self.done.borrow_mut().extend(request.map(|request| request.complete(result)));
+        self.completions.borrow_mut().extend(request.map(|request| request.complete(result)));
     }
 
     /// Processes one message of responses.
@@ -334,7 +334,7 @@ impl Inner {
                 }
                 Outcome::Done(result) => {
                     drop(slots);
-                    self.end(id, result);
+                    self.complete(id, result);
                 }
                 Outcome::RegionError(error) => {
                     request.attempt += 1;
@@ -375,12 +375,12 @@ impl Inner {
 
     /// Handles a broken stream. Fails the stream's in-flight requests and evicts all routes to the
     /// store, because the store's regions may have new leaders.
-    fn broken(&self, store: &Store, reason: &OpError) {
+    fn on_stream_broken(&self, store: &Store, reason: &OpError) {
         let requests = self.slots.borrow_mut().remove_all(|request| request.is_on(store));
         let failed = requests.into_iter().map(|request| request.complete(Err(reason.clone())));
-        self.done.borrow_mut().extend(failed);
+        self.completions.borrow_mut().extend(failed);
         self.changed.notify_one();
-        self.routes.forget(store.id);
+        self.routes.evict_store(store.id);
     }
 }
 
@@ -397,14 +397,14 @@ async fn run(
             Err(status) => status.into(),
         };
         let Some(inner) = connection.upgrade() else { return };
-        inner.broken(&store, &reason);
+        inner.on_stream_broken(&store, &reason);
         drop(inner);
         tokio::time::sleep(REOPEN_PAUSE).await;
         let Some(inner) = connection.upgrade() else { return };
         let (sender, next) = mpsc::channel(MESSAGES_WAITING_MAX);
         inner.senders.borrow_mut().insert(store.id, sender);
         // Fail any requests that were queued on the old channel in the meantime.
-        inner.broken(&store, &reason);
+        inner.on_stream_broken(&store, &reason);
         receiver = next;
     }
 }
@@ -437,7 +437,7 @@ mod tests {
     fn request(routes: &Routes) -> InFlight {
         let key = Bytes::from_static(b"k");
         let route = routes.find(&key);
-        InFlight { op: Op::Get { key }, began: clock::now(), route, attempt: 0 }
+        InFlight { op: Op::Get { key }, started: clock::now(), route, attempt: 0 }
     }
 
     #[tokio::test(flavor = "local")]

@@ -29,13 +29,13 @@ use crate::{
         keys::Dataset,
         load, loops,
         record::Recording,
-        window::{Plan, Shared},
+        window::{Plan, WindowState},
         workload::{Op, Txn, Workload},
     },
 };
 
 /// The number of rows per scan when auditing the bank.
-const PAGE: usize = 10_000;
+const AUDIT_PAGE_ROWS: usize = 10_000;
 
 /// A cluster used as a target for transactions.
 pub(crate) struct TxnTarget {
@@ -43,7 +43,7 @@ pub(crate) struct TxnTarget {
     servers: Servers,
     connections: Vec<TxnConnection>,
     batch: Option<usize>,
-    audits: bool,
+    is_bank: bool,
 }
 
 impl TxnTarget {
@@ -76,8 +76,8 @@ impl TxnTarget {
         };
         // One connection is enough, because the client has its own connection pool.
         let connections = vec![connection];
-        let audits = workload == Workload::Tpcb;
-        Ok(TxnTarget { dataset, servers, connections, batch: load.batch, audits })
+        let is_bank = workload == Workload::Tpcb;
+        Ok(TxnTarget { dataset, servers, connections, batch: load.batch, is_bank })
     }
 
     /// Sets the locking mode for transactions.
@@ -113,7 +113,7 @@ impl TxnTarget {
         let snapshot = self.snapshot().await?;
         let key = self.connection().counter();
         let row = snapshot.get(key.clone()).await?.unwrap_or_default();
-        let found = bank::sum_of(&key, &row).map_err(|error| Error::Load(error.to_string()))?;
+        let found = bank::balance_of(&key, &row).map_err(|error| Error::Load(error.to_string()))?;
         Ok(Audit {
             sums: BTreeMap::from([("number", found)]),
             found: u64::try_from(found).unwrap_or(0),
@@ -148,14 +148,14 @@ impl TxnTarget {
             let mut range = KeyRange::new(prefix.clone(), key::prefix_end(&prefix));
             let mut sum = 0;
             loop {
-                let rows = snapshot.scan(range.clone(), PAGE).await?;
+                let rows = snapshot.scan(range.clone(), AUDIT_PAGE_ROWS).await?;
                 for Pair { key, value } in &rows {
-                    sum += bank::sum_of(key, value)
+                    sum += bank::balance_of(key, value)
                         .map_err(|error| Error::Load(format!("{}: {error}", key::display(key))))?;
                     found += u64::from(key.starts_with(transfers.as_bytes()));
                 }
                 match rows.last() {
-                    Some(last) if rows.len() == PAGE => {
+                    Some(last) if rows.len() == AUDIT_PAGE_ROWS => {
                         range.start = [&last.key[..], &[0]].concat().into();
                     }
                     _ => break,
@@ -187,18 +187,18 @@ impl Target for TxnTarget {
 
     fn load(&self, seed: u64) -> LocalFuture<'_, Result<(), Error>> {
         Box::pin(async move {
-            if self.audits {
+            if self.is_bank {
                 self.load_bank().await?;
             } else {
-                load::ensure(&self.connections, &self.dataset, seed).await?;
+                load::ensure_loaded(&self.connections, &self.dataset, seed).await?;
             }
             self.connection().txns.idle().await;
             Ok(())
         })
     }
 
-    fn spawn(&self, plan: &Plan, shared: &Rc<Shared>) -> Vec<JoinHandle<()>> {
-        loops::calls(&self.connections, plan, shared)
+    fn spawn(&self, plan: &Plan, shared: &Rc<WindowState>) -> Vec<JoinHandle<()>> {
+        loops::spawn_unary(&self.connections, plan, shared)
     }
 
     fn conflicts(&self) -> Option<u64> {
@@ -210,7 +210,7 @@ impl Target for TxnTarget {
         last: &'a Recording,
     ) -> LocalFuture<'a, Result<Option<Audit>, Error>> {
         Box::pin(async move {
-            if self.audits {
+            if self.is_bank {
                 self.audit_bank(last).await.map(Some)
             } else {
                 self.connection().txns.idle().await;
@@ -377,7 +377,7 @@ impl TxnConnection {
             return Err(OpError::Missing.into());
         }
         for Pair { key, value } in found {
-            let sum = bank::sum_of(&key, &value)? + amount;
+            let sum = bank::balance_of(&key, &value)? + amount;
             txn.put(key.clone(), bank::row(&key, sum, value.len())).await?;
         }
         if let Some(key) = history {

@@ -68,7 +68,7 @@ pub(super) async fn tls(args: &GatesArgs) -> Measured {
 /// replication does not multiply the disk writes.
 pub(super) async fn backup(args: &GatesArgs) -> Measured {
     const ONE: [&str; 1] = ["replication.max-replicas=1"];
-    let backup_dir = InMemory::create()?;
+    let backup_dir = TmpfsDir::create()?;
     let dir = backup_dir.0.display().to_string();
     let cluster = unless_signalled(args.cluster(1, &ONE)).await?;
     let load = args.load(&format!("--value-size 4096 --keys {}", 524_288 / args.scale_down));
@@ -115,9 +115,9 @@ pub(super) async fn backup(args: &GatesArgs) -> Measured {
 
 /// Runs a `tinykv` subcommand against the cluster and returns its duration.
 async fn timed(cluster: &Cluster, command: &[&str]) -> Result<Duration, Error> {
-    let (began, [endpoint]) = (clock::now(), cluster.endpoints());
+    let (started, [endpoint]) = (clock::now(), cluster.endpoints());
     unless_signalled(tinykv(&[command, &["--endpoints", &endpoint]].concat())).await?;
-    Ok(clock::now() - began)
+    Ok(clock::now() - started)
 }
 
 /// Returns the checksum of all raw key-value pairs in the cluster.
@@ -130,20 +130,20 @@ async fn checksum(cluster: &Cluster) -> Result<client::Checksum, Error> {
 
 /// A temporary directory on tmpfs, deleted on drop. Backups are written to tmpfs so that they do
 /// not compete with the store for the disk.
-struct InMemory(PathBuf);
+struct TmpfsDir(PathBuf);
 
-impl InMemory {
-    fn create() -> Result<InMemory, Error> {
+impl TmpfsDir {
+    fn create() -> Result<TmpfsDir, Error> {
         let name = format!("tinykv-bench-{}", std::process::id());
         let path = Path::new("/dev/shm").join(name);
         match fs::create_dir(&path) {
-            Ok(()) => Ok(InMemory(path)),
+            Ok(()) => Ok(TmpfsDir(path)),
             Err(source) => Err(Error::File { path, source }),
         }
     }
 }
 
-impl Drop for InMemory {
+impl Drop for TmpfsDir {
     fn drop(&mut self) {
         let _ = fs::remove_dir_all(&self.0);
     }

@@ -45,14 +45,14 @@ pub(super) async fn after_kill(
     let target = open_cluster(load, &cluster.endpoints()).await?;
     let dataset = target.dataset();
     cluster.kill_stores();
-    let began = clock::now();
+    let restarted = clock::now();
     cluster.start_stores()?;
     let mut readers = JoinSet::new();
     for reader in 0..READERS {
         let key = dataset.key(reader * dataset.count() / READERS);
         let connection = target.connection();
-        let after = STAGGER * reader as u32;
-        readers.spawn_local(read(connection, Op::Get { key }, began, after));
+        let delay = STAGGER * reader as u32;
+        readers.spawn_local(read(connection, Op::Get { key }, restarted, delay));
     }
     let mut times = Vec::new();
     while let Some(read) = readers.join_next().await {
@@ -63,7 +63,7 @@ pub(super) async fn after_kill(
             reason: "a read still failed after the stores were killed and restarted".to_owned(),
         })?);
     }
-    cluster.until_ready().await?;
+    cluster.wait_until_ready().await?;
     let first = times.iter().min().copied().unwrap_or_default();
     let last = times.iter().max().copied().unwrap_or_default();
     Ok(RecoveryTimes { first, last })
@@ -74,13 +74,13 @@ pub(super) async fn after_kill(
 async fn read(
     mut connection: impl Connection,
     op: Op,
-    began: Instant,
-    after: Duration,
+    restarted: Instant,
+    delay: Duration,
 ) -> Option<Duration> {
-    tokio::time::sleep(after).await;
-    while clock::now() - began < RECOVERY_TIMEOUT {
+    tokio::time::sleep(delay).await;
+    while clock::now() - restarted < RECOVERY_TIMEOUT {
         if connection.call(op.clone()).await.is_ok() {
-            return Some(clock::now() - began);
+            return Some(clock::now() - restarted);
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }

@@ -18,7 +18,7 @@ use crate::{
         measure::measure,
         open::{open_cluster, open_gets},
         progress::Progress,
-        report::{WindowStats, RunParams},
+        report::{RunParams, WindowStats},
         run::{generator, run_comparison},
         target::Target,
         workload::Workload,
@@ -27,10 +27,10 @@ use crate::{
         aggregates::{AggregatesArgs, measure_aggregates},
         cluster::Cluster,
         compaction::measure_compaction,
-        disturbance::{Disturbance, finished},
+        disturbance::{Disturbance, stats_unless_interrupted},
         idle::{self, IdleArgs},
         neighbors::{NeighborsArgs, measure_neighbors},
-        regions::{open_split, writes},
+        regions::{open_split, round_robin_puts},
         replica::measure_replica,
     },
 };
@@ -129,33 +129,33 @@ pub(super) async fn puts(args: &GatesArgs) -> Measured {
 pub(super) async fn regions(args: &GatesArgs) -> Measured {
     let one = unless_signalled(args.cluster(STORES, &[])).await?;
     let mut gates = Vec::new();
-    for (clients, bar) in [(1, 1.0), (64, 0.15), (256, 0.05)] {
+    for (clients, threshold) in [(1, 1.0), (64, 0.15), (256, 0.05)] {
         let load = args.load(&format!("--clients {clients}"));
         let stats = measure_puts(&one, &load).await?;
         let syncs = or_nan(stats.syncs_per_put) / STORES as f64;
         let what = format!("fsyncs per put per replica, {clients} clients");
-        gates.push(Gate::new("G12", what, Threshold::AtMost(bar), syncs));
+        gates.push(Gate::new("G12", what, Threshold::AtMost(threshold), syncs));
     }
 
     let many = unless_signalled(args.cluster(STORES, &[])).await?;
     let load = args.load("--clients 256");
     let max_regions = 10_000 / args.scale_down;
     let one = open_cluster(&load, &one.endpoints()).await?;
-    for (regions, rate_bar, cpu_bar) in
+    for (regions, min_throughput, max_cpu) in
         [(1_000 / args.scale_down, 0.9, None), (max_regions, 0.7, Some(2.0))]
     {
         let many = unless_signalled(open_split(&load, &many.endpoints(), regions)).await?;
         // Write the same keys in the same order to both clusters.
-        let generate = |target: &dyn Target| writes(target, &load, max_regions);
+        let generate = |target: &dyn Target| round_robin_puts(target, &load, max_regions);
         let plan = load.plan(load.warmup);
         let rounds = compare::run(&many, &one, generate, plan, args.rounds).await?;
         let comparison = summary(&load, rounds);
         let what = format!("{} regions: throughput relative to one region", many.routes().count());
-        gates.push(throughput_gate("G16", &what, Threshold::AtLeast(rate_bar), &comparison));
+        gates.push(throughput_gate("G16", &what, Threshold::AtLeast(min_throughput), &comparison));
         let what = format!("{} regions: CPU per put relative to one region", many.routes().count());
-        let (bar, cpu) =
-            (cpu_bar.map_or(Threshold::None, Threshold::AtMost), comparison.cpu_ratio_median);
-        gates.push(Gate::new("G19", what, bar, or_nan(cpu)));
+        let (threshold, cpu) =
+            (max_cpu.map_or(Threshold::None, Threshold::AtMost), comparison.cpu_ratio_median);
+        gates.push(Gate::new("G19", what, threshold, or_nan(cpu)));
     }
     Ok(gates)
 }
@@ -365,7 +365,7 @@ pub(super) async fn neighbors(args: &GatesArgs) -> Measured {
     };
     let peak = report.peak_bytes.map(|bytes| bytes as f64 / f64::from(1 << 20));
     let survived = if report.survived == Some(true) { "" } else { "the store process EXITED" };
-    let bar = Threshold::AtMost(f64::from(MEMORY_MIB));
+    let threshold = Threshold::AtMost(f64::from(MEMORY_MIB));
     let (slowest, time) = report.time_ratio();
     let (largest, memory) = report.memory_ratio();
     let grows = |what: &str, kind: &str, ratio| {
@@ -374,7 +374,7 @@ pub(super) async fn neighbors(args: &GatesArgs) -> Measured {
     Ok(vec![
         p99("gets", &report.gets),
         p99("puts", &report.puts),
-        Gate::new("", "64 noisy neighbors: peak store memory in MiB", bar, or_nan(peak))
+        Gate::new("", "64 noisy neighbors: peak store memory in MiB", threshold, or_nan(peak))
             .with_note(survived.to_owned()),
         grows("10x larger request: worst latency ratio", slowest, time),
         grows("10x larger request: worst memory ratio", largest, memory),
@@ -383,7 +383,7 @@ pub(super) async fn neighbors(args: &GatesArgs) -> Measured {
 
 /// Compares put performance with an added fsync delay against the normal disk.
 pub(super) async fn slow_disk(args: &GatesArgs) -> Measured {
-    let quick = unless_signalled(args.cluster(STORES, &[])).await?;
+    let normal = unless_signalled(args.cluster(STORES, &[])).await?;
     let slow = unless_signalled(args.cluster(STORES, &["raftstore.test-sync-delay=2ms"])).await?;
     let mut gates = Vec::new();
     for (what, line) in [
@@ -393,10 +393,10 @@ pub(super) async fn slow_disk(args: &GatesArgs) -> Measured {
     ] {
         let load = args.load(line);
         let slow = open_cluster(&load, &slow.endpoints()).await?;
-        let quick = open_cluster(&load, &quick.endpoints()).await?;
+        let normal = open_cluster(&load, &normal.endpoints()).await?;
         let generate = |target: &dyn Target| generator(Workload::RawPut, &load, target);
         let rounds =
-            compare::run(&slow, &quick, generate, load.plan(load.warmup), args.rounds).await?;
+            compare::run(&slow, &normal, generate, load.plan(load.warmup), args.rounds).await?;
         let comparison = summary(&load, rounds);
         let what = format!("fsync +2 ms, {what}: relative throughput");
         let p50 = |stats: fn(&Round) -> &WindowStats| {
@@ -437,14 +437,14 @@ async fn measure_puts(cluster: &Cluster, load: &LoadArgs) -> Result<WindowStats,
     let target = open_cluster(load, &cluster.endpoints()).await?;
     let generator = generator(Workload::RawPut, load, &target);
     let progress = Progress::new("puts");
-    finished(measure(&target, generator, &load.plan(load.warmup), &progress).await?)
+    stats_unless_interrupted(measure(&target, generator, &load.plan(load.warmup), &progress).await?)
 }
 
 async fn restart(cluster: &mut Cluster, load: &LoadArgs, with: &str) -> Result<Gate, Error> {
-    let answered = unless_signalled(first_read::after_kill(cluster, load)).await?;
-    let note = format!("all readers succeeded by {:.2} s", answered.last.as_secs_f64());
+    let recovery = unless_signalled(first_read::after_kill(cluster, load)).await?;
+    let note = format!("all readers succeeded by {:.2} s", recovery.last.as_secs_f64());
     let what = format!("kill -9 of all stores, {with}: seconds to first read");
-    Ok(Gate::new("G26", what, Threshold::AtMost(5.0), answered.first.as_secs_f64()).with_note(note))
+    Ok(Gate::new("G26", what, Threshold::AtMost(5.0), recovery.first.as_secs_f64()).with_note(note))
 }
 
 /// Summarises the rounds of a comparison between two tinykv clusters.
@@ -459,19 +459,19 @@ pub(super) fn summary(load: &LoadArgs, rounds: Vec<Round>) -> Comparison {
 pub(super) fn throughput_gate(
     gate: &'static str,
     what: &str,
-    bar: Threshold,
+    threshold: Threshold,
     comparison: &Comparison,
 ) -> Gate {
     let ours = mean(comparison, |round| round.ours.ops_per_s);
     let note = format!("{}; {ours:.0} ops/s", spread(comparison, |round| round.ratio));
-    Gate::new(gate, what, bar, or_nan(comparison.ratio_median)).with_note(note)
+    Gate::new(gate, what, threshold, or_nan(comparison.ratio_median)).with_note(note)
 }
 
 /// Builds a gate from a comparison's median ratio of server CPU time per request.
-fn cpu_gate(gate: &'static str, what: &str, bar: Threshold, comparison: &Comparison) -> Gate {
+fn cpu_gate(gate: &'static str, what: &str, threshold: Threshold, comparison: &Comparison) -> Gate {
     let ours = mean(comparison, |round| or_nan(round.ours.server_cpu_us_per_op));
     let note = format!("{}; {ours:.0} µs", spread(comparison, |round| round.cpu_ratio));
-    Gate::new(gate, what, bar, or_nan(comparison.cpu_ratio_median)).with_note(note)
+    Gate::new(gate, what, threshold, or_nan(comparison.cpu_ratio_median)).with_note(note)
 }
 
 /// Formats the range of the per-round ratios, followed by the error count if any request failed.

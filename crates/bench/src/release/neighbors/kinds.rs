@@ -192,7 +192,7 @@ impl Neighbor {
                 let key = self.key(self.client.layout(), b"put", 0);
                 self.put(key, self.random.slice(..value)).await
             }
-            Kind::RawBatchPut => self.put_pairs(&self.own(b"batch"), pairs).await,
+            Kind::RawBatchPut => self.put_pairs(&self.private_prefix(b"batch"), pairs).await,
             Kind::RawGet => {
                 let (key, rpc) = (large_key(self.client.layout(), size, 0), "/tikvpb.Tikv/RawGet");
                 let get = |context| kvrpcpb::RawGetRequest {
@@ -226,23 +226,23 @@ impl Neighbor {
             }
             Kind::RawBatchScan => {
                 let ranges = size.of(RANGES);
-                let of_each = PAIRS / RANGES;
+                let pairs_per_range = PAIRS / RANGES;
                 let range = |number| kvrpcpb::KeyRange {
-                    start_key: self.pair_key(b"stock", number * of_each),
-                    end_key: self.pair_key(b"stock", (number + 1) * of_each),
+                    start_key: self.pair_key(b"stock", number * pairs_per_range),
+                    end_key: self.pair_key(b"stock", (number + 1) * pairs_per_range),
                 };
-                let found = Expected::Found(ranges * of_each * PAIR_BYTES);
+                let found = Expected::Found(ranges * pairs_per_range * PAIR_BYTES);
                 let scan = |context| kvrpcpb::RawBatchScanRequest {
                     context,
                     ranges: (0..ranges).map(range).collect(),
-                    each_limit: of_each as u32,
+                    each_limit: pairs_per_range as u32,
                     ..Default::default()
                 };
                 let start = self.pair_key(b"stock", 0);
                 self.raw.call(rpc_spec("/tikvpb.Tikv/RawBatchScan", found), &start, scan).await
             }
             Kind::RawDeleteRange => {
-                let name = self.own(b"range");
+                let name = self.private_prefix(b"range");
                 self.put_pairs(&name, pairs).await?;
                 let start_key = self.pair_key(&name, 0);
                 let delete = |context| kvrpcpb::RawDeleteRangeRequest {
@@ -251,7 +251,7 @@ impl Neighbor {
                     end_key: self.pair_key(&name, pairs),
                     ..Default::default()
                 };
-                let rpc = rpc_spec("/tikvpb.Tikv/RawDeleteRange", Expected::Done);
+                let rpc = rpc_spec("/tikvpb.Tikv/RawDeleteRange", Expected::NoError);
                 self.raw.call(rpc, &start_key, delete).await
             }
             Kind::KvGet => {
@@ -311,7 +311,7 @@ impl Neighbor {
         let start = self.now().await?;
         if kind == Kind::PessimisticLock {
             let took = self.lock_pessimistically(&keys, start).await?;
-            let rpc = rpc_spec("/tikvpb.Tikv/KVPessimisticRollback", Expected::Done);
+            let rpc = rpc_spec("/tikvpb.Tikv/KVPessimisticRollback", Expected::NoError);
             let release = |context| kvrpcpb::PessimisticRollbackRequest {
                 context,
                 start_version: start,
@@ -327,7 +327,7 @@ impl Neighbor {
         match kind {
             Kind::Commit => self.commit(&keys, start).await,
             Kind::ResolveLock => {
-                let rpc = rpc_spec("/tikvpb.Tikv/KvResolveLock", Expected::Done);
+                let rpc = rpc_spec("/tikvpb.Tikv/KvResolveLock", Expected::NoError);
                 let release = |context| kvrpcpb::ResolveLockRequest {
                     context,
                     start_version: start,
@@ -340,7 +340,7 @@ impl Neighbor {
                     Kind::ScanLock => Some(self.scan_locks(&keys, start).await?),
                     _ => None,
                 };
-                let rpc = rpc_spec("/tikvpb.Tikv/KvBatchRollback", Expected::Done);
+                let rpc = rpc_spec("/tikvpb.Tikv/KvBatchRollback", Expected::NoError);
                 let release = |context| kvrpcpb::BatchRollbackRequest {
                     context,
                     start_version: start,
@@ -384,7 +384,7 @@ impl Neighbor {
             for_update_ts: start,
             ..Default::default()
         };
-        let rpc = rpc_spec("/tikvpb.Tikv/KvPessimisticLock", Expected::Done);
+        let rpc = rpc_spec("/tikvpb.Tikv/KvPessimisticLock", Expected::NoError);
         self.txn.call(rpc, &keys[0], lock).await
     }
 
@@ -405,7 +405,9 @@ impl Neighbor {
             txn_size: writes.len() as u64,
             ..Default::default()
         };
-        self.txn.call(rpc_spec("/tikvpb.Tikv/KvPrewrite", Expected::Done), primary, prewrite).await
+        self.txn
+            .call(rpc_spec("/tikvpb.Tikv/KvPrewrite", Expected::NoError), primary, prewrite)
+            .await
     }
 
     async fn commit(&self, keys: &[Bytes], start: u64) -> Timed {
@@ -417,7 +419,7 @@ impl Neighbor {
             commit_version: end,
             ..Default::default()
         };
-        self.txn.call(rpc_spec("/tikvpb.Tikv/KvCommit", Expected::Done), &keys[0], commit).await
+        self.txn.call(rpc_spec("/tikvpb.Tikv/KvCommit", Expected::NoError), &keys[0], commit).await
     }
 
     async fn write_txn(&self, writes: Vec<(Bytes, Bytes)>) -> Result<(), OpError> {
@@ -484,7 +486,7 @@ impl Neighbor {
             value: value.clone(),
             ..Default::default()
         };
-        self.raw.call(rpc_spec("/tikvpb.Tikv/RawPut", Expected::Done), &key, put).await
+        self.raw.call(rpc_spec("/tikvpb.Tikv/RawPut", Expected::NoError), &key, put).await
     }
 
     async fn put_pairs(&self, name: &[u8], pairs: usize) -> Timed {
@@ -498,7 +500,7 @@ impl Neighbor {
             pairs: (0..pairs).map(pair).collect(),
             ..Default::default()
         };
-        let rpc = rpc_spec("/tikvpb.Tikv/RawBatchPut", Expected::Done);
+        let rpc = rpc_spec("/tikvpb.Tikv/RawBatchPut", Expected::NoError);
         self.raw.call(rpc, &self.pair_key(name, 0), put).await
     }
 
@@ -507,12 +509,12 @@ impl Neighbor {
     }
 
     /// Returns a key prefix that is unique to this neighbor.
-    fn own(&self, what: &[u8]) -> Vec<u8> {
+    fn private_prefix(&self, what: &[u8]) -> Vec<u8> {
         [what, format!("-{:06}", self.number).as_bytes()].concat()
     }
 
     fn key(&self, layout: KeyLayout, what: &[u8], number: usize) -> Bytes {
-        numbered(layout, &self.own(what), number)
+        numbered(layout, &self.private_prefix(what), number)
     }
 
     fn pair_key(&self, name: &[u8], pair: usize) -> Bytes {

@@ -47,7 +47,7 @@ use kinds::{Kind, Neighbor, Size};
 const RATE: f64 = 100.0;
 
 /// The number of samples per request kind and size, when measuring requests in isolation.
-const TRIES: u32 = 7;
+const SAMPLES: u32 = 7;
 
 /// Lower bounds applied to latency and memory before computing ratios. Smaller values are dominated
 /// by system noise and by memory that the allocator retains.
@@ -156,9 +156,9 @@ pub(crate) async fn measure_neighbors(
     process::reset_peak(&pids);
 
     let length = load.warmup + load.seconds;
-    let crowd = async || run_neighbors(endpoints, args.neighbors, &kinds, length).await;
-    let (gets, mut tallies) = gets.measure_during(crowd()).await?;
-    let (puts, others) = puts.measure_during(crowd()).await?;
+    let neighbor_load = async || run_neighbors(endpoints, args.neighbors, &kinds, length).await;
+    let (gets, mut tallies) = gets.measure_during(neighbor_load()).await?;
+    let (puts, others) = puts.measure_during(neighbor_load()).await?;
     for (kind, tally) in others {
         tallies.entry(kind).or_default().add(tally);
     }
@@ -176,13 +176,13 @@ async fn measure_growth(
 ) -> Result<Vec<Growth>, Error> {
     let mut growth = Vec::new();
     for &kind in kinds {
-        let tries = if kind == Kind::SplitRegion { 1 } else { TRIES };
-        let (mut tenth, mut whole) = (Vec::new(), Vec::new());
+        let tries = if kind == Kind::SplitRegion { 1 } else { SAMPLES };
+        let (mut tenth, mut at_max) = (Vec::new(), Vec::new());
         for _ in 0..tries {
             tenth.push(measure_request(neighbor, kind, Size::Tenth, pids).await?);
-            whole.push(measure_request(neighbor, kind, Size::Max, pids).await?);
+            at_max.push(measure_request(neighbor, kind, Size::Max, pids).await?);
         }
-        growth.push(Growth::new(kind, usual_cost(tenth), usual_cost(whole)));
+        growth.push(Growth::new(kind, summarize_costs(tenth), summarize_costs(at_max)));
     }
     Ok(growth)
 }
@@ -205,7 +205,7 @@ async fn measure_request(
 
 /// Returns the median latency and the maximum memory increase. The median would understate memory
 /// usage, because later requests reuse memory that the first request allocated.
-fn usual_cost(mut costs: Vec<Cost>) -> Cost {
+fn summarize_costs(mut costs: Vec<Cost>) -> Cost {
     costs.sort_unstable_by_key(|(time, _)| *time);
     let median = costs.get(costs.len() / 2).map(|(time, _)| *time);
     (median.unwrap_or_default(), costs.iter().filter_map(|(_, bytes)| *bytes).max())
@@ -250,8 +250,8 @@ async fn send_requests(
     let mut tasks = JoinSet::new();
     for (number, neighbor) in Neighbor::connect(endpoints, count).await?.into_iter().enumerate() {
         // Splits are permanent, so only one neighbor sends them.
-        let is_wanted = |kind: &&Kind| number == 0 || **kind != Kind::SplitRegion;
-        let mut kinds: VecDeque<Kind> = kinds.iter().filter(is_wanted).copied().collect();
+        let is_allowed = |kind: &&Kind| number == 0 || **kind != Kind::SplitRegion;
+        let mut kinds: VecDeque<Kind> = kinds.iter().filter(is_allowed).copied().collect();
         // Start each neighbor with a different kind, so that all kinds are always in flight.
         let first = number % kinds.len().max(1);
         kinds.rotate_left(first);
@@ -308,18 +308,18 @@ impl Tally {
 type Cost = (Duration, Option<u64>);
 
 impl Growth {
-    fn new(kind: Kind, (tenth, tenth_bytes): Cost, (whole, whole_bytes): Cost) -> Growth {
+    fn new(kind: Kind, (tenth, tenth_bytes): Cost, (at_max, whole_bytes): Cost) -> Growth {
         let ms = |time: Duration| time.as_secs_f64() * 1e3;
         let bytes = |bytes: u64| bytes.max(MEMORY_MIN) as f64;
         Growth {
             kind,
             tenth_ms: ms(tenth),
-            whole_ms: ms(whole),
-            time_ratio: ms(whole.max(TIME_MIN)) / ms(tenth.max(TIME_MIN)),
+            whole_ms: ms(at_max),
+            time_ratio: ms(at_max.max(TIME_MIN)) / ms(tenth.max(TIME_MIN)),
             tenth_bytes,
             whole_bytes,
             memory_ratio: Option::zip(whole_bytes, tenth_bytes)
-                .map(|(whole, tenth)| bytes(whole) / bytes(tenth)),
+                .map(|(at_max, tenth)| bytes(at_max) / bytes(tenth)),
         }
     }
 }

@@ -54,20 +54,20 @@ pub(crate) enum Failure {
 
 /// The warnings and function coverage recorded during evaluation.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Notes {
+pub(crate) struct SideEffects {
     /// The number of required warnings per error code.
     pub(crate) warnings: BTreeMap<i32, usize>,
     /// The number of additional, optional warnings per error code.
     pub(crate) optional_warnings: BTreeMap<i32, usize>,
     /// The functions that were evaluated successfully, for coverage checks.
-    pub(crate) seen: BTreeSet<Sig>,
+    pub(crate) covered_functions: BTreeSet<Sig>,
 }
 
 /// Evaluates expressions over rows whose column types are `kinds`.
 pub(crate) struct Eval<'a> {
     pub(crate) kinds: &'a [Kind],
     pub(crate) flags: u64,
-    pub(crate) notes: &'a mut Notes,
+    pub(crate) side_effects: &'a mut SideEffects,
     /// Whether an implementation may skip the expression being evaluated.
     pub(crate) optional: bool,
 }
@@ -145,7 +145,7 @@ impl Eval<'_> {
             ExprType::ColumnRef => row[column(expr, self.kinds)?].clone(),
             ExprType::ScalarFunc => {
                 let value = self.call(expr, &expr.children, row)?;
-                self.notes.seen.insert(expr.sig());
+                self.side_effects.covered_functions.insert(expr.sig());
                 value
             }
             other => return Err(invalid(format!("unsupported expression type {other:?}"))),
@@ -163,16 +163,16 @@ impl Eval<'_> {
                     _ => return Err(invalid(format!("{sig:?} is not pushed down"))),
                 };
                 let is_true = COMPARISONS[sig as usize / 10 - 10];
-                let both = self.both(arg_type, args, row)?;
+                let both = self.eval_pair(arg_type, args, row)?;
                 Ok(both.map_or(Value::Null, |(a, b)| truth(is_true(a.order(&b)))))
             }
             Sig::Strcmp => {
-                let both = self.both(ArgType::Text, args, row)?;
+                let both = self.eval_pair(ArgType::Text, args, row)?;
                 Ok(both.map_or(Value::Null, |(a, b)| Value::Int(a.order(&b) as i128)))
             }
             sig @ (Sig::PlusInt | Sig::MinusInt | Sig::MultiplyInt | Sig::MultiplyIntUnsigned) => {
                 let unsigned = args.iter().any(is_unsigned);
-                let Some((a, b)) = self.both(ArgType::Int, args, row)? else {
+                let Some((a, b)) = self.eval_pair(ArgType::Int, args, row)? else {
                     return Ok(Value::Null);
                 };
                 let (Value::Int(a), Value::Int(b)) = (a, b) else {
@@ -188,7 +188,7 @@ impl Eval<'_> {
                 result.map(Value::Int).ok_or(Failure::Value(OUT_OF_RANGE))
             }
             sig @ (Sig::PlusReal | Sig::MinusReal | Sig::MultiplyReal | Sig::DivideReal) => {
-                let Some((a, b)) = self.both(ArgType::Real, args, row)? else {
+                let Some((a, b)) = self.eval_pair(ArgType::Real, args, row)? else {
                     return Ok(Value::Null);
                 };
                 let (Value::Real(a), Value::Real(b)) = (a, b) else {
@@ -243,7 +243,7 @@ impl Eval<'_> {
 
     /// Evaluates two arguments, returning `None` if either is NULL. An implementation may skip the
     /// second argument if the first is NULL.
-    fn both(
+    fn eval_pair(
         &mut self,
         arg_type: ArgType,
         args: &[Expr],
@@ -260,15 +260,15 @@ impl Eval<'_> {
 
     /// Evaluates AND (`decisive` is false) or OR (`decisive` is true). If the first argument equals
     /// `decisive`, the second argument is not evaluated.
-    fn logical(&mut self, args: &[Expr], row: &[Value], decides: bool) -> Result<Value> {
+    fn logical(&mut self, args: &[Expr], row: &[Value], decisive: bool) -> Result<Value> {
         let first = self.truth(&args[0], row)?;
-        if first == Some(decides) {
-            return Ok(truth(decides));
+        if first == Some(decisive) {
+            return Ok(truth(decisive));
         }
         let second = self.truth(&args[1], row)?;
         Ok(match (first, second) {
-            (_, Some(is)) if is == decides => truth(decides),
-            (Some(_), Some(_)) => truth(!decides),
+            (_, Some(is)) if is == decisive => truth(decisive),
+            (Some(_), Some(_)) => truth(!decisive),
             _ => Value::Null,
         })
     }
@@ -299,10 +299,10 @@ impl Eval<'_> {
         row: &[Value],
     ) -> Result<Value> {
         match self.read(arg_type, &args[0], row)? {
-            Value::Null => {
-                self.read(arg_type, &args[1], row).and_then(|value| declared(expr, value))
-            }
-            value => declared(expr, value),
+            Value::Null => self
+                .read(arg_type, &args[1], row)
+                .and_then(|value| check_declared_type(expr, value)),
+            value => check_declared_type(expr, value),
         }
     }
 
@@ -320,7 +320,7 @@ impl Eval<'_> {
             self.eval_optional(arg_type, &args[1..2], row)?;
             self.read(arg_type, &args[2], row)?
         };
-        declared(expr, value)
+        check_declared_type(expr, value)
     }
 
     /// Evaluates arguments that an implementation may skip. Their warnings are optional.
@@ -336,9 +336,9 @@ impl Eval<'_> {
 
     fn warn(&mut self, code: i32) {
         let warnings = if self.optional {
-            &mut self.notes.optional_warnings
+            &mut self.side_effects.optional_warnings
         } else {
-            &mut self.notes.warnings
+            &mut self.side_effects.warnings
         };
         *warnings.entry(code).or_default() += 1;
     }
@@ -453,7 +453,7 @@ fn finite(real: f64) -> Result<Value> {
 
 /// Checks that the result of IF or IFNULL fits the declared result type. The result can be out of
 /// range if one branch is signed and the other is unsigned.
-fn declared(expr: &Expr, value: Value) -> Result<Value> {
+fn check_declared_type(expr: &Expr, value: Value) -> Result<Value> {
     match (&value, kind_of(expr)) {
         (Value::Int(int), Some(kind)) if !kind.can_hold(*int) => {
             Err(Failure::Unspecified("integer out of range for its declared type"))

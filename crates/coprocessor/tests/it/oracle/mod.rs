@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, HashMap};
 use proto::tipb::{Aggregation, ColumnInfo, DagRequest, ExecType, Executor, Expr, TopN};
 use types::KeyRange;
 
-use eval::{Eval, Failure, Notes};
+use eval::{Eval, Failure, SideEffects};
 use plan::kind_of;
 use table::{Entry, handle_value};
 use value::{Kind, Value};
@@ -45,7 +45,7 @@ pub(crate) struct Expected {
     /// Whether a limit ends the plan early. If so, warnings are not checked, because their number
     /// depends on how many rows the implementation reads ahead.
     ends_early: bool,
-    pub(crate) notes: Notes,
+    pub(crate) side_effects: SideEffects,
 }
 
 /// Computes the expected outcome of `plan` over `ranges`. `entries` must be in key order, and
@@ -62,7 +62,7 @@ pub(crate) fn expect(
         failure: None,
         has_lock: false,
         ends_early: false,
-        notes: Notes::default(),
+        side_effects: SideEffects::default(),
     };
     let chain = plan.executors.split_first();
     let outcome = chain.ok_or_else(|| invalid("no executors")).and_then(|(scan, rest)| {
@@ -185,7 +185,12 @@ impl Expected {
         flags: u64,
         mut change: impl FnMut(&mut Eval<'_>, Cells) -> Result<Option<Cells>, Failure>,
     ) -> Result<(), Failure> {
-        let mut eval = Eval { kinds: &self.kinds, flags, notes: &mut self.notes, optional: false };
+        let mut eval = Eval {
+            kinds: &self.kinds,
+            flags,
+            side_effects: &mut self.side_effects,
+            optional: false,
+        };
         let mut ties = Vec::new();
         for tie in std::mem::take(&mut self.ties) {
             let (input_len, mut rows) = (tie.rows.len(), Vec::new());
@@ -241,16 +246,16 @@ impl Expected {
     }
 
     fn limit(&mut self, limit: u64) {
-        let mut left = usize::try_from(limit).unwrap_or(usize::MAX);
+        let mut remaining = usize::try_from(limit).unwrap_or(usize::MAX);
         let before: usize = self.ties.iter().map(|tie| tie.take).sum();
-        if left <= before {
+        if remaining <= before {
             // The limit is reached first, so a later failure never occurs.
             self.failure = None;
             self.ends_early = true;
         }
         for tie in &mut self.ties {
-            tie.take = tie.take.min(left);
-            left -= tie.take;
+            tie.take = tie.take.min(remaining);
+            remaining -= tie.take;
         }
         self.ties.retain(|tie| 0 < tie.take);
     }
@@ -278,7 +283,12 @@ impl Expected {
             return Err(invalid("order-by item has no expression"));
         }
         let (rows, _) = self.take_all_rows()?;
-        let mut eval = Eval { kinds: &self.kinds, flags, notes: &mut self.notes, optional: false };
+        let mut eval = Eval {
+            kinds: &self.kinds,
+            flags,
+            side_effects: &mut self.side_effects,
+            optional: false,
+        };
         let mut keyed = Vec::new();
         for row in rows {
             keyed.push((eval.values(&exprs, &row)?, row));
@@ -315,15 +325,20 @@ impl Expected {
         aggregation.group_by.iter().try_for_each(|expr| eval::check(expr, &self.kinds))?;
         let kinds = group::kinds(aggregation)?;
         let (rows, ordered) = self.take_all_rows()?;
-        let mut eval = Eval { kinds: &self.kinds, flags, notes: &mut self.notes, optional: false };
+        let mut eval = Eval {
+            kinds: &self.kinds,
+            flags,
+            side_effects: &mut self.side_effects,
+            optional: false,
+        };
         let mut groups: Vec<(Cells, Vec<group::Arguments>)> = Vec::new();
-        let mut known: HashMap<Vec<u8>, usize> = HashMap::new();
+        let mut group_indexes: HashMap<Vec<u8>, usize> = HashMap::new();
         for row in rows {
             let key = eval.values(&aggregation.group_by, &row)?;
             let arguments =
                 functions.iter().map(|function| group::arguments(&mut eval, function, &row));
             let arguments = arguments.collect::<Result<_, _>>()?;
-            let at = *known.entry(identity(&key)).or_insert(groups.len());
+            let at = *group_indexes.entry(identity(&key)).or_insert(groups.len());
             if streamed && at + 1 < groups.len() {
                 return Err(Failure::Unspecified("stream aggregation over unsorted input"));
             }
@@ -413,16 +428,18 @@ impl Expected {
         for tie in &self.ties {
             let (rows, after) = rest.split_at(tie.take);
             rest = after;
-            let mut left: BTreeMap<Vec<u8>, usize> = BTreeMap::new();
+            let mut remaining: BTreeMap<Vec<u8>, usize> = BTreeMap::new();
             for row in &tie.rows {
-                *left.entry(identity(row)).or_default() += 1;
+                *remaining.entry(identity(row)).or_default() += 1;
             }
             for row in rows {
-                match left.get_mut(&identity(row)) {
-                    Some(left @ 1..) => *left -= 1,
+                match remaining.get_mut(&identity(row)) {
+                    Some(remaining @ 1..) => *remaining -= 1,
                     _ => {
-                        let shown: Vec<_> = tie.rows.iter().take(3).collect();
-                        return Err(format!("unexpected row {row:?}, expected one of {shown:?}"));
+                        let examples: Vec<_> = tie.rows.iter().take(3).collect();
+                        return Err(format!(
+                            "unexpected row {row:?}, expected one of {examples:?}"
+                        ));
                     }
                 }
             }
@@ -431,11 +448,11 @@ impl Expected {
     }
 
     fn compare_warnings(&self, warnings: &BTreeMap<i32, usize>) -> Result<(), String> {
-        let required = &self.notes.warnings;
+        let required = &self.side_effects.warnings;
         for code in required.keys().chain(warnings.keys()) {
             let of = |warnings: &BTreeMap<i32, usize>| warnings.get(code).copied().unwrap_or(0);
             let (min, found) = (of(required), of(warnings));
-            let max = min + of(&self.notes.optional_warnings);
+            let max = min + of(&self.side_effects.optional_warnings);
             if !self.ends_early && !(min..=max).contains(&found) {
                 return Err(format!(
                     "expected {min} to {max} warnings with code {code}, got {found}"

@@ -37,11 +37,11 @@ pub(crate) struct Table {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Format {
     /// Row format v2, with 4-byte IDs and offsets only when needed.
-    New,
+    V2,
     /// Row format v2, always with 4-byte IDs and offsets.
-    Large,
+    V2Large,
     /// Row format v1, written by early TiDB versions.
-    Old,
+    V1,
 }
 
 #[derive(Clone, Debug)]
@@ -132,8 +132,8 @@ impl Table {
             }
         }
         let value = match row.format {
-            Format::Old => old_row(&cells),
-            format => new_row(&cells, format == Format::Large),
+            Format::V1 => encode_row_v1(&cells),
+            format => encode_row_v2(&cells, format == Format::V2Large),
         };
         let columns = cells.into_iter().map(|(id, _, value)| (id, value)).collect();
         Entry { key: record_key(self.id, row.handle), value, handle: row.handle, columns }
@@ -200,7 +200,7 @@ pub(crate) fn point(key: Vec<u8>) -> KeyRange {
     KeyRange::new(key, end)
 }
 
-fn old_row(cells: &[(i64, Kind, Value)]) -> Vec<u8> {
+fn encode_row_v1(cells: &[(i64, Kind, Value)]) -> Vec<u8> {
     let mut out = Vec::new();
     for (id, kind, value) in cells {
         out.push(8);
@@ -211,7 +211,7 @@ fn old_row(cells: &[(i64, Kind, Value)]) -> Vec<u8> {
     if out.is_empty() { vec![0] } else { out }
 }
 
-fn new_row(cells: &[(i64, Kind, Value)], large: bool) -> Vec<u8> {
+fn encode_row_v2(cells: &[(i64, Kind, Value)], large: bool) -> Vec<u8> {
     let (mut null, mut non_null): (Vec<_>, Vec<_>) =
         cells.iter().partition(|(_, _, value)| *value == Value::Null);
     null.sort_by_key(|(id, ..)| *id);

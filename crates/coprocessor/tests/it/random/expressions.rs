@@ -10,9 +10,9 @@ use crate::oracle::{
 };
 
 /// The integer, float and string signatures of one function.
-type Family = [Sig; 3];
+type Overloads = [Sig; 3];
 
-const COMPARISONS: [Family; 6] = [
+const COMPARISONS: [Overloads; 6] = [
     [Sig::LtInt, Sig::LtReal, Sig::LtString],
     [Sig::LeInt, Sig::LeReal, Sig::LeString],
     [Sig::GtInt, Sig::GtReal, Sig::GtString],
@@ -20,16 +20,16 @@ const COMPARISONS: [Family; 6] = [
     [Sig::EqInt, Sig::EqReal, Sig::EqString],
     [Sig::NeInt, Sig::NeReal, Sig::NeString],
 ];
-const IN: Family = [Sig::InInt, Sig::InReal, Sig::InString];
-const IS_NULL: Family = [Sig::IntIsNull, Sig::RealIsNull, Sig::StringIsNull];
-const IF_NULL: Family = [Sig::IfNullInt, Sig::IfNullReal, Sig::IfNullString];
-const IF: Family = [Sig::IfInt, Sig::IfReal, Sig::IfString];
+const IN: Overloads = [Sig::InInt, Sig::InReal, Sig::InString];
+const IS_NULL: Overloads = [Sig::IntIsNull, Sig::RealIsNull, Sig::StringIsNull];
+const IF_NULL: Overloads = [Sig::IfNullInt, Sig::IfNullReal, Sig::IfNullString];
+const IF: Overloads = [Sig::IfInt, Sig::IfReal, Sig::IfString];
 
-fn signature_for(family: Family, kind: Kind) -> Sig {
+fn signature_for(signatures: Overloads, kind: Kind) -> Sig {
     match kind {
-        Kind::Int | Kind::Uint => family[0],
-        Kind::Real => family[1],
-        Kind::Text => family[2],
+        Kind::Int | Kind::Uint => signatures[0],
+        Kind::Real => signatures[1],
+        Kind::Text => signatures[2],
     }
 }
 
@@ -87,8 +87,8 @@ impl Generator {
         let one = |generator: &mut Generator, kind| generator.expr(kind, columns, depth);
         match self.rng.u8(..100) {
             0..40 => {
-                let family = *self.pick(&COMPARISONS);
-                let (sig, args) = self.signature_and_args(family, columns, depth, 2);
+                let signatures = *self.pick(&COMPARISONS);
+                let (sig, args) = self.signature_and_args(signatures, columns, depth, 2);
                 call(sig, kind, args)
             }
             40..50 => {
@@ -120,7 +120,7 @@ impl Generator {
     /// or all strings.
     fn signature_and_args(
         &mut self,
-        family: Family,
+        signatures: Overloads,
         columns: &[FieldType],
         depth: u32,
         count: usize,
@@ -131,7 +131,7 @@ impl Generator {
             Kind::Real => self.number(columns, depth),
             Kind::Text => self.expr(kind, columns, depth),
         };
-        (signature_for(family, kind), (0..count).map(|_| arg()).collect())
+        (signature_for(signatures, kind), (0..count).map(|_| arg()).collect())
     }
 
     fn integer(&mut self, columns: &[FieldType], depth: u32) -> Expr {

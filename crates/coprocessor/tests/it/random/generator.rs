@@ -72,8 +72,8 @@ impl Generator {
             Kind::Text => {
                 // The strings after the first 17 are malformed or out-of-range numbers. Converting
                 // them can raise warnings, so use them only when extreme values are enabled.
-                let texts = if self.use_extremes { &TEXTS[..] } else { &TEXTS[..17] };
-                let text = *self.pick(texts);
+                let strings = if self.use_extremes { &TEXTS[..] } else { &TEXTS[..17] };
+                let text = *self.pick(strings);
                 Value::text(text)
             }
         }

@@ -177,7 +177,7 @@ impl Generator {
     }
 
     fn function(&mut self, columns: &[FieldType]) -> Expr {
-        let of = [
+        let functions = [
             ExprType::Count,
             ExprType::Sum,
             ExprType::Avg,
@@ -185,19 +185,21 @@ impl Generator {
             ExprType::Max,
             ExprType::First,
         ];
-        let tp = *self.pick(&of);
+        let tp = *self.pick(&functions);
         if tp == ExprType::Count && self.percent(50) {
             return aggregate(tp, field_type(Kind::Int), vec![int(1)]);
         }
         let arg = self.any(columns);
-        let own = arg.field_type.clone().unwrap();
+        let arg_type = arg.field_type.clone().unwrap();
         let result = match (tp, kind_of(&arg)) {
             (ExprType::Count, _) => field_type(Kind::Int),
-            (ExprType::Sum | ExprType::Avg, Some(Kind::Int | Kind::Uint)) if own.tp() != YEAR => {
+            (ExprType::Sum | ExprType::Avg, Some(Kind::Int | Kind::Uint))
+                if arg_type.tp() != YEAR =>
+            {
                 field_type(Kind::Int)
             }
             (ExprType::Sum | ExprType::Avg, _) => field_type(Kind::Real),
-            _ => own,
+            _ => arg_type,
         };
         aggregate(tp, result, vec![arg])
     }

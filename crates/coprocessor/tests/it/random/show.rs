@@ -6,7 +6,7 @@ use proto::tipb::{ExecType, Executor, Expr, ExprType};
 
 use super::Case;
 use crate::oracle::{
-    eval::{Eval, Notes},
+    eval::{Eval, SideEffects},
     plan::kind_of,
 };
 
@@ -93,8 +93,8 @@ fn expr(expr: &Expr) -> String {
             format!("{}({}):{kind}", tp.as_str_name(), args.join(", "))
         }
         _ => {
-            let mut notes = Notes::default();
-            let mut eval = Eval { kinds: &[], flags: 0, notes: &mut notes, optional: false };
+            let mut notes = SideEffects::default();
+            let mut eval = Eval { kinds: &[], flags: 0, side_effects: &mut notes, optional: false };
             format!("{:?}", eval.value(expr, &[]))
         }
     }

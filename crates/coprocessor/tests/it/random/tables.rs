@@ -97,9 +97,9 @@ impl Generator {
         let mut rows = Vec::new();
         for (number, handle) in handles.into_iter().enumerate() {
             let format = match self.rng.u8(..100) {
-                0..90 => Format::New,
-                90..95 => Format::Large,
-                _ => Format::Old,
+                0..90 => Format::V2,
+                90..95 => Format::V2Large,
+                _ => Format::V1,
             };
             let mut values = Vec::new();
             for (at, column) in table.columns.iter().enumerate() {

@@ -20,7 +20,7 @@ pub(crate) fn config() -> StoreConfig {
 /// Puts a key/value pair, and retries until the write succeeds.
 pub(crate) fn must_put(cluster: &mut Cluster, key: &str, value: &str) {
     let mut token = None;
-    cluster.until(200, "the put succeeds", |cluster| {
+    cluster.run_until(200, "the put succeeds", |cluster| {
         if let Some(token) = token
             && let Some(outcome) = cluster.outcomes.get(&token)
         {
@@ -46,7 +46,7 @@ pub(crate) fn must_change_region(
 ) -> Vec<Region> {
     let mut token = None;
     let mut changed = Vec::new();
-    cluster.until(300, "the admin request is applied", |cluster| {
+    cluster.run_until(300, "the admin request is applied", |cluster| {
         match token.and_then(|token| cluster.outcomes.get(&token)) {
             Some(Outcome::Changed(regions)) => {
                 changed = regions.clone();
@@ -68,7 +68,7 @@ pub(crate) fn must_change_region(
 pub(crate) fn must_get(cluster: &mut Cluster, key: &str) -> Option<String> {
     let mut token = None;
     let mut found = None;
-    cluster.until(200, "the get succeeds", |cluster| {
+    cluster.run_until(200, "the get succeeds", |cluster| {
         match token.and_then(|token| cluster.outcomes.get(&token)) {
             Some(Outcome::Read(value)) => {
                 found = value.as_ref().map(|value| String::from_utf8(value.to_vec()).unwrap());
@@ -87,10 +87,10 @@ pub(crate) fn must_get(cluster: &mut Cluster, key: &str) -> Option<String> {
 
 /// Runs the cluster for `count` ticks.
 pub(crate) fn ticks(cluster: &mut Cluster, count: u32) {
-    let mut left = count;
-    cluster.until(count, "the ticks have passed", |_| {
-        left -= 1;
-        left == 0
+    let mut remaining = count;
+    cluster.run_until(count, "the ticks have passed", |_| {
+        remaining -= 1;
+        remaining == 0
     });
 }
 
@@ -101,7 +101,7 @@ pub(crate) fn member(id: u64, store: u64, role: PeerRole) -> Peer {
 
 /// Runs the cluster until all replicas of each region have the same metadata, apply state and data.
 pub(crate) fn converge(cluster: &mut Cluster) {
-    cluster.until(400, "all replicas converge", |cluster| {
+    cluster.run_until(400, "all replicas converge", |cluster| {
         let regions: Vec<Region> = cluster
             .nodes
             .values()

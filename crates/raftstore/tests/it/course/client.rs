@@ -40,7 +40,7 @@ pub(crate) enum Response {
 #[derive(Debug)]
 struct InFlight {
     token: Token,
-    since: u64,
+    sent_at: u64,
     region: Region,
 }
 
@@ -92,9 +92,9 @@ impl Operation {
             self.last_error,
             cluster.describe()
         );
-        if let Some(InFlight { token, since, region }) = &self.in_flight {
+        if let Some(InFlight { token, sent_at, region }) = &self.in_flight {
             match cluster.outcomes.get(token).cloned() {
-                None if now < since + TIMEOUT => return None,
+                None if now < sent_at + TIMEOUT => return None,
                 None => {}
                 Some(Outcome::Error(error)) => {
                     self.last_error = Some(error);
@@ -130,7 +130,7 @@ impl Operation {
                 cluster.scan(leader, &region, range)
             }
         };
-        self.in_flight = Some(InFlight { token, since: now, region });
+        self.in_flight = Some(InFlight { token, sent_at: now, region });
         None
     }
 

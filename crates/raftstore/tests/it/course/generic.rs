@@ -204,11 +204,11 @@ impl Run {
 
     fn run(mut self) {
         for _ in 0..ITERATIONS {
-            self.serve();
+            self.run_workload();
             if self.test.crash {
                 self.course.restart_all();
             }
-            self.clean();
+            self.verify_and_delete();
             if let Some(limit) = self.test.maxraftlog {
                 self.course.check_logs(limit);
             }
@@ -220,7 +220,7 @@ impl Run {
     }
 
     /// Runs the client workload for five seconds with the configured faults.
-    fn serve(&mut self) {
+    fn run_workload(&mut self) {
         let max_pause = PAUSE_PER_CLIENT * self.test.clients;
         self.clients = (0..self.test.clients).map(|id| Client::new(id, max_pause)).collect();
         if self.test.unreliable || self.test.partitions {
@@ -239,7 +239,7 @@ impl Run {
         }
         // Wait for the pending operations. Each operation enforces its own timeout.
         while self.advance(1, true) {}
-        let changes = self.changer.take().map_or(0, |changer| changer.done);
+        let changes = self.changer.take().map_or(0, |changer| changer.completed);
         let (puts, scans) = self.clients.iter().fold((0, 0), |(puts, scans), client| {
             assert!(client.puts > 0, "client {} completed no puts", client.id);
             (puts + client.puts, scans + client.scans)
@@ -276,7 +276,7 @@ impl Run {
     }
 
     /// Checks that every written value exists exactly once and in order, and then deletes all keys.
-    fn clean(&mut self) {
+    fn verify_and_delete(&mut self) {
         let now = self.course.cluster.now();
         let clients = std::mem::take(&mut self.clients).into_iter();
         let mut cleaners: Vec<Cleaner> = clients.map(|client| Cleaner::new(client, now)).collect();

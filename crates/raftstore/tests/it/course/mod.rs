@@ -293,9 +293,9 @@ impl Course {
                 else {
                     continue;
                 };
-                let kept = applied.index.saturating_sub(bounds.base_index);
+                let retained = applied.index.saturating_sub(bounds.base_index);
                 assert!(
-                    kept <= 2 * limit,
+                    retained <= 2 * limit,
                     "store {id}, region {}: log was not compacted: {applied:?}, {bounds:?}",
                     region.id
                 );

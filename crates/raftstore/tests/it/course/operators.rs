@@ -42,7 +42,7 @@ pub(crate) fn resend_if_due(
     kind: &RequestKind,
 ) {
     let now = cluster.now();
-    if last_request.is_none_or(|(_, since)| since + HEARTBEAT <= now) {
+    if last_request.is_none_or(|(_, sent_at)| sent_at + HEARTBEAT <= now) {
         let token = cluster.request(leader, region, kind.clone());
         *last_request = Some((token, now));
     }
@@ -90,7 +90,7 @@ impl NetworkChaos {
 struct Change {
     region: RegionId,
     peer: Peer,
-    adds: bool,
+    is_add: bool,
     started_at: u64,
     last_request: Option<(Token, u64)>,
 }
@@ -106,13 +106,13 @@ pub(crate) struct ConfChanger {
     /// The last time at which network faults were active.
     last_fault_at: u64,
     /// The number of completed conf changes.
-    pub(crate) done: u64,
+    pub(crate) completed: u64,
 }
 
 impl ConfChanger {
     /// Creates a conf changer whose first change starts at the time `now`.
     pub(crate) fn new(now: u64) -> ConfChanger {
-        ConfChanger { change: None, next: now, last_fault_at: now, done: 0 }
+        ConfChanger { change: None, next: now, last_fault_at: now, completed: 0 }
     }
 
     /// Returns whether no conf change is in progress.
@@ -133,22 +133,26 @@ impl ConfChanger {
             }
             return;
         };
-        let until = change.started_at.max(self.last_fault_at) + WAIT_TIMEOUT;
-        assert!(now <= until, "conf change timed out: {change:?}\n{}", course.cluster.describe());
+        let deadline = change.started_at.max(self.last_fault_at) + WAIT_TIMEOUT;
+        assert!(
+            now <= deadline,
+            "conf change timed out: {change:?}\n{}",
+            course.cluster.describe()
+        );
         let Some((leader, region)) = leader_by_id(&course.cluster, change.region) else { return };
         let found = region.peers.iter().find(|peer| peer.id == change.peer.id);
-        let is_done = if change.adds {
+        let is_done = if change.is_add {
             found.is_some_and(|peer| peer.role == PeerRole::Voter)
         } else {
             found.is_none()
         };
         if is_done {
             self.change = None;
-            self.done += 1;
+            self.completed += 1;
             self.next = now + course.cluster.rng().range(1..=200);
             return;
         }
-        let role = change.adds.then_some(PeerRole::Voter);
+        let role = change.is_add.then_some(PeerRole::Voter);
         let kind = RequestKind::ConfChange { changes: vec![(role, change.peer)] };
         resend_if_due(&mut course.cluster, &mut change.last_request, leader, &region, &kind);
     }
@@ -167,30 +171,30 @@ fn random_change(course: &mut Course) -> Option<Change> {
     let (_, region) = leader_by_id(&course.cluster, id)?;
     let voters = region.peers.iter().filter(|peer| peer.role == PeerRole::Voter).count();
     let store = course.cluster.rng().range(1..=course.stores);
-    let (peer, adds) = match region.peer_on(StoreId(store)) {
+    let (peer, is_add) = match region.peer_on(StoreId(store)) {
         Some(peer) if peer.role == PeerRole::Learner => (*peer, true),
         Some(_) if voters == 1 => return None,
         Some(peer) => (*peer, false),
         None => (voter(store, course.cluster.new_id()), true),
     };
     let started_at = course.cluster.now();
-    Some(Change { region: region.id, peer, adds, started_at, last_request: None })
+    Some(Change { region: region.id, peer, is_add, started_at, last_request: None })
 }
 
 /// Splits regions that exceed a size limit.
 #[derive(Debug)]
 pub(crate) struct Splitter {
-    max: usize,
-    at: usize,
+    max_bytes: usize,
+    split_bytes: usize,
     /// The applied index at which each region was last found to be below the limit.
-    small: BTreeMap<RegionId, u64>,
+    checked_at_index: BTreeMap<RegionId, u64>,
 }
 
 impl Splitter {
     /// Creates a splitter for regions of at least `max_bytes`. A region is split at the first key
     /// where the cumulative size exceeds `split_bytes`.
-    pub(crate) fn new(max: usize, at: usize) -> Splitter {
-        Splitter { max, at, small: BTreeMap::new() }
+    pub(crate) fn new(max_bytes: usize, split_bytes: usize) -> Splitter {
+        Splitter { max_bytes, split_bytes, checked_at_index: BTreeMap::new() }
     }
 
     /// Runs a split check when one is due. Call this once per millisecond.
@@ -206,7 +210,7 @@ impl Splitter {
                     .raft_status(region.id)
                     .is_some_and(|status| status.role == raft::RoleKind::Leader);
                 let applied = node.store.applied(region.id).map_or(0, |applied| applied.index);
-                if is_leader && self.small.get(&region.id) != Some(&applied) {
+                if is_leader && self.checked_at_index.get(&region.id) != Some(&applied) {
                     found.push((*store, region.clone(), applied));
                 }
             }
@@ -223,7 +227,7 @@ impl Splitter {
                     cluster.request(store, &region, kind);
                 }
                 _ => {
-                    self.small.insert(region.id, applied);
+                    self.checked_at_index.insert(region.id, applied);
                 }
             }
         }
@@ -236,10 +240,10 @@ impl Splitter {
         let mut size = 0;
         for (name, value) in pairs {
             size += name.len() + value.len();
-            if self.at < size && key.is_none() {
+            if self.split_bytes < size && key.is_none() {
                 key = Some(name.clone());
             }
         }
-        key.filter(|_| self.max <= size)
+        key.filter(|_| self.max_bytes <= size)
     }
 }

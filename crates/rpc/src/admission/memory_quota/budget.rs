@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 #[derive(Debug)]
 pub(super) struct Budget {
     max: usize,
-    held: usize,
+    reserved: usize,
     waiting: VecDeque<Waiter>,
     last_id: u64,
 }
@@ -33,7 +33,7 @@ pub(super) enum Denied {
 impl Budget {
     /// Creates a budget of `max` bytes, all of them free.
     pub(super) fn new(max: usize) -> Budget {
-        Budget { max, held: 0, waiting: VecDeque::new(), last_id: 0 }
+        Budget { max, reserved: 0, waiting: VecDeque::new(), last_id: 0 }
     }
 
     /// Returns the size of the budget in bytes.
@@ -42,32 +42,32 @@ impl Budget {
     }
 
     /// Returns the number of reserved bytes.
-    pub(super) fn held(&self) -> usize {
-        self.held
+    pub(super) fn reserved(&self) -> usize {
+        self.reserved
     }
 
     /// Grows a reservation from `current` to `requested` bytes.
-    pub(super) fn grow(&mut self, current: usize, wanted: usize) -> Result<(), Denied> {
-        let more = wanted.saturating_sub(current);
-        if self.max < wanted {
+    pub(super) fn grow(&mut self, current: usize, requested: usize) -> Result<(), Denied> {
+        let extra = requested.saturating_sub(current);
+        if self.max < requested {
             return Err(Denied::TooLarge);
         }
-        if !self.waiting.is_empty() || self.max < self.held + more {
+        if !self.waiting.is_empty() || self.max < self.reserved + extra {
             return Err(Denied::Exhausted);
         }
-        self.held += more;
+        self.reserved += extra;
         Ok(())
     }
 
     /// Reserves `bytes` unconditionally, even if the total then exceeds the budget.
     pub(super) fn force_reserve(&mut self, bytes: usize) {
-        self.held += bytes;
+        self.reserved += bytes;
     }
 
     /// Releases `bytes`, and grants the freed memory to the waiters at the front of the queue.
     /// Returns a (waiter ID, granted bytes) pair for each grant.
     pub(super) fn release(&mut self, bytes: usize) -> Vec<(u64, usize)> {
-        self.held -= bytes;
+        self.reserved -= bytes;
         self.grant()
     }
 
@@ -77,7 +77,7 @@ impl Budget {
     /// The caller must release its current reservation first. When the memory is granted, the
     /// waiter's ID appears in the result of [`release`](Budget::release) or
     /// [`cancel`](Budget::cancel).
-    pub(super) fn wait(&mut self, bytes: usize) -> u64 {
+    pub(super) fn enqueue(&mut self, bytes: usize) -> u64 {
         self.last_id += 1;
         self.waiting.push_back(Waiter { id: self.last_id, bytes: bytes.min(self.max) });
         self.last_id
@@ -86,16 +86,16 @@ impl Budget {
     /// Removes waiter `id` from the queue, if present. The removal may unblock the waiters behind
     /// it. Returns a (waiter ID, granted bytes) pair for each of them.
     pub(super) fn cancel(&mut self, id: u64) -> Vec<(u64, usize)> {
-        self.waiting.retain(|waiting| waiting.id != id);
+        self.waiting.retain(|waiter| waiter.id != id);
         self.grant()
     }
 
     fn grant(&mut self) -> Vec<(u64, usize)> {
         let mut granted = Vec::new();
         while let Some(&Waiter { id, bytes }) = self.waiting.front()
-            && self.held + bytes <= self.max
+            && self.reserved + bytes <= self.max
         {
-            self.held += bytes;
+            self.reserved += bytes;
             self.waiting.pop_front();
             granted.push((id, bytes));
         }
@@ -115,7 +115,7 @@ mod tests {
         assert_eq!(budget.grow(0, 1), Err(Denied::Exhausted));
         assert_eq!(budget.release(100), []);
         assert_eq!(
-            (budget.grow(0, 60), budget.grow(60, 100), budget.held()),
+            (budget.grow(0, 60), budget.grow(60, 100), budget.reserved()),
             (Ok(()), Ok(()), 100)
         );
     }
@@ -124,7 +124,7 @@ mod tests {
     fn waiters_are_granted_in_fifo_order() {
         let mut budget = Budget::new(100);
         assert_eq!((budget.grow(0, 50), budget.grow(0, 50)), (Ok(()), Ok(())));
-        let (large, small) = (budget.wait(100), budget.wait(10));
+        let (large, small) = (budget.enqueue(100), budget.enqueue(10));
         assert_eq!(budget.release(50), []);
         assert_eq!(
             budget.grow(50, 51),
@@ -139,10 +139,10 @@ mod tests {
     fn cancelling_a_waiter_unblocks_later_waiters() {
         let mut budget = Budget::new(100);
         budget.force_reserve(50);
-        let (large, small, other) = (budget.wait(200), budget.wait(30), budget.wait(20));
+        let (large, small, other) = (budget.enqueue(200), budget.enqueue(30), budget.enqueue(20));
         assert_eq!(budget.cancel(large), [(small, 30), (other, 20)]);
         assert_eq!(budget.cancel(small), [], "cancelling a granted waiter should be a no-op");
         budget.force_reserve(70);
-        assert_eq!((budget.held(), budget.release(170)), (170, vec![]));
+        assert_eq!((budget.reserved(), budget.release(170)), (170, vec![]));
     }
 }

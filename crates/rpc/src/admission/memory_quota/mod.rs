@@ -79,7 +79,7 @@ impl MemoryQuota {
     }
 
     /// Returns an empty reservation for a new response.
-    pub fn begin(&self) -> Reservation {
+    pub fn empty_reservation(&self) -> Reservation {
         self.reservation(0)
     }
 
@@ -88,8 +88,8 @@ impl MemoryQuota {
     }
 
     /// Returns the total number of reserved bytes.
-    pub fn held(&self) -> usize {
-        self.shared().budget.held()
+    pub fn reserved_bytes(&self) -> usize {
+        self.shared().budget.reserved()
     }
 
     /// Waits in FIFO order for enough memory to retry a read that ran out of quota when its
@@ -118,26 +118,30 @@ impl MemoryQuota {
                 return self.reservation(bytes);
             }
             let (sender, grant) = oneshot::channel();
-            let id = shared.budget.wait(bytes);
+            let id = shared.budget.enqueue(bytes);
             shared.waiting.insert(id, sender);
             (grant, QueueSlot { quota: self, id: Some(id) })
         };
         // If this future is cancelled after a grant, dropping the channel releases the reservation.
-        let mut held = loop {
+        let mut reservation = loop {
             match timeout(STUCK_CHECK_INTERVAL, &mut grant).await {
-                Ok(held) => break held.unwrap_or_else(|_| self.begin()),
+                Ok(reservation) => break reservation.unwrap_or_else(|_| self.empty_reservation()),
                 Err(_) => response_quota.close_stuck_connections(),
             }
         };
         slot.id = None;
-        held.connection = Connection::current();
-        held
+        reservation.connection = Connection::current();
+        reservation
     }
 
     /// Charges `data` to the quota until `data` is dropped. The charge succeeds even if it exceeds
     /// the quota, because a complete response is never discarded.
     pub fn charge(&self, data: Bytes) -> Bytes {
-        if data.len() <= SMALL_RESPONSE_BYTES { data } else { self.begin().keep(data) }
+        if data.len() <= SMALL_RESPONSE_BYTES {
+            data
+        } else {
+            self.empty_reservation().resize_and_attach(data)
+        }
     }
 
     /// Charges `value` to the quota until `value` is dropped. Returns `None` if the quota is
@@ -146,8 +150,8 @@ impl MemoryQuota {
         if value.len() <= SMALL_RESPONSE_BYTES {
             return Some(value);
         }
-        let mut held = self.begin();
-        held.grow(value.len()).then(|| held.keep_with(value))
+        let mut reservation = self.empty_reservation();
+        reservation.grow(value.len()).then(|| reservation.attach_to(value))
     }
 
     fn close_stuck_connections(&self) {
@@ -164,15 +168,15 @@ impl MemoryQuota {
         let grants: Vec<_> = granted
             .into_iter()
             .map(|(id, bytes)| {
-                let held = Reservation { quota: self.clone(), bytes, connection: None };
-                (shared.waiting.remove(&id), held)
+                let reservation = Reservation { quota: self.clone(), bytes, connection: None };
+                (shared.waiting.remove(&id), reservation)
             })
             .collect();
         // Unlock before sending. If a waiter has been cancelled, its reservation is dropped here,
         // and dropping a reservation locks the mutex again.
         drop(shared);
-        for (grant, held) in grants {
-            let _ = grant.map(|grant| grant.send(held));
+        for (grant, reservation) in grants {
+            let _ = grant.map(|grant| grant.send(reservation));
         }
     }
 
@@ -208,17 +212,17 @@ impl Reservation {
         let mut shared = self.quota.shared();
         // Scans call `grow` for every key-value pair. Try to reserve 25% extra, so that most calls
         // do not need the lock.
-        let spare = (bytes + bytes / 4).min(shared.budget.max());
-        let granted = [spare, bytes]
+        let padded_bytes = (bytes + bytes / 4).min(shared.budget.max());
+        let granted = [padded_bytes, bytes]
             .into_iter()
-            .find(|&wanted| bytes <= wanted && shared.budget.grow(self.bytes, wanted).is_ok());
+            .find(|&size| bytes <= size && shared.budget.grow(self.bytes, size).is_ok());
         self.bytes = granted.unwrap_or(self.bytes);
         granted.is_some()
     }
 
     /// Resizes the reservation to the length of `data`, even if the new size exceeds the quota. The
     /// memory stays reserved until the returned bytes are dropped.
-    pub fn keep(mut self, data: Bytes) -> Bytes {
+    pub fn resize_and_attach(mut self, data: Bytes) -> Bytes {
         let bytes = if data.len() <= SMALL_RESPONSE_BYTES { 0 } else { data.len() };
         self.quota.shared().budget.force_reserve(bytes);
         self.release();
@@ -236,7 +240,7 @@ impl Reservation {
 
     /// Attaches the entire reservation to `data`, which must be part of the response. The memory
     /// stays reserved until the returned bytes are dropped.
-    pub fn keep_with(self, data: Bytes) -> Bytes {
+    pub fn attach_to(self, data: Bytes) -> Bytes {
         if self.bytes == 0 { data } else { self.attach(data) }
     }
 
@@ -249,7 +253,7 @@ impl Reservation {
             }
             unsent
         });
-        Bytes::from_owner(ChargedBytes { data, _held: self, _unsent: unsent })
+        Bytes::from_owner(ChargedBytes { data, _reservation: self, _unsent: unsent })
     }
 
     fn release(&mut self) {
@@ -270,7 +274,7 @@ impl Drop for Reservation {
 
 struct ChargedBytes {
     data: Bytes,
-    _held: Reservation,
+    _reservation: Reservation,
     _unsent: Option<Unsent>,
 }
 
@@ -286,22 +290,25 @@ pub struct SharedReservation(Arc<Mutex<SharedReservationState>>);
 
 #[derive(Debug)]
 struct SharedReservationState {
-    held: Reservation,
+    reservation: Reservation,
     /// The requested size, if the last attempt to grow failed.
     denied_bytes: Option<usize>,
 }
 
 impl SharedReservation {
     /// Wraps an existing reservation.
-    pub fn new(held: Reservation) -> SharedReservation {
-        SharedReservation(Arc::new(Mutex::new(SharedReservationState { held, denied_bytes: None })))
+    pub fn new(reservation: Reservation) -> SharedReservation {
+        SharedReservation(Arc::new(Mutex::new(SharedReservationState {
+            reservation,
+            denied_bytes: None,
+        })))
     }
 
     /// Grows the reservation to `bytes` in total. Returns false if the quota is exhausted. The
     /// caller must then discard its partial response.
     pub fn grow(&self, bytes: usize) -> bool {
         let mut state = self.state();
-        let granted = state.held.grow(bytes);
+        let granted = state.reservation.grow(bytes);
         state.denied_bytes = (!granted).then_some(bytes);
         granted
     }
@@ -309,8 +316,8 @@ impl SharedReservation {
     /// Returns a closure that calls [`grow`](SharedReservation::grow), for use by an
     /// `engine::Meter`.
     pub fn grow_fn(&self) -> impl Fn(usize) -> bool + Send + Sync + 'static {
-        let growth = self.clone();
-        move |bytes| growth.grow(bytes)
+        let reservation = self.clone();
+        move |bytes| reservation.grow(bytes)
     }
 
     /// Returns the requested size if the last attempt to grow failed.
@@ -321,8 +328,8 @@ impl SharedReservation {
     /// Takes the reservation once the response is complete, leaving an empty one behind.
     pub fn take(&self) -> Reservation {
         let mut state = self.state();
-        let empty = state.held.quota.begin();
-        std::mem::replace(&mut state.held, empty)
+        let empty = state.reservation.quota.empty_reservation();
+        std::mem::replace(&mut state.reservation, empty)
     }
 
     fn state(&self) -> MutexGuard<'_, SharedReservationState> {
@@ -357,18 +364,20 @@ mod tests {
     #[test]
     fn large_responses_are_charged_until_dropped() {
         let quota = MemoryQuota::new(100 * KIB);
-        let (one, other) =
-            (SharedReservation::new(quota.begin()), SharedReservation::new(quota.begin()));
-        assert!(one.grow(SMALL_RESPONSE_BYTES) && quota.held() == 0);
-        assert!(one.grow(60 * KIB) && other.grow(20 * KIB));
-        assert!(!other.grow(50 * KIB));
-        assert_eq!(other.denied_bytes(), Some(50 * KIB));
-        let response = one.take().keep(vec![7; 30 * KIB].into());
-        assert!(other.grow(50 * KIB));
-        drop((one, other));
-        assert_eq!((quota.held(), response.len()), (30 * KIB, 30 * KIB));
+        let (first, second) = (
+            SharedReservation::new(quota.empty_reservation()),
+            SharedReservation::new(quota.empty_reservation()),
+        );
+        assert!(first.grow(SMALL_RESPONSE_BYTES) && quota.reserved_bytes() == 0);
+        assert!(first.grow(60 * KIB) && second.grow(20 * KIB));
+        assert!(!second.grow(50 * KIB));
+        assert_eq!(second.denied_bytes(), Some(50 * KIB));
+        let response = first.take().resize_and_attach(vec![7; 30 * KIB].into());
+        assert!(second.grow(50 * KIB));
+        drop((first, second));
+        assert_eq!((quota.reserved_bytes(), response.len()), (30 * KIB, 30 * KIB));
         drop(response);
-        assert_eq!(quota.held(), 0);
+        assert_eq!(quota.reserved_bytes(), 0);
     }
 
     #[tokio::test]
@@ -383,12 +392,16 @@ mod tests {
             assert!(cancelled.as_mut().poll(&mut cx).is_pending());
         }
         drop(in_flight);
-        let Poll::Ready(Ok(held)) = waiter.as_mut().poll(&mut cx) else {
+        let Poll::Ready(Ok(reservation)) = waiter.as_mut().poll(&mut cx) else {
             panic!("memory should have been granted")
         };
-        assert_eq!(quota.held(), 100 * KIB, "a retry should reserve twice the requested size");
-        drop(held);
-        assert_eq!(quota.held(), 0);
+        assert_eq!(
+            quota.reserved_bytes(),
+            100 * KIB,
+            "a retry should reserve twice the requested size"
+        );
+        drop(reservation);
+        assert_eq!(quota.reserved_bytes(), 0);
         let Poll::Ready(Err(error)) = pin!(quota.wait(101 * KIB)).poll(&mut cx) else {
             panic!("a response larger than the quota should be rejected")
         };

@@ -26,7 +26,7 @@ pub fn request_quota(
 ) -> RequestQuota {
     let quotas = Arc::new(Quotas::new(bytes_max, response_quota));
     let backlog = Backlog::new(backlog_bytes, limits::GRPC_REQUEST_WINDOW_BYTES as usize);
-    RequestQuota::counted(backlog, move |need| Arc::clone(&quotas).acquire(need))
+    RequestQuota::new(backlog, move |demand| Arc::clone(&quotas).acquire(demand))
 }
 
 struct Quotas {
@@ -48,8 +48,8 @@ impl Quotas {
         Quotas { bytes_max, received: large(), decoded: large(), medium, response_quota }
     }
 
-    async fn acquire(self: Arc<Self>, need: MemoryDemand) -> Permit {
-        match need {
+    async fn acquire(self: Arc<Self>, demand: MemoryDemand) -> Permit {
+        match demand {
             MemoryDemand::Bytes(bytes) => self.acquire_large(&self.received, bytes).await,
             MemoryDemand::Fields(fields) => {
                 self.acquire_large(&self.decoded, fields * MemoryDemand::FIELD_BYTES).await
@@ -83,7 +83,7 @@ mod tests {
     #[tokio::test]
     async fn medium_request_flood_does_not_block_other_connections() {
         let quotas = Arc::new(Quotas::new(QUOTA_BYTES, MemoryQuota::new(QUOTA_BYTES)));
-        let try_acquire = |need| Arc::clone(&quotas).acquire(need).now_or_never();
+        let try_acquire = |demand| Arc::clone(&quotas).acquire(demand).now_or_never();
         let flood = async || -> Vec<Permit> {
             (0..100).map_while(|_| try_acquire(MemoryDemand::Medium(QUOTA_BYTES / 4))).collect()
         };
@@ -92,7 +92,7 @@ mod tests {
         assert_eq!((first.len(), second.len()), (1 + 4, 1));
         assert!(try_acquire(MemoryDemand::Bytes(QUOTA_BYTES / 4)).is_some());
         drop(first);
-        assert_eq!(quotas.medium.held(), 0);
+        assert_eq!(quotas.medium.reserved_bytes(), 0);
     }
 
     #[tokio::test(start_paused = true)]
@@ -101,10 +101,13 @@ mod tests {
             (MemoryQuota::new(QUOTA_BYTES), MemoryQuota::new(QUOTA_BYTES));
         let permit = requests.reserve(QUOTA_BYTES, &response_quota).await;
         let stuck = Connection::new().serve(async {
-            let _held = (permit, response_quota.charge(vec![0; QUOTA_BYTES / 2].into()));
+            let _reservations = (permit, response_quota.charge(vec![0; QUOTA_BYTES / 2].into()));
             tokio::time::sleep(60 * STUCK_CHECK_INTERVAL).await;
         });
         let (served, permit) = tokio::join!(stuck, requests.reserve(QUOTA_BYTES, &response_quota));
-        assert_eq!((served, permit.bytes(), response_quota.held()), (None, QUOTA_BYTES, 0));
+        assert_eq!(
+            (served, permit.bytes(), response_quota.reserved_bytes()),
+            (None, QUOTA_BYTES, 0)
+        );
     }
 }

@@ -46,8 +46,8 @@ pub fn resident_bytes() -> Option<u64> {
 /// Returns whether the process has enough memory for `count` more regions. Unlike requests, regions
 /// hold their memory indefinitely, so new regions must leave the headroom free.
 pub fn has_memory_for_regions(count: usize) -> bool {
-    let known = LIMIT.get().zip(resident_bytes());
-    known.is_none_or(|(limit, resident)| regions_fit(count, resident, *limit))
+    let usage = LIMIT.get().zip(resident_bytes());
+    usage.is_none_or(|(limit, resident)| regions_fit(count, resident, *limit))
 }
 
 fn regions_fit(count: usize, resident: u64, limit: ByteSize) -> bool {

@@ -74,7 +74,7 @@ impl PdService {
             let before = scheduler.gc_state(now)?;
             let ttl_seconds = match change.allowed_ttl(&before.value.barriers) {
                 Ok(ttl_seconds) => ttl_seconds,
-                Err(why) => return Ok(Response { value: Err(why), after: before.after }),
+                Err(reason) => return Ok(Response { value: Err(reason), after: before.after }),
             };
             let applied = apply(scheduler, now, ttl_seconds)?;
             change.update_owner_records(scheduler, now, &before.value.barriers)?;
@@ -82,9 +82,9 @@ impl PdService {
         });
         match changed.await {
             Ok(Ok(value)) => Ok(Ok(value)),
-            Ok(Err(why)) => Err(match &change.caller {
-                Some(caller) => caller.reject(why),
-                None => Status::permission_denied(why),
+            Ok(Err(reason)) => Err(match &change.caller {
+                Some(caller) => caller.reject(reason),
+                None => Status::permission_denied(reason),
             }),
             Err(error) => Ok(Err(error)),
         }
@@ -93,7 +93,7 @@ impl PdService {
 
 impl BarrierChange<'_> {
     /// Returns the name of the owner record that would make the caller the barrier's owner.
-    fn own_record(&self) -> Option<Vec<u8>> {
+    fn caller_record(&self) -> Option<Vec<u8>> {
         let mut record = record_prefix(self.id);
         record.extend(self.caller.as_ref()?.name()?.as_bytes());
         record.truncate(SERVICE_ID_BYTES_MAX);
@@ -117,7 +117,11 @@ impl BarrierChange<'_> {
             return Ok(self.ttl_seconds);
         };
         let owner = match record {
-            Some(record) if self.own_record().is_some_and(|own| record.service == own) => None,
+            Some(record)
+                if self.caller_record().is_some_and(|expected| record.service == expected) =>
+            {
+                None
+            }
             Some(record) => {
                 Some(String::from_utf8_lossy(&record.service[record_prefix(self.id).len()..]))
             }
@@ -154,13 +158,16 @@ impl BarrierChange<'_> {
         let record = match self.find(before) {
             Some((_, Some(record))) => Some(record.service.to_vec()),
             Some((_, None)) if self.id.starts_with(BACKUP) => None,
-            _ => self.own_record(),
+            _ => self.caller_record(),
         };
         // A record is stale unless its barrier existed both before and after the change.
-        let kept =
+        let existed_before =
             |barrier: &&ServiceSafePoint| before.iter().any(|old| old.service == barrier.service);
-        let in_use: Vec<_> =
-            after.iter().filter(kept).map(|barrier| record_prefix(&barrier.service)).collect();
+        let in_use: Vec<_> = after
+            .iter()
+            .filter(existed_before)
+            .map(|barrier| record_prefix(&barrier.service))
+            .collect();
         for stale in after.iter().filter(|barrier| is_owner_record(barrier)) {
             if !in_use.iter().any(|prefix| stale.service.starts_with(prefix)) {
                 let _ =

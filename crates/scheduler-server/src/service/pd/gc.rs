@@ -27,9 +27,9 @@ impl PdService {
         &self,
         request: pdpb::GetGcStateRequest,
     ) -> Result<pdpb::GetGcStateResponse, Status> {
-        self.check(&request.header)?;
+        self.check_header(&request.header)?;
         let found = self.scheduler.run(Scheduler::gc_state).await;
-        let (header, state) = self.split(found)?;
+        let (header, state) = self.split_result(found)?;
         let global_gc_barriers = request.include_global_gc_barriers.then(Default::default);
         let gc_state = state_to_proto(state, !request.exclude_gc_barriers);
         Ok(pdpb::GetGcStateResponse { header, gc_state: Some(gc_state), global_gc_barriers })
@@ -39,13 +39,13 @@ impl PdService {
         &self,
         request: pdpb::GetAllKeyspacesGcStatesRequest,
     ) -> Result<pdpb::GetAllKeyspacesGcStatesResponse, Status> {
-        self.check(&request.header)?;
+        self.check_header(&request.header)?;
         let found = self.scheduler.run(|scheduler, now| {
             let (state, keyspaces) = (scheduler.gc_state(now)?, scheduler.all_keyspaces(0, 0));
             let after = state.after.max(keyspaces.after);
             Ok(scheduler::Response { value: (state.value, keyspaces.value), after })
         });
-        let (header, (state, keyspaces)) = self.split(found.await)?;
+        let (header, (state, keyspaces)) = self.split_result(found.await)?;
         // Keyspaces have no GC state of their own.
         let empty = keyspaces.iter().map(|keyspace| pdpb::GcState {
             keyspace_scope: scope(keyspace.id),
@@ -63,7 +63,7 @@ impl PdService {
         &self,
         request: pdpb::AdvanceTxnSafePointRequest,
     ) -> Result<pdpb::AdvanceTxnSafePointResponse, Status> {
-        self.check(&request.header)?;
+        self.check_header(&request.header)?;
         let target = TimeStamp(request.target);
         let (header, SafePointAdvance { old, new, blocker }) = self
             .advance_safe_point(&request.keyspace_scope, target, move |scheduler, now| {
@@ -86,7 +86,7 @@ impl PdService {
         &self,
         request: pdpb::AdvanceGcSafePointRequest,
     ) -> Result<pdpb::AdvanceGcSafePointResponse, Status> {
-        self.check(&request.header)?;
+        self.check_header(&request.header)?;
         let target = TimeStamp(request.target);
         let (header, SafePointAdvance { old, new, .. }) = self
             .advance_safe_point(&request.keyspace_scope, target, move |scheduler, now| {
@@ -102,7 +102,7 @@ impl PdService {
         request: Request<pdpb::SetGcBarrierRequest>,
     ) -> Result<pdpb::SetGcBarrierResponse, Status> {
         let (caller, request) = (caller_of(&request), request.into_inner());
-        self.check(&request.header)?;
+        self.check_header(&request.header)?;
         let (id, at) = (request.barrier_id.as_bytes(), TimeStamp(request.barrier_ts));
         let change = BarrierChange { caller, id, ttl_seconds: request.ttl_seconds, at };
         let put = self.change_barrier(change, |scheduler, now, ttl| {
@@ -119,7 +119,7 @@ impl PdService {
         request: Request<pdpb::DeleteGcBarrierRequest>,
     ) -> Result<pdpb::DeleteGcBarrierResponse, Status> {
         let (caller, request) = (caller_of(&request), request.into_inner());
-        self.check(&request.header)?;
+        self.check_header(&request.header)?;
         let id = request.barrier_id.as_bytes();
         let change = BarrierChange { caller, id, ttl_seconds: 0, at: TimeStamp::ZERO };
         let removed = self
@@ -134,13 +134,13 @@ impl PdService {
         &self,
         request: pdpb::UpdateGcSafePointRequest,
     ) -> Result<pdpb::UpdateGcSafePointResponse, Status> {
-        self.check(&request.header)?;
+        self.check_header(&request.header)?;
         let target = TimeStamp(request.safe_point);
         let updated = async {
             self.check_not_future(target).await?;
             self.scheduler.run(|scheduler, now| scheduler.update_gc_safe_point(now, target)).await
         };
-        let (header, safe_point) = self.split(updated.await)?;
+        let (header, safe_point) = self.split_result(updated.await)?;
         Ok(pdpb::UpdateGcSafePointResponse { header, new_safe_point: safe_point.0 })
     }
 
@@ -149,7 +149,7 @@ impl PdService {
         request: Request<pdpb::UpdateServiceGcSafePointRequest>,
     ) -> Result<pdpb::UpdateServiceGcSafePointResponse, Status> {
         let (caller, request) = (caller_of(&request), request.into_inner());
-        self.check(&request.header)?;
+        self.check_header(&request.header)?;
         let (id, at) = (&request.service_id[..], TimeStamp(request.safe_point));
         let change = BarrierChange { caller, id, ttl_seconds: request.ttl, at };
         // Only the GC worker's request advances the txn safe point. Other services set a barrier,
@@ -159,7 +159,7 @@ impl PdService {
             checked?;
             scheduler.update_service_safe_point(now, id, ttl, at)
         });
-        let (header, smallest) = self.split(smallest.await?.map(Some))?;
+        let (header, smallest) = self.split_result(smallest.await?.map(Some))?;
         let response = smallest.map(|smallest| pdpb::UpdateServiceGcSafePointResponse {
             header: None,
             service_id: smallest.service,
@@ -176,7 +176,8 @@ impl PdService {
             return Ok(());
         }
         let detail = format!(
-            "cannot move a safe point to {target}: the target is in the future (the current timestamp is {now})"
+            "cannot move a safe point to {target}: the target is in the future (the current \
+             timestamp is {now})"
         );
         Err(Error::Invalid { detail })
     }
@@ -194,9 +195,9 @@ impl PdService {
         + 'static,
     ) -> Result<(Option<pdpb::ResponseHeader>, SafePointAdvance), Status> {
         if let Some(id) = keyspace(scope) {
-            let why = format!("keyspace {id} does not support keyspace-level GC");
+            let reason = format!("keyspace {id} does not support keyspace-level GC");
             return Ok((
-                self.error_header(pdpb::ErrorType::Unknown, why),
+                self.error_header(pdpb::ErrorType::Unknown, reason),
                 SafePointAdvance::default(),
             ));
         }
@@ -218,7 +219,7 @@ impl PdService {
                 let header = self.error_header(pdpb::ErrorType::Unknown, error.to_string());
                 Ok((header, T::default()))
             }
-            result => self.split(result),
+            result => self.split_result(result),
         }
     }
 }

@@ -53,7 +53,7 @@ struct Inner {
 #[derive(Debug)]
 struct StreamSender {
     /// Sequence number of the stream. Newer streams have higher numbers.
-    number: u64,
+    sequence: u64,
     queue: mpsc::Sender<Item>,
     /// Notified when a newer stream from the same store replaces this one.
     replaced: Notify,
@@ -72,7 +72,7 @@ impl Streams {
         let (queue, responses) = mpsc::channel(STORE_OPERATOR_STEPS_WAITING_MAX);
         let mut inner = self.lock();
         inner.opened += 1;
-        let sender = StreamSender { number: inner.opened, queue, replaced: Notify::new() };
+        let sender = StreamSender { sequence: inner.opened, queue, replaced: Notify::new() };
         (StreamGuard { streams: self.clone(), scheduler, sender: Arc::new(sender) }, responses)
     }
 
@@ -87,7 +87,7 @@ impl StreamGuard {
     fn bind(&self, store: StoreId) {
         let mut inner = self.streams.lock();
         match inner.by_store.get(&store) {
-            Some(bound) if self.sender.number <= bound.number => return,
+            Some(bound) if self.sender.sequence <= bound.sequence => return,
             Some(older) => older.replaced.notify_one(),
             None => {}
         }
@@ -109,9 +109,9 @@ impl StreamGuard {
 
 impl Drop for StreamGuard {
     fn drop(&mut self) {
-        let own = self.sender.number;
+        let own_number = self.sender.sequence;
         self.streams.lock().by_store.retain(|&store, sender| {
-            let is_other = sender.number != own;
+            let is_other = sender.sequence != own_number;
             if !is_other {
                 self.update_scheduler(move |scheduler| scheduler.store_stream_closed(store));
             }
@@ -137,10 +137,10 @@ impl PdService {
         &self,
         reports: BoxStream<pdpb::RegionHeartbeatRequest>,
     ) -> BoxStream<RegionHeartbeatResponse> {
-        let (open, responses) = self.streams.open(self.scheduler.clone());
+        let (guard, responses) = self.streams.open(self.scheduler.clone());
         // Use a separate task, so that heartbeats are processed even if the store is not reading
         // responses.
-        tokio::spawn(self.clone().process_heartbeats(reports, open));
+        tokio::spawn(self.clone().process_heartbeats(reports, guard));
         Box::pin(ReceiverStream::new(responses))
     }
 
@@ -162,11 +162,11 @@ impl PdService {
     async fn process_heartbeats(
         self,
         reports: BoxStream<pdpb::RegionHeartbeatRequest>,
-        open: StreamGuard,
+        guard: StreamGuard,
     ) {
-        let open = Arc::new(open);
-        let sender = Arc::clone(&open.sender);
-        let results = reports.map(|report| self.process_heartbeat(report, &open));
+        let guard = Arc::new(guard);
+        let sender = Arc::clone(&guard.sender);
+        let results = reports.map(|report| self.process_heartbeat(report, &guard));
         let mut results = std::pin::pin!(results.buffered(REGION_HEARTBEATS_WAITING_MAX));
         let mut deposed = std::pin::pin!(self.scheduler.deposed());
         let last = loop {
@@ -197,9 +197,9 @@ impl PdService {
     fn process_heartbeat(
         &self,
         report: Result<pdpb::RegionHeartbeatRequest, Status>,
-        open: &Arc<StreamGuard>,
+        guard: &Arc<StreamGuard>,
     ) -> BoxFuture<'static, Result<Option<RegionHeartbeatResponse>, Item>> {
-        let checked = report.and_then(|report| self.check(&report.header).map(|()| report));
+        let checked = report.and_then(|report| self.check_header(&report.header).map(|()| report));
         let report = match checked {
             Ok(report) => report,
             Err(status) => return ready(Err(Err(status))).boxed(),
@@ -218,7 +218,7 @@ impl PdService {
             return ready(Ok(None)).boxed();
         };
         if report.region.is_none() && leader.id == 0 {
-            return self.identify_stream(StoreId(leader.store_id), open);
+            return self.identify_stream(StoreId(leader.store_id), guard);
         }
         let Some(info) = region_info_from_proto(report) else {
             let message = "invalid region heartbeat: the region is missing";
@@ -226,11 +226,11 @@ impl PdService {
             return ready(Ok(Some(response))).boxed();
         };
         let step = self.scheduler.submit(move |scheduler, _| scheduler.region_heartbeat(info));
-        let (this, open) = (self.clone(), Arc::clone(open));
+        let (this, guard) = (self.clone(), Arc::clone(guard));
         async move {
             let error = match step.await {
                 Ok(step) => {
-                    open.bind(StoreId(leader.store_id));
+                    guard.bind(StoreId(leader.store_id));
                     return Ok(step.map(|step| this.step_to_response(step)));
                 }
                 Err(error) => error,
@@ -250,13 +250,13 @@ impl PdService {
     fn identify_stream(
         &self,
         store: StoreId,
-        open: &Arc<StreamGuard>,
+        guard: &Arc<StreamGuard>,
     ) -> BoxFuture<'static, Result<Option<RegionHeartbeatResponse>, Item>> {
         let known = self.scheduler.submit(move |scheduler, _| scheduler.get_store(store));
-        let open = Arc::clone(open);
+        let guard = Arc::clone(guard);
         async move {
             if known.await.is_ok() {
-                open.bind(store);
+                guard.bind(store);
             }
             Ok(None)
         }

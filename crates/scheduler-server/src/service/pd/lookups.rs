@@ -53,7 +53,7 @@ impl PdService {
         if metadata.contains_key(ALLOW_FOLLOWER) {
             self.find_locally(find).await
         } else {
-            self.split(self.scheduler.run(move |scheduler, _| find(scheduler)).await)
+            self.split_result(self.scheduler.run(move |scheduler, _| find(scheduler)).await)
         }
     }
 
@@ -63,7 +63,8 @@ impl PdService {
         find: impl Fn(&Scheduler) -> Result<Response<T>, Error> + Send + 'static,
     ) -> LookupResult<T> {
         if self.scheduler.check_leader().is_ok() {
-            return self.split(self.scheduler.run(move |scheduler, _| find(scheduler)).await);
+            return self
+                .split_result(self.scheduler.run(move |scheduler, _| find(scheduler)).await);
         }
         let known = self.scheduler.inspect(|member| find(member.state())).map_err(status)?;
         Ok(match known {

@@ -67,10 +67,10 @@ impl PdService {
                     return self.members();
                 }
                 let members = self.members()?;
-                let serves = leadership.borrow().is_serving;
+                let is_serving = leadership.borrow().is_serving;
                 // A newly elected leader rejects clients until it has caught up.
                 let is_confirmed = match &members.1 {
-                    Some(leader) if leader.id == self.member.id => serves,
+                    Some(leader) if leader.id == self.member.id => is_serving,
                     Some(leader) => self.confirm_leader(leader).await,
                     None => false,
                 };

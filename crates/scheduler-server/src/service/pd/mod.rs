@@ -139,8 +139,8 @@ impl PdService {
     ) -> BoxStream<T> {
         let phase = self.phase.clone();
         let trailer = iter::once_with(move || {
-            let drains = *phase.borrow() != Phase::Running;
-            drains.then(|| Err(status(Error::NotLeader { leader: None })))
+            let is_draining = *phase.borrow() != Phase::Running;
+            is_draining.then(|| Err(status(Error::NotLeader { leader: None })))
         });
         self.requests(request).chain(stream::iter(trailer.flatten())).boxed()
     }
@@ -157,7 +157,7 @@ impl PdService {
         )))
     }
 
-    fn check(&self, header: &Option<pdpb::RequestHeader>) -> Result<(), Status> {
+    fn check_header(&self, header: &Option<pdpb::RequestHeader>) -> Result<(), Status> {
         self.check_cluster(header.as_ref().map_or(0, |header| header.cluster_id))
     }
 
@@ -186,7 +186,7 @@ impl PdService {
 
     /// Splits a result into a response header and a payload. The payload is empty if the header
     /// carries an error.
-    fn split<T: Default>(
+    fn split_result<T: Default>(
         &self,
         result: Result<T, Error>,
     ) -> Result<(Option<pdpb::ResponseHeader>, T), Status> {
@@ -208,7 +208,7 @@ impl PdService {
 
 impl PdService {
     async fn on_tso(&self, request: pdpb::TsoRequest) -> Result<pdpb::TsoResponse, Status> {
-        self.check(&request.header)?;
+        self.check_header(&request.header)?;
         let timestamp = self.scheduler.tso(request.count).await.map_err(status)?;
         Ok(pdpb::TsoResponse {
             header: self.header(),
@@ -221,7 +221,7 @@ impl PdService {
         &self,
         request: pdpb::QueryRegionRequest,
     ) -> Result<pdpb::QueryRegionResponse, Status> {
-        self.check(&request.header)?;
+        self.check_header(&request.header)?;
         // Clients open this stream to any member. They retry on the leader if the member they chose
         // has an incomplete view.
         let (header, response) =

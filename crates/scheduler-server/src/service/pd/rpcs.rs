@@ -102,7 +102,7 @@ impl Pd for PdService {
         &self,
         request: Request<pdpb::GetMinTsRequest>,
     ) -> RpcResult<pdpb::GetMinTsResponse> {
-        self.check(&request.get_ref().header)?;
+        self.check_header(&request.get_ref().header)?;
         let timestamp = self.scheduler.tso(1).await.map_err(status)?;
         Ok(Response::new(pdpb::GetMinTsResponse {
             header: self.header(),
@@ -115,7 +115,7 @@ impl Pd for PdService {
         request: Request<pdpb::BootstrapRequest>,
     ) -> RpcResult<pdpb::BootstrapResponse> {
         let request = request.into_inner();
-        self.check(&request.header)?;
+        self.check_header(&request.header)?;
         let Some(store) = request.store else {
             return Err(Status::unknown("invalid request: the store is missing"));
         };
@@ -137,7 +137,7 @@ impl Pd for PdService {
         &self,
         request: Request<pdpb::IsBootstrappedRequest>,
     ) -> RpcResult<pdpb::IsBootstrappedResponse> {
-        self.check(&request.get_ref().header)?;
+        self.check_header(&request.get_ref().header)?;
         let bootstrapped = self.run(|scheduler, _| Ok(scheduler.is_bootstrapped())).await?;
         Ok(Response::new(pdpb::IsBootstrappedResponse { header: self.header(), bootstrapped }))
     }
@@ -147,7 +147,7 @@ impl Pd for PdService {
         request: Request<pdpb::AllocIdRequest>,
     ) -> RpcResult<pdpb::AllocIdResponse> {
         let request = request.into_inner();
-        self.check(&request.header)?;
+        self.check_header(&request.header)?;
         let ids = self
             .scheduler
             .run_after_recovery(|scheduler, _| scheduler.alloc_id(request.count))
@@ -162,7 +162,7 @@ impl Pd for PdService {
         request: Request<pdpb::PutStoreRequest>,
     ) -> RpcResult<pdpb::PutStoreResponse> {
         let request = request.into_inner();
-        self.check(&request.header)?;
+        self.check_header(&request.header)?;
         let Some(store) = request.store else {
             return Err(Status::unknown("invalid put store request: the store is missing"));
         };
@@ -178,7 +178,7 @@ impl Pd for PdService {
         request: Request<pdpb::GetStoreRequest>,
     ) -> RpcResult<pdpb::GetStoreResponse> {
         let request = request.into_inner();
-        self.check(&request.header)?;
+        self.check_header(&request.header)?;
         let id = StoreId(request.store_id);
         let found = self.scheduler.run(move |scheduler, _| scheduler.get_store(id)).await;
         match found {
@@ -202,14 +202,14 @@ impl Pd for PdService {
         request: Request<pdpb::GetAllStoresRequest>,
     ) -> RpcResult<pdpb::GetAllStoresResponse> {
         let request = request.into_inner();
-        self.check(&request.header)?;
+        self.check_header(&request.header)?;
         let filter = if request.exclude_tombstone_stores {
             StoreFilter::ExceptTombstone
         } else {
             StoreFilter::All
         };
         let found = self.scheduler.run(move |scheduler, _| scheduler.all_stores(filter)).await;
-        let (header, stores) = self.split(found)?;
+        let (header, stores) = self.split_result(found)?;
         let stores = stores.into_iter().map(store_to_proto).collect();
         Ok(Response::new(pdpb::GetAllStoresResponse { header, stores }))
     }
@@ -219,7 +219,7 @@ impl Pd for PdService {
         request: Request<pdpb::StoreHeartbeatRequest>,
     ) -> RpcResult<pdpb::StoreHeartbeatResponse> {
         let request = request.into_inner();
-        self.check(&request.header)?;
+        self.check_header(&request.header)?;
         let Some(stats) = request.stats else {
             return Err(Status::unknown("invalid store heartbeat: the store stats are missing"));
         };
@@ -232,7 +232,7 @@ impl Pd for PdService {
                 after: result.after.max(known.after),
             })
         });
-        let (header, known) = self.split(result.await)?;
+        let (header, known) = self.split_result(result.await)?;
         let state = known.map(|known| node_state(known.store.state)).unwrap_or_default();
         Ok(Response::new(pdpb::StoreHeartbeatResponse {
             header,
@@ -247,9 +247,10 @@ impl Pd for PdService {
         request: Request<pdpb::ReportMinResolvedTsRequest>,
     ) -> RpcResult<pdpb::ReportMinResolvedTsResponse> {
         let request = request.into_inner();
-        self.check(&request.header)?;
+        self.check_header(&request.header)?;
         let (id, ts) = (StoreId(request.store_id), TimeStamp(request.min_resolved_ts));
-        let result = self.scheduler.run(move |scheduler, _| scheduler.store_resolved(id, ts)).await;
+        let result =
+            self.scheduler.run(move |scheduler, _| scheduler.set_store_resolved_ts(id, ts)).await;
         let header = self.header_of(result)?;
         Ok(Response::new(pdpb::ReportMinResolvedTsResponse { header }))
     }
@@ -272,7 +273,7 @@ impl Pd for PdService {
         request: Request<pdpb::GetRegionRequest>,
     ) -> RpcResult<pdpb::GetRegionResponse> {
         let (metadata, _, request) = request.into_parts();
-        self.check(&request.header)?;
+        self.check_header(&request.header)?;
         let key = request.region_key;
         self.to_region_response(
             self.find(&metadata, move |scheduler| scheduler.get_region(&key)).await?,
@@ -284,7 +285,7 @@ impl Pd for PdService {
         request: Request<pdpb::GetRegionRequest>,
     ) -> RpcResult<pdpb::GetRegionResponse> {
         let (metadata, _, request) = request.into_parts();
-        self.check(&request.header)?;
+        self.check_header(&request.header)?;
         let key = request.region_key;
         self.to_region_response(
             self.find(&metadata, move |scheduler| scheduler.get_prev_region(&key)).await?,
@@ -296,7 +297,7 @@ impl Pd for PdService {
         request: Request<pdpb::GetRegionByIdRequest>,
     ) -> RpcResult<pdpb::GetRegionResponse> {
         let (metadata, _, request) = request.into_parts();
-        self.check(&request.header)?;
+        self.check_header(&request.header)?;
         let id = RegionId(request.region_id);
         self.to_region_response(
             self.find(&metadata, move |scheduler| scheduler.get_region_by_id(id)).await?,
@@ -320,7 +321,7 @@ impl Pd for PdService {
         request: Request<pdpb::ScanRegionsRequest>,
     ) -> RpcResult<pdpb::ScanRegionsResponse> {
         let (metadata, _, request) = request.into_parts();
-        self.check(&request.header)?;
+        self.check_header(&request.header)?;
         let range = KeyRange { start: request.start_key, end: request.end_key };
         let limit = scan_limit(request.limit);
         let (header, regions) =
@@ -343,7 +344,7 @@ impl Pd for PdService {
         request: Request<pdpb::BatchScanRegionsRequest>,
     ) -> RpcResult<pdpb::BatchScanRegionsResponse> {
         let (metadata, _, request) = request.into_parts();
-        self.check(&request.header)?;
+        self.check_header(&request.header)?;
         let ranges: Vec<KeyRange> = request
             .ranges
             .into_iter()
@@ -355,8 +356,8 @@ impl Pd for PdService {
         let (header, regions) = self.find(&metadata, find).await?;
         let is_ok = header.as_ref().is_some_and(|header| header.error.is_none());
         if is_ok && request.contain_all_key_range && !covers_ranges(&regions, &ranges, limit) {
-            let why = "the known regions do not cover all requested key ranges";
-            let header = self.error_header(pdpb::ErrorType::RegionsNotContainAllKeyRange, why);
+            let reason = "the known regions do not cover all requested key ranges";
+            let header = self.error_header(pdpb::ErrorType::RegionsNotContainAllKeyRange, reason);
             return Ok(Response::new(pdpb::BatchScanRegionsResponse { header, regions: vec![] }));
         }
         let regions = regions.iter().map(|info| region_to_proto(info)).collect();
@@ -367,9 +368,9 @@ impl Pd for PdService {
         &self,
         request: Request<pdpb::GetClusterConfigRequest>,
     ) -> RpcResult<pdpb::GetClusterConfigResponse> {
-        self.check(&request.get_ref().header)?;
+        self.check_header(&request.get_ref().header)?;
         let found = self.scheduler.run(|scheduler, _| scheduler.cluster_config()).await;
-        let (header, config) = self.split(found)?;
+        let (header, config) = self.split_result(found)?;
         let cluster =
             metapb::Cluster { id: self.cluster_id.0, max_peer_count: config.max_peer_count };
         Ok(Response::new(pdpb::GetClusterConfigResponse { header, cluster: Some(cluster) }))
@@ -380,7 +381,7 @@ impl Pd for PdService {
         request: Request<pdpb::PutClusterConfigRequest>,
     ) -> RpcResult<pdpb::PutClusterConfigResponse> {
         let request = request.into_inner();
-        self.check(&request.header)?;
+        self.check_header(&request.header)?;
         let Some(cluster) = request.cluster else {
             return Err(Status::unknown(
                 "invalid put cluster config request: the cluster is missing",
@@ -398,9 +399,9 @@ impl Pd for PdService {
         &self,
         request: Request<pdpb::GetGcSafePointRequest>,
     ) -> RpcResult<pdpb::GetGcSafePointResponse> {
-        self.check(&request.get_ref().header)?;
+        self.check_header(&request.get_ref().header)?;
         let (header, safe_point) =
-            self.split(self.scheduler.run(|scheduler, _| scheduler.gc_safe_point()).await)?;
+            self.split_result(self.scheduler.run(|scheduler, _| scheduler.gc_safe_point()).await)?;
         Ok(Response::new(pdpb::GetGcSafePointResponse { header, safe_point: safe_point.0 }))
     }
 
@@ -411,7 +412,7 @@ impl Pd for PdService {
         request: Request<pdpb::ScatterRegionRequest>,
     ) -> RpcResult<pdpb::ScatterRegionResponse> {
         let (caller, request) = (caller_of(&request), request.into_inner());
-        self.check(&request.header)?;
+        self.check_header(&request.header)?;
         for id in scatter_region_ids(&request) {
             let found = self.run(move |scheduler, _| scheduler.get_region_by_id(id)).await?;
             let Some(found) = found else {
@@ -425,7 +426,8 @@ impl Pd for PdService {
             // therefore enough that the region's start key or end key is within the caller's
             // prefix.
             let KeyRange { start, end } = &found.region.range;
-            self.check_bounds(caller.as_ref(), |has| has(start) || has(end)).await?;
+            self.check_bounds(caller.as_ref(), |in_prefix| in_prefix(start) || in_prefix(end))
+                .await?;
         }
         Ok(Response::new(pdpb::ScatterRegionResponse {
             header: self.header(),
@@ -439,7 +441,7 @@ impl Pd for PdService {
         request: Request<pdpb::GetOperatorRequest>,
     ) -> RpcResult<pdpb::GetOperatorResponse> {
         let request = request.into_inner();
-        self.check(&request.header)?;
+        self.check_header(&request.header)?;
         let region = RegionId(request.region_id);
         let header = match self.scheduler.run(move |scheduler, _| scheduler.operator(region)).await
         {
@@ -463,7 +465,7 @@ impl Pd for PdService {
         &self,
         request: Request<pdpb::IsSnapshotRecoveringRequest>,
     ) -> RpcResult<pdpb::IsSnapshotRecoveringResponse> {
-        self.check(&request.get_ref().header)?;
+        self.check_header(&request.get_ref().header)?;
         let (header, marked) = (self.header(), false);
         Ok(Response::new(pdpb::IsSnapshotRecoveringResponse { header, marked }))
     }
@@ -473,9 +475,9 @@ impl Pd for PdService {
 fn end_after_error<T: Send + 'static>(
     responses: impl Stream<Item = Result<T, Status>> + Send + 'static,
 ) -> BoxStream<T> {
-    Box::pin(responses.scan(false, |ended, response| {
-        let item = (!*ended).then_some(response);
-        *ended |= item.as_ref().is_some_and(Result::is_err);
+    Box::pin(responses.scan(false, |has_failed, response| {
+        let item = (!*has_failed).then_some(response);
+        *has_failed |= item.as_ref().is_some_and(Result::is_err);
         std::future::ready(item)
     }))
 }

@@ -45,11 +45,11 @@ impl PdService {
         &self,
         request: pdpb::AskSplitRequest,
     ) -> Result<pdpb::AskSplitResponse, Status> {
-        self.check(&request.header)?;
+        self.check_header(&request.header)?;
         let region = required_region(request.region)?;
         let ids =
             self.scheduler.run_after_recovery(|scheduler, _| scheduler.ask_split(&region)).await;
-        let (header, ids) = self.split(ids.map(Some))?;
+        let (header, ids) = self.split_result(ids.map(Some))?;
         let pdpb::SplitId { new_region_id, new_peer_ids } =
             ids.map(split_ids_to_proto).unwrap_or_default();
         Ok(pdpb::AskSplitResponse { header, new_region_id, new_peer_ids })
@@ -59,13 +59,13 @@ impl PdService {
         &self,
         request: pdpb::AskBatchSplitRequest,
     ) -> Result<pdpb::AskBatchSplitResponse, Status> {
-        self.check(&request.header)?;
+        self.check_header(&request.header)?;
         let (region, count) = (required_region(request.region)?, request.split_count);
         let ids = self
             .scheduler
             .run_after_recovery(|scheduler, _| scheduler.ask_batch_split(&region, count))
             .await;
-        let (header, ids) = self.split(ids)?;
+        let (header, ids) = self.split_result(ids)?;
         let ids = ids.into_iter().map(split_ids_to_proto).collect();
         Ok(pdpb::AskBatchSplitResponse { header, ids })
     }
@@ -74,7 +74,7 @@ impl PdService {
         &self,
         request: pdpb::ReportSplitRequest,
     ) -> Result<pdpb::ReportSplitResponse, Status> {
-        self.check(&request.header)?;
+        self.check_header(&request.header)?;
         let (Some(left), Some(right)) = (request.left, request.right) else {
             return Err(Status::unknown(
                 "invalid split report: the left or right region is missing",
@@ -90,7 +90,7 @@ impl PdService {
         &self,
         request: pdpb::ReportBatchSplitRequest,
     ) -> Result<pdpb::ReportBatchSplitResponse, Status> {
-        self.check(&request.header)?;
+        self.check_header(&request.header)?;
         let regions = request.regions.into_iter().map(convert::region).collect();
         let result =
             self.scheduler.run(move |scheduler, _| scheduler.report_batch_split(regions)).await;
@@ -102,11 +102,13 @@ impl PdService {
         request: Request<pdpb::SplitRegionsRequest>,
     ) -> Result<pdpb::SplitRegionsResponse, Status> {
         let (caller, request) = (caller_of(&request), request.into_inner());
-        self.check(&request.header)?;
-        self.check_bounds(caller.as_ref(), |has| request.split_keys.iter().all(|key| has(key)))
-            .await?;
+        self.check_header(&request.header)?;
+        self.check_bounds(caller.as_ref(), |in_prefix| {
+            request.split_keys.iter().all(|key| in_prefix(key))
+        })
+        .await?;
         let progress = self.split_at(request.split_keys, request.retry_limit).await;
-        let (header, progress) = self.split(progress)?;
+        let (header, progress) = self.split_result(progress)?;
         let (finished_percentage, regions_id) = (progress.percentage(), progress.regions());
         Ok(pdpb::SplitRegionsResponse { header, finished_percentage, regions_id })
     }
@@ -116,11 +118,13 @@ impl PdService {
         request: Request<pdpb::SplitAndScatterRegionsRequest>,
     ) -> Result<pdpb::SplitAndScatterRegionsResponse, Status> {
         let (caller, request) = (caller_of(&request), request.into_inner());
-        self.check(&request.header)?;
-        self.check_bounds(caller.as_ref(), |has| request.split_keys.iter().all(|key| has(key)))
-            .await?;
+        self.check_header(&request.header)?;
+        self.check_bounds(caller.as_ref(), |in_prefix| {
+            request.split_keys.iter().all(|key| in_prefix(key))
+        })
+        .await?;
         let progress = self.split_at(request.split_keys, request.retry_limit).await;
-        let (header, progress) = self.split(progress)?;
+        let (header, progress) = self.split_result(progress)?;
         Ok(pdpb::SplitAndScatterRegionsResponse {
             header,
             split_finished_percentage: progress.percentage(),
@@ -156,37 +160,38 @@ impl PdService {
     /// started continue after this returns.
     async fn split_at(&self, keys: Vec<Bytes>, retries: u64) -> Result<SplitProgress, Error> {
         let keys: BTreeSet<Bytes> = keys.into_iter().filter(|key| !key.is_empty()).collect();
-        let (mut interval, longest) = RETRY_BACKOFF;
+        let (mut interval, max_interval) = RETRY_BACKOFF;
         let mut attempts_left =
             1 + if retries == 0 { RETRIES_MAX } else { retries.min(RETRIES_MAX) };
         loop {
-            let found = self.scheduler.run(|scheduler, _| begin_splits(scheduler, &keys)).await?;
+            let progress =
+                self.scheduler.run(|scheduler, _| start_splits(scheduler, &keys)).await?;
             attempts_left -= 1;
-            if found.missing == 0 || attempts_left == 0 {
-                return Ok(found);
+            if progress.missing == 0 || attempts_left == 0 {
+                return Ok(progress);
             }
             tokio::time::sleep(interval).await;
-            interval = (2 * interval).min(longest);
+            interval = (2 * interval).min(max_interval);
         }
     }
 }
 
 /// Checks which keys are already region start keys, and creates split operators for the remaining
 /// keys.
-fn begin_splits(
+fn start_splits(
     scheduler: &mut Scheduler,
     keys: &BTreeSet<Bytes>,
 ) -> Result<scheduler::Response<SplitProgress>, Error> {
     scheduler.check_split_keys(keys)?;
-    let mut found = SplitProgress::default();
+    let mut progress = SplitProgress::default();
     let mut keys_by_region: BTreeMap<RegionId, Vec<Bytes>> = BTreeMap::new();
     for key in keys {
         let region = scheduler.get_region(key)?.value;
         if let Some(info) = region.as_ref().filter(|info| info.region.range.start == key) {
-            found.done.push(info.region.id);
+            progress.done.push(info.region.id);
             continue;
         }
-        found.missing += 1;
+        progress.missing += 1;
         if let Some(info) = region {
             keys_by_region.entry(info.region.id).or_default().push(key.clone());
         }
@@ -197,7 +202,7 @@ fn begin_splits(
         // again.
         let _ = scheduler.add_operator(region, Change::Split { keys });
     }
-    Ok(scheduler::Response { value: found, after: LogPosition::default() })
+    Ok(scheduler::Response { value: progress, after: LogPosition::default() })
 }
 
 fn required_region(region: Option<proto::metapb::Region>) -> Result<types::Region, Status> {

@@ -21,21 +21,21 @@ use crate::members::LocalMember;
 pub(crate) struct PlacementService {
     pub(super) scheduler: SchedulerHandle,
     pub(super) pd: PdService,
-    pub(super) own: LocalMember,
+    pub(super) local_member: LocalMember,
 }
 
 impl PlacementService {
     pub(crate) fn new(
         scheduler: SchedulerHandle,
         pd: PdService,
-        own: LocalMember,
+        local_member: LocalMember,
     ) -> PlacementService {
-        PlacementService { scheduler, pd, own }
+        PlacementService { scheduler, pd, local_member }
     }
 }
 
 /// Decodes the API mode in a request, rejecting unknown values.
-pub(super) fn known_api_mode(mode: i32) -> Result<ApiMode, Status> {
+pub(super) fn parse_api_mode(mode: i32) -> Result<ApiMode, Status> {
     let unknown = || Status::invalid_argument(format!("unknown API mode {mode}"));
     convert::api_mode(mode).ok_or_else(unknown)
 }
@@ -59,7 +59,7 @@ impl Placement for PlacementService {
             // The key mode and the feature level are durable at the same log position as the API
             // mode, so waiting for that position covers all three.
             let scheduler::Response { value: api_mode, after } = scheduler.api_mode_response();
-            let value = (api_mode, scheduler.is_api_mode_open(), key_mode, level);
+            let value = (api_mode, scheduler.can_choose_api_mode(), key_mode, level);
             Ok(scheduler::Response { value, after })
         });
         let (api_mode, is_open, key_mode, level) = state.await.map_err(status)?;
@@ -78,7 +78,7 @@ impl Placement for PlacementService {
     ) -> Result<Response<internal::ChooseApiModeResponse>, Status> {
         let request = request.into_inner();
         self.pd.check_cluster(request.cluster_id)?;
-        let decided = self.own.choose_api_mode(known_api_mode(request.wanted)?).await;
+        let decided = self.local_member.choose_api_mode(parse_api_mode(request.wanted)?).await;
         let decided = convert::api_mode_to_proto(decided.map_err(status)?).into();
         Ok(Response::new(internal::ChooseApiModeResponse { decided }))
     }
@@ -94,7 +94,7 @@ impl Placement for PlacementService {
         };
         let decided = self
             .scheduler
-            .run(|scheduler, _| scheduler.latch_key_mode(requested))
+            .run(|scheduler, _| scheduler.pin_key_mode(requested))
             .await
             .map_err(status)?;
         let decided: internal::KeyMode = convert::key_mode_to_proto(Some(decided));

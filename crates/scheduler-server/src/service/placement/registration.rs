@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use tonic::{Response, Status};
 use types::{FeatureLevel, StoreId, limits::STORE_CALLBACK_TIMEOUT};
 
-use super::{PlacementService, known_api_mode};
+use super::{PlacementService, parse_api_mode};
 use crate::service::pd::{check_address, status};
 
 /// The address prefix of embedded stores, which have no socket.
@@ -29,10 +29,10 @@ impl PlacementService {
             return Err(Status::invalid_argument("invalid join request: the store is missing"));
         };
         check_address(&store)?;
-        if let Some(request) = request.api_mode.map(known_api_mode).transpose()? {
+        if let Some(request) = request.api_mode.map(parse_api_mode).transpose()? {
             // The store has already requested its API mode, but request it again. A choice of v1 is
             // kept only in the leader's memory, so a leader change loses it.
-            let cluster = self.own.choose_api_mode(request).await.map_err(status)?;
+            let cluster = self.local_member.choose_api_mode(request).await.map_err(status)?;
             if cluster != request {
                 return Err(status(Error::ApiModeMismatch { cluster, request }));
             }
@@ -71,11 +71,11 @@ impl PlacementService {
         let (id, supported_level) =
             (StoreId(request.store_id), FeatureLevel::from_wire(request.knows_level));
         let registration = request.standing.map(convert::registration_state);
-        let stays = self.scheduler.run(move |scheduler, _| {
-            let stays = scheduler.renew_registration(id, supported_level, registration)?;
-            Ok(scheduler::Response { value: scheduler.level(), after: stays.after })
+        let renewed = self.scheduler.run(move |scheduler, _| {
+            let renewed = scheduler.renew_registration(id, supported_level, registration)?;
+            Ok(scheduler::Response { value: scheduler.level(), after: renewed.after })
         });
-        let level = stays.await.map_err(status)?;
+        let level = renewed.await.map_err(status)?;
         Ok(internal::StayResponse { feature_level: level.0 })
     }
 
@@ -95,16 +95,18 @@ impl PlacementService {
             Err(Error::StoreNotFound { .. } | Error::NotBootstrapped) => None,
             Err(error) => return Err(status(error)),
         };
-        let before = known.filter(|known| known != address && !known.starts_with(EMBEDDED));
+        let previous_address =
+            known.filter(|known| known != address && !known.starts_with(EMBEDDED));
         let security = self.pd.security();
-        let (there, elsewhere) = tokio::join!(fetch_identity(address, security), async {
-            match &before {
-                Some(before) => fetch_identity(before, security).await.ok(),
-                None => None,
-            }
-        });
+        let (responder, at_previous_address) =
+            tokio::join!(fetch_identity(address, security), async {
+                match &previous_address {
+                    Some(previous_address) => fetch_identity(previous_address, security).await.ok(),
+                    None => None,
+                }
+            });
         let cluster_id = self.pd.cluster_id().0;
-        let there = match there {
+        let responder = match responder {
             Ok(found) if found.cluster_id != cluster_id => Responder::Unreachable(
                 "the address belongs to a store of another cluster".to_owned(),
             ),
@@ -112,10 +114,10 @@ impl PlacementService {
             Ok(found) => Responder::Other(StoreId(found.store_id)),
             Err(why) => Responder::Unreachable(why),
         };
-        let runs_elsewhere = elsewhere.is_some_and(|found| {
+        let runs_elsewhere = at_previous_address.is_some_and(|found| {
             (found.cluster_id, found.store_id) == (cluster_id, id.0) && found.start != start
         });
-        Ok(ProbeResult { responder: there, is_duplicate: runs_elsewhere })
+        Ok(ProbeResult { responder, is_duplicate: runs_elsewhere })
     }
 }
 

@@ -11,7 +11,7 @@ fn region(
     id: u64,
     (start, end): (&str, &str),
     (conf_ver, version): (u64, u64),
-    on: &str,
+    stores: &str,
 ) -> Region {
     let peer = |word: &str| {
         let role = match word.chars().last() {
@@ -27,7 +27,7 @@ fn region(
         id: RegionId(id),
         range: KeyRange::new(start.to_owned(), end.to_owned()),
         epoch: RegionEpoch { conf_ver, version },
-        peers: on.split_whitespace().map(peer).collect(),
+        peers: stores.split_whitespace().map(peer).collect(),
     }
 }
 
@@ -64,15 +64,15 @@ fn forced_leaders(plan: &RegionsPlan) -> Vec<(u64, u64)> {
 
 #[test]
 fn region_with_quorum_is_not_recovered() {
-    let whole = region(1, ("", ""), (3, 1), "1 2 3");
-    let survivors = [store(1, &[(&whole, (6, 9))]), store(2, &[(&whole, (6, 9))])];
-    let plan = plan_regions(&lost_stores(&[3]), &survivors, std::slice::from_ref(&whole));
+    let cached = region(1, ("", ""), (3, 1), "1 2 3");
+    let survivors = [store(1, &[(&cached, (6, 9))]), store(2, &[(&cached, (6, 9))])];
+    let plan = plan_regions(&lost_stores(&[3]), &survivors, std::slice::from_ref(&cached));
     assert_eq!((plan.healthy, plan.is_complete()), (1, true));
 }
 
 #[test]
 fn most_up_to_date_replica_becomes_leader() {
-    let five = region(1, ("", ""), (5, 1), "1 2 3 4 5 6L");
+    let five_voters = region(1, ("", ""), (5, 1), "1 2 3 4 5 6L");
     for (logs, expected_store) in [
         ([(6, 9), (6, 9), (6, 9)], 1),
         ([(6, 20), (7, 12), (7, 11)], 2),
@@ -81,13 +81,14 @@ fn most_up_to_date_replica_becomes_leader() {
     ] {
         let survivors = [1, 2, 6].into_iter().zip(logs);
         let survivors: Vec<Inventory> =
-            survivors.map(|(id, last)| store(id, &[(&five, last)])).collect();
-        let plan = plan_regions(&lost_stores(&[3, 4, 5]), &survivors, std::slice::from_ref(&five));
+            survivors.map(|(id, last)| store(id, &[(&five_voters, last)])).collect();
+        let plan =
+            plan_regions(&lost_stores(&[3, 4, 5]), &survivors, std::slice::from_ref(&five_voters));
         assert_eq!(forced_leaders(&plan), [(1, expected_store)], "{logs:?}");
         let [forced] = &plan.force_leaders[..] else { panic!("{plan:?}") };
         assert_eq!(forced.lost, [StoreId(3), StoreId(4), StoreId(5)]);
-        assert!(five.epoch.conf_ver + 1 < forced.region.epoch.conf_ver);
-        assert!(five.epoch.version < forced.region.epoch.version);
+        assert!(five_voters.epoch.conf_ver + 1 < forced.region.epoch.conf_ver);
+        assert!(five_voters.epoch.version < forced.region.epoch.version);
         assert_eq!(forced.region.peers.len(), 1);
     }
 }
@@ -110,14 +111,14 @@ fn joint_config_needs_a_majority_of_both_voter_sets() {
 
 #[test]
 fn recovery_waits_for_unreachable_or_partial_replicas() {
-    let whole = region(1, ("", ""), (5, 1), "1 2 3 4 5");
-    let known = std::slice::from_ref(&whole);
-    let survivors = [store(1, &[(&whole, (6, 9))])];
+    let cached = region(1, ("", ""), (5, 1), "1 2 3 4 5");
+    let known = std::slice::from_ref(&cached);
+    let survivors = [store(1, &[(&cached, (6, 9))])];
     let plan = plan_regions(&lost_stores(&[3, 4, 5]), &survivors, known);
     assert_eq!(plan.waiting, [BlockedRegion { region: RegionId(1), stores: vec![StoreId(2)] }]);
     assert!(plan.force_leaders.is_empty() && plan.empty.is_empty());
 
-    let mut second = store(2, &[(&whole, (6, 20))]);
+    let mut second = store(2, &[(&cached, (6, 20))]);
     second.replicas[0].holds = ReplicaContents::Part;
     let plan = plan_regions(&lost_stores(&[3, 4, 5]), &[survivors[0].clone(), second], known);
     assert_eq!(plan.waiting, [BlockedRegion { region: RegionId(1), stores: vec![StoreId(2)] }]);
@@ -125,11 +126,11 @@ fn recovery_waits_for_unreachable_or_partial_replicas() {
 
 #[test]
 fn regions_without_replicas_are_recreated_on_one_store() {
-    let whole = region(1, ("", "m"), (3, 4), "1 2 3");
+    let cached = region(1, ("", "m"), (3, 4), "1 2 3");
     let lost = [region(2, ("m", "t"), (3, 4), "3 4 5"), region(3, ("t", ""), (3, 6), "3 4 5")];
-    let known = [whole.clone(), lost[0].clone(), lost[1].clone()];
-    let second = store(2, &[(&whole, (6, 9))]);
-    let survivors = [store(1, &[(&whole, (6, 9))]), second.clone(), store(6, &[])];
+    let known = [cached.clone(), lost[0].clone(), lost[1].clone()];
+    let second = store(2, &[(&cached, (6, 9))]);
+    let survivors = [store(1, &[(&cached, (6, 9))]), second.clone(), store(6, &[])];
     let plan = plan_regions(&lost_stores(&[3, 4, 5]), &survivors, &known);
     let empty = |start: &'static str, end: &'static str, version| EmptyRegion {
         store: StoreId(1),
@@ -141,7 +142,7 @@ fn regions_without_replicas_are_recreated_on_one_store() {
     // The first empty region has been created. The second empty region must still be planned on the
     // same store.
     let created = region(9, ("m", "t"), (1, 5), "1");
-    let survivors = [store(1, &[(&whole, (6, 9)), (&created, (6, 6))]), second, store(6, &[])];
+    let survivors = [store(1, &[(&cached, (6, 9)), (&created, (6, 6))]), second, store(6, &[])];
     assert_eq!(
         plan_regions(&lost_stores(&[3, 4, 5]), &survivors, &known).empty,
         [empty("t", "", 7)]

@@ -14,7 +14,7 @@ const CLUSTER: ClusterId = ClusterId(7);
 /// The log compaction threshold. It is small so that the scripts exercise snapshots.
 const LOG_BYTES: u64 = 400;
 /// The wall-clock time at the start of a script, in Unix milliseconds.
-pub(crate) const BEGIN_MS: u64 = 1000 * 3_600_000;
+pub(crate) const START_MS: u64 = 1000 * 3_600_000;
 
 /// A simulated machine.
 pub(crate) struct Machine {
@@ -24,7 +24,7 @@ pub(crate) struct Machine {
     /// The running process, or `None` if the machine is down.
     pub(crate) process: Option<Process>,
     /// The offset of the wall clock from true time, in milliseconds.
-    pub(crate) wall_error_ms: i64,
+    pub(crate) wall_offset_ms: i64,
     /// The rate of the monotonic clock, in thousandths of true time.
     rate: u64,
 }
@@ -47,16 +47,16 @@ impl Machine {
             disk: empty_disk(),
             member: None,
             process: None,
-            wall_error_ms: 0,
+            wall_offset_ms: 0,
             rate: Rng::new(seed).range(970..=1030),
         }
     }
 
     /// Returns this machine's clock readings at the given true time.
     pub(crate) fn now(&self, time: Duration) -> Now {
-        let wall_ms = BEGIN_MS + time.as_millis() as u64;
+        let wall_ms = START_MS + time.as_millis() as u64;
         let monotonic = time * u32::try_from(self.rate).unwrap() / 1000;
-        Now { monotonic, wall_ms: wall_ms.saturating_add_signed(self.wall_error_ms) }
+        Now { monotonic, wall_ms: wall_ms.saturating_add_signed(self.wall_offset_ms) }
     }
 
     fn fs(&self) -> Arc<dyn Fs> {
@@ -84,7 +84,7 @@ impl Machine {
         let settings = Settings {
             member: self.member.clone().unwrap(),
             schedule: ScheduleConfig::default(),
-            restore: |_, _| {},
+            apply_settings: |_, _| {},
             recover_from_stores: false,
             rng: rng.fork(),
         };
@@ -119,8 +119,8 @@ fn empty_disk() -> SimFs {
     disk
 }
 
-fn rebuild_state(found: Recovered) -> (Storage, PersistedState) {
-    let Recovered { storage, records, position, group, .. } = found;
+fn rebuild_state(recovered: Recovered) -> (Storage, PersistedState) {
+    let Recovered { storage, records, position, group, .. } = recovered;
     let scheduler = Scheduler::recover(records, position).unwrap();
     (storage, PersistedState { scheduler, group })
 }

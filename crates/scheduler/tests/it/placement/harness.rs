@@ -21,7 +21,7 @@ use super::notation::{format_operator_status, format_region, format_step};
 pub(crate) struct SimStore {
     pub(crate) stats: StoreStats,
     /// Whether the store has stopped sending heartbeats.
-    pub(crate) silent: bool,
+    pub(crate) is_disconnected: bool,
 }
 
 pub(super) struct Harness {
@@ -74,7 +74,7 @@ impl Harness {
             available: 900,
             ..StoreStats::default()
         };
-        self.stores.insert(id, SimStore { stats, silent: false });
+        self.stores.insert(id, SimStore { stats, is_disconnected: false });
         self.store_heartbeat(id);
         Ok(())
     }
@@ -82,7 +82,7 @@ impl Harness {
     pub(crate) fn store_heartbeat(&mut self, id: u64) {
         let now = self.clock();
         let sim_store = &self.stores[&id];
-        if !sim_store.silent {
+        if !sim_store.is_disconnected {
             // Ignore the result. The scheduler rejects heartbeats from tombstone stores, and the
             // scripts do not test that.
             let _ = self.scheduler.store_heartbeat(now, sim_store.stats.clone());
@@ -125,7 +125,7 @@ impl Harness {
     }
 
     /// Executes pending steps until the scheduler sends no more.
-    pub(crate) fn do_all(&mut self) -> String {
+    pub(crate) fn execute_all_steps(&mut self) -> String {
         let mut out = String::new();
         while let Some((id, step)) = self.steps.pop_first() {
             let mut info = self.regions[&id].clone();
@@ -153,7 +153,7 @@ impl Harness {
         for info in regions {
             let leader = info.leader.and_then(|leader| self.stores.get(&leader.store_id.0));
             let is_muted = self.muted.contains(&info.region.id.0);
-            if leader.is_some_and(|sim_store| !sim_store.silent) && !is_muted {
+            if leader.is_some_and(|sim_store| !sim_store.is_disconnected) && !is_muted {
                 let step = self.report(info);
                 if !step.is_empty() {
                     writeln!(out, "{step}").unwrap();
@@ -163,7 +163,7 @@ impl Harness {
         out
     }
 
-    pub(crate) fn pass(&mut self, seconds: u64) {
+    pub(crate) fn advance_time(&mut self, seconds: u64) {
         self.now += Duration::from_secs(seconds);
         testing::set_time(&mut self.scheduler, self.now);
         self.heartbeat_stores();
@@ -173,7 +173,7 @@ impl Harness {
     /// Runs the scheduling loop for `time`. Returns a timeline of new steps and finished operators.
     /// Resent steps are omitted.
     pub(crate) fn run_for(&mut self, time: Duration) -> String {
-        let (begin, end) = (self.now, self.now + time);
+        let (start, end) = (self.now, self.now + time);
         let mut out = String::new();
         while self.now < end {
             self.now += Duration::from_millis(100);
@@ -184,7 +184,7 @@ impl Harness {
             if self.now.as_millis().is_multiple_of(60_000) {
                 self.report_all();
             }
-            let at = (self.now - begin).as_secs_f64();
+            let at = (self.now - start).as_secs_f64();
             let now = self.clock();
             self.scheduler.tick(now);
             for operator in before {
@@ -202,12 +202,14 @@ impl Harness {
     }
 
     fn print_if_finished(&self, at: f64, before: &OperatorInfo, out: &mut String) {
-        let now = self.scheduler.operator(before.region);
-        let is_running = now.as_ref().is_ok_and(|now| {
-            now.value.status == scheduler::Status::Running && now.value.steps == before.steps
+        let current = self.scheduler.operator(before.region);
+        let is_running = current.as_ref().is_ok_and(|current| {
+            current.value.status == scheduler::Status::Running
+                && current.value.steps == before.steps
         });
         if !is_running {
-            let text = now.map_or("forgotten".to_owned(), |now| format_operator_status(&now.value));
+            let text = current
+                .map_or("forgotten".to_owned(), |current| format_operator_status(&current.value));
             writeln!(out, "[{at:.1}] region {}: {text}", before.region).unwrap();
         }
     }

@@ -82,7 +82,9 @@ pub(crate) fn format_operator(operator: Option<&OperatorInfo>) -> String {
 /// Formats an operator together with its status and progress.
 pub(crate) fn format_operator_status(info: &OperatorInfo) -> String {
     let status = match info.status {
-        Status::Running => format!("running, {} of {} steps done", info.done, info.steps.len()),
+        Status::Running => {
+            format!("running, {} of {} steps done", info.finished_steps, info.steps.len())
+        }
         Status::Success => "success".to_owned(),
         Status::Timeout => "timeout".to_owned(),
         Status::Canceled(reason) => format!("canceled: {reason}"),
@@ -111,12 +113,12 @@ pub(crate) fn format_step(step: &DispatchedStep) -> String {
 }
 
 fn format_peer_change(change: &PeerChange) -> String {
-    let what = match change.kind {
+    let kind = match change.kind {
         PeerChangeKind::Voter => "voter",
         PeerChangeKind::Learner => "learner",
         PeerChangeKind::Remove => "remove",
     };
-    format!("{what} {}@{}", change.peer.id, change.peer.store_id)
+    format!("{kind} {}@{}", change.peer.id, change.peer.store_id)
 }
 
 /// Formats a region, for example `region 1 [a, m) 2/1: 11@1* 12@2 1000@4l(lags)`.
@@ -131,9 +133,9 @@ pub(crate) fn format_region(info: &RegionInfo) -> String {
             PeerRole::IncomingVoter => "i",
             PeerRole::DemotingVoter => "d",
         };
-        let leads = info.leader.is_some_and(|leader| leader.id == peer.id);
+        let is_leader = info.leader.is_some_and(|leader| leader.id == peer.id);
         let lags = info.pending_peers.iter().any(|pending| pending.id == peer.id);
-        let (star, lags) = (if leads { "*" } else { "" }, if lags { "(lags)" } else { "" });
+        let (star, lags) = (if is_leader { "*" } else { "" }, if lags { "(lags)" } else { "" });
         format!("{}@{}{role}{star}{lags}", peer.id, peer.store_id)
     };
     let region = &info.region;

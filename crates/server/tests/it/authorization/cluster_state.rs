@@ -164,14 +164,15 @@ async fn gc_barrier_is_owned_by_its_creator() {
 #[tokio::test]
 async fn prefix_client_splits_and_scatters_only_own_regions() {
     for rig in [Rig::v1().await, Rig::v2_keyspace().await] {
-        let (own, foreign) = (key::encode(&rig.key("orders/5")), key::encode(&rig.key("users/5")));
+        let (own_key, foreign_key) =
+            (key::encode(&rig.key("orders/5")), key::encode(&rig.key("users/5")));
         let region_of = async |name: &str| rig.route(&rig.key(name)).await.0.region_id;
         let split = async |caller: &str, split_keys: Vec<Bytes>| {
             let request =
                 pdpb::SplitRegionsRequest { header: rig.header(), split_keys, retry_limit: 0 };
             rig.pd(caller).split_regions(request).await
         };
-        let split_keys = vec![own.clone(), foreign.clone()];
+        let split_keys = vec![own_key.clone(), foreign_key.clone()];
         assert_denied(split("orders", split_keys.clone()).await);
         let request = pdpb::SplitAndScatterRegionsRequest {
             header: rig.header(),
@@ -181,9 +182,12 @@ async fn prefix_client_splits_and_scatters_only_own_regions() {
         assert_denied(rig.pd("orders").split_and_scatter_regions(request).await);
         assert_eq!(region_of("orders/").await, region_of("users/5").await);
 
-        assert_eq!(split("orders", vec![own]).await.unwrap().into_inner().finished_percentage, 100);
         assert_eq!(
-            split("write", vec![foreign]).await.unwrap().into_inner().finished_percentage,
+            split("orders", vec![own_key]).await.unwrap().into_inner().finished_percentage,
+            100
+        );
+        assert_eq!(
+            split("write", vec![foreign_key]).await.unwrap().into_inner().finished_percentage,
             100
         );
         let scatter = async |name: &str| {

@@ -27,7 +27,8 @@ use super::with_roles;
 use crate::encrypted::{TIMEOUT, TestCa, today};
 
 /// Extra entries for the roles file. `with_roles` already adds one client per role.
-const NAMES: &str = "reports = \"read orders/\"\norders = \"write orders/\"\nbackup = \"write\"\n";
+const EXTRA_ROLES: &str =
+    "reports = \"read orders/\"\norders = \"write orders/\"\nbackup = \"write\"\n";
 
 /// One minute, as a timestamp delta.
 pub(super) const MINUTE: u64 = 60_000 << 18;
@@ -43,7 +44,7 @@ pub(super) enum Via {
 }
 
 pub(super) struct Rig {
-    authority: TestCa,
+    test_ca: TestCa,
     pub(super) server: Server,
     admin: Client,
     /// The keyspace prefix of all keys, or empty for API v1.
@@ -162,16 +163,16 @@ impl Rig {
     }
 
     async fn start(api: ApiMode, keyspace: &'static [u8]) -> Rig {
-        let authority = TestCa::new();
-        let server = with_roles(&authority, NAMES, |config| {
+        let test_ca = TestCa::new();
+        let server = with_roles(&test_ca, EXTRA_ROLES, |config| {
             (config.node.stores, config.storage.api) = (2, api);
         })
         .await;
-        let security = Security::open(authority.issue("admin", Purpose::Client, today())).unwrap();
+        let security = Security::open(test_ca.issue("admin", Purpose::Client, today())).unwrap();
         let scheduler = server.ready().scheduler.unwrap().to_string();
         let admin = Client::with_security([scheduler], Options::default(), security).await.unwrap();
         let (routes, securities, channels) = Default::default();
-        let rig = Rig { authority, server, admin, keyspace, routes, securities, channels };
+        let rig = Rig { test_ca, server, admin, keyspace, routes, securities, channels };
         tokio::time::timeout(TIMEOUT, rig.place_regions())
             .await
             .expect("region leaders should move to their stores in time");
@@ -224,8 +225,7 @@ impl Rig {
     }
 
     fn security(&self, caller: &str) -> Security {
-        let open =
-            || Security::open(self.authority.issue(caller, Purpose::Client, today())).unwrap();
+        let open = || Security::open(self.test_ca.issue(caller, Purpose::Client, today())).unwrap();
         self.securities.lock().unwrap().entry(caller.to_owned()).or_insert_with(open).clone()
     }
 

@@ -42,7 +42,7 @@ struct Txn {
 
 /// Starts a transaction on two new keys, the primary and the secondary. `prefixes` holds the prefix
 /// of each key, and `steps` holds the state that each key is left in.
-async fn begin(rig: &Rig, prefixes: [&str; 2], steps: [Step; 2]) -> Txn {
+async fn start_txn(rig: &Rig, prefixes: [&str; 2], steps: [Step; 2]) -> Txn {
     let start_ts = rig.now().await - 10 * MINUTE;
     let [primary, secondary] = prefixes.map(|prefix| rig.key(&format!("{prefix}{start_ts}")));
     for (key, step) in [&primary, &secondary].into_iter().zip(steps) {
@@ -161,7 +161,7 @@ fn assert_no_foreign_key(response: &impl std::fmt::Debug) {
 
 /// Sends every request in `false_claims`, as each of `callers`, to live transactions in every
 /// state. Asserts that the transactions' MVCC records do not change.
-async fn live_transactions_stay_untouched(rig: Rig, callers: &[(&str, Via)]) {
+async fn assert_live_transactions_unchanged(rig: Rig, callers: &[(&str, Via)]) {
     for prefixes in [["accounts/", "orders/"], ["orders/", "accounts/"]] {
         for steps in [
             // The secondary lock's TTL can expire in a live transaction, because heartbeats extend
@@ -172,7 +172,7 @@ async fn live_transactions_stay_untouched(rig: Rig, callers: &[(&str, Via)]) {
             [Async(LIVE), Nothing],
             [Nothing, Prewritten(LIVE)],
         ] {
-            let txn = begin(&rig, prefixes, steps).await;
+            let txn = start_txn(&rig, prefixes, steps).await;
             let (before, now) = (records(&rig, &txn).await, rig.now().await);
             for &(caller, via) in callers {
                 for (key, step) in [&txn.primary, &txn.secondary].into_iter().zip(steps) {
@@ -202,13 +202,13 @@ async fn live_transactions_stay_untouched(rig: Rig, callers: &[(&str, Via)]) {
 #[tokio::test]
 async fn reader_cannot_change_live_transaction() {
     let callers = [("read", Via::Unary), ("read", Via::Batch), ("read", Via::Course)];
-    live_transactions_stay_untouched(Rig::v1().await, &callers).await;
+    assert_live_transactions_unchanged(Rig::v1().await, &callers).await;
 }
 
 #[tokio::test]
 async fn prefix_client_cannot_change_live_transaction_with_foreign_keys() {
     let callers = [("reports", Via::Batch), ("orders", Via::Unary), ("orders", Via::Batch)];
-    live_transactions_stay_untouched(Rig::v2_keyspace().await, &callers).await;
+    assert_live_transactions_unchanged(Rig::v2_keyspace().await, &callers).await;
 }
 
 #[tokio::test]
@@ -233,7 +233,7 @@ async fn false_claims_cannot_change_dead_transaction_outcome() {
                 if is_for_readers != (caller == "read") {
                     continue;
                 }
-                let txn = begin(&rig, ["accounts/", "orders/"], steps).await;
+                let txn = start_txn(&rig, ["accounts/", "orders/"], steps).await;
                 let target =
                     if nth % 2 == 0 && caller == "read" { &txn.primary } else { &txn.secondary };
                 let command = false_claims(target, txn.start_ts, rig.now().await).remove(nth);
@@ -306,14 +306,14 @@ async fn restricted_clients_resolve_dead_transactions() {
                 snapshot.get(format!("orders/{}", txn.start_ts)).await.unwrap()
             };
             for (steps, value) in DEAD {
-                let txn = begin(&rig, ["accounts/", "orders/"], steps).await;
+                let txn = start_txn(&rig, ["accounts/", "orders/"], steps).await;
                 assert_eq!(read(&txn).await, value.map(Bytes::from), "{caller}, {steps:?}");
                 assert_eq!(
                     resolving_get(&rig, "read", &txn.primary).await,
                     value.unwrap_or_default()
                 );
 
-                let txn = begin(&rig, ["accounts/", "orders/"], steps).await;
+                let txn = start_txn(&rig, ["accounts/", "orders/"], steps).await;
                 assert_eq!(
                     resolving_get(&rig, caller, &txn.secondary).await,
                     value.unwrap_or_default()
@@ -324,7 +324,7 @@ async fn restricted_clients_resolve_dead_transactions() {
             for (steps, value) in
                 [([Async(EXPIRED); 2], Some("new")), ([Async(EXPIRED), Nothing], None)]
             {
-                let txn = begin(&rig, ["orders/", "accounts/"], steps).await;
+                let txn = start_txn(&rig, ["orders/", "accounts/"], steps).await;
                 assert_eq!(read(&txn).await, value.map(Bytes::from), "{caller}, {steps:?}");
                 assert_eq!(
                     resolving_get(&rig, "read", &txn.secondary).await,
@@ -343,7 +343,7 @@ async fn legacy_lock_resolution_works_for_restricted_clients() {
             // client-rust resolves locks with `Cleanup`. Also query the transaction by its real
             // primary key, which a caller may have learned from a store that runs an older version.
             let Txn { start_ts: start_version, primary, secondary } =
-                begin(&rig, ["accounts/", "orders/"], steps).await;
+                start_txn(&rig, ["accounts/", "orders/"], steps).await;
             let lock_info = call!(rig, caller, &secondary, Get(get(&secondary, rig.now().await)));
             let key = lock_info.error.unwrap().locked.unwrap().primary_lock;
             let cleanup = CleanupRequest { key: key.clone(), start_version, ..Default::default() };
@@ -358,7 +358,7 @@ async fn legacy_lock_resolution_works_for_restricted_clients() {
             assert_eq!((status.error, status.commit_version), (None, cleaned.commit_version));
         }
     }
-    let txn = begin(&rig, ["accounts/", "orders/"], [Async(EXPIRED), Nothing]).await;
+    let txn = start_txn(&rig, ["accounts/", "orders/"], [Async(EXPIRED), Nothing]).await;
     let check = CheckSecondaryLocksRequest {
         keys: vec![txn.secondary.clone()],
         start_version: txn.start_ts,
@@ -372,7 +372,7 @@ async fn legacy_lock_resolution_works_for_restricted_clients() {
 async fn prefix_client_never_sees_foreign_keys() {
     let rig = Rig::v2_keyspace().await;
     for prefixes in [["accounts/", "orders/"], ["orders/", "accounts/"]] {
-        let txn = begin(&rig, prefixes, [Async(LIVE); 2]).await;
+        let txn = start_txn(&rig, prefixes, [Async(LIVE); 2]).await;
         let (key, version) = (rig.key(&format!("orders/{}", txn.start_ts)), rig.now().await);
         let (start_key, end_key) = (rig.key("orders/"), rig.key("orders0"));
         for via in [Via::Unary, Via::Batch] {
@@ -434,7 +434,7 @@ async fn prefix_client_never_sees_foreign_keys() {
     }
 
     // The caller may not query a transaction that has no lock within the caller's prefix.
-    let txn = begin(&rig, ["accounts/", "accounts/2/"], [Committed, Prewritten(EXPIRED)]).await;
+    let txn = start_txn(&rig, ["accounts/", "accounts/2/"], [Committed, Prewritten(EXPIRED)]).await;
     let check = CheckTxnStatusRequest {
         primary_key: txn.primary.clone(),
         lock_ts: txn.start_ts,
@@ -450,13 +450,13 @@ async fn prefix_writer_finishes_transactions_within_its_prefix() {
     let client = rig.client("orders").await;
     // Another client creates the locks, so the store has no record that this caller owns them. The
     // same situation arises after a leader change.
-    let txn = begin(&rig, ["orders/", "orders/2/"], [Prewritten(LIVE); 2]).await;
+    let txn = start_txn(&rig, ["orders/", "orders/2/"], [Prewritten(LIVE); 2]).await;
     let request = commit(&txn.primary, txn.start_ts, rig.now().await);
     assert_eq!(call!(rig, "orders", &txn.primary, Commit(request)).error, None);
 
     // The writer can also resolve the pessimistic lock of a dead transaction that has keys outside
     // the prefix.
-    let dead = begin(&rig, ["accounts/", "orders/"], [Locked(EXPIRED); 2]).await;
+    let dead = start_txn(&rig, ["accounts/", "orders/"], [Locked(EXPIRED); 2]).await;
     let mut txn = client.txn().begin_pessimistic().await.unwrap();
     txn.put(format!("orders/{}", dead.start_ts), "x").await.unwrap();
     txn.put("orders/other", "x").await.unwrap();

@@ -118,7 +118,11 @@ impl Sql {
         if let Ok(listed) = etcd.member_list(MemberListRequest::default()).await {
             let members = listed.into_inner().members;
             assert!(!members.is_empty());
-            assert!(members.iter().all(|one| !one.name.is_empty() && !one.client_ur_ls.is_empty()));
+            assert!(
+                members
+                    .iter()
+                    .all(|member| !member.name.is_empty() && !member.client_ur_ls.is_empty())
+            );
         }
         let safe_point = RangeRequest {
             key: "/tidb/store/gcworker/saved_safe_point".into(),

@@ -62,7 +62,7 @@ fn row(id: i64) -> Row {
         Some(Value::Int(id.into())),
         (id % 2 == 0).then_some(Value::Int(id.into())),
     ];
-    Row { handle: id, values, format: Format::New }
+    Row { handle: id, values, format: Format::V2 }
 }
 
 /// Returns the key changes that replace row `old` with row `new`. A missing `old` means an insert,

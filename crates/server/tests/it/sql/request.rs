@@ -54,12 +54,12 @@ impl Sql {
         ranges: &[KeyRange],
     ) -> Vec<(Vec<KeyRange>, Response)> {
         let mut responses = Vec::new();
-        let mut left = ranges.to_vec();
-        while let Some(first) = left.first() {
+        let mut remaining = ranges.to_vec();
+        while let Some(first) = remaining.first() {
             let region = self.region(&first.start).await;
             let mut task = Vec::new();
             let mut rest = Vec::new();
-            for range in &left {
+            for range in &remaining {
                 let inside = range.intersect(&region.range);
                 if !inside.is_empty() {
                     task.push(inside.clone());
@@ -76,7 +76,7 @@ impl Sql {
                 continue;
             }
             responses.push((task, response));
-            left = rest;
+            remaining = rest;
         }
         responses
     }

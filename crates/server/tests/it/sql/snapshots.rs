@@ -81,8 +81,8 @@ async fn aggregates_see_consistent_snapshot_during_writes_and_splits() {
     let (mut sql, table, rows) = populate(&server, 1_001..=1_000 + ROWS).await;
     let sum: i128 = (1_001..=1_000 + ROWS).map(i128::from).sum();
     let history = Arc::new(Mutex::new(History::default()));
-    let begin = sql.now().await;
-    history.lock().unwrap().record_commit(begin, rows);
+    let start_ts = sql.now().await;
+    history.lock().unwrap().record_commit(start_ts, rows);
     let writing = Arc::new(AtomicUsize::new(WRITERS as usize));
     let mut sessions = JoinSet::new();
     for writer in 0..WRITERS {

@@ -41,7 +41,7 @@ async fn multi_region_selects_match_oracle() {
     }
     let all = [all_records(table.id)];
     let rows_of = |desc| table_scan(table.id, infos(&table), desc);
-    let every = 0..table.columns.len();
+    let all_columns = 0..table.columns.len();
 
     // Scan the stored key-value pairs directly, as a SQL session does when it reads its own
     // metadata.
@@ -51,7 +51,7 @@ async fn multi_region_selects_match_oracle() {
     assert_eq!(sql.scan(now, &stored).await, entries.collect::<Vec<_>>());
 
     // Point lookups by primary key and by unique index.
-    let by_id = plan(vec![rows_of(false)], every.clone());
+    let by_id = plan(vec![rows_of(false)], all_columns.clone());
     let find = [point(record_key(table.id, 77))];
     assert_eq!(select_checked(&mut sql, &table, &rows, &by_id, &find).await.len(), 1);
     let find = [point(record_key(table.id, 6_000))];
@@ -79,7 +79,7 @@ async fn multi_region_selects_match_oracle() {
         call(Sig::GeInt, Kind::Int, vec![column_ref(&table, 1), int(10)]),
         call(Sig::LeInt, Kind::Int, vec![column_ref(&table, 1), int(20)]),
     ];
-    let filtered = plan(vec![rows_of(false), selection(condition)], every.clone());
+    let filtered = plan(vec![rows_of(false), selection(condition)], all_columns.clone());
     let without_index = select_checked(&mut sql, &table, &rows, &filtered, &all).await;
     assert_eq!(through_index.len(), 132);
     assert_eq!(through_index, without_index);
@@ -113,11 +113,11 @@ async fn multi_region_selects_match_oracle() {
 
     // An integer overflow yields MySQL's error, and a division by zero yields NULL with a warning.
     let overflow = call(Sig::PlusInt, Kind::Int, vec![column_ref(&table, 1), int(i64::MAX)]);
-    let fails = plan(vec![rows_of(false), selection(vec![overflow])], every.clone());
+    let fails = plan(vec![rows_of(false), selection(vec![overflow])], all_columns.clone());
     select_checked(&mut sql, &table, &rows, &fails, &all).await;
     let by_zero = call(Sig::DivideReal, Kind::Real, vec![column_ref(&table, 3), int(0)]);
     let by_zero = call(Sig::RealIsNull, Kind::Int, vec![by_zero]);
-    let warns = plan(vec![rows_of(false), selection(vec![by_zero])], every.clone());
+    let warns = plan(vec![rows_of(false), selection(vec![by_zero])], all_columns.clone());
     assert_eq!(select_checked(&mut sql, &table, &rows, &warns, &all).await.len(), 600);
 
     // ORDER BY c DESC, id LIMIT 10 OFFSET 5, and ORDER BY a * 2.
@@ -126,13 +126,14 @@ async fn multi_region_selects_match_oracle() {
         &mut sql,
         &table,
         &rows,
-        &plan(vec![rows_of(false), first], every.clone()),
+        &plan(vec![rows_of(false), first], all_columns.clone()),
         &all,
     )
     .await;
     let doubled = call(Sig::MultiplyInt, Kind::Int, vec![column_ref(&table, 1), int(2)]);
     let first = top_n(vec![(doubled, false)], 20);
-    select_checked(&mut sql, &table, &rows, &plan(vec![rows_of(false), first], every), &all).await;
+    select_checked(&mut sql, &table, &rows, &plan(vec![rows_of(false), first], all_columns), &all)
+        .await;
 }
 
 #[tokio::test]

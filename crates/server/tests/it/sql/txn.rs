@@ -160,9 +160,9 @@ impl Sql {
         lock_ttl: u64,
     ) -> Result<(), Conflict> {
         let primary = changes.keys().next().expect("transaction should have at least one change");
-        let mut left: Vec<_> = changes.keys().cloned().collect();
-        while !left.is_empty() {
-            for (region, keys) in self.by_region(std::mem::take(&mut left)).await {
+        let mut remaining: Vec<_> = changes.keys().cloned().collect();
+        while !remaining.is_empty() {
+            for (region, keys) in self.by_region(std::mem::take(&mut remaining)).await {
                 let mutation = |key: &Vec<u8>| {
                     let (op, value) = match &changes[key] {
                         Change::Put(value) => (0, value.clone()),
@@ -192,7 +192,7 @@ impl Sql {
                     }
                 }
                 if errors.is_none_or(|errors| !errors.is_empty()) {
-                    left.extend(keys);
+                    remaining.extend(keys);
                 }
             }
         }
@@ -206,9 +206,9 @@ impl Sql {
         commit: u64,
         keys: &[Vec<u8>],
     ) -> Result<(), Box<KeyError>> {
-        let mut left = keys.to_vec();
-        while !left.is_empty() {
-            for (region, keys) in self.by_region(std::mem::take(&mut left)).await {
+        let mut remaining = keys.to_vec();
+        while !remaining.is_empty() {
+            for (region, keys) in self.by_region(std::mem::take(&mut remaining)).await {
                 let response = self.call_region(&region, async |channel, context| {
                     let commit = CommitRequest {
                         context,
@@ -221,7 +221,7 @@ impl Sql {
                 });
                 match response.await {
                     Some(response) => response.error.map_or(Ok(()), Err)?,
-                    None => left.extend(keys),
+                    None => remaining.extend(keys),
                 }
             }
         }
@@ -229,9 +229,9 @@ impl Sql {
     }
 
     async fn roll_back(&mut self, start: u64, changes: &Changes) {
-        let mut left: Vec<_> = changes.keys().cloned().collect();
-        while !left.is_empty() {
-            for (region, keys) in self.by_region(std::mem::take(&mut left)).await {
+        let mut remaining: Vec<_> = changes.keys().cloned().collect();
+        while !remaining.is_empty() {
+            for (region, keys) in self.by_region(std::mem::take(&mut remaining)).await {
                 let response = self.call_region(&region, async |channel, context| {
                     let roll_back = BatchRollbackRequest {
                         context,
@@ -243,7 +243,7 @@ impl Sql {
                 });
                 match response.await {
                     Some(response) => assert_eq!(response.error, None),
-                    None => left.extend(keys),
+                    None => remaining.extend(keys),
                 }
             }
         }

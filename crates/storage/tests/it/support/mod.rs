@@ -39,7 +39,7 @@ use types::{
 };
 
 /// The wall clock time at the start of every test, in Unix seconds.
-pub(crate) const BEGIN_S: u64 = 1_000_000;
+pub(crate) const START_TIME_S: u64 = 1_000_000;
 
 /// A tick interval that is longer than any test, even if the test advances the clock.
 const NO_TICKS: Duration = Duration::from_secs(1 << 32);
@@ -57,7 +57,7 @@ pub(crate) struct Store {
     pub(crate) clock: Arc<SimClock>,
     pub(crate) api: ApiMode,
     /// The event listener, which collects the fatal errors that the store reports.
-    pub(crate) stops: Arc<Standalone>,
+    pub(crate) events: Arc<Standalone>,
     disk_space: Arc<Mutex<DiskSpace>>,
 }
 
@@ -70,8 +70,8 @@ impl Store {
     /// Bootstraps and opens a store on an empty engine.
     pub(crate) fn with(api: ApiMode, engine: Arc<dyn Engine>, options: StorageOptions) -> Store {
         let ident = StoreIdent { cluster_id: ClusterId(7), store_id: STORE, api };
-        identity::bootstrap(&*engine, &ident, &first_regions(api)).unwrap();
-        let clock = Arc::new(SimClock::new(Duration::from_secs(BEGIN_S)));
+        identity::bootstrap(&*engine, &ident, &initial_regions(api)).unwrap();
+        let clock = Arc::new(SimClock::new(Duration::from_secs(START_TIME_S)));
         Store::open(engine, SimFs::new(), clock, options)
     }
 
@@ -92,9 +92,9 @@ impl Store {
         let engine = engine::open(kind, &dir.join("engine"), &options)?;
         if identity::load(&*engine)?.is_none() {
             let ident = StoreIdent { cluster_id: ClusterId(7), store_id: STORE, api: ApiMode::V1 };
-            identity::bootstrap(&*engine, &ident, &first_regions(ApiMode::V1))?;
+            identity::bootstrap(&*engine, &ident, &initial_regions(ApiMode::V1))?;
         }
-        let clock = Arc::new(SimClock::new(Duration::from_secs(BEGIN_S)));
+        let clock = Arc::new(SimClock::new(Duration::from_secs(START_TIME_S)));
         let (fs, options) = (Arc::new(RealFs::new()), StorageOptions::default());
         Store::open_in(dir, fs, engine, SimFs::new(), clock, options)
     }
@@ -109,17 +109,17 @@ impl Store {
     ) -> Result<Store> {
         let log_options = raft_log::Options::in_memory();
         let opened = RaftLog::open(Arc::clone(&fs), &dir.join("raft"), &log_options);
-        let (log, log_writer) = opened.map_err(failed)?;
-        let stops = Arc::new(Standalone::default());
+        let (log, log_writer) = opened.map_err(startup_error)?;
+        let events = Arc::new(Standalone::default());
         let disk_space = Arc::new(Mutex::new(DiskSpace::default()));
         let replication = Replication {
             config: StoreConfig::new(STORE),
             tick: NO_TICKS,
             log,
             log_writer,
-            snapshots: Snapshots::open(fs, &dir.join("snapshots")).map_err(failed)?,
-            transport: stops.clone(),
-            events: stops.clone(),
+            snapshots: Snapshots::open(fs, &dir.join("snapshots")).map_err(startup_error)?,
+            transport: events.clone(),
+            events: events.clone(),
             rng: Rng::new(1),
             disk_space: {
                 let disk_space = Arc::clone(&disk_space);
@@ -129,7 +129,7 @@ impl Store {
         let dyn_clock = clock.clone() as Arc<dyn Clock>;
         let storage = Storage::open(engine.clone(), dyn_clock, replication, options)?;
         let api = storage.ident().api;
-        Ok(Store { storage, engine, disk, clock, api, stops, disk_space })
+        Ok(Store { storage, engine, disk, clock, api, events, disk_space })
     }
 
     /// Returns a correctly routed request context for `user_key`.
@@ -210,7 +210,7 @@ impl Drop for Store {
     }
 }
 
-fn first_regions(api: ApiMode) -> Vec<Region> {
+fn initial_regions(api: ApiMode) -> Vec<Region> {
     let first = |(range, n): (KeyRange, u64)| Region {
         id: RegionId(10 * n),
         range,
@@ -221,7 +221,7 @@ fn first_regions(api: ApiMode) -> Vec<Region> {
 }
 
 /// Wraps a startup error as an engine I/O error, since tests do not care which component failed.
-fn failed(error: impl std::fmt::Display) -> Error {
+fn startup_error(error: impl std::fmt::Display) -> Error {
     let (operation, path) = ("start", PathBuf::new());
     let source = Arc::new(std::io::Error::other(error.to_string()));
     Error::Engine(engine::Error::Io { operation, path, source })

@@ -15,16 +15,16 @@ use types::{Bytes, KeyRange};
 /// An in-memory engine whose writes follow a fault plan.
 pub(crate) struct PlannedEngine {
     pub(crate) memory: MemoryEngine,
-    plan: Mutex<VecDeque<Change>>,
+    plan: Mutex<VecDeque<Outcome>>,
     /// The size of the largest write batch so far, in bytes.
     pub(crate) largest_batch: AtomicUsize,
 }
 
 /// The planned outcome of a write or range deletion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Change {
+pub(crate) enum Outcome {
     /// The operation succeeds.
-    Done,
+    Success,
     /// The operation fails with a disk full error and writes nothing.
     DiskFull,
     /// The operation panics.
@@ -43,16 +43,16 @@ impl PlannedEngine {
 
     /// Plans the outcomes of the next writes and range deletions, in order. Later operations
     /// succeed.
-    pub(crate) fn plan(&self, changes: &[Change]) {
-        *self.plan.lock().unwrap() = changes.iter().copied().collect();
+    pub(crate) fn plan(&self, outcomes: &[Outcome]) {
+        *self.plan.lock().unwrap() = outcomes.iter().copied().collect();
     }
 
-    fn change(&self, change: impl FnOnce() -> Result<()>) -> Result<()> {
-        let planned = self.plan.lock().unwrap().pop_front().unwrap_or(Change::Done);
+    fn run_planned(&self, change: impl FnOnce() -> Result<()>) -> Result<()> {
+        let planned = self.plan.lock().unwrap().pop_front().unwrap_or(Outcome::Success);
         match planned {
-            Change::Done => change(),
-            Change::DiskFull => Err(Error::DiskFull { path: "test".into() }),
-            Change::Panic => panic!("injected engine panic"),
+            Outcome::Success => change(),
+            Outcome::DiskFull => Err(Error::DiskFull { path: "test".into() }),
+            Outcome::Panic => panic!("injected engine panic"),
         }
     }
 }
@@ -70,15 +70,15 @@ impl Engine for PlannedEngine {
 
     fn write(&self, batch: WriteBatch) -> Result<()> {
         self.largest_batch.fetch_max(batch.bytes(), Ordering::Relaxed);
-        self.change(|| self.memory.write(batch))
+        self.run_planned(|| self.memory.write(batch))
     }
 
     fn sync(&self) -> Result<()> {
         self.memory.sync()
     }
 
-    fn delete_range(&self, family: ColumnFamily, range: &KeyRange) -> Result<()> {
-        self.change(|| self.memory.delete_range(family, range))
+    fn delete_range(&self, cf: ColumnFamily, range: &KeyRange) -> Result<()> {
+        self.run_planned(|| self.memory.delete_range(cf, range))
     }
 
     fn flush(&self) -> Result<()> {
@@ -89,12 +89,12 @@ impl Engine for PlannedEngine {
         self.memory.compact()
     }
 
-    fn approximate_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
-        self.memory.approximate_size(family, range)
+    fn approximate_size(&self, cf: ColumnFamily, range: &KeyRange) -> Result<u64> {
+        self.memory.approximate_size(cf, range)
     }
 
-    fn middle_key(&self, family: ColumnFamily, range: &KeyRange) -> Result<Option<Bytes>> {
-        self.memory.middle_key(family, range)
+    fn middle_key(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Option<Bytes>> {
+        self.memory.middle_key(cf, range)
     }
 
     fn statistics(&self) -> Statistics {

@@ -220,7 +220,7 @@ pub(crate) fn wait_to_proto(edge: &WaitFor) -> deadlock::WaitForEntry {
 }
 
 /// Converts a wait-for edge from protobuf. This is the inverse of [`wait_to_proto`].
-pub(crate) fn wait(entry: deadlock::WaitForEntry) -> WaitFor {
+pub(crate) fn wait_from_proto(entry: deadlock::WaitForEntry) -> WaitFor {
     WaitFor {
         start_ts: TimeStamp(entry.txn),
         wait_for_ts: TimeStamp(entry.wait_for_txn),

@@ -39,12 +39,12 @@ where
 {
     let limit = if limit == 0 { usize::MAX } else { limit as usize };
     let deadline = reads.deadline_after(timeout);
-    let mut listed = FoundLocks::new(reads.memory().begin());
+    let mut listed = FoundLocks::new(reads.memory().empty_reservation());
     let mut rest = range.clone();
     while listed.locks.len() < limit {
         let (found, next) = scan_page(rest.clone(), limit - listed.locks.len()).await?;
         listed.extend(found);
-        if !listed.held.grow(listed.bytes) {
+        if !listed.reservation.grow(listed.bytes) {
             let bytes = listed.bytes;
             drop(listed);
             listed = FoundLocks::new(reads.wait_for_memory(bytes, deadline).await?);
@@ -65,12 +65,12 @@ where
 struct FoundLocks {
     locks: Vec<LockInfo>,
     bytes: usize,
-    held: Reservation,
+    reservation: Reservation,
 }
 
 impl FoundLocks {
-    fn new(held: Reservation) -> FoundLocks {
-        FoundLocks { locks: Vec::new(), bytes: 0, held }
+    fn new(reservation: Reservation) -> FoundLocks {
+        FoundLocks { locks: Vec::new(), bytes: 0, reservation }
     }
 
     fn extend(&mut self, found: Vec<(Bytes, Lock)>) {
@@ -83,7 +83,7 @@ impl FoundLocks {
     /// Returns the locks for the response, attaching the memory reservation to the last lock.
     fn into_locks(mut self) -> Vec<LockInfo> {
         if let Some(last) = self.locks.last_mut() {
-            last.key = self.held.keep_with(std::mem::take(&mut last.key));
+            last.key = self.reservation.attach_to(std::mem::take(&mut last.key));
         }
         self.locks
     }
@@ -124,24 +124,24 @@ mod tests {
         let (quota, timeout) = (MemoryQuota::new(1 << 20), Duration::from_secs(60));
         let reads = Reads::new(pool, clock, timeout, quota.clone());
         let mut cx = Context::from_waker(Waker::noop());
-        let others = quota.charge(vec![0; 600 << 10].into());
+        let other_response = quota.charge(vec![0; 600 << 10].into());
         {
             let mut scan = pin!(list(&reads, timeout, KeyRange::all(), 0, pages(3)));
             // The scan yields after each page, so poll repeatedly to reach the quota wait.
             for _ in 0..4 {
                 assert!(scan.as_mut().poll(&mut cx).is_pending());
             }
-            assert_eq!(quota.held(), 600 << 10, "a waiting scan should hold no memory");
-            drop(others);
+            assert_eq!(quota.reserved_bytes(), 600 << 10, "a waiting scan should hold no memory");
+            drop(other_response);
             let found = loop {
                 if let Poll::Ready(found) = scan.as_mut().poll(&mut cx) {
                     break found.unwrap();
                 }
             };
             assert_eq!(found.len(), 3 * 16);
-            assert!(3 << 18 <= quota.held());
+            assert!(3 << 18 <= quota.reserved_bytes());
         }
-        assert_eq!(quota.held(), 0);
+        assert_eq!(quota.reserved_bytes(), 0);
         let rejected = list(&reads, timeout, KeyRange::all(), 0, pages(5)).await;
         assert!(matches!(rejected, Err(Error::InvalidRequest(_))), "{rejected:?}");
         reads.stop();

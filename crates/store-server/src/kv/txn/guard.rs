@@ -80,9 +80,9 @@ struct CreatedLocks {
 }
 
 impl GuardState {
-    fn remember(&self, space: &KeyScope, start_ts: TimeStamp, keys: &[Bytes]) {
+    fn record_created(&self, scope: &KeyScope, start_ts: TimeStamp, keys: &[Bytes]) {
         for key in keys {
-            let hash = self.hasher.hash_one((space, start_ts.0, key));
+            let hash = self.hasher.hash_one((scope, start_ts.0, key));
             let mut created = lock(&self.created);
             if CREATED_LOCKS_MAX <= created.current.len() {
                 created.previous = std::mem::take(&mut created.current);
@@ -93,10 +93,10 @@ impl GuardState {
 
     /// Returns true if the cache shows that the lock `found` was created by a writer limited to
     /// `scope`.
-    fn was_created_in(&self, space: &KeyScope, found: &LockInfo) -> bool {
-        let hash = self.hasher.hash_one((space, found.lock_version, &found.key));
+    fn was_created_in(&self, scope: &KeyScope, found: &LockInfo) -> bool {
+        let hash = self.hasher.hash_one((scope, found.lock_version, &found.key));
         let created = lock(&self.created);
-        is_inside(space, found)
+        is_inside(scope, found)
             && (created.current.contains(&hash) || created.previous.contains(&hash))
     }
 }
@@ -106,8 +106,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// Returns true if the key, primary and secondaries of `lock` are all in `scope`.
-fn is_inside(space: &KeyScope, lock: &LockInfo) -> bool {
-    space.contains_all([&lock.key, &lock.primary_lock].into_iter().chain(&lock.secondaries))
+fn is_inside(scope: &KeyScope, lock: &LockInfo) -> bool {
+    scope.contains_all([&lock.key, &lock.primary_lock].into_iter().chain(&lock.secondaries))
 }
 
 /// The locks that a request may resolve after verification.
@@ -129,8 +129,9 @@ impl KvService {
         if self.limits().is_none() || ts == TimeStamp::MAX {
             return Ok(());
         }
-        let (fetched, at) = *lock(&self.guard().fetched);
-        let ahead = self.latency().now().saturating_sub(at).min(EXTRAPOLATE_FOR) + ESTIMATE_SLACK;
+        let (fetched, fetched_at) = *lock(&self.guard().fetched);
+        let ahead =
+            self.latency().now().saturating_sub(fetched_at).min(EXTRAPOLATE_FOR) + ESTIMATE_SLACK;
         if ts.physical_ms() <= fetched.physical_ms() + ahead.as_millis() as u64 {
             return Ok(());
         }
@@ -158,16 +159,16 @@ impl KvService {
         start_ts: TimeStamp,
         keys: Vec<Bytes>,
     ) -> Result<(), Failure> {
-        self.require_own(limits, context, start_ts, &keys).await?;
-        if let Some(space) = limits.writable_scope() {
-            self.guard().remember(space, start_ts, &keys);
+        self.require_confined(limits, context, start_ts, &keys).await?;
+        if let Some(scope) = limits.writable_scope() {
+            self.guard().record_created(scope, start_ts, &keys);
         }
         Ok(())
     }
 
     /// Fails if the transaction `start_ts` has a lock on any of `keys`, unless the transaction is
     /// confined to the caller's prefix.
-    pub(crate) async fn require_own(
+    pub(crate) async fn require_confined(
         &self,
         limits: &Limits,
         context: &RequestContext,
@@ -197,7 +198,7 @@ impl KvService {
         if self.verify(limits, locks, start_ts, Some(commit_ts)).await?.decided.len() == count {
             Ok(())
         } else {
-            Err(unproven(limits, start_ts, Some(commit_ts)))
+            Err(unverified_claim_error(limits, start_ts, Some(commit_ts)))
         }
     }
 
@@ -208,14 +209,17 @@ impl KvService {
         context: &RequestContext,
         command: ResolveLocks,
     ) -> Result<(), Failure> {
-        let claims =
-            command.txns.into_iter().map(|(start_ts, end)| (start_ts, Some(end))).collect();
+        let claims = command
+            .txns
+            .into_iter()
+            .map(|(start_ts, commit_ts)| (start_ts, Some(commit_ts)))
+            .collect();
         self.resolve_verified(limits, context, &command.keys, claims, |_| true).await
     }
 
     /// Verifies and executes a PessimisticRollback request. An empty key list means the whole
     /// region.
-    pub(crate) async fn guarded_unlock(
+    pub(crate) async fn guarded_pessimistic_rollback(
         &self,
         limits: &Limits,
         context: &RequestContext,
@@ -247,7 +251,7 @@ impl KvService {
         let mut rest = KeyRange::all();
         loop {
             let (page, next) =
-                self.locks(context, rest.clone(), RESOLVE_BATCH_LOCKS, filter.clone()).await?;
+                self.scan_locks(context, rest.clone(), RESOLVE_BATCH_LOCKS, filter.clone()).await?;
             let locks =
                 page.into_iter().filter(|(key, _)| self.may_access(key)).map(found_lock).collect();
             self.resolve_page(limits, context, locks, &claims).await?;
@@ -326,13 +330,13 @@ impl KvService {
                 Status::RolledBack(_) if claim == Some(TimeStamp::ZERO) => {
                     verified.decided.push(lock.key)
                 }
-                status if is_pessimistic(&lock) && status.frees(&lock, now) => {
+                status if is_pessimistic(&lock) && status.allows_release(&lock, now) => {
                     verified.abandoned.push(lock)
                 }
                 // The client may have seen the primary lock expire, so the request is not an error.
                 // This lock is left in place until its own TTL expires.
                 Status::Missing if is_pessimistic(&lock) => {}
-                _ => return Err(unproven(limits, start_ts, claim)),
+                _ => return Err(unverified_claim_error(limits, start_ts, claim)),
             }
         }
         Ok(verified)
@@ -347,21 +351,21 @@ impl KvService {
         start_ts: TimeStamp,
         locks: &[LockInfo],
     ) -> Result<bool, Failure> {
-        let Some(space) = limits.writable_scope() else { return Ok(false) };
-        if !locks.iter().all(|lock| is_inside(space, lock)) {
+        let Some(scope) = limits.writable_scope() else { return Ok(false) };
+        if !locks.iter().all(|lock| is_inside(scope, lock)) {
             return Ok(false);
         }
         if self.are_created_by(limits, locks) {
             return Ok(true);
         }
-        Ok(self.find_lock(start_ts, |lock| !is_inside(space, lock)).await?.is_none())
+        Ok(self.find_lock(start_ts, |lock| !is_inside(scope, lock)).await?.is_none())
     }
 
     /// Returns true if `locks` is not empty and the cache shows that every lock was created by a
     /// writer with the caller's prefix.
     fn are_created_by(&self, limits: &Limits, locks: &[LockInfo]) -> bool {
-        let Some(space) = limits.writable_scope() else { return false };
-        !locks.is_empty() && locks.iter().all(|lock| self.guard().was_created_in(space, lock))
+        let Some(scope) = limits.writable_scope() else { return false };
+        !locks.is_empty() && locks.iter().all(|lock| self.guard().was_created_in(scope, lock))
     }
 
     /// Returns the locks on `keys` that match `filter`.
@@ -416,16 +420,17 @@ impl KvService {
         let (requested_key, start_ts) = (&request.primary_key, TimeStamp(request.lock_ts));
         let context = context(request.context.as_ref());
         self.storage().check_cluster(&context)?;
-        let primary = limits.scope().map_or(Primary::Inside, |space| space.primary(requested_key));
+        let primary =
+            limits.scope().map_or(Primary::Inside, |scope| scope.classify_primary(requested_key));
         if primary == Primary::Inside {
             let keys = std::slice::from_ref(requested_key);
             let locks =
                 self.locks_on(&context, keys, move |lock| lock.start_ts == start_ts).await?;
             // `is_trusted` may search all stores. Do that only if the client requests a rollback
             // regardless of the TTL, as a client does for its own transaction.
-            let ends_early = request.current_ts == TimeStamp::MAX.0;
+            let ignores_ttl = request.current_ts == TimeStamp::MAX.0;
             if self.are_created_by(limits, &locks)
-                || (ends_early && self.is_trusted(limits, start_ts, &locks).await?)
+                || (ignores_ttl && self.is_trusted(limits, start_ts, &locks).await?)
             {
                 return Ok(None);
             }
@@ -436,7 +441,7 @@ impl KvService {
         self.check_issued(reader_ts).await?;
         let now = scheduler_time.min(TimeStamp(request.current_ts));
         let retry = || retry_soon(request, now);
-        let is_own = |lock: &LockInfo| self.may_access(&lock.key);
+        let is_accessible = |lock: &LockInfo| self.may_access(&lock.key);
 
         // Find the lock that the caller encountered.
         let encountered = match primary {
@@ -454,19 +459,22 @@ impl KvService {
                     None => return direct_response(request, status, now).map(Some),
                 }
             }
-            Primary::Of(key) => match self.peek_status(&key, start_ts).await? {
+            Primary::Alias(key) => match self.peek_status(&key, start_ts).await? {
                 Status::NotPrimary(encountered) => *encountered,
-                status => return Ok(Some(outcome(request, status).unwrap_or_else(|_| retry()))),
+                status => {
+                    return Ok(Some(definite_response(request, status).unwrap_or_else(|_| retry())));
+                }
             },
-            Primary::Unnamed => match self.find_lock(start_ts, is_own).await? {
+            Primary::TruncatedAlias => match self.find_lock(start_ts, is_accessible).await? {
                 Some(encountered) => encountered,
                 None => return Ok(Some(retry())),
             },
             // The caller may know a primary outside its prefix, because stores running an older
             // version do not redact primaries.
             Primary::Outside => {
-                let encountered = self
-                    .find_lock(start_ts, |lock| is_own(lock) && lock.primary_lock == requested_key);
+                let encountered = self.find_lock(start_ts, |lock| {
+                    is_accessible(lock) && lock.primary_lock == requested_key
+                });
                 encountered.await?.ok_or_else(|| {
                     let operation = format!(
                         "check the status of transaction {start_ts} at key {}",
@@ -477,9 +485,11 @@ impl KvService {
             }
         };
         let status = self.status_of(&encountered, reader_ts, now).await?;
-        Ok(Some(match outcome(request, status) {
+        Ok(Some(match definite_response(request, status) {
             Ok(response) => response,
-            Err(status) if is_pessimistic(&encountered) && status.frees(&encountered, now) => {
+            Err(status)
+                if is_pessimistic(&encountered) && status.allows_release(&encountered, now) =>
+            {
                 finished_response(Action::LockNotExistDoNothing)
             }
             Err(_) => live_response(request, &encountered, Action::NoAction),
@@ -525,13 +535,15 @@ impl KvService {
             let mut reader = Reader::new(snapshot);
             for user_key in &keys {
                 let key = Key::new(user_key.clone());
-                let writes = match reader.load_lock(&key)?.filter(|lock| lock.start_ts == start_ts)
+                let would_roll_back = match reader
+                    .load_lock(&key)?
+                    .filter(|lock| lock.start_ts == start_ts)
                 {
                     Some(lock) if !lock.is_pessimistic() => continue,
                     Some(_) => true,
                     None => matches!(reader.txn_record(&key, start_ts)?, TxnRecord::None { .. }),
                 };
-                return Ok(writes.then(|| user_key.clone()));
+                return Ok(would_roll_back.then(|| user_key.clone()));
             }
             Ok(None)
         };
@@ -557,12 +569,16 @@ impl KvService {
                 _ => {}
             }
         }
-        Err(unproven(limits, start_ts, Some(TimeStamp::ZERO)))
+        Err(unverified_claim_error(limits, start_ts, Some(TimeStamp::ZERO)))
     }
 }
 
 /// Builds the error for a claimed outcome that the transaction's primary does not confirm.
-fn unproven(limits: &Limits, start_ts: TimeStamp, claim: Option<TimeStamp>) -> Failure {
+fn unverified_claim_error(
+    limits: &Limits,
+    start_ts: TimeStamp,
+    claim: Option<TimeStamp>,
+) -> Failure {
     let operation = match claim {
         None => format!("release the locks of transaction {start_ts}"),
         Some(TimeStamp::ZERO) => format!("roll back transaction {start_ts}"),
@@ -575,7 +591,7 @@ fn unproven(limits: &Limits, start_ts: TimeStamp, claim: Option<TimeStamp>) -> F
 
 /// Builds the response for a transaction that is committed, is rolled back or has a live primary
 /// lock. Returns any other status as `Err`.
-fn outcome(
+fn definite_response(
     request: &CheckTxnStatusRequest,
     status: Status,
 ) -> Result<CheckTxnStatusResponse, Status> {
@@ -596,7 +612,7 @@ fn direct_response(
     status: Status,
     now: TimeStamp,
 ) -> Result<CheckTxnStatusResponse, Failure> {
-    match outcome(request, status) {
+    match definite_response(request, status) {
         Ok(response) => Ok(response),
         Err(Status::NotPrimary(lock)) => {
             let primary_mismatch = Some(kvrpcpb::PrimaryMismatch { lock_info: Some(lock) });

@@ -43,20 +43,21 @@ impl LockWaitEnv for LockWaiter<'_> {
 
     fn expiry<'a>(&'a self, locked: &'a LockInfo, now: TimeStamp) -> WaitFuture<'a, ()> {
         // A lock is still valid in the last millisecond of its TTL, and expires in the next.
-        let end = |ttl: u64| locked.start_ts.physical_ms().saturating_add(ttl).saturating_add(1);
+        let expires_at =
+            |ttl: u64| locked.start_ts.physical_ms().saturating_add(ttl).saturating_add(1);
         Box::pin(async move {
-            let (mut now_ms, mut end_ms) = (now.physical_ms(), end(locked.ttl));
+            let (mut now_ms, mut expiry_ms) = (now.physical_ms(), expires_at(locked.ttl));
             loop {
-                if now_ms < end_ms {
-                    tokio::time::sleep(Duration::from_millis(end_ms - now_ms)).await;
-                    now_ms = end_ms;
+                if now_ms < expiry_ms {
+                    tokio::time::sleep(Duration::from_millis(expiry_ms - now_ms)).await;
+                    now_ms = expiry_ms;
                 }
                 // Transaction heartbeats extend only the primary lock, so check the primary's TTL.
                 // A waiter must keep waiting while the transaction is live. If it woke up early, it
                 // would retry in a tight loop and deadlocks would go undetected.
                 match self.kv.peek_status(&locked.primary, locked.start_ts).await {
-                    Ok(Status::Live { lock, .. }) if now_ms < end(lock.lock_ttl) => {
-                        end_ms = end(lock.lock_ttl);
+                    Ok(Status::Live { lock, .. }) if now_ms < expires_at(lock.lock_ttl) => {
+                        expiry_ms = expires_at(lock.lock_ttl);
                     }
                     Ok(_) => return,
                     // The status is unknown, so wait until the request times out.

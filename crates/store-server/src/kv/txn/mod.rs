@@ -84,16 +84,16 @@ impl KvService {
         let context = context(request.context.as_ref());
         let read = convert_txn::read(request.context.as_ref(), request.version);
         let key = &request.key;
-        let wanted = ReadTarget::Keys(std::slice::from_ref(key));
-        let got = self
+        let target = ReadTarget::Keys(std::slice::from_ref(key));
+        let result = self
             .storage()
-            .txn_read(&context, wanted, &read, |read, snapshot, _| read.find(snapshot, key));
-        let got = self.await_split_reports(pin!(got)).await;
-        let got = match got {
-            Ok(Ok(Some((at, value)))) => match self.charge_memory(value) {
+            .txn_read(&context, target, &read, |read, snapshot, _| read.find(snapshot, key));
+        let result = self.await_split_reports(pin!(result)).await;
+        let result = match result {
+            Ok(Ok(Some((found_ts, value)))) => match self.charge_memory(value) {
                 Some(value) => {
                     offload_if_large(value.len()).await;
-                    Ok(Ok(Some((at, value))))
+                    Ok(Ok(Some((found_ts, value))))
                 }
                 // The value does not fit in the memory quota right now. Wait for memory and read
                 // the value again.
@@ -104,19 +104,24 @@ impl KvService {
                               read: &Read<'_>,
                               snapshot: &dyn Snapshot,
                               _: &Region| read.find(snapshot, &key);
-                    let got =
-                        self.read_as_of(request.context.clone(), request.version, wanted, find);
-                    let attach_memory = |(got, held): (Result<Option<_>, _>, Reservation)| {
-                        got.map(|found| found.map(|(at, value)| (at, held.keep(value))))
-                    };
-                    self.await_split_reports(pin!(got)).await.map(attach_memory)
+                    let result =
+                        self.read_as_of(request.context.clone(), request.version, target, find);
+                    let attach_memory =
+                        |(result, reservation): (Result<Option<_>, _>, Reservation)| {
+                            result.map(|found| {
+                                found.map(|(found_ts, value)| {
+                                    (found_ts, reservation.resize_and_attach(value))
+                                })
+                            })
+                        };
+                    self.await_split_reports(pin!(result)).await.map(attach_memory)
                 }
             },
-            got => got,
+            result => result,
         };
-        match got {
-            Ok(Ok(Some((at, value)))) => {
-                let commit_ts = if request.need_commit_ts { at.0 } else { 0 };
+        match result {
+            Ok(Ok(Some((found_ts, value)))) => {
+                let commit_ts = if request.need_commit_ts { found_ts.0 } else { 0 };
                 GetResponse { value, commit_ts, ..GetResponse::default() }
             }
             Ok(Ok(None)) => GetResponse { not_found: true, ..GetResponse::default() },
@@ -130,24 +135,24 @@ impl KvService {
             clear_committed_locks(&mut request.context);
         }
         let keys = Arc::new(request.keys);
-        let (wanted, keys_to_read) = (ReadTarget::Keys(&keys), Arc::clone(&keys));
+        let (target, keys_to_read) = (ReadTarget::Keys(&keys), Arc::clone(&keys));
         let read = move |_: &ReadBudget<'_>,
                          read: &Read<'_>,
                          snapshot: &dyn Snapshot,
                          _: &Region| { read.batch_get(snapshot, &keys_to_read) };
-        let got = self.read_as_of(request.context, request.version, wanted, read);
-        match self.await_split_reports(pin!(got)).await {
-            Ok((Ok(found), held)) => {
+        let result = self.read_as_of(request.context, request.version, target, read);
+        match self.await_split_reports(pin!(result)).await {
+            Ok((Ok(found), reservation)) => {
                 let pair_of = |(key, found): FoundKey| {
                     let commit_ts = match &found {
-                        Ok((at, _)) if request.need_commit_ts => at.0,
+                        Ok((found_ts, _)) if request.need_commit_ts => found_ts.0,
                         Ok(_) | Err(_) => 0,
                     };
                     let pair = pair(key, found.map(|(_, value)| value));
                     proto::kvrpcpb::KvPair { commit_ts, ..pair }
                 };
                 let mut pairs: Vec<_> = found.into_iter().map(pair_of).collect();
-                attach_reservation(&mut pairs, held);
+                attach_reservation(&mut pairs, reservation);
                 BatchGetResponse { pairs, ..BatchGetResponse::default() }
             }
             Ok((Err(error), _)) => BatchGetResponse::from_key_error(error),
@@ -168,21 +173,21 @@ impl KvService {
             key_only: request.key_only,
             sample_step: request.sample_step as usize,
         };
-        let (wanted, range_to_read) = (ReadTarget::Range(&range), range.clone());
+        let (target, range_to_read) = (ReadTarget::Range(&range), range.clone());
         let read =
             move |_: &ReadBudget<'_>, read: &Read<'_>, snapshot: &dyn Snapshot, region: &Region| {
                 let range = range_to_read.intersect(&storage::user_range(region));
                 read.scan(snapshot, &range, &options)
             };
-        let scanned = self.read_as_of(request.context, request.version, wanted, read);
+        let scanned = self.read_as_of(request.context, request.version, target, read);
         match self.await_split_reports(pin!(scanned)).await {
-            Ok((Ok(found), held)) => {
+            Ok((Ok(found), reservation)) => {
                 let found = found.into_iter().map(|found| match found {
                     Ok(found) => pair(found.key, Ok(found.value)),
                     Err(error) => pair(convert_txn::key_of(&error), Err(error)),
                 });
                 let mut pairs: Vec<_> = found.collect();
-                attach_reservation(&mut pairs, held);
+                attach_reservation(&mut pairs, reservation);
                 ScanResponse { pairs, ..ScanResponse::default() }
             }
             Ok((Err(error), _)) => ScanResponse::from_key_error(error),
@@ -199,17 +204,17 @@ impl KvService {
         &self,
         context: Option<Context>,
         version: u64,
-        wanted: ReadTarget<'_>,
+        target: ReadTarget<'_>,
         read: impl Fn(&ReadBudget<'_>, &Read<'_>, &dyn Snapshot, &Region) -> Result<T, txn::Error>
         + Send
         + Sync
         + 'static,
     ) -> Result<(Result<T, KeyError>, Reservation), storage::Error> {
         if let Err(error) = self.check_issued(TimeStamp(version)).await {
-            return Ok((Err(error), self.reads().memory().begin()));
+            return Ok((Err(error), self.reads().memory().empty_reservation()));
         }
         let route = convert::context(context.as_ref());
-        let steps = match wanted {
+        let steps = match target {
             ReadTarget::Keys(keys) => GET_STEPS * keys.len(),
             ReadTarget::Range(_) => 0,
             ReadTarget::Ranges(ranges) => GET_STEPS * ranges.len(),
@@ -218,36 +223,38 @@ impl KvService {
         let (context, read) = (Arc::new(context), Arc::new(read));
         let mut use_read_index = false;
         loop {
-            let at = convert_txn::read((*context).as_ref(), version);
-            let view = match self.storage().txn_view(&route, wanted, &at).await? {
+            let read_options = convert_txn::read((*context).as_ref(), version);
+            let view = match self.storage().txn_view(&route, target, &read_options).await? {
                 Ok(view) => view,
-                Err(error) => return Ok((Err(error), self.reads().memory().begin())),
+                Err(error) => return Ok((Err(error), self.reads().memory().empty_reservation())),
             };
             let keep_view = use_read_index || !view.is_leased();
             // If the read must queue for the read pool, drop the view now and take a new one under
             // the leader lease later. A snapshot held while waiting would keep all concurrent
             // writes in memory. A view that required a ReadIndex cannot be retaken, so it is kept.
-            let mut kept = Some(view).filter(|_| keep_view || steps <= STEPS_INLINE);
+            let mut retained_view = Some(view).filter(|_| keep_view || steps <= STEPS_INLINE);
             let (context, read) = (Arc::clone(&context), Arc::clone(&read));
             let storage = self.storage().clone();
             let attempt = move |budget: &ReadBudget<'_>| {
-                let at = convert_txn::read((*context).as_ref(), version);
-                let view = match kept.take() {
+                let read_options = convert_txn::read((*context).as_ref(), version);
+                let view = match retained_view.take() {
                     Some(view) => view,
-                    None => match storage.txn_view_again(&route, at.version)? {
+                    None => match storage.txn_view_again(&route, read_options.version)? {
                         Ok(view) => view,
                         Err(error) => return Ok(Err(error)),
                     },
                 };
                 if keep_view {
-                    kept = Some(view.clone());
+                    retained_view = Some(view.clone());
                 }
                 let view = view.metered(budget.meter);
-                view.read(&at, |at, snapshot, region| read(budget, at, snapshot, region))
+                view.read(&read_options, |read_options, snapshot, region| {
+                    read(budget, read_options, snapshot, region)
+                })
             };
             match self.reads().run(steps, timeout, attempt).await {
                 Err(storage::Error::LeaseExpired) if !keep_view => use_read_index = true,
-                done => return done,
+                result => return result,
             }
         }
     }
@@ -365,12 +372,12 @@ impl KvService {
                 Err(failure) => return failure.into_response(),
             }
         }
-        self.check_txn_status_as_sent(request, ttl_rule).await
+        self.check_txn_status_unguarded(request, ttl_rule).await
     }
 
     /// Executes a CheckTxnStatus request directly, bypassing the checks for restricted callers in
     /// `guard.rs`.
-    pub(crate) async fn check_txn_status_as_sent(
+    pub(crate) async fn check_txn_status_unguarded(
         &self,
         request: CheckTxnStatusRequest,
         ttl_rule: TtlRule,
@@ -408,7 +415,7 @@ impl KvService {
         };
         if let Some(limits) = self.limits()
             && let Err(failure) =
-                Box::pin(self.require_own(limits, &context, command.start_ts, &command.keys()))
+                Box::pin(self.require_confined(limits, &context, command.start_ts, &command.keys()))
                     .await
         {
             return failure.into_response();
@@ -430,12 +437,12 @@ impl KvService {
                 Err(failure) => return failure.into_response(),
             }
         }
-        self.check_secondary_locks_as_sent(request).await
+        self.check_secondary_locks_unguarded(request).await
     }
 
     /// Executes a CheckSecondaryLocks request directly, bypassing the checks for restricted callers
     /// in `guard.rs`.
-    pub(crate) async fn check_secondary_locks_as_sent(
+    pub(crate) async fn check_secondary_locks_unguarded(
         &self,
         request: CheckSecondaryLocksRequest,
     ) -> CheckSecondaryLocksResponse {
@@ -531,15 +538,16 @@ impl KvService {
             for_update_ts: TimeStamp(request.for_update_ts),
         };
         if let Some(limits) = self.limits() {
-            let done = Box::pin(self.guarded_unlock(limits, &context, command)).await;
-            return done.map_or_else(Failure::into_response, |()| Default::default());
+            let result =
+                Box::pin(self.guarded_pessimistic_rollback(limits, &context, command)).await;
+            return result.map_or_else(Failure::into_response, |()| Default::default());
         }
         if !command.keys.is_empty() {
             return self.run(&context, command, |(), _| {}).await;
         }
-        let wanted = command.clone();
+        let matcher = command.clone();
         let make_command = |keys| PessimisticRollback { keys, ..command.clone() };
-        self.resolve_region_locks(&context, move |lock| wanted.matches(lock), make_command).await
+        self.resolve_region_locks(&context, move |lock| matcher.matches(lock), make_command).await
     }
 
     pub(crate) async fn kv_resolve_lock(&self, request: ResolveLockRequest) -> ResolveLockResponse {
@@ -553,8 +561,8 @@ impl KvService {
         };
         if let Some(limits) = self.limits() {
             let command = ResolveLocks { keys: request.keys, txns };
-            let done = Box::pin(self.guarded_resolve(limits, &context, command)).await;
-            return done.map_or_else(Failure::into_response, |()| Default::default());
+            let result = Box::pin(self.guarded_resolve(limits, &context, command)).await;
+            return result.map_or_else(Failure::into_response, |()| Default::default());
         }
         if !request.keys.is_empty() {
             let command = ResolveLocks { keys: request.keys, txns };
@@ -580,9 +588,10 @@ impl KvService {
     ) -> A {
         let (mut from, filter) = (KeyRange::all(), Arc::new(filter));
         loop {
-            let wanted = Arc::clone(&filter);
-            let found =
-                self.locks(context, from.clone(), RESOLVE_BATCH_LOCKS, move |lock| wanted(lock));
+            let page_filter = Arc::clone(&filter);
+            let found = self.scan_locks(context, from.clone(), RESOLVE_BATCH_LOCKS, move |lock| {
+                page_filter(lock)
+            });
             let (locks, next) = match found.await {
                 Ok(found) => found,
                 Err(error) => return A::failed(&error),
@@ -620,9 +629,9 @@ impl KvService {
         }
         let timeout = self.timeout_for(request.context.as_ref());
         let context = &context;
-        let scan_page = |rest: KeyRange, left: usize| {
-            let left = left.min(SCAN_BATCH_LOCKS);
-            self.locks(context, rest, left, move |lock| lock.start_ts <= version)
+        let scan_page = |rest: KeyRange, remaining: usize| {
+            let remaining = remaining.min(SCAN_BATCH_LOCKS);
+            self.scan_locks(context, rest, remaining, move |lock| lock.start_ts <= version)
         };
         match found_locks::list(self.reads(), timeout, range, request.limit, scan_page).await {
             Ok(locks) => ScanLockResponse { locks, ..ScanLockResponse::default() },
@@ -687,8 +696,8 @@ fn prewrite(request: PrewriteRequest, is_retry: bool) -> Result<Prewrite, String
     }
     let assertion_level = convert_txn::assertion_level(request.assertion_level());
     let mut mutations = Vec::with_capacity(request.mutations.len());
-    for (at, mutation) in request.mutations.into_iter().enumerate() {
-        let action = actions.get(at).copied().unwrap_or_default();
+    for (index, mutation) in request.mutations.into_iter().enumerate() {
+        let action = actions.get(index).copied().unwrap_or_default();
         mutations.push(convert_txn::mutation(mutation, action)?);
     }
     let constraints = request.for_update_ts_constraints.into_iter();
@@ -707,7 +716,9 @@ fn prewrite(request: PrewriteRequest, is_retry: bool) -> Result<Prewrite, String
         assertion_level,
         is_retry,
         for_update_ts_constraints: constraints
-            .map(|one| (one.index as usize, TimeStamp(one.expected_for_update_ts)))
+            .map(|constraint| {
+                (constraint.index as usize, TimeStamp(constraint.expected_for_update_ts))
+            })
             .collect(),
         skip_constraint_check: request.skip_constraint_check,
     })

@@ -85,10 +85,10 @@ impl KvService {
         let max_ts = TimeStamp(request.max_ts);
         let range = KeyRange { start: request.start_key, end: Bytes::new() };
         let timeout = self.timeout_for(request.context.as_ref());
-        let scan_page = |rest: KeyRange, left: usize| {
+        let scan_page = |rest: KeyRange, remaining: usize| {
             let is_old = |lock: &Lock| lock.start_ts <= max_ts;
             std::future::ready(self.storage().txn_inspect_local(&context, |snapshot| {
-                txn::find_locks(snapshot, &rest, is_old, left.min(SCAN_BATCH_RECORDS))
+                txn::find_locks(snapshot, &rest, is_old, remaining.min(SCAN_BATCH_RECORDS))
             }))
         };
         match found_locks::list(self.reads(), timeout, range, request.limit, scan_page).await {

@@ -115,7 +115,7 @@ impl LeaderRequest for CheckTxnStatusRequest {
     type Response = CheckTxnStatusResponse;
 
     fn run_local(self, kv: &KvService) -> BoxFuture<'_, Self::Response> {
-        Box::pin(kv.check_txn_status_as_sent(self, TtlRule::Tikv))
+        Box::pin(kv.check_txn_status_unguarded(self, TtlRule::Tikv))
     }
 
     fn send(self, store: &mut TikvClient<Channel>) -> Remote<'_, Self::Response> {
@@ -127,7 +127,7 @@ impl LeaderRequest for CheckSecondaryLocksRequest {
     type Response = CheckSecondaryLocksResponse;
 
     fn run_local(self, kv: &KvService) -> BoxFuture<'_, Self::Response> {
-        Box::pin(kv.check_secondary_locks_as_sent(self))
+        Box::pin(kv.check_secondary_locks_unguarded(self))
     }
 
     fn send(self, store: &mut TikvClient<Channel>) -> Remote<'_, Self::Response> {
@@ -194,12 +194,12 @@ impl KvService {
     pub(crate) async fn find_lock(
         &self,
         start_ts: TimeStamp,
-        is_wanted: impl Fn(&LockInfo) -> bool + Sync,
+        filter: impl Fn(&LockInfo) -> bool + Sync,
     ) -> Result<Option<LockInfo>, Failure> {
         let stores = self.scheduler().stores().await.map_err(Failure::busy)?;
         let mut searches = FuturesUnordered::new();
         for (store, _) in stores {
-            searches.push(self.find_lock_on(store, start_ts, &is_wanted));
+            searches.push(self.find_lock_on(store, start_ts, &filter));
         }
         while let Some(found) = searches.next().await {
             match found {
@@ -215,7 +215,7 @@ impl KvService {
         &self,
         store: StoreId,
         start_ts: TimeStamp,
-        is_wanted: &(impl Fn(&LockInfo) -> bool + Sync),
+        filter: &(impl Fn(&LockInfo) -> bool + Sync),
     ) -> Result<Option<LockInfo>, String> {
         let mut start_key = Bytes::new();
         loop {
@@ -238,7 +238,7 @@ impl KvService {
                 return Err(page.error);
             }
             let found =
-                page.locks.iter().find(|lock| lock.lock_version == start_ts.0 && is_wanted(lock));
+                page.locks.iter().find(|lock| lock.lock_version == start_ts.0 && filter(lock));
             match (found, page.locks.get(LOCKS_PER_PAGE as usize - 1)) {
                 (None, Some(last)) => start_key = [&last.key[..], &[0]].concat().into(),
                 _ => return Ok(found.cloned()),

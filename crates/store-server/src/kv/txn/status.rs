@@ -44,7 +44,7 @@ impl Status {
 
     /// Returns true if the pessimistic `lock` may be released. `self` must be the status of the
     /// lock's primary.
-    pub(crate) fn frees(&self, lock: &LockInfo, now: TimeStamp) -> bool {
+    pub(crate) fn allows_release(&self, lock: &LockInfo, now: TimeStamp) -> bool {
         match self {
             Status::Live { .. } => false,
             // The request that locks the primary may still be in flight, so wait until `lock` has

@@ -15,8 +15,8 @@ use tonic::{Code, Status};
 use types::{StoreId, limits};
 
 use super::{
-    messages::{OWN, peer},
-    node::{AddressBook, CLUSTER, Node, TestSnapshot, describe},
+    messages::{SENDER, peer},
+    node::{AddressBook, CLUSTER, Node, TestSnapshot, snapshot_metadata},
 };
 use crate::transport::{Counter, Options, wire};
 
@@ -24,7 +24,7 @@ const OTHER: StoreId = StoreId(2);
 
 async fn pair() -> (Node, Node) {
     let addresses = AddressBook::default();
-    (Node::start(OWN, &addresses).await, Node::start(OTHER, &addresses).await)
+    (Node::start(SENDER, &addresses).await, Node::start(OTHER, &addresses).await)
 }
 
 /// Returns `len` bytes that vary with their offset, so that misplaced data is detected.
@@ -73,7 +73,7 @@ async fn snapshot_file_arrives_intact_before_its_message() {
     assert_eq!(events.snapshots, [outcome(&snap, true)]);
     assert_eq!(sender.count(Counter::SnapshotsSent), 1);
     assert_eq!(sender.count(Counter::SnapshotBytesSent), bytes.len() as u64);
-    receiver.until(|receiver| receiver.count(Counter::SnapshotsReceived) == 1).await;
+    receiver.wait_until(|receiver| receiver.count(Counter::SnapshotsReceived) == 1).await;
     assert_eq!(receiver.count(Counter::SnapshotBytesReceived), bytes.len() as u64);
     assert_eq!(receiver.files().len(), 1);
 }
@@ -95,13 +95,13 @@ async fn queued_snapshots_are_each_reported_once() {
 #[tokio::test]
 async fn missing_file_or_receiver_is_reported_as_failure() {
     let addresses = AddressBook::default();
-    let sender = Node::start(OWN, &addresses).await;
+    let sender = Node::start(SENDER, &addresses).await;
     let no_receiver = sender.make_snapshot(1, OTHER, b"bytes");
     sender.send_snapshot(&no_receiver);
     let events = sender.wait_for_events(|events| events.snapshots.len() == 1).await;
     assert_eq!(events.snapshots, [outcome(&no_receiver, false)]);
     let receiver = Node::start(OTHER, &addresses).await;
-    let no_file = describe(2, OTHER, 5);
+    let no_file = snapshot_metadata(2, OTHER, 5);
     sender.send_snapshot(&no_file);
     let events = sender.wait_for_events(|events| events.snapshots.len() == 2).await;
     assert_eq!(events.snapshots[1], outcome(&no_file, false));
@@ -122,7 +122,7 @@ async fn full_disk_fails_snapshot_and_removes_file() {
     sender.send_snapshot(&snap);
     let events = sender.wait_for_events(|events| !events.snapshots.is_empty()).await;
     assert_eq!(events.snapshots, [outcome(&snap, false)]);
-    receiver.until(|receiver| receiver.files().is_empty()).await;
+    receiver.wait_until(|receiver| receiver.files().is_empty()).await;
     assert!(receiver.events().messages.is_empty());
 }
 
@@ -151,16 +151,16 @@ async fn full_inbox_fails_snapshot() {
 #[tokio::test]
 async fn sender_disconnect_removes_partial_file() {
     let (_sender, receiver) = pair().await;
-    let snap = describe(1, OTHER, 1000);
+    let snap = snapshot_metadata(1, OTHER, 1000);
     let (parts, sent) = mpsc::channel(8);
     parts.send(begin(&receiver, &snap)).await.unwrap();
     parts.send(data(0, &content(500))).await.unwrap();
     let mut client = receiver.client().await;
     let response = tokio::spawn(async move { client.snapshot(ReceiverStream::new(sent)).await });
-    receiver.until(|receiver| receiver.count(Counter::SnapshotBytesReceived) == 500).await;
+    receiver.wait_until(|receiver| receiver.count(Counter::SnapshotBytesReceived) == 500).await;
     assert_eq!(receiver.files().len(), 1);
     response.abort();
-    receiver.until(|receiver| receiver.files().is_empty()).await;
+    receiver.wait_until(|receiver| receiver.files().is_empty()).await;
     assert!(receiver.events().messages.is_empty());
 }
 
@@ -170,15 +170,15 @@ async fn receiver_shutdown_fails_snapshot_and_removes_file() {
     // Limit the rate so that the transfer cannot finish during the test.
     let options =
         Options { snapshot_bytes_per_second: NonZeroU64::new(1000), ..Options::default() };
-    let sender = Node::start_in(CLUSTER, OWN, &addresses, options).await;
+    let sender = Node::start_in(CLUSTER, SENDER, &addresses, options).await;
     let receiver = Node::start(OTHER, &addresses).await;
     let snap = sender.make_snapshot(1, OTHER, &content(2 * limits::SNAPSHOT_PART_BYTES));
     sender.send_snapshot(&snap);
-    receiver.until(|receiver| 0 < receiver.count(Counter::SnapshotBytesReceived)).await;
+    receiver.wait_until(|receiver| 0 < receiver.count(Counter::SnapshotBytesReceived)).await;
     receiver.transport.stop();
     let events = sender.wait_for_events(|events| !events.snapshots.is_empty()).await;
     assert_eq!(events.snapshots, [outcome(&snap, false)]);
-    receiver.until(|receiver| receiver.files().is_empty()).await;
+    receiver.wait_until(|receiver| receiver.files().is_empty()).await;
 }
 
 #[tokio::test]
@@ -187,7 +187,7 @@ async fn snapshot_respects_rate_limit() {
     let rate = 10 * limits::SNAPSHOT_PART_BYTES as u64;
     let options =
         Options { snapshot_bytes_per_second: NonZeroU64::new(rate), ..Options::default() };
-    let sender = Node::start_in(CLUSTER, OWN, &addresses, options).await;
+    let sender = Node::start_in(CLUSTER, SENDER, &addresses, options).await;
     let receiver = Node::start(OTHER, &addresses).await;
     let snap = sender.make_snapshot(1, OTHER, &content(3 * limits::SNAPSHOT_PART_BYTES));
     let start = Instant::now();
@@ -203,14 +203,14 @@ async fn rejects_snapshots_beyond_concurrency_limit() {
     let mut streams = Vec::new();
     for region in 1..=limits::SNAPSHOT_RECEIVES_MAX as u64 {
         let (parts, sent) = mpsc::channel(8);
-        parts.send(begin(&receiver, &describe(region, OTHER, 10))).await.unwrap();
+        parts.send(begin(&receiver, &snapshot_metadata(region, OTHER, 10))).await.unwrap();
         let mut client = receiver.client().await;
         let response =
             tokio::spawn(async move { client.snapshot(ReceiverStream::new(sent)).await });
         streams.push((parts, response));
     }
-    receiver.until(|receiver| receiver.files().len() == streams.len()).await;
-    let one_more = describe(9, OTHER, 10);
+    receiver.wait_until(|receiver| receiver.files().len() == streams.len()).await;
+    let one_more = snapshot_metadata(9, OTHER, 10);
     let status = send_parts(&receiver, vec![begin(&receiver, &one_more)]).await.unwrap_err();
     assert_eq!(status.code(), Code::ResourceExhausted);
     let snap = sender.make_snapshot(9, OTHER, b"bytes");
@@ -231,12 +231,12 @@ async fn rejects_snapshots_beyond_concurrency_limit() {
 async fn rejects_corrupt_missing_or_duplicate_parts() {
     let (_sender, receiver) = pair().await;
     let bytes = content(1000);
-    let snap = describe(1, OTHER, 1000);
+    let snap = snapshot_metadata(1, OTHER, 1000);
     let assert_rejected = async |parts: Vec<SnapshotPart>, code: Code| {
         let mut all = vec![begin(&receiver, &snap)];
         all.extend(parts);
         assert_eq!(send_parts(&receiver, all).await.unwrap_err().code(), code);
-        receiver.until(|receiver| receiver.files().is_empty()).await;
+        receiver.wait_until(|receiver| receiver.files().is_empty()).await;
     };
     let (first, second) = (data(0, &bytes[..500]), data(500, &bytes[500..]));
     let mut corrupt = second.clone();
@@ -266,7 +266,7 @@ async fn rejects_corrupt_missing_or_duplicate_parts() {
 async fn rejects_snapshot_that_mismatches_its_message() {
     let (_sender, receiver) = pair().await;
     let assert_rejected = async |tamper: fn(&mut TestSnapshot)| {
-        let mut snap = describe(1, OTHER, 10);
+        let mut snap = snapshot_metadata(1, OTHER, 10);
         tamper(&mut snap);
         let status = send_parts(&receiver, vec![begin(&receiver, &snap)]).await.unwrap_err();
         assert_eq!(status.code(), Code::InvalidArgument);
@@ -286,7 +286,7 @@ async fn rejects_snapshot_that_mismatches_its_message() {
     assert_rejected(|snap| snap.message.to = peer(1, StoreId(3))).await;
     assert_rejected(|snap| snap.message.to.id.0 += 1).await;
     assert_rejected(|snap| snap.message.body = StoreBody::CheckStalePeer).await;
-    let mut wrong = begin(&receiver, &describe(1, OTHER, 10));
+    let mut wrong = begin(&receiver, &snapshot_metadata(1, OTHER, 10));
     if let Some(Part::Begin(begin)) = &mut wrong.part {
         begin.hello.as_mut().unwrap().cluster_id += 1;
     }

@@ -6,7 +6,7 @@ use raftstore::{StoreMessage, message::MessageBody as StoreBody};
 use types::{KeyRange, Peer, PeerId, PeerRole, RegionEpoch, RegionId, StoreId};
 
 /// The ID of the sending store.
-pub(crate) const OWN: StoreId = StoreId(1);
+pub(crate) const SENDER: StoreId = StoreId(1);
 
 /// Returns the peer of `region` on `store`.
 pub(crate) fn peer(region: u64, store: StoreId) -> Peer {
@@ -15,7 +15,7 @@ pub(crate) fn peer(region: u64, store: StoreId) -> Peer {
 
 /// Builds a Raft message for `region` from the store [`SENDER`] to the store `to`.
 pub(crate) fn raft(region: u64, to: StoreId, body: MessageBody) -> StoreMessage {
-    let (from, to) = (peer(region, OWN), peer(region, to));
+    let (from, to) = (peer(region, SENDER), peer(region, to));
     let message = Message { from: from.id.0, to: to.id.0, term: 1, body };
     let body = StoreBody::Raft { message, range: KeyRange::new("a", "b") };
     StoreMessage { region_id: RegionId(region), from, to, epoch: RegionEpoch::FIRST, body }

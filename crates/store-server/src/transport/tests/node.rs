@@ -40,7 +40,7 @@ use types::{
     ClusterId, ClusterLevel, Code, KeyRange, PeerId, Region, RegionEpoch, RegionId, StoreId,
 };
 
-use super::messages::{OWN, peer, raft};
+use super::messages::{SENDER, peer, raft};
 use crate::{
     scheduler_client::SchedulerError,
     transport::{Addresses, Counter, Options, StoreTransport, connect, wire},
@@ -210,7 +210,7 @@ impl Node {
         StreamHello {
             version: *wire::VERSIONS.end(),
             cluster_id: CLUSTER.0,
-            from_store: OWN.0,
+            from_store: SENDER.0,
             to_store: self.store.0,
             incarnation: 0,
         }
@@ -218,7 +218,7 @@ impl Node {
 
     /// Writes a snapshot file for `region` with the given content, addressed to the store `to`.
     pub(super) fn make_snapshot(&self, region: u64, to: StoreId, bytes: &[u8]) -> TestSnapshot {
-        let snap = describe(region, to, bytes.len() as u64);
+        let snap = snapshot_metadata(region, to, bytes.len() as u64);
         let Descriptor { region, applied, .. } = &snap.descriptor;
         let file = self.snapshots.generated_path(region.id, *applied);
         self.fs.replace(&file, bytes).unwrap();
@@ -245,7 +245,7 @@ impl Node {
 
     /// Polls until `condition` holds. Used for state changes that produce no inbox event.
     #[track_caller]
-    pub(super) fn until(
+    pub(super) fn wait_until(
         &self,
         mut condition: impl FnMut(&Node) -> bool,
     ) -> impl Future<Output = ()> {
@@ -289,9 +289,9 @@ pub(super) struct TestSnapshot {
 
 /// Builds the message and descriptor for a snapshot of `region`. The snapshot's size is `bytes`,
 /// and it is addressed to the peer on the store `to`.
-pub(super) fn describe(region: u64, to: StoreId, bytes: u64) -> TestSnapshot {
+pub(super) fn snapshot_metadata(region: u64, to: StoreId, bytes: u64) -> TestSnapshot {
     let applied = ApplyState { index: 9, term: 1 };
-    let peers = vec![peer(region, OWN), peer(region, to)];
+    let peers = vec![peer(region, SENDER), peer(region, to)];
     let range = KeyRange::new("a", "b");
     let state = Region { id: RegionId(region), range, epoch: RegionEpoch::FIRST, peers };
     let descriptor = Descriptor { region: state, applied, bytes };

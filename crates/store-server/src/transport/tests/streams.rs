@@ -7,8 +7,8 @@ use tonic::{Code, Status};
 use types::{ClusterId, StoreId, limits};
 
 use super::{
-    messages::{OWN, append, commit, heartbeat, numbered},
-    node::{AddressBook, CLUSTER, Node, describe, numbers},
+    messages::{SENDER, append, commit, heartbeat, numbered},
+    node::{AddressBook, CLUSTER, Node, numbers, snapshot_metadata},
 };
 use crate::transport::{Counter, Options, wire};
 
@@ -16,7 +16,7 @@ const OTHER: StoreId = StoreId(2);
 
 async fn pair() -> (Node, Node, AddressBook) {
     let addresses = AddressBook::default();
-    let sender = Node::start(OWN, &addresses).await;
+    let sender = Node::start(SENDER, &addresses).await;
     let receiver = Node::start(OTHER, &addresses).await;
     (sender, receiver, addresses)
 }
@@ -99,8 +99,8 @@ async fn reports_unreachable_then_reconnects_to_new_address() {
 #[tokio::test]
 async fn alive_notification_skips_reconnect_backoff() {
     let addresses = AddressBook::default();
-    let sender = Node::start(OWN, &addresses).await;
-    let enough = sender.until(|sender| {
+    let sender = Node::start(SENDER, &addresses).await;
+    let enough = sender.wait_until(|sender| {
         sender.transport.send(vec![heartbeat(1, OTHER)]);
         sender.transport.shared.notify_alive(OTHER);
         200 <= addresses.lookups()
@@ -118,7 +118,7 @@ async fn address_is_resolved_again_only_after_dial_failure() {
     let mut wrong = heartbeat(2, OTHER);
     wrong.from.store_id = StoreId(9);
     sender.transport.send(vec![wrong]);
-    sender.until(|sender| 0 < sender.count(Counter::Disconnects)).await;
+    sender.wait_until(|sender| 0 < sender.count(Counter::Disconnects)).await;
     let again = receiver.wait_for_events(|events| 1 < events.messages.len());
     sender.send_until(|| heartbeat(1, OTHER), again).await;
     assert_eq!(addresses.lookups(), 1);
@@ -127,7 +127,7 @@ async fn address_is_resolved_again_only_after_dial_failure() {
 #[tokio::test]
 async fn dropped_responses_are_not_reported_as_unreachable() {
     let addresses = AddressBook::default();
-    let sender = Node::start(OWN, &addresses).await;
+    let sender = Node::start(SENDER, &addresses).await;
     sender.transport.send(vec![numbered(1, OTHER, 1), heartbeat(2, OTHER)]);
     let events = sender.wait_for_events(|events| !events.unreachable.is_empty()).await;
     assert_eq!(events.unreachable, [(heartbeat(2, OTHER).region_id, heartbeat(2, OTHER).to.id)]);
@@ -137,7 +137,7 @@ async fn dropped_responses_are_not_reported_as_unreachable() {
 #[tokio::test]
 async fn stalled_store_fills_queue_and_is_reported_unreachable() {
     let addresses = AddressBook::default();
-    let sender = Node::start(OWN, &addresses).await;
+    let sender = Node::start(SENDER, &addresses).await;
     // This listener accepts connections but never reads from them.
     let stalled = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     addresses.set(OTHER, stalled.local_addr().unwrap().to_string());
@@ -161,18 +161,18 @@ async fn full_inbox_drops_messages() {
     let (sender, receiver, _addresses) = pair().await;
     *receiver.inbox.capacity.lock().unwrap() = 3;
     sender.transport.send((0..10).map(|number| numbered(1, OTHER, number)).collect());
-    receiver.until(|receiver| receiver.count(Counter::Received) == 10).await;
-    receiver.until(|receiver| receiver.count(Counter::ReceivedDropped) == 7).await;
+    receiver.wait_until(|receiver| receiver.count(Counter::Received) == 10).await;
+    receiver.wait_until(|receiver| receiver.count(Counter::ReceivedDropped) == 7).await;
     assert_eq!(numbers(&receiver.events().messages), [0, 1, 2]);
 }
 
 #[tokio::test]
 async fn rejects_store_from_another_cluster() {
     let addresses = AddressBook::default();
-    let sender = Node::start(OWN, &addresses).await;
+    let sender = Node::start(SENDER, &addresses).await;
     let receiver = Node::start_in(ClusterId(8), OTHER, &addresses, Options::default()).await;
     sender.transport.send(vec![heartbeat(1, OTHER)]);
-    sender.until(|sender| 0 < sender.count(Counter::Disconnects)).await;
+    sender.wait_until(|sender| 0 < sender.count(Counter::Disconnects)).await;
     assert_eq!(receiver.count(Counter::Rejected), 1);
     assert!(receiver.events().messages.is_empty());
 }
@@ -247,7 +247,7 @@ async fn invalid_message_ends_stream() {
     let third = StoreId(3);
     let mut wrong_source = heartbeat(1, OTHER);
     wrong_source.from.store_id = third;
-    let snapshot = describe(1, OTHER, 10).message;
+    let snapshot = snapshot_metadata(1, OTHER, 10).message;
     for message in [heartbeat(1, third), wrong_source, snapshot] {
         let sent = batch(Some(receiver.hello()), &[heartbeat(9, OTHER), message]);
         let status = send_batches(&receiver, vec![sent]).await.unwrap_err();
@@ -266,7 +266,7 @@ async fn invalid_message_ends_stream() {
 #[tokio::test]
 async fn snapshot_in_message_batch_is_dropped() {
     let (sender, receiver, _addresses) = pair().await;
-    sender.transport.send(vec![describe(1, OTHER, 10).message, numbered(1, OTHER, 1)]);
+    sender.transport.send(vec![snapshot_metadata(1, OTHER, 10).message, numbered(1, OTHER, 1)]);
     let events = receiver.wait_for_events(|events| !events.messages.is_empty()).await;
     assert_eq!(numbers(&events.messages), [1]);
     assert_eq!(sender.count(Counter::DroppedInvalid), 1);

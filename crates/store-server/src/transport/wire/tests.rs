@@ -128,7 +128,7 @@ fn resolved() -> impl Strategy<Value = ResolvedRegion> {
 
 fn exceptions() -> impl Strategy<Value = (TimeStamp, Vec<RegionId>)> {
     (any::<u64>(), vec(any::<u64>(), 0..5))
-        .prop_map(|(ts, but)| (TimeStamp(ts), but.into_iter().map(RegionId).collect()))
+        .prop_map(|(ts, except)| (TimeStamp(ts), except.into_iter().map(RegionId).collect()))
 }
 
 fn any_message() -> impl Strategy<Value = StoreMessage> {
@@ -145,8 +145,8 @@ fn any_message() -> impl Strategy<Value = StoreMessage> {
             .prop_map(|(message, ts)| StoreBody::ReadAt { message, ts: TimeStamp(ts) }),
         1 => (any::<u64>(), vec(resolved(), 0..5))
             .prop_map(|(ts, regions)| StoreBody::CheckLeader { ts: TimeStamp(ts), regions }),
-        1 => exceptions().prop_map(|(ts, but)| StoreBody::CheckLeaderResponse { ts, except: but }),
-        1 => exceptions().prop_map(|(ts, but)| StoreBody::Resolved { ts, except: but }),
+        1 => exceptions().prop_map(|(ts, except)| StoreBody::CheckLeaderResponse { ts, except }),
+        1 => exceptions().prop_map(|(ts, except)| StoreBody::Resolved { ts, except }),
         14 => (raft, range()).prop_map(|(message, range)| StoreBody::Raft { message, range }),
     ];
     (any::<u64>(), any_peer(), any_peer(), epoch(), body).prop_map(

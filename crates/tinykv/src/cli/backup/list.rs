@@ -35,8 +35,8 @@ pub(super) fn run(global: &Global, repository: &Repository) -> Result<(), CliErr
 
 fn show(backups: &[Manifest], format: Format) -> String {
     let totals = |backup: &Manifest| {
-        let pairs: u64 = backup.chunks().map(|piece| piece.pairs).sum();
-        (pairs, backup.chunks().map(|piece| piece.bytes).sum::<u64>())
+        let pairs: u64 = backup.chunks().map(|chunk| chunk.pairs).sum();
+        (pairs, backup.chunks().map(|chunk| chunk.bytes).sum::<u64>())
     };
     let rows = backups.iter().map(|backup| {
         let (pairs, bytes) = totals(backup);
@@ -46,10 +46,10 @@ fn show(backups: &[Manifest], format: Format) -> String {
     match format {
         Format::Json => {
             let line = |backup: &Manifest| {
-                let (head, (pairs, bytes)) = (backup.header, totals(backup));
+                let (header, (pairs, bytes)) = (backup.header, totals(backup));
                 let line = json!({
-                    "backup": head.name(), "cluster": head.cluster.0, "timestamp": head.backup_ts.0,
-                    "api": head.api.name(), "keys": pairs, "bytes": bytes, "partial": head.is_partial(),
+                    "backup": header.name(), "cluster": header.cluster.0, "timestamp": header.backup_ts.0,
+                    "api": header.api.name(), "keys": pairs, "bytes": bytes, "partial": header.is_partial(),
                     "keyspaces": backup.keyspaces.iter().map(|keyspace| &keyspace.name).collect::<Vec<_>>(),
                 });
                 format!("{line}\n")

@@ -161,45 +161,39 @@ fn create_backup(
     })
 }
 
-fn show(done: &BackupSummary, format: Format) -> String {
-    let BackupSummary {
-        name,
-        header: head,
-        resumed: was_begun,
-        backup_type: extent,
-        pairs,
-        bytes,
-        chunks: pieces,
-        new_chunks: new_pieces,
-    } = done;
-    let (since, lapsed) = match extent {
+fn show(summary: &BackupSummary, format: Format) -> String {
+    let BackupSummary { name, header, resumed, backup_type, pairs, bytes, chunks, new_chunks } =
+        summary;
+    let (incremental_base, expired_base) = match backup_type {
         BackupType::Full => (None, None),
-        BackupType::Incremental(before) => (Some(before), None),
-        BackupType::BaseExpired(before) => (None, Some(before)),
+        BackupType::Incremental(base) => (Some(base), None),
+        BackupType::BaseExpired(base) => (None, Some(base)),
     };
     match format {
         Format::Json => {
-            let done = json!({
-                "backup": name, "cluster": head.cluster.0, "timestamp": head.backup_ts.0, "continued": was_begun,
-                "keys": pairs, "bytes": bytes, "pieces": pieces, "new_pieces": new_pieces,
-                "since": since, "lapsed": lapsed,
+            let summary = json!({
+                "backup": name, "cluster": header.cluster.0, "timestamp": header.backup_ts.0, "continued": resumed,
+                "keys": pairs, "bytes": bytes, "pieces": chunks, "new_pieces": new_chunks,
+                "since": incremental_base, "lapsed": expired_base,
             });
-            format!("{done}\n")
+            format!("{summary}\n")
         }
         Format::Plain => format!("{name}\n"),
         Format::Table => {
             let mut text = format!(
-                "backup {name}: {}, {}; {new_pieces} of {} new",
+                "backup {name}: {}, {}; {new_chunks} of {} new",
                 keys(*pairs),
                 output::bytes(*bytes),
-                count(*pieces, "piece"),
+                count(*chunks, "piece"),
             );
-            if *was_begun {
+            if *resumed {
                 text += "; resumed an interrupted backup";
             }
-            if let Some(before) = lapsed {
+            if let Some(base) = expired_base {
                 text += &format!(
-                    "\nThis was a full backup instead of an incremental one, because garbage collection may have removed MVCC versions written since backup {before}."
+                    "\n\
+                     This was a full backup instead of an incremental one, because garbage \
+                     collection may have removed MVCC versions written since backup {base}."
                 );
             }
             text + "\n"
@@ -208,14 +202,14 @@ fn show(done: &BackupSummary, format: Format) -> String {
 }
 
 /// Prints a warning if the backup is of an API v2 cluster but contains only the keyspace `DEFAULT`.
-fn warn_if_partial(global: &Global, head: &backup::Header) {
-    if head.is_partial() {
+fn warn_if_partial(global: &Global, header: &backup::Header) {
+    if header.is_partial() {
         output::warn(
             global,
             &format!(
                 "backup {} is partial: backup format 1 contains only the keyspace DEFAULT, and no \
                  other keyspaces or SQL tables. Take a new backup to include them.",
-                head.name()
+                header.name()
             ),
         );
     }
@@ -332,10 +326,11 @@ mod tests {
 
     #[test]
     fn backup_summary_reports_size_and_new_chunks() {
-        let head = Header::new(ClusterId(7), ApiMode::V1, TimeStamp::compose(1_769_847_300_123, 0));
-        let done = BackupSummary {
-            name: head.name(),
-            header: head,
+        let header =
+            Header::new(ClusterId(7), ApiMode::V1, TimeStamp::compose(1_769_847_300_123, 0));
+        let backup = BackupSummary {
+            name: header.name(),
+            header,
             resumed: true,
             backup_type: BackupType::Incremental("20260130-081500-123".to_owned()),
             pairs: 1204,
@@ -343,17 +338,18 @@ mod tests {
             chunks: 5,
             new_chunks: 2,
         };
-        insta::assert_snapshot!(show(&done, Format::Table), @"backup 20260131-081500-123: 1204 keys, 3.0 MiB; 2 of 5 pieces new; resumed an interrupted backup");
-        assert_eq!(show(&done, Format::Plain), "20260131-081500-123\n");
-        let json: serde_json::Value = serde_json::from_str(&show(&done, Format::Json)).unwrap();
+        insta::assert_snapshot!(show(&backup, Format::Table), @"backup 20260131-081500-123: 1204 keys, 3.0 MiB; 2 of 5 pieces new; resumed an interrupted backup");
+        assert_eq!(show(&backup, Format::Plain), "20260131-081500-123\n");
+        let json: serde_json::Value = serde_json::from_str(&show(&backup, Format::Json)).unwrap();
         assert_eq!((&json["keys"], &json["continued"]), (&1204.into(), &true.into()));
         assert_eq!(
             (&json["since"], &json["lapsed"]),
             (&"20260130-081500-123".into(), &json!(null))
         );
-        let extent = BackupType::BaseExpired("20260130-081500-123".to_owned());
-        let summary = show(&BackupSummary { backup_type: extent, ..done }, Format::Table);
-        let why = "garbage collection may have removed MVCC versions written since backup 20260130-081500-123.\n";
-        assert!(summary.ends_with(why), "{summary}");
+        let backup_type = BackupType::BaseExpired("20260130-081500-123".to_owned());
+        let summary = show(&BackupSummary { backup_type, ..backup }, Format::Table);
+        let explanation = "garbage collection may have removed MVCC versions written since backup \
+             20260130-081500-123.\n";
+        assert!(summary.ends_with(explanation), "{summary}");
     }
 }

@@ -24,14 +24,15 @@ use crate::cli::{
 /// Arguments for `tinykv restore`.
 #[derive(Debug, Args)]
 #[command(
-    after_long_help = "Examples:\n  tinykv restore /mnt/backups                                  restore the newest \
-     backup into an empty cluster\n  tinykv restore /mnt/backups --only-missing                   \
-     restore deleted keys into a live cluster\n  tinykv restore /mnt/backups --keyspace \
-     shop                  restore one keyspace\n  tinykv restore /mnt/backups --backup \
-     20260131                restore the newest backup of that day\n  tinykv restore /mnt/backups \
-     --prefix user/ --to old-user/    restore some keys under a different prefix\n\n\
-     Rerun the command to resume an interrupted restore. A restore is not atomic: readers see the \
-     keys as they arrive."
+    after_long_help = "Examples:\n  tinykv restore /mnt/backups                                  restore the \
+         newest backup into an empty cluster\n  tinykv restore /mnt/backups \
+         --only-missing                   restore deleted keys into a live cluster\n  tinykv \
+         restore /mnt/backups --keyspace shop                  restore one keyspace\n  tinykv \
+         restore /mnt/backups --backup 20260131                restore the newest backup of that \
+         day\n  tinykv restore /mnt/backups --prefix user/ --to old-user/    restore some keys \
+         under a different prefix\n\n\
+         Rerun the command to resume an interrupted restore. A restore is not atomic: readers see \
+         the keys as they arrive."
 )]
 pub(in crate::cli) struct RestoreArgs {
     /// Directory or s3://BUCKET/PREFIX that contains the backups.
@@ -84,14 +85,14 @@ pub(in crate::cli) fn run(global: &Global, args: RestoreArgs) -> Result<(), CliE
     if args.overwrite {
         confirm(args.yes, &format!("Overwrite the cluster's data with backup {name}?"))?;
     }
-    let done = block_on(async {
+    let summary = block_on(async {
         let client = connect(global).await?;
         let progress = Progress::default();
         let work = backup::restore(&client, &repository, &manifest, &options, &progress);
         Ok(with_progress_bar(global, "restore", &progress, work).await?)
     })?;
-    if !done.skipped_keyspaces.is_empty() {
-        let names = done.skipped_keyspaces.join(", ");
+    if !summary.skipped_keyspaces.is_empty() {
+        let names = summary.skipped_keyspaces.join(", ");
         output::warn(
             global,
             &format!("keyspaces that are not in the backup were left unchanged: {names}"),
@@ -101,15 +102,15 @@ pub(in crate::cli) fn run(global: &Global, args: RestoreArgs) -> Result<(), CliE
         Format::Json => {
             format!(
                 "{}\n",
-                json!({ "backup": name, "written": done.written, "removed": done.removed, "created_keyspaces": done.created_keyspaces })
+                json!({ "backup": name, "written": summary.written, "removed": summary.removed, "created_keyspaces": summary.created_keyspaces })
             )
         }
-        Format::Table | Format::Plain => match done.removed {
-            0 => format!("restored {name}: {} written\n", keys(done.written)),
+        Format::Table | Format::Plain => match summary.removed {
+            0 => format!("restored {name}: {} written\n", keys(summary.written)),
             removed => {
                 format!(
                     "restored {name}: {} written, {} removed\n",
-                    keys(done.written),
+                    keys(summary.written),
                     keys(removed)
                 )
             }
@@ -135,15 +136,18 @@ fn choose(candidates: Candidates, cluster: Option<u64>) -> Result<Manifest, CliE
         (Some(chosen), _) => Ok(chosen),
         (None, Some((_, error))) => Err(error.into()),
         (None, None) => {
-            let of = cluster.map(|id| format!(" of cluster {id}")).unwrap_or_default();
-            Err(CliError::new(Code::BackupNotFound, format!("found no matching backup{of}")))
+            let cluster_suffix = cluster.map(|id| format!(" of cluster {id}")).unwrap_or_default();
+            Err(CliError::new(
+                Code::BackupNotFound,
+                format!("found no matching backup{cluster_suffix}"),
+            ))
         }
     }
 }
 
 fn ask_for_cluster(newest: &[Manifest]) -> Result<u64, CliError> {
     let describe = |backup: &Manifest| {
-        let pairs = keys(backup.chunks().map(|piece| piece.pairs).sum());
+        let pairs = keys(backup.chunks().map(|chunk| chunk.pairs).sum());
         format!(
             "cluster {} (newest backup {}, {pairs})",
             backup.header.cluster,

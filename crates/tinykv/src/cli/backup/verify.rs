@@ -50,30 +50,30 @@ pub(super) fn run(global: &Global, args: &VerifyArgs) -> Result<(), CliError> {
     io::stdout().lock().write_all(show(&verified, global.output).as_bytes())?;
     match verified.corrupt.iter().take(REPORTED_FILES_MAX).map(report).reduce(CliError::and) {
         None => Ok(()),
-        Some(damaged) => Err(damaged),
+        Some(corrupt) => Err(corrupt),
     }
 }
 
-fn report(damage: &Corruption) -> CliError {
-    CliError::from(damage.error.clone()).with_cause(format!(
+fn report(corruption: &Corruption) -> CliError {
+    CliError::from(corruption.error.clone()).with_cause(format!(
         "The file is required by these backups: {}.",
-        damage.backups.join(", ")
+        corruption.backups.join(", ")
     ))
 }
 
 fn show(verified: &VerifySummary, format: Format) -> String {
-    let VerifySummary { backups, chunks: pieces, bytes, corrupt: damaged } = verified;
+    let VerifySummary { backups, chunks, bytes, corrupt } = verified;
     match format {
         Format::Json => {
-            let sum = json!({ "backups": backups, "pieces": pieces, "bytes": bytes, "damaged": damaged.len() });
-            format!("{sum}\n")
+            let summary = json!({ "backups": backups, "pieces": chunks, "bytes": bytes, "damaged": corrupt.len() });
+            format!("{summary}\n")
         }
         Format::Table | Format::Plain => format!(
             "{}, {}, {}: {}\n",
             count(*backups, "backup"),
-            count(*pieces, "piece"),
+            count(*chunks, "piece"),
             output::bytes(*bytes),
-            match damaged.len() {
+            match corrupt.len() {
                 0 => "all whole".to_owned(),
                 files => format!("{} damaged", count(files, "file")),
             }

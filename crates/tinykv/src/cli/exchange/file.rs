@@ -23,8 +23,8 @@ pub(super) fn create(path: &Path) -> io::Result<(File, Option<PendingFile>)> {
     // Resolve symlinks, so that the export replaces the link's target instead of the link.
     let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     let permissions = match fs::metadata(&path) {
-        Ok(found) if !found.is_file() => return Ok((File::create(&path)?, None)),
-        Ok(found) => found.permissions(),
+        Ok(metadata) if !metadata.is_file() => return Ok((File::create(&path)?, None)),
+        Ok(metadata) => metadata.permissions(),
         // An export contains user data, so make a new file readable only by its owner.
         Err(_) => Permissions::from_mode(0o600),
     };

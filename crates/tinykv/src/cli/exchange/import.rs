@@ -10,7 +10,7 @@ use std::{
     io::{self, BufRead, BufReader, Cursor, Read, Write as _},
 };
 
-use backup::Space;
+use backup::KeySet;
 use clap::Args;
 use client::ExpiringPair;
 use encoding_rs::Encoding;
@@ -46,13 +46,14 @@ pub(super) const NOT_UTF8: &str = "invalid UTF-8; save the file as UTF-8, or spe
 /// Arguments for `tinykv import`.
 #[derive(Debug, Args)]
 #[command(
-    after_long_help = "Examples:\n  tinykv import users.csv\n  tinykv import --literal paths.csv\n  tinykv scan -o \
-     json | tinykv import -e 10.0.0.9:2379\n\n\
-     JSON input is a sequence or an array of objects with the fields `key` and `value`, or \
-     `key_hex` and `value_hex` in the form 0x…. CSV input has a header row with the columns `key` \
-     and `value`, in any order. The delimiter can be a comma, semicolon, tab or vertical bar, and \
-     cells may contain escapes such as \\n and \\x00. Both formats accept an optional expiry time \
-     `expire_at_ms`, in Unix milliseconds. Existing keys are overwritten."
+    after_long_help = "Examples:\n  tinykv import users.csv\n  tinykv import --literal paths.csv\n  tinykv scan \
+         -o json | tinykv import -e 10.0.0.9:2379\n\n\
+         JSON input is a sequence or an array of objects with the fields `key` and `value`, or \
+         `key_hex` and `value_hex` in the form 0x…. CSV input has a header row with the columns \
+         `key` and `value`, in any order. The delimiter can be a comma, semicolon, tab or \
+         vertical bar, and cells may contain escapes such as \\n and \\x00. Both formats accept \
+         an optional expiry time `expire_at_ms`, in Unix milliseconds. Existing keys are \
+         overwritten."
 )]
 pub(in crate::cli) struct ImportArgs {
     #[command(flatten)]
@@ -103,7 +104,7 @@ impl Warnings {
     const MAX: usize = 32;
 
     pub(super) fn add(&mut self, line: u64, text: &str) {
-        if self.0.len() < Warnings::MAX && self.0.iter().all(|(_, known)| known != text) {
+        if self.0.len() < Warnings::MAX && self.0.iter().all(|(_, existing)| existing != text) {
             self.0.push((line, text.to_owned()));
         }
     }
@@ -129,7 +130,7 @@ pub(in crate::cli) fn import(global: &Global, args: ImportArgs) -> Result<(), Cl
         let mut records =
             match open(input, args.text.format(), args.encoding, options, &mut warnings) {
                 Ok(records) => records,
-                Err(bad) => return Ok(Err(bad)),
+                Err(bad_record) => return Ok(Err(bad_record)),
             };
         let limits = Limits { api, space, now_ms: RealClock::new().wall_ms() };
         loop {
@@ -240,7 +241,7 @@ pub(super) fn excerpt(text: &str) -> String {
 #[derive(Clone, Copy)]
 struct Limits {
     api: ApiMode,
-    space: Space,
+    space: KeySet,
     now_ms: u64,
 }
 
@@ -258,7 +259,7 @@ impl Limits {
             (Code::KeyTooLarge, too_long("key", pair.key.len(), key_max))
         } else if limits::VALUE_BYTES_MAX < pair.value.len() {
             (Code::ValueTooLarge, too_long("value", pair.value.len(), limits::VALUE_BYTES_MAX))
-        } else if expires && self.space == Space::Txn {
+        } else if expires && self.space == KeySet::Txn {
             (
                 Code::TtlNotEnabled,
                 format!("{EXPIRE_AT_MS} is set, but transactional keys never expire"),
@@ -324,11 +325,11 @@ pub(super) mod tests {
     /// substring.
     pub(in super::super) fn assert_rejected(cases: &[(&[u8], u64, &str)]) {
         for (text, line, expected) in cases {
-            let shown = escape(text);
+            let escaped = escape(text);
             let bad = read(text, csv::Options::default())
                 .2
-                .unwrap_or_else(|| panic!("invalid input was accepted: {shown}"));
-            assert!(bad.line == *line && bad.reason.contains(expected), "{shown}: {bad:?}");
+                .unwrap_or_else(|| panic!("invalid input was accepted: {escaped}"));
+            assert!(bad.line == *line && bad.reason.contains(expected), "{escaped}: {bad:?}");
         }
     }
 

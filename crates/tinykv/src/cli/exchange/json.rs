@@ -34,19 +34,19 @@ pub(super) struct Objects<R> {
     input: R,
     line: u64,
     /// The line on which the current array starts, or `None` outside an array.
-    array: Option<u64>,
+    array_start_line: Option<u64>,
 }
 
 impl<R: BufRead> Objects<R> {
     pub(super) fn new(input: R) -> Objects<R> {
-        Objects { input, line: 1, array: None }
+        Objects { input, line: 1, array_start_line: None }
     }
 
     /// Skips to the opening brace of the next object. Returns false at the end of the input.
     fn seek(&mut self) -> Result<bool, BadRecord> {
         loop {
             let buffer = self.input.fill_buf().map_err(|error| BadRecord::new(self.line, error))?;
-            match (buffer, self.array) {
+            match (buffer, self.array_start_line) {
                 ([], None) => return Ok(false),
                 ([], Some(line)) => {
                     return Err(BadRecord::new(
@@ -55,8 +55,8 @@ impl<R: BufRead> Objects<R> {
                     ));
                 }
                 ([b'{', ..], _) => return Ok(true),
-                ([b'[', ..], None) => self.array = Some(self.line),
-                ([b']', ..], Some(_)) => self.array = None,
+                ([b'[', ..], None) => self.array_start_line = Some(self.line),
+                ([b']', ..], Some(_)) => self.array_start_line = None,
                 ([b'\n', ..], _) => self.line += 1,
                 ([b' ' | b'\t' | b'\r' | b',' | 0x1a, ..], _) => {}
                 _ => {

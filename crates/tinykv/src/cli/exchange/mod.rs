@@ -13,7 +13,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use backup::{PairReader, Space};
+use backup::{KeySet, PairReader};
 use clap::{Args, ValueEnum};
 use types::{Code, KeyMode, KeyRange};
 
@@ -68,8 +68,8 @@ impl TextArgs {
 #[derive(Debug, Args)]
 #[command(
     after_long_help = "Examples:\n  tinykv export users.csv --prefix user/\n  tinykv export | jq .key\n\n\
-     Transactional data is exported as a consistent snapshot at a single timestamp. Raw data is \
-     read one region at a time, so it is not a snapshot."
+         Transactional data is exported as a consistent snapshot at a single timestamp. Raw data \
+         is read one region at a time, so it is not a snapshot."
 )]
 pub(super) struct ExportArgs {
     #[command(flatten)]
@@ -79,10 +79,10 @@ pub(super) struct ExportArgs {
     prefix: Option<Key>,
 }
 
-async fn space(client: &client::Client, args: &ScopeArgs) -> Result<Space, CliError> {
+async fn space(client: &client::Client, args: &ScopeArgs) -> Result<KeySet, CliError> {
     Ok(match args.mode(client).await? {
-        KeyMode::Raw => Space::Raw(args.cf),
-        KeyMode::Txn => Space::Txn,
+        KeyMode::Raw => KeySet::Raw(args.cf),
+        KeyMode::Txn => KeySet::Txn,
     })
 }
 

@@ -11,12 +11,12 @@ use super::super::output::count;
 /// the store IDs of the missing voters, and whether all voters are missing.
 fn without_quorum<'a>(
     regions: &'a [RegionInfo],
-    present: &'a BTreeSet<StoreId>,
+    surviving: &'a BTreeSet<StoreId>,
 ) -> impl Iterator<Item = (Vec<StoreId>, bool)> + 'a {
     regions.iter().filter_map(|info| {
         let voters = info.region.peers.iter().filter(|peer| peer.role != PeerRole::Learner);
         let (live, missing): (Vec<_>, Vec<_>) =
-            voters.map(|peer| peer.store_id).partition(|store| present.contains(store));
+            voters.map(|peer| peer.store_id).partition(|store| surviving.contains(store));
         (!missing.is_empty() && live.len() <= missing.len()).then_some((missing, live.is_empty()))
     })
 }
@@ -25,36 +25,40 @@ fn without_quorum<'a>(
 /// not in `surviving`.
 pub(in super::super) fn needed_stores(
     regions: &[RegionInfo],
-    present: &BTreeSet<StoreId>,
+    surviving: &BTreeSet<StoreId>,
 ) -> BTreeSet<StoreId> {
-    without_quorum(regions, present).flat_map(|(missing, _)| missing).collect()
+    without_quorum(regions, surviving).flat_map(|(missing, _)| missing).collect()
 }
 
 /// Returns recovery advice for the regions that have no quorum on the `surviving` stores, or `None`
 /// if every region has a quorum.
 pub(in super::super) fn quorum_loss_advice(
     regions: &[RegionInfo],
-    present: &BTreeSet<StoreId>,
+    surviving: &BTreeSet<StoreId>,
 ) -> Option<String> {
-    let lost = without_quorum(regions, present).count();
-    let empty = without_quorum(regions, present).filter(|(_, is_empty)| *is_empty).count();
+    let lost = without_quorum(regions, surviving).count();
+    let without_replicas =
+        without_quorum(regions, surviving).filter(|(_, is_empty)| *is_empty).count();
     let affected = count(lost, "region");
-    let summary = match (lost, empty) {
+    let summary = match (lost, without_replicas) {
         (0, _) => return None,
         (_, 0) => format!("{affected} without a quorum"),
-        _ if lost == empty => format!("{affected} without a quorum, and with no replica left"),
-        _ => format!("{affected} without a quorum, {empty} with no replica left"),
+        _ if lost == without_replicas => {
+            format!("{affected} without a quorum, and with no replica left")
+        }
+        _ => format!("{affected} without a quorum, {without_replicas} with no replica left"),
     };
-    let names: Vec<String> =
-        needed_stores(regions, present).iter().map(ToString::to_string).collect();
-    let again = if empty == 0 { "again" } else { "again with its original data directory" };
+    let store_ids: Vec<String> =
+        needed_stores(regions, surviving).iter().map(ToString::to_string).collect();
+    let restart_hint =
+        if without_replicas == 0 { "again" } else { "again with its original data directory" };
     // Recovery needs at least one store to recreate the regions on.
-    let first = if present.is_empty() { "start a new store, then run " } else { "run " };
+    let first_step = if surviving.is_empty() { "start a new store, then run " } else { "run " };
     Some(format!(
-        "{summary}: start store {} {again}; only if that is impossible, {first}tinykv recover \
-         regions --without-store {}",
-        names.join(" or "),
-        names.join(",")
+        "{summary}: start store {} {restart_hint}; only if that is impossible, {first_step}tinykv \
+         recover regions --without-store {}",
+        store_ids.join(" or "),
+        store_ids.join(",")
     ))
 }
 
@@ -74,17 +78,17 @@ mod tests {
             RegionInfo { region, leader: None, down: Vec::new(), pending: Vec::new() }
         };
         let regions = [region(&[1, 2, 3]), region(&[1, 4, 5])];
-        let present = |ids: &[u64]| ids.iter().copied().map(StoreId).collect();
-        assert_eq!(quorum_loss_advice(&regions, &present(&[1, 3, 4, 5])), None);
-        let message = quorum_loss_advice(&regions, &present(&[])).unwrap();
+        let surviving = |ids: &[u64]| ids.iter().copied().map(StoreId).collect();
+        assert_eq!(quorum_loss_advice(&regions, &surviving(&[1, 3, 4, 5])), None);
+        let message = quorum_loss_advice(&regions, &surviving(&[])).unwrap();
         let advice = "start a new store, then run tinykv recover regions --without-store 1,2,3,4,5";
         assert!(message.ends_with(advice), "{message}");
-        let message = quorum_loss_advice(&regions, &present(&[2])).unwrap();
+        let message = quorum_loss_advice(&regions, &surviving(&[2])).unwrap();
         assert!(
             message.starts_with("2 regions without a quorum, 1 with no replica left"),
             "{message}"
         );
-        let message = quorum_loss_advice(&regions, &present(&[1, 4, 5])).unwrap();
+        let message = quorum_loss_advice(&regions, &surviving(&[1, 4, 5])).unwrap();
         assert!(
             message.starts_with("1 region without a quorum: start store 2 or 3 again"),
             "{message}"

@@ -14,7 +14,7 @@ use types::{Code, StoreId};
 
 use super::{
     super::{CliError, Format, Global, config, confirm::confirm, data::block_on, output::count},
-    scheduler::range,
+    scheduler::format_range,
 };
 
 /// The interval between polls of the recovery's progress.
@@ -37,47 +37,50 @@ pub(super) struct RegionsArgs {
 
 /// Runs `tinykv recover regions`.
 pub(super) fn run(global: &Global, args: RegionsArgs) -> Result<(), CliError> {
-    let without: Vec<StoreId> = args.without_store.iter().copied().map(StoreId).collect();
+    let failed_stores: Vec<StoreId> = args.without_store.iter().copied().map(StoreId).collect();
     let recovery =
         RegionsRecovery::new(&global.endpoints(), global.timeout, config::security(global)?)?;
-    let outlook = block_on(async { Ok(recovery.plan(&without).await?) })?;
+    let assessment = block_on(async { Ok(recovery.plan(&failed_stores).await?) })?;
     let plan = match global.output {
-        Format::Json => to_json(&outlook),
-        Format::Table | Format::Plain => to_text(&outlook, &without),
+        Format::Json => to_json(&assessment),
+        Format::Table | Format::Plain => to_text(&assessment, &failed_stores),
     };
     io::stdout().lock().write_all(plan.as_bytes())?;
-    if let Some(alive) = outlook.alive.first() {
+    if let Some(alive) = assessment.alive.first() {
         let message =
             format!("cannot recover without store {alive}: the store is still responding");
         return Err(CliError::new(Code::StoreAlive, message));
     }
     confirm(
         args.yes,
-        &format!("Permanently remove {} and recover the affected regions?", stores(&without)),
+        &format!(
+            "Permanently remove {} and recover the affected regions?",
+            format_stores(&failed_stores)
+        ),
     )?;
     // Reconnect, because each `block_on` call has its own runtime and connections do not outlive
     // it.
     let recovery =
         RegionsRecovery::new(&global.endpoints(), global.timeout, config::security(global)?)?;
     block_on(async {
-        let before = recovery.progress().await?.stages.len();
-        recovery.begin(&without).await?;
-        follow(&recovery, before).await
+        let earlier_stages = recovery.progress().await?.stages.len();
+        recovery.start(&failed_stores).await?;
+        print_progress(&recovery, earlier_stages).await
     })
 }
 
 /// Polls the recovery until it finishes, and prints each new stage. Skips the first
 /// `earlier_stages` stages, which predate this command. The scheduler continues the recovery even
 /// if this command exits.
-async fn follow(recovery: &RegionsRecovery, before: usize) -> Result<(), CliError> {
-    let mut printed = before;
+async fn print_progress(recovery: &RegionsRecovery, earlier_stages: usize) -> Result<(), CliError> {
+    let mut printed = earlier_stages;
     loop {
         let progress = recovery.progress().await?;
         for stage in progress.stages.iter().skip(printed) {
             io::stderr().lock().write_all(stage_text(stage).as_bytes())?;
         }
         printed = progress.stages.len();
-        if progress.is_over {
+        if progress.is_finished {
             return Ok(());
         }
         tokio::time::sleep(INTERVAL).await;
@@ -94,31 +97,31 @@ fn stage_text(stage: &Stage) -> String {
 }
 
 /// Formats the recovery plan as human-readable text.
-fn to_text(outlook: &Assessment, without: &[StoreId]) -> String {
-    let Assessment { plan, unreachable: silent, .. } = outlook;
+fn to_text(assessment: &Assessment, failed_stores: &[StoreId]) -> String {
+    let Assessment { plan, unreachable, .. } = assessment;
     let mut out = format!(
         "without {}: {} lost quorum, {} lost all replicas, {} unaffected\n",
-        stores(without),
+        format_stores(failed_stores),
         count(plan.force_leaders.len(), "region"),
         count(plan.empty.len(), "range"),
         count(plan.healthy, "region"),
     );
-    for alone in &plan.force_leaders {
-        let (region, last) = (&alone.region, alone.last);
+    for force_leader in &plan.force_leaders {
+        let (region, last) = (&force_leader.region, force_leader.last);
         let _ = writeln!(
             out,
             "region {} {} recovers from store {} at log index {}, term {}; writes that reached \
              only {} are lost",
             region.id,
-            range(&region.range),
-            alone.store,
+            format_range(&region.range),
+            force_leader.store,
             last.index,
             last.term,
-            stores(&alone.lost),
+            format_stores(&force_leader.lost),
         );
     }
     for empty in &plan.empty {
-        let keys = range(&empty.range);
+        let keys = format_range(&empty.range);
         let _ = writeln!(
             out,
             "! {keys} has no replica left: all its data is lost, and the range is recreated empty"
@@ -129,46 +132,46 @@ fn to_text(outlook: &Assessment, without: &[StoreId]) -> String {
             out,
             "! region {} is waiting for {}, which may have newer data",
             waiting.region,
-            stores(&waiting.stores)
+            format_stores(&waiting.stores)
         );
     }
-    for (store, why) in silent {
-        let _ = writeln!(out, "! store {store} is unreachable: {why}");
+    for (store, reason) in unreachable {
+        let _ = writeln!(out, "! store {store} is unreachable: {reason}");
     }
     out
 }
 
 /// Formats the recovery plan as a single JSON object.
-fn to_json(outlook: &Assessment) -> String {
-    let Assessment { plan, unreachable: silent, alive } = outlook;
+fn to_json(assessment: &Assessment) -> String {
+    let Assessment { plan, unreachable, alive } = assessment;
     let ids = |stores: &[StoreId]| stores.iter().map(|id| id.0).collect::<Vec<_>>();
-    let alone = plan.force_leaders.iter().map(|alone| {
+    let force_leader = plan.force_leaders.iter().map(|force_leader| {
         json!({
-            "region": alone.region.id.0, "keys": range(&alone.region.range), "store": alone.store.0,
-            "last_index": alone.last.index, "last_term": alone.last.term, "lost": ids(&alone.lost),
+            "region": force_leader.region.id.0, "keys": format_range(&force_leader.region.range), "store": force_leader.store.0,
+            "last_index": force_leader.last.index, "last_term": force_leader.last.term, "lost": ids(&force_leader.lost),
         })
     });
     let empty = plan
         .empty
         .iter()
-        .map(|empty| json!({ "keys": range(&empty.range), "store": empty.store.0 }));
+        .map(|empty| json!({ "keys": format_range(&empty.range), "store": empty.store.0 }));
     let waiting = plan
         .waiting
         .iter()
         .map(|waiting| json!({ "region": waiting.region.0, "stores": ids(&waiting.stores) }));
     let plan = json!({
-        "alone": alone.collect::<Vec<_>>(),
+        "alone": force_leader.collect::<Vec<_>>(),
         "empty": empty.collect::<Vec<_>>(),
         "waiting": waiting.collect::<Vec<_>>(),
         "healthy": plan.healthy,
-        "silent": silent.iter().map(|(store, _)| store.0).collect::<Vec<_>>(),
+        "silent": unreachable.iter().map(|(store, _)| store.0).collect::<Vec<_>>(),
         "alive": ids(alive),
     });
     format!("{plan}\n")
 }
 
 /// Formats store IDs as a phrase, e.g. `store 4` or `stores 4 and 5`.
-fn stores(ids: &[StoreId]) -> String {
+fn format_stores(ids: &[StoreId]) -> String {
     let names: Vec<String> = ids.iter().map(ToString::to_string).collect();
     match names.split_last() {
         None => "no store".to_owned(),

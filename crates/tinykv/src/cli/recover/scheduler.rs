@@ -160,8 +160,8 @@ fn to_text(rebuilt: &Rebuilt, survivors: &[Survivor]) -> String {
         vec![id.to_string(), region_count(*id), "not queried, or did not respond".to_owned()]
     });
     out += &table(&columns, known.chain(missing));
-    for hole in &rebuilt.holes {
-        out += &format!("! no queried store has the key range {}\n", range(hole));
+    for hole in &rebuilt.gaps {
+        out += &format!("! no queried store has the key range {}\n", format_range(hole));
     }
     out += &format!(
         "! cannot be recovered from the {}: {UNRECOVERABLE}\n",
@@ -174,7 +174,7 @@ fn to_text(rebuilt: &Rebuilt, survivors: &[Survivor]) -> String {
 fn to_json(rebuilt: &Rebuilt, survivors: &[Survivor]) -> String {
     let queried: Vec<_> = survivors.iter().map(|survivor| survivor.inventory.store_id.0).collect();
     let missing: Vec<_> = rebuilt.missing.iter().map(|id| id.0).collect();
-    let holes: Vec<_> = rebuilt.holes.iter().map(range).collect();
+    let holes: Vec<_> = rebuilt.gaps.iter().map(format_range).collect();
     let plan = json!({
         "cluster_id": rebuilt.cluster_id.0,
         "api_mode": rebuilt.api_mode.name(),
@@ -188,7 +188,7 @@ fn to_json(rebuilt: &Rebuilt, survivors: &[Survivor]) -> String {
 }
 
 /// Formats a key range. The keys stay in their encoded form.
-pub(super) fn range(range: &KeyRange) -> String {
+pub(super) fn format_range(range: &KeyRange) -> String {
     match range.end.is_empty() {
         true => format!("[{}, end)", escape(&range.start)),
         false => format!("[{}, {})", escape(&range.start), escape(&range.end)),

@@ -107,7 +107,7 @@ pub(super) fn parse(line: &str) -> Result<Option<Command>, String> {
         }
         "cas" => {
             let usage = "cas KEY EXPECTED NEW, or: cas absent KEY NEW";
-            let absent = words.option("absent") && words.0.len() >= 2;
+            let absent = words.peek_option("absent") && words.0.len() >= 2;
             if absent {
                 words.0.pop_front();
             }
@@ -228,12 +228,12 @@ impl Words {
 
     /// Returns whether the next word is the option `name`, with or without a leading `--`. A quoted
     /// word is never an option.
-    fn option(&self, name: &str) -> bool {
+    fn peek_option(&self, name: &str) -> bool {
         matches!(self.0.front(), Some(Word::Bare(word)) if word.trim_start_matches("--") == name)
     }
 
     fn take_option(&mut self, name: &str) -> bool {
-        let found = self.option(name);
+        let found = self.peek_option(name);
         if found {
             self.0.pop_front();
         }
@@ -257,7 +257,7 @@ fn words(line: &str) -> Result<Vec<Word>, String> {
             '"' | '\'' => {
                 let inner = &rest[1..];
                 let end = match first {
-                    '"' => closing(inner),
+                    '"' => find_closing_quote(inner),
                     _ => inner.find('\''),
                 };
                 let end = end.ok_or_else(|| format!("missing closing quote ({first})"))?;
@@ -282,7 +282,7 @@ fn words(line: &str) -> Result<Vec<Word>, String> {
 }
 
 /// Returns the offset of the first unescaped `"` in `text`.
-fn closing(text: &str) -> Option<usize> {
+fn find_closing_quote(text: &str) -> Option<usize> {
     let mut escaped = false;
     text.char_indices().find_map(|(at, c)| {
         let found = c == '"' && !escaped;

@@ -12,7 +12,7 @@ const NAMED_MAX: usize = 3;
 #[derive(Clone, Debug, Default)]
 pub(in super::super) struct Reports {
     /// The report for this command's own certificates, or `None` if the command does not use TLS.
-    pub(in super::super) own: Option<Report>,
+    pub(in super::super) local: Option<Report>,
     /// The nodes' reports, each with a node name such as `store 1`. Nodes that run older versions
     /// send no report.
     pub(in super::super) nodes: Vec<(String, Report)>,
@@ -24,7 +24,7 @@ pub(in super::super) struct Warning {
     /// Whether the problem already prevents connections to the cluster, or will prevent them within
     /// days.
     pub(in super::super) is_critical: bool,
-    pub(in super::super) found: String,
+    pub(in super::super) message: String,
     /// The suggested remedy, or `None` if `message` already includes a remedy.
     pub(in super::super) remedy: Option<&'static str>,
 }
@@ -41,34 +41,35 @@ pub(super) struct CertificateEntry {
 impl Reports {
     fn all(&self) -> impl Iterator<Item = (&str, &Report)> {
         let nodes = self.nodes.iter().map(|(node, report)| (node.as_str(), report));
-        nodes.chain(self.own.iter().map(|report| ("this command", report)))
+        nodes.chain(self.local.iter().map(|report| ("this command", report)))
     }
 
     /// Returns each distinct certificate, with the names of the processes that reported the
     /// certificate.
     fn certificates(&self) -> BTreeMap<&Certificate, Vec<&str>> {
-        let mut found = BTreeMap::<&Certificate, Vec<&str>>::new();
+        let mut reporters = BTreeMap::<&Certificate, Vec<&str>>::new();
         for (holder, report) in self.all() {
             for certificate in &report.certificates {
-                found.entry(certificate).or_default().push(holder);
+                reporters.entry(certificate).or_default().push(holder);
             }
         }
         // A node certificate can also be reported as a client certificate: nodes connect to each
         // other as clients, and an operator may run commands with a node's certificate. Drop these
         // duplicate client entries.
-        let nodes: Vec<_> = found.keys().copied().filter(|one| one.kind == Kind::Node).collect();
-        let own = self.own.iter().flat_map(|report| &report.certificates);
-        found.retain(|&one, _| {
-            let is_own = own.clone().any(|own| own == one);
-            let repeats = |node: &&Certificate| {
-                node.name == one.name && (!is_own || node.not_after == one.not_after)
+        let nodes: Vec<_> =
+            reporters.keys().copied().filter(|candidate| candidate.kind == Kind::Node).collect();
+        let local = self.local.iter().flat_map(|report| &report.certificates);
+        reporters.retain(|&candidate, _| {
+            let is_local = local.clone().any(|local| local == candidate);
+            let is_duplicate = |node: &&Certificate| {
+                node.name == candidate.name && (!is_local || node.not_after == candidate.not_after)
             };
-            one.kind != Kind::Client || !nodes.iter().any(repeats)
+            candidate.kind != Kind::Client || !nodes.iter().any(is_duplicate)
         });
-        found
+        reporters
     }
 
-    pub(super) fn listed(&self) -> Vec<CertificateEntry> {
+    pub(super) fn entries(&self) -> Vec<CertificateEntry> {
         let listed = |(certificate, holders): (&Certificate, Vec<&str>)| CertificateEntry {
             kind: certificate.kind.label(),
             name: certificate.name.clone(),
@@ -94,7 +95,7 @@ impl Reports {
                     matches!(certificate.kind, Kind::Node | Kind::Intermediate | Kind::Ca);
                 warnings.push(Warning {
                     is_critical: stops_nodes && Urgency::Imminent <= urgency,
-                    found: format!(
+                    message: format!(
                         "{}, reported by {}",
                         certificate.describe(now),
                         join_names(&holders)
@@ -113,7 +114,7 @@ impl Reports {
         // example, the node of a single-node cluster never connects to another node.
         warnings.extend(defects.into_iter().map(|(defect, holders)| Warning {
             is_critical: false,
-            found: format!("{}: {defect}", join_names(&holders)),
+            message: format!("{}: {defect}", join_names(&holders)),
             remedy: None,
         }));
         warnings
@@ -126,13 +127,13 @@ impl Reports {
 
     /// Returns a warning that lists the nodes without a roles file, if there are any.
     pub(in super::super) fn roles_warning(&self) -> Option<Warning> {
-        let open = self.nodes.iter().filter(|(_, report)| !report.enforces_roles);
-        let open: Vec<&str> = open.map(|(node, _)| node.as_str()).collect();
-        (!open.is_empty()).then(|| Warning {
+        let without_roles = self.nodes.iter().filter(|(_, report)| !report.enforces_roles);
+        let without_roles: Vec<&str> = without_roles.map(|(node, _)| node.as_str()).collect();
+        (!without_roles.is_empty()).then(|| Warning {
             is_critical: false,
-            found: format!(
+            message: format!(
                 "roles are not enforced on {}, so every certificate has full access",
-                join_names(&open)
+                join_names(&without_roles)
             ),
             remedy: Some(
                 "set security.roles-path to the roles.toml that `tinykv cert issue` writes, and \
@@ -145,8 +146,8 @@ impl Reports {
 impl Warning {
     pub(super) fn to_line(&self) -> String {
         match self.remedy {
-            Some(remedy) => format!("{}: {remedy}", self.found),
-            None => self.found.clone(),
+            Some(remedy) => format!("{}: {remedy}", self.message),
+            None => self.message.clone(),
         }
     }
 }

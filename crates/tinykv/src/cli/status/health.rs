@@ -16,7 +16,7 @@ use super::{
         output::{self, count},
         recover::{needed_stores, quorum_loss_advice},
     },
-    Facts, Member, Regions, Status, Store,
+    ClusterSnapshot, Member, RegionCounts, Status, Store,
     machines::Machines,
 };
 
@@ -28,36 +28,37 @@ type StoreCounts = BTreeMap<StoreId, (usize, usize)>;
 
 impl Status {
     /// Evaluates the health of the cluster described by `snapshot`.
-    pub(in super::super) fn new(facts: &Facts) -> Status {
+    pub(in super::super) fn new(snapshot: &ClusterSnapshot) -> Status {
         // A region can have at most one replica per store. If there are fewer stores than
         // configured replicas, expect only one replica per store. Otherwise a single-store cluster
         // would always be reported as under-replicated.
-        let up = facts.stores.iter().map(|(store, _)| store);
+        let up = snapshot.stores.iter().map(|(store, _)| store);
         let up = up.filter(|store| store.state == StoreState::Up);
-        let replicas = facts.replicas.min(up.clone().count());
+        let replicas = snapshot.replicas.min(up.clone().count());
         let mut machines = Machines::of(up);
-        let (regions, counts) = count_regions(facts, replicas, &mut machines);
+        let (regions, counts) = count_regions(snapshot, replicas, &mut machines);
 
-        let mut problems: Vec<String> = facts
+        let mut problems: Vec<String> = snapshot
             .stores
             .iter()
-            .filter_map(|(info, stats)| store_problem(facts, info, stats))
+            .filter_map(|(info, stats)| store_problem(snapshot, info, stats))
             .collect();
         // A lost store cannot be decommissioned while a region needs that store for its quorum.
         // Omit the scheduler's decommission advice for such stores, because the advice would not
         // work.
-        let surviving = facts.surviving();
-        let needed = needed_stores(&facts.regions, &surviving);
-        let obstacles = facts.removal_blockers.iter().filter(|(store, _)| !needed.contains(store));
-        problems.extend(obstacles.map(|(_, why)| why.clone()));
-        problems.extend(facts.members.iter().filter_map(|member| {
-            let why = facts.unreachable_members.get(&member.id)?;
-            Some(format!("scheduler {} is unreachable: {why}", member.id))
+        let surviving = snapshot.surviving();
+        let needed = needed_stores(&snapshot.regions, &surviving);
+        let blockers =
+            snapshot.removal_blockers.iter().filter(|(store, _)| !needed.contains(store));
+        problems.extend(blockers.map(|(_, reason)| reason.clone()));
+        problems.extend(snapshot.members.iter().filter_map(|member| {
+            let reason = snapshot.unreachable_members.get(&member.id)?;
+            Some(format!("scheduler {} is unreachable: {reason}", member.id))
         }));
-        if !facts.members.iter().any(|member| member.is_leader) {
+        if !snapshot.members.iter().any(|member| member.is_leader) {
             problems.push("the scheduler has no leader".to_owned());
         }
-        if !facts.tso_available {
+        if !snapshot.tso_available {
             problems.push(
                 "the scheduler is not allocating timestamps yet, so transactions are blocked"
                     .to_owned(),
@@ -68,61 +69,64 @@ impl Status {
         }
         // Base the recovery advice on the surviving stores instead of the available stores. A store
         // that this machine cannot reach may still be running.
-        problems.extend(quorum_loss_advice(&facts.regions, &surviving));
+        problems.extend(quorum_loss_advice(&snapshot.regions, &surviving));
         if regions.unknown_ranges > 0 {
             let ranges = count(regions.unknown_ranges, "range");
             problems
                 .push(format!("{ranges} of keys not covered by any region known to the scheduler"));
         }
         if regions.read_only > 0 {
-            let full = count(regions.read_only, "region");
+            let read_only = count(regions.read_only, "region");
             problems.push(format!(
-                "{full} with a leader whose disk is full: only reads and deletes are accepted"
+                "{read_only} with a leader whose disk is full: only reads and deletes are accepted"
             ));
         }
         if regions.under_replicated > 0 {
-            let few = count(regions.under_replicated, "region");
-            problems.push(format!("{few} with fewer than {}", count(replicas, "live replica")));
+            let under_replicated = count(regions.under_replicated, "region");
+            problems.push(format!(
+                "{under_replicated} with fewer than {}",
+                count(replicas, "live replica")
+            ));
         }
         let mut notes = Vec::new();
         match machines.count() < replicas {
             true => notes.extend(machines.to_text()),
             false => problems.extend(machines.to_text()),
         }
-        report_learners(facts, &mut problems, &mut notes);
-        notes.extend(decommissioning(facts, &counts));
-        notes.extend(versions(facts));
-        notes.extend(plaintext_note(&facts.plaintext_ports));
-        let warnings = facts.tls.warnings(Duration::from_millis(facts.now_ms));
-        for warning in warnings.into_iter().chain(facts.tls.roles_warning()) {
+        report_learners(snapshot, &mut problems, &mut notes);
+        notes.extend(decommissioning(snapshot, &counts));
+        notes.extend(upgrade_notes(snapshot));
+        notes.extend(plaintext_note(&snapshot.plaintext_ports));
+        let warnings = snapshot.tls.warnings(Duration::from_millis(snapshot.now_ms));
+        for warning in warnings.into_iter().chain(snapshot.tls.roles_warning()) {
             if warning.is_critical { &mut problems } else { &mut notes }.push(warning.to_line());
         }
-        match &facts.barriers {
+        match &snapshot.barriers {
             Ok(barriers) if barriers.is_empty() => {}
             Ok(_) => notes.push(
                 "a GC barrier retains old MVCC versions until it expires; if it is no longer \
                  needed, remove it with `tinykv barriers remove NAME`"
                     .to_owned(),
             ),
-            Err(why) => notes.push(format!("cannot list the GC barriers: {why}")),
+            Err(reason) => notes.push(format!("cannot list the GC barriers: {reason}")),
         }
         Status {
-            cluster_id: facts.cluster_id,
+            cluster_id: snapshot.cluster_id,
             healthy: problems.is_empty(),
-            api_mode: facts.state.api_mode.name(),
-            key_mode: facts.state.key_mode.map(KeyMode::name),
-            schedulers: facts.members.iter().map(Member::new).collect(),
-            stores: facts
+            api_mode: snapshot.state.api_mode.name(),
+            key_mode: snapshot.state.key_mode.map(KeyMode::name),
+            schedulers: snapshot.members.iter().map(Member::new).collect(),
+            stores: snapshot
                 .stores
                 .iter()
-                .map(|(info, stats)| store(facts, info, stats, &counts))
+                .map(|(info, stats)| store(snapshot, info, stats, &counts))
                 .collect(),
             regions,
             problems,
             notes,
-            gc_barriers: facts.barriers.clone().unwrap_or_default(),
-            certificates: facts.tls.listed(),
-            roles_enforced: facts.tls.enforce_roles(),
+            gc_barriers: snapshot.barriers.clone().unwrap_or_default(),
+            certificates: snapshot.tls.entries(),
+            roles_enforced: snapshot.tls.enforce_roles(),
         }
     }
 }
@@ -133,36 +137,41 @@ impl Status {
 /// a spare. The spare is reported as a note. Any other learner is still awaiting promotion and is
 /// reported as a problem, because the scheduler tolerates fewer failures than its member count
 /// suggests.
-fn report_learners(facts: &Facts, problems: &mut Vec<String>, notes: &mut Vec<String>) {
-    let members = facts.members.len();
-    match facts.learners[..] {
+fn report_learners(
+    snapshot: &ClusterSnapshot,
+    problems: &mut Vec<String>,
+    notes: &mut Vec<String>,
+) {
+    let members = snapshot.members.len();
+    match snapshot.learners[..] {
         [] => {}
         [spare] if members.is_multiple_of(2) => notes.push(format!(
             "scheduler {spare} is a learner: it does not vote while the member count is even"
         )),
-        _ => problems.extend(facts.learners.iter().map(|learner| {
+        _ => problems.extend(snapshot.learners.iter().map(|learner| {
             format!("scheduler {learner} is still a learner and does not count towards the quorum")
         })),
     }
 }
 
 fn count_regions(
-    facts: &Facts,
+    snapshot: &ClusterSnapshot,
     replicas: usize,
     machines: &mut Machines,
-) -> (Regions, StoreCounts) {
-    let available = facts.available_stores();
+) -> (RegionCounts, StoreCounts) {
+    let available = snapshot.available_stores();
     let is_full = |stats: &StoreStats| {
         DISK_RESERVE_BYTES <= stats.capacity && stats.available < DISK_RESERVE_BYTES
     };
-    let full = facts.stores.iter().filter(|(_, stats)| is_full(stats)).map(|(store, _)| store.id);
+    let full =
+        snapshot.stores.iter().filter(|(_, stats)| is_full(stats)).map(|(store, _)| store.id);
     let full: BTreeSet<StoreId> = full.collect();
-    let mut regions = Regions { count: facts.regions.len(), ..Regions::default() };
+    let mut regions = RegionCounts { count: snapshot.regions.len(), ..RegionCounts::default() };
     let mut counts = StoreCounts::new();
     // The end key of the previous region, for detecting gaps. `None` after a region with no upper
     // bound.
-    let mut end_so_far = Some(&[][..]);
-    for info in &facts.regions {
+    let mut previous_end = Some(&[][..]);
+    for info in &snapshot.regions {
         let (_, live) = voters(info, &available);
         regions.leaderless += usize::from(!has_leader(info, &available));
         regions.unavailable += usize::from(!is_available(info, &available));
@@ -170,8 +179,8 @@ fn count_regions(
         regions.under_replicated += usize::from(live < replicas);
         regions.on_one_machine += usize::from(machines.check_region(info));
         let (start, end) = (&info.region.range.start[..], &info.region.range.end[..]);
-        regions.unknown_ranges += usize::from(end_so_far.is_some_and(|known| known < start));
-        end_so_far = Some(end).filter(|end| !end.is_empty());
+        regions.unknown_ranges += usize::from(previous_end.is_some_and(|known| known < start));
+        previous_end = Some(end).filter(|end| !end.is_empty());
         for peer in &info.region.peers {
             counts.entry(peer.store_id).or_default().0 += 1;
         }
@@ -179,18 +188,23 @@ fn count_regions(
             counts.entry(leader).or_default().1 += 1;
         }
     }
-    regions.unknown_ranges += usize::from(end_so_far.is_some());
+    regions.unknown_ranges += usize::from(previous_end.is_some());
     (regions, counts)
 }
 
-fn store(facts: &Facts, info: &StoreInfo, stats: &StoreStats, counts: &StoreCounts) -> Store {
+fn store(
+    snapshot: &ClusterSnapshot,
+    info: &StoreInfo,
+    stats: &StoreStats,
+    counts: &StoreCounts,
+) -> Store {
     let (regions, leaders) = counts.get(&info.id).copied().unwrap_or_default();
     Store {
         id: info.id.0,
         address: info.address.clone(),
-        state: store_state(facts, info, stats),
+        state: store_state(snapshot, info, stats),
         version: info.version.clone(),
-        program: facts.binaries.get(&info.id).cloned().unwrap_or_default(),
+        program: snapshot.binaries.get(&info.id).cloned().unwrap_or_default(),
         regions,
         leaders,
         capacity: stats.capacity,
@@ -203,23 +217,27 @@ fn store(facts: &Facts, info: &StoreInfo, stats: &StoreStats, counts: &StoreCoun
 }
 
 /// Returns the store's state, as shown in the STATE column and in JSON output.
-fn store_state(facts: &Facts, store: &StoreInfo, stats: &StoreStats) -> &'static str {
+fn store_state(snapshot: &ClusterSnapshot, store: &StoreInfo, stats: &StoreStats) -> &'static str {
     // Mark a store as down only if it is also disconnected or unreachable. The configured
     // `max-store-down-time` may be shorter than the interval between a healthy store's heartbeats.
     let is_unavailable =
-        facts.is_disconnected(store) || facts.unreachable_stores.contains_key(&store.id);
+        snapshot.is_disconnected(store) || snapshot.unreachable_stores.contains_key(&store.id);
     match store.state {
         StoreState::Offline => "leaving",
         StoreState::Tombstone => "gone",
         StoreState::Up => {
-            match facts.heartbeat_age_ms(store).map(Duration::from_millis).zip(facts.down_after) {
+            match snapshot
+                .heartbeat_age_ms(store)
+                .map(Duration::from_millis)
+                .zip(snapshot.max_store_down_time)
+            {
                 Some((heartbeat_age, down_after))
                     if is_unavailable && down_after < heartbeat_age =>
                 {
                     "down"
                 }
-                _ if facts.is_disconnected(store) => "silent",
-                _ if facts.unreachable_stores.contains_key(&store.id) => "unreached",
+                _ if snapshot.is_disconnected(store) => "silent",
+                _ if snapshot.unreachable_stores.contains_key(&store.id) => "unreached",
                 _ if stats.is_busy => "busy",
                 _ => "up",
             }
@@ -227,14 +245,18 @@ fn store_state(facts: &Facts, store: &StoreInfo, stats: &StoreStats) -> &'static
     }
 }
 
-fn store_problem(facts: &Facts, store: &StoreInfo, stats: &StoreStats) -> Option<String> {
+fn store_problem(
+    snapshot: &ClusterSnapshot,
+    store: &StoreInfo,
+    stats: &StoreStats,
+) -> Option<String> {
     let free = stats.available as f64 / stats.capacity.max(1) as f64;
-    let unreachable = facts.unreachable_stores.get(&store.id);
+    let unreachable = snapshot.unreachable_stores.get(&store.id);
     let problem = match store.state {
         StoreState::Tombstone => return None,
-        _ if facts.is_disconnected(store) => {
+        _ if snapshot.is_disconnected(store) => {
             let heartbeat_age =
-                Duration::from_millis(facts.heartbeat_age_ms(store).unwrap_or_default());
+                Duration::from_millis(snapshot.heartbeat_age_ms(store).unwrap_or_default());
             format!("no heartbeat for {}", output::duration(heartbeat_age))
         }
         _ if unreachable.is_some() => {
@@ -251,11 +273,11 @@ fn store_problem(facts: &Facts, store: &StoreInfo, stats: &StoreStats) -> Option
 
 /// Returns a progress note for each store that is being decommissioned.
 fn decommissioning<'a>(
-    facts: &'a Facts,
+    snapshot: &'a ClusterSnapshot,
     counts: &'a StoreCounts,
 ) -> impl Iterator<Item = String> + 'a {
     let decommissioning =
-        facts.stores.iter().filter(|(store, _)| store.state == StoreState::Offline);
+        snapshot.stores.iter().filter(|(store, _)| store.state == StoreState::Offline);
     decommissioning.map(|(store, _)| {
         let regions = counts.get(&store.id).map_or(0, |(regions, _)| *regions);
         format!(
@@ -267,45 +289,45 @@ fn decommissioning<'a>(
 }
 
 /// Returns a note that lists the addresses that accept plaintext connections, if there are any.
-fn plaintext_note(open: &[String]) -> Option<String> {
+fn plaintext_note(ports: &[String]) -> Option<String> {
     const NAMED: usize = 3;
-    let (named, more) = open.split_at(open.len().min(NAMED));
+    let (named, more) = ports.split_at(ports.len().min(NAMED));
     let more = match more.len() {
         0 => String::new(),
         more => format!(" and {more} more"),
     };
-    let verb = if open.len() == 1 { "accepts" } else { "accept" };
-    (!open.is_empty()).then(|| {
+    let verb = if ports.len() == 1 { "accepts" } else { "accept" };
+    (!ports.is_empty()).then(|| {
         format!(
             "{}{more} {verb} unauthenticated plaintext connections: see `tinykv cert --help` to \
              secure {} with TLS",
             named.join(", "),
-            if open.len() == 1 { "it" } else { "them" },
+            if ports.len() == 1 { "it" } else { "them" },
         )
     })
 }
 
 /// Returns notes about an unfinished upgrade: mixed store versions, or a feature level that can be
 /// raised.
-fn versions(facts: &Facts) -> Vec<String> {
-    let mut programs = BTreeMap::<&str, Vec<String>>::new();
-    for (store, _) in facts.stores.iter().filter(|(store, _)| store.state == StoreState::Up) {
-        let program = facts.binaries.get(&store.id).filter(|program| !program.is_empty());
-        let version = program.unwrap_or(&store.version);
-        programs.entry(version).or_default().push(store.id.to_string());
+fn upgrade_notes(snapshot: &ClusterSnapshot) -> Vec<String> {
+    let mut stores_by_version = BTreeMap::<&str, Vec<String>>::new();
+    for (store, _) in snapshot.stores.iter().filter(|(store, _)| store.state == StoreState::Up) {
+        let binary = snapshot.binaries.get(&store.id).filter(|binary| !binary.is_empty());
+        let version = binary.unwrap_or(&store.version);
+        stores_by_version.entry(version).or_default().push(store.id.to_string());
     }
     let mut notes = Vec::new();
-    if 1 < programs.len() {
-        let each = programs.iter().map(|(version, stores)| {
+    if 1 < stores_by_version.len() {
+        let groups = stores_by_version.iter().map(|(version, stores)| {
             format!(
                 "{version} on {} {}",
                 if stores.len() == 1 { "store" } else { "stores" },
                 stores.join(", ")
             )
         });
-        notes.push(format!("mixed versions: {}", each.collect::<Vec<_>>().join("; ")));
+        notes.push(format!("mixed versions: {}", groups.collect::<Vec<_>>().join("; ")));
     }
-    if let Some(levels) = &facts.levels
+    if let Some(levels) = &snapshot.levels
         && levels.cluster < levels.newest
         && levels.stores.iter().all(|store| levels.newest <= store.knows)
     {

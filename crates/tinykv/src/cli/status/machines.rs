@@ -38,9 +38,10 @@ impl Machines {
         let voters = info.region.peers.iter().filter(|peer| peer.role != PeerRole::Learner);
         let hosts: Vec<&String> =
             voters.filter_map(|peer| self.hosts.get(&peer.store_id)).collect();
-        let holds = |host: &String| hosts.iter().filter(|other| **other == host).count();
-        let worst = hosts.iter().copied().find(|host| hosts.len() <= 2 * holds(host)).cloned();
-        let Some(host) = worst.filter(|_| 2 < hosts.len() && 1 < self.count()) else {
+        let voters_on = |host: &String| hosts.iter().filter(|other| **other == host).count();
+        let critical_host =
+            hosts.iter().copied().find(|host| hosts.len() <= 2 * voters_on(host)).cloned();
+        let Some(host) = critical_host.filter(|_| 2 < hosts.len() && 1 < self.count()) else {
             return false;
         };
         *self.at_risk.entry(host).or_default() += 1;

@@ -33,10 +33,10 @@ pub(super) fn check_health(section: &Section, site: &mut Site) {
     let status = section.command("tinykv status");
     site.wait_until("the cluster is healthy", |site| site.run_at("shell", status).code == 0);
     site.kill("store-3");
-    let done = site.run_at("shell", status);
-    assert_eq!(done.code, 8, "{done:?}");
+    let result = site.run_at("shell", status);
+    assert_eq!(result.code, 8, "{result:?}");
     let address = site.map_addresses("10.0.0.3:20160");
-    assert!(done.out.contains(&format!("unreachable at {address}")), "{done:?}");
+    assert!(result.out.contains(&format!("unreachable at {address}")), "{result:?}");
     site.start_store(3);
     site.wait_until_replicated(3);
 }
@@ -57,7 +57,7 @@ pub(super) fn keyspaces(section: &Section, site: &mut Site) {
 pub(super) fn run_operators(section: &Section, site: &mut Site) {
     site.start_store(4);
     // Disable automatic scheduling, so that only the test's operators move replicas.
-    site.limit_schedules(json!({
+    site.set_schedule_limits(json!({
         "replica-schedule-limit": 0, "region-schedule-limit": 0, "leader-schedule-limit": 0
     }));
     site.wait_until("no operator is running", |site| site.api("operators") == json!([]));
@@ -94,7 +94,7 @@ pub(super) fn run_operators(section: &Section, site: &mut Site) {
     submit("split-region");
     site.wait_until("the region has split", |site| site.api("regions/count")["count"] == 2);
     submit("split-region");
-    site.limit_schedules(json!({
+    site.set_schedule_limits(json!({
         "replica-schedule-limit": 64, "region-schedule-limit": 2048, "leader-schedule-limit": 4
     }));
     site.wait_until_replicated(3);
@@ -206,13 +206,14 @@ pub(super) fn upgrade(section: &Section, site: &mut Site) {
 }
 
 pub(super) fn backups(section: &Section, site: &mut Site) {
-    let here = |text: &str| text.replace("/mnt/backups", "backups").replace("DIR", "backups");
+    let with_local_dir =
+        |text: &str| text.replace("/mnt/backups", "backups").replace("DIR", "backups");
     for command in
         ["tinykv backup /", "tinykv backup verify", "tinykv backup prune", "tinykv backup list"]
     {
-        site.ok(&here(section.command(command)));
+        site.ok(&with_local_dir(section.command(command)));
     }
-    assert_restores_deleted_key(site, &here(section.command("tinykv restore")));
+    assert_restores_deleted_key(site, &with_local_dir(section.command("tinykv restore")));
 }
 
 pub(super) fn export_and_import(section: &Section, site: &mut Site) {

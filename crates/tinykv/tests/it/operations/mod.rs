@@ -64,7 +64,7 @@ fn each_procedure_has_exactly_one_section() {
 #[test]
 fn manual_procedures_work_as_written() {
     let page = page::read();
-    let try_all = |number: u8, procedures: &[(&str, Procedure)]| {
+    let run_group = |number: u8, procedures: &[(&str, Procedure)]| {
         let mut site = Site::new(number);
         for (title, procedure) in procedures {
             let Some(section) = page.iter().find(|section| section.title == *title) else {
@@ -79,8 +79,9 @@ fn manual_procedures_work_as_written() {
         None
     };
     let failed: Vec<String> = thread::scope(|scope| {
-        let sites =
-            (1..).zip(PROCEDURES).map(|(number, row)| scope.spawn(move || try_all(number, row)));
+        let sites = (1..)
+            .zip(PROCEDURES)
+            .map(|(number, group)| scope.spawn(move || run_group(number, group)));
         let sites: Vec<_> = sites.collect();
         sites.into_iter().filter_map(|site| site.join().unwrap()).collect()
     });

@@ -87,16 +87,18 @@ fn sections(page: &str) -> Vec<Section> {
 
 /// Extracts the commands from a fenced block, joining continuation lines and expanding variables.
 fn block_commands(block: &str) -> Vec<String> {
-    let (mut commands, mut names) = (Vec::new(), Vec::new());
+    let (mut commands, mut variables) = (Vec::new(), Vec::new());
     let block = block.replace("\\\n", " ");
     for line in block.lines().filter_map(|line| line.trim_start().strip_prefix("$ ")) {
         let words: Vec<&str> = line.split_whitespace().take_while(|word| *word != "#").collect();
         match words[..] {
             [word] if let Some((name, value)) = word.split_once('=') => {
-                names.push((format!("${name}"), value.to_owned()));
+                variables.push((format!("${name}"), value.to_owned()));
             }
             _ => commands.push(
-                names.iter().fold(words.join(" "), |text, (name, value)| text.replace(name, value)),
+                variables
+                    .iter()
+                    .fold(words.join(" "), |text, (name, value)| text.replace(name, value)),
             ),
         }
     }
@@ -114,10 +116,13 @@ fn extracts_commands_from_blocks_and_prose() {
          $ tinykv get\n   ```\n\
          ## Two\n";
     let found = sections(page);
-    let texts =
+    let untested =
         |section: &Section| section.untested_commands().map(str::to_owned).collect::<Vec<_>>();
-    assert_eq!(texts(&found[0]), ["curl http://a/b -d '{}'", "tinykv get", "tinykv level raise"]);
+    assert_eq!(
+        untested(&found[0]),
+        ["curl http://a/b -d '{}'", "tinykv get", "tinykv level raise"]
+    );
     assert_eq!(found[0].command("tinykv"), "tinykv get");
-    assert_eq!(texts(&found[0]), ["curl http://a/b -d '{}'", "tinykv level raise"]);
-    assert_eq!((found[1].title.as_str(), texts(&found[1]).len()), ("Two", 0));
+    assert_eq!(untested(&found[0]), ["curl http://a/b -d '{}'", "tinykv level raise"]);
+    assert_eq!((found[1].title.as_str(), untested(&found[1]).len()), ("Two", 0));
 }

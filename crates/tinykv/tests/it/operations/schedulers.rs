@@ -27,10 +27,10 @@ pub(super) fn recover_lost_scheduler(section: &Section, site: &mut Site) {
     assert!(plan.code == 7 && plan.err.contains("--yes is required"), "{plan:?}");
     assert!(plan.out.contains("3 stores · 1 region"), "{plan:?}");
     assert!(!site.dir("scheduler-1").join("sched/scheduler").exists());
-    let done = site.run_at("scheduler-1", &format!("{recover} --yes"));
-    assert_eq!(done.code, 0, "{done:?}");
-    let again = site.run_at("scheduler-1", &format!("{recover} --yes"));
-    assert!(again.code == 1 && again.err.contains("already contains"), "{again:?}");
+    let first_run = site.run_at("scheduler-1", &format!("{recover} --yes"));
+    assert_eq!(first_run.code, 0, "{first_run:?}");
+    let second_run = site.run_at("scheduler-1", &format!("{recover} --yes"));
+    assert!(second_run.code == 1 && second_run.err.contains("already contains"), "{second_run:?}");
     site.start_scheduler();
     assert_eq!(site.ok("tinykv get x"), "3\n");
     site.ok("tinykv put y 1");
@@ -39,7 +39,7 @@ pub(super) fn recover_lost_scheduler(section: &Section, site: &mut Site) {
 
 pub(super) fn several_schedulers(section: &Section, site: &mut Site) {
     let node = |nth: usize| format!("scheduler-{nth}");
-    let own = |text: &str, first: usize, nth: usize| {
+    let for_member = |text: &str, first: usize, nth: usize| {
         let at = |nth| format!("--scheduler-addr 10.0.0.{nth}:");
         text.replace(&at(first), &at(nth))
     };
@@ -54,11 +54,12 @@ pub(super) fn several_schedulers(section: &Section, site: &mut Site) {
         let found = members.iter().find(|member| member["address"] == address.as_str());
         found.unwrap()["id"].to_string()
     };
-    let votes = |site: &Site| members(site).iter().filter(|member| member["votes"] == true).count();
+    let voter_count =
+        |site: &Site| members(site).iter().filter(|member| member["votes"] == true).count();
 
     let start_command = section.command("tinykv start --roles scheduler");
     for nth in 1..=3 {
-        site.spawn(&node(nth), &own(start_command, 1, nth));
+        site.spawn(&node(nth), &for_member(start_command, 1, nth));
     }
     for nth in 1..=3 {
         site.wait_ready(&node(nth));
@@ -79,8 +80,8 @@ pub(super) fn several_schedulers(section: &Section, site: &mut Site) {
     // directory.
     site.lose(&node(3));
     site.ok("tinykv put x 2 --txn");
-    site.start(&node(3), &own(start_command, 1, 3));
-    site.wait_until("there are three voters again", |site| votes(site) == 3);
+    site.start(&node(3), &for_member(start_command, 1, 3));
+    site.wait_until("there are three voters again", |site| voter_count(site) == 3);
 
     // Replace a member's machine: remove the member, and add a new member on another address.
     let remove = section.command("tinykv scheduler remove");
@@ -88,8 +89,8 @@ pub(super) fn several_schedulers(section: &Section, site: &mut Site) {
     let lost = id_of(site, 3);
     site.lose(&node(3));
     site.ok(&remove.replace("ID", &lost));
-    site.start(&node(4), &own(join, 2, 4));
-    site.wait_until("there are three voters again", |site| votes(site) == 3);
+    site.start(&node(4), &for_member(join, 2, 4));
+    site.wait_until("there are three voters again", |site| voter_count(site) == 3);
 
     // Shrink the scheduler by removing a running member.
     site.ok(&remove.replace("ID", &id_of(site, 4)));

@@ -168,8 +168,8 @@ impl Site {
     }
 
     /// Fills the loop disk until only `free_bytes` bytes are free.
-    pub(super) fn fill_disk(&self, filler: &Path, left: u64) {
-        fill(self.disk.as_ref().unwrap(), filler, left).unwrap();
+    pub(super) fn fill_disk(&self, filler: &Path, free_bytes: u64) {
+        fill(self.disk.as_ref().unwrap(), filler, free_bytes).unwrap();
     }
 
     /// Runs a command in the node's directory.
@@ -188,8 +188,8 @@ impl Site {
     pub(super) fn command(&self, node: &str, text: &str) -> Command {
         // Use a long timeout by default, so that a heavily loaded machine does not fail the test.
         let timeout_flag = if text.contains("--timeout") { "" } else { " --timeout 60s" };
-        let programs = Path::new(TINYKV).parent().unwrap().display();
-        let path = format!("{programs}:{}", std::env::var("PATH").unwrap_or_default());
+        let bin_dir = Path::new(TINYKV).parent().unwrap().display();
+        let path = format!("{bin_dir}:{}", std::env::var("PATH").unwrap_or_default());
         let mut shell = command("sh", &self.dir(node));
         shell
             .args(["-c", &format!("{text}{timeout_flag}")])
@@ -200,9 +200,9 @@ impl Site {
 
     /// Runs a command, asserts that it succeeds, and returns its stdout.
     pub(super) fn ok(&self, text: &str) -> String {
-        let done = self.run_at("shell", text);
-        assert_eq!(done.code, 0, "{text}: {done:?}");
-        done.out
+        let result = self.run_at("shell", text);
+        assert_eq!(result.code, 0, "{text}: {result:?}");
+        result.out
     }
 
     /// Emulates the manual's `curl` commands, because curl is not installed everywhere.
@@ -233,7 +233,7 @@ impl Site {
     }
 
     /// Updates the scheduler's scheduling limits.
-    pub(super) fn limit_schedules(&self, limits: Value) {
+    pub(super) fn set_schedule_limits(&self, limits: Value) {
         let url = "http://10.0.0.1:2379/pd/api/v1/config/schedule";
         self.ok(&format!("curl -s -X POST {url} -d '{limits}'"));
     }
@@ -259,11 +259,11 @@ impl Site {
             let regions = site.api("regions");
             let is_replicated = |region: &Value| {
                 let peers = region["peers"].as_array().unwrap();
-                let behind =
+                let lagging =
                     ["pending_peers", "down_peers"].map(|of| region[of].as_array().unwrap());
                 peers.len() == replicas
                     && peers.iter().all(|peer| peer["is_learner"] == false)
-                    && behind.iter().all(|peers| peers.is_empty())
+                    && lagging.iter().all(|peers| peers.is_empty())
             };
             regions["regions"]
                 .as_array()

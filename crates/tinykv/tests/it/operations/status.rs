@@ -39,7 +39,7 @@ fn status_reports_down_store_and_suggests_recovery() {
     let endpoint = ready["scheduler"].as_str().unwrap();
     // Use a dedicated loopback address, so that no other test takes the port while the store is
     // down.
-    let address = format!("{}:20160", crate::schedulers::own_host(171));
+    let address = format!("{}:20160", crate::schedulers::unique_loopback_host(171));
     let store =
         format!("start --roles store -e {endpoint} --status-addr 127.0.0.1:0 --addr {address}");
     let status = || output(TINYKV, dirs[0].path(), &["status", "-e", endpoint]).1;

@@ -131,7 +131,9 @@ impl<'a> Arguments<'a> {
 
     /// Returns an error if any argument was not consumed.
     pub(crate) fn finish(self) -> Fallible<()> {
-        self.0.first().map_or(Ok(()), |left| Err(format!("unexpected argument: {left}").into()))
+        self.0
+            .first()
+            .map_or(Ok(()), |unconsumed| Err(format!("unexpected argument: {unconsumed}").into()))
     }
 }
 

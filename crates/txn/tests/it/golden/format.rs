@@ -26,8 +26,8 @@ pub(crate) fn text(bytes: &[u8]) -> String {
     if 64 < bytes.len() { format!("size/{}", bytes.len()) } else { key::display(bytes) }
 }
 
-pub(crate) fn texts(texts: &[Bytes]) -> String {
-    texts.iter().map(|one| text(one)).collect::<Vec<_>>().join(" ")
+pub(crate) fn text_list(texts: &[Bytes]) -> String {
+    texts.iter().map(|item| text(item)).collect::<Vec<_>>().join(" ")
 }
 
 /// Formats a list of changes, one per line.
@@ -60,13 +60,13 @@ fn record(cf: Cf, stored: &[u8], value: Option<&Bytes>) -> Fallible<String> {
         Cf::Write => "write",
         Cf::Default => "value",
     };
-    let shown = match (cf, value) {
+    let formatted = match (cf, value) {
         (_, None) => "gone".to_owned(),
         (Cf::Lock, Some(value)) => lock(&Lock::decode(value)?),
         (Cf::Write, Some(value)) => write(&Write::decode(value)?),
         (Cf::Default, Some(value)) => text(value),
     };
-    Ok(format!("{name} {user}{at}: {shown}"))
+    Ok(format!("{name} {user}{at}: {formatted}"))
 }
 
 pub(crate) fn lock(lock: &Lock) -> String {
@@ -113,7 +113,7 @@ fn lock_details(info: &LockInfo) -> String {
     if info.use_async_commit {
         out += ", async";
         if !info.secondaries.is_empty() {
-            out += &format!(" with {}", texts(&info.secondaries));
+            out += &format!(" with {}", text_list(&info.secondaries));
         }
     }
     out
@@ -218,7 +218,7 @@ pub(crate) fn secondaries(found: &SecondaryLocks) -> String {
 /// Formats the results of a pessimistic lock request. `wants_details` is true if the request asked
 /// for values or existence.
 pub(crate) fn locked_keys(keys: &[Bytes], results: &[LockedKey], wants_details: bool) -> String {
-    let shown: Vec<_> = std::iter::zip(keys, results)
+    let formatted: Vec<_> = std::iter::zip(keys, results)
         .filter(|(_, result)| wants_details || result.locked_with_conflict_ts != TimeStamp::ZERO)
         .map(|(key, result)| {
             let state = match (&result.value, result.exists) {
@@ -233,5 +233,5 @@ pub(crate) fn locked_keys(keys: &[Bytes], results: &[LockedKey], wants_details: 
             format!("{}{state}{conflict}", text(key))
         })
         .collect();
-    if shown.is_empty() { "ok".to_owned() } else { format!("ok: {}", shown.join("; ")) }
+    if formatted.is_empty() { "ok".to_owned() } else { format!("ok: {}", formatted.join("; ")) }
 }

@@ -119,8 +119,8 @@ impl Client {
     /// Returns the mutations for `keys`, with the pessimistic action that matches the transaction's
     /// type.
     pub(crate) fn mutations_to_send(&self, keys: &[Bytes]) -> Vec<Mutation> {
-        let wanted = self.mutations.iter().filter(|mutation| keys.contains(&mutation.key));
-        wanted
+        let selected = self.mutations.iter().filter(|mutation| keys.contains(&mutation.key));
+        selected
             .map(|mutation| Mutation {
                 pessimistic: if self.is_pessimistic {
                     PessimisticAction::DoPessimisticCheck

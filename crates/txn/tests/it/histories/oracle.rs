@@ -33,9 +33,9 @@ impl Oracle {
                 continue;
             };
             for mutation in client.mutations.iter().filter(|m| m.op != MutationOp::CheckNotExists) {
-                let of_key = oracle.commits.entry(mutation.key.clone()).or_default();
+                let key_commits = oracle.commits.entry(mutation.key.clone()).or_default();
                 let previous =
-                    of_key.insert(commit_ts, (index, mutation.op, mutation.value.clone()));
+                    key_commits.insert(commit_ts, (index, mutation.op, mutation.value.clone()));
                 assert_eq!(previous, None, "two commits of {:?} at {commit_ts}", mutation.key);
             }
         }
@@ -65,7 +65,8 @@ impl Oracle {
             if let (Some(reported), Some(outcome)) = (client.reported, client.outcome) {
                 assert_eq!(
                     reported, outcome,
-                    "the outcome reported to client {index} does not match the store's records: {client:#?}"
+                    "the outcome reported to client {index} does not match the store's records: \
+                     {client:#?}"
                 );
             }
             let Some(Some(commit_ts)) = client.outcome else { continue };

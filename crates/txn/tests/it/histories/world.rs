@@ -73,7 +73,7 @@ impl World {
             return;
         };
         self.store.apply(&changes);
-        self.store.memory.release(&response.memory_locks);
+        self.store.concurrency.release(&response.memory_locks);
         if let Some((actor, request)) = requester {
             self.handle_prewrite_response(actor, &request, &response);
         }
@@ -90,11 +90,12 @@ impl World {
         let Action { kind, actor, key, flags } = action;
         let key = bytes(KEYS[usize::from(key) % KEYS.len()]);
         if self.clients.is_empty() || kind % 16 == 0 {
-            return self.begin(actor, flags);
+            return self.begin_txn(actor, flags);
         }
         // Prefer the most recently started clients, so that transactions tend to finish.
-        let among = if flags < 0xf0 { 4 } else { self.clients.len() };
-        let actor = self.clients.len() - 1 - usize::from(actor) % self.clients.len().min(among);
+        let candidates = if flags < 0xf0 { 4 } else { self.clients.len() };
+        let actor =
+            self.clients.len() - 1 - usize::from(actor) % self.clients.len().min(candidates);
         match kind % 16 {
             2 => self.lock(actor, &key, flags),
             1 | 3..=5 => self.prewrite(actor, &key, flags),
@@ -109,7 +110,7 @@ impl World {
         }
     }
 
-    fn begin(&mut self, actor: u8, flags: u8) {
+    fn begin_txn(&mut self, actor: u8, flags: u8) {
         let start_ts = self.now();
         let mode =
             [Mode::TwoPhase, Mode::Async, Mode::Async, Mode::OnePhase][usize::from(actor % 4)];
@@ -354,11 +355,11 @@ impl World {
 
     fn read(&mut self, key: &Bytes, flags: u8) {
         let at = self.read_ts(flags);
-        self.store.memory.raise_max_ts(ts(at));
+        self.store.concurrency.raise_max_ts(ts(at));
         let (mut resolved, mut committed) = (Vec::new(), Vec::new());
         for _ in 0..4 {
             let read = Read { resolved: &resolved, committed: &committed, ..Read::at(ts(at)) };
-            if self.store.memory.check_key(key, &read).is_err() {
+            if self.store.concurrency.check_key(key, &read).is_err() {
                 self.apply_pending();
                 continue;
             }
@@ -381,9 +382,9 @@ impl World {
 
     fn scan(&mut self, flags: u8) {
         let at = self.read_ts(flags);
-        self.store.memory.raise_max_ts(ts(at));
+        self.store.concurrency.raise_max_ts(ts(at));
         let range = KeyRange::new(bytes(KEYS[usize::from(flags) % 2]), bytes("bb"));
-        if self.store.memory.check_range(&range, &Read::at(ts(at))).is_err() {
+        if self.store.concurrency.check_range(&range, &Read::at(ts(at))).is_err() {
             return;
         }
         let options = ScanOptions { reverse: flags & 4 == 0, ..ScanOptions::limit(10) };
@@ -492,7 +493,7 @@ impl World {
                 let request = Prewrite { is_retry: true, ..client.prewrites[index].clone() };
                 // The response is discarded.
                 let response = self.run(&request).unwrap();
-                self.store.memory.release(&response.memory_locks);
+                self.store.concurrency.release(&response.memory_locks);
             }
             2 => {
                 let Some(index) = pick(client.commits.len()) else { return };
@@ -515,17 +516,18 @@ impl World {
         self.resolve_all(safe_point);
         self.safe_point = safe_point;
         let snapshot = self.store.snapshot();
-        let point = ts(safe_point);
-        let (keys, rest) =
-            find_garbage(snapshot.as_ref(), &KeyRange::all(), point, 10, 1000).unwrap();
-        assert_eq!(rest, None);
+        let safe_point_ts = ts(safe_point);
+        let (keys, remaining) =
+            find_garbage(snapshot.as_ref(), &KeyRange::all(), safe_point_ts, 10, 1000).unwrap();
+        assert_eq!(remaining, None);
         // Sometimes use a small limit to interrupt GC. A later run may or may not finish the work.
         let limit = if flags & 16 == 0 { 100 } else { 2 };
-        let rest = self.run(&Gc { keys, safe_point: point, limit }).unwrap();
+        let remaining = self.run(&Gc { keys, safe_point: safe_point_ts, limit }).unwrap();
         if limit == 100 {
-            assert_eq!(rest, Vec::<Bytes>::new());
+            assert_eq!(remaining, Vec::<Bytes>::new());
             let snapshot = self.store.snapshot();
-            let found = find_garbage(snapshot.as_ref(), &KeyRange::all(), point, 10, 1000).unwrap();
+            let found =
+                find_garbage(snapshot.as_ref(), &KeyRange::all(), safe_point_ts, 10, 1000).unwrap();
             assert_eq!(found, (Vec::new(), None), "GC should leave no garbage");
         }
     }
@@ -578,7 +580,7 @@ impl World {
         let end = self.now();
         self.resolve_all(end);
         assert_eq!(self.store.len(ColumnFamily::Lock), 0);
-        assert!(self.store.memory.is_empty());
+        assert!(self.store.concurrency.is_empty());
         for key in KEYS.map(bytes) {
             let value = self.store.must_get(&key, end);
             self.reads.push(ObservedRead { key, at: end, value });

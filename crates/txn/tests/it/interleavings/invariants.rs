@@ -12,10 +12,12 @@ impl World {
     pub(crate) fn check_invariants(&self, state: &State) -> Result<(), String> {
         let mut commit_timestamps = [None; 3];
         for (txn, plan) in self.plans.iter().enumerate() {
-            let (client, found) = (&state.clients[txn], &state.resolvers[txn]);
+            let (client, resolver) = (&state.clients[txn], &state.resolvers[txn]);
             let key = |&key: &usize| self.stores.state(state.keys[key]);
-            let recorded = plan.writes.iter().filter_map(|at| key(at).commit_of(client.start));
-            let claims: Vec<Ts> = recorded.chain(client.reported).chain(found.outcome).collect();
+            let stored_commits =
+                plan.writes.iter().filter_map(|at| key(at).commit_of(client.start));
+            let claims: Vec<Ts> =
+                stored_commits.chain(client.reported).chain(resolver.outcome).collect();
             let Some(&commit_ts) = claims.first() else { continue };
             if claims.iter().any(|claim| *claim != commit_ts) {
                 return Err(format!(

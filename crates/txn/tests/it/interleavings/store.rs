@@ -107,7 +107,7 @@ pub(crate) enum Response {
     /// pessimistic lock request found a newer version.
     Expired,
     /// The transaction's pessimistic lock is missing.
-    Unlocked,
+    PessimisticLockNotFound,
     /// The lock still exists. The fields are the lock's async-commit flag and its `min_commit_ts`.
     InFlight {
         is_async: bool,
@@ -175,8 +175,8 @@ impl Stores {
         Stores { plans, states: vec![KeyState::default()], state_ids, outcomes: Map::default() }
     }
 
-    pub(crate) fn state(&self, number: u32) -> &KeyState {
-        &self.states[number as usize]
+    pub(crate) fn state(&self, state_id: u32) -> &KeyState {
+        &self.states[state_id as usize]
     }
 
     /// Returns the number of commands that were actually executed.
@@ -187,13 +187,13 @@ impl Stores {
     /// Runs `request`, or looks up its cached result. Returns the response, the new key states and
     /// the store's new `max_ts`.
     pub(crate) fn run(&mut self, request: Request, keys: [u32; 3], max_ts: Ts) -> Outcome {
-        let seen: [u32; 3] =
+        let accessed_states: [u32; 3] =
             std::array::from_fn(|key| if request.keys() & 1 << key == 0 { 0 } else { keys[key] });
-        let outcome = match self.outcomes.get(&(request, seen, max_ts)) {
+        let outcome = match self.outcomes.get(&(request, accessed_states, max_ts)) {
             Some(outcome) => *outcome,
             None => {
-                let outcome = self.execute(request, seen, max_ts);
-                self.outcomes.insert((request, seen, max_ts), outcome);
+                let outcome = self.execute(request, accessed_states, max_ts);
+                self.outcomes.insert((request, accessed_states, max_ts), outcome);
                 outcome
             }
         };
@@ -207,7 +207,7 @@ impl Stores {
     /// Executes `request` on a fresh store that contains only the given key states.
     fn execute(&mut self, request: Request, keys: [u32; 3], max_ts: Ts) -> Outcome {
         let mut store = Store::new();
-        store.memory.raise_max_ts(ts(max_ts.into()));
+        store.concurrency.raise_max_ts(ts(max_ts.into()));
         for state in keys {
             let records = self.states[state as usize].records.iter().cloned();
             let puts: Vec<_> =
@@ -215,10 +215,10 @@ impl Stores {
             store.apply(&puts);
         }
         let response = self.handle(&mut store, request);
-        assert!(store.memory.is_empty(), "the request left an in-memory lock behind");
+        assert!(store.concurrency.is_empty(), "the request left an in-memory lock behind");
         let mut after: [Vec<_>; 3] = Default::default();
-        for (family, stored, value) in store.all() {
-            let (cf, encoded) = match family {
+        for (column_family, stored, value) in store.all() {
+            let (cf, encoded) = match column_family {
                 ColumnFamily::Lock => (Cf::Lock, &stored[..]),
                 ColumnFamily::Write => (Cf::Write, split_version(&stored).unwrap().0),
                 _ => panic!("unexpected value in the default column family"),
@@ -227,15 +227,19 @@ impl Stores {
             let index = KEYS.iter().position(|key| key.as_bytes() == &user[..]).unwrap();
             after[index].push((cf, stored.clone(), value));
         }
-        (response, after.map(|records| self.intern(records)), compact_ts(store.memory.max_ts()))
+        (
+            response,
+            after.map(|records| self.intern(records)),
+            compact_ts(store.concurrency.max_ts()),
+        )
     }
 
     fn intern(&mut self, records: Vec<(Cf, Bytes, Bytes)>) -> u32 {
-        if let Some(number) = self.state_ids.get(&records) {
-            return *number;
+        if let Some(state_id) = self.state_ids.get(&records) {
+            return *state_id;
         }
-        let number = self.states.len() as u32;
-        self.state_ids.insert(records.clone(), number);
+        let state_id = self.states.len() as u32;
+        self.state_ids.insert(records.clone(), state_id);
         let mut state = KeyState::default();
         for (cf, stored, value) in &records {
             if *cf == Cf::Lock {
@@ -249,7 +253,7 @@ impl Stores {
             }
         }
         self.states.push(KeyState { records, ..state });
-        number
+        state_id
     }
 
     fn handle(&self, store: &mut Store, request: Request) -> Response {
@@ -257,7 +261,7 @@ impl Stores {
             Request::Get { key, at, resolved } => {
                 let at = ts(at.into());
                 let resolved = resolved.map(u64::from);
-                store.memory.raise_max_ts(at);
+                store.concurrency.raise_max_ts(at);
                 let read = Read { resolved: &resolved, ..Read::at(at) };
                 match read.get(&*store.snapshot(), &name(key)) {
                     Ok(value) => Response::Value(value.map(|value| usize::from(value[0]))),
@@ -286,7 +290,9 @@ impl Stores {
                     None => Response::Prewritten(compact_ts(response.min_commit_ts)),
                     Some(KeyError::Locked(_)) => Response::Locked,
                     Some(KeyError::WriteConflict { .. }) => Response::Aborted,
-                    Some(KeyError::PessimisticLockNotFound { .. }) => Response::Unlocked,
+                    Some(KeyError::PessimisticLockNotFound { .. }) => {
+                        Response::PessimisticLockNotFound
+                    }
                     Some(error) => panic!("{error}"),
                 }
             }

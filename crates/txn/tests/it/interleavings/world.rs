@@ -24,13 +24,13 @@ pub(crate) const UNBOUNDED: u8 = u8::MAX;
 pub(crate) enum Phase {
     #[default]
     Idle,
-    Reads,
+    Reading,
     /// A pessimistic transaction is acquiring its lock.
-    Locks,
-    Prewrites,
+    Locking,
+    Prewriting,
     /// All keys are prewritten, and the client is fetching a commit timestamp.
-    Timestamp,
-    Commits,
+    FetchingCommitTs,
+    Committing,
     Finished,
 }
 
@@ -74,7 +74,7 @@ pub(crate) struct ResolverState {
 
 impl ResolverState {
     /// Creates the resolver state for a transaction whose outcome is known.
-    fn of(outcome: Ts) -> ResolverState {
+    fn with_outcome(outcome: Ts) -> ResolverState {
         ResolverState { outcome: Some(outcome), ..ResolverState::default() }
     }
 }
@@ -161,8 +161,8 @@ pub(crate) struct World {
 
 impl World {
     pub(crate) fn new(plans: [Plan; 3]) -> World {
-        let is_one = plans.iter().any(|plan| plan.mode == Mode::OnePhase);
-        let store_of = if is_one { [0; 3] } else { [0, 1, 2] };
+        let is_one_pc = plans.iter().any(|plan| plan.mode == Mode::OnePhase);
+        let store_of = if is_one_pc { [0; 3] } else { [0, 1, 2] };
         let needs_max_ts = plans.iter().any(|plan| plan.mode != Mode::TwoPhase);
         World { plans, stores: Stores::new(plans), store_of, needs_max_ts }
     }
@@ -177,9 +177,9 @@ impl World {
     fn send(&mut self, state: &State, key: usize, request: Request) -> (Response, State) {
         let mut after = *state;
         let max_ts = &mut after.max_ts[self.store_of[key]];
-        let (response, keys, seen) = self.stores.run(request, state.keys, *max_ts);
+        let (response, keys, new_max_ts) = self.stores.run(request, state.keys, *max_ts);
         if self.needs_max_ts {
-            *max_ts = seen;
+            *max_ts = new_max_ts;
         }
         after.keys = keys;
         (response, after)
@@ -203,9 +203,9 @@ impl World {
                 continue;
             }
             let before = steps.len();
-            let begun = state.resolvers[client_idx] != ResolverState::default();
-            let is_free = begun || is_quiescent;
-            self.resolver(&state.spend_faults(u8::from(!is_free)), client_idx, &mut steps);
+            let has_started = state.resolvers[client_idx] != ResolverState::default();
+            let costs_no_fault = has_started || is_quiescent;
+            self.resolver(&state.spend_faults(u8::from(!costs_no_fault)), client_idx, &mut steps);
             if !steps[before..].iter().any(|(_, after)| state.differs_from(after))
                 && let Some(key) = state.keys.iter().position(|key| self.has_lock(*key, start))
             {
@@ -214,7 +214,7 @@ impl World {
                     KEYS[key]
                 ));
             }
-            if !is_free && state.fault_budget == 0 {
+            if !costs_no_fault && state.fault_budget == 0 {
                 steps.truncate(before);
             }
             if 0 < state.fault_budget {
@@ -240,18 +240,18 @@ impl World {
                 let start = after.now;
                 let for_update = if plan.is_pessimistic { start } else { 0 };
                 let phase =
-                    if plan.reads.is_empty() { first_write_phase(&plan) } else { Phase::Reads };
+                    if plan.reads.is_empty() { first_write_phase(&plan) } else { Phase::Reading };
                 after.clients[client_idx] = Client { start, for_update, phase, ..client };
                 steps.push((Step::Begins(client_idx), after));
             }
-            Phase::Reads => self.read(state, client_idx, steps),
-            Phase::Locks => {
+            Phase::Reading => self.read(state, client_idx, steps),
+            Phase::Locking => {
                 let primary = plan.writes[0];
                 let request = Request::Lock { start, for_update: client.for_update, primary };
                 let (response, mut after) = self.send(state, primary, request);
                 let locker = &mut after.clients[client_idx];
                 match response {
-                    Response::Done => locker.phase = Phase::Prewrites,
+                    Response::Done => locker.phase = Phase::Prewriting,
                     Response::Expired => {
                         after.now += 1;
                         locker.for_update = after.now;
@@ -263,26 +263,26 @@ impl World {
                 }
                 steps.push((Step::Call(client_idx, request, response), after));
             }
-            Phase::Prewrites => {
+            Phase::Prewriting => {
                 for keys in batches(&plan) {
                     if client.acked & keys != 0 {
                         continue;
                     }
                     let for_update = client.for_update;
                     let request = Request::Prewrite { txn: client_idx, start, for_update, keys };
-                    let (response, mut after) = self.send(state, first(keys), request);
+                    let (response, mut after) = self.send(state, first_key(keys), request);
                     handle_prewrite_response(&plan, &mut after.clients[client_idx], keys, response);
                     steps.push((Step::Call(client_idx, request, response), after));
                 }
             }
-            Phase::Timestamp => {
+            Phase::FetchingCommitTs => {
                 let mut after = *state;
                 after.now += 1;
                 after.clients[client_idx] =
-                    Client { commit: after.now, phase: Phase::Commits, acked: 0, ..client };
+                    Client { commit: after.now, phase: Phase::Committing, acked: 0, ..client };
                 steps.push((Step::FetchesCommitTs(client_idx), after));
             }
-            Phase::Commits => {
+            Phase::Committing => {
                 for &key in plan.writes {
                     // Commit the primary first, because committing the primary commits the whole
                     // transaction.
@@ -344,11 +344,11 @@ impl World {
         let start = client.start;
         let mut late = Vec::new();
         let for_update = client.for_update;
-        if !matches!(client.phase, Phase::Idle | Phase::Reads | Phase::Locks) {
+        if !matches!(client.phase, Phase::Idle | Phase::Reading | Phase::Locking) {
             let prewrite = |keys| Request::Prewrite { txn: client_idx, start, for_update, keys };
-            late.extend(batches(&plan).map(|keys| (first(keys), prewrite(keys))));
+            late.extend(batches(&plan).map(|keys| (first_key(keys), prewrite(keys))));
         }
-        if plan.is_pessimistic && !matches!(client.phase, Phase::Idle | Phase::Reads) {
+        if plan.is_pessimistic && !matches!(client.phase, Phase::Idle | Phase::Reading) {
             let primary = plan.writes[0];
             late.push((primary, Request::Lock { start, for_update, primary }));
         }
@@ -364,7 +364,7 @@ impl World {
         }
         // Only a 2PC client may abort during the prewrite phase. With async commit or 1PC, the
         // transaction may already be committed.
-        if client.phase == Phase::Prewrites && plan.mode == Mode::TwoPhase {
+        if client.phase == Phase::Prewriting && plan.mode == Mode::TwoPhase {
             let mut after = *state;
             let reported = Some(0);
             after.clients[client_idx] =
@@ -376,21 +376,21 @@ impl World {
     /// Adds the steps of a resolver that has encountered a lock of `txn` and considers that lock
     /// expired.
     fn resolver(&mut self, state: &State, txn: usize, steps: &mut Vec<(Step, State)>) {
-        let (plan, found) = (self.plans[txn], state.resolvers[txn]);
+        let (plan, resolver) = (self.plans[txn], state.resolvers[txn]);
         let start = state.clients[txn].start;
         let primary = plan.writes[0];
         let lock = |key: &usize| self.stores.state(state.keys[*key]).lock_of(start);
         let is_locked = |key: &&usize| lock(key).is_some();
         let is_pessimistic = |key| lock(key).map(txn::Lock::is_pessimistic);
         let mut requests = Vec::new();
-        if let Some(commit) = found.outcome {
+        if let Some(commit) = resolver.outcome {
             let locked = plan.writes.iter().filter(is_locked);
             requests.extend(locked.map(|&key| (key, Request::Resolve { start, commit, key })));
-        } else if found.checks_secondaries {
-            let others = plan.writes[1..].iter().filter(|&&key| found.locked & 1 << key == 0);
+        } else if resolver.checks_secondaries {
+            let others = plan.writes[1..].iter().filter(|&&key| resolver.locked & 1 << key == 0);
             requests.extend(others.map(|&key| (key, Request::CheckSecondary { start, key })));
         } else {
-            let force_sync = found.force_sync;
+            let force_sync = resolver.force_sync;
             for was_pessimistic in [false, true] {
                 let is_encountered = |key| is_pessimistic(key) == Some(was_pessimistic);
                 if plan.writes.iter().any(is_encountered) || (force_sync && !was_pessimistic) {
@@ -402,8 +402,8 @@ impl World {
             // Cleanup can roll back a committed async-commit transaction that has secondaries, as
             // it does in TiKV. This is a known anomaly, so do not send Cleanup for such
             // transactions.
-            let is_decided_here = plan.mode == Mode::TwoPhase || plan.writes.len() == 1;
-            if is_decided_here && plan.writes.iter().any(|key| lock(key).is_some()) {
+            let is_decided_by_primary = plan.mode == Mode::TwoPhase || plan.writes.len() == 1;
+            if is_decided_by_primary && plan.writes.iter().any(|key| lock(key).is_some()) {
                 requests.push((primary, Request::Cleanup { start, primary }));
             }
         }
@@ -411,14 +411,14 @@ impl World {
             let (response, mut after) = self.send(state, key, request);
             let resolver_state = &mut after.resolvers[txn];
             match response {
-                Response::Committed(at) => *resolver_state = ResolverState::of(at),
-                Response::Aborted => *resolver_state = ResolverState::of(0),
+                Response::Committed(at) => *resolver_state = ResolverState::with_outcome(at),
+                Response::Aborted => *resolver_state = ResolverState::with_outcome(0),
                 Response::InFlight { is_async: true, min_commit } => {
                     resolver_state.checks_secondaries = true;
                     resolver_state.locked |= 1 << key;
                     resolver_state.min_commit = resolver_state.min_commit.max(min_commit);
                     if resolver_state.locked == plan.mask() {
-                        *resolver_state = ResolverState::of(resolver_state.min_commit);
+                        *resolver_state = ResolverState::with_outcome(resolver_state.min_commit);
                     }
                 }
                 Response::InFlight { is_async: false, .. } => {
@@ -436,17 +436,17 @@ impl World {
 /// other protocols send one key per request.
 fn batches(plan: &Plan) -> impl Iterator<Item = u8> {
     let all = plan.mask();
-    let is_one = plan.mode == Mode::OnePhase;
-    let single = plan.writes.iter().map(|key| 1 << key).filter(move |_| !is_one);
-    single.chain(is_one.then_some(all))
+    let is_one_pc = plan.mode == Mode::OnePhase;
+    let single = plan.writes.iter().map(|key| 1 << key).filter(move |_| !is_one_pc);
+    single.chain(is_one_pc.then_some(all))
 }
 
 /// Returns the first phase after the reads.
 fn first_write_phase(plan: &Plan) -> Phase {
-    if plan.is_pessimistic { Phase::Locks } else { Phase::Prewrites }
+    if plan.is_pessimistic { Phase::Locking } else { Phase::Prewriting }
 }
 
-fn first(keys: u8) -> usize {
+fn first_key(keys: u8) -> usize {
     keys.trailing_zeros() as usize
 }
 
@@ -463,9 +463,9 @@ fn handle_prewrite_response(plan: &Plan, client: &mut Client, keys: u8, response
             let min_commit = client.min_commit;
             let fell_back = client.fell_back;
             (client.acked, client.min_commit, client.fell_back) = (0, 0, false);
-            client.phase = Phase::Timestamp;
+            client.phase = Phase::FetchingCommitTs;
             if plan.mode == Mode::Async && !fell_back {
-                client.phase = Phase::Commits;
+                client.phase = Phase::Committing;
                 (client.commit, client.reported) = (min_commit, Some(min_commit));
             }
         }
@@ -473,14 +473,14 @@ fn handle_prewrite_response(plan: &Plan, client: &mut Client, keys: u8, response
         Response::Aborted => {
             (client.phase, client.reported, client.is_aborting) = (Phase::Finished, Some(0), true)
         }
-        Response::Unlocked if plan.mode == Mode::TwoPhase => {
+        Response::PessimisticLockNotFound if plan.mode == Mode::TwoPhase => {
             (client.phase, client.reported, client.is_aborting) = (Phase::Finished, Some(0), true);
         }
         // With async commit or 1PC, this error does not prove that the transaction aborted. The
         // store also returns the error while another transaction has locked the key. After that
         // lock is released, a delayed duplicate of the prewrite can still succeed and commit the
         // transaction. The client therefore reports no outcome.
-        Response::Unlocked => client.phase = Phase::Finished,
+        Response::PessimisticLockNotFound => client.phase = Phase::Finished,
         _ => {}
     }
 }
@@ -495,7 +495,7 @@ fn handle_commit_response(plan: &Plan, client: &mut Client, key: usize, response
                 (client.phase, client.acked) = (Phase::Finished, 0);
             }
         }
-        Response::Expired => client.phase = Phase::Timestamp,
+        Response::Expired => client.phase = Phase::FetchingCommitTs,
         Response::Aborted => {
             client.phase = Phase::Finished;
             client.reported.get_or_insert(0);

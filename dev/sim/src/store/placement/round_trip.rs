@@ -12,7 +12,7 @@ use types::{Bytes, Peer, PeerId, PeerRole, RegionId, StoreId};
 
 use super::Placement;
 use crate::{
-    store::{Action, clients::votes, world::World},
+    store::{Action, clients::is_voter, world::World},
     swarm::SECOND,
 };
 
@@ -25,9 +25,9 @@ pub(super) struct RoundTrip {
     /// The store whose applier is stalled.
     store: StoreId,
     /// The parent region.
-    old: RegionId,
+    parent: RegionId,
     /// The start key of the new region. This is the region whose peer moves.
-    new: Bytes,
+    child_start: Bytes,
     has_left: bool,
     /// The time at which the applier resumes and the sequence is abandoned.
     until: u64,
@@ -43,7 +43,7 @@ impl Placement {
         };
         let delay = match self.round_trip {
             Some(_) => CHECK_INTERVAL,
-            None => 1 + self.rng.range(0..2 * self.options.round_trip_every),
+            None => 1 + self.rng.range(0..2 * self.options.round_trip_interval),
         };
         world.schedule(delay, Action::RoundTrip);
     }
@@ -52,23 +52,24 @@ impl Placement {
         let known = self.pick_region(world)?;
         let RegionInfo { region, leader, .. } = &*known;
         let leader = (*leader)?;
-        let follows = |peer: &&Peer| votes(peer) && peer.id != leader.id;
-        let store = region.peers.iter().find(follows)?.store_id;
+        let is_follower = |peer: &&Peer| is_voter(peer) && peer.id != leader.id;
+        let store = region.peers.iter().find(is_follower)?.store_id;
         let machine = world.harness.machine_of(store)?;
-        let new = self.split_somewhere(world, names, &known)?;
+        let new = self.split_at_random_keys(world, names, &known)?;
         // Stall long enough for the parent region's peer to lose contact with its leader and ask
         // the other peers whether it is still a member.
         let until = world.now() + self.rng.range(8 * SECOND..20 * SECOND);
         world.with(machine, |process, _| process.stall_applier(until));
-        Some(RoundTrip { store, old: region.id, new, has_left: false, until })
+        Some(RoundTrip { store, parent: region.id, child_start: new, has_left: false, until })
     }
 
     fn advance_round_trip(&mut self, world: &mut World, mut trip: RoundTrip) -> Option<RoundTrip> {
-        let regions = world.regions_known();
-        let Some(new) = regions.iter().find(|known| known.region.range.start == trip.new) else {
+        let regions = world.scheduler_regions();
+        let Some(new) = regions.iter().find(|known| known.region.range.start == trip.child_start)
+        else {
             return Some(trip);
         };
-        let old = regions.iter().find(|known| known.region.id == trip.old)?;
+        let old = regions.iter().find(|known| known.region.id == trip.parent)?;
         if let Some(peer) = old.region.peer_on(trip.store).copied() {
             self.remove(world, old, peer);
         }
@@ -78,8 +79,8 @@ impl Placement {
             None => {
                 trip.has_left = true;
                 let (id, role) = (PeerId(0), PeerRole::Learner);
-                let back = Peer { id, store_id: trip.store, role };
-                self.change(world, new, vec![(Some(role), back)]);
+                let new_peer = Peer { id, store_id: trip.store, role };
+                self.request_conf_change(world, new, vec![(Some(role), new_peer)]);
             }
         }
         Some(trip)
@@ -87,7 +88,7 @@ impl Placement {
 
     fn remove(&mut self, world: &mut World, known: &RegionInfo, peer: Peer) {
         if self.can_remove(&known.region, &peer, world.now()) {
-            self.change(world, known, vec![(None, peer)]);
+            self.request_conf_change(world, known, vec![(None, peer)]);
         }
     }
 }

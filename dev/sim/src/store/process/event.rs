@@ -42,7 +42,7 @@ pub(in crate::store) enum Event {
     /// A message from this store was not delivered.
     Undelivered(Envelope),
     /// The delivery status of a snapshot.
-    Sent {
+    SnapshotSent {
         region_id: RegionId,
         to: PeerId,
         arrived: bool,
@@ -57,7 +57,7 @@ pub(in crate::store) enum Event {
     EngineSync,
     Apply,
     Applied(Vec<Applied<WriteResult>>),
-    MakeSnapshot(RegionId),
+    GenerateSnapshot(RegionId),
     Read {
         token: Token,
         region_id: RegionId,
@@ -79,7 +79,7 @@ impl Event {
     pub(super) fn is_reader_event(&self) -> bool {
         match self {
             Event::LeaseRead(..) | Event::Txn(_) => true,
-            Event::Request(request) => is_plain_read(request),
+            Event::Request(request) => is_leader_read(request),
             _ => false,
         }
     }
@@ -98,7 +98,7 @@ impl Event {
 }
 
 /// Returns true if the request is a leader read, which may be served under the lease.
-pub(super) fn is_plain_read(request: &Request) -> bool {
+pub(super) fn is_leader_read(request: &Request) -> bool {
     matches!(request.kind, RequestKind::Read { replica_read: false })
 }
 
@@ -108,12 +108,12 @@ impl Traced for Event {
             Event::Started => (0, 0),
             Event::Tick => (1, 0),
             Event::Envelope(envelope) | Event::Undelivered(envelope) => (2, envelope.number()),
-            Event::Sent { region_id, to, .. } => (3, region_id.0 ^ to.0 << 32),
+            Event::SnapshotSent { region_id, to, .. } => (3, region_id.0 ^ to.0 << 32),
             Event::LogSync(_) => (4, 0),
             Event::EngineSync => (5, 0),
             Event::Apply => (6, 0),
             Event::Applied(results) => (7, results.len() as u64),
-            Event::MakeSnapshot(region_id) => (8, region_id.0),
+            Event::GenerateSnapshot(region_id) => (8, region_id.0),
             Event::Read { token, .. } => (9, token.0),
             Event::Request(request) => (10, request.token.0),
             Event::BatchEnd => (11, 0),

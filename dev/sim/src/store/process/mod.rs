@@ -78,12 +78,12 @@ pub(super) struct StoreProcess {
     snapshots: Snapshots,
     /// Tasks queued for the applier.
     tasks: VecDeque<Task>,
-    applies: bool,
+    is_applying: bool,
     /// The applier is stalled until this time.
     pub(super) applier_stalled_until: Time,
-    syncs_log: bool,
+    is_syncing_log: bool,
     /// Whether another log fsync is needed after the in-flight fsync completes.
-    syncs_log_again: bool,
+    needs_log_sync: bool,
     /// The region state that is published to reader threads.
     views: Arc<Views>,
     clock: Arc<SimClock>,
@@ -95,7 +95,7 @@ pub(super) struct StoreProcess {
     /// batch ends.
     is_batching: bool,
     /// The number of snapshots being sent.
-    sends: usize,
+    snapshots_in_flight: usize,
     pub(super) registration: Registration,
     /// The transactional request path. `driver` connects the request path to the store core, and
     /// `futures` holds the in-flight requests.
@@ -157,17 +157,17 @@ impl StoreProcess {
             log_writer,
             snapshots,
             tasks: VecDeque::new(),
-            applies: false,
+            is_applying: false,
             applier_stalled_until: 0,
-            syncs_log: false,
-            syncs_log_again: false,
+            is_syncing_log: false,
+            needs_log_sync: false,
             views,
             clock,
             clock_reading: now,
             tick_times: TickTimes::new(Duration::from_micros(now)),
             missed_ticks: 0,
             is_batching: false,
-            sends: 0,
+            snapshots_in_flight: 0,
             registration,
             storage,
             driver,
@@ -178,8 +178,8 @@ impl StoreProcess {
     /// Handles an event.
     pub(super) fn handle(&mut self, event: Event, context: &mut ProcessContext<'_>) {
         self.set_clock(context);
-        let done = self.dispatch(event, context);
-        stop_on_error(done, context);
+        let result = self.dispatch(event, context);
+        stop_on_error(result, context);
     }
 
     /// Handles an event while the process or its core thread is frozen. Returns the event if it
@@ -208,8 +208,9 @@ impl StoreProcess {
     /// requires.
     pub(super) fn wake(&mut self, context: &mut ProcessContext<'_>) {
         self.set_clock(context);
-        let done = (0..std::mem::take(&mut self.missed_ticks)).try_for_each(|_| self.tick(context));
-        stop_on_error(done, context);
+        let result =
+            (0..std::mem::take(&mut self.missed_ticks)).try_for_each(|_| self.tick(context));
+        stop_on_error(result, context);
     }
 
     /// Sets the process's clock to the machine's current time.
@@ -228,7 +229,7 @@ impl StoreProcess {
 
     fn dispatch(&mut self, event: Event, context: &mut ProcessContext<'_>) -> StepResult {
         match event {
-            Event::Started => self.begin(context),
+            Event::Started => self.on_started(context),
             Event::Tick => {
                 context.timer(context.harness.options.tick, Event::Tick.into());
                 self.tick(context)?;
@@ -236,21 +237,21 @@ impl StoreProcess {
             }
             Event::Envelope(envelope) => self.receive(envelope, context),
             Event::Undelivered(envelope) => self.on_undelivered(envelope, context),
-            Event::Sent { region_id, to, arrived } => {
-                self.sends -= 1;
+            Event::SnapshotSent { region_id, to, arrived } => {
+                self.snapshots_in_flight -= 1;
                 self.input(Input::SnapshotSent { region_id, to, arrived }, context)
             }
             Event::Store(input) => self.input(*input, context),
-            Event::LogSync(done) => self.log_is_synced(done, context),
+            Event::LogSync(ticket) => self.on_log_synced(ticket, context),
             Event::EngineSync => {
                 context.disk.engine.sync().or_violates("engine fsync succeeds")?;
                 self.input(Input::EngineSynced, context)
             }
             Event::Apply => self.apply(context),
-            Event::Applied(results) => self.applied(results, context),
-            Event::MakeSnapshot(region_id) => {
-                let made = self.snapshots.generate(&*context.disk.engine, region_id);
-                let descriptor = made.or_violates("snapshot build succeeds")?;
+            Event::Applied(results) => self.on_applied(results, context),
+            Event::GenerateSnapshot(region_id) => {
+                let generated = self.snapshots.generate(&*context.disk.engine, region_id);
+                let descriptor = generated.or_violates("snapshot build succeeds")?;
                 self.input(Input::SnapshotGenerated { region_id, descriptor }, context)
             }
             Event::CheckSplit(job) => self.check_split(job, context),
@@ -283,19 +284,19 @@ impl StoreProcess {
         }
     }
 
-    fn begin(&mut self, context: &mut ProcessContext<'_>) -> StepResult {
+    fn on_started(&mut self, context: &mut ProcessContext<'_>) -> StepResult {
         let harness = &mut *context.harness;
         harness.checker.on_store_start(self.store_id, self);
         for region in self.store.regions().map(|region| region.id) {
             harness.checker.check_indexes(self.store_id, region, self);
         }
         if let Some(gc) = harness.options.gc {
-            let body = txn::collect(self.storage.clone(), harness.port.clone(), gc);
+            let body = txn::run_gc(self.storage.clone(), harness.port.clone(), gc);
             self.futures.spawn(0, Box::pin(body));
         }
         self.storage.set_key_mode(KeyMode::Txn);
-        let (port, every) = (harness.port.clone(), harness.options.record_every);
-        let body = txn::record_seen(self.storage.clone(), port, every);
+        let (port, interval) = (harness.port.clone(), harness.options.persist_timestamp_interval);
+        let body = txn::record_seen(self.storage.clone(), port, interval);
         self.futures.spawn(0, Box::pin(body));
         // Stagger the ticks of different stores.
         let first = context.rng.range(1..=context.harness.options.tick);
@@ -342,7 +343,7 @@ impl StoreProcess {
                 _ => {}
             }
         }
-        let mut noted = Vec::new();
+        let mut cleared_reads = Vec::new();
         for output in outputs {
             match output {
                 Output::View(_)
@@ -356,13 +357,13 @@ impl StoreProcess {
                     self.futures.spawn(0, body);
                 }
                 Output::CheckReadTs { number, range, ts } => {
-                    if self.driver.are_over(&range, ts) {
-                        noted.push(number);
+                    if self.driver.check_read_ts(&range, ts) {
+                        cleared_reads.push(number);
                     }
                 }
-                Output::Report(report) => operators::report(*report, context),
+                Output::Report(report) => operators::send_region_heartbeat(*report, context),
                 Output::AskSplit { region, keys } => operators::ask_split(region, keys, context),
-                Output::FetchRegion { region_id } => operators::ask_region(region_id, context),
+                Output::FetchRegion { region_id } => operators::fetch_region(region_id, context),
                 Output::CheckSplit(job) => {
                     let delay = disk_delay(context);
                     context.after(delay, Event::CheckSplit(job).into());
@@ -383,15 +384,15 @@ impl StoreProcess {
                 }
                 Output::GenerateSnapshot { region_id } => {
                     let delay = exponential(context.rng, context.harness.options.snapshot_delay);
-                    context.after(delay, Event::MakeSnapshot(region_id).into());
+                    context.after(delay, Event::GenerateSnapshot(region_id).into());
                 }
                 Output::DeleteReceivedSnapshots { region_id, applied } => {
-                    let forgotten = self.snapshots.delete_received(region_id, applied);
-                    forgotten.or_violates("snapshot cleanup succeeds")?;
+                    let deleted = self.snapshots.delete_received(region_id, applied);
+                    deleted.or_violates("snapshot cleanup succeeds")?;
                 }
                 Output::DeleteGeneratedSnapshot { region_id, applied } => {
-                    let forgotten = self.snapshots.delete_generated(region_id, applied);
-                    forgotten.or_violates("snapshot cleanup succeeds")?;
+                    let deleted = self.snapshots.delete_generated(region_id, applied);
+                    deleted.or_violates("snapshot cleanup succeeds")?;
                 }
                 Output::Reply { token, result } if FIRST_TOKEN <= token => {
                     context.trace.note(token.0);
@@ -412,13 +413,15 @@ impl StoreProcess {
                 }
             }
         }
-        noted.into_iter().try_for_each(|number| self.input(Input::ReadCleared(number), context))
+        cleared_reads
+            .into_iter()
+            .try_for_each(|number| self.input(Input::ReadCleared(number), context))
     }
 }
 
 /// Stops the process if the step failed.
-fn stop_on_error(done: StepResult, context: &mut ProcessContext<'_>) {
-    if let Err(Failure(property, error)) = done {
+fn stop_on_error(result: StepResult, context: &mut ProcessContext<'_>) {
+    if let Err(Failure(property, error)) = result {
         fatal(context, property, &error.to_string());
     }
 }

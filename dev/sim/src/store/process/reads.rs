@@ -40,15 +40,15 @@ impl StoreProcess {
             }
             Event::Request(request) => {
                 context.line(|| format!("receives {request:?}"));
-                let moment = self.views.read_stamp();
+                let stamp = self.views.read_stamp();
                 let snapshot = context.disk.engine.snapshot();
                 let snapshot = snapshot.expect("memory engine snapshot should succeed");
                 let delay = read_delay(context);
-                context.after(delay, Event::LeaseRead(request, moment, snapshot).into());
+                context.after(delay, Event::LeaseRead(request, stamp, snapshot).into());
                 None
             }
-            Event::LeaseRead(request, moment, snapshot) => {
-                match self.read_by_lease(&request, moment, &*snapshot, context) {
+            Event::LeaseRead(request, stamp, snapshot) => {
+                match self.read_by_lease(&request, stamp, &*snapshot, context) {
                     true => None,
                     false => Some(Event::Store(Box::new(Input::Request(*request)))),
                 }
@@ -62,22 +62,22 @@ impl StoreProcess {
     fn read_by_lease(
         &mut self,
         request: &Request,
-        moment: ReadStamp,
+        stamp: ReadStamp,
         snapshot: &dyn Snapshot,
         context: &mut ProcessContext<'_>,
     ) -> bool {
         let range = self
             .views
-            .check(request.region_id, moment, |view, holds| {
-                let is_same = view.region.epoch.version == request.epoch.version;
-                (holds && is_same).then(|| view.region.range.clone())
+            .check(request.region_id, stamp, |view, has_lease| {
+                let version_matches = view.region.epoch.version == request.epoch.version;
+                (has_lease && version_matches).then(|| view.region.range.clone())
             })
             .flatten();
         let Some(range) = range else { return false };
         if let Some(read_range) = context.harness.read_ranges.get(&request.token) {
-            let seen = raw(pairs(snapshot, &read_range.intersect(&range)));
+            let found = raw(pairs(snapshot, &read_range.intersect(&range)));
             count("reads_by_lease");
-            respond(request.token, Outcome::Read(seen), context);
+            respond(request.token, Outcome::Read(found), context);
         }
         true
     }

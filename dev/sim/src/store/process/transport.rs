@@ -33,22 +33,26 @@ impl StoreProcess {
         descriptor: &Descriptor,
         context: &mut ProcessContext<'_>,
     ) {
-        self.sends += 1;
+        self.snapshots_in_flight += 1;
         let to = context.harness.machine_of(message.to.store_id);
         let (region_id, peer) = (message.region_id, message.to.id);
-        let failed = Event::Sent { region_id, to: peer, arrived: false };
+        let failed = Event::SnapshotSent { region_id, to: peer, arrived: false };
         let path = self.snapshots.generated_path(descriptor.region.id, descriptor.applied);
         let file = context.disk.files.fs().read(&path);
-        let is_over_limit = context.harness.options.snapshots_max < self.sends;
+        let is_over_limit = context.harness.options.snapshots_max < self.snapshots_in_flight;
         let (Ok(Some(bytes)), Some(to), false) = (file, to, is_over_limit) else {
             return context.after(1, failed.into());
         };
-        let slow = exponential(context.rng, context.harness.options.snapshot_delay);
+        let transfer_time = exponential(context.rng, context.harness.options.snapshot_delay);
         match context.network.send(context.now(), context.machine(), to).first() {
             None => context.after(SNAPSHOT_TIMEOUT, failed.into()),
             Some(time) => {
                 let file = Some((Bytes::from(bytes), context.pid()));
-                context.deliver_at(time + slow, to, NetMessage::Store(Envelope { message, file }));
+                context.deliver_at(
+                    time + transfer_time,
+                    to,
+                    NetMessage::Store(Envelope { message, file }),
+                );
             }
         }
     }
@@ -69,7 +73,7 @@ impl StoreProcess {
             });
             let (region_id, to) = (message.region_id, message.to.id);
             let arrived = written.is_ok();
-            context.notify(1, sender, Event::Sent { region_id, to, arrived }.into());
+            context.notify(1, sender, Event::SnapshotSent { region_id, to, arrived }.into());
             written.or_violates("snapshot receive succeeds")?;
         }
         self.input(Input::Message(message), context)
@@ -84,7 +88,7 @@ impl StoreProcess {
     ) -> StepResult {
         let (region_id, peer) = (envelope.message.region_id, envelope.message.to.id);
         if envelope.file.is_some() {
-            self.dispatch(Event::Sent { region_id, to: peer, arrived: false }, context)
+            self.dispatch(Event::SnapshotSent { region_id, to: peer, arrived: false }, context)
         } else if context.rng.chance(0.3) {
             self.input(Input::Unreachable { region_id, peer }, context)
         } else {

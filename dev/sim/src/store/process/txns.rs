@@ -25,7 +25,7 @@ impl StoreProcess {
             if let Input::Request(request) = &mut input
                 && let RequestKind::Write { command, .. } = &mut request.kind
             {
-                *command = command::of_txn(command);
+                *command = command::tag_txn_entry(command);
             }
             let delay = read_delay(context);
             context.after(delay, Event::Store(Box::new(input)).into());

@@ -13,33 +13,33 @@ use crate::store::machine::WriteResult;
 
 impl StoreProcess {
     pub(super) fn sync_log(&mut self, context: &mut ProcessContext<'_>) -> StepResult {
-        if self.syncs_log {
-            self.syncs_log_again = true;
+        if self.is_syncing_log {
+            self.needs_log_sync = true;
             return Ok(());
         }
-        self.syncs_log = true;
+        self.is_syncing_log = true;
         // Sometimes fsync right away, because data may become durable long before the completion is
         // reported.
-        let done = match context.rng.chance(0.5) {
+        let early_ticket = match context.rng.chance(0.5) {
             true => Some(self.log_writer.sync().or_violates("log fsync succeeds")?),
             false => None,
         };
         let delay = disk_delay(context);
-        context.after(delay, Event::LogSync(done).into());
+        context.after(delay, Event::LogSync(early_ticket).into());
         Ok(())
     }
 
-    pub(super) fn log_is_synced(
+    pub(super) fn on_log_synced(
         &mut self,
-        done: Option<Ticket>,
+        early_ticket: Option<Ticket>,
         context: &mut ProcessContext<'_>,
     ) -> StepResult {
-        let ticket = match done {
+        let ticket = match early_ticket {
             Some(ticket) => ticket,
             None => self.log_writer.sync().or_violates("log fsync succeeds")?,
         };
-        self.syncs_log = false;
-        if std::mem::take(&mut self.syncs_log_again) {
+        self.is_syncing_log = false;
+        if std::mem::take(&mut self.needs_log_sync) {
             self.sync_log(context)?;
         }
         self.input(Input::LogSynced(ticket), context)
@@ -48,11 +48,12 @@ impl StoreProcess {
     /// Runs a bounded amount of log maintenance. Does nothing while an fsync is in flight, because
     /// maintenance and fsyncs share one thread in production.
     pub(super) fn maintain(&mut self, context: &mut ProcessContext<'_>) -> StepResult {
-        if self.syncs_log {
+        if self.is_syncing_log {
             return Ok(());
         }
-        let done = self.log_writer.maintain(16 << 10).or_violates("log maintenance succeeds")?;
-        self.input(Input::LogSynced(done.durable), context)
+        let maintained =
+            self.log_writer.maintain(16 << 10).or_violates("log maintenance succeeds")?;
+        self.input(Input::LogSynced(maintained.durable), context)
     }
 
     pub(super) fn check_split(
@@ -81,8 +82,8 @@ impl StoreProcess {
     }
 
     fn wake_applier(&mut self, context: &mut ProcessContext<'_>) {
-        if !self.applies && !self.tasks.is_empty() {
-            self.applies = true;
+        if !self.is_applying && !self.tasks.is_empty() {
+            self.is_applying = true;
             let lag = exponential(context.rng, context.harness.options.apply_lag);
             let delay = self.applier_stalled_until.saturating_sub(context.now()) + lag;
             context.after(delay, Event::Apply.into());
@@ -99,22 +100,22 @@ impl StoreProcess {
         Ok(())
     }
 
-    pub(super) fn applied(
+    pub(super) fn on_applied(
         &mut self,
         results: Vec<Applied<WriteResult>>,
         context: &mut ProcessContext<'_>,
     ) -> StepResult {
-        self.applies = false;
+        self.is_applying = false;
         let ids: Vec<RegionId> = results.iter().map(|applied| applied.region_id).collect();
-        let moved = results.iter().any(|applied| !applied.effects.is_empty());
-        if moved {
+        let has_effects = results.iter().any(|applied| !applied.effects.is_empty());
+        if has_effects {
             context.harness.checker.check_peers(self.store_id, &self.store);
         }
         self.input(Input::Applied(results), context)?;
         for region in ids {
             context.harness.checker.check_indexes(self.store_id, region, self);
         }
-        if moved {
+        if has_effects {
             context.harness.checker.check_regions(self.store_id, &self.store);
         }
         self.wake_applier(context);

@@ -53,11 +53,11 @@ pub(super) enum ReplicaRead {
 struct ClientOptions {
     /// The mean one-way network delay.
     delay: Time,
-    think: Time,
+    think_time: Time,
     /// The probability of crashing at each step.
     crash_probability: f64,
     /// The timeout for a single RPC. The `timeout` field below applies to a whole operation.
-    attempt: Duration,
+    rpc_timeout: Duration,
     timeout: Duration,
     /// The TTL of the client's locks.
     ttl: Duration,
@@ -87,9 +87,9 @@ impl Client {
     ) -> Client {
         let config = ClientOptions {
             delay: options.request_delay,
-            think: options.think,
+            think_time: options.think_time,
             crash_probability: 0.001,
-            attempt: Duration::from_micros(options.txn_attempt),
+            rpc_timeout: Duration::from_micros(options.txn_rpc_timeout),
             timeout: Duration::from_micros(options.txn_timeout),
             ttl: Duration::from_secs_f64(log_uniform(&mut rng, 0.5, 5.0)),
             supports_stale_reads: options.store.resolve_ticks != 0,
@@ -133,7 +133,7 @@ impl Client {
 
     /// Sleeps for a random think time.
     pub(super) async fn think(&self) {
-        let time = exponential(&mut self.rng(), self.config.think) + 1;
+        let time = exponential(&mut self.rng(), self.config.think_time) + 1;
         self.port.sleep(time).await;
     }
 
@@ -142,10 +142,10 @@ impl Client {
     }
 
     /// Asks the scheduler to advance the safe point to `target`. The request may be lost.
-    pub(super) async fn safe_point(&self, wanted: TimeStamp) {
+    pub(super) async fn advance_safe_point(&self, target: TimeStamp) {
         self.network_delay().await;
         let (reply, response) = port::oneshot();
-        self.port.emit(Effect::SafePoint(wanted, reply));
+        self.port.emit(Effect::SafePoint(target, reply));
         response.await;
     }
 
@@ -241,10 +241,10 @@ impl Client {
         let (reply, response) = port::oneshot();
         let at = ReadAt { version, resolved: Vec::new() };
         let command = Command::Get { key: key.clone(), at };
-        let call = TxnCall { context, command, reply, is_cancelled: false };
+        let call = TxnCall { context, command, reply, is_cancellable: false };
         let delay = exponential(&mut self.rng(), self.config.delay) + 1;
         self.port.emit(Effect::Send(delay, peer.store_id, Box::new(call)));
-        let deadline = self.port.sleep(micros(self.config.attempt));
+        let deadline = self.port.sleep(micros(self.config.rpc_timeout));
         match port::either(response, deadline).await {
             Ok(Some(Ok(TxnResponse { reply: txn::command::Reply::Pairs(mut pairs), .. }))) => {
                 ReplicaRead::Value(pairs.pop().map(|pair| pair.value))
@@ -261,8 +261,8 @@ impl Client {
     }
 
     /// Runs a follow-up command in the background, if there is one.
-    pub(super) fn run_in_background(self: &Rc<Client>, then: Option<Command>) {
-        if let Some(command) = then {
+    pub(super) fn run_in_background(self: &Rc<Client>, follow_up: Option<Command>) {
+        if let Some(command) = follow_up {
             let client = Rc::clone(self);
             self.spawn(async move {
                 client.maybe_crash().await;
@@ -276,7 +276,7 @@ impl Client {
     /// Runs a command on all regions that contain the command's keys.
     async fn run(self: &Rc<Client>, command: Command, timeout: Duration) -> Result<TxnResponse> {
         let options =
-            CallOptions { timeout, attempt: self.config.attempt, ..CallOptions::default() };
+            CallOptions { timeout, attempt: self.config.rpc_timeout, ..CallOptions::default() };
         let mut call = Call::new(Request::Txn(command), KeyLayout::TxnV1, options, self.seed());
         let mut in_flight: Vec<Pin<Box<dyn Future<Output = Input>>>> = Vec::new();
         let (mut input, mut outputs) = (Input::Start, Vec::new());
@@ -285,7 +285,7 @@ impl Client {
             for output in outputs.drain(..) {
                 let client = Rc::clone(self);
                 in_flight.push(match output {
-                    Output::Done(Ok(Response::Txn(answered))) => return Ok(*answered),
+                    Output::Done(Ok(Response::Txn(result))) => return Ok(*result),
                     Output::Done(Ok(other)) => {
                         panic!("unexpected response to a transactional command: {other:?}")
                     }
@@ -344,30 +344,30 @@ impl Client {
         let mut delay = exponential(&mut self.rng(), self.config.delay) + 1;
         if self.rng().chance(0.01) {
             // Delay the request so much that it may arrive after the client has timed out.
-            delay += exponential(&mut self.rng(), 2 * micros(self.config.attempt));
+            delay += exponential(&mut self.rng(), 2 * micros(self.config.rpc_timeout));
         }
         if self.rng().chance(0.02) {
             // Send a delayed duplicate whose response is discarded.
             let (reply, _) = port::oneshot();
-            let (command, later) = (command.clone(), exponential(&mut self.rng(), 200_000));
-            let call = TxnCall { context, command, reply, is_cancelled: false };
-            self.port.emit(Effect::Send(delay + later, store, Box::new(call)));
+            let (command, extra_delay) = (command.clone(), exponential(&mut self.rng(), 200_000));
+            let call = TxnCall { context, command, reply, is_cancellable: false };
+            self.port.emit(Effect::Send(delay + extra_delay, store, Box::new(call)));
         }
-        let is_cancelled = self.rng().chance(0.7);
-        let call = Box::new(TxnCall { context, command, reply, is_cancelled });
+        let is_cancellable = self.rng().chance(0.7);
+        let call = Box::new(TxnCall { context, command, reply, is_cancellable });
         self.port.emit(Effect::Send(delay, store, call));
-        let answered = async {
+        let result = async {
             let response = response.await;
             self.network_delay().await;
             response
         };
-        let response = port::either(answered, self.port.sleep(micros(timeout))).await;
+        let response = port::either(result, self.port.sleep(micros(timeout))).await;
         // Drop some responses.
         let response = if self.rng().chance(0.01) { Err(()) } else { response };
-        let lost = |reason: &str| Failure::NoAnswer(reason.to_owned());
+        let no_response = |reason: &str| Failure::NoAnswer(reason.to_owned());
         match response {
-            Ok(Some(Ok(answered))) => {
-                Input::Reply(sub_request, Reply::Ok(Response::Txn(Box::new(answered))))
+            Ok(Some(Ok(result))) => {
+                Input::Reply(sub_request, Reply::Ok(Response::Txn(Box::new(result))))
             }
             Ok(Some(Err(CallError::Undelivered))) => {
                 Input::Failed(sub_request, Failure::NotSent("connection refused".to_owned()))
@@ -376,8 +376,8 @@ impl Client {
                 Ok(error) => Input::Reply(sub_request, Err(error)),
                 Err(reason) => Input::Failed(sub_request, Failure::NoAnswer(reason)),
             },
-            Ok(None) => Input::Failed(sub_request, lost("connection closed")),
-            Err(()) => Input::Failed(sub_request, lost("request timed out")),
+            Ok(None) => Input::Failed(sub_request, no_response("connection closed")),
+            Err(()) => Input::Failed(sub_request, no_response("request timed out")),
         }
     }
 }

@@ -15,7 +15,7 @@ use crate::world::Time;
 pub(in crate::store) struct GcOptions {
     /// The GC interval in microseconds. The safe point is advanced, and stores poll for the safe
     /// point, at this interval.
-    pub(in crate::store) every: Time,
+    pub(in crate::store) interval: Time,
     /// The GC lifetime in milliseconds, which also limits the duration of a transaction. The
     /// lifetime must exceed the time that a client spends checking the outcome of a commit. With a
     /// shorter lifetime, GC could remove the commit record during the check, and the client would
@@ -32,47 +32,47 @@ pub(in crate::store) struct GcOptions {
 /// lock's transaction will commit above the safe point.
 pub(super) async fn advance_safe_point(client: Rc<Client>, options: GcOptions) {
     loop {
-        client.sleep(options.every).await;
+        client.sleep(options.interval).await;
         let now = client.timestamp_with_retry().await;
         let safe_point = TimeStamp(now.0.saturating_sub(options.lifetime_ms << LOGICAL_BITS));
-        let everything = Command::Scan {
+        let full_scan = Command::Scan {
             range: KeyRange::new("k", "l"),
             limit: usize::MAX,
             keys_only: true,
             direction: Direction::Forward,
             at: read::at(safe_point),
         };
-        if client.read(everything).await.is_ok() {
-            client.safe_point(safe_point).await;
+        if client.read(full_scan).await.is_ok() {
+            client.advance_safe_point(safe_point).await;
         }
     }
 }
 
 /// Makes a store periodically persist the latest issued timestamp, like the server's background
 /// task.
-pub(in crate::store) async fn record_seen(storage: Storage, port: TxnPort, every: Time) {
+pub(in crate::store) async fn record_seen(storage: Storage, port: TxnPort, interval: Time) {
     let store = storage.ident().store_id;
     loop {
         let requested_at = port.now();
         if storage.has_transactions()
             && let Some(ts) = storage.ts_to_resolve().await
         {
-            storage.record_seen(ts).expect("memory engine write should succeed");
-            port.emit(Effect::Recorded(store, (requested_at, ts)));
+            storage.persist_seen(ts).expect("memory engine write should succeed");
+            port.emit(Effect::TimestampPersisted(store, (requested_at, ts)));
         }
-        port.sleep(every).await;
+        port.sleep(interval).await;
     }
 }
 
 /// Runs GC on a store whenever the safe point advances, like the server's background task.
-pub(in crate::store) async fn collect(storage: Storage, port: TxnPort, options: GcOptions) {
-    let mut done = TimeStamp::ZERO;
+pub(in crate::store) async fn run_gc(storage: Storage, port: TxnPort, options: GcOptions) {
+    let mut last_safe_point = TimeStamp::ZERO;
     loop {
-        port.sleep(options.every).await;
+        port.sleep(options.interval).await;
         let (reply, response) = port::oneshot();
         port.emit(Effect::SafePoint(TimeStamp::ZERO, reply));
         let Some(safe_point) = response.await else { continue };
-        if safe_point <= done {
+        if safe_point <= last_safe_point {
             continue;
         }
         let mut pass = GcPass::new(&storage, safe_point);
@@ -82,7 +82,7 @@ pub(in crate::store) async fn collect(storage: Storage, port: TxnPort, options: 
             }
         }
         if pass.is_finished() {
-            done = safe_point;
+            last_safe_point = safe_point;
         }
     }
 }

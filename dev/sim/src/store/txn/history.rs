@@ -66,9 +66,10 @@ impl SharedHistory {
 }
 
 impl History {
-    fn add(&mut self, cf: Cf, at: &Bytes, value: &Bytes) -> Verdict {
-        let corrupt = || Violation::new("MVCC records are decodable", format!("{cf} {at:?}"));
-        let split = txn::layout::split_version(at);
+    fn add(&mut self, cf: Cf, stored_key: &Bytes, value: &Bytes) -> Verdict {
+        let corrupt =
+            || Violation::new("MVCC records are decodable", format!("{cf} {stored_key:?}"));
+        let split = txn::layout::split_version(stored_key);
         let (key, ts) = split
             .and_then(|(key, ts)| Some((Bytes::from(types::key::decode_exact(key)?), ts)))
             .ok_or_else(corrupt)?;
@@ -108,7 +109,7 @@ impl History {
     }
 
     /// Returns the value of `key` at `read_ts`.
-    pub(super) fn at(&self, key: &Bytes, read_ts: TimeStamp) -> Option<&Bytes> {
+    pub(super) fn value_at(&self, key: &Bytes, read_ts: TimeStamp) -> Option<&Bytes> {
         let mut before = self.versions.get(key)?.range(..=read_ts).rev();
         before.find(|(_, version)| version.kind != WriteKind::Lock)?.1.value.as_ref()
     }

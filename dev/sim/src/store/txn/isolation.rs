@@ -13,13 +13,13 @@ use std::{
     ops::Bound::{Excluded, Unbounded},
 };
 
-use check::history::{Action, Seen};
+use check::history::{Action, Observation};
 use txn::{Lock, WriteKind};
 use types::{Bytes, Cf, TimeStamp};
 
 use super::{
     history::{History, SharedHistory, Version},
-    session::{End, Record, Recorder},
+    session::{Record, Recorder, TxnOutcome},
     workload::{Keys, bank, lists, number, write_skew},
 };
 use crate::{
@@ -40,9 +40,9 @@ pub(super) fn check_all(
     check_gc(&history, stored, safe_point)?;
     resolve_locks(&mut history, stored)?;
     {
-        let judge = TxnChecker::new(&history, &recorder.records);
-        recorder.records.iter().try_for_each(|record| judge.check_txn(record))?;
-        judge.check_lost_updates()?;
+        let checker = TxnChecker::new(&history, &recorder.records);
+        recorder.records.iter().try_for_each(|record| checker.check_txn(record))?;
+        checker.check_lost_updates()?;
     }
     bank::check(&history, keys)?;
     read_all(&history, recorder, keys);
@@ -53,28 +53,32 @@ pub(super) fn check_all(
 
 /// Appends a final read of every list and register to the recorded histories.
 fn read_all(history: &History, recorder: &mut Recorder, keys: &Keys) {
-    let moment = recorder.next_time();
-    let reader = recorder.lists.begin(moment);
+    let time = recorder.next_time();
+    let reader = recorder.lists.begin(time);
     for (number, key) in keys.lists.iter().enumerate() {
-        let list = history.at(key, TimeStamp::MAX).map(lists::elements).unwrap_or_default();
+        let list = history.value_at(key, TimeStamp::MAX).map(lists::elements).unwrap_or_default();
         recorder.lists.read(reader, number as u64, list);
     }
-    let moment = recorder.next_time();
-    recorder.lists.committed(reader, moment);
+    let time = recorder.next_time();
+    recorder.lists.committed(reader, time);
     for (at, key) in keys.registers.iter().enumerate() {
         let (begin, end) = (recorder.next_time(), recorder.next_time());
         let read = recorder.registers[at].begin(Action::Read, begin);
-        let seen = Seen::Was(history.at(key, TimeStamp::MAX).map(number));
+        let seen = Observation::Equals(history.value_at(key, TimeStamp::MAX).map(number));
         recorder.registers[at].completed(read, end, seen);
     }
 }
 
 /// Checks that the stores still have every version that is visible at or above the safe point.
 fn check_gc(history: &History, stored: &Pairs, safe_point: TimeStamp) -> Verdict {
-    let in_family = |cf: Cf| {
-        stored.iter().filter(move |pair| pair.0 == cf).map(|(_, at, _)| at).collect::<BTreeSet<_>>()
+    let keys_in_cf = |cf: Cf| {
+        stored
+            .iter()
+            .filter(move |pair| pair.0 == cf)
+            .map(|(_, stored_key, _)| stored_key)
+            .collect::<BTreeSet<_>>()
     };
-    let (writes, values) = (in_family(Cf::Write), in_family(Cf::Default));
+    let (writes, values) = (keys_in_cf(Cf::Write), keys_in_cf(Cf::Default));
     for (key, versions) in &history.versions {
         let key = txn::Key::new(key.clone());
         let old = versions.range(..=safe_point).rev();
@@ -101,12 +105,13 @@ fn check_gc(history: &History, stored: &Pairs, safe_point: TimeStamp) -> Verdict
 /// added to the history as a version.
 fn resolve_locks(history: &mut History, stored: &Pairs) -> Verdict {
     let mut locks = BTreeMap::new();
-    for (_, at, value) in stored.iter().filter(|(cf, ..)| *cf == Cf::Lock) {
-        let corrupt = || Violation::new("MVCC records are decodable", format!("lock {at:?}"));
-        let key = types::key::decode_exact(at).ok_or_else(corrupt)?;
+    for (_, stored_key, value) in stored.iter().filter(|(cf, ..)| *cf == Cf::Lock) {
+        let corrupt =
+            || Violation::new("MVCC records are decodable", format!("lock {stored_key:?}"));
+        let key = types::key::decode_exact(stored_key).ok_or_else(corrupt)?;
         locks.insert(Bytes::from(key), Lock::decode(value).map_err(|_| corrupt())?);
     }
-    let mut decided = Vec::new();
+    let mut committed = Vec::new();
     for (key, lock) in &locks {
         let commit_ts = history
             .commit_of(&lock.primary, lock.start_ts)
@@ -114,10 +119,10 @@ fn resolve_locks(history: &mut History, stored: &Pairs) -> Verdict {
         if let (Some(commit_ts), Some(kind)) = (commit_ts, lock.write_kind()) {
             let value =
                 (kind == WriteKind::Put).then(|| history.value_of(key, lock).unwrap_or_default());
-            decided.push((key, commit_ts, Version { start_ts: lock.start_ts, kind, value }));
+            committed.push((key, commit_ts, Version { start_ts: lock.start_ts, kind, value }));
         }
     }
-    for (key, commit_ts, version) in decided {
+    for (key, commit_ts, version) in committed {
         history.versions.entry(key.clone()).or_default().insert(commit_ts, version);
     }
     Ok(())
@@ -130,11 +135,11 @@ fn async_commit_ts(
     locks: &BTreeMap<Bytes, Lock>,
     lock: &Lock,
 ) -> Option<TimeStamp> {
-    let own = |key: &Bytes| locks.get(key).filter(|found| found.start_ts == lock.start_ts);
-    let primary = own(&lock.primary).filter(|primary| primary.use_async_commit)?;
+    let lock_of_txn = |key: &Bytes| locks.get(key).filter(|found| found.start_ts == lock.start_ts);
+    let primary = lock_of_txn(&lock.primary).filter(|primary| primary.use_async_commit)?;
     let mut commit_ts = primary.min_commit_ts;
     for key in &primary.secondaries {
-        match own(key) {
+        match lock_of_txn(key) {
             Some(found) if found.use_async_commit => commit_ts = commit_ts.max(found.min_commit_ts),
             Some(_) => return None,
             None => return history.commit_of(key, lock.start_ts),
@@ -152,22 +157,23 @@ struct TxnChecker<'a> {
 impl<'a> TxnChecker<'a> {
     fn new(history: &'a History, records: &'a [Record]) -> TxnChecker<'a> {
         let locks = records.iter().flat_map(|record| {
-            record.locked.iter().map(|lock| ((record.start_ts, &lock.key), lock.as_of))
+            record.locked.iter().map(|lock| ((record.start_ts, &lock.key), lock.for_update_ts))
         });
         TxnChecker { history, locked: locks.collect() }
     }
 
     /// Checks one transaction, as recorded by its client, against the history.
     fn check_txn(&self, record: &Record) -> Verdict {
-        let Record { start_ts, known, reads, locked, writes, end } = record;
-        if start_ts < known {
+        let Record { start_ts, last_acknowledged, reads, locked, writes, outcome: end } = record;
+        if start_ts < last_acknowledged {
             let details = format!(
-                "transaction {start_ts} started after the commit at {known} was acknowledged"
+                "transaction {start_ts} started after the commit at {last_acknowledged} was \
+                 acknowledged"
             );
             return Err(Violation::new("new transactions see acknowledged commits", details));
         }
         let check_read = |key: &Bytes, read: &Option<Bytes>, read_ts: TimeStamp| {
-            let actual = self.history.at(key, read_ts);
+            let actual = self.history.value_at(key, read_ts);
             if actual == read.as_ref() {
                 return Ok(());
             }
@@ -179,18 +185,22 @@ impl<'a> TxnChecker<'a> {
         };
         reads.iter().try_for_each(|(key, value)| check_read(key, value, *start_ts))?;
         let locked_reads = || {
-            let locked_reads = locked.iter().map(|lock| (&lock.key, &lock.value, lock.as_of));
-            locked_reads.filter_map(|(key, value, as_of)| Some((key, value.as_ref()?, as_of)))
+            let locked_reads =
+                locked.iter().map(|lock| (&lock.key, &lock.value, lock.for_update_ts));
+            locked_reads.filter_map(|(key, value, for_update_ts)| {
+                Some((key, value.as_ref()?, for_update_ts))
+            })
         };
-        locked_reads().try_for_each(|(key, value, as_of)| check_read(key, value, as_of))?;
+        locked_reads()
+            .try_for_each(|(key, value, for_update_ts)| check_read(key, value, for_update_ts))?;
         let commits: Vec<Option<TimeStamp>> =
             writes.iter().map(|(key, _)| self.history.commit_of(key, *start_ts)).collect();
-        let fails = |property, problem: &str| {
+        let violation = |property, problem: &str| {
             let details = format!("{problem}: {record:?} has commit timestamps {commits:?}");
             Err(Violation::new(property, details))
         };
         if commits.iter().any(|commit| *commit != commits[0]) {
-            return fails("transactions are atomic", "partially committed");
+            return violation("transactions are atomic", "partially committed");
         }
         let found = commits.first().copied().flatten();
         if let Some(commit_ts) = found {
@@ -199,14 +209,14 @@ impl<'a> TxnChecker<'a> {
         }
         match (end, found) {
             _ if writes.is_empty() => Ok(()),
-            (End::Committed(at), Some(found)) if *at == found => Ok(()),
-            (End::Committed(_), _) => {
-                fails("acknowledged commits are durable", "acknowledged commit not found")
+            (TxnOutcome::Committed(at), Some(found)) if *at == found => Ok(()),
+            (TxnOutcome::Committed(_), _) => {
+                violation("acknowledged commits are durable", "acknowledged commit not found")
             }
-            (End::Aborted, Some(_)) => {
-                fails("aborted transactions leave no writes", "committed despite rollback")
+            (TxnOutcome::Aborted, Some(_)) => {
+                violation("aborted transactions leave no writes", "committed despite rollback")
             }
-            (End::Aborted, None) | (End::Unknown, _) => Ok(()),
+            (TxnOutcome::Aborted, None) | (TxnOutcome::Unknown, _) => Ok(()),
         }
     }
 
@@ -216,7 +226,10 @@ impl<'a> TxnChecker<'a> {
             let mut before = TimeStamp::ZERO;
             for (commit_ts, version) in versions {
                 let start_ts = version.start_ts;
-                let since = self.locked.get(&(start_ts, key)).map_or(start_ts, |as_of| *as_of);
+                let since = self
+                    .locked
+                    .get(&(start_ts, key))
+                    .map_or(start_ts, |for_update_ts| *for_update_ts);
                 if since < before {
                     let details = format!(
                         "{key:?}: transaction {start_ts} read at {since} and committed at \

@@ -39,12 +39,12 @@ use types::{Bytes, RequestContext, StoreId, TimeStamp};
 
 use self::{
     client::{Client, SpawnQueue},
-    port::{Later, Port, Sender},
-    session::{End, Recorder},
+    port::{Port, ScheduledCallback, Sender},
+    session::{Recorder, TxnOutcome},
     tasks::Tasks,
 };
 pub(super) use self::{
-    gc::{GcOptions, collect, record_seen},
+    gc::{GcOptions, record_seen, run_gc},
     history::SharedHistory,
     server::{PinTxnMode, StoreTimestamps, resolve, serve},
 };
@@ -66,7 +66,7 @@ pub(super) type TxnPort = Port<Effect>;
 #[derive(Debug)]
 pub(super) enum Effect {
     /// Runs a callback at a later time.
-    Later(Later),
+    RunAt(ScheduledCallback),
     /// Fetches a timestamp from the scheduler.
     Timestamp(Sender<TimeStamp>),
     /// Advances the scheduler's safe point to at least the given timestamp, and responds with the
@@ -77,18 +77,18 @@ pub(super) enum Effect {
     /// Delivers a request to a store after the given delay.
     Send(Time, StoreId, Box<TxnCall>),
     /// Adds an edge to the wait-for graph, and responds only if the edge creates a deadlock.
-    Detect(WaitFor, Sender<KeyError>),
+    AddWaitEdge(WaitFor, Sender<KeyError>),
     /// Removes an edge from the wait-for graph.
-    Forget(WaitFor),
+    RemoveWaitEdge(WaitFor),
     /// Records the timestamp that a store has just persisted, as (time of the request, timestamp).
-    Recorded(StoreId, (Time, TimeStamp)),
+    TimestampPersisted(StoreId, (Time, TimeStamp)),
     /// Crashes a client immediately.
     CrashClient(usize),
 }
 
-impl From<Later> for Effect {
-    fn from(later: Later) -> Effect {
-        Effect::Later(later)
+impl From<ScheduledCallback> for Effect {
+    fn from(callback: ScheduledCallback) -> Effect {
+        Effect::RunAt(callback)
     }
 }
 
@@ -98,7 +98,7 @@ pub(super) struct TxnCall {
     pub(super) command: Command,
     pub(super) reply: Sender<Result<TxnResponse, CallError>>,
     /// Whether the store cancels the request if the client stops waiting for the response.
-    pub(super) is_cancelled: bool,
+    pub(super) is_cancellable: bool,
 }
 
 impl fmt::Debug for TxnCall {
@@ -127,12 +127,12 @@ pub(super) struct Txns {
     /// The number of clients created so far.
     clients: usize,
     /// The number of the client that advances the safe point.
-    collector: usize,
-    unserved: Rc<RefCell<BTreeSet<Bytes>>>,
+    gc_client: usize,
+    outstanding_keys: Rc<RefCell<BTreeSet<Bytes>>>,
     futures: Tasks,
     /// The machine that hosts the first region's leader, and that machine's wait-for graph.
-    waits: (Option<MachineId>, Deadlocks),
-    stops: bool,
+    deadlock_detector: (Option<MachineId>, Deadlocks),
+    is_stopped: bool,
 }
 
 impl Txns {
@@ -146,17 +146,17 @@ impl Txns {
             rng,
             spawn_queue: SpawnQueue::default(),
             clients: 0,
-            collector: 0,
-            unserved: Rc::default(),
+            gc_client: 0,
+            outstanding_keys: Rc::default(),
             futures: Tasks::default(),
-            waits: (None, Deadlocks::new()),
-            stops: false,
+            deadlock_detector: (None, Deadlocks::new()),
+            is_stopped: false,
         }
     }
 
     /// Starts all clients.
-    pub(super) fn begin(&mut self, world: &mut World) {
-        for _ in 0..self.options.txn_threads {
+    pub(super) fn start(&mut self, world: &mut World) {
+        for _ in 0..self.options.txn_clients {
             self.spawn_client(world);
         }
         self.spawn_gc_client(world);
@@ -166,7 +166,7 @@ impl Txns {
     fn spawn_gc_client(&mut self, world: &mut World) {
         let Some(options) = self.options.gc else { return };
         let client = Rc::new(self.client(world));
-        self.collector = self.clients;
+        self.gc_client = self.clients;
         let body = Box::pin(gc::advance_safe_point(client, options));
         self.futures.spawn(self.clients, body);
     }
@@ -176,21 +176,22 @@ impl Txns {
     pub(super) fn require_progress(&mut self, world: &mut World) {
         // Create a new set, so that tasks still running from an earlier check cannot affect this
         // check.
-        self.unserved = Rc::new(RefCell::new(self.keys.all().into_iter().collect()));
+        self.outstanding_keys = Rc::new(RefCell::new(self.keys.all().into_iter().collect()));
         for key in self.keys.all() {
             let client = Rc::new(self.client(world).without_crashes());
-            let (recorder, unserved) = (Rc::clone(&self.recorder), Rc::clone(&self.unserved));
+            let (recorder, outstanding_keys) =
+                (Rc::clone(&self.recorder), Rc::clone(&self.outstanding_keys));
             let body = Box::pin(async move {
                 workload::lock_until_success(&client, &key, &recorder).await;
-                unserved.borrow_mut().remove(&key);
+                outstanding_keys.borrow_mut().remove(&key);
             });
             self.futures.spawn(self.clients, body);
         }
     }
 
     /// Returns the keys for which the liveness check has not completed yet.
-    pub(super) fn unserved(&self) -> Vec<Bytes> {
-        self.unserved.borrow().iter().cloned().collect()
+    pub(super) fn outstanding_keys(&self) -> Vec<Bytes> {
+        self.outstanding_keys.borrow().iter().cloned().collect()
     }
 
     fn client(&mut self, world: &World) -> Client {
@@ -209,7 +210,7 @@ impl Txns {
 
     /// Stops all clients, abandoning their in-flight transactions.
     pub(super) fn stop(&mut self) {
-        self.stops = true;
+        self.is_stopped = true;
         for client in 1..=self.clients {
             self.futures.cancel(client);
         }
@@ -226,7 +227,7 @@ impl Txns {
             }
             for waker in switches::take_paused() {
                 let delay = exponential(&mut self.rng, self.options.read_delay) + 1;
-                world.later(delay, Box::new(|| waker.wake()));
+                world.run_after(delay, Box::new(|| waker.wake()));
             }
             for (owner, body) in self.spawn_queue.take() {
                 self.futures.spawn(owner, body);
@@ -243,8 +244,8 @@ impl Txns {
 
     fn perform(&mut self, world: &mut World, effect: Effect) {
         match effect {
-            Effect::Later(Later { at, then: respond }) => {
-                world.later(at.saturating_sub(world.now()), respond)
+            Effect::RunAt(ScheduledCallback { at, callback: respond }) => {
+                world.run_after(at.saturating_sub(world.now()), respond)
             }
             Effect::Timestamp(_) if world.harness.is_rolled_back => {}
             Effect::Timestamp(reply) => {
@@ -260,10 +261,10 @@ impl Txns {
                     Some((after, Box::new(respond)))
                 }));
             }
-            Effect::SafePoint(wanted, reply) => {
+            Effect::SafePoint(target, reply) => {
                 let known = world.harness.safe_point;
                 world.call_any_scheduler(Box::new(move |core, now| {
-                    let Response { value, after } = core.update_gc_safe_point(now, wanted).ok()?;
+                    let Response { value, after } = core.update_gc_safe_point(now, target).ok()?;
                     let respond = move |context: &mut ProcessContext<'_>| {
                         context.harness.on_safe_point(value, known);
                         reply.send(value);
@@ -284,29 +285,29 @@ impl Txns {
                     None => call.reply.send(Err(CallError::Undelivered)),
                 }
             }
-            Effect::Detect(edge, reply) => {
+            Effect::AddWaitEdge(edge, reply) => {
                 // As in the server, the store that leads the first region holds the wait-for graph.
                 // Each new leader starts with an empty graph.
                 let leader = world.leader_of(&[]).map(|(machine, _)| machine);
-                if leader != self.waits.0 {
-                    self.waits = (leader, Deadlocks::new());
+                if leader != self.deadlock_detector.0 {
+                    self.deadlock_detector = (leader, Deadlocks::new());
                 }
-                let cycle =
-                    leader.and_then(|_| self.waits.1.wait(edge.clone(), world.now() / 1_000));
+                let cycle = leader
+                    .and_then(|_| self.deadlock_detector.1.wait(edge.clone(), world.now() / 1_000));
                 if let Some(cycle) = cycle {
                     count("txn_deadlocks");
                     reply.send(cycle.into_error(&edge));
                 }
             }
-            Effect::Forget(edge) => self.waits.1.remove_edge(&edge),
-            Effect::Recorded(store, recorded) => {
-                world.harness.recorded.insert(store, recorded);
+            Effect::RemoveWaitEdge(edge) => self.deadlock_detector.1.remove_edge(&edge),
+            Effect::TimestampPersisted(store, recorded) => {
+                world.harness.persisted_timestamps.insert(store, recorded);
             }
             Effect::CrashClient(client) => {
                 self.futures.cancel(client);
-                match self.stops {
+                match self.is_stopped {
                     true => {}
-                    false if client == self.collector => self.spawn_gc_client(world),
+                    false if client == self.gc_client => self.spawn_gc_client(world),
                     false => self.spawn_client(world),
                 }
             }
@@ -316,13 +317,13 @@ impl Txns {
     /// Returns the number of committed, aborted and indeterminate transactions.
     pub(super) fn counts(&self) -> [(&'static str, u64); 3] {
         let recorder = self.recorder.borrow();
-        let count = |is: fn(&End) -> bool| {
-            recorder.records.iter().filter(|record| is(&record.end)).count() as u64
+        let count = |predicate: fn(&TxnOutcome) -> bool| {
+            recorder.records.iter().filter(|record| predicate(&record.outcome)).count() as u64
         };
         [
-            ("txns_committed", count(|end| matches!(end, End::Committed(_)))),
-            ("txns_aborted", count(|end| *end == End::Aborted)),
-            ("txns_unknown", count(|end| *end == End::Unknown)),
+            ("txns_committed", count(|end| matches!(end, TxnOutcome::Committed(_)))),
+            ("txns_aborted", count(|end| *end == TxnOutcome::Aborted)),
+            ("txns_unknown", count(|end| *end == TxnOutcome::Unknown)),
         ]
     }
 

@@ -71,7 +71,7 @@ impl<W> Port<W> {
     }
 }
 
-impl<W: From<Later>> Port<W> {
+impl<W: From<ScheduledCallback>> Port<W> {
     /// Sleeps for `micros` microseconds of virtual time.
     pub(in crate::store) async fn sleep(&self, micros: Time) {
         let until = self.now() + micros;
@@ -82,7 +82,7 @@ impl<W: From<Later>> Port<W> {
             }
             if !std::mem::replace(&mut scheduled, true) {
                 let waker = cx.waker().clone();
-                self.later(micros, Box::new(|| waker.wake()));
+                self.run_after(micros, Box::new(|| waker.wake()));
             }
             Poll::Pending
         })
@@ -91,18 +91,18 @@ impl<W: From<Later>> Port<W> {
 
     /// Runs a callback after `micros` microseconds, even if the calling future has been dropped by
     /// then.
-    pub(in crate::store) fn later(&self, micros: Time, then: Box<dyn FnOnce() + Send>) {
-        self.emit(W::from(Later { at: self.now() + micros, then }));
+    pub(in crate::store) fn run_after(&self, micros: Time, callback: Box<dyn FnOnce() + Send>) {
+        self.emit(W::from(ScheduledCallback { at: self.now() + micros, callback }));
     }
 }
 
 /// A callback that is scheduled for a given time.
-pub(in crate::store) struct Later {
+pub(in crate::store) struct ScheduledCallback {
     pub(in crate::store) at: Time,
-    pub(in crate::store) then: Box<dyn FnOnce() + Send>,
+    pub(in crate::store) callback: Box<dyn FnOnce() + Send>,
 }
 
-impl fmt::Debug for Later {
+impl fmt::Debug for ScheduledCallback {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ScheduledCallback").field("at", &self.at).finish_non_exhaustive()
     }
@@ -112,12 +112,12 @@ impl fmt::Debug for Later {
 #[derive(Debug)]
 struct Slot<T> {
     value: Option<T>,
-    is_over: bool,
+    is_sender_dropped: bool,
     waker: Option<Waker>,
     /// Whether the receiver was dropped. `closed_waker` wakes a sender that is waiting in
     /// [`Sender::closed`].
     is_closed: bool,
-    closed: Option<Waker>,
+    closed_waker: Option<Waker>,
 }
 
 /// The sending half of a one-shot channel. If the sender is dropped without sending, the receiver
@@ -132,8 +132,8 @@ pub(in crate::store) struct Receiver<T>(Arc<Mutex<Slot<T>>>);
 
 /// Creates a one-shot channel.
 pub(in crate::store) fn oneshot<T>() -> (Sender<T>, Receiver<T>) {
-    let (value, waker, closed) = (None, None, None);
-    let slot = Slot { value, is_over: false, waker, is_closed: false, closed };
+    let (value, waker, closed_waker) = (None, None, None);
+    let slot = Slot { value, is_sender_dropped: false, waker, is_closed: false, closed_waker };
     let slot = Arc::new(Mutex::new(slot));
     (Sender(Arc::clone(&slot)), Receiver(slot))
 }
@@ -150,7 +150,7 @@ impl<T> Sender<T> {
             if slot.is_closed {
                 return Poll::Ready(());
             }
-            slot.closed = Some(cx.waker().clone());
+            slot.closed_waker = Some(cx.waker().clone());
             Poll::Pending
         })
         .await;
@@ -162,7 +162,7 @@ impl<T> Drop for Receiver<T> {
         let waker = {
             let mut slot = lock(&self.0);
             slot.is_closed = true;
-            slot.closed.take()
+            slot.closed_waker.take()
         };
         if let Some(waker) = waker {
             waker.wake();
@@ -174,7 +174,7 @@ impl<T> Drop for Sender<T> {
     fn drop(&mut self) {
         let waker = {
             let mut slot = lock(&self.0);
-            slot.is_over = true;
+            slot.is_sender_dropped = true;
             slot.waker.take()
         };
         if let Some(waker) = waker {
@@ -190,7 +190,7 @@ impl<T> Future for Receiver<T> {
         let mut slot = lock(&self.0);
         match slot.value.take() {
             Some(value) => Poll::Ready(Some(value)),
-            None if slot.is_over => Poll::Ready(None),
+            None if slot.is_sender_dropped => Poll::Ready(None),
             None => {
                 slot.waker = Some(cx.waker().clone());
                 Poll::Pending

@@ -44,9 +44,9 @@ impl KeyModePinner for PinTxnMode {
 /// Executes a request and sends the response. If the client abandons a cancellable request, the
 /// request is dropped at its current await point, like a gRPC handler whose connection closes.
 pub(in crate::store) async fn serve(storage: Storage, port: TxnPort, call: TxnCall) {
-    let TxnCall { context, command, reply, is_cancelled } = call;
+    let TxnCall { context, command, reply, is_cancellable } = call;
     let store = Store { storage: &storage, port: &port, context: &context };
-    let response = match is_cancelled {
+    let response = match is_cancellable {
         true => port::either(store.execute(command), reply.closed()).await,
         false => Ok(store.execute(command).await),
     };
@@ -74,11 +74,11 @@ impl Store<'_> {
     async fn execute(&self, command: Command) -> storage::Result<TxnResponse> {
         match command {
             Command::Get { key, at } => {
-                let wanted = ReadTarget::Keys(std::slice::from_ref(&key));
+                let target = ReadTarget::Keys(std::slice::from_ref(&key));
                 let read = |read: &Read<'_>, snapshot: &dyn Snapshot, _: &Region| {
                     direct::read_key(read, snapshot, &key)
                 };
-                self.read(wanted, &at, read).await
+                self.read(target, &at, read).await
             }
             Command::BatchGet { keys, at } => {
                 let read = |read: &Read<'_>, snapshot: &dyn Snapshot, _: &Region| {
@@ -102,16 +102,16 @@ impl Store<'_> {
                 self.write(commit, |commit_ts| TxnResponse::ok(Reply::Committed(commit_ts))).await
             }
             Command::Rollback { keys, start_ts } => {
-                self.write(commands::BatchRollback { keys, start_ts }, done).await
+                self.write(commands::BatchRollback { keys, start_ts }, empty_response).await
             }
             Command::Lock(lock) => {
                 let keys = lock.keys.clone();
                 let locked = self.storage.txn_lock(self.context, direct::lock(lock), self);
-                Ok(to_response(locked.await?, |answer| direct::locked(keys, answer)))
+                Ok(to_response(locked.await?, |result| direct::locked(keys, result)))
             }
             Command::Unlock { keys, start_ts, for_update_ts } => {
                 let rollback = commands::PessimisticRollback { keys, start_ts, for_update_ts };
-                self.write(rollback, done).await
+                self.write(rollback, empty_response).await
             }
             Command::CheckStatus(check) => {
                 self.write(direct::check_status(check), direct::status).await
@@ -122,25 +122,25 @@ impl Store<'_> {
             }
             Command::Resolve { keys, start_ts, commit_ts } => {
                 let txns = [(start_ts, commit_ts)].into();
-                self.write(commands::ResolveLocks { keys, txns }, done).await
+                self.write(commands::ResolveLocks { keys, txns }, empty_response).await
             }
             Command::HeartBeat { primary, start_ts, ttl_ms } => {
-                let beat = commands::TxnHeartBeat { primary, start_ts, advise_ttl: ttl_ms };
-                self.write(beat, done).await
+                let heartbeat = commands::TxnHeartBeat { primary, start_ts, advise_ttl: ttl_ms };
+                self.write(heartbeat, empty_response).await
             }
         }
     }
 
     async fn read(
         &self,
-        wanted: ReadTarget<'_>,
+        target: ReadTarget<'_>,
         at: &ReadAt,
         read: impl FnOnce(&Read<'_>, &dyn Snapshot, &Region) -> txn::Result<TxnResponse>,
     ) -> storage::Result<TxnResponse> {
         let resolved = direct::resolved(at);
-        let by = Read { resolved: &resolved, ..Read::at(at.version) };
-        let read = self.storage.txn_read(self.context, wanted, &by, read);
-        Ok(to_response(read.await?, |answered| answered))
+        let read_options = Read { resolved: &resolved, ..Read::at(at.version) };
+        let read = self.storage.txn_read(self.context, target, &read_options, read);
+        Ok(to_response(read.await?, |response| response))
     }
 
     async fn write<C: commands::Command>(
@@ -157,8 +157,8 @@ impl LockWaitEnv for Store<'_> {
         Box::pin(self.port.sleep(micros(duration)))
     }
 
-    fn run_after(&self, after: Duration, then: Box<dyn FnOnce() + Send>) {
-        self.port.later(micros(after), then);
+    fn run_after(&self, after: Duration, callback: Box<dyn FnOnce() + Send>) {
+        self.port.run_after(micros(after), callback);
     }
 
     fn deadlock<'a>(
@@ -178,11 +178,11 @@ async fn deadlock(port: &TxnPort, edge: WaitFor) -> KeyError {
     struct EdgeGuard<'a>(&'a TxnPort, WaitFor);
     impl Drop for EdgeGuard<'_> {
         fn drop(&mut self) {
-            self.0.emit(Effect::Forget(self.1.clone()));
+            self.0.emit(Effect::RemoveWaitEdge(self.1.clone()));
         }
     }
     let (reply, response) = port::oneshot();
-    port.emit(Effect::Detect(edge.clone(), reply));
+    port.emit(Effect::AddWaitEdge(edge.clone(), reply));
     let _guard = EdgeGuard(port, edge);
     match response.await {
         Some(error) => error,
@@ -205,6 +205,6 @@ fn to_response<T>(
     }
 }
 
-fn done<T>(_: T) -> TxnResponse {
+fn empty_response<T>(_: T) -> TxnResponse {
     TxnResponse::ok(Reply::Done)
 }

@@ -21,13 +21,13 @@ pub(super) struct Record {
     pub(super) start_ts: TimeStamp,
     /// The highest commit timestamp that was acknowledged to any client before this transaction
     /// requested its start timestamp.
-    pub(super) known: TimeStamp,
+    pub(super) last_acknowledged: TimeStamp,
     /// The snapshot reads at the start timestamp.
     pub(super) reads: Vec<(Bytes, Option<Bytes>)>,
     /// The pessimistic locks that the transaction acquired.
     pub(super) locked: Vec<LockedKey>,
     pub(super) writes: Vec<(Bytes, Option<Bytes>)>,
-    pub(super) end: End,
+    pub(super) outcome: TxnOutcome,
 }
 
 /// A pessimistic lock held by a transaction.
@@ -36,7 +36,7 @@ pub(super) struct LockedKey {
     pub(super) key: Bytes,
     /// The lock's `for_update_ts`. No other transaction may commit a write to the key between this
     /// timestamp and the release of the lock.
-    pub(super) as_of: TimeStamp,
+    pub(super) for_update_ts: TimeStamp,
     /// The value that was returned with the lock. The outer `None` means that no value was
     /// requested.
     pub(super) value: Option<Option<Bytes>>,
@@ -44,7 +44,7 @@ pub(super) struct LockedKey {
 
 /// The outcome of a transaction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum End {
+pub(super) enum TxnOutcome {
     /// The outcome is unknown, because the client crashed or the commit was undetermined.
     #[default]
     Unknown,
@@ -59,7 +59,7 @@ pub(super) enum End {
 pub(super) struct Recorder {
     pub(super) records: Vec<Record>,
     /// The highest commit timestamp that was acknowledged to any client.
-    pub(super) latest: TimeStamp,
+    pub(super) last_acknowledged: TimeStamp,
     /// The history of the list-append workload.
     pub(super) lists: append::History,
     /// The history of each register.
@@ -96,12 +96,12 @@ impl Session {
         locking: Locking,
         mode: CommitMode,
     ) -> Session {
-        let known = recorder.borrow().latest;
+        let last_acknowledged = recorder.borrow().last_acknowledged;
         let start_ts = client.timestamp_with_retry().await;
         let core = Transaction::new(start_ts, locking, mode, client.now());
         let number = {
             let records = &mut recorder.borrow_mut().records;
-            records.push(Record { start_ts, known, ..Record::default() });
+            records.push(Record { start_ts, last_acknowledged, ..Record::default() });
             records.len() - 1
         };
         let (client, recorder) = (Rc::clone(client), Rc::clone(recorder));
@@ -116,7 +116,7 @@ impl Session {
         self.core.locking()
     }
 
-    fn note(&self, note: impl FnOnce(&mut Record)) {
+    fn update_record(&self, note: impl FnOnce(&mut Record)) {
         note(&mut self.recorder.borrow_mut().records[self.number]);
     }
 
@@ -127,7 +127,7 @@ impl Session {
             Lookup::Ask(command) => command,
         };
         let value = self.client.read(command).await?.pop().map(|pair| pair.value);
-        self.note(|record| record.reads.push((key.clone(), value.clone())));
+        self.update_record(|record| record.reads.push((key.clone(), value.clone())));
         Ok(value)
     }
 
@@ -141,7 +141,7 @@ impl Session {
             };
             let known = |key: &Bytes| found.iter().any(|pair: &Pair| pair.key == *key);
             let reads = keys.iter().filter(|key| !known(key)).map(|key| (key.clone(), value(key)));
-            self.note(|record| record.reads.extend(reads));
+            self.update_record(|record| record.reads.extend(reads));
             found.extend(pairs);
         }
         let value =
@@ -169,7 +169,7 @@ impl Session {
             self.lock(key, LockIntent::Nothing).await?;
         }
         self.core.put(key.clone(), value.clone());
-        self.note(|record| {
+        self.update_record(|record| {
             record.writes.retain(|(written, _)| written != key);
             record.writes.push((key.clone(), Some(value)));
         });
@@ -184,21 +184,21 @@ impl Session {
         self.client.run_in_background(finished.then);
         let locked = finished.result?;
         if self.heartbeat_guard.is_none() {
-            let (heartbeat_guard, ended) = port::oneshot();
+            let (heartbeat_guard, stopped) = port::oneshot();
             self.heartbeat_guard = Some(heartbeat_guard);
             let (primary, start_ts) = (plan.primary.clone(), plan.start_ts);
-            let beat = HeartBeat::new(primary, start_ts, plan.began, plan.ttl);
+            let heartbeat = HeartBeat::new(primary, start_ts, plan.began, plan.ttl);
             let client = Rc::clone(&self.client);
             self.client.spawn(async move {
-                let _ = port::either(ended, client.drive(beat)).await;
+                let _ = port::either(stopped, client.drive(heartbeat)).await;
             });
         }
-        let as_of = locked.for_update_ts;
+        let for_update_ts = locked.for_update_ts;
         self.core.on_locked(plan, locked);
         let value =
             (lock_mode == LockIntent::Values).then(|| self.core.locked_value(key).flatten());
         let key = key.clone();
-        self.note(|record| record.locked.push(LockedKey { key, as_of, value }));
+        self.update_record(|record| record.locked.push(LockedKey { key, for_update_ts, value }));
         Ok(())
     }
 
@@ -211,15 +211,15 @@ impl Session {
         let finished = self.client.drive(Commit::new(plan, timeout, seed)).await;
         self.heartbeat_guard = None;
         self.client.run_in_background(finished.then);
-        let end = match &finished.result {
-            Ok(commit_ts) => End::Committed(commit_ts.unwrap_or_default()),
-            Err(Error::Undetermined { .. }) => End::Unknown,
-            Err(_) => End::Aborted,
+        let outcome = match &finished.result {
+            Ok(commit_ts) => TxnOutcome::Committed(commit_ts.unwrap_or_default()),
+            Err(Error::Undetermined { .. }) => TxnOutcome::Unknown,
+            Err(_) => TxnOutcome::Aborted,
         };
-        self.note(|record| record.end = end);
+        self.update_record(|record| record.outcome = outcome);
         if let Ok(Some(commit_ts)) = finished.result {
             let mut recorder = self.recorder.borrow_mut();
-            recorder.latest = recorder.latest.max(commit_ts);
+            recorder.last_acknowledged = recorder.last_acknowledged.max(commit_ts);
         }
         finished.result
     }
@@ -227,7 +227,7 @@ impl Session {
     /// Rolls the transaction back.
     pub(super) fn rollback(mut self) {
         self.heartbeat_guard = None;
-        self.note(|record| record.end = End::Aborted);
+        self.update_record(|record| record.outcome = TxnOutcome::Aborted);
         self.client.run_in_background(self.core.rollback());
     }
 }

@@ -79,9 +79,9 @@ impl Tasks {
     /// Drops all tasks of `owner`.
     pub(in crate::store) fn cancel(&mut self, owner: Owner) {
         // Drop the tasks one at a time, because dropping a task may wake other tasks.
-        let gone: Vec<u64> =
+        let cancelled: Vec<u64> =
             self.tasks.iter().filter(|(_, task)| task.owner == owner).map(|(id, _)| *id).collect();
-        for id in gone {
+        for id in cancelled {
             drop(self.tasks.remove(&id));
         }
     }

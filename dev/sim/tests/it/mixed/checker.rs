@@ -27,7 +27,7 @@ pub(crate) struct Checker {
     acknowledged: BTreeSet<u64>,
     numbers: BTreeSet<u64>,
     /// The highest commit index on any node.
-    known: u64,
+    max_committed: u64,
     pub(crate) coverage: Coverage,
 }
 
@@ -36,7 +36,7 @@ pub(crate) struct Checker {
 pub(crate) struct Coverage(pub(crate) BTreeMap<String, u64>);
 
 impl Coverage {
-    pub(crate) fn note(&mut self, event: impl Into<String>) {
+    pub(crate) fn record(&mut self, event: impl Into<String>) {
         *self.0.entry(event.into()).or_default() += 1;
     }
 
@@ -68,7 +68,7 @@ impl Checker {
             proposed: BTreeMap::new(),
             acknowledged: BTreeSet::new(),
             numbers: BTreeSet::new(),
-            known: BASE_INDEX,
+            max_committed: BASE_INDEX,
             coverage: Coverage::default(),
         }
     }
@@ -76,7 +76,7 @@ impl Checker {
     /// Checks a node's status after an event. Returns true if the node is the first leader seen in
     /// its term.
     pub(crate) fn observe(&mut self, id: u64, kind: Kind, view: View) -> bool {
-        self.known = self.known.max(view.committed);
+        self.max_committed = self.max_committed.max(view.committed);
         assert!(view.committed <= view.last, "commit index of node {id} is beyond its last index");
         if !view.is_leader {
             return false;
@@ -85,7 +85,7 @@ impl Checker {
         let (leader, _) = *self.leaders.entry(view.term).or_insert((id, kind));
         assert_eq!(leader, id, "term {} has two leaders", view.term);
         if is_new {
-            self.coverage.note(format!("{kind:?} leads"));
+            self.coverage.record(format!("{kind:?} leads"));
         }
         is_new
     }
@@ -126,7 +126,7 @@ impl Checker {
         if self.proposed.get(&position).is_some_and(|(proposer, _)| *proposer == id)
             && self.acknowledged.insert(entry.index)
         {
-            self.coverage.note(match entry.kind {
+            self.coverage.record(match entry.kind {
                 EntryKind::Normal => format!("{kind:?} commits"),
                 EntryKind::ConfChange => format!("{kind:?} changes the members"),
             });
@@ -148,12 +148,12 @@ impl Checker {
         }
         if entry.kind == EntryKind::ConfChange && proposal.is_none() {
             let (_, kind) = self.leaders[&entry.term];
-            self.coverage.note(format!("{kind:?} leaves a joint state by itself"));
+            self.coverage.record(format!("{kind:?} leaves a joint state by itself"));
         }
     }
 
     /// Checks a node's configuration after it applied the conf change at `index`.
-    pub(crate) fn changed(&mut self, id: u64, index: u64, conf: &ConfState) {
+    pub(crate) fn check_conf(&mut self, id: u64, index: u64, conf: &ConfState) {
         let first = self.confs.entry(index).or_insert_with(|| conf.clone());
         assert_eq!(first, conf, "configuration of node {id} diverged at index {index}");
     }
@@ -186,8 +186,8 @@ impl Checker {
     }
 
     /// Returns the minimum read index for a read that starts now.
-    pub(crate) fn known(&self) -> u64 {
-        self.known
+    pub(crate) fn min_read_index(&self) -> u64 {
+        self.max_committed
     }
 
     /// Returns true if the proposal at the given index and term was acknowledged.
@@ -198,7 +198,7 @@ impl Checker {
 
     /// Checks that no entry was lost. All members must have applied their whole log, which ends at
     /// `index`.
-    pub(crate) fn ended(&self, index: u64) {
+    pub(crate) fn check_final_log(&self, index: u64) {
         let last = self.acknowledged.last().copied().unwrap_or(0);
         assert!(last <= index, "acknowledged entry {last} was lost: the log ends at index {index}");
         assert_eq!(

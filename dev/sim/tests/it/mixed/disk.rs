@@ -97,6 +97,6 @@ fn to_their_error(error: StorageError) -> TheirError {
     TheirError::Store(match error {
         StorageError::Compacted => TheirStorageError::Compacted,
         StorageError::Unavailable => TheirStorageError::Unavailable,
-        StorageError::Failed(why) => TheirStorageError::Other(why.into()),
+        StorageError::Failed(reason) => TheirStorageError::Other(reason.into()),
     })
 }

@@ -117,7 +117,7 @@ impl Machine {
     }
 
     /// Records an applied entry. `conf` is the new configuration if the entry was a conf change.
-    pub(crate) fn note_applied(&mut self, entry: &Entry, state: u64, conf: Option<ConfState>) {
+    pub(crate) fn record_applied(&mut self, entry: &Entry, state: u64, conf: Option<ConfState>) {
         assert_eq!(entry.index, self.applied + 1, "node {} should apply entries in order", self.id);
         (self.applied, self.state) = (entry.index, state);
         self.conf = conf.unwrap_or_else(|| self.conf.clone());

@@ -54,17 +54,17 @@ impl World {
 
     fn post(&mut self, envelope: Envelope) {
         if self.faults_ended {
-            return self.after(HEALTHY_DELAY, Event::Arrives(envelope));
+            return self.after(HEALTHY_DELAY, Event::Deliver(envelope));
         }
         if self.chance(self.plan.loss) {
             return self.lose(&envelope);
         }
         if self.chance(self.plan.duplicates) {
             let delay = 1 + self.up_to(2 * self.plan.delay_max);
-            self.after(delay, Event::Arrives(envelope.clone()));
+            self.after(delay, Event::Deliver(envelope.clone()));
         }
         let delay = 1 + self.up_to(self.plan.delay_max);
-        self.after(delay, Event::Arrives(envelope));
+        self.after(delay, Event::Deliver(envelope));
     }
 
     /// Drops a message and sometimes notifies the sender. A raft-rs sender must always be notified

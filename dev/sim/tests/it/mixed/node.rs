@@ -397,14 +397,14 @@ impl TheirNode {
 
     fn propose_change(&mut self, change: &ConfChange, use_v1: bool) -> Option<(u64, u64)> {
         match change_to_theirs_v1(change).filter(|_| use_v1) {
-            Some(first) => self.raw.propose_conf_change(Vec::new(), first).ok()?,
+            Some(v1_change) => self.raw.propose_conf_change(Vec::new(), v1_change).ok()?,
             None => self.raw.propose_conf_change(Vec::new(), change_to_theirs(change)).ok()?,
         }
         let raft = &self.raw.raft;
         // raft-rs replaces a rejected conf change with an empty normal entry.
         let entry = raft.raft_log.unstable_entries().last()?;
-        let is_taken = entry.entry_type != pb::EntryType::EntryNormal;
-        is_taken.then_some((raft.raft_log.last_index(), raft.term))
+        let is_accepted = entry.entry_type != pb::EntryType::EntryNormal;
+        is_accepted.then_some((raft.raft_log.last_index(), raft.term))
     }
 
     fn work(&mut self) -> Option<Work> {

@@ -15,9 +15,9 @@ pub(crate) enum Act {
     /// Requests a leader transfer.
     Transfer,
     /// Proposes a simple conf change that adds, promotes, demotes or removes one node.
-    Step,
+    SimpleConfChange,
     /// Proposes a joint conf change.
-    Joint,
+    JointConfChange,
     /// Crashes a machine and restarts it later.
     Crash,
     /// Partitions the network.
@@ -45,7 +45,7 @@ pub(crate) struct Scenario {
     /// Whether logs are compacted aggressively, so that lagging nodes need a snapshot.
     pub(crate) has_short_logs: bool,
     /// Events that must occur at least once across all seeds.
-    pub(crate) must_see: &'static [&'static str],
+    pub(crate) required_events: &'static [&'static str],
 }
 
 /// The parameters of one run, derived from a scenario and a seed.
@@ -89,7 +89,7 @@ pub(crate) const ROUND: u64 = 16;
 impl Scenario {
     /// Returns true if the scenario includes conf changes.
     pub(crate) fn has_changes(&self) -> bool {
-        self.acts.iter().any(|(act, _)| matches!(act, Act::Step | Act::Joint))
+        self.acts.iter().any(|(act, _)| matches!(act, Act::SimpleConfChange | Act::JointConfChange))
     }
 }
 

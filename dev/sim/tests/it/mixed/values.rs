@@ -242,12 +242,12 @@ mod tests {
     #[test]
     fn v1_conf_change_converts_to_same_change() {
         let change = ConfChange::single(ConfChangeKind::AddLearner, 5);
-        let first = change_to_theirs_v1(&change).unwrap();
+        let v1_change = change_to_theirs_v1(&change).unwrap();
         let entry = pb::Entry {
             entry_type: pb::EntryType::EntryConfChange,
             term: 2,
             index: 8,
-            data: first.write_to_bytes().unwrap().into(),
+            data: v1_change.write_to_bytes().unwrap().into(),
             ..Default::default()
         };
         assert_eq!(entry_to_ours(&entry).data, change.encode());

@@ -12,7 +12,7 @@ use super::{
 };
 
 /// The number of sequential proposals that must be acknowledged after faults have ended.
-const LAST_PROPOSALS: usize = 3;
+const LIVENESS_PROPOSALS: usize = 3;
 
 /// How long to wait for an acknowledgement before proposing again.
 const PROPOSAL_TIMEOUT: u64 = 20 * TICK;
@@ -50,7 +50,7 @@ impl World {
         match act {
             Act::Propose => {
                 for _ in 0..=self.up_to(3) {
-                    if let Some(leader) = self.some_leader() {
+                    if let Some(leader) = self.random_leader() {
                         self.propose(leader);
                     }
                 }
@@ -61,8 +61,8 @@ impl World {
                 self.read(reader);
             }
             Act::Transfer => self.transfer(),
-            Act::Step => self.change(false),
-            Act::Joint => self.change(true),
+            Act::SimpleConfChange => self.change(false),
+            Act::JointConfChange => self.change(true),
             Act::Crash => {
                 let id = self.pick_victim();
                 self.stop(id);
@@ -81,7 +81,7 @@ impl World {
         }
     }
 
-    fn some_leader(&mut self) -> Option<u64> {
+    fn random_leader(&mut self) -> Option<u64> {
         let leaders = self.leaders();
         (!leaders.is_empty()).then(|| self.pick(&leaders))
     }
@@ -89,23 +89,23 @@ impl World {
     /// Picks the target of a fault, preferring a leader half of the time.
     fn pick_victim(&mut self) -> u64 {
         let ids = self.ids();
-        match self.some_leader() {
+        match self.random_leader() {
             Some(leader) if self.chance(0.5) => leader,
             _ => self.pick(&ids),
         }
     }
 
     fn propose(&mut self, leader: u64) -> Option<(u64, u64)> {
-        self.numbers += 1;
-        let number = self.numbers;
+        self.last_number += 1;
+        let number = self.last_number;
         let position = self.machine(leader).node.as_mut()?.propose(number)?;
         self.checker.proposed(leader, position, &number_to_bytes(number));
         Some(position)
     }
 
     fn read(&mut self, reader: u64) {
-        self.numbers += 1;
-        let (context, min_index) = (self.numbers, self.checker.known());
+        self.last_number += 1;
+        let (context, min_index) = (self.last_number, self.checker.min_read_index());
         if let Some(node) = &mut self.machine(reader).node {
             node.read_index(context);
             self.reads.insert(context, (reader, min_index));
@@ -115,7 +115,7 @@ impl World {
     /// Requests a leader transfer, either on the leader or on a follower that forwards the request.
     fn transfer(&mut self) {
         let ids = self.ids();
-        let recipient = match self.some_leader() {
+        let recipient = match self.random_leader() {
             Some(leader) if self.chance(0.7) => leader,
             _ => self.pick(&ids),
         };
@@ -131,7 +131,7 @@ impl World {
 
     /// Proposes a random conf change that is valid in a leader's current configuration.
     fn change(&mut self, is_joint: bool) {
-        let Some(leader) = self.some_leader() else { return };
+        let Some(leader) = self.random_leader() else { return };
         let conf = self.machines[&leader].conf.clone();
         if conf.is_joint() {
             if !conf.auto_leave {
@@ -164,12 +164,12 @@ impl World {
         // Never make a raft-rs node the only voter. Such a node would become leader before its vote
         // and log are durable, so after a power loss it could lead the same term again with
         // different entries.
-        let may_decide = |voters: &[u64]| match voters {
+        let is_safe = |voters: &[u64]| match voters {
             [] => false,
             [only] => self.machines[only].kind == Kind::Ours,
             _ => true,
         };
-        if conf.after(&change).is_ok_and(|next| may_decide(&next.voters)) {
+        if conf.after(&change).is_ok_and(|next| is_safe(&next.voters)) {
             self.propose_change(leader, &change);
         }
     }
@@ -181,7 +181,7 @@ impl World {
         let Some(node) = &mut machine.node else { return };
         let Some(position) = node.propose_change(change, use_v1) else { return };
         self.checker.proposed(leader, position, &change.encode());
-        self.checker.coverage.note(match (change.is_joint(), change.changes.is_empty()) {
+        self.checker.coverage.record(match (change.is_joint(), change.changes.is_empty()) {
             (true, _) => format!("{kind:?} proposes a joint change, {:?}", change.transition),
             (false, true) => format!("{kind:?} proposes to leave"),
             (false, false) => format!("{kind:?} proposes a step, {:?}", change.changes[0].kind),
@@ -221,8 +221,8 @@ impl World {
                 self.liveness.proposal = None;
             }
         }
-        let Some(leader) = self.last_leader() else { return };
-        if self.liveness.proposal.is_none() && self.liveness.acknowledged < LAST_PROPOSALS {
+        let Some(leader) = self.newest_leader() else { return };
+        if self.liveness.proposal.is_none() && self.liveness.acknowledged < LIVENESS_PROPOSALS {
             self.liveness.proposal = self.propose(leader).map(|position| (position, now));
         }
         let conf = self.machines[&leader].conf.clone();
@@ -240,7 +240,7 @@ impl World {
     }
 
     /// Returns the node that claims leadership in the highest term.
-    pub(crate) fn last_leader(&self) -> Option<u64> {
+    pub(crate) fn newest_leader(&self) -> Option<u64> {
         let term = |id: &u64| self.view(*id).map_or(0, |view| view.term);
         self.leaders().into_iter().max_by_key(term)
     }
@@ -262,10 +262,10 @@ impl World {
 
     /// Returns true if the liveness check is complete and all members have the same state.
     pub(crate) fn has_converged(&self) -> bool {
-        if self.liveness.acknowledged < LAST_PROPOSALS {
+        if self.liveness.acknowledged < LIVENESS_PROPOSALS {
             return false;
         }
-        let Some(leader) = self.last_leader() else { return false };
+        let Some(leader) = self.newest_leader() else { return false };
         let Some(view) = self.view(leader) else { return false };
         let (conf, state) = (&self.machines[&leader].conf, self.machines[&leader].state);
         let is_done = |id: &u64| {

@@ -27,17 +27,17 @@ use super::{
 #[derive(Clone, Debug)]
 pub(crate) enum Event {
     Tick(u64),
-    Arrives(Envelope),
+    Deliver(Envelope),
     /// A machine's oldest write becomes durable. This variant and `Apply` hold the node ID and the
     /// incarnation that the event is meant for.
     Synced(u64, u64),
-    Applies(u64, u64),
+    Apply(u64, u64),
     /// Tells a node that a message to a peer was not delivered, as (node, peer). `SnapshotSent`
     /// below also holds whether the snapshot arrived.
     Unreachable(u64, u64),
     SnapshotSent(u64, u64, bool),
-    Starts(u64),
-    Acts,
+    Start(u64),
+    Act,
 }
 
 /// How the trace of a run is recorded.
@@ -78,7 +78,7 @@ pub(crate) struct World {
     /// Pending reads by context, each with the requesting node and the minimum valid read index.
     pub(crate) reads: BTreeMap<u64, (u64, u64)>,
     /// The last number that was used as a proposal or a read context.
-    pub(crate) numbers: u64,
+    pub(crate) last_number: u64,
     pub(crate) liveness: Liveness,
     trace: Trace,
     trace_hash: u64,
@@ -108,7 +108,7 @@ impl World {
             blocked_links: BTreeSet::new(),
             faults_ended: false,
             reads: BTreeMap::new(),
-            numbers: 0,
+            last_number: 0,
             liveness: Liveness::default(),
             trace,
             trace_hash: 0,
@@ -118,7 +118,7 @@ impl World {
             let phase = world.up_to(TICK);
             world.after(phase, Event::Tick(id));
         }
-        world.after(0, Event::Acts);
+        world.after(0, Event::Act);
         world
     }
 
@@ -139,8 +139,8 @@ impl World {
             );
             self.next();
         }
-        let leader = self.last_leader().expect("converged group should have a leader");
-        self.checker.ended(self.machines[&leader].applied);
+        let leader = self.newest_leader().expect("converged group should have a leader");
+        self.checker.check_final_log(self.machines[&leader].applied);
         let recovery_ticks = (self.now - healed_at) / TICK;
         Outcome { coverage: self.checker.coverage, trace: self.trace_hash, recovery_ticks }
     }
@@ -169,8 +169,8 @@ impl World {
 
     /// Returns the nodes that believe they are the leader.
     pub(crate) fn leaders(&self) -> Vec<u64> {
-        let leads = |id: &u64| self.view(*id).is_some_and(|view| view.is_leader);
-        self.ids().into_iter().filter(leads).collect()
+        let is_leader = |id: &u64| self.view(*id).is_some_and(|view| view.is_leader);
+        self.ids().into_iter().filter(is_leader).collect()
     }
 
     pub(crate) fn machine(&mut self, id: u64) -> &mut Machine {
@@ -183,11 +183,11 @@ impl World {
     }
 
     pub(crate) fn start_after(&mut self, delay: u64, id: u64) {
-        self.after(delay, Event::Starts(id));
+        self.after(delay, Event::Start(id));
     }
 
     pub(crate) fn next_act_after(&mut self, delay: u64) {
-        self.after(delay, Event::Acts);
+        self.after(delay, Event::Act);
     }
 
     pub(crate) fn start(&mut self, id: u64) {
@@ -202,7 +202,7 @@ impl World {
         let ((now, _), event) =
             self.queue.pop_first().expect("tick events should keep the queue non-empty");
         self.now = now;
-        self.note(&event);
+        self.record_trace(&event);
         let touched = self.perform(event);
         for id in touched {
             self.drive(id);
@@ -220,16 +220,16 @@ impl World {
                 }
                 vec![id]
             }
-            Event::Arrives(envelope) => {
+            Event::Deliver(envelope) => {
                 let to = envelope.to;
                 self.deliver(envelope);
                 vec![to]
             }
             Event::Synced(id, incarnation) => {
-                self.sync_what_is_due(id, incarnation);
+                self.sync_due_writes(id, incarnation);
                 vec![id]
             }
-            Event::Applies(id, incarnation) => {
+            Event::Apply(id, incarnation) => {
                 if self.machine(id).incarnation == incarnation {
                     self.apply(id);
                 }
@@ -247,14 +247,14 @@ impl World {
                 }
                 vec![id]
             }
-            Event::Starts(id) => {
+            Event::Start(id) => {
                 // Once faults have ended, `heal` has already started all machines.
                 if !self.faults_ended {
                     self.start(id);
                 }
                 vec![id]
             }
-            Event::Acts => {
+            Event::Act => {
                 self.act();
                 self.ids()
             }
@@ -273,9 +273,9 @@ impl World {
                 && let Some((from, term)) = transfer_from
                 && view.term == term + 1
             {
-                self.checker.coverage.note(format!("{from:?} hands over to {kind:?}"));
+                self.checker.coverage.record(format!("{from:?} hands over to {kind:?}"));
             }
-            self.note(&view);
+            self.record_trace(&view);
         }
     }
 
@@ -289,7 +289,7 @@ impl World {
             && view.leader != 0
         {
             let (kind, from) = (self.machines[&id].kind, self.machines[&view.leader].kind);
-            self.checker.coverage.note(format!("{from:?} replaces entries of {kind:?}"));
+            self.checker.coverage.record(format!("{from:?} replaces entries of {kind:?}"));
         }
         let has_snapshot = work.snapshot.is_some();
         let committed = std::mem::take(&mut work.committed);
@@ -313,7 +313,7 @@ impl World {
         if has_committed {
             match self.delay(self.plan.apply_max) {
                 0 => self.apply(id),
-                delay => self.after(delay, Event::Applies(id, incarnation)),
+                delay => self.after(delay, Event::Apply(id, incarnation)),
             }
         }
     }
@@ -323,7 +323,7 @@ impl World {
         self.up_to(max)
     }
 
-    fn sync_what_is_due(&mut self, id: u64, incarnation: u64) {
+    fn sync_due_writes(&mut self, id: u64, incarnation: u64) {
         let now = self.now;
         while self.machine(id).incarnation == incarnation
             && self.machine(id).writes.front().is_some_and(|write| write.due <= now)
@@ -347,12 +347,12 @@ impl World {
             && let Some(candidate) = self.checker.persisted(id, hard_state)
         {
             let candidate = self.machines[&candidate].kind;
-            self.checker.coverage.note(format!("{kind:?} votes for {candidate:?}"));
+            self.checker.coverage.record(format!("{kind:?} votes for {candidate:?}"));
         }
         if let Some(meta) = &synced.restored {
             self.checker.restored(id, meta, state);
             let from = from.expect("snapshot should have a sender");
-            self.checker.coverage.note(format!("{from:?} gives a snapshot to {kind:?}"));
+            self.checker.coverage.record(format!("{from:?} gives a snapshot to {kind:?}"));
         }
         self.send(id, synced.messages);
     }
@@ -375,16 +375,16 @@ impl World {
                 if was_leader && !members.is_voter(id) {
                     checker
                         .coverage
-                        .note(format!("{:?} loses its vote while it leads", machine.kind));
+                        .record(format!("{:?} loses its vote while it leads", machine.kind));
                 }
-                checker.changed(id, entry.index, &members);
+                checker.check_conf(id, entry.index, &members);
                 if !machine.conf.is_joint() && members.is_joint() {
-                    checker.coverage.note(format!("{:?} is in a joint state", machine.kind));
+                    checker.coverage.record(format!("{:?} is in a joint state", machine.kind));
                 }
                 conf = Some(members);
             }
             node.applied(entry.index);
-            machine.note_applied(&entry, state, conf);
+            machine.record_applied(&entry, state, conf);
         }
         machine.refresh_snapshot();
         machine.compact(keep);
@@ -403,8 +403,8 @@ impl World {
         let leader = self.view(id).map_or(0, |view| view.leader);
         if leader != 0 {
             let (kind, from) = (self.machines[&id].kind, self.machines[&leader].kind);
-            let own = if leader == id { "itself" } else { "a follower" };
-            self.checker.coverage.note(format!("{from:?} answers a read of {kind:?}, {own}"));
+            let role = if leader == id { "itself" } else { "a follower" };
+            self.checker.coverage.record(format!("{from:?} answers a read of {kind:?}, {role}"));
         }
     }
 
@@ -424,7 +424,7 @@ impl World {
         self.reads.retain(|_, (reader, _)| *reader != id);
     }
 
-    fn note(&mut self, value: &dyn std::fmt::Debug) {
+    fn record_trace(&mut self, value: &dyn std::fmt::Debug) {
         match self.trace {
             Trace::Off => {}
             Trace::Hash => {

@@ -3,7 +3,7 @@
 
 use csv::ReaderBuilder;
 
-use super::HEADING;
+use super::COLUMN_NAMES;
 use crate::cli::exchange::import::{BadRecord, EXPIRE_AT_MS, Warnings, excerpt};
 
 /// The delimiters to try, unless a `sep=` line specifies one.
@@ -74,16 +74,17 @@ impl Header {
         let mut reader = ReaderBuilder::new().delimiter(delimiter).from_reader(row.as_bytes());
         let Ok(cells) = reader.headers() else { return Ok(None) };
         let names: Vec<String> = cells.iter().map(column_name).collect();
-        let column = |wanted: &str| {
-            let mut found = (0..names.len()).filter(|&column| names[column] == wanted);
+        let column = |expected_name: &str| {
+            let mut found = (0..names.len()).filter(|&column| names[column] == expected_name);
             match (found.next(), found.next()) {
                 (column, None) => Ok(column),
-                _ => {
-                    Err(BadRecord::new(line, format!("the header names the column {wanted} twice")))
-                }
+                _ => Err(BadRecord::new(
+                    line,
+                    format!("the header names the column {expected_name} twice"),
+                )),
             }
         };
-        let (Some(key), Some(value)) = (column(HEADING[0])?, column(HEADING[1])?) else {
+        let (Some(key), Some(value)) = (column(COLUMN_NAMES[0])?, column(COLUMN_NAMES[1])?) else {
             return Ok(None);
         };
         // If there is no `expire_at_ms` column, use the third column as the expiry time, provided
@@ -97,7 +98,7 @@ impl Header {
             value,
             expiry: column(EXPIRE_AT_MS)?.or(third),
             is_padded: cells.iter().skip(1).all(|cell| cell.starts_with(' ')),
-            is_export: row == HEADING.join(","),
+            is_export: row == COLUMN_NAMES.join(","),
             names,
         }))
     }

@@ -24,11 +24,11 @@ use crate::cli::output::escape;
 pub(super) use header::Header;
 pub(super) use rows::{Options, Rows};
 
-const HEADING: [&str; 3] = ["key", "value", EXPIRE_AT_MS];
+const COLUMN_NAMES: [&str; 3] = ["key", "value", EXPIRE_AT_MS];
 
 /// The characters that start a spreadsheet formula. The last four are full-width variants, which
 /// some East Asian input methods produce.
-const FORMULA: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
+const FORMULA_PREFIXES: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
 
 /// Writes a CSV header row, followed by one row per pair.
 pub(super) struct Writer<W: Write>(csv::Writer<W>);
@@ -36,7 +36,7 @@ pub(super) struct Writer<W: Write>(csv::Writer<W>);
 impl<W: Write> Writer<W> {
     pub(super) fn new(out: W) -> io::Result<Writer<W>> {
         let mut writer = WriterBuilder::new().terminator(Terminator::CRLF).from_writer(out);
-        writer.write_record(HEADING)?;
+        writer.write_record(COLUMN_NAMES)?;
         Ok(Writer(writer))
     }
 
@@ -57,7 +57,7 @@ fn cell(bytes: &[u8]) -> String {
 
 fn escape_formula(text: &str) -> String {
     let (whitespace, rest) = text.split_at(text.len() - text.trim_start().len());
-    let Some(first) = rest.chars().next().filter(|first| FORMULA.contains(first)) else {
+    let Some(first) = rest.chars().next().filter(|first| FORMULA_PREFIXES.contains(first)) else {
         return text.to_owned();
     };
     let is_number = rest.bytes().all(|byte| byte.is_ascii_digit() || b"+-.".contains(&byte))

@@ -137,11 +137,13 @@ impl<R: Read> Records for Rows<R> {
         loop {
             let read = self.reader.read_record(&mut self.row);
             let scanner = self.reader.get_mut();
-            let ScannedRow { line, flaw } =
-                scanner.rows.pop_front().unwrap_or(ScannedRow { line: scanner.line, flaw: None });
+            let ScannedRow { line, quoting_error } = scanner
+                .rows
+                .pop_front()
+                .unwrap_or(ScannedRow { line: scanner.line, quoting_error: None });
             let reject = |reason: &str| Err(BadRecord::new(line, reason));
-            match (read, flaw) {
-                (_, Some(flaw)) => return reject(flaw),
+            match (read, quoting_error) {
+                (_, Some(quoting_error)) => return reject(quoting_error),
                 (Err(error), _) if matches!(error.kind(), ErrorKind::Utf8 { .. }) => {
                     return reject(NOT_UTF8);
                 }
@@ -177,7 +179,7 @@ struct Scanner<R> {
 
 struct ScannedRow {
     line: u64,
-    flaw: Option<&'static str>,
+    quoting_error: Option<&'static str>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -209,7 +211,9 @@ impl<R> Scanner<R> {
         let is_newline = byte == b'\r' || byte == b'\n';
         if self.state == State::RowStart {
             self.row_bytes = 0;
-            self.rows.extend((!is_newline).then_some(ScannedRow { line: self.line, flaw: None }));
+            self.rows.extend(
+                (!is_newline).then_some(ScannedRow { line: self.line, quoting_error: None }),
+            );
         }
         self.state = match (self.state, byte) {
             (State::Quoted, b'"') => State::Quote,
@@ -219,7 +223,7 @@ impl<R> Scanner<R> {
             _ if is_newline => State::RowStart,
             _ if byte == self.delimiter => State::CellStart,
             (State::Quote, _) => {
-                self.flag(
+                self.record_error(
                     "the row has text after a closing quote; write \"\" for a quote inside a cell",
                 );
                 State::Unquoted
@@ -231,9 +235,9 @@ impl<R> Scanner<R> {
         self.row_bytes += 1;
     }
 
-    fn flag(&mut self, flaw: &'static str) {
+    fn record_error(&mut self, quoting_error: &'static str) {
         if let Some(row) = self.rows.back_mut() {
-            row.flaw.get_or_insert(flaw);
+            row.quoting_error.get_or_insert(quoting_error);
         }
     }
 }
@@ -248,7 +252,7 @@ impl<R: Read> Read for Scanner<R> {
         let read = self.input.read(buffer)?;
         buffer[..read].iter().for_each(|&byte| self.scan(byte));
         if read == 0 && !buffer.is_empty() && self.state == State::Quoted {
-            self.flag("a quote in this row is never closed");
+            self.record_error("a quote in this row is never closed");
         }
         Ok(read)
     }

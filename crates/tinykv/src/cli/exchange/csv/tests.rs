@@ -20,8 +20,8 @@ fn formulas_are_escaped_and_round_trip() {
     writer.write(&ExpiringPair { expire_at_ms: Some(7), ..pair(b"z", b"1") }).unwrap();
     writer.flush().unwrap();
     drop(writer);
-    let shown = String::from_utf8(text.clone()).unwrap().replace('\r', "");
-    insta::assert_snapshot!(shown, @r#"
+    let exported = String::from_utf8(text.clone()).unwrap().replace('\r', "");
+    insta::assert_snapshot!(exported, @r#"
         key,value,expire_at_ms
         \x3d1+1,\x40SUM(A1),
         "a,""b""",two\nlines,

@@ -5,7 +5,7 @@ use std::{cell::RefCell, rc::Rc};
 use client::Result;
 use types::{Bytes, TimeStamp};
 
-use super::{Keys, begin, end, number, random_keys, value};
+use super::{Keys, begin, commit_or_rollback, number, random_keys, value};
 use crate::{
     checker::{Verdict, Violation},
     store::txn::{
@@ -49,7 +49,7 @@ pub(super) async fn transfer(
     let accounts = random_keys(client, &keys.accounts, 3);
     let mut txn = begin(client, recorder).await;
     let moved = move_money(client, &mut txn, &accounts).await;
-    end(txn, moved).await
+    commit_or_rollback(txn, moved).await
 }
 
 async fn move_money(client: &Rc<Client>, txn: &mut Session, accounts: &[Bytes]) -> Result<()> {
@@ -73,7 +73,7 @@ async fn move_money(client: &Rc<Client>, txn: &mut Session, accounts: &[Bytes]) 
 
 /// Checks that the final balances add up to the initial total.
 pub(in crate::store::txn) fn check(history: &History, keys: &Keys) -> Verdict {
-    let last = |key: &Bytes| balance(history.at(key, TimeStamp::MAX));
+    let last = |key: &Bytes| balance(history.value_at(key, TimeStamp::MAX));
     let total: u64 = keys.accounts.iter().map(last).sum();
     let expected = BALANCE * keys.accounts.len() as u64;
     if total != expected {

@@ -6,7 +6,7 @@ use check::append::Transaction;
 use client::{Error, Result, txn::Locking};
 use types::Bytes;
 
-use super::{Keys, begin, end};
+use super::{Keys, begin, commit_or_rollback};
 use crate::{
     rng::{index, shuffle},
     store::txn::{
@@ -16,35 +16,35 @@ use crate::{
 };
 
 /// Runs one transaction that reads random lists and appends to a subset of them.
-pub(super) async fn change(
+pub(super) async fn random_txn(
     client: &Rc<Client>,
     keys: &Keys,
     recorder: &Rc<RefCell<Recorder>>,
 ) -> Result<()> {
-    let observed = {
+    let recorded_txn = {
         let recorder = &mut *recorder.borrow_mut();
         let begin = recorder.next_time();
         recorder.lists.begin(begin)
     };
     let mut txn = begin(client, recorder).await;
-    let changed = change_some(client, keys, recorder, &mut txn, observed).await;
-    let result = end(txn, changed).await;
+    let changed = read_and_append(client, keys, recorder, &mut txn, recorded_txn).await;
+    let result = commit_or_rollback(txn, changed).await;
     let recorder = &mut *recorder.borrow_mut();
     let end = recorder.next_time();
     match &result {
-        Ok(()) => recorder.lists.committed(observed, end),
+        Ok(()) => recorder.lists.committed(recorded_txn, end),
         Err(Error::Undetermined { .. }) => {}
-        Err(_) => recorder.lists.aborted(observed),
+        Err(_) => recorder.lists.aborted(recorded_txn),
     }
     result
 }
 
-async fn change_some(
+async fn read_and_append(
     client: &Rc<Client>,
     keys: &Keys,
     recorder: &Rc<RefCell<Recorder>>,
     txn: &mut Session,
-    observed: Transaction,
+    recorded_txn: Transaction,
 ) -> Result<()> {
     let mut lists: Vec<usize> = (0..keys.lists.len()).collect();
     let appends = {
@@ -63,10 +63,10 @@ async fn change_some(
         };
         let element = {
             let recorder = &mut *recorder.borrow_mut();
-            recorder.lists.read(observed, number as u64, elements(&value));
+            recorder.lists.read(recorded_txn, number as u64, elements(&value));
             (at < appends).then(|| {
                 let element = recorder.next_time();
-                recorder.lists.append(observed, number as u64, element);
+                recorder.lists.append(recorded_txn, number as u64, element);
                 element
             })
         };

@@ -47,19 +47,19 @@ impl Keys {
     /// Picks keys that are interleaved with the non-transactional keys, so that region splits
     /// affect both kinds of keys.
     pub(super) fn sample(rng: &mut Rng, options: &Options) -> Keys {
-        let mut draw = |count: usize, kind: char| -> Vec<Bytes> {
+        let mut pick_keys = |count: usize, kind: char| -> Vec<Bytes> {
             let mut names: Vec<usize> = (0..options.keys).collect();
             shuffle(rng, &mut names);
             names.truncate(count);
             names.into_iter().map(|name| format!("k{name:04}{kind}").into()).collect()
         };
         let (accounts, lists, registers) =
-            (draw(options.accounts, 'a'), draw(4, 'l'), draw(2, 'r'));
-        let people = draw(6, 'p');
+            (pick_keys(options.accounts, 'a'), pick_keys(4, 'l'), pick_keys(2, 'r'));
+        let people = pick_keys(6, 'p');
         let pairs = people.chunks_exact(2).zip(write_skew::ReadLocking::ALL);
-        let pairs = pairs.map(|(people, care)| write_skew::Pair {
+        let pairs = pairs.map(|(people, read_locking)| write_skew::Pair {
             people: [people[0].clone(), people[1].clone()],
-            read_locking: care,
+            read_locking,
         });
         Keys { accounts, lists, registers, pairs: pairs.collect() }
     }
@@ -81,13 +81,13 @@ pub(super) async fn run(client: Rc<Client>, keys: Rc<Keys>, recorder: Rc<RefCell
         let _ = match kind {
             0 => bank::read_all(&client, &keys, &recorder).await,
             1..4 => bank::transfer(&client, &keys, &recorder).await,
-            4..7 => lists::change(&client, &keys, &recorder).await,
+            4..7 => lists::random_txn(&client, &keys, &recorder).await,
             7 | 8 => registers::random_op(&client, &keys, &recorder).await,
             9 => {
                 replica_reads::read_accounts(&client, &keys, &recorder).await;
                 Ok(())
             }
-            _ => write_skew::change(&client, &keys, &recorder).await,
+            _ => write_skew::toggle_duty(&client, &keys, &recorder).await,
         };
     }
 }
@@ -132,8 +132,8 @@ async fn begin_with(
 }
 
 /// Commits the transaction if `result` is `Ok`, and rolls it back on an error.
-async fn end(txn: Session, done: Result<()>) -> Result<()> {
-    match done {
+async fn commit_or_rollback(txn: Session, result: Result<()>) -> Result<()> {
+    match result {
         Ok(()) => txn.commit().await.map(|_| ()),
         Err(error) => {
             txn.rollback();

@@ -2,10 +2,10 @@
 
 use std::{cell::RefCell, rc::Rc};
 
-use check::history::{Action, Seen};
+use check::history::{Action, Observation};
 use client::{Error, Result};
 
-use super::{Keys, begin, end, number, value};
+use super::{Keys, begin, commit_or_rollback, number, value};
 use crate::{
     rng::index,
     store::txn::{
@@ -24,7 +24,7 @@ pub(super) async fn random_op(
         let rng = &mut *client.rng();
         (index(rng, keys.registers.len()), rng.range(0..3))
     };
-    let begun = recorder.borrow_mut().next_time();
+    let started_at = recorder.borrow_mut().next_time();
     let mut txn = begin(client, recorder).await;
     let (action, seen) = match act(&mut txn, keys, recorder, register, kind).await {
         Ok(done) => done,
@@ -35,12 +35,12 @@ pub(super) async fn random_op(
     };
     // Record the operation before committing, because the commit may take effect even if the client
     // crashes.
-    let operation = recorder.borrow_mut().registers[register].begin(action, begun);
-    let result = end(txn, Ok(())).await;
+    let operation = recorder.borrow_mut().registers[register].begin(action, started_at);
+    let result = commit_or_rollback(txn, Ok(())).await;
     let recorder = &mut *recorder.borrow_mut();
-    let ended = recorder.next_time();
+    let finished_at = recorder.next_time();
     match &result {
-        Ok(()) => recorder.registers[register].completed(operation, ended, seen),
+        Ok(()) => recorder.registers[register].completed(operation, finished_at, seen),
         Err(Error::Undetermined { .. }) => {}
         Err(_) => recorder.registers[register].rejected(operation),
     }
@@ -53,21 +53,21 @@ async fn act(
     recorder: &Rc<RefCell<Recorder>>,
     register: usize,
     kind: u64,
-) -> Result<(Action, Seen)> {
+) -> Result<(Action, Observation)> {
     let key = &keys.registers[register];
     if kind == 0 {
         let seen = txn.get(key).await?.as_ref().map(number);
-        return Ok((Action::Read, Seen::Was(seen)));
+        return Ok((Action::Read, Observation::Equals(seen)));
     }
     let (action, seen, new) = match kind {
         1 => {
             let new = recorder.borrow_mut().next_time();
-            (Action::Put(new), Seen::Nothing, new)
+            (Action::Put(new), Observation::Nothing, new)
         }
         _ => {
             let expected = txn.get_for_update(key).await?.as_ref().map(number);
             let new = recorder.borrow_mut().next_time();
-            (Action::Swap { expected, new }, Seen::Was(expected), new)
+            (Action::Swap { expected, new }, Observation::Equals(expected), new)
         }
     };
     txn.put(key, value(new, txn.start_ts())).await?;

@@ -31,12 +31,16 @@ pub(super) async fn read_accounts(
     recorder: &Rc<RefCell<Recorder>>,
 ) {
     let is_stale = client.supports_stale_reads() && client.rng().chance(0.7);
-    let known = recorder.borrow().latest;
-    let mut record =
-        Record { start_ts: client.timestamp_with_retry().await, known, ..Record::default() };
+    let last_acknowledged = recorder.borrow().last_acknowledged;
+    let mut record = Record {
+        start_ts: client.timestamp_with_retry().await,
+        last_acknowledged,
+        ..Record::default()
+    };
     if is_stale {
-        let ago = exponential(&mut client.rng(), STALENESS_MEAN_MS);
-        let start_ts = TimeStamp::compose(record.start_ts.physical_ms().saturating_sub(ago), 0);
+        let staleness = exponential(&mut client.rng(), STALENESS_MEAN_MS);
+        let start_ts =
+            TimeStamp::compose(record.start_ts.physical_ms().saturating_sub(staleness), 0);
         record = Record { start_ts, ..Record::default() };
     }
     let mut remaining = keys.accounts.clone();

@@ -10,7 +10,7 @@ use std::{cell::RefCell, rc::Rc};
 use client::{Result, txn::Locking};
 use types::{Bytes, TimeStamp};
 
-use super::{Keys, begin_with, end, number, value};
+use super::{Keys, begin_with, commit_or_rollback, number, value};
 use crate::{
     checker::{Verdict, Violation},
     counts::count,
@@ -55,7 +55,7 @@ fn is_on(value: Option<&Bytes>) -> bool {
 
 /// Picks a random person. If that person is off duty, puts them back on duty. If both people in the
 /// pair are on duty, takes that person off duty.
-pub(super) async fn change(
+pub(super) async fn toggle_duty(
     client: &Rc<Client>,
     keys: &Keys,
     recorder: &Rc<RefCell<Recorder>>,
@@ -70,7 +70,7 @@ pub(super) async fn change(
     };
     let mut txn = begin_with(client, recorder, locking).await;
     let changed = leave_or_return(&mut txn, pair, me).await;
-    end(txn, changed).await
+    commit_or_rollback(txn, changed).await
 }
 
 async fn leave_or_return(txn: &mut Session, pair: &Pair, me: usize) -> Result<()> {
@@ -82,22 +82,23 @@ async fn leave_or_return(txn: &mut Session, pair: &Pair, me: usize) -> Result<()
         };
         on.push(is_on(value.as_ref()));
     }
-    let now = match (on[me], on[1 - me]) {
+    let new_status = match (on[me], on[1 - me]) {
         (true, true) => OFF,
         (true, false) => return Ok(()),
         (false, _) => ON,
     };
-    txn.put(&pair.people[me], value(now, txn.start_ts())).await
+    txn.put(&pair.people[me], value(new_status, txn.start_ts())).await
 }
 
 /// Checks that each pair with read locking always had at least one person on duty. For a pair
 /// without read locking, write skew is allowed and is only counted.
 pub(in crate::store::txn) fn check(history: &History, keys: &Keys) -> Verdict {
     for pair in &keys.pairs {
-        let of = |person| history.versions.get(person).into_iter().flatten();
-        let commit_times = pair.people.iter().flat_map(of).map(|(commit_ts, _)| *commit_ts);
+        let versions_of = |person| history.versions.get(person).into_iter().flatten();
+        let commit_times =
+            pair.people.iter().flat_map(versions_of).map(|(commit_ts, _)| *commit_ts);
         let is_covered =
-            |ts: &TimeStamp| pair.people.iter().any(|person| is_on(history.at(person, *ts)));
+            |ts: &TimeStamp| pair.people.iter().any(|person| is_on(history.value_at(person, *ts)));
         let Some(ts) = commit_times.into_iter().find(|ts| !is_covered(ts)) else { continue };
         if pair.read_locking != ReadLocking::None {
             let details = format!("both people in {pair:?} are off duty at {ts}");

@@ -9,9 +9,9 @@ use crate::{
 
 /// Trees indexed by column family. Cloning copies one pointer per tree.
 #[derive(Clone, Debug)]
-pub(crate) struct Families<V>([Tree<V>; ColumnFamily::ALL.len()]);
+pub(crate) struct CfTrees<V>([Tree<V>; ColumnFamily::ALL.len()]);
 
-impl<V: Value> Families<V> {
+impl<V: Value> CfTrees<V> {
     /// Returns the total size of all keys and values.
     pub(crate) fn bytes(&self) -> u64 {
         self.0.iter().map(Tree::bytes).sum()
@@ -23,22 +23,22 @@ impl<V: Value> Families<V> {
     }
 }
 
-impl<V> Default for Families<V> {
-    fn default() -> Families<V> {
-        Families(ColumnFamily::ALL.map(|_| Tree::default()))
+impl<V> Default for CfTrees<V> {
+    fn default() -> CfTrees<V> {
+        CfTrees(ColumnFamily::ALL.map(|_| Tree::default()))
     }
 }
 
-impl<V> Index<ColumnFamily> for Families<V> {
+impl<V> Index<ColumnFamily> for CfTrees<V> {
     type Output = Tree<V>;
 
-    fn index(&self, family: ColumnFamily) -> &Tree<V> {
-        &self.0[family as usize]
+    fn index(&self, cf: ColumnFamily) -> &Tree<V> {
+        &self.0[cf as usize]
     }
 }
 
-impl<V> IndexMut<ColumnFamily> for Families<V> {
-    fn index_mut(&mut self, family: ColumnFamily) -> &mut Tree<V> {
-        &mut self.0[family as usize]
+impl<V> IndexMut<ColumnFamily> for CfTrees<V> {
+    fn index_mut(&mut self, cf: ColumnFamily) -> &mut Tree<V> {
+        &mut self.0[cf as usize]
     }
 }

@@ -96,11 +96,11 @@ pub(super) fn rollback_missing(
     changes: &mut Changes,
     key: &Key,
     start_ts: TimeStamp,
-    foreign: Option<Lock>,
+    other_lock: Option<Lock>,
     overlapped: Option<Write>,
     is_protected: bool,
 ) {
-    if let (Some(mut lock), None) = (foreign, &overlapped)
+    if let (Some(mut lock), None) = (other_lock, &overlapped)
         && lock.use_async_commit
         && lock.min_commit_ts <= start_ts
         && !lock.rollback_ts.contains(&start_ts)

@@ -29,7 +29,7 @@ const DISCONNECTED_AFTER_MS: u64 = 30_000;
 
 /// A snapshot of the cluster's state, as input for the health evaluation.
 #[derive(Clone, Debug)]
-pub(in super::super) struct Facts {
+pub(in super::super) struct ClusterSnapshot {
     pub(in super::super) cluster_id: u64,
     pub(in super::super) state: ClusterState,
     pub(in super::super) members: Vec<MemberInfo>,
@@ -59,18 +59,18 @@ pub(in super::super) struct Facts {
     pub(in super::super) regions: Vec<RegionInfo>,
     /// The scheduler's `schedule.max-store-down-time` setting, or `None` if the request for it
     /// failed.
-    pub(in super::super) down_after: Option<Duration>,
+    pub(in super::super) max_store_down_time: Option<Duration>,
     /// The GC barriers, or the error message if they could not be listed.
     pub(in super::super) barriers: Result<Vec<Barrier>, String>,
     pub(in super::super) tls: Reports,
 }
 
-impl Facts {
+impl ClusterSnapshot {
     /// Fetches the cluster's state from the scheduler, and probes every store and scheduler member.
     pub(in super::super) async fn gather(
         global: &Global,
         client: &Client,
-    ) -> Result<Facts, CliError> {
+    ) -> Result<ClusterSnapshot, CliError> {
         let state = client.cluster_state().await?;
         let members = client.members().await?;
         let learners = client.learner_members().await?;
@@ -92,26 +92,28 @@ impl Facts {
                 if members.len() == 1 { global.endpoints() } else { member.client_urls.clone() };
             Some((format!("scheduler {}", member.id), urls.into_iter().next()?))
         });
-        let reached = infos.iter().filter(|store| {
+        let reachable_stores = infos.iter().filter(|store| {
             store.state != StoreState::Tombstone && !unreachable_stores.contains_key(&store.id)
         });
-        let reached = reached.map(|store| (format!("store {}", store.id), store.address.clone()));
+        let reachable_stores =
+            reachable_stores.map(|store| (format!("store {}", store.id), store.address.clone()));
         let (plaintext_ports, tls, down_after, barriers) = tokio::join!(
             client.plaintext_ports(&members, &infos),
-            tls_reports(client, reached.chain(schedulers).collect()),
+            tls_reports(client, reachable_stores.chain(schedulers).collect()),
             max_store_down_time(global),
             barriers::list(global, now_ms),
         );
         let (mut stores, mut removal_blockers) = (Vec::new(), Vec::new());
         for store in infos {
             if store.state == StoreState::Offline {
-                removal_blockers
-                    .extend(removal_blocker(global, store.id).await.map(|why| (store.id, why)));
+                removal_blockers.extend(
+                    removal_blocker(global, store.id).await.map(|reason| (store.id, reason)),
+                );
             }
             let stats = client.store_stats(store.id).await?;
             stores.push((store, stats));
         }
-        Ok(Facts {
+        Ok(ClusterSnapshot {
             cluster_id: client.cluster_id().0,
             state,
             members,
@@ -127,7 +129,7 @@ impl Facts {
             removal_blockers,
             plaintext_ports,
             regions: all_regions(client).await?,
-            down_after,
+            max_store_down_time: down_after,
             barriers: barriers.map_err(|error| error.to_string()),
             tls,
         })
@@ -187,7 +189,7 @@ async fn tls_reports(client: &Client, nodes: Vec<(String, String)>) -> Reports {
     let (names, addresses): (Vec<_>, Vec<_>) = nodes.into_iter().unzip();
     let reports = names.into_iter().zip(client.tls_reports(&addresses).await);
     let nodes = reports.filter_map(|(name, report)| Some((name, report?))).collect();
-    Reports { own: client.security().report(), nodes }
+    Reports { local: client.security().report(), nodes }
 }
 
 async fn max_store_down_time(global: &Global) -> Option<Duration> {

@@ -118,7 +118,7 @@ fn commit_preserves_overlapped_rollback() {
 #[test]
 fn lock_ignores_rollback_below_min_commit_ts() {
     let mut store = Store::new();
-    store.memory.raise_max_ts(ts(30));
+    store.concurrency.raise_max_ts(ts(30));
     store.must_prewrite(&async_prewrite(10, &["k"]));
     store.run(&Cleanup { key: bytes("k"), start_ts: ts(20), current_ts: ts(0) }).unwrap();
     assert_eq!(store.lock("k").unwrap().rollback_ts, []);
@@ -184,23 +184,25 @@ fn relocking_after_lost_lock_detects_async_commit() {
 #[test]
 fn async_commit_exceeds_max_ts_and_blocks_later_reads() {
     let mut store = Store::new();
-    store.memory.raise_max_ts(ts(50));
+    store.concurrency.raise_max_ts(ts(50));
     let outcome = store.evaluate(&async_prewrite(10, &["k"])).unwrap();
     assert_eq!(outcome.response.min_commit_ts, ts(51));
     // The prewrite is not applied yet, so the lock exists only in the in-memory table.
     assert_eq!(store.must_get("k", 60), None);
     let key = bytes("k");
-    assert_eq!(store.memory.check_key(&key, &Read::at(ts(50))), Ok(()));
-    let blocked = store.memory.check_key(&key, &Read::at(ts(51)));
+    assert_eq!(store.concurrency.check_key(&key, &Read::at(ts(50))), Ok(()));
+    let blocked = store.concurrency.check_key(&key, &Read::at(ts(51)));
     assert!(matches!(blocked, Err(KeyError::Locked(_))));
     let range = types::KeyRange::new("a", "z");
-    assert!(store.memory.check_range(&range, &Read::at(ts(51))).is_err());
-    assert!(store.memory.check_range(&types::KeyRange::new("l", ""), &Read::at(ts(51))).is_ok());
-    assert!(store.memory.check_no_lock(&range, ts(10)).is_err());
-    assert!(store.memory.check_no_lock(&range, ts(9)).is_ok());
+    assert!(store.concurrency.check_range(&range, &Read::at(ts(51))).is_err());
+    assert!(
+        store.concurrency.check_range(&types::KeyRange::new("l", ""), &Read::at(ts(51))).is_ok()
+    );
+    assert!(store.concurrency.check_no_lock(&range, ts(10)).is_err());
+    assert!(store.concurrency.check_no_lock(&range, ts(9)).is_ok());
     store.apply(&outcome.changes);
-    store.memory.release(&outcome.response.memory_locks);
-    assert!(store.memory.is_empty());
+    store.concurrency.release(&outcome.response.memory_locks);
+    assert!(store.concurrency.is_empty());
     assert!(matches!(key_error(store.get("k", 51)), KeyError::Locked(_)));
 }
 
@@ -238,12 +240,12 @@ fn prewrite_uses_requested_commit_protocol() {
 fn prewrite_falls_back_above_max_commit_ts() {
     for try_one_pc in [false, true] {
         let mut store = Store::new();
-        store.memory.raise_max_ts(ts(50));
+        store.concurrency.raise_max_ts(ts(50));
         let request =
             Prewrite { max_commit_ts: ts(40), try_one_pc, ..async_prewrite(10, &["a", "b"]) };
         let response = store.must_prewrite(&request);
         assert_eq!(response, Default::default());
-        assert!(store.memory.is_empty(), "the fallback should leave no in-memory locks");
+        assert!(store.concurrency.is_empty(), "the fallback should leave no in-memory locks");
         let lock = store.lock("a").unwrap();
         assert!(!lock.use_async_commit && lock.secondaries.is_empty());
         assert_eq!(lock.min_commit_ts, TimeStamp::ZERO);
@@ -259,7 +261,7 @@ fn retried_prewrite_returns_same_timestamp() {
     let mut store = Store::new();
     let request = async_prewrite(10, &["a", "b"]);
     let first = store.must_prewrite(&request);
-    store.memory.raise_max_ts(ts(50));
+    store.concurrency.raise_max_ts(ts(50));
     let before = store.all();
     assert_eq!(store.must_prewrite(&request).min_commit_ts, first.min_commit_ts);
     assert_eq!(store.all(), before);
@@ -270,7 +272,7 @@ fn retried_prewrite_returns_same_timestamp() {
     let one_pc = Prewrite { try_one_pc: true, ..request };
     assert_eq!(store.must_prewrite(&one_pc).one_pc_commit_ts, ts(11));
     assert_eq!(store.all(), before);
-    assert!(store.memory.is_empty());
+    assert!(store.concurrency.is_empty());
     // Retry after another transaction has locked one of the keys.
     store.must_prewrite(&prewrite(60, vec![put("a", "w")]));
     assert_eq!(store.must_prewrite(&async_prewrite(10, &["a", "b"])).min_commit_ts, ts(11));
@@ -401,7 +403,7 @@ fn stale_unchecked_prewrite_does_not_relock() {
     request.for_update_ts = ts(10);
     store.must_prewrite(&request);
     store.run(&commit(10, 11, &["k"])).unwrap();
-    store.memory.raise_max_ts(ts(50));
+    store.concurrency.raise_max_ts(ts(50));
     assert_eq!(store.must_prewrite(&request).min_commit_ts, ts(11));
     assert_eq!(store.lock("k"), None);
 }
