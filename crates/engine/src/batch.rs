@@ -5,12 +5,13 @@ use types::Bytes;
 use crate::{ColumnFamily, Error, KEY_BYTES_MAX, Result};
 
 /// Keys and values smaller than this many bytes are copied before an engine keeps them in memory.
-/// Keys and values arrive as slices of network buffers, and retaining a small slice would pin its
-/// whole buffer.
+/// They arrive as slices of large network buffers, and keeping even a small slice would prevent its
+/// whole buffer from being freed.
 const SHARE_BYTES_MIN: usize = 4 << 10;
 
-/// Returns a version of `bytes` that can be retained without pinning a much larger buffer. Small
-/// slices are copied and large slices are shared.
+/// Returns the contents of `bytes` in a form that is suitable for keeping in memory. A small slice
+/// is copied, so that it does not keep a much larger buffer alive. A large slice is shared without
+/// copying.
 pub(crate) fn owned(bytes: &Bytes) -> Bytes {
     if bytes.len() < SHARE_BYTES_MIN { Bytes::copy_from_slice(bytes) } else { bytes.clone() }
 }
@@ -30,7 +31,8 @@ pub enum Op {
 pub struct WriteBatch {
     ops: Vec<Op>,
     bytes: usize,
-    /// True if all keys and values can be retained in memory without copying.
+    /// True if all keys and values have already been passed through [`owned`], so an engine can
+    /// keep them in memory without copying them again.
     are_owned: bool,
 }
 
@@ -40,15 +42,15 @@ impl WriteBatch {
         WriteBatch::default()
     }
 
-    /// Creates an empty batch whose keys and values need no copying. The caller must only add keys
-    /// and values that were returned by [`owned`].
+    /// Creates an empty batch whose keys and values an engine can keep in memory without copying.
+    /// The caller must only add keys and values that were returned by [`owned`].
     pub(crate) fn new_owned() -> WriteBatch {
         WriteBatch { are_owned: true, ..WriteBatch::default() }
     }
 
-    /// Returns the function to apply to each key and value before retaining it in memory. The
-    /// function calls [`owned`], unless the batch was created with
-    /// [`new_owned`](WriteBatch::new_owned).
+    /// Returns the function that an engine applies to each key and value of this batch before
+    /// keeping it in memory. The function normally calls [`owned`]. If the batch was created with
+    /// [`new_owned`](WriteBatch::new_owned), the function returns its argument unchanged.
     pub(crate) fn to_owned_fn(&self) -> fn(Bytes) -> Bytes {
         if self.are_owned { |bytes| bytes } else { |bytes| owned(&bytes) }
     }

@@ -15,11 +15,13 @@ use crate::{Error, Result};
 /// The target size of an SST.
 const SST_BYTES: u64 = 64 << 20;
 
-/// The maximum size of the base level: its target size plus one excess SST.
+/// The assumed maximum size of the base level (the first non-empty level below L0). This is the
+/// level's target size plus one more SST.
 const BASE_LEVEL_BYTES: u64 = 5 * SST_BYTES;
 
-/// The input size of a compaction below the base level. The input is one SST, ten overlapping SSTs
-/// from the next level, and one partially overlapping SST at each end.
+/// The input size of a compaction between two of the levels below L0. The input is one SST from the
+/// upper level and twelve from the lower level: ten that overlap it fully, and one at each end that
+/// overlaps it partially.
 const DEEP_COMPACTION_BYTES: u64 = 13 * SST_BYTES;
 
 /// Estimates the size of the largest pending compaction of an LSM tree. `levels` holds the size of
@@ -35,8 +37,9 @@ pub(crate) fn largest(levels: &[u64]) -> u64 {
     (l0 + base_level.min(BASE_LEVEL_BYTES)).max(deeper)
 }
 
-/// Returns `DiskFull` if the disk that holds `dir` lacks the space for a full compaction of `bytes`
-/// bytes. A compaction needs room for all of its output before it can delete its input.
+/// Returns `DiskFull` if the disk that holds `dir` lacks the free space for a full compaction of
+/// `bytes` bytes. A compaction writes all of its output before it deletes its input, so it
+/// temporarily needs as much extra space as the input occupies.
 pub(crate) fn check_disk_space(dir: &Path, bytes: u64) -> Result<()> {
     let (capacity, available) = disk_space(dir);
     if 0 < capacity && available < bytes + limits::DISK_COMPACTION_RESERVE_BYTES {
@@ -57,7 +60,8 @@ mod tests {
             (&[0, 0, 0], 0),
             (&[100, 0, 30], 130),
             (&[100, 0, 200, 300], 500),
-            // All data below L0 is in a single level that exceeds the base level size.
+            // All data below L0 is in one level, whose size the estimate caps at
+            // `BASE_LEVEL_BYTES`.
             (&[100, 0, 0, 5_000], 420),
             (&[100, 0, 256, 2_000], 832),
         ];

@@ -32,7 +32,7 @@ use crate::{Error, Kind, Result};
 /// - 2: each region has a Raft log. Nothing else differs.
 pub const FORMAT_VERSION: u32 = 2;
 
-/// The oldest format that this binary can upgrade from.
+/// The oldest data directory format version that this binary can upgrade from.
 const OLDEST_FORMAT: u32 = 1;
 
 const FORMAT_FILE: &str = "FORMAT";
@@ -41,15 +41,17 @@ const LOCK_FILE: &str = "LOCK";
 /// The magic bytes at the start of a `FORMAT` file. They must never change.
 const MAGIC: &[u8; 8] = b"TINYKV\r\n";
 
-/// The encoding version of the record in `FORMAT`. The first field of the record must always be the
-/// format version, so that an older binary can still read and report it.
+/// The encoding version of the record in the `FORMAT` file. In every encoding version, the record's
+/// first field must be the directory's format version, so that an older binary can read that field
+/// and report the directory as too new.
 const RECORD_VERSION: u8 = 1;
 
-/// The engine byte in the `FORMAT` file of a scheduler member. Scheduler members have no engine.
+/// The value of the engine field in a scheduler member's `FORMAT` file. Scheduler members have no
+/// engine.
 const NO_ENGINE: u8 = 0xFF;
 
-/// File names allowed in a directory without `FORMAT`. An interrupted initialization or the file
-/// system may have created them.
+/// The file names that a directory without a `FORMAT` file may contain and still count as empty. An
+/// interrupted initialization may have left these files, and the file system creates `lost+found`.
 const LEFTOVER_NAMES: [&str; 9] = [
     LOCK_FILE,
     "FORMAT.tmp",
@@ -174,9 +176,10 @@ impl Expected {
     }
 }
 
-/// An exclusively locked data directory whose `FORMAT` has been read but not yet validated.
+/// An exclusively locked data directory whose `FORMAT` file has been read but not yet validated.
 ///
-/// A new node keeps the directory in this state while it obtains the IDs to write to `FORMAT`.
+/// A new store or scheduler member keeps the directory in this state until it has obtained the
+/// cluster ID and its own ID, which it then writes to `FORMAT`.
 #[derive(Debug)]
 pub struct LockedDir {
     fs: Arc<dyn Fs>,
@@ -203,8 +206,8 @@ impl LockedDir {
                 holder: read_lock_holder(&*fs, &lock_path),
             });
         };
-        // Restrict the permissions even if the directory already existed. An operator or an earlier
-        // release may have created it with wider ones.
+        // Restrict the directory's permissions even if it already existed. An operator or an
+        // earlier release may have created the directory with more permissive settings.
         fs.make_private(path);
         let format_path = path.join(FORMAT_FILE);
         let bytes = fs.read(&format_path).map_err(|error| io_error("read", &format_path, error))?;
@@ -357,7 +360,8 @@ fn decode(bytes: &[u8], path: &Path) -> Result<(u32, Identity)> {
     let mut fields = Reader::new(payload);
     let invalid = |error: DecodeError| corrupt(error.to_string());
     let version = fields.u32().map_err(invalid)?;
-    // The checksum matched, so a higher version is real and not the result of corruption.
+    // The record's checksum matched, so a version number that is too high comes from a newer binary
+    // and not from corruption.
     if version > FORMAT_VERSION || record_version > RECORD_VERSION {
         let dir = path.parent().unwrap_or(path).to_owned();
         return Err(Error::NewerFormat { path: dir, found: version, supported: FORMAT_VERSION });
@@ -385,8 +389,8 @@ fn decode_identity(fields: &mut Reader<'_>) -> Result<Identity, DecodeError> {
     Ok(Identity { cluster_id, api_mode, owner })
 }
 
-/// Rejects a directory that has files but no `FORMAT`, unless an interrupted initialization could
-/// have left those files.
+/// Rejects a directory that contains files but no `FORMAT` file. The directory is accepted if all
+/// of its files could be leftovers of an interrupted initialization.
 fn reject_foreign_dir(fs: &dyn Fs, path: &Path) -> Result<()> {
     let read_failed = |error| io_error("read", path, error);
     if !fs.exists(path).map_err(read_failed)?
@@ -415,16 +419,16 @@ fn is_leftover(name: &str) -> bool {
     })
 }
 
-/// Fsyncs the directory. If `is_new` is true, also fsyncs its ancestors.
+/// Fsyncs the directory at `path`. If `is_new` is true, also fsyncs its ancestors.
 ///
 /// The fsyncs are needed even if this process created no directory entries. An earlier process may
-/// have created an entry without making it durable.
+/// have created an entry and then crashed before making the entry durable.
 fn sync_dirs(fs: &dyn Fs, path: &Path, is_new: bool) -> io::Result<()> {
     fs.sync_dir(path)?;
     for ancestor in path.ancestors().skip(1).take_while(|_| is_new) {
         match fs.sync_dir(ancestor) {
-            // Stop at an ancestor that this process cannot read or write, because it cannot have
-            // created an entry there.
+            // Stop at an ancestor that cannot be fsynced, for example for lack of permission.
+            // tinykv is assumed not to have created any entry in such a directory.
             Err(error)
                 if matches!(
                     error.kind(),
@@ -441,8 +445,9 @@ fn sync_dirs(fs: &dyn Fs, path: &Path, is_new: bool) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the lock holder as recorded in the lock file. The file may be empty, because the holder
-/// writes it only after acquiring the lock.
+/// Returns a description of the process that holds the directory lock, as recorded in the lock
+/// file. Falls back to "another process" if the file is empty. The file can be empty because the
+/// holder writes its description only after acquiring the lock.
 fn read_lock_holder(fs: &dyn Fs, lock_path: &Path) -> String {
     let line = fs.read(lock_path).ok().flatten().unwrap_or_default();
     let line = String::from_utf8_lossy(&line);
@@ -695,7 +700,8 @@ mod tests {
                 assert!(2 < failing);
                 break;
             }
-            // The next process sees all earlier writes through the page cache.
+            // Restart without a power failure. The new process sees the failed attempt's writes
+            // through the page cache, even though they may not be on disk.
             let locked = LockedDir::lock(Arc::clone(&fs), dir()).unwrap();
             match locked.is_new() {
                 true => drop(locked.create(STORE).unwrap()),

@@ -33,7 +33,7 @@ pub enum Error {
         detail: String,
     },
     /// The disk is full. If the disk fills up in the middle of a write, the engine instead returns
-    /// `Poisoned` with this error as the cause. A store normally stops writing before the disk is
+    /// `Poisoned` with `DiskFull` as the cause. A store normally stops writing before the disk is
     /// full (see `types::limits::DISK_RESERVE_BYTES`).
     #[error("no space left for {}", path.display())]
     DiskFull {
@@ -87,7 +87,8 @@ pub enum Error {
         /// The length of the key in bytes.
         len: usize,
     },
-    /// The read exceeded the budget of its [`Meter`](crate::Meter). The engine is unaffected.
+    /// A read was interrupted because it exceeded a limit of its [`Meter`](crate::Meter) or would
+    /// have had to skip a long run of tombstones. The engine is not poisoned.
     #[error("the read was interrupted")]
     Interrupted,
     /// The requested engine was not compiled into this binary.

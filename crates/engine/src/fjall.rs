@@ -6,30 +6,32 @@
 //!
 //! This module works around several limitations of fjall:
 //!
-//! - **Writers publish snapshots.** fjall advances its visible sequence number whenever a
-//!   background thread installs SSTs, so a snapshot taken by a reader could see a partially applied
-//!   batch. The engine therefore takes a snapshot after each write, while no batch is in flight.
-//!   All readers share that snapshot until the next write. A reader only increments a reference
-//!   count, and never waits for a manifest write (`view.rs`).
-//! - **Write stalls happen outside fjall.** fjall waits for its background threads without noticing
-//!   if they have died, for example on a full disk. A write that would stall in fjall waits in this
-//!   module instead, so that dead threads are detected.
-//! - **Flushed memtables are released promptly.** fjall keeps a flushed memtable until the next
-//!   memtable fills up. Each flush therefore ends with a second, tiny flush of a no-op write. A
-//!   concurrent reader delays the release until the following flush.
-//! - **Old journals are deleted.** fjall keeps a journal until every column family with writes in
-//!   that journal has an SST with newer data. If compaction removes all SSTs of a rarely written
-//!   column family, this condition is never met and journals pile up. The engine therefore gives
-//!   every column family a new SST by flushing a no-op write. It does so when there are too many
-//!   journals, and at the end of a flush.
+//! - **Snapshots are taken by writers.** fjall advances its visible sequence number whenever a
+//!   background thread installs SSTs, even in the middle of a batch. A snapshot taken by a reader
+//!   could therefore see a partially applied batch. Instead, the engine takes and publishes a
+//!   snapshot after each write, while no batch is in flight. All readers share that snapshot until
+//!   the next write. A reader only increments a reference count, and never waits for a manifest
+//!   write (`view.rs`).
+//! - **Write stalls happen outside fjall.** When fjall stalls a write, it does not notice if its
+//!   background threads have died, for example on a full disk. The write would hang forever. This
+//!   module therefore stalls writes before fjall would, and checks for dead threads while it waits.
+//! - **Flushed memtables are released promptly.** fjall keeps a flushed memtable in memory until
+//!   the next memtable fills up. [`Engine::flush`] therefore ends by making a no-op write and
+//!   flushing again. If a reader is still using the old memtable, the memtable is only released by
+//!   a later flush.
+//! - **Old journals are deleted.** fjall keeps a journal file until every column family with writes
+//!   in that file has an SST with newer data. If compaction removes all SSTs of a rarely written
+//!   column family, this condition is never met and journal files pile up. The engine therefore
+//!   gives every column family a new SST by flushing a no-op write. It does so when there are too
+//!   many journal files, and at the end of a flush.
 //! - **Compactions are throttled** to leave disk space and bandwidth for other writers
 //!   (`throttle.rs`).
 //! - **A failed fsync is never reported as a success**, either while running (`syncs.rs`) or after
 //!   a restart (`journal.rs`, `startup.rs`, `manifest_repair.rs`).
 //! - **Corruption is returned as a typed error**, and poisons the engine.
 //!
-//! Versions dropped by a compaction stay on disk until the next write or flush, because the
-//! published snapshot still references them.
+//! The input SSTs of a background compaction stay on disk until the next write or flush, because
+//! the published snapshot still references them.
 
 mod iter;
 mod journal;
@@ -77,63 +79,72 @@ use crate::{
     Statistics, WriteBatch, error::is_disk_full, load, poison::Poison,
 };
 
-/// Writes stall while a column family has more sealed memtables than this. The value is below
-/// fjall's own limit of four, because fjall blocks at that limit without checking that its threads
-/// are alive.
+/// Writes stall while a column family has more than this many sealed memtables waiting to be
+/// flushed. The engine must stall before fjall does, at four sealed memtables. fjall's stall would
+/// hang forever if its background threads had died.
 const SEALED_MEMTABLES_MAX: usize = 2;
 
-/// Writes stall while a column family has more L0 runs than this. The value is below fjall's own
-/// limit of 30, because fjall blocks at that limit without checking that its threads are alive.
+/// Writes stall while a column family has more than this many sorted runs in L0. The engine must
+/// stall before fjall blocks writes, at 30 runs. fjall's stall would hang forever if its background
+/// threads had died.
 const L0_RUNS_MAX: usize = 26;
 
 /// The number of L0 runs at which fjall starts a compaction.
 const L0_COMPACTION_TRIGGER: usize = 4;
 
-/// The key used for no-op writes. Rewriting its current value makes a memtable non-empty, so that a
-/// flush produces an SST.
+/// The key used for no-op writes, which rewrite the key's current value. fjall does not flush an
+/// empty memtable, so the engine makes a no-op write when it needs a flush to produce an SST.
 const NOOP_KEY: &[u8] = &[0];
 
-/// The maximum number of journals in normal operation. Once the journals exceed 512 MiB, fjall
-/// flushes the memtables that depend on the oldest journal and deletes that journal. A higher count
-/// therefore means that a column family without SSTs is pinning old journals.
+/// The maximum number of journals (WAL files) in normal operation. fjall keeps their total size
+/// near 512 MiB by flushing memtables and deleting the oldest journal. More journals only
+/// accumulate if a column family without SSTs prevents fjall from deleting the old ones.
 const JOURNALS_MAX: usize = if cfg!(test) { 1 } else { 10 };
 
-/// The compaction size estimate is refreshed each time this many bytes have been written.
+/// The engine re-estimates the size of the largest pending compaction each time this many bytes
+/// have been written.
 const ESTIMATE_INTERVAL_BYTES: u64 = 8 << 20;
 
-/// How often a stalled writer polls the background threads' progress. fjall offers no notification.
+/// How often a stalled writer checks whether flushes and compactions have caught up. The writer has
+/// to poll, because fjall's background threads send no notifications.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// A stalled writer stops waiting for L0 to shrink after this many consecutive polls find no
-/// running compaction.
+/// A writer that is stalled on too many L0 runs resumes after this many consecutive polls find no
+/// running compaction. Without a compaction, L0 would never shrink.
 const IDLE_POLLS: u32 = 200;
 
-/// The number of extra worker threads, in addition to the flush worker and one worker per
-/// concurrent compaction.
+/// The number of spare fjall worker threads. The engine also starts one worker for flushes and one
+/// worker per concurrent compaction.
 ///
-/// fjall's first worker only runs flushes. It puts compaction requests back in the queue, so it
-/// busy-loops while all other workers are occupied. The spare workers dequeue those requests and
-/// sleep until the compaction may run (`throttle.rs`).
+/// fjall's first worker never runs a compaction. When it dequeues a compaction request, it puts the
+/// request back in the queue. It therefore busy-loops if no other worker is free to take the
+/// request. A spare worker takes the request and sleeps until the throttle lets the compaction run
+/// (`throttle.rs`).
 const SPARE_WORKERS: usize = 3;
 
 /// An [`Engine`] backed by fjall.
 pub struct FjallEngine {
     core: Arc<Core>,
-    /// Serializes writers, because a snapshot can only be published while no batch is in flight.
+    /// Serializes writes. A writer publishes a snapshot after its batch, and that snapshot must not
+    /// include part of another writer's batch.
     write_lock: Mutex<()>,
     published: ArcSwap<FjallSnapshot>,
     samples: Samples,
-    /// The engine next tries to free journals when the journal count exceeds this threshold.
+    /// When the number of journals (WAL files) exceeds this threshold, the engine forces a flush so
+    /// that fjall can delete the old journals. The threshold is normally `JOURNALS_MAX`. A forced
+    /// flush temporarily raises it to the current count, so that the following writes do not each
+    /// force another flush.
     journal_threshold: AtomicUsize,
-    /// The estimated size of the largest pending compaction, as of the last refresh.
+    /// The estimated size in bytes of the largest pending compaction. The value is cached for
+    /// [`Engine::headroom`] and refreshed periodically.
     largest_compaction: AtomicU64,
     batches: AtomicU64,
     batch_bytes: AtomicU64,
     syncs: AtomicU64,
 }
 
-/// State shared by the engine, its snapshots and its iterators. The database closes when the last
-/// of them is dropped.
+/// State shared by the engine, its snapshots and its iterators. The database closes once the engine
+/// and all snapshots and iterators have been dropped.
 struct Core {
     path: PathBuf,
     database: Database,
@@ -146,8 +157,8 @@ struct Core {
 }
 
 impl Drop for Core {
-    /// Cancels compactions that are waiting for disk space. Closing the database joins the
-    /// background threads, and would hang on a waiting compaction.
+    /// Cancels compactions that are waiting for disk space. fjall joins its background threads when
+    /// the database closes, so a waiting compaction would block the close forever.
     fn drop(&mut self) {
         self.throttle.close();
     }
@@ -162,9 +173,10 @@ struct FjallSnapshot {
 impl FjallEngine {
     /// Opens the database in `dir`, creating it if it is missing.
     ///
-    /// Opening replays the journal. Replay stops at the first record that is truncated or has a
-    /// hole, because neither that record nor any later record was acknowledged as durable. Other
-    /// corruption is an error, provided that fjall can distinguish it from a torn write.
+    /// Opening replays the journal (fjall's WAL). Replay stops at the first record that is
+    /// truncated or has unwritten sectors. Such a record was never fsynced, so neither it nor any
+    /// later record was acknowledged as durable. Any other corruption is an error, provided that
+    /// fjall can distinguish it from a torn write.
     pub fn open(dir: &Path, options: &Options) -> Result<FjallEngine> {
         startup::prepare(dir)?;
         // fjall does not validate everything it reads, and can panic on corrupt files.
@@ -195,13 +207,15 @@ impl FjallEngine {
         self.write_lock.lock().expect("write lock poisoned")
     }
 
-    /// Publishes a snapshot of all writes so far. The caller must hold `write_lock`.
+    /// Takes a snapshot of all writes so far and publishes it to readers. The caller must hold
+    /// `write_lock`.
     fn publish(&self) {
         let view = Arc::new(View::of(&self.core, Some(&self.published.load().view)));
         self.published.store(Arc::new(FjallSnapshot { view, core: self.core.clone() }));
     }
 
-    /// Blocks until fjall can apply the batch without stalling.
+    /// Blocks until flushes and compactions have caught up far enough for fjall to apply `batch`
+    /// without stalling.
     fn wait_for_background(&self, batch: &WriteBatch) -> Result<()> {
         let mut touched = [false; ColumnFamily::ALL.len()];
         for op in batch.ops() {
@@ -215,8 +229,9 @@ impl FjallEngine {
     /// Seals the memtables of the given column families and starts flushing them in the background.
     /// The caller must hold `write_lock`.
     fn rotate_memtables(&self, cfs: &[ColumnFamily]) -> Result<()> {
-        // An SST is durable as soon as it is installed, but it holds only one column family's part
-        // of each batch. Sync the journal first, so that a crash cannot leave a partial batch.
+        // Sync the journal before flushing. A flush makes one column family's part of each batch
+        // durable. If the rest of the batch were not durable in the journal, a crash could leave a
+        // partial batch.
         self.sync()?;
         cfs.iter().try_for_each(|cf| {
             let rotated = self.core.keyspace(*cf).rotate_memtable();
@@ -224,8 +239,9 @@ impl FjallEngine {
         })
     }
 
-    /// Forces a new SST in each given column family, by making a no-op write and flushing it in the
-    /// background. The caller must hold `write_lock`.
+    /// Makes fjall create a new SST in each given column family, even if its memtable is empty.
+    /// Makes a no-op write to each column family and starts a background flush. The caller must
+    /// hold `write_lock`.
     fn force_flush(&self, cfs: &[ColumnFamily]) -> Result<()> {
         let core = &*self.core;
         for &cf in cfs {
@@ -242,8 +258,9 @@ impl FjallEngine {
         self.rotate_memtables(cfs)
     }
 
-    /// Refreshes the cached estimate of the largest pending compaction. [`Engine::headroom`] only
-    /// reads the cached value, because computing the estimate blocks while fjall installs SSTs.
+    /// Recomputes the cached size estimate of the largest pending compaction. Computing the
+    /// estimate can block while fjall installs new SSTs, so [`Engine::headroom`] only reads the
+    /// cached value.
     fn refresh_compaction_estimate(&self) {
         let largest = self.core.keyspaces.iter().map(|keyspace| {
             let version = ::fjall::AbstractTree::current_version(&keyspace.tree);
@@ -253,8 +270,8 @@ impl FjallEngine {
         self.largest_compaction.store(largest.max().unwrap_or(0), Ordering::Relaxed);
     }
 
-    /// Forces a flush if too many journals have accumulated, so that fjall can delete them. The
-    /// caller must hold `write_lock`.
+    /// Forces a flush of all column families if too many journals (WAL files) have accumulated.
+    /// After the flush, fjall can delete the old journals. The caller must hold `write_lock`.
     fn free_journals(&self) -> Result<()> {
         let journals = self.core.database.journal_count();
         if journals <= JOURNALS_MAX {
@@ -284,7 +301,8 @@ impl Engine for FjallEngine {
         self.wait_for_background(&batch)?;
         self.bound_memtables()?;
 
-        // `Buffer` hands the data to the OS, so that only a machine crash can lose it.
+        // `PersistMode::Buffer` hands the journal data to the OS without an fsync. The batch then
+        // survives a process crash, but not necessarily a machine crash.
         let mut out = OwnedWriteBatch::with_capacity(core.database.clone(), batch.len())
             .durability(Some(PersistMode::Buffer));
         let (bytes, to_owned) = (batch.bytes() as u64, batch.to_owned_fn());
@@ -327,7 +345,8 @@ impl Engine for FjallEngine {
             ingestion.write(key, value).map_err(failed)?;
         }
         let _guard = self.write_lock();
-        // Ingested SSTs are durable immediately, so earlier writes must be made durable first.
+        // Ingested SSTs are durable immediately. Sync earlier writes first, so that a crash cannot
+        // keep the loaded pairs and lose those writes.
         self.sync()?;
         ingestion.finish().map_err(failed)?;
         self.publish();
@@ -343,7 +362,9 @@ impl Engine for FjallEngine {
         for cf in ColumnFamily::ALL {
             core.wait_until(|| core.keyspace(cf).sealed_memtable_count() == 0)?;
         }
-        // Replace the published snapshot, because it still pins the flushed memtables.
+        // The published snapshot still keeps the flushed memtables in memory. `force_flush`
+        // replaces that snapshot. If old journals remain, flushing every column family also lets
+        // fjall delete them.
         let _guard = self.write_lock();
         self.refresh_compaction_estimate();
         match core.database.journal_count() {
@@ -359,7 +380,8 @@ impl Engine for FjallEngine {
             crate::compaction::check_disk_space(&core.path, core.keyspace(cf).disk_space())?;
             core.keyspace(cf).major_compact().map_err(|error| core.fail("compaction", error))?;
         }
-        // Replace the published snapshot, because it still pins the compaction's input SSTs.
+        // Replace the published snapshot, because it references the compaction's input SSTs and so
+        // prevents their deletion.
         let _guard = self.write_lock();
         self.publish();
         Ok(())
@@ -377,7 +399,7 @@ impl Engine for FjallEngine {
     }
 
     fn headroom(&self) -> u64 {
-        // Include the memtables, because they will be flushed and then compacted.
+        // Include the memtables, because flushing them also takes disk space.
         self.core.database.write_buffer_size() + self.largest_compaction.load(Ordering::Relaxed)
     }
 
@@ -477,7 +499,8 @@ impl Core {
         let keyspaces = keyspaces
             .try_into()
             .unwrap_or_else(|_| unreachable!("expected one keyspace per column family"));
-        // fjall has synced the contents of the keyspaces, but not their directory entries.
+        // fjall has fsynced the files in each keyspace directory, but not the parent directory that
+        // lists the keyspaces.
         startup::sync_keyspaces(dir).map_err(|error| failed(::fjall::Error::Io(error)))?;
         let journals =
             JournalSyncer::new(dir).map_err(|error| failed(::fjall::Error::Io(error)))?;
@@ -508,31 +531,34 @@ impl Core {
         }
     }
 
-    /// Starts tracking any new journal that fjall has created. Must be called after each write.
+    /// Opens any journal (WAL file) that fjall has newly created, so that later syncs include that
+    /// journal. Must be called after each write.
     fn track_new_journals(&self) -> Result<()> {
         let tracked = self.journals.track_new();
         tracked.map_err(|error| self.fail("WAL write", ::fjall::Error::Io(error)))
     }
 
-    /// Blocks until fjall can apply a write to `cf` without stalling.
+    /// Blocks until flushes and compactions have caught up far enough for fjall to apply a write to
+    /// `cf` without stalling.
     fn wait_for_background(&self, cf: ColumnFamily) -> Result<()> {
         let keyspace = self.keyspace(cf);
         let mut idle_polls = 0;
         self.wait_until(|| {
-            // fjall only starts compactions after a flush. If no compaction is running, L0 will
-            // never shrink, so let the writer continue and trigger the next flush.
+            // fjall only starts compactions after a flush. If no compaction is running, L0 cannot
+            // shrink until more writes trigger the next flush. Stop waiting for L0 in that case, or
+            // the writer would wait forever.
             idle_polls = if self.database.active_compactions() == 0 { idle_polls + 1 } else { 0 };
             keyspace.sealed_memtable_count() <= SEALED_MEMTABLES_MAX
                 && (self.can_add_l0_run(cf) || IDLE_POLLS < idle_polls)
         })
     }
 
-    /// Returns true if `cf` can take another L0 run. The limit depends on memory use as well as on
-    /// the run count. A read or compaction holds one block of each run in memory, and large values
-    /// make blocks large.
+    /// Returns true if L0 of `cf` has room for another sorted run. Both the number of runs and
+    /// their memory cost are limited. A read or compaction holds one data block of each run in
+    /// memory, so runs with large values, and hence large blocks, reach the memory limit early.
     ///
-    /// The memory limit is ignored while compactions are waiting for disk space, because further
-    /// writes may be needed to free that space.
+    /// The memory limit is ignored while compactions are paused for lack of disk space. Writes must
+    /// continue in that case, because deletes may be needed to free disk space.
     fn can_add_l0_run(&self, cf: ColumnFamily) -> bool {
         let version = ::fjall::AbstractTree::current_version(&self.keyspace(cf).tree);
         let runs = version.l0().run_count();
@@ -546,8 +572,8 @@ impl Core {
         blocks.sum::<u64>() <= self.memtables_bytes || !self.throttle.has_space()
     }
 
-    /// Returns an error if fjall's background threads have died. Also hands all buffered writes to
-    /// the OS.
+    /// Returns an error if fjall's background threads have died. As a side effect, hands fjall's
+    /// buffered journal writes to the OS.
     fn check_background(&self) -> Result<()> {
         let checked = self.database.persist(PersistMode::Buffer);
         checked.map_err(|error| self.fail("background work", error))
@@ -568,8 +594,8 @@ impl Core {
     }
 }
 
-/// Returns the disk space used by journal files. The size that fjall reports is too high, because
-/// it includes unused preallocated space.
+/// Returns the disk space used by the journals (WAL files) in `dir`. fjall's own figure is too
+/// high, because it includes space that is preallocated but unused.
 fn wal_bytes(dir: &Path) -> u64 {
     let Ok(files) = fs::read_dir(dir) else {
         return 0;

@@ -75,11 +75,13 @@ use std::{borrow::Cow, fmt, sync::Arc, time::Duration};
 /// `types::limits`).
 pub const KEY_BYTES_MAX: usize = u16::MAX as usize;
 
-/// The length of the version suffix of a versioned key. See [`Snapshot::newest`].
+/// The length in bytes of the version number that is appended to a key to form a versioned key. See
+/// [`Snapshot::newest`].
 pub const VERSION_BYTES: usize = 8;
 
 /// The maximum number of tombstones that a bounded iterator ([`Snapshot::iter_bounded`]) skips in
-/// one move. Skipping this many takes about as long as reading a hundred pairs from SSTs.
+/// one seek or step. Skipping this many tombstones takes about as long as reading a hundred
+/// key-value pairs from SSTs.
 #[cfg(any(feature = "fjall", feature = "rocksdb"))]
 const TOMBSTONES_MAX: usize = 1024;
 
@@ -92,8 +94,8 @@ pub enum ColumnFamily {
     Lock,
     /// The data column family [`Cf::Write`].
     Write,
-    /// Store metadata: the store's identity, its regions and their applied indexes. Metadata is
-    /// written in the same batches as the data.
+    /// Store metadata: the store's identity, its regions and each region's applied index. Metadata
+    /// is written in the same batches as user data, so the two stay consistent after a crash.
     Meta,
 }
 
@@ -126,8 +128,9 @@ impl From<Cf> for ColumnFamily {
 /// A storage engine. The crate documentation defines its contract. All methods block the calling
 /// thread.
 pub trait Engine: fmt::Debug + Send + Sync {
-    /// Returns a snapshot of all writes so far. Taking a snapshot is cheap, but a live snapshot
-    /// keeps obsolete versions on disk.
+    /// Returns a snapshot of all writes so far. Taking a snapshot is cheap. However, while the
+    /// snapshot exists, the engine cannot reclaim the disk space of values that the snapshot can
+    /// see.
     fn snapshot(&self) -> Result<Arc<dyn Snapshot>>;
 
     /// Applies a batch. On return, the batch is visible to new snapshots but is not yet durable.
@@ -141,8 +144,8 @@ pub trait Engine: fmt::Debug + Send + Sync {
         delete_range::by_key(self, cf, range)
     }
 
-    /// Bulk-loads pairs that are sorted by key. This is cheaper than writing them in batches. The
-    /// load is not atomic, and the pairs are not yet durable on return.
+    /// Bulk-loads key-value pairs, which must be sorted by key. A bulk load is cheaper than writing
+    /// the pairs in batches. The load is not atomic, and the pairs are not yet durable on return.
     ///
     /// The column family must have no keys between the first and last loaded key, and that range
     /// must not be written concurrently.
@@ -156,13 +159,13 @@ pub trait Engine: fmt::Debug + Send + Sync {
     /// Flushes all writes so far from memory to SSTs, and blocks until the SSTs are durable.
     fn flush(&self) -> Result<()>;
 
-    /// Runs a full compaction, which reclaims the space of deleted and overwritten values that no
-    /// snapshot references. It rewrites all data once, without blocking concurrent reads and
-    /// writes.
+    /// Runs a full compaction, which rewrites all data once. The compaction reclaims the space of
+    /// deleted and overwritten values, unless a snapshot can still see them. Concurrent reads and
+    /// writes are not blocked.
     fn compact(&self) -> Result<()>;
 
-    /// Returns the approximate size in bytes of the keys and values in `range`. Data that has not
-    /// been flushed yet may skew the estimate by up to its own size.
+    /// Returns the approximate size in bytes of the keys and values in `range`. Unflushed data may
+    /// be miscounted, so the estimate can be off by as much as the size of the unflushed data.
     fn approximate_size(&self, cf: ColumnFamily, range: &KeyRange) -> Result<u64>;
 
     /// Returns a key that splits `range` into two halves of roughly equal size, or `None` if the
@@ -170,8 +173,8 @@ pub trait Engine: fmt::Debug + Send + Sync {
     fn middle_key(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Option<Bytes>>;
 
     /// Returns the free disk space in bytes that the engine needs to flush its memtables and run
-    /// its largest pending compaction. Writers must leave this much space free, or compactions will
-    /// stall and no space can be reclaimed.
+    /// its largest pending compaction. Writers must leave this much space free. With less,
+    /// compactions stall, and the engine cannot reclaim the space of deleted data.
     fn headroom(&self) -> u64 {
         0
     }
@@ -197,19 +200,19 @@ pub trait Snapshot: fmt::Debug + Send + Sync {
 
     /// Returns the newest version of `key` in [`ColumnFamily::Write`], along with its value.
     ///
-    /// Each version is stored under `key` followed by the version as a big-endian integer of
-    /// [`VERSION_BYTES`] bytes. Callers encode newer versions as smaller integers, so the first
-    /// matching entry is the newest.
+    /// Each version is stored under a key that consists of `key` and a version suffix. The suffix
+    /// is a big-endian integer of [`VERSION_BYTES`] bytes. Callers encode newer versions as smaller
+    /// integers, so the newest version sorts first.
     fn newest(&self, key: &[u8]) -> Result<Option<(u64, Bytes)>> {
         newest::find(key, |cf, range| self.iter(cf, range))
     }
 
     /// Returns the user value that a version of `key` refers to. `version` must have been returned
-    /// by [`newest`](Snapshot::newest). The value is stored in [`ColumnFamily::Default`] under
-    /// `key` with the suffix `value_version`.
+    /// by [`newest`](Snapshot::newest). The user value is stored in [`ColumnFamily::Default`],
+    /// under `key` with the version suffix `value_version`.
     ///
-    /// Writers must not modify the value while `version` is the newest version. This allows a cache
-    /// to store the version and the value together.
+    /// Writers must not modify the user value while `version` is the newest version. This rule
+    /// allows the row cache to store the version and the user value in one entry.
     #[expect(unused_variables, reason = "only implementations with a cache use the version")]
     fn value_of(&self, key: &[u8], version: u64, value_version: u64) -> Result<Option<Bytes>> {
         self.get(ColumnFamily::Default, &versioned(key, value_version))
@@ -218,9 +221,10 @@ pub trait Snapshot: fmt::Debug + Send + Sync {
     /// Returns an iterator over `range`. The iterator is invalid until the first seek.
     fn iter(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>>;
 
-    /// Like [`iter`](Snapshot::iter), but for latency-sensitive callers. A regular iterator
-    /// silently skips tombstones, and skipping a long run of them is slow. This iterator returns
-    /// [`Error::Interrupted`] instead, provided that the engine can detect the run.
+    /// Like [`iter`](Snapshot::iter), but for latency-sensitive callers. A regular iterator skips
+    /// any number of consecutive tombstones, which can be slow. A bounded iterator returns
+    /// [`Error::Interrupted`] instead of skipping a long run of tombstones, provided that the
+    /// engine can detect the run.
     fn iter_bounded(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
         self.iter(cf, range)
     }
@@ -231,8 +235,9 @@ pub trait Snapshot: fmt::Debug + Send + Sync {
         self.iter(cf, range)
     }
 
-    /// Records that the read has added `bytes` bytes to its response. A metered snapshot may
-    /// interrupt the read if the response grows too large.
+    /// Records that the request that is reading this snapshot has added `bytes` bytes to its
+    /// response. A snapshot wrapped by a [`Meter`] returns [`Error::Interrupted`] if the response
+    /// grows too large.
     #[expect(unused_variables, reason = "only metered snapshots use the size")]
     fn add_response_bytes(&self, bytes: usize) -> Result<()> {
         Ok(())
@@ -290,7 +295,7 @@ pub struct Statistics {
     pub batches: u64,
     /// The total size of the keys and values in the applied batches.
     pub batch_bytes: u64,
-    /// The number of [`Engine::sync`] calls that reached the disk.
+    /// The number of [`Engine::sync`] calls that completed successfully.
     pub syncs: u64,
     /// The total size of the engine's files, including the WAL.
     pub disk_bytes: u64,
@@ -298,7 +303,7 @@ pub struct Statistics {
     pub wal_bytes: u64,
     /// The size of the memtables.
     pub memory_bytes: u64,
-    /// The memory used by caches.
+    /// The memory used by the block cache and the row cache.
     pub cache_bytes: u64,
     /// Write stalls caused by a full write buffer.
     pub stalls: Stalls,

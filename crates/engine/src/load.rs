@@ -8,8 +8,8 @@ use crate::{ColumnFamily, Engine, Result, WriteBatch};
 /// An iterator over key-value pairs in key order.
 pub type Pairs<'a> = dyn Iterator<Item = (Bytes, Bytes)> + 'a;
 
-/// A bulk load writes this many bytes in ordinary batches before it switches to SST ingestion.
-/// Small loads therefore create no SSTs, since many small SSTs would slow down reads.
+/// A bulk load writes this many bytes in ordinary batches before it switches to SST ingestion. The
+/// threshold keeps small loads from creating many small SSTs, which would slow down reads.
 #[cfg(any(feature = "fjall", feature = "rocksdb"))]
 pub(crate) const INGEST_THRESHOLD_BYTES: usize = 8 << 20;
 

@@ -35,11 +35,12 @@ use crate::{
     tree::{Cursor, Entry},
 };
 
-/// The number of keys that a range deletion removes per batch. It is small so that simulated
-/// crashes can interrupt the deletion of even a small range.
+/// The number of keys that a range deletion removes per batch. The batches are small so that even a
+/// small range takes several of them, and a simulated crash can leave the range partially deleted.
 const DELETE_RANGE_KEYS: usize = 64;
 
-/// The row cache size of engines with a journal. It is small so that tests exercise eviction.
+/// The row cache capacity of an engine that simulates crashes ([`MemoryEngine::with_journal`]). The
+/// capacity is small so that tests exercise eviction.
 const TEST_ROW_CACHE_BYTES: u64 = 64 << 10;
 
 /// An in-memory [`Engine`]. Clones share the same data.
@@ -65,15 +66,16 @@ struct Shared {
 #[derive(Default)]
 struct Writer {
     trees: CfTrees<Bytes>,
-    /// The sequence number of the last applied batch. Snapshots are numbered after the last batch
-    /// that they include.
+    /// The sequence number of the last applied batch. A snapshot carries the sequence number of the
+    /// last batch that it includes.
     number: u64,
     journal: Option<Journal>,
     fail_write: Option<io::ErrorKind>,
     fail_sync: Option<io::ErrorKind>,
 }
 
-/// The state needed to simulate a crash.
+/// A simulated WAL. It tracks which writes have been synced, so that a simulated crash can lose the
+/// others.
 struct Journal {
     /// The data as of the last sync.
     synced: CfTrees<Bytes>,
@@ -95,28 +97,30 @@ struct MemoryIter {
 }
 
 impl MemoryEngine {
-    /// Creates an empty engine with no journal. It cannot simulate crashes, and uses memory only
-    /// for its data.
+    /// Creates an empty engine that cannot simulate crashes. It keeps no journal of unsynced
+    /// batches, so it uses memory only for its data.
     pub fn new() -> MemoryEngine {
         MemoryEngine::with_row_cache(0)
     }
 
-    /// Like [`new`](MemoryEngine::new), but with a row cache of up to `bytes`. The cache saves the
-    /// few microseconds that a lookup in a large tree takes.
+    /// Like [`new`](MemoryEngine::new), but with a row cache of up to `bytes` bytes. A cache hit
+    /// avoids a tree lookup, which takes a few microseconds in a large tree.
     pub fn with_row_cache(bytes: u64) -> MemoryEngine {
         MemoryEngine::from_trees(CfTrees::default(), None, RowCache::new(bytes))
     }
 
-    /// Creates an empty engine that can simulate crashes. It keeps each batch until the next sync.
+    /// Creates an empty engine that can simulate crashes. The engine keeps a journal of the batches
+    /// written since the last sync.
     pub fn with_journal() -> MemoryEngine {
         MemoryEngine::restarted(CfTrees::default())
     }
 
-    /// Simulates a crash and returns the recovered engine, leaving `self` unchanged. The result has
-    /// all synced data and a random prefix of the unsynced batches. A range deletion may be only
-    /// partially applied.
+    /// Simulates a crash and returns the recovered engine, leaving `self` unchanged. The recovered
+    /// engine has all synced data and a random prefix of the unsynced batches. A range deletion may
+    /// be only partially applied.
     ///
-    /// If the engine has no journal, the result is empty.
+    /// If `self` was not created with [`with_journal`](MemoryEngine::with_journal), the recovered
+    /// engine is empty.
     pub fn crash(&self, rng: &mut Rng) -> MemoryEngine {
         let writer = self.shared.writer();
         let Some(journal) = &writer.journal else { return MemoryEngine::new() };
@@ -172,7 +176,8 @@ impl MemoryEngine {
         }));
     }
 
-    /// Applies a batch and appends it to the journal, without publishing a snapshot.
+    /// Applies a batch to the trees and the row cache, and appends it to the journal if there is
+    /// one. Readers do not see the batch until the caller publishes a snapshot.
     fn apply(&self, writer: &mut Writer, batch: WriteBatch) -> Result<()> {
         if let Some(kind) = writer.fail_write.take() {
             return Err(self.shared.poison.set(injected_error("write", kind)));
@@ -289,8 +294,8 @@ impl Engine for MemoryEngine {
         let middle = tree
             .at_byte(start + (end - start) / 2)
             .expect("a non-empty range must have a non-zero size");
-        // If the first pair makes up more than half of the range, the midpoint falls on the first
-        // key. The middle key must be greater than the first key, so use the second key.
+        // If the first pair makes up more than half of the range's size, the midpoint falls within
+        // that pair. The middle key must be greater than the first key, so use the second key.
         let middle =
             if middle.entry().key == first.entry().key { middle.next(tree) } else { Some(middle) };
         Ok(middle.map(|middle| middle.entry().key.clone()).filter(|key| range.contains(key)))
@@ -412,7 +417,8 @@ impl Shared {
 
     fn check_read(&self) -> Result<()> {
         self.poison.check()?;
-        // Load before swapping, so that readers do not all write to the same cache line.
+        // Read the flag before swapping it. A swap is a write, so swapping on every read would make
+        // concurrent readers contend for the flag's cache line.
         if self.corrupt_read.load(Ordering::Relaxed)
             && self.corrupt_read.swap(false, Ordering::Relaxed)
         {

@@ -13,37 +13,39 @@ use types::{Bytes, KeyRange};
 
 use crate::{ColumnFamily, Error, Iter, Result, Snapshot};
 
-/// The costs of a seek and of a point read, in iterator steps.
+/// The work that a meter charges for a seek and for a point read, measured in iterator steps.
 const SEEK_COST: u64 = 8;
 const GET_COST: u64 = 4;
 
 /// Reading this many value bytes costs as much as one iterator step.
 const STEP_BYTES: u64 = 4 << 10;
 
-/// The memory overhead charged for each item in a response. It accounts for the item's slots in the
-/// vectors that hold the response.
+/// The bytes added to the response size for each item, on top of the item's own size. This covers
+/// the item's slots in the vectors that hold the response.
 const ITEM_OVERHEAD_BYTES: usize = 128;
 
-/// Limits the work that a read may do and the size of its response. The unit of work is one
-/// iterator step over a small pair, which takes about a quarter of a microsecond.
+/// Limits the work that a read may do and the size of its response. Work is measured in steps. One
+/// step is the cost of advancing an iterator over a small key-value pair, which takes about a
+/// quarter of a microsecond.
 pub struct Meter {
-    /// The remaining budget in steps. Only the thread that runs the read updates this counter.
+    /// The remaining work budget, in iterator steps. Only the thread that runs the read updates
+    /// this counter.
     remaining: AtomicU64,
-    /// A callback that supplies a new budget, in steps, when the current budget runs out. It is
-    /// `None` for a meter with a fixed budget.
+    /// A callback that returns a new work budget, in iterator steps, once `remaining` is used up.
+    /// `None` if the meter has a fixed budget.
     refill: Option<Box<dyn Fn() -> u64 + Send + Sync>>,
-    /// The size of the response so far.
+    /// The size in bytes of the read's response so far.
     response_bytes: AtomicUsize,
     may_grow: Box<dyn Fn(usize) -> bool + Send + Sync>,
 }
 
 impl Meter {
-    /// Creates a meter for a short read with a fixed budget of `steps`. The read fails with
-    /// [`Error::Interrupted`] if it exceeds the budget or would have to skip a long run of
-    /// tombstones.
+    /// Creates a meter for a short read, with a fixed work budget of `steps` iterator steps. The
+    /// read fails with [`Error::Interrupted`] if it exceeds this budget or would have to skip a
+    /// long run of tombstones.
     ///
-    /// Whenever the response grows, the meter calls `may_grow` with the new size in bytes. The read
-    /// is also interrupted if `may_grow` returns false.
+    /// Whenever the read's response grows, the meter calls `may_grow` with the new size in bytes.
+    /// The read is also interrupted if `may_grow` returns false.
     pub fn bounded(
         steps: u64,
         may_grow: impl Fn(usize) -> bool + Send + Sync + 'static,
@@ -53,10 +55,10 @@ impl Meter {
         Arc::new(Meter { remaining, refill: None, response_bytes, may_grow })
     }
 
-    /// Creates a meter for a long read. Whenever the budget runs out, the meter calls `refill` to
-    /// get a new budget in steps. If `refill` returns 0, the read fails with
-    /// [`Error::Interrupted`]. `may_grow` limits the response size as in
-    /// [`bounded`](Meter::bounded).
+    /// Creates a meter for a long read that the caller can cancel. The read's work is budgeted in
+    /// iterator steps. Whenever the steps are used up, the meter calls `refill` to get more. If
+    /// `refill` returns 0, the read fails with [`Error::Interrupted`]. `may_grow` limits the
+    /// response size as in [`bounded`](Meter::bounded).
     pub fn refillable(
         refill: impl Fn() -> u64 + Send + Sync + 'static,
         may_grow: impl Fn(usize) -> bool + Send + Sync + 'static,
@@ -148,7 +150,8 @@ struct MeteredIter {
 }
 
 impl MeteredIter {
-    /// Charges the meter for an iterator move.
+    /// Charges the meter `steps` for a seek or step, plus the cost of reading the value that the
+    /// iterator landed on.
     fn charge_move(&self, steps: u64, is_valid: bool) -> Result<bool> {
         self.meter.spend(steps, if is_valid { self.iter.value().len() } else { 0 })?;
         Ok(is_valid)
@@ -269,7 +272,8 @@ mod tests {
             _ => 0,
         };
         let meter = Meter::refillable(refill, |_| true);
-        // The step that triggers a refill is not charged to the new budget.
+        // Each of the three refills allows 11 moves: the move that triggers the refill is free, and
+        // the refill pays for 10 more.
         assert_eq!(count_pairs(&*meter.wrap(snapshot())), 3 * 11);
         assert_eq!(refills.load(Ordering::Relaxed), 4);
     }

@@ -1,4 +1,5 @@
-//! Helpers that find the middle key of a range from the sizes of its chunks.
+//! Helpers that find the middle key of a range. The range is divided into chunks of known size, and
+//! the middle key comes from the chunk at the midpoint.
 
 use types::Bytes;
 
@@ -16,7 +17,7 @@ pub(crate) struct Chunk {
     pub(crate) bytes: u64,
 }
 
-/// Scans the iterator's range and returns one chunk per pair.
+/// Scans the iterator's whole range and returns a separate chunk for each key-value pair.
 pub(crate) fn chunk_per_pair(iter: &mut dyn Iter) -> Result<Vec<Chunk>> {
     let mut chunks = Vec::new();
     let mut more = iter.seek_to_first()?;
@@ -28,8 +29,9 @@ pub(crate) fn chunk_per_pair(iter: &mut dyn Iter) -> Result<Vec<Chunk>> {
     Ok(chunks)
 }
 
-/// Returns the last key of the chunk that contains the midpoint of the total size. Returns an empty
-/// key if there are no chunks. The chunks must be sorted by key.
+/// Estimates the middle key of a range from the range's `chunks`, which must be sorted by key.
+/// Returns the last key of the chunk in which the running total passes half of the total size.
+/// Returns an empty key if there are no chunks.
 pub(crate) fn middle_of(chunks: &[Chunk]) -> Bytes {
     let half = chunks.iter().map(|chunk| chunk.bytes).sum::<u64>() / 2;
     let mut sum = 0;

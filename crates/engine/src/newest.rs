@@ -10,7 +10,8 @@ pub fn past_versions(key: &[u8]) -> Bytes {
     [key, &[u8::MAX; VERSION_BYTES], &[0]].concat().into()
 }
 
-/// Returns the storage key of `version` of `key`.
+/// Returns the key under which the given `version` of `key` is stored: `key` followed by the
+/// big-endian version.
 pub fn versioned(key: &[u8], version: u64) -> Bytes {
     [key, &version.to_be_bytes()].concat().into()
 }
@@ -24,8 +25,8 @@ pub(crate) fn find(
     let mut versions = open(ColumnFamily::Write, &range)?;
     let mut is_valid = versions.seek_to_first()?;
     while is_valid {
-        // Skip entries of longer keys that have `key` as a prefix. Such keys can exist if the
-        // caller's key encoding is not prefix-free.
+        // Skip entries that belong to a longer key that starts with `key`. Such entries can fall in
+        // this range if the caller's key encoding is not prefix-free.
         if let Some((prefix, version)) = versions.key().split_last_chunk::<VERSION_BYTES>()
             && prefix == key
         {

@@ -59,8 +59,8 @@ impl FromStr for Kind {
     }
 }
 
-/// Engine options. The memory engine only uses the row cache size. The defaults suit a small
-/// machine that is shared with other workloads.
+/// Engine options. The memory engine ignores all options except `row_cache_bytes`. The defaults
+/// suit a small machine that is shared with other workloads.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
     /// The capacity of the block cache.
@@ -75,14 +75,15 @@ pub struct Options {
     /// The memory limit for all memtables combined, excluding the batch being written. Writes stall
     /// while the limit is exceeded. Only fjall enforces this limit.
     pub memtables_bytes: u64,
-    /// The target size of the SSTs that a compaction writes. A compaction holds its current output
-    /// SST in memory. Only fjall uses this option, and only when it creates the database.
+    /// The target size of the SSTs that a compaction writes. Larger SSTs need more memory, because
+    /// a compaction holds its current output SST in memory. Only fjall uses this option, and only
+    /// when it creates the database.
     pub sst_bytes: u64,
     /// The number of bytes to buffer in memory before writing them to the on-disk engine, or 0 to
     /// disable the write buffer. The buffer may use up to twice this much memory.
     ///
     /// With the write buffer enabled, even a process crash loses unsynced writes. Only enable the
-    /// buffer if the caller can replay its writes.
+    /// buffer if the caller can replay lost writes, for example from a Raft log.
     pub write_buffer_bytes: u64,
     /// The number of flush and compaction threads, at least 1. fjall starts more threads, but runs
     /// at most this many compactions at once.
@@ -115,7 +116,7 @@ impl Default for Options {
 /// `dir`.
 ///
 /// The caller must hold the data directory's lock, and must have checked that the directory was
-/// created with `kind` (see [`data_dir`](crate::data_dir)).
+/// created for the engine `kind` (see [`data_dir`](crate::data_dir)).
 pub fn open(kind: Kind, dir: &Path, options: &Options) -> Result<Arc<dyn Engine>> {
     let engine = open_unbuffered(kind, dir, options)?;
     #[cfg(any(feature = "fjall", feature = "rocksdb"))]

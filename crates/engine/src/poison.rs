@@ -6,15 +6,15 @@ use std::sync::{Arc, OnceLock};
 use crate::{Error, Result};
 
 /// Records an engine's first failure. The failure is never cleared, because the on-disk state is
-/// unknown after a failed write or sync. The kernel also drops the dirty pages after a failed
-/// `fsync`, so a retry would succeed without persisting the data.
+/// unknown after a failed write or sync. Retrying would not help either. The kernel drops the dirty
+/// pages after a failed `fsync`, so a second `fsync` would succeed without persisting the data.
 #[derive(Debug, Default)]
 pub struct Poison {
     cause: OnceLock<Arc<Error>>,
 }
 
 impl Poison {
-    /// Returns `Poisoned` if a failure has been recorded. On a healthy engine, the check costs one
+    /// Returns `Poisoned` if a failure has been recorded. On a healthy engine, this call costs one
     /// atomic load.
     pub fn check(&self) -> Result<()> {
         match self.cause.get() {
@@ -24,14 +24,15 @@ impl Poison {
     }
 
     /// Poisons the engine with `cause` and returns the error that the failed call should report.
-    /// The result is usually `cause` itself. `DiskFull` is wrapped in `Poisoned`, so that the
-    /// caller does not mistake it for a transient error.
+    /// The returned error is usually `cause` itself. The exception is `DiskFull`, which is wrapped
+    /// in `Poisoned` so that the caller does not treat it as retryable.
     pub fn set(&self, cause: Error) -> Error {
         if matches!(cause, Error::Poisoned { .. }) {
             return cause;
         }
         let shared = Arc::new(cause);
-        // Keep the first cause, since later failures are usually a consequence of it.
+        // If the engine is already poisoned, keep the original cause. Later failures are usually
+        // consequences of the first failure.
         let _ = self.cause.set(shared.clone());
         match &*shared {
             // A bare `DiskFull` tells the caller that nothing was written and that it may retry.

@@ -5,20 +5,25 @@
 //! the batches even if only one column family was flushed, because RocksDB syncs the WAL before it
 //! flushes a memtable.
 //!
-//! The database is opened with point-in-time recovery, which replays the WALs up to the first gap.
-//! Unsynced WAL data may contain holes. `wal.rs` truncates a WAL at its first hole, so that RocksDB
-//! notices the gap. A WAL may also be missing its tail. RocksDB detects this case itself, because
-//! each WAL records the size of the previous WAL. Any other corruption is an error. RocksDB flushes
-//! the recovered data to SSTs before the database is used, so fsync failures in an earlier process
-//! do not matter.
+//! The database is opened with point-in-time recovery, which replays the WAL files up to the first
+//! gap. A crash can leave two kinds of gap in unsynced WAL data:
 //!
-//! A background error poisons the engine. The engine does not wait for RocksDB's automatic error
-//! recovery.
+//! - Pages in the middle of a file may be missing. RocksDB would skip such a hole without noticing
+//!   it, so `wal.rs` first truncates the file at the hole.
+//! - The end of a file may be missing. RocksDB detects this itself, because each WAL file records
+//!   the size of the previous file.
+//!
+//! Any other corruption is an error. An fsync failure in an earlier process cannot cause later data
+//! loss, because RocksDB writes all recovered data to new SSTs while it opens the database.
+//!
+//! An error in a background flush or compaction poisons the engine. The engine does not wait for
+//! RocksDB's automatic error recovery.
 //!
 //! Compactions leave disk space free for other writers (`space_limit.rs`).
 //!
 //! As with fjall, the engine takes one snapshot after each write, and all readers share that
-//! snapshot until the next write. Taking a snapshot per read would contend on the DB mutex.
+//! snapshot until the next write. If each read took its own snapshot, readers would contend for
+//! RocksDB's DB mutex.
 
 mod iter;
 mod size;
@@ -52,8 +57,8 @@ use crate::{
     WriteBatch, compaction, load, poison::Poison, wal,
 };
 
-/// The limit on the total WAL size. When the limit is exceeded, RocksDB flushes the memtables that
-/// depend on the oldest WAL.
+/// The limit on the total size of the WAL files. Above this limit, RocksDB flushes the memtables
+/// that have data in the oldest WAL file, so that the file can be deleted.
 const WAL_BYTES_MAX: u64 = 512 << 20;
 
 /// The maximum number of open SST files. Other SSTs are reopened on demand.
@@ -65,28 +70,30 @@ const STAGING_DIR: &str = "loading";
 /// The target size of the SSTs that a bulk load creates.
 const STAGED_SST_BYTES: u64 = 64 << 20;
 
-/// The refill period of the rate limiter. A short period keeps write bursts small.
+/// The refill period, in microseconds, of the rate limiter for flush and compaction I/O. A short
+/// period keeps write bursts small.
 const REFILL_MICROS: i64 = 20_000;
 
-/// The rate limiter's fairness setting. Flushes normally have priority over compactions, but
-/// compactions go first with a probability of `1 / FAIRNESS` at each refill.
+/// The fairness setting of the I/O rate limiter. Flushes normally have priority over compactions.
+/// Each time the limiter refills, compactions go first with a probability of `1 / FAIRNESS`.
 const FAIRNESS: i32 = 10;
 
 /// An [`Engine`] backed by RocksDB.
 pub struct RocksEngine {
     core: Arc<Core>,
-    /// Serializes writers, because a snapshot can only be published while no batch is in flight.
+    /// Serializes writes. A writer publishes a snapshot after its batch, and no other batch may be
+    /// in flight at that time.
     write_lock: Mutex<()>,
     published: ArcSwap<View>,
-    /// The file number of the next SST that a bulk load stages.
+    /// The file number for the next SST that a bulk load writes to the staging directory.
     next_staged_number: AtomicU64,
     batches: AtomicU64,
     batch_bytes: AtomicU64,
     syncs: AtomicU64,
 }
 
-/// State shared by the engine, its snapshots and its iterators. The database closes when the last
-/// of them is dropped.
+/// State shared by the engine, its snapshots and its iterators. The database closes once the engine
+/// and all snapshots and iterators have been dropped.
 struct Core {
     path: PathBuf,
     database: DB,
@@ -103,14 +110,14 @@ struct View(Arc<ViewInner>);
 struct ViewInner {
     /// Read options bound to `snapshot`.
     options: ReadOptions,
-    /// The RocksDB snapshot. It borrows from `core` (see [`View::new`]), so this field must be
-    /// declared before `core` in order to be dropped first.
+    /// The RocksDB snapshot. It borrows from `core` (see [`View::new`]) and must be dropped first.
+    /// Fields are dropped in declaration order, so this field must stay above `core`.
     snapshot: RocksSnapshot<'static>,
     core: Arc<Core>,
 }
 
-/// Poisons the engine on a background error, and updates the disk space limit around flushes and
-/// compactions.
+/// A RocksDB event listener. It poisons the engine on a background error. It also recomputes the
+/// limit on the total SST size before and after each flush and compaction.
 struct Listener {
     path: PathBuf,
     space_limit: SpaceLimit,
@@ -158,7 +165,8 @@ impl RocksEngine {
         Ok(paths)
     }
 
-    /// Publishes a snapshot of all writes so far. The caller must hold `write_lock`.
+    /// Takes a snapshot of all writes so far and publishes it to readers. The caller must hold
+    /// `write_lock`.
     fn publish(&self) {
         self.published.store(Arc::new(View::new(self.core.clone())));
     }
@@ -207,7 +215,8 @@ impl Engine for RocksEngine {
         let core = &*self.core;
         let sst_paths = self.write_ssts(pairs)?;
         let _guard = self.write_lock();
-        // Ingested SSTs are durable immediately, so earlier writes must be made durable first.
+        // Ingested SSTs are durable immediately. Sync earlier writes first, so that a crash cannot
+        // keep the loaded pairs and lose those writes.
         self.sync()?;
         let mut options = IngestExternalFileOptions::default();
         options.set_move_files(true);
@@ -231,7 +240,8 @@ impl Engine for RocksEngine {
         self.flush()?;
         let core = &*self.core;
         let mut options = CompactOptions::default();
-        // Let automatic compactions run concurrently, so that writes do not stall.
+        // Let automatic compactions run during the manual compaction. If they were blocked, L0
+        // would fill up and writes would stall.
         options.set_exclusive_manual_compaction(false);
         for cf in ColumnFamily::ALL {
             let bytes = core.int_property(cf, properties::LIVE_SST_FILES_SIZE);
@@ -372,7 +382,8 @@ impl Core {
         let cfs = ColumnFamily::ALL
             .map(|cf| ColumnFamilyDescriptor::new(cf.name(), cf_options(options, &cache)));
         let staging_dir = dir.join(STAGING_DIR);
-        // Remove any staged SSTs that a crash left behind before they were ingested.
+        // Empty the staging directory. A crash during a bulk load may have left SSTs there that
+        // were never ingested.
         let emptied = match fs::remove_dir_all(&staging_dir) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
             _ => fs::create_dir_all(&staging_dir),
@@ -439,7 +450,8 @@ fn database_options(options: &Options) -> RocksOptions {
         out.set_ratelimiter(rate, REFILL_MICROS, FAIRNESS);
     }
     out.set_skip_stats_update_on_db_open(true);
-    // Disable the unused periodic statistics, so that an idle engine does no work.
+    // Disable RocksDB's periodic statistics dumps. tinykv does not use them, and they would wake up
+    // an idle engine.
     out.set_stats_dump_period_sec(0);
     out.set_stats_persist_period_sec(0);
     out.set_log_level(LogLevel::Warn);
@@ -449,8 +461,8 @@ fn database_options(options: &Options) -> RocksOptions {
 }
 
 /// Makes RocksDB write each file to disk incrementally, instead of all at once when the file is
-/// complete. This keeps concurrent fsyncs fast, especially those of the Raft log, because an fsync
-/// has to wait for all writes already queued on the disk.
+/// complete. An fsync has to wait for all writes already queued on the disk. Keeping that queue
+/// short keeps concurrent fsyncs fast, especially those of the Raft log.
 fn enable_incremental_sync(out: &mut RocksOptions) {
     const STEP: u64 = 1 << 20;
     out.set_bytes_per_sync(STEP);
@@ -474,8 +486,8 @@ fn cf_options(options: &Options, cache: &Cache) -> RocksOptions {
     out.set_max_write_buffer_number(4);
     out.set_level_compaction_dynamic_level_bytes(true);
     if options.compression {
-        // Do not compress the top two levels, because their data is soon compacted again. The lower
-        // levels hold most of the data.
+        // Do not compress the top two levels. Their data is soon rewritten by compaction, and the
+        // lower levels hold most of the data anyway.
         let mut levels = [DBCompressionType::Lz4; 7];
         levels[..2].fill(DBCompressionType::None);
         out.set_compression_per_level(&levels);
@@ -496,7 +508,8 @@ fn wal_bytes(dir: &Path) -> u64 {
         .sum()
 }
 
-/// Converts a RocksDB error into an engine error. RocksDB only reports the details as text.
+/// Converts a RocksDB error into an engine error. RocksDB has no error codes for a full disk or a
+/// locked directory, so these cases are recognized by their message text.
 fn convert_error(operation: &'static str, dir: &Path, error: &::rust_rocksdb::Error) -> Error {
     let path = dir.to_owned();
     let text = error.to_string();
@@ -548,7 +561,8 @@ mod tests {
             assert_eq!(l0_files(&engine), number + 1, "no compaction should have run");
         }
         drop(engine);
-        // Reopening restores the default reserve, so the compaction can run.
+        // Reopening resets the disk space reserve to its default, so the deferred compaction can
+        // run.
         let engine = open(dir.path());
         while l0_files(&engine) == 8 {
             std::thread::yield_now();

@@ -5,21 +5,22 @@
 //! and a few CPU cache misses.
 //!
 //! The cache is set-associative. A key's hash selects a set, and each set has its own lock, a few
-//! rows and a byte budget. Within a set, rows are evicted with the CLOCK algorithm. This bounds
-//! memory without a global LRU list and keeps lock contention low.
+//! rows and a size limit. Within a set, rows are evicted with the CLOCK algorithm. This design
+//! bounds memory without a global LRU list and keeps lock contention low.
 //!
-//! Batch sequence numbers keep the cache consistent with snapshots. A row is valid for every
-//! snapshot whose number is at least the row's `since` field. Before snapshot `n` is published, the
-//! writer of batch `n` updates the cached rows of the written keys and records `n` in each affected
-//! set. Older snapshots then ignore the updated rows and read from the engine. A value read from
-//! snapshot `p` is inserted only if no batch after `p` has touched the set.
+//! Sequence numbers keep the cache consistent with snapshots. Snapshot `n` includes the write
+//! batches up to batch `n`. A row is valid for every snapshot whose number is at least the row's
+//! `since` field. Before snapshot `n` is published, the writer of batch `n` updates the cached rows
+//! of the written keys and records `n` in each affected set. Older snapshots then ignore the
+//! updated rows and read from the engine. A value read from snapshot `p` is cached only if no batch
+//! after `p` has written a key in the same set.
 //!
 //! For [`ColumnFamily::Write`], the cache holds only the newest version of each key
 //! ([`Snapshot::newest`](crate::Snapshot::newest)). The version is stored at the start of the row's
-//! value instead of in the row's key. A version may reference a value in [`ColumnFamily::Default`].
-//! Once that referenced value has been read, it is stored in the same row, so a transactional read
-//! touches one row instead of two. [`ColumnFamily::Meta`] is read only at startup and is not
-//! cached.
+//! value instead of in the row's key. A version may reference a user value in
+//! [`ColumnFamily::Default`]. Once that user value has been read, it is stored in the same row, so
+//! a transactional read touches one row instead of two. [`ColumnFamily::Meta`] is read only at
+//! startup and is not cached.
 
 use std::{
     borrow::Cow,
@@ -32,15 +33,15 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::{ColumnFamily, Result, VERSION_BYTES};
 
-/// The byte budget of one set.
+/// The maximum total size of the rows in one set of the set-associative cache.
 const SET_BYTES: usize = 8 << 10;
 
-/// The maximum number of rows in one set. At this size, the tags of a set fill exactly one CPU
-/// cache line.
+/// The maximum number of rows in one cache set. With this many rows, the set's 16-bit hash tags
+/// fill exactly one CPU cache line.
 const WAYS: usize = 32;
 
-/// The maximum size of a cached row. Caching a larger row would gain little, because copying
-/// dominates its read cost, and would evict many small rows.
+/// The maximum size of a cached row. A larger row would evict many small rows. It would also gain
+/// little from caching, because most of its read time is spent copying the value.
 const ROW_BYTES_MAX: usize = SET_BYTES / 4;
 
 /// The memory used by a row in addition to its key and value.
@@ -49,8 +50,8 @@ const ROW_OVERHEAD: usize = size_of::<Row>() + 16;
 /// The size of a CPU cache line.
 const LINE_BYTES: usize = 64;
 
-/// The maximum number of cache lines to prefetch per row. The hardware prefetcher loads the rest
-/// during the sequential read.
+/// The maximum number of CPU cache lines to prefetch per row. The CPU's hardware prefetcher loads
+/// any further lines while the row is being read.
 const LINES_PREFETCHED: usize = 8;
 
 /// A row cache. The default instance has no capacity and caches nothing.
@@ -59,36 +60,38 @@ pub(crate) struct RowCache {
     sets: Box<[AlignedSet]>,
 }
 
-/// A set aligned to two cache lines. CPUs fetch cache lines in pairs, so this alignment avoids
-/// false sharing between sets.
+/// A cache set that is aligned to two CPU cache lines. CPUs fetch cache lines in pairs, so this
+/// alignment avoids false sharing between neighbouring sets.
 #[derive(Default)]
 #[repr(align(128))]
 struct AlignedSet(Mutex<Set>);
 
 #[derive(Default)]
 struct Set {
-    /// The low 16 bits of each row's key hash. A lookup compares these tags first, and so skips
-    /// most rows without loading them.
+    /// One tag per row, holding the low 16 bits of the hash of the row's key. A lookup compares the
+    /// tags first, so it can skip most rows without loading them from memory.
     tags: [u16; WAYS],
     rows: Vec<Row>,
     bytes: usize,
-    /// The CLOCK hand, from which the next eviction scan resumes.
+    /// The hand of the CLOCK eviction algorithm: the index in `rows` at which the last eviction
+    /// scan stopped.
     hand: usize,
-    /// The sequence number of the last batch that wrote a key in this set.
+    /// The sequence number of the last batch that wrote a key that hashes to this set. Values read
+    /// from older snapshots may be stale, and are not inserted.
     last_write: u64,
 }
 
-/// The cached value of a key, or the fact that the key does not exist.
+/// A cache entry. It holds the value of a key, or records that the key does not exist.
 struct Row {
-    /// The column family, key and value, concatenated. For [`ColumnFamily::Write`], the version
-    /// follows the key, and the referenced value from [`ColumnFamily::Default`] may be appended at
-    /// the end.
+    /// The column family, key and value, concatenated. A [`ColumnFamily::Write`] row also stores
+    /// its version number between the key and the value. It may end with the user value that the
+    /// version references in [`ColumnFamily::Default`].
     data: Box<[u8]>,
     /// The sequence number of the oldest snapshot for which the row is valid.
     since: u64,
     key_len: u16,
-    /// The length of the referenced value at the end of `data`, or `None` if that value is not
-    /// cached.
+    /// For a [`ColumnFamily::Write`] row, the length of the referenced user value that is stored at
+    /// the end of `data`. `None` if no such value is cached.
     referenced_len: Option<u16>,
     exists: bool,
     used: bool,
@@ -101,8 +104,8 @@ impl RowCache {
         RowCache { sets: (0..sets).map(|_| AlignedSet::default()).collect() }
     }
 
-    /// Looks up `key` as of snapshot `number`. Returns `None` on a cache miss, and `Some(None)` if
-    /// the key is known not to exist.
+    /// Looks up `key` as of the snapshot with sequence number `number`. Returns `None` on a cache
+    /// miss, and `Some(None)` if the key is known not to exist.
     pub(crate) fn get(&self, cf: ColumnFamily, key: &[u8], number: u64) -> Option<Option<Bytes>> {
         match cf {
             ColumnFamily::Default | ColumnFamily::Lock => self.read(cf, key, number),
@@ -110,9 +113,10 @@ impl RowCache {
         }
     }
 
-    /// Prefetches the rows of `keys` into the CPU cache. A lookup incurs three dependent cache
-    /// misses: one for the set, one for the row and one for the row's data. This method prefetches
-    /// all sets first, then all rows, then all data, so that the misses of different keys overlap.
+    /// Prefetches the cached rows of `keys` into the CPU cache. A lookup incurs three CPU cache
+    /// misses in sequence, as it loads the key's set, then the row, then the row's data. This
+    /// method prefetches the sets of all keys, then all rows, then all data, so that the misses of
+    /// different keys overlap.
     pub(crate) fn prefetch(&self, cf: ColumnFamily, keys: &[Cow<'_, [u8]>]) {
         let mut slots = Vec::with_capacity(keys.len());
         slots.extend(keys.iter().filter_map(|key| self.locate(cf, key)));
@@ -127,7 +131,8 @@ impl RowCache {
         each_row(|row| prefetch::<[u8]>(&row.data));
     }
 
-    /// Caches the result of reading `key` from snapshot `number` of the engine.
+    /// Caches `value` as the result of reading `key` from the engine snapshot with sequence number
+    /// `number`. A `value` of `None` means that the key does not exist.
     pub(crate) fn fill(&self, cf: ColumnFamily, key: &[u8], number: u64, value: Option<&[u8]>) {
         match cf {
             ColumnFamily::Default | ColumnFamily::Lock => {
@@ -137,8 +142,9 @@ impl RowCache {
         }
     }
 
-    /// Returns the newest version of `key` as of snapshot `number` (see
-    /// [`Snapshot::newest`](crate::Snapshot::newest)), or `None` on a cache miss.
+    /// Returns the cached newest version of `key` (see
+    /// [`Snapshot::newest`](crate::Snapshot::newest)), as of the snapshot with sequence number
+    /// `number`. Returns `None` on a cache miss.
     fn newest(&self, key: &[u8], number: u64) -> Option<Option<(u64, Bytes)>> {
         let found = self.read(ColumnFamily::Write, key, number)?;
         Some(found.map(|mut value| {
@@ -147,7 +153,8 @@ impl RowCache {
         }))
     }
 
-    /// Caches the newest version of `key`, as read from snapshot `number` of the engine.
+    /// Caches the newest version of `key`, as read from the engine snapshot with sequence number
+    /// `number`.
     fn fill_newest(&self, key: &[u8], number: u64, newest: Option<&(u64, Bytes)>) {
         let version = newest.map_or(0, |(version, _)| *version).to_be_bytes();
         self.insert(
@@ -158,8 +165,8 @@ impl RowCache {
         );
     }
 
-    /// Returns the newest version of `key` as of snapshot `number`. On a cache miss, calls `find`
-    /// to read it from that snapshot and caches the result.
+    /// Returns the newest version of `key` as of the snapshot with sequence number `number`. On a
+    /// cache miss, calls `find` to read the version from that snapshot, and caches the result.
     pub(crate) fn newest_or(
         &self,
         key: &[u8],
@@ -174,9 +181,10 @@ impl RowCache {
         Ok(found)
     }
 
-    /// Returns the value that `version` of `key` refers to (see
-    /// [`Snapshot::value_of`](crate::Snapshot::value_of)). On a cache miss, calls `find` to read it
-    /// from snapshot `number`. The result is cached if `version` is the cached newest version.
+    /// Returns the user value that the given `version` of `key` refers to (see
+    /// [`Snapshot::value_of`](crate::Snapshot::value_of)). On a cache miss, calls `find` to read
+    /// the value from the snapshot with sequence number `number`. The value is then cached only if
+    /// the cache holds `version` as the key's newest version.
     pub(crate) fn value_of_or(
         &self,
         key: &[u8],
@@ -217,8 +225,9 @@ impl RowCache {
         }
     }
 
-    /// Updates the cache for a write of `key` in batch `number`. A `value` of `None` is a delete.
-    /// Must be called before snapshot `number` is published.
+    /// Updates the cache for a write of `key` by the batch with sequence number `number`. A `value`
+    /// of `None` is a delete. Must be called before any snapshot that includes the batch is
+    /// published.
     pub(crate) fn write(&self, cf: ColumnFamily, key: &[u8], number: u64, value: Option<&[u8]>) {
         let (key, version) = match (cf, key.split_last_chunk::<VERSION_BYTES>()) {
             (ColumnFamily::Write, None) | (ColumnFamily::Meta, _) => return,
@@ -234,20 +243,21 @@ impl RowCache {
         let newest = row.exists.then(|| &row.value()[..version.len()]);
         let updated = |value| Row::new(cf, key, number, value);
         match (newest.map_or(Ordering::Less, |newest| version.cmp(newest)), value) {
-            // The write is to an older version than the cached one.
+            // The batch wrote an older version of the key. The cached version is still the newest.
             (Ordering::Greater, _) => {}
             (_, Some(value)) => set.put(tag, cf, key, updated(Some([version, value]))),
             (_, None) if cf != ColumnFamily::Write => set.put(tag, cf, key, updated(None)),
             // The newest version was deleted. The cache does not know which version is now the
             // newest, so evict the row.
             (Ordering::Equal, None) => set.remove(i),
-            // The deleted version did not exist.
+            // The batch deleted a version that did not exist, so the cached row is still correct.
             (Ordering::Less, None) => {}
         }
     }
 
-    /// Empties the cache because batch `number` changed an unknown set of keys. Like
-    /// [`write`](RowCache::write), this must be called before snapshot `number` is published.
+    /// Empties the cache after a write whose keys are unknown, such as a bulk load. `number` is the
+    /// sequence number of that write. Must be called before any snapshot that includes the write is
+    /// published.
     #[cfg(any(feature = "fjall", feature = "rocksdb"))]
     pub(crate) fn clear(&self, number: u64) {
         for set in &self.sets {
@@ -264,13 +274,14 @@ impl RowCache {
         self.locate(cf, key).map(|(slot, tag)| (lock(slot), tag))
     }
 
-    /// Returns the set and the tag for a key, or `None` if the cache is disabled.
+    /// Returns the cache set that `key` hashes to, and the key's 16-bit hash tag. Returns `None` if
+    /// the cache is disabled.
     fn locate(&self, cf: ColumnFamily, key: &[u8]) -> Option<(&AlignedSet, u16)> {
         if self.sets.is_empty() {
             return None;
         }
-        // The hash does not need to resist collision attacks, because colliding keys only evict
-        // each other.
+        // The hash does not need to resist collision attacks. Lookups compare the full key, so the
+        // worst that colliding keys can do is evict each other.
         let hash = xxh3_64_with_seed(key, cf as u64);
         let slot = ((u128::from(hash) * self.sets.len() as u128) >> 64) as usize;
         Some((&self.sets[slot], hash as u16))
@@ -281,8 +292,8 @@ fn lock(set: &AlignedSet) -> MutexGuard<'_, Set> {
     set.0.lock().expect("row cache lock poisoned")
 }
 
-/// Starts loading `value` into the CPU cache without waiting. Stable Rust only exposes the prefetch
-/// instruction on x86.
+/// Starts loading `value` into the CPU cache without waiting. Does nothing except on x86-64,
+/// because stable Rust has no prefetch intrinsic for other architectures.
 fn prefetch<T: ?Sized>(value: &T) {
     let start = std::ptr::from_ref(value).cast::<i8>();
     let bytes = start.addr() % LINE_BYTES + size_of_val(value);
@@ -299,7 +310,7 @@ fn prefetch<T: ?Sized>(value: &T) {
 }
 
 impl Set {
-    /// Returns the indexes of the rows whose tag is `tag`.
+    /// Returns the indexes of the rows whose 16-bit key hash equals `tag`.
     fn tagged(&self, tag: u16) -> impl Iterator<Item = usize> {
         let tags = self.tags[..self.rows.len()].iter().enumerate();
         tags.filter(move |(_, found)| **found == tag).map(|(i, _)| i)
@@ -309,8 +320,8 @@ impl Set {
         self.tagged(tag).find(|&i| self.rows[i].matches(cf, key))
     }
 
-    /// Returns the row for `key` and marks it as used, provided that the row is valid for snapshot
-    /// `number`.
+    /// Returns the row for `key` and marks it as recently used. Returns `None` if the key is not
+    /// cached, or if its row is newer than the snapshot with sequence number `number`.
     fn row(&mut self, tag: u16, cf: ColumnFamily, key: &[u8], number: u64) -> Option<&Row> {
         let i = self.find(tag, cf, key)?;
         let row = &mut self.rows[i];
@@ -336,7 +347,8 @@ impl Set {
         self.rows.push(row);
     }
 
-    /// Evicts the next row that has not been used since the CLOCK hand last passed it.
+    /// Evicts one row with the CLOCK algorithm. The scan clears the `used` flag of each row that it
+    /// passes, and evicts the first row whose flag is already clear.
     fn evict(&mut self) {
         loop {
             self.hand = if self.hand + 1 < self.rows.len() { self.hand + 1 } else { 0 };
@@ -354,8 +366,9 @@ impl Set {
 }
 
 impl Row {
-    /// Creates a row, or returns `None` if it would be too large to cache. `value` has two parts:
-    /// the version, which may be empty, and the payload.
+    /// Creates a row, or returns `None` if the row would be too large to cache. `value` is `None`
+    /// for a missing key. For an existing key, it holds the encoded version and the stored value.
+    /// The version is empty except in [`ColumnFamily::Write`].
     fn new(cf: ColumnFamily, key: &[u8], since: u64, value: Option<[&[u8]; 2]>) -> Option<Row> {
         let [version, rest] = value.unwrap_or_default();
         let data = concat_row([&[cf as u8], key, version, rest])?;
@@ -363,8 +376,8 @@ impl Row {
         Some(Row { data, since, key_len, referenced_len: None, exists, used: false })
     }
 
-    /// Returns a copy of the row with the referenced value appended, or `None` if the copy would be
-    /// too large to cache.
+    /// Returns a copy of this row that also holds `referenced`, the user value that the row's
+    /// version refers to. Returns `None` if the copy would be too large to cache.
     fn with_referenced(&self, referenced: &[u8]) -> Option<Row> {
         let prefix_len = self.data.len() - self.referenced_len();
         let data = concat_row([&self.data[..prefix_len], referenced])?;
@@ -535,8 +548,9 @@ mod tests {
         );
     }
 
-    /// Checks reads at random snapshots, with arbitrarily delayed fills, against the write history
-    /// of each key.
+    /// Reads from random snapshots and checks each cache hit against the key's write history. After
+    /// a cache miss, the value is inserted with a random delay, so that the insert races with later
+    /// writes.
     #[test]
     fn random_reads_match_write_history() {
         for seed in 0..50 {

@@ -29,8 +29,8 @@ use crate::batch::owned;
 /// are cheap to copy and a million keys still fit in four levels.
 const FANOUT: usize = 32;
 
-/// A node with fewer items than this is merged with a sibling, provided that their items fit in one
-/// node.
+/// A node with fewer than this many entries or children is merged with a sibling, provided that the
+/// merged node would not exceed [`FANOUT`].
 const MERGE_THRESHOLD: usize = FANOUT / 4;
 
 /// A value that can be stored in a tree.
@@ -105,7 +105,8 @@ impl<V: Value> Tree<V> {
         1 < Arc::strong_count(&self.root)
     }
 
-    /// Sets `key` to `value`. A new key is copied if it is small (see [`owned`]).
+    /// Sets `key` to `value`. A small new key is copied, so that it does not keep a larger buffer
+    /// alive (see [`owned`]).
     pub(crate) fn insert(&mut self, key: &Bytes, value: V) {
         let (delta, right) = insert(&mut self.root, key, value);
         self.bytes = self.bytes.wrapping_add_signed(delta);
@@ -118,7 +119,8 @@ impl<V: Value> Tree<V> {
 
     /// Removes `key`, if it exists.
     pub(crate) fn remove(&mut self, key: &[u8]) {
-        // Check first, so that removing a missing key does not copy any nodes.
+        // Look up the key first. Removal copies every shared node on the path to the leaf, which
+        // would be wasted work for a missing key.
         if self.get(key).is_none() {
             return;
         }
@@ -153,8 +155,9 @@ impl<V: Value> Tree<V> {
         }
     }
 
-    /// Returns the byte offsets at which `range` starts and ends, counting over all keys and values
-    /// in order. The difference between the offsets is the size of the range.
+    /// Returns the byte offsets at which `range` starts and ends, as if all keys and values in the
+    /// tree were concatenated in key order. The difference between the offsets is the size of the
+    /// range.
     pub(crate) fn span(&self, range: &KeyRange) -> (u64, u64) {
         let start = self.bytes_before(&range.start);
         let end = if range.end.is_empty() { self.bytes() } else { self.bytes_before(&range.end) };
@@ -166,8 +169,8 @@ impl<V: Value> Tree<V> {
         self.at_or_after(&range.start).filter(|first| range.contains(&first.entry().key))
     }
 
-    /// Returns the position of the entry that contains byte `offset`, counting over all keys and
-    /// values in order. Returns `None` if `offset` is past the end.
+    /// Returns the position of the entry that contains byte `offset`, as if all keys and values in
+    /// the tree were concatenated in key order. Returns `None` if `offset` is past the end.
     pub(crate) fn at_byte(&self, mut offset: u64) -> Option<Position<V>> {
         let mut node = &self.root;
         loop {
@@ -270,7 +273,8 @@ impl<V: Value> Node<V> {
         }
     }
 
-    /// Splits the node if it exceeds [`FANOUT`], and returns the right half.
+    /// Splits the node if it has more than [`FANOUT`] entries or children, and returns the right
+    /// half.
     fn split(&mut self) -> Option<Right<V>> {
         if self.len() <= FANOUT {
             return None;
@@ -309,8 +313,9 @@ fn set<V: Value>(entry: &mut Arc<Entry<V>>, value: V) -> i64 {
     delta
 }
 
-/// Finds the part that contains byte `offset`, given the sizes of consecutive parts. Returns the
-/// index of that part, and makes `offset` relative to the start of the part.
+/// Finds the entry or child that contains byte `offset` of a node. `parts` yields the sizes of the
+/// node's entries or children, in order. Returns the index of the matching part, and makes `offset`
+/// relative to the start of that part.
 fn locate_offset(parts: impl Iterator<Item = u64>, offset: &mut u64) -> Option<usize> {
     for (i, part) in parts.enumerate() {
         if *offset < part {
@@ -383,9 +388,11 @@ fn merge<V: Value>(inner: &mut Inner<V>, i: usize) {
     left.bytes += right.child.bytes;
 }
 
-/// Returns the position of the first entry that is not skipped. An entry is skipped if
-/// `should_skip(entry.key.cmp(key))` is true. `should_skip` must accept `Less` and reject
-/// `Greater`, so it only decides whether an entry equal to `key` is skipped.
+/// Returns the position of the first entry at or after `key` in the subtree at `node`. An entry
+/// equal to `key` is skipped if `should_skip(Ordering::Equal)` is true.
+///
+/// `should_skip` takes the ordering of an entry's key relative to `key`. It must return true for
+/// `Less` and false for `Greater`.
 fn first_from<V: Value>(
     node: &Arc<Node<V>>,
     key: &[u8],
@@ -399,17 +406,19 @@ fn first_from<V: Value>(
             };
             (index < leaf.items().len()).then(|| Position { leaf: node.clone(), index })
         }
-        // At most two children are searched, because all keys in the second child are greater than
-        // `key`.
+        // Start at the child whose range contains `key`. If that child has no match, the next
+        // child's first entry matches, so at most two children are searched.
         Node::Inner(inner) => inner.children()[inner.route(key)..]
             .iter()
             .find_map(|child| first_from(&child.node, key, should_skip)),
     }
 }
 
-/// Returns the position of the last entry for which `is_match(entry.key.cmp(key))` is true.
-/// `is_match` must accept `Less` and reject `Greater`, so it only decides whether an entry equal to
-/// `key` matches.
+/// Returns the position of the last entry at or before `key` in the subtree at `node`. An entry
+/// equal to `key` only matches if `is_match(Ordering::Equal)` is true.
+///
+/// `is_match` takes the ordering of an entry's key relative to `key`. It must return true for
+/// `Less` and false for `Greater`.
 fn last_until<V: Value>(
     node: &Arc<Node<V>>,
     key: &[u8],

@@ -1,19 +1,21 @@
 //! Validates and repairs RocksDB's WAL files before RocksDB opens them.
 //!
 //! **A WAL is truncated at its first hole.** After a power failure, any subset of the unsynced
-//! pages may be on disk. RocksDB treats zeros in place of a record as preallocated space and skips
-//! them. If RocksDB then finds another record, it silently loses the batches in between. Nothing
-//! after a hole was acknowledged as durable, so this module truncates the WAL at the hole, keeping
-//! one byte of the torn record. RocksDB treats that byte as an incomplete record, and point-in-time
-//! recovery then ignores all later data, including later WALs.
+//! pages may be on disk. A missing page reads as zeros and is called a hole. RocksDB treats zeros
+//! in place of a record as preallocated space and skips them. If RocksDB then finds another record,
+//! it silently loses the batches in between. Nothing after a hole was acknowledged as durable, so
+//! this module truncates the WAL at the hole, keeping one byte of the torn record. RocksDB treats
+//! that byte as an incomplete record, and point-in-time recovery then ignores all later data,
+//! including later WALs.
 //!
 //! **Other corruption is an error** if valid records follow the corrupt record in the same WAL, or
-//! if a later WAL exists. Point-in-time recovery would drop those records even though they may have
-//! been acknowledged as durable. A corrupt record at the end of the newest WAL may be a torn write,
-//! and is truncated.
+//! if a later WAL exists. Point-in-time recovery would drop the later records even though they may
+//! have been acknowledged as durable. A corrupt record at the end of the newest WAL may be a torn
+//! write, and is truncated.
 //!
 //! **An interrupted database creation is restarted.** If the process is killed before RocksDB
-//! creates the first WAL, RocksDB would later reject the database because the WAL is missing.
+//! creates the first WAL, RocksDB would later reject the database because the WAL is missing. This
+//! module therefore deletes the `CURRENT` file, so that RocksDB creates the database again.
 //!
 //! Unlike with fjall, the recovered data does not need to be synced again. RocksDB flushes it to
 //! SSTs and writes a new manifest while opening the database.
@@ -39,8 +41,8 @@ const HEADER_BYTES: usize = 7;
 /// The size of a disk sector, the unit of atomic writes.
 const SECTOR_BYTES: usize = 512;
 
-/// The file that names the current manifest. RocksDB treats a directory with this file as an
-/// existing database.
+/// The name of the file that points to RocksDB's current manifest. If a directory contains this
+/// file, RocksDB treats the directory as an existing database.
 const CURRENT: &str = "CURRENT";
 
 /// The result of scanning a WAL file.
@@ -71,8 +73,9 @@ pub(crate) fn prepare(dir: &Path) -> Result<()> {
         match scan(&path).map_err(io_error(&path))? {
             WalState::Valid => {}
             WalState::Hole(start) => truncate(&path, start + 1).map_err(io_error(&path))?,
-            // Truncate the record now. The next startup may find a newer WAL, and would then treat
-            // the record as corruption in the middle of the log.
+            // Truncate the corrupt record now, while this WAL is the newest. RocksDB is about to
+            // create a newer WAL, so the next startup would treat the record as corruption in the
+            // middle of the log and fail.
             WalState::CorruptTail(start) if Some(&path) == newest.as_ref() => {
                 truncate(&path, start + 1).map_err(io_error(&path))?;
             }
@@ -140,8 +143,8 @@ fn scan(wal: &Path) -> io::Result<WalState> {
     }
 }
 
-/// The state of a physical record. A physical record is the fragment of a batch that is stored in
-/// one block.
+/// The result of validating a physical WAL record. RocksDB splits a batch into one physical record
+/// per 32 KiB block that the batch occupies.
 #[derive(Debug, PartialEq)]
 enum Record {
     Valid,
@@ -167,9 +170,10 @@ fn read(block: &[u8], at: usize) -> Option<(Record, usize)> {
     }
 }
 
-/// Returns true if any sector that the record overlaps is all zeros, ignoring bytes before the
-/// record. An all-zero sector indicates that this part of the record never reached the disk. User
-/// data that fills a whole sector with zeros looks the same, and also counts as a hole.
+/// Returns true if part of the record at `block[at..end]` appears never to have reached the disk.
+/// This is assumed if any sector that the record overlaps is all zeros, not counting the bytes
+/// before `at`. User data that fills a whole sector with zeros looks the same, so it also counts as
+/// a hole.
 fn has_hole(block: &[u8], at: usize, end: usize) -> bool {
     let mut from = at;
     while from < end {
@@ -182,8 +186,8 @@ fn has_hole(block: &[u8], at: usize, end: usize) -> bool {
     false
 }
 
-/// Reverses RocksDB's CRC masking. RocksDB masks stored checksums because computing the CRC of data
-/// with embedded CRCs is problematic.
+/// Recovers the plain CRC32C from a stored checksum. RocksDB masks a CRC before storing it, by
+/// rotating the bits and adding a constant.
 fn unmasked(crc: u32) -> u32 {
     crc.wrapping_sub(0xa282_ead8).rotate_left(15)
 }
@@ -252,7 +256,8 @@ mod tests {
             holed[page * 4096..][..4096].fill(0);
             let WalState::Hole(start) = scan_bytes(&holed) else { panic!("page {page}") };
             assert!(start as usize <= page * 4096 + 4095, "page {page}: {start}");
-            // Complete batches before the zeroed page must be kept.
+            // The hole must not be reported earlier than the batch that overlaps the zeroed page,
+            // or intact batches would be truncated.
             let torn = starts.iter().rfind(|batch_start| **batch_start <= page * 4096).unwrap();
             assert!(*torn <= start as usize, "page {page}: {start}");
         }
@@ -261,8 +266,8 @@ mod tests {
     #[test]
     fn stale_page_is_detected_as_hole() {
         let (bytes, starts) = wal(&BATCHES);
-        // Simulate a stale page: its on-disk copy predates this batch, while the following pages
-        // are up to date.
+        // Simulate a page that was last written to disk before this batch was appended. The page
+        // holds zeros from the start of the batch onward, but the following pages are up to date.
         for start in &starts[1..4] {
             let mut holed = bytes.clone();
             holed[*start..start.next_multiple_of(4096)].fill(0);
@@ -288,7 +293,8 @@ mod tests {
     #[test]
     fn corruption_is_rejected_except_at_tail() {
         let (bytes, starts) = wal(&BATCHES);
-        // The offset of the last record of the final batch, which spans several blocks.
+        // The final batch spans several blocks. Its last physical record starts at the beginning of
+        // the last block.
         let last = bytes.len() / BLOCK_BYTES * BLOCK_BYTES;
         let corrupt_at = |batch: usize| WalState::Corrupt(starts[batch] as u64);
         for (at, expected) in [

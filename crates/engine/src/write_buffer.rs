@@ -1,9 +1,9 @@
-//! An in-memory write buffer in front of an on-disk engine.
+//! An in-memory write buffer in front of an on-disk engine, which is called the backing engine.
 //!
 //! A store can replay everything since the last sync from its Raft log, so individual writes do not
-//! have to go through the engine's WAL. Writes therefore go to in-memory trees (`tree.rs`). Once a
-//! few MiB have accumulated, the buffer is drained. A drain writes the net changes to the backing
-//! engine as one sorted batch that contains each key at most once. Draining is cheaper than
+//! have to go through the backing engine's WAL. Writes therefore go to in-memory trees (`tree.rs`).
+//! Once a few MiB have accumulated, the buffer is drained. A drain writes the net changes to the
+//! backing engine as one sorted batch that contains each key at most once. Draining is cheaper than
 //! appending each write to the WAL and inserting it into the memtable. It also keeps overwritten
 //! and short-lived keys out of the SSTs.
 //!
@@ -12,7 +12,8 @@
 //! so a crash preserves a prefix of all writes, as the engine contract requires. Unlike with an
 //! unbuffered engine, a process crash also loses unsynced writes.
 //!
-//! When writes stop, everything is flushed to SSTs to release the memory.
+//! When writes stop, the buffer and the backing engine's memtables are flushed to SSTs to release
+//! their memory.
 
 mod backing;
 mod change;
@@ -54,33 +55,37 @@ use crate::{
     tree::{Cursor, Entry, Tree},
 };
 
-/// The memory used by a buffered change in addition to its key and value: the entry, its slot in a
-/// tree node and allocator overhead.
+/// The memory used by a buffered put or delete in addition to its key and value. This covers the
+/// tree entry, the entry's slot in a tree node and allocator overhead.
 const CHANGE_OVERHEAD: usize = 128;
 
-/// The buffer is flushed to SSTs after this long without a write.
+/// After this long without a write, the write buffer is flushed to SSTs to release its memory.
 const IDLE_FLUSH_DELAY: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 5_000 });
 
-/// An idle flush only happens if at least this many bytes were written since the last flush.
+/// An idle write buffer is only flushed to SSTs if at least this many bytes were written since the
+/// last flush.
 const IDLE_FLUSH_BYTES_MIN: usize = 1 << 20;
 
-/// How long to wait for readers to release a drained layer, in milliseconds. Most reads finish
-/// within this time.
+/// After writing buffered changes to the backing engine, the drain thread waits up to this many
+/// milliseconds for readers to stop using the in-memory copy. It can then free that memory itself.
+/// Most reads finish within this time.
 const READER_WAIT_MS: u32 = 50;
 
-/// The number of writes that publish a new snapshot eagerly after a reader has requested a
-/// snapshot. Later writes do not publish, and the next reader does so instead. This speeds up
-/// write-only workloads, because trees that no snapshot shares can be updated in place.
+/// After a reader requests a snapshot, this many subsequent writes each publish a new snapshot, so
+/// that further readers find one ready. If no reader arrives in the meantime, writes stop
+/// publishing, and the next reader has to publish the snapshot itself. Not publishing speeds up
+/// write-only workloads, because a write can update tree nodes in place if no snapshot shares them.
 const EAGER_PUBLISH_WRITES: u32 = 64;
 
-/// The operation count above which a batch counts as large. Before applying a large batch, the
-/// writer publishes a snapshot of all earlier writes. Readers can then use that snapshot instead of
-/// waiting for the writer lock while the batch is applied.
+/// A batch with more than this many operations counts as large. Before applying a large batch, the
+/// writer publishes a snapshot of all earlier writes. Readers can use that snapshot while the batch
+/// is being applied, instead of waiting for the writer lock.
 const LARGE_BATCH_OPS: usize = 1_000;
 
-/// The size threshold for write-through. If a batch exceeds both this size and the buffer's
-/// capacity, the write drains the buffer before it returns. A drain holds three copies of the batch
-/// in memory, so a small store could not afford to buffer a second batch of that size meanwhile.
+/// The size above which a batch may be written through to the backing engine. If a batch exceeds
+/// both this size and the write buffer's capacity, the write call drains the buffer before it
+/// returns. Draining temporarily holds three copies of the batch in memory. Blocking the caller
+/// keeps it from adding another huge batch meanwhile, which could exhaust a small store's memory.
 const WRITE_THROUGH_BYTES: usize = 16 << 20;
 
 /// An [`Engine`] that buffers writes in memory before applying them to a backing engine.
@@ -89,23 +94,29 @@ pub(crate) struct WriteBuffer {
     drainer: Option<JoinHandle<()>>,
 }
 
-/// State shared by the write buffer and its drain thread.
+/// State shared by the write buffer and its drain thread. The drain thread moves buffered writes to
+/// the backing engine in the background.
 struct Core {
     engine: Arc<dyn Engine>,
     dir: PathBuf,
-    /// The buffer size in bytes that triggers a drain.
+    /// The number of buffered bytes at which the drain thread writes the buffer to the backing
+    /// engine.
     limit: usize,
     rows: Arc<RowCache>,
     writer: Mutex<Writer>,
-    /// Notified when there is data to drain, when capacity becomes available and on shutdown.
+    /// Wakes the drain thread when it has work to do or must shut down. Also wakes stalled writers
+    /// when the buffer has room again.
     condvar: Condvar,
-    /// The lock keys in the backing engine. The mutex also serializes drains and reloads of the
-    /// backing snapshot.
+    /// An in-memory index of the keys in the backing engine's lock column family. The mutex is also
+    /// held while draining the buffer and while replacing the backing engine snapshot, so that
+    /// these operations never overlap.
     lock_keys: Mutex<LockKeys>,
     published: ArcSwap<View>,
-    /// The sequence number of the last batch.
+    /// The sequence number of the last written batch. Readers compare it with the published
+    /// snapshot's number to tell, without locking, whether that snapshot is up to date.
     last_written: AtomicU64,
-    /// The number of upcoming writes that will publish a snapshot eagerly.
+    /// The number of upcoming writes that will each publish a new snapshot for readers. At zero,
+    /// writes stop publishing, and the next reader publishes a snapshot on demand.
     eager_publishes: AtomicU32,
     batches: AtomicU64,
     batch_bytes: AtomicU64,
@@ -114,14 +125,16 @@ struct Core {
 /// State protected by the writer lock.
 struct Writer {
     newest: Layer,
-    /// The changes of the layer that is currently being drained, if any.
+    /// The buffered changes that are currently being written to the backing engine, if any.
     draining: Option<CfTrees<Change>>,
-    /// Incremented whenever a drain or bulk load changes the data beneath the newest layer.
+    /// Incremented whenever a drain or bulk load changes the contents of `newest.base`, the
+    /// snapshot beneath the newest buffered changes. A writer uses this counter to detect that its
+    /// earlier lookups in that snapshot are stale.
     generation: u64,
-    /// The size of all writes to the newest layer. The size includes overwritten values, because
-    /// those writes must also be replayed after a crash.
+    /// The total size of the writes buffered since the last drain started. Overwritten values still
+    /// count, so that this size also bounds how much the store has to replay after a crash.
     bytes: usize,
-    /// The size of all writes since the last flush to SSTs, counted like `bytes`.
+    /// The total size of the writes since the last flush to SSTs, including overwritten values.
     unflushed: usize,
     number: u64,
     stalls: Stalls,
@@ -192,14 +205,15 @@ impl WriteBuffer {
 }
 
 impl Drop for WriteBuffer {
-    /// Stops the drain thread and drains the remaining writes to the backing engine.
+    /// Stops the drain thread and writes the remaining buffered changes to the backing engine.
     fn drop(&mut self) {
         self.core.writer().is_closed = true;
         self.core.condvar.notify_all();
         if let Some(drainer) = self.drainer.take() {
             drop(drainer.join());
         }
-        // Errors can be ignored, because a caller that needed durability has already called `sync`.
+        // Ignore a failure to write the remaining changes. They were never synced, so the caller
+        // cannot rely on them being durable.
         drop(self.core.drain());
     }
 }
@@ -213,9 +227,12 @@ impl Core {
         self.lock_keys.lock().expect("drain lock poisoned")
     }
 
-    /// Runs the drain thread. The thread drains the buffer when the buffer reaches its limit, and
-    /// flushes everything when writes stop. An error ends the thread. The error is not lost,
-    /// because the poisoned backing engine returns it from every later call.
+    /// Runs the background drain thread. The thread writes the buffered changes to the backing
+    /// engine whenever their size reaches `limit`. When writes stop, it also flushes all data to
+    /// SSTs.
+    ///
+    /// An error ends the thread. Callers still see the error, because it poisons the backing engine
+    /// and is then returned from every later call.
     fn run_drain_loop(&self) -> Result<()> {
         let mut writer = self.writer();
         while !writer.is_closed {
@@ -248,18 +265,21 @@ impl Core {
         self.engine.snapshot().map(drop)
     }
 
-    /// Frees a drained layer, after waiting briefly for readers to release it.
+    /// Frees the in-memory changes that a drain has written to the backing engine. First waits
+    /// briefly for readers to drop their snapshots of these changes.
     ///
-    /// The thread that drops the last reference to a layer has to free it, and freeing takes as
-    /// long as a few hundred point reads. Waiting here keeps that latency out of short reads. Long
-    /// reads may outlast the wait, but they run on threads where the latency does not matter.
+    /// The thread that drops the last reference has to free the changes, which takes as long as a
+    /// few hundred point reads. The wait makes it likely that the drain thread pays this cost
+    /// instead of a short read. A long read may outlast the wait, but long reads are not
+    /// latency-sensitive.
     fn free_drained(&self, drained: CfTrees<Change>) {
         let mut writer = self.writer();
         for _ in 0..READER_WAIT_MS {
             if !drained.are_shared() {
                 break;
             }
-            // Use the condvar as a 1 ms sleep that releases the lock, and ignore notifications.
+            // Sleep for 1 ms with the writer lock released. The predicate is always true, so
+            // notifications do not end the sleep early.
             let waited =
                 self.condvar.wait_timeout_while(writer, Duration::from_millis(1), |_| true);
             writer = waited.expect("writer lock poisoned").0;
@@ -267,7 +287,8 @@ impl Core {
         drop(writer);
     }
 
-    /// Writes all earlier changes to the backing engine and returns the drained changes.
+    /// Writes all buffered changes to the backing engine as one batch. Returns those changes, so
+    /// that the caller can choose when to free them.
     fn drain(&self) -> Result<CfTrees<Change>> {
         let mut lock_keys = self.lock_keys();
         self.check_poison()?;
@@ -292,7 +313,8 @@ impl Core {
         let result = result.map(|snapshot| {
             writer.newest.base = BackingSnapshot::new(snapshot, lock_keys.clone());
             writer.draining = None;
-            // Republish, because the previous snapshot would pin the old layers.
+            // Publish a new snapshot, because the previous snapshot would keep the drained changes
+            // in memory.
             self.publish(&writer);
         });
         drop(writer);
@@ -306,28 +328,31 @@ impl Core {
         self.drain()?;
         self.engine.flush()?;
         self.refresh_backing()?;
-        // Flush again, because the previous snapshot kept the engine from releasing the flushed
-        // memtables (see `fjall.rs`).
+        // Flush again, so that the backing engine releases the memtables that it has just flushed
+        // (see `fjall.rs`). It could not release them during the first flush, because the write
+        // buffer's old snapshot still referenced them.
         self.engine.flush()
     }
 
-    /// Returns true if the disk has enough space to write all in-memory data to the WAL and then to
-    /// SSTs. Running out of space during a flush would poison the engine.
+    /// Returns true if the disk has enough free space for a flush. A flush writes the buffered
+    /// changes to the WAL, and then writes both those changes and the existing memtables to SSTs.
+    /// Running out of space during a flush would poison the engine.
     fn has_space_to_flush(&self, writer: &Writer) -> bool {
         let (capacity, available) = disk_space(&self.dir);
         let needed = 2 * writer.buffered_bytes() + self.engine.statistics().memory_bytes;
         capacity == 0 || needed + limits::DISK_LAST_RESERVE_BYTES / 2 <= available
     }
 
-    /// Returns true if the buffer is at capacity. The capacity is twice the drain limit. A layer
-    /// that is being drained counts as half of the capacity.
+    /// Returns true if the write buffer is full, so that writes must stall. The buffer normally
+    /// holds up to twice `limit` bytes. While a drain is in progress, the changes being drained are
+    /// assumed to take up half of that capacity.
     fn is_full(&self, writer: &Writer) -> bool {
         let capacity = if writer.draining.is_some() { self.limit } else { 2 * self.limit };
         capacity <= writer.bytes
     }
 
-    /// Blocks until the buffer can take another write and returns the writer lock. A wait is
-    /// recorded as a write stall.
+    /// Blocks until the write buffer has room for another write, and returns the writer lock. Any
+    /// time spent waiting is recorded as a write stall.
     fn wait_for_capacity(&self) -> Result<MutexGuard<'_, Writer>> {
         let mut writer = self.writer();
         if !self.is_full(&writer) {
@@ -366,7 +391,7 @@ impl Core {
         let reached_idle_min = was_under_min && IDLE_FLUSH_BYTES_MIN <= writer.unflushed;
         let number = writer.number;
         if writer.generation != generation {
-            in_base_flags.clear(); // the base changed since the lookup
+            in_base_flags.clear(); // stale: a drain or bulk load ran after the lookups
         }
         let mut in_base_flags = in_base_flags.into_iter();
         for op in batch.into_ops() {
@@ -403,9 +428,10 @@ impl Core {
         Ok(())
     }
 
-    /// Checks, for each lock put in `batch`, whether the key exists in the base of the newest
-    /// layer. Returns the generation for which the results are valid, and one flag per put. The
-    /// lookups run without the writer lock.
+    /// For each put to the lock column family in `batch`, looks up whether the key already exists
+    /// in the snapshot beneath the newest buffered changes. Returns one flag per put, along with
+    /// the current `Writer::generation`. The lookups run without the writer lock, so the caller
+    /// must discard the flags if the generation has changed since.
     fn find_locks_in_base(&self, batch: &WriteBatch) -> Result<(u64, Vec<bool>)> {
         let puts = batch.ops().iter().filter_map(|op| match op {
             Op::Put(LOCK_CF, key, _) => Some(key),
@@ -423,7 +449,8 @@ impl Core {
         Ok((generation, in_base_flags.collect::<Result<_>>()?))
     }
 
-    /// Publishes data that was bulk-loaded directly into the backing engine.
+    /// Makes data that was bulk-loaded directly into the backing engine visible to the write
+    /// buffer's readers.
     fn publish_loaded(&self) -> Result<()> {
         self.reload_backing(|writer| {
             writer.generation += 1;
@@ -433,17 +460,18 @@ impl Core {
         })
     }
 
-    /// Replaces the backing snapshot, in order to release the memtables and SSTs that the old
-    /// snapshot pinned.
+    /// Takes a new snapshot of the backing engine and drops the old one, so that the backing engine
+    /// can release obsolete memtables and SSTs.
     fn refresh_backing(&self) -> Result<()> {
         self.reload_backing(|_| ())
     }
 
-    /// Takes a new snapshot of the backing engine, calls `update` on the writer state and publishes
-    /// the result.
+    /// Replaces the write buffer's snapshot of the backing engine with a new one. Then calls
+    /// `update` on the writer state, and publishes a new snapshot of the write buffer to readers.
     fn reload_backing(&self, update: impl FnOnce(&mut Writer)) -> Result<()> {
-        // Hold the lock to exclude concurrent drains. A drain could overwrite the new snapshot with
-        // an older snapshot.
+        // Hold the `lock_keys` mutex throughout, to exclude concurrent drains. A drain also
+        // replaces the backing engine snapshot, so without the mutex an older snapshot could
+        // overwrite a newer one.
         let mut lock_keys = self.lock_keys();
         let backing = BackingSnapshot::of(&*self.engine)?;
         *lock_keys = backing.lock_keys();
@@ -454,7 +482,7 @@ impl Core {
         Ok(())
     }
 
-    /// Publishes a snapshot of all writes so far.
+    /// Takes a snapshot of all writes so far, publishes it to readers and returns it.
     fn publish(&self, writer: &Writer) -> Arc<View> {
         let (layer, number) = (writer.newest.clone(), writer.number);
         let view = Arc::new(View { layer, number, rows: self.rows.clone() });
@@ -462,7 +490,8 @@ impl Core {
         view
     }
 
-    /// Returns a snapshot that includes all earlier writes, publishing a new one if necessary.
+    /// Returns a snapshot that includes all earlier writes. Reuses the published snapshot if it is
+    /// up to date, and publishes a new snapshot if it is not.
     fn view(&self) -> Arc<View> {
         if self.eager_publishes.load(Ordering::Relaxed) < EAGER_PUBLISH_WRITES {
             self.eager_publishes.store(EAGER_PUBLISH_WRITES, Ordering::Relaxed);
@@ -476,7 +505,7 @@ impl Core {
     }
 }
 
-/// Converts a layer's net changes into a single write batch.
+/// Converts buffered puts and deletes into a single write batch for the backing engine.
 fn batch_of(changes: &CfTrees<Change>) -> WriteBatch {
     let mut batch = WriteBatch::new_owned();
     for cf in ColumnFamily::ALL {
@@ -512,7 +541,8 @@ impl Engine for WriteBuffer {
         if load::write(self, cf, pairs, load::INGEST_THRESHOLD_BYTES)? {
             return Ok(());
         }
-        // Drain first, so that buffered deletes do not hide the loaded pairs.
+        // The load bypasses the buffer. Drain the buffer first, because an older buffered delete
+        // would hide a loaded pair with the same key.
         self.core.drain()?;
         self.core.engine.load(cf, pairs)?;
         self.core.publish_loaded()
@@ -550,14 +580,15 @@ impl Engine for WriteBuffer {
     }
 
     fn headroom(&self) -> u64 {
-        // Buffered data is written twice, to the WAL and then to SSTs.
+        // Count buffered data twice, because it is written to the WAL and then to SSTs.
         2 * self.core.writer().buffered_bytes() + self.core.engine.headroom()
     }
 
     fn reclaim_space(&self) {
         self.core.engine.reclaim_space();
-        // The backing snapshot pins SSTs that compactions have made obsolete. Schedule an idle
-        // flush to replace that snapshot.
+        // The buffer's snapshot of the backing engine prevents the deletion of SSTs that
+        // compactions have made obsolete. A flush replaces that snapshot. Raise `unflushed` so that
+        // the drain thread flushes as soon as writes are idle.
         let mut writer = self.core.writer();
         if writer.unflushed < IDLE_FLUSH_BYTES_MIN {
             writer.unflushed = IDLE_FLUSH_BYTES_MIN;
@@ -593,8 +624,9 @@ impl fmt::Debug for WriteBuffer {
 impl Snapshot for View {
     fn get(&self, cf: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
         if cf == LOCK_CF {
-            // Bypass the row cache for locks. Most keys are not locked, and the in-memory layers
-            // and the lock key index can confirm that quickly.
+            // Bypass the row cache for the lock column family. Most keys are not locked, and such a
+            // lookup is already fast: it only checks the buffered changes and an in-memory index of
+            // the backing engine's lock keys.
             return self.layer.get(cf, key);
         }
         if let Some(cached) = self.rows.get(cf, key, self.number) {

@@ -20,8 +20,8 @@ use runtime::testing::FailingDisk;
 
 runtime::intercept_disk_io!();
 
-/// The stride between injected failures. Each run fails one fsync, and the next run fails the fsync
-/// `STEP` calls later.
+/// The number of fsync calls between the failure points of consecutive test runs. Each run fails
+/// one fsync, and the next run injects its failure `STEP` calls later.
 const STEP: usize = 3;
 
 fn open(kind: Kind, dir: &Path) -> Result<Arc<dyn Engine>> {
@@ -29,11 +29,12 @@ fn open(kind: Kind, dir: &Path) -> Result<Arc<dyn Engine>> {
 }
 
 /// Runs `work` with an fsync failure injected after `successes` successful fsyncs, then kills the
-/// simulated process. Checks recovery from an immediate power failure, and from a power failure
-/// after a restart. Returns true if the injected failure occurred.
+/// simulated process. Checks that no durable batch is lost in two scenarios: an immediate power
+/// failure, and a restart followed by a power failure. Returns true if the injected failure
+/// occurred.
 ///
 /// Whenever the engine acknowledges batches as durable, `work` must store the total number of
-/// durable batches in its second argument.
+/// durable batches in its `&mut u32` argument.
 fn run_with_fsync_failure(
     kind: Kind,
     successes: u64,
@@ -45,14 +46,16 @@ fn run_with_fsync_failure(
     let dir = live.join("engine");
     fs::create_dir_all(&dir).unwrap();
     let disk = FailingDisk::new(&live).unwrap();
-    // The engine's caller is responsible for making the directory itself durable.
+    // Fsync the parent of the engine directory. The engine leaves it to its caller to make that
+    // directory entry durable.
     File::open(&live).unwrap().sync_all().unwrap();
 
     let mut durable = 0;
     disk.fail_sync(successes);
     let first = open(kind, &dir);
     if let Ok(engine) = &first {
-        // Ignore the injected error. The workload stops there, so `durable` keeps its last value.
+        // Ignore the injected error. The workload stops at the error, and `durable` then holds the
+        // number of batches that were acknowledged before it.
         drop(work(&**engine, &mut durable));
     }
     let has_failed = disk.has_failed();

@@ -229,9 +229,9 @@ pub fn snapshots_outlive_engine_handle(subject: &dyn Subject) {
     assert_eq!(iter.value(), b"value");
 }
 
-/// Checks snapshot isolation under concurrent writes, flushes and compactions. A snapshot must see
-/// all of a batch or none of it, must not be older than the previous snapshot, and must give
-/// repeatable reads.
+/// Checks snapshot isolation under concurrent writes, flushes and compactions. Each snapshot must
+/// see either all of a batch or none of it, and must return the same data when read twice. A
+/// snapshot must never see older data than a snapshot taken before it.
 pub fn concurrent_readers_see_atomic_batches(subject: &dyn Subject) {
     const BATCHES: u64 = 150;
     const KEYS: u64 = 150;
@@ -289,7 +289,8 @@ pub fn concurrent_readers_see_atomic_batches(subject: &dyn Subject) {
 
 /// Checks that a full compaction removes overwritten values from the SSTs and keeps the live ones.
 pub fn compaction_removes_overwritten_values(subject: &dyn Subject) {
-    // Use few rounds, so that most configurations do not trigger an automatic compaction.
+    // Keep the number of flush rounds low, so that most engine configurations do not start an
+    // automatic compaction before the explicit one.
     const ROUNDS: usize = 3;
     const KEYS: u8 = 100;
     const VALUE_BYTES: usize = 4096;

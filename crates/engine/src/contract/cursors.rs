@@ -12,8 +12,9 @@ use std::sync::Arc;
 
 const CF: ColumnFamily = ColumnFamily::Write;
 
-/// Opens an engine with `keys` in [`CF`], half of them flushed to SSTs. The adjacent column
-/// families hold an unrelated key.
+/// Opens an engine with `keys` in [`CF`], and flushes half of the keys to SSTs. Also writes an
+/// unrelated key to the two adjacent column families, to catch an iterator that strays out of its
+/// own column family.
 fn with_keys(subject: &dyn Subject, keys: &[&str]) -> Arc<dyn Engine> {
     let engine = subject.open();
     for (i, key) in keys.iter().enumerate() {
@@ -36,7 +37,8 @@ fn cursor(engine: &dyn Engine, start: &'static str, end: &'static str) -> Box<dy
     engine.snapshot().unwrap().iter(CF, &KeyRange::new(start, end)).unwrap()
 }
 
-/// Returns the key that a move landed on, or "-" if the iterator is invalid.
+/// Returns the iterator's current key, or "-" if the iterator is invalid. `moved` is the result of
+/// the last seek or step.
 fn position_of(iter: &dyn Iter, moved: bool) -> String {
     assert_eq!(moved, iter.valid());
     if moved { String::from_utf8(pair(iter).0).unwrap() } else { "-".to_owned() }
@@ -108,8 +110,8 @@ pub fn iterator_respects_range_bounds(subject: &dyn Subject) {
     }
 }
 
-/// Checks that an iterator finds nothing in a range that holds no keys, has equal bounds or is
-/// inverted.
+/// Checks that an iterator finds nothing in an empty range. Covers ranges that hold no keys, ranges
+/// whose start equals their end, and ranges whose start is after their end.
 pub fn empty_range_yields_no_keys(subject: &dyn Subject) {
     let engine = with_keys(subject, &["a", "b", "c"]);
     for (start, end) in [("aa", "ab"), ("b", "b"), ("c", "a"), ("d", ""), ("d", "z")] {
@@ -178,8 +180,8 @@ pub fn oversized_seek_keys_are_ordered_correctly(subject: &dyn Subject) {
     assert_eq!(engine.snapshot().unwrap().get(CF, long('b').as_bytes()).unwrap(), None);
 }
 
-/// Compares thousands of random iterator moves with a model. The data spans SSTs and the memtable,
-/// and includes tombstones and overwritten values.
+/// Runs thousands of random seeks and steps, and compares each result with a `BTreeMap`. The data
+/// is spread over SSTs and the memtable, and includes tombstones and overwritten values.
 pub fn random_iterator_moves_match_model(subject: &dyn Subject) {
     let engine = subject.open();
     let mut rng = Rng::new(7);

@@ -108,7 +108,8 @@ pub fn assert_poisoned(engine: &dyn Engine) {
     }
 }
 
-/// Copies a directory recursively. An engine may be running in it and deleting files concurrently.
+/// Copies a directory recursively. A running engine may delete files from the directory during the
+/// copy, in which case the copy is restarted.
 pub fn copy_dir(from: &Path, to: &Path) -> io::Result<()> {
     loop {
         match copy_once(from, to) {

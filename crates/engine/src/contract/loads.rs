@@ -12,9 +12,10 @@ fn pair(number: u32) -> (Bytes, Bytes) {
     (format!("m{number:06}").into(), value.into())
 }
 
-/// Checks an empty bulk load, a small load, and a load that is large enough for SST ingestion. The
-/// target range previously held a key and has neighbours on both sides. Loaded pairs must be
-/// invisible to older snapshots, must be deletable and must survive a restart.
+/// Checks three bulk loads: an empty one, a small one, and one that is large enough for SST
+/// ingestion. The loaded range contains a deleted key, and other keys exist before and after the
+/// range. The loaded pairs must be invisible to older snapshots, must be deletable and must survive
+/// a restart.
 pub fn loaded_pairs_are_visible_and_persistent(subject: &dyn Subject) {
     let neighbours = [(b"a".to_vec(), b"1".to_vec()), (b"z".to_vec(), b"2".to_vec())];
     for count in [0, 10, 3000] {

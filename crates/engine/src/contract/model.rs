@@ -11,8 +11,9 @@ use crate::{ColumnFamily, Engine, Snapshot, WriteBatch};
 type Model = [BTreeMap<Vec<u8>, Vec<u8>>; 4];
 
 /// Runs thousands of random writes, interleaved with range deletions, flushes, compactions and
-/// restarts. Fresh snapshots are compared with the model. Each older snapshot is compared with a
-/// copy of the model that was saved when the snapshot was taken.
+/// restarts, and applies the same writes to a `BTreeMap` model. New snapshots must match the
+/// current model. An older snapshot must match a copy of the model that was saved when the snapshot
+/// was taken.
 pub fn random_operations_match_model(subject: &dyn Subject) {
     for seed in 0..2 {
         let mut rng = Rng::new(seed);

@@ -77,8 +77,8 @@ pub fn delete_range_handles_large_ranges(subject: &dyn Subject) {
     check(&*engine);
 }
 
-/// The number of pairs that [`open_filled`] writes. With this much data, engines estimate the
-/// middle key instead of scanning.
+/// The number of key-value pairs that [`open_filled`] writes. The total is large enough that
+/// engines estimate the middle key instead of finding it with a full scan.
 const PAIRS: u32 = 6000;
 
 /// Opens an engine with [`PAIRS`] pairs of about 1 KiB each, spread over three SSTs and the
@@ -101,8 +101,9 @@ fn open_filled(subject: &dyn Subject) -> Arc<dyn Engine> {
     engine
 }
 
-/// Checks that size estimates are within a third of the true size for data in SSTs. Unflushed data
-/// may skew an estimate by up to its own size. Empty ranges must have a size close to zero.
+/// Checks that size estimates are within a third of the true size for data in SSTs. An estimate may
+/// additionally be off by the size of the unflushed data. The estimate for an empty range must be
+/// close to zero.
 pub fn approximate_size_is_within_tolerance(subject: &dyn Subject) {
     let engine = open_filled(subject);
     let size = |start: &str, end: &str| {
@@ -119,8 +120,8 @@ pub fn approximate_size_is_within_tolerance(subject: &dyn Subject) {
         {
             let (found, actual) = (size(start, end), pairs * 1010.0);
             let low = actual * (0.67 - unflushed_fraction);
-            // Allow some absolute error too. Engines resolve range boundaries through SST indexes,
-            // at a granularity of up to 256 KiB.
+            // Allow a fixed error in addition to the relative error. Engines locate the range
+            // bounds within an SST only approximately, to within 256 KiB.
             assert!(
                 low - 800e3 <= found && found <= actual * 1.33 + 800e3,
                 "{start}..{end}: estimated {found}, actual {actual}"

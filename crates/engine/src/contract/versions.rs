@@ -7,8 +7,8 @@ use runtime::Rng;
 use super::{Subject, put};
 use crate::{ColumnFamily, Snapshot, WriteBatch, versioned};
 
-/// The expected contents, as `key -> version -> (value version, value)`. In the engine, the record
-/// in the write column family holds only the value version.
+/// The expected contents, as `key -> version -> (value version, value)`. The engine stores the
+/// value version in the write column family, and the value itself in the default column family.
 type Model = BTreeMap<u8, BTreeMap<u64, (u64, Vec<u8>)>>;
 
 /// Randomly adds and deletes versions of a few keys, along with their values. Every snapshot must

@@ -18,8 +18,9 @@ use crate::{ColumnFamily, Error, Iter, KEY_BYTES_MAX, Result};
 
 use std::sync::Arc;
 
-/// A forward seek steps the current iterator up to this many times before it opens a new fjall
-/// iterator. Opening an iterator costs about as much as this many steps.
+/// A forward seek first tries to reach its target by stepping the open fjall iterator up to this
+/// many times. If that fails, it opens a new fjall iterator, which costs about as much as this many
+/// steps.
 const SEEK_STEPS_MAX: usize = 8;
 
 /// An [`Iter`] over a fjall snapshot.
@@ -28,12 +29,12 @@ pub(super) struct FjallIter {
     core: Arc<Core>,
     cf: ColumnFamily,
     range: KeyRange,
-    /// The underlying fjall iterator and its direction. The iterator yields the pairs that follow
-    /// the current pair in that direction.
+    /// The underlying fjall iterator and the direction in which it is being read. Its next item is
+    /// the pair that comes after `current` in that direction.
     source: Option<(Direction, Pairs)>,
     current: Option<(Slice, Slice)>,
-    /// The number of steps until the next check for a tombstone run. `None` unless the iterator is
-    /// bounded.
+    /// The number of steps until the iterator next looks ahead for a long run of tombstones. `None`
+    /// for a regular iterator, which skips any number of tombstones.
     steps_until_check: Option<usize>,
 }
 
@@ -56,14 +57,15 @@ impl FjallIter {
         }
     }
 
-    /// Makes the iterator bounded, so that it fails instead of skipping a long run of tombstones.
+    /// Turns this into a bounded iterator, which returns `Interrupted` instead of skipping a long
+    /// run of tombstones.
     pub(super) fn bounded(self) -> FjallIter {
         FjallIter { steps_until_check: Some(0), ..self }
     }
 
-    /// Checks for tombstones in the range beyond `key`, once every [`CHECK_STEPS`] steps. Returns
-    /// `Interrupted` if a long run of tombstones may follow. Does nothing unless the iterator is
-    /// bounded.
+    /// Returns `Interrupted` if a long run of tombstones may follow `key` in `direction`. The
+    /// lookahead only runs about once every [`CHECK_STEPS`] calls. Does nothing unless the iterator
+    /// was created with [`bounded`](FjallIter::bounded).
     fn check_tombstones(&mut self, direction: Direction, key: Option<Bytes>) -> Result<()> {
         let Some(steps_until_check) = &mut self.steps_until_check else { return Ok(()) };
         if 0 < *steps_until_check {
@@ -83,7 +85,8 @@ impl FjallIter {
         }
     }
 
-    /// Opens a fjall iterator over the bounds and moves to its first pair in `direction`.
+    /// Opens a fjall iterator over the keys between `low` and `high`, and moves to its first pair
+    /// in `direction`.
     fn open(
         &mut self,
         direction: Direction,
@@ -217,9 +220,9 @@ impl Iter for FjallIter {
     }
 }
 
-/// Returns the lower bound for keys at or after `key`. fjall panics on oversized keys, so an
-/// oversized `key` is truncated to the maximum length and the bound is made exclusive. The adjusted
-/// bound selects the same stored keys.
+/// Returns a lower bound that selects the keys at or after `key`. fjall panics on oversized keys,
+/// so an oversized `key` is truncated to the maximum key length and the bound is made exclusive.
+/// The adjusted bound selects the same keys, because no stored key exceeds that length.
 fn at_or_after(key: &[u8]) -> Bound<Bytes> {
     match key {
         [] => Bound::Unbounded,
@@ -230,7 +233,8 @@ fn at_or_after(key: &[u8]) -> Bound<Bytes> {
     }
 }
 
-/// Returns the upper bound for keys before `key`. An empty key means unbounded.
+/// Returns an upper bound that selects the keys before `key`. If `key` is empty, there is no upper
+/// bound.
 fn before(key: &[u8]) -> Bound<Bytes> {
     match key {
         [] => Bound::Unbounded,
@@ -241,8 +245,8 @@ fn before(key: &[u8]) -> Bound<Bytes> {
     }
 }
 
-/// Returns true if the bounds are inverted or enclose nothing. fjall requires bounds to be in
-/// order.
+/// Returns true if the range from `low` to `high` is empty or inverted. fjall must not be given an
+/// inverted range.
 fn is_empty(low: &Bound<Bytes>, high: &Bound<Bytes>) -> bool {
     match (low, high) {
         (Bound::Included(low), Bound::Included(high)) => high < low,

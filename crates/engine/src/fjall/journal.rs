@@ -2,18 +2,19 @@
 //!
 //! **Recovered data is rewritten.** After a failed fsync, the kernel keeps the pages in the page
 //! cache but marks them clean. A restarted process can read these pages, but its fsyncs do not
-//! write them to disk. The next power failure would then lose data that has since been
-//! acknowledged. Startup therefore rewrites the journal contents and fsyncs them. The rewrite is in
-//! place, so it also works on a full disk. It costs as much as copying the two newest journals,
+//! write them to disk. The process would report the data as durable, and the next power failure
+//! would lose it. Startup therefore rewrites the journal contents and fsyncs them. The rewrite is
+//! in place, so it also works on a full disk. It costs as much as copying the two newest journals,
 //! each at most about 64 MiB.
 //!
 //! **A torn tail is truncated.** After a power failure, any subset of the unsynced pages may be on
-//! disk. fjall drops a batch that ends early or has a hole in place of a record. But if the hole is
-//! inside a large value and the end of the batch is present, fjall sees a checksum mismatch and
-//! fails to open. Neither that batch nor any later batch was acknowledged as durable. The journal
-//! is therefore truncated before a batch that has a hole. It is also truncated before a corrupt
-//! batch if no valid batch follows. If a valid batch does follow, the corruption is not a torn
-//! write, and fjall reports the error.
+//! disk. A missing page reads as zeros and is called a hole. fjall drops a batch that ends early or
+//! has a hole in place of a record. But if the hole is inside a large value and the end of the
+//! batch is present, fjall sees a checksum mismatch and fails to open. A batch with a hole was
+//! never fsynced, so neither it nor any later batch was acknowledged as durable. The journal is
+//! therefore truncated before such a batch. It is also truncated before a corrupt batch if no valid
+//! batch follows. If a valid batch does follow, the corruption is not a torn write, and fjall
+//! reports the error.
 //!
 //! The format is that of fjall 3, with little-endian integers. The file is preallocated, so zeros
 //! follow the last batch. Each batch is a header, a sequence of items and a trailer. An item either
@@ -41,16 +42,17 @@ use crate::{Error, Result};
 
 const END_MAGIC: [u8; 4] = *b"FJL\x03";
 
-/// The number of recent journals whose data may exist only in the page cache after a failed fsync.
-/// Two journals can be affected, because one fjall thread can start a new journal right after
-/// another thread has failed to fsync the old journal.
+/// The number of newest journals (WAL files) that startup rewrites, in case a failed fsync left
+/// their data only in the page cache. The failure can affect the second-newest journal too, because
+/// one fjall thread can start a new journal just after another thread has failed to fsync the old
+/// journal.
 const JOURNALS_TO_REWRITE: usize = 2;
 
 /// The size of a disk sector, the unit of atomic writes. An unsynced page may have only some of its
 /// sectors on disk.
 const SECTOR_BYTES: usize = 512;
 
-/// The size of the chunks in which a journal is rewritten.
+/// The number of bytes to read and write at a time when rewriting a journal file.
 const CHUNK_BYTES: u64 = 1 << 20;
 
 /// The result of reading one batch from a journal.
@@ -69,13 +71,13 @@ enum BatchState {
 struct Contents {
     /// The offset at which the valid batches end.
     end: u64,
-    /// True if the valid batches are followed by a torn batch that fjall would report as
-    /// corruption.
+    /// True if the valid batches are followed by a partially written (torn) batch. The torn batch
+    /// must be truncated, or fjall would report it as corruption.
     is_torn: bool,
 }
 
-/// Rewrites and fsyncs the newest journals in `dir`. If the last journal has a torn tail, truncates
-/// it.
+/// Makes the newest journals (WAL files) in `dir` durable by rewriting and fsyncing them. If the
+/// last journal ends with a torn write, truncates the torn part.
 pub(super) fn make_durable(dir: &Path) -> Result<()> {
     let journals = journals(dir).map_err(io_error("WAL listing", dir))?;
     for (age, (_, path)) in journals.iter().rev().take(JOURNALS_TO_REWRITE).enumerate() {
@@ -83,12 +85,13 @@ pub(super) fn make_durable(dir: &Path) -> Result<()> {
             let contents = read(path)?;
             let file = OpenOptions::new().read(true).write(true).open(path)?;
             rewrite(&file, contents.end)?;
-            // Only the newest journal can have a torn tail. Leave corruption in an older journal
-            // for fjall to report.
+            // Only the newest journal (`age == 0`) can end with a torn write. A bad batch in an
+            // older journal is real corruption, so leave it for fjall to report.
             let len =
                 if age == 0 && contents.is_torn { contents.end } else { file.metadata()?.len() };
             // After a failed fsync, the file length may not be durable either. Change the length
-            // and restore it, so that the inode is dirty again.
+            // and restore it. This marks the inode dirty, so the fsync below writes the length to
+            // disk.
             file.set_len(len + 1)?;
             file.set_len(len)?;
             file.sync_all()
@@ -121,14 +124,15 @@ pub(super) fn journals(dir: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     Ok(journals)
 }
 
-/// Returns true if the journal holds a batch. A batch always starts with a non-zero byte.
+/// Returns true if the journal file holds at least one batch. Checking the first byte is enough,
+/// because a batch starts with a non-zero byte and unused space is all zeros.
 pub(super) fn has_batches(journal: &File) -> io::Result<bool> {
     let mut first = [0];
     Ok(journal.read_at(&mut first, 0)? == 1 && first != [0])
 }
 
-/// Rewrites the first `end` bytes of a file with the same contents, in order to mark those pages
-/// dirty. The file must not be modified concurrently.
+/// Rewrites the first `end` bytes of a file with the same contents. This marks the pages dirty, so
+/// that the next fsync writes them to disk. The file must not be modified concurrently.
 fn rewrite(file: &File, end: u64) -> io::Result<()> {
     let mut chunk = Vec::new();
     let mut at = 0;
@@ -141,8 +145,9 @@ fn rewrite(file: &File, end: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// Rewrites the valid batches of a journal. This is needed if `file` was opened too late to observe
-/// an earlier fsync failure. The journal must not be modified concurrently.
+/// Rewrites the valid batches of a journal, so that the next fsync of `file` writes them to disk.
+/// This is needed for batches that were written before `file` was opened, because `file` may not
+/// report an earlier failure to fsync them. The journal must not be modified concurrently.
 pub(super) fn rewrite_contents(path: &Path, file: &File) -> io::Result<()> {
     rewrite(file, read(path)?.end)
 }
@@ -158,8 +163,9 @@ fn read(journal: &Path) -> io::Result<Contents> {
             BatchState::End => return Ok(Contents { end, is_torn: false }),
             BatchState::Corrupt => {
                 let is_torn = has_hole(&file, end, reader.stream_position()?)? || {
-                    // This batch is a torn write only if no valid batch follows. Skip any further
-                    // corrupt batches, because they may be torn too.
+                    // The corrupt batch has no unwritten sector, so treat it as a torn write only
+                    // if no valid batch follows. Skip any further corrupt batches, because they may
+                    // be torn too.
                     loop {
                         match next_batch(&mut reader)? {
                             BatchState::Valid => break false,
@@ -239,8 +245,8 @@ fn array<const N: usize>(reader: &mut impl Read) -> io::Result<[u8; N]> {
     Ok(bytes)
 }
 
-/// Hashes the next `len` bytes without buffering them all, because a corrupt length can be
-/// arbitrarily large.
+/// Feeds the next `len` bytes of `reader` into `hash`, one small chunk at a time. `len` comes from
+/// the file and may be corrupt, so it is not safe to allocate a buffer of that size.
 fn hash_bytes(reader: &mut impl Read, len: u64, hash: &mut Xxh3) -> io::Result<()> {
     let mut chunk = [0; 4096];
     let mut remaining = len;

@@ -3,8 +3,8 @@
 //! A keyspace's manifest lists its SSTs. fjall stores a checksum of the manifest but does not
 //! verify it on open. A flipped bit can make fjall drop SSTs from the list and delete them as
 //! orphans, or attempt a huge allocation. This module therefore verifies the checksum. fjall
-//! verifies journals and SSTs itself. A mismatch caused by fjall writing a manifest twice is
-//! repaired (`manifest_repair.rs`).
+//! verifies journals and SSTs itself. A checksum mismatch can also result from fjall overwriting a
+//! manifest after a failed fsync, and `manifest_repair.rs` repairs that case.
 //!
 //! The format is that of fjall 3 (lsm-tree 3.1). Each directory in `keyspaces/` has a file
 //! `current`, which holds the manifest number (u64, little-endian), the manifest's XXH3 checksum
@@ -22,8 +22,9 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::manifest_repair;
 use crate::{Error, Result};
 
-/// Returns `Corrupt` if any manifest in `dir` fails verification. Missing and partially created
-/// keyspaces are accepted, because fjall handles them.
+/// Verifies the checksum of each keyspace's manifest in the database at `dir`, and returns
+/// `Corrupt` on a mismatch that cannot be repaired. Missing and partially created keyspaces are
+/// accepted, because fjall creates them again.
 pub(super) fn verify(dir: &Path) -> Result<()> {
     list(&dir.join("keyspaces"))?.iter().try_for_each(|keyspace| verify_keyspace(keyspace))
 }
@@ -31,9 +32,9 @@ pub(super) fn verify(dir: &Path) -> Result<()> {
 fn verify_keyspace(keyspace: &Path) -> Result<()> {
     let current = keyspace.join("current");
     let Some(bytes) = read(&current)? else {
-        // A keyspace without a `current` file is only partially created, so it should have no SSTs.
-        // If it has SSTs, then `current` has been lost, and fjall would delete the rest of the
-        // keyspace.
+        // The `current` file points to the manifest. Without it, fjall considers the keyspace
+        // partially created and deletes it. That is harmless if the keyspace has no SSTs. If it has
+        // SSTs, `current` has been lost, and the deletion would destroy data.
         if list(&keyspace.join("tables"))?.is_empty() {
             return Ok(());
         }
@@ -140,8 +141,8 @@ mod tests {
         add_sst(dir.path());
         let (number, now) = newest();
         assert_ne!(now, before);
-        // Keep the previous manifest, to check that verification does not fall back to that
-        // manifest.
+        // Put the previous manifest back on disk, to check that verification reports a bit flip
+        // instead of falling back to the previous manifest.
         fs::write(keyspace.join(format!("v{}", number - 1)), before).unwrap();
         for file in [current.clone(), keyspace.join(format!("v{number}"))] {
             let intact = fs::read(&file).unwrap();

@@ -1,17 +1,17 @@
-//! Repairs the checksum mismatch that arises when fjall writes a manifest twice.
+//! Repairs the checksum mismatch that arises when fjall writes the same manifest file twice.
 //!
 //! fjall writes the manifest `v<number>`, fsyncs it, and then records its number and checksum in
-//! `current`. If the last fsync of that sequence fails, fjall considers the manifest uncommitted
-//! even though `current` refers to it. Another thread then writes the next manifest under the same
-//! number. If the process dies before updating `current`, the stored checksum belongs to contents
-//! that no longer exist.
+//! the file `current`. If the last fsync of that sequence fails, fjall considers the manifest
+//! uncommitted even though `current` refers to it. Another thread then writes the next manifest
+//! under the same number, overwriting the first version. If the process dies before updating
+//! `current` again, `current` holds the checksum of the overwritten version.
 //!
-//! No data is lost in this case. Both versions were derived from the previous manifest. fjall keeps
-//! the previous manifest's SSTs, and the journals of the data being flushed, until a new manifest
-//! is committed. The repair therefore adopts the second version if that version is complete. If
-//! none of the second version reached the disk, the repair falls back to the previous manifest. The
-//! fallback is safe because a manifest is fsynced before `current` refers to it, so only a second
-//! write can have left the file empty.
+//! No data is lost in this case. Both versions were derived from the previous manifest. Until a new
+//! manifest is committed, fjall keeps the previous manifest's SSTs and the journals of the data
+//! being flushed. The repair therefore adopts the second version if that version is complete. If
+//! none of the second version reached the disk, the file is empty, and the repair falls back to the
+//! previous manifest. This fallback cannot discard a committed manifest. fjall fsyncs a manifest
+//! before `current` refers to it, so the file can only be empty if it was being overwritten.
 //!
 //! If a single flipped bit explains the mismatch, it is treated as corruption and is not repaired.
 //!
@@ -37,12 +37,13 @@ const TRAILER_MAGIC: &[u8] = b"SFA!\x01\0";
 /// The size of the trailer that follows the table of contents.
 const TRAILER_BYTES: usize = TRAILER_MAGIC.len() + 16 + 8 + 8;
 
-/// Repairs a keyspace's `current` file so that it refers to a complete manifest. On entry,
-/// `current` holds `number` and `checksum`, but the manifest's `contents` do not match that
-/// checksum.
+/// Tries to repair a manifest checksum mismatch, by making the keyspace's `current` file refer to a
+/// complete manifest. `number` and `checksum` are the values stored in `current`. `contents` is the
+/// data of manifest `number`, and does not match `checksum`.
 ///
-/// Returns true if the file was repaired. Returns false, without changing anything, if the mismatch
-/// was not caused by fjall writing the manifest twice.
+/// Only one cause of a mismatch is repaired: fjall overwrote the manifest after a failed fsync and
+/// did not update `current`. Returns true after a repair. For any other mismatch, returns false
+/// without changing anything.
 pub(super) fn repair_current(
     keyspace: &Path,
     number: u64,
@@ -50,8 +51,8 @@ pub(super) fn repair_current(
     contents: &[u8],
 ) -> io::Result<bool> {
     let path = |number: u64| keyspace.join(format!("v{number}"));
-    // Only the newest manifest can have been written twice. If a newer manifest exists, the number
-    // in `current` may be corrupt.
+    // fjall can only have overwritten the newest manifest. If a manifest with a higher number
+    // exists, the mismatch has another cause, such as a corrupt number in `current`.
     if path(number + 1).try_exists()? {
         return Ok(false);
     }
@@ -71,7 +72,8 @@ pub(super) fn repair_current(
     if is_single_bit_flip(contents, checksum) {
         return Ok(false);
     }
-    // Rewrite the manifest, because its earlier fsync may have failed too.
+    // The manifest's own fsync may have failed too, leaving its data only in the page cache.
+    // Rewrite and fsync the manifest before `current` refers to it.
     startup::rewrite(&path(number), &manifest)?;
     let mut current = number.to_le_bytes().to_vec();
     current.extend_from_slice(&xxh3_128(&manifest).to_le_bytes());
@@ -80,14 +82,14 @@ pub(super) fn repair_current(
     Ok(true)
 }
 
-/// Returns true if the manifest is empty or has zeros in place of its trailer. A power failure
-/// leaves an unsynced file in one of these states.
+/// Returns true if the manifest's data never reached the disk. After a power failure, such a file
+/// is either empty or has zeros in place of its trailer.
 fn is_unwritten(manifest: &[u8]) -> bool {
     manifest.iter().rev().take(TRAILER_BYTES).all(|byte| *byte == 0)
 }
 
-/// Returns true if a single flipped bit in the manifest or the checksum explains the mismatch. This
-/// takes about a second for a manifest with a thousand SSTs.
+/// Returns true if flipping a single bit, in either `manifest` or `checksum`, would make the
+/// checksum match. Trying every bit takes about a second for a manifest that lists a thousand SSTs.
 fn is_single_bit_flip(manifest: &[u8], checksum: u128) -> bool {
     let mut manifest = manifest.to_owned();
     (xxh3_128(&manifest) ^ checksum).is_power_of_two()
@@ -195,7 +197,8 @@ mod tests {
         let intact = dir.path().join("sound");
         let before = flushed_twice(&intact);
         let len = manifest(&intact, 1).2.len();
-        // `current` keeps the checksum of the first version, which lists both SSTs.
+        // Overwrite the newest manifest with different contents. `current` still holds the checksum
+        // of the original contents, which list both SSTs.
         for (case, second) in
             [("whole", before.clone()), ("empty", Vec::new()), ("zeros", vec![0; len])]
         {

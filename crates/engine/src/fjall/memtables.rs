@@ -10,8 +10,8 @@ use super::{Core, FjallEngine};
 use crate::{ColumnFamily, Result};
 
 impl Core {
-    /// Returns the estimated memory use of all memtables. The estimate is 1.5 times the size that
-    /// fjall reports, which matches the actual use for small keys and values.
+    /// Returns the estimated memory use of all memtables. fjall underestimates the memory used by
+    /// small keys and values, so its figure is multiplied by 1.5 to match their actual use.
     fn memtable_memory(&self) -> u64 {
         self.database.write_buffer_size() / 2 * 3
     }
@@ -30,9 +30,10 @@ impl Core {
 }
 
 impl FjallEngine {
-    /// Enforces the combined memtable limit. At two thirds of the limit, starts flushing the
-    /// largest memtable. Above the limit, blocks until flushes have freed enough memory. The caller
-    /// must hold `write_lock`.
+    /// Enforces the limit on the combined memory use of all memtables. Once memory use exceeds two
+    /// thirds of the limit, this method starts flushing the largest memtable. If memory use exceeds
+    /// the limit, it blocks until flushes have freed enough memory. The caller must hold
+    /// `write_lock`.
     pub(super) fn bound_memtables(&self) -> Result<()> {
         let (core, limit) = (&*self.core, self.core.memtables_bytes);
         loop {

@@ -19,11 +19,12 @@ use crate::{
     middle::{Chunk, EXACT_SCAN_BYTES_MAX, chunk_per_pair, middle_of, resolve_guess},
 };
 
-/// The number of bytes between sampled keys. A full 64 MiB SST yields 256 samples.
+/// When an SST is sampled for size estimates, one key is recorded per this many bytes of keys and
+/// values. A full 64 MiB SST yields 256 samples.
 const CHUNK_BYTES: u64 = 256 << 10;
 
-/// Scans an SST into the form that [`sample`] expects. This is a macro because the SST types are
-/// not public.
+/// Scans an SST and yields each entry's key and size, as input for [`sample`]. This is a macro
+/// because a function would have to name fjall's SST types, which are not public.
 macro_rules! scan {
     ($table:expr) => {
         $table.scan()?.map(|item| {
@@ -33,10 +34,12 @@ macro_rules! scan {
     };
 }
 
-/// Sampled chunks, keyed by column family and SST number.
+/// The chunks of each sampled SST, keyed by column family and SST number. A chunk records one
+/// sampled key and the number of bytes since the previous sample.
 type ChunkCache = HashMap<(ColumnFamily, u64), Arc<[Chunk]>>;
 
-/// A cache of key samples from SSTs.
+/// A cache of keys sampled from SSTs. The samples are used to estimate the size and the middle key
+/// of a range.
 #[derive(Default)]
 pub(super) struct Samples {
     tables: Mutex<ChunkCache>,
@@ -85,7 +88,8 @@ impl Samples {
         resolve_guess(&mut iter, &middle_of(&chunks))
     }
 
-    /// Returns the memtable and SST chunks that end in `range`, sorted by key.
+    /// Returns the chunks (sampled keys with their sizes) whose last key is in `range`, sorted by
+    /// key. The chunks cover the SSTs and the active memtable.
     fn chunks(&self, core: &Core, cf: ColumnFamily, range: &KeyRange) -> Result<Vec<Chunk>> {
         let tree = &core.keyspace(cf).tree;
         let mut chunks: Vec<Chunk> = tree
@@ -110,7 +114,8 @@ impl Samples {
         Ok(chunks)
     }
 
-    /// Returns the chunks of an SST. Samples the SST if its chunks are not cached yet.
+    /// Returns the chunks (sampled keys with their sizes) of an SST. If they are not cached yet,
+    /// calls `sample` to scan the SST and caches the result.
     fn sst_chunks(
         &self,
         core: &Core,
@@ -135,7 +140,8 @@ impl Samples {
     }
 }
 
-/// Groups the entries of an SST into chunks. Each entry is given as its key and its size.
+/// Groups the entries of an SST into chunks of about [`CHUNK_BYTES`] bytes. `entries` yields the
+/// key and size of each entry.
 fn sample(
     entries: impl Iterator<Item = ::fjall::Result<(Slice, u64)>>,
 ) -> ::fjall::Result<Vec<Chunk>> {
@@ -151,8 +157,8 @@ fn sample(
     Ok(chunks)
 }
 
-/// Returns a copy of `chunk` that owns its key. The original key is a slice of an SST block, and
-/// would pin that block in memory.
+/// Returns a copy of `chunk` that owns its key. The original key is a slice of an SST block, so
+/// caching that key would keep the whole block in memory.
 fn detach(chunk: &Chunk) -> Chunk {
     Chunk { last: Bytes::copy_from_slice(&chunk.last), bytes: chunk.bytes }
 }

@@ -1,16 +1,17 @@
 //! Startup checks and repairs that run before fjall opens its files.
 //!
 //! **An interrupted database creation is restarted.** fjall creates a lock file, an empty journal
-//! and an empty keyspace directory, and then the file `version`. If the process is killed in
-//! between, the next open fails on the leftover files. The database never held data in that case,
-//! so the leftovers are removed. A database that has data but no complete `version` file is
-//! corrupt.
+//! and an empty keyspace directory, and then the file `version`. If the process is killed before
+//! `version` is complete, the next open fails on the leftover files. The database never held data
+//! in that case, so the leftovers are removed. A database that has data but no complete `version`
+//! file is corrupt.
 //!
-//! **Directory entries and `version` are made durable.** The previous process may have created a
-//! directory entry that never reached the disk, because of a crash or a failed fsync. fjall assumes
-//! that the files it finds are durable, and deletes the older files that they supersede. SST and
-//! manifest contents are already durable, because they are fsynced before they are referenced.
-//! Journal contents are made durable in `journal.rs`.
+//! **Directory entries and the `version` file are made durable.** The previous process may have
+//! created a directory entry that never reached the disk, because of a crash or a failed fsync.
+//! fjall assumes that the files it finds are durable, and deletes the older files that they
+//! supersede. A power failure could then lose both the old and the new files. SST and manifest
+//! contents are already durable, because they are fsynced before they are referenced. Journal
+//! contents are made durable in `journal.rs`.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -23,7 +24,8 @@ use std::{
 use super::{journal, manifest};
 use crate::{Error, Result};
 
-/// The file that fjall writes last when it creates a database.
+/// The name of the marker file. fjall writes this file last when it creates a database, so a
+/// complete marker shows that creation finished.
 const MARKER: &str = "version";
 
 /// The size of the marker file, which holds `FJL` and a format version byte.
@@ -70,14 +72,16 @@ fn remove_leftovers(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Rewrites a file in place with the `bytes` that were read from it, and fsyncs it.
+/// Rewrites a file in place with its current contents, `bytes`, and fsyncs it. This makes the
+/// contents durable even if an earlier fsync failed.
 pub(super) fn rewrite(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let file = OpenOptions::new().write(true).open(path)?;
     file.write_all_at(bytes, 0)?;
     file.sync_all()
 }
 
-/// Fsyncs the directory that holds the keyspaces. fjall syncs the contents of each keyspace itself.
+/// Fsyncs the parent directory of the keyspace directories. fjall already fsyncs the files inside
+/// each keyspace directory.
 pub(super) fn sync_keyspaces(dir: &Path) -> io::Result<()> {
     sync(&dir.join(KEYSPACES))
 }

@@ -1,15 +1,16 @@
-//! Fsyncs fjall's journals without missing writeback errors.
+//! Fsyncs fjall's journals (its WAL files) without missing writeback errors.
 //!
 //! Linux reports a writeback error once to each open file handle. fjall has a single journal
-//! handle, and several threads fsync it. The thread that receives the error poisons the database
-//! shortly afterwards, but an fsync by another thread in between reports success. The engine
-//! therefore fsyncs through its own handles. A handle only reports errors for data that is written
-//! after the handle is opened, so any earlier data is rewritten through the new handle. A sync
-//! still costs only one fsync, because fjall is only asked to hand its buffer to the OS.
+//! handle, and several threads fsync it. Only one of these threads receives the error. Until that
+//! thread has poisoned the database, an fsync by another thread wrongly reports success. The engine
+//! therefore fsyncs the journals through its own handles. A handle only reports errors for data
+//! that is written after the handle is opened, so any earlier data is rewritten through the new
+//! handle. [`Engine::sync`](crate::Engine::sync) still costs only one fsync, because it asks fjall
+//! to hand its buffer to the OS but not to fsync.
 //!
 //! fjall can start a new journal at any time. The engine then fsyncs both the old and the new
-//! journal. It stops tracking the old journal after the first sync at which the new journal has
-//! data. The extra fsyncs are nearly free, because the old journal has no dirty pages.
+//! journal. Once the new journal has data, the old journal is fsynced one last time and closed. The
+//! extra fsyncs are nearly free, because the old journal has no dirty pages.
 
 use std::{
     fs::File,
@@ -20,10 +21,12 @@ use std::{
 
 use super::journal;
 
-/// The engine's own file handles for the active journals.
+/// Fsyncs fjall's active journals (WAL files) through separate file handles. Linux reports a
+/// writeback error only once per handle, so an fsync through fjall's shared handle could miss the
+/// error.
 pub(super) struct JournalSyncer {
     dir: PathBuf,
-    /// The tracked journals, oldest first. Never empty.
+    /// The journals that each sync must fsync, oldest first. The list is never empty.
     journals: Mutex<Vec<Journal>>,
 }
 
@@ -36,15 +39,16 @@ struct Journal {
 }
 
 impl JournalSyncer {
-    /// Starts tracking the newest journal in `dir`. This process must not have written to it yet.
+    /// Creates a syncer and opens the newest journal in `dir`. This process must not have written
+    /// to that journal yet, because the new handle could miss a writeback error for those writes.
     pub(super) fn new(dir: &Path) -> io::Result<JournalSyncer> {
         let newest = journal::journals(dir)?.pop().ok_or(io::ErrorKind::NotFound)?;
         let journals = Mutex::new(vec![Journal::open(newest.0, &newest.1)?]);
         Ok(JournalSyncer { dir: dir.to_owned(), journals })
     }
 
-    /// Starts tracking any journals that fjall has created since the last call. Must be called
-    /// after each write, before the next write starts.
+    /// Opens any journals that fjall has created since the last call, so that later syncs include
+    /// them. Must be called after each write, before the next write starts.
     pub(super) fn track_new(&self) -> io::Result<()> {
         let mut journals = self.journals();
         loop {
@@ -55,8 +59,9 @@ impl JournalSyncer {
             }
             let journal = Journal::open(number, &path)?;
             if journal::has_batches(&journal.file)? {
-                // The preceding write already went to this journal. An fsync may have failed before
-                // this handle was opened, so rewrite the data.
+                // The preceding write went to this journal before the handle was opened, so the
+                // handle could miss a failure to fsync that write. Rewrite the data, so that the
+                // next fsync writes it again and reports any error.
                 journal::rewrite_contents(&path, &journal.file)?;
             }
             journals.push(journal);
@@ -66,7 +71,8 @@ impl JournalSyncer {
     /// Blocks until all earlier writes are durable.
     pub(super) fn sync(&self) -> io::Result<()> {
         let journals = self.journals().clone();
-        // Find the newest journal that has data. Older journals receive no more writes.
+        // Find the newest journal that has data. fjall no longer writes to older journals, so they
+        // can be closed after this sync.
         let mut current = journals.len() - 1;
         while 0 < current && !journal::has_batches(&journals[current].file)? {
             current -= 1;

@@ -20,8 +20,9 @@ fn empty_column_family_does_not_pin_journals() {
         write(&|batch| batch.put(ColumnFamily::Default, vec![number], vec![number; 1 << 20]));
     }
     let core = &*engine.core;
-    // The first flush starts a new journal. Compaction removes the lock column family's only SST
-    // before the default column family is flushed.
+    // Flush the lock column family, which makes fjall start a new journal. Then compact away its
+    // only SST. A column family without SSTs keeps fjall from deleting the old journal, even after
+    // the other column families are flushed.
     core.keyspace(ColumnFamily::Lock).rotate_memtable_and_wait().unwrap();
     core.keyspace(ColumnFamily::Lock).major_compact().unwrap();
     assert_eq!(core.keyspace(ColumnFamily::Lock).table_count(), 0);
@@ -62,7 +63,7 @@ fn one_compaction_removes_all_tombstones() {
     for cf in cfs {
         let version = ::fjall::AbstractTree::current_version(&fjall.core.keyspace(cf).tree);
         let rows: u64 = version.iter_tables().map(|table| table.metadata.item_count).sum();
-        // New SSTs may contain the engine's no-op key.
+        // A few entries may remain, because the engine forces flushes by writing `NOOP_KEY`.
         assert!(rows < 10, "column family {} still has {rows} entries", cf.name());
     }
 }
@@ -84,8 +85,8 @@ fn compaction_waits_for_space_without_blocking_writes() {
     }
     engine.core.wait_until(|| 0 < engine.core.database.active_compactions()).unwrap();
     assert!(4 <= runs(&engine));
-    // Closing the engine must not block on the paused compaction. Reopening restores the default
-    // reserve, so the compaction can run.
+    // Closing the engine must not block on the paused compaction. Reopening resets the disk space
+    // reserve to its default, so the compaction can run.
     drop(engine);
     let engine = open();
     engine.core.wait_until(|| runs(&engine) < 4).unwrap();
@@ -99,9 +100,9 @@ fn write_does_not_stall_without_running_compaction() {
     let dir = tempfile::tempdir().unwrap();
     let engine = FjallEngine::open(dir.path(), &Options::default()).unwrap();
     let tree = &engine.core.keyspace(ColumnFamily::Default).tree;
-    // Flush the tree directly, so that no compaction is requested. In production, L0 reaches the
-    // same state if the compaction requests arrive while another compaction is using the next
-    // level.
+    // Fill L0 by flushing the LSM tree directly, which does not request a compaction. In
+    // production, L0 can also fill up with no compaction pending. This happens if every compaction
+    // request arrives while another compaction is using the next level.
     for _ in 0..=L0_RUNS_MAX {
         tree.insert("k", "old", 0);
         tree.flush_active_memtable(0).unwrap();
@@ -140,8 +141,8 @@ fn large_values_keep_l0_run_count_low() {
     }
     assert!(peak <= L0_COMPACTION_TRIGGER + SEALED_MEMTABLES_MAX + 1, "{peak} runs");
 
-    // While compactions are waiting for disk space, writes must continue until the L0 run count
-    // nears fjall's own limit.
+    // While compactions are paused for lack of disk space, the memory limit on L0 runs does not
+    // apply. Writes must continue until L0 has more than `L0_RUNS_MAX` runs.
     engine.core.throttle.set_reserve(u64::MAX);
     (0..24).for_each(write);
     assert!(L0_COMPACTION_TRIGGER + SEALED_MEMTABLES_MAX + 1 < runs());

@@ -1,14 +1,15 @@
-//! Throttles fjall's compactions. Compactions pause while the disk is nearly full, and write back
-//! their output in small steps (`writeback.rs`).
+//! Throttles fjall's compactions. Compactions pause while the disk is nearly full, and write their
+//! output to disk in small steps (`writeback.rs`).
 //!
 //! If a fjall background thread runs out of disk space, the database is poisoned. A compaction
-//! therefore checks the free space as it runs, and pauses while the free space is below the reserve
-//! for other writers (`limits::DISK_COMPACTION_RESERVE_BYTES`). Writers are responsible for leaving
-//! enough space for the compaction to finish ([`Engine::headroom`](crate::Engine::headroom)). The
-//! checks run in a compaction filter that keeps every pair.
+//! therefore checks the free space as it runs, and pauses while the free space is below the amount
+//! reserved for other writers (`limits::DISK_COMPACTION_RESERVE_BYTES`). Writers are responsible
+//! for leaving enough space for the compaction to finish
+//! ([`Engine::headroom`](crate::Engine::headroom)). The throttle hooks into compactions through a
+//! compaction filter that never drops a pair.
 //!
-//! The filter also limits the number of concurrent compactions, because each compaction holds its
-//! current output SST in memory.
+//! The filter also limits the number of concurrent compactions. This bounds memory use, because
+//! each compaction holds its current output SST in memory.
 
 use std::{
     io,
@@ -31,10 +32,11 @@ use types::limits;
 
 use super::writeback::Writeback;
 
-/// A compaction checks the disk each time it has processed this many bytes.
+/// Each time a compaction has processed this many bytes, it checks the free disk space and starts
+/// writing its output so far to disk.
 const CHECK_INTERVAL_BYTES: usize = 1 << 20;
 
-/// How often a paused compaction checks the free space.
+/// How often a compaction that is paused for lack of disk space rechecks the free space.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Throttling state shared by all compactions of a database.
@@ -74,8 +76,8 @@ impl Throttle {
         self.reserve.store(bytes, Ordering::Relaxed);
     }
 
-    /// Aborts paused compactions because the database is closing. The compactions run again after
-    /// the database is reopened.
+    /// Aborts the compactions that are waiting for disk space, so that the database can close.
+    /// fjall runs these compactions again after the database is reopened.
     pub(super) fn close(&self) {
         self.is_closed.store(true, Ordering::Relaxed);
     }
@@ -105,9 +107,11 @@ impl Throttle {
 
 /// A FIFO semaphore that limits concurrent compactions.
 struct Permits {
-    /// The ticket number for the next compaction.
+    /// The next ticket number to hand out. Each compaction takes a ticket, and compactions start in
+    /// ticket order.
     next_ticket: AtomicU64,
-    /// A compaction may run once its ticket number is below this value.
+    /// A compaction may start once its ticket number is below this value. The value starts at the
+    /// concurrency limit and increases by one whenever a compaction finishes.
     admitted: Mutex<u64>,
     released: Condvar,
 }
@@ -136,7 +140,7 @@ impl Drop for Permit {
     }
 }
 
-/// Creates the compaction filters for one keyspace.
+/// Creates the compaction filter that throttles each compaction of one keyspace.
 pub(super) struct ThrottleFilterFactory {
     pub(super) throttle: Arc<Throttle>,
     pub(super) keyspace: String,
@@ -153,7 +157,8 @@ impl Factory for ThrottleFilterFactory {
             keyspace: self.keyspace.clone(),
             permit: None,
             writeback: None,
-            // Run the first check on the first pair.
+            // Start at the full interval, so that the compaction acquires its permit and checks the
+            // free disk space before it processes the first pair.
             bytes_since_check: CHECK_INTERVAL_BYTES,
         })
     }
@@ -162,11 +167,14 @@ impl Factory for ThrottleFilterFactory {
 struct ThrottleFilter {
     throttle: Arc<Throttle>,
     keyspace: String,
-    /// The compaction's permit. It is acquired on the first check, not when the filter is created,
-    /// because fjall holds the tree's locks while it creates the filter.
+    /// The permit that counts this compaction towards the concurrency limit. It is acquired when
+    /// the filter sees its first key-value pair, not when the filter is created. fjall holds the
+    /// LSM tree's locks while it creates the filter, so waiting for a permit at that point would
+    /// block other work on the tree.
     permit: Option<Permit>,
-    /// Writes back the compaction's output. Writeback starts at the second check, because small
-    /// compactions do not need it.
+    /// Writes the compaction's output to disk incrementally. Writeback only starts once the
+    /// compaction has processed `CHECK_INTERVAL_BYTES`, because a smaller output does not delay
+    /// other fsyncs noticeably.
     writeback: Option<Writeback>,
     bytes_since_check: usize,
 }

@@ -7,7 +7,8 @@ use types::KeyRange;
 use super::{iter::Direction, size::overlaps, view::View};
 use crate::{ColumnFamily, TOMBSTONES_MAX};
 
-/// The number of iterator steps that one check covers.
+/// The number of steps that a bounded iterator takes between lookaheads for long runs of
+/// tombstones. Each lookahead covers this many live keys.
 pub(super) const CHECK_STEPS: usize = 64;
 
 /// Returns true if an iterator may have to skip more than about [`TOMBSTONES_MAX`] tombstones in
@@ -22,7 +23,8 @@ pub(super) fn may_have_long_run(
     let in_ssts = view.any_sst(cf, |table| {
         let (meta, tombstones) = (&table.metadata, table.metadata.tombstone_count);
         let keys = &meta.key_range;
-        // Assume that an SST has a long run only if most of its entries are tombstones.
+        // SST metadata only gives the number of tombstones, not their positions. Assume a long run
+        // if the SST has many tombstones and they make up most of its entries.
         TOMBSTONES_MAX as u64 <= tombstones
             && meta.item_count < 2 * tombstones
             && overlaps(ahead, keys.min(), keys.max())
@@ -30,14 +32,14 @@ pub(super) fn may_have_long_run(
     if in_ssts {
         return true;
     }
-    // The memtable is cheap to scan, so check it directly.
+    // The memtable is cheap to scan, so count the upcoming tombstones in it directly.
     let memtable = view.memtable(cf);
     let Some(mut from) = memtable.items.front().map(|first| first.key().clone()) else {
         return false;
     };
     from.seqno = u64::MAX;
-    /// Maps memtable entries to `(key, is_tombstone)`. This is a macro because the entry type is
-    /// not public.
+    /// Maps memtable entries to `(key, is_tombstone)`. This is a macro because a function would
+    /// have to name the entry type, which is not public.
     macro_rules! keys {
         ($entries:expr) => {
             $entries.map(|entry| (entry.key().user_key.clone(), entry.key().is_tombstone()))
@@ -58,8 +60,10 @@ pub(super) fn may_have_long_run(
     }
 }
 
-/// Returns true if `keys` yields [`TOMBSTONES_MAX`] tombstones in `range` before it yields
-/// [`CHECK_STEPS`] live keys.
+/// Returns true if `keys` starts with a long run of tombstones. Counts tombstones and live keys in
+/// order, and reports a long run if the tombstone count reaches [`TOMBSTONES_MAX`] before the live
+/// key count reaches [`CHECK_STEPS`]. Counting stops at the first key outside `range`. Each item of
+/// `keys` is `(key, is_tombstone)`.
 fn starts_with_long_run(keys: impl Iterator<Item = (Slice, bool)>, range: &KeyRange) -> bool {
     let (mut tombstones, mut live) = (0, 0);
     for (key, is_tombstone) in keys {
@@ -135,8 +139,8 @@ mod tests {
             let first = KeyRange { start: key(0), end: key(2000) };
             assert_eq!(count_pairs(&engine, &first, direction), Ok(1600));
         }
-        // An SST only exposes its total tombstone count. Here, tombstones make up less than half of
-        // the SST's entries, so the run goes undetected.
+        // After a flush, the engine only knows the SST's total tombstone count. Tombstones make up
+        // less than half of this SST's entries, so the iterator does not detect the long run.
         engine.flush().unwrap();
         assert_eq!(count_pairs(&engine, &all, Direction::Forward), Ok(2800));
         let mut batch = WriteBatch::new();

@@ -1,10 +1,11 @@
 //! The memtables and SSTs that a snapshot reads from, captured when the snapshot is published.
 //!
-//! lsm-tree looks up the memtables and SSTs in its version list on every read. After each flush or
-//! compaction, lsm-tree holds the list's lock while it persists the new version with five fsyncs. A
-//! read that normally takes microseconds would then wait for the disk, and so would every other
-//! request on the same thread. The writer that publishes a snapshot therefore does the lookup once,
-//! on behalf of all readers.
+//! lsm-tree, the crate underneath fjall, keeps a version list that records the current memtables
+//! and SSTs. It normally locks this list on every read. After each flush or compaction, lsm-tree
+//! holds the same lock while it persists the new version with five fsyncs. A read that normally
+//! takes microseconds would then wait for the disk, and so would every other request on the same
+//! thread. The writer that publishes a snapshot therefore looks up the memtables and SSTs once, on
+//! behalf of all readers.
 
 use std::{ops::Bound, sync::Arc};
 
@@ -24,31 +25,34 @@ pub(super) type Bounds = (Bound<Slice>, Bound<Slice>);
 
 /// A point-in-time view of the database.
 pub(super) struct View {
-    /// Prevents compactions from dropping the versions that this view can see.
+    /// The fjall snapshot. Holding it prevents compactions from dropping the values that this view
+    /// can see.
     snapshot: ::fjall::Snapshot,
     cfs: [CfView; ColumnFamily::ALL.len()],
 }
 
-/// The memtables and SSTs of one column family. lsm-tree's version types are not public, so they
-/// are stored inside closures.
+/// The memtables and SSTs of one column family. The lsm-tree types that list the SSTs are not
+/// public and cannot be used as field types, so closures capture them instead.
 struct CfView {
-    /// The active memtable followed by the sealed ones, newest first.
+    /// The active memtable followed by the sealed memtables, newest first.
     memtables: Vec<Arc<Memtable>>,
-    /// True if `memtables` includes every sealed memtable.
+    /// True if `memtables` includes every sealed memtable. If false, a point read cannot rely on
+    /// `memtables` and uses a slower range scan instead.
     is_complete: bool,
     tables: Box<VisitTables>,
     range: Box<Range>,
 }
 
-/// Visits SSTs, newest first, until the visitor returns true. If a key is given, only visits the
-/// SSTs that may contain that key.
+/// A function that calls a visitor on each SST, newest first, until the visitor returns true. If a
+/// key is given, the function only visits the SSTs that may contain that key.
 type VisitTables = dyn Fn(Option<&[u8]>, &mut Visitor<'_>) + Send + Sync;
 type Visitor<'a> = dyn FnMut(&Table) -> bool + 'a;
 type Range = dyn Fn(&Bounds, SeqNo) -> Pairs + Send + Sync;
 
 impl View {
-    /// Captures the current state. `previous` is the last published view. There must be no
-    /// concurrent writes.
+    /// Captures the database's current memtables and SSTs. There must be no concurrent writes.
+    /// `previous` is the last published view, from which the new view takes its references to the
+    /// sealed memtables.
     pub(super) fn of(core: &Core, previous: Option<&View>) -> View {
         let snapshot = core.database.snapshot();
         let capture = |cf| {
@@ -100,15 +104,17 @@ impl CfView {
     fn of(keyspace: &Keyspace, previous: &[Arc<Memtable>]) -> CfView {
         let tree = &keyspace.tree;
         let latest = tree.get_version_history_lock().latest_version();
-        // Count the sealed memtables before reading the SST list. If a memtable is flushed between
-        // the two calls, its data is then in the SST list.
+        // Count the sealed memtables before reading the SST list. In the opposite order, a memtable
+        // that is flushed between the two calls would be missing from both the memtable list and
+        // the SST list.
         let sealed = tree.sealed_memtable_count();
         let version = tree.current_version();
         let mut memtables = vec![Arc::clone(&latest.active_memtable)];
         let older = previous.iter().filter(|memtable| memtable.id() != latest.active_memtable.id());
         memtables.extend(older.take(sealed).cloned());
-        // Memtable IDs are consecutive, so a gap means that a memtable is missing from the list.
-        // This can happen if a large batch fills several memtables that no earlier view has seen.
+        // Memtable IDs are consecutive, so a gap means that a sealed memtable is missing from
+        // `memtables`. This can happen if one large batch fills several memtables, because the
+        // previous view has no reference to a memtable that was created after it.
         let is_complete = sealed < memtables.len()
             && memtables.windows(2).all(|pair| pair[0].id() == pair[1].id() + 1);
         CfView {

@@ -2,8 +2,8 @@
 //!
 //! fjall leaves an SST in the page cache and only fsyncs it when the SST is complete. A concurrent
 //! fsync, especially of the Raft log, then has to wait until the whole SST is on disk. To avoid
-//! this delay, a compaction triggers writeback in small steps. As a side effect, the compaction
-//! cannot run faster than the disk.
+//! this delay, a compaction triggers writeback in small steps. Each step waits for the previous
+//! step to finish, so the compaction cannot run faster than the disk.
 
 use std::{
     fs::{self, File},
@@ -13,18 +13,22 @@ use std::{
 
 use runtime::real::start_writeback;
 
-/// How far ahead to probe for new SST numbers. There can be gaps, because other compactions take
-/// numbers from the same sequence.
+/// The number of consecutive SST file numbers to try when looking for a compaction's next output
+/// file. The next file does not always have the next number, because all compactions of a keyspace
+/// take their numbers from one sequence.
 const PROBE_WINDOW: u64 = 16;
 
-/// The maximum number of SSTs to track. A compaction writes one SST at a time, but other
-/// compactions may be writing to the same directory.
+/// The maximum number of recent SSTs to keep open for writeback. A compaction writes only one SST
+/// at a time, but it cannot tell that SST apart from those that other compactions are writing to
+/// the same directory.
 const TRACKED_MAX: usize = 4;
 
-/// Tracks the SSTs that are being written in a directory.
+/// Finds the SSTs that compactions are writing in a directory, and writes their dirty pages to disk
+/// incrementally.
 pub(super) struct Writeback {
     dir: PathBuf,
-    /// The lowest SST number that has not been seen yet.
+    /// The SST file number at which the next search for new SSTs starts. `None` before the first
+    /// search.
     next: Option<u64>,
     tables: Vec<File>,
 }
@@ -34,7 +38,8 @@ impl Writeback {
         Writeback { dir: dir.to_owned(), next: None, tables: Vec::new() }
     }
 
-    /// Discovers new SSTs and starts writeback of all tracked SSTs.
+    /// Opens any newly created SSTs, then starts writing the dirty pages of the most recent SSTs to
+    /// disk.
     pub(super) fn write_back(&mut self) -> io::Result<()> {
         let mut next = match self.next {
             Some(next) => next,
@@ -78,7 +83,8 @@ mod tests {
             (Some(13), 1),
             "only the newest SST should be tracked initially"
         );
-        // Leave gaps in the numbers, as when another compaction has deleted its output.
+        // Leave gaps in the SST numbers. A gap occurs when another compaction takes a number and
+        // its SST is later deleted.
         [13, 15, 30].into_iter().for_each(create);
         writeback.write_back().unwrap();
         assert_eq!((writeback.next, writeback.tables.len()), (Some(31), TRACKED_MAX));

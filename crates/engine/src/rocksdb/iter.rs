@@ -13,8 +13,9 @@ const SCAN_READAHEAD: usize = 2 << 20;
 
 /// An [`Iter`] over a RocksDB snapshot.
 pub(super) struct RocksIter {
-    /// The RocksDB iterator. It borrows from `view` (see [`RocksIter::with_options`]), so this
-    /// field must be declared before `view` in order to be dropped first.
+    /// The RocksDB iterator. It borrows from `view` (see [`RocksIter::with_options`]) and must be
+    /// dropped first. Fields are dropped in declaration order, so this field must stay above
+    /// `view`.
     iter: DBRawIterator<'static>,
     range: KeyRange,
     view: Arc<ViewInner>,
@@ -47,16 +48,17 @@ impl RocksIter {
         }
         let iter = view.core.database.raw_iterator_cf_opt(view.core.cf_handle(cf), options);
         // SAFETY: the transmute only extends the lifetime. The iterator borrows the database and
-        // uses the snapshot, and neither moves nor is dropped while `view` is alive. `RocksIter`
-        // holds `view` and drops the iterator first, because fields are dropped in declaration
-        // order. The raw iterator never escapes `RocksIter`.
+        // uses the snapshot. While `view` is alive, the database and the snapshot are not moved or
+        // dropped. `RocksIter` holds `view` and drops the iterator first, because fields are
+        // dropped in declaration order. The raw iterator never escapes `RocksIter`.
         let iter =
             unsafe { std::mem::transmute::<DBRawIterator<'_>, DBRawIterator<'static>>(iter) };
         RocksIter { iter, range: range.clone(), view }
     }
 
-    /// Returns whether the last move landed on a pair. A RocksDB iterator becomes invalid both at
-    /// the end of the range and on an error, so an invalid iterator's status must be checked.
+    /// Returns true if the last seek or step landed on a pair, and false at the end of the range. A
+    /// RocksDB iterator also becomes invalid on a read error, so this method checks the iterator's
+    /// status and returns any error.
     fn check_position(&self) -> Result<bool> {
         if self.iter.valid() {
             return Ok(true);

@@ -13,8 +13,8 @@ use crate::{
     middle::{EXACT_SCAN_BYTES_MAX, chunk_per_pair, middle_of, resolve_guess},
 };
 
-/// The maximum number of bisection steps. Each step halves the interval, using the first eight
-/// bytes after the common prefix of its bounds.
+/// The maximum number of steps in the binary search for a range's middle key. Each step halves the
+/// key interval that contains the middle key.
 const STEPS_MAX: usize = 128;
 
 /// Returns the approximate size of the keys and values in `range`.
@@ -59,9 +59,9 @@ pub(super) fn middle_key(view: &View, cf: ColumnFamily, range: &KeyRange) -> Res
     resolve_guess(&mut iter, &high)
 }
 
-/// Returns a key about halfway between `low` and `high`. The eight bytes that follow the common
-/// prefix of each key are treated as an integer. Returns `None` if no integer lies strictly between
-/// the two.
+/// Returns a key about halfway between `low` and `high`. In each key, the eight bytes after the two
+/// keys' common prefix are read as a big-endian integer, and the two integers are averaged. Returns
+/// `None` if no integer lies strictly between them.
 fn between(low: &[u8], high: &[u8]) -> Option<Vec<u8>> {
     let common = low.iter().zip(high).take_while(|(a, b)| a == b).count();
     let number = |key: &[u8]| {

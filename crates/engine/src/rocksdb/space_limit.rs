@@ -19,19 +19,22 @@ use ::rust_rocksdb::sst_file_manager::SstFileManager;
 use runtime::real::disk_space;
 use types::limits;
 
-/// No limit is set while the disk has at least this much free space beyond the reserve, because any
-/// compaction fits in that space.
+/// The total SST size is not limited while the disk has at least this much free space, not counting
+/// the space reserved for other writers. Any compaction fits in this much space.
 const AMPLE_FREE_BYTES: u64 = 4 << 30;
 
-/// Extra bytes added to both the SST size limit and the compaction buffer. RocksDB fails
-/// permanently if its SSTs reach the limit, and without the slack a flush could reach it.
-/// Compactions gain no space from the slack, because RocksDB subtracts the buffer from the limit.
+/// Extra bytes added to two RocksDB settings: the limit on the total SST size, and the compaction
+/// buffer (the part of that limit that compactions may not use). RocksDB fails permanently if its
+/// SSTs reach the limit, so the slack keeps a flush from reaching it. Compactions gain no space
+/// from the slack, because both settings grow by the same amount.
 const SLACK: u64 = 4 << 30;
 
-/// A compaction buffer size that blocks all compactions, because it is larger than any disk.
+/// A value for RocksDB's compaction buffer, the space that compactions must leave unused. The value
+/// is larger than any disk, so it blocks all compactions.
 const NO_COMPACTIONS: u64 = 1 << 60;
 
-/// Maintains RocksDB's limit on the total SST size.
+/// Keeps compactions from filling the disk, by adjusting RocksDB's limit on the total SST size to
+/// the free disk space.
 #[derive(Clone)]
 pub(super) struct SpaceLimit {
     dir: PathBuf,
@@ -41,14 +44,14 @@ pub(super) struct SpaceLimit {
 }
 
 impl SpaceLimit {
-    /// Creates the limiter for a database that is about to be opened in `dir`.
+    /// Creates the SST size limit for a database that is about to be opened in `dir`.
     pub(super) fn new(dir: &Path) -> SpaceLimit {
         let reserve = Arc::new(AtomicU64::new(limits::DISK_COMPACTION_RESERVE_BYTES));
         let space_limit =
             SpaceLimit { dir: dir.to_owned(), reserve, sst_manager: SstFileManager::new() };
         if space_limit.low_free_space().is_some() {
-            // RocksDB has not counted the existing SSTs yet, so block compactions until the first
-            // update.
+            // The SST size limit depends on the size of the existing SSTs, which RocksDB only knows
+            // once the database is open. Block all compactions until `update` sets the real limit.
             space_limit.sst_manager.set_compaction_buffer_size(NO_COMPACTIONS);
             space_limit.sst_manager.set_max_allowed_space_usage(NO_COMPACTIONS);
         }
@@ -62,8 +65,9 @@ impl SpaceLimit {
         self.update();
     }
 
-    /// Recomputes the limit. Must be called after the database is opened, whenever its SSTs change,
-    /// and periodically while the disk is nearly full.
+    /// Recomputes RocksDB's limit on the total SST size from the current free disk space. Must be
+    /// called after the database is opened, whenever its SSTs change, and periodically while the
+    /// disk is nearly full.
     pub(super) fn update(&self) {
         let limit = self
             .low_free_space()
@@ -73,7 +77,8 @@ impl SpaceLimit {
         self.sst_manager.set_compaction_buffer_size(reserve + SLACK);
     }
 
-    /// Returns the free disk space if it is low enough to require a limit.
+    /// Returns the free disk space in bytes if it is so low that the total SST size must be
+    /// limited. Returns `None` if there is ample space.
     fn low_free_space(&self) -> Option<u64> {
         let (capacity, available) = disk_space(&self.dir);
         let enough = self.reserve.load(Ordering::Relaxed) + AMPLE_FREE_BYTES;

@@ -60,9 +60,9 @@ impl<V: Value> Cursor<V> {
         self.move_to(self.position.as_ref().and_then(|position| position.prev(&self.tree)));
     }
 
-    /// Looks ahead over up to `entries` entries in the direction of `step`, starting with the
-    /// current entry, and returns the key of the last entry. The cursor does not move. The key may
-    /// be outside the cursor's range.
+    /// Returns the key of the entry that is `entries - 1` steps ahead of the cursor, without moving
+    /// the cursor. `step` determines the direction. If the tree ends sooner, returns the last key
+    /// in that direction. The key may be outside the cursor's range.
     pub(crate) fn peek_ahead(
         &self,
         entries: usize,

@@ -10,8 +10,9 @@ use super::{Node, sorted::Sorted};
 #[derive(Clone, Debug)]
 pub(crate) struct Inner<V> {
     /// The separator keys. Separator `i` is greater than all keys of child `i`, and less than or
-    /// equal to all keys of child `i + 1`. Copies of the node share the separators, because
-    /// separators only change when a child is added or removed.
+    /// equal to all keys of child `i + 1`. The list is reference-counted so that copying the node
+    /// does not copy the list. Most writes leave the list unchanged, because they do not add or
+    /// remove a child.
     separators: Arc<Sorted<Bytes>>,
     children: Vec<Child<V>>,
 }
@@ -23,7 +24,7 @@ pub(crate) struct Child<V> {
     pub(super) node: Arc<Node<V>>,
 }
 
-/// The right-hand node of a split or merge.
+/// The right-hand node that a split produces or a merge consumes, along with its separator key.
 #[derive(Debug)]
 pub(super) struct Right<V> {
     /// The separator key between this node and its left sibling.

@@ -1,9 +1,9 @@
 //! A sorted list that speeds up searches with a contiguous array of key hints.
 //!
-//! Each key is a separate allocation, so the cache miss for loading a key costs more than the
-//! comparison. Neighbouring keys usually share a prefix. The list therefore stores a hint for each
-//! key: the eight bytes that follow the common prefix. A search compares full keys only when their
-//! hints are equal.
+//! Each key is a separate allocation, so comparing a key usually causes a CPU cache miss that costs
+//! more than the comparison itself. The list avoids most of these misses by storing a hint for each
+//! key. Neighbouring keys usually share a prefix, so the hint is the eight bytes that follow the
+//! common prefix. A search compares full keys only when their hints are equal.
 
 use std::{cmp::Ordering, sync::Arc};
 
@@ -35,8 +35,9 @@ impl<V> Keyed for Arc<Entry<V>> {
 pub(crate) struct Sorted<T> {
     /// The length of a prefix that all keys share. This need not be the longest common prefix.
     common: usize,
-    /// The eight bytes after the common prefix of each key, as a big-endian integer. The hints are
-    /// non-decreasing.
+    /// One search hint per item: the eight bytes of its key that follow the common prefix, as a
+    /// big-endian integer. The hints are in non-decreasing order, so a search can bisect them
+    /// without loading the keys.
     hints: Vec<u64>,
     items: Vec<T>,
 }
@@ -63,7 +64,7 @@ impl<T: Keyed> Sorted<T> {
         let hint = hint(key, self.common);
         let from = self.hints.partition_point(|other| *other < hint);
         let Some(first) = self.items.first() else { return Err(0) };
-        // Fast path: the first item with a matching hint is usually the right one.
+        // Fast path: the first item whose hint matches usually has the requested key.
         if self.hints.get(from) == Some(&hint) && self.items[from].key() == key {
             return Ok(from);
         }
@@ -111,7 +112,7 @@ impl<T: Keyed> Sorted<T> {
         self.rebuild_hints();
     }
 
-    /// Recomputes the common prefix and all hints.
+    /// Recomputes the length of the keys' common prefix and each key's search hint.
     fn rebuild_hints(&mut self) {
         let [first, .., last] = &self.items[..] else {
             self.common = self.items.first().map_or(0, |only| only.key().len());
@@ -125,8 +126,8 @@ impl<T: Keyed> Sorted<T> {
     }
 }
 
-/// Returns the eight bytes of `key` that follow the first `common` bytes, zero-padded, as a
-/// big-endian integer.
+/// Returns the search hint for `key`: the eight bytes that follow its first `common` bytes, as a
+/// big-endian integer. A shorter key is padded with zeros.
 fn hint(key: &[u8], common: usize) -> u64 {
     let rest = key.get(common..).unwrap_or_default();
     match rest.first_chunk() {

@@ -1,9 +1,11 @@
-//! A snapshot of the write buffer's backing engine, with an in-memory index of its lock keys.
+//! A snapshot of the write buffer's backing engine, with an in-memory index of the keys in its lock
+//! column family.
 //!
 //! Every transactional read checks for a lock first, and usually finds none. The backing engine
-//! only holds the locks of transactions that were in flight at the last drain. With these few keys
-//! indexed in memory, a lookup of an unlocked key does not have to search the memtables and SSTs. A
-//! very large transaction disables the index until the next flush.
+//! holds few locks: only those of transactions that were in flight when the buffer was last
+//! drained. With these keys indexed in memory, a lookup of an unlocked key does not have to search
+//! the memtables and SSTs. If a very large transaction creates too many locks to index, the index
+//! is disabled until the next flush.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -18,15 +20,17 @@ use crate::{
     tree::{Cursor, Entry, Tree},
 };
 
-/// The maximum number of lock keys to index.
+/// The maximum number of keys in the in-memory index of the lock column family. If the backing
+/// engine holds more locks, the index is disabled.
 const KEYS_MAX: usize = 1024;
 
-/// The sorted [`LOCK_CF`] keys in the backing engine, or `None` if there are too many to index.
+/// A sorted in-memory index of the keys in the backing engine's lock column family. Holds `None` if
+/// the index is disabled because there are too many keys.
 #[derive(Clone, Debug)]
 pub(super) struct LockKeys(Option<Arc<[Bytes]>>);
 
 impl LockKeys {
-    /// Builds the index by scanning `snapshot`.
+    /// Builds the lock key index by scanning the lock column family of `snapshot`.
     fn build(snapshot: &dyn Snapshot) -> Result<LockKeys> {
         let mut iter = snapshot.iter(LOCK_CF, &KeyRange::all())?;
         let mut keys = Vec::new();
@@ -41,7 +45,8 @@ impl LockKeys {
         Ok(LockKeys(Some(keys.into())))
     }
 
-    /// Returns the index as it will be after `changes` has been drained to the backing engine.
+    /// Returns a copy of the lock key index with the buffered puts and deletes in `changes`
+    /// applied. The copy describes the backing engine after those changes have been written to it.
     pub(super) fn with_changes(&self, changes: &Tree<Change>) -> LockKeys {
         let Some(keys) = &self.0 else { return LockKeys(None) };
         let mut keys: BTreeSet<Bytes> = keys.iter().cloned().collect();
@@ -67,7 +72,8 @@ impl LockKeys {
     }
 }
 
-/// A snapshot of the backing engine that uses the lock key index to speed up lock lookups.
+/// A snapshot of the engine behind the write buffer. It keeps an in-memory index of the keys in the
+/// lock column family, so that lookups of unlocked keys do not touch the engine.
 #[derive(Debug)]
 pub(super) struct BackingSnapshot {
     snapshot: Arc<dyn Snapshot>,
@@ -75,12 +81,13 @@ pub(super) struct BackingSnapshot {
 }
 
 impl BackingSnapshot {
-    /// Wraps `snapshot`, whose lock keys are `lock_keys`.
+    /// Wraps `snapshot`. `lock_keys` must be the index of the snapshot's lock column family.
     pub(super) fn new(snapshot: Arc<dyn Snapshot>, lock_keys: LockKeys) -> Arc<BackingSnapshot> {
         Arc::new(BackingSnapshot { snapshot, lock_keys })
     }
 
-    /// Takes a snapshot of `engine` and indexes its lock keys.
+    /// Takes a snapshot of `engine` and builds an in-memory index of the keys in its lock column
+    /// family.
     pub(super) fn of(engine: &dyn Engine) -> Result<Arc<BackingSnapshot>> {
         let snapshot = engine.snapshot()?;
         let lock_keys = LockKeys::build(&*snapshot)?;
@@ -91,9 +98,9 @@ impl BackingSnapshot {
         self.lock_keys.clone()
     }
 
-    /// Returns an iterator over the indexed lock keys. Unlike an engine iterator, it does not have
-    /// to skip lock tombstones. Returns `None` for other column families or if the index is
-    /// disabled.
+    /// Returns an iterator over the lock column family that takes its keys from the in-memory
+    /// index. Unlike an engine iterator, it does not have to skip the tombstones of deleted locks.
+    /// Returns `None` if `cf` is another column family or if the index is disabled.
     fn lock_iter(&self, cf: ColumnFamily, range: &KeyRange) -> Option<Box<dyn Iter>> {
         let keys = self.lock_keys.0.as_ref().filter(|_| cf == LOCK_CF)?;
         Some(Box::new(LockIter::new(Arc::clone(&self.snapshot), Arc::clone(keys), range)))
@@ -141,8 +148,8 @@ mod tests {
         let engine = MemoryEngine::new();
         let mut index = BackingSnapshot::of(&engine).unwrap().lock_keys();
         assert!(!index.may_contain(&key(0)));
-        // Each round adds locks and deletes those of the previous round. The third round exceeds
-        // the limit.
+        // Each round adds new locks and deletes the previous round's locks. The third round adds
+        // more than `KEYS_MAX` locks, which disables the index.
         for (round, count) in [1, 500, KEYS_MAX + 1].into_iter().enumerate() {
             let mut changes = Tree::default();
             for i in 0..count {

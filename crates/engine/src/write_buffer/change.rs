@@ -1,10 +1,11 @@
 //! The net change to a key within one layer of the write buffer.
 //!
-//! Most locks are deleted before their layer is drained, and these locks should never reach the
-//! backing engine. If their deletes were drained, the backing engine would receive millions of
-//! tombstones for keys that it never stored, and every lock scan would have to skip those
-//! tombstones. A lock that does not exist in the layer's base is therefore marked [`Change::New`].
-//! Deleting a `New` lock removes its entry from the layer instead of recording a tombstone.
+//! Most locks are deleted while they are still buffered, and these locks should never reach the
+//! backing engine. If their deletes were written to the backing engine, it would receive millions
+//! of tombstones for keys that it never stored, and every lock scan would have to skip those
+//! tombstones. A lock is therefore marked [`Change::New`] if its key does not exist in the snapshot
+//! beneath the layer. Deleting a `New` lock removes its entry from the layer instead of recording a
+//! tombstone.
 
 use types::Bytes;
 
@@ -13,12 +14,14 @@ use crate::{
     tree::{Tree, Value},
 };
 
-/// The change to a key relative to the layer's base snapshot.
+/// A buffered put or delete of one key. The change overrides the key's value in the underlying
+/// snapshot.
 #[derive(Clone, Debug)]
 pub(super) enum Change {
-    /// The key was written and is known not to exist in the base.
+    /// The key was written, and is known not to exist in the underlying snapshot. Deleting the key
+    /// later therefore needs no tombstone.
     New(Bytes),
-    /// The key was written and may exist in the base.
+    /// The key was written, and may also exist in the underlying snapshot.
     Put(Bytes),
     /// The key was deleted.
     Removed,
@@ -40,11 +43,15 @@ impl Value for Change {
     }
 }
 
-/// The lock column family. Most of its keys are deleted before their layer is drained.
+/// The lock column family. The write buffer treats it specially, because most locks are deleted
+/// before they would be written to the backing engine.
 pub(super) const LOCK_CF: ColumnFamily = ColumnFamily::Lock;
 
-/// Sets `key` in [`LOCK_CF`] to `value`, or deletes the key if `value` is `None`. `in_base` must be
-/// true if the key may exist in the layer's base.
+/// Buffers a write to the lock column family in `changes`. Sets `key` to `value`, or deletes the
+/// key if `value` is `None`.
+///
+/// `in_base` must be true if the key may exist in the snapshot beneath `changes`. If the key is
+/// known not to exist there, a delete removes the buffered entry instead of recording a tombstone.
 pub(super) fn write_lock(
     changes: &mut Tree<Change>,
     key: &Bytes,

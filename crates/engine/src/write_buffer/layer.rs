@@ -1,4 +1,5 @@
-//! A snapshot that overlays in-memory changes on a base snapshot.
+//! A snapshot that overlays buffered in-memory changes on an underlying snapshot, called the base
+//! snapshot.
 
 use std::{cmp::Ordering, sync::Arc};
 
@@ -14,7 +15,8 @@ use crate::{
     tree::{Cursor, Entry, Position},
 };
 
-/// A set of puts and deletes on top of the `base` snapshot.
+/// A set of buffered puts and deletes on top of the `base` snapshot. Reads check the buffered
+/// changes first and fall back to `base`.
 #[derive(Clone, Debug)]
 pub(super) struct Layer {
     pub(super) changes: CfTrees<Change>,
@@ -44,8 +46,9 @@ impl Snapshot for Layer {
 }
 
 impl Layer {
-    /// Returns an iterator that merges the changes with the base. The iterator returns
-    /// `Interrupted` if one move would skip more than `tombstones_max` buffered deletes.
+    /// Returns an iterator that merges this layer's buffered changes with the pairs of the
+    /// underlying snapshot. The iterator returns `Interrupted` if one seek or step would skip more
+    /// than `tombstones_max` buffered deletes.
     fn merged_iter(
         &self,
         open: Open,
@@ -71,22 +74,26 @@ impl Layer {
     }
 }
 
-/// A merging iterator over two sources: a layer's changes and the layer's base.
+/// An iterator that merges two sources: a layer's buffered changes and the snapshot beneath them.
+/// If both sources have the same key, the buffered change wins.
 ///
-/// While the iterator is valid, each source is positioned at the current key. A source that lacks
-/// the current key is positioned at its next key in the direction of the last move. A change
-/// shadows a base pair with the same key.
+/// While the iterator is valid, each source is positioned at the current key. A source that does
+/// not contain the current key is positioned at its next key in the direction of iteration.
 struct LayerIter {
     changes: Cursor<Change>,
     base: Window,
     tombstones_max: usize,
     direction: Direction,
-    /// The number of buffered changes that the next window over the base will span.
+    /// Controls how far ahead the underlying snapshot is read. That snapshot is read lazily, one
+    /// key range at a time. The next range will be just wide enough to include the keys of this
+    /// many upcoming buffered changes. The number is reset to 1 by a seek, and doubles with each
+    /// range.
     lookahead: usize,
     current: Option<Source>,
 }
 
-/// The source of the iterator's current pair.
+/// Identifies where the iterator's current pair comes from: the buffered changes or the underlying
+/// snapshot.
 #[derive(Clone, Copy, Debug)]
 enum Source {
     Changes,
@@ -94,7 +101,9 @@ enum Source {
 }
 
 impl LayerIter {
-    /// Repositions both sources, then moves to the first visible pair in `direction`.
+    /// Performs a seek. Calls `changes` to position the cursor over the buffered changes, and
+    /// `base` to position the iterator over the underlying snapshot. Then moves to the first live
+    /// pair in `direction`.
     fn seek_with(
         &mut self,
         direction: Direction,
@@ -108,7 +117,8 @@ impl LayerIter {
         self.find_visible()
     }
 
-    /// Moves to the first pair of the range in `direction`.
+    /// Moves to the first pair of the range if `direction` is forward, and to the last pair if it
+    /// is backward.
     fn seek_to_start(
         &mut self,
         direction: Direction,
@@ -120,9 +130,12 @@ impl LayerIter {
         })
     }
 
-    /// Opens the next window over the base, unless the base has already been searched up to the
-    /// next change. Each window spans twice as many changes as the previous window. After the last
-    /// change, the window covers the rest of the range.
+    /// Opens the next key range of the underlying snapshot, which is read lazily, one range at a
+    /// time. Does nothing if the snapshot has already been read up to the key of the next buffered
+    /// change.
+    ///
+    /// The new range ends after the next `lookahead` buffered changes, and `lookahead` then
+    /// doubles. If no buffered changes remain, the new range covers all remaining keys.
     fn extend_base(&mut self) -> Result<()> {
         let until = match self.changes.entry() {
             Some(change) if self.base.has_reached(&change.key) => return Ok(()),
@@ -139,7 +152,8 @@ impl LayerIter {
         self.base.open_next(until.as_deref())
     }
 
-    /// Moves to the first visible pair in the current direction, skipping deleted keys.
+    /// Moves to the nearest live pair in the current direction, taking it from the buffered changes
+    /// or from the underlying snapshot. Skips keys that a buffered delete hides.
     fn find_visible(&mut self) -> Result<bool> {
         self.current = None;
         let mut tombstones = 0;
@@ -173,8 +187,8 @@ impl LayerIter {
         }
     }
 
-    /// Advances past the current change. If the change shadows a base pair, advances past that pair
-    /// too.
+    /// Advances past the current buffered change. If the underlying snapshot has a pair with the
+    /// same key, skips that pair too, because the change overrides it.
     fn skip_change(&mut self) -> Result<()> {
         let base = self.base.pair();
         let is_shadowing = |entry: &Entry<_>| base.is_some_and(|base| base.key() == entry.key);
@@ -188,11 +202,12 @@ impl LayerIter {
         Ok(())
     }
 
-    /// Moves to the next visible pair in `direction`.
+    /// Moves to the next live pair in `direction`.
     fn advance(&mut self, direction: Direction) -> Result<bool> {
         if self.direction != direction {
-            // When the direction changes, a source may be positioned on either side of the current
-            // key. Seek both sources back to the current key first.
+            // The direction is changing. The cursor over the buffered changes or the snapshot
+            // iterator may already be past the current key in the old direction. Seek both back to
+            // the current key before stepping.
             let key = self.key_bytes();
             match direction {
                 Direction::Forward => self.seek(&key)?,

@@ -1,4 +1,5 @@
-//! An iterator over the indexed lock keys. It fetches each lock's value with a point read.
+//! An iterator over the backing engine's lock column family. It takes the keys from an in-memory
+//! index, and fetches each lock's value with a point read.
 
 use std::{ops::Range, sync::Arc};
 
@@ -9,7 +10,7 @@ use crate::{Iter, Result, Snapshot};
 
 pub(super) struct LockIter {
     snapshot: Arc<dyn Snapshot>,
-    /// The indexed lock keys, sorted.
+    /// All keys in the snapshot's lock column family, sorted.
     keys: Arc<[Bytes]>,
     /// The positions in `keys` that fall within the iterator's key range.
     in_range: Range<usize>,
@@ -31,13 +32,15 @@ impl LockIter {
         LockIter { snapshot, keys, in_range: start..end.max(start), current: None }
     }
 
-    /// Moves to the first existing key at or after `index`.
+    /// Moves to the first key in `keys[index..]` that is within the iterator's range and exists in
+    /// the snapshot.
     fn forward(&mut self, index: usize) -> Result<bool> {
         let mut indexes = index.max(self.in_range.start)..self.in_range.end;
         self.find(&mut indexes)
     }
 
-    /// Moves to the last existing key before `index`.
+    /// Moves to the last key in `keys[..index]` that is within the iterator's range and exists in
+    /// the snapshot.
     fn backward(&mut self, index: usize) -> Result<bool> {
         let mut indexes = (self.in_range.start..index.min(self.in_range.end)).rev();
         self.find(&mut indexes)

@@ -22,8 +22,8 @@ fn put(engine: &dyn Engine, number: u64) -> Result<()> {
     engine.write(batch)
 }
 
-/// Returns the number of the last batch that the engine holds. Panics unless the engine holds
-/// exactly the batches up to that number.
+/// Returns the number of the last batch that the engine holds. Panics unless the engine's contents
+/// are exactly the result of applying batches 1 to that number.
 fn last(engine: &dyn Engine) -> u64 {
     let snapshot = engine.snapshot().unwrap();
     let number = |key: &[u8]| {
@@ -70,7 +70,8 @@ fn crash_keeps_prefix_with_all_synced_writes() {
     for seed in 0..20 {
         let mut rng = Rng::new(seed);
         let disk = MemoryEngine::with_journal();
-        // The smaller limits make the background thread drain some of the writes.
+        // With the two smaller buffer sizes, the buffer fills up, so the background thread drains
+        // some of the writes between syncs.
         let engine = buffered(&disk, [1, 5_000, 1 << 20][seed as usize % 3]);
         let mut synced = 0;
         for number in 1..200 {
@@ -128,8 +129,8 @@ fn deleted_locks_never_reach_backing_engine() {
     );
     engine.sync().unwrap();
     assert_eq!(locks(&disk), ["c"]);
-    // Once a lock is in the backing engine, its deletion must be drained, even if the lock was
-    // deleted and rewritten in the buffer in between.
+    // Lock "c" is now in the backing engine, so its deletion must be written there too. This must
+    // hold even if the lock is deleted, rewritten and deleted again within the buffer.
     write(&[("c", false), ("d", true)]);
     write(&[("c", true), ("d", false)]);
     write(&[("c", false)]);
@@ -156,8 +157,8 @@ fn backing_engine_failure_poisons_buffer() {
     let disk = MemoryEngine::with_journal();
     let engine = buffered(&disk, 1_000);
     disk.fail_next_write(ErrorKind::Other);
-    // The drain fails in the background. A later write reports the error, at the latest when the
-    // buffer is full.
+    // The background thread hits the failure when it writes the buffer to the backing engine. A
+    // later write reports the error, at the latest when the buffer is full.
     let rejected = (1..1_000).find_map(|number| put(&engine, number).err());
     assert!(matches!(rejected, Some(Error::Poisoned { .. })), "{rejected:?}");
     assert!(engine.sync().is_err() && engine.snapshot().is_err());

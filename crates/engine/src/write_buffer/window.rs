@@ -1,9 +1,10 @@
-//! A lazy iterator over a layer's base snapshot. It reads one bounded key range, called a window,
-//! at a time.
+//! A lazy iterator over the snapshot beneath a layer of buffered changes. It reads one bounded key
+//! range, called a window, at a time.
 //!
 //! To find its first pair, an engine iterator may have to skip a million tombstones. A reader
 //! should not pay that cost if it only needs buffered changes that sort before the tombstones. The
-//! range is therefore read in consecutive windows, and each window is opened on demand.
+//! iterator's range is therefore divided into consecutive windows, and each window is opened only
+//! when the reader reaches it.
 
 use std::sync::Arc;
 
@@ -22,17 +23,19 @@ pub(super) enum Direction {
 /// [`Snapshot::scan`].
 pub(super) type Open = fn(&dyn Snapshot, ColumnFamily, &KeyRange) -> Result<Box<dyn Iter>>;
 
-/// A windowed iterator over a base snapshot.
+/// An iterator that reads a snapshot lazily, one sub-range (window) at a time. Each window gets its
+/// own bounded engine iterator, so the engine never skips tombstones beyond the end of the window.
 pub(super) struct Window {
     base: Arc<dyn Snapshot>,
     open: Open,
     cf: ColumnFamily,
     range: KeyRange,
     direction: Direction,
-    /// The iterator over the current window.
+    /// The engine iterator over the sub-range (window) that is currently being read. `None` if no
+    /// window has been opened since the last seek.
     iter: Option<Box<dyn Iter>>,
-    /// The part of the range that follows the current window in the direction of iteration, or
-    /// `None` if nothing remains.
+    /// The part of `range` that is still to be opened in the direction of iteration, or `None` if
+    /// nothing remains.
     remaining: Option<KeyRange>,
 }
 
@@ -49,8 +52,8 @@ impl Window {
 
     /// Starts a forward scan at the first key at or after `key`.
     pub(super) fn seek(&mut self, key: &[u8]) -> Result<()> {
-        // Reuse the open iterator if `key` is in the current window, at or after the iterator's
-        // position.
+        // Reuse the open engine iterator if `key` is within that iterator's bounds and is not
+        // before its current position.
         if self.direction == Direction::Forward
             && self.has_reached(key)
             && let Some(iter) = &mut self.iter
@@ -84,7 +87,7 @@ impl Window {
         self.remaining = Some(range).filter(|range| !range.is_empty());
     }
 
-    /// Returns true if `key` is in the current window, or precedes that window in the direction of
+    /// Returns true if the sub-ranges opened so far extend at least to `key` in the direction of
     /// iteration.
     pub(super) fn has_reached(&self, key: &[u8]) -> bool {
         self.remaining.as_ref().is_none_or(|remaining| match self.direction {
@@ -93,8 +96,9 @@ impl Window {
         })
     }
 
-    /// Opens the next window. The window extends up to and including `until`, or to the end of the
-    /// range if `until` is `None`. The current window must be exhausted.
+    /// Opens an engine iterator over the next sub-range (window) of the remaining keys. The window
+    /// extends up to and including the key `until`, or covers all remaining keys if `until` is
+    /// `None`. The previous window must have been read to its end.
     pub(super) fn open_next(&mut self, until: Option<&[u8]>) -> Result<()> {
         let Some(remaining) = self.remaining.take() else { return Ok(()) };
         let split = until.map(|until| match self.direction {
@@ -124,7 +128,7 @@ impl Window {
         Ok(())
     }
 
-    /// Advances to the next pair in the current window.
+    /// Advances to the next pair within the open sub-range (window). Does not open the next window.
     pub(super) fn step(&mut self) -> Result<()> {
         if let Some(iter) = &mut self.iter {
             match self.direction {
@@ -135,8 +139,8 @@ impl Window {
         Ok(())
     }
 
-    /// Returns the iterator positioned at the current pair, or `None` if the current window is
-    /// exhausted.
+    /// Returns the engine iterator, positioned at the current pair. Returns `None` if no sub-range
+    /// (window) is open, or if the open one has been read to its end.
     pub(super) fn pair(&self) -> Option<&dyn Iter> {
         self.iter.as_deref().filter(|iter| iter.valid())
     }

@@ -30,7 +30,8 @@ fn change(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
     let mut bytes = fs::read(path).unwrap();
     change(&mut bytes);
     if path.extension().is_some_and(|name| name == "jnl") {
-        // fjall preallocates 64 MiB, so avoid writing back the trailing zeros.
+        // fjall preallocates each WAL file to 64 MiB. Drop the trailing zeros, so that the test
+        // does not have to write them to disk.
         bytes.truncate(disk::content_end(&bytes));
     }
     fs::write(path, bytes).unwrap();
@@ -114,8 +115,9 @@ macro_rules! disk_tests {
             }
 
             /// Simulates a WAL page that never reached the disk although later pages did. Recovery
-            /// must yield a prefix of the batches. A store detects the lost batches because its
-            /// applied index is stale.
+            /// must yield a prefix of the batches. A store can tolerate losing the later batches,
+            /// because its applied index is lost along with them and it reapplies the entries from
+            /// its Raft log.
             #[test]
             fn hole_in_wal_leaves_a_prefix() {
                 let (dir, open) = setup($kind);
