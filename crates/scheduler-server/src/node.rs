@@ -106,24 +106,27 @@ impl SchedulerNode {
         Ok(SchedulerNode { addr, address, scheduler, local_member, local })
     }
 
-    /// Returns the advertised address.
+    /// Returns the address that this member advertises to clients and to other members.
     pub fn address(&self) -> &str {
         &self.address
     }
 
-    /// Records the current address of `other` in this member's routes. After a restart, the address
-    /// in the replicated member list may be out of date.
+    /// Tells this member to send its messages for `other` to the address where `other` is listening
+    /// now. The replicated member list may still hold the address that `other` had before a
+    /// restart.
     pub fn add_route_to(&self, other: &SchedulerNode) {
         self.local_member.record_address(other.scheduler.member_id(), other.address());
     }
 
-    /// Waits until the group has a leader. A single-member group has one from the start.
+    /// Waits until the scheduler group has a leader. Returns immediately in a single-member group,
+    /// whose only member is the leader from the start.
     pub async fn wait_for_leader(&self) {
         let mut leadership = self.scheduler.leadership();
         if leadership.borrow().leader.is_none() {
             tracing::info!("waiting for a quorum of scheduler members");
         }
-        // The wait fails if the scheduler has stopped. `stop_on_failure` reports the cause.
+        // The wait fails only if the scheduler has stopped. The error is ignored here because the
+        // `stop_on_failure` task reports it.
         let _ = leadership.wait_for(|leadership| leadership.leader.is_some()).await;
     }
 
@@ -132,13 +135,15 @@ impl SchedulerNode {
         self.addr
     }
 
-    /// Returns this member's services for in-process calls from a store.
+    /// Returns a handle through which stores in the same process call this member's services
+    /// directly, without a network connection.
     pub fn local(&self) -> Arc<LocalScheduler> {
         Arc::clone(&self.local)
     }
 
-    /// Transfers leadership to another member if any is eligible, so that clients do not have to
-    /// wait for an election after this process exits.
+    /// Transfers leadership to another member, if this member is the leader and another member is
+    /// eligible. Call this before the process exits, so that clients do not have to wait for an
+    /// election.
     pub async fn resign(&self) {
         if self.scheduler.transfer_leader(None).is_ok() {
             let election_timeout = limits::SCHEDULER_TICK * limits::SCHEDULER_ELECTION_TICKS;
@@ -154,7 +159,8 @@ impl SchedulerNode {
     }
 }
 
-/// Builds the services on the scheduler's port, and spawns the quorum loss recovery task.
+/// Builds the gRPC and HTTP services that the scheduler's port serves. Also spawns the task that
+/// recovers regions from quorum loss.
 fn build_services(
     pd: &PdService,
     placement: &PlacementService,
@@ -257,8 +263,9 @@ async fn open_scheduler(
     Ok(scheduler)
 }
 
-/// Ticks the scheduler until the process starts draining. Each tick drives scheduling, and extends
-/// the TSO window before requests exhaust it.
+/// Ticks the scheduler periodically until the process starts shutting down. Each tick runs
+/// scheduling. It also reserves more timestamps ahead of time, so that TSO requests do not have to
+/// wait for a disk write.
 async fn run_ticker(scheduler: SchedulerHandle, process: Process) {
     let mut ticks = tokio::time::interval(limits::TSO_UPDATE_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -271,7 +278,8 @@ async fn run_ticker(scheduler: SchedulerHandle, process: Process) {
     }
 }
 
-/// Logs every leader change. A single-member group never changes its leader.
+/// Logs every change of scheduler leader. Logs nothing in a single-member group, whose leader never
+/// changes.
 async fn log_leader_changes(scheduler: SchedulerHandle, process: Process) {
     let mut leadership = scheduler.leadership();
     let mut last_logged = *leadership.borrow();
@@ -300,8 +308,9 @@ async fn log_leader_changes(scheduler: SchedulerHandle, process: Process) {
     }
 }
 
-/// Logs a warning about the outcome of ID and TSO recovery: either the scheduler's data was stale,
-/// or some stores did not report in time.
+/// Logs a warning about ID and TSO recovery, in which a starting scheduler asks the stores for the
+/// highest ID and timestamp they have seen. The warning says either that the scheduler's data was
+/// stale, or that some stores did not report in time.
 fn log_id_recovery(outcome: &RecoveryOutcome) {
     let RecoveryOutcome { was_behind, unreported, next_id, last_timestamp } = outcome;
     let unreported: Vec<String> = unreported.iter().map(StoreId::to_string).collect();
@@ -321,8 +330,10 @@ fn log_id_recovery(outcome: &RecoveryOutcome) {
     }
 }
 
-/// Pushes pending operator steps to stores until the process starts draining. A step cannot be sent
-/// until the IDs in it are durable, so this runs in its own task to avoid delaying the ticker.
+/// Periodically sends pending operator steps to stores, until the process starts shutting down.
+///
+/// A step may contain newly allocated IDs, and must wait until that allocation is durable. This
+/// loop is separate from `run_ticker` so that the wait does not delay ticks.
 async fn push_operator_steps(pd: PdService, process: Process) {
     let mut ticks = tokio::time::interval(limits::PATROL_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -335,7 +346,7 @@ async fn push_operator_steps(pd: PdService, process: Process) {
         match pd.push_operator_steps().await {
             // Only the leader pushes steps. Keep running, because this member may be elected later.
             Ok(()) | Err(Error::NotLeader { .. }) => {}
-            // The scheduler has stopped. `stop_on_failure` reports the cause.
+            // The scheduler has stopped. The `stop_on_failure` task reports the error.
             Err(_) => return,
         }
     }

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::{ApiResult, call_core, success};
 use crate::service::pd::{PdService, is_owner_record};
 
-/// The service ID under which the txn safe point is listed.
+/// The service ID under which the txn safe point appears in the list of service safe points.
 const GC_WORKER: &str = "gc_worker";
 
 /// Returns the GC safe point, the txn safe point and the service safe points. The txn safe point

@@ -54,9 +54,11 @@ async fn create(State(pd): State<PdService>, body: String) -> ApiResult {
     CreateRequest { id: None, ..CreateRequest::parse(&body)? }.create(&pd).await
 }
 
-/// Handles `POST keyspaces/id`, which creates a keyspace with the ID given in the body. Use it when
-/// data already exists under that ID. This handler shares its route with `GET keyspaces/{name}`,
-/// because a keyspace may be named `id`.
+/// Handles `POST keyspaces/id`, which creates a keyspace with the ID given in the body. This is
+/// useful when the stores already hold data under that keyspace ID.
+///
+/// The handler is registered on the route `keyspaces/{name}`, and rejects every name except `id`. A
+/// separate `keyspaces/id` route would also capture `GET` requests for a keyspace named `id`.
 async fn create_with_id(
     State(pd): State<PdService>,
     Path(path): Path<String>,
@@ -93,7 +95,8 @@ struct Page {
     limit: String,
 }
 
-/// Lists up to `limit` keyspaces, starting at `page_token`. A missing or zero limit means no limit.
+/// Lists up to `limit` keyspaces, starting at the keyspace ID in `page_token`. A missing or zero
+/// limit means no limit.
 async fn list(State(pd): State<PdService>, Query(page): Query<Page>) -> ApiResult {
     let number = |text: &str, name| match text {
         "" => Ok(0),
@@ -103,7 +106,8 @@ async fn list(State(pd): State<PdService>, Query(page): Query<Page>) -> ApiResul
     };
     let from = number(&page.page_token, "page_token")?;
     let limit = usize::try_from(number(&page.limit, "limit")?).unwrap_or(usize::MAX);
-    // Fetch one extra keyspace. Its ID is the next page token.
+    // Fetch one keyspace more than the limit. The ID of the extra keyspace becomes the next page
+    // token.
     let fetch_limit = if limit == 0 { 0 } else { limit.saturating_add(1) };
     let mut found =
         call_core(&pd, move |scheduler, _| Ok(scheduler.all_keyspaces(from, fetch_limit))).await?;
@@ -114,8 +118,8 @@ async fn list(State(pd): State<PdService>, Query(page): Query<Page>) -> ApiResul
     })))
 }
 
-/// Changes a keyspace's state, which controls whether clients may use it. Example body:
-/// `{"state": "disabled"}`.
+/// Changes a keyspace's state. The state controls whether clients may use the keyspace. Example
+/// body: `{"state": "disabled"}`.
 async fn set_state(
     State(pd): State<PdService>,
     Path(name): Path<String>,

@@ -30,7 +30,8 @@ pub(super) fn router() -> Router<PdService> {
         .route("/leader/transfer/{name}", post(transfer))
 }
 
-/// Reports each member's health. A member is healthy if it responds with this cluster's ID.
+/// Reports the health of each scheduler member. A member is healthy if it responds to a probe, and
+/// its response carries this cluster's ID.
 async fn health(State(pd): State<PdService>, caller: Option<Extension<Caller>>) -> ApiResult {
     let (members, _) = pd.members()?;
     let health = members.iter().map(|member| async {

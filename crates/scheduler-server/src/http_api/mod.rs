@@ -130,8 +130,8 @@ impl IntoResponse for ApiError {
 
 type ApiResult = Result<Json<Value>, ApiError>;
 
-/// Runs `call` on the scheduler core, and waits until the state that the result depends on is
-/// durable.
+/// Runs `call` on the scheduler core and returns its result. Before returning, waits until every
+/// state change that the result reflects is durable.
 async fn call_core<T: Send + 'static>(
     pd: &PdService,
     call: impl FnOnce(&mut Scheduler, Now) -> scheduler::Result<scheduler::Response<T>> + Send,
@@ -139,15 +139,15 @@ async fn call_core<T: Send + 'static>(
     Ok(pd.scheduler().run(call).await?)
 }
 
-/// Parses a request body as a JSON object. The content type is ignored because curl sends every
-/// body as form data by default.
+/// Parses a request body as a JSON object. The `Content-Type` header is ignored, because curl
+/// labels every body as form data by default, even if the body is JSON.
 fn parse_object(body: &str) -> Result<Map<String, Value>, ApiError> {
     serde_json::from_str(body)
         .map_err(|error| ApiError::bad_request(format!("invalid request body: {error}")))
 }
 
-/// Returns the response to a successful change. As in PD, the body is a message encoded as a JSON
-/// string. Callers copy PD's wording for these messages.
+/// Builds the response for a request that succeeded in changing something. As in PD, the body is
+/// `message` encoded as a JSON string. The handlers use the same message texts as PD.
 fn success(message: &str) -> ApiResult {
     Ok(Json(message.into()))
 }

@@ -14,14 +14,14 @@ use crate::service::pd::PdService;
 /// Maximum number of split keys in one operator.
 const SPLIT_KEYS_MAX: usize = SPLIT_REGIONS_MAX as usize;
 
-/// Lists the running operators, one line each.
+/// Lists the running operators as a JSON array, with a one-line description of each operator.
 pub(super) async fn list(State(pd): State<PdService>) -> ApiResult {
     let operators = call_core(&pd, |scheduler, _| Ok(scheduler.operators())).await?;
     Ok(Json(operators.iter().map(format_operator).collect()))
 }
 
-/// Returns the region's running operator, or an operator of the region that finished in the last
-/// few minutes.
+/// Returns the status of the operator that is running on the region. If none is running, returns
+/// the status of the region's last operator, provided that it finished within the last few minutes.
 pub(super) async fn by_region(State(pd): State<PdService>, Path(region): Path<u64>) -> ApiResult {
     let info = call_core(&pd, move |scheduler, _| scheduler.operator(RegionId(region))).await?;
     let status = match info.status {
@@ -57,8 +57,8 @@ pub(super) async fn cancel(State(pd): State<PdService>, Path(region): Path<u64>)
     success("The pending operator is canceled.")
 }
 
-/// Lists PD's names for the two balance schedulers. A balance scheduler cannot be removed, but
-/// setting its schedule limit to zero disables it.
+/// Lists the leader balancer and the region balancer, under the names that PD uses for them. The
+/// list is fixed. To disable a balancer, set its schedule limit to zero.
 pub(super) async fn schedulers() -> Json<Value> {
     Json(json!(["balance-leader-scheduler", "balance-region-scheduler"]))
 }
@@ -100,8 +100,9 @@ fn parse_request(request: &Map<String, Value>) -> Result<(RegionId, Change), Api
     Ok((RegionId(number("region_id")?), change))
 }
 
-/// Parses the split keys. Each is a key in its stored encoding, written as a hex string. Returns no
-/// keys if the region should be split in the middle.
+/// Parses the split keys of a `split-region` request. Each key is a hex string, and is already in
+/// the encoding that stores use on disk. Returns an empty list if the request's policy is not
+/// `usekey`, which means that the region is split in the middle.
 fn split_keys(request: &Map<String, Value>) -> Result<Vec<Bytes>, ApiError> {
     let by_key = request
         .get("policy")

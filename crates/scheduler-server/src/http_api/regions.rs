@@ -15,11 +15,12 @@ use types::{Bytes, KeyRange, Peer, PeerRole, RegionId, StoreId, typed};
 use super::{ApiError, ApiResult, call_core};
 use crate::service::pd::PdService;
 
-/// Default number of regions that a scan returns.
+/// The number of regions that a scan returns if the request has no `limit` parameter.
 const SCAN_LIMIT: usize = 16;
 
-/// Batch sizes for scanning and for serializing regions. A batch takes 1-2 ms. Handlers yield
-/// between batches so that they do not delay other tasks, especially TSO requests.
+/// The number of regions per batch when scanning, and when serializing to JSON. A batch takes 1-2
+/// ms. Handlers yield between batches, so that a long listing does not delay other tasks such as
+/// TSO requests.
 const SCAN_BATCH_SIZE: usize = 1024;
 const SERIALIZE_BATCH_SIZE: usize = 32;
 
@@ -56,8 +57,9 @@ pub(super) async fn by_store(State(pd): State<PdService>, Path(id): Path<u64>) -
     regions_where(&pd, move |_, info, _| info.region.peer_on(StoreId(id)).is_some()).await
 }
 
-/// Lists the regions that match one of PD's checks, such as `miss-peer`. The `one-machine` check is
-/// a tinykv extension. It lists the regions that would lose quorum if a single machine failed.
+/// Lists the regions that have the condition named by `check`, such as `miss-peer` (too few
+/// replicas). The names are PD's, except for `one-machine`, which lists the regions that would lose
+/// quorum if a single machine failed.
 pub(super) async fn by_check(State(pd): State<PdService>, Path(check): Path<String>) -> ListResult {
     let predicate: fn(&Scheduler, &RegionInfo, usize) -> bool = match check.as_str() {
         "miss-peer" => |_, info, max_replicas| info.region.peers.len() < max_replicas,
@@ -81,8 +83,9 @@ pub(super) async fn by_id(State(pd): State<PdService>, Path(id): Path<u64>) -> A
     )
 }
 
-/// Returns the region that contains a key. The key is in its stored encoding, and is either
-/// percent-encoded or, with `?format=hex`, hex-encoded.
+/// Returns the region that contains the key in the URL path. The key must be in the encoding that
+/// stores use on disk. In the URL it is percent-encoded, or hex-encoded if the query has
+/// `format=hex`.
 pub(super) async fn by_key(State(pd): State<PdService>, uri: Uri) -> ApiResult {
     // Parse the URI directly because keys are arbitrary bytes and axum's path extractors accept
     // only UTF-8.
@@ -177,7 +180,7 @@ fn region_json(info: &RegionInfo) -> Value {
         "read_bytes": info.bytes_read,
         "written_keys": info.keys_written,
         "read_keys": info.keys_read,
-        // In MiB, rounded up so that a non-empty region never reports 0.
+        // The size is in MiB, rounded up so that a non-empty region never reports 0.
         "approximate_size": info.approximate_size.div_ceil(1 << 20),
         "approximate_keys": info.approximate_keys,
     })
@@ -204,8 +207,8 @@ fn query_value(query: &str, name: &str) -> Vec<u8> {
     pairs.find(|(found, _)| found == name.as_bytes()).map(|(_, value)| value).unwrap_or_default()
 }
 
-/// Decodes a key from a URL. Hex-decodes the key if the query has `format=hex`, and returns it
-/// unchanged if not.
+/// Decodes a key that was taken from a URL. If `query` contains `format=hex`, the key is
+/// hex-decoded. Otherwise it is returned unchanged.
 fn stored_key(key: Vec<u8>, query: &str) -> Result<Bytes, ApiError> {
     match query_value(query, "format").as_slice() {
         b"hex" => from_hex(&String::from_utf8_lossy(&key)),

@@ -12,12 +12,14 @@ use serde_json::{Map, Value, json};
 use super::{ApiError, ApiResult, call_core};
 use crate::service::pd::PdService;
 
-/// The resolved timestamp that PD reports for a store that is unknown, is a tombstone or has no
-/// leaders. These stores have no pending commits, so they must not lower the minimum.
+/// The placeholder resolved timestamp for a store that is unknown, is a tombstone, or leads no
+/// regions. No transaction can commit on such a store. As in PD, the placeholder is the maximum
+/// value, so that it never lowers the minimum across stores.
 const NO_RESOLVED_TS: u64 = u64::MAX;
 
-/// Returns the minimum resolved timestamp over all stores. `?scope=cluster` adds the value of each
-/// store, and `?scope=1,2` restricts the response to the listed stores.
+/// Returns the minimum resolved timestamp across all stores. With `?scope=cluster`, the response
+/// also lists each store's own resolved timestamp. With store IDs, as in `?scope=1,2`, both the
+/// minimum and the list cover only those stores.
 pub(super) async fn by_scope(
     State(pd): State<PdService>,
     Query(parameters): Query<Vec<(String, String)>>,

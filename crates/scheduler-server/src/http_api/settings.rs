@@ -17,7 +17,8 @@ use crate::service::pd::PdService;
 
 const MAX_REPLICAS: &str = "max-replicas";
 
-/// The settings in the `replication` section. A request may name them without the section prefix.
+/// The names of the settings in the `replication` section. A request may omit the `replication.`
+/// prefix from these names.
 const REPLICATION: [&str; 3] = [MAX_REPLICAS, "location-labels", "isolation-level"];
 
 /// Returns all settings, grouped by section.
@@ -97,7 +98,7 @@ async fn put_schedule(pd: &PdService, values: Map<String, Value>) -> Result<(), 
 }
 
 async fn put_replication(pd: &PdService, mut values: Map<String, Value>) -> Result<(), ApiError> {
-    // pd-ctl sends every value as a string.
+    // Accept the replica count as a string too, because pd-ctl sends every value as a string.
     let number = values.remove(MAX_REPLICAS).map(|value| match value {
         Value::String(text) => text.parse().ok(),
         other => other.as_u64().and_then(|number| u32::try_from(number).ok()),

@@ -15,8 +15,8 @@ use crate::service::pd::PdService;
 
 type Parameters = Query<Vec<(String, String)>>;
 
-/// Lists all stores except tombstones. With one or more `?state=N` parameters, lists the stores in
-/// those states instead.
+/// Lists stores. If the query has one or more `state=N` parameters, lists the stores in those
+/// states. Otherwise lists all stores except tombstones.
 pub(super) async fn list(State(pd): State<PdService>, Query(parameters): Parameters) -> ApiResult {
     let states: Vec<u8> = parameters
         .iter()
@@ -51,8 +51,8 @@ pub(super) async fn by_id(State(pd): State<PdService>, Path(id): Path<u64>) -> A
     Ok(Json(store.await?))
 }
 
-/// Decommissions a store. As in PD, `?force` skips the check that the other stores can host this
-/// store's replicas.
+/// Starts decommissioning a store. The request is rejected if too few stores would remain to host
+/// the store's replicas. As in PD, `?force` skips that check.
 pub(super) async fn remove(
     State(pd): State<PdService>,
     Path(id): Path<u64>,

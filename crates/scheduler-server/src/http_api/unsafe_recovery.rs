@@ -23,14 +23,15 @@ pub(super) fn router(recovery: QuorumRecovery) -> Router {
         .with_state(recovery)
 }
 
-/// Starts unsafe recovery for the failed stores in the body, such as `{"stores": [4, 5]}`. The
-/// `timeout` field is ignored. Recovery runs until every recoverable region is available again.
+/// Starts unsafe recovery. The body lists the IDs of the failed stores, as in `{"stores": [4, 5]}`.
+/// PD's `timeout` field is ignored: recovery runs until every recoverable region is available
+/// again.
 async fn start(State(recovery): State<QuorumRecovery>, body: String) -> ApiResult {
     recovery.start(&parse_store_ids(&parse_object(&body)?)?).await?;
     success("Request has been accepted.")
 }
 
-/// Returns the recovery stages recorded so far.
+/// Returns the progress of unsafe recovery, as the list of stages recorded so far.
 async fn show(State(recovery): State<QuorumRecovery>) -> Json<Value> {
     let stages = recovery.progress().stages;
     if stages.is_empty() {
@@ -52,7 +53,7 @@ fn parse_store_ids(request: &Map<String, Value>) -> Result<Vec<StoreId>, ApiErro
     ids.ok_or_else(|| ApiError::bad_request("Store ids are invalid"))
 }
 
-/// Converts a stage to PD's JSON format, omitting empty fields.
+/// Converts a recovery stage to PD's JSON format, omitting empty fields.
 fn stage_json(stage: &Stage) -> Value {
     let time = SystemTime::UNIX_EPOCH + Duration::from_millis(stage.time_ms);
     let time = humantime::format_rfc3339_millis(time).to_string();

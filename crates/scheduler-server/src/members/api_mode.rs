@@ -1,9 +1,9 @@
-//! Lets the first store of an empty cluster choose the API mode, as in TiKV, unless a scheduler
-//! member has a configured API mode.
+//! Decides the API mode of a new cluster. As in TiKV, the first store to join chooses the mode,
+//! unless a scheduler member has `storage.api` set.
 //!
-//! A scheduler without `storage.api` starts with v1 as a placeholder. A new store requests its own
-//! mode before it creates its data directory. If another store has already chosen a different mode,
-//! the new store is therefore rejected before it has written anything to disk.
+//! A scheduler without `storage.api` starts with v1 as a placeholder. A new store asks the
+//! scheduler for the mode it wants before it creates its data directory. If the cluster already has
+//! a different mode, the store is therefore rejected before it has written anything to disk.
 
 use std::{
     collections::BTreeSet,
@@ -19,17 +19,21 @@ use types::ApiMode;
 use super::LocalMember;
 
 impl LocalMember {
-    /// Returns true if every member lets the first store choose the API mode. A member forbids the
-    /// choice if it has a configured mode or runs an older binary. Each member states its position
-    /// in the hello message that opens its stream. Every running member has a stream to the leader,
-    /// so the leader has this information for all of them.
+    /// Returns true if no scheduler member requires a fixed API mode, so that the first store to
+    /// join may choose the cluster's mode. A member requires a fixed mode if it has `storage.api`
+    /// set or runs an older binary.
+    ///
+    /// Each member reports this requirement in the hello message that opens its Raft stream. Every
+    /// running member has a stream to the leader, so on the leader the result covers all running
+    /// members.
     fn may_choose_api_mode(&self) -> bool {
         let mut requiring = self.requiring_api_mode().clone();
         let _ = self.scheduler.inspect(|core| requiring.retain(|id| !core.is_removed(*id)));
         self.api_source == ApiModeSource::Cluster && requiring.is_empty()
     }
 
-    /// Records whether the sender of `hello` lets the first store choose the API mode.
+    /// Records whether the member that sent `hello` requires a fixed API mode, or will adopt the
+    /// mode that the first store chooses.
     pub(super) fn record_api_source(&self, hello: &MemberHello) {
         if hello.adopts_api_mode {
             self.requiring_api_mode().remove(&hello.from)
@@ -42,8 +46,8 @@ impl LocalMember {
         self.requiring_api_mode.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sets the cluster's API mode to `requested` if no mode has been chosen yet. Returns the mode
-    /// in effect.
+    /// Sets the cluster's API mode to `requested`, unless a mode has already been chosen or a
+    /// scheduler member requires a fixed mode. Returns the cluster's resulting mode.
     ///
     /// # Errors
     /// Fails if this member is not the leader or has stopped.
@@ -60,8 +64,10 @@ impl LocalMember {
     }
 }
 
-/// Passes the cluster's API mode to the authorizer, which needs it to interpret the key prefixes of
-/// roles. Sets the current mode immediately, and returns a future that applies later changes.
+/// Keeps the authorizer informed of the cluster's API mode. A role can be limited to a key prefix,
+/// and the authorizer needs the API mode to know how that prefix is encoded.
+///
+/// Passes on the current mode immediately, and returns a future that passes on later changes.
 pub(crate) fn sync_to_authorizer(
     local_member: &LocalMember,
     process: &Process,

@@ -1,9 +1,10 @@
-//! Prevents a scheduler from starting on a copy of a data directory while the original is running.
+//! Prevents a scheduler member from starting on a copy of its data directory while another process
+//! is running on the original.
 //!
-//! Two processes with the same data would allocate the same IDs and timestamps, and would vote
-//! twice. The directory therefore records the address where the member last started. A process that
-//! starts at a different address first checks that the member is not still running at the recorded
-//! address.
+//! Two processes with the same data would allocate the same IDs and timestamps, and could vote
+//! twice in one Raft election. The directory therefore records the address where the member last
+//! started. A process that starts at a different address first checks that the member is not still
+//! running at the recorded address.
 
 use std::{path::Path, sync::Arc};
 

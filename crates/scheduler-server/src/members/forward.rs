@@ -1,4 +1,4 @@
-//! Forwards requests to the leader.
+//! Forwards client requests from a scheduler follower to the scheduler leader.
 //!
 //! Followers forward most HTTP requests. They forward a gRPC call only if the call has a header
 //! with the leader's URL. Clients set this header when they cannot reach the leader directly. The
@@ -22,7 +22,8 @@ const FORWARDED_HOST: &str = "pd-forwarded-host";
 /// Header with the name of the member that forwarded an HTTP request.
 const REDIRECTOR: &str = "pd-redirector";
 
-/// HTTP paths under `/pd/api/v1` that any member serves locally.
+/// HTTP paths under `/pd/api/v1` that a follower serves itself instead of forwarding them to the
+/// leader.
 const LOCAL_PATHS: [&str; 6] = ["version", "status", "ping", "health", "members", "leader"];
 
 /// How long an HTTP request waits for a leader to be elected.
@@ -31,7 +32,7 @@ const LEADER_WAIT_MAX: Duration = Duration::from_secs(3);
 type HttpResponse = Response<Body>;
 type ResponseFuture = BoxFuture<'static, Result<HttpResponse, Infallible>>;
 
-/// Forwards requests to the leader. Clones share state.
+/// Forwards client requests from a scheduler follower to the scheduler leader. Clones share state.
 #[derive(Clone, Debug)]
 pub(crate) struct Forwarder {
     pd: PdService,
@@ -57,7 +58,8 @@ impl Forwarder {
         mut request: Request<Incoming>,
     ) -> Result<ResponseFuture, Request<Incoming>> {
         let Some(host) = request.headers().get(FORWARDED_HOST) else { return Err(request) };
-        // The URL has whichever scheme the client connected with (see `service/urls.rs`).
+        // Accept both `http://` and `https://`. Clients that connect over TLS are given `https://`
+        // member URLs (see `service/urls.rs`).
         let host = host.to_str().ok().and_then(|url| address::host_port_with_tls(url).ok());
         let is_target = |member: &Member| host == Some(member.client_address.as_str());
         if is_target(self.pd.member()) {

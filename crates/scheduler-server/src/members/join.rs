@@ -1,12 +1,14 @@
 //! Bootstraps a scheduler group, or joins an existing group, when a process starts without data.
 //!
-//! One of the initial members bootstraps the cluster as a single-member group. The other initial
-//! members then join it in the same way as members that are added later. As a result there is only
-//! one join path, and the cluster ID is fixed before any other process sees it.
+//! The *initial members* are the addresses in `scheduler.initial-cluster`. One of them bootstraps
+//! the cluster as a single-member group. The others then join that group in the same way as members
+//! that are added later. As a result there is only one code path for joining, and the cluster ID is
+//! fixed before any other process sees it.
 //!
 //! The initial member whose address sorts first does the bootstrap, but only after a majority of
-//! the initial members report that they do not belong to a cluster. A member that has lost its disk
-//! therefore finds the existing cluster, and joins it under a new member ID.
+//! the initial members report that they do not belong to a cluster. If that member loses its disk
+//! and restarts, it therefore does not bootstrap a second cluster. It finds the existing cluster,
+//! and joins it under a new member ID.
 
 use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
 
@@ -28,15 +30,16 @@ use super::{DIAL_TIMEOUT, locate::with_resolved};
 /// Delay between attempts to find or join the cluster.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How many times to retry a join that is rejected because a member is already registered at this
-/// address. This happens when a member loses its disk and restarts at the same address. The leader
-/// accepts the join only after it notices that the old member is unresponsive.
+/// How many times to retry a join request that the leader rejects because a member is already
+/// registered at this address. This happens when a member loses its disk and restarts at the same
+/// address. A retry succeeds once the leader notices that the old member is unresponsive.
 const MEMBER_KNOWN_RETRIES_MAX: usize = 25;
 
-/// Timeout for one RPC.
+/// Timeout for each RPC to another scheduler member.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The `Members` service of a process that has not joined a cluster yet.
+/// A stand-in for the `Members` gRPC service, served while this process has not joined a cluster
+/// yet.
 #[derive(Clone, Debug)]
 pub(crate) struct JoiningService {
     initial_members: Vec<String>,
@@ -60,8 +63,11 @@ impl Members for JoiningService {
         }))
     }
 
-    /// Rejects the join request. If a leader loses its disk and restarts, the other members direct
-    /// its own join request back to it until they elect a new leader.
+    /// Rejects a request to add a member, because this process has not joined a cluster itself.
+    ///
+    /// The request may even come from this process. If this process was the leader and has
+    /// restarted with an empty disk, the other members still report its address as the leader's
+    /// until they hold an election.
     async fn take_in(&self, _: Request<TakeInRequest>) -> Result<Response<TakeInResponse>, Status> {
         Err(Status::unavailable("this scheduler has not joined a cluster yet"))
     }
@@ -110,7 +116,8 @@ fn initial_members(config: &Config) -> BTreeSet<String> {
     config.scheduler.initial_cluster.iter().cloned().collect()
 }
 
-/// The result of probing the initial members.
+/// The result of asking the members in `scheduler.initial-cluster` whether a cluster already
+/// exists.
 enum Discovery {
     /// The members at these addresses already belong to a cluster.
     Cluster(Vec<String>),
@@ -173,8 +180,9 @@ pub(crate) async fn introduce(address: &str, security: &Security) -> Option<Intr
     tokio::time::timeout(TIMEOUT, probe).await.ok()?
 }
 
-/// Asks the known members to add this process, retrying until the join succeeds or fails
-/// permanently.
+/// Asks the scheduler group at the `known` addresses to add this process as a member. Retries until
+/// the request succeeds or fails permanently. Returns the cluster ID, the new member ID and the API
+/// mode.
 async fn join(
     config: &Config,
     known: &[String],
@@ -191,7 +199,7 @@ async fn join(
     };
     let (mut last_logged, mut member_known_retries, mut api_mode) = (None, 0, config.storage.api);
     loop {
-        // Resolve on every attempt, because DNS records may have changed.
+        // Resolve the host names again on every attempt, because DNS records may have changed.
         let known = with_resolved(known).await;
         let members =
             Scheduler::with_security(known, TIMEOUT, security.clone()).map_err(to_start_error)?;
@@ -222,8 +230,8 @@ async fn join(
                          cluster's API mode";
                     return Err(to_start_error(error).with_remedy(remedy));
                 }
-                // If fetching the mode fails, the next join attempt gets the same mismatch error,
-                // and the fetch is retried then.
+                // Adopt the cluster's API mode for the next attempt. If this fetch fails, the next
+                // attempt gets the same mismatch error and fetches again.
                 if let Ok(state) = members.get_cluster_state().await {
                     api_mode =
                         convert::api_mode(state.api_mode).ok_or_else(|| to_start_error(error))?;
@@ -242,8 +250,8 @@ fn to_start_error(error: client::Error) -> StartError {
     }
 }
 
-/// Returns true if the join should be retried, because the group is still starting or temporarily
-/// has no leader.
+/// Returns true if a join that failed with `code` should be retried. These codes mean that the
+/// scheduler group is still starting, is busy, or temporarily has no leader.
 fn is_retryable(code: Code) -> bool {
     matches!(code, Code::SchedulerUnreachable | Code::SchedulerFollows | Code::ServerIsBusy)
 }

@@ -1,11 +1,12 @@
-//! Finds members whose addresses have changed.
+//! Finds scheduler members whose addresses have changed.
 //!
-//! The member list is replicated state, so a group cannot update it without a quorum. If a majority
-//! of the members move, their recorded addresses cannot be corrected. A member that cannot reach
-//! another member therefore probes every address it knows: those in its configuration, those in the
-//! member list, and those that other members report.
+//! Member addresses are stored in the replicated member list, and updating that list needs a
+//! quorum. If a majority of the members change address at once, they cannot reach each other to
+//! form that quorum. A member that cannot reach another member therefore probes every address it
+//! knows: those in its configuration, those in the member list, and those that other members
+//! report.
 //!
-//! An address is only a route. Raft identifies members by ID, and the receiver of each stream
+//! Using a wrong address is safe. Raft identifies members by ID, and the receiver of each stream
 //! checks the cluster ID and the member ID again (see `receive.rs`). A wrong address can delay
 //! messages, but it cannot cause the wrong member to accept them.
 
@@ -18,28 +19,32 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{DIAL_TIMEOUT, LocalMember, join::introduce};
 
-/// Interval between searches while the group has no leader.
+/// Interval between searches for unreachable members while the scheduler group has no leader.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Interval between searches while the group has a leader. This is longer than `SEARCH_INTERVAL`
-/// because an unreachable member is then usually down and has not moved.
+/// Interval between searches for unreachable members while the scheduler group has a leader.
+/// Searches are less frequent in this case, because an unreachable member is more likely to be down
+/// than to have a new address.
 const SEARCH_INTERVAL_WITH_LEADER: Duration = Duration::from_secs(5);
 
-/// How long the group may be leaderless before a warning lists the unreachable members.
+/// How long the scheduler group may be without a leader before this member logs a warning that
+/// lists the unreachable members.
 const WARN_AFTER: Duration = Duration::from_secs(10);
 
 /// Returns the scheduler addresses from the configuration.
 pub(crate) fn seeds(config: &Config) -> Vec<String> {
     let scheduler = &config.scheduler;
     let mut seeds = [&scheduler.initial_cluster[..], &scheduler.join].concat();
-    // Ignore the default endpoint, which may not belong to this cluster.
+    // Use `scheduler.endpoints` only if it was set explicitly. The default address may belong to
+    // another cluster's scheduler.
     if scheduler.endpoints != Config::default().scheduler.endpoints {
         seeds.extend_from_slice(&scheduler.endpoints);
     }
     seeds
 }
 
-/// Searches for unreachable members until the process drains.
+/// Periodically searches for the new addresses of unreachable members, until the process starts
+/// shutting down.
 pub(crate) async fn run(local_member: LocalMember, seeds: Vec<String>, process: Process) {
     tokio::select! {
         () = search_periodically(&local_member, &seeds) => {}
@@ -75,8 +80,8 @@ async fn search_periodically(local_member: &LocalMember, seeds: &[String]) {
     }
 }
 
-/// Probes every known address. For each member in `missing` that responds, updates its route and
-/// removes it from `missing`.
+/// Probes every known scheduler address to find the members whose IDs are in `missing`. When a
+/// member responds, records the address it responded at and removes the member from `missing`.
 async fn search(local_member: &LocalMember, seeds: &[String], missing: &mut BTreeSet<u64>) {
     let probe = async |address: String| {
         let response = introduce(&address, &local_member.security).await;
@@ -104,9 +109,9 @@ async fn search(local_member: &LocalMember, seeds: &[String], missing: &mut BTre
     }
 }
 
-/// Returns `addresses`, followed by the IP addresses of every host name that resolves to more than
-/// one IP address. A single DNS name may point to all scheduler members, but a connection to that
-/// name reaches only one member.
+/// Returns `addresses` plus, for each host name with several DNS records, all the IP addresses of
+/// that name. One DNS name may stand for all scheduler members, and connecting to the name itself
+/// would reach only one of them.
 pub(super) async fn with_resolved(addresses: &[String]) -> Vec<String> {
     let lookups = addresses.iter().map(async |address| {
         let found = timeout(DIAL_TIMEOUT, tokio::net::lookup_host(address.as_str())).await;

@@ -40,11 +40,12 @@ pub(crate) use forward::Forwarder;
 pub(crate) use receive::MembersService;
 pub(crate) use send::run_sender;
 
-/// Version of the protocol between members.
+/// Version of the protocol that scheduler members use to talk to each other.
 const VERSION: u32 = 1;
 
-/// Maximum size of an incoming message. A single log entry can be large because it holds all the
-/// changes that accumulated while the disk was slow.
+/// Maximum size of a gRPC message from another scheduler member. The limit is high because one Raft
+/// log entry can be large: all changes made while the previous disk write was in progress are
+/// batched into a single entry.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
 /// Size of one snapshot chunk, in bytes.
@@ -57,31 +58,37 @@ pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Outgoing Raft messages, queued for [`run_sender`].
 pub(crate) type Queue = mpsc::Receiver<Vec<raft::Message>>;
 
-/// Creates the callback through which the scheduler sends messages, and the queue that the callback
-/// writes to. Messages are dropped when the queue is full.
+/// Creates the callback that the scheduler calls to send Raft messages, and the queue that receives
+/// those messages. The callback never blocks, and drops messages when the queue is full.
 pub(crate) fn transport() -> (Transport, Queue) {
     const QUEUE_CAPACITY: usize = 1024;
     let (sender, queue) = mpsc::channel(QUEUE_CAPACITY);
     let transport = move |messages| {
-        // Sending fails if the queue is full or the process is shutting down.
+        // Sending fails if the queue is full or the process is shutting down. Ignore the failure,
+        // because Raft tolerates message loss.
         let _ = sender.try_send(messages);
     };
     (Arc::new(transport), queue)
 }
 
-/// The local member's identity and its routes to the other members. Clones share state.
+/// This scheduler member's identity, and its knowledge of the other members' addresses. Clones
+/// share state.
 #[derive(Clone, Debug)]
 pub(crate) struct LocalMember {
     scheduler: SchedulerHandle,
     address: String,
     security: Security,
-    /// The addresses that other members have advertised directly to this member. A newly joined
-    /// member has no member list yet, so these addresses are its only route to the leader.
+    /// The addresses that other members have sent directly to this member, by member ID. A newly
+    /// joined member has not received the replicated member list yet, so it relies on these
+    /// addresses to respond to the leader.
     advertised: Arc<Mutex<BTreeMap<u64, String>>>,
-    /// Members that have been unreachable since the last address search (see `locate.rs`).
+    /// IDs of the members that this member has recently failed to reach. The task in `locate.rs`
+    /// periodically empties this set and searches for those members' new addresses.
     unreachable: Arc<Mutex<BTreeSet<u64>>>,
     api_source: ApiModeSource,
-    /// Members that do not let the first store choose the API mode (see `api_mode.rs`).
+    /// IDs of the other members that require a fixed API mode, because they have `storage.api` set
+    /// or run an older binary. The first store to join a new cluster may choose the cluster's API
+    /// mode only if this set is empty.
     requiring_api_mode: Arc<Mutex<BTreeSet<u64>>>,
 }
 
@@ -123,9 +130,9 @@ impl LocalMember {
         advertised.or_else(|| self.scheduler.inspect(known).ok().flatten())
     }
 
-    /// Returns the IDs of the other members, including those known only from their hello messages.
-    /// The replicated member list is not enough: it is empty if this member was removed before it
-    /// received a snapshot.
+    /// Returns the IDs of the other members: those in the replicated member list, and those that
+    /// have connected to this member. The member list alone is not enough, because it stays empty
+    /// if this member is removed before it receives its first snapshot.
     fn other_member_ids(&self) -> Vec<u64> {
         let mut others: BTreeSet<u64> = self.advertised().keys().copied().collect();
         let known = self
@@ -136,8 +143,8 @@ impl LocalMember {
         others.into_iter().collect()
     }
 
-    /// Returns all known member addresses. Advertised addresses come first because the replicated
-    /// member list may be stale.
+    /// Returns all known addresses of scheduler members, including this member. Addresses that
+    /// members advertised directly come first, because the replicated member list may be stale.
     pub(crate) fn addresses(&self) -> Vec<String> {
         let mut all: Vec<String> = self.advertised().values().cloned().collect();
         let known = self.scheduler.inspect(|core| {
@@ -151,26 +158,29 @@ impl LocalMember {
         all
     }
 
-    /// Records a member's current address locally. The replicated member list may still have the
-    /// old address, and updating the list may require a quorum that includes the member that moved.
+    /// Records a member's current address in this process's memory, where it overrides the
+    /// replicated member list. Waiting for the list to be updated could deadlock: the update needs
+    /// a quorum, and the quorum may need the member whose address changed.
     pub(crate) fn record_address(&self, member: u64, address: &str) {
         self.advertised().insert(member, address.to_owned());
     }
 
-    /// Drops an advertised address after a failed connection attempt. Keeps the address if the
-    /// member list has no entry to fall back on, since the member may come back at the same
-    /// address.
+    /// Forgets the `address` that `member` advertised, after an attempt to connect to it has
+    /// failed. Later attempts then use the address in the replicated member list. If `member` is
+    /// not in that list, the advertised address is kept because it is the only one known.
     fn forget_address(&self, member: u64, address: &str) {
         let is_known =
             |core: &scheduler::group::Replicated| core.state().members().contains_key(&member);
         if self.scheduler.inspect(is_known).unwrap_or_default() {
-            // A newer address may have arrived while the old one was being dialled.
+            // Remove the entry only if it still holds the failed address. The member may have
+            // advertised a new address during the connection attempt.
             self.advertised()
                 .retain(|id, advertised| (*id, advertised.as_str()) != (member, address));
         }
     }
 
-    /// Marks a member as unreachable, so that the next address search includes it.
+    /// Marks a member as unreachable, so that the task in `locate.rs` searches for the member's new
+    /// address.
     fn mark_unreachable(&self, member: u64) {
         self.unreachable.lock().unwrap_or_else(PoisonError::into_inner).insert(member);
     }

@@ -31,8 +31,9 @@ impl MembersService {
         MembersService { local_member, phase }
     }
 
-    /// Checks that a stream comes from a member of this cluster and is addressed to this member,
-    /// then records the sender's address.
+    /// Validates the hello message that opens a stream. The sender must be a member of this
+    /// cluster, and the stream must be addressed to this member. Records the sender's address if
+    /// the hello is valid.
     fn accept_hello(&self, hello: Option<MemberHello>) -> Result<MemberHello, Status> {
         let hello =
             hello.ok_or_else(|| Status::invalid_argument("stream does not start with a hello"))?;
@@ -80,8 +81,9 @@ impl MembersService {
                 Some(sender) => sender,
                 None => sender.insert(self.accept_hello(hello)?),
             };
-            // Only the leader can update addresses in the member list. This member may have become
-            // the leader after the stream was opened, so repeat the update.
+            // `accept_hello` tried to write the sender's address to the replicated member list, but
+            // that only works on the leader. Try again if this member has become the leader since
+            // then.
             if leadership.has_changed().unwrap_or_default()
                 && leadership.borrow_and_update().is_serving
             {
@@ -179,8 +181,8 @@ impl Members for MembersService {
         self.check_cluster(cluster_id)?;
         let scheduler = &self.local_member.scheduler;
         let (requested, mut mode) = (convert::api_mode(api_mode), scheduler.api_mode());
-        // Like the first store, a joining member with a configured API mode can choose the
-        // cluster's mode.
+        // If the joining member asks for a different API mode, try to make that the cluster's mode.
+        // This succeeds only in a new cluster whose mode has not been chosen yet.
         if let Some(requested) = requested.filter(|requested| *requested != mode) {
             mode = self.local_member.choose_api_mode(requested).await.map_err(status)?;
         }

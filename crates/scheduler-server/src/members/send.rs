@@ -18,11 +18,11 @@ use types::{Code, KeyRange};
 
 use super::{DIAL_TIMEOUT, LocalMember, Queue, SNAPSHOT_CHUNK_BYTES};
 
-/// Maximum number of messages queued for one member. Further messages are dropped, because a member
-/// with a full queue is probably down.
+/// Maximum number of Raft messages queued for one member. Further messages are dropped. A full
+/// queue usually means that the member is down.
 const QUEUE_CAPACITY: usize = 256;
 
-/// Maximum number of messages in one batch.
+/// Maximum number of Raft messages sent in one gRPC message.
 const BATCH_MAX: usize = 64;
 
 /// The HTTP/2 keepalive interval, also used as the keepalive timeout. It is short because, after a
@@ -30,14 +30,14 @@ const BATCH_MAX: usize = 64;
 /// recover.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long this member may go without sending any message before it sends a hello to another
-/// member.
+/// If this member sends no Raft message for this long, it sends a hello message to another member
+/// to check that it has not been removed from the group.
 const IDLE_HELLO_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Timeout for sending a snapshot.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Sends queued messages until the process drains.
+/// Sends the Raft messages in `queue` to the other members, until the process starts shutting down.
 pub(crate) async fn run_sender(mut queue: Queue, local_member: LocalMember, process: Process) {
     let mut streams = Streams {
         local_member,
@@ -62,29 +62,34 @@ pub(crate) async fn run_sender(mut queue: Queue, local_member: LocalMember, proc
     }
 }
 
-/// The sending side of a stream. HTTP/2 may keep the receiver of `messages` alive after the stream
-/// has ended, so only `task` shows whether the stream is still open.
+/// A handle to the outgoing Raft stream to one member. Use `task` to check whether the stream is
+/// still open. The `messages` channel is unreliable for that, because the HTTP/2 layer may keep the
+/// channel's receiver alive after the stream has ended.
 struct StreamHandle {
     messages: mpsc::Sender<Message>,
     task: AbortHandle,
 }
 
-/// This member's outgoing streams.
+/// The outgoing Raft streams from this member to the other members.
 struct Streams {
     local_member: LocalMember,
     process: Process,
     handles: BTreeMap<u64, StreamHandle>,
     tasks: JoinSet<()>,
-    /// Whether a message was sent since the last idle check.
+    /// Whether any Raft message has been sent since the last call to `send_hello_if_idle`.
     has_sent: bool,
-    /// Number of idle hellos sent, used to pick the next recipient round-robin.
+    /// Number of hello messages that `send_hello_if_idle` has sent. Used to pick the next recipient
+    /// in round-robin order.
     hellos_sent: usize,
 }
 
 impl Streams {
-    /// Sends a hello to the next member in round-robin order if this member has been idle. A
-    /// removed learner receives no more messages, so it only finds out about its removal when its
-    /// hello is rejected.
+    /// Sends a hello message to another member, chosen round-robin, if this member has sent nothing
+    /// since the last call.
+    ///
+    /// This lets a removed learner find out that it was removed. The leader no longer contacts the
+    /// learner, and a learner never starts an election, so the rejection of this hello is the only
+    /// signal it gets.
     fn send_hello_if_idle(&mut self) {
         let others = self.local_member.other_member_ids();
         if std::mem::take(&mut self.has_sent) || others.is_empty() {
@@ -137,7 +142,8 @@ impl Streams {
     }
 }
 
-/// Streams messages to a member until the stream ends, and returns the reason it ended.
+/// Opens a stream to the member `to`, and sends the `queued` Raft messages over it until the stream
+/// ends. Returns the status that ended the stream.
 async fn stream_messages(
     local_member: &LocalMember,
     to: u64,
@@ -181,8 +187,8 @@ async fn send_snapshot(local_member: &LocalMember, message: Message) -> Result<(
     Ok(())
 }
 
-/// Splits a snapshot into chunks. The first chunk carries the hello and the Raft message, and the
-/// remaining chunks carry the snapshot data.
+/// Splits a Raft snapshot message into chunks. The first chunk carries the hello message and the
+/// Raft message without its data. The remaining chunks carry the snapshot data.
 fn snapshot_chunks(
     local_member: &LocalMember,
     mut message: Message,

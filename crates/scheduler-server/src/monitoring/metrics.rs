@@ -1,8 +1,8 @@
 //! Cluster metrics: the number of stores and regions in each state.
 //!
 //! Metrics use PD's names where PD has an equivalent, so that PD's dashboards work. Values are
-//! computed on each scrape. Regions are scanned in batches because TSO requests are blocked during
-//! a scan.
+//! computed on each scrape. Scanning regions holds the scheduler's lock and so blocks TSO requests.
+//! Regions are therefore scanned in small batches.
 
 use std::{collections::BTreeSet, fmt, time::Duration};
 
@@ -24,8 +24,8 @@ const SCAN_BATCH_SIZE: usize = 1024;
 #[derive(Debug)]
 pub(crate) struct ClusterMetrics {
     scheduler: SchedulerHandle,
-    /// The monotonic time at which the scheduler started. It is used as the last heartbeat time of
-    /// stores that have not sent a heartbeat yet.
+    /// The monotonic time at which the scheduler started. For a store that has not sent a heartbeat
+    /// yet, the heartbeat age is measured from this time.
     started_at: Duration,
 }
 
@@ -42,13 +42,14 @@ struct RegionCounts {
     /// Regions with a peer on a store that is being decommissioned.
     offline: u64,
     empty: u64,
-    /// Regions with no leader on a connected store.
+    /// Regions that have no leader, or whose leader is on a store that is not connected.
     leaderless: u64,
     /// Regions in which at least half of the voters are down or disconnected.
     without_quorum: u64,
 }
 
-/// The store states and the replica count, which are needed to classify a region's health.
+/// The cluster-wide information needed to classify a region's health: the configured replica count,
+/// and the stores that are connected or being decommissioned.
 #[derive(Debug)]
 struct StoreSummary {
     /// The configured number of replicas per region.
@@ -74,7 +75,8 @@ impl ClusterMetrics {
         result.now_or_never()?.ok()
     }
 
-    /// Encodes the metrics of this member.
+    /// Encodes the metrics that need no store or region data: whether this member is the leader,
+    /// and the time of the last backup.
     fn encode_member(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
         // Every member exports this metric, not only the leader.
         let is_leader = f64::from(self.scheduler.check_leader().is_ok());
@@ -228,8 +230,9 @@ impl Collector for ClusterMetrics {
             let replicas = scheduler.cluster_config()?.value.max_peer_count;
             Ok((stores, replicas, scheduler.schedule_config().clone(), now.monotonic))
         });
-        // The query fails if the cluster is not bootstrapped yet or this member is not serving.
-        // Scheduler failures are reported by `stop_on_failure`.
+        // The query fails if the cluster is not bootstrapped yet, or if this member is not the
+        // active leader. Omit the cluster metrics in that case. If the scheduler itself has failed,
+        // the `stop_on_failure` task reports the error.
         let Some((stores, replicas, config, now)) = result else { return Ok(()) };
         let liveness_by_store: Vec<(&StoreInfo, Liveness)> = stores
             .iter()

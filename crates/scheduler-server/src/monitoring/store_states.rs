@@ -13,7 +13,7 @@ use scheduler::{
 use tokio::time::MissedTickBehavior;
 use types::StoreId;
 
-/// Interval between polls.
+/// Interval between polls of the store states.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// A store's liveness, based on its heartbeats.
@@ -21,7 +21,8 @@ const INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) enum Liveness {
     Connected,
     Disconnected,
-    /// Disconnected for long enough that its replicas are recreated on other stores.
+    /// The store has been disconnected for so long that the scheduler recreates its replicas on
+    /// other stores.
     Down,
 }
 
@@ -37,17 +38,18 @@ enum StoreEvent {
     Removed,
 }
 
-/// The store states seen by the previous poll.
+/// Detects store state changes by comparing each poll with the previous poll.
 #[derive(Debug, Default)]
 struct StoreWatcher {
-    /// Time of the first poll, which reports no events. This time is also used as the last
-    /// heartbeat time of stores that have not sent a heartbeat yet.
+    /// The time of the first poll, or `None` before that poll. For a store that has not sent a
+    /// heartbeat yet, the heartbeat age is measured from this time.
     started_at: Option<Duration>,
     stores: BTreeMap<StoreId, (StoreState, Liveness)>,
 }
 
 impl StoreWatcher {
-    /// Returns the changes since the previous poll.
+    /// Records the current state of `stores`, and returns the changes since the previous call. The
+    /// first call returns no changes.
     fn poll(
         &mut self,
         stores: &[StoreInfo],
@@ -74,7 +76,8 @@ impl StoreWatcher {
                 (_, StoreState::Offline) => Some((id, StoreEvent::Decommissioning)),
                 (_, StoreState::Tombstone) => Some((id, StoreEvent::Removed)),
             });
-            // Tombstone stores are expected to stop sending heartbeats.
+            // Do not report liveness changes of tombstone stores, which are expected to stop
+            // sending heartbeats.
             if old_liveness != liveness && state != StoreState::Tombstone {
                 events.push((
                     id,
@@ -109,11 +112,11 @@ pub(crate) fn store_liveness(
     }
 }
 
-/// Logs store state changes until the process drains.
+/// Logs store state changes until the process starts shutting down.
 pub(crate) async fn run(scheduler: SchedulerHandle, process: Process) {
     let mut watcher = StoreWatcher::default();
-    // The first poll runs immediately, so stores that start along with the scheduler are logged as
-    // joining.
+    // The first poll only records a baseline and logs nothing. It runs immediately, so that stores
+    // that start together with the scheduler register after the baseline and are logged as joining.
     let mut ticks = tokio::time::interval(INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -130,8 +133,8 @@ pub(crate) async fn run(scheduler: SchedulerHandle, process: Process) {
             let config = scheduler.schedule_config().clone();
             Ok(Response { value: (stores, config, now.monotonic), after: LogPosition::default() })
         });
-        // The call fails if this member is not serving. Scheduler failures are reported by
-        // `stop_on_failure`.
+        // The call fails if this member is not the active leader. Skip this poll in that case. If
+        // the scheduler itself has failed, the `stop_on_failure` task reports the error.
         let Ok((stores, config, now)) = polled.await else { continue };
         for (id, event) in watcher.poll(&stores, &config, now) {
             if let Some(info) = stores.iter().find(|info| info.store.id == id) {

@@ -1,4 +1,4 @@
-//! Fetches the replica inventory from a running store.
+//! Fetches a running store's inventory, which lists the region replicas that the store holds.
 
 use std::time::Duration;
 
@@ -11,12 +11,12 @@ use tls::Security;
 use tonic::Status;
 use types::{ClusterId, Code};
 
-/// Connect timeout. It is short because a failed machine may silently drop connection attempts
-/// instead of rejecting them.
+/// Timeout for connecting to a store. A failed machine may drop connection attempts without
+/// responding, so a long timeout would stall recovery.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Fetches the inventory of the store at `address`. If `cluster` is given, the store must belong to
-/// that cluster.
+/// Fetches the metadata and the list of region replicas from the store at `address`. If `cluster`
+/// is given, the store must belong to that cluster.
 ///
 /// # Errors
 /// Fails if the store does not respond within `timeout`, if the process at `address` is not a

@@ -1,10 +1,11 @@
 //! Unsafe recovery of regions that have permanently lost quorum. Recovery runs after an
 //! administrator has confirmed the plan.
 //!
-//! The scheduler persists only the set of stores that the administrator declared failed. Everything
-//! else is derived from that set. While any region lacks a quorum because of failed stores, the
-//! leader builds a plan from the inventories of the surviving stores, executes the plan, and checks
-//! again. Recovery therefore resumes after a scheduler restart, and an interrupted step is retried.
+//! The scheduler persists only the set of stores that the administrator declared failed. Recovery
+//! runs in rounds for as long as any region lacks a quorum because of those stores. In each round,
+//! the leader asks the surviving stores which replicas they hold, builds a plan, and executes it.
+//! No round depends on persisted progress, so recovery resumes after a scheduler restart, and an
+//! interrupted step is retried.
 
 use std::{
     collections::VecDeque,
@@ -32,30 +33,30 @@ use super::{fetch_inventory, store_commands};
 /// Timeout for an RPC to a store.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Delays between recovery rounds. The short delay follows a round that made progress, and the long
-/// delay follows a round that only waited.
+/// The short and the long delay between recovery rounds. The short delay is used after a round that
+/// made progress. The long delay is used after a round that could only wait for stores.
 const ROUND_DELAYS: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(2));
 
-/// Maximum number of concurrent inventory requests.
+/// Maximum number of stores that are asked for their replica inventories at the same time.
 const INVENTORY_CONCURRENCY: usize = 16;
 
 /// Maximum number of concurrent force-leader commands.
 const COMMAND_CONCURRENCY: usize = 64;
 
-/// Maximum number of stages kept in the history.
+/// Maximum number of [`Stage`] records to keep. The oldest records are dropped first.
 const STAGES_MAX: usize = 1000;
 
 /// A store's response to a recovery command.
 type CommandResult = Result<(), StartError>;
 
-/// A human-readable record of one recovery stage.
+/// A human-readable entry in the progress log of an unsafe recovery.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Stage {
-    /// Unix time of the stage, in milliseconds.
+    /// The Unix time at which the stage was recorded, in milliseconds.
     pub time_ms: u64,
-    /// A one-line summary.
+    /// A one-line summary of the stage.
     pub info: String,
-    /// The commands that each store accepted.
+    /// Descriptions of the recovery commands that were accepted in this stage, grouped by store.
     pub actions: Vec<(StoreId, Vec<String>)>,
     /// Additional information, such as failed commands and stores that recovery is waiting for.
     pub details: Vec<String>,
@@ -70,19 +71,20 @@ pub struct Progress {
     pub stages: Vec<Stage>,
 }
 
-/// A recovery plan, plus two lists of problem stores: those that should be running but did not
-/// respond, and those that were declared failed but still respond.
+/// A recovery plan, together with the stores that were not in the expected state when the plan was
+/// built.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Assessment {
     /// The plan for the regions that have lost quorum.
     pub plan: RegionsPlan,
-    /// Stores in service that did not respond, each with its error.
+    /// Stores that were not declared failed but did not respond. Each is listed with the error from
+    /// the attempt to reach it.
     pub unreachable: Vec<(StoreId, String)>,
     /// Stores that were declared failed but still respond.
     pub alive: Vec<StoreId>,
 }
 
-/// Runs unsafe recovery. Clones share state.
+/// Runs unsafe recovery of regions that have lost quorum. Clones share state.
 #[derive(Clone, Debug)]
 pub(crate) struct QuorumRecovery {
     scheduler: SchedulerHandle,
@@ -97,8 +99,8 @@ struct Inner {
     stages: Mutex<VecDeque<Stage>>,
     /// Wakes the recovery task when a recovery is requested.
     wakeup: Notify,
-    /// Number of recovery requests so far. `completed` counts the requests that have finished, so
-    /// recovery is idle when the two counters are equal.
+    /// Number of times that a recovery has been requested. `completed` counts the requests that
+    /// have finished, so no recovery is running when the two counters are equal.
     requested: AtomicU64,
     completed: AtomicU64,
 }
@@ -150,7 +152,7 @@ impl QuorumRecovery {
         Progress { is_finished, stages: self.lock().iter().cloned().collect() }
     }
 
-    /// Runs recoveries as they are requested, until the process drains.
+    /// Runs each recovery that is requested, until the process starts shutting down.
     pub(crate) async fn run(self, process: Process) {
         tokio::select! {
             () = self.serve() => {}
@@ -158,7 +160,8 @@ impl QuorumRecovery {
         }
     }
 
-    /// Runs recoveries whenever this member is the leader.
+    /// Runs requested recoveries during every period in which this member is the leader. Returns
+    /// when the scheduler stops.
     async fn serve(&self) {
         let mut leadership = self.scheduler.leadership();
         while leadership.wait_for(|leadership| leadership.is_serving).await.is_ok() {
@@ -190,7 +193,7 @@ impl QuorumRecovery {
             match self.recover_regions().await {
                 Ok(()) => {}
                 Err(Error::NotLeader { .. }) => return false,
-                // The scheduler has stopped. `stop_on_failure` reports the cause.
+                // The scheduler has stopped. The `stop_on_failure` task reports the error.
                 Err(_) => return true,
             }
             self.record_stage(Stage {
@@ -209,8 +212,9 @@ impl QuorumRecovery {
     /// Repeatedly builds and executes a plan until all regions are recovered.
     async fn recover_regions(&self) -> Result<(), Error> {
         let (short, long) = ROUND_DELAYS;
-        // A key range can briefly appear to have no region while its region moves between stores.
-        // Create an empty region only if the same gap is seen in two consecutive rounds.
+        // The stores report their replicas at slightly different times, so a region that is moving
+        // between stores can be missing from every report. Its key range then looks like a gap.
+        // Fill a gap with an empty region only if the same gap is seen in two consecutive rounds.
         let mut previous_gaps = Vec::new();
         loop {
             let Assessment { plan, unreachable, .. } = self.assess(&[]).await?;
@@ -256,8 +260,9 @@ impl QuorumRecovery {
         }
     }
 
-    /// Fetches the inventories of all stores and builds a plan. Treats the stores in
-    /// `failed_stores` as failed.
+    /// Asks all stores which replicas they hold, and builds a recovery plan from the responses. The
+    /// plan treats the stores in `failed_stores` as failed, in addition to the stores that were
+    /// already removed.
     async fn assess(&self, failed_stores: &[StoreId]) -> Result<Assessment, Error> {
         let lost = failed_stores.to_vec();
         let (lost_stores, stores, known) = self
@@ -275,7 +280,8 @@ impl QuorumRecovery {
         let requests = stores.into_iter().map(|info| async move {
             let (id, address) = (info.store.id, info.store.address);
             let response = fetch_inventory(&address, Some(cluster), TIMEOUT, &self.security).await;
-            // Another store may have taken over the address.
+            // Check the store ID in the response, because a different store may now be listening at
+            // this address.
             let response = response.and_then(|survivor| match survivor.inventory.store_id {
                 found if found == id => Ok(survivor),
                 found => {
@@ -302,7 +308,8 @@ impl QuorumRecovery {
         Ok(assessment)
     }
 
-    /// Sends a force-leader command. Takes its arguments by value so that many of these futures can
+    /// Tells a store to force its surviving replica to become the region's leader. Takes `self` and
+    /// the command by value, so that the returned future borrows nothing and many such futures can
     /// run concurrently.
     fn force_leader(
         self,
@@ -336,8 +343,9 @@ impl QuorumRecovery {
         Ok(())
     }
 
-    /// Sends a recovery command to a store. The inner result holds any failure on the store's side.
-    /// The next round retries a failed command.
+    /// Sends a recovery command to a store. The outer error means that the scheduler could not look
+    /// up the store's address. The inner error means that the store was unreachable or rejected the
+    /// command, in which case the next recovery round retries the command.
     async fn send_command(
         &self,
         store: StoreId,
@@ -368,7 +376,8 @@ impl QuorumRecovery {
     }
 }
 
-/// Adds a command and its result to `stage`.
+/// Records the outcome of the command described by `action` in `stage`. A successful command is
+/// added to the store's actions, and a failed command is added to the details.
 fn record_result(stage: &mut Stage, store: StoreId, result: CommandResult, action: String) {
     let line = match result {
         Ok(()) => action,

@@ -26,9 +26,11 @@ pub fn write_scheduler(data: &Path, rebuilt: Rebuilt, replicas: usize) -> Result
     Ok(scheduler::create(fs, &data.join("scheduler"), &scheduler)?)
 }
 
-/// Detects a lost scheduler. If the data directory `data` contains a store but no scheduler
-/// directory, returns the store's ID and cluster ID. Bootstrapping a new cluster in that case would
-/// hide the loss of the scheduler.
+/// Checks whether the data directory `data` contains a store but no scheduler directory. If so,
+/// returns the store's ID and cluster ID.
+///
+/// Such a store means that the scheduler's data was lost. The caller must report the loss instead
+/// of bootstrapping a new cluster, which the store would not belong to.
 pub(crate) fn find_orphan(
     fs: &dyn Fs,
     data: &Path,
@@ -40,8 +42,8 @@ pub(crate) fn find_orphan(
     Ok(stores.first().map(|(_, store, cluster)| (*store, *cluster)))
 }
 
-/// Converts an error from opening the scheduler in the data directory `data`. Adds a
-/// scheduler-specific remedy if the data is corrupt.
+/// Converts an error from opening the scheduler in the data directory `data` into a startup error.
+/// If the scheduler's data is corrupt, adds instructions for recovering it.
 pub(crate) fn open_error(data: &Path, error: scheduler::Error) -> StartError {
     let start = StartError::from(error);
     if start.code() != Code::Corrupt {
@@ -55,7 +57,8 @@ pub(crate) fn open_error(data: &Path, error: scheduler::Error) -> StartError {
     ))
 }
 
-/// Returns the startup error for a store found by [`find_orphan`].
+/// Returns the startup error for a data directory that contains a store but has lost its scheduler
+/// directory (see [`find_orphan`]).
 pub(crate) fn orphan_error(data: &Path, (store, cluster): (StoreId, ClusterId)) -> StartError {
     let data = data.display();
     let message = format!(

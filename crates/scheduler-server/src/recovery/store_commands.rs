@@ -18,9 +18,9 @@ pub(super) enum Command {
     CreateEmpty,
 }
 
-/// Sends a command to the store at `address`, and returns once the store has started executing it.
-/// `epoch` is the region's current epoch, and `region` is the state that the region should have
-/// afterwards.
+/// Sends a recovery command to the store at `address`, and returns once the store has started
+/// executing it. `epoch` is the region's current epoch, and `region` is the metadata that the
+/// region should have after the command.
 ///
 /// # Errors
 /// Fails if the store does not respond or cannot execute the command right now.

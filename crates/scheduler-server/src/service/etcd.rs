@@ -68,8 +68,9 @@ impl Kv for EtcdService {
             let safe_point = match state {
                 Ok(state) => state.txn_safe_point.0,
                 Err(Error::NotBootstrapped) => 0,
-                // A follower returns its local GC safe point. That value may be lower than the
-                // leader's txn safe point, which is harmless here.
+                // Only the leader can serve the txn safe point, so a follower returns its local
+                // copy of the GC safe point instead. The GC safe point may be lower, but a client
+                // can still read safely at or above it.
                 Err(Error::NotLeader { .. }) => {
                     let known = scheduler.inspect(|member| member.state().gc_safe_point());
                     known.map_err(status)?.map_or(0, |known| known.value.0)

@@ -28,8 +28,9 @@ impl KeyspaceService {
         KeyspaceService { pd }
     }
 
-    /// Runs `call` on the scheduler core. Keyspace errors go in the response header, where clients
-    /// check the error type.
+    /// Runs `call` on the scheduler core, and returns the response header and the result. Keyspace
+    /// errors, such as "not found", are returned in the header rather than as a gRPC status,
+    /// because clients look for them there.
     async fn call_core<T: Default + Send + 'static>(
         &self,
         header: Option<pdpb::RequestHeader>,
@@ -132,8 +133,9 @@ impl Keyspace for KeyspaceService {
     }
 }
 
-/// An ID that matches no keyspace. Requests that use a `KeyspaceIdentity` are mapped to this ID,
-/// because they belong to API V3, which is not supported.
+/// A keyspace ID that never exists. A request that names its keyspace by `KeyspaceIdentity` uses
+/// API V3, which tinykv does not support. Such a request is given this ID, so that it fails with
+/// "not found".
 const NO_KEYSPACE: u32 = u32::MAX;
 
 fn to_proto(keyspace: &scheduler::Keyspace) -> keyspacepb::KeyspaceMeta {

@@ -1,7 +1,7 @@
 //! The `meta_storagepb.MetaStorage` service, which clients use to discover PD's microservices.
 //!
-//! tinykv has no microservices, so `Get` returns an empty result. Clients then proceed immediately
-//! instead of retrying for five seconds.
+//! tinykv has no microservices, so `Get` always returns an empty result. If `Get` were
+//! unimplemented, clients would retry it for five seconds before they continued.
 
 use proto::meta_storagepb::{self, GetRequest, GetResponse, meta_storage_server::MetaStorage};
 use tonic::{Request, Response, Status};

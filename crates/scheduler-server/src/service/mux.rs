@@ -100,8 +100,11 @@ impl SchedulerMux {
     }
 }
 
-/// The startup gate of a scheduler's port. Until the process has joined a group, the gate responds
-/// to `Introduce` calls with no cluster ID and rejects all other requests. Clones share state.
+/// Guards the scheduler's port during startup. The gate is closed until the process has joined a
+/// scheduler group, and then passes every request to [`SchedulerMux`]. Clones share state.
+///
+/// While closed, the gate responds to `Introduce` calls with a cluster ID of 0, meaning "no cluster
+/// yet", and rejects other calls.
 #[derive(Clone, Debug)]
 pub(crate) struct SchedulerGate(Arc<SchedulerServices>);
 
@@ -112,7 +115,8 @@ struct SchedulerServices {
 }
 
 impl SchedulerGate {
-    /// Creates a closed gate.
+    /// Creates a closed gate. Until the gate is opened, `joining` handles calls from other
+    /// scheduler members.
     pub(crate) fn new(joining: JoiningService) -> SchedulerGate {
         let (joining, services) = (MembersServer::new(joining), SetOnce::new());
         SchedulerGate(Arc::new(SchedulerServices { joining, services }))

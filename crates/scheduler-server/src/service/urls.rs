@@ -1,7 +1,8 @@
 //! Rewrites member URLs in responses to `https://` if the request arrived over TLS.
 //!
-//! Clients compare these URLs with their own configuration, and a cluster that is migrating to TLS
-//! has both TLS and plaintext clients.
+//! Clients compare these URLs with the URLs in their own configuration, so the schemes must match.
+//! The scheme is chosen per request, because a cluster that is migrating to TLS has both TLS and
+//! plaintext clients.
 
 use axum::Extension;
 use http::Extensions;
@@ -9,8 +10,8 @@ use proto::{etcdserverpb::MemberListResponse, pdpb::GetMembersResponse};
 use rpc::net::acceptor::Caller;
 use serde_json::Value;
 
-/// Rewrites the URLs in a `GetMembers` response. `extensions` are the request's extensions, which
-/// show whether it arrived over TLS.
+/// Changes the member URLs in a `GetMembers` response to `https://` if the request arrived over
+/// TLS. Only a TLS request has a [`Caller`] in its `extensions`.
 pub(crate) fn rewrite_members(extensions: &Extensions, response: &mut GetMembersResponse) {
     if extensions.get::<Caller>().is_none() {
         return;
@@ -21,7 +22,8 @@ pub(crate) fn rewrite_members(extensions: &Extensions, response: &mut GetMembers
     }
 }
 
-/// Rewrites the URLs in an etcd `MemberList` response.
+/// Changes the member URLs in an etcd `MemberList` response to `https://` if the request arrived
+/// over TLS.
 pub(crate) fn rewrite_member_list(extensions: &Extensions, response: &mut MemberListResponse) {
     if extensions.get::<Caller>().is_some() {
         for member in &mut response.members {
@@ -30,7 +32,8 @@ pub(crate) fn rewrite_member_list(extensions: &Extensions, response: &mut Member
     }
 }
 
-/// Rewrites every string in a JSON response that starts with `http://`.
+/// Changes every `http://` URL in a JSON response to `https://` if the request arrived over TLS.
+/// Only a TLS request has a `caller`.
 pub(crate) fn rewrite_json(caller: Option<Extension<Caller>>, mut response: Value) -> Value {
     if caller.is_some() {
         rewrite_value(&mut response);

@@ -1,11 +1,14 @@
-//! Authorization for GC barriers (service safe points).
+//! Decides which clients may change a GC barrier. A GC barrier, also called a service safe point,
+//! is a named timestamp that GC must not advance past.
 //!
-//! In a cluster with roles, a barrier belongs to the certificate name that set it. Only admins and
-//! callers with that name may move or remove the barrier.
+//! When role-based authorization is enabled, each barrier has an owner. The owner is the client
+//! that created the barrier, identified by the name in its TLS certificate. Only the owner and
+//! admins may change the barrier's timestamp or remove the barrier.
 //!
-//! The owner is stored as a second barrier, the *owner record*, which has the maximum timestamp and
-//! therefore never blocks GC. Owner records need no new log format, and older schedulers replicate
-//! and expire them like any other barrier.
+//! Barriers have no owner field, so the owner's name is stored in the ID of a second barrier,
+//! called the *owner record*. An owner record has the maximum timestamp and therefore never blocks
+//! GC. This design needs no change to the scheduler's log format: older schedulers replicate and
+//! expire owner records like any other barrier.
 
 use rpc::{auth::Role, net::acceptor::Caller};
 use scheduler::{Error, Now, Response, Scheduler, ServiceSafePoint};
@@ -17,29 +20,34 @@ use super::PdService;
 /// The service ID under which older clients advance the txn safe point.
 pub(super) const GC_WORKER: &[u8] = b"gc_worker";
 
-/// The name prefix of owner records. The rest of a record's name is a hash of the barrier ID,
-/// followed by the owner's name.
+/// The ID prefix of owner records. An owner record is an auxiliary GC barrier that stores the owner
+/// of a real barrier. Its full ID is this prefix, a hash of the real barrier's ID, a slash, and the
+/// owner's name.
 const OWNER_RECORD: &str = "tinykv-owner/";
 
-/// The name prefix of the barriers that backups set.
+/// The ID prefix of the GC barriers that are created by backups.
 const BACKUP: &[u8] = b"tinykv-backup-";
 
-/// Returns true if `barrier` is an owner record. Listings omit owner records.
+/// Returns true if `barrier` is an owner record, which exists only to store the owner of another
+/// barrier. Owner records are hidden from the barrier lists that clients see.
 pub(crate) fn is_owner_record(barrier: &ServiceSafePoint) -> bool {
     barrier.service.starts_with(OWNER_RECORD.as_bytes())
 }
 
-/// Returns the caller of `request`, or `None` if the cluster has no roles.
+/// Returns the authenticated client that sent `request`, or `None` if role-based authorization does
+/// not apply to the request.
 pub(super) fn caller_of<Q>(request: &Request<Q>) -> Option<Caller> {
     request.extensions().get::<Caller>().filter(|caller| caller.has_limits()).cloned()
 }
 
-/// Returns the name prefix of the owner record that belongs to the barrier `id`.
+/// Returns the ID of the owner record for the barrier `id`, up to but not including the owner's
+/// name.
 fn record_prefix(id: &[u8]) -> Vec<u8> {
     format!("{OWNER_RECORD}{:016x}/", txn::deadlock::key_hash(id)).into_bytes()
 }
 
-/// A request to set a barrier, or to remove it if the TTL is not positive.
+/// A request to set the GC barrier `id` to the timestamp `at`. A zero or negative TTL removes the
+/// barrier instead.
 pub(super) struct BarrierChange<'a> {
     pub(super) caller: Option<Caller>,
     pub(super) id: &'a [u8],
@@ -48,8 +56,9 @@ pub(super) struct BarrierChange<'a> {
 }
 
 impl PdService {
-    /// Runs `apply` if the caller is authorized to make `change`, and updates the owner record.
-    /// `apply` receives the TTL to use.
+    /// Checks that the caller may make `change` to a GC barrier. If so, calls `apply` to make the
+    /// change, and then records the barrier's owner. `apply` is passed the TTL to use, which may be
+    /// longer than the requested TTL.
     ///
     /// # Errors
     /// The outer error means that permission was denied. The inner error comes from the scheduler.
@@ -92,7 +101,8 @@ impl PdService {
 }
 
 impl BarrierChange<'_> {
-    /// Returns the name of the owner record that would make the caller the barrier's owner.
+    /// Returns the ID of an owner record that names the caller as this barrier's owner. Returns
+    /// `None` if the caller has no certificate name.
     fn caller_record(&self) -> Option<Vec<u8>> {
         let mut record = record_prefix(self.id);
         record.extend(self.caller.as_ref()?.name()?.as_bytes());
@@ -100,7 +110,8 @@ impl BarrierChange<'_> {
         Some(record)
     }
 
-    /// Finds the barrier and its owner record in `barriers`.
+    /// Searches `barriers` for the barrier that is being changed. Returns that barrier, along with
+    /// the record of its owner if there is one.
     fn find<'a>(
         &self,
         barriers: &'a [ServiceSafePoint],
@@ -110,7 +121,8 @@ impl BarrierChange<'_> {
         Some((barrier, barriers.iter().find(|record| record.service.starts_with(&prefix))))
     }
 
-    /// Returns the TTL to apply the change with, or the reason the change is denied.
+    /// Checks whether the caller may make this change, given the existing `barriers`. Returns the
+    /// TTL that the barrier should get, or the reason why the change is denied.
     fn allowed_ttl(&self, barriers: &[ServiceSafePoint]) -> Result<i64, String> {
         let writer = self.caller.as_ref().filter(|caller| !caller.has_role(Role::Admin));
         let Some((caller, (barrier, record))) = writer.zip(self.find(barriers)) else {
@@ -125,14 +137,15 @@ impl BarrierChange<'_> {
             Some(record) => {
                 Some(String::from_utf8_lossy(&record.service[record_prefix(self.id).len()..]))
             }
-            // A barrier created before roles were enabled has no owner record. The service that set
-            // it must still be able to advance it, so only backup barriers are protected.
+            // The barrier was created before authorization was enabled, so its owner is unknown.
+            // Allow the change, because the caller may be the service that created the barrier. The
+            // exception is a backup's barrier, which stays protected.
             None => self.id.starts_with(BACKUP).then(|| "a backup".into()),
         };
         match owner {
             None => Ok(self.ttl_seconds),
-            // Any writer may extend a barrier's TTL, so that a backup can be resumed with another
-            // certificate.
+            // A caller that is not the owner may extend the barrier's TTL, as long as the timestamp
+            // stays the same. This allows a backup to be resumed with a different certificate.
             Some(_) if self.ttl_seconds > 0 && self.at == barrier.safe_point => {
                 Ok(self.ttl_seconds.max(barrier.ttl_seconds))
             }
@@ -146,8 +159,10 @@ impl BarrierChange<'_> {
         }
     }
 
-    /// Writes an owner record with the same TTL as the barrier, and removes the records of barriers
-    /// that no longer exist. The RPC must not respond until these changes are durable.
+    /// Updates the records that store barrier owners, after the change has been applied. Writes the
+    /// changed barrier's owner record with the same TTL as the barrier, and removes the owner
+    /// records of barriers that no longer exist. The RPC must not respond until these updates are
+    /// durable.
     fn update_owner_records(
         &self,
         scheduler: &mut Scheduler,
@@ -160,7 +175,8 @@ impl BarrierChange<'_> {
             Some((_, None)) if self.id.starts_with(BACKUP) => None,
             _ => self.caller_record(),
         };
-        // A record is stale unless its barrier existed both before and after the change.
+        // Keep an owner record only if its barrier existed both before and after the change. A
+        // newly created barrier must not inherit the owner of an earlier barrier with the same ID.
         let existed_before =
             |barrier: &&ServiceSafePoint| before.iter().any(|old| old.service == barrier.service);
         let in_use: Vec<_> = after
@@ -176,8 +192,8 @@ impl BarrierChange<'_> {
         }
         let barrier = self.find(&after).filter(|(barrier, _)| !is_owner_record(barrier));
         if let Some(((barrier, _), record)) = barrier.zip(record) {
-            // A barrier that expires within a second reports a TTL of zero. Writing the record with
-            // a TTL of zero would remove it.
+            // A barrier that expires within a second reports a TTL of zero. Use a TTL of at least
+            // one second for the owner record, because a zero TTL would remove the record.
             let ttl_seconds = barrier.ttl_seconds.max(1);
             let _ =
                 scheduler.update_service_safe_point(now, &record, ttl_seconds, TimeStamp::MAX)?;

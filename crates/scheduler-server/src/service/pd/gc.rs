@@ -1,9 +1,9 @@
-//! PD's GC RPCs, which manage the txn safe point, the GC safe point and GC barriers. See
-//! `scheduler/gc_state.rs` for their definitions.
+//! PD's GC RPCs, which manage the txn safe point, the GC safe point and GC barriers. These terms
+//! are defined in `scheduler/gc_state.rs`.
 //!
-//! GC state is cluster-wide, and keyspaces have none of their own. If a keyspace-scoped request
-//! reads state or sets a barrier, it applies to the whole cluster. A request to advance the safe
-//! point of a single keyspace is rejected, as in PD.
+//! GC state is cluster-wide, and is not kept per keyspace. A request that reads the state or sets a
+//! barrier applies to the whole cluster, even if the request names a keyspace. A request to advance
+//! the safe point of a single keyspace is rejected, as in PD.
 //!
 //! A safe point can never move backwards, so advancing it too far could not be undone. Callers
 //! therefore cannot advance a safe point past the current timestamp.
@@ -18,7 +18,8 @@ use super::{
     barriers::{BarrierChange, GC_WORKER, caller_of, is_owner_record},
 };
 
-/// The keyspace ID that denotes the whole cluster. Real keyspace IDs fit in three bytes.
+/// A special keyspace ID that stands for the whole cluster. It cannot collide with a real keyspace
+/// ID, because real IDs fit in three bytes.
 const NO_KEYSPACE: u32 = u32::MAX;
 const KEYSPACE_MAX: u32 = (1 << 24) - 1;
 
@@ -46,7 +47,7 @@ impl PdService {
             Ok(scheduler::Response { value: (state.value, keyspaces.value), after })
         });
         let (header, (state, keyspaces)) = self.split_result(found.await)?;
-        // Keyspaces have no GC state of their own.
+        // GC state is cluster-wide, so report an empty state for each keyspace.
         let empty = keyspaces.iter().map(|keyspace| pdpb::GcState {
             keyspace_scope: scope(keyspace.id),
             ..pdpb::GcState::default()
@@ -152,8 +153,9 @@ impl PdService {
         self.check_header(&request.header)?;
         let (id, at) = (&request.service_id[..], TimeStamp(request.safe_point));
         let change = BarrierChange { caller, id, ttl_seconds: request.ttl, at };
-        // Only the GC worker's request advances the txn safe point. Other services set a barrier,
-        // which is harmless at a future timestamp because it does not block GC.
+        // Reject a future timestamp only from the GC worker, whose request advances the txn safe
+        // point irreversibly. Any other service merely sets a barrier, and a barrier in the future
+        // has no effect on GC.
         let checked = if id == GC_WORKER { self.check_not_future(at).await } else { Ok(()) };
         let smallest = self.change_barrier(change, |scheduler, now, ttl| {
             checked?;
@@ -208,8 +210,9 @@ impl PdService {
         self.split_invalid_in_header(advanced.await)
     }
 
-    /// Splits a result into a response header and a payload, and reports an invalid request in the
-    /// header. PD's GC state RPCs behave this way, while its older RPCs return a gRPC status.
+    /// Like `split_result`, but reports `Error::Invalid` in the response header instead of as a
+    /// gRPC status. PD does the same in its newer GC RPCs, such as `AdvanceTxnSafePoint` and
+    /// `SetGCBarrier`.
     fn split_invalid_in_header<T: Default>(
         &self,
         result: Result<T, Error>,

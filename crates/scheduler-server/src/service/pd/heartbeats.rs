@@ -7,9 +7,10 @@
 //! that it has completed.
 //!
 //! Invariant: a store has at most one stream. The first heartbeat binds a stream to its store, and
-//! the store's previous stream is then closed. A store without leaders identifies itself by sending
-//! a heartbeat with no region. When a stream ends without being replaced, the scheduler therefore
-//! knows immediately that the store may be down.
+//! the store's previous stream is then closed. A store that leads no regions has nothing to report,
+//! so it binds its stream by sending a heartbeat with no region. Every running store thus has a
+//! bound stream. If that stream ends without being replaced, the scheduler knows immediately that
+//! the store may be down.
 
 use std::{
     collections::BTreeMap,
@@ -33,7 +34,7 @@ use types::{
 
 use super::{PdService, error_type, messages::region_info_from_proto, status};
 
-/// One outgoing stream item. An error ends the stream.
+/// An item in the response stream to a store. An `Err` item ends the stream.
 type Item = Result<RegionHeartbeatResponse, Status>;
 
 /// The heartbeat streams of all stores. Clones share state.
@@ -44,12 +45,12 @@ pub(super) struct Streams {
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// Number of streams opened so far.
+    /// Number of heartbeat streams opened so far. Used to assign each stream its sequence number.
     opened: u64,
     by_store: BTreeMap<StoreId, Arc<StreamSender>>,
 }
 
-/// The sending side of a stream.
+/// The scheduler's end of a heartbeat stream, through which responses are sent to the store.
 #[derive(Debug)]
 struct StreamSender {
     /// Sequence number of the stream. Newer streams have higher numbers.
@@ -59,7 +60,8 @@ struct StreamSender {
     replaced: Notify,
 }
 
-/// A guard for an open stream. Dropping it unbinds the stream from its store.
+/// A guard for an open heartbeat stream. Dropping the guard unregisters the stream, so that the
+/// store's operator steps are no longer sent to it.
 #[derive(Debug)]
 struct StreamGuard {
     streams: Streams,
@@ -82,8 +84,9 @@ impl Streams {
 }
 
 impl StreamGuard {
-    /// Binds the stream to `store`, so that it receives the store's operator steps. Does nothing if
-    /// a newer stream is already bound.
+    /// Registers this stream as the heartbeat stream of `store`, so that the store's operator steps
+    /// are sent to it. Closes the store's older stream, if any. Does nothing if the store already
+    /// has a newer stream.
     fn bind(&self, store: StoreId) {
         let mut inner = self.streams.lock();
         match inner.by_store.get(&store) {
@@ -92,8 +95,9 @@ impl StreamGuard {
             None => {}
         }
         inner.by_store.insert(store, Arc::clone(&self.sender));
-        // Notify the scheduler while holding the lock, here and in `drop`, so that the scheduler
-        // sees streams open and close in the right order.
+        // Notify the scheduler before releasing the `streams` lock, as `drop` also does. Otherwise
+        // the notification that an old stream closed could arrive after the notification that its
+        // replacement opened.
         self.update_scheduler(move |scheduler| scheduler.store_stream_opened(store));
     }
 
@@ -121,7 +125,8 @@ impl Drop for StreamGuard {
 }
 
 impl StreamSender {
-    /// Queues an item, or drops it if the queue is full or the stream is closed.
+    /// Queues `item` for sending to the store. Drops the item if the queue is full or the stream is
+    /// closed.
     fn offer(&self, item: Item) {
         let _ = self.queue.try_send(item);
     }
@@ -144,8 +149,8 @@ impl PdService {
         Box::pin(ReceiverStream::new(responses))
     }
 
-    /// Sends each operator step to the store that hosts the region's leader, without waiting for
-    /// the next heartbeat.
+    /// Sends each pending operator step to the store that hosts the leader of the step's region.
+    /// The step therefore does not have to wait for the region's next heartbeat.
     ///
     /// # Errors
     /// Fails if this member is not the leader or has stopped.
@@ -173,8 +178,8 @@ impl PdService {
             let result = tokio::select! {
                 result = results.next() => result,
                 () = sender.queue.closed() => break None,
-                // This member lost leadership. The error makes the store find the new leader and
-                // report all its regions there.
+                // This member is no longer the scheduler leader. End the stream with an error, so
+                // that the store connects to the new leader and reports all its regions again.
                 error = &mut deposed => break Some(Err(status(error))),
                 () = sender.replaced.notified() => {
                     break Some(Err(Status::aborted("heartbeat stream replaced by a newer stream from the same store")));
@@ -192,8 +197,10 @@ impl PdService {
         }
     }
 
-    /// Submits one heartbeat immediately. The returned future yields the response, if any, once the
-    /// state that the response depends on is durable. An `Err` holds the final item of the stream.
+    /// Submits one region heartbeat to the scheduler, before the returned future is polled. The
+    /// future resolves to the response for the store, if there is one, once the changes that the
+    /// response reflects are durable. If the future resolves to `Err(item)`, the caller must send
+    /// `item` and then end the stream.
     fn process_heartbeat(
         &self,
         report: Result<pdpb::RegionHeartbeatRequest, Status>,
@@ -213,8 +220,8 @@ impl PdService {
             ..RegionHeartbeatResponse::default()
         };
         let Some(leader) = target_peer else {
-            // Only leaders send heartbeats. A heartbeat without a leader comes from a peer that is
-            // stepping down.
+            // Only region leaders send heartbeats, so a heartbeat that names no leader comes from a
+            // peer that is stepping down. Ignore it.
             return ready(Ok(None)).boxed();
         };
         if report.region.is_none() && leader.id == 0 {
@@ -238,7 +245,8 @@ impl PdService {
             let kind = error_type(&error);
             let response = error_response(this.error_header(kind, status(error).message()));
             match kind {
-                // End the stream, because a cluster without stores has no regions to report.
+                // The cluster is not bootstrapped, so every later heartbeat would fail too. Send
+                // the error and end the stream.
                 pdpb::ErrorType::NotBootstrapped => Err(Ok(response)),
                 _ => Ok(Some(response)),
             }
@@ -246,7 +254,8 @@ impl PdService {
         .boxed()
     }
 
-    /// Handles the region-less heartbeat with which a store identifies its stream.
+    /// Handles a heartbeat that contains no region. A store sends such a heartbeat only to tell the
+    /// scheduler which store the stream belongs to.
     fn identify_stream(
         &self,
         store: StoreId,

@@ -11,12 +11,13 @@ use tonic::{Status, metadata::MetadataMap};
 
 use super::{PdService, status};
 
-/// The header with which a client allows a follower to serve the request.
+/// The request header that a client sets to allow a scheduler follower to serve the request.
 pub(crate) const ALLOW_FOLLOWER: &str = "pd-allow-follower-handle";
 
 /// The result of a region lookup.
 pub(super) trait Lookup: Default + Send + 'static {
-    /// Returns true if the result is usable: it contains regions, and each has a known leader.
+    /// Returns true if the lookup found regions, and the leader of every region is known. A
+    /// scheduler follower returns only complete results to clients.
     fn is_complete(&self) -> bool;
 }
 
@@ -44,7 +45,8 @@ impl Lookup for pdpb::QueryRegionResponse {
 type LookupResult<T> = Result<(Option<pdpb::ResponseHeader>, T), Status>;
 
 impl PdService {
-    /// Looks up regions. A follower serves the lookup only if the request's `metadata` allows it.
+    /// Runs the region lookup `find`. A scheduler follower serves the lookup only if the request's
+    /// `metadata` contains the [`ALLOW_FOLLOWER`] header.
     pub(super) async fn find<T: Lookup>(
         &self,
         metadata: &MetadataMap,

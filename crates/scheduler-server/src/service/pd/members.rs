@@ -17,11 +17,11 @@ use crate::members::DIAL_TIMEOUT;
 /// Timeout for a member to confirm that it is the leader.
 const LEADER_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Delay before retrying when the presumed leader did not confirm its leadership. A leader change
-/// ends the delay early.
+/// How long to wait before checking again, after the presumed leader has failed to confirm that it
+/// is the leader. The wait ends early if the leader changes.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A cached channel to the leader, along with the leader's address.
+/// The address of the scheduler leader, and a cached gRPC channel to that address.
 pub(super) type LeaderChannel = Arc<Mutex<Option<(String, Channel)>>>;
 
 /// A scheduler member as reported to clients.
@@ -35,7 +35,7 @@ pub(crate) struct Member {
     pub(crate) is_learner: bool,
 }
 
-/// All members, and the leader if one is known.
+/// All scheduler members, and the leader if one is known.
 pub(crate) type Members = (Vec<Member>, Option<Member>);
 
 impl Member {
@@ -56,9 +56,11 @@ impl Member {
 }
 
 impl PdService {
-    /// Returns all members and the leader. Waits up to `max_wait` for the leader to confirm its
-    /// leadership, because clients may give up if they are sent to a stale leader. The known leader
-    /// is stale if it has just died, or has restarted as a follower.
+    /// Returns all scheduler members and the leader. Waits up to `max_wait` for the leader to
+    /// confirm that it is still the leader.
+    ///
+    /// Without this confirmation, the result could name a leader that has just crashed or has
+    /// restarted as a follower. Some clients give up if they are sent to such a member.
     pub(crate) async fn members_within(&self, max_wait: Duration) -> Result<Members, Status> {
         let mut leadership = self.scheduler.leadership();
         let found = timeout(max_wait, async {
@@ -68,7 +70,8 @@ impl PdService {
                 }
                 let members = self.members()?;
                 let is_serving = leadership.borrow().is_serving;
-                // A newly elected leader rejects clients until it has caught up.
+                // Do not report a leader until it is ready to serve. A newly elected leader rejects
+                // requests until it has caught up on its log.
                 let is_confirmed = match &members.1 {
                     Some(leader) if leader.id == self.member.id => is_serving,
                     Some(leader) => self.confirm_leader(leader).await,

@@ -9,8 +9,13 @@ use scheduler::{Error, Now, RegionInfo, Scheduler, StoreInfo, StoreState, StoreS
 use tonic::Status;
 use types::{KeyRange, RegionId, StoreId, TimeStamp};
 
-/// Looks up the regions that contain `keys`, the regions that precede those containing `prev_keys`,
-/// and the regions with the given `ids`. Each region appears once in the response.
+/// Serves a `QueryRegion` request, which combines three kinds of lookup:
+///
+/// - For each key in `keys`, the region that contains the key.
+/// - For each key in `prev_keys`, the region just before the one that contains the key.
+/// - For each ID in `ids`, the region with that ID.
+///
+/// Each region appears only once in the response.
 pub(super) fn query_regions(
     scheduler: &Scheduler,
     request: &pdpb::QueryRegionRequest,
@@ -39,8 +44,8 @@ pub(super) fn query_regions(
     Ok(scheduler::Response { value, after })
 }
 
-/// Returns up to `limit` regions that overlap `ranges`, where 0 means no limit. A region shared by
-/// adjacent ranges appears once.
+/// Returns up to `limit` regions that overlap `ranges`. A limit of 0 means no limit. A region that
+/// overlaps several consecutive ranges appears only once.
 pub(super) fn batch_scan_regions(
     scheduler: &Scheduler,
     ranges: &[KeyRange],
@@ -64,8 +69,9 @@ pub(super) fn batch_scan_regions(
     Ok(scheduler::Response { value, after })
 }
 
-/// Returns true if `regions` cover `ranges` without gaps. `regions` must be sorted and overlap
-/// `ranges`. Keys beyond the last region are ignored if the scan was truncated by `limit`.
+/// Returns true if `regions` cover `ranges` without gaps. `regions` must be the sorted result of
+/// scanning `ranges`. If the scan stopped because it reached `limit` regions, keys after the last
+/// region do not count as a gap.
 pub(super) fn covers_ranges(
     regions: &[Arc<RegionInfo>],
     ranges: &[KeyRange],
@@ -94,7 +100,8 @@ pub(super) fn covers_ranges(
     })
 }
 
-/// Converts a region heartbeat. Returns `None` if the heartbeat has no region.
+/// Converts a region heartbeat to the scheduler's `RegionInfo`. Returns `None` if the heartbeat has
+/// no region.
 pub(super) fn region_info_from_proto(report: pdpb::RegionHeartbeatRequest) -> Option<RegionInfo> {
     let down =
         |down: &pdpb::PeerStats| Some((convert::peer(down.peer.as_ref()?), down.down_seconds));
@@ -113,7 +120,8 @@ pub(super) fn region_info_from_proto(report: pdpb::RegionHeartbeatRequest) -> Op
     })
 }
 
-/// Converts a running or finished operator. As in PD, the kinds are a comma-separated string.
+/// Converts a running or finished operator to a `GetOperator` response. As in PD, the operator's
+/// kinds are joined into one comma-separated string.
 pub(super) fn operator_to_proto(info: scheduler::OperatorInfo) -> pdpb::GetOperatorResponse {
     let status = match info.status {
         scheduler::Status::Running => pdpb::OperatorStatus::Running,
@@ -173,9 +181,9 @@ pub(super) fn region_response(info: &RegionInfo) -> pdpb::RegionResponse {
     pdpb::RegionResponse { region, leader, down_peers, pending_peers, buckets }
 }
 
-/// Rejects a store address that cannot be dialled, because the scheduler gives the address to every
-/// client. Embedded stores are exempt: they run in the scheduler's process and have a name instead
-/// of an address.
+/// Checks that a store's address is one that clients can connect to, because the scheduler hands
+/// this address to every client. Embedded stores are exempt: they run in the scheduler's process
+/// and have a name instead of an address.
 pub(crate) fn check_address(store: &metapb::Store) -> Result<(), Status> {
     if store.address.starts_with("embedded-store-") {
         return Ok(());
@@ -189,7 +197,8 @@ pub(crate) fn check_address(store: &metapb::Store) -> Result<(), Status> {
     }
 }
 
-/// Returns the IDs of the regions in a scatter request. Newer clients may list several.
+/// Returns the IDs of the regions in a scatter request. Older clients send a single ID in
+/// `region_id`, and newer clients may send several in `regions_id`.
 pub(super) fn scatter_region_ids(request: &pdpb::ScatterRegionRequest) -> Vec<RegionId> {
     let ids = match request.regions_id.as_slice() {
         [] => std::slice::from_ref(&request.region_id),

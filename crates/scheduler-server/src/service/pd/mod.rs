@@ -58,7 +58,8 @@ pub(crate) fn status(error: Error) -> Status {
         types::ErrorClass::Fatal => {
             Status::unavailable(rpc::convert::with_remedy(&error.to_string(), error.code()))
         }
-        // Clients match on the message text and then look up the new leader.
+        // The client should retry on the leader. Clients detect this case by matching the message
+        // text.
         types::ErrorClass::Reroute => Status::unavailable(error.to_string()),
         _ => Status::unknown(format!("{error} [{}]", error.code())),
     }
@@ -125,14 +126,18 @@ impl PdService {
         Some(pdpb::RequestHeader { cluster_id: self.cluster_id.0, ..Default::default() })
     }
 
-    /// Returns the stream's requests. The stream ends when the process drains.
+    /// Returns the incoming messages of a streaming RPC. The returned stream ends when the process
+    /// starts shutting down.
     fn requests<T: Send + 'static>(&self, request: Request<Streaming<T>>) -> BoxStream<T> {
         listen::while_running(request.into_inner(), &self.phase)
     }
 
-    /// Like `requests`, but ends the stream with `NotLeader` when the process drains, because a
-    /// request in flight may never get a response. Without the error, Go clients would report the
-    /// end of the stream as `io.EOF`, and TinySQL would then close its user's connection.
+    /// Returns the incoming messages of a streaming RPC. When the process starts shutting down, the
+    /// returned stream ends with a `NotLeader` error, so that the client retries its pending
+    /// requests on another member.
+    ///
+    /// If the stream ended without an error, Go clients would fail those requests with `io.EOF`,
+    /// and TinySQL would then close its user's connection.
     fn requests_until_drain_error<T: Send + 'static>(
         &self,
         request: Request<Streaming<T>>,
@@ -165,8 +170,9 @@ impl PdService {
         Some(pdpb::ResponseHeader { cluster_id: self.cluster_id.0, error: None })
     }
 
-    /// Runs `call` on the scheduler core, and waits until the state that the result depends on is
-    /// durable. Converts every error to a gRPC status.
+    /// Runs `call` on the scheduler core and returns its result. Before returning, waits until
+    /// every state change that the result reflects is durable. Converts every error to a gRPC
+    /// status.
     async fn run<T: Send + 'static>(
         &self,
         call: impl FnOnce(&mut Scheduler, Now) -> Result<scheduler::Response<T>, Error> + Send + 'static,
@@ -174,8 +180,8 @@ impl PdService {
         self.scheduler.run(call).await.map_err(status)
     }
 
-    /// Builds a response header for `result`. If PD has a header error type for the error, the
-    /// error goes in the header. Any other error is returned as a gRPC status.
+    /// Builds the response header for `result`. An error that has its own `pdpb::ErrorType` is
+    /// reported inside the header, as in PD. Any other error is returned as a gRPC status.
     fn header_of(&self, result: Result<(), Error>) -> Result<Option<pdpb::ResponseHeader>, Status> {
         let Err(error) = result else { return Ok(self.header()) };
         match error_type(&error) {
@@ -222,8 +228,9 @@ impl PdService {
         request: pdpb::QueryRegionRequest,
     ) -> Result<pdpb::QueryRegionResponse, Status> {
         self.check_header(&request.header)?;
-        // Clients open this stream to any member. They retry on the leader if the member they chose
-        // has an incomplete view.
+        // Clients may open a `QueryRegion` stream to any member, so a follower serves the query
+        // too. If the follower lacks a requested region, it returns an error and the client retries
+        // on the leader.
         let (header, response) =
             self.find_locally(move |scheduler| query_regions(scheduler, &request)).await?;
         Ok(pdpb::QueryRegionResponse { header, ..response })

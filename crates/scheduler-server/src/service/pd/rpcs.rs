@@ -1,4 +1,5 @@
-//! PD's RPC handlers. Handlers that need more than one scheduler call are in the sibling modules.
+//! The handlers of the `pdpb.PD` RPCs. The longer handlers are in other files of this directory,
+//! such as `gc.rs` and `splits.rs`.
 
 use std::time::Duration;
 
@@ -24,7 +25,8 @@ use super::{
 };
 use crate::service::urls;
 
-/// How long `GetMembers` waits for a leader to be elected. client-go times out after 3 s.
+/// How long `GetMembers` waits for a leader to be elected. This must be shorter than client-go's 3
+/// s timeout for the call.
 const LEADER_WAIT_MAX: Duration = Duration::from_millis(2500);
 
 /// Implements RPCs by delegating to handlers in other files. A handler marked `(into_inner)`
@@ -55,9 +57,11 @@ impl Pd for PdService {
         split_and_scatter_regions(SplitAndScatterRegionsRequest) -> SplitAndScatterRegionsResponse = on_split_and_scatter_regions;
     }
 
-    /// Returns the members and the leader. The header is not checked, because clients use this call
-    /// to learn the cluster ID. The call waits for a live leader, because many clients give up or
-    /// crash if the response names no leader or a dead one.
+    /// Returns the scheduler members and their leader.
+    ///
+    /// The cluster ID in the request header is not checked, because clients use this call to learn
+    /// the cluster ID. The call waits for a live leader, because many clients give up or crash if
+    /// the response has no leader or names a leader that is down.
     async fn get_members(
         &self,
         request: Request<pdpb::GetMembersRequest>,
@@ -261,8 +265,9 @@ impl Pd for PdService {
         &self,
         request: Request<Streaming<pdpb::RegionHeartbeatRequest>>,
     ) -> RpcResult<BoxStream<pdpb::RegionHeartbeatResponse>> {
-        // A store treats a successfully opened stream as proof that it has found the leader. A
-        // follower must therefore reject the call instead of ending the stream later.
+        // A store treats a successfully opened stream as proof that it has found the scheduler
+        // leader. A follower must therefore reject the call up front, rather than accept the stream
+        // and then end it with an error.
         self.scheduler.check_leader().map_err(status)?;
         let reports = self.requests(request);
         Ok(Response::new(end_after_error(self.serve_heartbeats(reports))))
@@ -326,8 +331,8 @@ impl Pd for PdService {
         let limit = scan_limit(request.limit);
         let (header, regions) =
             self.find(&metadata, move |scheduler| scheduler.scan_regions(&range, limit)).await?;
-        // Return the regions in all three fields, because different client versions read different
-        // fields.
+        // Fill in `regions` as well as the older `region_metas` and `leaders` fields, because
+        // different client versions read different fields.
         Ok(Response::new(pdpb::ScanRegionsResponse {
             header,
             region_metas: regions
@@ -405,8 +410,9 @@ impl Pd for PdService {
         Ok(Response::new(pdpb::GetGcSafePointResponse { header, safe_point: safe_point.0 }))
     }
 
-    /// Reports success immediately without moving anything, because the balance schedulers spread
-    /// all regions eventually.
+    /// Checks that the regions exist and reports success, without moving any replica. Explicit
+    /// scattering is unnecessary, because the scheduler's regular balancing eventually spreads all
+    /// regions across the stores.
     async fn scatter_region(
         &self,
         request: Request<pdpb::ScatterRegionRequest>,
@@ -422,9 +428,10 @@ impl Pd for PdService {
                     ..pdpb::ScatterRegionResponse::default()
                 }));
             };
-            // After a split, clients scatter the regions on both sides of the split key. It is
-            // therefore enough that the region's start key or end key is within the caller's
-            // prefix.
+            // A caller that is limited to a key prefix may scatter a region if either of the
+            // region's boundaries is within that prefix. Requiring both would be too strict: after
+            // a split, clients scatter the regions on both sides of the split key, and those
+            // regions may extend beyond the prefix.
             let KeyRange { start, end } = &found.region.range;
             self.check_bounds(caller.as_ref(), |in_prefix| in_prefix(start) || in_prefix(end))
                 .await?;
@@ -459,8 +466,8 @@ impl Pd for PdService {
         Ok(Response::new(pdpb::GetOperatorResponse { header, region_id, ..Default::default() }))
     }
 
-    /// Always returns false, because snapshot recovery is not supported. TiKV calls this RPC at
-    /// startup.
+    /// Always reports that no snapshot recovery is in progress, because tinykv does not support
+    /// that PD feature. The RPC is implemented because TiKV calls it at startup.
     async fn is_snapshot_recovering(
         &self,
         request: Request<pdpb::IsSnapshotRecoveringRequest>,

@@ -1,5 +1,5 @@
-//! Split RPCs: ID allocation for stores that are about to split a region, split reports, and splits
-//! requested by clients.
+//! PD's region split RPCs. Stores call them to allocate IDs for new regions and to report completed
+//! splits. Clients call them to request splits at given keys.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,18 +14,20 @@ use types::{Bytes, RegionId, limits::SPLIT_REGIONS_MAX};
 
 use super::{PdService, barriers::caller_of, messages::split_ids_to_proto};
 
-/// Maximum number of retries while waiting for splits, regardless of the client's retry limit.
+/// Maximum number of times that a client's split request is retried. A higher retry limit in the
+/// request is reduced to this value.
 const RETRIES_MAX: u64 = 30;
 
-/// Initial and maximum delay between retries.
+/// The initial and the maximum delay between retries of a client's split request.
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
 /// The progress of a client's split request.
 #[derive(Debug, Default)]
 struct SplitProgress {
-    /// The regions that already start at one of the split keys.
+    /// The regions whose start key is one of the requested split keys. Each of them represents a
+    /// completed split.
     done: Vec<RegionId>,
-    /// Number of split keys at which no region starts yet.
+    /// Number of requested split keys that are not yet the start key of a region.
     missing: usize,
 }
 
@@ -128,16 +130,18 @@ impl PdService {
         Ok(pdpb::SplitAndScatterRegionsResponse {
             header,
             split_finished_percentage: progress.percentage(),
-            // Report scattering as finished, because the balance schedulers spread the new regions
-            // like any others.
+            // Report scattering as finished. No explicit scattering is done, because the
+            // scheduler's regular balancing spreads the new regions across the stores.
             scatter_finished_percentage: 100,
             regions_id: progress.regions(),
         })
     }
 
-    /// Checks a request against the caller's key prefix. Calls `is_allowed` with a predicate that
-    /// tests whether a region boundary is within the prefix, and rejects the request if
-    /// `is_allowed` returns false. Callers that are not restricted to a prefix always pass.
+    /// Authorizes a split or scatter request from a caller that is limited to a key prefix. Callers
+    /// without such a limit always pass.
+    ///
+    /// `is_allowed` makes the decision. It is passed a function that tests whether a region
+    /// boundary key is within the caller's prefix.
     pub(super) async fn check_bounds(
         &self,
         caller: Option<&Caller>,
@@ -155,9 +159,9 @@ impl PdService {
         }
     }
 
-    /// Requests splits until a region starts at each of `keys`, and returns the progress made.
-    /// Retries up to `retries` times, or for about 30 seconds if `retries` is 0. Splits that have
-    /// started continue after this returns.
+    /// Splits regions until each of `keys` is the start key of a region, and returns how many
+    /// splits have completed. Retries up to `retries` times, or for about 30 seconds if `retries`
+    /// is 0. Splits that are still in progress continue after this function returns.
     async fn split_at(&self, keys: Vec<Bytes>, retries: u64) -> Result<SplitProgress, Error> {
         let keys: BTreeSet<Bytes> = keys.into_iter().filter(|key| !key.is_empty()).collect();
         let (mut interval, max_interval) = RETRY_BACKOFF;
@@ -198,8 +202,8 @@ fn start_splits(
     }
     for (region, mut keys) in keys_by_region {
         keys.truncate(SPLIT_REGIONS_MAX as usize);
-        // Adding the operator fails while the region has another operator. The next attempt tries
-        // again.
+        // Adding the split operator fails if another operator is running on the region. Ignore the
+        // failure, because `split_at` calls this function again.
         let _ = scheduler.add_operator(region, Change::Split { keys });
     }
     Ok(scheduler::Response { value: progress, after: LogPosition::default() })

@@ -1,5 +1,6 @@
-//! The `tinykv.internal.Placement` service, which has the calls that tinykv's own stores and
-//! clients need in addition to PD's. The longer handlers are in `registration.rs` and `levels.rs`.
+//! The `tinykv.internal.Placement` service. It provides the RPCs that tinykv's own stores and
+//! clients need but that PD's API lacks. The longer handlers are in `registration.rs` and
+//! `levels.rs`.
 
 mod levels;
 mod registration;
@@ -52,12 +53,14 @@ impl Placement for PlacementService {
         let state = self.scheduler.run(|scheduler, _| {
             let (key_mode, level) = match scheduler.key_mode() {
                 Ok(key_mode) => (key_mode.value, scheduler.level()),
-                // The key mode cannot be pinned before the first store has registered.
+                // No store has registered yet, so no write can have pinned the key mode (raw or
+                // transactional).
                 Err(Error::NotBootstrapped) => (None, FeatureLevel::FIRST),
                 Err(error) => return Err(error),
             };
-            // The key mode and the feature level are durable at the same log position as the API
-            // mode, so waiting for that position covers all three.
+            // The log position in `after` covers all cluster-wide state, not only the API mode.
+            // Waiting for that position therefore also ensures that the key mode and the feature
+            // level are durable.
             let scheduler::Response { value: api_mode, after } = scheduler.api_mode_response();
             let value = (api_mode, scheduler.can_choose_api_mode(), key_mode, level);
             Ok(scheduler::Response { value, after })

@@ -16,7 +16,8 @@ use types::{FeatureLevel, StoreId, limits::STORE_CALLBACK_TIMEOUT};
 use super::{PlacementService, parse_api_mode};
 use crate::service::pd::{check_address, status};
 
-/// The address prefix of embedded stores, which have no socket.
+/// The prefix of the placeholder address of an embedded store. An embedded store runs in the
+/// scheduler's process and has no socket.
 const EMBEDDED: &str = "embedded-store-";
 
 impl PlacementService {
@@ -30,8 +31,9 @@ impl PlacementService {
         };
         check_address(&store)?;
         if let Some(request) = request.api_mode.map(parse_api_mode).transpose()? {
-            // The store has already requested its API mode, but request it again. A choice of v1 is
-            // kept only in the leader's memory, so a leader change loses it.
+            // The store already asked for this API mode before it created its data directory, but
+            // make the choice again. If the store chose v1, the choice was kept only in the
+            // leader's memory, and a leader change since then would have lost it.
             let cluster = self.local_member.choose_api_mode(request).await.map_err(status)?;
             if cluster != request {
                 return Err(status(Error::ApiModeMismatch { cluster, request }));
@@ -79,8 +81,9 @@ impl PlacementService {
         Ok(internal::StayResponse { feature_level: level.0 })
     }
 
-    /// Probes the store's advertised address and its previous address to find out which process is
-    /// listening on each.
+    /// Finds out which process is listening at the address that store `id` advertises, and whether
+    /// another copy of the store is still running at its previously registered address. `start` is
+    /// a random number that identifies the store process that is registering.
     async fn probe_addresses(
         &self,
         id: StoreId,
@@ -121,10 +124,11 @@ impl PlacementService {
     }
 }
 
-/// Asks the store at `address` for its identity.
+/// Asks the store at `address` for its cluster ID, its store ID, and the random number that
+/// identifies its process.
 ///
 /// # Errors
-/// Returns the reason if no store responds at that address.
+/// Returns an error message if no store responds at that address.
 async fn fetch_identity(
     address: &str,
     security: &Security,
