@@ -3,9 +3,9 @@
 //!
 //! The clients are client-go, fetched as a Go module, and tikv-client-java, fetched from Maven
 //! Central. Each is driven by a small program in `tests/clients`. `tests/clients/bank.py` runs the
-//! cluster and injects the kills. Each client first runs the manual's examples (see
-//! [`crate::examples`]), and some transfers against a TLS cluster. If a language toolchain is
-//! missing, that client is skipped and the summary reports it.
+//! cluster and kills its processes. Before the bank test, each client runs its examples from the
+//! documentation (see [`crate::examples`]) and makes some transfers against a TLS cluster. If the
+//! Go or Java toolchain is missing, that client is skipped, and the CI summary says so.
 
 use std::{fs, path::Path, time::Duration};
 
@@ -20,19 +20,21 @@ use crate::{
 
 const VERSION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The number of transfers to run against the TLS cluster.
+/// The number of bank transfers that each client makes against a TLS cluster.
 const TLS_TRANSFERS: u64 = 100;
 
-/// A third-party client and the recipe for building its test program.
+/// A third-party TiKV client, with the functions that build its bank test program and run its
+/// examples.
 struct Client {
     name: &'static str,
     /// The build tool, and the argument that prints its version.
     tool: [&'static str; 2],
-    /// Builds the test program from a source directory into an output directory. Returns the
-    /// command line that runs it.
+    /// Builds the client's test program. The arguments are the source directory and the output
+    /// directory. Returns the command line that runs the program.
     build: fn(&Path, &Path) -> anyhow::Result<Vec<String>>,
-    /// Runs the manual's examples after the build, and returns their number. The arguments are the
-    /// workspace root, the `tinykv` binary and the output directory.
+    /// Runs the client's examples from `docs/clients/`, and returns how many ran. Must be called
+    /// after `build`. The arguments are the workspace root, the `tinykv` binary and the build's
+    /// output directory.
     run_examples: fn(&Path, &Path, &Path) -> anyhow::Result<u64>,
 }
 
@@ -95,7 +97,8 @@ fn go_examples(root: &Path, binary: &Path, _out_dir: &Path) -> anyhow::Result<u6
     let version = pinned_version(&module.join("go.mod"), "github.com/tikv/client-go/v2")?;
     examples::run(root, binary, "go.md", |example, scratch| {
         example.version(&[&version])?;
-        // Go resolves the imports with the module in the working directory.
+        // Run in the test module's directory, so that Go resolves the example's imports with that
+        // module's `go.mod`.
         let mut command = with_timeout(examples::TIMEOUT, "go");
         command.current_dir(&module).arg("run").arg(example.save(scratch.join("main.go"))?);
         Ok(command)
@@ -114,7 +117,8 @@ fn java_examples(root: &Path, binary: &Path, out_dir: &Path) -> anyhow::Result<u
     })
 }
 
-/// Returns the word that follows `dependency` in a build file, which is its pinned version.
+/// Returns the version of `dependency` that the build file `file` pins. The version is taken to be
+/// the word after `dependency`.
 fn pinned_version(file: &Path, dependency: &str) -> anyhow::Result<String> {
     let text = fs::read_to_string(file)?;
     let word = text.split_whitespace().skip_while(|word| *word != dependency).nth(1);

@@ -1,10 +1,9 @@
-//! `cargo xtask campaign`: the pre-release soak run of all test suites, with a table of the
-//! results.
+//! `cargo xtask campaign`: the pre-release soak run. Runs all test suites and prints a table of the
+//! results. A failed suite does not stop the others.
 //!
-//! Without a time limit, every suite runs at full length. With a limit, the scalable suites share
-//! the remaining time in proportion to their full length. The shares are recomputed before each
-//! suite, so a slow machine does less work instead of overrunning. A failed suite does not stop the
-//! others.
+//! Without a time limit, every suite runs at full length. With a limit, the suites that can be
+//! shortened share the remaining time in proportion to their full duration. The shares are
+//! recomputed before each suite, so a slow machine does less work instead of exceeding the limit.
 
 use std::{path::Path, time::Duration};
 
@@ -24,11 +23,12 @@ use crate::{
 /// Arguments of `cargo xtask campaign`.
 #[derive(Debug, Args)]
 pub(crate) struct CampaignArgs {
-    /// Scale the suites to finish in about this many minutes [default: run every suite at full
-    /// length].
+    /// Shorten the suites so that the whole campaign takes about this many minutes [default: run
+    /// every suite at full length].
     #[arg(long, value_name = "N")]
     minutes: Option<u64>,
-    /// The first simulator seed. Each campaign prints the value to use for the next one.
+    /// The first seed for the simulator suites. Each campaign ends by printing the first unused
+    /// seed, to pass to the next campaign.
     #[arg(long, value_name = "SEED", default_value_t = 1)]
     from: u64,
     /// Run only this suite. May be repeated.
@@ -39,10 +39,10 @@ pub(crate) struct CampaignArgs {
 /// A test suite of the campaign.
 struct Suite {
     name: &'static str,
-    /// The full amount of work in rounds, kills or seeds. A value of 1 means that the suite cannot
-    /// be scaled down.
+    /// The number of rounds, kills or seeds in a full-length run of the suite. A value of 1 means
+    /// that the suite cannot be shortened.
     full: u64,
-    /// The approximate duration at full length on two cores.
+    /// The approximate duration of a full-length run, on a machine with two CPU cores.
     minutes: u64,
     run: Runner,
 }
@@ -60,17 +60,17 @@ impl Suite {
 struct Budget {
     /// The number of rounds, kills or seeds to run.
     amount: u64,
-    /// The time budget, or `None` if the campaign has no time limit.
+    /// The number of minutes that the suite may take, or `None` if the campaign has no time limit.
     minutes: Option<f64>,
     /// The first simulator seed.
     from: u64,
 }
 
-/// The interval between scheduler leader faults.
+/// The interval between the faults that are injected into the scheduler leader.
 const SCHEDULER_FAULT_INTERVAL: Duration = Duration::from_secs(20);
 
 /// All suites, in execution order. The simulator suites come last because they can stop at a
-/// deadline.
+/// deadline, and so can make up for earlier suites that ran late.
 const SUITES: &[Suite] = &[
     Suite::new("builds", 1, 30, |root, _| builds(root)),
     Suite::new("test", 10, 50, |root, share| checks::test_scaled(root, share.amount)),
@@ -150,11 +150,16 @@ pub(crate) fn run(root: &Path, args: &CampaignArgs) -> anyhow::Result<()> {
     if failed == 0 { Ok(()) } else { bail!("{failed} of the suites failed") }
 }
 
-/// The name prefix of the simulator suites, which consume seeds starting at `--from`.
+/// The name prefix of the simulator suites. These suites run consecutive seeds, starting at the
+/// `--from` seed.
 const SIM_PREFIX: &str = "sim";
 
-/// Returns the budget of the first of `suites`, such that all of them finish within `remaining`
-/// minutes.
+/// Decides how much work and time the next suite gets. `suites` lists the suites that have not run
+/// yet, starting with the next one. `remaining` is the number of minutes left in the campaign, or
+/// `None` if there is no time limit.
+///
+/// Time is first set aside for the suites that cannot be shortened. All other suites are shortened
+/// by the same factor, so that they fit in the rest of the time.
 fn allocate_budget(suites: &[&Suite], remaining: Option<f64>, from: u64) -> Budget {
     let Suite { full, minutes, .. } = *suites[0];
     let Some(remaining) = remaining else { return Budget { amount: full, minutes: None, from } };
@@ -163,10 +168,11 @@ fn allocate_budget(suites: &[&Suite], remaining: Option<f64>, from: u64) -> Budg
         matching.map(|suite| suite.minutes as f64).sum::<f64>()
     };
     let fraction = ((remaining - sum(true)).max(0.0) / sum(false)).min(1.0);
-    // Fixed suites always run in full. If no suite is scalable, the division above is by zero.
+    // A suite that cannot be shortened always runs in full. This also discards `fraction` in the
+    // case where no suite can be shortened and the division above was by zero.
     let fraction = if full == 1 { 1.0 } else { fraction };
     let amount = ((full as f64 * fraction) as u64).max(1);
-    // Allow at least one minute, because a zero budget would run nothing.
+    // Allow at least one minute, because a suite with no time at all would run nothing.
     Budget { amount, minutes: Some((minutes as f64 * fraction).max(1.0)), from }
 }
 
@@ -192,7 +198,7 @@ fn seeds(root: &Path, world: World, share: Budget) -> anyhow::Result<Executed> {
     simulator::seeds(root, world, Harness::Release, Seeds { from, count, minutes })
 }
 
-/// The stages of `tinykv bench gates`.
+/// The benchmark stages to pass to `tinykv bench gates`, which checks performance targets.
 const GATES: [&str; 11] = [
     "gets",
     "puts",
@@ -219,8 +225,9 @@ struct Gate {
     holds: Option<bool>,
 }
 
-/// Runs the benchmarks against their performance targets. A missed target is reported but does not
-/// fail the suite. docs/reference/benchmarks.md lists the known misses.
+/// Runs the benchmarks and compares the results with the performance targets. A missed target is
+/// reported but does not fail the suite. docs/reference/benchmarks.md lists the targets that are
+/// known to be missed.
 fn gates(root: &Path, share: Budget) -> anyhow::Result<Executed> {
     let stages = GATES.iter().take(usize::try_from(share.amount)?);
     let mut command =
@@ -230,7 +237,8 @@ fn gates(root: &Path, share: Budget) -> anyhow::Result<Executed> {
     let met = report.gates.iter().filter(|gate| gate.holds == Some(true)).count();
     let missed = report.gates.iter().filter(|gate| gate.holds == Some(false));
     let missed: Vec<_> = missed.map(|gate| gate.gate.as_str()).collect();
-    let description = format!("stages: {met} targets met, missed: {}", missed.join(", "));
+    let description =
+        format!("benchmark stages; targets met: {met}, targets missed: [{}]", missed.join(", "));
     Ok(Executed::new(share.amount, description))
 }
 
@@ -256,7 +264,8 @@ mod tests {
         let amount =
             |suites: &[&Suite], remaining| allocate_budget(suites, Some(remaining), 1).amount;
         assert_eq!(amount(&[&builds, &kills, &seeds], 50.0), 1);
-        // 30 minutes remain for 150 minutes of scalable work.
+        // After 20 minutes for `builds`, 30 minutes remain for 150 minutes of work. `kills`
+        // therefore gets a fifth of its full amount.
         assert_eq!(amount(&[&kills, &builds, &seeds], 50.0), 200);
         assert_eq!(
             allocate_budget(&[&seeds], Some(5.0), 1),

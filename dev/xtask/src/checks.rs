@@ -17,7 +17,7 @@ fn packages(root: &Path) -> anyhow::Result<u64> {
 
 pub(crate) fn fmt(root: &Path) -> anyhow::Result<Executed> {
     stream(cargo(root, BUILD_TIMEOUT).args(["fmt", "--all", "--check"]))?;
-    Ok(Executed::new(packages(root)?, "packages formatted"))
+    Ok(Executed::new(packages(root)?, "packages checked for formatting"))
 }
 
 pub(crate) fn clippy(root: &Path) -> anyhow::Result<Executed> {
@@ -58,8 +58,8 @@ const ITERATIONS: [(&str, u64); 11] = [
     ("TXN_HISTORIES", 2_000),
 ];
 
-/// Runs all tests with `times` the default number of seeds, histories and states. If `times` is
-/// above 1, the transaction tests also explore every interleaving.
+/// Runs all workspace tests, with the iteration counts of the randomised tests multiplied by
+/// `times`. If `times` is above 1, the transaction tests also explore every interleaving.
 pub(crate) fn test_scaled(root: &Path, times: u64) -> anyhow::Result<Executed> {
     let mut command = cargo(root, BUILD_TIMEOUT * u32::try_from(times)?);
     command.args(["test", "--workspace"]);

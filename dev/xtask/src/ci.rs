@@ -1,8 +1,10 @@
-//! `cargo xtask ci`: runs the mandatory steps, followed by a selection of the long steps.
+//! `cargo xtask ci`: runs the CI steps. *Mandatory steps* run every time. *Long steps* are too slow
+//! for that, so each run includes only some of them (see `ci/selection.rs`).
 //!
-//! Each step prints the work it executed and its duration. A step that executed nothing fails,
-//! unless the machine cannot run it, for example without root or loop devices. The summary lists
-//! every skipped or omitted step with the reason.
+//! Each step prints how much work it executed and how long it took. A step that executed nothing
+//! counts as failed, unless it was skipped because the machine lacks something that the step needs,
+//! such as root or loop devices. The summary lists every step that was skipped or omitted, with the
+//! reason.
 
 mod selection;
 mod stamps;
@@ -29,16 +31,18 @@ pub(crate) struct CiArgs {
     /// Skip `cargo test --workspace`, for example because it has already been run.
     #[arg(long)]
     no_test: bool,
-    /// Run only this step, even if it would not be selected otherwise. May be repeated.
+    /// Run only this step, regardless of the time limit and of whether its sources have changed.
+    /// May be repeated.
     #[arg(long, value_name = "STEP")]
     only: Vec<String>,
-    /// List the steps with their estimated duration, trigger and description.
+    /// List the steps, showing how long each one takes, when it runs and what it does.
     #[arg(long)]
     list: bool,
     /// Continue after a step fails.
     #[arg(long)]
     keep_going: bool,
-    /// Do not start a long step that would finish after this many minutes.
+    /// The time limit for the whole run, in minutes. An optional long step is omitted if it is not
+    /// expected to finish within the limit. Mandatory steps always run.
     #[arg(long, value_name = "N", default_value_t = 30)]
     minutes: u64,
 }
@@ -110,7 +114,8 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Runs the long steps that are due and fit within `limit`.
+    /// Runs the optional long steps that [`selection::should_run`] selects. `limit` is the time
+    /// limit for the whole CI run.
     fn long_steps(&mut self, limit: Duration) -> anyhow::Result<()> {
         let candidates: Vec<&Step> = STEPS.iter().filter(|step| step.sources().is_some()).collect();
         let mut turn_taken = false;
@@ -122,8 +127,9 @@ impl Run<'_> {
             let hash = self.hash(candidate)?.unwrap_or_default();
             let status = self.stamps.status(candidate.name, hash)?;
             let remaining = limit.saturating_sub(now() - self.begin);
-            // The step itself must still fit after building RocksDB. Allow at least a minute,
-            // because even a cached build takes some time.
+            // `spare` is the time available for building RocksDB, if the step needs it: the
+            // remaining time minus the step's own duration. Allow at least a minute, because even a
+            // cached build takes some time.
             let spare = remaining.saturating_sub(Duration::from_mins(candidate.minutes));
             let spare = spare.max(Duration::from_mins(1));
             match selection::should_run(
@@ -132,8 +138,8 @@ impl Run<'_> {
                 remaining.as_secs() / 60,
                 turn_taken,
             ) {
-                // If the build fails instead of timing out, run the step so that it reports the
-                // error.
+                // Skip the step only if the RocksDB build timed out. If the build failed, run the
+                // step anyway, so that the step reports the build error.
                 Ok(())
                     if candidate.needs_rocksdb()
                         && matches!(programs::compile_rocksdb(self.root, spare), Ok(false)) =>
@@ -151,7 +157,8 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Returns the hash of a long step's sources, or `None` for a mandatory step.
+    /// Returns the hash of the source files that `step` depends on. Returns `None` for a step that
+    /// always runs, because its sources are not tracked.
     fn hash(&self, step: &Step) -> anyhow::Result<Option<u64>> {
         step.sources().map(|sources| self.contents.hash(self.root, sources)).transpose()
     }

@@ -48,7 +48,8 @@ fn spawn(binary: &Path, dir: &Path, settings: &[&str]) -> anyhow::Result<Child> 
 }
 
 impl Cluster {
-    /// Starts a cluster on ephemeral ports. Its data goes in `dir`, which is emptied first.
+    /// Starts a cluster on ephemeral ports, with its data in `dir`. Any existing contents of `dir`
+    /// are deleted first.
     pub(crate) fn start(binary: &Path, dir: &Path, settings: &[&str]) -> anyhow::Result<Cluster> {
         let _ = fs::remove_dir_all(dir);
         fs::create_dir_all(dir)?;

@@ -1,9 +1,9 @@
 //! Runs the example programs in `docs/clients/` that use third-party clients.
 //!
-//! An example is a fenced code block that is followed by a `console` block. The first line of that
-//! block is the command that a reader types, and the other lines are the expected output. If the
-//! command names the default scheduler address, the example gets a new cluster with the settings
-//! of the last `tinykv dev` command above it.
+//! An example is a fenced code block that is followed by a `console` block. The first line of the
+//! `console` block is the command that a reader types, and the other lines are the expected output.
+//! If the command contains the default scheduler address, a new cluster is started for the example.
+//! The cluster's settings come from the nearest `tinykv dev` command above the example.
 //!
 //! Blocks marked `rust` are not run here. They are doc tests of the `tinykv` crate.
 
@@ -24,13 +24,14 @@ use crate::{
 /// The timeout for one example, which may include compiling it.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
-/// The scheduler address that the pages use.
+/// The scheduler address that appears in the example commands in the documentation.
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
 
 /// An example program and its expected output.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Example<'a> {
-    /// The text of the page above the program, which has the setup instructions.
+    /// All the text that precedes the program on its documentation page. This text contains the
+    /// setup instructions.
     preamble: &'a str,
     program: &'a str,
     command: &'a str,
@@ -38,19 +39,23 @@ pub(crate) struct Example<'a> {
 }
 
 impl Example<'_> {
-    /// Returns the one of `versions` that the page mentions last above this example.
+    /// Returns the client version that the documentation page tells the reader to install for this
+    /// example. `versions` lists the versions that are tested. If the text above the example
+    /// mentions several of them, the last mention wins.
     ///
     /// # Errors
-    /// Returns an error if it mentions none, which means that it installs an untested version.
+    /// Returns an error if that text mentions none of `versions`, because readers would then
+    /// install an untested version.
     pub(crate) fn version<'v>(&self, versions: &[&'v str]) -> anyhow::Result<&'v str> {
         let mentions = versions.iter().filter_map(|&v| Some((self.preamble.rfind(v)?, v)));
-        let (_, version) = mentions
-            .max()
-            .with_context(|| format!("the page must install {}", versions.join(" or ")))?;
+        let (_, version) = mentions.max().with_context(|| {
+            format!("the page must tell the reader to install {}", versions.join(" or "))
+        })?;
         Ok(version)
     }
 
-    /// Writes the program to `path`. Leaves an identical file untouched, to avoid a rebuild.
+    /// Writes the example program to `path`. If the file already has the same contents, it is left
+    /// untouched so that it does not trigger a rebuild.
     pub(crate) fn save(&self, path: PathBuf) -> anyhow::Result<PathBuf> {
         if fs::read_to_string(&path).ok().as_deref() != Some(self.program) {
             fs::write(&path, self.program)
@@ -62,11 +67,13 @@ impl Example<'_> {
     /// Returns the `--config` values of the last `tinykv dev` command above this example.
     fn settings(&self) -> anyhow::Result<Vec<&str>> {
         let command = self.preamble.lines().rfind(|line| line.starts_with("tinykv dev"));
-        let words: Vec<_> = command.context("the page starts no cluster")?.split(' ').collect();
+        let words: Vec<_> =
+            command.context("no `tinykv dev` command precedes the example")?.split(' ').collect();
         Ok(words.windows(2).filter(|pair| pair[0] == "--config").map(|pair| pair[1]).collect())
     }
 
-    /// Runs `command` and compares its standard output with the page.
+    /// Runs the example with `command`, and checks that its standard output matches the output
+    /// shown in the documentation.
     fn check(&self, mut command: Command, binary: &Path, data: &Path) -> anyhow::Result<()> {
         let output = if self.command.contains(DEFAULT_ENDPOINT) {
             let cluster = Cluster::start(binary, data, &self.settings()?)?;
@@ -80,8 +87,9 @@ impl Example<'_> {
     }
 }
 
-/// Runs all examples of `page`, and returns their number. `prepare` receives an example and a
-/// scratch directory, and returns the command that runs the example.
+/// Runs all examples on the documentation page `docs/clients/{page}`, and returns how many ran.
+/// `prepare` receives an example and a scratch directory, and returns the command that runs the
+/// example.
 pub(crate) fn run(
     root: &Path,
     binary: &Path,
@@ -109,7 +117,8 @@ pub(crate) fn run(
 fn parse(page: &str) -> Vec<Example<'_>> {
     let (mut examples, mut previous, mut offset) = (Vec::new(), None, 0);
     for (index, part) in page.split("```").enumerate() {
-        // Parts alternate between prose and code. A block's first line is its language.
+        // The parts between code fences alternate between prose and code. The first line of a code
+        // part names the block's language.
         if index % 2 == 1 {
             let (language, body) = part.split_once('\n').unwrap_or((part, ""));
             if language != "console" {

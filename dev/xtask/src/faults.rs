@@ -1,5 +1,5 @@
 //! Test steps that run the `chaos` harness, which injects kills, pauses, partitions and disk faults
-//! into real processes.
+//! into real processes. As in Jepsen, each type of fault is called a *nemesis*.
 
 use std::{collections::BTreeMap, fs, path::Path, time::Duration};
 
@@ -32,10 +32,11 @@ impl Scenario {
     }
 }
 
-/// The time allowed per round on a slow machine, including the run's setup and teardown.
+/// The time allowed for one round of fault injection. A chaos run's timeout is a multiple of this
+/// value, which is generous enough to cover a slow machine and the run's setup and teardown.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The fields that xtask reads from the report of a one-store run.
+/// The fields that xtask reads from the `chaos` report after a single-store run.
 #[derive(Debug, Deserialize)]
 struct StoreReport {
     rounds_executed: u64,
@@ -44,7 +45,7 @@ struct StoreReport {
     skipped: Vec<String>,
 }
 
-/// Runs `rounds` rounds of a one-store scenario.
+/// Runs a single store under load, and injects the fault `scenario` into it `rounds` times.
 pub(crate) fn store(
     root: &Path,
     scenario: Scenario,
@@ -67,7 +68,7 @@ pub(crate) fn store(
     Ok(Executed { skipped, ..Executed::new(report.rounds_executed, description) })
 }
 
-/// The fields that xtask reads from the report of a cluster run.
+/// The fields that xtask reads from the `chaos` report after a cluster run.
 #[derive(Debug, Deserialize)]
 struct ClusterReport {
     kills: u64,
@@ -83,8 +84,9 @@ struct ClusterReport {
     nemeses: BTreeMap<String, u64>,
 }
 
-/// Runs every nemesis against a cluster, with `kills` store kills and a proportional number of
-/// other faults. Fails if a supported nemesis was never executed.
+/// Injects every type of fault (nemesis) into a cluster. Stores are killed `kills` times, and the
+/// number of other faults grows in proportion. Fails if a fault type that this machine supports was
+/// never injected.
 pub(crate) fn cluster(root: &Path, harness: Harness, kills: u64) -> anyhow::Result<Executed> {
     let limit = ROUND_TIMEOUT * u32::try_from(kills)?.max(15);
     let arguments = [format!("--kills={kills}")];
@@ -98,16 +100,17 @@ pub(crate) fn cluster(root: &Path, harness: Harness, kills: u64) -> anyhow::Resu
         })
         .collect();
     ensure!(kills <= report.kills, "only {} of {kills} kills were executed", report.kills);
-    ensure!(missing.is_empty(), "these nemeses were never executed: {missing:?}");
-    // Nemeses that need root may be skipped. The rest of the run is still valid.
+    ensure!(missing.is_empty(), "these fault types were never injected: {missing:?}");
+    // Fault types that need root are skipped on a machine without it. Report them, but do not fail
+    // the run.
     for reason in &report.skipped {
         println!("SKIPPED: {reason}");
     }
     let others = report.nemeses.values().sum::<u64>() - report.kills;
     let description = format!(
-        "kills, {others} other faults, {} nemeses skipped, {} writes acknowledged, {} lost, \
-         linearizable: {}, {} transactions committed, {} lost, {} anomalies, unavailable p50 {} \
-         ms, p99 {} ms",
+        "kills, {others} other faults, {} fault types skipped, {} writes acknowledged, {} lost, \
+         linearizable: {}, {} transactions committed, {} lost, {} anomalies, unavailable for {} \
+         ms at p50 and {} ms at p99",
         report.skipped.len(),
         report.acknowledged_writes,
         report.lost,
@@ -121,7 +124,7 @@ pub(crate) fn cluster(root: &Path, harness: Harness, kills: u64) -> anyhow::Resu
     Ok(Executed::new(report.kills, description))
 }
 
-/// The fields that xtask reads from the report of a scheduler failover run.
+/// The fields that xtask reads from the `chaos` report after a scheduler failover run.
 #[derive(Debug, Deserialize)]
 struct SchedulerReport {
     losses: u64,
@@ -133,12 +136,13 @@ struct SchedulerReport {
     nemeses: BTreeMap<String, u64>,
 }
 
-/// The limit on the p99 TSO unavailability after a scheduler leader fault. It is only enforced for
-/// the optimised harness, and assumes an otherwise idle machine.
+/// The limit on how long the TSO may be unavailable after the scheduler leader fails, at the 99th
+/// percentile. The limit assumes an otherwise idle machine, and is enforced only with the release
+/// build of the `chaos` harness.
 const PAUSE_P99_MAX_MS: u64 = 3000;
 
-/// Injects `losses` leader faults into a three-member scheduler, one per `interval`. Then replaces
-/// all members and decommissions a store.
+/// Runs a three-member scheduler group, and injects a fault into its leader `losses` times, once
+/// per `interval`. Then replaces all scheduler members and decommissions a store.
 pub(crate) fn schedulers(
     root: &Path,
     harness: Harness,
@@ -151,13 +155,13 @@ pub(crate) fn schedulers(
         chaos(root, Engine::Default, harness, "schedulers", &arguments, limit)?;
     ensure!(
         losses <= report.losses,
-        "only {} of {losses} scheduler leader faults were executed",
+        "only {} of {losses} scheduler leader faults were injected",
         report.losses
     );
     let changes = ["replace-schedulers", "drain-store"];
     let is_missing = |name: &&str| report.nemeses.get(*name).is_none_or(|count| *count == 0);
     let missing: Vec<_> = changes.into_iter().filter(is_missing).collect();
-    ensure!(missing.is_empty(), "these nemeses were never executed: {missing:?}");
+    ensure!(missing.is_empty(), "these fault types were never injected: {missing:?}");
     let pause = format!("p50 {} ms, p99 {} ms", report.pause_p50_ms, report.pause_p99_ms);
     ensure!(
         harness == Harness::Debug || report.pause_p99_ms < PAUSE_P99_MAX_MS,
@@ -165,14 +169,15 @@ pub(crate) fn schedulers(
     );
     let description = format!(
         "scheduler leader faults, all scheduler members replaced, a store decommissioned, {} \
-         timestamps and {} ids checked for uniqueness, {} client errors, TSO unavailable {pause}",
+         timestamps and {} IDs checked for uniqueness, {} client errors, TSO downtime {pause}",
         report.timestamps, report.ids, report.client_errors
     );
     Ok(Executed::new(report.losses, description))
 }
 
-/// Starts a cluster on the first release, then upgrades, downgrades and upgrades it again under
-/// load. A run with `kills` store kills follows.
+/// Tests rolling upgrades under load. Starts a cluster with the binary of tinykv's first release,
+/// upgrades the cluster to the current build, downgrades it, and upgrades it again. Then injects
+/// faults into the upgraded cluster, including `kills` store kills.
 pub(crate) fn upgrade(root: &Path, harness: Harness, kills: u64) -> anyhow::Result<Executed> {
     let Some(older) = programs::first_release(root)? else {
         let reason = "the first release is not in this clone's git history";

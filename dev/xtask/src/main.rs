@@ -42,10 +42,11 @@ enum Command {
     Ci(ci::CiArgs),
     /// Run all test suites at full length, and print a table of the results.
     Campaign(campaign::CampaignArgs),
-    /// Check repository conventions, such as the crate graph, I/O-free cores and documented disk
-    /// formats.
+    /// Check repository conventions, for example that crate dependencies and on-disk formats match
+    /// the documentation.
     Tidy,
-    /// Test the release build with third-party TiKV clients from the package registries.
+    /// Test the release build against third-party TiKV clients, which are downloaded from their
+    /// package registries.
     Clients,
     /// Build the Debian package, the tarball and the Python wheel.
     Package(package::PackageArgs),
@@ -71,8 +72,9 @@ fn main() -> ExitCode {
 
 /// Returns the workspace root.
 ///
-/// The path that Cargo passes at run time takes precedence over the compile-time path. Checkouts
-/// may share a target directory, so this binary may have been built in another checkout.
+/// The root is derived from `CARGO_MANIFEST_DIR`, preferring the variable's run-time value over its
+/// compile-time value. Several checkouts may share one target directory, so the compile-time value
+/// may point to a different checkout.
 fn root() -> PathBuf {
     let built_in = || env!("CARGO_MANIFEST_DIR").into();
     let mut root = PathBuf::from(std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or_else(built_in));

@@ -28,15 +28,15 @@ use crate::{
 /// Arguments of `cargo xtask package`.
 #[derive(Debug, Args)]
 pub(crate) struct PackageArgs {
-    /// The directory that contains a release build of `tinykv` [default: build one].
+    /// Package the `tinykv` release binary in this directory [default: build the binary].
     #[arg(long, value_name = "DIR")]
     binaries: Option<PathBuf>,
-    /// Build for publishing, with link-time optimisation and against glibc 2.17, which
-    /// distributions have shipped since 2014. Needs cargo-zigbuild
-    /// (`pip install cargo-zigbuild ziglang`).
+    /// Build a binary that is suitable for publishing. It uses link-time optimisation, and runs on
+    /// any Linux distribution with glibc 2.17 or later, which covers releases since 2014. Needs
+    /// cargo-zigbuild (`pip install cargo-zigbuild ziglang`).
     #[arg(long, conflicts_with = "binaries")]
     portable: bool,
-    /// Use profile-guided optimisation. This builds twice, and needs llvm-profdata
+    /// Use profile-guided optimisation. This compiles tinykv twice, and needs llvm-profdata
     /// (`rustup component add llvm-tools`).
     #[arg(long, requires = "portable")]
     pgo: bool,
@@ -69,7 +69,8 @@ pub(crate) fn run(root: &Path, args: &PackageArgs) -> anyhow::Result<()> {
 pub(crate) struct Packages {
     /// The Debian package.
     pub(crate) deb: PathBuf,
-    /// The tarball with the same files, for other distributions.
+    /// The tarball, for distributions that do not use Debian packages. It contains the same files
+    /// as the Debian package.
     pub(crate) archive: PathBuf,
     /// The Python wheel.
     pub(crate) wheel: PathBuf,
@@ -104,18 +105,20 @@ pub(crate) fn pack(root: &Path, binary: &Path, out: &Path) -> anyhow::Result<Pac
     Ok(packages)
 }
 
-/// Returns the last commit's time in Unix seconds, which is used as the mtime of packaged files.
+/// Returns the time of the last commit in Unix seconds. Packaged files get this time as their
+/// mtime, so that the packages are reproducible.
 fn commit_date(root: &Path) -> String {
     let mut command = with_timeout(TOOL_TIMEOUT, "git");
     let date = capture(command.current_dir(root).args(["log", "-1", "--format=%ct"]));
-    // Fall back to the epoch for a source tree without git history.
+    // Use the Unix epoch if the source tree has no git history.
     date.map_or_else(|_| "0".to_owned(), |date| date.trim().to_owned())
 }
 
-/// Writes the tree `files` to the tarball `path`, which unpacks at `/`.
+/// Writes the contents of the directory `files` to the tarball `path`. The tarball is meant to be
+/// unpacked at `/`.
 ///
-/// The tarball has no entries for directories. They would change the modes of `/usr` and `/etc`,
-/// and replace symlinked directories.
+/// The tarball has no entries for directories. Unpacking such entries would change the permissions
+/// of existing directories such as `/usr` and `/etc`, and would replace symlinks to directories.
 fn archive(files: &Path, path: &Path, date: &str) -> anyhow::Result<()> {
     let found = capture(
         with_timeout(TOOL_TIMEOUT, "find").current_dir(files).args([".", "!", "-type", "d"]),
@@ -137,7 +140,8 @@ struct Release<'a> {
 }
 
 impl Release<'_> {
-    /// Stages all files under `files` in their installed layout.
+    /// Copies or generates every file of the package in the staging directory `files`, at the path
+    /// where the file will be installed.
     fn install(&self, files: &Path) -> anyhow::Result<()> {
         copy_dir(&self.root.join("packaging/root"), files)?;
         // Restrict access, because this file may hold object store credentials.
@@ -183,7 +187,8 @@ impl Release<'_> {
         Ok(path)
     }
 
-    /// Builds the Debian package. This adds the `DEBIAN` control directory to `files`.
+    /// Builds the Debian package from the staging directory `files`, and returns the package's
+    /// path. Adds the `DEBIAN` control directory to the staging directory.
     fn deb(&self, files: &Path, out: &Path) -> anyhow::Result<PathBuf> {
         let debian = files.join("DEBIAN");
         copy_dir(&self.root.join("packaging/debian"), &debian)?;

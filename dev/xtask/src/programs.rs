@@ -1,7 +1,9 @@
-//! Builds the binaries that the test steps run, using the cheapest suitable profile.
+//! Builds the binaries that the test steps run, choosing the Cargo profile that takes the least
+//! time overall.
 //!
-//! `cargo test` already compiles the simulator and the chaos harness, so short runs reuse those
-//! builds. Long runs are worth an optimised build. RocksDB is only compiled in the release profile.
+//! `cargo test` already compiles debug builds of the simulator and the chaos harness, so short test
+//! runs reuse those builds. Long test runs use release builds, whose speed makes up for the extra
+//! compile time. RocksDB is only compiled in the release profile.
 
 use std::{
     fs,
@@ -29,7 +31,7 @@ pub(crate) enum Engine {
 }
 
 impl Engine {
-    /// Returns the name used in reports.
+    /// Returns the engine's name, as used in the file names of chaos reports.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Engine::Default => "default",
@@ -41,7 +43,7 @@ impl Engine {
 /// The build profile of the simulator and the chaos harness.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Harness {
-    /// The build from `cargo test`, with debug assertions.
+    /// The debug build that `cargo test` also produces, with debug assertions enabled.
     Debug,
     /// An optimised release build.
     Release,
@@ -72,11 +74,12 @@ pub(crate) fn build_tinykv(root: &Path, engine: Engine) -> anyhow::Result<PathBu
     }
 }
 
-/// The commit of the first release.
+/// The git commit of tinykv's first release. The upgrade test starts its cluster with this version.
 const FIRST_RELEASE: &str = "72e65b4a194e2708e65a65edc8dc3137bcd73124";
 
-/// Returns the binary of the first release, which is built from git history once and then cached.
-/// Returns `None` if this clone lacks that commit.
+/// Returns the path of the binary of tinykv's first release. The binary is built from git history
+/// on first use, and then cached. Returns `None` if this clone does not contain the release's
+/// commit.
 pub(crate) fn first_release(root: &Path) -> anyhow::Result<Option<PathBuf>> {
     let dir = cache("releases")?;
     let kept = dir.join(format!("tinykv-{FIRST_RELEASE}"));
@@ -101,7 +104,8 @@ pub(crate) fn first_release(root: &Path) -> anyhow::Result<Option<PathBuf>> {
     let mut command = cargo(&source, BUILD_TIMEOUT);
     command.args(["build", "--release", "-p", "tinykv", "--bin", "tinykv", "--target-dir"]);
     stream(command.arg(&target))?;
-    // Rename into place, so that the cache never holds a partial binary.
+    // Copy the binary to a temporary name and then rename it, so that an interrupted copy never
+    // leaves a partial binary in the cache.
     let built = dir.join("tinykv.new");
     fs::copy(target.join("release/tinykv"), &built)?;
     fs::rename(&built, &kept)?;
@@ -116,7 +120,8 @@ pub(crate) fn harness(root: &Path, harness: Harness) -> anyhow::Result<PathBuf> 
     command.arg("build");
     let dir = match harness {
         Harness::Debug => {
-            // `--tests` selects the same features as `cargo test`, which avoids a rebuild.
+            // `--tests` makes Cargo enable the same features as `cargo test`, so the binaries that
+            // `cargo test` built are reused.
             command.args(["--workspace", "--tests", "--bin", "sim", "--bin", "chaos"]);
             "debug"
         }
@@ -129,8 +134,8 @@ pub(crate) fn harness(root: &Path, harness: Harness) -> anyhow::Result<PathBuf> 
     Ok(target_dir(root)?.join(dir))
 }
 
-/// Builds RocksDB, and returns false if the build does not finish within `limit`. With a compiler
-/// cache, the next attempt resumes the build.
+/// Builds RocksDB. Returns false if the build was killed because it did not finish within `limit`.
+/// If a compiler cache is in use, the next attempt reuses the files that were already compiled.
 pub(crate) fn compile_rocksdb(root: &Path, limit: Duration) -> anyhow::Result<bool> {
     let mut command = cargo(root, limit);
     command.args(["build", "--release", "-p", "engine", "--features", "rocksdb"]);

@@ -1,5 +1,5 @@
-//! Helpers that run commands with a timeout, forward and capture their output, and count the work
-//! they executed.
+//! Helpers for running commands with a timeout, forwarding or capturing their output, and reporting
+//! how much work a test step executed.
 
 use std::{
     cell::Cell,
@@ -13,15 +13,17 @@ use std::{
 
 use anyhow::{Context, bail};
 
-/// The work that a step executed. The count guards against steps that pass without testing
-/// anything.
+/// A summary of the work that a test step executed. CI fails a step whose count is zero, so that a
+/// step cannot pass without testing anything.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Executed {
     /// The number of executed units, such as tests, seeds or kills.
     pub count: u64,
-    /// The name of the unit, with optional details. It is printed after the count.
+    /// The text that is printed after `count`. It starts with the name of the unit, such as
+    /// "tests", and may add details.
     pub description: String,
-    /// The reason why some of the work was skipped on this machine.
+    /// The reason why some or all of the work was skipped on this machine, or `None` if nothing was
+    /// skipped.
     pub skipped: Option<String>,
 }
 
@@ -73,8 +75,9 @@ pub(crate) fn cargo(root: &Path, limit: Duration) -> Command {
     let mut command =
         with_timeout(limit, std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     command.current_dir(root);
-    // Do not pass xtask's own Cargo variables to child builds. The build script of `ring` watches
-    // these variables, so setting one would rebuild everything that depends on `ring`.
+    // Remove the variables that Cargo set when it started xtask. The build script of `ring` reruns
+    // whenever these variables change, so passing them on would rebuild `ring` and everything that
+    // depends on it.
     for (variable, _) in std::env::vars_os() {
         let name = variable.to_string_lossy();
         if name.starts_with("CARGO_MANIFEST_") || name.starts_with("CARGO_PKG_") {
@@ -89,12 +92,16 @@ thread_local! {
     static JOB: Cell<Option<&'static str>> = const { Cell::new(None) };
 }
 
-/// Runs named jobs concurrently and sums their counts. This speeds up jobs that mostly wait for a
-/// disk or for the next fault. Each job's output and error are labelled with its name.
+/// Calls `run` for each of `jobs`, each on its own thread, and returns the sum of the results. A
+/// job is a name and the argument to pass to `run`. The job's name is prefixed to its output lines
+/// and to its error.
+///
+/// Running the jobs concurrently saves time even with few CPU cores, because the tests spend most
+/// of their time waiting for the disk or for the next injected fault.
 ///
 /// # Errors
-/// Returns the error of the first failed job in list order. All jobs finish first, so that no
-/// process is left behind.
+/// If any job fails, returns the error of the failed job that comes first in `jobs`. Waits for all
+/// jobs to finish before returning, so that no child process is left running.
 pub(crate) fn in_parallel<T: Sync>(
     jobs: &[(&'static str, T)],
     run: impl Fn(&T) -> anyhow::Result<u64> + Sync,
@@ -110,7 +117,7 @@ pub(crate) fn in_parallel<T: Sync>(
     })
 }
 
-/// Runs a command, forwarding its output as it arrives. Returns its stdout.
+/// Runs a command and prints its output as it arrives. Returns the command's standard output.
 pub(crate) fn stream(command: &mut Command) -> anyhow::Result<String> {
     let name = describe(command);
     let job = JOB.get().map(|job| format!("[{job}] ")).unwrap_or_default();
@@ -155,7 +162,8 @@ fn check(name: &str, status: ExitStatus) -> anyhow::Result<()> {
 
 fn describe(command: &Command) -> String {
     let words: Vec<_> = command.get_args().map(|word| word.to_string_lossy()).collect();
-    // The first two arguments belong to `timeout`.
+    // Omit the first two arguments of `timeout`, which are its own options. The remaining arguments
+    // are the wrapped command.
     let program = command.get_program().to_string_lossy();
     if program == "timeout" {
         words[2..].join(" ")

@@ -1,5 +1,5 @@
-//! Test steps that run the deterministic simulator, with random seeds or with mutants that it must
-//! catch.
+//! Test steps that run the deterministic simulator. A step either runs a range of seeds to look for
+//! bugs, or enables mutants (deliberate bugs) to check that the simulator catches them.
 
 use std::{path::Path, process::Command, time::Duration};
 
@@ -32,7 +32,8 @@ pub(crate) struct Seeds {
     pub minutes: Option<f64>,
 }
 
-/// The base timeout for a simulator run. A run that exceeds its timeout is assumed to hang.
+/// The base timeout for a simulator run. Longer runs get a multiple of this value. A run that
+/// exceeds its timeout is assumed to be stuck.
 const TIMEOUT: Duration = Duration::from_secs(20 * 60);
 
 /// The fields that xtask reads from the simulator's report.
@@ -43,7 +44,7 @@ struct SeedsReport {
     virtual_hours: f64,
 }
 
-/// The fields that xtask reads from the mutant report.
+/// The fields that xtask reads from the report of `sim mutants`.
 #[derive(Debug, Deserialize)]
 struct MutantsReport {
     caught: u64,
@@ -63,7 +64,7 @@ fn simulator(
     Ok(command)
 }
 
-/// The fields that xtask reads from the scheduler scalability benchmark.
+/// The fields that xtask reads from the report of `sim bench-schedulers`.
 #[derive(Debug, Deserialize)]
 struct SchedulersReport {
     regions: u64,
@@ -73,22 +74,23 @@ struct SchedulersReport {
     rests_after: f64,
 }
 
-/// Benchmarks a scheduler leader failover in a large simulated cluster.
-/// docs/reference/benchmarks.md quotes these figures.
+/// Benchmarks a scheduler leader failover in a large simulated cluster. The results are published
+/// in docs/reference/benchmarks.md.
 pub(crate) fn schedulers(root: &Path) -> anyhow::Result<Executed> {
-    // The benchmark rebuilds the simulator without coverage probes, so it needs the build timeout.
+    // Use the build timeout, because this command first recompiles the simulator without coverage
+    // probes.
     let mut command = simulator(root, World::Group, Harness::Release, BUILD_TIMEOUT)?;
     command.args(["bench-schedulers", "-o", "json"]).current_dir(root);
     let report: SchedulersReport = serde_json::from_str(&stream(&mut command)?)?;
     let description = format!(
-        "regions: converged {:.0} s after the scheduler leader crashed; per region: {:.0} bytes, \
-         {:.1} us of CPU per idle minute, {:.1} us of CPU for the failover",
+        "regions; the cluster converged {:.0} s after the scheduler leader crashed; per region: \
+         {:.0} bytes of memory, {:.1} us of CPU per idle minute, {:.1} us of CPU for the failover",
         report.rests_after, report.bytes, report.idle_micros, report.change_micros
     );
     Ok(Executed::new(report.regions, description))
 }
 
-/// Runs a range of seeds with all faults enabled.
+/// Runs the simulator once for each seed in `seeds`, with all fault types enabled.
 pub(crate) fn seeds(
     root: &Path,
     world: World,
@@ -110,16 +112,19 @@ pub(crate) fn seeds(
         "the simulator found {} violations; the output above has the replay command for each",
         report.violations
     );
-    let description =
-        format!("seeds from {from}, {:.1} virtual hours, no violations", report.virtual_hours);
+    let description = format!(
+        "seeds starting at {from}, {:.1} simulated hours, no violations",
+        report.virtual_hours
+    );
     let missed = seeds.count.saturating_sub(report.seeds);
     let skipped = (0 < missed).then(|| format!("{missed} seeds did not run before the time limit"));
     Ok(Executed { skipped, ..Executed::new(report.seeds, description) })
 }
 
-/// Enables the mutants one at a time. Each must be caught by a seed that passes without it.
+/// Checks that the simulator catches mutants (deliberate bugs), by enabling them one at a time. A
+/// mutant counts as caught if some seed fails with the mutant enabled and passes with it disabled.
 ///
-/// If `sample` is set, only that many mutants run. The selection depends on the git tree.
+/// If `sample` is set, only that many mutants are tested. The git tree hash determines which ones.
 pub(crate) fn mutants(root: &Path, world: World, sample: Option<u64>) -> anyhow::Result<Executed> {
     let mut command = simulator(root, world, Harness::Release, 6 * TIMEOUT)?;
     command.args(["mutants", "-o", "json"]);

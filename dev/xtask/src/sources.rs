@@ -1,7 +1,8 @@
 //! Computes a content hash of the inputs of a test step.
 //!
-//! The hash covers the crates that the step runs, their dependencies, and the files that it reads.
-//! An unchanged hash means that no input to the step has changed.
+//! The hash covers the crates that the step tests, their dependencies, and the other files that the
+//! step reads. CI compares hashes to find out whether a step's inputs have changed since the step
+//! last passed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,8 +16,8 @@ use anyhow::ensure;
 
 use crate::run::{capture, cargo, with_timeout};
 
-/// Derives a seed from the git tree hash. The same tree gives the same seed, so a CI run can be
-/// reproduced before the change lands.
+/// Derives a random seed from the git tree hash of `HEAD`. The tree hash depends only on the
+/// committed file contents, so a local run on the same contents uses the same seed as CI.
 pub(crate) fn seed(root: &Path) -> u64 {
     let mut command = with_timeout(Duration::from_secs(30), "git");
     let tree =
@@ -27,20 +28,22 @@ pub(crate) fn seed(root: &Path) -> u64 {
 /// The inputs of a test step.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sources {
-    /// Workspace crates. Their dependencies are included, and their `tests/` directories are not.
+    /// The workspace crates that the step tests. The dependencies of these crates also count as
+    /// inputs, but the crates' `tests/` directories do not.
     pub crates: &'static [&'static str],
-    /// Additional files and directories. Directory paths end with `/`.
+    /// Other files and directories that the step reads, relative to the workspace root. Directory
+    /// paths end with `/`.
     pub files: &'static [&'static str],
 }
 
-/// The inputs of every build: dependency versions, profiles, compiler flags, the toolchain and the
-/// protobuf sources.
+/// The files that count as inputs of every test step. They define dependency versions, Cargo
+/// profiles, compiler flags, the toolchain and the protobuf messages.
 const COMMON_SOURCES: Sources = Sources {
     crates: &[],
     files: &["Cargo.toml", ".cargo/config.toml", "rust-toolchain.toml", "proto/"],
 };
 
-/// The content hashes of all tracked files, and of untracked files that are not ignored.
+/// The content hash of each file in the working tree, by path. Files that git ignores are excluded.
 #[derive(Debug, Default)]
 pub(crate) struct FileHashes(BTreeMap<String, u64>);
 
@@ -52,7 +55,7 @@ impl FileHashes {
         let list = capture(command.current_dir(root).args(list))?;
         let mut contents = FileHashes::default();
         for path in list.split('\0').filter(|path| !path.is_empty()) {
-            // Skip tracked files whose deletion has not been staged yet.
+            // git still lists a deleted file until the deletion is staged. Skip such files.
             if let Ok(bytes) = fs::read(root.join(path)) {
                 contents.add(path, &bytes);
             }
@@ -66,7 +69,7 @@ impl FileHashes {
         self.0.insert(path.to_owned(), hasher.finish());
     }
 
-    /// Returns the combined hash of `sources`.
+    /// Returns a single hash that covers every file and dependency version in `sources`.
     pub(crate) fn hash(&self, root: &Path, sources: Sources) -> anyhow::Result<u64> {
         let mut command = cargo(root, Duration::from_secs(300));
         command.args(["tree", "--all-features", "-e", "normal,build", "--prefix", "none"]);
@@ -97,8 +100,8 @@ impl FileHashes {
     }
 }
 
-/// Parses the output of `cargo tree`. Workspace crates map to their directories, and other crates
-/// to their name and version.
+/// Parses the output of `cargo tree` into a set of packages. A workspace crate is represented by
+/// its directory, and an external crate by its name and version.
 fn packages(tree: &str, root: &Path) -> BTreeSet<String> {
     let root = format!("({}/", root.display());
     let package = |line: &str| {

@@ -1,35 +1,41 @@
-//! Selects the long steps for a CI run.
+//! Selects the long steps for a CI run. Long steps are the steps that are too slow to run every
+//! time.
 //!
-//! The steps form a circular queue whose starting point depends on the git tree. The first step
-//! that fits in the remaining time gets this tree's turn, and runs regardless of its history. A
-//! machine without stamps therefore runs one long step, rather than all or none. Later steps run
-//! only if their sources have changed since they last passed on this machine.
+//! The steps are considered in table order, wrapping around at the end. The git tree hash
+//! determines the starting point, so different commits start at different steps. The first step
+//! that fits in the remaining time always runs, even if its sources are unchanged. The code calls
+//! this taking the *turn*. Each later step runs only if it has passed on this machine before and
+//! its sources have changed since then.
+//!
+//! A fresh machine, on which no step has passed yet, therefore runs one long step rather than all
+//! of them or none.
 
 use std::fmt;
 
-/// A step's history on this machine, according to the stamp files.
+/// Whether a CI step has passed on this machine before, and with which version of its sources.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StepStatus {
     /// The step has passed with the current sources.
     Passed,
-    /// The step has passed only with different sources.
+    /// The step has passed before, but its sources have changed since then.
     Changed,
     /// The step has never passed on this machine.
     NeverPassed,
 }
 
-/// The reason for omitting a long step.
+/// The reason why a long step was left out of a CI run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OmitReason {
-    /// The sources have not changed since the step passed.
+    /// The step's sources have not changed since the step last passed on this machine.
     Unchanged,
-    /// The step has no history, and another step already took this tree's turn.
+    /// The step has never passed on this machine. Such a step runs only as the first long step of a
+    /// CI run, and another long step has already run.
     OtherTurn,
-    /// The step does not fit in the remaining time.
+    /// The step's estimated duration exceeds the time left in the CI run.
     NoTime {
         /// The step's estimated duration in minutes.
         needs: u64,
-        /// The remaining time in minutes.
+        /// The time left in the CI run, in minutes.
         remaining: u64,
     },
 }
@@ -46,18 +52,21 @@ impl fmt::Display for OmitReason {
     }
 }
 
-/// A step this short may take the turn even when no time remains. A slow machine therefore still
-/// runs a long step.
+/// If no long step has run yet, a step whose estimated duration is at most this many minutes runs
+/// even when the time limit has been reached. This ensures that a slow machine still runs one long
+/// step.
 const ALWAYS_FITS_MINUTES: u64 = 1;
 
-/// Returns the order in which to consider `count` steps, starting at an offset derived from `tree`.
+/// Returns the indices `0..count` in the order in which to consider the long steps. The order
+/// starts at an index derived from the git tree hash `tree`, and wraps around.
 pub(crate) fn queue(count: usize, tree: u64) -> impl Iterator<Item = usize> {
     let first = (tree % count.max(1) as u64) as usize;
     (0..count).map(move |offset| (first + offset) % count)
 }
 
-/// Decides whether the next step in the queue runs. `turn_taken` is true if an earlier step has
-/// already run.
+/// Decides whether a long step should run. `needs` is the step's estimated duration and `remaining`
+/// is the time left in the CI run, both in minutes. `turn_taken` is true if another long step has
+/// already passed in this CI run without skipping any work.
 ///
 /// # Errors
 /// Returns the reason for omitting the step.
@@ -79,8 +88,8 @@ pub(crate) fn should_run(
 mod tests {
     use super::{OmitReason::*, StepStatus::*, *};
 
-    /// Runs the selection for steps that take 1, 2, 3, ... minutes, with `remaining` minutes
-    /// available.
+    /// Simulates a CI run that has `remaining` minutes for long steps, and returns the decision for
+    /// each step. The first step takes 1 minute, the second takes 2 minutes, and so on.
     fn run(status: &[StepStatus], tree: u64, mut remaining: u64) -> Vec<Result<(), OmitReason>> {
         let mut outcome = vec![Ok(()); status.len()];
         let mut turn_taken = false;

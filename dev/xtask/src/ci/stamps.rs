@@ -1,5 +1,5 @@
-//! Records the steps that have passed on this machine. Each pass is an empty stamp file, named
-//! after the step and the hash of its sources.
+//! Records which CI steps have passed on this machine. When a step passes, an empty *stamp file* is
+//! created. The file's name consists of the step's name and the hash of the step's sources.
 
 use std::{fs, path::PathBuf};
 
@@ -7,17 +7,19 @@ use anyhow::Context;
 
 use super::selection::StepStatus;
 
-/// The directory of stamp files.
+/// A directory of stamp files. Each stamp file records that a CI step has passed with a given
+/// version of its sources.
 #[derive(Debug)]
 pub(crate) struct Stamps(PathBuf);
 
 impl Stamps {
-    /// Uses the stamp files in `dir`.
+    /// Opens the stamp files in the existing directory `dir`.
     pub(crate) fn new(dir: PathBuf) -> Stamps {
         Stamps(dir)
     }
 
-    /// Returns the history of `step`, given the current `hash` of its sources.
+    /// Returns whether `step` has passed on this machine with its current sources, only with other
+    /// sources, or never. `hash` is the hash of the current sources.
     pub(crate) fn status(&self, step: &str, hash: u64) -> anyhow::Result<StepStatus> {
         if self.0.join(name(step, hash)).exists() {
             return Ok(StepStatus::Passed);

@@ -1,4 +1,4 @@
-//! The table of CI steps, with the description and trigger of each.
+//! The table of CI steps, which defines what each step does and when it runs.
 
 use std::{path::Path, time::Duration};
 
@@ -19,7 +19,8 @@ pub(crate) struct Step {
     pub name: &'static str,
     /// A short description of the step.
     pub description: &'static str,
-    /// The approximate duration on two cores, assuming that only workspace crates need compiling.
+    /// The step's approximate duration on a machine with two CPU cores, assuming that all external
+    /// dependencies are already compiled.
     pub minutes: u64,
     /// The condition under which the step runs.
     pub trigger: Trigger,
@@ -31,8 +32,8 @@ pub(crate) struct Step {
 pub(crate) enum Trigger {
     /// The step runs in every CI run.
     EveryRun,
-    /// The step runs when its sources have changed since it last passed, and occasionally by
-    /// rotation.
+    /// The step runs if its sources have changed since it last passed. Each CI run also picks one
+    /// step of this kind to run even if nothing has changed.
     WhenChanged(Sources),
 }
 
@@ -56,7 +57,7 @@ impl Step {
         Step { name, description, minutes, trigger: Trigger::WhenChanged(sources), run }
     }
 
-    /// Returns the inputs of a long step, or `None` for a step that always runs.
+    /// Returns the sources whose changes trigger this step, or `None` for a step that always runs.
     pub(crate) fn sources(&self) -> Option<Sources> {
         match self.trigger {
             Trigger::EveryRun => None,
@@ -94,34 +95,39 @@ const PROCESSES: Sources = Sources { crates: &["tinykv", "chaos"], files: &[] };
 const ON_ENGINE: Sources =
     Sources { crates: &["storage"], files: &["crates/engine/tests/", "crates/storage/tests/"] };
 
-/// The sources of the RocksDB chaos steps: the harness and the crates that keep their data in the
-/// engine.
+/// The sources of the steps that inject faults into a store running on RocksDB. They are the
+/// `chaos` harness and the crates that store data in the storage engine.
 const ON_ROCKSDB: Sources = Sources { crates: &["storage", "scheduler", "chaos"], files: &[] };
 
-/// The number of simulator seeds per CI run. The seeds differ for each git tree.
-/// [`crate::campaign`] runs many more.
+/// The number of simulator seeds per CI run, for the Raft group simulation and for the cluster
+/// simulation. The first seed is derived from the git tree hash, so each change is tested with new
+/// seeds. [`crate::campaign`] runs many more seeds.
 const GROUP_SEEDS: u64 = 500;
 const STORE_SEEDS: u64 = 150;
 
-/// The time limit for a simulator step. A slow or busy machine runs fewer seeds, and the summary
-/// reports the number.
+/// The time limit for a simulator step. A slow or busy machine may reach the limit before it has
+/// run all seeds. The CI summary then reports how many seeds did not run.
 const SEEDS_MINUTES: Option<f64> = Some(4.0);
 
-/// The number of store mutants per CI run. Only a sample runs, because some mutants take hundreds
-/// of seeds to catch. The sample differs for each git tree.
+/// The number of mutants (deliberate bugs) that the `mutants-store` step tests. The step tests only
+/// a sample, because some mutants take hundreds of seeds to catch. The git tree hash determines the
+/// sample.
 const STORE_MUTANTS: u64 = 8;
 
-/// The number of store kills per CI run. This is the smallest number for which the plan includes
-/// every nemesis.
+/// The number of store kills in the `chaos-cluster` step. The number of other faults grows with the
+/// number of kills, and this is the smallest value at which every fault type is injected at least
+/// once.
 const CLUSTER_KILLS: u64 = 8;
 
-/// The number of scheduler leader faults per CI run: one of each type, plus one.
+/// The number of faults injected into the scheduler leader in the `chaos-cluster` step. This is one
+/// more than the number of leader fault types, so every type is injected.
 const SCHEDULER_FAULTS: u64 = 4;
 
-/// The interval between scheduler leader faults.
+/// The interval between the faults that are injected into the scheduler leader.
 const SCHEDULER_FAULT_INTERVAL: Duration = Duration::from_secs(6);
 
-/// All steps. The mandatory steps are ordered so that failures show up as early as possible.
+/// All CI steps. The steps that always run are ordered so that failures show up as early as
+/// possible.
 pub(crate) const STEPS: &[Step] = &[
     Step::always("tidy", "repository conventions", 1, tidy::run),
     Step::always("fmt", "cargo fmt --check", 1, checks::fmt),
@@ -130,19 +136,19 @@ pub(crate) const STEPS: &[Step] = &[
     Step::always("doc", "cargo doc, warnings are errors", 1, checks::doc),
     Step::always(
         "sim",
-        "Raft group simulation with all faults, seeded by the git tree",
+        "simulate a Raft group with all fault types enabled",
         1,
         |root| seeds(root, World::Group, GROUP_SEEDS),
     ),
     Step::always(
         "sim-store",
-        "cluster simulation with all faults, seeded by the git tree",
+        "simulate a cluster with all fault types enabled",
         3,
         |root| seeds(root, World::Stores, STORE_SEEDS),
     ),
     Step::always("release", "release build of tinykv", 6, checks::release),
     Step::always("package", "build, install and smoke-test the packages", 1, smoke_test::run),
-    Step::always("chaos-cluster", "every nemesis against a real cluster", 3, |root| {
+    Step::always("chaos-cluster", "all fault types against a real cluster", 3, |root| {
         let stores = faults::cluster(root, Harness::Debug, CLUSTER_KILLS)?;
         let schedulers =
             faults::schedulers(root, Harness::Debug, SCHEDULER_FAULTS, SCHEDULER_FAULT_INTERVAL)?;
@@ -193,7 +199,7 @@ pub(crate) const STEPS: &[Step] = &[
 ];
 
 fn seeds(root: &Path, world: World, count: u64) -> anyhow::Result<Executed> {
-    // Drop the low bits, so that `from + count` cannot overflow.
+    // Shift the seed right to make it smaller, so that `from + count` cannot overflow.
     let from = seed(root) >> 16;
     simulator::seeds(root, world, Harness::Debug, Seeds { from, count, minutes: SEEDS_MINUTES })
 }

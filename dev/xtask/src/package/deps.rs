@@ -9,13 +9,16 @@ use crate::run::{capture, with_timeout};
 /// The system libraries that a binary requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SystemDeps {
-    /// The minimum minor version of glibc 2.
+    /// The oldest glibc that the binary runs on, as a minor version. For example, 17 means glibc
+    /// 2.17.
     glibc: u32,
     /// Whether the binary links libgcc_s, GCC's unwinding library.
     libgcc: bool,
 }
 
-/// The glibc minor version of Debian 11, the last release whose dpkg cannot unpack zstd.
+/// The glibc minor version of Debian 11, which is the last Debian release that cannot unpack
+/// zstd-compressed packages. A binary that runs on this glibc may be installed on Debian 11, so its
+/// package must not use zstd.
 const GLIBC_WITHOUT_ZSTD: u32 = 31;
 
 impl SystemDeps {
@@ -39,7 +42,8 @@ impl SystemDeps {
         format!("libc6 (>= 2.{}){libgcc}", self.glibc)
     }
 
-    /// Returns the `dpkg-deb` flag for the best compression that every supported system can unpack.
+    /// Returns the compression flag for `dpkg-deb`. Selects zstd if every system that can run the
+    /// binary can also unpack zstd, and xz otherwise.
     pub(super) fn debian_compression(self) -> &'static str {
         if self.glibc <= GLIBC_WITHOUT_ZSTD { "-Zxz" } else { "-Zzstd" }
     }

@@ -1,9 +1,11 @@
-//! Builds the binary for publishing, with link-time optimisation, an old glibc, and optional
-//! profile-guided optimisation (PGO).
+//! Builds the tinykv binary that is published in releases. The build uses link-time optimisation,
+//! and links against an old glibc version so that the binary also runs on old Linux distributions.
+//! Profile-guided optimisation (PGO) is optional.
 //!
-//! For PGO, an instrumented build serves a mix of workloads and records branch counts. The compiler
-//! uses those counts for code layout and inlining in the final build. The profile is recorded for
-//! every build, because it only matches the sources that it was taken from.
+//! PGO takes two builds. The first build is instrumented, and records how often each branch is
+//! taken while it serves a mix of workloads. The compiler uses this profile for code layout and
+//! inlining in the second build. The profile is recorded again each time instead of being checked
+//! in, because it is only valid for the exact sources that it was recorded with.
 
 use std::{
     fs,
@@ -22,8 +24,9 @@ use crate::{
 /// The oldest glibc version that the Rust standard library supports.
 const OLDEST_GLIBC: &str = "2.17";
 
-/// The `tinykv bench` arguments for the PGO training workloads. Code that no workload reaches is
-/// optimised for size, so the list covers every common request type.
+/// The `tinykv bench` arguments of the workloads that are run to record the PGO profile. The
+/// compiler optimises code that no workload reaches for size instead of speed, so the list must
+/// cover every common request type.
 const WORKLOADS: [&str; 13] = [
     "raw-get",
     "raw-get --no-load --clients 256 --batch 16",
@@ -40,31 +43,33 @@ const WORKLOADS: [&str; 13] = [
     "sql-aggregates",
 ];
 
-/// The timeout for each workload or tool.
+/// The timeout for each benchmark workload, and for each helper command such as `llvm-profdata`.
 const TIMEOUT: Duration = Duration::from_mins(5);
 
-/// Builds the portable binary and returns its path.
+/// Builds a release binary that also runs on old Linux distributions, and returns its path.
 pub(super) fn portable(root: &Path) -> anyhow::Result<PathBuf> {
     compile(root, &[])
 }
 
-/// Builds the portable binary with PGO and returns its path.
+/// Like [`portable`], but with profile-guided optimisation.
 pub(super) fn portable_with_pgo(root: &Path) -> anyhow::Result<PathBuf> {
     let profile = record_profile(root)?;
     compile(root, &[&format!("-Cprofile-use={}", profile.display())])
 }
 
-/// Builds the portable binary with the additional rustc `flags`.
+/// Compiles tinykv against [`OLDEST_GLIBC`] with the additional rustc `flags`, and returns the
+/// binary's path.
 ///
-/// Both PGO builds must use this function. A plain `cargo build` produces different symbol names,
-/// and the compiler silently ignores the counts of unknown symbols.
+/// For PGO, both the instrumented build and the final build must use this function. The profile
+/// identifies functions by symbol name, and a plain `cargo build` produces different names. The
+/// compiler would silently ignore the profile data for names that do not match.
 fn compile(root: &Path, flags: &[&str]) -> anyhow::Result<PathBuf> {
     let target = format!("{}-unknown-linux-gnu", std::env::consts::ARCH);
     let mut command = cargo(root, BUILD_TIMEOUT);
     command.args(["zigbuild", "--profile=dist", "-p", "tinykv", "--bin", "tinykv", "--target"]);
     command.arg(format!("{target}.{OLDEST_GLIBC}"));
-    // Use `--config`, which extends the flags in `.cargo/config.toml`. RUSTFLAGS would replace
-    // them.
+    // Pass the flags with `--config`, which adds them to the flags in `.cargo/config.toml`. Setting
+    // RUSTFLAGS would replace the flags in that file.
     let flags = serde_json::to_string(flags)?;
     command.arg("--config").arg(format!("target.{target}.rustflags={flags}"));
     stream(&mut command).context(
@@ -74,16 +79,17 @@ fn compile(root: &Path, flags: &[&str]) -> anyhow::Result<PathBuf> {
     Ok(target_dir(root)?.join(target).join("dist/tinykv"))
 }
 
-/// Runs the workloads on an instrumented build, over plaintext and TLS. Returns the path of the
-/// merged profile.
+/// Records a PGO profile, and returns its path. Builds an instrumented binary, runs the benchmark
+/// workloads against it over plaintext and over TLS, and merges the recorded branch counts.
 fn record_profile(root: &Path) -> anyhow::Result<PathBuf> {
     let profdata = llvm_profdata(root)?;
     let dir = target_dir(root)?.join("pgo");
-    // Delete old counts, which would otherwise be merged into this profile.
+    // Delete the branch counts from earlier runs, which would otherwise be merged into this
+    // profile.
     let _ = fs::remove_dir_all(&dir);
     let (counts, profile) = (dir.join("counts"), dir.join("tinykv.profdata"));
-    // Link with `cc`, because zig cannot link the profiler runtime. This build is never
-    // distributed.
+    // Link with `cc`, because zig cannot link the profiler runtime. The resulting binary may need a
+    // newer glibc, which does not matter because this binary is never distributed.
     let binary =
         compile(root, &[&format!("-Cprofile-generate={}", counts.display()), "-Clinker=cc"])?;
 
@@ -106,7 +112,8 @@ fn run_workloads(binary: &Path, dir: &Path, security: &[String]) -> anyhow::Resu
         command.args(security.iter().flat_map(|setting| ["--config", setting]));
         stream(command.args(["--api", "v2", "--seconds", "3", "--keys", "30000"]))?;
     }
-    // Shut down gracefully, because a process writes its profile counts on exit.
+    // Shut down gracefully, because an instrumented process writes its branch counts only when it
+    // exits normally.
     cluster.stop()
 }
 
@@ -121,8 +128,8 @@ fn tls_settings(binary: &Path, dir: &Path) -> anyhow::Result<[String; 3]> {
     Ok(files.map(|(kind, file)| format!("security.{kind}-path={}", dir.join(file).display())))
 }
 
-/// Finds `llvm-profdata` in the Rust toolchain, or else on the `PATH`. Its LLVM major version must
-/// match the compiler's, or it cannot read the counts.
+/// Finds `llvm-profdata` in the Rust toolchain, or else on the `PATH`. The tool must have the same
+/// LLVM major version as rustc, because other versions cannot read the profile data.
 fn llvm_profdata(root: &Path) -> anyhow::Result<PathBuf> {
     let rustc = |arguments: [&str; 2]| {
         capture(with_timeout(TIMEOUT, "rustc").current_dir(root).args(arguments))

@@ -1,5 +1,5 @@
 //! The `package` CI step. It packages the release build, then installs and uses the packages as a
-//! user would. It needs no package registry.
+//! user would. The step downloads nothing from package registries.
 
 use std::{fs, path::Path, process::Command, time::Duration};
 
@@ -48,8 +48,8 @@ pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
     Ok(Executed { skipped: Some(skipped.join("; ")), ..Executed::new(checks, "package checks") })
 }
 
-/// Runs the deployment guide's commands on simulated machines in Linux namespaces. Returns the
-/// number of passed checks, and the reason if any were skipped.
+/// Tests the commands in docs/operating/deploy.md, using Linux namespaces to simulate several
+/// machines. Returns the number of checks that passed, and the reason if any checks were skipped.
 fn readme(root: &Path, dir: &Path, deb: &Path) -> anyhow::Result<(u64, Option<String>)> {
     let unshare = || {
         let mut command = with_timeout(TIMEOUT, "unshare");
@@ -73,7 +73,8 @@ fn readme(root: &Path, dir: &Path, deb: &Path) -> anyhow::Result<(u64, Option<St
     Ok((count(&output)?, skip_reason.map(str::to_owned)))
 }
 
-/// Installs the wheel into a clean virtual environment and runs its cluster tests.
+/// Installs the wheel into a dedicated Python virtual environment, and runs
+/// `tests/package/wheel.py` in that environment. Returns the number of checks that passed.
 fn with_wheel(root: &Path, dir: &Path, wheel: &Path) -> anyhow::Result<u64> {
     let environment = dir.join("python");
     let python = environment.join("bin/python");

@@ -12,10 +12,11 @@ use serde::Deserialize;
 use super::{File, Finding};
 use crate::run::{capture, cargo};
 
-/// The document that contains the dependency table.
+/// The document whose table lists the dependencies of each workspace crate.
 const ARCHITECTURE: &str = "docs/internals/architecture.md";
 
-/// The start of the table's header row.
+/// The text that begins the header row of the dependency table. Used to find the table in the
+/// document.
 const HEADER: &str = "| crate | depends on";
 
 /// The fields that xtask reads from `cargo metadata`.
@@ -37,7 +38,7 @@ pub(crate) struct Package {
 #[derive(Debug, Deserialize)]
 struct Dependency {
     name: String,
-    /// `dev`, `build`, or `None` for a normal dependency.
+    /// The dependency kind: `dev`, `build`, or `None` for a normal dependency.
     kind: Option<String>,
     /// The dependency's directory. Only set for workspace crates.
     path: Option<PathBuf>,
@@ -50,7 +51,8 @@ pub(crate) fn metadata(root: &Path) -> anyhow::Result<Metadata> {
     serde_json::from_str(&text).context("unexpected output format from cargo metadata")
 }
 
-/// Compares the documented table with the dependencies in the Cargo manifests.
+/// Compares the dependency table in the architecture document with the actual dependencies in the
+/// Cargo manifests.
 pub(super) fn check(root: &Path, files: &[File]) -> anyhow::Result<Vec<Finding>> {
     let Some(text) =
         files.iter().find(|file| file.path == ARCHITECTURE).and_then(|file| file.text.as_deref())
@@ -62,7 +64,8 @@ pub(super) fn check(root: &Path, files: &[File]) -> anyhow::Result<Vec<Finding>>
 
 type Graph = BTreeMap<String, BTreeSet<String>>;
 
-/// Parses the dependency table. Only names in backticks and outside parentheses are used.
+/// Parses the dependency table in the Markdown `text`. Crate names must be in backticks. Text in
+/// parentheses is ignored.
 fn table(text: &str) -> Graph {
     let rows = text
         .lines()
@@ -95,8 +98,8 @@ fn quoted(cell: &str) -> BTreeSet<String> {
     outside.split('`').skip(1).step_by(2).map(str::to_owned).collect()
 }
 
-/// Returns the normal and build dependencies between workspace crates. Dev-dependencies are
-/// unrestricted.
+/// Returns the normal and build dependencies between workspace crates. Dev-dependencies are left
+/// out, because they do not have to be documented.
 fn graph(metadata: &Metadata) -> Graph {
     let uses = |package: &Package| {
         let inside = package.dependencies.iter().filter(|dependency| dependency.path.is_some());
@@ -112,7 +115,7 @@ fn compare(table: &Graph, graph: &Graph) -> Vec<Finding> {
     let mut findings = Vec::new();
     let show = |uses: &BTreeSet<String>| {
         if uses.is_empty() {
-            "-".to_owned()
+            "no workspace crates".to_owned()
         } else {
             uses.iter().cloned().collect::<Vec<_>>().join(", ")
         }
@@ -126,7 +129,7 @@ fn compare(table: &Graph, graph: &Graph) -> Vec<Finding> {
             Some(documented) if documented != uses => findings.push(Finding::new(
                 format!("crates/{krate}/Cargo.toml"),
                 format!(
-                    "{krate} depends on {}; the table in {ARCHITECTURE} allows {}",
+                    "{krate} depends on {}, but {ARCHITECTURE} says that it depends on {}",
                     show(uses),
                     show(documented)
                 ),
@@ -184,7 +187,8 @@ mod tests {
             findings,
             [
                 "the dependency table has no row for crate new",
-                "types depends on proto; the table in docs/internals/architecture.md allows -",
+                "types depends on proto, but docs/internals/architecture.md says that it depends \
+                 on no workspace crates",
                 "the dependency table lists crate proto, which does not exist",
             ]
         );

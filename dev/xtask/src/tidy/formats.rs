@@ -9,11 +9,12 @@ use super::{
 /// The document that describes the on-disk formats.
 const FORMATS: &str = "docs/internals/formats.md";
 
-/// The crates that write files.
+/// The crates that write data to disk. Only these crates are checked for undocumented formats.
 const CRATES: [&str; 8] =
     ["types", "runtime", "engine", "raft-log", "storage", "scheduler", "raftstore", "txn"];
 
-/// Reports the encoded types that the format document does not mention.
+/// Reports every type that has an `encode` method but is not mentioned in
+/// docs/internals/formats.md.
 pub(super) fn check(files: &[File]) -> Vec<Finding> {
     let formats =
         files.iter().find(|file| file.path == FORMATS).and_then(|file| file.text.as_deref());
@@ -29,7 +30,7 @@ pub(super) fn check(files: &[File]) -> Vec<Finding> {
                 let location = format!("{}:{line}", file.path);
                 findings.push(Finding::new(
                     location,
-                    format!("{name} is encoded, but `{name}` is not documented in {FORMATS}"),
+                    format!("`{name}` has an encode method but is not documented in {FORMATS}"),
                 ));
             }
         }
@@ -101,7 +102,7 @@ impl Codec for deep::Frame<'_> {
         let formats = File::fake(FORMATS, "## `Record`\n");
         let findings = check(&[source.clone(), formats]);
         assert_eq!(findings.len(), 1);
-        assert!(findings[0].message.starts_with("Frame is encoded"), "{findings:?}");
+        assert!(findings[0].message.starts_with("`Frame` has an encode method"), "{findings:?}");
         assert_eq!(check(&[source]).len(), 2);
         assert_eq!(check(&[File::fake("crates/server/src/a.rs", SOURCE)]).len(), 0);
     }

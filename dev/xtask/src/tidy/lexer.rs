@@ -1,5 +1,5 @@
-//! A minimal Rust lexer that replaces comments and literals with spaces. A search for an identifier
-//! then matches only code.
+//! A minimal Rust lexer that replaces comments and literals with spaces, so that a search for an
+//! identifier matches only real code.
 
 /// Returns `source` with every comment, string and character literal replaced by spaces. Newlines
 /// are kept to preserve line numbers.
@@ -52,7 +52,7 @@ fn block_comment(rest: &str) -> usize {
 /// Returns the length of a raw string at the start of `rest`, such as `r"…"` or `br#"…"#`.
 fn raw_string(rest: &str, previous: Option<char>) -> Option<usize> {
     if previous.is_some_and(|c| c.is_alphanumeric() || c == '_') {
-        return None; // The `r` is part of an identifier.
+        return None; // Any `r` here is part of an identifier, not the start of a raw string.
     }
     let after = rest
         .strip_prefix('r')
@@ -78,7 +78,8 @@ fn string(rest: &str) -> usize {
     rest.len()
 }
 
-/// Returns the length of a character literal, or 1 for the quote that starts a lifetime.
+/// Returns the length of the character literal at the start of `rest`. Returns 1 if the quote
+/// starts a lifetime instead.
 fn character(rest: &str) -> usize {
     let mut chars = rest.char_indices().skip(1);
     match chars.next() {

@@ -1,8 +1,8 @@
-//! Checks repository conventions that the compiler does not enforce. Every rule is mechanically
-//! decidable and guards against a real mistake. Style is out of scope.
+//! Checks repository conventions that the compiler does not enforce. A rule belongs here only if a
+//! program can check it reliably and it prevents a real mistake. Code style is not checked.
 //!
-//! Each rule is a function from the repository's files to a list of findings, so rules can be
-//! tested with fake files.
+//! Each rule is a function that takes the repository's files and returns a list of findings, so
+//! rules can be tested with fake files.
 
 pub(crate) mod dependencies;
 mod formats;
@@ -26,7 +26,7 @@ use crate::run::{Executed, capture, with_timeout};
 pub(crate) struct Finding {
     /// The file path relative to the workspace root, with the line number if known.
     pub location: String,
-    /// A description of the problem, and the fix where there is one.
+    /// A description of the problem, and how to fix it if that is known.
     pub message: String,
 }
 
@@ -36,8 +36,8 @@ impl Finding {
     }
 }
 
-/// A file in the repository. `path` is relative to the workspace root, and `text` is `None` unless
-/// the file is valid UTF-8.
+/// A file in the repository. `path` is relative to the workspace root. `text` holds the file's
+/// contents, or is `None` if they are not valid UTF-8.
 #[derive(Clone, Debug)]
 pub(crate) struct File {
     pub path: String,
@@ -97,7 +97,7 @@ fn files(root: &Path) -> anyhow::Result<Vec<File>> {
     let mut files = Vec::new();
     for path in capture(&mut command)?.split('\0').filter(|path| !path.is_empty()) {
         let full: PathBuf = root.join(path);
-        // Skip tracked files whose deletion has not been staged yet.
+        // git still lists a deleted file until the deletion is staged. Skip such files.
         let Ok(metadata) = fs::symlink_metadata(&full) else { continue };
         if !metadata.is_file() {
             continue;

@@ -1,16 +1,17 @@
-//! Checks that the files and identifiers referenced in the documentation exist. The checked pages
-//! are docs/, the top-level Markdown files, and each crate's root doc comment.
+//! Checks that the files and identifiers referenced in the documentation exist. The checked *pages*
+//! are the Markdown files in docs/ and in the workspace root, and each crate's root doc comment.
 //!
 //! A page can use these kinds of reference:
-//! - A file or directory, relative to the workspace root (`crates/raft/src/log.rs`) or to a crate's
-//!   sources (`raft/log.rs`). After a crate has been named on a line, `log.rs` is enough. Links are
-//!   relative to their page.
+//! - A path to a file or directory. The path may be relative to the workspace root
+//!   (`crates/raft/src/log.rs`), or may be a crate name followed by a path within the crate's `src`
+//!   directory (`raft/log.rs`). Once a line has named a crate, `log.rs` is enough. Markdown links
+//!   are relative to their page.
 //! - An item qualified by its crate or type (`raft::Node`, `Node::step`), or placed directly after
 //!   the file that defines it (`raft/log.rs` `push`, `merge`).
 //! - Any other identifier, such as `RegionEpoch` or `max_ts`, which must appear somewhere in the
 //!   code.
 //!
-//! In other comments, only references to files under docs/ are checked.
+//! In all other Rust comments, only references to files under docs/ are checked.
 //!
 //! Write external names, such as another product's functions, without backticks. Fenced code blocks
 //! are not checked, because examples and transcripts have their own tests.
@@ -22,20 +23,23 @@ use super::{
     lexer::{code_only, names},
 };
 
-/// The top-level directories that can start a path relative to the workspace root.
+/// Top-level directories of the repository. If a path in the documentation starts with one of these
+/// directories, the path is looked up from the workspace root.
 const ROOT_DIRS: [&str; 6] = [".ci", "crates", "dev", "docs", "proto", "tests"];
 
-/// The directories that hold crates.
+/// The top-level directories whose subdirectories are the workspace crates.
 const CRATE_ROOTS: [&str; 2] = ["crates/", "dev/"];
 
-/// The extensions that mark a name as a file. They distinguish `put.md` from `storage.engine`.
+/// The file extensions that identify a name in the documentation as a file name. For example,
+/// `put.md` is treated as a file name, but the setting `storage.engine` is not.
 const EXTENSIONS: [&str; 6] = [".md", ".proto", ".py", ".rs", ".sh", ".toml"];
 
 /// The keywords that precede the name in an item definition.
 const ITEM_KEYWORDS: [&str; 9] =
     ["const", "enum", "fn", "macro_rules", "mod", "static", "struct", "trait", "type"];
 
-/// Checks the references in all pages, and the docs/ paths in other comments.
+/// Reports references in the documentation to files or identifiers that do not exist. In ordinary
+/// Rust comments, only paths under docs/ are checked.
 pub(super) fn check(files: &[File]) -> Vec<Finding> {
     let sources = Sources::new(files);
     let mut findings = Vec::new();
@@ -76,12 +80,12 @@ fn is_page(path: &str) -> bool {
 
 /// An index of the repository's files and identifiers.
 struct Sources<'a> {
-    /// The paths of all files.
+    /// The path of every file in the repository, relative to the workspace root.
     paths: Vec<&'a str>,
-    /// The names defined in each Rust file, by path.
+    /// Maps the path of each Rust file to the names that the file defines.
     defined: BTreeMap<&'a str, HashSet<String>>,
-    /// Every word in the code. String literals are included, because settings and environment
-    /// variables appear in them.
+    /// Every word that appears in the code outside comment lines. Words in string literals are
+    /// included, because the names of settings and environment variables appear only there.
     words: HashSet<&'a str>,
 }
 
@@ -101,10 +105,12 @@ impl<'a> Sources<'a> {
         }
     }
 
-    /// Returns a message for each dangling reference in `line`.
+    /// Checks the references in one `line` of the documentation file `page`. Returns an error
+    /// message for each file or identifier that does not exist.
     fn check_line(&self, page: &str, line: &str) -> Vec<String> {
         let mut missing = self.check_links(page, line);
-        // The paths named most recently. An identifier directly after them must be defined there.
+        // The files or directories that the most recent path on this line refers to. An identifier
+        // that directly follows the path must be defined in one of them.
         let mut scope: Vec<String> = Vec::new();
         let mut krate = crate_of(page);
         for (index, part) in line.split('`').enumerate() {
@@ -152,10 +158,12 @@ impl<'a> Sources<'a> {
         missing
     }
 
-    /// Returns true if the text in backticks looks like a path in this repository.
+    /// Returns true if `quoted`, a piece of text that was in backticks, looks like a path in this
+    /// repository.
     fn is_path(&self, quoted: &str) -> bool {
         let is_plain = quoted.chars().all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c));
-        // A single-letter component is a placeholder, as in `crates/X/src`.
+        // A single-letter path component, as in `crates/X/src`, is a placeholder. Such a path does
+        // not name a real file.
         let is_pattern = quoted.split('/').any(|part| part.len() == 1 && part != ".");
         let begins_with_crate = quoted
             .split_once('/')
@@ -182,8 +190,9 @@ impl<'a> Sources<'a> {
         if found { Ok(()) } else { Err(format!("{path} does not exist")) }
     }
 
-    /// Resolves a path reference to the matching full paths. The reference may be relative to the
-    /// root, relative to a crate, or a path suffix.
+    /// Returns the full repository paths that the reference `quoted` may refer to. The reference
+    /// may be relative to the workspace root, relative to a crate's `src` directory, or just the
+    /// last components of a path.
     fn find(&self, quoted: &str, krate: Option<&str>) -> Result<Vec<String>, String> {
         let quoted = quoted.trim_end_matches('/');
         if self.has(quoted).is_ok() {
@@ -208,8 +217,9 @@ impl<'a> Sources<'a> {
         if found.is_empty() { Err(format!("{quoted} does not exist")) } else { Ok(found) }
     }
 
-    /// Checks that the item `path` exists. If `scope` is not empty, an item without a crate prefix
-    /// must be defined under one of its paths.
+    /// Checks that an item exists. `path` holds the item's `::`-separated segments. If `scope` is
+    /// not empty, the item must be defined in one of the files or directories in `scope`, unless
+    /// `path` starts with a crate name.
     fn check_name(&self, path: &[&str], scope: &[String]) -> Result<(), String> {
         let (Some(&first), Some(&last)) = (path.first(), path.last()) else { return Ok(()) };
         let is_defined = |dir: &str, name: &str| {
@@ -248,7 +258,8 @@ fn is_comment(line: &str) -> bool {
     line.trim_start().starts_with("//")
 }
 
-/// Extracts the root-relative file paths from text outside backticks.
+/// Returns the words in `text` that are file paths relative to the workspace root. Used for text
+/// that is not in backticks.
 fn paths_in(text: &str) -> impl Iterator<Item = &str> {
     text.split(|c: char| c.is_whitespace() || "()|,;".contains(c))
         .map(|word| word.trim_end_matches(['.', ':']))
@@ -295,8 +306,9 @@ fn words(line: &str) -> impl Iterator<Item = &str> {
     names(line).map(|(_, name)| name)
 }
 
-/// Returns the names of the items, fields and variants defined in `code`. This includes functions
-/// generated from `name: …` rows in a macro call.
+/// Returns the names of the items, fields and variants defined in `code`. Any line that starts with
+/// `name:` counts as a definition, so functions that a macro generates from such lines are
+/// included.
 fn definitions(code: &str) -> HashSet<String> {
     let mut defined = HashSet::new();
     for line in code.lines() {

@@ -1,5 +1,5 @@
-//! Checks the dependency tree of the tinykv binary. No test-only feature may be enabled, and no
-//! library on the request path may appear in two versions.
+//! Checks the dependency tree of the tinykv binary. No test-only feature may be enabled, and the
+//! networking libraries must each appear in only one version.
 
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
@@ -11,8 +11,8 @@ use crate::run::{capture, cargo};
 /// The test-only features, which must not be enabled in the tinykv binary.
 const TEST_FEATURES: [&str; 3] = ["testing", "sim", "mutants"];
 
-/// The libraries on the request path. A second version of any of them would duplicate part of the
-/// network stack.
+/// The networking libraries that must appear in only one version in `Cargo.lock`. A second version
+/// of any of them would duplicate part of the network stack in the binary.
 const ONE_VERSION: [&str; 9] =
     ["axum", "bytes", "h2", "http", "hyper", "prost", "rustls", "tokio", "tonic"];
 

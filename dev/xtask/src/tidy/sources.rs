@@ -1,5 +1,5 @@
-//! Per-file checks: header comments, file size, to-do markers, I/O in cores, unsafe code, and
-//! machine-specific paths.
+//! Checks that apply to each file on its own: header comments, file size, to-do markers, I/O in
+//! core modules (pure state machines), unsafe code, and machine-specific paths.
 
 use super::{
     File, Finding,
@@ -9,11 +9,13 @@ use super::{
 /// The maximum size of a file in the repository.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// The crates whose modules are cores (pure state machines), except for those under `shell`.
+/// The crates whose modules must be cores, that is, pure state machines without I/O. Modules under
+/// a crate's `shell` directory do the I/O and are exempt.
 const CORE_CRATES: [&str; 8] =
     ["backup", "client", "raft", "raftstore", "scheduler", "storage", "store-control", "txn"];
 
-/// The identifiers forbidden in cores. A core must not block, spawn tasks or read the clock.
+/// The identifiers that must not appear in a core module. A core is a pure state machine, so it
+/// must not block, spawn tasks or read the clock.
 const NOT_IN_CORES: [&str; 16] = [
     "async",
     "await",
@@ -36,7 +38,8 @@ const NOT_IN_CORES: [&str; 16] = [
 /// The crates that may contain unsafe code.
 const UNSAFE_CRATES: [&str; 3] = ["allocator", "engine", "runtime"];
 
-/// Machine-specific path prefixes. Each is split in two, so that this file passes its own check.
+/// Prefixes of absolute paths that exist only on a particular machine, such as home directories.
+/// Each string is split in two, so that the check does not report this file.
 const MACHINE_PATHS: [&str; 4] =
     [concat!("/ro", "ot/"), concat!("/ho", "me/"), concat!("/wo", "rk/"), concat!("/Us", "ers/")];
 
@@ -79,7 +82,7 @@ fn first_line(file: &File, findings: &mut Vec<Finding>) {
     if in_golden && !file.is_rust() && !first.starts_with('#') {
         findings.push(Finding::new(
             &file.path,
-            "the file does not begin with # and the property that it tests",
+            "the golden file does not begin with a # comment that says what it tests",
         ));
     }
 }
@@ -101,7 +104,7 @@ fn todo_markers(file: &File, findings: &mut Vec<Finding>) {
                     let location = format!("{}:{number}", file.path);
                     findings.push(Finding::new(
                         location,
-                        format!("{marker} without an issue; write {marker}(#12)"),
+                        format!("{marker} without an issue number; write it as in {marker}(#12)"),
                     ));
                 }
             }
@@ -165,7 +168,7 @@ fn core(file: &File, code: &str, findings: &mut Vec<Finding>) {
         let location = format!("{}:{number}", file.path);
         findings.push(Finding::new(
             location,
-            format!("a core uses `{name}`, which is only allowed under shell/"),
+            format!("a core module uses `{name}`, which is only allowed under shell/"),
         ));
     }
 }
@@ -189,7 +192,7 @@ mod tests {
     #[test]
     fn reports_each_rule_violation() {
         assert_finds("crates/types/src/a.rs", "fn f() {}", "does not begin with //!");
-        assert_finds("crates/raft/tests/golden/a.txt", "tick 1\n", "does not begin with #");
+        assert_finds("crates/raft/tests/golden/a.txt", "tick 1\n", "does not begin with a #");
         assert_finds(
             "docs/a.md",
             concat!("x\nTO", "DO later"),
@@ -202,9 +205,13 @@ mod tests {
         assert_finds(
             "crates/storage/src/a.rs",
             "//! A\nasync fn f() {}",
-            "a.rs:2 a core uses `async`",
+            "a.rs:2 a core module uses `async`",
         );
-        assert_finds("crates/storage/src/a.rs", "//! A\nuse std::thread;", "a core uses `thread`");
+        assert_finds(
+            "crates/storage/src/a.rs",
+            "//! A\nuse std::thread;",
+            "a core module uses `thread`",
+        );
         let large = File { bytes: FILE_BYTES_MAX + 1, ..File::fake("docs/a.md", "") };
         assert!(check(&[large])[0].message.contains("bytes"));
     }
