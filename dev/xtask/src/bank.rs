@@ -1,11 +1,14 @@
-//! The bank test: third-party clients transfer money between accounts while regions split and
-//! stores and schedulers are killed.
+//! The bank test: third-party clients transfer money between accounts. Meanwhile, regions split,
+//! and stores and schedulers are killed.
 //!
-//! The clients are client-go, fetched as a Go module, and tikv-client-java, fetched from Maven
-//! Central. Each is driven by a small program in `tests/clients`. `tests/clients/bank.py` runs the
-//! cluster and kills its processes. Before the bank test, each client runs its examples from the
-//! documentation (see [`crate::examples`]) and makes some transfers against a TLS cluster. If the
-//! Go or Java toolchain is missing, that client is skipped, and the CI summary says so.
+//! The test uses client-go and tikv-client-java. Each client has a small test program in
+//! `tests/clients`. `tests/clients/bank.py` runs the cluster and kills its processes.
+//!
+//! Before the bank test, each client runs its examples from the documentation (see
+//! [`crate::examples`]), and makes some transfers against a TLS cluster.
+//!
+//! The clients are downloaded from the Go module proxy and from Maven Central. If Go or Maven is
+//! not installed, the client that needs it is skipped, and the CI summary reports the skip.
 
 use std::{fs, path::Path, time::Duration};
 
@@ -23,18 +26,17 @@ const VERSION_TIMEOUT: Duration = Duration::from_secs(60);
 /// The number of bank transfers that each client makes against a TLS cluster.
 const TLS_TRANSFERS: u64 = 100;
 
-/// A third-party TiKV client, with the functions that build its bank test program and run its
-/// examples.
+/// A third-party TiKV client that takes part in the bank test.
 struct Client {
     name: &'static str,
-    /// The build tool, and the argument that prints its version.
+    /// The command that prints the build tool's version. Used to check that the tool is installed.
     tool: [&'static str; 2],
-    /// Builds the client's test program. The arguments are the source directory and the output
-    /// directory. Returns the command line that runs the program.
+    /// The function that builds the client's test program. It takes the source directory and the
+    /// output directory, and returns the command line that runs the program.
     build: fn(&Path, &Path) -> anyhow::Result<Vec<String>>,
-    /// Runs the client's examples from `docs/clients/`, and returns how many ran. Must be called
-    /// after `build`. The arguments are the workspace root, the `tinykv` binary and the build's
-    /// output directory.
+    /// The function that runs the client's examples from `docs/clients/`, and returns how many ran.
+    /// It takes the workspace root, the `tinykv` binary and the output directory of `build`. Call
+    /// `build` first.
     run_examples: fn(&Path, &Path, &Path) -> anyhow::Result<u64>,
 }
 
@@ -48,7 +50,7 @@ const CLIENTS: [Client; 2] = [
     },
 ];
 
-/// Runs the bank test against the default release build, with every client whose toolchain is
+/// Runs the bank test against the default release build. Skips a client if its build tool is not
 /// installed.
 pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
     let binary = programs::build_tinykv(root, Engine::Default)?;
@@ -117,8 +119,8 @@ fn java_examples(root: &Path, binary: &Path, out_dir: &Path) -> anyhow::Result<u
     })
 }
 
-/// Returns the version of `dependency` that the build file `file` pins. The version is taken to be
-/// the word after `dependency`.
+/// Returns the version of `dependency` that is pinned in the build file `file`. Assumes that the
+/// version is the next word after `dependency`.
 fn pinned_version(file: &Path, dependency: &str) -> anyhow::Result<String> {
     let text = fs::read_to_string(file)?;
     let word = text.split_whitespace().skip_while(|word| *word != dependency).nth(1);

@@ -1,9 +1,10 @@
 //! `cargo xtask campaign`: the pre-release soak run. Runs all test suites and prints a table of the
 //! results. A failed suite does not stop the others.
 //!
-//! Without a time limit, every suite runs at full length. With a limit, the suites that can be
-//! shortened share the remaining time in proportion to their full duration. The shares are
-//! recomputed before each suite, so a slow machine does less work instead of exceeding the limit.
+//! Without a time limit, every suite runs at full length. With a limit, suites are shortened to
+//! fit, for example by running fewer seeds. Some suites cannot be shortened and always run in full.
+//! The budget is recomputed before each suite, so a slow machine runs fewer tests instead of
+//! exceeding the limit.
 
 use std::{path::Path, time::Duration};
 
@@ -23,12 +24,12 @@ use crate::{
 /// Arguments of `cargo xtask campaign`.
 #[derive(Debug, Args)]
 pub(crate) struct CampaignArgs {
-    /// Shorten the suites so that the whole campaign takes about this many minutes [default: run
-    /// every suite at full length].
+    /// The approximate time limit for the soak run, in minutes. Suites are shortened to fit
+    /// [default: run every suite at full length].
     #[arg(long, value_name = "N")]
     minutes: Option<u64>,
-    /// The first seed for the simulator suites. Each campaign ends by printing the first unused
-    /// seed, to pass to the next campaign.
+    /// The first seed for the simulator suites. A soak run prints the first unused seed when it
+    /// ends. Pass that seed here to continue with new seeds.
     #[arg(long, value_name = "SEED", default_value_t = 1)]
     from: u64,
     /// Run only this suite. May be repeated.
@@ -36,7 +37,7 @@ pub(crate) struct CampaignArgs {
     only: Vec<String>,
 }
 
-/// A test suite of the campaign.
+/// A test suite in the soak run.
 struct Suite {
     name: &'static str,
     /// The number of rounds, kills or seeds in a full-length run of the suite. A value of 1 means
@@ -55,22 +56,22 @@ impl Suite {
     }
 }
 
-/// The work and time allotted to a suite in one campaign.
+/// The limits for one suite in a soak run: how many iterations to run, and for how long.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Budget {
     /// The number of rounds, kills or seeds to run.
     amount: u64,
-    /// The number of minutes that the suite may take, or `None` if the campaign has no time limit.
+    /// The suite's time limit in minutes, or `None` if the soak run has no time limit.
     minutes: Option<f64>,
     /// The first simulator seed.
     from: u64,
 }
 
-/// The interval between the faults that are injected into the scheduler leader.
+/// The time between two faults on the scheduler leader in the `chaos-schedulers` suite.
 const SCHEDULER_FAULT_INTERVAL: Duration = Duration::from_secs(20);
 
-/// All suites, in execution order. The simulator suites come last because they can stop at a
-/// deadline, and so can make up for earlier suites that ran late.
+/// All suites, in the order in which they run. The simulator suites come last because they can stop
+/// at a deadline. If earlier suites overrun, the simulator runs fewer seeds.
 const SUITES: &[Suite] = &[
     Suite::new("builds", 1, 30, |root, _| builds(root)),
     Suite::new("test", 10, 50, |root, share| checks::test_scaled(root, share.amount)),
@@ -154,12 +155,12 @@ pub(crate) fn run(root: &Path, args: &CampaignArgs) -> anyhow::Result<()> {
 /// `--from` seed.
 const SIM_PREFIX: &str = "sim";
 
-/// Decides how much work and time the next suite gets. `suites` lists the suites that have not run
-/// yet, starting with the next one. `remaining` is the number of minutes left in the campaign, or
-/// `None` if there is no time limit.
+/// Returns the budget for the next suite. `suites` lists the suites that have not run yet, starting
+/// with the next one. `remaining` is the number of minutes left in the soak run, or `None` if there
+/// is no time limit.
 ///
-/// Time is first set aside for the suites that cannot be shortened. All other suites are shortened
-/// by the same factor, so that they fit in the rest of the time.
+/// First reserves time for the suites that cannot be shortened. Then shortens all other suites by
+/// the same factor, so that they fit in the rest of the time.
 fn allocate_budget(suites: &[&Suite], remaining: Option<f64>, from: u64) -> Budget {
     let Suite { full, minutes, .. } = *suites[0];
     let Some(remaining) = remaining else { return Budget { amount: full, minutes: None, from } };
@@ -168,8 +169,8 @@ fn allocate_budget(suites: &[&Suite], remaining: Option<f64>, from: u64) -> Budg
         matching.map(|suite| suite.minutes as f64).sum::<f64>()
     };
     let fraction = ((remaining - sum(true)).max(0.0) / sum(false)).min(1.0);
-    // A suite that cannot be shortened always runs in full. This also discards `fraction` in the
-    // case where no suite can be shortened and the division above was by zero.
+    // A suite that cannot be shortened always runs in full. If all remaining suites are of this
+    // kind, the line above divides by zero, but its result is ignored here.
     let fraction = if full == 1 { 1.0 } else { fraction };
     let amount = ((full as f64 * fraction) as u64).max(1);
     // Allow at least one minute, because a suite with no time at all would run nothing.
@@ -198,7 +199,8 @@ fn seeds(root: &Path, world: World, share: Budget) -> anyhow::Result<Executed> {
     simulator::seeds(root, world, Harness::Release, Seeds { from, count, minutes })
 }
 
-/// The benchmark stages to pass to `tinykv bench gates`, which checks performance targets.
+/// The names of the benchmark stages that are passed to `tinykv bench gates`. That command checks
+/// the benchmark results against the performance targets.
 const GATES: [&str; 11] = [
     "gets",
     "puts",
@@ -264,8 +266,8 @@ mod tests {
         let amount =
             |suites: &[&Suite], remaining| allocate_budget(suites, Some(remaining), 1).amount;
         assert_eq!(amount(&[&builds, &kills, &seeds], 50.0), 1);
-        // After 20 minutes for `builds`, 30 minutes remain for 150 minutes of work. `kills`
-        // therefore gets a fifth of its full amount.
+        // `builds` takes 20 of the 50 minutes. The other two suites need 150 minutes but get only
+        // 30, so the `kills` suite runs a fifth of its 1000 kills.
         assert_eq!(amount(&[&kills, &builds, &seeds], 50.0), 200);
         assert_eq!(
             allocate_budget(&[&seeds], Some(5.0), 1),

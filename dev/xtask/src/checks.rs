@@ -42,8 +42,8 @@ pub(crate) fn test(root: &Path) -> anyhow::Result<Executed> {
     test_scaled(root, 1)
 }
 
-/// The environment variables that set the iteration counts of randomised tests, with their default
-/// values.
+/// The environment variables that set the iteration counts of randomised tests. Each entry is a
+/// variable's name and its default value.
 const ITERATIONS: [(&str, u64); 11] = [
     ("BACKUP_KILLS", 10),
     ("CLIENT_HISTORIES", 300),
@@ -58,8 +58,8 @@ const ITERATIONS: [(&str, u64); 11] = [
     ("TXN_HISTORIES", 2_000),
 ];
 
-/// Runs all workspace tests, with the iteration counts of the randomised tests multiplied by
-/// `times`. If `times` is above 1, the transaction tests also explore every interleaving.
+/// Runs all workspace tests. Randomised tests run `times` times as many iterations as usual. If
+/// `times` is above 1, also raises the fault limit of the transaction interleaving tests.
 pub(crate) fn test_scaled(root: &Path, times: u64) -> anyhow::Result<Executed> {
     let mut command = cargo(root, BUILD_TIMEOUT * u32::try_from(times)?);
     command.args(["test", "--workspace"]);

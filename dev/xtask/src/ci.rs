@@ -1,10 +1,10 @@
-//! `cargo xtask ci`: runs the CI steps. *Mandatory steps* run every time. *Long steps* are too slow
-//! for that, so each run includes only some of them (see `ci/selection.rs`).
+//! `cargo xtask ci`: runs the CI steps. *Mandatory steps* run every time. *Long steps* are slow, so
+//! each CI run includes only some of them (see `ci/selection.rs`).
 //!
-//! Each step prints how much work it executed and how long it took. A step that executed nothing
-//! counts as failed, unless it was skipped because the machine lacks something that the step needs,
-//! such as root or loop devices. The summary lists every step that was skipped or omitted, with the
-//! reason.
+//! Each step prints its duration and a count, such as the number of tests that it ran. A count of
+//! zero fails the step, unless the step was skipped. A step is skipped if the machine lacks a
+//! prerequisite, such as root privileges or loop devices. The summary lists every step that was
+//! skipped or omitted, with the reason.
 
 mod selection;
 mod stamps;
@@ -31,8 +31,8 @@ pub(crate) struct CiArgs {
     /// Skip `cargo test --workspace`, for example because it has already been run.
     #[arg(long)]
     no_test: bool,
-    /// Run only this step, regardless of the time limit and of whether its sources have changed.
-    /// May be repeated.
+    /// Run only this step, even if its sources are unchanged. The time limit does not apply. May be
+    /// repeated.
     #[arg(long, value_name = "STEP")]
     only: Vec<String>,
     /// List the steps, showing how long each one takes, when it runs and what it does.
@@ -41,8 +41,8 @@ pub(crate) struct CiArgs {
     /// Continue after a step fails.
     #[arg(long)]
     keep_going: bool,
-    /// The time limit for the whole run, in minutes. An optional long step is omitted if it is not
-    /// expected to finish within the limit. Mandatory steps always run.
+    /// The time limit for the whole run, in minutes. A long step is omitted if it is not expected
+    /// to finish within the limit. Mandatory steps always run.
     #[arg(long, value_name = "N", default_value_t = 30)]
     minutes: u64,
 }
@@ -114,8 +114,8 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Runs the optional long steps that [`selection::should_run`] selects. `limit` is the time
-    /// limit for the whole CI run.
+    /// Runs the long steps that [`selection::should_run`] selects. `limit` is the time limit for
+    /// the whole CI run.
     fn long_steps(&mut self, limit: Duration) -> anyhow::Result<()> {
         let candidates: Vec<&Step> = STEPS.iter().filter(|step| step.sources().is_some()).collect();
         let mut turn_taken = false;
@@ -127,9 +127,9 @@ impl Run<'_> {
             let hash = self.hash(candidate)?.unwrap_or_default();
             let status = self.stamps.status(candidate.name, hash)?;
             let remaining = limit.saturating_sub(now() - self.begin);
-            // `spare` is the time available for building RocksDB, if the step needs it: the
-            // remaining time minus the step's own duration. Allow at least a minute, because even a
-            // cached build takes some time.
+            // `spare` is the time limit for building RocksDB, in case the step needs RocksDB. The
+            // limit is the remaining time minus the step's estimated duration. The minimum is one
+            // minute, because even a cached build takes some time.
             let spare = remaining.saturating_sub(Duration::from_mins(candidate.minutes));
             let spare = spare.max(Duration::from_mins(1));
             match selection::should_run(
@@ -157,13 +157,14 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Returns the hash of the source files that `step` depends on. Returns `None` for a step that
-    /// always runs, because its sources are not tracked.
+    /// Returns the hash of the source files that `step` depends on. Returns `None` for a mandatory
+    /// step, because mandatory steps do not list their sources.
     fn hash(&self, step: &Step) -> anyhow::Result<Option<u64>> {
         step.sources().map(|sources| self.contents.hash(self.root, sources)).transpose()
     }
 
-    /// Runs a step and records its result. Returns true if it passed without skipping anything.
+    /// Runs a step and records its result. Returns true if the step passed and no part of it was
+    /// skipped.
     fn step(&mut self, step: &Step) -> anyhow::Result<bool> {
         let Step { name, description, .. } = step;
         println!("\n=== {name}: {description}");

@@ -27,7 +27,7 @@ struct Ready {
     scheduler: String,
 }
 
-/// How long the cluster may take to become ready.
+/// The maximum time to wait for the cluster to become ready.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 const READY_FILE: &str = "ready.json";

@@ -30,8 +30,8 @@ const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
 /// An example program and its expected output.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Example<'a> {
-    /// All the text that precedes the program on its documentation page. This text contains the
-    /// setup instructions.
+    /// The text above the example on its documentation page. This text contains the setup
+    /// instructions.
     preamble: &'a str,
     program: &'a str,
     command: &'a str,
@@ -39,13 +39,13 @@ pub(crate) struct Example<'a> {
 }
 
 impl Example<'_> {
-    /// Returns the client version that the documentation page tells the reader to install for this
-    /// example. `versions` lists the versions that are tested. If the text above the example
-    /// mentions several of them, the last mention wins.
+    /// Returns the client version that the page tells the reader to install for this example.
+    /// `versions` lists the versions that are tested. If the text above the example mentions
+    /// several of them, returns the one mentioned last.
     ///
     /// # Errors
-    /// Returns an error if that text mentions none of `versions`, because readers would then
-    /// install an untested version.
+    /// Returns an error if the text above the example mentions none of `versions`. Readers would
+    /// then install an untested version.
     pub(crate) fn version<'v>(&self, versions: &[&'v str]) -> anyhow::Result<&'v str> {
         let mentions = versions.iter().filter_map(|&v| Some((self.preamble.rfind(v)?, v)));
         let (_, version) = mentions.max().with_context(|| {
@@ -54,8 +54,8 @@ impl Example<'_> {
         Ok(version)
     }
 
-    /// Writes the example program to `path`. If the file already has the same contents, it is left
-    /// untouched so that it does not trigger a rebuild.
+    /// Writes the example program to `path`. Skips the write if the file already has the same
+    /// contents, to avoid a needless rebuild.
     pub(crate) fn save(&self, path: PathBuf) -> anyhow::Result<PathBuf> {
         if fs::read_to_string(&path).ok().as_deref() != Some(self.program) {
             fs::write(&path, self.program)

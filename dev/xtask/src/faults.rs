@@ -33,7 +33,7 @@ impl Scenario {
 }
 
 /// The time allowed for one round of fault injection. A chaos run's timeout is a multiple of this
-/// value, which is generous enough to cover a slow machine and the run's setup and teardown.
+/// value. The value is generous, to allow for slow machines and for the run's setup and teardown.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The fields that xtask reads from the `chaos` report after a single-store run.
@@ -84,9 +84,9 @@ struct ClusterReport {
     nemeses: BTreeMap<String, u64>,
 }
 
-/// Injects every type of fault (nemesis) into a cluster. Stores are killed `kills` times, and the
-/// number of other faults grows in proportion. Fails if a fault type that this machine supports was
-/// never injected.
+/// Runs a cluster under load and injects every type of fault. `kills` is the number of store kills,
+/// and the other faults scale with that number. Fails if any fault type was neither injected nor
+/// reported as skipped.
 pub(crate) fn cluster(root: &Path, harness: Harness, kills: u64) -> anyhow::Result<Executed> {
     let limit = ROUND_TIMEOUT * u32::try_from(kills)?.max(15);
     let arguments = [format!("--kills={kills}")];
@@ -101,8 +101,8 @@ pub(crate) fn cluster(root: &Path, harness: Harness, kills: u64) -> anyhow::Resu
         .collect();
     ensure!(kills <= report.kills, "only {} of {kills} kills were executed", report.kills);
     ensure!(missing.is_empty(), "these fault types were never injected: {missing:?}");
-    // Fault types that need root are skipped on a machine without it. Report them, but do not fail
-    // the run.
+    // Some fault types need root privileges, and are skipped without them. Report the skipped
+    // types, but do not fail the run.
     for reason in &report.skipped {
         println!("SKIPPED: {reason}");
     }
@@ -136,13 +136,14 @@ struct SchedulerReport {
     nemeses: BTreeMap<String, u64>,
 }
 
-/// The limit on how long the TSO may be unavailable after the scheduler leader fails, at the 99th
-/// percentile. The limit assumes an otherwise idle machine, and is enforced only with the release
-/// build of the `chaos` harness.
+/// The limit on p99 TSO downtime after the scheduler leader fails, in milliseconds. The limit
+/// assumes that nothing else is running on the machine. It is enforced only with the release build
+/// of the `chaos` harness.
 const PAUSE_P99_MAX_MS: u64 = 3000;
 
-/// Runs a three-member scheduler group, and injects a fault into its leader `losses` times, once
-/// per `interval`. Then replaces all scheduler members and decommissions a store.
+/// Tests scheduler failover with three scheduler members. Injects `losses` faults into the
+/// scheduler leader, one every `interval`. Then replaces all scheduler members and decommissions a
+/// store.
 pub(crate) fn schedulers(
     root: &Path,
     harness: Harness,
@@ -175,9 +176,9 @@ pub(crate) fn schedulers(
     Ok(Executed::new(report.losses, description))
 }
 
-/// Tests rolling upgrades under load. Starts a cluster with the binary of tinykv's first release,
-/// upgrades the cluster to the current build, downgrades it, and upgrades it again. Then injects
-/// faults into the upgraded cluster, including `kills` store kills.
+/// Tests rolling upgrades under load. Starts a cluster on tinykv's first release, upgrades it to
+/// the current build, downgrades it, and upgrades it again. Then injects faults into the upgraded
+/// cluster. `kills` is the number of store kills among these faults.
 pub(crate) fn upgrade(root: &Path, harness: Harness, kills: u64) -> anyhow::Result<Executed> {
     let Some(older) = programs::first_release(root)? else {
         let reason = "the first release is not in this clone's git history";

@@ -72,9 +72,9 @@ fn main() -> ExitCode {
 
 /// Returns the workspace root.
 ///
-/// The root is derived from `CARGO_MANIFEST_DIR`, preferring the variable's run-time value over its
-/// compile-time value. Several checkouts may share one target directory, so the compile-time value
-/// may point to a different checkout.
+/// The root is derived from `CARGO_MANIFEST_DIR`. The variable is read at run time, and its
+/// compile-time value is only a fallback. Checkouts that share a target directory also share the
+/// xtask binary, so the compile-time value may point to another checkout.
 fn root() -> PathBuf {
     let built_in = || env!("CARGO_MANIFEST_DIR").into();
     let mut root = PathBuf::from(std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or_else(built_in));

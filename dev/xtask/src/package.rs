@@ -1,8 +1,8 @@
 //! `cargo xtask package`: builds a Debian package, a tarball of the same files, and a Python wheel.
 //!
-//! All three are built from one release binary. The static files are in `packaging/`, and
-//! `packaging/root/` mirrors their installed paths. The packages are reproducible for a given
-//! binary and commit.
+//! All three packages contain the same release binary. Their static files are in `packaging/`. The
+//! layout of `packaging/root/` matches the installed layout. The packages are reproducible: the
+//! same binary and commit always produce the same packages.
 
 mod deps;
 mod optimised;
@@ -31,8 +31,8 @@ pub(crate) struct PackageArgs {
     /// Package the `tinykv` release binary in this directory [default: build the binary].
     #[arg(long, value_name = "DIR")]
     binaries: Option<PathBuf>,
-    /// Build a binary that is suitable for publishing. It uses link-time optimisation, and runs on
-    /// any Linux distribution with glibc 2.17 or later, which covers releases since 2014. Needs
+    /// Build a binary for publishing. The binary uses link-time optimisation, and runs on any Linux
+    /// distribution with glibc 2.17 or later (distributions from 2014 onwards). Needs
     /// cargo-zigbuild (`pip install cargo-zigbuild ziglang`).
     #[arg(long, conflicts_with = "binaries")]
     portable: bool,
@@ -45,7 +45,7 @@ pub(crate) struct PackageArgs {
     out: Option<PathBuf>,
 }
 
-/// The timeout for each packaging tool.
+/// The timeout for one run of a packaging tool, such as `tar` or `dpkg-deb`.
 const TOOL_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 /// Builds the binary if needed, creates the packages, and prints their paths.
@@ -117,8 +117,9 @@ fn commit_date(root: &Path) -> String {
 /// Writes the contents of the directory `files` to the tarball `path`. The tarball is meant to be
 /// unpacked at `/`.
 ///
-/// The tarball has no entries for directories. Unpacking such entries would change the permissions
-/// of existing directories such as `/usr` and `/etc`, and would replace symlinks to directories.
+/// The tarball has no directory entries, because unpacking them could damage the system. `tar`
+/// would change the permissions of existing directories such as `/usr` and `/etc`. It would also
+/// replace a symlink to a directory with a real directory.
 fn archive(files: &Path, path: &Path, date: &str) -> anyhow::Result<()> {
     let found = capture(
         with_timeout(TOOL_TIMEOUT, "find").current_dir(files).args([".", "!", "-type", "d"]),
@@ -140,8 +141,8 @@ struct Release<'a> {
 }
 
 impl Release<'_> {
-    /// Copies or generates every file of the package in the staging directory `files`, at the path
-    /// where the file will be installed.
+    /// Fills the staging directory `files` with the package's contents. The directory mirrors the
+    /// installed layout, so the binary goes to `usr/bin/tinykv`.
     fn install(&self, files: &Path) -> anyhow::Result<()> {
         copy_dir(&self.root.join("packaging/root"), files)?;
         // Restrict access, because this file may hold object store credentials.
@@ -188,7 +189,7 @@ impl Release<'_> {
     }
 
     /// Builds the Debian package from the staging directory `files`, and returns the package's
-    /// path. Adds the `DEBIAN` control directory to the staging directory.
+    /// path. As a side effect, creates the `DEBIAN` control directory inside `files`.
     fn deb(&self, files: &Path, out: &Path) -> anyhow::Result<PathBuf> {
         let debian = files.join("DEBIAN");
         copy_dir(&self.root.join("packaging/debian"), &debian)?;

@@ -1,9 +1,8 @@
-//! Builds the binaries that the test steps run, choosing the Cargo profile that takes the least
-//! time overall.
+//! Builds the binaries that the test steps run.
 //!
-//! `cargo test` already compiles debug builds of the simulator and the chaos harness, so short test
-//! runs reuse those builds. Long test runs use release builds, whose speed makes up for the extra
-//! compile time. RocksDB is only compiled in the release profile.
+//! Short test runs use debug builds of the simulator and the chaos harness, because `cargo test`
+//! has already compiled them. Long test runs use release builds, which take longer to compile but
+//! run faster. RocksDB is only compiled in the release profile.
 
 use std::{
     fs,
@@ -24,7 +23,7 @@ pub(crate) const BUILD_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 /// The storage engine to build and run tinykv with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Engine {
-    /// The default engine, as in the released packages.
+    /// The default engine, which the released packages use.
     Default,
     /// RocksDB, selected with `storage.engine = "rocksdb"`.
     RocksDb,
@@ -66,7 +65,8 @@ pub(crate) fn build_tinykv(root: &Path, engine: Engine) -> anyhow::Result<PathBu
     match engine {
         Engine::Default => Ok(built),
         Engine::RocksDb => {
-            // Copy the binary, because the next build without RocksDB overwrites it.
+            // Copy the binary to a separate path, because the next build without RocksDB would
+            // overwrite the original.
             let kept = built.with_file_name("tinykv-rocksdb");
             fs::copy(&built, &kept).with_context(|| format!("cannot write {}", kept.display()))?;
             Ok(kept)
@@ -74,7 +74,8 @@ pub(crate) fn build_tinykv(root: &Path, engine: Engine) -> anyhow::Result<PathBu
     }
 }
 
-/// The git commit of tinykv's first release. The upgrade test starts its cluster with this version.
+/// The git commit of tinykv's first release. The upgrade test upgrades a cluster from this version
+/// to the current build.
 const FIRST_RELEASE: &str = "72e65b4a194e2708e65a65edc8dc3137bcd73124";
 
 /// Returns the path of the binary of tinykv's first release. The binary is built from git history

@@ -1,5 +1,7 @@
-//! Helpers for running commands with a timeout, forwarding or capturing their output, and reporting
-//! how much work a test step executed.
+//! Helpers for running external commands with a timeout. A command's output can be printed as it
+//! arrives, or captured.
+//!
+//! This module also defines [`Executed`], the result of a test step.
 
 use std::{
     cell::Cell,
@@ -13,16 +15,17 @@ use std::{
 
 use anyhow::{Context, bail};
 
-/// A summary of the work that a test step executed. CI fails a step whose count is zero, so that a
-/// step cannot pass without testing anything.
+/// The result of a test step: a count and a description, such as "500 seeds". CI fails a step whose
+/// count is zero, unless the step was skipped. This prevents a step from passing without testing
+/// anything.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Executed {
-    /// The number of executed units, such as tests, seeds or kills.
+    /// The number of tests, seeds, kills or similar units that the step ran.
     pub count: u64,
     /// The text that is printed after `count`. It starts with the name of the unit, such as
     /// "tests", and may add details.
     pub description: String,
-    /// The reason why some or all of the work was skipped on this machine, or `None` if nothing was
+    /// The reason why some or all of the step was skipped on this machine, or `None` if nothing was
     /// skipped.
     pub skipped: Option<String>,
 }
@@ -75,9 +78,9 @@ pub(crate) fn cargo(root: &Path, limit: Duration) -> Command {
     let mut command =
         with_timeout(limit, std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     command.current_dir(root);
-    // Remove the variables that Cargo set when it started xtask. The build script of `ring` reruns
-    // whenever these variables change, so passing them on would rebuild `ring` and everything that
-    // depends on it.
+    // Remove the variables that Cargo set when it started xtask. The build script of the `ring`
+    // crate reruns whenever these variables change. If the child process inherited them, Cargo
+    // would rebuild `ring` and every crate that depends on it.
     for (variable, _) in std::env::vars_os() {
         let name = variable.to_string_lossy();
         if name.starts_with("CARGO_MANIFEST_") || name.starts_with("CARGO_PKG_") {
@@ -92,16 +95,16 @@ thread_local! {
     static JOB: Cell<Option<&'static str>> = const { Cell::new(None) };
 }
 
-/// Calls `run` for each of `jobs`, each on its own thread, and returns the sum of the results. A
-/// job is a name and the argument to pass to `run`. The job's name is prefixed to its output lines
-/// and to its error.
+/// Runs `jobs` in parallel, one thread per job, and returns the sum of their results. Each job is a
+/// name and an argument for `run`. The name is used as a prefix for the job's output lines and
+/// error message.
 ///
-/// Running the jobs concurrently saves time even with few CPU cores, because the tests spend most
-/// of their time waiting for the disk or for the next injected fault.
+/// This saves time even with few CPU cores, because the tests mostly wait for the disk or for the
+/// next injected fault.
 ///
 /// # Errors
-/// If any job fails, returns the error of the failed job that comes first in `jobs`. Waits for all
-/// jobs to finish before returning, so that no child process is left running.
+/// If any jobs fail, returns the first error in the order of `jobs`. Always waits for all jobs to
+/// finish, so that no child process is left running.
 pub(crate) fn in_parallel<T: Sync>(
     jobs: &[(&'static str, T)],
     run: impl Fn(&T) -> anyhow::Result<u64> + Sync,
@@ -146,7 +149,7 @@ pub(crate) fn capture(command: &mut Command) -> anyhow::Result<String> {
     Ok(String::from_utf8(output.stdout)?)
 }
 
-/// A command was killed because it exceeded its timeout.
+/// The error returned when a command is killed for exceeding its timeout.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}: timed out")]
 pub(crate) struct TimedOut(String);
@@ -162,8 +165,8 @@ fn check(name: &str, status: ExitStatus) -> anyhow::Result<()> {
 
 fn describe(command: &Command) -> String {
     let words: Vec<_> = command.get_args().map(|word| word.to_string_lossy()).collect();
-    // Omit the first two arguments of `timeout`, which are its own options. The remaining arguments
-    // are the wrapped command.
+    // If the command is wrapped in `timeout`, show only the wrapped command. The first two
+    // arguments (`--kill-after` and the duration) belong to `timeout`.
     let program = command.get_program().to_string_lossy();
     if program == "timeout" {
         words[2..].join(" ")

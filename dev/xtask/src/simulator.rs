@@ -28,7 +28,7 @@ pub(crate) struct Seeds {
     pub from: u64,
     /// The number of seeds.
     pub count: u64,
-    /// The time limit in minutes, after which no new seed starts.
+    /// The time limit in minutes, if any. No new seed is started once the limit has passed.
     pub minutes: Option<f64>,
 }
 
@@ -77,8 +77,8 @@ struct SchedulersReport {
 /// Benchmarks a scheduler leader failover in a large simulated cluster. The results are published
 /// in docs/reference/benchmarks.md.
 pub(crate) fn schedulers(root: &Path) -> anyhow::Result<Executed> {
-    // Use the build timeout, because this command first recompiles the simulator without coverage
-    // probes.
+    // Use the long `BUILD_TIMEOUT`, because `bench-schedulers` first recompiles the simulator
+    // without coverage probes.
     let mut command = simulator(root, World::Group, Harness::Release, BUILD_TIMEOUT)?;
     command.args(["bench-schedulers", "-o", "json"]).current_dir(root);
     let report: SchedulersReport = serde_json::from_str(&stream(&mut command)?)?;
@@ -121,10 +121,12 @@ pub(crate) fn seeds(
     Ok(Executed { skipped, ..Executed::new(report.seeds, description) })
 }
 
-/// Checks that the simulator catches mutants (deliberate bugs), by enabling them one at a time. A
-/// mutant counts as caught if some seed fails with the mutant enabled and passes with it disabled.
+/// Checks that the simulator catches mutants (deliberate bugs). The mutants are enabled one at a
+/// time. A mutant counts as caught if some seed fails with the mutant enabled and passes with it
+/// disabled.
 ///
-/// If `sample` is set, only that many mutants are tested. The git tree hash determines which ones.
+/// If `sample` is `Some(n)`, only `n` mutants are tested. They are chosen from the git tree hash of
+/// `HEAD`.
 pub(crate) fn mutants(root: &Path, world: World, sample: Option<u64>) -> anyhow::Result<Executed> {
     let mut command = simulator(root, world, Harness::Release, 6 * TIMEOUT)?;
     command.args(["mutants", "-o", "json"]);

@@ -28,8 +28,8 @@ pub(crate) fn seed(root: &Path) -> u64 {
 /// The inputs of a test step.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sources {
-    /// The workspace crates that the step tests. The dependencies of these crates also count as
-    /// inputs, but the crates' `tests/` directories do not.
+    /// The workspace crates that the step tests. Their dependencies are inputs too. Files under a
+    /// crate's `tests/` directory are not inputs unless they are listed in `files`.
     pub crates: &'static [&'static str],
     /// Other files and directories that the step reads, relative to the workspace root. Directory
     /// paths end with `/`.
@@ -69,7 +69,8 @@ impl FileHashes {
         self.0.insert(path.to_owned(), hasher.finish());
     }
 
-    /// Returns a single hash that covers every file and dependency version in `sources`.
+    /// Returns one combined hash of a step's inputs. The hash covers the files and crates in
+    /// `sources`, and the dependencies of those crates.
     pub(crate) fn hash(&self, root: &Path, sources: Sources) -> anyhow::Result<u64> {
         let mut command = cargo(root, Duration::from_secs(300));
         command.args(["tree", "--all-features", "-e", "normal,build", "--prefix", "none"]);

@@ -1,18 +1,18 @@
-//! Selects the long steps for a CI run. Long steps are the steps that are too slow to run every
-//! time.
+//! Selects the long steps for a CI run. Long steps are too slow to run every time.
 //!
-//! The steps are considered in table order, wrapping around at the end. The git tree hash
-//! determines the starting point, so different commits start at different steps. The first step
-//! that fits in the remaining time always runs, even if its sources are unchanged. The code calls
-//! this taking the *turn*. Each later step runs only if it has passed on this machine before and
-//! its sources have changed since then.
+//! The long steps are considered in the order of the step table, wrapping around at the end. The
+//! starting point is derived from the git tree hash, so it varies between commits.
 //!
-//! A fresh machine, on which no step has passed yet, therefore runs one long step rather than all
-//! of them or none.
+//! The first step that fits in the remaining time always runs, even if its sources are unchanged.
+//! In the code, this step takes the *turn*. A later step runs only if it has passed on this machine
+//! before and its sources have changed since then.
+//!
+//! On a fresh machine, no step has passed yet, so a CI run includes one long step.
 
 use std::fmt;
 
-/// Whether a CI step has passed on this machine before, and with which version of its sources.
+/// The history of a CI step on this machine: whether the step has passed, and whether its sources
+/// have changed since.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StepStatus {
     /// The step has passed with the current sources.
@@ -28,8 +28,8 @@ pub(crate) enum StepStatus {
 pub(crate) enum OmitReason {
     /// The step's sources have not changed since the step last passed on this machine.
     Unchanged,
-    /// The step has never passed on this machine. Such a step runs only as the first long step of a
-    /// CI run, and another long step has already run.
+    /// The step has never passed on this machine, and another long step has already run. A step
+    /// that has never passed can only be the first long step of a CI run.
     OtherTurn,
     /// The step's estimated duration exceeds the time left in the CI run.
     NoTime {
@@ -52,21 +52,21 @@ impl fmt::Display for OmitReason {
     }
 }
 
-/// If no long step has run yet, a step whose estimated duration is at most this many minutes runs
-/// even when the time limit has been reached. This ensures that a slow machine still runs one long
-/// step.
+/// The maximum estimated duration, in minutes, of a long step that may start after the time limit.
+/// This exception applies only if no long step has run yet. It ensures that a slow machine still
+/// runs one long step.
 const ALWAYS_FITS_MINUTES: u64 = 1;
 
-/// Returns the indices `0..count` in the order in which to consider the long steps. The order
-/// starts at an index derived from the git tree hash `tree`, and wraps around.
+/// Returns the indices `0..count` in the order in which to consider the long steps. The starting
+/// index is derived from the git tree hash `tree`. The indices then count up and wrap around.
 pub(crate) fn queue(count: usize, tree: u64) -> impl Iterator<Item = usize> {
     let first = (tree % count.max(1) as u64) as usize;
     (0..count).map(move |offset| (first + offset) % count)
 }
 
-/// Decides whether a long step should run. `needs` is the step's estimated duration and `remaining`
-/// is the time left in the CI run, both in minutes. `turn_taken` is true if another long step has
-/// already passed in this CI run without skipping any work.
+/// Decides whether a long step should run. `needs` is the step's estimated duration in minutes.
+/// `remaining` is the number of minutes left in the CI run. `turn_taken` is true if another long
+/// step has already passed in this CI run, with nothing skipped.
 ///
 /// # Errors
 /// Returns the reason for omitting the step.

@@ -18,8 +18,8 @@ impl Stamps {
         Stamps(dir)
     }
 
-    /// Returns whether `step` has passed on this machine with its current sources, only with other
-    /// sources, or never. `hash` is the hash of the current sources.
+    /// Looks up the stamp files of `step`, and returns the step's status on this machine. `hash` is
+    /// the hash of the step's current sources.
     pub(crate) fn status(&self, step: &str, hash: u64) -> anyhow::Result<StepStatus> {
         if self.0.join(name(step, hash)).exists() {
             return Ok(StepStatus::Passed);

@@ -32,8 +32,8 @@ pub(crate) struct Step {
 pub(crate) enum Trigger {
     /// The step runs in every CI run.
     EveryRun,
-    /// The step runs if its sources have changed since it last passed. Each CI run also picks one
-    /// step of this kind to run even if nothing has changed.
+    /// The step is a long step. It runs if its sources have changed since it last passed, and if
+    /// there is enough time. Each CI run also picks one long step to run regardless of changes.
     WhenChanged(Sources),
 }
 
@@ -95,39 +95,41 @@ const PROCESSES: Sources = Sources { crates: &["tinykv", "chaos"], files: &[] };
 const ON_ENGINE: Sources =
     Sources { crates: &["storage"], files: &["crates/engine/tests/", "crates/storage/tests/"] };
 
-/// The sources of the steps that inject faults into a store running on RocksDB. They are the
-/// `chaos` harness and the crates that store data in the storage engine.
+/// The inputs of the RocksDB fault injection steps: the `chaos` harness, and the crates that write
+/// to the storage engine.
 const ON_ROCKSDB: Sources = Sources { crates: &["storage", "scheduler", "chaos"], files: &[] };
 
-/// The number of simulator seeds per CI run, for the Raft group simulation and for the cluster
-/// simulation. The first seed is derived from the git tree hash, so each change is tested with new
-/// seeds. [`crate::campaign`] runs many more seeds.
+/// The number of seeds that the Raft group simulation runs in CI. The first seed is derived from
+/// the git tree hash, so each change is tested with new seeds. The soak run ([`crate::campaign`])
+/// uses many more seeds.
 const GROUP_SEEDS: u64 = 500;
+
+/// The number of seeds that the cluster simulation runs in CI.
 const STORE_SEEDS: u64 = 150;
 
-/// The time limit for a simulator step. A slow or busy machine may reach the limit before it has
-/// run all seeds. The CI summary then reports how many seeds did not run.
+/// The time limit for a simulator step, in minutes. A slow or busy machine may reach the limit
+/// before it has run all seeds. The CI summary then reports how many seeds did not run.
 const SEEDS_MINUTES: Option<f64> = Some(4.0);
 
 /// The number of mutants (deliberate bugs) that the `mutants-store` step tests. The step tests only
-/// a sample, because some mutants take hundreds of seeds to catch. The git tree hash determines the
-/// sample.
+/// a sample, because some mutants take hundreds of seeds to catch. The sample is chosen from the
+/// git tree hash, so it varies between commits.
 const STORE_MUTANTS: u64 = 8;
 
-/// The number of store kills in the `chaos-cluster` step. The number of other faults grows with the
-/// number of kills, and this is the smallest value at which every fault type is injected at least
-/// once.
+/// The number of store kills in the `chaos-cluster` step. The harness derives the counts of all
+/// other faults from this number. With fewer than 8 kills, it would never kill all stores at once.
 const CLUSTER_KILLS: u64 = 8;
 
-/// The number of faults injected into the scheduler leader in the `chaos-cluster` step. This is one
-/// more than the number of leader fault types, so every type is injected.
+/// The number of faults injected into the scheduler leader in the `chaos-cluster` step. The harness
+/// cycles through three fault types, so the leader is killed twice, paused once and partitioned
+/// once. Any value of 3 or more covers all three types.
 const SCHEDULER_FAULTS: u64 = 4;
 
-/// The interval between the faults that are injected into the scheduler leader.
+/// The time between two faults on the scheduler leader in the `chaos-cluster` step.
 const SCHEDULER_FAULT_INTERVAL: Duration = Duration::from_secs(6);
 
-/// All CI steps. The steps that always run are ordered so that failures show up as early as
-/// possible.
+/// All CI steps. The mandatory steps run in the order listed here, which is chosen to report
+/// failures as early as possible.
 pub(crate) const STEPS: &[Step] = &[
     Step::always("tidy", "repository conventions", 1, tidy::run),
     Step::always("fmt", "cargo fmt --check", 1, checks::fmt),
@@ -199,7 +201,7 @@ pub(crate) const STEPS: &[Step] = &[
 ];
 
 fn seeds(root: &Path, world: World, count: u64) -> anyhow::Result<Executed> {
-    // Shift the seed right to make it smaller, so that `from + count` cannot overflow.
+    // Drop the low 16 bits to make the seed smaller, so that `from + count` cannot overflow.
     let from = seed(root) >> 16;
     simulator::seeds(root, world, Harness::Debug, Seeds { from, count, minutes: SEEDS_MINUTES })
 }

@@ -9,16 +9,16 @@ use crate::run::{capture, with_timeout};
 /// The system libraries that a binary requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SystemDeps {
-    /// The oldest glibc that the binary runs on, as a minor version. For example, 17 means glibc
+    /// The minor version of the oldest glibc that the binary supports. For example, 17 means glibc
     /// 2.17.
     glibc: u32,
     /// Whether the binary links libgcc_s, GCC's unwinding library.
     libgcc: bool,
 }
 
-/// The glibc minor version of Debian 11, which is the last Debian release that cannot unpack
-/// zstd-compressed packages. A binary that runs on this glibc may be installed on Debian 11, so its
-/// package must not use zstd.
+/// The minor version of glibc in Debian 11 (glibc 2.31). Debian 11 and older cannot unpack
+/// zstd-compressed packages. If a binary supports this glibc, its package must therefore not use
+/// zstd.
 const GLIBC_WITHOUT_ZSTD: u32 = 31;
 
 impl SystemDeps {

@@ -24,9 +24,9 @@ use crate::{
 /// The oldest glibc version that the Rust standard library supports.
 const OLDEST_GLIBC: &str = "2.17";
 
-/// The `tinykv bench` arguments of the workloads that are run to record the PGO profile. The
-/// compiler optimises code that no workload reaches for size instead of speed, so the list must
-/// cover every common request type.
+/// The workloads that are run to record the PGO profile, as `tinykv bench` arguments. The list must
+/// cover every common request type. If no workload executes a function, the compiler optimises that
+/// function for size instead of speed.
 const WORKLOADS: [&str; 13] = [
     "raw-get",
     "raw-get --no-load --clients 256 --batch 16",
@@ -100,8 +100,8 @@ fn record_profile(root: &Path) -> anyhow::Result<PathBuf> {
     Ok(profile)
 }
 
-/// Runs every workload on a new cluster of three stores. The cluster and its clients both get the
-/// `security` settings.
+/// Runs every workload on a new cluster of three stores. `security` holds the TLS settings for the
+/// cluster and its clients, and is empty for plaintext.
 fn run_workloads(binary: &Path, dir: &Path, security: &[String]) -> anyhow::Result<()> {
     let mut settings = vec!["storage.api=v2", "node.stores=3", "memory.limit=2GiB"];
     settings.extend(security.iter().map(String::as_str));
@@ -117,8 +117,8 @@ fn run_workloads(binary: &Path, dir: &Path, security: &[String]) -> anyhow::Resu
     cluster.stop()
 }
 
-/// Creates a CA and a localhost certificate in `dir`. Returns the `security` settings that refer to
-/// them.
+/// Creates a CA and a localhost certificate in `dir`. Returns the `security` settings that enable
+/// TLS with these files.
 fn tls_settings(binary: &Path, dir: &Path) -> anyhow::Result<[String; 3]> {
     for arguments in ["ca", "issue --name node --role peer --host 127.0.0.1"] {
         let mut command = with_timeout(TIMEOUT, binary);

@@ -12,7 +12,7 @@ use crate::{
     run::{Executed, cache, capture, stream, with_timeout},
 };
 
-/// The timeout for each command.
+/// The timeout for each command in the smoke test.
 const TIMEOUT: Duration = Duration::from_secs(3 * 60);
 
 /// Packages the default release build and smoke-tests each package.
@@ -49,7 +49,8 @@ pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
 }
 
 /// Tests the commands in docs/operating/deploy.md, using Linux namespaces to simulate several
-/// machines. Returns the number of checks that passed, and the reason if any checks were skipped.
+/// machines. Returns the number of checks that passed. If any checks were skipped, also returns the
+/// reason.
 fn readme(root: &Path, dir: &Path, deb: &Path) -> anyhow::Result<(u64, Option<String>)> {
     let unshare = || {
         let mut command = with_timeout(TIMEOUT, "unshare");

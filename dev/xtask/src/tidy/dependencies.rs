@@ -12,10 +12,11 @@ use serde::Deserialize;
 use super::{File, Finding};
 use crate::run::{capture, cargo};
 
-/// The document whose table lists the dependencies of each workspace crate.
+/// The path of the architecture document. It contains a table of each workspace crate's
+/// dependencies.
 const ARCHITECTURE: &str = "docs/internals/architecture.md";
 
-/// The text that begins the header row of the dependency table. Used to find the table in the
+/// The start of the dependency table's header row. Used to find the table in the architecture
 /// document.
 const HEADER: &str = "| crate | depends on";
 

@@ -1,20 +1,21 @@
-//! Checks that on-disk formats are documented. In the crates that write files, every type with an
-//! `encode` method must be named in docs/internals/formats.md.
+//! Checks that on-disk formats are documented. If a type in one of the [`CRATES`] has an `encode`
+//! method, docs/internals/formats.md must mention the type by name.
 
 use super::{
     File, Finding,
     lexer::{code_only, without_tests},
 };
 
-/// The document that describes the on-disk formats.
+/// The path of the document that describes the on-disk formats.
 const FORMATS: &str = "docs/internals/formats.md";
 
-/// The crates that write data to disk. Only these crates are checked for undocumented formats.
+/// The crates that are checked for undocumented formats. These crates define data that is written
+/// to disk.
 const CRATES: [&str; 8] =
     ["types", "runtime", "engine", "raft-log", "storage", "scheduler", "raftstore", "txn"];
 
-/// Reports every type that has an `encode` method but is not mentioned in
-/// docs/internals/formats.md.
+/// Reports undocumented on-disk formats in the crates listed in [`CRATES`]. A type is reported if
+/// it has an `encode` method and docs/internals/formats.md does not mention it.
 pub(super) fn check(files: &[File]) -> Vec<Finding> {
     let formats =
         files.iter().find(|file| file.path == FORMATS).and_then(|file| file.text.as_deref());

@@ -1,5 +1,5 @@
-//! Checks repository conventions that the compiler does not enforce. A rule belongs here only if a
-//! program can check it reliably and it prevents a real mistake. Code style is not checked.
+//! Checks repository conventions that the compiler does not enforce. Add a rule only if it prevents
+//! a real mistake and can be checked reliably. Code style is not checked.
 //!
 //! Each rule is a function that takes the repository's files and returns a list of findings, so
 //! rules can be tested with fake files.
@@ -26,7 +26,7 @@ use crate::run::{Executed, capture, with_timeout};
 pub(crate) struct Finding {
     /// The file path relative to the workspace root, with the line number if known.
     pub location: String,
-    /// A description of the problem, and how to fix it if that is known.
+    /// A description of the problem. It may also suggest a fix.
     pub message: String,
 }
 

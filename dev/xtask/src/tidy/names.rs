@@ -23,15 +23,15 @@ use super::{
     lexer::{code_only, names},
 };
 
-/// Top-level directories of the repository. If a path in the documentation starts with one of these
-/// directories, the path is looked up from the workspace root.
+/// The top-level directories that can begin a path in the documentation. A path that begins with
+/// one of them is relative to the workspace root.
 const ROOT_DIRS: [&str; 6] = [".ci", "crates", "dev", "docs", "proto", "tests"];
 
 /// The top-level directories whose subdirectories are the workspace crates.
 const CRATE_ROOTS: [&str; 2] = ["crates/", "dev/"];
 
-/// The file extensions that identify a name in the documentation as a file name. For example,
-/// `put.md` is treated as a file name, but the setting `storage.engine` is not.
+/// The file extensions that are recognised in the documentation. For example, `put.md` is treated
+/// as a file name, but the setting `storage.engine` is not.
 const EXTENSIONS: [&str; 6] = [".md", ".proto", ".py", ".rs", ".sh", ".toml"];
 
 /// The keywords that precede the name in an item definition.
@@ -84,8 +84,8 @@ struct Sources<'a> {
     paths: Vec<&'a str>,
     /// Maps the path of each Rust file to the names that the file defines.
     defined: BTreeMap<&'a str, HashSet<String>>,
-    /// Every word that appears in the code outside comment lines. Words in string literals are
-    /// included, because the names of settings and environment variables appear only there.
+    /// The set of words in the source code, excluding comment lines. Words in string literals are
+    /// included, because the names of settings and environment variables appear only in strings.
     words: HashSet<&'a str>,
 }
 
@@ -109,8 +109,8 @@ impl<'a> Sources<'a> {
     /// message for each file or identifier that does not exist.
     fn check_line(&self, page: &str, line: &str) -> Vec<String> {
         let mut missing = self.check_links(page, line);
-        // The files or directories that the most recent path on this line refers to. An identifier
-        // that directly follows the path must be defined in one of them.
+        // `scope` holds the files or directories that match the most recent path on this line. If
+        // an identifier directly follows that path, the identifier must be defined within `scope`.
         let mut scope: Vec<String> = Vec::new();
         let mut krate = crate_of(page);
         for (index, part) in line.split('`').enumerate() {
@@ -158,8 +158,8 @@ impl<'a> Sources<'a> {
         missing
     }
 
-    /// Returns true if `quoted`, a piece of text that was in backticks, looks like a path in this
-    /// repository.
+    /// Returns true if `quoted` looks like a path in this repository. `quoted` is the text between
+    /// a pair of backticks.
     fn is_path(&self, quoted: &str) -> bool {
         let is_plain = quoted.chars().all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c));
         // A single-letter path component, as in `crates/X/src`, is a placeholder. Such a path does
@@ -190,9 +190,9 @@ impl<'a> Sources<'a> {
         if found { Ok(()) } else { Err(format!("{path} does not exist")) }
     }
 
-    /// Returns the full repository paths that the reference `quoted` may refer to. The reference
-    /// may be relative to the workspace root, relative to a crate's `src` directory, or just the
-    /// last components of a path.
+    /// Resolves the path `quoted` from the documentation, and returns all matching repository
+    /// paths. `quoted` may be relative to the workspace root or to a crate's `src` directory. It
+    /// may also be a path suffix, such as a bare file name.
     fn find(&self, quoted: &str, krate: Option<&str>) -> Result<Vec<String>, String> {
         let quoted = quoted.trim_end_matches('/');
         if self.has(quoted).is_ok() {
@@ -217,9 +217,10 @@ impl<'a> Sources<'a> {
         if found.is_empty() { Err(format!("{quoted} does not exist")) } else { Ok(found) }
     }
 
-    /// Checks that an item exists. `path` holds the item's `::`-separated segments. If `scope` is
-    /// not empty, the item must be defined in one of the files or directories in `scope`, unless
-    /// `path` starts with a crate name.
+    /// Checks that an item exists. `path` holds the item's `::`-separated segments.
+    ///
+    /// If `scope` lists any files or directories, the item must be defined in one of them. `scope`
+    /// is ignored if `path` starts with a crate name.
     fn check_name(&self, path: &[&str], scope: &[String]) -> Result<(), String> {
         let (Some(&first), Some(&last)) = (path.first(), path.last()) else { return Ok(()) };
         let is_defined = |dir: &str, name: &str| {
@@ -258,8 +259,8 @@ fn is_comment(line: &str) -> bool {
     line.trim_start().starts_with("//")
 }
 
-/// Returns the words in `text` that are file paths relative to the workspace root. Used for text
-/// that is not in backticks.
+/// Returns the file paths in `text` that start at the workspace root, such as
+/// `crates/raft/src/log.rs`. Used for text that is not in backticks.
 fn paths_in(text: &str) -> impl Iterator<Item = &str> {
     text.split(|c: char| c.is_whitespace() || "()|,;".contains(c))
         .map(|word| word.trim_end_matches(['.', ':']))
@@ -306,9 +307,9 @@ fn words(line: &str) -> impl Iterator<Item = &str> {
     names(line).map(|(_, name)| name)
 }
 
-/// Returns the names of the items, fields and variants defined in `code`. Any line that starts with
-/// `name:` counts as a definition, so functions that a macro generates from such lines are
-/// included.
+/// Returns the names of the items, fields and variants defined in `code`. Any line of the form
+/// `name: ...` counts as a definition of `name`. This also finds functions that a macro generates
+/// from such lines.
 fn definitions(code: &str) -> HashSet<String> {
     let mut defined = HashSet::new();
     for line in code.lines() {

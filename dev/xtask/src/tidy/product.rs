@@ -1,5 +1,5 @@
-//! Checks the dependency tree of the tinykv binary. No test-only feature may be enabled, and the
-//! networking libraries must each appear in only one version.
+//! Checks the dependency tree of the tinykv binary. Test-only features must be disabled, and each
+//! networking library must have only one version.
 
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
@@ -11,8 +11,8 @@ use crate::run::{capture, cargo};
 /// The test-only features, which must not be enabled in the tinykv binary.
 const TEST_FEATURES: [&str; 3] = ["testing", "sim", "mutants"];
 
-/// The networking libraries that must appear in only one version in `Cargo.lock`. A second version
-/// of any of them would duplicate part of the network stack in the binary.
+/// The networking libraries that may have only one version each in `Cargo.lock`. A second version
+/// would duplicate part of the network stack in the binary.
 const ONE_VERSION: [&str; 9] =
     ["axum", "bytes", "h2", "http", "hyper", "prost", "rustls", "tokio", "tonic"];
 
@@ -46,9 +46,9 @@ pub(super) fn check(root: &Path, files: &[File]) -> anyhow::Result<Vec<Finding>>
     Ok(findings)
 }
 
-/// Finds test-only features in `cargo tree` output, whose lines are `name v1.2.3 (path)` or
-/// `name feature "x"`. Only workspace crates are checked, because external crates may use the same
-/// feature names.
+/// Reports the test-only features that are enabled in `tree`, the output of `cargo tree`. Each line
+/// of `tree` is either `name v1.2.3 (path)` or `name feature "x"`. Only workspace crates are
+/// checked, because external crates may use the same feature names.
 fn test_features(tree: &str) -> Vec<Finding> {
     let workspace_crates: Vec<&str> = tree
         .lines()

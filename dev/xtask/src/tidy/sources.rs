@@ -6,11 +6,11 @@ use super::{
     lexer::{code_only, names, without_tests},
 };
 
-/// The maximum size of a file in the repository.
+/// The maximum size of a file in the repository, in bytes.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// The crates whose modules must be cores, that is, pure state machines without I/O. Modules under
-/// a crate's `shell` directory do the I/O and are exempt.
+/// The crates that keep their logic separate from I/O. Their modules must be cores: pure state
+/// machines that do no I/O. Tests and modules under a `shell` directory are exempt.
 const CORE_CRATES: [&str; 8] =
     ["backup", "client", "raft", "raftstore", "scheduler", "storage", "store-control", "txn"];
 
@@ -38,8 +38,8 @@ const NOT_IN_CORES: [&str; 16] = [
 /// The crates that may contain unsafe code.
 const UNSAFE_CRATES: [&str; 3] = ["allocator", "engine", "runtime"];
 
-/// Prefixes of absolute paths that exist only on a particular machine, such as home directories.
-/// Each string is split in two, so that the check does not report this file.
+/// Prefixes of machine-specific absolute paths, such as home directories. Each prefix is written in
+/// two halves, so that tidy does not report this file itself.
 const MACHINE_PATHS: [&str; 4] =
     [concat!("/ro", "ot/"), concat!("/ho", "me/"), concat!("/wo", "rk/"), concat!("/Us", "ers/")];
 
