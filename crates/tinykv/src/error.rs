@@ -12,12 +12,12 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 pub struct Error {
     code: Code,
     message: String,
-    class: Option<ErrorClass>,
+    is_undetermined: bool,
 }
 
 impl Error {
     pub(crate) fn new(code: Code, message: impl Into<String>) -> Error {
-        Error { code, message: message.into(), class: None }
+        Error { code, message: message.into(), is_undetermined: false }
     }
 
     /// Returns the error code. `tinykv explain CODE` describes each code.
@@ -33,7 +33,7 @@ impl Error {
     /// Returns whether a write may or may not have been applied. An undetermined write is safe to
     /// retry only if it is idempotent.
     pub fn is_undetermined(&self) -> bool {
-        self.class == Some(ErrorClass::Undetermined)
+        self.is_undetermined
     }
 
     /// Returns the suggested remedy for this error.
@@ -50,12 +50,28 @@ impl From<server::StartError> for Error {
 
 impl From<storage::Error> for Error {
     fn from(error: storage::Error) -> Error {
-        Error { code: error.code(), message: error.to_string(), class: Some(error.class()) }
+        let is_undetermined = error.class() == ErrorClass::Undetermined;
+        Error { code: error.code(), message: error.to_string(), is_undetermined }
     }
 }
 
 impl From<client::Error> for Error {
     fn from(error: client::Error) -> Error {
-        Error::new(error.code(), error.to_string())
+        let is_undetermined = error.kind() == client::Kind::Undetermined;
+        Error { code: error.code(), message: error.to_string(), is_undetermined }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use types::{RegionError, RegionId};
+
+    use super::*;
+
+    #[test]
+    fn client_error_stays_undetermined_after_conversion() {
+        let convert = |error| Error::from(client::Error::Region(error)).is_undetermined();
+        assert!(convert(RegionError::Undetermined { reason: "store stopped".to_owned() }));
+        assert!(!convert(RegionError::NotLeader { region: RegionId(1), leader: None }));
     }
 }
