@@ -38,7 +38,7 @@ pub use super::log_file::Reopen;
 
 /// The crates that log at the configured level. All other crates log only at `warn` and above,
 /// because their verbose logs are not useful to operators.
-const WORKSPACE_CRATES: [&str; 15] = [
+const WORKSPACE_CRATES: [&str; 16] = [
     "bench",
     "chaos",
     "client",
@@ -53,6 +53,7 @@ const WORKSPACE_CRATES: [&str; 15] = [
     "storage",
     "store_server",
     "tinykv",
+    "tls",
     "types",
 ];
 
