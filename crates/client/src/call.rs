@@ -68,7 +68,7 @@ impl Default for CallOptions {
     }
 }
 
-/// Identifies the sub-request of a call that an input or output refers to.
+/// Identifies a sub-request within a call. Inputs and outputs carry this ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct SubRequestId(usize);
 

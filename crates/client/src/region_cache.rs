@@ -11,7 +11,8 @@
 //! invalidated entry is used again ([`RegionCache::fall_back`]). Stores keep serving without the
 //! scheduler, so routing must keep working too.
 //!
-//! Invariant: cached regions never overlap, and each has at least one peer that can become leader.
+//! Invariant: cached regions never overlap, and each has at least one peer that is eligible for
+//! leadership.
 //!
 //! The cache does no I/O. On a miss, [`RegionCache::locate`] returns the query to send to the
 //! scheduler.

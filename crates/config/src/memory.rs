@@ -71,9 +71,9 @@ impl MemorySettings {
         self.sixteenths(3)
     }
 
-    /// Returns the memory quota for large requests. A request acquires its share before the server
-    /// reads it, and releases the share when the response is ready. A single request may exceed the
-    /// quota. The budget includes this amount a second time, for decoded requests.
+    /// Returns the memory quota for large requests. The server reserves quota before it reads a
+    /// request, and releases it when the response is ready. A single request may exceed the quota.
+    /// The total memory budget counts this quota twice, to cover decoded requests.
     pub fn requests(&self) -> ByteSize {
         self.sixteenths(1).min(REQUESTS_MAX)
     }

@@ -73,9 +73,9 @@ pub(crate) fn prepare(dir: &Path) -> Result<()> {
         match scan(&path).map_err(io_error(&path))? {
             WalState::Valid => {}
             WalState::Hole(start) => truncate(&path, start + 1).map_err(io_error(&path))?,
-            // Truncate the corrupt record now, while this WAL is the newest. RocksDB is about to
-            // create a newer WAL, so the next startup would treat the record as corruption in the
-            // middle of the log and fail.
+            // Truncate the corrupt record now, while this WAL is still the newest. Otherwise, once
+            // RocksDB creates a newer WAL, the next startup would treat the record as mid-log
+            // corruption and fail.
             WalState::CorruptTail(start) if Some(&path) == newest.as_ref() => {
                 truncate(&path, start + 1).map_err(io_error(&path))?;
             }

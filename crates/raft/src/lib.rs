@@ -25,11 +25,11 @@
 //! promptly (see `replication.rs`).
 //!
 //! Reads do not go through the log. The leader confirms its leadership with a heartbeat round, or
-//! relies on a lease backed by the followers' promise not to vote for an election timeout (see
-//! `read.rs`). To transfer leadership, the leader tells an up-to-date follower to campaign
-//! immediately (see `transfer.rs`). A conf change affects one member, or several through joint
-//! consensus. Learners receive the log but do not vote (see `membership.rs`). A follower that needs
-//! compacted entries receives a snapshot (see `snapshot.rs`).
+//! relies on a lease backed by the followers' promise to grant no votes until an election timeout
+//! has elapsed (see `read.rs`). To transfer leadership, the leader tells an up-to-date follower to
+//! campaign immediately (see `transfer.rs`). A conf change affects one member, or several through
+//! joint consensus. Learners receive the log but do not vote (see `membership.rs`). A follower that
+//! needs compacted entries receives a snapshot (see `snapshot.rs`).
 //!
 //! Storage writes are asynchronous. Several Readies may be in flight, and a leader sends appends
 //! before its own write is durable. A node never counts towards a quorum, votes or acknowledges on
@@ -91,8 +91,8 @@
 //!   persisted, whereas the thesis writes synchronously before responding. The leader's appends are
 //!   not held back (thesis 10.2.1).
 //! - Vote requests are held back too, because they describe a log that a crash could truncate.
-//! - A restarted node does not vote for an election timeout. Before the restart, it may have
-//!   promised not to vote, and a leader's lease may still depend on that promise.
+//! - A restarted node grants no votes until an election timeout has elapsed. Before the restart, it
+//!   may have promised not to vote, and a leader's lease may still depend on that promise.
 //! - A follower that learns of a newer term from a candidate does not reset its election timer
 //!   unless it grants the vote.
 //! - Vote requests carry the candidate's commit index, and a node that rejects a vote reports how

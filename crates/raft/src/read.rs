@@ -10,12 +10,12 @@
 //!
 //! # Lease reads
 //!
-//! A **lease** avoids the heartbeat round. A follower that has heard from its leader does not vote
-//! for an election timeout. Once a quorum acknowledges a round, no other leader can be elected
-//! until an election timeout after the round was *sent*. The lease is shortened to allow for clock
-//! drift: with `drift_percent` d, it is valid while `elapsed × (100 + d) ≤ 100 × ticks`. When a
-//! quorum acknowledges an entry, the lease is also extended, starting from the tick at which the
-//! entry was appended (see `appended.rs`).
+//! A **lease** avoids the heartbeat round. A follower that has heard from its leader grants no
+//! votes until an election timeout has elapsed. Once a quorum acknowledges a round, no other leader
+//! can be elected until an election timeout after the round was *sent*. The lease is shortened to
+//! allow for clock drift: with `drift_percent` d, it is valid while
+//! `elapsed × (100 + d) ≤ 100 × ticks`. When a quorum acknowledges an entry, the lease is also
+//! extended, starting from the tick at which the entry was appended (see `appended.rs`).
 //!
 //! Ticks are coarse. The current tick is already partly over, and a follower's promise may start
 //! just before a tick ends. The leader therefore adds one tick to `elapsed`, and `ticks` must be

@@ -74,8 +74,8 @@ pub enum MessageBody {
         /// The regions whose leader the sender does not confirm.
         except: Vec<RegionId>,
     },
-    /// A store-level notice that a quorum confirmed a [`MessageBody::CheckLeader`] round, so its
-    /// resolved timestamps are valid.
+    /// Notifies a store that a quorum confirmed a [`MessageBody::CheckLeader`] round. The resolved
+    /// timestamps sent in that round are now valid.
     Resolved {
         /// The timestamp that identifies the round.
         ts: TimeStamp,

@@ -37,7 +37,7 @@ pub struct LocalScheduler {
     pub heartbeats: Box<HeartbeatHandler>,
     /// Returns the addresses of all scheduler members.
     pub addresses: Box<dyn Fn() -> Vec<String> + Send + Sync>,
-    /// The gRPC client that stores fall back to while a remote member is the leader.
+    /// The fallback gRPC client, used while the scheduler leader is a remote member.
     pub remote: OnceLock<Arc<client::scheduler::Scheduler>>,
 }
 

@@ -84,13 +84,12 @@ impl Registration {
         self.level.raise(level)
     }
 
-    /// Records that the scheduler accepted a renewal that was sent at `now`. If an incarnation was
-    /// pending, confirms it and starts the interval until the next incarnation. `level` is the
-    /// feature level that the scheduler reported. Returns true if the store's feature level was
-    /// raised.
-    pub fn on_renewed(&mut self, level: FeatureLevel, now: Duration) -> bool {
+    /// Records that the scheduler accepted the renewal sent at `sent_at`. If an incarnation was
+    /// pending, confirms it and restarts the incarnation timer. `level` is the feature level that
+    /// the scheduler reported. Returns true if the store's feature level was raised.
+    pub fn on_renewed(&mut self, level: FeatureLevel, sent_at: Duration) -> bool {
         if self.is_pending() {
-            self.renewed_at = now;
+            self.renewed_at = sent_at;
         }
         self.on_registered(level)
     }

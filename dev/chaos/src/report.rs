@@ -105,7 +105,7 @@ pub struct Report {
     /// The operation counts of the raw workload.
     #[serde(flatten)]
     pub counts: Counts,
-    /// The counts of the transactional workload.
+    /// Operation counts for the transactional workload.
     #[serde(flatten)]
     pub txn_counts: TxnCounts,
     /// The number of successful reads that were sent directly to a store.

@@ -258,8 +258,8 @@ impl<T: Txns> Task<T> {
         let mode = modes[self.rng.usize(0..modes.len())];
         let end = match (locking, self.rng.u32(0..4000)) {
             (_, 0..100) => End::Rollback,
-            // Crashes are rare, because leftover locks block other transactions for seconds.
-            // Pessimistic locks block for longest, so pessimistic transactions crash least often.
+            // Keep crashes rare, because leftover locks block other transactions for seconds.
+            // Pessimistic locks block the longest, so crash pessimistic transactions least often.
             (Locking::Pessimistic, 100) | (Locking::Optimistic, 100..112) => {
                 End::Crash(CRASH_DELAY_MAX.mul_f64(self.rng.f64()))
             }

@@ -228,7 +228,7 @@ impl History {
                 ),
                 Some(Entry { begin, .. }) if end < *begin => (
                     "reads return written values",
-                    format!("its write was not invoked until {begin}"),
+                    format!("the write of that value was not invoked until {begin}"),
                 ),
                 Some(_) => {
                     let first = observed_at.entry(value).or_insert(end);

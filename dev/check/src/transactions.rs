@@ -80,7 +80,7 @@ struct Change {
 
 impl fmt::Display for Change {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "key {} replacing writer {}", self.key, self.replaced)?;
+        write!(f, "key {} overwrites the version of transaction {}", self.key, self.replaced)?;
         match self.reads {
             ReadRange { first: u64::MAX, .. } => Ok(()),
             ReadRange { first, last } => write!(f, " (read at timestamps {first} to {last})"),

@@ -147,7 +147,7 @@ pub(crate) fn run(root: &Path, args: &CampaignArgs) -> anyhow::Result<()> {
             Err(_) => failed += 1,
         }
     }
-    println!("\n{table}\nStart the next campaign with `--from {next}`.");
+    println!("\n{table}\nStart the next soak run with `--from {next}`.");
     if failed == 0 { Ok(()) } else { bail!("{failed} of the suites failed") }
 }
 

@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{Error, Result};
 
-/// How long after a renewal the writer may start a write.
+/// The time after a lease renewal during which new writes may start.
 const WRITE_WINDOW: Duration = Duration::from_secs(60);
 
 /// The timeout for one write attempt.

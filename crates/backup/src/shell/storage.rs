@@ -92,7 +92,7 @@ impl LocalStorage {
         LocalStorage::with_fs(Arc::new(RealFs::new()), root)
     }
 
-    /// Creates a storage in the directory `root` of the file system `fs`.
+    /// Creates a storage backend rooted at `root` on the file system `fs`.
     pub fn with_fs(fs: Arc<dyn Fs>, root: impl Into<PathBuf>) -> LocalStorage {
         LocalStorage { fs, root: root.into() }
     }

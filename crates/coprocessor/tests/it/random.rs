@@ -101,7 +101,7 @@ fn random_plans_match_oracle() {
         );
         assert!(
             plans / 2 < succeeded,
-            "only {succeeded} of {plans} plans are expected to return rows"
+            "the oracle predicts success for only {succeeded} of {plans} plans"
         );
     }
 }

@@ -84,10 +84,9 @@ struct LayerIter {
     base: Window,
     tombstones_max: usize,
     direction: Direction,
-    /// Controls how far ahead the underlying snapshot is read. That snapshot is read lazily, one
-    /// key range at a time. The next range will be just wide enough to include the keys of this
-    /// many upcoming buffered changes. The number is reset to 1 by a seek, and doubles with each
-    /// range.
+    /// The number of upcoming buffered changes that the next snapshot read covers. The underlying
+    /// snapshot is read lazily, one key range at a time. A seek resets `lookahead` to 1, and each
+    /// range doubles it.
     lookahead: usize,
     current: Option<Source>,
 }

@@ -1,7 +1,7 @@
 //! Transfers all leaders away from a store that is shutting down, while the store keeps serving
 //! requests.
 //!
-//! Each leader is transferred to any reachable voter, for many regions concurrently. If the
+//! Each region's leadership is transferred to a reachable voter. Transfers run concurrently. If the
 //! leadership comes back to this store, the transfer is retried a few times. The drain ends when no
 //! transferable leader is left and every pending write has a response. The outcome of those writes
 //! is known once the new leader's first entry is applied.

@@ -59,8 +59,8 @@ pub async fn bind(addr: &str) -> io::Result<TcpListener> {
 }
 
 /// Listens on the first address in `addrs` that is available on this machine. `addrs` are the
-/// addresses of one host name. Loopback addresses are tried last, because other machines use the
-/// same host name to connect.
+/// addresses of one host name. Loopback addresses are tried last, because other machines cannot
+/// reach them.
 fn bind_first(mut addrs: Vec<SocketAddr>) -> io::Result<TcpListener> {
     addrs.sort_by_key(|addr| addr.ip().is_loopback());
     let mut last_error = None;

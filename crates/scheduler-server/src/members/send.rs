@@ -30,8 +30,8 @@ const BATCH_MAX: usize = 64;
 /// recover.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 
-/// If this member sends no Raft message for this long, it sends a hello message to another member
-/// to check that it has not been removed from the group.
+/// The idle time after which a member checks that it still belongs to the group, by sending a hello
+/// message to a peer. A member is idle while it sends no Raft messages.
 const IDLE_HELLO_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Timeout for sending a snapshot.

@@ -376,7 +376,7 @@ impl QuorumRecovery {
     }
 }
 
-/// Records the outcome of the command described by `action` in `stage`. A successful command is
+/// Records a command's outcome in `stage`. `action` describes the command. A successful command is
 /// added to the store's actions, and a failed command is added to the details.
 fn record_result(stage: &mut Stage, store: StoreId, result: CommandResult, action: String) {
     let line = match result {

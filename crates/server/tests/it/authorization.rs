@@ -297,7 +297,7 @@ async fn client_is_limited_to_its_role_and_prefix() {
             orders.export_raw(range("other/", "other0")).await.unwrap_err(),
             commit(&orders, "other/1").await.unwrap_err(),
         ] {
-            let why = "orders may touch only keys that begin with orders/";
+            let why = "permission denied: orders may only access keys with prefix orders/";
             assert_eq!((denied.to_string().as_str(), denied.code()), (why, Code::RoleMissing));
         }
     }
@@ -397,7 +397,10 @@ async fn forwarded_call_is_authorized_as_original_sender() {
             put("read", other, None).await,
             "permission denied: role write is required, but the role of read is read",
         ),
-        (put("orders", other, None).await, "orders may touch only keys that begin with orders/"),
+        (
+            put("orders", other, None).await,
+            "permission denied: orders may only access keys with prefix orders/",
+        ),
         (
             put("read", other, Some("tls:write")).await,
             "permission denied: role peer is required, but the role of read is read",

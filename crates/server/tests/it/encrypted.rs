@@ -337,7 +337,7 @@ async fn store_does_not_join_scheduler_without_peer_role() {
     std::fs::write(&roles, "node = 'peer'\npd = 'admin'\n").unwrap();
     store.security.roles_path.clone_from(&roles);
     let (store, why) = waiting_store(store).await;
-    assert!(why.contains("lacks the role peer") && why.contains("pd has admin"), "{why}");
+    assert!(why.contains("lacks the role peer") && why.contains("role of pd is admin"), "{why}");
 
     std::fs::write(&roles, "node = 'peer'\npd = 'peer'\n").unwrap();
     tokio::time::timeout(TIMEOUT, store).await.unwrap().unwrap();

@@ -147,9 +147,9 @@ impl Storage {
     }
 
     /// Takes a newer snapshot under the leader lease, for a read that has already called
-    /// [`txn_view`](Storage::txn_view). The new snapshot is equally valid for that read. No
-    /// transaction has started to commit at or below `version` since the first call. Transactions
-    /// that were already committing have either left a lock or finished.
+    /// [`txn_view`](Storage::txn_view). The new snapshot is equally valid for that read, because no
+    /// transaction can start to commit at or below `version` after the first call. Any transaction
+    /// that was already committing has either left a lock or finished.
     ///
     /// # Errors
     ///

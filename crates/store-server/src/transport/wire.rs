@@ -123,10 +123,9 @@ pub(super) fn messages(mut payload: Bytes) -> Result<Vec<StoreMessage>> {
     Ok(messages)
 }
 
-/// Copies entry data out of a payload that is small or consists mostly of other data. Without the
-/// copy, one small long-lived entry could keep a megabyte of heartbeats in memory. If entries make
-/// up most of the payload, they are not copied, because they are all released at about the same
-/// time.
+/// Copies entry data out of the payload, so that one small long-lived entry cannot keep a megabyte
+/// of heartbeats in memory. Skips the copy if the payload is large and consists mostly of entries,
+/// because those are all released at about the same time.
 fn detach_entries(messages: &mut [StoreMessage], payload_bytes: usize) {
     let data: usize = entries(messages).map(|entry| entry.data.len()).sum();
     let is_mostly_entries = ZERO_COPY_PAYLOAD_MIN <= payload_bytes && payload_bytes <= 2 * data;

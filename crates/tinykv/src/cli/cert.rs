@@ -156,7 +156,7 @@ pub(super) fn run(global: &Global, args: CertArgs) -> Result<(), CliError> {
 fn post_issue_notes(files: Files, roles: &Path, now: Duration) -> String {
     let mut text = format!(
         "note: roles are not enforced unless every node sets security.roles-path to a copy of {}; \
-         without it, every certificate has full access\n",
+         until then, every certificate has full access\n",
         roles.display()
     );
     let report = Security::open(files).ok().and_then(|security| security.report());

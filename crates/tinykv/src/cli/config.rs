@@ -316,7 +316,7 @@ mod tests {
         assert_eq!((error.exit(), error.code()), (Exit::Config, Some(Code::NotAvailableYet)));
         insta::assert_snapshot!(error.to_text(super::super::output::Style::Plain), @r"
         error[TK1023]: --config initial-cluster=a,b: initial-cluster lists peer URLs, which tinykv schedulers do not have
-          cause  The option requests a feature that this version of tinykv does not implement, and ignoring it would be unsafe.
+          cause  The option requests a feature that this version of tinykv does not implement. Ignoring the option would be unsafe.
           try    list the members' client-urls in scheduler.initial-cluster
         error[TK1021]: --config server.adr=y: unknown setting server.adr
           cause  The configuration file, an environment variable or a flag names a setting that this version of tinykv does not have.

@@ -324,15 +324,15 @@ mod tests {
         );
         insta::assert_snapshot!(error.to_text(Style::Plain), @r"
         error[TK2001]: scheduler unavailable: 10.0.0.1:2379 refused, 10.0.0.2:2379 timed out after 3 s
-          cause  The addresses refused the connection, timed out, or speak something else.
-          try    check the address (-e HOST:PORT) and that the cluster runs: `tinykv status`
+          cause  No scheduler responded at any of the given addresses. Each connection was refused, timed out, or reached a server that is not a scheduler.
+          try    check the address (-e HOST:PORT), and run `tinykv status` to see whether the cluster is up
         ");
     }
 
     #[test]
     fn json_error_is_a_single_object() {
         let error = CliError::new(Code::KeyNotFound, "key not found: hello");
-        insta::assert_snapshot!(error.to_json(), @r#"{"error":{"cause":"Nothing was written under it, or it was deleted or has expired.","code":"TK4001","message":"key not found: hello","retryable":false,"try":"`tinykv scan` lists keys"}}"#);
+        insta::assert_snapshot!(error.to_json(), @r#"{"error":{"cause":"The key was never written, was deleted, or has expired.","code":"TK4001","message":"key not found: hello","retryable":false,"try":"run `tinykv scan` to list keys"}}"#);
     }
 
     #[test]

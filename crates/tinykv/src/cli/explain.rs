@@ -172,9 +172,9 @@ mod tests {
         let entry = Code::NotLeader.entry();
         insta::assert_snapshot!(format_entry(entry, Format::Table, Style::Plain), @r"
         TK5001: peer is not the region leader
-          cause  The region's leader changed after the client cached its route, or an election is in progress.
+          cause  The region's leader has changed since the client cached the region, or an election is in progress.
           try    retry; clients switch to the new leader automatically
-          retry  a later retry may succeed
+          retry  may succeed later
           alias  KV:Raftstore:NotLeader
         ");
         let json: serde_json::Value =

@@ -33,7 +33,7 @@ fn unreachable_cluster_exits_4_and_lists_each_address() {
     assert_eq!(code, Some(4));
     insta::assert_snapshot!(stderr, @r"
     error[TK2001]: scheduler unavailable: 127.0.0.1:1 connection refused, localhost:1 connection refused
-      cause  Every scheduler address refused the connection, timed out, or is not served by a scheduler.
+      cause  No scheduler responded at any of the given addresses. Each connection was refused, timed out, or reached a server that is not a scheduler.
       try    start a local cluster with tinykv dev, or connect to another one with -e HOST:PORT
     ");
     for command in [

@@ -13,6 +13,7 @@ mod cli_text;
 mod crash;
 mod encrypted;
 mod exchange;
+mod former_names;
 mod operations;
 mod processes;
 mod readme;

@@ -70,7 +70,7 @@ pub struct PessimisticLock {
     pub is_first_lock: bool,
     /// How long the executor waits for a conflicting lock.
     pub wait_timeout: WaitTimeout,
-    /// How to handle a version newer than `as_of`.
+    /// How to handle a version newer than `for_update_ts`.
     pub wake_up_mode: WakeUpMode,
     /// Returns each key's value at `for_update_ts`.
     pub return_values: bool,

@@ -97,7 +97,10 @@ fn detects_lost_commit() {
     builder.commit(&[A]);
     builder.last = before;
     let lines: Vec<String> = builder.history.lines().collect();
-    assert_eq!(lines[1], "transaction 2 (start_ts 3, Committed(4)): key 0 replacing writer 1");
+    assert_eq!(
+        lines[1],
+        "transaction 2 (start_ts 3, Committed(4)): key 0 overwrites the version of transaction 1"
+    );
     let result = builder.check();
     assert_eq!(result.lost.len(), 1, "{result:?}");
 }

@@ -592,7 +592,7 @@ impl Node for RaftNode {
     type Input = Input;
     type Message = Message;
     type Disk = Files;
-    /// Reports that the scenario has not processed yet.
+    /// Pending reports for the scenario to process.
     type Harness = Vec<(MachineId, Report)>;
     type Action = Action;
 

@@ -77,16 +77,7 @@ pub(crate) const TEST: &str = "test";
 const GROUPS: Sources = Sources { crates: &["raft", "check"], files: &["dev/sim/"] };
 
 const STORES: Sources = Sources {
-    crates: &[
-        "raftstore",
-        "storage",
-        "store-control",
-        "txn",
-        "scheduler",
-        "store-control",
-        "client",
-        "check",
-    ],
+    crates: &["raftstore", "storage", "store-control", "txn", "scheduler", "client", "check"],
     files: &["dev/sim/"],
 };
 
@@ -112,8 +103,8 @@ const STORE_SEEDS: u64 = 150;
 const SEEDS_MINUTES: Option<f64> = Some(4.0);
 
 /// The number of mutants (deliberate bugs) that the `mutants-store` step tests. The step tests only
-/// a sample, because some mutants take hundreds of seeds to catch. The sample is chosen from the
-/// git tree hash, so it varies between commits.
+/// a sample, because some mutants take hundreds of seeds to catch. The git tree hash seeds the
+/// selection, so the sample varies between commits.
 const STORE_MUTANTS: u64 = 8;
 
 /// The number of store kills in the `chaos-cluster` step. The harness derives the counts of all
@@ -136,18 +127,12 @@ pub(crate) const STEPS: &[Step] = &[
     Step::always("clippy", "cargo clippy, warnings are errors", 3, checks::clippy),
     Step::always(TEST, "cargo test --workspace", 12, checks::test),
     Step::always("doc", "cargo doc, warnings are errors", 1, checks::doc),
-    Step::always(
-        "sim",
-        "simulate a Raft group with all fault types enabled",
-        1,
-        |root| seeds(root, World::Group, GROUP_SEEDS),
-    ),
-    Step::always(
-        "sim-store",
-        "simulate a cluster with all fault types enabled",
-        3,
-        |root| seeds(root, World::Stores, STORE_SEEDS),
-    ),
+    Step::always("sim", "simulate a Raft group with all fault types enabled", 1, |root| {
+        seeds(root, World::Group, GROUP_SEEDS)
+    }),
+    Step::always("sim-store", "simulate a cluster with all fault types enabled", 3, |root| {
+        seeds(root, World::Stores, STORE_SEEDS)
+    }),
     Step::always("release", "release build of tinykv", 6, checks::release),
     Step::always("package", "build, install and smoke-test the packages", 1, smoke_test::run),
     Step::always("chaos-cluster", "all fault types against a real cluster", 3, |root| {

@@ -64,8 +64,8 @@ pub(super) async fn tls(args: &GatesArgs) -> Measured {
     Ok(gates)
 }
 
-/// Measures put latency during a backup, and restore throughput. Uses a single store, so that
-/// replication does not multiply the disk writes.
+/// Measures the latency of puts during a backup and the throughput of a restore. Uses a single
+/// store, so that replication does not multiply the disk writes.
 pub(super) async fn backup(args: &GatesArgs) -> Measured {
     const ONE: [&str; 1] = ["replication.max-replicas=1"];
     let backup_dir = TmpfsDir::create()?;

@@ -2,8 +2,8 @@
 //! limits allow, and a tenth of the maximum.
 //!
 //! All neighbors read the same data, which [`Neighbor::load_shared_data`] writes once. Each
-//! neighbor writes only under its own keys, and its writes do not accumulate: locks are released,
-//! and pairs are overwritten by the next request. Only region splits are permanent.
+//! neighbor writes only to its own keys, and its writes do not accumulate: locks are released, and
+//! pairs are overwritten by the next request. Only region splits are permanent.
 
 use std::{rc::Rc, time::Duration};
 

@@ -42,7 +42,7 @@ use types::{
 pub(crate) const START_TIME_S: u64 = 1_000_000;
 
 /// A tick interval that is longer than any test, even if the test advances the clock.
-const NO_TICKS: Duration = Duration::from_secs(1 << 32);
+const TICK_INTERVAL: Duration = Duration::from_secs(1 << 32);
 
 /// The store's ID. Its regions have the IDs 10, 20, …, and their peers have the IDs 11, 21, ….
 const STORE: StoreId = StoreId(1);
@@ -114,7 +114,7 @@ impl Store {
         let disk_space = Arc::new(Mutex::new(DiskSpace::default()));
         let replication = Replication {
             config: StoreConfig::new(STORE),
-            tick: NO_TICKS,
+            tick: TICK_INTERVAL,
             log,
             log_writer,
             snapshots: Snapshots::open(fs, &dir.join("snapshots")).map_err(startup_error)?,
@@ -153,7 +153,7 @@ impl Store {
     /// the change before the next request.
     pub(crate) fn set_disk_space(&self, disk_space: DiskSpace) {
         *self.disk_space.lock().unwrap() = disk_space;
-        self.clock.advance(NO_TICKS);
+        self.clock.advance(TICK_INTERVAL);
     }
 
     /// Blocks Raft log fsyncs, so that subsequent proposals queue up as one batch.

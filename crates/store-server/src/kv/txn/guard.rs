@@ -462,7 +462,9 @@ impl KvService {
             Primary::Alias(key) => match self.peek_status(&key, start_ts).await? {
                 Status::NotPrimary(encountered) => *encountered,
                 status => {
-                    return Ok(Some(definite_response(request, status).unwrap_or_else(|_| retry())));
+                    return Ok(Some(
+                        definite_response(request, status).unwrap_or_else(|_| retry()),
+                    ));
                 }
             },
             Primary::TruncatedAlias => match self.find_lock(start_ts, is_accessible).await? {
@@ -496,8 +498,8 @@ impl KvService {
         }))
     }
 
-    /// Verifies a Cleanup request and builds its response. Returns `None` if the request may be
-    /// executed as sent.
+    /// Checks a Cleanup request. Returns `None` if the request may be executed as sent, or else the
+    /// response to send instead.
     pub(crate) async fn guard_cleanup(
         &self,
         limits: &Limits,

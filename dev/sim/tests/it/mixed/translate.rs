@@ -249,8 +249,9 @@ impl Translator {
 /// Synthesises the response that tells a stale sender about the newer `term`, in the cases where
 /// our core would respond but raft-rs does not.
 ///
-/// - raft-rs never responds to a stale candidate. Suppose that only one node can win the election.
-///   Its requests could be ignored indefinitely if another node raises the term equally fast.
+/// - raft-rs never responds to a stale candidate. If that candidate is the only electable node, and
+///   another node keeps raising its own term at the same rate, the candidate never catches up and
+///   no leader is elected.
 /// - raft-rs only responds to a stale leader if pre-vote or check-quorum is enabled
 ///   (`responds_to_leaders`). Without a response, a learner with a newer term would ignore the
 ///   leader forever, because a learner never campaigns and so never spreads its term.
