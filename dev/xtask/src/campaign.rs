@@ -107,7 +107,7 @@ const SUITES: &[Suite] = &[
     Suite::new("upgrade", 30, 15, |root, share| {
         faults::upgrade(root, Harness::Release, share.amount)
     }),
-    Suite::new("gates", GATES.len() as u64, 45, gates),
+    Suite::new("gates", GATES.len() as u64, 60, gates),
     Suite::new("sim", 100_000, 36, |root, share| seeds(root, World::Group, share)),
     Suite::new("sim-store", 20_000, 100, |root, share| seeds(root, World::Stores, share)),
 ];
@@ -201,7 +201,7 @@ fn seeds(root: &Path, world: World, share: Budget) -> anyhow::Result<Executed> {
 
 /// The names of the benchmark stages that are passed to `tinykv bench gates`. That command checks
 /// the benchmark results against the performance targets.
-const GATES: [&str; 11] = [
+const GATES: [&str; 12] = [
     "gets",
     "puts",
     "txns",
@@ -213,6 +213,7 @@ const GATES: [&str; 11] = [
     "data",
     "replica",
     "backup",
+    "storage",
 ];
 
 /// The fields that xtask reads from the `tinykv bench gates` report.

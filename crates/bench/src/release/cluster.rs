@@ -160,6 +160,11 @@ impl Cluster {
         self.stores.iter_mut().for_each(Node::reap);
     }
 
+    /// Returns the process IDs of the running stores.
+    pub(crate) fn store_pids(&self) -> Vec<u32> {
+        self.stores.iter().filter_map(|store| Some(store.process.as_ref()?.id())).collect()
+    }
+
     /// Returns the total size of the cluster's files whose path has a component equal to `name`.
     pub(crate) fn disk_bytes(&self, name: &str) -> u64 {
         fn sum(directory: &Path, name: &str, counts: bool) -> u64 {

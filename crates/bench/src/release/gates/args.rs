@@ -67,6 +67,8 @@ pub(crate) enum Stage {
     Tls,
     /// Put latency during a 2 GiB backup, and restore throughput.
     Backup,
+    /// Write amplification and disk usage while one store loads, overwrites and deletes 3 GB.
+    Storage,
 }
 
 impl GatesArgs {

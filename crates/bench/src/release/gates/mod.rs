@@ -10,6 +10,7 @@ mod costs;
 mod first_read;
 mod gate;
 mod stages;
+mod storage;
 
 use std::fmt;
 
@@ -51,6 +52,7 @@ pub(crate) async fn run(args: GatesArgs, json: bool) -> Result<(), Error> {
             Stage::SlowDisk => stages::slow_disk(&args).await,
             Stage::Tls => costs::tls(&args).await,
             Stage::Backup => costs::backup(&args).await,
+            Stage::Storage => storage::run(&args).await,
         };
         gates.extend(measured?);
     }
