@@ -370,8 +370,8 @@ mod tests {
     }
 
     #[test]
-    fn scheduler_learner_is_a_problem_unless_it_is_a_spare() {
-        let status = |members: u64, learners: &[u64]| {
+    fn scheduler_learners_are_reported_as_notes() {
+        let notes = |members: u64, learners: &[u64]| {
             let stores = vec![store(1, 0), store(2, 0), store(3, 0)];
             let mut snapshot = make_snapshot(stores, &[region(2, Some(1), &[])]);
             let leader = snapshot.members[0].clone();
@@ -379,13 +379,13 @@ mod tests {
             snapshot.members = (1..=members).map(member).collect();
             snapshot.learners = learners.to_vec();
             let status = Status::new(&snapshot);
-            (status.healthy, status.problems.len(), status.notes.len())
+            assert!(status.healthy);
+            status.notes.join("\n")
         };
-        assert_eq!(status(3, &[]), (true, 0, 0));
-        assert_eq!(status(3, &[2, 3]), (false, 2, 0));
-        assert_eq!(status(3, &[3]), (false, 1, 0));
-        assert_eq!(status(2, &[2]), (true, 0, 1));
-        assert_eq!(status(4, &[4]), (true, 0, 1));
+        assert_eq!(notes(3, &[]), "");
+        assert_eq!(notes(3, &[2, 3]).matches("until it is promoted").count(), 2);
+        assert!(notes(3, &[3]).starts_with("scheduler 3 is a learner"));
+        assert!(notes(4, &[4]).ends_with("while the member count is even"));
     }
 
     #[test]

@@ -93,7 +93,7 @@ impl Status {
             true => notes.extend(machines.to_text()),
             false => problems.extend(machines.to_text()),
         }
-        report_learners(snapshot, &mut problems, &mut notes);
+        notes.extend(learner_notes(snapshot));
         notes.extend(decommissioning(snapshot, &counts));
         notes.extend(upgrade_notes(snapshot));
         notes.extend(plaintext_note(&snapshot.plaintext_ports));
@@ -131,27 +131,17 @@ impl Status {
     }
 }
 
-/// Reports scheduler members that do not vote.
+/// Returns a note for each scheduler member that does not vote.
 ///
 /// The scheduler keeps an odd number of voters, so an even number of members leaves one learner as
-/// a spare. The spare is reported as a note. Any other learner is still awaiting promotion and is
-/// reported as a problem, because the scheduler tolerates fewer failures than its member count
-/// suggests.
-fn report_learners(
-    snapshot: &ClusterSnapshot,
-    problems: &mut Vec<String>,
-    notes: &mut Vec<String>,
-) {
-    let members = snapshot.members.len();
-    match snapshot.learners[..] {
-        [] => {}
-        [spare] if members.is_multiple_of(2) => notes.push(format!(
-            "scheduler {spare} is a learner: it does not vote while the member count is even"
-        )),
-        _ => problems.extend(snapshot.learners.iter().map(|learner| {
-            format!("scheduler {learner} is still a learner and does not count towards the quorum")
-        })),
-    }
+/// a spare. Any other learner awaits promotion. That is not a problem, because every cluster passes
+/// through this state just after it starts, when scripts expect it to be healthy.
+fn learner_notes(snapshot: &ClusterSnapshot) -> impl Iterator<Item = String> {
+    let is_spare = snapshot.learners.len() == 1 && snapshot.members.len().is_multiple_of(2);
+    let until = if is_spare { "while the member count is even" } else { "until it is promoted" };
+    snapshot.learners.iter().map(move |id| {
+        format!("scheduler {id} is a learner: it does not count towards the quorum {until}")
+    })
 }
 
 fn count_regions(
