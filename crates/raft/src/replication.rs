@@ -377,19 +377,15 @@ impl<S: Storage, R: Rng> Node<S, R> {
     pub(crate) fn broadcast_heartbeat(&mut self) {
         let (id, term, now) = (self.config.id, self.term, self.now);
         let committed = self.log.committed();
+        // A removed leader is waiting for the followers to report that its removal is committed.
+        // Probe them now, without waiting for their heartbeat responses.
+        let removed_at = self.role.leader().and_then(|leader| leader.removed_at);
+        if let Some(awaited_commit) = removed_at.or(self.log.held_removal()) {
+            self.probe_commit(awaited_commit);
+        }
         let Role::Leader(leader) = &mut self.role else { return };
         leader.heartbeat_elapsed = 0;
         let round = leader.reads.begin_round(now, committed, &self.config);
-        // A removed leader is waiting for the followers to report that its removal is committed.
-        // Probe them now, without waiting for their heartbeat responses.
-        if let Some(awaited_commit) = leader.removed_at.or(self.log.held_removal()) {
-            for progress in &mut leader.progress {
-                if let ProgressState::Replicate { must_probe, .. } = &mut progress.state {
-                    *must_probe |= progress.committed < awaited_commit && progress.id != id;
-                    leader.must_send_appends = true;
-                }
-            }
-        }
         for progress in leader.progress.iter().filter(|progress| progress.id != id) {
             let commit = if mutant!("heartbeat_commits_unmatched") {
                 committed
@@ -448,6 +444,20 @@ impl<S: Storage, R: Rng> Node<S, R> {
         self.advance_transfer(from);
         self.step_down_if_removed();
         Ok(())
+    }
+
+    /// Probes each follower that has not reported a commit index of at least `index`, so that its
+    /// response updates [`PeerStatus::committed`](crate::PeerStatus::committed). Heartbeat
+    /// responses carry no commit index, so an idle follower never repeats a report that was lost.
+    /// Does nothing unless this node is the leader.
+    pub fn probe_commit(&mut self, index: u64) {
+        let Role::Leader(leader) = &mut self.role else { return };
+        for progress in &mut leader.progress {
+            if let ProgressState::Replicate { must_probe, .. } = &mut progress.state {
+                *must_probe |= progress.committed < index && progress.id != self.config.id;
+                leader.must_send_appends = true;
+            }
+        }
     }
 
     /// Sends the commit index to the followers in the next Ready, overriding

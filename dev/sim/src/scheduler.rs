@@ -269,9 +269,9 @@ where
         self.member.is_serving()
     }
 
-    /// Returns the voters as known to this member.
-    pub(crate) fn voters(&self) -> &[u64] {
-        self.member.voters()
+    /// Returns the voters that this member reports to operators.
+    pub(crate) fn confirmed_voters(&self) -> Vec<u64> {
+        self.member.confirmed_voters()
     }
 
     /// Returns true if there are no deferred responses.

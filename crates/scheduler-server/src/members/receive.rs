@@ -159,7 +159,8 @@ impl Members for MembersService {
         let cluster_id = self.local_member.scheduler.cluster_id().0;
         let learners = self.local_member.scheduler.inspect(|core| {
             let members = core.state().members().keys().copied();
-            members.filter(|id| !core.voters().contains(id)).collect()
+            let voters = core.confirmed_voters();
+            members.filter(|id| !voters.contains(id)).collect()
         });
         let learners = learners.map_err(status)?;
         let member_id = self.local_member.scheduler.member_id();

@@ -11,6 +11,12 @@
 //! failure of either voter makes the group unavailable, so the second member stays a learner until
 //! a third joins. A fourth member stays a spare learner until a voter is removed.
 //!
+//! A member adopts a promotion only when it learns that the promotion is committed. If the leader of
+//! two voters promotes a third and fails before either follower learns of the commit, the old
+//! follower still needs the leader's vote, and no leader can be elected. The leader therefore
+//! reports the new voter only once a quorum has persisted the commit index
+//! ([`Replicated::confirmed_voters`]).
+//!
 //! Raft only tracks member IDs. Names and addresses are replicated as records in the conf change's
 //! context.
 
@@ -21,7 +27,7 @@ use types::{
     marks::{mutant, sometimes},
 };
 
-use super::Replicated;
+use super::{Replicated, Role};
 use crate::{Error, Now, Record, Response, Result, storage::Batch};
 
 /// The identity and address of a scheduler member.
@@ -38,6 +44,14 @@ pub struct Member {
 impl Member {
     /// The feature level required to run more than one scheduler member.
     pub const RECORDED_SINCE: FeatureLevel = FeatureLevel(3);
+}
+
+/// A committed conf change that promotes a learner to voter.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Promotion {
+    member: u64,
+    /// The Raft index of the conf change.
+    index: u64,
 }
 
 /// A learner that lags by at most this many entries has caught up.
@@ -225,9 +239,44 @@ impl Replicated {
         self.scheduler.is_member_removed(id) && !self.node.conf().contains(id)
     }
 
-    /// Returns the IDs of the voters. All other members are learners.
+    /// Returns the IDs of the voters in this member's Raft configuration. All other members are
+    /// learners. To judge fault tolerance, use [`confirmed_voters`](Replicated::confirmed_voters).
     pub fn voters(&self) -> &[u64] {
         &self.node.conf().voters
+    }
+
+    /// Returns the IDs of the voters to report to operators. The leader omits a newly promoted
+    /// voter until a quorum knows that the promotion is committed, because the group tolerates no
+    /// additional failure before then. A follower omits no voter. It has learned of the commit from
+    /// another member, so the promotion survives the loss of any one member.
+    pub fn confirmed_voters(&self) -> Vec<u64> {
+        let unconfirmed = self.unconfirmed_promotion().map(|promotion| promotion.member);
+        self.voters().iter().copied().filter(|&voter| Some(voter) != unconfirmed).collect()
+    }
+
+    /// Starts waiting for confirmation if this member is the leader and `change`, which was applied
+    /// at `index`, promotes a learner. A promotion from before the election needs no tracking,
+    /// because a quorum persists its commit index along with the first entry of the term.
+    pub(super) fn track_promotion(&mut self, change: &ConfChange, index: u64) {
+        let promoted = change.changes.iter().find(|single| single.kind == ConfChangeKind::AddVoter);
+        if let Some(promoted) = promoted
+            && self.role != Role::Follower
+        {
+            self.promotion = Some(Promotion { member: promoted.id, index });
+        }
+    }
+
+    /// Returns the last promotion, unless a quorum has persisted a commit index that covers it.
+    fn unconfirmed_promotion(&self) -> Option<Promotion> {
+        self.promotion.filter(|promotion| {
+            !self.node.is_quorum(|voter| {
+                voter == self.node.id()
+                    || self
+                        .node
+                        .peers()
+                        .any(|peer| peer.id == voter && promotion.index <= peer.committed)
+            })
+        })
     }
 
     /// Runs the leader's per-tick membership maintenance, such as promoting learners and dropping a
@@ -245,6 +294,10 @@ impl Replicated {
             return;
         }
         let _ = self.put_member(self.local_member());
+        self.promotion = self.unconfirmed_promotion();
+        if let Some(promotion) = self.promotion {
+            self.node.probe_commit(promotion.index);
+        }
         let caught_up: Vec<u64> = self
             .learners()
             .filter(|learner| self.has_caught_up(learner))

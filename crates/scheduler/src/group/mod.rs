@@ -64,6 +64,7 @@ pub use disk::{SnapshotTask, Task, TaskResult};
 pub use leadership::ApplySettings;
 use log::Log;
 pub use members::Member;
+use members::Promotion;
 use time::Ticks;
 
 /// The startup configuration of a scheduler member.
@@ -125,6 +126,8 @@ pub struct Replicated {
     committed: LogPosition,
     /// The index and term of the last applied entry.
     applied: (u64, u64),
+    /// The last promotion that this member applied as the leader, until it is confirmed.
+    promotion: Option<Promotion>,
     unpersisted: Option<Unpersisted>,
     in_flight: Option<InFlight>,
     checkpoint: Option<Checkpoint>,
@@ -213,6 +216,7 @@ impl Replicated {
             proposed: VecDeque::new(),
             committed: position,
             applied,
+            promotion: None,
             unpersisted: None,
             in_flight: None,
             checkpoint: None,

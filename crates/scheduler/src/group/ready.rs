@@ -30,6 +30,7 @@ impl Replicated {
     fn handle_ready(&mut self, mut ready: Ready, now: Now) -> Result<()> {
         if let Some(role) = ready.role {
             let was_serving = self.is_serving();
+            self.promotion = None;
             self.role = match role.role {
                 RoleKind::Leader => Role::Elected,
                 _ => Role::Follower,
@@ -87,6 +88,7 @@ impl Replicated {
                 if !conf.contains(self.node.id()) {
                     return Err(Error::MemberRemoved { id: self.node.id() });
                 }
+                self.track_promotion(&change, entry.index);
                 change.context
             }
         };

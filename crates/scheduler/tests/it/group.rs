@@ -370,7 +370,8 @@ impl Runner for World {
                 let index_of =
                     |id: &u64| self.ids.iter().position(|member| member == id).unwrap() + 1;
                 let process = self.machines[member - 1].process.as_ref().unwrap();
-                let voters: Vec<usize> = process.core.voters().iter().map(index_of).collect();
+                let voters: Vec<usize> =
+                    process.core.confirmed_voters().iter().map(index_of).collect();
                 let all: Vec<usize> = process.core.state().members().keys().map(index_of).collect();
                 writeln!(self.out, "members {all:?}, of which {voters:?} vote")?;
             }

@@ -39,7 +39,7 @@ enum Step {
     /// The machine has an empty disk and is joining. Holds the send time of the pending join
     /// request, if any.
     Joining(Option<Time>),
-    /// The new member is still a learner.
+    /// The leader still reports the new member as a learner.
     CatchingUp,
 }
 
@@ -112,7 +112,7 @@ impl World {
     /// one when `can_start` is set and all members are voters.
     pub(super) fn replace_scheduler(&mut self, can_start: bool, rng: &mut Rng) {
         let Some(leader) = self.scheduler_leader() else { return };
-        let voters = leader.voters().to_vec();
+        let voters = leader.confirmed_voters();
         let (now, members) = (self.now(), &mut self.harness.members);
         let Some((machine, step)) = members.replacement else {
             let all_voters = members.by_machine.values().all(|member| voters.contains(member));

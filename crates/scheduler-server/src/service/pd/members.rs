@@ -31,7 +31,7 @@ pub(crate) struct Member {
     pub(crate) id: u64,
     /// The `host:port` that clients connect to.
     pub(crate) client_address: String,
-    /// True if the member is not a voter yet.
+    /// True if the member is not a voter yet, or its promotion is not confirmed yet.
     pub(crate) is_learner: bool,
 }
 
@@ -117,11 +117,12 @@ impl PdService {
     /// addresses come from the replicated member list, so every member reports the same values.
     pub(crate) fn members(&self) -> Result<Members, Status> {
         let known = self.scheduler.inspect(|core| {
+            let voters = core.confirmed_voters();
             let members = core.state().members().values().map(|member| Member {
                 name: member.name.clone(),
                 id: member.id,
                 client_address: member.address.clone(),
-                is_learner: !core.voters().contains(&member.id),
+                is_learner: !voters.contains(&member.id),
             });
             (members.collect::<Vec<_>>(), core.leader())
         });
