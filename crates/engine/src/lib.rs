@@ -139,6 +139,14 @@ pub trait Engine: fmt::Debug + Send + Sync {
     /// Blocks until every batch whose write returned before this call is durable.
     fn sync(&self) -> Result<()>;
 
+    /// Returns how far writes have become durable, without blocking or doing I/O. A caller can poll
+    /// this to wait for the engine's own flushes, instead of forcing one with [`Engine::sync`].
+    ///
+    /// The default implementation reports that the last batch is never durable.
+    fn progress(&self) -> Progress {
+        Progress { written: 1, durable: 0 }
+    }
+
     /// Deletes every key in `range`. The deletion is not atomic, and is not yet durable on return.
     fn delete_range(&self, cf: ColumnFamily, range: &KeyRange) -> Result<()> {
         delete_range::by_key(self, cf, range)
@@ -286,6 +294,18 @@ pub trait Iter: Send {
     fn value_bytes(&self) -> Bytes {
         Bytes::copy_from_slice(self.value())
     }
+}
+
+/// The write progress of an engine, as batch sequence numbers. The numbers never decrease while the
+/// engine is open, and are not comparable across restarts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Progress {
+    /// The sequence number of the last written batch. It covers every write that has returned.
+    pub written: u64,
+    /// The sequence number of the last batch that is known to be durable. All earlier batches are
+    /// durable too.
+    pub durable: u64,
 }
 
 /// An engine's current sizes, and its counters since it was opened.

@@ -26,7 +26,7 @@ use runtime::Rng;
 use types::{Bytes, KeyRange};
 
 use crate::{
-    ColumnFamily, Engine, Error, Iter, Op, Result, Snapshot, Statistics, WriteBatch,
+    ColumnFamily, Engine, Error, Iter, Op, Progress, Result, Snapshot, Statistics, WriteBatch,
     batch::owned,
     cf_trees::CfTrees,
     newest,
@@ -60,6 +60,8 @@ struct Shared {
     batches: AtomicU64,
     batch_bytes: AtomicU64,
     syncs: AtomicU64,
+    /// The sequence number of the last durable batch.
+    durable: AtomicU64,
 }
 
 /// State protected by the writer lock.
@@ -194,10 +196,20 @@ impl MemoryEngine {
                 Op::Delete(cf, key) => self.shared.rows.write(*cf, key, writer.number, None),
             }
         }
-        if let Some(journal) = &mut writer.journal {
-            journal.unsynced.push(batch);
+        match &mut writer.journal {
+            Some(journal) => journal.unsynced.push(batch),
+            // Without a journal, a sync has no effect, so there is nothing to wait for.
+            None => self.shared.durable.store(writer.number, Ordering::Release),
         }
         Ok(())
+    }
+
+    /// Makes all batches durable.
+    fn persist(&self, writer: &mut Writer) {
+        if let Some(journal) = &mut writer.journal {
+            *journal = Journal { synced: writer.trees.clone(), unsynced: Vec::new() };
+        }
+        self.shared.durable.store(writer.number, Ordering::Release);
     }
 }
 
@@ -238,11 +250,14 @@ impl Engine for MemoryEngine {
             return Err(self.shared.poison.set(injected_error("sync", kind)));
         }
         self.shared.syncs.fetch_add(1, Ordering::Relaxed);
-        let Writer { trees, journal, .. } = &mut *writer;
-        if let Some(journal) = journal {
-            *journal = Journal { synced: trees.clone(), unsynced: Vec::new() };
-        }
+        self.persist(&mut writer);
         Ok(())
+    }
+
+    fn progress(&self) -> Progress {
+        let durable = self.shared.durable.load(Ordering::Acquire);
+        // Without a journal, a batch counts as durable just before it is published.
+        Progress { written: self.published.load().number.max(durable), durable }
     }
 
     fn delete_range(&self, cf: ColumnFamily, range: &KeyRange) -> Result<()> {
@@ -267,10 +282,7 @@ impl Engine for MemoryEngine {
     fn flush(&self) -> Result<()> {
         let mut writer = self.shared.writer();
         self.shared.poison.check()?;
-        let Writer { trees, journal, .. } = &mut *writer;
-        if let Some(journal) = journal {
-            *journal = Journal { synced: trees.clone(), unsynced: Vec::new() };
-        }
+        self.persist(&mut writer);
         Ok(())
     }
 
