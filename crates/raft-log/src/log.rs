@@ -15,7 +15,7 @@ use crate::{
     format::{self, BLOB_ENTRY_BYTES},
     index::Region,
     recovery,
-    segments::{Location, SegmentFile, io_error},
+    segments::{Location, Ordinal, SegmentFile, io_error},
     state::{PreparedBatch, State},
 };
 
@@ -69,6 +69,13 @@ impl Shared {
 
     pub(crate) fn open_file(&self, path: PathBuf) -> engine::Result<SegmentFile> {
         SegmentFile::open(&*self.fs, path)
+    }
+
+    /// Updates the recorded size of a segment's file after the file has grown.
+    pub(crate) fn record_len(&self, ordinal: Ordinal, file: &SegmentFile) -> engine::Result<()> {
+        let len = file.len()?;
+        self.state().index.segments.set_file_bytes(ordinal, len);
+        Ok(())
     }
 
     pub(crate) fn sync_dir(&self) -> engine::Result<()> {
@@ -201,6 +208,50 @@ impl RaftLog {
         state.index.regions.get(&region).map_or(0, |region| region.compact_index_for_size(bytes))
     }
 
+    /// Returns whether any region has *old* entries, which are entries outside the newest `keep`
+    /// segments. Compacting all old entries lets maintenance free their segments.
+    pub fn has_old_entries(&self, keep: usize) -> bool {
+        self.shared.state().index.segments.old(keep).any(|segment| 0 < segment.live_entries)
+    }
+
+    /// Returns the number of entries that a region has outside the newest `keep` segments.
+    pub fn old_entries(&self, region: u64, keep: usize) -> u64 {
+        self.shared.state().index.segments.old_entries(region, keep)
+    }
+
+    /// Returns whether the entry at `index` exists and is outside the newest `keep` segments.
+    pub fn is_old_entry(&self, region: u64, index: u64, keep: usize) -> bool {
+        let state = self.shared.state();
+        let location = state.index.regions.get(&region).and_then(|region| region.location(index));
+        location.is_some_and(|at| at.segment < state.index.segments.start_of_newest(keep))
+    }
+
+    /// Returns the index of a region's last entry outside the newest `keep` segments, if there is
+    /// one. Takes time linear in the number of entries up to that index.
+    pub fn last_old_index(&self, region: u64, keep: usize) -> Option<u64> {
+        let state = self.shared.state();
+        let (segments, region_log) = (&state.index.segments, state.index.regions.get(&region)?);
+        let last = segments.old_entries(region, keep).checked_sub(1)?;
+        let newest = segments.start_of_newest(keep);
+        // A binary search would not work, because a rewrite moves early entries to a late segment.
+        let entries = (region_log.base.index + 1..).zip(&region_log.entries);
+        let (index, _) = entries.filter(|(_, at)| at.segment < newest).nth(last as usize)?;
+        Some(index)
+    }
+
+    /// Marks the log as idle or busy. While the log is idle, maintenance deletes the spare files
+    /// and prepares no new ones. A log is busy when it is opened.
+    pub fn set_idle(&self, is_idle: bool) {
+        let mut state = self.shared.state();
+        let busy_since = state.busy_since.unwrap_or(state.statistics.written_bytes);
+        state.busy_since = (!is_idle).then_some(busy_since);
+    }
+
+    /// Returns the options that the log was opened with.
+    pub fn options(&self) -> &Options {
+        &self.shared.options
+    }
+
     /// Returns the region's latest state, or `None` if it has none.
     pub fn state(&self, region: u64) -> Option<Bytes> {
         let state = self.shared.state();
@@ -225,8 +276,7 @@ impl RaftLog {
         let segments = &state.index.segments;
         Statistics {
             segments: segments.len() as u64,
-            disk_bytes: segments.capacity()
-                + state.statistics.spares * u64::from(self.shared.options.segment_bytes),
+            disk_bytes: segments.file_bytes() + state.spare_bytes,
             cache_bytes: state.index.cache.bytes() as u64,
             ..state.statistics
         }

@@ -5,10 +5,14 @@
 //! durable write group must mark the segment as obsolete. This lets recovery distinguish a freed
 //! segment from a missing one.
 //!
-//! If the oldest segment still has live data, that data is rewritten to the end of the log. Data is
-//! rewritten only while at least half of the log is garbage, so each rewritten byte frees at least
-//! one byte of garbage on average, under any workload. The total log size stays close to
-//! `purge_bytes` or twice the live size, whichever is larger.
+//! If the oldest segment still has live data, that data is rewritten to the end of the log in two
+//! cases:
+//!
+//! - The segment is *sparse*: compaction has left only hard states, bases and a few entries in it.
+//!   This is the usual way in which a segment is recycled.
+//! - The log is larger than `purge_bytes`, and at least half of it is garbage. Each rewritten byte
+//!   then frees at least one byte of garbage on average, under any workload. The total log size
+//!   stays close to `purge_bytes` or twice the live size, whichever is larger.
 //!
 //! Two rules ensure that rewriting terminates. First, live data is counted at its worst-case size
 //! on disk (see `segments.rs`). Second, data is rewritten in small chunks, so that little space is
@@ -65,8 +69,9 @@ impl Spares {
         self.ready.pop()
     }
 
-    pub(crate) fn len(&self) -> u64 {
-        self.ready.len() as u64
+    /// Returns whether any spare file exists, even a partly zero-filled one.
+    fn has_files(&self) -> bool {
+        !self.ready.is_empty() || self.preparing.is_some()
     }
 
     fn next_path(&mut self, shared: &Shared) -> PathBuf {
@@ -79,10 +84,13 @@ impl Spares {
 /// a write group.
 const REWRITE_BYTES_MIN: u64 = 16 << 10;
 
+/// A segment is sparse if its live data is at most this fraction (1/n) of its capacity.
+const SPARSE_DIVISOR: u64 = 16;
+
 impl RaftLogWriter {
     /// Performs one maintenance step, using about `budget_bytes` of I/O. A step seals a full
-    /// segment, preallocates a spare, frees the oldest segment, or rewrites live data from the
-    /// oldest segment.
+    /// segment, preallocates or deletes a spare, frees the oldest segment, or rewrites live data
+    /// from the oldest segment.
     ///
     /// Call this after a sync when no batches are pending, and call it again soon while `more` is
     /// true.
@@ -91,38 +99,62 @@ impl RaftLogWriter {
     /// Returns `Failed` in the same cases as [`sync`](RaftLogWriter::sync). Running out of disk
     /// space for a spare or a footer is not an error: the spare or footer is skipped.
     pub fn maintain(&mut self, budget_bytes: u64) -> Result<Maintenance> {
-        self.shared.poison.check()?;
-        let result = self.step(budget_bytes);
-        Ok(result.map_err(|error| self.shared.poison.set(error))?)
+        self.step(budget_bytes, Self::next_task)
     }
 
-    fn step(&mut self, budget_bytes: u64) -> engine::Result<Maintenance> {
-        match self.next_task() {
-            Some(Task::Seal) => self.seal_oldest_full()?,
-            Some(Task::MarkObsolete) => self.mark_obsolete()?,
-            Some(Task::Free) => self.free_oldest()?,
-            Some(Task::Preallocate) => self.preallocate(budget_bytes)?,
-            Some(Task::Rewrite) => self.rewrite(budget_bytes)?,
-            None => {}
-        }
-        let more = self.next_task().is_some();
+    /// Like [`maintain`](RaftLogWriter::maintain), but performs only the few cheap steps that turn
+    /// a compacted segment into a spare. Call this between syncs while the load leaves no time for
+    /// `maintain`.
+    ///
+    /// # Errors
+    /// Returns the same errors as `maintain`.
+    pub fn recycle(&mut self, budget_bytes: u64) -> Result<Maintenance> {
+        self.step(budget_bytes, Self::next_recycling_task)
+    }
+
+    fn step(&mut self, budget_bytes: u64, next: fn(&Self) -> Option<Task>) -> Result<Maintenance> {
+        self.shared.poison.check()?;
+        let Some(task) = next(self) else {
+            return Ok(Maintenance { more: false, durable: self.shared.state().durable });
+        };
+        let result = match task {
+            Task::Seal => self.seal_oldest_full(),
+            Task::MarkObsolete => self.mark_obsolete(),
+            Task::Free => self.free_oldest(),
+            Task::Rewrite => self.rewrite(budget_bytes),
+            Task::DeleteSpare => self.delete_spare(),
+            Task::Preallocate => self.preallocate(budget_bytes),
+        };
+        result.map_err(|error| self.shared.poison.set(error))?;
+        let more = next(self).is_some();
         Ok(Maintenance { more, durable: self.shared.state().durable })
     }
 
-    fn next_task(&self) -> Option<Task> {
+    fn next_recycling_task(&self) -> Option<Task> {
         if !self.full.is_empty() {
             return Some(Task::Seal);
         }
         let state = self.shared.state();
-        if let Some(oldest) = self.oldest_sealed(&state) {
-            if oldest.name < self.durable_oldest {
-                return Some(Task::Free);
-            }
-            if oldest.live.is_empty() {
-                return Some(Task::MarkObsolete);
-            }
+        let oldest = self.oldest_sealed(&state)?;
+        if oldest.name < self.durable_oldest {
+            return Some(Task::Free);
         }
-        if self.needs_spare() {
+        if oldest.live.is_empty() {
+            return Some(Task::MarkObsolete);
+        }
+        is_sparse(oldest, state.is_idle()).then_some(Task::Rewrite)
+    }
+
+    fn next_task(&self) -> Option<Task> {
+        // Recycling comes first, because it yields a spare without writing zeros.
+        if let Some(task) = self.next_recycling_task() {
+            return Some(task);
+        }
+        let state = self.shared.state();
+        if state.is_idle() && self.spares.has_files() {
+            return Some(Task::DeleteSpare);
+        }
+        if self.needs_spare(&state) {
             return Some(Task::Preallocate);
         }
         let is_mostly_garbage =
@@ -195,14 +227,17 @@ impl RaftLogWriter {
         // No directory fsync is needed. If a crash restores the old file name, recovery deletes the
         // file as obsolete. A recycled file is not overwritten until its new segment name is
         // durable.
-        self.update_spare_count();
+        self.update_spare_statistics();
         Ok(())
     }
 
-    fn needs_spare(&self) -> bool {
+    fn needs_spare(&self, state: &State) -> bool {
         let Spares { ready, is_disk_full, .. } = &self.spares;
         let half_full = |open: &OpenSegment| open.capacity / 2 <= open.end;
+        // A restart or a short burst of writes does not justify zero-filling a whole segment.
+        let busy_bytes = state.busy_since.map_or(0, |since| state.statistics.written_bytes - since);
         ready.is_empty()
+            && u64::from(self.shared.options.segment_bytes) / 2 <= busy_bytes
             && !is_disk_full
             && 0 < self.shared.options.spares_max
             && self.open.as_ref().is_some_and(half_full)
@@ -227,12 +262,25 @@ impl RaftLogWriter {
             Err(error) => return Err(error),
         }
         self.shared.state().statistics.zeroed_bytes += end - written;
-        self.update_spare_count();
+        self.update_spare_statistics();
         Ok(())
     }
 
-    fn update_spare_count(&self) {
-        self.shared.state().statistics.spares = self.spares.len();
+    fn delete_spare(&mut self) -> engine::Result<()> {
+        let preparing = self.spares.preparing.take().map(|(file, _)| file.path);
+        if let Some(path) = preparing.or_else(|| self.spares.ready.pop()) {
+            remove(&self.shared, &path)?;
+        }
+        self.update_spare_statistics();
+        Ok(())
+    }
+
+    pub(crate) fn update_spare_statistics(&self) {
+        let ready = self.spares.ready.len() as u64;
+        let preparing = self.spares.preparing.as_ref().map_or(0, |(_, written)| *written);
+        let mut state = self.shared.state();
+        state.statistics.spares = ready;
+        state.spare_bytes = ready * u64::from(self.shared.options.segment_bytes) + preparing;
     }
 
     /// Rewrites a chunk of the oldest segment's live data to the end of the log.
@@ -267,7 +315,7 @@ impl RaftLogWriter {
     }
 }
 
-/// A maintenance task. The variants are in priority order.
+/// A maintenance task.
 enum Task {
     /// Writes the footer of a full segment.
     Seal,
@@ -275,10 +323,20 @@ enum Task {
     MarkObsolete,
     /// Recycles or deletes an obsolete segment.
     Free,
-    /// Zero-fills a spare.
-    Preallocate,
     /// Rewrites live data from the oldest segment.
     Rewrite,
+    /// Deletes a spare of an idle log.
+    DeleteSpare,
+    /// Zero-fills a spare.
+    Preallocate,
+}
+
+/// Returns whether `segment` has so little live data that rewriting it pays at any log size.
+fn is_sparse(segment: &Segment, is_idle: bool) -> bool {
+    // With tens of thousands of regions, the states and bases alone exceed the usual limit.
+    // Compaction cannot remove them, so an idle log accepts a larger rewrite.
+    let divisor = if is_idle && segment.live_entries == 0 { 2 } else { SPARSE_DIVISOR };
+    segment.live_bytes <= u64::from(segment.capacity) / divisor
 }
 
 /// Selects about `budget` bytes of live entries from `segment` for rewriting, grouped by region.

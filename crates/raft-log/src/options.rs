@@ -11,9 +11,10 @@ pub struct Options {
     pub cache_bytes: usize,
     /// The total size of all segments above which the log reclaims space. The live data of the
     /// oldest segment is then rewritten so that the segment can be freed, provided that at least
-    /// half of the log is garbage.
+    /// half of the log is garbage. A segment with very little live data is freed at any log size.
     pub purge_bytes: u64,
-    /// The maximum number of spare files kept for reuse as segments.
+    /// The maximum number of spare files kept for reuse as segments. One engine flush can release
+    /// several segments at once, and each segment that is not kept must be zero-filled again.
     pub spares_max: usize,
     /// The maximum number of bytes to preallocate at a time in a segment that was created without a
     /// spare. Small files grow in smaller steps. Preallocating with zeros makes later fsyncs
@@ -27,7 +28,7 @@ impl Default for Options {
             segment_bytes: 64 << 20,
             cache_bytes: 32 << 20,
             purge_bytes: 512 << 20,
-            spares_max: 2,
+            spares_max: 4,
             grow_bytes: 512 << 10,
         }
     }
@@ -66,6 +67,8 @@ impl Options {
 pub struct Statistics {
     /// The number of entries appended.
     pub entries: u64,
+    /// The total payload size of the entries appended.
+    pub appended_bytes: u64,
     /// The number of write groups written. Each took one write and one fsync.
     pub groups: u64,
     /// The total size of the write groups written, including rewritten entries.
@@ -80,8 +83,7 @@ pub struct Statistics {
     pub segments: u64,
     /// The current number of spare files.
     pub spares: u64,
-    /// The disk space reserved by all segments and spares, in bytes. Each file counts at its
-    /// maximum size, even if it is not full yet.
+    /// The total size of the segment and spare files, in bytes.
     pub disk_bytes: u64,
     /// The current size of the entry cache, in bytes.
     pub cache_bytes: u64,

@@ -133,8 +133,7 @@ impl Pending {
             let capacity = u64::from(self.segment_bytes).max(size.segment_bytes());
             let capacity = u32::try_from(capacity).expect("segment capacity should fit in u32");
             let name = self.next_number;
-            let segment =
-                segments.push(Segment { name, capacity, file: None, live: Default::default() });
+            let segment = segments.push(Segment::new(name, capacity));
             self.tail = Some(Tail { segment, name, capacity, offset: 0, footer: 0 });
         }
         if !self.is_open {

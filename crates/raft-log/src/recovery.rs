@@ -43,8 +43,8 @@ pub(crate) fn open(
     let (state, open) = recovery.into_state(regions, options)?;
     let oldest = state.oldest;
     let shared = Shared::new(fs, dir.to_owned(), options.clone(), state);
-    shared.state().statistics.spares = spares.len();
     let writer = RaftLogWriter::new(shared.clone(), open, spares, oldest);
+    writer.update_spare_statistics();
     Ok((RaftLog::new(shared), writer))
 }
 
@@ -263,13 +263,9 @@ impl<'a> Recovery<'a> {
             let capacity = u32::try_from(capacity).map_err(|_| {
                 file.corruption_error(0, format!("segment size of {len} bytes exceeds the maximum"))
             })?;
-            let live_data = Default::default();
-            let ordinal = segments.push(Segment {
-                name,
-                capacity,
-                file: Some(file.clone()),
-                live: live_data,
-            });
+            let ordinal = segments.push(Segment::new(name, capacity));
+            segments.get_mut(ordinal).file = Some(file.clone());
+            segments.set_file_bytes(ordinal, len);
             if let (None, Some(contents)) = (next, contents) {
                 end = AppendPosition::new(ordinal, name, (len as u32, capacity), file, contents);
             }
@@ -284,6 +280,8 @@ impl<'a> Recovery<'a> {
             pending: Pending::new(options.segment_bytes, end.tail, end.next_number),
             durable: Ticket(0),
             oldest,
+            busy_since: Some(0),
+            spare_bytes: 0,
             statistics: Statistics::default(),
         };
         Ok((state, end.open))

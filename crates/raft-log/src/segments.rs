@@ -124,6 +124,20 @@ pub(crate) struct Segment {
     pub(crate) file: Option<Arc<SegmentFile>>,
     /// The live data in this segment, keyed by region ID.
     pub(crate) live: FxHashMap<u64, LiveData>,
+    /// The number of live entries of all regions.
+    pub(crate) live_entries: u64,
+    /// The worst-case disk usage of the live data of all regions.
+    pub(crate) live_bytes: u64,
+    /// The current file size.
+    file_bytes: u64,
+}
+
+impl Segment {
+    /// Creates a segment that has no file and no live data yet.
+    pub(crate) fn new(name: u64, capacity: u32) -> Segment {
+        let live = FxHashMap::default();
+        Segment { name, capacity, file: None, live, live_entries: 0, live_bytes: 0, file_bytes: 0 }
+    }
 }
 
 /// One region's live data in a segment.
@@ -144,6 +158,7 @@ pub(crate) struct Segments {
     list: VecDeque<Segment>,
     live_bytes: u64,
     capacity: u64,
+    file_bytes: u64,
 }
 
 impl Segments {
@@ -176,12 +191,32 @@ impl Segments {
         self.list.iter()
     }
 
+    /// Returns the ordinal of the oldest of the newest `count` segments. All segments with a lower
+    /// ordinal are older than those.
+    pub(crate) fn start_of_newest(&self, count: usize) -> Ordinal {
+        self.first + self.list.len().saturating_sub(count) as Ordinal
+    }
+
+    /// Returns an iterator over all segments except the newest `keep`, oldest first.
+    pub(crate) fn old(&self, keep: usize) -> impl Iterator<Item = &Segment> {
+        self.list.range(..self.list.len().saturating_sub(keep))
+    }
+
+    /// Returns the number of live entries that `region` has outside the newest `keep` segments.
+    pub(crate) fn old_entries(&self, region: u64, keep: usize) -> u64 {
+        self.old(keep)
+            .filter_map(|segment| segment.live.get(&region))
+            .map(|live| live.entries)
+            .sum()
+    }
+
     /// Removes and returns the oldest segment, which must have no live data.
     pub(crate) fn pop_front(&mut self) -> Option<Segment> {
         let segment = self.list.pop_front()?;
         assert!(segment.live.is_empty(), "segment {} still has live data", segment.name);
         self.first += 1;
         self.capacity -= u64::from(segment.capacity);
+        self.file_bytes -= segment.file_bytes;
         Some(segment)
     }
 
@@ -192,6 +227,17 @@ impl Segments {
     /// Returns the sum of all segments' maximum file sizes, in bytes.
     pub(crate) fn capacity(&self) -> u64 {
         self.capacity
+    }
+
+    /// Returns the sum of all segments' current file sizes, in bytes.
+    pub(crate) fn file_bytes(&self) -> u64 {
+        self.file_bytes
+    }
+
+    /// Records the current size of a segment's file.
+    pub(crate) fn set_file_bytes(&mut self, ordinal: Ordinal, bytes: u64) {
+        let previous = std::mem::replace(&mut self.get_mut(ordinal).file_bytes, bytes);
+        self.file_bytes = self.file_bytes - previous + bytes;
     }
 
     /// Returns an upper bound on the live bytes in all segments.
@@ -205,11 +251,8 @@ impl Segments {
         region: u64,
         locations: impl Iterator<Item = Location>,
     ) {
-        for_each_run(locations, |run| {
-            let live = self.get_mut(run.segment).live.entry(region).or_default();
-            live.entries += run.entries;
-            live.bytes += run.bytes;
-            self.live_bytes += run.bytes;
+        for_each_run(locations, |Run { segment, entries, bytes }| {
+            self.retain(region, segment, LiveData { entries, records: 0, bytes });
         });
     }
 
@@ -226,10 +269,7 @@ impl Segments {
 
     /// Marks a base or state record of size `bytes` as live data of `region`.
     pub(crate) fn retain_record(&mut self, region: u64, segment: Ordinal, bytes: u64) {
-        let live = self.get_mut(segment).live.entry(region).or_default();
-        live.records += 1;
-        live.bytes += bytes;
-        self.live_bytes += bytes;
+        self.retain(region, segment, LiveData { entries: 0, records: 1, bytes });
     }
 
     /// Marks a base or state record of size `bytes` as garbage.
@@ -237,9 +277,22 @@ impl Segments {
         self.release(region, segment, LiveData { entries: 0, records: 1, bytes });
     }
 
+    fn retain(&mut self, region: u64, segment: Ordinal, retained: LiveData) {
+        self.live_bytes += retained.bytes;
+        let segment = self.get_mut(segment);
+        segment.live_entries += retained.entries;
+        segment.live_bytes += retained.bytes;
+        let live = segment.live.entry(region).or_default();
+        live.entries += retained.entries;
+        live.records += retained.records;
+        live.bytes += retained.bytes;
+    }
+
     fn release(&mut self, region: u64, segment: Ordinal, released: LiveData) {
         self.live_bytes -= released.bytes;
         let segment = self.get_mut(segment);
+        segment.live_entries -= released.entries;
+        segment.live_bytes -= released.bytes;
         let live = segment.live.get_mut(&region).expect("released data should have been live");
         live.entries -= released.entries;
         live.records -= released.records;
@@ -284,7 +337,7 @@ mod tests {
     use super::*;
 
     fn segment(name: u64) -> Segment {
-        Segment { name, capacity: 100, file: None, live: FxHashMap::default() }
+        Segment::new(name, 100)
     }
 
     fn location(segment: Ordinal) -> Location {

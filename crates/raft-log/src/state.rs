@@ -23,6 +23,11 @@ pub(crate) struct State {
     pub(crate) durable: Ticket,
     /// The name of the oldest live segment. The next write records it on disk.
     pub(crate) oldest: u64,
+    /// The value of `statistics.written_bytes` when the log became busy, or `None` while it is idle
+    /// (see [`RaftLog::set_idle`](crate::RaftLog::set_idle)).
+    pub(crate) busy_since: Option<u64>,
+    /// The total size of the spare files, including a partly zero-filled one.
+    pub(crate) spare_bytes: u64,
     pub(crate) statistics: Statistics,
 }
 
@@ -48,6 +53,10 @@ impl PreparedBatch {
 }
 
 impl State {
+    pub(crate) fn is_idle(&self) -> bool {
+        self.busy_since.is_none()
+    }
+
     /// Appends a batch. If the batch is invalid, returns an error and changes nothing.
     pub(crate) fn append(&mut self, batch: PreparedBatch) -> Result<Ticket> {
         self.check(&batch.operations)?;
@@ -64,6 +73,8 @@ impl State {
                 Operation::Append { region, entries } => {
                     ensure_region(index, group, region);
                     statistics.entries += entries.len() as u64;
+                    statistics.appended_bytes +=
+                        entries.iter().map(|entry| entry.data.len() as u64).sum::<u64>();
                     append(index, group, ticket, region, entries, &mut crcs);
                 }
                 Operation::PutState { region, state } => {

@@ -139,7 +139,8 @@ impl RaftLogWriter {
         head.copy_from_slice(&frame.encode(body));
 
         let end = group.offset + buffer.len() as u32;
-        if open.allocated < end {
+        let must_grow = open.allocated < end;
+        if must_grow {
             open.allocated = end;
             let grow_by = end.max(GROW_BYTES_MIN).min(self.shared.options.grow_bytes);
             let allocated = end.saturating_add(grow_by).min(open.capacity);
@@ -156,6 +157,9 @@ impl RaftLogWriter {
         }
         open.file.write(buffer, u64::from(group.offset))?;
         open.file.sync()?;
+        if must_grow {
+            self.shared.record_len(open.ordinal, &open.file)?;
+        }
 
         open.end = end;
         open.last_number = group.number;
@@ -189,9 +193,10 @@ impl RaftLogWriter {
         {
             let mut state = self.shared.state();
             state.index.segments.get_mut(ordinal).file = Some(file.clone());
-            state.statistics.spares = self.spares.len();
+            state.index.segments.set_file_bytes(ordinal, u64::from(allocated));
             state.statistics.spares_used += u64::from(spare.is_some());
         }
+        self.update_spare_statistics();
         self.open = Some(OpenSegment {
             ordinal,
             name,
@@ -208,7 +213,9 @@ impl RaftLogWriter {
     /// Seals the oldest full segment by writing its footer.
     pub(crate) fn seal_oldest_full(&mut self) -> engine::Result<()> {
         let Some(full) = self.full.pop_front() else { return Ok(()) };
-        let OpenSegment { name, capacity, file, end, last_number, footer: mut bytes, .. } = full;
+        let OpenSegment {
+            ordinal, name, capacity, file, end, last_number, footer: mut bytes, ..
+        } = full;
         let frame = Frame {
             kind: FrameKind::Footer,
             version: VERSION,
@@ -222,7 +229,9 @@ impl RaftLogWriter {
         };
         let frame = frame.encode(&bytes);
         bytes.extend_from_slice(&frame);
-        match file.write(&bytes, u64::from(capacity) - bytes.len() as u64) {
+        let written = file.write(&bytes, u64::from(capacity) - bytes.len() as u64);
+        self.shared.record_len(ordinal, &file)?;
+        match written {
             // The footer is optional. Without it, recovery scans the segment instead.
             Err(error) if is_disk_full_error(&error) => return Ok(()),
             written => written?,

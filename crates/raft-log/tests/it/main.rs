@@ -9,4 +9,5 @@ mod golden;
 mod model;
 mod property;
 mod rewrites;
+mod space;
 mod threads;
