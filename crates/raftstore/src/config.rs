@@ -12,7 +12,8 @@ pub struct StoreConfig {
     pub store_id: StoreId,
     /// The Raft configuration for all peers. Each peer overrides the node ID and the applied index.
     pub core: Config,
-    /// The interval between Raft log GC checks, in ticks.
+    /// The interval between Raft log GC checks, in ticks. This is also how long a log truncation
+    /// waits for the engine to flush by itself, before it forces an engine sync.
     pub log_gc_ticks: u32,
     /// The number of applied entries in a region's log at which the leader proposes a log
     /// compaction.
@@ -22,6 +23,11 @@ pub struct StoreConfig {
     pub log_gc_bytes: u64,
     /// The number of applied entries that log compaction retains for a lagging follower.
     pub log_gc_retain_entries: u64,
+    /// The number of ticks with few writes after which the store counts as idle. An idle store
+    /// frees all of its Raft log except the open segment.
+    pub log_idle_ticks: u64,
+    /// The maximum payload bytes that an idle store appends to its log within `log_idle_ticks`.
+    pub log_idle_bytes: u64,
     /// The interval, in ticks, at which a leader sends a region heartbeat to the scheduler if the
     /// region has not changed.
     pub report_ticks: u32,
@@ -80,6 +86,8 @@ impl StoreConfig {
             log_gc_entries: 73_000,
             log_gc_bytes: 72 << 20,
             log_gc_retain_entries: 73_000,
+            log_idle_ticks: 200,
+            log_idle_bytes: 512 << 10,
             report_ticks: 600,
             down_ticks: 20,
             split_check_ticks: 100,

@@ -106,6 +106,9 @@ pub enum Output<A> {
     Send(Box<StoreMessage>),
     /// Fsync the Raft log, then deliver [`Input::LogSynced`].
     SyncLog,
+    /// Run Raft log maintenance soon, because the log may have space to free. The driver must also
+    /// run maintenance periodically while the log is growing.
+    MaintainLog,
     /// Fsync the engine, then deliver [`Input::EngineSynced`].
     SyncEngine,
     /// Pass this task to the applier.

@@ -24,6 +24,10 @@ pub const MUTANTS: &[(&str, &str)] = &[
         "log compaction removes entries needed to recover the engine",
     ),
     (
+        "log_truncated_before_engine_flush",
+        "a queued log truncation removes entries whose writes the engine can still lose",
+    ),
+    (
         "nobody_asks_whether_it_is_a_member",
         "a removed peer is never destroyed unless it is notified of its removal",
     ),

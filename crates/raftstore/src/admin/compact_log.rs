@@ -1,5 +1,8 @@
 //! CompactLog: truncates a region's Raft log. Each replica truncates once the applied entries are
 //! durable in its engine.
+//!
+//! The command limits the log of one region, even if a follower is down. Each store also truncates
+//! logs locally, to limit the log of all regions together (`store/log_gc.rs`).
 
 use raft_log::{LogBatch, RaftLog};
 use types::{PeerId, RegionId, marks::mutant};
@@ -10,7 +13,7 @@ use crate::{
     config::StoreConfig,
     error::Result,
     peer::Peer,
-    store::AfterSync,
+    store::{Context, Truncations},
 };
 
 /// Proposes a log compaction if the region's log has too many entries or bytes. The compaction
@@ -63,20 +66,20 @@ pub(crate) fn apply<A>(
     Outcome::Changed(Vec::new())
 }
 
-/// Schedules the log truncation to run after the next engine fsync.
-pub(crate) fn post_apply(
-    log: &RaftLog,
+/// Queues the log truncation until the applied entries are durable in the engine.
+pub(crate) fn post_apply<A>(
+    cx: &Context<A>,
     region_id: RegionId,
     peer_id: PeerId,
     index: u64,
-    after_sync: &mut Vec<AfterSync>,
+    truncations: &mut Truncations,
 ) -> Result<()> {
     if mutant!("log_compacted_before_engine_sync") {
         let mut batch = LogBatch::new();
         batch.compact_to(region_id.0, index);
-        log.append(batch)?;
+        cx.log.append(batch)?;
     } else {
-        after_sync.push(AfterSync::CompactLog(region_id, peer_id, index));
+        truncations.push(cx, region_id, peer_id, index);
     }
     Ok(())
 }

@@ -1,9 +1,11 @@
 //! The thread that fsyncs the Raft log, and runs log maintenance when no fsync is pending.
+//! Under sustained load an fsync is always pending, so the thread also recycles segments between
+//! fsyncs.
 //!
 //! An idle poll thread fsyncs the log inline. It does so only while the log writer is free, so the
 //! two threads never block each other.
 
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
 use raft_log::{RaftLog, RaftLogWriter, Ticket};
 use runtime::Clock;
@@ -65,7 +67,7 @@ impl LogWriter {
 
     /// Fsyncs the log on the calling thread. The caller must ensure that the writer is free.
     pub(super) fn sync(&self) -> raft_log::Result<Ticket> {
-        let mut writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut writer = self.writer();
         let (appended, start) = (self.log.statistics().entries, self.clock.monotonic());
         let ticket = writer.sync()?;
         let elapsed = self.clock.monotonic().saturating_sub(start);
@@ -97,8 +99,31 @@ impl LogWriter {
         self.condvar.notify_one();
     }
 
+    /// Fsyncs the log and reports the durable ticket. Then runs one recycling step, if one is due.
+    fn sync_and_recycle(&self, report: impl Fn(Ticket)) -> raft_log::Result<()> {
+        let ticket = self.sync()?;
+        report(ticket);
+        let durable = self.writer().recycle(MAINTENANCE_BYTES)?.durable;
+        if ticket < durable {
+            report(durable);
+        }
+        Ok(())
+    }
+
+    /// Runs one maintenance step and reports the durable ticket. Returns whether more work is left.
+    fn maintain(&self, report: impl Fn(Ticket)) -> raft_log::Result<bool> {
+        let maintenance = self.writer().maintain(MAINTENANCE_BYTES)?;
+        report(maintenance.durable);
+        Ok(maintenance.more)
+    }
+
+    fn writer(&self) -> MutexGuard<'_, RaftLogWriter> {
+        self.writer.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Runs the log thread until it is stopped or fails.
     pub(super) fn run<A, W>(&self, inbox: &Arc<Inbox<A, W>>) {
+        let report = |ticket| inbox.push_unbounded(InboxItem::Input(Input::LogSynced(ticket)));
         loop {
             let requests = {
                 let mut requests = self.requests.lock().unwrap_or_else(PoisonError::into_inner);
@@ -111,17 +136,12 @@ impl LogWriter {
                 return;
             }
             let result = if requests.sync {
-                self.sync().map(|ticket| (ticket, false))
+                self.sync_and_recycle(report).map(|()| false)
             } else {
-                self.writer
-                    .lock()
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .maintain(MAINTENANCE_BYTES)
-                    .map(|maintenance| (maintenance.durable, maintenance.more))
+                self.maintain(report)
             };
             match result {
-                Ok((ticket, more)) => {
-                    inbox.push_unbounded(InboxItem::Input(Input::LogSynced(ticket)));
+                Ok(more) => {
                     let requests = self.requests.lock().unwrap_or_else(PoisonError::into_inner);
                     if more && !requests.sync && !requests.stop {
                         drop(requests);

@@ -67,8 +67,8 @@ pub(super) struct PollState<W> {
     ticker: Ticker,
     /// Whether the log thread may still be using the log writer.
     log_busy: bool,
-    /// Whether the log has grown since the last maintenance request.
-    log_grew: bool,
+    /// Whether the log has grown, shrunk or become idle since the last maintenance request.
+    log_changed: bool,
     /// The disk space level last delivered to the store.
     disk_space: DiskSpace,
     /// The number of work items outstanding on the apply thread.
@@ -92,7 +92,7 @@ impl<W> PollState<W> {
             ticks: TickTimes::new(now),
             ticker: Ticker::new(now, tick),
             log_busy: false,
-            log_grew: false,
+            log_changed: false,
             disk_space: DiskSpace::default(),
             applying: 0,
             outbox: Vec::new(),
@@ -164,8 +164,8 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
             self.state.disk_space = disk_space;
             self.store.step(Input::DiskSpace(disk_space))?;
         }
-        if self.state.log_grew && !self.state.log_busy {
-            (self.state.log_grew, self.state.log_busy) = (false, true);
+        if self.state.log_changed && !self.state.log_busy {
+            (self.state.log_changed, self.state.log_busy) = (false, true);
             self.log.request_maintenance();
         }
         Ok(())
@@ -221,7 +221,7 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
             if !self.state.must_sync {
                 return Ok(());
             }
-            (self.state.must_sync, self.state.log_grew) = (false, true);
+            (self.state.must_sync, self.state.log_changed) = (false, true);
             let is_heavy = INLINE_BYTES < std::mem::take(&mut self.state.log_bytes)
                 || INLINE_WAITERS < self.state.waiters.len();
             if self.state.log_busy || !is_inbox_empty || is_heavy {
@@ -238,6 +238,7 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
         match output {
             Output::Send(message) => self.enqueue_message(message),
             Output::SyncLog => self.state.must_sync = true,
+            Output::MaintainLog => self.state.log_changed = true,
             Output::Apply(task) => self.state.work.push(Work::Task(task)),
             Output::Install { peer_id, descriptor } => {
                 self.state.work.push(Work::Install { peer_id, descriptor });

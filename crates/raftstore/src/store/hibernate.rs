@@ -83,6 +83,15 @@ impl Hibernator {
         other_stores(peer, config.store_id).all(|store| self.is_reachable(config, now, store))
     }
 
+    /// Returns the stores that share a hibernated region with this store, but have stopped pinging.
+    pub(super) fn unreachable_partners(
+        &self,
+        config: &StoreConfig,
+        now: u64,
+    ) -> impl Iterator<Item = StoreId> {
+        self.partners.keys().copied().filter(move |store| !self.is_reachable(config, now, *store))
+    }
+
     fn add(&mut self, leader: StoreId, others: impl Iterator<Item = StoreId>, now: u64) {
         *self.by_leader.entry(leader).or_default() += 1;
         for store in others {

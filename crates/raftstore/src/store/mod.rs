@@ -13,6 +13,7 @@ mod context;
 mod drain;
 mod hibernate;
 mod lifecycle;
+mod log_gc;
 mod messages;
 mod open;
 mod reads;
@@ -23,17 +24,18 @@ mod resolved;
 mod snapshots;
 mod split_checker;
 mod status;
+mod truncations;
 mod worklist;
 
 use std::collections::{BTreeMap, VecDeque};
 
 use raft_log::{LogBatch, Ticket};
 use types::{
-    KeyRange, PeerId, Region, RegionId, TimeStamp,
+    KeyRange, Region, RegionId, TimeStamp,
     marks::{mutant, sometimes},
 };
 
-use self::{context::Context, region_map::RegionMap, worklist::Worklist};
+use self::{region_map::RegionMap, worklist::Worklist};
 use crate::{
     admin::{compact_log, force_leader::PendingForceLeader},
     apply::{Applied, Effect},
@@ -46,15 +48,17 @@ pub use crate::{
     events::{Input, Output},
     request::{DiskSpace, Request, RequestKind, Response, Token},
 };
+pub(crate) use context::Context;
 pub(crate) use lifecycle::initial_log;
 pub use open::bootstrap;
 pub use reads::check_read;
+pub(crate) use truncations::Truncations;
 
 /// An action that must wait until the engine's current contents are durable.
 #[derive(Debug)]
 pub(crate) enum AfterSync {
-    /// Truncate a peer's log up to this index.
-    CompactLog(RegionId, PeerId, u64),
+    /// Run the log truncations that have waited too long for an engine flush.
+    TruncateLogs,
     /// Remove the log of a destroyed peer and release its ranges.
     FinishDestroy(RegionId),
     /// Delete the files of a region's received snapshots, up to this log position.
@@ -79,6 +83,8 @@ pub struct Store<A> {
     pub(crate) after_sync: Vec<AfterSync>,
     /// Actions that wait for the engine sync in progress.
     syncing: Option<Vec<AfterSync>>,
+    truncations: Truncations,
+    log_gc: log_gc::LogGc,
     disk_space: DiskSpace,
     pub(crate) hibernator: hibernate::Hibernator,
     reporter: reports::Reporter,
@@ -116,7 +122,7 @@ impl<A> Store<A> {
     pub fn step(&mut self, input: Input<A>) -> Result<()> {
         let cx = &mut self.cx;
         match input {
-            Input::Tick => self.tick(),
+            Input::Tick => self.tick()?,
             Input::TicksMissed => self.expire_leases(),
             Input::Message(message) => self.on_message(*message)?,
             Input::Request(request) => self.on_request(request)?,
@@ -245,7 +251,7 @@ impl<A> Store<A> {
         Ok(must_sync)
     }
 
-    fn tick(&mut self) {
+    fn tick(&mut self) -> Result<()> {
         self.cx.ticks += 1;
         let due = self.tick_peers();
         for region_id in due.leaderless {
@@ -266,6 +272,9 @@ impl<A> Store<A> {
         if let Some(drain) = &mut self.drain {
             drain.tick(cx, &mut self.hibernator);
         }
+        self.truncations.tick(cx, &mut self.after_sync)?;
+        self.log_gc.tick(cx, &self.regions, &self.hibernator, &mut self.truncations);
+        Ok(())
     }
 
     /// Ticks every peer that is awake.
@@ -288,6 +297,7 @@ impl<A> Store<A> {
             }
             if is_gc_tick && peer.is_leader() {
                 compact_log::propose_if_due(&cx.config, &cx.log, peer);
+                self.log_gc.observe_followers(&cx.config, &cx.log, cx.ticks, peer);
             }
             if is_gc_tick && peer.node.storage().has_snapshot() {
                 peer.expire_snapshot(cx.ticks, cx.config.snapshot_ticks, &mut cx.out);
@@ -396,13 +406,16 @@ impl<A> Store<A> {
                 peer.post_apply_conf_change(change, region, state.index);
             }
             Effect::Split { regions } => self.replace_region(&regions[0]),
-            Effect::CompactLog { index } => compact_log::post_apply(
-                &self.cx.log,
-                region_id,
-                peer.id,
-                *index,
-                &mut self.after_sync,
-            )?,
+            Effect::CompactLog { index } => {
+                let peer_id = peer.id;
+                compact_log::post_apply(
+                    &self.cx,
+                    region_id,
+                    peer_id,
+                    *index,
+                    &mut self.truncations,
+                )?;
+            }
             Effect::Installed { region } => {
                 peer.lifecycle.finish_install();
                 self.regions.release_installing(region_id);
@@ -441,15 +454,7 @@ impl<A> Store<A> {
         let mut batch = LogBatch::new();
         for action in self.syncing.take().unwrap_or_default() {
             match action {
-                AfterSync::CompactLog(region_id, peer_id, index) => {
-                    let is_same_peer =
-                        self.cx.peers.get(&region_id).is_some_and(|peer| peer.id == peer_id);
-                    let last =
-                        self.cx.log.bounds(region_id.0).map_or(0, |bounds| bounds.last_index);
-                    if is_same_peer && index <= last {
-                        batch.compact_to(region_id.0, index);
-                    }
-                }
+                AfterSync::TruncateLogs => self.truncations.on_engine_synced(&mut self.cx)?,
                 AfterSync::FinishDestroy(region_id) => {
                     // If the region has a peer on this store again, that peer is newer and now owns
                     // the log (see `create_child`).
@@ -469,6 +474,7 @@ impl<A> Store<A> {
         }
         if !batch.is_empty() {
             self.cx.log.append(batch)?;
+            self.cx.out.push(Output::MaintainLog);
         }
         Ok(())
     }

@@ -71,6 +71,8 @@ impl<A> Store<A> {
             force_leaders: Default::default(),
             after_sync: Vec::new(),
             syncing: None,
+            truncations: Default::default(),
+            log_gc: Default::default(),
             disk_space: Default::default(),
             hibernator: Default::default(),
             reporter: Default::default(),

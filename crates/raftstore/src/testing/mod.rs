@@ -54,6 +54,9 @@ pub struct Node {
     applier: Applier<KvMachine>,
     tasks: VecDeque<Task>,
     needs_log_sync: bool,
+    needs_log_maintenance: bool,
+    /// The number of ticks on which log maintenance has run.
+    pub log_maintenance_runs: u64,
     needs_engine_sync: bool,
     snapshot_jobs: VecDeque<RegionId>,
     /// The peak number of concurrent snapshot generation jobs.
@@ -112,6 +115,7 @@ enum ReadTarget {
 #[derive(Debug)]
 pub struct Cluster {
     config: StoreConfig,
+    log_options: raft_log::Options,
     rng: Rng,
     /// The running stores.
     pub nodes: BTreeMap<StoreId, Node>,
@@ -172,8 +176,21 @@ impl Cluster {
     /// Creates a cluster with the store IDs 1 to `stores`. One region covers all keys, with a peer
     /// on each of the first `replicas` stores.
     pub fn new(seed: u64, stores: u64, replicas: u64, config: StoreConfig) -> Cluster {
+        let log_options = raft_log::Options { segment_bytes: 1 << 16, ..Default::default() };
+        Cluster::with_log_options(seed, stores, replicas, config, log_options)
+    }
+
+    /// Like [`Cluster::new`], but with the given Raft log options.
+    pub fn with_log_options(
+        seed: u64,
+        stores: u64,
+        replicas: u64,
+        config: StoreConfig,
+        log_options: raft_log::Options,
+    ) -> Cluster {
         let mut cluster = Cluster {
             config,
+            log_options,
             rng: Rng::new(seed),
             nodes: BTreeMap::new(),
             stopped: BTreeMap::new(),
@@ -234,9 +251,8 @@ impl Cluster {
     pub fn start(&mut self, id: StoreId) {
         let Some((fs, engine)) = self.stopped.remove(&id) else { return };
         let shared: Arc<dyn Fs> = Arc::new(fs.clone());
-        let options = raft_log::Options { segment_bytes: 1 << 16, ..raft_log::Options::default() };
         let (log, log_writer) =
-            RaftLog::open(Arc::clone(&shared), &dir().join("raft"), &options).unwrap();
+            RaftLog::open(Arc::clone(&shared), &dir().join("raft"), &self.log_options).unwrap();
         let snapshots = Snapshots::open(shared, &dir().join("snapshots")).unwrap();
         let config = StoreConfig { store_id: id, ..self.config.clone() };
         let rng = self.rng.fork();
@@ -259,6 +275,8 @@ impl Cluster {
             applier,
             tasks: VecDeque::new(),
             needs_log_sync: false,
+            needs_log_maintenance: false,
+            log_maintenance_runs: 0,
             needs_engine_sync: false,
             snapshot_jobs: VecDeque::new(),
             max_snapshot_jobs: 0,
@@ -405,7 +423,8 @@ impl Cluster {
         for output in outputs {
             match output {
                 Output::Send(message) => messages.push(*message),
-                Output::SyncLog => node.needs_log_sync = true,
+                Output::SyncLog => (node.needs_log_sync, node.needs_log_maintenance) = (true, true),
+                Output::MaintainLog => node.needs_log_maintenance = true,
                 Output::SyncEngine => node.needs_engine_sync = true,
                 Output::Apply(task) => node.tasks.push_back(task),
                 Output::Install { peer_id, descriptor } => {
@@ -506,9 +525,14 @@ impl Cluster {
         self.step(id, Input::RegionFetched(region));
     }
 
-    /// Delivers one tick to a store.
+    /// Delivers one tick to a store, and runs log maintenance if the log has changed.
     pub fn tick(&mut self, id: StoreId) {
         self.step(id, Input::Tick);
+        let Some(node) = self.nodes.get_mut(&id) else { return };
+        if std::mem::take(&mut node.needs_log_maintenance) {
+            node.log_maintenance_runs += 1;
+            while node.log_writer.maintain(1 << 20).unwrap().more {}
+        }
     }
 
     /// Runs one randomly chosen background job of a store, such as an fsync or an apply batch.

@@ -8,6 +8,7 @@ mod drain;
 mod force_leader;
 mod hibernate;
 mod ids;
+mod log_gc;
 mod project2b;
 mod project2c;
 mod project3b;

@@ -317,6 +317,24 @@ fn single_store_serves_lease_reads_and_recovers() {
 }
 
 #[test]
+fn idle_store_frees_its_log() {
+    let cluster = Cluster::new(1);
+    let value = "v".repeat(100 << 10);
+    for _ in 0..50 {
+        cluster.put("a", &value);
+    }
+    let (fs, _) = &cluster.disks[&StoreId(1)];
+    let files = || fs.list(&dir("raft")).unwrap();
+    for _ in 0..3000 {
+        if files().len() == 1 {
+            return;
+        }
+        std::thread::park_timeout(Duration::from_millis(10));
+    }
+    panic!("only the open segment should remain: {:?}", files());
+}
+
+#[test]
 fn both_regions_serve_after_split() {
     let cluster = Cluster::new(3);
     cluster.put("a", "1");

@@ -81,6 +81,10 @@ pub(super) struct Options {
     pub(super) snapshots_max: usize,
     /// The size of a Raft log segment in bytes.
     pub(super) segment_bytes: u32,
+    /// The Raft log's `purge_bytes`, in segments.
+    pub(super) purge_segments: u64,
+    /// The probability per tick that an engine flushes by itself.
+    pub(super) flush_probability: f64,
     /// The number of scheduler members.
     pub(super) schedulers: usize,
     /// The mean interval between scheduler member replacements. 0 disables them.
@@ -169,7 +173,9 @@ impl Options {
             read_delay,
             snapshot_delay: log_uniform(rng, 1_000.0, 2_000_000.0) as u64,
             snapshots_max: 1 + index(rng, 4),
-            segment_bytes: *pick(rng, &[16 << 10, 64 << 10, 1 << 20]),
+            segment_bytes: *pick(rng, &[4 << 10, 16 << 10, 64 << 10, 1 << 20]),
+            purge_segments: 4,
+            flush_probability: 0.0,
             schedulers: *pick(&mut seed.stream("schedulers"), &[1, 3]),
             replace_interval: 0,
             schedule: ScheduleConfig::default(),
@@ -181,6 +187,11 @@ impl Options {
         options.executes_operators = rng.chance(0.7);
         options.schedule = schedule(rng, options.down_after);
         options.store.hibernate_ticks = *pick(rng, &[2, 24, 24]);
+        let rng = &mut seed.stream("log gc");
+        options.purge_segments = *pick(rng, &[4, 8]);
+        options.flush_probability = *pick(rng, &[0.0, 0.02, 0.2]);
+        options.store.log_idle_ticks = rng.range(2..=50);
+        options.store.log_idle_bytes = log_uniform(rng, 100.0, 100_000.0) as u64;
         let rng = &mut seed.stream("losses");
         options.persist_timestamp_interval = log_uniform(rng, 1e6, 10e6) as u64;
         options.ends_with_quorum_loss = 1 < swarm.machines && rng.chance(0.25);

@@ -27,6 +27,12 @@ const COMMON_PROBES: &[&str] = &[
     "store: early vote request is buffered",
     "store: buffered vote request is delivered to a split child",
     "store: lease is suspended because followers may have applied more",
+    "store: leader has old log entries",
+    "store: follower has old log entries",
+    "store: hibernated peer has old log entries",
+    "store: follower retains old log entries for other members",
+    "store: log truncation follows an engine flush",
+    "store: log truncation forces an engine sync",
 ];
 
 /// Coverage probes that a batch of 100 seeds may miss.

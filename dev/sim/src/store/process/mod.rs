@@ -119,7 +119,7 @@ impl StoreProcess {
         let log_options = raft_log::Options {
             segment_bytes: options.segment_bytes,
             cache_bytes: 16 << 10,
-            purge_bytes: 4 * u64::from(options.segment_bytes),
+            purge_bytes: options.purge_segments * u64::from(options.segment_bytes),
             spares_max: 1,
             grow_bytes: 4 << 10,
         };
@@ -233,6 +233,7 @@ impl StoreProcess {
             Event::Tick => {
                 context.timer(context.harness.options.tick, Event::Tick.into());
                 self.tick(context)?;
+                flush_engine_at_random(context)?;
                 self.maintain(context)
             }
             Event::Envelope(envelope) => self.receive(envelope, context),
@@ -350,6 +351,8 @@ impl StoreProcess {
                 | Output::Lease { .. }
                 | Output::PeerStopped { .. }
                 | Output::Resolved { .. }
+                // Log maintenance runs on every tick.
+                | Output::MaintainLog
                 | Output::ReportSplit { .. }
                 | Output::LeadersDrained { .. } => {}
                 Output::ScanLocks { since } => {
@@ -424,6 +427,14 @@ fn stop_on_error(result: StepResult, context: &mut ProcessContext<'_>) {
     if let Err(Failure(property, error)) = result {
         fatal(context, property, &error.to_string());
     }
+}
+
+/// Occasionally makes the engine durable without a sync request, as a memtable flush does.
+fn flush_engine_at_random(context: &mut ProcessContext<'_>) -> StepResult {
+    if context.rng.chance(context.harness.options.flush_probability) {
+        context.disk.engine.flush().or_violates("engine flush succeeds")?;
+    }
+    Ok(())
 }
 
 /// Samples the latency of the next disk operation, including any stall.
