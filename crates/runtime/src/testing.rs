@@ -97,10 +97,12 @@ struct Disk {
     is_killed: bool,
 }
 
-#[derive(Clone, Copy)]
-struct Entry {
-    inode: u64,
-    is_dir: bool,
+/// A directory entry. Files and directories are identified by their inode.
+enum Entry {
+    File(u64),
+    Dir(u64),
+    /// A symbolic link, with its target.
+    Link(PathBuf),
 }
 
 /// The simulated on-disk state of a file.
@@ -332,15 +334,19 @@ impl Disk {
         let mut entries = BTreeMap::new();
         for entry in fs::read_dir(handle)? {
             let entry = entry?;
-            let found = Entry { inode: entry.ino(), is_dir: entry.file_type()?.is_dir() };
-            if !found.is_dir {
-                match self.image(found.inode, &entry.path()) {
-                    // The file was removed concurrently.
-                    Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                    result => drop(result?),
-                }
+            let (inode, kind) = (entry.ino(), entry.file_type()?);
+            let found = if kind.is_dir() {
+                Ok(Entry::Dir(inode))
+            } else if kind.is_symlink() {
+                fs::read_link(entry.path()).map(Entry::Link)
+            } else {
+                self.image(inode, &entry.path()).map(|_| Entry::File(inode))
+            };
+            match found {
+                // The file was removed concurrently.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                found => drop(entries.insert(entry.file_name(), found?)),
             }
-            entries.insert(entry.file_name(), found);
         }
         self.dirs.insert(inode, entries);
         Ok(())
@@ -350,9 +356,10 @@ impl Disk {
         fs::create_dir_all(to)?;
         for (name, entry) in self.dirs.get(&dir).into_iter().flatten() {
             let path = to.join(name);
-            match entry.is_dir {
-                true => self.materialize(entry.inode, &path)?,
-                false => self.files[&entry.inode].materialize(&path)?,
+            match entry {
+                Entry::Dir(inode) => self.materialize(*inode, &path)?,
+                Entry::File(inode) => self.files[inode].materialize(&path)?,
+                Entry::Link(target) => std::os::unix::fs::symlink(target, path)?,
             }
         }
         Ok(())
