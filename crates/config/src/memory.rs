@@ -112,15 +112,15 @@ impl MemorySettings {
         self.sixteenths(1).min(ByteSize(limits::RAFT_BYTES_WAITING_MAX as u64))
     }
 
-    /// Returns the target SST size for a new store. Existing files keep their size.
+    /// Returns the target size of new SSTs. Existing files keep their size.
     pub fn table(&self) -> ByteSize {
         self.limit.share(1, 16).min(SST_SIZE_MAX)
     }
 
-    /// Returns the memory used by compactions. Each compaction buffers its output file, and some
-    /// blocks from each of its input files.
-    fn compaction_memory(&self) -> u64 {
-        2 * self.table().0 * self.compactions() as u64
+    /// Returns the memory for the indexes and Bloom filters of SSTs. Further indexes and filters
+    /// are read through the block cache.
+    pub fn indexes(&self) -> ByteSize {
+        self.limit.share(1, 8)
     }
 
     /// Returns the number of concurrent compactions.
@@ -136,7 +136,7 @@ impl MemorySettings {
 
     fn sixteenths(&self, parts: u64) -> ByteSize {
         // Reserve 1/8 for fragmentation, because the allocator cannot release a partly used page.
-        let fixed = PROCESS_BASELINE.0 + REQUEST.0 + self.compaction_memory();
+        let fixed = PROCESS_BASELINE.0 + REQUEST.0 + self.indexes().0;
         let shared = self.limit.0.saturating_sub(fixed) / 8 * 7;
         // Distribute at least a third of the limit, even if it barely covers the fixed overhead.
         let shared = shared.max(self.limit.0 / 3);
@@ -163,7 +163,7 @@ mod tests {
                 memory.messages(),
             ];
             let store = REQUEST.0
-                + memory.compaction_memory()
+                + memory.indexes().0
                 + shares.iter().map(|share| share.0).sum::<u64>();
             let all = PROCESS_BASELINE.0 + stores as u64 * store;
             assert!(all <= mib << 20, "shares total {all} bytes, which exceeds {mib} MiB");

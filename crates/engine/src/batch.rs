@@ -1,6 +1,6 @@
 //! Write batches, the engine's unit of atomicity.
 
-use types::Bytes;
+use types::{Bytes, KeyRange};
 
 use crate::{ColumnFamily, Error, KEY_BYTES_MAX, Result};
 
@@ -16,13 +16,23 @@ pub(crate) fn owned(bytes: &Bytes) -> Bytes {
     if bytes.len() < SHARE_BYTES_MIN { Bytes::copy_from_slice(bytes) } else { bytes.clone() }
 }
 
-/// A write to a single key.
+/// One write of a batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Op {
     /// Sets a key to a value. An empty value is distinct from a missing key.
     Put(ColumnFamily, Bytes, Bytes),
     /// Deletes a key, if it exists.
     Delete(ColumnFamily, Bytes),
+    /// Deletes all keys in a non-empty range.
+    DeleteRange(ColumnFamily, KeyRange),
+}
+
+impl Op {
+    /// Returns the column family that the operation writes to.
+    pub fn cf(&self) -> ColumnFamily {
+        let (Op::Put(cf, ..) | Op::Delete(cf, _) | Op::DeleteRange(cf, _)) = self;
+        *cf
+    }
 }
 
 /// A list of writes that are applied atomically. If a key is written more than once, the last write
@@ -31,28 +41,12 @@ pub enum Op {
 pub struct WriteBatch {
     ops: Vec<Op>,
     bytes: usize,
-    /// True if all keys and values have already been passed through [`owned`], so an engine can
-    /// keep them in memory without copying them again.
-    are_owned: bool,
 }
 
 impl WriteBatch {
     /// Creates an empty batch.
     pub fn new() -> WriteBatch {
         WriteBatch::default()
-    }
-
-    /// Creates an empty batch whose keys and values an engine can keep in memory without copying.
-    /// The caller must only add keys and values that were returned by [`owned`].
-    pub(crate) fn new_owned() -> WriteBatch {
-        WriteBatch { are_owned: true, ..WriteBatch::default() }
-    }
-
-    /// Returns the function that an engine applies to each key and value of this batch before
-    /// keeping it in memory. The function normally calls [`owned`]. If the batch was created with
-    /// [`new_owned`](WriteBatch::new_owned), the function returns its argument unchanged.
-    pub(crate) fn to_owned_fn(&self) -> fn(Bytes) -> Bytes {
-        if self.are_owned { |bytes| bytes } else { |bytes| owned(&bytes) }
     }
 
     /// Sets `key` to `value`.
@@ -74,6 +68,14 @@ impl WriteBatch {
         self.ops.push(Op::Delete(cf.into(), key));
     }
 
+    /// Deletes all keys in `range`.
+    pub(crate) fn delete_range(&mut self, cf: ColumnFamily, range: KeyRange) {
+        if !range.is_empty() {
+            self.bytes += range.start.len() + range.end.len();
+            self.ops.push(Op::DeleteRange(cf, range));
+        }
+    }
+
     /// Returns the operations in order.
     pub fn ops(&self) -> &[Op] {
         &self.ops
@@ -87,8 +89,9 @@ impl WriteBatch {
     /// Rejects empty and oversized keys. Callers normally validate keys much earlier. This check
     /// ensures that an invalid key can never make an engine panic or lose a write.
     pub(crate) fn check(&self) -> Result<()> {
-        let mut lengths = self.ops.iter().map(|op| match op {
-            Op::Put(_, key, _) | Op::Delete(_, key) => key.len(),
+        let mut lengths = self.ops.iter().filter_map(|op| match op {
+            Op::Put(_, key, _) | Op::Delete(_, key) => Some(key.len()),
+            Op::DeleteRange(..) => None,
         });
         match lengths.find(|len| !(1..=KEY_BYTES_MAX).contains(len)) {
             None => Ok(()),

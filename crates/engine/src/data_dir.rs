@@ -23,14 +23,18 @@ use types::{
     codec::{self, DecodeError, Reader, Writer},
 };
 
-use crate::{Error, Kind, Result};
+use crate::{Engine, Error, Kind, Result};
 
-/// The format version of the data directories that this binary creates. It is also the newest
-/// version that this binary supports.
+/// The newest data directory format version that this binary supports.
 ///
 /// - 1: a store has no Raft log and syncs its engine on every write.
 /// - 2: each region has a Raft log. Nothing else differs.
-pub const FORMAT_VERSION: u32 = 2;
+/// - 3: the default engine has its own manifest instead of fjall's. Only stores with that engine
+///   use this version, and only from feature level 4 ([`DataDir::finalize_upgrade`]).
+pub const FORMAT_VERSION: u32 = 3;
+
+/// The format version of a new directory. Earlier releases can open it.
+const ROLLBACK_FORMAT: u32 = 2;
 
 /// The oldest data directory format version that this binary can upgrade from.
 const OLDEST_FORMAT: u32 = 1;
@@ -242,11 +246,11 @@ impl LockedDir {
                 path: self.path,
             });
         }
-        write_format(&*self.fs, &self.path, &identity)?;
-        Ok(DataDir { path: self.path, identity, _lock: self.lock })
+        write_format(&*self.fs, &self.path, ROLLBACK_FORMAT, &identity)?;
+        Ok(DataDir { path: self.path, identity, version: ROLLBACK_FORMAT, _lock: self.lock })
     }
 
-    /// Validates `FORMAT` against `expected`, then upgrades an older format to the current one. The
+    /// Validates `FORMAT` against `expected`, then upgrades format 1 to format 2. The
     /// upgrade only has to rewrite `FORMAT`.
     ///
     /// # Errors
@@ -259,16 +263,21 @@ impl LockedDir {
         if let Some(detail) = expected.describe_mismatch(&identity) {
             return Err(mismatch(detail));
         }
-        if version < FORMAT_VERSION {
-            write_format(&*self.fs, &self.path, &identity)?;
+        if version < ROLLBACK_FORMAT {
+            write_format(&*self.fs, &self.path, ROLLBACK_FORMAT, &identity)?;
         }
-        Ok(DataDir { path: self.path, identity, _lock: self.lock })
+        Ok(DataDir {
+            path: self.path,
+            identity,
+            version: version.max(ROLLBACK_FORMAT),
+            _lock: self.lock,
+        })
     }
 }
 
-fn write_format(fs: &dyn Fs, dir: &Path, identity: &Identity) -> Result<()> {
+fn write_format(fs: &dyn Fs, dir: &Path, version: u32, identity: &Identity) -> Result<()> {
     let format_path = dir.join(FORMAT_FILE);
-    fs.replace(&format_path, &encode(FORMAT_VERSION, identity))
+    fs.replace(&format_path, &encode(version, identity))
         .map_err(|error| io_error("write", &format_path, error))
 }
 
@@ -289,6 +298,7 @@ pub fn read_identity(fs: &dyn Fs, path: &Path) -> Result<Option<Identity>> {
 pub struct DataDir {
     path: PathBuf,
     identity: Identity,
+    version: u32,
     _lock: FileLock,
 }
 
@@ -319,9 +329,25 @@ impl DataDir {
     /// Returns `Io` if `FORMAT` cannot be written.
     pub fn set_api_mode(&mut self, fs: &dyn Fs, api_mode: ApiMode) -> Result<()> {
         let identity = Identity { api_mode, ..self.identity };
-        write_format(fs, &self.path, &identity)?;
+        write_format(fs, &self.path, self.version, &identity)?;
         self.identity = identity;
         Ok(())
+    }
+
+    /// Switches a store's directory and its `engine` to the newest format. Does nothing if the
+    /// engine's format is unchanged since earlier releases.
+    ///
+    /// `FORMAT` changes first, so that an earlier release reports a newer format instead of a
+    /// corrupt engine. After a crash between the two steps, this method must be called again.
+    ///
+    /// # Errors
+    /// Returns an error if `FORMAT` cannot be written or the engine fails.
+    pub fn finalize_upgrade(&self, fs: &dyn Fs, engine: &dyn Engine) -> Result<()> {
+        let is_default = matches!(self.identity.owner, Owner::Store { engine: Kind::Fjall, .. });
+        if is_default && self.version < FORMAT_VERSION {
+            write_format(fs, &self.path, FORMAT_VERSION, &self.identity)?;
+        }
+        engine.finalize_upgrade()
     }
 }
 
@@ -645,7 +671,22 @@ mod tests {
         open(&fs, &ANY_SCHEDULER).unwrap_err();
         assert_eq!(format(), older);
         assert_eq!(open(&fs, &ANY_STORE).unwrap().identity(), &STORE);
-        assert_eq!(format(), encode(FORMAT_VERSION, &STORE));
+        assert_eq!(format(), encode(2, &STORE));
+    }
+
+    #[test]
+    fn only_default_engine_moves_to_format_3() {
+        let rocksdb = Owner::Store { id: StoreId(4), engine: Kind::RocksDb };
+        for (identity, version) in [(STORE, 3), (Identity { owner: rocksdb, ..STORE }, 2)] {
+            let (_, fs) = sim();
+            let format = || fs.read(&dir().join(FORMAT_FILE)).unwrap().unwrap();
+            let created = create(&fs, identity).unwrap();
+            assert_eq!(format(), encode(2, &identity));
+            created.finalize_upgrade(&*fs, &crate::MemoryEngine::new()).unwrap();
+            drop(created);
+            open(&fs, &ANY_STORE).unwrap();
+            assert_eq!(format(), encode(version, &identity));
+        }
     }
 
     #[test]

@@ -1,6 +1,10 @@
 //! Errors from engines and data directories.
 
-use std::{io, path::PathBuf, sync::Arc};
+use std::{
+    io,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use types::{Code, ErrorClass, codec::DecodeError};
 
@@ -39,6 +43,21 @@ pub enum Error {
     DiskFull {
         /// The data directory.
         path: PathBuf,
+    },
+    /// The disk has too little free space to migrate a directory from an earlier release. The data
+    /// is unchanged.
+    #[error(
+        "cannot migrate {}: the migration needs {} MiB of free disk space, but only {} MiB are \
+         free; free some space, or start the previous version again",
+        path.display(), needed.div_ceil(1 << 20), available >> 20
+    )]
+    NoSpaceToMigrate {
+        /// The engine's directory.
+        path: PathBuf,
+        /// The free space that the migration needs, in bytes.
+        needed: u64,
+        /// The free space on the disk, in bytes.
+        available: u64,
     },
     /// An earlier failure stopped the engine. Only restarting the store clears this error.
     #[error("the engine stopped after a failure: {cause}")]
@@ -109,6 +128,14 @@ pub fn is_disk_full(error: &io::Error) -> bool {
 }
 
 impl Error {
+    /// Converts the error of an I/O operation on `path`. A full disk becomes `DiskFull`.
+    pub fn io(operation: &'static str, path: &Path, source: io::Error) -> Error {
+        match is_disk_full(&source) {
+            true => Error::DiskFull { path: path.to_owned() },
+            false => Error::Io { operation, path: path.to_owned(), source: Arc::new(source) },
+        }
+    }
+
     /// Converts a decoding error into `Newer` if a newer version wrote the data, and into `Corrupt`
     /// otherwise.
     pub fn unreadable(path: impl Into<PathBuf>, detail: String, error: &DecodeError) -> Error {
@@ -126,6 +153,7 @@ impl Error {
             Error::KeyLength { .. } => ErrorClass::Invalid,
             Error::Io { .. }
             | Error::Corrupt { .. }
+            | Error::NoSpaceToMigrate { .. }
             | Error::Poisoned { .. }
             | Error::Locked { .. }
             | Error::NewerFormat { .. }
@@ -140,7 +168,7 @@ impl Error {
         match self {
             Error::Io { .. } => Code::DiskIo,
             Error::Corrupt { .. } => Code::Corrupt,
-            Error::DiskFull { .. } => Code::DiskFull,
+            Error::DiskFull { .. } | Error::NoSpaceToMigrate { .. } => Code::DiskFull,
             Error::Poisoned { .. } => Code::Poisoned,
             Error::Locked { .. } => Code::DataDirLocked,
             Error::NewerFormat { .. } | Error::Newer { .. } => Code::NewerFormat,

@@ -2,9 +2,9 @@
 //! explicit fsync.
 //!
 //! The [`Engine`] trait has three implementations. The memory engine serves tests and simulation,
-//! and models what a crash can lose. fjall is the default on-disk engine and is pure Rust. RocksDB
-//! requires the `rocksdb` Cargo feature. The test suite in `contract/` checks all three against the
-//! contract below.
+//! and models what a crash can lose. The default on-disk engine is an LSM tree in pure Rust
+//! (`lsm.rs`). RocksDB requires the `rocksdb` Cargo feature. The test suite in `contract/` checks
+//! all three against the contract below.
 //!
 //! # The contract
 //!
@@ -12,9 +12,8 @@
 //!    crash occurs.
 //! 2. **Order.** Batches are applied in the order of the [`Engine::write`] calls. A crash preserves
 //!    a prefix of that order. The prefix includes every batch written before the start of the last
-//!    successful [`Engine::sync`]. An on-disk engine loses unsynced batches only if the machine
-//!    crashes. Killing the process loses nothing, unless the write buffer is enabled
-//!    ([`Options::write_buffer_bytes`]).
+//!    successful [`Engine::sync`]. Killing the process can lose unsynced batches, so the caller
+//!    must be able to replay them, for example from a Raft log.
 //! 3. **Isolation.** A [`Snapshot`] and its iterators see exactly the batches written before the
 //!    snapshot was taken. Later writes, range deletions, flushes and compactions are invisible.
 //! 4. **Poisoning.** After a failed write, fsync or checksum verification, every call returns
@@ -24,8 +23,9 @@
 //!    poison the engine.
 //! 5. **Iterator errors.** An iterator returns I/O errors to the caller. It never treats an error
 //!    as the end of the range.
-//! 6. **Range deletion** is not atomic. It may be split into several batches, which are ordered
-//!    with respect to earlier and later writes. It is idempotent.
+//! 6. **Range deletion** is ordered with respect to earlier and later writes, and is idempotent.
+//!    The on-disk engines write one record, whatever the size of the range. The memory engine
+//!    splits it into several batches, so callers must not rely on it being atomic.
 //! 7. **Bulk loading** is not atomic either. After a crash, any subset of the loaded pairs may be
 //!    present. If any loaded pair survives, all writes made before the load survive too.
 //!
@@ -33,16 +33,15 @@
 
 mod batch;
 mod cf_trees;
-#[cfg(any(feature = "fjall", feature = "rocksdb"))]
-mod compaction;
 #[cfg(feature = "testing")]
 pub mod contract;
 pub mod data_dir;
-mod delete_range;
 mod error;
 #[cfg(feature = "fjall")]
-pub mod fjall;
+mod fjall;
 mod load;
+#[cfg(feature = "fjall")]
+mod lsm;
 pub mod memory;
 mod metered;
 #[cfg(any(feature = "fjall", feature = "rocksdb"))]
@@ -84,6 +83,27 @@ pub const VERSION_BYTES: usize = 8;
 /// key-value pairs from SSTs.
 #[cfg(any(feature = "fjall", feature = "rocksdb"))]
 const TOMBSTONES_MAX: usize = 1024;
+
+/// One value per column family, indexed by `cf as usize`.
+#[cfg(any(feature = "fjall", feature = "rocksdb"))]
+type PerCf<T> = [T; ColumnFamily::ALL.len()];
+
+/// A callback for [`Engine::on_compaction`].
+pub type Listener = Box<dyn Fn() + Send + Sync>;
+
+/// The direction of iteration.
+#[cfg(any(feature = "fjall", feature = "rocksdb"))]
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Direction {
+    Forward,
+    Backward,
+}
+
+/// Returns the smallest key greater than `key`.
+#[cfg(any(feature = "fjall", feature = "rocksdb"))]
+fn successor(key: &[u8]) -> Bytes {
+    [key, b"\0"].concat().into()
+}
 
 /// A column family of an engine. Three hold user data and one holds the store's metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -147,9 +167,17 @@ pub trait Engine: fmt::Debug + Send + Sync {
         Progress { written: 1, durable: 0 }
     }
 
-    /// Deletes every key in `range`. The deletion is not atomic, and is not yet durable on return.
+    /// Returns [`Error::Poisoned`] if the engine has failed.
+    fn check_poison(&self) -> Result<()> {
+        self.snapshot().map(drop)
+    }
+
+    /// Deletes every key in `range`. The deletion is not yet durable on return. A concurrent write
+    /// to the range may or may not be deleted.
     fn delete_range(&self, cf: ColumnFamily, range: &KeyRange) -> Result<()> {
-        delete_range::by_key(self, cf, range)
+        let mut batch = WriteBatch::new();
+        batch.delete_range(cf, range.clone());
+        self.write(batch)
     }
 
     /// Bulk-loads key-value pairs, which must be sorted by key. A bulk load is cheaper than writing
@@ -161,7 +189,7 @@ pub trait Engine: fmt::Debug + Send + Sync {
     /// # Panics
     /// May panic if the keys are not sorted.
     fn load(&self, cf: ColumnFamily, pairs: &mut Pairs<'_>) -> Result<()> {
-        load::write(self, cf, pairs, usize::MAX).map(drop)
+        load::write(self, cf, pairs)
     }
 
     /// Flushes all writes so far from memory to SSTs, and blocks until the SSTs are durable.
@@ -190,6 +218,18 @@ pub trait Engine: fmt::Debug + Send + Sync {
     /// Asks the engine to reclaim the space of obsolete data in the background. Called when the
     /// disk is nearly full.
     fn reclaim_space(&self) {}
+
+    /// Registers a callback to run after each compaction, if the engine's snapshots keep replaced
+    /// SSTs on disk. The owner of a long-lived snapshot can then replace it. An engine has at most
+    /// one listener.
+    #[expect(unused_variables, reason = "only some implementations call the listener")]
+    fn on_compaction(&self, listener: Listener) {}
+
+    /// Switches to the newest on-disk format, which earlier releases cannot read. Does nothing if
+    /// the engine already uses that format. See [`Options::allow_rollback`].
+    fn finalize_upgrade(&self) -> Result<()> {
+        Ok(())
+    }
 
     /// Returns the engine's counters and current sizes.
     fn statistics(&self) -> Statistics;
@@ -319,11 +359,11 @@ pub struct Statistics {
     pub syncs: u64,
     /// The total size of the engine's files, including the WAL.
     pub disk_bytes: u64,
-    /// The size of the WAL files.
+    /// The size of the WAL files. The default engine has none.
     pub wal_bytes: u64,
     /// The size of the memtables.
     pub memory_bytes: u64,
-    /// The memory used by the block cache and the row cache.
+    /// The memory used by the block cache, the row cache, and SST indexes and filters.
     pub cache_bytes: u64,
     /// Write stalls caused by a full write buffer.
     pub stalls: Stalls,

@@ -1,5 +1,5 @@
-//! Bulk loading. The first pairs are written in ordinary batches, and on-disk engines ingest the
-//! rest as SSTs.
+//! Bulk loading. On-disk engines ingest a large load as SSTs. Other loads are written in ordinary
+//! batches.
 
 use types::{Bytes, limits};
 
@@ -8,31 +8,42 @@ use crate::{ColumnFamily, Engine, Result, WriteBatch};
 /// An iterator over key-value pairs in key order.
 pub type Pairs<'a> = dyn Iterator<Item = (Bytes, Bytes)> + 'a;
 
-/// A bulk load writes this many bytes in ordinary batches before it switches to SST ingestion. The
-/// threshold keeps small loads from creating many small SSTs, which would slow down reads.
+/// A load of fewer than this many bytes is not ingested. Ingestion forces a flush, and many small
+/// SSTs would slow down reads.
 #[cfg(any(feature = "fjall", feature = "rocksdb"))]
-pub(crate) const INGEST_THRESHOLD_BYTES: usize = 8 << 20;
+const INGEST_BYTES_MIN: usize = 2 << 20;
 
-/// Writes pairs in batches until about `max_bytes` have been written. Returns true if `pairs` is
-/// exhausted.
+/// Writes pairs in batches of bounded size.
 pub(crate) fn write<E: Engine + ?Sized>(
     engine: &E,
     cf: ColumnFamily,
     pairs: &mut Pairs<'_>,
-    max_bytes: usize,
-) -> Result<bool> {
-    let mut written = 0;
-    while written < max_bytes {
-        let mut batch = WriteBatch::new();
-        while batch.bytes() < limits::WRITE_BATCH_BYTES_MAX {
-            let Some((key, value)) = pairs.next() else {
-                engine.write(batch)?;
-                return Ok(true);
-            };
-            batch.put(cf, key, value);
+) -> Result<()> {
+    let mut batch = WriteBatch::new();
+    for (key, value) in pairs {
+        batch.put(cf, key, value);
+        if limits::WRITE_BATCH_BYTES_MAX <= batch.bytes() {
+            engine.write(std::mem::take(&mut batch))?;
         }
-        written += batch.bytes();
-        engine.write(batch)?;
     }
-    Ok(false)
+    engine.write(batch)
+}
+
+/// Passes all pairs to `ingest` if they are large enough, and writes them in a batch otherwise.
+#[cfg(any(feature = "fjall", feature = "rocksdb"))]
+pub(crate) fn write_or_ingest(
+    engine: &dyn Engine,
+    cf: ColumnFamily,
+    pairs: &mut Pairs<'_>,
+    ingest: impl FnOnce(&mut Pairs<'_>) -> Result<()>,
+) -> Result<()> {
+    let (mut first_pairs, mut bytes) = (Vec::new(), 0);
+    while bytes < INGEST_BYTES_MIN {
+        let Some((key, value)) = pairs.next() else {
+            return write(engine, cf, &mut first_pairs.into_iter());
+        };
+        bytes += key.len() + value.len();
+        first_pairs.push((key, value));
+    }
+    ingest(&mut first_pairs.into_iter().chain(pairs))
 }

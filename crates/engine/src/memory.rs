@@ -194,6 +194,7 @@ impl MemoryEngine {
                     self.shared.rows.write(*cf, key, writer.number, Some(value))
                 }
                 Op::Delete(cf, key) => self.shared.rows.write(*cf, key, writer.number, None),
+                Op::DeleteRange(..) => self.shared.rows.clear(writer.number),
             }
         }
         match &mut writer.journal {
@@ -449,6 +450,7 @@ fn apply(trees: &mut CfTrees<Bytes>, batch: &WriteBatch) {
         match op {
             Op::Put(cf, key, value) => trees[*cf].insert(key, owned(value)),
             Op::Delete(cf, key) => trees[*cf].remove(key),
+            Op::DeleteRange(cf, range) => trees[*cf].remove_range(range),
         }
     }
 }

@@ -9,7 +9,7 @@ use crate::{Engine, MemoryEngine, Result};
 pub enum Kind {
     /// The non-persistent engine for tests, simulation and `--memory`.
     Memory,
-    /// The default on-disk engine, written in Rust.
+    /// The default on-disk engine, written in Rust. It uses the SST format of the fjall project.
     Fjall,
     /// RocksDB, for heavy workloads. It is a C++ library and requires the `rocksdb` Cargo feature.
     RocksDb,
@@ -65,32 +65,31 @@ impl FromStr for Kind {
 pub struct Options {
     /// The capacity of the block cache.
     pub cache_bytes: u64,
-    /// The capacity of the row cache, or 0 to disable it. Only the memory engine and the write
-    /// buffer ([`write_buffer_bytes`](Options::write_buffer_bytes)) have a row cache.
+    /// The capacity of the row cache, or 0 to disable it. RocksDB only has a row cache if it has a
+    /// write buffer.
     pub row_cache_bytes: u64,
-    /// The size at which a memtable is flushed. Each column family may also have a few full
-    /// memtables waiting to be flushed. fjall only applies this option when it creates the
-    /// database.
+    /// The memory for SST indexes and filters outside the block cache. Once it is used up, new SSTs
+    /// load their index and filter through the block cache. Only the default engine uses this
+    /// option.
+    pub index_bytes: u64,
+    /// The size at which a memtable is flushed. The default engine's only memtable is its write
+    /// buffer, which may use up to twice this much memory. RocksDB has a few memtables per column
+    /// family.
     pub memtable_bytes: u64,
-    /// The memory limit for all memtables combined, excluding the batch being written. Writes stall
-    /// while the limit is exceeded. Only fjall enforces this limit.
-    pub memtables_bytes: u64,
-    /// The target size of the SSTs that a compaction writes. Larger SSTs need more memory, because
-    /// a compaction holds its current output SST in memory. Only fjall uses this option, and only
-    /// when it creates the database.
+    /// The target size of the SSTs that a compaction writes. Only the default engine uses this
+    /// option.
     pub sst_bytes: u64,
-    /// The number of bytes to buffer in memory before writing them to the on-disk engine, or 0 to
-    /// disable the write buffer. The buffer may use up to twice this much memory.
-    ///
-    /// With the write buffer enabled, even a process crash loses unsynced writes. Only enable the
-    /// buffer if the caller can replay lost writes, for example from a Raft log.
+    /// The size of the write buffer in front of RocksDB, or 0 for none. The buffer may use up to
+    /// twice this much memory.
     pub write_buffer_bytes: u64,
-    /// The number of flush and compaction threads, at least 1. fjall starts more threads, but runs
-    /// at most this many compactions at once.
+    /// The number of compaction threads, at least 1.
     pub worker_threads: usize,
     /// Whether to compress SSTs with LZ4. Compression saves disk space but costs CPU time when
-    /// reading an uncached block. fjall only applies this option when it creates the database.
+    /// reading an uncached block.
     pub compression: bool,
+    /// Whether to create a new engine in the format that earlier releases can read. An engine in
+    /// that format keeps it until [`Engine::finalize_upgrade`] is called.
+    pub allow_rollback: bool,
     /// The rate limit for flush and compaction I/O in bytes per second, or 0 for no limit.
     /// Unthrottled background I/O slows down concurrent fsyncs. Only RocksDB enforces this limit.
     pub sst_bytes_per_second: u64,
@@ -101,12 +100,13 @@ impl Default for Options {
         Options {
             cache_bytes: 128 << 20,
             row_cache_bytes: 64 << 20,
+            index_bytes: 128 << 20,
             memtable_bytes: 32 << 20,
-            memtables_bytes: 256 << 20,
             sst_bytes: 64 << 20,
             write_buffer_bytes: 0,
             worker_threads: 2,
             compression: false,
+            allow_rollback: false,
             sst_bytes_per_second: 64 << 20,
         }
     }
@@ -118,21 +118,26 @@ impl Default for Options {
 /// The caller must hold the data directory's lock, and must have checked that the directory was
 /// created for the engine `kind` (see [`data_dir`](crate::data_dir)).
 pub fn open(kind: Kind, dir: &Path, options: &Options) -> Result<Arc<dyn Engine>> {
-    let engine = open_unbuffered(kind, dir, options)?;
     #[cfg(any(feature = "fjall", feature = "rocksdb"))]
-    if 0 < options.write_buffer_bytes && kind != Kind::Memory {
-        return Ok(Arc::new(crate::write_buffer::WriteBuffer::new(engine, dir, options)?));
-    }
-    Ok(engine)
-}
-
-fn open_unbuffered(kind: Kind, dir: &Path, options: &Options) -> Result<Arc<dyn Engine>> {
+    let buffered = |engine: Arc<dyn Engine>, bytes| -> Result<Arc<dyn Engine>> {
+        let rows = options.row_cache_bytes;
+        Ok(Arc::new(crate::write_buffer::WriteBuffer::new(engine, dir, bytes, rows)?))
+    };
     match kind {
         Kind::Memory => Ok(Arc::new(MemoryEngine::with_row_cache(options.row_cache_bytes))),
         #[cfg(feature = "fjall")]
-        Kind::Fjall => Ok(Arc::new(crate::fjall::FjallEngine::open(dir, options)?)),
+        Kind::Fjall => {
+            let options = Options { worker_threads: options.worker_threads.max(1), ..*options };
+            buffered(Arc::new(crate::lsm::Lsm::open(dir, &options)?), options.memtable_bytes)
+        }
         #[cfg(feature = "rocksdb")]
-        Kind::RocksDb => Ok(Arc::new(crate::rocksdb::RocksEngine::open(dir, options)?)),
+        Kind::RocksDb => {
+            let engine = Arc::new(crate::rocksdb::RocksEngine::open(dir, options)?);
+            match options.write_buffer_bytes {
+                0 => Ok(engine),
+                bytes => buffered(engine, bytes),
+            }
+        }
         #[cfg(not(all(feature = "fjall", feature = "rocksdb")))]
         kind => {
             let _ = (dir, options);

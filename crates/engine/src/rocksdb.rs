@@ -21,10 +21,11 @@
 //!
 //! Compactions leave disk space free for other writers (`space_limit.rs`).
 //!
-//! As with fjall, the engine takes one snapshot after each write, and all readers share that
+//! The engine takes one snapshot after each write, and all readers share that
 //! snapshot until the next write. If each read took its own snapshot, readers would contend for
 //! RocksDB's DB mutex.
 
+mod compaction;
 mod iter;
 mod size;
 mod space_limit;
@@ -54,7 +55,7 @@ use types::{Bytes, KeyRange};
 use self::{iter::RocksIter, space_limit::SpaceLimit};
 use crate::{
     ColumnFamily, Engine, Error, Iter, Op, Options, Pairs, Result, Snapshot, Statistics,
-    WriteBatch, compaction, load, poison::Poison, wal,
+    WriteBatch, load, poison::Poison, successor, wal,
 };
 
 /// The limit on the total size of the WAL files. Above this limit, RocksDB flushes the memtables
@@ -77,6 +78,11 @@ const REFILL_MICROS: i64 = 20_000;
 /// The fairness setting of the I/O rate limiter. Flushes normally have priority over compactions.
 /// Each time the limiter refills, compactions go first with a probability of `1 / FAIRNESS`.
 const FAIRNESS: i32 = 10;
+
+/// An SST is compacted if tombstones make up half of any window of this many entries, or this share
+/// of the whole SST.
+const TOMBSTONE_WINDOW: usize = 2048;
+const TOMBSTONE_SHARE: f64 = 0.25;
 
 /// An [`Engine`] backed by RocksDB.
 pub struct RocksEngine {
@@ -143,6 +149,38 @@ impl RocksEngine {
         self.write_lock.lock().expect("write lock poisoned")
     }
 
+    /// Returns an end key for deleting `range`, because RocksDB has no unbounded range tombstones.
+    /// `earlier` holds the batch's operations before the deletion. The caller must hold
+    /// `write_lock`.
+    fn bounded_end(&self, cf: ColumnFamily, range: &KeyRange, earlier: &[Op]) -> Result<Bytes> {
+        if !range.end.is_empty() {
+            return Ok(range.end.clone());
+        }
+        let mut stored = self.published.load().iter(cf, range)?;
+        let last_stored = stored.seek_to_last()?.then(|| stored.key());
+        let batched = earlier.iter().filter_map(|op| match op {
+            Op::Put(put_cf, key, _) if *put_cf == cf => Some(&key[..]),
+            _ => None,
+        });
+        Ok(batched.chain(last_stored).max().map(successor).unwrap_or_default())
+    }
+
+    fn ingest(&self, cf: ColumnFamily, pairs: &mut Pairs<'_>) -> Result<()> {
+        let core = &*self.core;
+        let sst_paths = self.write_ssts(pairs)?;
+        let _guard = self.write_lock();
+        // Ingested SSTs are durable immediately. Sync earlier writes first, so that a crash cannot
+        // keep the loaded pairs and lose those writes.
+        self.sync()?;
+        let mut options = IngestExternalFileOptions::default();
+        options.set_move_files(true);
+        core.database
+            .ingest_external_file_cf_opts(core.cf_handle(cf), &options, sst_paths)
+            .map_err(|error| core.fail("SST ingestion", error))?;
+        self.publish();
+        Ok(())
+    }
+
     /// Writes `pairs` to SST files in the staging directory and returns their paths.
     fn write_ssts(&self, pairs: &mut Pairs<'_>) -> Result<Vec<PathBuf>> {
         let core = &*self.core;
@@ -187,10 +225,16 @@ impl Engine for RocksEngine {
             return Ok(());
         }
         let mut out = RocksBatch::default();
-        for op in batch.ops() {
+        for (index, op) in batch.ops().iter().enumerate() {
             match op {
                 Op::Put(cf, key, value) => out.put_cf(core.cf_handle(*cf), key, value),
                 Op::Delete(cf, key) => out.delete_cf(core.cf_handle(*cf), key),
+                Op::DeleteRange(cf, range) => {
+                    let end = self.bounded_end(*cf, range, &batch.ops()[..index])?;
+                    if range.start < end {
+                        out.delete_range_cf(core.cf_handle(*cf), &range.start, &end);
+                    }
+                }
             }
         }
         core.database.write(&out).map_err(|error| core.fail("WAL write", error))?;
@@ -209,22 +253,7 @@ impl Engine for RocksEngine {
     }
 
     fn load(&self, cf: ColumnFamily, pairs: &mut Pairs<'_>) -> Result<()> {
-        if load::write(self, cf, pairs, load::INGEST_THRESHOLD_BYTES)? {
-            return Ok(());
-        }
-        let core = &*self.core;
-        let sst_paths = self.write_ssts(pairs)?;
-        let _guard = self.write_lock();
-        // Ingested SSTs are durable immediately. Sync earlier writes first, so that a crash cannot
-        // keep the loaded pairs and lose those writes.
-        self.sync()?;
-        let mut options = IngestExternalFileOptions::default();
-        options.set_move_files(true);
-        core.database
-            .ingest_external_file_cf_opts(core.cf_handle(cf), &options, sst_paths)
-            .map_err(|error| core.fail("SST ingestion", error))?;
-        self.publish();
-        Ok(())
+        load::write_or_ingest(self, cf, pairs, |pairs| self.ingest(cf, pairs))
     }
 
     fn flush(&self) -> Result<()> {
@@ -485,6 +514,12 @@ fn cf_options(options: &Options, cache: &Cache) -> RocksOptions {
     out.set_write_buffer_size(usize::try_from(options.memtable_bytes).unwrap_or(usize::MAX));
     out.set_max_write_buffer_number(4);
     out.set_level_compaction_dynamic_level_bytes(true);
+    // Compact an SST that has many tombstones, even if no level exceeds its target size.
+    out.add_compact_on_deletion_collector_factory(
+        TOMBSTONE_WINDOW,
+        TOMBSTONE_WINDOW / 2,
+        TOMBSTONE_SHARE,
+    );
     if options.compression {
         // Do not compress the top two levels. Their data is soon rewritten by compaction, and the
         // lower levels hold most of the data anyway.

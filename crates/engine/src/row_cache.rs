@@ -258,7 +258,6 @@ impl RowCache {
     /// Empties the cache after a write whose keys are unknown, such as a bulk load. `number` is the
     /// sequence number of that write. Must be called before any snapshot that includes the write is
     /// published.
-    #[cfg(any(feature = "fjall", feature = "rocksdb"))]
     pub(crate) fn clear(&self, number: u64) {
         for set in &self.sets {
             *lock(set) = Set { last_write: number, ..Set::default() };

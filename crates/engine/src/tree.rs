@@ -132,6 +132,13 @@ impl<V: Value> Tree<V> {
         }
     }
 
+    /// Removes all keys in `range`.
+    pub(crate) fn remove_range(&mut self, range: &KeyRange) {
+        while let Some(key) = self.first_in(range).map(|first| first.entry().key.clone()) {
+            self.remove(&key);
+        }
+    }
+
     /// Returns the total size of all keys and values.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes

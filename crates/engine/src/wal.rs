@@ -17,7 +17,7 @@
 //! creates the first WAL, RocksDB would later reject the database because the WAL is missing. This
 //! module therefore deletes the `CURRENT` file, so that RocksDB creates the database again.
 //!
-//! Unlike with fjall, the recovered data does not need to be synced again. RocksDB flushes it to
+//! The recovered data does not need to be synced again. RocksDB flushes it to
 //! SSTs and writes a new manifest while opening the database.
 //!
 //! RocksDB's log format consists of 32 KiB blocks. Each block holds little-endian records of the

@@ -1,22 +1,23 @@
 //! An in-memory write buffer in front of an on-disk engine, which is called the backing engine.
 //!
-//! A store can replay everything since the last sync from its Raft log, so individual writes do not
-//! have to go through the backing engine's WAL. Writes therefore go to in-memory trees (`tree.rs`).
-//! Once a few MiB have accumulated, the buffer is drained. A drain writes the net changes to the
-//! backing engine as one sorted batch that contains each key at most once. Draining is cheaper than
-//! appending each write to the WAL and inserting it into the memtable. It also keeps overwritten
-//! and short-lived keys out of the SSTs.
+//! A store can replay everything since the last sync from its Raft log, so writes need no other
+//! WAL. They go to in-memory trees (`tree.rs`). Once enough writes have accumulated, the buffer is
+//! drained. A drain writes the net changes to the backing engine as one sorted batch that contains
+//! each key at most once, so overwritten and short-lived keys never reach the SSTs.
+//!
+//! The buffer is the default engine's only memtable, and a drain is that engine's flush. RocksDB
+//! applies a drained batch to its own WAL and memtables.
 //!
 //! New writes go to a [`Layer`] on top of a snapshot of the backing engine. While that layer is
 //! being drained, writes go to a second layer on top of the first. Each drain is one atomic batch,
-//! so a crash preserves a prefix of all writes, as the engine contract requires. Unlike with an
-//! unbuffered engine, a process crash also loses unsynced writes.
+//! so a crash preserves a prefix of all writes, as the engine contract requires.
 //!
-//! When writes stop, the buffer and the backing engine's memtables are flushed to SSTs to release
-//! their memory.
+//! The buffer is also flushed to SSTs when writes stop, to release its memory, and soon after a
+//! deletion, so that compactions can reclaim the space.
 
 mod backing;
 mod change;
+mod deleted;
 mod layer;
 mod lock_iter;
 mod window;
@@ -46,7 +47,7 @@ use self::{
     layer::Layer,
 };
 use crate::{
-    ColumnFamily, Engine, Error, Iter, Op, Options, Pairs, Result, Snapshot, Stalls, Statistics,
+    ColumnFamily, Engine, Error, Iter, Op, Pairs, Progress, Result, Snapshot, Stalls, Statistics,
     WriteBatch,
     batch::owned,
     cf_trees::CfTrees,
@@ -57,9 +58,19 @@ use crate::{
 
 /// The memory used by a buffered put or delete in addition to its key and value. This covers the
 /// tree entry, the entry's slot in a tree node and allocator overhead.
-const CHANGE_OVERHEAD: usize = 128;
+pub(crate) const CHANGE_OVERHEAD: usize = 128;
 
-/// After this long without a write, the write buffer is flushed to SSTs to release its memory.
+/// The amount of buffer capacity that a range deletion uses. This limits the number of buffered
+/// ranges, which every read has to search.
+const RANGE_DELETION_OVERHEAD: usize = 64 << 10;
+
+/// A range with at most this many keys and bytes is deleted key by key. A range deletion would
+/// empty the row cache, and add a slice or a range tombstone to the backing engine.
+const SMALL_RANGE_KEYS: usize = if cfg!(test) { 2 } else { 256 };
+const SMALL_RANGE_BYTES: usize = 1 << 20;
+
+/// The write buffer is flushed to SSTs after this long without a write, and this long after a
+/// deletion.
 const IDLE_FLUSH_DELAY: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 5_000 });
 
 /// An idle write buffer is only flushed to SSTs if at least this many bytes were written since the
@@ -103,10 +114,7 @@ struct Core {
     /// engine.
     limit: usize,
     rows: Arc<RowCache>,
-    writer: Mutex<Writer>,
-    /// Wakes the drain thread when it has work to do or must shut down. Also wakes stalled writers
-    /// when the buffer has room again.
-    condvar: Condvar,
+    shared: Arc<Shared>,
     /// An in-memory index of the keys in the backing engine's lock column family. The mutex is also
     /// held while draining the buffer and while replacing the backing engine snapshot, so that
     /// these operations never overlap.
@@ -115,11 +123,28 @@ struct Core {
     /// The sequence number of the last written batch. Readers compare it with the published
     /// snapshot's number to tell, without locking, whether that snapshot is up to date.
     last_written: AtomicU64,
+    /// The sequence number of the last batch that is known to be durable.
+    last_durable: AtomicU64,
     /// The number of upcoming writes that will each publish a new snapshot for readers. At zero,
     /// writes stop publishing, and the next reader publishes a snapshot on demand.
     eager_publishes: AtomicU32,
     batches: AtomicU64,
     batch_bytes: AtomicU64,
+}
+
+/// The part of [`Core`] that the backing engine's compaction threads can reach. It does not include
+/// the backing engine, so such a thread never closes its own engine.
+struct Shared {
+    writer: Mutex<Writer>,
+    /// Wakes the drain thread when it has work to do or must shut down. Also wakes stalled writers
+    /// when the buffer has room again.
+    condvar: Condvar,
+}
+
+impl Shared {
+    fn writer(&self) -> MutexGuard<'_, Writer> {
+        self.writer.lock().expect("writer lock poisoned")
+    }
 }
 
 /// State protected by the writer lock.
@@ -136,12 +161,21 @@ struct Writer {
     bytes: usize,
     /// The total size of the writes since the last flush to SSTs, including overwritten values.
     unflushed: usize,
+    /// Whether user data has been deleted since the last flush to SSTs.
+    has_deletions: bool,
+    /// Whether the backing engine has replaced SSTs that `newest.base` still reads.
+    is_base_outdated: bool,
     number: u64,
     stalls: Stalls,
     is_closed: bool,
 }
 
 impl Writer {
+    /// Returns true if the unflushed writes are worth a flush before the buffer is full.
+    fn wants_flush(&self) -> bool {
+        IDLE_FLUSH_BYTES_MIN <= self.unflushed || self.has_deletions
+    }
+
     /// Returns the size of the keys and values not yet written to the backing engine.
     fn buffered_bytes(&self) -> u64 {
         self.newest.changes.bytes() + self.draining.as_ref().map_or(0, CfTrees::bytes)
@@ -156,16 +190,18 @@ struct View {
 }
 
 impl WriteBuffer {
-    /// Creates a write buffer in front of `engine`, which stores its files in `dir`.
+    /// Creates a write buffer of `bytes` bytes in front of `engine`, which stores its files in
+    /// `dir`.
     pub(crate) fn new(
         engine: Arc<dyn Engine>,
         dir: &Path,
-        options: &Options,
+        bytes: u64,
+        row_cache_bytes: u64,
     ) -> Result<WriteBuffer> {
         let backing = BackingSnapshot::of(&*engine)?;
         let lock_keys = Mutex::new(backing.lock_keys());
-        let newest = Layer { changes: CfTrees::default(), base: backing };
-        let rows = Arc::new(RowCache::new(options.row_cache_bytes));
+        let newest = Layer::on(backing);
+        let rows = Arc::new(RowCache::new(row_cache_bytes));
         let view = View { layer: newest.clone(), number: 0, rows: rows.clone() };
         let writer = Writer {
             newest,
@@ -173,6 +209,9 @@ impl WriteBuffer {
             generation: 0,
             bytes: 0,
             unflushed: 0,
+            has_deletions: false,
+            // A compaction may finish before the listener below is registered.
+            is_base_outdated: true,
             number: 0,
             stalls: Stalls::default(),
             is_closed: false,
@@ -180,26 +219,34 @@ impl WriteBuffer {
         let core = Arc::new(Core {
             engine,
             dir: dir.to_owned(),
-            limit: usize::try_from(options.write_buffer_bytes).unwrap_or(usize::MAX),
+            limit: usize::try_from(bytes.max(1)).unwrap_or(usize::MAX),
             rows,
-            writer: Mutex::new(writer),
-            condvar: Condvar::new(),
+            shared: Arc::new(Shared { writer: Mutex::new(writer), condvar: Condvar::new() }),
             lock_keys,
             published: ArcSwap::from_pointee(view),
             last_written: AtomicU64::new(0),
+            last_durable: AtomicU64::new(0),
             eager_publishes: AtomicU32::new(0),
             batches: AtomicU64::new(0),
             batch_bytes: AtomicU64::new(0),
         });
+        let weak = Arc::downgrade(&core.shared);
+        core.engine.on_compaction(Box::new(move || {
+            if let Some(shared) = weak.upgrade() {
+                shared.writer().is_base_outdated = true;
+                shared.condvar.notify_all();
+            }
+        }));
         let drainer = runtime::task::spawn("write-buffer", {
             let core = core.clone();
-            move || drop(core.run_drain_loop())
+            move || {
+                drop(core.run_drain_loop());
+                // Wake stalled writers, so that they see the error.
+                drop(core.writer());
+                core.shared.condvar.notify_all();
+            }
         });
-        let drainer = drainer.map_err(|error| Error::Io {
-            operation: "thread creation",
-            path: dir.to_owned(),
-            source: Arc::new(error),
-        })?;
+        let drainer = drainer.map_err(|error| Error::io("thread creation", dir, error))?;
         Ok(WriteBuffer { core, drainer: Some(drainer) })
     }
 }
@@ -208,7 +255,7 @@ impl Drop for WriteBuffer {
     /// Stops the drain thread and writes the remaining buffered changes to the backing engine.
     fn drop(&mut self) {
         self.core.writer().is_closed = true;
-        self.core.condvar.notify_all();
+        self.core.shared.condvar.notify_all();
         if let Some(drainer) = self.drainer.take() {
             drop(drainer.join());
         }
@@ -220,7 +267,7 @@ impl Drop for WriteBuffer {
 
 impl Core {
     fn writer(&self) -> MutexGuard<'_, Writer> {
-        self.writer.lock().expect("writer lock poisoned")
+        self.shared.writer()
     }
 
     fn lock_keys(&self) -> MutexGuard<'_, LockKeys> {
@@ -228,41 +275,44 @@ impl Core {
     }
 
     /// Runs the background drain thread. The thread writes the buffered changes to the backing
-    /// engine whenever their size reaches `limit`. When writes stop, it also flushes all data to
-    /// SSTs.
+    /// engine whenever their size reaches `limit`. It also flushes all data to SSTs when writes
+    /// stop, and after deletions.
     ///
     /// An error ends the thread. Callers still see the error, because it poisons the backing engine
     /// and is then returned from every later call.
     fn run_drain_loop(&self) -> Result<()> {
-        let mut writer = self.writer();
-        while !writer.is_closed {
-            if self.limit <= writer.bytes {
+        let clock = RealClock::new();
+        // The time of the next check for a flush, and the last batch when the check was scheduled.
+        let mut check: Option<(Duration, u64)> = None;
+        loop {
+            let mut writer = self.writer();
+            if writer.is_closed {
+                return Ok(());
+            } else if self.limit <= writer.bytes {
                 drop(writer);
                 self.free_drained(self.drain()?);
-                writer = self.writer();
-            } else if writer.unflushed < IDLE_FLUSH_BYTES_MIN {
-                writer = self.condvar.wait(writer).expect("writer lock poisoned");
+            } else if std::mem::take(&mut writer.is_base_outdated) {
+                drop(writer);
+                self.refresh_backing()?;
+            } else if !writer.wants_flush() {
+                check = None;
+                drop(self.shared.condvar.wait(writer));
             } else {
-                let number = writer.number;
-                // The condvar is also notified for other events. Keep waiting until a write
-                // arrives, the buffer is closed or the timeout expires.
-                let is_idle = |writer: &mut Writer| writer.number == number && !writer.is_closed;
-                let waited = self.condvar.wait_timeout_while(writer, IDLE_FLUSH_DELAY, is_idle);
-                let (guard, waited) = waited.expect("writer lock poisoned");
-                writer = guard;
-                if waited.timed_out() && self.has_space_to_flush(&writer) {
+                let now = clock.monotonic();
+                let (due_at, number) =
+                    *check.get_or_insert((now + IDLE_FLUSH_DELAY, writer.number));
+                if now < due_at {
+                    drop(self.shared.condvar.wait_timeout(writer, due_at - now));
+                    continue;
+                }
+                check = None;
+                let is_due = writer.number == number || writer.has_deletions;
+                if is_due && self.has_space_to_flush(&writer) {
                     drop(writer);
                     self.flush()?;
-                    writer = self.writer();
                 }
             }
         }
-        Ok(())
-    }
-
-    /// Returns an error if the backing engine is poisoned.
-    fn check_poison(&self) -> Result<()> {
-        self.engine.snapshot().map(drop)
     }
 
     /// Frees the in-memory changes that a drain has written to the backing engine. First waits
@@ -281,7 +331,7 @@ impl Core {
             // Sleep for 1 ms with the writer lock released. The predicate is always true, so
             // notifications do not end the sleep early.
             let waited =
-                self.condvar.wait_timeout_while(writer, Duration::from_millis(1), |_| true);
+                self.shared.condvar.wait_timeout_while(writer, Duration::from_millis(1), |_| true);
             writer = waited.expect("writer lock poisoned").0;
         }
         drop(writer);
@@ -291,52 +341,61 @@ impl Core {
     /// that the caller can choose when to free them.
     fn drain(&self) -> Result<CfTrees<Change>> {
         let mut lock_keys = self.lock_keys();
-        self.check_poison()?;
-        let changes = {
+        self.engine.check_poison()?;
+        let (layer, number) = {
             let mut writer = self.writer();
             if writer.bytes == 0 {
                 return Ok(CfTrees::default());
             }
-            let writer = &mut *writer;
-            let changes = std::mem::take(&mut writer.newest.changes);
-            let draining = Layer { changes: changes.clone(), base: writer.newest.base.clone() };
-            writer.newest.base = Arc::new(draining);
-            writer.draining = Some(changes.clone());
+            let layer = Arc::new(writer.newest.clone());
+            writer.newest = Layer::on(layer.clone());
+            writer.draining = Some(layer.changes.clone());
             writer.generation += 1;
             writer.bytes = 0;
-            changes
+            (layer, writer.number)
         };
-        self.condvar.notify_all();
-        let result = self.engine.write(batch_of(&changes)).and_then(|()| self.engine.snapshot());
-        *lock_keys = lock_keys.with_changes(&changes[LOCK_CF]);
+        self.shared.condvar.notify_all();
+        let result = self.engine.write(batch_of(&layer)).and_then(|()| self.engine.snapshot());
+        *lock_keys = lock_keys.with_changes(&layer.deleted, &layer.changes[LOCK_CF]);
+        let progress = self.engine.progress();
         let mut writer = self.writer();
         let result = result.map(|snapshot| {
             writer.newest.base = BackingSnapshot::new(snapshot, lock_keys.clone());
             writer.draining = None;
+            if progress.written <= progress.durable {
+                self.last_durable.fetch_max(number, Ordering::Release);
+            }
             // Publish a new snapshot, because the previous snapshot would keep the drained changes
             // in memory.
             self.publish(&writer);
         });
         drop(writer);
-        self.condvar.notify_all();
-        result.map(|()| changes)
+        self.shared.condvar.notify_all();
+        result.map(|()| layer.changes.clone())
+    }
+
+    /// Makes all earlier writes durable by draining the buffer and then calling `persist` on the
+    /// backing engine.
+    fn persist(&self, persist: fn(&dyn Engine) -> Result<()>) -> Result<()> {
+        let number = self.last_written.load(Ordering::Acquire);
+        self.drain()?;
+        persist(&*self.engine)?;
+        self.last_durable.fetch_max(number, Ordering::Release);
+        Ok(())
     }
 
     /// Flushes all earlier writes to SSTs.
     fn flush(&self) -> Result<()> {
-        self.writer().unflushed = 0;
-        self.drain()?;
-        self.engine.flush()?;
+        let mut writer = self.writer();
+        (writer.unflushed, writer.has_deletions) = (0, false);
+        drop(writer);
         self.refresh_backing()?;
-        // Flush again, so that the backing engine releases the memtables that it has just flushed
-        // (see `fjall.rs`). It could not release them during the first flush, because the write
-        // buffer's old snapshot still referenced them.
-        self.engine.flush()
+        self.persist(|engine| engine.flush())
     }
 
-    /// Returns true if the disk has enough free space for a flush. A flush writes the buffered
-    /// changes to the WAL, and then writes both those changes and the existing memtables to SSTs.
-    /// Running out of space during a flush would poison the engine.
+    /// Returns true if the disk has enough free space for a flush. With RocksDB, a flush writes
+    /// the buffered changes to the WAL, and then writes both those changes and the existing
+    /// memtables to SSTs. Running out of space during a flush would poison the engine.
     fn has_space_to_flush(&self, writer: &Writer) -> bool {
         let (capacity, available) = disk_space(&self.dir);
         let needed = 2 * writer.buffered_bytes() + self.engine.statistics().memory_bytes;
@@ -362,8 +421,8 @@ impl Core {
         let started_at = clock.monotonic();
         writer.stalls.count += 1;
         while self.is_full(&writer) {
-            writer = self.condvar.wait(writer).expect("writer lock poisoned");
-            self.check_poison()?;
+            self.engine.check_poison()?;
+            writer = self.shared.condvar.wait(writer).expect("writer lock poisoned");
         }
         let waited = clock.monotonic().saturating_sub(started_at);
         writer.stalls.total += waited;
@@ -372,7 +431,7 @@ impl Core {
     }
 
     fn write(&self, batch: WriteBatch) -> Result<()> {
-        self.check_poison()?;
+        self.engine.check_poison()?;
         batch.check()?;
         if batch.is_empty() {
             return Ok(());
@@ -386,9 +445,8 @@ impl Core {
         writer.number += 1;
         let charged = bytes + count * CHANGE_OVERHEAD;
         writer.bytes += charged;
-        let was_under_min = writer.unflushed < IDLE_FLUSH_BYTES_MIN;
+        let wanted_flush = writer.wants_flush();
         writer.unflushed += charged;
-        let reached_idle_min = was_under_min && IDLE_FLUSH_BYTES_MIN <= writer.unflushed;
         let number = writer.number;
         if writer.generation != generation {
             in_base_flags.clear(); // stale: a drain or bulk load ran after the lookups
@@ -398,7 +456,12 @@ impl Core {
             let (cf, key, value) = match op {
                 Op::Put(cf, key, value) => (cf, key, Some(value)),
                 Op::Delete(cf, key) => (cf, key, None),
+                Op::DeleteRange(cf, range) => {
+                    self.buffer_range_deletion(&mut writer, cf, range);
+                    continue;
+                }
             };
+            writer.has_deletions |= value.is_none() && holds_values(cf);
             let value = value.as_ref().map(owned);
             let changes = &mut writer.newest.changes[cf];
             if cf == LOCK_CF {
@@ -415,10 +478,10 @@ impl Core {
             self.eager_publishes.store(eager_publishes - 1, Ordering::Relaxed);
             self.publish(&writer);
         }
-        let needs_drain = self.limit <= writer.bytes;
+        let needs_drainer = self.limit <= writer.bytes || (!wanted_flush && writer.wants_flush());
         drop(writer);
-        if needs_drain || reached_idle_min {
-            self.condvar.notify_all();
+        if needs_drainer {
+            self.shared.condvar.notify_all();
         }
         self.batches.fetch_add(1, Ordering::Relaxed);
         self.batch_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
@@ -426,6 +489,17 @@ impl Core {
             self.drain()?;
         }
         Ok(())
+    }
+
+    fn buffer_range_deletion(&self, writer: &mut Writer, cf: ColumnFamily, range: KeyRange) {
+        writer.newest.changes[cf].remove_range(&range);
+        // Copy the bounds, because they may be slices of a large network buffer.
+        writer.newest.deleted.insert(cf, KeyRange::new(owned(&range.start), owned(&range.end)));
+        writer.bytes += RANGE_DELETION_OVERHEAD;
+        writer.has_deletions = true;
+        if cf != LOCK_CF {
+            self.rows.clear(writer.number);
+        }
     }
 
     /// For each put to the lock column family in `batch`, looks up whether the key already exists
@@ -449,10 +523,12 @@ impl Core {
         Ok((generation, in_base_flags.collect::<Result<_>>()?))
     }
 
-    /// Makes data that was bulk-loaded directly into the backing engine visible to the write
-    /// buffer's readers.
-    fn publish_loaded(&self) -> Result<()> {
-        self.reload_backing(|writer| {
+    /// Bulk-loads pairs directly into the backing engine.
+    fn ingest(&self, cf: ColumnFamily, pairs: &mut Pairs<'_>) -> Result<()> {
+        // Drain the buffer first, because an older buffered deletion would hide a loaded pair.
+        self.drain()?;
+        self.engine.load(cf, pairs)?;
+        self.reload_backing(cf == LOCK_CF, |writer| {
             writer.generation += 1;
             writer.number += 1;
             self.rows.clear(writer.number);
@@ -461,22 +537,25 @@ impl Core {
     }
 
     /// Takes a new snapshot of the backing engine and drops the old one, so that the backing engine
-    /// can release obsolete memtables and SSTs.
+    /// can delete replaced SSTs.
     fn refresh_backing(&self) -> Result<()> {
-        self.reload_backing(|_| ())
+        self.reload_backing(false, |_| ())
     }
 
     /// Replaces the write buffer's snapshot of the backing engine with a new one. Then calls
     /// `update` on the writer state, and publishes a new snapshot of the write buffer to readers.
-    fn reload_backing(&self, update: impl FnOnce(&mut Writer)) -> Result<()> {
+    /// `has_new_locks` must be true if locks were written to the backing engine without a drain.
+    fn reload_backing(&self, has_new_locks: bool, update: impl FnOnce(&mut Writer)) -> Result<()> {
         // Hold the `lock_keys` mutex throughout, to exclude concurrent drains. A drain also
         // replaces the backing engine snapshot, so without the mutex an older snapshot could
         // overwrite a newer one.
         let mut lock_keys = self.lock_keys();
-        let backing = BackingSnapshot::of(&*self.engine)?;
-        *lock_keys = backing.lock_keys();
+        let snapshot = self.engine.snapshot()?;
+        if has_new_locks || !lock_keys.is_enabled() {
+            *lock_keys = LockKeys::build(&*snapshot)?;
+        }
         let mut writer = self.writer();
-        writer.newest.base = backing;
+        writer.newest.base = BackingSnapshot::new(snapshot, lock_keys.clone());
         update(&mut writer);
         self.publish(&writer);
         Ok(())
@@ -505,11 +584,37 @@ impl Core {
     }
 }
 
-/// Converts buffered puts and deletes into a single write batch for the backing engine.
-fn batch_of(changes: &CfTrees<Change>) -> WriteBatch {
-    let mut batch = WriteBatch::new_owned();
+/// Returns true if deleting a key from `cf` can free a significant amount of disk space.
+fn holds_values(cf: ColumnFamily) -> bool {
+    matches!(cf, ColumnFamily::Default | ColumnFamily::Write)
+}
+
+/// Returns a batch that deletes each key in `range`, or `None` if the range is not small.
+fn delete_each(view: &View, cf: ColumnFamily, range: &KeyRange) -> Result<Option<WriteBatch>> {
+    let mut iter = view.iter_bounded(cf, range)?;
+    let (mut batch, mut bytes) = (WriteBatch::new(), 0);
+    let mut moved = iter.seek_to_first();
+    loop {
+        match moved {
+            Ok(true) => bytes += iter.key().len() + iter.value().len(),
+            Ok(false) => return Ok(Some(batch)),
+            Err(Error::Interrupted) => return Ok(None),
+            Err(error) => return Err(error),
+        }
+        if batch.len() == SMALL_RANGE_KEYS || SMALL_RANGE_BYTES < bytes {
+            return Ok(None);
+        }
+        batch.delete(cf, Bytes::copy_from_slice(iter.key()));
+        moved = iter.next();
+    }
+}
+
+/// Converts a layer's changes into a single write batch for the backing engine.
+fn batch_of(layer: &Layer) -> WriteBatch {
+    let mut batch = WriteBatch::new();
     for cf in ColumnFamily::ALL {
-        let mut cursor = Cursor::new(&changes[cf], &KeyRange::all());
+        layer.deleted.of(cf).iter().for_each(|range| batch.delete_range(cf, range.clone()));
+        let mut cursor = Cursor::new(&layer.changes[cf], &KeyRange::all());
         cursor.seek_to_first();
         while let Some(Entry { key, value: change }) = cursor.entry() {
             match change.value() {
@@ -524,7 +629,7 @@ fn batch_of(changes: &CfTrees<Change>) -> WriteBatch {
 
 impl Engine for WriteBuffer {
     fn snapshot(&self) -> Result<Arc<dyn Snapshot>> {
-        self.core.check_poison()?;
+        self.check_poison()?;
         Ok(self.core.view())
     }
 
@@ -533,19 +638,29 @@ impl Engine for WriteBuffer {
     }
 
     fn sync(&self) -> Result<()> {
-        self.core.drain()?;
-        self.core.engine.sync()
+        self.core.persist(|engine| engine.sync())
+    }
+
+    fn progress(&self) -> Progress {
+        let durable = self.core.last_durable.load(Ordering::Acquire);
+        Progress { written: self.core.last_written.load(Ordering::Acquire), durable }
+    }
+
+    fn check_poison(&self) -> Result<()> {
+        self.core.engine.check_poison()
+    }
+
+    fn delete_range(&self, cf: ColumnFamily, range: &KeyRange) -> Result<()> {
+        let batch = delete_each(&self.core.view(), cf, range)?;
+        self.write(batch.unwrap_or_else(|| {
+            let mut batch = WriteBatch::new();
+            batch.delete_range(cf, range.clone());
+            batch
+        }))
     }
 
     fn load(&self, cf: ColumnFamily, pairs: &mut Pairs<'_>) -> Result<()> {
-        if load::write(self, cf, pairs, load::INGEST_THRESHOLD_BYTES)? {
-            return Ok(());
-        }
-        // The load bypasses the buffer. Drain the buffer first, because an older buffered delete
-        // would hide a loaded pair with the same key.
-        self.core.drain()?;
-        self.core.engine.load(cf, pairs)?;
-        self.core.publish_loaded()
+        load::write_or_ingest(self, cf, pairs, |pairs| self.core.ingest(cf, pairs))
     }
 
     fn flush(&self) -> Result<()> {
@@ -555,7 +670,8 @@ impl Engine for WriteBuffer {
     fn compact(&self) -> Result<()> {
         self.core.flush()?;
         self.core.engine.compact()?;
-        self.core.refresh_backing()
+        // Flush again to release the replaced SSTs, so that the caller sees the new disk usage.
+        self.core.flush()
     }
 
     fn approximate_size(&self, cf: ColumnFamily, range: &KeyRange) -> Result<u64> {
@@ -580,21 +696,16 @@ impl Engine for WriteBuffer {
     }
 
     fn headroom(&self) -> u64 {
-        // Count buffered data twice, because it is written to the WAL and then to SSTs.
+        // Count buffered data twice, because RocksDB writes it to its WAL and then to SSTs.
         2 * self.core.writer().buffered_bytes() + self.core.engine.headroom()
     }
 
     fn reclaim_space(&self) {
         self.core.engine.reclaim_space();
-        // The buffer's snapshot of the backing engine prevents the deletion of SSTs that
-        // compactions have made obsolete. A flush replaces that snapshot. Raise `unflushed` so that
-        // the drain thread flushes as soon as writes are idle.
-        let mut writer = self.core.writer();
-        if writer.unflushed < IDLE_FLUSH_BYTES_MIN {
-            writer.unflushed = IDLE_FLUSH_BYTES_MIN;
-            drop(writer);
-            self.core.condvar.notify_all();
-        }
+    }
+
+    fn finalize_upgrade(&self) -> Result<()> {
+        self.core.engine.finalize_upgrade()
     }
 
     fn statistics(&self) -> Statistics {

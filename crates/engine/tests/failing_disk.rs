@@ -1,6 +1,6 @@
-//! Injects a single fsync failure at various points in an engine's workload. The failure is
-//! followed by a power failure, or by a restart and then a power failure. Every write that the
-//! engine reported as durable must survive.
+//! Injects a single fsync failure at each step of an engine's workload, and then kills the
+//! simulated process. The kill is followed by a power failure, or by a restart and then a power
+//! failure. Every write that the engine reported as durable must survive.
 //!
 //! This is a separate test binary because it overrides libc functions.
 #![cfg(any(feature = "fjall", feature = "rocksdb"))]
@@ -13,86 +13,96 @@ use std::{
 };
 
 use engine::{
-    Engine, Kind, Options, Result,
+    ColumnFamily, Engine, Kind, Options, Result,
     contract::disk::{count_numbered, write_numbered},
 };
 use runtime::testing::FailingDisk;
+use types::{Bytes, KeyRange};
 
 runtime::intercept_disk_io!();
 
-/// The number of fsync calls between the failure points of consecutive test runs. Each run fails
-/// one fsync, and the next run injects its failure `STEP` calls later.
-const STEP: usize = 3;
+type Open = fn(&Path) -> Result<Arc<dyn Engine>>;
 
-fn open(kind: Kind, dir: &Path) -> Result<Arc<dyn Engine>> {
-    engine::open(kind, dir, &Options::default())
+/// A workload, and the ways to open its directory after a crash.
+#[derive(Clone, Copy)]
+struct Scenario {
+    /// Prepares the directory before any failure is injected. Returns the number of batches.
+    prepare: fn(&Path) -> u32,
+    /// Opens the engine for the workload, and after the restart.
+    open: Open,
+    /// Opens the engine after a power failure.
+    open_after_power_failure: Open,
+    /// The workload. Whenever the engine acknowledges batches as durable, it must store the total
+    /// number of durable batches in its `&mut u32` argument.
+    work: fn(&dyn Engine, &mut u32) -> Result<()>,
+    /// The number of fsync calls between the failure points of consecutive runs.
+    step: usize,
 }
 
-/// Runs `work` with an fsync failure injected after `successes` successful fsyncs, then kills the
-/// simulated process. Checks that no durable batch is lost in two scenarios: an immediate power
-/// failure, and a restart followed by a power failure. Returns true if the injected failure
-/// occurred.
-///
-/// Whenever the engine acknowledges batches as durable, `work` must store the total number of
-/// durable batches in its `&mut u32` argument.
-fn run_with_fsync_failure(
-    kind: Kind,
-    successes: u64,
-    work: impl FnOnce(&dyn Engine, &mut u32) -> Result<()>,
-) -> bool {
-    let scratch = tempfile::tempdir().unwrap();
-    let [live, crash_before_restart, crash_after_restart] =
-        ["live", "at-once", "after"].map(|name| scratch.path().join(name));
-    let dir = live.join("engine");
-    fs::create_dir_all(&dir).unwrap();
-    let disk = FailingDisk::new(&live).unwrap();
-    // Fsync the parent of the engine directory. The engine leaves it to its caller to make that
-    // directory entry durable.
-    File::open(&live).unwrap().sync_all().unwrap();
-
-    let mut durable = 0;
-    disk.fail_sync(successes);
-    let first = open(kind, &dir);
-    if let Ok(engine) = &first {
-        // Ignore the injected error. The workload stops at the error, and `durable` then holds the
-        // number of batches that were acknowledged before it.
-        drop(work(&**engine, &mut durable));
+impl Scenario {
+    fn new(open: Open, work: fn(&dyn Engine, &mut u32) -> Result<()>) -> Scenario {
+        Scenario { prepare: |_| 0, open, open_after_power_failure: open, work, step: 1 }
     }
-    let has_failed = disk.has_failed();
-    disk.kill();
-    drop(first);
 
-    let case = format!("{kind}, after {successes} syncs");
-    let open = |dir: &Path, when: &str| {
-        let engine = open(kind, &dir.join("engine"));
-        let engine = engine.unwrap_or_else(|error| panic!("{case}, {when}: {error}"));
-        let found = count_numbered(&*engine).unwrap();
-        assert!(
-            durable <= found,
-            "{case}, {when}: recovered {found} batches, expected at least {durable}"
-        );
-        (engine, found)
-    };
-    disk.cut_power(&crash_before_restart).unwrap();
-    drop(open(&crash_before_restart, "after a power failure"));
+    /// Runs the workload with an fsync failure injected after `successes` successful fsyncs.
+    /// Returns true if the injected failure occurred.
+    fn run(self, successes: u64) -> bool {
+        let scratch = tempfile::tempdir().unwrap();
+        let [live, crash_before_restart, crash_after_restart] =
+            ["live", "at-once", "after"].map(|name| scratch.path().join(name));
+        let dir = live.join("engine");
+        fs::create_dir_all(&dir).unwrap();
+        let disk = FailingDisk::new(&live).unwrap();
+        // Fsync the parent of the engine directory. The engine leaves it to its caller to make that
+        // directory entry durable.
+        File::open(&live).unwrap().sync_all().unwrap();
 
-    disk.restart();
-    let (engine, found) = open(&live, "after a restart");
-    write_numbered(&*engine, found).unwrap();
-    engine.sync().unwrap();
-    disk.cut_power(&crash_after_restart).unwrap();
-    drop(engine);
-    assert_eq!(
-        open(&crash_after_restart, "after a restart and a power failure").1,
-        found + 1,
-        "{case}"
-    );
-    has_failed
+        let mut durable = (self.prepare)(&dir);
+        disk.fail_sync(successes);
+        let first = (self.open)(&dir);
+        if let Ok(engine) = &first {
+            // Ignore the injected error. The workload stops at the error, and `durable` then holds
+            // the number of batches that were acknowledged before it.
+            drop((self.work)(&**engine, &mut durable));
+        }
+        let has_failed = disk.has_failed();
+        disk.kill();
+        drop(first);
+
+        let recover = |open: Open, dir: &Path, when: &str| {
+            let case = format!("after {successes} syncs and {when}");
+            let engine =
+                open(&dir.join("engine")).unwrap_or_else(|error| panic!("{case}: {error}"));
+            check_and_remove_bulk_keys(&*engine);
+            let found = count_numbered(&*engine).unwrap();
+            assert!(durable <= found, "{case}: recovered {found} of {durable} batches");
+            (engine, found)
+        };
+        disk.cut_power(&crash_before_restart).unwrap();
+        drop(recover(self.open_after_power_failure, &crash_before_restart, "a power failure"));
+
+        disk.restart();
+        let (engine, found) = recover(self.open, &live, "a restart");
+        write_numbered(&*engine, found).unwrap();
+        engine.sync().unwrap();
+        // Close the engine first, so that no background thread changes the disk during the copy.
+        drop(engine);
+        disk.cut_power(&crash_after_restart).unwrap();
+        let when = "a restart and a power failure";
+        assert_eq!(recover(self.open_after_power_failure, &crash_after_restart, when).1, found + 1);
+        has_failed
+    }
+
+    fn check(self) {
+        let failed = (0..).step_by(self.step).take_while(|syncs| self.run(*syncs)).count();
+        println!("injected {failed} fsync failures");
+        assert!(10 < failed, "only {failed} fsync failures were injected");
+    }
 }
 
-/// Runs a workload that includes syncs, flushes and a compaction.
-fn workload(engine: &dyn Engine, durable: &mut u32) -> Result<()> {
-    for number in 0..12 {
+/// Writes twelve batches with syncs and flushes, and then compacts them.
+fn flush_and_compact(engine: &dyn Engine, durable: &mut u32) -> Result<()> {
+    for number in *durable..12 {
         write_numbered(engine, number)?;
         match number % 4 {
             1 => engine.sync()?,
@@ -104,31 +114,106 @@ fn workload(engine: &dyn Engine, durable: &mut u32) -> Result<()> {
     engine.compact()
 }
 
-fn check_fsync_failures(kind: Kind) {
-    let (mut failed, mut losses) = (0, 0);
-    for syncs in (0..).step_by(STEP) {
-        // Continue after a failing case, so that every case prints its error.
-        match std::panic::catch_unwind(|| run_with_fsync_failure(kind, syncs, workload)) {
-            Ok(false) => break,
-            Ok(true) => {}
-            Err(_) => losses += 1,
-        }
-        assert!(losses < 20);
-        failed += 1;
+/// The number of pairs in a bulk load. Together they are large enough to be ingested as SSTs.
+const BULK_PAIRS: u16 = 300;
+
+fn bulk_key(number: u16) -> Bytes {
+    [&b"x"[..], &number.to_be_bytes()].concat().into()
+}
+
+fn bulk_value(number: u16) -> Bytes {
+    number.to_be_bytes().repeat(4 << 10).into()
+}
+
+/// Ingests the bulk keys, deletes all but ten of them with one record, and compacts the rest.
+fn ingest_and_delete(engine: &dyn Engine, durable: &mut u32) -> Result<()> {
+    write_numbered(engine, 0)?;
+    let mut pairs = (0..BULK_PAIRS).map(|number| (bulk_key(number), bulk_value(number)));
+    engine.load(ColumnFamily::Default, &mut pairs)?;
+    engine.delete_range(ColumnFamily::Default, &KeyRange::new(bulk_key(10), ""))?;
+    write_numbered(engine, 1)?;
+    engine.sync()?;
+    *durable = 2;
+    engine.compact()
+}
+
+/// Checks that the bulk keys are in a state that `ingest_and_delete` went through, and that the
+/// numbered batches are in the same state. Then deletes the bulk keys.
+fn check_and_remove_bulk_keys(engine: &dyn Engine) {
+    let (snapshot, range) = (engine.snapshot().unwrap(), KeyRange::new("x", ""));
+    let mut iter = snapshot.iter(ColumnFamily::Default, &range).unwrap();
+    let (mut count, mut is_valid) = (0, iter.seek_to_first().unwrap());
+    while is_valid {
+        assert!(iter.key() == bulk_key(count) && iter.value() == bulk_value(count));
+        (count, is_valid) = (count + 1, iter.next().unwrap());
     }
-    println!("injected {failed} fsync failures into {kind}");
-    assert!(10 < failed, "only {failed} fsync failures were injected");
-    assert_eq!(losses, 0);
+    engine.delete_range(ColumnFamily::Default, &range).unwrap();
+    let batches = count_numbered(engine).unwrap();
+    assert!(matches!((count, batches), (0, _) | (BULK_PAIRS, 1) | (10, 1..)), "{count}, {batches}");
 }
 
 #[cfg(feature = "fjall")]
-#[test]
-fn fjall_never_hides_fsync_failure() {
-    check_fsync_failures(Kind::Fjall);
+mod lsm {
+    use engine::contract::OldRelease;
+
+    use super::*;
+
+    /// Opens the engine with small SSTs, so that a compaction takes several steps.
+    fn open(dir: &Path) -> Result<Arc<dyn Engine>> {
+        engine::open(Kind::Fjall, dir, &Options { sst_bytes: 2 << 10, ..Options::default() })
+    }
+
+    fn open_for_load(dir: &Path) -> Result<Arc<dyn Engine>> {
+        engine::open(Kind::Fjall, dir, &Options { sst_bytes: 1 << 20, ..Options::default() })
+    }
+
+    fn open_old(dir: &Path) -> Result<Arc<dyn Engine>> {
+        Ok(Arc::new(OldRelease::open(dir)?))
+    }
+
+    /// Has an earlier release write four batches to SSTs, and four more to its journal.
+    fn write_old_directory(dir: &Path) -> u32 {
+        let old = OldRelease::open(dir).unwrap();
+        (0..4).for_each(|number| write_numbered(&old, number).unwrap());
+        old.flush().unwrap();
+        (4..8).for_each(|number| write_numbered(&old, number).unwrap());
+        old.sync().unwrap();
+        8
+    }
+
+    #[test]
+    fn flush_and_compaction_survive_crash() {
+        Scenario::new(open, flush_and_compact).check();
+    }
+
+    #[test]
+    fn ingestion_and_range_deletion_survive_crash() {
+        Scenario::new(open_for_load, ingest_and_delete).check();
+    }
+
+    #[test]
+    fn migration_survives_crash() {
+        let finalize = |engine: &dyn Engine, durable: &mut u32| {
+            engine.finalize_upgrade()?;
+            write_numbered(engine, *durable)?;
+            engine.sync().map(|()| *durable += 1)
+        };
+        Scenario { prepare: write_old_directory, ..Scenario::new(open, finalize) }.check();
+    }
+
+    #[test]
+    fn earlier_release_opens_directory_after_crash() {
+        let scenario = Scenario::new(open, flush_and_compact);
+        Scenario { prepare: write_old_directory, open_after_power_failure: open_old, ..scenario }
+            .check();
+    }
 }
 
 #[cfg(feature = "rocksdb")]
 #[test]
-fn rocksdb_never_hides_fsync_failure() {
-    check_fsync_failures(Kind::RocksDb);
+fn rocksdb_survives_crash() {
+    let open: Open = |dir| engine::open(Kind::RocksDb, dir, &Options::default());
+    for work in [flush_and_compact, ingest_and_delete] {
+        Scenario { step: 3, ..Scenario::new(open, work) }.check();
+    }
 }

@@ -10,6 +10,7 @@
 //! | 1 | all features of the first release |
 //! | 2 | store incarnations ([`crate::RegistrationState`]), persisted timestamp high-water marks ([`crate::Seen`]), clock correction |
 //! | 3 | multiple scheduler members, keyspaces |
+//! | 4 | the default engine's own manifest (data directory format 3) |
 //!
 //! Add a format change to the newest level if that level has not been released yet. If it has been
 //! released, create a new level.
@@ -32,7 +33,7 @@ impl FeatureLevel {
     pub const FIRST: FeatureLevel = FeatureLevel(1);
 
     /// The highest level that this binary supports.
-    pub const NEWEST: FeatureLevel = FeatureLevel(3);
+    pub const NEWEST: FeatureLevel = FeatureLevel(4);
 
     /// Converts a level from the wire, where 0 means that the sender did not report one.
     pub fn from_wire(number: u32) -> FeatureLevel {

@@ -56,9 +56,9 @@ fn pairs_of(snapshot: &dyn Snapshot, cf: ColumnFamily) -> Result<Vec<(Vec<u8>, V
     Ok(out)
 }
 
-/// Checks that killing the process loses no writes, whether or not they were synced or flushed, and
-/// that the recovered engine accepts new writes. A kill is simulated by copying the directory of a
-/// running engine.
+/// Checks that killing the process loses no writes that an engine with a WAL has accepted, whether
+/// or not they were synced or flushed, and that the recovered engine accepts new writes. A kill is
+/// simulated by copying the directory of a running engine.
 pub fn process_kill_loses_no_writes(dir: &Path, open: &Open) {
     let live = dir.join("live");
     let engine = open(&live).unwrap();
@@ -126,7 +126,9 @@ fn copy_once(from: &Path, to: &Path) -> io::Result<()> {
     for entry in fs::read_dir(from)? {
         let entry = entry?;
         let target = to.join(entry.file_name());
-        if entry.file_type()?.is_dir() {
+        if entry.file_type()?.is_symlink() {
+            std::os::unix::fs::symlink(fs::read_link(entry.path())?, target)?;
+        } else if entry.file_type()?.is_dir() {
             copy_once(&entry.path(), &target)?;
         } else {
             let bytes = fs::read(entry.path())?;

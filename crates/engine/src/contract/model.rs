@@ -8,7 +8,7 @@ use types::KeyRange;
 use super::{Subject, pairs};
 use crate::{ColumnFamily, Engine, Snapshot, WriteBatch};
 
-type Model = [BTreeMap<Vec<u8>, Vec<u8>>; 4];
+pub(crate) type Model = [BTreeMap<Vec<u8>, Vec<u8>>; 4];
 
 /// Runs thousands of random writes, interleaved with range deletions, flushes, compactions and
 /// restarts, and applies the same writes to a `BTreeMap` model. New snapshots must match the
@@ -68,7 +68,7 @@ pub fn random_operations_match_model(subject: &dyn Subject) {
     }
 }
 
-fn write_random_batch(engine: &dyn Engine, model: &mut Model, rng: &mut Rng) {
+pub(crate) fn write_random_batch(engine: &dyn Engine, model: &mut Model, rng: &mut Rng) {
     let mut batch = WriteBatch::new();
     for _ in 0..rng.range(1..20) {
         let cf = ColumnFamily::ALL[rng.range(0..4) as usize];
@@ -90,7 +90,7 @@ fn write_random_batch(engine: &dyn Engine, model: &mut Model, rng: &mut Rng) {
     engine.write(batch).unwrap();
 }
 
-fn compare(snapshot: &dyn Snapshot, model: &Model, rng: &mut Rng, context: &str) {
+pub(crate) fn compare(snapshot: &dyn Snapshot, model: &Model, rng: &mut Rng, context: &str) {
     for cf in ColumnFamily::ALL {
         let expected = &model[cf as usize];
         let found = pairs(snapshot, cf);
@@ -137,7 +137,7 @@ fn random_key(rng: &mut Rng) -> Vec<u8> {
     (0..rng.range(1..5)).map(|_| b"\x00\x01abz\xfe\xff"[rng.range(0..7) as usize]).collect()
 }
 
-fn random_range(rng: &mut Rng) -> KeyRange {
+pub(crate) fn random_range(rng: &mut Rng) -> KeyRange {
     match rng.range(0..10) {
         0 => KeyRange::new(random_key(rng), ""),
         1 => KeyRange::new("", random_key(rng)),

@@ -49,8 +49,8 @@ pub fn delete_range_keeps_other_keys(subject: &dyn Subject) {
     }
 }
 
-/// Checks the deletion of an unbounded range that needs several batches. The keys must stay deleted
-/// after a restart.
+/// Checks the deletion of large ranges, one of them unbounded. An older snapshot must still see the
+/// keys after a compaction, and the keys must stay deleted after a restart.
 pub fn delete_range_handles_large_ranges(subject: &dyn Subject) {
     let engine = subject.open();
     let long = "k".repeat(1000);
@@ -61,7 +61,11 @@ pub fn delete_range_handles_large_ranges(subject: &dyn Subject) {
             batch.put(ColumnFamily::Write, format!("{:06}", chunk * 100 + i), "v");
         }
         engine.write(batch).unwrap();
+        if chunk == 40 {
+            engine.flush().unwrap();
+        }
     }
+    let before = engine.snapshot().unwrap();
     engine.delete_range(ColumnFamily::Default, &KeyRange::new(long.clone(), "")).unwrap();
     engine.delete_range(ColumnFamily::Write, &KeyRange::new("001000", "005000")).unwrap();
     let check = |engine: &dyn Engine| {
@@ -70,7 +74,12 @@ pub fn delete_range_handles_large_ranges(subject: &dyn Subject) {
         assert_eq!(keys(&*snapshot, ColumnFamily::Write, &KeyRange::all()).len(), 2000);
     };
     check(&*engine);
-    drop(engine);
+    engine.compact().unwrap();
+    check(&*engine);
+    for cf in [ColumnFamily::Default, ColumnFamily::Write] {
+        assert_eq!(keys(&*before, cf, &KeyRange::all()).len(), 6000);
+    }
+    drop((engine, before));
     let engine = subject.open();
     check(&*engine);
     engine.flush().unwrap();

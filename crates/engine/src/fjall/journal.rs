@@ -145,13 +145,6 @@ fn rewrite(file: &File, end: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// Rewrites the valid batches of a journal, so that the next fsync of `file` writes them to disk.
-/// This is needed for batches that were written before `file` was opened, because `file` may not
-/// report an earlier failure to fsync them. The journal must not be modified concurrently.
-pub(super) fn rewrite_contents(path: &Path, file: &File) -> io::Result<()> {
-    rewrite(file, read(path)?.end)
-}
-
 /// Scans a journal to find the end of its valid batches and to detect a torn tail.
 fn read(journal: &Path) -> io::Result<Contents> {
     let file = File::open(journal)?;
@@ -264,9 +257,7 @@ mod tests {
     use types::Bytes;
 
     use super::*;
-    use crate::{
-        ColumnFamily, Engine, Options, WriteBatch, contract::disk::content_end, fjall::FjallEngine,
-    };
+    use crate::{ColumnFamily, Engine, WriteBatch, contract::disk::content_end, fjall::OldRelease};
 
     fn batch(number: u8, large: usize) -> WriteBatch {
         let mut batch = WriteBatch::new();
@@ -276,8 +267,8 @@ mod tests {
         batch
     }
 
-    fn open(dir: &Path) -> Result<FjallEngine> {
-        FjallEngine::open(dir, &Options::default())
+    fn open(dir: &Path) -> Result<OldRelease> {
+        OldRelease::open(dir)
     }
 
     /// Writes three batches and returns the journal offset at which each ends.

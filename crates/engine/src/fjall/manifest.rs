@@ -96,11 +96,11 @@ fn io_error(operation: &'static str, path: &Path, error: io::Error) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{ColumnFamily, Engine, Options, WriteBatch, fjall::FjallEngine};
+    use crate::{ColumnFamily, Engine, WriteBatch, fjall::OldRelease};
 
     /// Adds one SST to the database in `dir`.
     fn add_sst(dir: &Path) {
-        let engine = FjallEngine::open(dir, &Options::default()).unwrap();
+        let engine = OldRelease::open(dir).unwrap();
         let mut batch = WriteBatch::new();
         batch.put(ColumnFamily::Default, "k", "v");
         engine.write(batch).unwrap();

@@ -30,7 +30,7 @@ use runtime::{Fs, real::RealFs};
 use types::codec::{DecodeError, Reader};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::startup;
+use super::{rollback, startup};
 
 const TRAILER_MAGIC: &[u8] = b"SFA!\x01\0";
 
@@ -75,9 +75,7 @@ pub(super) fn repair_current(
     // The manifest's own fsync may have failed too, leaving its data only in the page cache.
     // Rewrite and fsync the manifest before `current` refers to it.
     startup::rewrite(&path(number), &manifest)?;
-    let mut current = number.to_le_bytes().to_vec();
-    current.extend_from_slice(&xxh3_128(&manifest).to_le_bytes());
-    current.push(0);
+    let current = rollback::encode_current(number, &manifest);
     RealFs::new().replace(&keyspace.join("current"), &current)?;
     Ok(true)
 }
@@ -145,13 +143,13 @@ mod tests {
 
     use super::*;
     use crate::{
-        Engine, Error, Options, Result,
+        Engine, Error, Result,
         contract::disk::{copy_dir, count_numbered, write_numbered},
-        fjall::FjallEngine,
+        fjall::OldRelease,
     };
 
-    fn open(dir: &Path) -> Result<FjallEngine> {
-        FjallEngine::open(dir, &Options::default())
+    fn open(dir: &Path) -> Result<OldRelease> {
+        OldRelease::open(dir)
     }
 
     /// Returns the directory, current manifest number and manifest contents of the given keyspace.

@@ -26,12 +26,12 @@ use crate::{Error, Result};
 
 /// The name of the marker file. fjall writes this file last when it creates a database, so a
 /// complete marker shows that creation finished.
-const MARKER: &str = "version";
+pub(super) const MARKER: &str = "version";
 
 /// The size of the marker file, which holds `FJL` and a format version byte.
 const MARKER_BYTES: usize = 4;
 
-const KEYSPACES: &str = "keyspaces";
+pub(super) const KEYSPACES: &str = "keyspaces";
 
 /// Validates and repairs the database in `dir`, if there is one, so that fjall can open it safely.
 pub(super) fn prepare(dir: &Path) -> Result<()> {
@@ -86,7 +86,7 @@ pub(super) fn sync_keyspaces(dir: &Path) -> io::Result<()> {
     sync(&dir.join(KEYSPACES))
 }
 
-fn sync(dir: &Path) -> io::Result<()> {
+pub(super) fn sync(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
@@ -101,7 +101,7 @@ fn sync_dirs(dir: &Path) -> io::Result<()> {
     sync(dir)
 }
 
-fn entries(dir: &Path) -> io::Result<Vec<PathBuf>> {
+pub(super) fn entries(dir: &Path) -> io::Result<Vec<PathBuf>> {
     match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         entries => entries?.map(|entry| Ok(entry?.path())).collect(),
@@ -119,13 +119,12 @@ fn read_or_empty(path: &Path) -> io::Result<Vec<u8>> {
 mod tests {
     use super::*;
     use crate::{
-        Options,
         contract::disk::{count_numbered, write_numbered},
-        fjall::FjallEngine,
+        fjall::OldRelease,
     };
 
-    fn open(dir: &Path) -> Result<FjallEngine> {
-        FjallEngine::open(dir, &Options::default())
+    fn open(dir: &Path) -> Result<OldRelease> {
+        OldRelease::open(dir)
     }
 
     /// The steps that fjall takes to create a database, in order.

@@ -1,149 +1,105 @@
-//! Tests for the engine's workarounds for fjall's limitations.
+//! Tests for the migration from fjall, and for the rollback to it.
+
+use runtime::Rng;
+use types::ErrorClass;
 
 use super::*;
-use crate::write_buffer::WriteBuffer;
+use crate::{
+    Engine, Kind,
+    contract::{
+        disk::{count_numbered, files, write_numbered},
+        model::{Model, compare, random_range, write_random_batch},
+    },
+};
 
-#[test]
-fn empty_column_family_does_not_pin_journals() {
-    let dir = tempfile::tempdir().unwrap();
-    let options = Options { memtable_bytes: 256 << 20, ..Options::default() };
-    let engine = FjallEngine::open(dir.path(), &options).unwrap();
-    let write = |change: &dyn Fn(&mut WriteBatch)| {
-        let mut batch = WriteBatch::new();
-        change(&mut batch);
-        engine.write(batch).unwrap();
-    };
-    write(&|batch| batch.put(ColumnFamily::Lock, "k", "lock"));
-    write(&|batch| batch.delete(ColumnFamily::Lock, "k"));
-    // Write more than fits in one journal.
-    for number in 0..70_u8 {
-        write(&|batch| batch.put(ColumnFamily::Default, vec![number], vec![number; 1 << 20]));
-    }
-    let core = &*engine.core;
-    // Flush the lock column family, which makes fjall start a new journal. Then compact away its
-    // only SST. A column family without SSTs keeps fjall from deleting the old journal, even after
-    // the other column families are flushed.
-    core.keyspace(ColumnFamily::Lock).rotate_memtable_and_wait().unwrap();
-    core.keyspace(ColumnFamily::Lock).major_compact().unwrap();
-    assert_eq!(core.keyspace(ColumnFamily::Lock).table_count(), 0);
-    core.keyspace(ColumnFamily::Default).rotate_memtable_and_wait().unwrap();
-    core.keyspace(ColumnFamily::Meta).rotate_memtable_and_wait().unwrap();
-    assert_eq!(core.database.journal_count(), 2, "fjall should not free the old journal by itself");
-
-    write(&|batch| batch.put(ColumnFamily::Default, "one", "more"));
-    core.wait_until(|| core.database.journal_count() == 1).unwrap();
+fn open_new(dir: &Path) -> Result<Arc<dyn Engine>> {
+    let options = Options { memtable_bytes: 16 << 10, sst_bytes: 8 << 10, ..Options::default() };
+    crate::open(Kind::Fjall, dir, &options)
 }
 
+/// Hands one directory back and forth between the two releases, each of which writes to it.
 #[test]
-fn one_compaction_removes_all_tombstones() {
-    const KEYS: u32 = 10_000;
-    const BATCH: usize = 500;
-    let dir = tempfile::tempdir().unwrap();
-    let options = Options { write_buffer_bytes: 256 << 10, ..Options::default() };
-    let fjall = Arc::new(FjallEngine::open(dir.path(), &options).unwrap());
-    let engine = WriteBuffer::new(fjall.clone(), dir.path(), &options).unwrap();
-    let cfs = [ColumnFamily::Default, ColumnFamily::Lock, ColumnFamily::Write];
-    let keys: Vec<u32> = (0..KEYS).collect();
-    let write = |change: &dyn Fn(&mut WriteBatch, ColumnFamily, Vec<u8>)| {
-        for keys in keys.chunks(BATCH) {
-            let mut batch = WriteBatch::new();
-            for (key, cf) in keys.iter().flat_map(|key| cfs.map(|cf| (key, cf))) {
-                change(&mut batch, cf, key.to_be_bytes().to_vec());
+fn releases_can_take_turns_until_upgrade_is_finalized() {
+    let (dir, mut rng, mut model) = (tempfile::tempdir().unwrap(), Rng::new(1), Model::default());
+    for turn in 0..12 {
+        let engine = match turn % 2 {
+            0 => Arc::new(OldRelease::open(dir.path()).unwrap()),
+            _ => open_new(dir.path()).unwrap(),
+        };
+        let context = format!("turn {turn}");
+        compare(&*engine.snapshot().unwrap(), &model, &mut rng, &context);
+        for _ in 0..60 {
+            write_random_batch(&*engine, &mut model, &mut rng);
+            if rng.chance(0.1) {
+                let (cf, range) =
+                    (ColumnFamily::ALL[rng.range(0..4) as usize], random_range(&mut rng));
+                engine.delete_range(cf, &range).unwrap();
+                model[cf as usize].retain(|key, _| !range.contains(key));
             }
-            engine.write(batch).unwrap();
+            match rng.range(0..100) {
+                0..10 => engine.flush().unwrap(),
+                10 => engine.compact().unwrap(),
+                _ => {}
+            }
         }
-    };
-    write(&|batch, cf, key| batch.put(cf, key, "value"));
-    engine.flush().unwrap();
-    // Hold a snapshot while the keys are deleted.
-    let before = engine.snapshot().unwrap();
-    write(&|batch, cf, key| batch.delete(cf, key));
-    drop(before);
-    engine.compact().unwrap();
-    for cf in cfs {
-        let version = ::fjall::AbstractTree::current_version(&fjall.core.keyspace(cf).tree);
-        let rows: u64 = version.iter_tables().map(|table| table.metadata.item_count).sum();
-        // A few entries may remain, because the engine forces flushes by writing `NOOP_KEY`.
-        assert!(rows < 10, "column family {} still has {rows} entries", cf.name());
+        compare(&*engine.snapshot().unwrap(), &model, &mut rng, &context);
     }
+    open_new(dir.path()).unwrap().finalize_upgrade().unwrap();
+    let is_ours = |path: &Path| {
+        let parent = path.parent().unwrap();
+        path.ends_with("MANIFEST") || path.ends_with("engine.lock") || parent.ends_with("tables")
+    };
+    let mut leftovers = files(dir.path());
+    leftovers.retain(|path| !is_ours(path));
+    assert_eq!(leftovers, Vec::<std::path::PathBuf>::new());
+    compare(&*open_new(dir.path()).unwrap().snapshot().unwrap(), &model, &mut rng, "finalized");
+    assert!(OldRelease::open(dir.path()).is_err());
 }
 
 #[test]
-fn compaction_waits_for_space_without_blocking_writes() {
+fn migration_rewrites_no_sst() {
     let dir = tempfile::tempdir().unwrap();
-    let open = || FjallEngine::open(dir.path(), &Options::default()).unwrap();
-    let runs = |engine: &FjallEngine| {
-        ::fjall::AbstractTree::l0_run_count(&engine.core.keyspace(ColumnFamily::Default).tree)
+    let old = OldRelease::open(dir.path()).unwrap();
+    (0..50).for_each(|number| write_numbered(&old, number).unwrap());
+    old.flush().unwrap();
+    drop(old);
+    let ssts = || {
+        let mut ssts = files(dir.path());
+        ssts.retain(|path| path.parent().unwrap().ends_with("tables"));
+        ssts.retain(|path| !path.starts_with(dir.path().join("keyspaces/0")));
+        ssts
     };
-    let engine = open();
-    engine.core.throttle.set_reserve(u64::MAX);
-    for number in 0..8_u8 {
-        let mut batch = WriteBatch::new();
-        batch.put(ColumnFamily::Default, "k", vec![number; 1000]);
-        engine.write(batch).unwrap();
-        engine.flush().unwrap();
-    }
-    engine.core.wait_until(|| 0 < engine.core.database.active_compactions()).unwrap();
-    assert!(4 <= runs(&engine));
-    // Closing the engine must not block on the paused compaction. Reopening resets the disk space
-    // reserve to its default, so the compaction can run.
-    drop(engine);
-    let engine = open();
-    engine.core.wait_until(|| runs(&engine) < 4).unwrap();
-    let found = engine.snapshot().unwrap().get(ColumnFamily::Default, b"k").unwrap().unwrap();
-    assert_eq!(found, vec![7; 1000]);
+    let before = ssts();
+    let engine = open_new(dir.path()).unwrap();
+    engine.finalize_upgrade().unwrap();
+    assert_eq!((count_numbered(&*engine).unwrap(), ssts()), (50, before));
 }
 
 #[test]
-fn write_does_not_stall_without_running_compaction() {
-    use ::fjall::AbstractTree;
+fn migration_without_free_space_changes_nothing() {
     let dir = tempfile::tempdir().unwrap();
-    let engine = FjallEngine::open(dir.path(), &Options::default()).unwrap();
-    let tree = &engine.core.keyspace(ColumnFamily::Default).tree;
-    // Fill L0 by flushing the LSM tree directly, which does not request a compaction. In
-    // production, L0 can also fill up with no compaction pending. This happens if every compaction
-    // request arrives while another compaction is using the next level.
-    for _ in 0..=L0_RUNS_MAX {
-        tree.insert("k", "old", 0);
-        tree.flush_active_memtable(0).unwrap();
-    }
-    assert!(!engine.core.can_add_l0_run(ColumnFamily::Default));
-    let mut batch = WriteBatch::new();
-    batch.put(ColumnFamily::Default, "k", "new");
-    engine.write(batch).unwrap();
-    engine.flush().unwrap();
-    engine.core.wait_until(|| engine.core.can_add_l0_run(ColumnFamily::Default)).unwrap();
-    assert_eq!(
-        engine.snapshot().unwrap().get(ColumnFamily::Default, b"k").unwrap().unwrap(),
-        "new"
+    write_numbered(&OldRelease::open(dir.path()).unwrap(), 0).unwrap();
+    let error = flush_journal(dir.path(), &Options::default(), (1 << 30, 1 << 20)).unwrap_err();
+    assert_eq!(error.class(), ErrorClass::Fatal);
+    assert!(
+        error.to_string().contains("needs 13 MiB of free disk space, but only 1 MiB"),
+        "{error}"
     );
+    assert_eq!(count_numbered(&OldRelease::open(dir.path()).unwrap()).unwrap(), 1);
+    assert_eq!(count_numbered(&*open_new(dir.path()).unwrap()).unwrap(), 1);
+    // A directory with an empty journal needs no space.
+    flush_journal(dir.path(), &Options::default(), (1 << 30, 0)).unwrap();
 }
 
+/// Some backup tools copy the targets of symbolic links instead of the links.
 #[test]
-fn large_values_keep_l0_run_count_low() {
-    const VALUE: usize = 1 << 20;
+fn directory_copied_without_links_opens() {
     let dir = tempfile::tempdir().unwrap();
-    let options = Options { memtables_bytes: 3 << 20, ..Options::default() };
-    let engine = FjallEngine::open(dir.path(), &options).unwrap();
-    let runs = || {
-        let tree = &engine.core.keyspace(ColumnFamily::Default).tree;
-        ::fjall::AbstractTree::l0_run_count(tree)
-    };
-    let write = |number: u8| {
-        let mut batch = WriteBatch::new();
-        batch.put(ColumnFamily::Default, "k", vec![number; VALUE]);
-        engine.write(batch).unwrap();
-    };
-    let mut peak = 0;
-    for number in 0..40 {
-        write(number);
-        peak = peak.max(runs());
-    }
-    assert!(peak <= L0_COMPACTION_TRIGGER + SEALED_MEMTABLES_MAX + 1, "{peak} runs");
-
-    // While compactions are paused for lack of disk space, the memory limit on L0 runs does not
-    // apply. Writes must continue until L0 has more than `L0_RUNS_MAX` runs.
-    engine.core.throttle.set_reserve(u64::MAX);
-    (0..24).for_each(write);
-    assert!(L0_COMPACTION_TRIGGER + SEALED_MEMTABLES_MAX + 1 < runs());
+    let (original, copy) = (dir.path().join("original"), dir.path().join("copy"));
+    drop(OldRelease::open(&original).unwrap());
+    write_numbered(&*open_new(&original).unwrap(), 0).unwrap();
+    let mut command = std::process::Command::new("cp");
+    assert!(command.arg("-RL").args([&original, &copy]).status().unwrap().success());
+    write_numbered(&*open_new(&copy).unwrap(), 1).unwrap();
+    assert_eq!(count_numbered(&OldRelease::open(&copy).unwrap()).unwrap(), 2);
 }

@@ -5,7 +5,7 @@
 //! holds few locks: only those of transactions that were in flight when the buffer was last
 //! drained. With these keys indexed in memory, a lookup of an unlocked key does not have to search
 //! the memtables and SSTs. If a very large transaction creates too many locks to index, the index
-//! is disabled until the next flush.
+//! is disabled until a compaction has removed most of them.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -13,10 +13,11 @@ use types::{Bytes, KeyRange};
 
 use super::{
     change::{Change, LOCK_CF},
+    deleted::DeletedRanges,
     lock_iter::LockIter,
 };
 use crate::{
-    ColumnFamily, Engine, Iter, Result, Snapshot,
+    ColumnFamily, Engine, Error, Iter, Result, Snapshot,
     tree::{Cursor, Entry, Tree},
 };
 
@@ -30,9 +31,21 @@ const KEYS_MAX: usize = 1024;
 pub(super) struct LockKeys(Option<Arc<[Bytes]>>);
 
 impl LockKeys {
-    /// Builds the lock key index by scanning the lock column family of `snapshot`.
-    fn build(snapshot: &dyn Snapshot) -> Result<LockKeys> {
-        let mut iter = snapshot.iter(LOCK_CF, &KeyRange::all())?;
+    /// Builds the lock key index by scanning the lock column family of `snapshot`. The index stays
+    /// disabled if the scan would have to skip many tombstones.
+    pub(super) fn build(snapshot: &dyn Snapshot) -> Result<LockKeys> {
+        match LockKeys::scan(snapshot) {
+            Err(Error::Interrupted) => Ok(LockKeys(None)),
+            scanned => scanned,
+        }
+    }
+
+    pub(super) fn is_enabled(&self) -> bool {
+        self.0.is_some()
+    }
+
+    fn scan(snapshot: &dyn Snapshot) -> Result<LockKeys> {
+        let mut iter = snapshot.iter_bounded(LOCK_CF, &KeyRange::all())?;
         let mut keys = Vec::new();
         let mut is_valid = iter.seek_to_first()?;
         while is_valid {
@@ -45,11 +58,12 @@ impl LockKeys {
         Ok(LockKeys(Some(keys.into())))
     }
 
-    /// Returns a copy of the lock key index with the buffered puts and deletes in `changes`
-    /// applied. The copy describes the backing engine after those changes have been written to it.
-    pub(super) fn with_changes(&self, changes: &Tree<Change>) -> LockKeys {
+    /// Returns a copy of the lock key index with `deleted` and then `changes` applied. The copy
+    /// describes the backing engine after those changes have been written to it.
+    pub(super) fn with_changes(&self, deleted: &DeletedRanges, changes: &Tree<Change>) -> LockKeys {
         let Some(keys) = &self.0 else { return LockKeys(None) };
         let mut keys: BTreeSet<Bytes> = keys.iter().cloned().collect();
+        keys.retain(|key| deleted.find(LOCK_CF, key).is_none());
         let mut cursor = Cursor::new(changes, &KeyRange::all());
         cursor.seek_to_first();
         while let Some(Entry { key, value: change }) = cursor.entry() {
@@ -158,14 +172,14 @@ mod tests {
                     changes.insert(&key(10 * i + round - 1), Change::Removed);
                 }
             }
-            index = index.with_changes(&changes);
+            index = index.with_changes(&DeletedRanges::default(), &changes);
             let is_enabled = count <= KEYS_MAX;
             assert_eq!(index.0.as_ref().map(|keys| keys.len()), is_enabled.then_some(count));
             assert!(index.may_contain(&key(round)));
             assert_eq!(index.may_contain(&key(round + 1)), !is_enabled);
         }
         assert!(
-            index.with_changes(&Tree::default()).may_contain(&key(0)),
+            index.with_changes(&DeletedRanges::default(), &Tree::default()).may_contain(&key(0)),
             "the index must stay disabled until it is rebuilt"
         );
         let mut batch = WriteBatch::new();

@@ -7,10 +7,11 @@ use types::{Bytes, KeyRange};
 
 use super::{
     change::Change,
-    window::{Direction, Open, Window},
+    deleted::{DeletedRanges, Masked},
+    window::{Open, Window},
 };
 use crate::{
-    ColumnFamily, Error, Iter, Result, Snapshot, TOMBSTONES_MAX,
+    ColumnFamily, Direction, Error, Iter, Result, Snapshot, TOMBSTONES_MAX,
     cf_trees::CfTrees,
     tree::{Cursor, Entry, Position},
 };
@@ -20,6 +21,8 @@ use crate::{
 #[derive(Clone, Debug)]
 pub(super) struct Layer {
     pub(super) changes: CfTrees<Change>,
+    /// The ranges that are deleted from `base`. All of `changes` is newer than these deletions.
+    pub(super) deleted: DeletedRanges,
     pub(super) base: Arc<dyn Snapshot>,
 }
 
@@ -27,6 +30,7 @@ impl Snapshot for Layer {
     fn get(&self, cf: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
         match self.changes[cf].get(key) {
             Some(change) => Ok(change.value().cloned()),
+            None if self.deleted.find(cf, key).is_some() => Ok(None),
             None => self.base.get(cf, key),
         }
     }
@@ -46,6 +50,11 @@ impl Snapshot for Layer {
 }
 
 impl Layer {
+    /// Returns a layer without changes on top of `base`.
+    pub(super) fn on(base: Arc<dyn Snapshot>) -> Layer {
+        Layer { changes: CfTrees::default(), deleted: DeletedRanges::default(), base }
+    }
+
     /// Returns an iterator that merges this layer's buffered changes with the pairs of the
     /// underlying snapshot. The iterator returns `Interrupted` if one seek or step would skip more
     /// than `tombstones_max` buffered deletes.
@@ -56,12 +65,18 @@ impl Layer {
         range: &KeyRange,
         tombstones_max: usize,
     ) -> Result<Box<dyn Iter>> {
+        let masked: Arc<dyn Snapshot>;
+        let mut base = &self.base;
+        if !self.deleted.of(cf).is_empty() {
+            masked = Arc::new(Masked { base: base.clone(), deleted: self.deleted.clone() });
+            base = &masked;
+        }
         let changes = &self.changes[cf];
         if changes.first_in(range).is_none() {
-            return open(&*self.base, cf, range);
+            return open(&**base, cf, range);
         }
         let changes = Cursor::new(changes, range);
-        let base = Window::new(Arc::clone(&self.base), open, cf, range);
+        let base = Window::new(Arc::clone(base), open, cf, range);
         let (direction, lookahead) = (Direction::Forward, 1);
         Ok(Box::new(LayerIter {
             changes,
@@ -340,7 +355,7 @@ mod tests {
             snapshot: engine.snapshot().unwrap(),
             ranges: Mutex::default(),
         });
-        let mut layer = Layer { changes: CfTrees::default(), base: base.clone() };
+        let mut layer = Layer::on(base.clone());
         for number in 10..60 {
             layer.changes[ColumnFamily::Default].insert(&key(number), Change::Put("above".into()));
         }

@@ -5,11 +5,10 @@ use std::io::ErrorKind;
 use runtime::Rng;
 
 use super::*;
-use crate::{MemoryEngine, Options};
+use crate::MemoryEngine;
 
 fn buffered(engine: &MemoryEngine, bytes: u64) -> WriteBuffer {
-    let options = Options { write_buffer_bytes: bytes, ..Options::default() };
-    WriteBuffer::new(Arc::new(engine.clone()), Path::new("/"), &options).unwrap()
+    WriteBuffer::new(Arc::new(engine.clone()), Path::new("/"), bytes, 1 << 20).unwrap()
 }
 
 fn put(engine: &dyn Engine, number: u64) -> Result<()> {
@@ -162,4 +161,50 @@ fn backing_engine_failure_poisons_buffer() {
     let rejected = (1..1_000).find_map(|number| put(&engine, number).err());
     assert!(matches!(rejected, Some(Error::Poisoned { .. })), "{rejected:?}");
     assert!(engine.sync().is_err() && engine.snapshot().is_err());
+}
+
+fn write_keys(engine: &dyn Engine, count: u8) {
+    let mut batch = WriteBatch::new();
+    (0..count).for_each(|number| batch.put(ColumnFamily::Default, vec![number], "value"));
+    engine.write(batch).unwrap();
+}
+
+#[test]
+fn large_range_is_drained_as_one_record() {
+    let disk = MemoryEngine::new();
+    let engine = buffered(&disk, 1 << 20);
+    write_keys(&engine, 200);
+    engine.sync().unwrap();
+    let _no_drain = engine.core.lock_keys();
+    let range = KeyRange::new(vec![10], vec![190]);
+    engine.delete_range(ColumnFamily::Default, &range).unwrap();
+    engine.delete_range(ColumnFamily::Default, &KeyRange::new(vec![199], "")).unwrap();
+    let cf = ColumnFamily::Default;
+    let expected = [Op::DeleteRange(cf, range), Op::Delete(cf, vec![199].into())];
+    assert_eq!(batch_of(&engine.core.writer().newest).ops(), expected);
+}
+
+#[test]
+fn deletion_is_flushed_while_writes_continue() {
+    let disk = MemoryEngine::new();
+    let engine = buffered(&disk, 1 << 40);
+    write_keys(&engine, 1);
+    engine.sync().unwrap();
+    engine.delete_range(ColumnFamily::Default, &KeyRange::all()).unwrap();
+    while disk.snapshot().unwrap().get(ColumnFamily::Default, &[0]).unwrap().is_some() {
+        put(&engine, 1).unwrap();
+    }
+}
+
+#[test]
+fn drain_is_only_durable_if_backing_engine_says_so() {
+    for (disk, is_durable) in [(MemoryEngine::new(), true), (MemoryEngine::with_journal(), false)] {
+        let engine = buffered(&disk, 1 << 20);
+        put(&engine, 1).unwrap();
+        assert_eq!(engine.progress(), Progress { written: 1, durable: 0 });
+        engine.core.drain().unwrap();
+        assert_eq!(engine.progress().durable, u64::from(is_durable));
+        engine.sync().unwrap();
+        assert_eq!(engine.progress(), Progress { written: 1, durable: 1 });
+    }
 }

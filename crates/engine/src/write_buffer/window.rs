@@ -10,14 +10,7 @@ use std::sync::Arc;
 
 use types::{Bytes, KeyRange};
 
-use crate::{ColumnFamily, Iter, Result, Snapshot};
-
-/// The direction of iteration.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Direction {
-    Forward,
-    Backward,
-}
+use crate::{ColumnFamily, Direction, Iter, Result, Snapshot, successor};
 
 /// A function that opens an iterator on a snapshot, such as [`Snapshot::iter`] or
 /// [`Snapshot::scan`].
@@ -144,9 +137,4 @@ impl Window {
     pub(super) fn pair(&self) -> Option<&dyn Iter> {
         self.iter.as_deref().filter(|iter| iter.valid())
     }
-}
-
-/// Returns the smallest key greater than `key`.
-fn successor(key: &[u8]) -> Bytes {
-    [key, b"\0"].concat().into()
 }

@@ -41,32 +41,32 @@ impl Subject for Disk {
     }
 }
 
+/// Shrinks the buffers, SSTs and caches, to force constant flushes, compactions and cache misses.
 #[cfg(feature = "fjall")]
-engine_contract!(fjall, Disk::new(engine::Kind::Fjall, |_| {}));
-// Tiny memtables and caches force constant flushes, compactions and cache misses.
+fn shrink(options: &mut engine::Options) {
+    options.memtable_bytes = 32 << 10;
+    options.sst_bytes = 128 << 10;
+    options.cache_bytes = 64 << 10;
+    options.row_cache_bytes = 64 << 10;
+}
+
+#[cfg(feature = "fjall")]
+engine_contract!(lsm, Disk::new(engine::Kind::Fjall, |_| {}));
 #[cfg(feature = "fjall")]
 engine_contract!(
-    small_fjall,
+    small_lsm,
     Disk::new(engine::Kind::Fjall, |options| {
-        options.memtable_bytes = 32 << 10;
-        options.cache_bytes = 64 << 10;
-        options.worker_threads = 1;
+        shrink(options);
+        options.index_bytes = 0;
         options.compression = true;
     })
 );
-
 #[cfg(feature = "fjall")]
 engine_contract!(
-    buffered_fjall,
-    Disk::new(engine::Kind::Fjall, |options| options.write_buffer_bytes = 32 << 20)
-);
-#[cfg(feature = "fjall")]
-engine_contract!(
-    small_buffered_fjall,
+    small_lsm_with_rollback,
     Disk::new(engine::Kind::Fjall, |options| {
-        options.write_buffer_bytes = 8 << 10;
-        options.memtable_bytes = 32 << 10;
-        options.row_cache_bytes = 64 << 10;
+        shrink(options);
+        options.allow_rollback = true;
     })
 );
 

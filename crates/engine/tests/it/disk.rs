@@ -50,26 +50,20 @@ fn killed_after(count: u32, flush: bool, dir: &Path, open: &disk::Open) -> PathB
     copy
 }
 
-macro_rules! disk_tests {
-    ($module:ident, $kind:expr, $wal:literal, $table:expr) => {
+macro_rules! wal_tests {
+    ($module:ident, $open:expr, $wal:literal) => {
         mod $module {
             use super::*;
 
             #[test]
             fn process_kill_loses_no_writes() {
-                let (dir, open) = setup($kind);
+                let (dir, open) = (tempfile::tempdir().unwrap(), $open);
                 disk::process_kill_loses_no_writes(dir.path(), &open);
             }
 
             #[test]
-            fn directory_cannot_be_opened_twice() {
-                let (dir, open) = setup($kind);
-                disk::directory_cannot_be_opened_twice(dir.path(), &open);
-            }
-
-            #[test]
             fn torn_wal_tail_is_dropped() {
-                let (dir, open) = setup($kind);
+                let (dir, open) = (tempfile::tempdir().unwrap(), $open);
                 let engine = open(&dir.path().join("live")).unwrap();
                 let mut ends = Vec::new();
                 for number in 0..20 {
@@ -95,7 +89,7 @@ macro_rules! disk_tests {
             #[test]
             fn bit_flip_in_wal_is_rejected() {
                 for fraction in [0.3, 0.5, 0.8] {
-                    let (dir, open) = setup($kind);
+                    let (dir, open) = (tempfile::tempdir().unwrap(), $open);
                     let copy = killed_after(100, false, dir.path(), &open);
                     let (wal, end) = wal_files(&copy, $wal).pop().unwrap();
                     // Flip a bit inside a value. Each value repeats a single byte, so a value can
@@ -120,7 +114,7 @@ macro_rules! disk_tests {
             /// its Raft log.
             #[test]
             fn hole_in_wal_leaves_a_prefix() {
-                let (dir, open) = setup($kind);
+                let (dir, open) = (tempfile::tempdir().unwrap(), $open);
                 let copy = killed_after(100, false, dir.path(), &open);
                 let (wal, end) = wal_files(&copy, $wal).pop().unwrap();
                 change(&wal, |bytes| bytes[end / 2 / 4096 * 4096..][..4096].fill(0));
@@ -133,6 +127,20 @@ macro_rules! disk_tests {
                     );
                     write_numbered(&*engine, count).unwrap();
                 }
+            }
+        }
+    };
+}
+
+macro_rules! disk_tests {
+    ($module:ident, $kind:expr, $table:expr) => {
+        mod $module {
+            use super::*;
+
+            #[test]
+            fn directory_cannot_be_opened_twice() {
+                let (dir, open) = setup($kind);
+                disk::directory_cannot_be_opened_twice(dir.path(), &open);
             }
 
             /// Flips random bits in SSTs and manifests. Each flip must either be harmless or cause
@@ -180,7 +188,9 @@ macro_rules! disk_tests {
             fn corrupt_block_poisons_engine() {
                 let (dir, open) = setup($kind);
                 let copy = killed_after(60, true, dir.path(), &open);
-                for table in files(&copy).into_iter().filter($table) {
+                // Leave the locks intact, because the write buffer reads them when it opens.
+                let is_lock = |path: &PathBuf| path.parent().unwrap().ends_with("lock");
+                for table in files(&copy).into_iter().filter($table).filter(|path| !is_lock(path)) {
                     change(&table, |bytes| {
                         let values = (40..bytes.len().saturating_sub(40))
                             .filter(|&i| {
@@ -220,12 +230,21 @@ macro_rules! disk_tests {
 }
 
 #[cfg(feature = "fjall")]
-disk_tests!(fjall, Kind::Fjall, "jnl", |path: &PathBuf| path
-    .to_str()
-    .unwrap()
-    .contains("/keyspaces/"));
+disk_tests!(lsm, Kind::Fjall, |path: &PathBuf| path.ends_with("MANIFEST")
+    || path.to_str().unwrap().contains("/tables/"));
+
+// The migration from fjall starts with the same recovery as an earlier release.
+#[cfg(feature = "fjall")]
+wal_tests!(
+    fjall_wal,
+    |dir: &Path| -> Result<Arc<dyn Engine>> {
+        Ok(Arc::new(engine::contract::OldRelease::open(dir)?))
+    },
+    "jnl"
+);
 
 #[cfg(feature = "rocksdb")]
-disk_tests!(rocksdb, Kind::RocksDb, "log", |path: &PathBuf| path
-    .extension()
-    .is_some_and(|e| e == "sst"));
+disk_tests!(rocksdb, Kind::RocksDb, |path: &PathBuf| path.extension().is_some_and(|e| e == "sst"));
+
+#[cfg(feature = "rocksdb")]
+wal_tests!(rocksdb_wal, |dir: &Path| engine::open(Kind::RocksDb, dir, &Options::default()), "log");

@@ -28,6 +28,7 @@ fn apply(model: &mut Model, batch: &WriteBatch) {
         match op {
             Op::Put(cf, key, value) => drop(model.insert((*cf, key.to_vec()), value.to_vec())),
             Op::Delete(cf, key) => drop(model.remove(&(*cf, key.to_vec()))),
+            Op::DeleteRange(..) => unreachable!("random batches have no range deletions"),
         }
     }
 }

@@ -247,6 +247,11 @@ impl Storage {
         self.inner.replicated.stopped()
     }
 
+    /// Returns the size of the Raft log's files.
+    pub fn log_disk_bytes(&self) -> u64 {
+        self.inner.replicated.log().statistics().disk_bytes
+    }
+
     /// Returns the write path statistics.
     pub fn statistics(&self) -> Statistics {
         self.inner.replicated.statistics()

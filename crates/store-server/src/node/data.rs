@@ -22,7 +22,10 @@ use super::{
     disk,
     fsync::{SyncPolicy, SyncedFs},
 };
-use crate::scheduler_client::{ClusterState, SchedulerClient};
+use crate::{
+    scheduler_client::{ClusterState, SchedulerClient},
+    workers::engine_upgrade,
+};
 
 /// The persistent state of a store.
 #[derive(Debug)]
@@ -33,7 +36,7 @@ pub(crate) struct StoreData {
     pub(crate) log_writer: RaftLogWriter,
     pub(crate) snapshots: Snapshots,
     /// Holds the data directory lock. `None` for an in-memory store.
-    pub(crate) dir: Option<DataDir>,
+    pub(crate) dir: Option<Arc<DataDir>>,
 }
 
 impl StoreData {
@@ -87,7 +90,7 @@ impl StoreData {
             Ok::<_, raftstore::Error>((log, log_writer, snapshots))
         })
         .await?;
-        Ok(StoreData { ident, engine, log, log_writer, snapshots, dir })
+        Ok(StoreData { ident, engine, log, log_writer, snapshots, dir: dir.map(Arc::new) })
     }
 }
 
@@ -152,17 +155,14 @@ fn create_dir_error(path: &Path, error: std::io::Error) -> raftstore::Error {
 /// the CPU caches.
 const MEMTABLE_BYTES_MAX: u64 = 32 << 20;
 
-/// A memtable is limited to 1/64 of the disk's capacity. A memtable's data is on disk twice, in the
-/// WAL and in the flushed SST, so a small disk needs small memtables.
+/// A memtable is limited to 1/64 of the disk's capacity, because a flush must find room for it.
 const MEMTABLES_PER_DISK: u64 = 64;
 const MEMTABLE_BYTES_MIN: u64 = 1 << 20;
 
-/// Returns the memtable size for a memory budget of `memory_bytes` and a disk of `capacity` bytes.
+/// Returns the size of one memtable, given at most `memory_bytes` and a disk of `capacity` bytes.
 /// A capacity of 0 means unknown.
 fn memtable_bytes(memory_bytes: u64, capacity: u64) -> u64 {
-    // Memtables get half of the budget, and two can exist at once: the active memtable and one that
-    // is being flushed.
-    let limit = (memory_bytes / 4).min(MEMTABLE_BYTES_MAX);
+    let limit = memory_bytes.min(MEMTABLE_BYTES_MAX);
     match capacity / MEMTABLES_PER_DISK {
         0 => limit,
         share => limit.min(share.max(MEMTABLE_BYTES_MIN)),
@@ -183,13 +183,17 @@ async fn open_engine(
         EngineKind::RocksDb => Kind::RocksDb,
     };
     let capacity = if kind == Kind::Memory { 0 } else { disk::space(&path).0 };
-    let options = engine_options(config, capacity);
+    // A store that joins a cluster during an upgrade must be able to roll back with the cluster.
+    // The first store of a cluster sets the feature level itself.
+    let allow_rollback =
+        cluster.level < engine_upgrade::LEVEL && scheduler.is_bootstrapped().await?;
+    let options = engine::Options { allow_rollback, ..engine_options(config, capacity) };
     if kind == Kind::Memory {
         let engine = engine::open(kind, &path, &options)?;
         let ident = new_identity(&*engine, scheduler, cluster).await?;
         return Ok((engine, ident, None));
     }
-    // Opening the engine replays its WAL, which can take seconds after a crash.
+    // Opening the engine can take seconds, because it may have to replay a WAL.
     let (fs, engine_path) = (process.fs.clone(), path.join("engine"));
     let (locked, engine) = blocking(move || {
         let locked = LockedDir::lock(fs, &path)?;
@@ -246,14 +250,17 @@ async fn new_identity(
 
 /// Returns the engine options for a disk of `capacity` bytes.
 fn engine_options(config: &Config, capacity: u64) -> engine::Options {
-    let memtable_bytes = memtable_bytes(config.memory.memtables().0, capacity);
+    // A write buffer holds two memtables: the active one, and one that is being flushed. RocksDB's
+    // own memtables need as much again.
+    let memtables = if config.storage.engine == EngineKind::RocksDb { 4 } else { 2 };
+    let memtable_bytes = memtable_bytes(config.memory.memtables().0 / memtables, capacity);
     engine::Options {
         cache_bytes: config.memory.block_cache(config.node.stores).0,
         row_cache_bytes: config.memory.row_cache(config.node.stores).0,
+        index_bytes: config.memory.indexes().0,
         memtable_bytes,
-        // The other half of the budget is used by the write buffers.
-        memtables_bytes: config.memory.memtables().0 / 2,
-        sst_bytes: config.memory.table().0,
+        // A compaction needs temporary space for a few SSTs, so a small disk needs small SSTs.
+        sst_bytes: config.memory.table().0.min(2 * memtable_bytes),
         worker_threads: config.memory.compactions(),
         // Buffered writes are lost in a crash, which is safe because they are replayed from the
         // Raft log.

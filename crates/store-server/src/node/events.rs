@@ -230,11 +230,12 @@ impl StoreReporter {
     fn report(&self) -> StoreReport {
         let space = |dir| disk::space_for_data(dir, &*self.engine);
         let (capacity, available) = self.dir.as_deref().map_or((0, 0), space);
+        let log_bytes = if self.dir.is_some() { self.storage.log_disk_bytes() } else { 0 };
         StoreReport {
             store_id: self.storage.ident().store_id,
             capacity,
             available,
-            used: self.engine.statistics().disk_bytes,
+            used: self.engine.statistics().disk_bytes + log_bytes,
             regions: u32::try_from(self.storage.regions().len()).unwrap_or(u32::MAX),
             start_timestamp_s: self.start_timestamp_s,
             is_busy: self.is_stopping.load(Ordering::Relaxed),

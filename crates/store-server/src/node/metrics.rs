@@ -165,7 +165,7 @@ fn encode_engine(e: &mut DescriptorEncoder<'_>, engine: &dyn Engine) -> fmt::Res
         "Bytes of keys and values in the write batches applied to the engine",
         engine.batch_bytes,
     )?;
-    counter(e, "tinykv_engine_syncs", "Fsyncs of the engine's WAL", engine.syncs)?;
+    counter(e, "tinykv_engine_syncs", "Explicit syncs of the engine", engine.syncs)?;
     let (disk, memory, cache) =
         (engine.disk_bytes as f64, engine.memory_bytes as f64, engine.cache_bytes as f64);
     gauge(e, "tinykv_engine_disk_bytes", "Size of the engine's files, in bytes", None, disk)?;
@@ -179,7 +179,7 @@ fn encode_engine(e: &mut DescriptorEncoder<'_>, engine: &dyn Engine) -> fmt::Res
     gauge(
         e,
         "tinykv_engine_cache_bytes",
-        "Size of the engine's block cache contents, in bytes",
+        "Size of the engine's caches, SST indexes and filters, in bytes",
         None,
         cache,
     )

@@ -38,7 +38,7 @@ use crate::{
     },
     service::{mux::StoreGate, presence::PresenceService},
     transport::{self, StoreTransport},
-    workers::{expiry, mvcc_gc, seen_ts},
+    workers::{engine_upgrade, expiry, mvcc_gc, seen_ts},
 };
 
 /// Startup waits for the store to become the leader of its single-replica regions. These constants
@@ -57,7 +57,7 @@ pub struct StoreNode {
     transport: Arc<StoreTransport>,
     leader_transfer: LeaderTransfer,
     /// Holds the data directory lock. `None` for an in-memory store.
-    _data_dir: Option<DataDir>,
+    _data_dir: Option<Arc<DataDir>>,
 }
 
 impl StoreNode {
@@ -108,6 +108,9 @@ impl StoreNode {
         let dir = data.dir.as_ref().map(|dir| dir.path().to_owned());
         let context = Context { config, process, scheduler, meta, engine, dir, unreported };
         let events = Arc::new(StoreEvents::new(&context));
+        if let Some(dir) = &data.dir {
+            engine_upgrade::start(dir, &data.engine, &level, process, tasks).await?;
+        }
         let (storage, _data_dir) = context.open_storage(data, &transport, &events).await?;
         let leader_transfer = events.connect(&context, &storage, registrar, tasks);
         let elected = wait_for_leaders(storage.raft(), &context.scheduler, store_id);
@@ -213,7 +216,7 @@ impl Context<'_> {
         data: StoreData,
         transport: &Arc<StoreTransport>,
         events: &Arc<StoreEvents>,
-    ) -> Result<(Storage, Option<DataDir>), StartError> {
+    ) -> Result<(Storage, Option<Arc<DataDir>>), StartError> {
         let StoreData { ident, engine, log, log_writer, snapshots, dir } = data;
         let replication = Replication {
             config: settings::store_config(self.config, ident.store_id),

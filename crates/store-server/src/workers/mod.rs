@@ -1,6 +1,7 @@
 //! A store's background tasks.
 
 pub(crate) mod deadlock_detector;
+pub(crate) mod engine_upgrade;
 pub(crate) mod expiry;
 pub(crate) mod mvcc_gc;
 pub(crate) mod resolved_ts;

@@ -1,6 +1,6 @@
 //! Estimates of the temporary disk space that compactions need.
 //!
-//! A compaction writes all of its output before it deletes its input. Both on-disk engines use
+//! A compaction writes all of its output before it deletes its input. RocksDB uses
 //! levelled compaction. The base level is the first non-empty level below L0. All of L0 is
 //! compacted at once, together with the overlapping SSTs of the base level. Deeper levels are
 //! compacted one SST at a time, together with about ten overlapping SSTs from the next level.
@@ -26,7 +26,7 @@ const DEEP_COMPACTION_BYTES: u64 = 13 * SST_BYTES;
 
 /// Estimates the size of the largest pending compaction of an LSM tree. `levels` holds the size of
 /// each level, starting with L0.
-pub(crate) fn largest(levels: &[u64]) -> u64 {
+pub(super) fn largest(levels: &[u64]) -> u64 {
     let Some((l0, below)) = levels.split_first() else { return 0 };
     let mut non_empty = below.iter().copied().filter(|bytes| 0 < *bytes);
     let base_level = non_empty.next().unwrap_or(0);
@@ -40,7 +40,7 @@ pub(crate) fn largest(levels: &[u64]) -> u64 {
 /// Returns `DiskFull` if the disk that holds `dir` lacks the free space for a full compaction of
 /// `bytes` bytes. A compaction writes all of its output before it deletes its input, so it
 /// temporarily needs as much extra space as the input occupies.
-pub(crate) fn check_disk_space(dir: &Path, bytes: u64) -> Result<()> {
+pub(super) fn check_disk_space(dir: &Path, bytes: u64) -> Result<()> {
     let (capacity, available) = disk_space(dir);
     if 0 < capacity && available < bytes + limits::DISK_COMPACTION_RESERVE_BYTES {
         return Err(Error::DiskFull { path: dir.to_owned() });

@@ -1,0 +1,270 @@
+//! The default on-disk engine: an LSM tree without a WAL or a memtable of its own.
+//!
+//! The Raft log is the WAL, and the write buffer (`write_buffer.rs`) is the memtable. Each batch
+//! that the write buffer drains is written to new SSTs, and is durable when the write returns.
+//!
+//! The state of the tree is an immutable [`Version`]. It lists the sorted runs of each column
+//! family (`runs.rs`), and a run consists of slices of SSTs (`run.rs`). Flushes, range deletions,
+//! bulk loads and compactions all work by committing a new version (`commit.rs`). `planner.rs`
+//! decides what to compact, and `compactor.rs` runs the compactions.
+
+mod commit;
+mod compactor;
+mod files;
+mod manifest;
+mod merge;
+mod planner;
+mod run;
+mod runs;
+mod snapshot;
+mod summary;
+mod table;
+mod writer;
+
+use std::{
+    fmt,
+    path::{Path, PathBuf},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
+    },
+    thread::JoinHandle,
+};
+
+use arc_swap::ArcSwap;
+use lsm_tree::ValueType;
+use runtime::fs::FileLock;
+use types::{Bytes, KeyRange};
+
+use self::{
+    commit::Committer, compactor::Compactor, files::Files, planner::Load, runs::Runs,
+    snapshot::LsmSnapshot, table::Entry, writer::write_tables,
+};
+pub(crate) use self::{
+    manifest::{CfManifest, Manifest},
+    table::{TableRecord, convert_error},
+};
+use crate::{
+    ColumnFamily, Engine, Error, Listener, Op, Options, Pairs, PerCf, Poison, Progress, Result,
+    Snapshot, Statistics, WriteBatch,
+    middle::{Chunk, EXACT_SCAN_BYTES_MAX, chunk_per_pair, middle_of, resolve_guess},
+    write_buffer::CHANGE_OVERHEAD,
+};
+
+/// The runs of all column families at one point in time.
+type Version = PerCf<Runs>;
+
+/// The on-disk part of the default engine. It must be used behind a write buffer, because it only
+/// accepts batches in the order in which a write buffer drains them.
+pub(crate) struct Lsm {
+    core: Arc<Core>,
+    compactors: Vec<JoinHandle<()>>,
+    syncs: AtomicU64,
+}
+
+/// State shared by the engine, its compaction threads, its snapshots and its iterators.
+struct Core {
+    dir: PathBuf,
+    files: Files,
+    current: ArcSwap<Version>,
+    committer: Mutex<Committer>,
+    compactor: Compactor,
+    poison: Poison,
+    /// Whether the manifest can record slices that cover only part of an SST.
+    has_slices: AtomicBool,
+    /// The number of SSTs in the current version.
+    live_tables: AtomicUsize,
+    /// The temporary disk space that a compaction of the current version can need.
+    headroom: AtomicU64,
+    _lock: FileLock,
+}
+
+impl Core {
+    fn version(&self) -> Arc<Version> {
+        self.current.load_full()
+    }
+
+    /// Runs `operation` unless the engine is poisoned, and poisons the engine if it fails.
+    fn checked<T>(&self, operation: impl FnOnce() -> Result<T>) -> Result<T> {
+        self.poison.check()?;
+        operation().map_err(|error| self.poison.set(error))
+    }
+
+    /// Writes a drained batch to SSTs and commits them together with its range deletions.
+    fn flush(&self, batch: WriteBatch) -> Result<()> {
+        let options = &self.files.options;
+        if options.memtable_bytes / 2 <= (batch.bytes() + batch.len() * CHANGE_OVERHEAD) as u64 {
+            self.compactor.set_load(Load::Busy);
+        }
+        self.wait_for_compactions()?;
+        let seqno = self.files.next_number();
+        let (mut ops, mut changes) = (batch.into_ops().into_iter().peekable(), Vec::new());
+        for cf in ColumnFamily::ALL {
+            let mut deleted = Vec::new();
+            let is_range = |op: &Op| op.cf() == cf && matches!(op, Op::DeleteRange(..));
+            while let Some(Op::DeleteRange(_, range)) = ops.next_if(is_range) {
+                deleted.push(range);
+            }
+            let entries =
+                std::iter::from_fn(|| ops.next_if(|op| op.cf() == cf)).map(|op| match op {
+                    Op::Put(_, key, value) => Ok(put_entry(key, value, seqno)),
+                    Op::Delete(_, key) => Ok(Entry::new_tombstone(key, seqno)),
+                    Op::DeleteRange(..) => panic!("range deletions must precede point writes"),
+                });
+            let slices = write_tables(&self.files, cf, entries, 2 * options.sst_bytes)?;
+            changes.push((cf as usize, deleted, slices));
+        }
+        assert!(ops.next().is_none(), "a batch must be sorted by column family");
+        self.commit(|version, conflicts| {
+            for (cf, deleted, slices) in changes {
+                deleted.iter().for_each(|range| version[cf].delete_range(range));
+                conflicts[cf].iter_mut().for_each(|ranges| ranges.extend_from_slice(&deleted));
+                self.add_tables(&mut version[cf], &mut conflicts[cf], slices)?;
+            }
+            Ok(())
+        })
+    }
+
+    /// Writes sorted pairs to SSTs and commits them.
+    fn ingest(&self, cf: ColumnFamily, pairs: &mut Pairs<'_>) -> Result<()> {
+        self.compactor.set_load(Load::Busy);
+        self.wait_for_compactions()?;
+        let seqno = self.files.next_number();
+        let entries = pairs.map(|(key, value)| Ok(put_entry(key, value, seqno)));
+        let slices = write_tables(&self.files, cf, entries, self.files.options.sst_bytes)?;
+        let cf = cf as usize;
+        self.commit(|version, conflicts| {
+            self.add_tables(&mut version[cf], &mut conflicts[cf], slices)
+        })
+    }
+
+    /// Returns the sampled keys in `range`, sorted by key.
+    fn samples(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Vec<Chunk>> {
+        let (version, mut samples) = (self.version(), Vec::new());
+        for slice in version[cf as usize].all().iter().flat_map(|run| run.slices_in(range)) {
+            for chunk in slice.table.summary()?.chunks(&slice.range.intersect(range)) {
+                samples.push(Chunk { last: chunk.last.clone(), bytes: chunk.size.bytes });
+            }
+        }
+        samples.sort_by(|a, b| a.last.cmp(&b.last));
+        Ok(samples)
+    }
+}
+
+/// Returns the SST entry for a put. This engine orders entries by the age of their runs. `seqno` is
+/// only stored for fjall, which reads the same SSTs after a rollback.
+fn put_entry(key: Bytes, value: Bytes, seqno: u64) -> Entry {
+    Entry::from_components(key, value, seqno, ValueType::Value)
+}
+
+impl Lsm {
+    /// Opens the engine in `dir`, and starts its compaction threads. Creates the engine if it is
+    /// missing, and migrates it if fjall wrote it.
+    pub(crate) fn open(dir: &Path, options: &Options) -> Result<Lsm> {
+        let core = Arc::new(Core::open(dir, options)?);
+        let mut lsm = Lsm { core, compactors: Vec::new(), syncs: AtomicU64::new(0) };
+        for _ in 0..options.worker_threads {
+            let core = lsm.core.clone();
+            let thread = runtime::task::spawn("compaction", move || core.run_compactions());
+            lsm.compactors.push(thread.map_err(|error| Error::io("thread creation", dir, error))?);
+        }
+        Ok(lsm)
+    }
+}
+
+impl Drop for Lsm {
+    fn drop(&mut self) {
+        self.core.compactor.close();
+        self.compactors.drain(..).for_each(|thread| drop(thread.join()));
+        self.core.delete_replaced_files();
+    }
+}
+
+impl Engine for Lsm {
+    fn snapshot(&self) -> Result<Arc<dyn Snapshot>> {
+        self.core.poison.check()?;
+        Ok(Arc::new(LsmSnapshot { version: self.core.version(), core: self.core.clone() }))
+    }
+
+    /// Durably applies a batch. The operations must be sorted by column family. Within a column
+    /// family, the range deletions must come first, followed by distinct keys in ascending order.
+    fn write(&self, batch: WriteBatch) -> Result<()> {
+        self.core.checked(|| if batch.is_empty() { Ok(()) } else { self.core.flush(batch) })
+    }
+
+    fn sync(&self) -> Result<()> {
+        self.core.poison.check()?;
+        self.syncs.fetch_add(1, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Reports that no write is pending, because every write is durable when it returns.
+    fn progress(&self) -> Progress {
+        Progress { written: 0, durable: 0 }
+    }
+
+    fn check_poison(&self) -> Result<()> {
+        self.core.poison.check()
+    }
+
+    fn load(&self, cf: ColumnFamily, pairs: &mut Pairs<'_>) -> Result<()> {
+        self.core.checked(|| self.core.ingest(cf, pairs))
+    }
+
+    /// Deletes the replaced SSTs that no snapshot reads. There is no memtable to flush.
+    fn flush(&self) -> Result<()> {
+        self.core.delete_replaced_files();
+        self.core.poison.check()
+    }
+
+    fn compact(&self) -> Result<()> {
+        self.core.compact_all()
+    }
+
+    fn approximate_size(&self, cf: ColumnFamily, range: &KeyRange) -> Result<u64> {
+        self.core.checked(|| Ok(runs::size(self.core.version()[cf as usize].all(), range)?.bytes))
+    }
+
+    fn middle_key(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Option<Bytes>> {
+        let mut iter = self.snapshot()?.iter(cf, range)?;
+        let mut chunks = self.core.checked(|| self.core.samples(cf, range))?;
+        if chunks.iter().map(|chunk| chunk.bytes).sum::<u64>() <= EXACT_SCAN_BYTES_MAX {
+            chunks = chunk_per_pair(&mut *iter)?;
+        }
+        resolve_guess(&mut *iter, &middle_of(&chunks))
+    }
+
+    fn headroom(&self) -> u64 {
+        self.core.headroom.load(Ordering::Relaxed)
+    }
+
+    fn reclaim_space(&self) {
+        self.core.compactor.set_load(Load::Quiet);
+    }
+
+    fn on_compaction(&self, listener: Listener) {
+        self.core.compactor.listener.get_or_init(|| listener);
+    }
+
+    fn finalize_upgrade(&self) -> Result<()> {
+        self.core.checked(|| self.core.finalize_upgrade())
+    }
+
+    fn statistics(&self) -> Statistics {
+        Statistics {
+            syncs: self.syncs.load(Ordering::Relaxed),
+            disk_bytes: self.core.files.disk_bytes(),
+            cache_bytes: self.core.files.cache_bytes(),
+            ..Statistics::default()
+        }
+    }
+}
+
+impl fmt::Debug for Lsm {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Lsm").field("dir", &self.core.dir).finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,124 @@
+//! Owns an engine's SST files: names them, opens them, and deletes them once nothing reads them.
+
+use std::{
+    collections::HashSet,
+    fs,
+    path::{Path, PathBuf},
+    sync::{
+        Arc, Mutex, MutexGuard,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+use super::table::{Caches, Table, TableRecord};
+use crate::{ColumnFamily, Error, Options, PerCf, Result};
+
+const SUMMARIES_DIR: &str = "summaries";
+
+/// The SSTs of an engine, including replaced SSTs that a snapshot still reads.
+pub(super) struct Files {
+    pub(super) options: Options,
+    caches: Caches,
+    table_dirs: PerCf<PathBuf>,
+    summaries: PathBuf,
+    next_number: AtomicU64,
+    tables: Mutex<Vec<Arc<Table>>>,
+    disk_bytes: AtomicU64,
+    index_bytes: AtomicU64,
+}
+
+impl Files {
+    /// Creates an empty set. The directories in `table_dirs` are relative to `dir`.
+    pub(super) fn new(dir: &Path, table_dirs: PerCf<&str>, options: &Options) -> Files {
+        Files {
+            options: options.clone(),
+            caches: Caches::new(options.cache_bytes),
+            table_dirs: table_dirs.map(|table_dir| dir.join(table_dir)),
+            summaries: dir.join(SUMMARIES_DIR),
+            next_number: AtomicU64::new(1),
+            tables: Mutex::default(),
+            disk_bytes: AtomicU64::new(0),
+            index_bytes: AtomicU64::new(0),
+        }
+    }
+
+    fn tables(&self) -> MutexGuard<'_, Vec<Arc<Table>>> {
+        self.tables.lock().expect("SST list lock poisoned")
+    }
+
+    /// Returns a number that is greater than every SST ID and sequence number so far.
+    pub(super) fn next_number(&self) -> u64 {
+        self.next_number.fetch_add(1, Ordering::Relaxed)
+    }
+
+    pub(super) fn path(&self, cf: ColumnFamily, id: u64) -> PathBuf {
+        self.table_dirs[cf as usize].join(id.to_string())
+    }
+
+    /// Opens an SST. The file is deleted some time after the last clone of the result is dropped.
+    pub(super) fn open(&self, cf: ColumnFamily, record: TableRecord) -> Result<Arc<Table>> {
+        let path = self.path(cf, record.id);
+        let table = Arc::new(Table::open(path, &self.summaries, cf, record, &self.caches)?);
+        self.next_number.fetch_max(record.id.max(table.highest_seqno()) + 1, Ordering::Relaxed);
+        self.disk_bytes.fetch_add(table.file_bytes, Ordering::Relaxed);
+        self.index_bytes.fetch_add(table.index_bytes(), Ordering::Relaxed);
+        self.tables().push(table.clone());
+        Ok(table)
+    }
+
+    /// Deletes the files that belong to no open SST. A crash leaves such files behind.
+    pub(super) fn delete_orphans(&self) -> Result<()> {
+        let tables = self.tables();
+        let paths = tables.iter().flat_map(|table| [table.path(), table.summary_path()]);
+        let in_use: HashSet<&Path> = paths.collect();
+        for dir in self.table_dirs.iter().chain([&self.summaries]) {
+            let delete = || {
+                fs::create_dir_all(dir)?;
+                for file in fs::read_dir(dir)? {
+                    let (name, path) = file.map(|file| (file.file_name(), file.path()))?;
+                    let is_ours = name.as_encoded_bytes().iter().all(u8::is_ascii_hexdigit);
+                    if is_ours && !in_use.contains(&*path) {
+                        fs::remove_file(path)?;
+                    }
+                }
+                Ok(())
+            };
+            delete().map_err(|error| Error::io("cleanup of unused SSTs", dir, error))?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the SSTs that no version, iterator or writer refers to. `may_delete` is called after
+    /// they have been selected, and cancels the deletion by returning false. Returns the number of
+    /// remaining SSTs.
+    pub(super) fn delete_unused(&self, may_delete: impl FnOnce() -> bool) -> usize {
+        let mut tables = self.tables();
+        let unused: Vec<_> = tables.extract_if(.., |table| Arc::strong_count(table) == 1).collect();
+        let remaining = tables.len();
+        if may_delete() {
+            // Keep the lock, so that a concurrent call does not return before the files are gone.
+            for table in unused.into_iter().filter_map(Arc::into_inner) {
+                let (file_bytes, index_bytes) = (table.file_bytes, table.index_bytes());
+                table.delete();
+                self.disk_bytes.fetch_sub(file_bytes, Ordering::Relaxed);
+                self.index_bytes.fetch_sub(index_bytes, Ordering::Relaxed);
+            }
+        }
+        remaining
+    }
+
+    /// Returns the total size of the SST files.
+    pub(super) fn disk_bytes(&self) -> u64 {
+        self.disk_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the memory used by the block cache and by indexes and filters.
+    pub(super) fn cache_bytes(&self) -> u64 {
+        self.caches.blocks.size() + self.index_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns true if a new SST may keep its whole index and filter in memory.
+    pub(super) fn has_index_memory(&self) -> bool {
+        self.index_bytes.load(Ordering::Relaxed) < self.options.index_bytes
+    }
+}

@@ -1,0 +1,169 @@
+//! Merges sorted runs into one sequence that has the newest entry of each key, including
+//! tombstones.
+
+use std::{cmp::Ordering, ops::Range, sync::Arc};
+
+use types::KeyRange;
+
+use super::{
+    run::{Run, Slice},
+    table::{Entries, Entry, guard},
+};
+use crate::{Direction, Result};
+
+/// A cursor that moves in one direction over a key range of several runs.
+pub(super) struct Merge {
+    direction: Direction,
+    /// The next entry of each run that is not exhausted. The order is that of iteration, and the
+    /// newest run comes first among equal keys. With so few runs, a sorted list is faster than a
+    /// heap.
+    heads: Vec<(Entry, Box<RunCursor>)>,
+}
+
+impl Merge {
+    /// Creates a cursor at the first entry of `range` in `direction`.
+    pub(super) fn new(runs: &[Run], range: &KeyRange, direction: Direction) -> Result<Merge> {
+        Merge::open(runs, range, direction, true)
+    }
+
+    /// Creates a forward cursor that bypasses the block cache.
+    pub(super) fn uncached(runs: &[Run], range: &KeyRange) -> Result<Merge> {
+        Merge::open(runs, range, Direction::Forward, false)
+    }
+
+    fn open(
+        runs: &[Run],
+        range: &KeyRange,
+        direction: Direction,
+        use_cache: bool,
+    ) -> Result<Merge> {
+        let mut merge = Merge { direction, heads: Vec::with_capacity(runs.len()) };
+        for run in runs {
+            let unopened = run.overlapping(range);
+            if unopened.is_empty() {
+                continue;
+            }
+            let mut cursor = Box::new(RunCursor {
+                run_id: run.id,
+                slices: run.slices.clone(),
+                unopened,
+                range: range.clone(),
+                direction,
+                use_cache,
+                open: None,
+                peeked: None,
+            });
+            if let Some(entry) = cursor.next()? {
+                merge.heads.insert(0, (entry, cursor));
+                merge.sort_first();
+            }
+        }
+        Ok(merge)
+    }
+
+    pub(super) fn direction(&self) -> Direction {
+        self.direction
+    }
+
+    /// Returns the current entry, or `None` at the end of the range.
+    pub(super) fn entry(&self) -> Option<&Entry> {
+        self.heads.first().map(|(entry, _)| entry)
+    }
+
+    /// Moves to the next key, and returns the entry that was current before.
+    pub(super) fn advance(&mut self) -> Result<Option<Entry>> {
+        let Some(entry) = self.pop()? else { return Ok(None) };
+        while self.entry().is_some_and(|older| older.key.user_key == entry.key.user_key) {
+            self.pop()?;
+        }
+        Ok(Some(entry))
+    }
+
+    /// Removes the first head, and replaces it with the next entry of the same run.
+    fn pop(&mut self) -> Result<Option<Entry>> {
+        let Some((entry, cursor)) = self.heads.first_mut() else { return Ok(None) };
+        let Some(next) = cursor.next()? else { return Ok(Some(self.heads.remove(0).0)) };
+        let entry = std::mem::replace(entry, next);
+        self.sort_first();
+        Ok(Some(entry))
+    }
+
+    /// Moves the first head to its sorted position.
+    fn sort_first(&mut self) {
+        for index in 1..self.heads.len() {
+            let ((a, a_run), (b, b_run)) = (&self.heads[index - 1], &self.heads[index]);
+            let by_key = match self.direction {
+                Direction::Forward => a.key.user_key[..].cmp(&b.key.user_key),
+                Direction::Backward => b.key.user_key[..].cmp(&a.key.user_key),
+            };
+            if by_key.then(b_run.run_id.cmp(&a_run.run_id)) == Ordering::Less {
+                return;
+            }
+            self.heads.swap(index - 1, index);
+        }
+    }
+}
+
+/// Reads one run, with at most one SST open at a time.
+struct RunCursor {
+    run_id: u64,
+    slices: Arc<[Slice]>,
+    /// The positions of the slices that overlap `range` and have not been opened yet.
+    unopened: Range<usize>,
+    range: KeyRange,
+    direction: Direction,
+    use_cache: bool,
+    /// The position of the open slice, the part of it to read, and its SST's iterator.
+    open: Option<(usize, KeyRange, Entries)>,
+    /// An entry that a reverse scan has read but not yet returned.
+    peeked: Option<Entry>,
+}
+
+impl RunCursor {
+    /// Returns the next entry. If an SST has several entries for a key, the newest is returned
+    /// first. A reverse scan meets that entry last, so it has to read ahead.
+    fn next(&mut self) -> Result<Option<Entry>> {
+        if self.direction == Direction::Forward {
+            return self.read();
+        }
+        let first = match self.peeked.take() {
+            None => self.read()?,
+            peeked => peeked,
+        };
+        let Some(mut entry) = first else { return Ok(None) };
+        loop {
+            match self.read()? {
+                Some(newer) if newer.key.user_key == entry.key.user_key => entry = newer,
+                other => {
+                    self.peeked = other;
+                    return Ok(Some(entry));
+                }
+            }
+        }
+    }
+
+    fn read(&mut self) -> Result<Option<Entry>> {
+        loop {
+            if let Some((index, range, entries)) = &mut self.open {
+                let entry = guard(self.slices[*index].table.path(), || entries.next().transpose())?;
+                let is_inside = |entry: &Entry| match self.direction {
+                    Direction::Forward => entry.key.user_key[..] < range.end[..],
+                    Direction::Backward => range.start[..] <= entry.key.user_key[..],
+                };
+                match entry.filter(is_inside) {
+                    None => self.open = None,
+                    entry => return Ok(entry),
+                }
+            }
+            let index = match self.direction {
+                Direction::Forward => self.unopened.next(),
+                Direction::Backward => self.unopened.next_back(),
+            };
+            let Some(index) = index else { return Ok(None) };
+            let slice = &self.slices[index];
+            let range = slice.range.intersect(&self.range);
+            let entries = slice.table.entries(&range, self.direction, self.use_cache)?;
+            self.open = Some((index, range, entries));
+        }
+    }
+}

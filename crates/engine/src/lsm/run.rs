@@ -1,0 +1,133 @@
+//! Sorted runs, which consist of slices of SSTs.
+
+use std::{ops::Range, sync::Arc};
+
+use types::KeyRange;
+
+use super::{summary::Size, table::Table};
+use crate::Result;
+
+/// The part of an SST that lies in a key range. The SST's other entries are invisible.
+///
+/// Range deletions and compactions remove data by narrowing slices, so they never have to rewrite
+/// the rest of an SST.
+#[derive(Clone, Debug)]
+pub(super) struct Slice {
+    pub(super) table: Arc<Table>,
+    /// A non-empty part of the SST's key range. The end is always bounded.
+    pub(super) range: KeyRange,
+}
+
+impl Slice {
+    pub(super) fn whole(table: Arc<Table>) -> Slice {
+        Slice { range: table.range.clone(), table }
+    }
+
+    pub(super) fn is_whole(&self) -> bool {
+        self.range == self.table.range
+    }
+
+    /// Returns the part of the slice that is inside `range`, if any.
+    pub(super) fn clip(&self, range: &KeyRange) -> Option<Slice> {
+        let range = self.range.intersect(range);
+        (!range.is_empty()).then(|| Slice { table: self.table.clone(), range })
+    }
+
+    /// Estimates the size of the slice's entries in `range`.
+    pub(super) fn size(&self, range: &KeyRange) -> Result<Size> {
+        if self.is_whole() && range.covers(&self.range) {
+            return Ok(self.table.size());
+        }
+        Ok(self.table.summary()?.size(&self.range.intersect(range)))
+    }
+}
+
+/// A sequence of disjoint slices in key order. Cloning copies one pointer.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Run {
+    /// A newer run has a greater ID. IDs are not persisted.
+    pub(super) id: u64,
+    pub(super) slices: Arc<[Slice]>,
+}
+
+impl Run {
+    /// Returns the slice whose range contains `key`.
+    pub(super) fn find(&self, key: &[u8]) -> Option<&Slice> {
+        let index = self.slices.partition_point(|slice| &slice.range.end[..] <= key);
+        self.slices.get(index).filter(|slice| &slice.range.start[..] <= key)
+    }
+
+    /// Returns the positions of the slices that overlap `range`.
+    pub(super) fn overlapping(&self, range: &KeyRange) -> Range<usize> {
+        let start = self.slices.partition_point(|slice| slice.range.end <= range.start);
+        let is_before_end = |slice: &Slice| range.end.is_empty() || slice.range.start < range.end;
+        let count =
+            if range.is_empty() { 0 } else { self.slices[start..].partition_point(is_before_end) };
+        start..start + count
+    }
+
+    /// Returns the slices that overlap `range`.
+    pub(super) fn slices_in(&self, range: &KeyRange) -> &[Slice] {
+        &self.slices[self.overlapping(range)]
+    }
+
+    /// Estimates the size of the run's entries in `range`.
+    pub(super) fn size(&self, range: &KeyRange) -> Result<Size> {
+        self.slices_in(range).iter().map(|slice| slice.size(range)).sum()
+    }
+
+    /// Replaces the run's contents in `range` with the parts of `slices` that are in `range`.
+    pub(super) fn replace(&mut self, range: &KeyRange, slices: &[Slice]) {
+        let Range { start, end } = self.overlapping(range);
+        if start == end && slices.is_empty() {
+            return;
+        }
+        let (before, old, after) =
+            (&self.slices[..start], &self.slices[start..end], &self.slices[end..]);
+        let head = old.first().filter(|first| first.range.start < range.start);
+        let head = head.and_then(|first| first.clip(&KeyRange::new("", range.start.clone())));
+        let tail = old.last().filter(|_| !range.end.is_empty());
+        let tail = tail.and_then(|last| last.clip(&KeyRange::new(range.end.clone(), "")));
+        let new = slices.iter().filter_map(|slice| slice.clip(range));
+        let middle = head.into_iter().chain(new).chain(tail);
+        self.slices = before.iter().cloned().chain(middle).chain(after.iter().cloned()).collect();
+    }
+}
+
+/// Returns the non-empty parts of the bounded `range` that no range in `holes` covers, in key
+/// order.
+pub(super) fn subtract(range: &KeyRange, mut holes: Vec<KeyRange>) -> Vec<KeyRange> {
+    holes.retain(|hole| !hole.intersect(range).is_empty());
+    holes.sort_by(|a, b| a.start.cmp(&b.start));
+    let (mut parts, mut start) = (Vec::new(), range.start.clone());
+    for hole in holes.iter().map(|hole| hole.intersect(range)) {
+        if start < hole.start {
+            parts.push(KeyRange::new(start.clone(), hole.start));
+        }
+        start = start.max(hole.end);
+    }
+    if start < range.end {
+        parts.push(KeyRange::new(start, range.end.clone()));
+    }
+    parts
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn subtract_returns_uncovered_parts() {
+        let check = |holes: &[(&'static str, &'static str)],
+                     expected: &[(&'static str, &'static str)]| {
+            let ranges = |bounds: &[(&'static str, &'static str)]| -> Vec<KeyRange> {
+                bounds.iter().map(|(start, end)| KeyRange::new(*start, *end)).collect()
+            };
+            assert_eq!(subtract(&KeyRange::new("c", "m"), ranges(holes)), ranges(expected));
+        };
+        check(&[], &[("c", "m")]);
+        check(&[("", "")], &[]);
+        check(&[("a", "c"), ("m", ""), ("f", "e")], &[("c", "m")]);
+        check(&[("k", ""), ("e", "h"), ("f", "g"), ("", "d")], &[("d", "e"), ("h", "k")]);
+    }
+}

@@ -1,0 +1,192 @@
+//! The sorted runs of one column family, and the edits that change them.
+
+use std::ops::RangeInclusive;
+
+use lsm_tree::table::filter::standard_bloom::Builder as Bloom;
+use types::{Bytes, KeyRange};
+
+use super::{
+    merge::Merge,
+    run::{Run, Slice, subtract},
+    summary::Size,
+};
+use crate::{Direction, Result, successor};
+
+/// The ID of the bottom run.
+pub(super) const BOTTOM: u64 = 0;
+
+/// The sorted runs of a column family, oldest first. If several runs hold a key, the entry in the
+/// newest run applies.
+///
+/// The first run is the bottom run. It holds most of the data, and is the only run that may be
+/// empty. The other runs are the upper runs.
+#[derive(Clone, Debug)]
+pub(super) struct Runs {
+    runs: Vec<Run>,
+    next_id: u64,
+}
+
+impl Runs {
+    /// Creates the runs from their slices, oldest run first.
+    pub(super) fn new(runs: Vec<Vec<Slice>>) -> Runs {
+        let mut runs = runs.into_iter();
+        let bottom = Run { id: BOTTOM, slices: runs.next().unwrap_or_default().into() };
+        let mut all = Runs { runs: vec![bottom], next_id: BOTTOM + 1 };
+        runs.for_each(|slices| all.push(slices));
+        all
+    }
+
+    pub(super) fn all(&self) -> &[Run] {
+        &self.runs
+    }
+
+    pub(super) fn bottom(&self) -> &Run {
+        &self.runs[0]
+    }
+
+    pub(super) fn upper(&self) -> &[Run] {
+        &self.runs[1..]
+    }
+
+    /// Returns the runs whose IDs are in `ids`.
+    pub(super) fn select(&self, ids: &RangeInclusive<u64>) -> &[Run] {
+        let start = self.runs.partition_point(|run| run.id < *ids.start());
+        &self.runs[start..self.runs.partition_point(|run| run.id <= *ids.end())]
+    }
+
+    pub(super) fn slices(&self) -> impl Iterator<Item = &Slice> {
+        self.runs.iter().flat_map(|run| run.slices.iter())
+    }
+
+    pub(super) fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
+        let hash = Bloom::get_hash(key);
+        for slice in self.runs.iter().rev().filter_map(|run| run.find(key)) {
+            if let Some(entry) = slice.table.get(key, hash)? {
+                return Ok((!entry.is_tombstone()).then(|| entry.value.into()));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Adds a new newest run, unless `slices` is empty.
+    fn push(&mut self, slices: Vec<Slice>) {
+        if !slices.is_empty() {
+            self.runs.push(Run { id: self.next_id, slices: slices.into() });
+            self.next_id += 1;
+        }
+    }
+
+    /// Adds the disjoint, sorted `slices` as the newest data. Returns the ranges that were added to
+    /// the bottom run.
+    ///
+    /// At least `bytes_min` bytes of data that overlap no existing key go directly to the bottom
+    /// run. An ascending load or a received snapshot is therefore never compacted. If `may_split`
+    /// is true, this also applies to parts of a slice.
+    pub(super) fn add(
+        &mut self,
+        slices: Vec<Slice>,
+        bytes_min: u64,
+        may_split: bool,
+    ) -> Result<Vec<KeyRange>> {
+        let (mut upper, mut filled) = (Vec::new(), Vec::new());
+        for slice in slices {
+            let gaps = if slice.table.size().bytes < bytes_min {
+                Vec::new()
+            } else if span(&self.runs, &slice.range).is_none() {
+                vec![slice.range.clone()]
+            } else if may_split {
+                self.find_gaps(&slice, bytes_min)?
+            } else {
+                Vec::new()
+            };
+            for gap in &gaps {
+                self.runs[0].replace(gap, std::slice::from_ref(&slice));
+            }
+            for rest in subtract(&slice.range, gaps.clone()) {
+                upper.extend(narrow_to_keys(&slice, &rest)?);
+            }
+            filled.extend(gaps);
+        }
+        self.push(upper);
+        Ok(filled)
+    }
+
+    /// Finds ranges in which the new `slice` has at least `bytes_min` bytes, and no run has a key.
+    /// The search costs one seek per `bytes_min` bytes of the slice.
+    fn find_gaps(&self, slice: &Slice, bytes_min: u64) -> Result<Vec<KeyRange>> {
+        let KeyRange { start: first, end } = &slice.range;
+        let (mut gaps, mut from, mut bytes) = (Vec::new(), first.clone(), 0);
+        for chunk in slice.table.summary()?.chunks(&slice.range) {
+            if *chunk.last < from {
+                continue;
+            }
+            bytes += chunk.size.bytes;
+            if bytes < bytes_min {
+                continue;
+            }
+            let (before, after) =
+                (KeyRange::new(first.clone(), from.clone()), KeyRange::new(from, end.clone()));
+            (from, bytes) = (successor(chunk.last), 0);
+            let next = first_key(&self.runs, &after, Direction::Forward)?.unwrap_or(after.end);
+            if from <= next {
+                let previous = first_key(&self.runs, &before, Direction::Backward)?;
+                let start = previous.map_or(before.start, |previous| successor(&previous));
+                gaps.push(KeyRange::new(start, next.clone()));
+                from = next;
+            }
+        }
+        Ok(gaps)
+    }
+
+    /// Replaces the contents of the runs `ids` in `range`. The oldest of these runs receives the
+    /// parts of `slices` that are in `range`, and the other runs are left with no data there.
+    pub(super) fn replace(
+        &mut self,
+        ids: &RangeInclusive<u64>,
+        range: &KeyRange,
+        slices: &[Slice],
+    ) {
+        let mut slices = Some(slices);
+        for run in self.runs.iter_mut().filter(|run| ids.contains(&run.id)) {
+            run.replace(range, slices.take().unwrap_or_default());
+        }
+        self.runs.retain(|run| run.id == BOTTOM || !run.slices.is_empty());
+    }
+
+    /// Deletes all entries in `range`.
+    pub(super) fn delete_range(&mut self, range: &KeyRange) {
+        self.replace(&(BOTTOM..=u64::MAX), range, &[]);
+    }
+}
+
+/// Estimates the total size of the entries that `runs` hold in `range`.
+pub(super) fn size(runs: &[Run], range: &KeyRange) -> Result<Size> {
+    runs.iter().map(|run| run.size(range)).sum()
+}
+
+/// Returns the smallest range that covers all data of `runs` in `range`, or `None` if there is
+/// none. The end of the result is bounded.
+pub(super) fn span(runs: &[Run], range: &KeyRange) -> Option<KeyRange> {
+    let slices = || runs.iter().map(|run| run.slices_in(range));
+    let start = slices().filter_map(<[Slice]>::first).map(|first| &first.range.start).min()?;
+    let end = slices().filter_map(<[Slice]>::last).map(|last| &last.range.end).max()?;
+    Some(KeyRange::new(start.clone(), end.clone()).intersect(range))
+}
+
+/// Returns the first key in `direction` that `runs` hold in `range`. The key may have a tombstone.
+fn first_key(runs: &[Run], range: &KeyRange, direction: Direction) -> Result<Option<Bytes>> {
+    let merge = Merge::new(runs, range, direction)?;
+    Ok(merge.entry().map(|entry| Bytes::copy_from_slice(&entry.key.user_key)))
+}
+
+/// Returns the part of `slice` from its first key in `range` to its last key in `range`, or `None`
+/// if it has no key there. Readers would have to search a wider part more often.
+fn narrow_to_keys(slice: &Slice, range: &KeyRange) -> Result<Option<Slice>> {
+    if *range == slice.range {
+        return Ok(Some(slice.clone()));
+    }
+    let run = [Run { id: BOTTOM, slices: [slice.clone()].into() }];
+    let first = first_key(&run, range, Direction::Forward)?;
+    let keys = first.zip(first_key(&run, range, Direction::Backward)?);
+    Ok(keys.and_then(|(first, last)| slice.clip(&KeyRange::new(first, successor(&last)))))
+}

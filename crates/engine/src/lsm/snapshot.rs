@@ -1,0 +1,170 @@
+//! Reads from a version of the LSM tree.
+
+use std::{fmt, sync::Arc};
+
+use types::{Bytes, KeyRange};
+
+use super::{Core, Version, merge::Merge, table::Entry};
+use crate::{ColumnFamily, Direction, Error, Iter, Result, Snapshot, TOMBSTONES_MAX, successor};
+
+/// A forward seek first tries to reach its target with up to this many steps. Opening the runs at a
+/// new position costs about as much as this many steps.
+const SEEK_STEPS_MAX: usize = 8;
+
+/// A snapshot. SSTs are immutable, so a snapshot is just a reference to the version that was
+/// current when it was taken.
+#[derive(Clone)]
+pub(super) struct LsmSnapshot {
+    pub(super) version: Arc<Version>,
+    pub(super) core: Arc<Core>,
+}
+
+impl LsmSnapshot {
+    fn open(&self, cf: ColumnFamily, range: &KeyRange, skip_max: usize) -> Result<Box<dyn Iter>> {
+        self.core.poison.check()?;
+        let (snapshot, range) = (self.clone(), range.clone());
+        Ok(Box::new(LsmIter { snapshot, cf, range, skip_max, merge: None }))
+    }
+}
+
+impl Snapshot for LsmSnapshot {
+    fn get(&self, cf: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
+        self.core.checked(|| self.version[cf as usize].get(key))
+    }
+
+    fn iter(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
+        self.open(cf, range, usize::MAX)
+    }
+
+    fn iter_bounded(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
+        self.open(cf, range, TOMBSTONES_MAX)
+    }
+}
+
+impl fmt::Debug for LsmSnapshot {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LsmSnapshot").field("dir", &self.core.dir).finish_non_exhaustive()
+    }
+}
+
+/// An iterator over the live pairs of a column family. A seek or a change of direction opens a new
+/// [`Merge`].
+struct LsmIter {
+    snapshot: LsmSnapshot,
+    cf: ColumnFamily,
+    range: KeyRange,
+    /// The maximum number of tombstones that one move may skip.
+    skip_max: usize,
+    /// The cursor, positioned at a live pair. `None` if the iterator is invalid.
+    merge: Option<Merge>,
+}
+
+impl LsmIter {
+    /// Moves to the first live pair in `direction` that is in both `range` and the iterator's range.
+    fn open(&mut self, range: &KeyRange, direction: Direction) -> Result<bool> {
+        self.merge = None;
+        let LsmSnapshot { version, core } = &self.snapshot;
+        let (runs, range) = (version[self.cf as usize].all(), self.range.intersect(range));
+        self.merge = Some(core.checked(|| Merge::new(runs, &range, direction))?);
+        self.skip_tombstones()
+    }
+
+    fn step(&mut self) -> Result<bool> {
+        self.advance()?;
+        self.skip_tombstones()
+    }
+
+    fn advance(&mut self) -> Result<()> {
+        let Some(merge) = &mut self.merge else { return Ok(()) };
+        let advanced = self.snapshot.core.checked(|| merge.advance().map(drop));
+        advanced.inspect_err(|_| self.merge = None)
+    }
+
+    fn skip_tombstones(&mut self) -> Result<bool> {
+        for _ in 0..=self.skip_max {
+            match self.merge.as_ref().and_then(Merge::entry) {
+                Some(entry) if entry.is_tombstone() => self.advance()?,
+                Some(_) => return Ok(true),
+                None => {
+                    self.merge = None;
+                    return Ok(false);
+                }
+            }
+        }
+        self.merge = None;
+        Err(Error::Interrupted)
+    }
+
+    fn direction(&self) -> Option<Direction> {
+        self.merge.as_ref().map(Merge::direction)
+    }
+
+    fn entry(&self) -> &Entry {
+        self.merge.as_ref().and_then(Merge::entry).expect("iterator must be valid")
+    }
+}
+
+impl Iter for LsmIter {
+    fn seek(&mut self, key: &[u8]) -> Result<bool> {
+        if self.direction() == Some(Direction::Forward) && self.key() <= key {
+            for _ in 0..SEEK_STEPS_MAX {
+                if key <= self.key() || !self.step()? {
+                    return Ok(self.valid());
+                }
+            }
+        }
+        self.open(&KeyRange::new(Bytes::copy_from_slice(key), ""), Direction::Forward)
+    }
+
+    fn seek_for_prev(&mut self, key: &[u8]) -> Result<bool> {
+        self.open(&KeyRange::new("", successor(key)), Direction::Backward)
+    }
+
+    fn seek_to_first(&mut self) -> Result<bool> {
+        self.open(&KeyRange::all(), Direction::Forward)
+    }
+
+    fn seek_to_last(&mut self) -> Result<bool> {
+        self.open(&KeyRange::all(), Direction::Backward)
+    }
+
+    fn next(&mut self) -> Result<bool> {
+        match self.direction() {
+            None => Ok(false),
+            Some(Direction::Forward) => self.step(),
+            Some(Direction::Backward) => {
+                self.open(&KeyRange::new(successor(self.key()), ""), Direction::Forward)
+            }
+        }
+    }
+
+    fn prev(&mut self) -> Result<bool> {
+        match self.direction() {
+            None => Ok(false),
+            Some(Direction::Backward) => self.step(),
+            Some(Direction::Forward) => {
+                self.open(&KeyRange::new("", self.key_bytes()), Direction::Backward)
+            }
+        }
+    }
+
+    fn valid(&self) -> bool {
+        self.merge.is_some()
+    }
+
+    fn key(&self) -> &[u8] {
+        &self.entry().key.user_key
+    }
+
+    fn value(&self) -> &[u8] {
+        &self.entry().value
+    }
+
+    fn key_bytes(&self) -> Bytes {
+        self.entry().key.user_key.clone().into()
+    }
+
+    fn value_bytes(&self) -> Bytes {
+        self.entry().value.clone().into()
+    }
+}

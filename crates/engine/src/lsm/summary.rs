@@ -1,0 +1,220 @@
+//! A sample of an SST's keys, used to estimate how much of the SST lies in a key range.
+
+use std::{
+    iter::Sum,
+    ops::{Add, Sub},
+};
+
+use types::{
+    Bytes, KeyRange,
+    codec::{self, DecodeError, Reader, Writer},
+};
+
+/// The maximum number of samples per SST. A large SST has between half this many and this many.
+const SAMPLES_MAX: usize = 128;
+
+/// The number of bytes that each entry adds to the distance between samples, on top of its key and
+/// value. It ensures that a long sequence of tombstones is sampled even next to large values.
+const ENTRY_WEIGHT: u64 = 128;
+
+const RECORD_VERSION: u8 = 1;
+
+/// An amount of data.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Size {
+    /// The total size of the keys and values.
+    pub(super) bytes: u64,
+    /// The number of entries that have a value.
+    pub(super) values: u64,
+    /// The number of entries that delete a key.
+    pub(super) tombstones: u64,
+}
+
+impl Size {
+    fn weight(self) -> u64 {
+        self.bytes + ENTRY_WEIGHT * (self.values + self.tombstones)
+    }
+}
+
+impl Add for Size {
+    type Output = Size;
+
+    fn add(self, other: Size) -> Size {
+        Size {
+            bytes: self.bytes + other.bytes,
+            values: self.values + other.values,
+            tombstones: self.tombstones + other.tombstones,
+        }
+    }
+}
+
+impl Sub for Size {
+    type Output = Size;
+
+    fn sub(self, other: Size) -> Size {
+        Size {
+            bytes: self.bytes - other.bytes,
+            values: self.values - other.values,
+            tombstones: self.tombstones - other.tombstones,
+        }
+    }
+}
+
+impl Sum for Size {
+    fn sum<I: Iterator<Item = Size>>(sizes: I) -> Size {
+        sizes.fold(Size::default(), Add::add)
+    }
+}
+
+/// Evenly spaced keys of an SST, each with the total size of the entries up to and including it.
+/// The last sample is the SST's last key.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Summary(Vec<(Bytes, Size)>);
+
+/// The entries between two consecutive samples.
+#[derive(Debug)]
+pub(super) struct Chunk<'a> {
+    /// The previous sample's key, or an empty key for the first chunk.
+    pub(super) after: &'a [u8],
+    /// The last key of the chunk.
+    pub(super) last: &'a Bytes,
+    pub(super) size: Size,
+}
+
+impl Summary {
+    /// Returns the size of the whole SST.
+    pub(super) fn total(&self) -> Size {
+        self.first_samples(self.0.len())
+    }
+
+    /// Estimates the size of the entries in `range`. A chunk counts towards the range that contains
+    /// its last key, so the estimates of adjacent ranges add up exactly.
+    pub(super) fn size(&self, range: &KeyRange) -> Size {
+        let samples = self.samples_in(range);
+        self.first_samples(samples.end) - self.first_samples(samples.start)
+    }
+
+    /// Returns the chunks whose last key is in `range`.
+    pub(super) fn chunks(&self, range: &KeyRange) -> impl Iterator<Item = Chunk<'_>> + use<'_> {
+        self.samples_in(range).map(|index| Chunk {
+            after: index.checked_sub(1).map_or(&[], |previous| &self.0[previous].0),
+            last: &self.0[index].0,
+            size: self.0[index].1 - self.first_samples(index),
+        })
+    }
+
+    fn samples_in(&self, range: &KeyRange) -> std::ops::Range<usize> {
+        let before = |bound: &Bytes| self.0.partition_point(|(key, _)| key < bound);
+        let start = before(&range.start);
+        let end = if range.end.is_empty() { self.0.len() } else { before(&range.end) };
+        start..end.max(start)
+    }
+
+    /// Returns the size of the entries that the first `count` samples cover.
+    fn first_samples(&self, count: usize) -> Size {
+        self.0[..count].last().map(|(_, size)| *size).unwrap_or_default()
+    }
+
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let mut payload = Writer::new();
+        for (key, size) in &self.0 {
+            payload.bytes(key).u64(size.bytes).u64(size.values).u64(size.tombstones);
+        }
+        let mut record = Vec::new();
+        codec::put_record(&mut record, RECORD_VERSION, &payload.finish());
+        record
+    }
+
+    pub(super) fn decode(record: &[u8]) -> Result<Summary, DecodeError> {
+        let (RECORD_VERSION, payload, _) = codec::get_record(record)? else {
+            return Err(DecodeError::NewerKind("an SST summary"));
+        };
+        let (mut fields, mut samples) = (Reader::new(payload), Vec::new());
+        while 0 < fields.remaining() {
+            let key = Bytes::copy_from_slice(fields.bytes()?);
+            let (bytes, values, tombstones) = (fields.u64()?, fields.u64()?, fields.u64()?);
+            samples.push((key, Size { bytes, values, tombstones }));
+        }
+        Ok(Summary(samples))
+    }
+}
+
+/// Builds a [`Summary`] from a sequence of entries of unknown length.
+#[derive(Debug, Default)]
+pub(super) struct Sampler {
+    summary: Summary,
+    total: Size,
+    /// The minimum weight between two samples. It doubles whenever there are too many samples.
+    spacing: u64,
+}
+
+impl Sampler {
+    /// Adds the next entry in key order. A `value_bytes` of `None` is a tombstone.
+    pub(super) fn add(&mut self, key: &[u8], value_bytes: Option<usize>) {
+        self.total.bytes += (key.len() + value_bytes.unwrap_or(0)) as u64;
+        match value_bytes {
+            Some(_) => self.total.values += 1,
+            None => self.total.tombstones += 1,
+        }
+        if self.total.weight() < self.summary.total().weight() + self.spacing {
+            return;
+        }
+        self.summary.0.push((Bytes::copy_from_slice(key), self.total));
+        if self.summary.0.len() == SAMPLES_MAX {
+            let samples = std::mem::take(&mut self.summary.0);
+            self.summary.0 = samples.into_iter().skip(1).step_by(2).collect();
+            self.spacing = self.total.weight() / self.summary.0.len() as u64;
+        }
+    }
+
+    /// Returns the size of the entries added so far.
+    pub(super) fn total(&self) -> Size {
+        self.total
+    }
+
+    /// Returns the summary. `last_key` is the key of the last added entry.
+    pub(super) fn finish(mut self, last_key: &[u8]) -> Summary {
+        if self.summary.total() != self.total {
+            self.summary.0.push((Bytes::copy_from_slice(last_key), self.total));
+        }
+        self.summary
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn key(number: u32) -> Bytes {
+        number.to_be_bytes().to_vec().into()
+    }
+
+    /// Summarizes 10,000 values of 996 bytes, followed by 10,000 tombstones.
+    fn summary() -> Summary {
+        let mut sampler = Sampler::default();
+        (0..20_000).for_each(|number| sampler.add(&key(number), (number < 10_000).then_some(996)));
+        sampler.finish(&key(19_999))
+    }
+
+    #[test]
+    fn estimates_locate_values_and_tombstones() {
+        let summary = summary();
+        assert!((SAMPLES_MAX / 2..=SAMPLES_MAX).contains(&summary.0.len()));
+        let total = Size { bytes: 10_040_000, values: 10_000, tombstones: 10_000 };
+        assert_eq!((summary.total(), summary.size(&KeyRange::all())), (total, total));
+        let values = summary.size(&KeyRange::new(key(2_000), key(7_000)));
+        assert!(values.values.abs_diff(5_000) < 200 && values.tombstones == 0, "{values:?}");
+        let tombstones = summary.size(&KeyRange::new(key(12_000), ""));
+        assert!(tombstones.tombstones.abs_diff(8_000) < 1_500, "{tombstones:?}");
+        assert_eq!(tombstones.values, 0);
+        assert_eq!(summary.size(&KeyRange::new(key(7_000), key(2_000))), Size::default());
+        assert_eq!(summary.chunks(&KeyRange::all()).map(|chunk| chunk.size).sum::<Size>(), total);
+    }
+
+    #[test]
+    fn encoding_round_trips_and_rejects_truncation() {
+        let encoded = summary().encode();
+        assert_eq!(Summary::decode(&encoded).unwrap(), summary());
+        assert!((0..encoded.len()).all(|len| Summary::decode(&encoded[..len]).is_err()));
+    }
+}

@@ -1,0 +1,395 @@
+//! Tests for flushes and compactions. Most run without compaction threads, and execute each
+//! compaction step explicitly.
+
+use std::{collections::BTreeMap, fs, ops::Range};
+
+use runtime::Rng;
+
+use super::{compactor::Step, *};
+use crate::contract::{disk::files, keys, pairs};
+
+const CF: ColumnFamily = ColumnFamily::Default;
+const VALUE_BYTES: usize = 1_000;
+const PAIR_BYTES: u64 = VALUE_BYTES as u64 + 8;
+
+/// The number of pairs in a full write buffer.
+const FLUSH_PAIRS: u64 = 60;
+
+fn options() -> Options {
+    Options {
+        memtable_bytes: 64 << 10,
+        sst_bytes: 80 << 10,
+        worker_threads: 0,
+        ..Options::default()
+    }
+}
+
+fn key(number: u64) -> Bytes {
+    number.to_be_bytes().to_vec().into()
+}
+
+fn range(numbers: Range<u64>) -> KeyRange {
+    KeyRange::new(key(numbers.start), key(numbers.end))
+}
+
+/// An engine, and the pairs that it must hold.
+struct Fixture {
+    lsm: Lsm,
+    dir: tempfile::TempDir,
+    model: BTreeMap<Bytes, Bytes>,
+    rng: Rng,
+    /// The size of every SST that the engine has had, by ID.
+    written: BTreeMap<u64, u64>,
+}
+
+impl Fixture {
+    fn new(options: &Options) -> Fixture {
+        let dir = tempfile::tempdir().unwrap();
+        let lsm = Lsm::open(dir.path(), options).unwrap();
+        Fixture { lsm, dir, model: BTreeMap::new(), rng: Rng::new(1), written: BTreeMap::new() }
+    }
+
+    /// Returns an engine that holds the keys `0..count`, written in ascending order.
+    fn loaded(count: u64) -> Fixture {
+        let mut fixture = Fixture::new(&options());
+        for start in (0..count).step_by(FLUSH_PAIRS as usize) {
+            fixture.put(start..count.min(start + FLUSH_PAIRS));
+            fixture.settle(Load::Busy);
+        }
+        fixture
+    }
+
+    fn reopen(self) -> Fixture {
+        let options = self.lsm.core.files.options.clone();
+        drop(self.lsm);
+        Fixture { lsm: Lsm::open(self.dir.path(), &options).unwrap(), ..self }
+    }
+
+    /// Flushes a batch that deletes `deleted`, and then puts or deletes each key in `changes`.
+    fn flush(&mut self, deleted: Option<KeyRange>, changes: BTreeMap<u64, bool>) {
+        let mut batch = WriteBatch::new();
+        if let Some(deleted) = deleted {
+            self.model.retain(|key, _| !deleted.contains(key));
+            batch.delete_range(CF, deleted);
+        }
+        for (number, is_put) in changes {
+            if is_put {
+                let value = Bytes::from(self.rng.u64().to_be_bytes().repeat(VALUE_BYTES / 8));
+                self.model.insert(key(number), value.clone());
+                batch.put(CF, key(number), value);
+            } else {
+                self.model.remove(&key(number));
+                batch.delete(CF, key(number));
+            }
+        }
+        self.lsm.write(batch).unwrap();
+        self.record_tables();
+    }
+
+    fn put(&mut self, numbers: impl IntoIterator<Item = u64>) {
+        self.flush(None, numbers.into_iter().map(|number| (number, true)).collect());
+    }
+
+    fn delete(&mut self, numbers: impl IntoIterator<Item = u64>) {
+        self.flush(None, numbers.into_iter().map(|number| (number, false)).collect());
+    }
+
+    fn put_random(&mut self, keys: u64) {
+        let numbers: Vec<u64> = (0..FLUSH_PAIRS).map(|_| self.rng.range(0..keys)).collect();
+        self.put(numbers);
+    }
+
+    fn runs(&self) -> Runs {
+        self.lsm.core.version()[CF as usize].clone()
+    }
+
+    fn record_tables(&mut self) {
+        let runs = self.runs();
+        self.written
+            .extend(runs.slices().map(|slice| (slice.table.record.id, slice.table.file_bytes)));
+    }
+
+    fn written_bytes(&self) -> u64 {
+        self.written.values().sum()
+    }
+
+    fn step(&mut self, load: Load) -> Step {
+        let step = self.lsm.core.compact_each_cf(load).unwrap();
+        self.record_tables();
+        self.lsm.core.delete_replaced_files();
+        step
+    }
+
+    /// Runs compactions until none is due.
+    fn settle(&mut self, load: Load) {
+        let steps = (0..10_000).take_while(|_| self.step(load) == Step::Done).count();
+        assert!(steps < 10_000, "compactions must terminate");
+    }
+
+    /// Returns the size of the SST files, after checking that the engine reports the same size.
+    fn disk_bytes(&self) -> u64 {
+        let ssts = files(&self.dir.path().join("tables"));
+        let bytes = ssts.iter().map(|path| fs::metadata(path).unwrap().len()).sum();
+        assert_eq!(self.lsm.statistics().disk_bytes, bytes);
+        bytes
+    }
+
+    fn space_amplification(&self) -> f64 {
+        self.disk_bytes() as f64 / (self.model.len() as u64 * PAIR_BYTES) as f64
+    }
+
+    fn check(&mut self) {
+        let snapshot = self.lsm.snapshot().unwrap();
+        let expected = || self.model.iter().map(|(key, value)| (key.to_vec(), value.to_vec()));
+        assert!(pairs(&*snapshot, CF).into_iter().eq(expected()), "forward scan");
+        let mut iter = snapshot.iter(CF, &KeyRange::all()).unwrap();
+        let mut is_valid = iter.seek_to_last().unwrap();
+        for (key, value) in expected().rev() {
+            assert!(is_valid && iter.key() == key && iter.value() == value, "reverse scan");
+            is_valid = iter.prev().unwrap();
+        }
+        assert!(!is_valid);
+        for key in (0..100).map(|_| key(self.rng.range(0..2_000))) {
+            assert_eq!(snapshot.get(CF, &key).unwrap().as_ref(), self.model.get(&key));
+        }
+    }
+
+    /// Flushes a random mix of puts, deletes and a range deletion.
+    fn flush_random(&mut self) {
+        let start = self.rng.range(0..2_000);
+        let width = [20, 100, 2_000][self.rng.range(0..3) as usize];
+        let put_share = [0.0, 0.9, 1.0][self.rng.range(0..3) as usize];
+        let changes = (0..self.rng.range(0..=FLUSH_PAIRS))
+            .map(|_| ((start + self.rng.range(0..width)) % 2_000, self.rng.chance(put_share)))
+            .collect();
+        let start = self.rng.range(0..2_000);
+        let deleted = self.rng.chance(0.3).then(|| range(start..start + self.rng.range(1..400)));
+        // Without compaction threads, a flush that stalls would never resume.
+        if 8 < self.runs().upper().len() {
+            self.settle(Load::Quiet);
+        }
+        self.flush(deleted, changes);
+    }
+}
+
+#[test]
+fn random_flushes_and_steps_match_model() {
+    for (seed, allow_rollback) in [(1, false), (2, false), (3, true)] {
+        let mut fixture = Fixture::new(&Options { allow_rollback, ..options() });
+        fixture.rng = Rng::new(seed);
+        for _ in 0..200 {
+            match fixture.rng.range(0..20) {
+                0..12 => fixture.flush_random(),
+                12..16 => drop(fixture.step(Load::Busy)),
+                16..19 => drop(fixture.step(Load::Quiet)),
+                _ => fixture = fixture.reopen(),
+            }
+            fixture.check();
+        }
+    }
+}
+
+/// Commits flushes between the start and the commit of a step, as the drain thread does.
+#[test]
+fn step_keeps_concurrent_changes() {
+    for allow_rollback in [false, true] {
+        let mut fixture = Fixture::new(&Options { allow_rollback, ..options() });
+        for _ in 0..60 {
+            fixture.settle(Load::Busy);
+            (0..2).for_each(|_| fixture.flush_random());
+            if 5 < fixture.runs().upper().len() {
+                fixture.settle(Load::Quiet);
+            }
+            let core = fixture.lsm.core.clone();
+            let version = core.begin_step(CF);
+            let runs = version[CF as usize].all();
+            let inputs = &runs[fixture.rng.range(0..runs.len() as u64) as usize..];
+            let start = fixture.rng.range(0..2_000);
+            let Some(span) = runs::span(inputs, &KeyRange::new(key(start), "")) else { continue };
+            let merged = core.merge_start(CF, inputs, span).unwrap().unwrap();
+            // Delete part of the merged range, and fill the resulting gap in the bottom run.
+            let refill = (start + 20..start + 30).map(|number| (number, true)).collect();
+            fixture.flush(Some(range(start + 10..start + 40)), refill);
+            fixture.flush_random();
+            core.commit_step(CF, &merged).unwrap();
+            fixture.check();
+        }
+    }
+}
+
+#[test]
+fn ascending_streams_are_written_once() {
+    let mut fixture = Fixture::new(&options());
+    for round in 0..100 {
+        // Two streams, each of which overlaps its previous flush by one key.
+        let stream = |base: u64| base + round * 30..=base + round * 30 + 30;
+        fixture.put(stream(0).chain(stream(1 << 32)));
+        fixture.settle(Load::Busy);
+    }
+    fixture.check();
+    let amplification =
+        fixture.written_bytes() as f64 / (fixture.model.len() as u64 * PAIR_BYTES) as f64;
+    assert!(amplification < 1.5, "{amplification}");
+}
+
+/// A scaled-down version of the storage benchmark.
+#[test]
+fn random_overwrites_have_bounded_write_and_space_amplification() {
+    const KEYS: u64 = 8_000;
+    const FLUSHES: u64 = 56;
+    let mut fixture = Fixture::loaded(KEYS);
+    let before = fixture.written_bytes();
+    for _ in 0..FLUSHES {
+        fixture.put_random(KEYS);
+        fixture.settle(Load::Busy);
+        assert!(fixture.runs().upper().len() <= 10);
+        assert!(fixture.space_amplification() < 1.45, "{}", fixture.space_amplification());
+    }
+    fixture.settle(Load::Quiet);
+    fixture.check();
+    assert!(fixture.runs().upper().len() <= 4);
+    let written =
+        (fixture.written_bytes() - before) as f64 / (FLUSHES * FLUSH_PAIRS * PAIR_BYTES) as f64;
+    let space = fixture.space_amplification();
+    println!("write amplification {written:.2}, space amplification {space:.2}");
+    assert!(written < 4.8 && space < 1.35, "{written} written, {space} stored");
+}
+
+#[test]
+fn range_deletion_writes_nothing_and_frees_ssts_after_snapshots() {
+    let mut fixture = Fixture::loaded(3_000);
+    let (written, full) = (fixture.written_bytes(), fixture.disk_bytes());
+    let before = fixture.lsm.snapshot().unwrap();
+    fixture.flush(Some(range(10..2_990)), BTreeMap::new());
+    assert_eq!(fixture.written_bytes(), written);
+    fixture.settle(Load::Quiet);
+    assert!(full <= fixture.disk_bytes());
+    assert_eq!(keys(&*before, CF, &KeyRange::all()).len(), 3_000);
+    drop(before);
+    fixture.settle(Load::Quiet);
+    fixture.check();
+    assert!(fixture.space_amplification() < 1.2, "{}", fixture.space_amplification());
+}
+
+#[test]
+fn tombstones_free_space_without_further_writes() {
+    let mut fixture = Fixture::loaded(6_000);
+    let written = fixture.written_bytes();
+    // Delete one range entirely and a fifth of another. The same flush has unrelated puts.
+    let deleted = (1_000..1_500).chain((3_000..4_000).step_by(5)).map(|number| (number, false));
+    fixture.flush(None, deleted.chain((5_900..5_930).map(|number| (number, true))).collect());
+    // The tombstones must also be found after a restart.
+    let mut fixture = fixture.reopen();
+    fixture.settle(Load::Quiet);
+    fixture.check();
+    assert!(fixture.space_amplification() < 1.08, "{}", fixture.space_amplification());
+    assert!(fixture.written_bytes() - written < 1_500 * PAIR_BYTES, "other ranges were rewritten");
+}
+
+#[test]
+fn bounded_iterator_stops_at_tombstone_run_until_it_is_compacted() {
+    let mut fixture = Fixture::loaded(1_500);
+    fixture.delete(0..1_400);
+    let first = |lsm: &Lsm| lsm.snapshot()?.iter_bounded(CF, &KeyRange::all())?.seek_to_first();
+    assert!(matches!(first(&fixture.lsm), Err(Error::Interrupted)));
+    fixture.settle(Load::Busy);
+    assert!(first(&fixture.lsm).unwrap());
+}
+
+#[test]
+fn small_flushes_do_not_accumulate_files() {
+    let mut fixture = Fixture::new(&options());
+    for round in 0..200 {
+        fixture.put(round * 3..round * 3 + 1 + round % 3);
+        fixture.settle(Load::Busy);
+    }
+    fixture.check();
+    let count = files(&fixture.dir.path().join("tables")).len();
+    assert!(count < 40, "{count} files");
+}
+
+#[test]
+fn compaction_needs_no_more_than_headroom() {
+    let mut fixture = Fixture::loaded(3_000);
+    (0..10).for_each(|_| fixture.put_random(3_000));
+    let limit = fixture.disk_bytes() + fixture.lsm.headroom();
+    assert!(fixture.lsm.headroom() < fixture.disk_bytes() / 3);
+    let mut steps = 0;
+    while fixture.lsm.core.compact_each_cf(Load::Quiet).unwrap() == Step::Done {
+        assert!(fixture.disk_bytes() <= limit);
+        fixture.lsm.core.delete_replaced_files();
+        steps += 1;
+    }
+    assert!(5 < steps);
+}
+
+#[test]
+fn compactions_wait_for_space_without_blocking_flushes() {
+    let mut fixture = Fixture::new(&Options { worker_threads: 1, ..options() });
+    fixture.lsm.core.compactor.reserve.store(u64::MAX, Ordering::Relaxed);
+    (0..40).for_each(|_| fixture.put_random(100));
+    assert_eq!(fixture.runs().upper().len(), 39);
+    assert!(matches!(fixture.lsm.compact(), Err(Error::DiskFull { .. })));
+    fixture.lsm.core.compactor.reserve.store(0, Ordering::Relaxed);
+    while 10 < fixture.runs().upper().len() {
+        std::thread::yield_now();
+    }
+    fixture.check();
+}
+
+#[test]
+fn flushes_stall_until_compactions_catch_up() {
+    let mut fixture = Fixture::new(&Options { worker_threads: 1, ..options() });
+    // A value as large as the write buffer lowers the limit to two upper runs.
+    for number in 0..40 {
+        let mut batch = WriteBatch::new();
+        batch.put(CF, key(0), vec![number; 64 << 10]);
+        fixture.lsm.write(batch).unwrap();
+        assert!(fixture.runs().upper().len() <= 7);
+    }
+    fixture.model.insert(key(0), vec![39; 64 << 10].into());
+    fixture.check();
+}
+
+#[test]
+fn index_memory_is_bounded() {
+    let index_bytes = |limit| {
+        let options =
+            Options { index_bytes: limit, cache_bytes: 0, sst_bytes: 1 << 20, ..options() };
+        let mut fixture = Fixture::new(&options);
+        fixture.put(0..10_000);
+        let used = fixture.lsm.statistics().cache_bytes;
+        fixture.check();
+        used
+    };
+    let (unlimited, limited) = (index_bytes(u64::MAX), index_bytes(0));
+    assert!(limited < unlimited / 10, "{limited} of {unlimited}");
+}
+
+#[test]
+fn lost_summaries_are_rebuilt_and_orphans_are_deleted() {
+    let mut fixture = Fixture::new(&Options { sst_bytes: 1 << 20, ..options() });
+    fixture.put(0..1_000);
+    let size = |fixture: &Fixture| fixture.lsm.approximate_size(CF, &range(100..600)).unwrap();
+    let (before, summaries) = (size(&fixture), files(&fixture.dir.path().join("summaries")));
+    let intact = fs::read(&summaries[0]).unwrap();
+    fs::write(&summaries[0], &intact[..100]).unwrap();
+    let orphan = fixture.dir.path().join("tables/default/999");
+    fs::write(&orphan, "partial").unwrap();
+    let fixture = fixture.reopen();
+    assert_eq!((size(&fixture), fs::read(&summaries[0]).unwrap()), (before, intact));
+    assert!(!orphan.exists());
+}
+
+#[test]
+fn missing_manifest_or_sst_is_corruption() {
+    for (lost, allow_rollback) in
+        [("MANIFEST", false), ("MANIFEST", true), ("tables/default/2", false)]
+    {
+        let Fixture { lsm, dir, .. } = Fixture::loaded(10);
+        drop(lsm);
+        fs::remove_file(dir.path().join(lost)).unwrap();
+        let error = Lsm::open(dir.path(), &Options { allow_rollback, ..options() }).unwrap_err();
+        assert!(matches!(&error, Error::Corrupt { path, .. } if path.ends_with(lost)), "{error}");
+    }
+}
