@@ -5,14 +5,15 @@
 //! `tests/clients`. `tests/clients/bank.py` runs the cluster and kills its processes.
 //!
 //! Before the bank test, each client runs its examples from the documentation (see
-//! [`crate::examples`]), and makes some transfers against a TLS cluster.
+//! [`crate::examples`]), and makes some transfers against a TLS cluster. This step also lints the
+//! Go programs, because it already needs Go.
 //!
 //! The clients are downloaded from the Go module proxy and from Maven Central. If Go or Maven is
 //! not installed, the client that needs it is skipped, and the CI summary reports the skip.
 
 use std::{fs, path::Path, time::Duration};
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 
 use crate::{
     clients::{encrypted, run_script},
@@ -75,11 +76,24 @@ pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
 }
 
 fn go(source: &Path, out_dir: &Path) -> anyhow::Result<Vec<String>> {
+    lint_go(source)?;
     let program = out_dir.join("bank");
     let mut command = with_timeout(BUILD_TIMEOUT, "go");
     command.current_dir(source.join("go")).args(["build", "-o"]).arg(&program).arg(".");
     stream(&mut command)?;
     Ok(vec![program.display().to_string()])
+}
+
+/// Runs `gofmt` and `go vet` on the bank program and on the benchmark against etcd. Does not
+/// compile the etcd server, which is a separate module.
+fn lint_go(source: &Path) -> anyhow::Result<()> {
+    for module in ["go", "go-bench"] {
+        let dir = source.join(module);
+        let files = capture(with_timeout(BUILD_TIMEOUT, "gofmt").arg("-l").arg(&dir))?;
+        ensure!(files.is_empty(), "these files are not formatted with gofmt:\n{files}");
+        stream(with_timeout(BUILD_TIMEOUT, "go").current_dir(&dir).args(["vet", "."]))?;
+    }
+    Ok(())
 }
 
 fn java(source: &Path, out_dir: &Path) -> anyhow::Result<Vec<String>> {

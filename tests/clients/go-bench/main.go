@@ -1,0 +1,187 @@
+// Command go-bench compares the write throughput of tinykv and etcd, using the official Go client
+// of each system.
+//
+// For each workload, it starts a tinykv cluster and an etcd cluster on loopback, with three
+// replicas and default settings. Each round measures one cluster and then the other, so that a
+// change in the machine's speed affects both. The result is the median ratio of the rounds.
+//
+// Usage:
+//
+//	go-bench -tinykv PATH [-etcd PATH] [-rounds N] [-duration D] [-warmup D] [-data-dir DIR]
+//
+// The module in the etcd directory builds the pinned etcd server.
+package main
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"flag"
+	"fmt"
+	mathrand "math/rand/v2"
+	"os"
+	"os/exec"
+	"os/signal"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"time"
+
+	"github.com/pingcap/log"
+	"go.uber.org/zap"
+)
+
+const (
+	clients    = 64
+	keyBytes   = 40
+	valueBytes = 256
+	keyPrefix  = "tinykv-bench:"
+	// keysPerClient gives about the 100,000 keys that `tinykv bench` uses by default. Clients do
+	// not share keys, so transactions never conflict and every error fails the run.
+	keysPerClient = 1600
+	// drainTimeout limits how long requests may stay in flight after a measurement ends.
+	drainTimeout = 30 * time.Second
+)
+
+// options holds the command-line flags.
+type options struct {
+	tinykv, etcd, dataDir string
+	rounds                int
+	duration, warmup      time.Duration
+}
+
+func main() {
+	var opts options
+	flag.StringVar(&opts.tinykv, "tinykv", "", "`path` of the tinykv binary (required)")
+	flag.StringVar(&opts.etcd, "etcd", "etcd", "`path` of the etcd binary")
+	flag.StringVar(&opts.dataDir, "data-dir", os.TempDir(), "parent `directory` of the temporary data; must be on a disk for fsync to count")
+	flag.IntVar(&opts.rounds, "rounds", 5, "number of rounds per workload")
+	flag.DurationVar(&opts.duration, "duration", 10*time.Second, "duration of each measurement")
+	flag.DurationVar(&opts.warmup, "warmup", time.Second, "duration of the warm-up before each measurement")
+	flag.Parse()
+	if opts.tinykv == "" || opts.rounds < 1 || opts.duration <= 0 || opts.warmup < 0 || flag.NArg() > 0 {
+		fmt.Fprintln(os.Stderr, "-tinykv is required, -rounds and -duration must be positive, and -warmup must not be negative")
+		flag.Usage()
+		os.Exit(2)
+	}
+	log.SetLevel(zap.FatalLevel) // client-go logs to standard output.
+	if err := run(opts); err != nil {
+		fmt.Fprintln(os.Stderr, "error:", err)
+		os.Exit(1)
+	}
+}
+
+// run prints the versions of both servers and compares them on every workload.
+func run(opts options) error {
+	// SIGPIPE is included so that a closed output pipe does not skip the cleanup.
+	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM, syscall.SIGHUP, syscall.SIGPIPE)
+	defer stop()
+	for _, binary := range []string{opts.tinykv, opts.etcd} {
+		output, err := exec.CommandContext(ctx, binary, "--version").Output()
+		if err != nil {
+			return fmt.Errorf("cannot run %s: %w", binary, err)
+		}
+		version, _, _ := strings.Cut(string(output), "\n")
+		fmt.Println(version)
+	}
+	fmt.Printf("%d clients, %d-byte keys, %d-byte values, %v per measurement\n", clients, keyBytes, valueBytes, opts.duration)
+	for _, w := range workloads {
+		if err := compare(ctx, opts, w); err != nil {
+			return fmt.Errorf("%s: %w", w.name, err)
+		}
+	}
+	return nil
+}
+
+// compare runs all rounds of a workload and prints the results. It starts new clusters, because a
+// tinykv cluster in the default API mode holds either raw or transactional data.
+func compare(ctx context.Context, opts options, w workload) error {
+	servers, err := newServers(ctx, opts.dataDir)
+	if err != nil {
+		return err
+	}
+	defer servers.close()
+	scheduler, err := servers.startTinykv(opts.tinykv)
+	if err != nil {
+		return err
+	}
+	members, err := servers.startEtcd(opts.etcd)
+	if err != nil {
+		return err
+	}
+	systems := [2]struct {
+		name      string
+		connect   connectFunc
+		endpoints []string
+	}{{"tinykv", w.tinykv, []string{scheduler}}, {"etcd", w.etcd, members}}
+
+	var ratios []float64
+	for round := range opts.rounds {
+		var throughput [2]float64
+		// Alternate which system runs first.
+		for _, i := range []int{round % 2, 1 - round%2} {
+			system := systems[i]
+			if throughput[i], err = measure(servers.ctx, opts, system.connect, system.endpoints); err != nil {
+				return fmt.Errorf("round %d, %s: %w", round+1, system.name, err)
+			}
+		}
+		ratio := throughput[0] / throughput[1]
+		ratios = append(ratios, ratio)
+		fmt.Printf("%-9s round %d: tinykv %6.0f/s, etcd %6.0f/s, ratio %.2f\n", w.name, round+1, throughput[0], throughput[1], ratio)
+	}
+	slices.Sort(ratios)
+	median := (ratios[(len(ratios)-1)/2] + ratios[len(ratios)/2]) / 2
+	fmt.Printf("%-9s median ratio %.2f (min %.2f, max %.2f)\n", w.name, median, ratios[0], ratios[len(ratios)-1])
+	return nil
+}
+
+// measure runs a closed loop of writes and returns the number of writes per second after the
+// warm-up. It returns an error if any write fails.
+func measure(ctx context.Context, opts options, connect connectFunc, endpoints []string) (float64, error) {
+	ctx, cancel := context.WithTimeout(ctx, readyTimeout+opts.warmup+opts.duration+drainTimeout)
+	defer cancel()
+	ctx, fail := context.WithCancelCause(ctx)
+	defer fail(nil)
+	write, client, err := connect(ctx, endpoints)
+	if err != nil {
+		return 0, fmt.Errorf("cannot connect: %w", err)
+	}
+	defer client.Close()
+
+	start := time.Now().Add(opts.warmup)
+	end := start.Add(opts.duration)
+	var writes atomic.Int64
+	var group sync.WaitGroup
+	for id := range clients {
+		group.Go(func() {
+			var seed [32]byte
+			rand.Read(seed[:])
+			source := mathrand.NewChaCha8(seed)
+			for ctx.Err() == nil {
+				index := source.Uint64()%keysPerClient*clients + uint64(id)
+				key := fmt.Appendf(nil, "%s%0*d", keyPrefix, keyBytes-len(keyPrefix), index)
+				value := make([]byte, valueBytes)
+				source.Read(value) // Random values are incompressible.
+				if err := write(ctx, key, value); err != nil {
+					fail(fmt.Errorf("cannot write %s: %w", key, err))
+					return
+				}
+				if now := time.Now(); now.After(end) {
+					return
+				} else if now.After(start) {
+					writes.Add(1)
+				}
+			}
+		})
+	}
+	group.Wait()
+	if err := context.Cause(ctx); err != nil {
+		return 0, err
+	}
+	if writes.Load() == 0 {
+		return 0, errors.New("no write finished during the measurement")
+	}
+	return float64(writes.Load()) / opts.duration.Seconds(), nil
+}
