@@ -213,6 +213,7 @@ impl RaftLogWriter {
             && self.spares.ready.len() < options.spares_max
             && file.len()? == u64::from(capacity);
         let path = file.path.clone();
+        file.evict_from(0);
         // Do not recycle a file that a reader still has open, or the reader could see another
         // segment's data.
         let has_no_readers = Arc::into_inner(file).is_some();
@@ -252,7 +253,9 @@ impl RaftLogWriter {
         };
         let size = u64::from(shared.options.segment_bytes);
         let end = size.min(written.saturating_add(budget_bytes.max(1)));
-        match file.write_zeros(written, end).and_then(|()| file.sync()) {
+        let filled = file.write_zeros(written, end).and_then(|()| file.sync());
+        file.evict_from(written);
+        match filled {
             Ok(()) if end < size => self.spares.preparing = Some((file, end)),
             Ok(()) => self.spares.ready.push(file.path),
             Err(error) if is_disk_full_error(&error) => {

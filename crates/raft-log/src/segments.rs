@@ -77,6 +77,15 @@ impl SegmentFile {
         written.map_err(|error| io_error("write of the raft log", &self.path, error))
     }
 
+    /// Drops the file's unused space from the page cache, starting at `offset`.
+    ///
+    /// Linux caches a large write as one large folio. An append to such a folio marks all of it as
+    /// dirty, and counts as that many bytes written. Without the old folios, each append gets a
+    /// folio of its own size.
+    pub(crate) fn evict_from(&self, offset: u64) {
+        self.file.evict_from(offset);
+    }
+
     /// Fills the byte range `start..end` with zeros.
     pub(crate) fn write_zeros(&self, start: u64, end: u64) -> engine::Result<()> {
         let mut at = start;

@@ -50,6 +50,9 @@ const BUFFER_RETAINED_BYTES_MAX: usize = 4 << 20;
 /// enough to stay within this limit, segments are sealed during rotation.
 const FULL_SEGMENTS_MAX: usize = 1;
 
+/// The size of a page in the page cache.
+const PAGE_BYTES: u32 = 4 << 10;
+
 /// The size of the first preallocation step. Each later step doubles the file, but adds at most
 /// `grow_bytes`. A small log therefore uses little disk space.
 const GROW_BYTES_MIN: u32 = 64 << 10;
@@ -155,9 +158,14 @@ impl RaftLogWriter {
                 }
             }
         }
+        // Fill the last page with zeros. The page is not cached, so the kernel would have to read it
+        // from disk before a partial write.
+        let page_end = end.next_multiple_of(PAGE_BYTES).min(open.allocated);
+        buffer.resize((page_end - group.offset) as usize, 0);
         open.file.write(buffer, u64::from(group.offset))?;
         open.file.sync()?;
         if must_grow {
+            open.file.evict_from(u64::from(page_end));
             self.shared.record_len(open.ordinal, &open.file)?;
         }
 

@@ -110,6 +110,9 @@ pub trait File: fmt::Debug + Send + Sync {
     /// because the kernel has marked the pages clean and a retry would succeed without writing the
     /// data.
     fn sync(&self) -> io::Result<()>;
+
+    /// Advises the OS to drop the file's clean pages from the page cache, starting at `offset`.
+    fn evict_from(&self, _offset: u64) {}
 }
 
 /// A guard that holds a file lock until it is dropped.

@@ -150,6 +150,12 @@ impl File for RealFile {
     fn sync(&self) -> io::Result<()> {
         self.0.sync_data()
     }
+
+    #[cfg(target_os = "linux")]
+    fn evict_from(&self, offset: u64) {
+        // The advice only affects performance, so ignore a failure.
+        let _ = rustix::fs::fadvise(&self.0, offset, None, rustix::fs::Advice::DontNeed);
+    }
 }
 
 /// Returns the capacity and the available space, in bytes, of the file system that holds `path`.

@@ -109,6 +109,10 @@ impl File for SyncedFile {
     fn sync(&self) -> io::Result<()> {
         self.policy.sync(|| self.file.sync())
     }
+
+    fn evict_from(&self, offset: u64) {
+        self.file.evict_from(offset);
+    }
 }
 
 #[cfg(test)]
