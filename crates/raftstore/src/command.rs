@@ -94,6 +94,11 @@ impl Payload {
         writer.finish().into()
     }
 
+    /// Returns the state machine command in a normal entry's data, if it has one.
+    pub(crate) fn command_of(data: &[u8]) -> Option<&[u8]> {
+        data.strip_prefix(&[WRITE])?.get(size_of::<u64>()..)
+    }
+
     /// Decodes an entry's data. A write command shares the buffer of `data` instead of copying it.
     pub(crate) fn decode(data: &Bytes) -> Result<Payload, DecodeError> {
         if data.is_empty() {

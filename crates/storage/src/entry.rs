@@ -73,6 +73,11 @@ fn encoded_len(command: &Command) -> usize {
     }
 }
 
+/// Returns true if the encoded command deletes a key range.
+pub(crate) fn is_range_deletion(bytes: &[u8]) -> bool {
+    bytes.starts_with(&[VERSION, DELETE_RANGE])
+}
+
 /// Decodes a command written by [`encode`]. Keys and values are zero-copy slices of `bytes`.
 pub(crate) fn decode(bytes: &Bytes) -> Result<Command, DecodeError> {
     let mut reader = Reader::new(bytes);

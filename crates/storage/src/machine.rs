@@ -27,6 +27,11 @@ pub(crate) struct CommandMachine {
 impl StateMachine for CommandMachine {
     type Response = CommandResult;
 
+    /// A range deletion reads the start of the range, and removes its keys from memory one by one.
+    fn is_slow(command: &[u8]) -> bool {
+        entry::is_range_deletion(command)
+    }
+
     fn before_install(&mut self, safe_point: TimeStamp) {
         self.safe_point.raise(safe_point);
     }

@@ -205,10 +205,6 @@ impl Db {
                 next = bound.filter(|bound| end.is_empty() || *bound < end);
                 let delete_end = next.clone().unwrap_or_else(|| end.clone());
                 let cf = Cf::Default.name();
-                let batch_end =
-                    self.storage.view()?.raw_delete_chunk_end(context, cf, &start, &delete_end)?;
-                next = batch_end.or_else(|| next.take());
-                let delete_end = next.clone().unwrap_or(delete_end);
                 self.storage.raw_delete_range(context, cf, start.clone(), delete_end).wait()
             })?;
             match next {

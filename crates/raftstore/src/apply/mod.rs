@@ -52,6 +52,12 @@ pub trait StateMachine: Send {
         changes: &mut Changes<'_>,
     ) -> Result<Self::Response, engine::Error>;
 
+    /// Returns true if applying `command` can take long even though the command is small. The poll
+    /// thread never applies such a command itself.
+    fn is_slow(_command: &[u8]) -> bool {
+        false
+    }
+
     /// Called before a snapshot replaces a region's data. `safe_point` is the snapshot's GC safe
     /// point, below which versions may be missing ([`Changes::raise_safe_point`]).
     fn before_install(&mut self, _safe_point: TimeStamp) {}

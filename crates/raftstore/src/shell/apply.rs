@@ -5,12 +5,14 @@
 
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
+use raft::Entry;
 use runtime::Clock;
 use types::{Histogram, PeerId};
 
 use super::inbox::{Inbox, InboxItem};
 use crate::{
     apply::{Applied, Applier, StateMachine, Task},
+    command::Payload,
     error::Result,
     snapshot::{Descriptor, Snapshots},
     store::Input,
@@ -35,8 +37,10 @@ pub(super) enum Work {
 impl Work {
     /// Returns the size of the work item as an entry count and a byte count, or `None` if the item
     /// can take arbitrarily long.
-    fn cost(&self) -> Option<(usize, usize)> {
+    fn cost<M: StateMachine>(&self) -> Option<(usize, usize)> {
+        let is_slow = |entry: &Entry| Payload::command_of(&entry.data).is_some_and(M::is_slow);
         match self {
+            Work::Task(Task::Entries { entries, .. }) if entries.iter().any(is_slow) => None,
             Work::Task(Task::Entries { entries, .. }) => {
                 Some((entries.len(), entries.iter().map(|entry| entry.data.len()).sum()))
             }
@@ -53,10 +57,10 @@ impl Work {
 }
 
 /// Returns whether `work` is small enough for the poll thread to apply inline.
-pub(super) fn can_apply_inline(work: &[Work]) -> bool {
+pub(super) fn can_apply_inline<M: StateMachine>(work: &[Work]) -> bool {
     let sum =
         |(entries, bytes), (more_entries, more_bytes)| (entries + more_entries, bytes + more_bytes);
-    let cost = work.iter().try_fold((0, 0), |cost, work| Some(sum(cost, work.cost()?)));
+    let cost = work.iter().try_fold((0, 0), |cost, work| Some(sum(cost, work.cost::<M>()?)));
     cost.is_some_and(|(entries, bytes)| entries <= INLINE_ENTRIES && bytes <= INLINE_BYTES)
 }
 

@@ -210,7 +210,8 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
             let is_inbox_empty = self.inbox.is_empty();
             if !self.state.work.is_empty() {
                 let work = std::mem::take(&mut self.state.work);
-                if is_inbox_empty && self.state.applying == 0 && apply::can_apply_inline(&work) {
+                if is_inbox_empty && self.state.applying == 0 && apply::can_apply_inline::<M>(&work)
+                {
                     let applied = self.apply.apply(work)?;
                     self.store.step(Input::Applied(applied))?;
                     continue;

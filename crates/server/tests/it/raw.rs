@@ -340,7 +340,7 @@ impl tonic::codec::Encoder for RawCodec {
     }
 }
 
-/// A range is deleted in chunks, but a rejected request must not delete any of them.
+/// A rejected range deletion must not delete any key.
 #[tokio::test]
 async fn delete_range_removes_all_keys_or_none() {
     let server = cluster(ApiMode::V1).await;

@@ -304,25 +304,8 @@ impl Storage {
         self.write(|checks| checks.batch_delete(ctx, cf, keys))
     }
 
-    /// Checks whether [`raw_delete_range`](Storage::raw_delete_range) would accept the range,
-    /// without deleting anything.
-    ///
-    /// # Errors
-    ///
-    /// Returns the validation error that the deletion would return.
-    pub fn check_raw_delete_range(
-        &self,
-        ctx: &RequestContext,
-        cf: &str,
-        start: &[u8],
-        end: &[u8],
-    ) -> Result<()> {
-        self.inner.checks.delete_range(ctx, cf, start, end).map(drop)
-    }
-
     /// Deletes the keys in `[start, end)`, which must be entirely within the region. A crash before
-    /// the response may leave the range partially deleted. Callers should split a large range into
-    /// chunks with [`View::raw_delete_chunk_end`].
+    /// the response may leave the range partially deleted.
     pub fn raw_delete_range(
         &self,
         ctx: &RequestContext,

@@ -10,10 +10,6 @@ use crate::{
     Checksum, Error, KvPair, RawBatchScan, RawPage, RawScan, Result, read::Reader, regions::Access,
 };
 
-/// The maximum number of keys that a range deletion removes per command. The limit is needed
-/// because applying the command delays most other work on the store.
-const DELETE_CHUNK_KEYS: usize = 1024;
-
 /// The maximum number of keys to prefetch. With more keys, the prefetched rows would evict each
 /// other from the CPU cache. TiKV clients do not send larger batches anyway.
 const PREFETCHED_MAX: usize = 128;
@@ -114,31 +110,6 @@ impl View {
     /// for [`raw_scan`](View::raw_scan), and an error fails the whole request.
     pub fn raw_batch_scan(&self, ctx: &RequestContext, scan: &RawBatchScan) -> Result<Vec<KvPair>> {
         self.read(|reader| reader.batch_scan(ctx, scan))
-    }
-
-    /// Returns the key at which to end the first chunk of a range deletion, or `None` if the range
-    /// fits in one chunk. Deleting in chunks lets other writes run in between.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`raw_scan`](View::raw_scan).
-    pub fn raw_delete_chunk_end(
-        &self,
-        ctx: &RequestContext,
-        cf: &str,
-        start: &Bytes,
-        end: &Bytes,
-    ) -> Result<Option<Bytes>> {
-        let scan = RawScan {
-            cf: cf.to_owned(),
-            start: start.clone(),
-            end: end.clone(),
-            limit: DELETE_CHUNK_KEYS + 1,
-            key_only: true,
-            reverse: false,
-        };
-        let keys = self.raw_scan(ctx, &scan)?;
-        Ok(keys.into_iter().nth(DELETE_CHUNK_KEYS).map(|pair| pair.key))
     }
 
     /// Returns pairs from the start of a range, with their expiry times, until their total size

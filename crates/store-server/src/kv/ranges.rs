@@ -2,7 +2,6 @@
 
 use std::pin::pin;
 
-use futures_util::future::join;
 use proto::kvrpcpb::{
     DeleteRangeRequest, DeleteRangeResponse, RawDeleteRangeRequest, SplitRegionRequest,
     SplitRegionResponse,
@@ -26,31 +25,15 @@ const PROPOSAL_CHANGES_MAX: usize = 2048;
 const DELETE_BATCH_STEPS: usize = 3 * DELETE_BATCH_KEYS;
 
 impl KvService {
-    /// Deletes the raw keys in a range within the region, one chunk at a time.
+    /// Deletes the raw keys in a range within the region, as one Raft command.
     pub(crate) async fn delete_raw_range(
         &self,
         request: RawDeleteRangeRequest,
     ) -> Result<(), Error> {
         let context = context(request.context.as_ref());
-        let timeout = self.timeout_for(request.context.as_ref());
-        let (mut start, end) = (request.start_key, request.end_key);
-        // Validate the whole range first, so that a rejected request deletes nothing.
-        self.storage().check_raw_delete_range(&context, &request.cf, &start, &end)?;
-        let find_chunk_end = |from: &Bytes| {
-            let (cf, from, to) = (request.cf.clone(), from.clone(), end.clone());
-            self.read(&context, timeout, 0, move |view| {
-                view.raw_delete_chunk_end(&context, &cf, &from, &to)
-            })
-        };
-        let delete = |from, to| self.storage().raw_delete_range(&context, &request.cf, from, to);
-        let mut chunk_end = find_chunk_end(&start).await?.0;
-        while let Some(bound) = chunk_end {
-            // Find the end of the next chunk while this chunk is being written to disk.
-            let (deleted, next) = join(delete(start, bound.clone()), find_chunk_end(&bound)).await;
-            deleted?;
-            (start, chunk_end) = (bound, next?.0);
-        }
-        delete(start, end).await
+        self.storage()
+            .raw_delete_range(&context, &request.cf, request.start_key, request.end_key)
+            .await
     }
 
     /// Deletes all MVCC versions and locks in a range within the region. A `notify_only` request is
