@@ -2,7 +2,7 @@
 //!
 //! [`check`] can scan a lot of data, so it runs as a background job. A small region is scanned in
 //! full. For a larger region, the check scans the start of the range and then asks the engine for a
-//! size estimate. The scan continues only if the estimate is close to the limits or above them. The
+//! size estimate. The scan continues only if the estimate reaches the limits. The
 //! split keys are chosen to yield regions of the target size.
 //!
 //! With [`KeyEncoding::Encoded`], a split never separates the MVCC versions of a user key, in any
@@ -145,8 +145,10 @@ pub fn check(
             let size = size.max(finder.size);
             let keys =
                 (u128::from(finder.keys) * u128::from(size) / u128::from(finder.size)) as u64;
-            // The engine contract allows an estimate to be off by a third.
-            if size < limits.max_bytes / 3 * 2 && keys < limits.max_keys / 3 * 2 {
+            // A size estimate that is too low only delays the split until the region has grown
+            // further. The key count is extrapolated from the start of the range, so it gets a
+            // margin.
+            if size < limits.max_bytes && keys < limits.max_keys / 3 * 2 {
                 return Ok(SplitCheck { size, keys, split_keys: Vec::new() });
             }
         }
