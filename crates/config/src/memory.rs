@@ -162,9 +162,8 @@ mod tests {
                 memory.writes(),
                 memory.messages(),
             ];
-            let store = REQUEST.0
-                + memory.indexes().0
-                + shares.iter().map(|share| share.0).sum::<u64>();
+            let store =
+                REQUEST.0 + memory.indexes().0 + shares.iter().map(|share| share.0).sum::<u64>();
             let all = PROCESS_BASELINE.0 + stores as u64 * store;
             assert!(all <= mib << 20, "shares total {all} bytes, which exceeds {mib} MiB");
             let least = ByteSize::mib(4).share(1, stores as u64);

@@ -665,7 +665,7 @@ fn read_pool_size_and_response_quota_defaults() {
     let response_mib = |config: &Config| config.response_memory_quota().0 >> 20;
     assert_eq!(response_mib(&config), 74);
     config.memory.limit = ByteSize::gib(4);
-    assert_eq!(response_mib(&config), 816);
+    assert_eq!(response_mib(&config), 760);
     config.server.end_point_memory_quota = ByteSize::mib(1);
     assert_eq!(config.response_memory_quota(), ByteSize::mib(1));
     let file = "[readpool.unified]\nmax-thread-count = 4\n[readpool.storage]\nhigh-concurrency = 4";

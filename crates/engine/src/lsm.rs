@@ -11,6 +11,7 @@
 mod commit;
 mod compactor;
 mod files;
+mod garbage;
 mod manifest;
 mod merge;
 mod planner;
@@ -97,7 +98,7 @@ impl Core {
             self.compactor.set_load(Load::Busy);
         }
         self.wait_for_compactions()?;
-        let seqno = self.files.next_number();
+        let (deletion_seqno, seqno) = (self.files.next_number(), self.files.next_number());
         let (mut ops, mut changes) = (batch.into_ops().into_iter().peekable(), Vec::new());
         for cf in ColumnFamily::ALL {
             let mut deleted = Vec::new();
@@ -112,14 +113,15 @@ impl Core {
                     Op::DeleteRange(..) => panic!("range deletions must precede point writes"),
                 });
             let slices = write_tables(&self.files, cf, entries, 2 * options.sst_bytes)?;
-            changes.push((cf as usize, deleted, slices));
+            changes.push((cf, deleted, slices));
         }
         assert!(ops.next().is_none(), "a batch must be sorted by column family");
         self.commit(|version, conflicts| {
             for (cf, deleted, slices) in changes {
-                deleted.iter().for_each(|range| version[cf].delete_range(range));
-                conflicts[cf].iter_mut().for_each(|ranges| ranges.extend_from_slice(&deleted));
-                self.add_tables(&mut version[cf], &mut conflicts[cf], slices)?;
+                let (runs, conflicts) = (&mut version[cf as usize], &mut conflicts[cf as usize]);
+                self.delete_ranges(cf, runs, &deleted, deletion_seqno)?;
+                conflicts.iter_mut().for_each(|ranges| ranges.extend_from_slice(&deleted));
+                self.add_tables(runs, conflicts, slices)?;
             }
             Ok(())
         })
@@ -222,6 +224,7 @@ impl Engine for Lsm {
     }
 
     fn approximate_size(&self, cf: ColumnFamily, range: &KeyRange) -> Result<u64> {
+        self.core.files.trim_summaries();
         self.core.checked(|| Ok(runs::size(self.core.version()[cf as usize].all(), range)?.bytes))
     }
 

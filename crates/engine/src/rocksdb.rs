@@ -91,6 +91,8 @@ pub struct RocksEngine {
     /// in flight at that time.
     write_lock: Mutex<()>,
     published: ArcSwap<View>,
+    /// The ranges that were deleted since the last flush.
+    deleted_ranges: Mutex<Vec<(ColumnFamily, KeyRange)>>,
     /// The file number for the next SST that a bulk load writes to the staging directory.
     next_staged_number: AtomicU64,
     batches: AtomicU64,
@@ -138,6 +140,7 @@ impl RocksEngine {
             published: ArcSwap::from_pointee(View::new(core.clone())),
             core,
             write_lock: Mutex::default(),
+            deleted_ranges: Mutex::default(),
             next_staged_number: AtomicU64::new(0),
             batches: AtomicU64::new(0),
             batch_bytes: AtomicU64::new(0),
@@ -147,6 +150,10 @@ impl RocksEngine {
 
     fn write_lock(&self) -> MutexGuard<'_, ()> {
         self.write_lock.lock().expect("write lock poisoned")
+    }
+
+    fn deleted_ranges(&self) -> MutexGuard<'_, Vec<(ColumnFamily, KeyRange)>> {
+        self.deleted_ranges.lock().expect("deleted range lock poisoned")
     }
 
     /// Returns an end key for deleting `range`, because RocksDB has no unbounded range tombstones.
@@ -233,6 +240,7 @@ impl Engine for RocksEngine {
                     let end = self.bounded_end(*cf, range, &batch.ops()[..index])?;
                     if range.start < end {
                         out.delete_range_cf(core.cf_handle(*cf), &range.start, &end);
+                        self.deleted_ranges().push((*cf, KeyRange::new(range.start.clone(), end)));
                     }
                 }
             }
@@ -260,9 +268,20 @@ impl Engine for RocksEngine {
         let core = &*self.core;
         core.poison.check()?;
         let cfs = ColumnFamily::ALL.map(|cf| core.cf_handle(cf));
+        let deleted_ranges = {
+            let _guard = self.write_lock();
+            std::mem::take(&mut *self.deleted_ranges())
+        };
         core.database
             .flush_cfs_opt(&cfs.each_ref(), &FlushOptions::default())
-            .map_err(|error| core.fail("memtable flush", error))
+            .map_err(|error| core.fail("memtable flush", error))?;
+        // A range tombstone alone only starts a compaction if it covers a lot of data.
+        deleted_ranges.into_iter().try_for_each(|(cf, KeyRange { start, end })| {
+            let database = &core.database;
+            let suggested =
+                database.suggest_compact_range_cf(core.cf_handle(cf), Some(start), Some(end));
+            suggested.map_err(|error| core.fail("compaction request", error))
+        })
     }
 
     fn compact(&self) -> Result<()> {

@@ -88,7 +88,7 @@ const READER_WAIT_MS: u32 = 50;
 /// write-only workloads, because a write can update tree nodes in place if no snapshot shares them.
 const EAGER_PUBLISH_WRITES: u32 = 64;
 
-/// A batch with more than this many operations counts as large. Before applying a large batch, the
+/// A range deletion, or a batch with more than this many operations, counts as large. Before applying a large batch, the
 /// writer publishes a snapshot of all earlier writes. Readers can use that snapshot while the batch
 /// is being applied, instead of waiting for the writer lock.
 const LARGE_BATCH_OPS: usize = 1_000;
@@ -439,7 +439,7 @@ impl Core {
         let (count, bytes) = (batch.len(), batch.bytes());
         let (generation, mut in_base_flags) = self.find_locks_in_base(&batch)?;
         let mut writer = self.wait_for_capacity()?;
-        if LARGE_BATCH_OPS < count {
+        if LARGE_BATCH_OPS < count || matches!(batch.ops(), [Op::DeleteRange(..)]) {
             self.publish(&writer);
         }
         writer.number += 1;

@@ -19,12 +19,14 @@ use types::KeyRange;
 
 use super::{
     Core, Version,
-    compactor::{self, Compactor},
+    compactor::Compactor,
     files::Files,
     manifest::{CfManifest, Manifest},
-    merge::Merge,
+    merge,
+    planner::temporary_bytes,
     run::{Run, Slice},
     runs::Runs,
+    table::Entry,
     writer::write_tables,
 };
 use crate::{ColumnFamily, Error, Options, PerCf, Poison, Result, fjall};
@@ -153,14 +155,39 @@ impl Core {
         Ok(())
     }
 
+    /// Deletes the sorted, disjoint `ranges` from a version. Must be called by an edit in `commit`.
+    ///
+    /// fjall's manifests cannot record a narrowed slice. While they are in use, a partly covered SST
+    /// is kept, and its deleted keys get tombstones with the sequence number `seqno`.
+    pub(super) fn delete_ranges(
+        &self,
+        cf: ColumnFamily,
+        runs: &mut Runs,
+        ranges: &[KeyRange],
+        seqno: u64,
+    ) -> Result<()> {
+        if self.has_slices.load(Ordering::Relaxed) {
+            ranges.iter().for_each(|range| runs.delete_range(range));
+            return Ok(());
+        }
+        ranges.iter().for_each(|range| runs.remove_covered(range));
+        let entries = ranges.iter().flat_map(|range| merge::scan(runs.all(), range));
+        let tombstones = entries.filter_map(|entry| match entry {
+            Ok(entry) if entry.is_tombstone() => None,
+            entry => Some(entry.map(|entry| Entry::new_tombstone(entry.key.user_key, seqno))),
+        });
+        let slices = write_tables(&self.files, cf, tombstones, self.files.options.sst_bytes)?;
+        runs.push(slices);
+        Ok(())
+    }
+
     /// Replaces each slice that covers only part of its SST with a new SST, because fjall's
     /// manifests can only list whole SSTs.
     fn rewrite_partial_slices(&self, cf: ColumnFamily, runs: &mut Runs) -> Result<()> {
         for run in runs.all().to_vec() {
             for slice in run.slices.iter().filter(|slice| !slice.is_whole()) {
                 let input = [Run { id: run.id, slices: [slice.clone()].into() }];
-                let mut merge = Merge::uncached(&input, &slice.range)?;
-                let entries = std::iter::from_fn(|| merge.advance().transpose());
+                let entries = merge::scan(&input, &slice.range);
                 let output = write_tables(&self.files, cf, entries, u64::MAX)?;
                 runs.replace(&(run.id..=run.id), &slice.range, &output);
             }
@@ -172,9 +199,11 @@ impl Core {
         let has_slices = committer.has_slices();
         let tables = version.iter().flat_map(Runs::slices).map(|slice| Arc::as_ptr(&slice.table));
         self.live_tables.store(tables.collect::<HashSet<_>>().len(), Ordering::Relaxed);
-        let headroom =
-            |runs: &Runs| compactor::headroom(runs.all(), has_slices, &self.files.options);
-        self.headroom.store(version.iter().map(headroom).max().unwrap_or(0), Ordering::Relaxed);
+        let headroom = |runs: &Runs| {
+            let bytes = runs.slices().map(|slice| slice.table.file_bytes).sum();
+            temporary_bytes(runs.all(), &KeyRange::all(), bytes, has_slices, &self.files.options)
+        };
+        self.headroom.store(version.iter().map(headroom).sum(), Ordering::Relaxed);
         self.has_slices.store(has_slices, Ordering::Relaxed);
         self.current.store(Arc::new(version));
         self.compactor.notify();

@@ -23,7 +23,10 @@ use types::{KeyRange, limits};
 use super::{
     Core,
     merge::Merge,
-    planner::{Job, Load, Planner, upper_runs_max},
+    planner::{
+        Conditions, Job, Load, Plan, Planner, SMALL_OUTPUT_BYTES, WHOLE_TABLE_STEP_SSTS,
+        upper_runs_max,
+    },
     run::{Run, Slice, subtract},
     runs::{self, BOTTOM},
     writer::write_tables,
@@ -33,16 +36,11 @@ use crate::{ColumnFamily, Error, Listener, Options, PerCf, Result, successor};
 /// The engine counts as quiet once it has not flushed a full write buffer for this long.
 const QUIET_AFTER: Duration = Duration::from_secs(10);
 
-/// How often to check for events that send no notification: the release of a snapshot that holds
-/// replaced SSTs, and an increase in free disk space.
+/// How often to check whether snapshots have released replaced SSTs. They send no notification.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// With less disk space than this for its output, a step waits rather than write a tiny SST.
-const STEP_BYTES_MIN: u64 = 1 << 20;
-
-/// The number of SSTs that a step writes if the manifest cannot record slices. Each such step also
-/// rewrites the rest of its inputs, so larger steps waste less.
-const WHOLE_TABLE_STEP_SSTS: u64 = 8;
+/// How often to retry compactions that lack disk space.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The state of the background compactions.
 pub(super) struct Compactor {
@@ -64,6 +62,8 @@ struct State {
     busy_until: Duration,
     /// Whether a compaction is waiting for disk space.
     is_paused: bool,
+    /// The number of committed steps in each column family.
+    steps: PerCf<u64>,
 }
 
 /// The result of an attempt to run a step, in ascending order of significance.
@@ -89,7 +89,12 @@ impl Compactor {
         let busy_until = clock.monotonic() + QUIET_AFTER;
         Compactor {
             planners: ColumnFamily::ALL.map(|cf| Mutex::new(Planner::new(cf, options))),
-            state: Mutex::new(State { events: 0, busy_until, is_paused: false }),
+            state: Mutex::new(State {
+                events: 0,
+                busy_until,
+                is_paused: false,
+                steps: PerCf::default(),
+            }),
             changed: Condvar::new(),
             is_closed: AtomicBool::new(false),
             reserve: AtomicU64::new(limits::DISK_COMPACTION_RESERVE_BYTES),
@@ -116,6 +121,11 @@ impl Compactor {
         if was_busy && load == Load::Quiet {
             self.notify();
         }
+    }
+
+    #[cfg(test)]
+    pub(super) fn steps(&self, cf: ColumnFamily) -> u64 {
+        self.state().steps[cf as usize]
     }
 
     /// Makes the compaction threads abandon their steps and exit.
@@ -150,12 +160,13 @@ impl Core {
             let load = if busy_for.is_zero() { Load::Quiet } else { Load::Busy };
             let Ok(step) = self.checked(|| self.compact_each_cf(load)) else { break };
             let has_replaced_files = self.delete_replaced_files();
+            self.files.trim_summaries();
             let mut state = compactor.state();
             state.is_paused = step == Step::NoSpace;
             let timeout = match step {
                 Step::Done => continue,
-                Step::NoSpace => POLL_INTERVAL,
-                Step::NothingDue if has_replaced_files => POLL_INTERVAL,
+                _ if has_replaced_files => POLL_INTERVAL,
+                Step::NoSpace => RETRY_INTERVAL,
                 Step::NothingDue if load == Load::Busy => busy_for,
                 Step::NothingDue => Duration::MAX,
             };
@@ -180,10 +191,28 @@ impl Core {
         planner: &mut Planner,
         load: Load,
     ) -> Result<Step> {
-        let version = self.version();
-        let job = planner.next(&version[cf as usize], load)?;
+        let (version, has_slices) = (self.version(), self.has_slices.load(Ordering::Relaxed));
+        let (runs, spare_bytes) = (&version[cf as usize], self.spare_bytes());
+        let plan = planner.next(Conditions { runs, load, spare_bytes, has_slices })?;
         drop(version);
-        job.map_or(Ok(Step::NothingDue), |job| self.run_step(cf, job))
+        let step = match plan {
+            Plan::Run(job) => self.run_step(cf, job)?,
+            Plan::Incomplete => return Ok(Step::Done),
+            Plan::NoSpace => return Ok(Step::NoSpace),
+            Plan::NothingDue => return Ok(Step::NothingDue),
+        };
+        if step == Step::NoSpace {
+            planner.abandon();
+        }
+        Ok(step)
+    }
+
+    /// Returns the free disk space that compactions may use.
+    fn spare_bytes(&self) -> u64 {
+        match disk_space(&self.dir) {
+            (0, _) => u64::MAX,
+            (_, free) => free.saturating_sub(self.compactor.reserve.load(Ordering::Relaxed)),
+        }
     }
 
     /// Merges all runs of every column family on the calling thread.
@@ -193,7 +222,11 @@ impl Core {
             let Some(mut job) = job else { continue };
             let planner = &self.compactor.planners[cf as usize];
             let mut planner = planner.lock().expect("planner lock poisoned");
-            let mut step = Step::Done;
+            let mut step = if self.spare_bytes() < self.headroom.load(Ordering::Relaxed) {
+                Step::NoSpace
+            } else {
+                Step::Done
+            };
             while step == Step::Done {
                 step = self.checked(|| {
                     let step = self.run_step(cf, &mut job)?;
@@ -214,20 +247,23 @@ impl Core {
         Ok(())
     }
 
-    /// Blocks while a column family has far more runs than its limit. A flush calls this, so that
-    /// writes slow down to the speed of compaction. Flushes continue while compactions wait for
-    /// disk space, because deletions must still be possible.
+    /// Delays a flush while a column family has far more runs than its limit. Each excess run makes
+    /// the flush wait for one more compaction step, so writes slow down gradually to the speed of
+    /// compaction. A flush does not wait for compactions that lack disk space, because deletions
+    /// must still be possible.
     pub(super) fn wait_for_compactions(&self) -> Result<()> {
-        let is_behind = |cf: ColumnFamily| {
-            let runs = &self.version()[cf as usize];
-            2 * upper_runs_max(cf, runs, Load::Busy, &self.files.options) + 2 < runs.upper().len()
-        };
+        let steps_before = self.compactor.state().steps;
         loop {
             self.poison.check()?;
             let events = self.compactor.state().events;
-            let is_behind = ColumnFamily::ALL.into_iter().any(is_behind);
+            let excess = ColumnFamily::ALL.map(|cf| {
+                let runs = &self.version()[cf as usize];
+                let limit = upper_runs_max(cf, runs, Load::Busy, &self.files.options);
+                runs.upper().len().saturating_sub(2 * limit + 2) as u64
+            });
             let state = self.compactor.state();
-            if !is_behind || state.is_paused || self.compactor.is_closed() {
+            let has_waited = |cf: usize| steps_before[cf] + excess[cf] <= state.steps[cf];
+            if (0..excess.len()).all(has_waited) || state.is_paused || self.compactor.is_closed() {
                 return Ok(());
             }
             self.compactor.wait(state, POLL_INTERVAL, |state| state.events == events);
@@ -247,7 +283,6 @@ impl Core {
                     range.end = range.end.max(end.unwrap_or_default());
                 }
                 self.merge_start(cf, &inputs, range).and_then(|merged| {
-                    let Some(merged) = merged else { return Ok(Step::NoSpace) };
                     self.commit_step(cf, &merged)?;
                     job.range.start = merged.range.end;
                     Ok(Step::Done)
@@ -263,21 +298,17 @@ impl Core {
         }
     }
 
-    /// Merges the start of `range` into new SSTs. Returns `None` if there is not enough disk space.
+    /// Merges the start of `range` into new SSTs. Fails with `DiskFull` if they do not fit.
     pub(super) fn merge_start(
         &self,
         cf: ColumnFamily,
         inputs: &[Run],
         range: KeyRange,
-    ) -> Result<Option<Merged>> {
+    ) -> Result<Merged> {
         let has_slices = self.has_slices.load(Ordering::Relaxed);
         let sst_bytes = self.files.options.sst_bytes;
         let input_bytes = runs::size(inputs, &range)?.bytes;
-        let (capacity, available) = disk_space(&self.dir);
-        let reserve = self.compactor.reserve.load(Ordering::Relaxed);
-        let mut spare = if capacity == 0 { u64::MAX } else { available.saturating_sub(reserve) };
         let (step_bytes, file_bytes) = if !has_slices {
-            spare = spare.saturating_sub(2 * largest_files(inputs));
             (WHOLE_TABLE_STEP_SSTS * sst_bytes, sst_bytes)
         } else if input_bytes <= sst_bytes / 2 * 3 {
             // Write a slightly larger SST, rather than leave a small one at the end.
@@ -285,15 +316,12 @@ impl Core {
         } else {
             (sst_bytes.min(input_bytes / 2), u64::MAX)
         };
-        if spare <= input_bytes.min(STEP_BYTES_MIN) {
-            return Ok(None);
-        }
 
         let mut merge = Merge::uncached(inputs, &range)?;
         // No older entry can exist below the bottom run, so its tombstones have nothing to hide.
         let keeps_tombstones = inputs[0].id != BOTTOM;
         let (mut written, mut merged_to) = (0, range.end.clone());
-        let mut is_full = false;
+        let (mut is_full, mut check_space_at) = (false, SMALL_OUTPUT_BYTES);
         let entries = std::iter::from_fn(|| {
             while !is_full {
                 if self.compactor.is_closed() {
@@ -305,7 +333,13 @@ impl Core {
                     error => return Some(error),
                 };
                 written += (entry.key.user_key.len() + entry.value.len()) as u64;
-                is_full = step_bytes.min(spare) <= written;
+                if check_space_at < written {
+                    check_space_at = written + SMALL_OUTPUT_BYTES;
+                    if self.spare_bytes() < entry.value.len() as u64 + SMALL_OUTPUT_BYTES {
+                        return Some(Err(Error::DiskFull { path: self.dir.clone() }));
+                    }
+                }
+                is_full = step_bytes <= written;
                 if is_full && merge.entry().is_some() {
                     merged_to = successor(&entry.key.user_key);
                 }
@@ -315,7 +349,7 @@ impl Core {
         });
         let output = write_tables(&self.files, cf, entries, file_bytes)?;
         let runs = inputs[0].id..=inputs[inputs.len() - 1].id;
-        Ok(Some(Merged { runs, range: KeyRange::new(range.start, merged_to), output }))
+        Ok(Merged { runs, range: KeyRange::new(range.start, merged_to), output })
     }
 
     /// Replaces the inputs of a step with its output, except where other commits have changed the
@@ -328,26 +362,11 @@ impl Core {
             }
             Ok(())
         })?;
+        self.compactor.state().steps[cf as usize] += 1;
+        self.compactor.notify();
         if let Some(listener) = self.compactor.listener.get() {
             listener();
         }
         Ok(())
-    }
-}
-
-/// Returns the total size of the largest SST of each run. A compaction can hold this much space in
-/// inputs that it has almost finished reading.
-fn largest_files(runs: &[Run]) -> u64 {
-    let largest = |run: &Run| run.slices.iter().map(|slice| slice.table.file_bytes).max();
-    runs.iter().filter_map(largest).sum()
-}
-
-/// Returns the temporary disk space that a compaction of `runs` can need.
-pub(super) fn headroom(runs: &[Run], has_slices: bool, options: &Options) -> u64 {
-    let slices = runs.iter().flat_map(|run| run.slices.iter());
-    let total: u64 = slices.map(|slice| slice.table.file_bytes).sum();
-    match has_slices {
-        true => total.min(largest_files(runs) + options.sst_bytes),
-        false => total.min(WHOLE_TABLE_STEP_SSTS * options.sst_bytes) + 2 * largest_files(runs),
     }
 }

@@ -15,14 +15,22 @@ use crate::{ColumnFamily, Error, Options, PerCf, Result};
 
 const SUMMARIES_DIR: &str = "summaries";
 
+/// The maximum number of SSTs to delete at a time. Deleting thousands of files can take a minute,
+/// and must not delay flushes and compactions for that long.
+const DELETE_FILES_MAX: usize = 32;
+
+/// Summaries may use this much memory, or a quarter of the memory for indexes if that is more.
+const SUMMARY_BYTES_MIN: u64 = 4 << 20;
+
 /// The SSTs of an engine, including replaced SSTs that a snapshot still reads.
 pub(super) struct Files {
     pub(super) options: Options,
-    caches: Caches,
+    caches: Arc<Caches>,
     table_dirs: PerCf<PathBuf>,
     summaries: PathBuf,
     next_number: AtomicU64,
     tables: Mutex<Vec<Arc<Table>>>,
+    deleting: Mutex<()>,
     disk_bytes: AtomicU64,
     index_bytes: AtomicU64,
 }
@@ -32,11 +40,12 @@ impl Files {
     pub(super) fn new(dir: &Path, table_dirs: PerCf<&str>, options: &Options) -> Files {
         Files {
             options: options.clone(),
-            caches: Caches::new(options.cache_bytes),
+            caches: Arc::new(Caches::new(options.cache_bytes)),
             table_dirs: table_dirs.map(|table_dir| dir.join(table_dir)),
             summaries: dir.join(SUMMARIES_DIR),
             next_number: AtomicU64::new(1),
             tables: Mutex::default(),
+            deleting: Mutex::default(),
             disk_bytes: AtomicU64::new(0),
             index_bytes: AtomicU64::new(0),
         }
@@ -88,15 +97,18 @@ impl Files {
         Ok(())
     }
 
-    /// Deletes the SSTs that no version, iterator or writer refers to. `may_delete` is called after
-    /// they have been selected, and cancels the deletion by returning false. Returns the number of
-    /// remaining SSTs.
+    /// Deletes some of the SSTs that no version, iterator or writer refers to. `may_delete` is
+    /// called after they have been selected, and cancels the deletion by returning false. Returns
+    /// the number of remaining SSTs.
     pub(super) fn delete_unused(&self, may_delete: impl FnOnce() -> bool) -> usize {
+        // Wait for a concurrent call, so that this call does not return while files are pending.
+        let _deleting = self.deleting.lock().expect("deletion lock poisoned");
         let mut tables = self.tables();
-        let unused: Vec<_> = tables.extract_if(.., |table| Arc::strong_count(table) == 1).collect();
+        let unused = tables.extract_if(.., |table| Arc::strong_count(table) == 1);
+        let unused: Vec<_> = unused.take(DELETE_FILES_MAX).collect();
         let remaining = tables.len();
+        drop(tables);
         if may_delete() {
-            // Keep the lock, so that a concurrent call does not return before the files are gone.
             for table in unused.into_iter().filter_map(Arc::into_inner) {
                 let (file_bytes, index_bytes) = (table.file_bytes, table.index_bytes());
                 table.delete();
@@ -107,18 +119,31 @@ impl Files {
         remaining
     }
 
+    /// Drops all summaries from memory if they exceed their share. Each is read from its file again
+    /// when it is next needed.
+    pub(super) fn trim_summaries(&self) {
+        if (self.options.index_bytes / 4).max(SUMMARY_BYTES_MIN) < self.summary_bytes() {
+            self.tables().iter().for_each(|table| table.keep_summary(None));
+        }
+    }
+
+    fn summary_bytes(&self) -> u64 {
+        self.caches.summary_bytes.load(Ordering::Relaxed)
+    }
+
     /// Returns the total size of the SST files.
     pub(super) fn disk_bytes(&self) -> u64 {
         self.disk_bytes.load(Ordering::Relaxed)
     }
 
-    /// Returns the memory used by the block cache and by indexes and filters.
+    /// Returns the memory used by the block cache and by indexes, filters and summaries.
     pub(super) fn cache_bytes(&self) -> u64 {
-        self.caches.blocks.size() + self.index_bytes.load(Ordering::Relaxed)
+        self.caches.blocks.size() + self.summary_bytes() + self.index_bytes.load(Ordering::Relaxed)
     }
 
-    /// Returns true if a new SST may keep its whole index and filter in memory.
+    /// Returns true if a new SST may keep its whole index and filter in memory. A quarter of the
+    /// memory for indexes is set aside for summaries.
     pub(super) fn has_index_memory(&self) -> bool {
-        self.index_bytes.load(Ordering::Relaxed) < self.options.index_bytes
+        self.index_bytes.load(Ordering::Relaxed) < self.options.index_bytes / 4 * 3
     }
 }

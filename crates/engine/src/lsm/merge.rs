@@ -104,6 +104,15 @@ impl Merge {
     }
 }
 
+/// Returns the newest entry of each key that `runs` hold in `range`, bypassing the block cache.
+pub(super) fn scan(runs: &[Run], range: &KeyRange) -> impl Iterator<Item = Result<Entry>> + use<> {
+    let mut merge = Merge::uncached(runs, range);
+    std::iter::from_fn(move || match &mut merge {
+        Ok(merge) => merge.advance().transpose(),
+        Err(error) => Some(Err(error.clone())),
+    })
+}
+
 /// Reads one run, with at most one SST open at a time.
 struct RunCursor {
     run_id: u64,

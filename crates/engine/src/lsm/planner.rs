@@ -4,7 +4,7 @@
 //! of runs that a read has to search. A *cleanup* rewrites one key range to reclaim space. A range
 //! needs a cleanup if:
 //!
-//! - it has many tombstones relative to values,
+//! - tombstones or small values hide a large share of its data (`garbage.rs`),
 //! - it is the next range in a sweep that moves the upper runs into the bottom run,
 //! - it is what remains of an SST whose other keys were deleted or moved, or
 //! - it consists of many small slices.
@@ -12,14 +12,12 @@
 //! The thresholds depend on the [`Load`]. A busy engine tolerates more garbage, in order to write
 //! less.
 
-use std::{
-    collections::{BTreeMap, HashSet},
-    ops::RangeInclusive,
-};
+use std::{collections::BTreeMap, ops::RangeInclusive};
 
 use types::{Bytes, KeyRange};
 
 use super::{
+    garbage::GarbageFinder,
     run::{Run, Slice},
     runs::{self, BOTTOM, Runs},
 };
@@ -35,6 +33,17 @@ const TIER_RUNS_MIN: usize = 4;
 
 /// The number of adjacent small slices in the bottom run that are rewritten as one.
 const SMALL_SLICES_MIN: usize = 8;
+
+/// The maximum number of runs that a tier compaction chooses from.
+const TIER_RUNS_MAX: usize = 32;
+
+/// A job that writes at most this many bytes may use the reserved disk space. Small runs and fully
+/// deleted ranges can then be compacted on a nearly full disk.
+pub(super) const SMALL_OUTPUT_BYTES: u64 = 1 << 20;
+
+/// The number of SSTs that a step writes if the manifest cannot record slices. Each such step also
+/// rewrites the rest of its inputs, so larger steps waste less.
+pub(super) const WHOLE_TABLE_STEP_SSTS: u64 = 8;
 
 const ALL_RUNS: RangeInclusive<u64> = BOTTOM..=u64::MAX;
 
@@ -71,6 +80,29 @@ impl Job {
     }
 }
 
+/// What a column family needs next.
+#[derive(Debug)]
+pub(super) enum Plan<'a> {
+    /// The next step of this job should run.
+    Run(&'a mut Job),
+    /// The planner has not finished examining the SSTs, and should be called again.
+    Incomplete,
+    /// Compactions are due, but the disk has too little space for any of them.
+    NoSpace,
+    NothingDue,
+}
+
+/// The state of the engine that a planner considers.
+#[derive(Clone, Copy)]
+pub(super) struct Conditions<'a> {
+    pub(super) runs: &'a Runs,
+    pub(super) load: Load,
+    /// The disk space that compactions may use.
+    pub(super) spare_bytes: u64,
+    /// Whether the manifest can record slices that cover only part of an SST.
+    pub(super) has_slices: bool,
+}
+
 /// The compaction policy of one column family, and its unfinished jobs.
 #[derive(Debug)]
 pub(super) struct Planner {
@@ -84,10 +116,9 @@ pub(super) struct Planner {
     was_tier: bool,
     /// The key at which the sweep continues.
     sweep_from: Bytes,
-    /// Ranges that had many tombstones when they were last checked.
-    suspects: Vec<KeyRange>,
-    /// The SSTs whose tombstones have been checked, and the load at the time of the check.
-    checked: (HashSet<u64>, Load),
+    garbage: GarbageFinder,
+    /// Whether the current call to `next` has rejected a job for lack of disk space.
+    lacks_space: bool,
 }
 
 impl Planner {
@@ -99,58 +130,103 @@ impl Planner {
             cleanup: None,
             was_tier: false,
             sweep_from: Bytes::new(),
-            suspects: Vec::new(),
-            checked: (HashSet::new(), Load::Busy),
+            garbage: GarbageFinder::default(),
+            lacks_space: false,
         }
     }
 
-    /// Returns the job whose next step should run, or `None` if no compaction is due.
-    pub(super) fn next(&mut self, runs: &Runs, load: Load) -> Result<Option<&mut Job>> {
-        self.tiers.retain(|job| !job.is_done(runs));
-        self.tiers.extend(self.plan_tier(runs, load)?);
-        self.cleanup.take_if(|job| job.is_done(runs));
+    pub(super) fn next(&mut self, now: Conditions<'_>) -> Result<Plan<'_>> {
+        self.lacks_space = false;
+        self.tiers.retain(|job| !job.is_done(now.runs));
+        let tier = self.plan_tier(now)?;
+        self.tiers.extend(tier);
+        self.cleanup.take_if(|job| job.is_done(now.runs));
         if self.cleanup.is_none() {
-            self.cleanup = self.plan_cleanup(runs, load)?;
+            self.cleanup = self.plan_cleanup(now)?;
         }
         self.was_tier = !self.tiers.is_empty() && (!self.was_tier || self.cleanup.is_none());
-        Ok(if self.was_tier { self.tiers.last_mut() } else { self.cleanup.as_mut() })
+        Ok(match if self.was_tier { self.tiers.last_mut() } else { self.cleanup.as_mut() } {
+            Some(job) => Plan::Run(job),
+            None if self.lacks_space => Plan::NoSpace,
+            None if self.garbage.is_behind() => Plan::Incomplete,
+            None => Plan::NothingDue,
+        })
     }
 
-    fn plan_tier(&self, runs: &Runs, load: Load) -> Result<Option<Job>> {
+    /// Drops the job that [`next`](Planner::next) returned last, because it ran out of disk space.
+    pub(super) fn abandon(&mut self) {
+        match self.was_tier {
+            true => self.tiers.pop(),
+            false => self.cleanup.take(),
+        };
+        self.garbage.forget();
+    }
+
+    /// Returns `job` if the disk has enough space to run it until it frees its first inputs.
+    fn admit(&mut self, job: Option<Job>, now: Conditions<'_>) -> Result<Option<Job>> {
+        let Some(job) = job else { return Ok(None) };
+        let inputs = now.runs.select(&job.runs);
+        let size = runs::size(inputs, &job.range)?;
+        let live = u128::from(size.values.saturating_sub(size.tombstones));
+        let output = (u128::from(size.bytes) * live / u128::from(size.values.max(1))) as u64;
+        let needed = temporary_bytes(inputs, &job.range, output, now.has_slices, &self.options);
+        let fits = needed <= now.spare_bytes.max(SMALL_OUTPUT_BYTES);
+        self.lacks_space |= !fits;
+        Ok(fits.then_some(job))
+    }
+
+    fn plan_tier(&mut self, now: Conditions<'_>) -> Result<Option<Job>> {
+        let (runs, all) = (now.runs, KeyRange::all());
         let newest_taken = self.tiers.last().map_or(BOTTOM, |job| *job.runs.end());
         let free = runs.select(&(newest_taken + 1..=u64::MAX));
-        let sizes = free.iter().map(|run| Ok(run.size(&KeyRange::all())?.bytes));
+        let free = &free[free.len().saturating_sub(TIER_RUNS_MAX)..];
+        let sizes = free.iter().map(|run| Ok(run.size(&all)?.bytes));
         let sizes = sizes.collect::<Result<Vec<u64>>>()?;
-        let being_merged = |job: &Job| runs.select(&job.runs).len() - 1;
-        let count = runs.upper().len() - self.tiers.iter().map(being_merged).sum::<usize>();
-        let has_too_many = upper_runs_max(self.cf, runs, load, &self.options) < count
-            && (self.tiers.is_empty() || TIER_RUNS_MIN <= free.len());
-        // Frequent syncs create small runs, which are cheap to merge early.
-        let small = count_fitting(sizes.iter().rev().copied(), self.options.sst_bytes / 8);
-        let skipped = match has_too_many {
-            true => 0,
-            false if TIER_RUNS_MIN <= small => free.len() - small,
-            false => return Ok(None),
+        let best_job = |count: usize| {
+            let skipped = free.len() - count;
+            let window = &free[skipped..][best_window(&sizes[skipped..])];
+            let ids = window[0].id..=window[window.len() - 1].id;
+            runs::span(window, &all).map(|range| Job { runs: ids, range })
         };
-        let window = best_window(&sizes[skipped..]);
-        let window = &free[skipped..][window];
-        let ids = window[0].id..=window[window.len() - 1].id;
-        Ok(runs::span(window, &KeyRange::all()).map(|range| Job { runs: ids, range }))
-    }
-
-    fn plan_cleanup(&mut self, runs: &Runs, load: Load) -> Result<Option<Job>> {
-        if let Some(job) = self.plan_tombstones(runs, load)? {
+        // Frequent syncs create small runs. A few of them do not count towards the limit, or each
+        // one would force a rewrite of large runs. They are merged with each other instead.
+        let small_bytes = self.options.sst_bytes / 8;
+        let exempt = sizes.iter().filter(|size| **size <= small_bytes).take(TIER_RUNS_MIN - 1);
+        let being_merged = self.tiers.iter().map(|job| runs.select(&job.runs).len() - 1);
+        let count = runs.upper().len() - being_merged.sum::<usize>() - exempt.count();
+        if upper_runs_max(self.cf, runs, now.load, &self.options) < count
+            && TIER_RUNS_MIN <= free.len()
+            && let Some(job) = self.admit(best_job(free.len()), now)?
+        {
             return Ok(Some(job));
         }
-        if let Some(job) = self.plan_sweep(runs, load)? {
+        let small_bytes = small_bytes.min(now.spare_bytes.max(SMALL_OUTPUT_BYTES) / 4);
+        match count_fitting(sizes.iter().rev().copied(), small_bytes) {
+            small @ TIER_RUNS_MIN.. => self.admit(best_job(small), now),
+            _ => Ok(None),
+        }
+    }
+
+    fn plan_cleanup(&mut self, now: Conditions<'_>) -> Result<Option<Job>> {
+        let mut is_rejected = false;
+        while !is_rejected || self.garbage.has_suspects() {
+            let Some(range) = self.garbage.next(now.runs, now.load)? else { break };
+            if let Some(job) = self.admit(Job::all_runs(now.runs, &range), now)? {
+                return Ok(Some(job));
+            }
+            is_rejected = true;
+            self.garbage.forget();
+        }
+        let sweep = self.plan_sweep(now)?;
+        if let Some(job) = self.admit(sweep, now)? {
             return Ok(Some(job));
         }
         // A tier compaction is about to free its partly read inputs, so do not rewrite them.
         if !self.tiers.is_empty() {
             return Ok(None);
         }
-        match self.plan_remnant(runs, load)? {
-            None => self.plan_small_slices(runs),
+        match self.admit(self.plan_remnant(now)?, now)? {
+            None => self.admit(self.plan_small_slices(now.runs)?, now),
             job => Ok(job),
         }
     }
@@ -163,49 +239,17 @@ impl Planner {
         }
     }
 
-    /// Finds a range in which tombstones delete a large share of the values. Only new tombstones
-    /// can create such a range, so each SST is checked once per change of load.
-    fn plan_tombstones(&mut self, runs: &Runs, load: Load) -> Result<Option<Job>> {
-        if self.suspects.is_empty() {
-            let (checked, checked_load) =
-                std::mem::replace(&mut self.checked, (HashSet::new(), load));
-            for slice in runs.slices().filter(|slice| 0 < slice.table.size().tombstones) {
-                let id = slice.table.record.id;
-                self.checked.0.insert(id);
-                if checked_load == load && checked.contains(&id) {
-                    continue;
-                }
-                let chunks = slice.table.summary()?.chunks(&slice.range);
-                for chunk in chunks.filter(|chunk| 0 < chunk.size.tombstones) {
-                    let first = chunk.after.max(&slice.range.start);
-                    self.suspects.push(partitions_around(runs.bottom(), first, chunk.last));
-                }
-            }
-            // Sort in descending order, so that the ranges are popped in key order.
-            self.suspects.sort_by(|a, b| (&b.start, &b.end).cmp(&(&a.start, &a.end)));
-            self.suspects.dedup();
-        }
-        let values_per_tombstone = if load == Load::Busy { 2 } else { 10 };
-        while let Some(range) = self.suspects.pop() {
-            let size = runs::size(runs.all(), &range)?;
-            if 0 < size.tombstones && size.values <= values_per_tombstone * size.tombstones {
-                return Ok(Job::all_runs(runs, &range));
-            }
-        }
-        Ok(None)
-    }
-
     /// Picks the next partition to merge into the bottom run. The sweep cycles through the key
     /// space, so it reaches each partition when that partition has the most upper data. It skips
     /// partitions that have less than half of the average share of upper data.
-    fn plan_sweep(&mut self, runs: &Runs, load: Load) -> Result<Option<Job>> {
+    fn plan_sweep(&mut self, Conditions { runs, load, .. }: Conditions<'_>) -> Result<Option<Job>> {
         let (bottom, all) = (runs.bottom(), KeyRange::all());
         let (lower, upper) = (bottom.size(&all)?.bytes, runs::size(runs.upper(), &all)?.bytes);
         if upper <= (lower / SWEEP_RATIO).max(self.slack(load)) {
             return Ok(None);
         }
         for _ in 0..bottom.slices.len().max(1) {
-            let range = partitions_around(bottom, &self.sweep_from, &self.sweep_from);
+            let range = runs.partitions_around(&self.sweep_from, &self.sweep_from);
             self.sweep_from = range.end.clone();
             let gain = u128::from(runs::size(runs.upper(), &range)?.bytes);
             let cost = u128::from(bottom.size(&range)?.bytes);
@@ -216,28 +260,32 @@ impl Planner {
         Ok(None)
     }
 
-    /// Finds the SST with the most space outside its slices, and rewrites one of these slices. The
-    /// SST is deleted once all of its slices have been rewritten.
-    fn plan_remnant(&self, runs: &Runs, load: Load) -> Result<Option<Job>> {
+    /// Finds an SST of which at least a quarter is outside its slices, and rewrites the first of
+    /// these slices. The SST is deleted once all of its slices have been rewritten.
+    fn plan_remnant(&self, Conditions { runs, load, .. }: Conditions<'_>) -> Result<Option<Job>> {
+        /// An SST's first slice, its total size and the size of its entries that no slice covers.
+        struct Remnant<'a> {
+            first: (&'a Run, &'a Slice),
+            total: u64,
+            unused: u64,
+        }
         let (all, mut remnants) = (KeyRange::all(), BTreeMap::new());
         for run in runs.all() {
             for slice in run.slices.iter().filter(|slice| !slice.is_whole()) {
                 let total = slice.table.summary()?.total().bytes;
-                let (_, _, unused) =
-                    remnants.entry(slice.table.record.id).or_insert((run, slice, total));
-                *unused -= slice.size(&all)?.bytes;
+                let remnant = Remnant { first: (run, slice), total, unused: total };
+                remnants.entry(slice.table.record.id).or_insert(remnant).unused -=
+                    slice.size(&all)?.bytes;
             }
         }
-        let unused: u64 = remnants.values().map(|(_, _, unused)| unused).sum();
-        if load == Load::Busy
-            && unused <= runs::size(runs.all(), &all)?.bytes / 10 + self.slack(load)
-        {
+        let unused: u64 = remnants.values().map(|remnant| remnant.unused).sum();
+        let tolerated = runs::size(runs.all(), &all)?.bytes / 10 + self.slack(load);
+        if load == Load::Busy && unused <= tolerated {
             return Ok(None);
         }
-        let wasteful = remnants.into_values().filter(|(_, slice, unused)| {
-            slice.table.summary().is_ok_and(|summary| summary.total().bytes <= 4 * unused)
-        });
-        Ok(wasteful.max_by_key(|(_, _, unused)| *unused).and_then(|(run, slice, _)| {
+        let wasteful = remnants.into_values().filter(|remnant| remnant.total <= 4 * remnant.unused);
+        let cheapest = wasteful.min_by_key(|remnant| remnant.total - remnant.unused);
+        Ok(cheapest.and_then(|Remnant { first: (run, slice), .. }| {
             let from = run.slices_in(&KeyRange::new(slice.range.start.clone(), ""));
             let id = slice.table.record.id;
             let count = from.iter().take_while(|next| next.table.record.id == id).count();
@@ -253,8 +301,24 @@ impl Planner {
         Ok((0..sizes.len()).find_map(|start| {
             let count = count_fitting(sizes[start..].iter().copied(), self.options.sst_bytes);
             let slices = &bottom.slices[start..start + count];
-            Job::single_run(bottom, slices).filter(|_| SMALL_SLICES_MIN <= count)
+            (SMALL_SLICES_MIN <= count).then(|| Job::single_run(bottom, slices))?
         }))
+    }
+}
+
+/// Returns the temporary disk space for merging `range` of `inputs` into `output_bytes` bytes.
+pub(super) fn temporary_bytes(
+    inputs: &[Run],
+    range: &KeyRange,
+    output_bytes: u64,
+    has_slices: bool,
+    options: &Options,
+) -> u64 {
+    let partly_read = runs::largest_files(inputs, range);
+    match has_slices {
+        true => output_bytes.min(partly_read + options.sst_bytes),
+        // The commit also rewrites the parts of the inputs before and after the merged range.
+        false => output_bytes.min(WHOLE_TABLE_STEP_SSTS * options.sst_bytes) + 2 * partly_read,
     }
 }
 
@@ -269,22 +333,14 @@ pub(super) fn upper_runs_max(
     load: Load,
     options: &Options,
 ) -> usize {
-    let wanted = if cf == ColumnFamily::Default && load == Load::Busy { 10 } else { 4 };
+    let slices = || runs.upper().iter().flat_map(|run| run.slices.iter());
+    // Allow one run per doubling of the data, to keep write amplification logarithmic.
+    let bytes: u64 = slices().map(|slice| slice.table.file_bytes).sum();
+    let doublings = (bytes / options.memtable_bytes.max(1)).max(1).ilog2();
+    let least = if cf == ColumnFamily::Default && load == Load::Busy { 10 } else { 4 };
     // An iterator holds one block of each run in memory, and a large value makes a large block.
-    let slices = runs.upper().iter().flat_map(|run| run.slices.iter());
-    let block_bytes = slices.map(|slice| slice.table.block_bytes()).max().unwrap_or(0);
-    (options.memtable_bytes / block_bytes.max(1)).clamp(2, wanted) as usize
-}
-
-/// Returns the key range of the partitions from the one that contains `first` to the one that
-/// contains `last`. Each slice of the bottom run starts a partition, which extends to the next
-/// slice. The partitions cover the whole key space.
-fn partitions_around(bottom: &Run, first: &[u8], last: &[u8]) -> KeyRange {
-    let boundaries = bottom.slices.get(1..).unwrap_or_default();
-    let after = |key: &[u8]| boundaries.partition_point(|slice| &slice.range.start[..] <= key);
-    let start = boundaries[..after(first)].last().map(|slice| slice.range.start.clone());
-    let end = boundaries.get(after(last)).map(|slice| slice.range.start.clone());
-    KeyRange::new(start.unwrap_or_default(), end.unwrap_or_default())
+    let block_bytes = slices().map(|slice| slice.table.block_bytes()).max().unwrap_or(0);
+    (options.memtable_bytes / block_bytes.max(1)).clamp(4, doublings.max(least).into()) as usize
 }
 
 /// Returns how many of the leading `sizes` add up to at most `limit`.

@@ -9,6 +9,7 @@ use super::{
     merge::Merge,
     run::{Run, Slice, subtract},
     summary::Size,
+    table::Entry,
 };
 use crate::{Direction, Result, successor};
 
@@ -54,22 +55,28 @@ impl Runs {
         &self.runs[start..self.runs.partition_point(|run| run.id <= *ids.end())]
     }
 
+    /// Returns the key range of the partitions from the one that contains `first` to the one that
+    /// contains `last`. Each slice of the bottom run starts a partition, which extends to the next
+    /// slice. The partitions cover the whole key space.
+    pub(super) fn partitions_around(&self, first: &[u8], last: &[u8]) -> KeyRange {
+        let boundaries = self.bottom().slices.get(1..).unwrap_or_default();
+        let after = |key: &[u8]| boundaries.partition_point(|slice| &slice.range.start[..] <= key);
+        let start = boundaries[..after(first)].last().map(|slice| slice.range.start.clone());
+        let end = boundaries.get(after(last)).map(|slice| slice.range.start.clone());
+        KeyRange::new(start.unwrap_or_default(), end.unwrap_or_default())
+    }
+
     pub(super) fn slices(&self) -> impl Iterator<Item = &Slice> {
         self.runs.iter().flat_map(|run| run.slices.iter())
     }
 
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
-        let hash = Bloom::get_hash(key);
-        for slice in self.runs.iter().rev().filter_map(|run| run.find(key)) {
-            if let Some(entry) = slice.table.get(key, hash)? {
-                return Ok((!entry.is_tombstone()).then(|| entry.value.into()));
-            }
-        }
-        Ok(None)
+        let entry = newest_entry(&self.runs, key)?;
+        Ok(entry.filter(|entry| !entry.is_tombstone()).map(|entry| entry.value.into()))
     }
 
     /// Adds a new newest run, unless `slices` is empty.
-    fn push(&mut self, slices: Vec<Slice>) {
+    pub(super) fn push(&mut self, slices: Vec<Slice>) {
         if !slices.is_empty() {
             self.runs.push(Run { id: self.next_id, slices: slices.into() });
             self.next_id += 1;
@@ -153,10 +160,35 @@ impl Runs {
         self.runs.retain(|run| run.id == BOTTOM || !run.slices.is_empty());
     }
 
+    /// Removes the slices that lie entirely in `range`.
+    pub(super) fn remove_covered(&mut self, range: &KeyRange) {
+        for run in self.runs.clone() {
+            let slices = run.slices_in(range);
+            let mut covered = slices.iter().filter(|slice| range.covers(&slice.range));
+            let Some(first) = covered.next() else { continue };
+            let end = covered.next_back().unwrap_or(first).range.end.clone();
+            self.replace(&(run.id..=run.id), &KeyRange::new(first.range.start.clone(), end), &[]);
+        }
+    }
+
     /// Deletes all entries in `range`.
     pub(super) fn delete_range(&mut self, range: &KeyRange) {
         self.replace(&(BOTTOM..=u64::MAX), range, &[]);
     }
+}
+
+/// Returns the entry for `key` in the newest of `runs` that has one.
+pub(super) fn newest_entry(runs: &[Run], key: &[u8]) -> Result<Option<Entry>> {
+    let hash = Bloom::get_hash(key);
+    let slices = runs.iter().rev().filter_map(|run| run.find(key));
+    slices.map(|slice| slice.table.get(key, hash)).find_map(Result::transpose).transpose()
+}
+
+/// Returns the total size of the largest SST that each of `runs` has in `range`. A compaction can
+/// hold this much space in inputs that it has almost finished reading.
+pub(super) fn largest_files(runs: &[Run], range: &KeyRange) -> u64 {
+    let largest = |run: &Run| run.slices_in(range).iter().map(|slice| slice.table.file_bytes).max();
+    runs.iter().filter_map(largest).sum()
 }
 
 /// Estimates the total size of the entries that `runs` hold in `range`.

@@ -31,8 +31,12 @@ pub(super) struct Size {
 }
 
 impl Size {
+    pub(super) fn entries(self) -> u64 {
+        self.values + self.tombstones
+    }
+
     fn weight(self) -> u64 {
-        self.bytes + ENTRY_WEIGHT * (self.values + self.tombstones)
+        self.bytes + ENTRY_WEIGHT * self.entries()
     }
 }
 
@@ -69,7 +73,11 @@ impl Sum for Size {
 /// Evenly spaced keys of an SST, each with the total size of the entries up to and including it.
 /// The last sample is the SST's last key.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Summary(Vec<(Bytes, Size)>);
+pub(super) struct Summary {
+    samples: Vec<(Bytes, Size)>,
+    /// The size of the largest key and value.
+    pub(super) largest_entry: u64,
+}
 
 /// The entries between two consecutive samples.
 #[derive(Debug)]
@@ -84,7 +92,12 @@ pub(super) struct Chunk<'a> {
 impl Summary {
     /// Returns the size of the whole SST.
     pub(super) fn total(&self) -> Size {
-        self.first_samples(self.0.len())
+        self.first_samples(self.samples.len())
+    }
+
+    /// Returns the approximate memory that the summary uses.
+    pub(super) fn memory_bytes(&self) -> u64 {
+        self.samples.iter().map(|(key, _)| (size_of::<(Bytes, Size)>() + key.len()) as u64).sum()
     }
 
     /// Estimates the size of the entries in `range`. A chunk counts towards the range that contains
@@ -97,27 +110,28 @@ impl Summary {
     /// Returns the chunks whose last key is in `range`.
     pub(super) fn chunks(&self, range: &KeyRange) -> impl Iterator<Item = Chunk<'_>> + use<'_> {
         self.samples_in(range).map(|index| Chunk {
-            after: index.checked_sub(1).map_or(&[], |previous| &self.0[previous].0),
-            last: &self.0[index].0,
-            size: self.0[index].1 - self.first_samples(index),
+            after: index.checked_sub(1).map_or(&[], |previous| &self.samples[previous].0),
+            last: &self.samples[index].0,
+            size: self.samples[index].1 - self.first_samples(index),
         })
     }
 
     fn samples_in(&self, range: &KeyRange) -> std::ops::Range<usize> {
-        let before = |bound: &Bytes| self.0.partition_point(|(key, _)| key < bound);
+        let before = |bound: &Bytes| self.samples.partition_point(|(key, _)| key < bound);
         let start = before(&range.start);
-        let end = if range.end.is_empty() { self.0.len() } else { before(&range.end) };
+        let end = if range.end.is_empty() { self.samples.len() } else { before(&range.end) };
         start..end.max(start)
     }
 
     /// Returns the size of the entries that the first `count` samples cover.
     fn first_samples(&self, count: usize) -> Size {
-        self.0[..count].last().map(|(_, size)| *size).unwrap_or_default()
+        self.samples[..count].last().map(|(_, size)| *size).unwrap_or_default()
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut payload = Writer::new();
-        for (key, size) in &self.0 {
+        payload.u64(self.largest_entry);
+        for (key, size) in &self.samples {
             payload.bytes(key).u64(size.bytes).u64(size.values).u64(size.tombstones);
         }
         let mut record = Vec::new();
@@ -130,12 +144,13 @@ impl Summary {
             return Err(DecodeError::NewerKind("an SST summary"));
         };
         let (mut fields, mut samples) = (Reader::new(payload), Vec::new());
+        let largest_entry = fields.u64()?;
         while 0 < fields.remaining() {
             let key = Bytes::copy_from_slice(fields.bytes()?);
             let (bytes, values, tombstones) = (fields.u64()?, fields.u64()?, fields.u64()?);
             samples.push((key, Size { bytes, values, tombstones }));
         }
-        Ok(Summary(samples))
+        Ok(Summary { samples, largest_entry })
     }
 }
 
@@ -151,7 +166,9 @@ pub(super) struct Sampler {
 impl Sampler {
     /// Adds the next entry in key order. A `value_bytes` of `None` is a tombstone.
     pub(super) fn add(&mut self, key: &[u8], value_bytes: Option<usize>) {
-        self.total.bytes += (key.len() + value_bytes.unwrap_or(0)) as u64;
+        let bytes = (key.len() + value_bytes.unwrap_or(0)) as u64;
+        self.summary.largest_entry = self.summary.largest_entry.max(bytes);
+        self.total.bytes += bytes;
         match value_bytes {
             Some(_) => self.total.values += 1,
             None => self.total.tombstones += 1,
@@ -159,11 +176,11 @@ impl Sampler {
         if self.total.weight() < self.summary.total().weight() + self.spacing {
             return;
         }
-        self.summary.0.push((Bytes::copy_from_slice(key), self.total));
-        if self.summary.0.len() == SAMPLES_MAX {
-            let samples = std::mem::take(&mut self.summary.0);
-            self.summary.0 = samples.into_iter().skip(1).step_by(2).collect();
-            self.spacing = self.total.weight() / self.summary.0.len() as u64;
+        self.summary.samples.push((Bytes::copy_from_slice(key), self.total));
+        if self.summary.samples.len() == SAMPLES_MAX {
+            let samples = std::mem::take(&mut self.summary.samples);
+            self.summary.samples = samples.into_iter().skip(1).step_by(2).collect();
+            self.spacing = self.total.weight() / self.summary.samples.len() as u64;
         }
     }
 
@@ -175,7 +192,7 @@ impl Sampler {
     /// Returns the summary. `last_key` is the key of the last added entry.
     pub(super) fn finish(mut self, last_key: &[u8]) -> Summary {
         if self.summary.total() != self.total {
-            self.summary.0.push((Bytes::copy_from_slice(last_key), self.total));
+            self.summary.samples.push((Bytes::copy_from_slice(last_key), self.total));
         }
         self.summary
     }
@@ -199,7 +216,7 @@ mod tests {
     #[test]
     fn estimates_locate_values_and_tombstones() {
         let summary = summary();
-        assert!((SAMPLES_MAX / 2..=SAMPLES_MAX).contains(&summary.0.len()));
+        assert!((SAMPLES_MAX / 2..=SAMPLES_MAX).contains(&summary.samples.len()));
         let total = Size { bytes: 10_040_000, values: 10_000, tombstones: 10_000 };
         assert_eq!((summary.total(), summary.size(&KeyRange::all())), (total, total));
         let values = summary.size(&KeyRange::new(key(2_000), key(7_000)));

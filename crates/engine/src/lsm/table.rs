@@ -6,9 +6,13 @@ use std::{
     ops::Bound,
     panic::{AssertUnwindSafe, catch_unwind},
     path::{Path, PathBuf},
-    sync::{Arc, OnceLock, atomic::Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
+use arc_swap::ArcSwapOption;
 use lsm_tree::{Cache, Checksum, DescriptorTable, InternalValue, SeqNo, UserKey};
 use types::{Bytes, KeyRange};
 
@@ -43,6 +47,8 @@ pub(super) struct Caches {
     /// A block cache without capacity, for reads that must not evict other blocks.
     bypass: Arc<Cache>,
     descriptors: Arc<DescriptorTable>,
+    /// The memory used by the loaded summaries.
+    pub(super) summary_bytes: AtomicU64,
 }
 
 impl Caches {
@@ -53,6 +59,7 @@ impl Caches {
             blocks: Arc::new(Cache::with_capacity_bytes(block_bytes)),
             bypass: Arc::new(Cache::with_capacity_bytes(0)),
             descriptors: Arc::new(DescriptorTable::new(open_files)),
+            summary_bytes: AtomicU64::new(0),
         }
     }
 }
@@ -65,8 +72,8 @@ pub(super) struct Table {
     pub(super) range: KeyRange,
     pub(super) file_bytes: u64,
     reader: lsm_tree::Table,
-    bypass: Arc<Cache>,
-    summary: OnceLock<Summary>,
+    caches: Arc<Caches>,
+    summary: ArcSwapOption<Summary>,
     /// The file that caches `summary` across restarts. It is never fsynced. If it is missing or
     /// corrupt, the summary is rebuilt by scanning the SST.
     summary_path: PathBuf,
@@ -79,7 +86,7 @@ impl Table {
         summaries: &Path,
         cf: ColumnFamily,
         record: TableRecord,
-        caches: &Caches,
+        caches: &Arc<Caches>,
     ) -> Result<Table> {
         let file_bytes = guard(&path, || Ok(fs::metadata(&path)?.len()))?;
         let reader = guard(&path, || {
@@ -95,8 +102,8 @@ impl Table {
         Ok(Table {
             range: KeyRange::new(Bytes::copy_from_slice(keys.min()), successor(keys.max())),
             summary_path: summaries.join(format!("{:032x}", record.checksum)),
-            bypass: caches.bypass.clone(),
-            summary: OnceLock::new(),
+            caches: caches.clone(),
+            summary: ArcSwapOption::empty(),
             record,
             file_bytes,
             reader,
@@ -165,21 +172,39 @@ impl Table {
 
     fn uncached_reader(&self) -> Result<lsm_tree::Table> {
         let (path, checksum) = (self.path().to_owned(), self.reader.checksum());
-        let (base, cache) = (self.record.seqno_base, self.bypass.clone());
+        let (base, cache) = (self.record.seqno_base, self.caches.bypass.clone());
         guard(self.path(), || {
             lsm_tree::Table::recover(path, checksum, base, 0, cache, None, false, true)
         })
     }
 
-    /// Returns the summary. The first call reads it from disk.
-    pub(super) fn summary(&self) -> Result<&Summary> {
-        if let Some(summary) = self.summary.get() {
-            return Ok(summary);
-        }
-        match fs::read(&self.summary_path).ok().and_then(|bytes| Summary::decode(&bytes).ok()) {
-            Some(summary) => Ok(self.summary.get_or_init(|| summary)),
+    /// Returns the summary, reading it from disk if it is not in memory.
+    pub(super) fn summary(&self) -> Result<Arc<Summary>> {
+        match self.stored_summary() {
+            Some(summary) => Ok(summary),
             None => Ok(self.set_summary(guard(self.path(), || self.scan_summary())?)),
         }
+    }
+
+    /// Returns true if [`summary`](Table::summary) would have to scan a large SST.
+    pub(super) fn lacks_summary(&self) -> bool {
+        SUMMARY_FILE_BYTES_MIN <= self.file_bytes && self.stored_summary().is_none()
+    }
+
+    fn stored_summary(&self) -> Option<Arc<Summary>> {
+        self.summary.load_full().or_else(|| {
+            let summary = Arc::new(Summary::decode(&fs::read(&self.summary_path).ok()?).ok()?);
+            self.keep_summary(Some(summary.clone()));
+            Some(summary)
+        })
+    }
+
+    /// Replaces the summary in memory. `None` frees its memory.
+    pub(super) fn keep_summary(&self, summary: Option<Arc<Summary>>) {
+        let bytes =
+            |summary: &Option<Arc<Summary>>| summary.as_ref().map_or(0, |s| s.memory_bytes());
+        self.caches.summary_bytes.fetch_add(bytes(&summary), Ordering::Relaxed);
+        self.caches.summary_bytes.fetch_sub(bytes(&self.summary.swap(summary)), Ordering::Relaxed);
     }
 
     fn scan_summary(&self) -> lsm_tree::Result<Summary> {
@@ -191,17 +216,20 @@ impl Table {
         Ok(sampler.finish(self.reader.metadata.key_range.max()))
     }
 
-    pub(super) fn set_summary(&self, summary: Summary) -> &Summary {
+    pub(super) fn set_summary(&self, summary: Summary) -> Arc<Summary> {
         if SUMMARY_FILE_BYTES_MIN <= self.file_bytes {
             // The file is only a cache, so a failed write is harmless.
             let _ = fs::write(&self.summary_path, summary.encode());
         }
-        self.summary.get_or_init(|| summary)
+        let summary = Arc::new(summary);
+        self.keep_summary(Some(summary.clone()));
+        summary
     }
 
     /// Closes the SST and deletes its files. A file that cannot be deleted now is deleted as an
     /// orphan when the engine is next opened.
     pub(super) fn delete(self) {
+        self.keep_summary(None);
         let _ = fs::remove_file(&self.summary_path);
         // `lsm-tree` deletes a marked file and closes its descriptor when the reader is dropped.
         self.reader.is_deleted.store(true, Ordering::Release);

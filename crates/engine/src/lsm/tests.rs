@@ -116,7 +116,8 @@ impl Fixture {
     fn step(&mut self, load: Load) -> Step {
         let step = self.lsm.core.compact_each_cf(load).unwrap();
         self.record_tables();
-        self.lsm.core.delete_replaced_files();
+        // Each call deletes a limited number of files.
+        (0..4).for_each(|_| self.lsm.flush().unwrap());
         step
     }
 
@@ -206,7 +207,7 @@ fn step_keeps_concurrent_changes() {
             let inputs = &runs[fixture.rng.range(0..runs.len() as u64) as usize..];
             let start = fixture.rng.range(0..2_000);
             let Some(span) = runs::span(inputs, &KeyRange::new(key(start), "")) else { continue };
-            let merged = core.merge_start(CF, inputs, span).unwrap().unwrap();
+            let merged = core.merge_start(CF, inputs, span).unwrap();
             // Delete part of the merged range, and fill the resulting gap in the bottom run.
             let refill = (start + 20..start + 30).map(|number| (number, true)).collect();
             fixture.flush(Some(range(start + 10..start + 40)), refill);
@@ -325,10 +326,11 @@ fn compaction_needs_no_more_than_headroom() {
 
 #[test]
 fn compactions_wait_for_space_without_blocking_flushes() {
-    let mut fixture = Fixture::new(&Options { worker_threads: 1, ..options() });
+    let options = Options { worker_threads: 1, sst_bytes: 1 << 20, ..options() };
+    let mut fixture = Fixture::new(&options);
     fixture.lsm.core.compactor.reserve.store(u64::MAX, Ordering::Relaxed);
-    (0..40).for_each(|_| fixture.put_random(100));
-    assert_eq!(fixture.runs().upper().len(), 39);
+    (0..30).for_each(|_| fixture.put(0..600));
+    assert_eq!(fixture.runs().upper().len(), 29);
     assert!(matches!(fixture.lsm.compact(), Err(Error::DiskFull { .. })));
     fixture.lsm.core.compactor.reserve.store(0, Ordering::Relaxed);
     while 10 < fixture.runs().upper().len() {
@@ -338,16 +340,87 @@ fn compactions_wait_for_space_without_blocking_flushes() {
 }
 
 #[test]
-fn flushes_stall_until_compactions_catch_up() {
-    let mut fixture = Fixture::new(&Options { worker_threads: 1, ..options() });
-    // A value as large as the write buffer lowers the limit to two upper runs.
-    for number in 0..40 {
-        let mut batch = WriteBatch::new();
-        batch.put(CF, key(0), vec![number; 64 << 10]);
-        fixture.lsm.write(batch).unwrap();
-        assert!(fixture.runs().upper().len() <= 7);
+fn full_disk_allows_compactions_that_write_little() {
+    let mut fixture = Fixture::new(&Options { sst_bytes: 4 << 20, ..options() });
+    (0..2).for_each(|half| fixture.put(half * 4_000..(half + 1) * 4_000));
+    fixture.lsm.core.compactor.reserve.store(u64::MAX, Ordering::Relaxed);
+    // The first partition stays half full, so its cleanup does not fit. The second is emptied.
+    fixture.delete((0..4_000).step_by(2).chain(4_000..8_000));
+    for _ in 0..20 {
+        fixture.put([1]);
+        fixture.settle(Load::Quiet);
     }
-    fixture.model.insert(key(0), vec![39; 64 << 10].into());
+    assert_eq!(fixture.step(Load::Quiet), Step::NoSpace);
+    assert!(fixture.disk_bytes() < 4_200 * PAIR_BYTES && fixture.runs().upper().len() < 8);
+    fixture.lsm.core.compactor.reserve.store(0, Ordering::Relaxed);
+    fixture.settle(Load::Quiet);
+    assert!(fixture.space_amplification() < 1.1);
+    fixture.check();
+}
+
+#[test]
+fn flush_waits_for_one_step_per_excess_run() {
+    let mut fixture = Fixture::loaded(3_000);
+    while fixture.runs().upper().len() < 23 {
+        fixture.put_random(3_000);
+    }
+    let core = &*fixture.lsm.core;
+    std::thread::scope(|scope| {
+        let flush = scope.spawn(|| core.wait_for_compactions().unwrap());
+        // A stalled flush counts steps from its own start, so step until it resumes.
+        while !flush.is_finished() {
+            core.compact_each_cf(Load::Busy).unwrap();
+        }
+    });
+    assert!(0 < core.compactor.steps(CF));
+}
+
+/// Writes one pair with a value of `bytes` bytes, or deletes the key.
+fn write_one(lsm: &Lsm, number: u64, bytes: Option<usize>) {
+    let mut batch = WriteBatch::new();
+    match bytes {
+        Some(bytes) => batch.put(CF, key(number), vec![1; bytes]),
+        None => batch.delete(CF, key(number)),
+    }
+    lsm.write(batch).unwrap();
+}
+
+#[test]
+fn large_values_are_reclaimed_after_a_few_small_writes() {
+    for replacement in [None, Some(10)] {
+        // One partition with a thousand small values and five large ones.
+        let mut fixture = Fixture::new(&Options { sst_bytes: 4 << 20, ..options() });
+        let bytes = |number: u64| if number.is_multiple_of(200) { 500_000 } else { 100 };
+        let mut pairs = (0..1_000).map(|number| (key(number), vec![1; bytes(number)].into()));
+        fixture.lsm.load(CF, &mut pairs).unwrap();
+        for number in (0..1_000).step_by(200) {
+            write_one(&fixture.lsm, number, replacement);
+            fixture.settle(Load::Quiet);
+        }
+        assert!(fixture.disk_bytes() < 200_000, "{}", fixture.disk_bytes());
+    }
+}
+
+#[test]
+fn deleting_small_keys_does_not_rewrite_large_neighbours() {
+    let mut fixture = Fixture::new(&Options { sst_bytes: 4 << 20, ..options() });
+    let mut pairs = (0..5).map(|number| (key(10 * number), vec![1; 500_000].into()));
+    fixture.lsm.load(CF, &mut pairs).unwrap();
+    for round in 0..40 {
+        write_one(&fixture.lsm, 15, (round % 2 == 0).then_some(10));
+        fixture.settle(Load::Quiet);
+    }
+    assert!(fixture.written_bytes() < 2_600_000, "{}", fixture.written_bytes());
+}
+
+#[test]
+fn range_deletion_in_rollback_mode_rewrites_no_sst() {
+    let mut fixture = Fixture::new(&Options { allow_rollback: true, ..options() });
+    (0..10).for_each(|round| fixture.put(round * 100..(round + 1) * 100));
+    let written = fixture.written_bytes();
+    fixture.flush(Some(range(150..850)), BTreeMap::new());
+    assert!(fixture.written_bytes() - written < 10 * PAIR_BYTES);
+    assert_eq!(fixture.runs().bottom().slices.len(), 4);
     fixture.check();
 }
 
@@ -358,6 +431,7 @@ fn index_memory_is_bounded() {
             Options { index_bytes: limit, cache_bytes: 0, sst_bytes: 1 << 20, ..options() };
         let mut fixture = Fixture::new(&options);
         fixture.put(0..10_000);
+        fixture = fixture.reopen();
         let used = fixture.lsm.statistics().cache_bytes;
         fixture.check();
         used
@@ -384,7 +458,7 @@ fn lost_summaries_are_rebuilt_and_orphans_are_deleted() {
 #[test]
 fn missing_manifest_or_sst_is_corruption() {
     for (lost, allow_rollback) in
-        [("MANIFEST", false), ("MANIFEST", true), ("tables/default/2", false)]
+        [("MANIFEST", false), ("MANIFEST", true), ("tables/default/3", false)]
     {
         let Fixture { lsm, dir, .. } = Fixture::loaded(10);
         drop(lsm);

@@ -205,7 +205,15 @@ async fn open_engine(
         let owner = Owner::Store { id: ident.store_id, engine: kind };
         // Write the FORMAT file last, because it marks the directory as fully initialized.
         let identity = Identity { cluster_id: ident.cluster_id, api_mode: ident.api, owner };
-        let dir = blocking(move || locked.create(identity)).await?;
+        let (fs, created) = (process.fs.clone(), Arc::clone(&engine));
+        let dir = blocking(move || {
+            let dir = locked.create(identity)?;
+            if !allow_rollback {
+                dir.finalize_upgrade(&*fs, &*created)?;
+            }
+            Ok::<_, engine::Error>(dir)
+        })
+        .await?;
         return Ok((engine, ident, Some(dir)));
     }
     let expected = Expected {
@@ -310,7 +318,7 @@ mod tests {
             |memory_bytes: u64, disk: u64| memtable_bytes(memory_bytes * MIB, disk * MIB) / MIB;
         assert_eq!(size_mib(1024, 0), 32, "unknown disk capacity should not limit the size");
         assert_eq!(size_mib(1024, 100_000), 32);
-        assert_eq!(size_mib(64, 100_000), 16);
+        assert_eq!(size_mib(16, 100_000), 16);
         assert_eq!(size_mib(1024, 512), 8);
         assert_eq!(size_mib(1024, 32), 1);
     }

@@ -1,0 +1,144 @@
+//! Finds key ranges in which tombstones or small new values hide a large share of the data.
+//!
+//! The size of the upper runs does not reveal such garbage, because the entries that hide it are
+//! small. Only new entries can create it, so each SST is checked once per change of load.
+
+use std::collections::HashSet;
+
+use types::KeyRange;
+
+use super::{
+    planner::Load,
+    runs::{self, BOTTOM, Runs},
+    table::Entry,
+};
+use crate::{Result, TOMBSTONES_MAX};
+
+/// The number of keys to look up in order to estimate the hidden data in a range.
+const PROBES_MAX: usize = 8;
+
+/// A range of at most this many bytes is rewritten even to remove a few tombstones.
+const CHEAP_RANGE_BYTES: u64 = 64 << 10;
+
+/// Tracks the key ranges of one column family that may have a lot of garbage.
+#[derive(Debug, Default)]
+pub(super) struct GarbageFinder {
+    /// The ranges to examine, in descending order.
+    suspects: Vec<KeyRange>,
+    /// The SSTs whose ranges have been added to `suspects`.
+    checked: HashSet<u64>,
+    /// The load under which the SSTs were checked.
+    load: Option<Load>,
+    /// Whether the last check skipped SSTs that have no summary yet.
+    is_behind: bool,
+}
+
+impl GarbageFinder {
+    /// Returns the next range with enough garbage, or `None` if there is none.
+    pub(super) fn next(&mut self, runs: &Runs, load: Load) -> Result<Option<KeyRange>> {
+        if self.suspects.is_empty() {
+            self.check_new_tables(runs, load)?;
+        }
+        while let Some(range) = self.suspects.pop() {
+            if has_garbage(runs, &range, load)? {
+                return Ok(Some(range));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns true if some ranges of the last check have not been examined yet.
+    pub(super) fn has_suspects(&self) -> bool {
+        !self.suspects.is_empty()
+    }
+
+    /// Returns true if calling [`next`](GarbageFinder::next) again may find more ranges.
+    pub(super) fn is_behind(&self) -> bool {
+        self.is_behind
+    }
+
+    /// Makes the finder check all SSTs again, because a range that it returned was not compacted.
+    pub(super) fn forget(&mut self) {
+        self.load = None;
+    }
+
+    fn check_new_tables(&mut self, runs: &Runs, load: Load) -> Result<()> {
+        let mut checked = std::mem::take(&mut self.checked);
+        if self.load.replace(load) != Some(load) {
+            checked.clear();
+        }
+        let (mut has_scanned, mut skipped) = (false, HashSet::new());
+        for run in runs.all() {
+            for slice in run.slices.iter() {
+                let (table, id) = (&slice.table, slice.table.record.id);
+                if run.id == BOTTOM && table.size().tombstones == 0 {
+                    continue;
+                }
+                self.checked.insert(id);
+                if checked.contains(&id) {
+                    continue;
+                }
+                // A migrated SST must be scanned first. Scan one per call, so that compactions can
+                // run in between.
+                if table.lacks_summary() && std::mem::replace(&mut has_scanned, true) {
+                    skipped.insert(id);
+                    continue;
+                }
+                for chunk in table.summary()?.chunks(&slice.range) {
+                    let first = chunk.after.max(&slice.range.start);
+                    self.suspects.push(runs.partitions_around(first, chunk.last));
+                }
+            }
+        }
+        self.checked.retain(|id| !skipped.contains(id));
+        self.is_behind = !skipped.is_empty();
+        self.suspects.sort_by(|a, b| (&b.start, &b.end).cmp(&(&a.start, &a.end)));
+        self.suspects.dedup();
+        Ok(())
+    }
+}
+
+/// Returns true if compacting `range` would remove at least half of its data, or a tenth if the
+/// engine is quiet.
+fn has_garbage(runs: &Runs, range: &KeyRange, load: Load) -> Result<bool> {
+    let factor = if load == Load::Busy { 2 } else { 10 };
+    let (all, upper) = (runs::size(runs.all(), range)?, runs::size(runs.upper(), range)?);
+    // Many tombstones slow down scans, even if they hide little data.
+    let is_worthwhile = TOMBSTONES_MAX as u64 <= all.tombstones || all.bytes <= CHEAP_RANGE_BYTES;
+    if is_worthwhile && 0 < all.tombstones && all.values <= factor * all.tombstones {
+        return Ok(true);
+    }
+    // Rule out most ranges without reading them: each upper entry hides at most one entry. Whole
+    // SSTs without a summary are assumed to have entries of the same size.
+    let mut largest_entry = all.bytes / all.values.max(1);
+    for slice in runs.all().iter().flat_map(|run| run.slices_in(range)) {
+        if !slice.table.lacks_summary() {
+            largest_entry = largest_entry.max(slice.table.summary()?.largest_entry);
+        }
+    }
+    let is_enough = |hidden: u64| 0 < hidden && all.bytes <= factor.saturating_mul(hidden);
+    let hidden_max = upper.entries().saturating_mul(largest_entry).saturating_sub(upper.bytes);
+    Ok(is_enough(hidden_max) && is_enough(hidden_bytes(runs, range)?.saturating_sub(upper.bytes)))
+}
+
+/// Estimates the total size of the entries that the upper runs hide in `range`, by looking up a few
+/// of their keys in older runs.
+fn hidden_bytes(runs: &Runs, range: &KeyRange) -> Result<u64> {
+    let mut samples = Vec::new();
+    for (age, run) in runs.all().iter().enumerate().skip(1) {
+        for slice in run.slices_in(range) {
+            let summary = slice.table.summary()?;
+            let chunks = summary.chunks(&slice.range.intersect(range));
+            samples.extend(chunks.map(|chunk| (age, chunk.last.clone(), chunk.size.entries())));
+        }
+    }
+    let (mut hidden, mut probed) = (0_u128, 0_u128);
+    for (age, key, entries) in samples.iter().step_by(samples.len().div_ceil(PROBES_MAX).max(1)) {
+        let older = runs::newest_entry(&runs.all()[..*age], key)?;
+        let bytes = older.map_or(0, |older: Entry| key.len() + older.value.len());
+        hidden += bytes as u128 * u128::from(*entries);
+        probed += u128::from(*entries);
+    }
+    let total: u128 = samples.iter().map(|(_, _, entries)| u128::from(*entries)).sum();
+    Ok(u64::try_from(hidden * total / probed.max(1)).unwrap_or(u64::MAX))
+}
