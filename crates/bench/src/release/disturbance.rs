@@ -25,8 +25,9 @@ use crate::{
     },
 };
 
-/// The length of the window that measures the target's maximum throughput.
-const CAPACITY_WINDOW: Duration = Duration::from_secs(4);
+/// The minimum length of the window that measures the target's maximum throughput. A short window
+/// would overestimate it, because compactions only start after a few seconds of writes.
+const CAPACITY_WINDOW_MIN: Duration = Duration::from_secs(4);
 
 /// The results of the baseline (`quiet`) window and the disturbed window.
 #[derive(Clone, Debug, Serialize)]
@@ -115,7 +116,7 @@ pub(crate) async fn capacity(
     load: &LoadArgs,
 ) -> Result<f64, Error> {
     let load = LoadArgs { rate: None, ..load.clone() };
-    let plan = Plan { length: CAPACITY_WINDOW, ..load.plan(load.warmup) };
+    let plan = Plan { length: CAPACITY_WINDOW_MIN.max(load.seconds), ..load.plan(load.warmup) };
     let generator = generator(workload, &load, target);
     Ok(stats_unless_interrupted(
         measure(target, generator, &plan, &Progress::new("capacity")).await?,

@@ -189,11 +189,9 @@ pub(super) async fn idle(args: &GatesArgs) -> Measured {
     ])
 }
 
-/// Measures put latency during compaction, and restart time with a large Raft log (gates G20 and
-/// G26).
+/// Measures put latency during compaction, and restart time with 1 GiB of data (gates G20 and G26).
 pub(super) async fn data(args: &GatesArgs) -> Measured {
     let mut cluster = unless_signalled(args.cluster(STORES, &[])).await?;
-    // Each region retains at most 72 MiB of Raft log, so 1 GiB of log needs many regions.
     let stored = args.load(&format!("--value-size 16384 --keys {}", 65_536 / args.scale_down));
     let target = unless_signalled(open_split(&stored, &cluster.endpoints(), 32)).await?;
     unless_signalled(target.load(stored.seed)).await?;
@@ -211,7 +209,8 @@ pub(super) async fn data(args: &GatesArgs) -> Measured {
         report.compactions
     );
     let log = cluster.disk_bytes("raft") as f64 / STORES as f64 / f64::from(1 << 30);
-    let start = restart(&mut cluster, &stored, &format!("{log:.2} GiB of Raft log")).await?;
+    let start =
+        restart(&mut cluster, &stored, &format!("1 GiB of data, {log:.2} GiB of Raft log")).await?;
     let (what, ratio) = ("puts during compaction: p99 relative to baseline", disturbance.p99_ratio);
     let worst = "puts during compaction: worst second relative to request rate";
     Ok(vec![
