@@ -43,7 +43,7 @@ pub(crate) struct OpenSegment {
     pub(crate) footer: Vec<u8>,
 }
 
-/// The write buffer is freed after use if its capacity exceeds this.
+/// A write buffer with a larger capacity is freed as soon as a write group uses little of it.
 const BUFFER_RETAINED_BYTES_MAX: usize = 4 << 20;
 
 /// The maximum number of full segments waiting to be sealed. If `maintain` is not called often
@@ -119,7 +119,7 @@ impl RaftLogWriter {
         let open = self.open.as_mut().expect("active segment should be open");
         let buffer = &mut self.buffer;
         buffer.clear();
-        buffer.reserve(group.size().group_bytes() as usize);
+        buffer.reserve_exact(group.size().group_bytes() as usize + PAGE_BYTES as usize);
         buffer.resize(FRAME_BYTES, 0);
         for (kind, data) in &group.blob {
             buffer.push(*kind);
@@ -172,7 +172,7 @@ impl RaftLogWriter {
         open.end = end;
         open.last_number = group.number;
         format::put_footer_group(&mut open.footer, group.offset, &group.digest);
-        if BUFFER_RETAINED_BYTES_MAX < buffer.capacity() {
+        if BUFFER_RETAINED_BYTES_MAX.max(4 * buffer.len()) < buffer.capacity() {
             *buffer = Vec::new();
         }
         Ok(())

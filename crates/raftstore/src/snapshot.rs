@@ -315,19 +315,24 @@ impl FileName {
 
 /// Builds a chunk record from pairs of one column family.
 struct Chunk {
-    cf: Cf,
-    pairs: Writer,
+    payload: Writer,
     count: u32,
     bytes: usize,
 }
 
 impl Chunk {
+    /// The position of the pair count in the payload.
+    const COUNT: std::ops::Range<usize> = 2..6;
+
     fn new(cf: Cf) -> Chunk {
-        Chunk { cf, pairs: Writer::new(), count: 0, bytes: 0 }
+        // Leave room for the length fields and the last pair, to avoid a reallocation.
+        let mut payload = Writer::with_capacity(CHUNK_BYTES + CHUNK_BYTES / 4);
+        payload.u8(CHUNK).u8(cf.to_byte()).u32(0);
+        Chunk { payload, count: 0, bytes: 0 }
     }
 
     fn push(&mut self, key: &[u8], value: &[u8]) {
-        self.pairs.bytes(key).bytes(value);
+        self.payload.bytes(key).bytes(value);
         self.count += 1;
         self.bytes += key.len() + value.len();
     }
@@ -337,8 +342,8 @@ impl Chunk {
     }
 
     fn finish(mut self) -> Vec<u8> {
-        let mut payload = Writer::new().u8(CHUNK).u8(self.cf.to_byte()).u32(self.count).finish();
-        payload.extend_from_slice(&self.pairs.finish());
+        let mut payload = self.payload.finish();
+        payload[Chunk::COUNT].copy_from_slice(&self.count.to_be_bytes());
         payload
     }
 }
@@ -444,7 +449,8 @@ impl SnapshotSource for FileSource {
                 let count = reader.u32()?;
                 let mut pairs = Vec::new();
                 for _ in 0..count {
-                    let (key, value) = (reader.owned()?, reader.owned()?);
+                    let key = payload.slice_ref(reader.bytes()?);
+                    let value = payload.slice_ref(reader.bytes()?);
                     let last = self.last.replace((cf, key.clone()));
                     if last.is_some_and(|last| (cf, &key) <= (last.0, &last.1)) {
                         return Err(DecodeError::Invalid("key order"));

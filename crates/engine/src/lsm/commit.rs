@@ -149,7 +149,7 @@ impl Core {
         conflicts: &mut Option<Vec<KeyRange>>,
         slices: Vec<Slice>,
     ) -> Result<()> {
-        let bytes_min = self.files.options.sst_bytes / 32;
+        let bytes_min = self.files.options.sst_bytes / 64;
         let filled = runs.add(slices, bytes_min, self.has_slices.load(Ordering::Relaxed))?;
         conflicts.iter_mut().for_each(|conflicts| conflicts.extend_from_slice(&filled));
         Ok(())

@@ -34,6 +34,9 @@ const TIER_RUNS_MIN: usize = 4;
 /// The number of adjacent small slices in the bottom run that are rewritten as one.
 const SMALL_SLICES_MIN: usize = 8;
 
+/// The factor by which a slice that shares its SST counts as larger than it is.
+const SHARED_SLICE_FACTOR: u64 = 16;
+
 /// The maximum number of runs that a tier compaction chooses from.
 const TIER_RUNS_MAX: usize = 32;
 
@@ -296,8 +299,12 @@ impl Planner {
     /// Finds adjacent slices in the bottom run that are small enough to share one SST.
     fn plan_small_slices(&self, runs: &Runs) -> Result<Option<Job>> {
         let bottom = runs.bottom();
-        let sizes = bottom.slices.iter().map(|slice| Ok(slice.size(&KeyRange::all())?.bytes));
-        let sizes = sizes.collect::<Result<Vec<u64>>>()?;
+        // A slice of a larger SST costs no file of its own, so it must be much smaller to count.
+        let weight = |slice: &Slice| {
+            Ok((SHARED_SLICE_FACTOR * slice.size(&KeyRange::all())?.bytes)
+                .min(slice.table.size().bytes))
+        };
+        let sizes = bottom.slices.iter().map(weight).collect::<Result<Vec<u64>>>()?;
         Ok((0..sizes.len()).find_map(|start| {
             let count = count_fitting(sizes[start..].iter().copied(), self.options.sst_bytes);
             let slices = &bottom.slices[start..start + count];
