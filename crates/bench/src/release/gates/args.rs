@@ -49,8 +49,7 @@ pub(crate) enum Stage {
     Regions,
     /// Resource usage and restart time with 10,000 idle regions (gates G17, G18 and G26).
     Idle,
-    /// Put latency while compacting 1 GiB, and restart time with that data (gates G20 and
-    /// G26).
+    /// Put latency while compacting 1 GiB, and restart time with that data (gates G20 and G26).
     Data,
     /// Speed of moving a 1 GiB replica to a new store (gate G27).
     Replica,
