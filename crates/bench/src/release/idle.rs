@@ -193,8 +193,14 @@ mod tests {
 
     #[tokio::test(flavor = "local")]
     async fn sleeping_process_uses_little_cpu() {
-        let length = Duration::from_millis(20);
-        assert!(cpu(sample_usage(&[std::process::id()], length).await, length) < 2.0);
+        // Measure a child that waits for input, because other tests keep this process busy.
+        let mut command = std::process::Command::new("cat");
+        let mut child = command.stdin(std::process::Stdio::piped()).spawn().unwrap();
+        let length = Duration::from_millis(100);
+        let usage = sample_usage(&[child.id()], length).await;
+        // Waiting closes the child's input, which ends it.
+        child.wait().unwrap();
+        assert!(usage.is_some() && cpu(usage, length) < 0.5);
         assert_eq!(cpu(None, length), 0.0);
     }
 }
