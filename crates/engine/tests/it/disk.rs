@@ -188,9 +188,9 @@ macro_rules! disk_tests {
             fn corrupt_block_poisons_engine() {
                 let (dir, open) = setup($kind);
                 let copy = killed_after(60, true, dir.path(), &open);
-                // Leave the locks intact, because the write buffer reads them when it opens.
-                let is_lock = |path: &PathBuf| path.parent().unwrap().ends_with("lock");
-                for table in files(&copy).into_iter().filter($table).filter(|path| !is_lock(path)) {
+                let engine = open(&copy).unwrap();
+                let old = engine.snapshot().unwrap();
+                for table in files(&copy).into_iter().filter($table) {
                     change(&table, |bytes| {
                         let values = (40..bytes.len().saturating_sub(40))
                             .filter(|&i| {
@@ -200,10 +200,10 @@ macro_rules! disk_tests {
                         values.into_iter().for_each(|i| bytes[i] ^= 1);
                     });
                 }
-                let engine = open(&copy).unwrap();
-                let old = engine.snapshot().unwrap();
                 let error = count_numbered(&*engine).unwrap_err();
-                assert!(matches!(error, Error::Corrupt { .. }), "{error}");
+                // A compaction thread may read the block first, and poison the engine.
+                let cause = if let Error::Poisoned { cause } = &error { cause } else { &error };
+                assert!(matches!(cause, Error::Corrupt { .. }), "{error}");
                 disk::assert_poisoned(&*engine);
                 assert!(matches!(
                     old.get(ColumnFamily::Default, b"k"),
