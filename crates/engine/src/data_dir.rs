@@ -56,7 +56,7 @@ const NO_ENGINE: u8 = 0xFF;
 
 /// The file names that a directory without a `FORMAT` file may contain and still count as empty. An
 /// interrupted initialization may have left these files, and the file system creates `lost+found`.
-const LEFTOVER_NAMES: [&str; 9] = [
+const LEFTOVER_NAMES: [&str; 10] = [
     LOCK_FILE,
     "FORMAT.tmp",
     "engine",
@@ -65,6 +65,7 @@ const LEFTOVER_NAMES: [&str; 9] = [
     "LOG-",
     "SNAPSHOT",
     "ADDRESS",
+    "RESERVE",
     "lost+found",
 ];
 

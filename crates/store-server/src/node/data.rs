@@ -197,6 +197,9 @@ async fn open_engine(
     let (fs, engine_path) = (process.fs.clone(), path.join("engine"));
     let (locked, engine) = blocking(move || {
         let locked = LockedDir::lock(fs, &path)?;
+        if !locked.is_new() {
+            disk::prepare_reserve(&path, disk::space(&path).1);
+        }
         Ok::<_, StartError>((locked, engine::open(kind, &engine_path, &options)?))
     })
     .await?;
@@ -208,6 +211,7 @@ async fn open_engine(
         let (fs, created) = (process.fs.clone(), Arc::clone(&engine));
         let dir = blocking(move || {
             let dir = locked.create(identity)?;
+            disk::prepare_reserve(dir.path(), disk::space(dir.path()).1);
             if !allow_rollback {
                 dir.finalize_upgrade(&*fs, &*created)?;
             }

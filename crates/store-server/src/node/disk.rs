@@ -24,6 +24,22 @@ const HEADROOM_MAX: u64 = 4 << 30;
 /// flapping when the free space is close to a threshold.
 const HYSTERESIS_BYTES: u64 = limits::DISK_RESERVE_BYTES / 8;
 
+/// The name and size of a file that holds disk space for the store's next start.
+const RESERVE_FILE: &str = "RESERVE";
+const RESERVE_FILE_BYTES: usize = 1 << 20;
+
+/// Deletes the reserve file in the data directory `dir` if the disk is full, and creates it
+/// otherwise. Every start writes a few small files, which must also fit on a full disk. Errors are
+/// ignored, because the store works without the file.
+pub(crate) fn prepare_reserve(dir: &Path, available: u64) {
+    let path = dir.join(RESERVE_FILE);
+    if available < RESERVE_FILE_BYTES as u64 {
+        let _ = std::fs::remove_file(path);
+    } else if limits::DISK_LAST_RESERVE_BYTES <= available && !path.exists() {
+        let _ = std::fs::write(path, vec![0; RESERVE_FILE_BYTES]);
+    }
+}
+
 /// Returns a callback that checks the free space on the disk that holds `path`. The callback logs
 /// level changes, and asks the engine to reclaim space while space is low. A disk of unknown
 /// capacity is assumed to have enough space.
@@ -104,5 +120,16 @@ mod tests {
             last = space_level(free * MIB, 100 * MIB, last);
             assert_eq!(last, expected, "{free} MiB free");
         }
+    }
+
+    #[test]
+    fn reserve_file_is_released_on_full_disk() {
+        let dir = tempfile::tempdir().unwrap();
+        let exists_after = |available| {
+            prepare_reserve(dir.path(), available);
+            dir.path().join(RESERVE_FILE).exists()
+        };
+        let available = [1 << 30, 2 << 20, 0, 2 << 20, 1 << 30];
+        assert_eq!(available.map(exists_after), [true, true, false, false, true]);
     }
 }
