@@ -28,6 +28,8 @@ pub(crate) struct ScanBatch {
     pub(crate) expired: Vec<(Cf, Bytes)>,
     /// The number of keys examined.
     pub(crate) examined: usize,
+    /// The earliest expiry time among the examined keys that have not expired yet.
+    pub(crate) next_expiry_ms: Option<u64>,
     /// Where to resume, or `None` if the scan has reached the end of the range.
     pub(crate) next: Option<Cursor>,
 }
@@ -69,12 +71,13 @@ pub(crate) fn find_expired(
             }
             batch.examined += 1;
             let parts = value::decode(layout.api(), iter.value());
-            if parts
-                .map_err(|error| value::corruption_error(cf, iter.key(), error))?
-                .is_expired(now_ms)
-            {
+            let parts = parts.map_err(|error| value::corruption_error(cf, iter.key(), error))?;
+            if parts.is_expired(now_ms) {
                 removed_bytes += iter.key().len();
                 batch.expired.push((cf, iter.key_bytes()));
+            } else {
+                let expiries = batch.next_expiry_ms.into_iter().chain(parts.expire_at_ms);
+                batch.next_expiry_ms = expiries.min();
             }
             valid = iter.next()?;
         }

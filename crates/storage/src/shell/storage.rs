@@ -3,7 +3,10 @@
 
 use std::{
     fmt,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
 use engine::{Engine, Snapshot};
@@ -67,6 +70,9 @@ pub(super) struct Inner {
     executor: Executor,
     /// Where the TTL sweep resumes: a region's start key and a position within that region.
     sweep: Mutex<Option<(Bytes, Option<Cursor>)>>,
+    /// The earliest expiry time that a write or the current TTL sweep has seen since that sweep
+    /// started, or `u64::MAX`.
+    next_expiry_ms: AtomicU64,
 }
 
 /// The leader's applied state, against which a transactional command is evaluated.
@@ -139,6 +145,7 @@ impl Storage {
             key_mode_pinner: options.key_mode_pinner,
             executor: Executor::new(concurrency, options.timestamps, safe_point, seen_before),
             sweep: Mutex::new(None),
+            next_expiry_ms: AtomicU64::new(u64::MAX),
         };
         Storage { inner: Arc::new(inner) }
     }
@@ -273,6 +280,7 @@ impl Storage {
         ttl_s: u64,
     ) -> Proposal<()> {
         let now_ms = self.inner.now_ms();
+        self.inner.note_ttls(&[ttl_s], now_ms);
         self.write(|checks| checks.put(ctx, cf, KvPair { key, value }, ttl_s, now_ms))
     }
 
@@ -286,6 +294,7 @@ impl Storage {
         ttls: &[u64],
     ) -> Proposal<()> {
         let now_ms = self.inner.now_ms();
+        self.inner.note_ttls(ttls, now_ms);
         self.write(|checks| checks.batch_put(ctx, cf, pairs, ttls, now_ms))
     }
 
@@ -331,6 +340,7 @@ impl Storage {
         ttl_s: u64,
     ) -> Proposal<Swapped> {
         let now_ms = self.inner.now_ms();
+        self.inner.note_ttls(&[ttl_s], now_ms);
         self.write(|checks| checks.compare_and_swap(ctx, cf, key, expected, new, ttl_s, now_ms))
     }
 
@@ -349,12 +359,21 @@ impl Storage {
         }
     }
 
+    /// Returns true if a key that this store has written or swept has expired since the last sweep
+    /// started. The store does not know about other keys, for example after a restart.
+    pub fn has_expired_keys(&self) -> bool {
+        self.inner.next_expiry_ms.load(Ordering::Relaxed) <= self.inner.now_ms()
+    }
+
     /// Examines up to `keys_max` keys and deletes those that have expired. Call this method
     /// periodically; each call resumes where the previous call stopped. It scans on the calling
     /// thread and waits for one write per region. Does nothing in API mode v1.
     pub async fn sweep_expired(&self, keys_max: usize) -> Result<Sweep> {
         if !self.inner.ident.api.has_ttl() {
             return Ok(Sweep { finished: true, ..Sweep::default() });
+        }
+        if self.inner.sweep_cursor().is_none() {
+            self.inner.next_expiry_ms.store(u64::MAX, Ordering::Relaxed);
         }
         let mut sweep = Sweep::default();
         while !sweep.finished && self.sweep_region(keys_max, &mut sweep).await? {}
@@ -387,6 +406,7 @@ impl Storage {
             )
             .inspect_err(|error| inner.on_engine_error(error))?
         };
+        inner.next_expiry_ms.fetch_min(batch.next_expiry_ms.unwrap_or(u64::MAX), Ordering::Relaxed);
         let reached_region_end = batch.next.is_none();
         let next = match batch.next {
             Some(next) => Some((region.range.start.clone(), Some(next))),
@@ -441,6 +461,15 @@ impl Inner {
 
     pub(super) fn checks(&self) -> &Checks {
         &self.checks
+    }
+
+    /// Records the expiry times of a write, for [`Storage::has_expired_keys`].
+    fn note_ttls(&self, ttls_s: &[u64], now_ms: u64) {
+        if let Some(at) =
+            ttls_s.iter().filter_map(|ttl_s| crate::value::expire_at_ms(now_ms, *ttl_s)).min()
+        {
+            self.next_expiry_ms.fetch_min(at, Ordering::Relaxed);
+        }
     }
 
     pub(super) fn on_engine_error(&self, error: &engine::Error) {

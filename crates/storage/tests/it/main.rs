@@ -5,6 +5,7 @@
 runtime::intercept_disk_io!();
 
 mod crash;
+mod expiry;
 mod failing_disk;
 mod faults;
 mod golden;

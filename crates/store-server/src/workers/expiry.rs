@@ -8,15 +8,29 @@ use storage::Storage;
 /// The number of keys scanned per step before yielding to other tasks.
 const SWEEP_KEYS: usize = 4096;
 
-/// Scans for expired keys every `interval` and deletes them in batches. Runs until the process
-/// drains.
+/// How often to check whether a known key has expired.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A sweep that starts early waits this many times as long as the previous sweep took. Early sweeps
+/// then use at most 2% of a core, however much data the store has.
+const REST_FACTOR: u32 = 50;
+
+/// Scans for expired keys and deletes them in batches. A sweep starts every `interval`, or earlier
+/// once a key is known to have expired. Runs until the process drains.
 pub(crate) async fn run(storage: Storage, interval: Duration, process: Process) {
-    let mut tick = timer::ticks(interval);
+    let (mut tick, mut check) = (timer::ticks(interval), timer::ticks(CHECK_INTERVAL));
+    let mut rest_until = Duration::ZERO;
     loop {
         tokio::select! {
             _ = tick.tick() => {}
+            _ = check.tick() => {
+                if process.clock.monotonic() < rest_until || !storage.has_expired_keys() {
+                    continue;
+                }
+            }
             () = listen::until_draining(process.phase()) => return,
         }
+        let started_at = process.clock.monotonic();
         loop {
             match storage.sweep_expired(SWEEP_KEYS).await {
                 Ok(step) if step.finished => break,
@@ -30,5 +44,7 @@ pub(crate) async fn run(storage: Storage, interval: Duration, process: Process) 
                 return;
             }
         }
+        let now = process.clock.monotonic();
+        rest_until = now + REST_FACTOR * now.saturating_sub(started_at);
     }
 }
