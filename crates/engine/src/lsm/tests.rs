@@ -365,14 +365,19 @@ fn flush_waits_for_one_step_per_excess_run() {
         fixture.put_random(3_000);
     }
     let core = &*fixture.lsm.core;
+    let steps_before = core.compactor.steps(CF);
     std::thread::scope(|scope| {
-        let flush = scope.spawn(|| core.wait_for_compactions().unwrap());
+        let flush = scope.spawn(|| {
+            core.wait_for_compactions().unwrap();
+            (core.compactor.steps(CF), core.version()[CF as usize].upper().len())
+        });
         // A stalled flush counts steps from its own start, so step until it resumes.
         while !flush.is_finished() {
             core.compact_each_cf(Load::Busy).unwrap();
         }
+        let (steps, upper_runs) = flush.join().unwrap();
+        assert!(steps_before < steps || upper_runs < 23, "the flush did not wait");
     });
-    assert!(0 < core.compactor.steps(CF));
 }
 
 /// Writes one pair with a value of `bytes` bytes, or deletes the key.
