@@ -143,7 +143,7 @@ pub const STREAM_RESPONSE_BYTES_MAX: usize = MIB;
 #[deprecated(note = "renamed to `STREAM_RESPONSE_BYTES_MAX`")]
 pub const STREAM_ANSWER_BYTES_MAX: usize = STREAM_RESPONSE_BYTES_MAX;
 
-/// The batch size for range deletions on an engine without range tombstones.
+/// Unused, because range deletions are no longer batched. Kept for programs that refer to it.
 pub const DELETE_RANGE_BATCH_BYTES: usize = 4 * MIB;
 
 /// The maximum number of timestamps per TSO request, which is one millisecond's worth. The logical
