@@ -341,6 +341,15 @@ settings! {
         /// `coprocessor.region-max-keys`, the default is two thirds of that number instead.
         region_split_keys "coprocessor.region-split-keys": usize = 960_000;
     }
+    /// Load-based splitting of regions that stay busy for 10 seconds.
+    split: SplitSettings {
+        /// A region is split when it serves more than this many requests per second. 0 disables
+        /// this check.
+        qps_threshold "split.qps-threshold": usize = 3000;
+        /// A region is split when it reads and writes more than this many bytes per second. 0
+        /// disables this check.
+        byte_threshold "split.byte-threshold": ByteSize = ByteSize::mib(30);
+    }
     /// The thread pool for long-running reads. The pool's threads have a lower priority than all
     /// other threads in the process.
     readpool: ReadPoolSettings {
@@ -352,6 +361,11 @@ settings! {
     }
     /// MVCC garbage collection of transactional data.
     gc: GcSettings {
+        /// How long old MVCC versions are kept. The scheduler periodically resolves older locks and
+        /// advances the GC safe point, after which reads at older timestamps fail. 0s disables
+        /// this, so that only TiDB or the application advances the safe point. Set it on the
+        /// schedulers.
+        life_time "gc.life-time": Duration = Duration::ZERO;
         /// How often a store polls the scheduler for the GC safe point. When the safe point
         /// advances, the store deletes the MVCC versions that are no longer visible to reads at or
         /// after the safe point.

@@ -113,6 +113,7 @@ pub fn execute(
             Ok(())
         }
         Instruction::Split { .. } => Err("splits are not supported by this model"),
+        Instruction::Merge { .. } => Err("merges are not supported by this model"),
     };
     let leader = info.leader.map(|leader| leader.id);
     info.leader = info.region.peers.iter().find(|peer| Some(peer.id) == leader).copied();

@@ -11,6 +11,7 @@
 //! | 2 | store incarnations ([`crate::RegistrationState`]), persisted timestamp high-water marks ([`crate::Seen`]), clock correction |
 //! | 3 | multiple scheduler members, keyspaces |
 //! | 4 | the default engine's own manifest (data directory format 3) |
+//! | 5 | region merge |
 //!
 //! Add a format change to the newest level if that level has not been released yet. If it has been
 //! released, create a new level.
@@ -32,8 +33,11 @@ impl FeatureLevel {
     /// level.
     pub const FIRST: FeatureLevel = FeatureLevel(1);
 
+    /// The level that adds the log entries, messages and region states of a region merge.
+    pub const REGION_MERGE: FeatureLevel = FeatureLevel(5);
+
     /// The highest level that this binary supports.
-    pub const NEWEST: FeatureLevel = FeatureLevel(4);
+    pub const NEWEST: FeatureLevel = FeatureLevel(5);
 
     /// Converts a level from the wire, where 0 means that the sender did not report one.
     pub fn from_wire(number: u32) -> FeatureLevel {

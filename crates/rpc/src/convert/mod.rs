@@ -131,6 +131,11 @@ pub fn operator_step_to_proto(step: DispatchedStep) -> pdpb::RegionHeartbeatResp
             };
             response.split_region = Some(pdpb::SplitRegion { policy: policy.into(), keys });
         }
+        // PD sends this message to the region that disappears. Here the surviving region receives
+        // it, so the `target` field holds the region that disappears.
+        Instruction::Merge { source } => {
+            response.merge = Some(pdpb::Merge { target: Some(region_to_proto(&source)) });
+        }
     }
     response
 }
@@ -145,6 +150,8 @@ pub fn operator_step(response: pdpb::RegionHeartbeatResponse) -> Option<Dispatch
         Instruction::ChangePeers(changes)
     } else if let Some(transfer) = &response.transfer_leader {
         Instruction::TransferLeader { to: peer(transfer.peer.as_ref()?) }
+    } else if let Some(merge) = response.merge {
+        Instruction::Merge { source: region(merge.target?) }
     } else {
         let split = response.split_region?;
         let keys = match split.policy() {

@@ -130,6 +130,12 @@ pub enum Instruction {
         /// The split keys in their stored encoding. If empty, the region is split in half.
         keys: Vec<Bytes>,
     },
+    /// Merges the region's right neighbour into the region.
+    Merge {
+        /// The right neighbour, which ceases to exist. Its peers must be on the same stores as the
+        /// region's peers.
+        source: types::Region,
+    },
 }
 
 /// An idempotent change to one peer.

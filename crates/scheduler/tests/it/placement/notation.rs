@@ -108,6 +108,7 @@ pub(crate) fn format_step(step: &DispatchedStep) -> String {
             let keys: Vec<String> = keys.iter().map(|bytes| key::display(bytes)).collect();
             format!("split at [{}]", keys.join(", "))
         }
+        Instruction::Merge { source } => format!("merge region {} {}", source.id, source.epoch),
     };
     format!("→ {}@{} region {region} {epoch}: {action}", leader.id, leader.store_id)
 }
