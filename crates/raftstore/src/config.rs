@@ -33,8 +33,14 @@ pub struct StoreConfig {
     pub report_ticks: u32,
     /// The number of ticks without a response after which the leader reports a peer as down.
     pub down_ticks: u64,
-    /// The interval between split checks, in ticks. 0 disables periodic split checks.
+    /// The interval between split checks, in ticks. 0 disables automatic splits.
     pub split_check_ticks: u32,
+    /// The maximum interval at which changed regions are queued for a measurement, in ticks. It
+    /// also applies if automatic splits are disabled.
+    pub measure_ticks: u32,
+    /// The average number of bytes per tick that the store may scan to measure regions urgently.
+    /// Other scans get an additional sixteenth of this budget.
+    pub scan_bytes_per_tick: u64,
     /// The size and key count thresholds for splitting a region.
     pub split: SplitLimits,
     /// The maximum number of concurrent split checks. Further checks are queued.
@@ -91,6 +97,9 @@ impl StoreConfig {
             report_ticks: 600,
             down_ticks: 20,
             split_check_ticks: 100,
+            measure_ticks: 100,
+            // 16 MiB per second takes about 4% of a core with pairs of 100 bytes.
+            scan_bytes_per_tick: (16 << 20) / 10,
             split: SplitLimits::default(),
             split_checks_max: 8,
             snapshots_generating_max: 4,

@@ -61,6 +61,9 @@ pub enum Input<A> {
         /// The region's approximate size and split keys.
         found: SplitCheck,
     },
+    /// The data in this range was deleted from the engine without a Raft entry, so the regions that
+    /// overlap the range must be measured again.
+    RangeDestroyed(KeyRange),
     /// The free disk space level has changed. The level only restricts write requests to leaders on
     /// this store. Reads, admin commands and replication to followers continue at any level.
     DiskSpace(DiskSpace),

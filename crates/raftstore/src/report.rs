@@ -15,8 +15,9 @@ pub struct RegionReport {
     pub down_peers: Vec<(Peer, u64)>,
     /// Voters and learners that need a snapshot or lag far behind the leader.
     pub pending_peers: Vec<Peer>,
-    /// The approximate size of the region's keys and values in bytes, or 0 if unknown.
+    /// The approximate size of the region's keys and values in bytes. It is 0 if unknown, and 1 if
+    /// the region is empty.
     pub approximate_size: u64,
-    /// The approximate number of keys, or 0 if unknown.
+    /// The approximate number of keys, or 0 if the size is unknown.
     pub approximate_keys: u64,
 }

@@ -3,7 +3,8 @@
 //! [`check`] can scan a lot of data, so it runs as a background job. A small region is scanned in
 //! full. For a larger region, the check scans the start of the range and then asks the engine for a
 //! size estimate. The scan continues only if the estimate reaches the limits. The
-//! split keys are chosen to yield regions of the target size.
+//! split keys are chosen to yield regions of the target size. [`scan`] always reads the whole
+//! region, so its result is exact.
 //!
 //! With [`KeyEncoding::Encoded`], a split never separates the MVCC versions of a user key, in any
 //! column family.
@@ -37,6 +38,16 @@ pub struct SplitLimits {
     pub split_keys: u64,
 }
 
+impl SplitLimits {
+    /// Limits that no region reaches.
+    const NONE: SplitLimits = SplitLimits {
+        max_bytes: u64::MAX,
+        split_bytes: u64::MAX,
+        max_keys: u64::MAX,
+        split_keys: u64::MAX,
+    };
+}
+
 impl Default for SplitLimits {
     /// Returns TiKV's default limits.
     fn default() -> SplitLimits {
@@ -64,6 +75,8 @@ pub enum KeyEncoding {
 pub enum SplitCheckKind {
     /// Checks the region against the limits, and finds split keys if it exceeds them ([`check`]).
     Limits,
+    /// Like `Limits`, but measures the region exactly ([`scan`]).
+    Scan,
     /// Finds the region's middle key ([`halve`]).
     Half,
 }
@@ -76,6 +89,9 @@ pub struct SplitCheck {
     pub size: u64,
     /// The approximate number of keys, or 0 if the region is empty or was not measured.
     pub keys: u64,
+    /// Whether the size is the engine's estimate, which includes data that awaits compaction. The
+    /// key count is then extrapolated from the start of the region.
+    pub is_estimate: bool,
     /// The split keys, in ascending order and strictly inside the region.
     pub split_keys: Vec<Bytes>,
 }
@@ -91,6 +107,8 @@ pub struct SplitJob {
     pub range: KeyRange,
     /// The kind of check.
     pub kind: SplitCheckKind,
+    /// Whether the split limits apply. They do not if automatic splits are disabled.
+    pub has_limits: bool,
 }
 
 impl SplitJob {
@@ -104,7 +122,9 @@ impl SplitJob {
         limits: &SplitLimits,
         encoding: KeyEncoding,
     ) -> Result<SplitCheck> {
+        let limits = if self.has_limits { limits } else { &SplitLimits::NONE };
         match self.kind {
+            SplitCheckKind::Scan => scan(engine, &self.range, limits, encoding),
             SplitCheckKind::Limits => check(engine, &self.range, limits, encoding),
             SplitCheckKind::Half => halve(engine, &self.range, encoding),
         }
@@ -121,6 +141,29 @@ pub fn check(
     limits: &SplitLimits,
     encoding: KeyEncoding,
 ) -> Result<SplitCheck> {
+    measure(engine, range, limits, encoding, ESTIMATE_AFTER_BYTES)
+}
+
+/// Like [`check`], but reads all data in `range` instead of using the engine's estimate.
+///
+/// # Errors
+/// Returns an error if the engine fails.
+pub fn scan(
+    engine: &dyn Engine,
+    range: &KeyRange,
+    limits: &SplitLimits,
+    encoding: KeyEncoding,
+) -> Result<SplitCheck> {
+    measure(engine, range, limits, encoding, u64::MAX)
+}
+
+fn measure(
+    engine: &dyn Engine,
+    range: &KeyRange,
+    limits: &SplitLimits,
+    encoding: KeyEncoding,
+    estimate_after_bytes: u64,
+) -> Result<SplitCheck> {
     let mut cursor = Cursor::new(&*engine.snapshot()?, range)?;
     let mut finder = SplitKeyFinder::new(range, limits, encoding);
     let (mut has_estimated, mut next_snapshot_at) = (false, BYTES_PER_SNAPSHOT);
@@ -136,7 +179,7 @@ pub fn check(
         }
         finder.add(key, bytes);
         cursor.next()?;
-        if !has_estimated && ESTIMATE_AFTER_BYTES <= finder.size {
+        if !has_estimated && estimate_after_bytes <= finder.size {
             has_estimated = true;
             let mut size = 0;
             for cf in Cf::ALL {
@@ -149,7 +192,7 @@ pub fn check(
             // further. The key count is extrapolated from the start of the range, so it gets a
             // margin.
             if size < limits.max_bytes && keys < limits.max_keys / 3 * 2 {
-                return Ok(SplitCheck { size, keys, split_keys: Vec::new() });
+                return Ok(SplitCheck { size, keys, is_estimate: true, split_keys: Vec::new() });
             }
         }
     }
@@ -261,7 +304,12 @@ impl<'a> SplitKeyFinder<'a> {
         if !is_large(self.size, self.keys) {
             self.candidates.clear();
         }
-        SplitCheck { size: self.size, keys: self.keys, split_keys: self.candidates }
+        SplitCheck {
+            size: self.size,
+            keys: self.keys,
+            is_estimate: false,
+            split_keys: self.candidates,
+        }
     }
 }
 

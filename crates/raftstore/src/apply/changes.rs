@@ -3,8 +3,38 @@
 use engine::{ColumnFamily, Engine, WriteBatch};
 use types::{Bytes, Cf, Modify, RegionId, TimeStamp};
 
-use super::Written;
 use crate::state::{self, ApplyState};
+
+/// The amount of data that applied entries have written and deleted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Written {
+    /// The size of the keys and values of all puts. This is an upper bound on the region's growth.
+    pub bytes: u64,
+    /// The number of puts.
+    pub keys: u64,
+    /// The number of point deletes.
+    pub deletes: u64,
+    /// The size of the keys of all point deletes.
+    pub deleted_key_bytes: u64,
+    /// The number of range deletes.
+    pub range_deletes: u64,
+    /// The number of puts in the lock column family. They are included in `keys`.
+    pub lock_puts: u64,
+    /// The number of point deletes in the lock column family. They are included in `deletes`.
+    pub lock_deletes: u64,
+}
+
+impl std::ops::AddAssign for Written {
+    fn add_assign(&mut self, other: Written) {
+        self.bytes += other.bytes;
+        self.keys += other.keys;
+        self.deletes += other.deletes;
+        self.deleted_key_bytes += other.deleted_key_bytes;
+        self.range_deletes += other.range_deletes;
+        self.lock_puts += other.lock_puts;
+        self.lock_deletes += other.lock_deletes;
+    }
+}
 
 /// Collects the writes of one command, which take effect together.
 pub struct Changes<'a> {
@@ -85,11 +115,19 @@ impl<'a> Changes<'a> {
         for change in pending {
             match change {
                 Modify::Put { cf, key, value } => {
-                    written += Written { bytes: (key.len() + value.len()) as u64, keys: 1 };
+                    written.bytes += (key.len() + value.len()) as u64;
+                    written.keys += 1;
+                    written.lock_puts += u64::from(cf == Cf::Lock);
                     self.batch.put(cf, key, value);
                 }
-                Modify::Delete { cf, key } => self.batch.delete(cf, key),
+                Modify::Delete { cf, key } => {
+                    written.deleted_key_bytes += key.len() as u64;
+                    written.deletes += 1;
+                    written.lock_deletes += u64::from(cf == Cf::Lock);
+                    self.batch.delete(cf, key);
+                }
                 Modify::DeleteRange { cf, range } => {
+                    written.range_deletes += 1;
                     if !self.batch.is_empty() {
                         self.engine.write(std::mem::take(self.batch))?;
                     }

@@ -31,7 +31,7 @@ use crate::{
     state::{self, ApplyState, PeerState, RegionState},
 };
 
-pub use changes::Changes;
+pub use changes::{Changes, Written};
 pub(crate) use region::AppliedRegion;
 
 /// The replicated state machine that interprets write commands. `storage` implements it for raw and
@@ -150,22 +150,6 @@ impl<A> Applied<A> {
     ) -> Self {
         let (results, written) = (Vec::new(), Written::default());
         Applied { region_id, peer_id, state, results, effects: vec![effect], written }
-    }
-}
-
-/// The amount of data written by puts. This is an upper bound on the region's growth.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Written {
-    /// The size of the keys and values in bytes.
-    pub bytes: u64,
-    /// The number of key/value pairs.
-    pub keys: u64,
-}
-
-impl std::ops::AddAssign for Written {
-    fn add_assign(&mut self, other: Written) {
-        self.bytes += other.bytes;
-        self.keys += other.keys;
     }
 }
 

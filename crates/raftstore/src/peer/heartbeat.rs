@@ -9,6 +9,12 @@ use crate::{config::StoreConfig, report::RegionReport};
 #[derive(Debug, Default)]
 pub(super) struct LastHeartbeat {
     term: u64,
+    /// `None` if all peers were healthy. The box keeps an idle peer small.
+    unhealthy: Option<Box<Unhealthy>>,
+}
+
+#[derive(Debug)]
+struct Unhealthy {
     pending: Box<[PeerId]>,
     down: Box<[PeerId]>,
 }
@@ -31,8 +37,10 @@ impl Peer {
             approximate_size: self.size.bytes,
             approximate_keys: self.size.keys,
         };
-        let down = down.into_iter().map(|(id, _)| id).collect();
-        self.last_heartbeat = LastHeartbeat { term: report.term, pending, down };
+        let down: Box<[PeerId]> = down.into_iter().map(|(id, _)| id).collect();
+        let is_healthy = pending.is_empty() && down.is_empty();
+        let unhealthy = (!is_healthy).then(|| Box::new(Unhealthy { pending, down }));
+        self.last_heartbeat = LastHeartbeat { term: report.term, unhealthy };
         report
     }
 
@@ -43,10 +51,13 @@ impl Peer {
 
     /// Returns whether the pending or down peers differ from those in the last heartbeat.
     pub(crate) fn is_heartbeat_stale(&self, config: &StoreConfig) -> bool {
-        let last = &self.last_heartbeat;
+        let (last_pending, last_down) = match &self.last_heartbeat.unhealthy {
+            Some(last) => (&last.pending[..], &last.down[..]),
+            None => (&[][..], &[][..]),
+        };
         self.has_reported_term()
-            && (!pending(config, self).eq(last.pending.iter().copied())
-                || !down(config, self).map(|(id, _)| id).eq(last.down.iter().copied()))
+            && (!pending(config, self).eq(last_pending.iter().copied())
+                || !down(config, self).map(|(id, _)| id).eq(last_down.iter().copied()))
     }
 }
 

@@ -10,7 +10,7 @@ mod propose;
 mod read_queue;
 pub(crate) mod ready;
 pub(crate) mod resolved;
-mod size;
+pub(crate) mod size;
 mod snapshot_sender;
 pub(crate) mod view;
 

@@ -1,4 +1,11 @@
-//! The approximate size of a region, and whether the region is due for a split check.
+//! The approximate size of a region, and the decision to measure it again.
+//!
+//! A *check* is cheap, because it trusts the engine's size estimate for a large region. That
+//! estimate includes deleted and overwritten data until a compaction removes the data, and it has
+//! no key count. A *scan* reads the whole region and is exact. Growth triggers a check. Deletions
+//! and estimated results trigger a scan, which `store/scan_queue.rs` rate-limits.
+//!
+//! Followers count their changes too, so a size stays usable across leader changes.
 
 use std::mem;
 
@@ -7,41 +14,121 @@ use crate::{
     split_check::{SplitCheck, SplitCheckKind, SplitLimits},
 };
 
-/// A region is due for another split check once the data written since the last check reaches
-/// `1 / GROWTH_DIVISOR` of the target split size or key count.
-const GROWTH_DIVISOR: u64 = 8;
+/// A region is due for another check once the data written since the last measurement reaches
+/// `1 / CHANGE_DIVISOR` of the target split size or key count. The same fraction of the region's
+/// own size makes a change significant.
+const CHANGE_DIVISOR: u64 = 8;
 
-/// The result of a region's last split check, and the amount of data written since that check.
+/// A region of at most this size is a possible merge candidate, so its size is kept exact. The
+/// value is above the default merge limit of 20 MiB, to allow for estimation errors.
+const SMALL_BYTES_MAX: u64 = 32 << 20;
+
+/// How soon a region needs a scan.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Urgency {
+    /// The size may be slightly wrong.
+    Low,
+    /// The size may be wrong enough to mislead the scheduler.
+    High,
+}
+
+/// The result of a region's last measurement, and the changes since that measurement.
 #[derive(Debug, Default)]
 pub(crate) struct ApproximateSize {
-    /// The size of keys and values in bytes, or 0 if unknown.
+    /// The size of keys and values in bytes. It is 0 if unknown, and 1 for an empty region.
     pub(crate) bytes: u64,
-    /// The number of keys, or 0 if unknown.
+    /// The number of keys. It is meaningful only if the size is known.
     pub(crate) keys: u64,
-    written: Written,
-    /// Whether the last check found the region within the limits.
+    changes: Changes,
+    /// The scan that is still owed for changes before the last check.
+    owed_scan: Option<Urgency>,
+    /// Whether the last measurement found the region within the limits.
     is_within_limits: bool,
     /// The kind of the split check in progress, if any.
     checking: Option<SplitCheckKind>,
+    /// Whether the region's data was replaced during the split check in progress.
+    is_check_stale: bool,
     /// Whether a request to split the region in half is waiting for its split check to start.
     pub(crate) wants_half: bool,
 }
 
+/// The changes since the last measurement started. The counters saturate. They are narrow because
+/// every peer holds them.
+#[derive(Debug, Default)]
+struct Changes {
+    put_bytes: u64,
+    puts: u32,
+    /// The number of deleted records outside the lock column family. A range deletion may have
+    /// deleted everything, so it sets the maximum.
+    deletes: u32,
+    /// Deletes minus puts in the lock column family. Every transaction deletes the locks that it
+    /// wrote, so only a surplus of deletes shrinks the region.
+    net_lock_deletes: i32,
+}
+
 impl ApproximateSize {
+    /// Counts applied changes.
     pub(crate) fn grow(&mut self, written: Written) {
-        self.written += written;
+        let narrow = |count: u64| u32::try_from(count).unwrap_or(u32::MAX);
+        let changes = &mut self.changes;
+        changes.put_bytes = changes.put_bytes.saturating_add(written.bytes);
+        changes.puts = changes.puts.saturating_add(narrow(written.keys));
+        changes.deletes = match written.range_deletes {
+            0 => changes.deletes.saturating_add(narrow(written.deletes - written.lock_deletes)),
+            _ => u32::MAX,
+        };
+        changes.net_lock_deletes = (changes.net_lock_deletes)
+            .saturating_add_unsigned(narrow(written.lock_deletes))
+            .saturating_sub_unsigned(narrow(written.lock_puts));
     }
 
-    /// Returns whether the region may have outgrown the limits.
+    /// Records that an unknown amount of the region's data was deleted without a Raft entry.
+    pub(crate) fn on_range_destroyed(&mut self) {
+        self.changes.deletes = u32::MAX;
+    }
+
+    pub(crate) fn is_known(&self) -> bool {
+        self.bytes != 0
+    }
+
+    /// Returns whether the size is unknown or the region may have outgrown the limits.
     pub(crate) fn is_due(&self, limits: &SplitLimits) -> bool {
         !self.is_within_limits
-            || limits.split_bytes / GROWTH_DIVISOR <= self.written.bytes
-            || limits.split_keys / GROWTH_DIVISOR <= self.written.keys
+            || limits.split_bytes / CHANGE_DIVISOR <= self.changes.put_bytes
+            || limits.split_keys / CHANGE_DIVISOR <= u64::from(self.changes.puts)
     }
 
-    /// Discards the estimate after a split or a snapshot.
+    /// Returns how soon the region needs a scan, or `None` if a scan would not improve the size.
+    pub(crate) fn scan_urgency(&self) -> Option<Urgency> {
+        let urgency = |changed: u64, total: u64| match changed {
+            0 => None,
+            _ if total / CHANGE_DIVISOR <= changed => Some(Urgency::High),
+            _ => Some(Urgency::Low),
+        };
+        let is_small = self.is_known() && self.bytes <= SMALL_BYTES_MAX;
+        let after_puts = urgency(self.changes.put_bytes, self.bytes).filter(|_| is_small);
+        self.owed_scan.max(after_puts).max(urgency(self.deletes(), self.keys))
+    }
+
+    /// Returns a guess at the number of bytes that a scan would read.
+    pub(crate) fn expected_bytes(&self) -> u64 {
+        let remaining_keys = self.keys.saturating_sub(self.deletes());
+        self.bytes / self.keys.max(1) * remaining_keys
+    }
+
+    fn deletes(&self) -> u64 {
+        u64::from(self.changes.deletes) + u64::try_from(self.changes.net_lock_deletes).unwrap_or(0)
+    }
+
+    /// Discards the size after a split, a merge or a snapshot.
     pub(crate) fn reset(&mut self) {
-        *self = ApproximateSize { checking: self.checking, ..ApproximateSize::default() };
+        *self = ApproximateSize {
+            checking: self.checking,
+            is_check_stale: self.checking.is_some(),
+            // The engine's estimate still includes the recently deleted data.
+            owed_scan: self.scan_urgency().filter(|_| self.deletes() != 0),
+            ..ApproximateSize::default()
+        };
     }
 
     /// Starts a check if one is needed and none is in progress.
@@ -52,18 +139,149 @@ impl ApproximateSize {
         if mem::take(&mut self.wants_half) {
             self.checking = Some(SplitCheckKind::Half);
         } else if self.is_due(limits) {
-            (self.checking, self.written) = (Some(SplitCheckKind::Limits), Written::default());
+            self.start_measuring(SplitCheckKind::Limits);
         }
         self.checking
     }
 
-    /// Ends the check in progress and returns its kind.
-    pub(crate) fn finish_check(&mut self) -> Option<SplitCheckKind> {
-        self.checking.take()
+    /// Starts a scan if one of at least this urgency is needed and no check is in progress. Returns
+    /// whether the scan has started.
+    pub(crate) fn start_scan(&mut self, urgency: Urgency) -> bool {
+        let should_start = self.checking.is_none() && Some(urgency) <= self.scan_urgency();
+        if should_start {
+            self.start_measuring(SplitCheckKind::Scan);
+        }
+        should_start
     }
 
-    pub(crate) fn record(&mut self, check: &SplitCheck) {
-        (self.bytes, self.keys) = (check.size, check.keys);
+    fn start_measuring(&mut self, kind: SplitCheckKind) {
+        self.owed_scan = self.scan_urgency();
+        (self.checking, self.changes) = (Some(kind), Changes::default());
+    }
+
+    /// Ends the check in progress. Returns its kind, or `None` if its result is out of date.
+    pub(crate) fn finish_check(&mut self) -> Option<SplitCheckKind> {
+        let is_stale = mem::take(&mut self.is_check_stale);
+        self.checking.take().filter(|_| !is_stale)
+    }
+
+    /// Records a measurement. Returns whether the size has changed enough to be reported at once.
+    pub(crate) fn record(&mut self, check: &SplitCheck) -> bool {
         self.is_within_limits = check.split_keys.is_empty();
+        let (bytes, keys) = (self.bytes, self.keys);
+        let was_small = self.is_known() && bytes <= SMALL_BYTES_MAX;
+        // A small region keeps its size until the scan. If the region took the estimate, its size
+        // would alternate between two values under an overwrite load.
+        if !check.is_estimate || !was_small {
+            (self.bytes, self.keys) = (check.size.max(1), check.keys);
+        }
+        self.owed_scan = match check.is_estimate {
+            false => None,
+            true if self.bytes <= SMALL_BYTES_MAX => Some(Urgency::High),
+            true => self.owed_scan.max(Some(Urgency::Low)),
+        };
+        let differs = |old: u64, new: u64| old / CHANGE_DIVISOR < old.abs_diff(new);
+        differs(bytes, self.bytes) || differs(keys, self.keys)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    fn exact(size: u64, keys: u64) -> SplitCheck {
+        SplitCheck { size, keys, ..SplitCheck::default() }
+    }
+
+    fn estimate(size: u64, keys: u64) -> SplitCheck {
+        SplitCheck { is_estimate: true, ..exact(size, keys) }
+    }
+
+    /// Runs a check that returns `result`, and returns whether the result must be reported.
+    fn check(size: &mut ApproximateSize, result: &SplitCheck) -> bool {
+        assert_eq!(size.start_check(&SplitLimits::default()), Some(SplitCheckKind::Limits));
+        assert!(size.finish_check().is_some());
+        size.record(result)
+    }
+
+    fn measured(result: &SplitCheck) -> ApproximateSize {
+        let mut size = ApproximateSize::default();
+        assert!(check(&mut size, result), "the first measurement should be reported");
+        size
+    }
+
+    fn deletes(deletes: u64) -> Written {
+        Written { deletes, ..Written::default() }
+    }
+
+    #[test]
+    fn empty_region_has_one_byte_and_needs_no_further_work() {
+        let size = measured(&exact(0, 0));
+        assert_eq!((size.bytes, size.keys, size.scan_urgency()), (1, 0, None));
+        assert!(!size.is_due(&SplitLimits::default()));
+    }
+
+    #[test]
+    fn scan_urgency_grows_with_the_deleted_share() {
+        let mut size = measured(&exact(96 * MIB, 800));
+        size.grow(deletes(99));
+        assert_eq!(size.scan_urgency(), Some(Urgency::Low));
+        assert!(!size.start_scan(Urgency::High));
+        size.grow(deletes(1));
+        assert_eq!(size.scan_urgency(), Some(Urgency::High));
+        let mut size = measured(&exact(96 * MIB, 800));
+        size.grow(Written { range_deletes: 1, ..Written::default() });
+        assert_eq!((size.scan_urgency(), size.expected_bytes()), (Some(Urgency::High), 0));
+    }
+
+    #[test]
+    fn only_a_surplus_of_lock_deletes_triggers_a_scan() {
+        let mut size = measured(&exact(96 * MIB, 800));
+        size.grow(Written { bytes: 5000, keys: 500, lock_puts: 500, ..Written::default() });
+        size.grow(Written { lock_deletes: 500, ..deletes(500) });
+        assert_eq!(size.scan_urgency(), None);
+        size.grow(Written { lock_deletes: 500, ..deletes(500) });
+        assert_eq!(size.scan_urgency(), Some(Urgency::High));
+    }
+
+    #[test]
+    fn estimate_is_followed_by_a_scan() {
+        assert_eq!(measured(&estimate(96 * MIB, 800)).scan_urgency(), Some(Urgency::Low));
+        assert_eq!(measured(&estimate(10 * MIB, 800)).scan_urgency(), Some(Urgency::High));
+        // A check between the deletions and the scan does not make the scan less urgent.
+        let mut size = measured(&exact(96 * MIB, 800));
+        size.grow(Written { bytes: 12 * MIB, keys: 1, ..deletes(700) });
+        check(&mut size, &estimate(108 * MIB, 900));
+        assert_eq!(size.scan_urgency(), Some(Urgency::High));
+    }
+
+    #[test]
+    fn overwritten_data_does_not_inflate_a_small_region() {
+        let mut size = measured(&exact(10 * MIB, 800));
+        size.grow(Written { bytes: 50 * MIB, keys: 4000, ..Written::default() });
+        assert!(!check(&mut size, &estimate(60 * MIB, 4800)));
+        assert_eq!((size.bytes, size.scan_urgency()), (10 * MIB, Some(Urgency::High)));
+    }
+
+    #[test]
+    fn deletion_during_a_scan_triggers_another_scan() {
+        let mut size = measured(&exact(1000, 8));
+        size.grow(deletes(4));
+        assert!(size.start_scan(Urgency::High));
+        size.grow(deletes(4));
+        assert_eq!(size.finish_check(), Some(SplitCheckKind::Scan));
+        assert!(size.record(&exact(500, 4)));
+        assert_eq!(size.scan_urgency(), Some(Urgency::High));
+    }
+
+    #[test]
+    fn reset_discards_the_check_in_progress() {
+        let mut size = ApproximateSize::default();
+        assert!(size.start_check(&SplitLimits::default()).is_some());
+        size.reset();
+        assert_eq!(size.finish_check(), None);
+        assert!(check(&mut size, &exact(10, 1)));
     }
 }

@@ -71,6 +71,12 @@ impl<A: Send + 'static, W: Waiter<A>> StoreHandle<A, W> {
         self.inbox.push_unbounded(InboxItem::Input(Input::ReportAll));
     }
 
+    /// Triggers a new measurement of the regions that overlap `range`, after the caller has deleted
+    /// the range directly from the engine.
+    pub fn range_destroyed(&self, range: KeyRange) {
+        self.inbox.push_unbounded(InboxItem::Input(Input::RangeDestroyed(range)));
+    }
+
     /// Starts transferring all leaders away before a shutdown, while the store keeps serving
     /// requests. Stores in `stopping` are not used as targets. The store calls
     /// [`Events::leaders_drained`](super::Events::leaders_drained) when the drain is complete.

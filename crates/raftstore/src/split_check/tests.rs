@@ -36,7 +36,7 @@ fn region_splits_where_size_exceeds_limit() {
     let engine = ten_byte_pairs(14);
     let all = KeyRange::all();
     let found = check(&engine, &all, &limits(141, 100), KeyEncoding::Raw).unwrap();
-    assert_eq!(found, SplitCheck { size: 140, keys: 14, split_keys: vec![] });
+    assert_eq!(found, SplitCheck { size: 140, keys: 14, ..SplitCheck::default() });
     let found = check(&engine, &all, &limits(140, 100), KeyEncoding::Raw).unwrap();
     assert_eq!(split_keys(&found), ["k010"]);
     // The key count limit also triggers a split.
@@ -128,4 +128,16 @@ fn medium_region_size_is_estimated() {
     let found =
         check(&engine, &KeyRange::all(), &limits(2 << 20, 1 << 20), KeyEncoding::Raw).unwrap();
     assert_eq!((found.size, found.keys, found.split_keys.len()), (size, 4000, 2));
+}
+
+#[test]
+fn scan_counts_keys_that_an_estimate_misses() {
+    let key = |number: u32| format!("k{number:05}").into_bytes();
+    let len = |number| if number < 20 { 64 << 10 } else { 1 };
+    let engine = engine((0..5000).map(|number| (ColumnFamily::Default, key(number), len(number))));
+    let (all, limits) = (KeyRange::all(), SplitLimits::default());
+    let estimated = check(&engine, &all, &limits, KeyEncoding::Raw).unwrap();
+    assert!(estimated.is_estimate && estimated.keys < 100, "{estimated:?}");
+    let scanned = scan(&engine, &all, &limits, KeyEncoding::Raw).unwrap();
+    assert_eq!((scanned.is_estimate, scanned.keys), (false, 5000));
 }

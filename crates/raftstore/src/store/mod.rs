@@ -21,6 +21,7 @@ mod region_map;
 mod reports;
 mod requests;
 mod resolved;
+mod scan_queue;
 mod snapshots;
 mod split_checker;
 mod status;
@@ -158,8 +159,11 @@ impl<A> Store<A> {
                 self.snapshots.on_sent(cx, region_id, to, arrived);
             }
             Input::SplitChecked { region_id, epoch, found } => {
-                self.split_checker.on_split_checked(cx, region_id, epoch, found);
+                if self.split_checker.on_split_checked(cx, region_id, epoch, found) {
+                    self.reporter.report_progress(cx, &mut self.split_checker, region_id, true);
+                }
             }
+            Input::RangeDestroyed(range) => self.split_checker.on_range_destroyed(cx, &range),
             Input::Unreachable { region_id, peer } => {
                 if let Some(local_peer) = self.cx.peers.get_mut(&region_id) {
                     local_peer.node.report_unreachable(peer.0);

@@ -25,7 +25,7 @@ impl Reporter {
     }
 
     /// Sends a region heartbeat if `force` is set or the leader has not sent one in its term. Also
-    /// schedules a split check for a new leader.
+    /// schedules a measurement if the region needs one.
     pub(super) fn report_progress<A>(
         &mut self,
         cx: &mut Context<A>,
@@ -41,11 +41,11 @@ impl Reporter {
         }
         let is_first = !peer.has_reported_term();
         if is_first {
-            splits.mark_if_due(&cx.config, peer);
             self.schedule
                 .insert((region_id.0 % u64::from(cx.config.report_ticks.max(1)), region_id));
         }
         if is_first || force {
+            splits.mark_if_due(&cx.config, peer);
             cx.out.push(Output::Report(Box::new(peer.heartbeat(&cx.config))));
         }
     }

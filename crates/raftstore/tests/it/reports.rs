@@ -1,23 +1,29 @@
-//! Tests for region heartbeats and size-based splits.
+//! Tests for region heartbeats, region sizes and size-based splits.
 
 use crate::common::{config, converge, member, must_change_region, must_put, ticks};
 use raftstore::{
     RegionReport, StoreConfig,
     split_check::SplitLimits,
-    store::RequestKind,
-    testing::{Cluster, Outcome},
+    store::{Input, RequestKind},
+    testing::{Cluster, Outcome, command},
 };
-use types::{PeerRole, RegionId, StoreId};
+use types::{Cf, KeyRange, Modify, PeerRole, RegionId, StoreId};
 
 fn last_report(cluster: &Cluster) -> &RegionReport {
     &cluster.reports[&RegionId(1)]
+}
+
+/// Returns the size and the key count in the first region's last heartbeat.
+fn reported_size(cluster: &Cluster) -> (u64, u64) {
+    let report = cluster.reports.get(&RegionId(1));
+    report.map_or((0, 0), |report| (report.approximate_size, report.approximate_keys))
 }
 
 #[test]
 fn leader_reports_on_election_and_periodically() {
     let mut cluster = Cluster::new(1, 3, 3, StoreConfig { report_ticks: 50, ..config() });
     must_put(&mut cluster, "a", "1");
-    ticks(&mut cluster, 5);
+    cluster.run_until(200, "the size is reported", |cluster| reported_size(cluster) == (2, 1));
     let (leader, region) = cluster.leader_of(b"a").unwrap();
     let report = last_report(&cluster);
     assert_eq!((&report.region, report.leader.store_id), (&region, leader));
@@ -150,4 +156,46 @@ fn region_splits_in_half_on_request() {
     assert_eq!(cluster.split_requests, [(region, vec!["k020".into()])]);
     ticks(&mut cluster, 120);
     assert_eq!(cluster.split_requests.len(), 1, "the split should be requested only once");
+}
+
+/// Periodic heartbeats and automatic splits are off, and the region hibernates between the steps.
+#[test]
+fn changed_size_is_reported_at_once() {
+    let config =
+        StoreConfig { split_check_ticks: 0, report_ticks: 100_000, ..split_config(50, 20) };
+    let mut cluster = Cluster::new(6, 3, 3, config);
+    let expect = |cluster: &mut Cluster, size| {
+        cluster.run_until(220, "the size is reported", |cluster| reported_size(cluster) == size);
+    };
+    expect(&mut cluster, (1, 0));
+    for number in 0..10 {
+        must_put(&mut cluster, &format!("k{number:03}"), "123456");
+    }
+    expect(&mut cluster, (100, 10));
+    let (leader, region) = cluster.leader_of(b"a").unwrap();
+    for key in ["k000", "k001"] {
+        cluster.write(leader, &region, &Modify::Delete { cf: Cf::Default, key: key.into() });
+    }
+    expect(&mut cluster, (80, 8));
+    let range = KeyRange::new("k", "k006");
+    let (first, last) = (range.start.clone(), range.start.clone());
+    let command = command(&[Modify::DeleteRange { cf: Cf::Default, range }]);
+    let write = RequestKind::Write { first, last, command, term: None, is_urgent: true };
+    cluster.request(leader, &region, write);
+    expect(&mut cluster, (40, 4));
+
+    let to = *region.peers.iter().find(|peer| peer.store_id != leader).unwrap();
+    cluster.request(leader, &region, RequestKind::TransferLeader { to: to.id });
+    cluster.run_until(40, "the new leader reports the size", |cluster| {
+        last_report(cluster).leader == to && reported_size(cluster) == (40, 4)
+    });
+
+    let range = KeyRange::new("k", "l");
+    let engine = &*cluster.nodes[&to.store_id].engine;
+    engine::Engine::delete_range(engine, Cf::Default.into(), &range).unwrap();
+    cluster.input(to.store_id, Input::RangeDestroyed(range));
+    expect(&mut cluster, (1, 0));
+    let reported = cluster.reported;
+    ticks(&mut cluster, 300);
+    assert_eq!((cluster.reported, cluster.split_requests.len()), (reported, 0));
 }

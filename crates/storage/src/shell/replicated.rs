@@ -342,6 +342,7 @@ impl Replicated {
             let mut cfs = Cf::ALL.into_iter().filter(|_| !range.is_empty());
             let removed = cfs.try_for_each(|cf| engine.delete_range(cf.into(), &range));
             let done = removed.and_then(|()| engine.sync());
+            handle.0.range_destroyed(range);
             // Part of the range may already be deleted, so the outcome is undetermined.
             let result = done.map(|()| CommandResult::Done).map_err(|error| {
                 handle.on_engine_error(&error);

@@ -39,6 +39,11 @@ pub(super) fn store_config(config: &Config, store_id: StoreId) -> StoreConfig {
     settings.log_gc_retain_entries = raftstore.raft_log_gc_count_limit as u64;
     settings.report_ticks = ticks(raftstore.pd_heartbeat_tick_interval);
     settings.split_check_ticks = ticks(raftstore.split_region_check_tick_interval);
+    // The defaults of these two settings assume a tick of 100 ms.
+    let default_tick = Duration::from_millis(100);
+    settings.measure_ticks = ticks(default_tick * settings.measure_ticks);
+    settings.scan_bytes_per_tick =
+        (settings.scan_bytes_per_tick as f64 * tick.div_duration_f64(default_tick)) as u64;
     settings.resolve_ticks = ticks(config.resolved_ts.advance_ts_interval).into();
     settings.stale_ticks = 4 * settings.core.election_ticks;
     settings.inbox_request_bytes_max = bytes(config.memory.writes());
