@@ -3,7 +3,7 @@
 use raft::Config;
 use types::{StoreId, limits};
 
-use crate::split_check::SplitLimits;
+use crate::{split_check::SplitLimits, traffic::LoadLimits};
 
 /// The configuration of a store and all of its peers.
 #[derive(Clone, Debug)]
@@ -43,6 +43,8 @@ pub struct StoreConfig {
     pub scan_bytes_per_tick: u64,
     /// The size and key count thresholds for splitting a region.
     pub split: SplitLimits,
+    /// The load thresholds for splitting a region. They apply only if automatic splits are enabled.
+    pub load_split: LoadLimits,
     /// The maximum number of concurrent split checks. Further checks are queued.
     pub split_checks_max: usize,
     /// The maximum number of snapshots generated concurrently. Further requests are queued.
@@ -101,6 +103,7 @@ impl StoreConfig {
             // 16 MiB per second takes about 4% of a core with pairs of 100 bytes.
             scan_bytes_per_tick: (16 << 20) / 10,
             split: SplitLimits::default(),
+            load_split: LoadLimits { requests_per_s: 3000, bytes_per_s: 30 << 20 },
             split_checks_max: 8,
             snapshots_generating_max: 4,
             snapshots_sending_max: 4,

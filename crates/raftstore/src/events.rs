@@ -70,6 +70,9 @@ pub enum Input<A> {
     /// Requests a heartbeat from every leader on this store, because the scheduler may have lost
     /// its region state.
     ReportAll,
+    /// Requests a heartbeat from each of these regions that this store leads. A hibernated region
+    /// stays hibernated.
+    Report(Vec<RegionId>),
     /// Starts transferring all leaders away before the store shuts down. The store keeps serving
     /// requests, and emits [`Output::LeadersDrained`] when the drain is complete.
     DrainLeaders {

@@ -22,6 +22,7 @@
 //! | `store/` | all peers of a store, the map of their key ranges, and the components that work across peers |
 //! | `apply/` | the applier |
 //! | `admin/` | one file per command that changes a region, with its propose, apply and post-apply steps |
+//! | `traffic/` | traffic statistics for heartbeats, and load-based splits |
 //! | `shell/` | the threads that drive the store and the applier |
 //!
 //! # Durability
@@ -58,6 +59,7 @@ pub mod state;
 pub mod store;
 #[cfg(feature = "testing")]
 pub mod testing;
+pub mod traffic;
 
 pub use apply::{Applier, StateMachine};
 pub use command::{AdminCommand, SplitChild};

@@ -2,6 +2,8 @@
 
 use types::{Peer, Region};
 
+use crate::traffic::TrafficReport;
+
 /// A region heartbeat: the state of a region as seen by its leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RegionReport {
@@ -20,4 +22,7 @@ pub struct RegionReport {
     pub approximate_size: u64,
     /// The approximate number of keys, or 0 if the size is unknown.
     pub approximate_keys: u64,
+    /// The traffic since this leader's previous heartbeat. The store leaves it empty, and the shell
+    /// fills it in.
+    pub traffic: TrafficReport,
 }

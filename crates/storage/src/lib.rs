@@ -39,6 +39,7 @@ mod safe_point;
 mod seen;
 mod shell;
 mod statistics;
+mod traffic;
 mod txn_only;
 mod value;
 
@@ -57,3 +58,4 @@ pub use shell::{
     WaitFuture, user_range,
 };
 pub use statistics::Statistics;
+pub use traffic::{TxnWrite, pick};

@@ -10,12 +10,14 @@
 
 use crc_fast::{CrcAlgorithm, Digest};
 use engine::{Iter, Snapshot};
+use raftstore::traffic::{Query, Served};
 use types::{Bytes, Cf, KeyRange, Region, RequestContext};
 
 use crate::{
     Error, Result,
     raw::Checks,
     regions::{self, Access},
+    traffic::{pair_bytes, pick},
     value::{self, Parts},
 };
 
@@ -111,7 +113,9 @@ impl Reader<'_> {
         let region = self.checks.regions.check_read(ctx, self.access)?;
         regions::check_key(&region, &stored_key)?;
         let value = self.get_unexpired(cf, &stored_key)?;
-        self.snapshot.add_response_bytes(value.as_ref().map_or(0, Bytes::len))?;
+        let value_bytes = value.as_ref().map_or(0, Bytes::len);
+        self.snapshot.add_response_bytes(value_bytes)?;
+        self.count_get(&region, key, value_bytes);
         Ok(value)
     }
 
@@ -133,6 +137,9 @@ impl Reader<'_> {
                 self.add(KvPair { key: key.clone(), value }, &mut found)?;
             }
         }
+        let served = Served { query: Query::Get, keys: keys.len(), bytes: pair_bytes(&found) };
+        let sample = |random| pick(keys, random).map(|key| (&key[..], &key[..]));
+        self.checks.count_raw_read(region.id, served, sample);
         Ok(found)
     }
 
@@ -150,7 +157,9 @@ impl Reader<'_> {
         }
         let region = self.checks.regions.check_read(ctx, self.access)?;
         regions::check_key(&region, &stored_key)?;
-        let Some(stored) = self.get_stored(cf, &stored_key)? else { return Ok(None) };
+        let stored = self.get_stored(cf, &stored_key)?;
+        self.count_get(&region, key, stored.as_ref().map_or(0, Bytes::len));
+        let Some(stored) = stored else { return Ok(None) };
         let parts = self.parts(cf, &stored_key, &stored)?;
         Ok((!parts.is_expired(self.now_ms)).then(|| parts.ttl_s(self.now_ms)))
     }
@@ -164,6 +173,7 @@ impl Reader<'_> {
             ScanOptions { cf, limit: scan.limit, key_only: scan.key_only, reverse: scan.reverse };
         let mut found = Vec::new();
         self.scan_region(&region, &range, options, &mut found)?;
+        self.checks.count_raw_scan(region.id, &found);
         Ok(found)
     }
 
@@ -197,6 +207,7 @@ impl Reader<'_> {
         for range in &ranges {
             self.scan_region(&region, range, options, &mut found)?;
         }
+        self.checks.count_raw_scan(region.id, &found);
         Ok(found)
     }
 
@@ -253,7 +264,14 @@ impl Reader<'_> {
                 Ok(())
             })?;
         }
+        let (keys, bytes) = (sum.total_kvs as usize, sum.total_bytes as usize);
+        self.checks.count_raw_read(region.id, Served { query: Query::Scan, keys, bytes }, |_| None);
         Ok(sum)
+    }
+
+    fn count_get(&self, region: &Region, key: &[u8], value_bytes: usize) {
+        let served = Served { query: Query::Get, keys: 1, bytes: key.len() + value_bytes };
+        self.checks.count_raw_read(region.id, served, |_| Some((key, key)));
     }
 
     /// Encodes a range whose bounds are given in scan order.

@@ -38,6 +38,10 @@ impl Regions {
         Regions { cluster_id: ident.cluster_id, store_id: ident.store_id, views }
     }
 
+    pub(crate) fn views(&self) -> &Views {
+        &self.views
+    }
+
     /// Returns the regions in key order.
     pub(crate) fn in_key_order(&self) -> Vec<Region> {
         self.views.all().into_iter().map(|view| Region::clone(&view.region)).collect()

@@ -3,7 +3,7 @@
 use types::{PeerId, Region};
 
 use super::Peer;
-use crate::{config::StoreConfig, report::RegionReport};
+use crate::{config::StoreConfig, report::RegionReport, traffic::TrafficReport};
 
 /// The fields of the last region heartbeat. A change to any of them triggers a new heartbeat.
 #[derive(Debug, Default)]
@@ -36,6 +36,7 @@ impl Peer {
             pending_peers: pending.iter().filter_map(|id| member(*id)).collect(),
             approximate_size: self.size.bytes,
             approximate_keys: self.size.keys,
+            traffic: TrafficReport::default(),
         };
         let down: Box<[PeerId]> = down.into_iter().map(|(id, _)| id).collect();
         let is_healthy = pending.is_empty() && down.is_empty();

@@ -35,6 +35,7 @@ mod manual_driver;
 mod poll;
 mod start;
 mod ticker;
+mod traffic;
 mod transport;
 mod views;
 mod waiters;

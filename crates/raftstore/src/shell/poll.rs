@@ -10,7 +10,7 @@ use std::{
 };
 
 use runtime::Clock;
-use types::{RegionError, limits};
+use types::{Region, RegionError, limits};
 
 use super::{
     Commits, DiskSpaceFn, Events, Transport, Views, Waiter,
@@ -19,6 +19,7 @@ use super::{
     jobs::Job,
     log::LogWriter,
     ticker::{Due, Ticker},
+    traffic::{Actions, Monitor},
     views::TickTimes,
     waiters::{PendingRequest, Waiters},
 };
@@ -47,6 +48,7 @@ pub(super) struct Poll<M: StateMachine, W> {
     pub(super) store: Store<M::Response>,
     pub(super) inbox: Arc<Inbox<M::Response, W>>,
     pub(super) views: Arc<Views>,
+    pub(super) traffic: Monitor,
     pub(super) log: Arc<LogWriter>,
     pub(super) apply: Arc<ApplyWorker<M>>,
     pub(super) jobs: mpsc::Sender<Job>,
@@ -152,6 +154,13 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
         if ticks == 0 {
             return Ok(());
         }
+        // Read the traffic first, so that the heartbeats of these ticks include it.
+        if let Some(Actions { reports, splits }) = self.traffic.read_if_due(now.as_secs()) {
+            self.store.step(Input::Report(reports))?;
+            for (region, key) in splits {
+                self.events.ask_split(Region::clone(&region), vec![key]);
+            }
+        }
         for _ in 0..ticks {
             self.state.ticks.record_tick(now);
             self.store.step(Input::Tick)?;
@@ -185,13 +194,23 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
             InboxItem::Input(input) => self.store.step(input),
             InboxItem::Applied { applied, count } => {
                 self.state.applying -= count;
-                self.store.step(applied)
+                self.step_applied(applied)
             }
             InboxItem::LogIdle => {
                 self.state.log_busy = false;
                 Ok(())
             }
         }
+    }
+
+    /// Counts the applied writes as traffic, and passes the applier's results to the store.
+    fn step_applied(&mut self, input: Input<M::Response>) -> Result<()> {
+        if let Input::Applied(results) = &input {
+            for applied in results {
+                self.views.count_applied(applied.region_id, &applied.written);
+            }
+        }
+        self.store.step(input)
     }
 
     /// Performs the store's outputs until the store has to wait for new input.
@@ -213,7 +232,7 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
                 if is_inbox_empty && self.state.applying == 0 && apply::can_apply_inline::<M>(&work)
                 {
                     let applied = self.apply.apply(work)?;
-                    self.store.step(Input::Applied(applied))?;
+                    self.step_applied(Input::Applied(applied))?;
                     continue;
                 }
                 self.state.applying += work.len();
@@ -264,14 +283,21 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
             Output::View(view) => {
                 let region_id = view.region.id;
                 if self.views.put(*view, &self.state.ticks) {
+                    self.traffic.forget(region_id);
                     self.events.leadership_lost(region_id);
                 }
             }
             Output::Lease { region_id, lease } => {
                 self.views.renew(region_id, lease, &self.state.ticks);
             }
-            Output::PeerStopped { region_id } => self.views.remove(region_id),
-            Output::Report(report) => self.events.report(*report),
+            Output::PeerStopped { region_id } => {
+                self.traffic.forget(region_id);
+                self.views.remove(region_id);
+            }
+            Output::Report(mut report) => {
+                self.traffic.complete(&mut report);
+                self.events.report(*report);
+            }
             Output::FetchRegion { region_id } => self.events.fetch_region(region_id),
             Output::ScanLocks { since } => self.events.scan_locks(since),
             Output::Resolved { regions } => self.views.resolve(&regions),

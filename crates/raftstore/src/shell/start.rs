@@ -19,6 +19,7 @@ use super::{
     jobs::{self, JobContext, KeyEncodingFn},
     log::LogWriter,
     poll::{Poll, PollState},
+    traffic::Monitor,
 };
 use crate::{
     StoreConfig,
@@ -26,6 +27,7 @@ use crate::{
     error::{Error, Result},
     snapshot::Snapshots,
     store::{DiskSpace, Store},
+    traffic::LoadLimits,
 };
 
 /// The maximum clock rate difference between two stores, in percent.
@@ -117,6 +119,8 @@ impl<A: fmt::Debug + Send + 'static, W: Waiter<A>> StoreShell<A, W> {
         config.core.read_mode = ReadMode::Lease { ticks, drift_percent: DRIFT_PERCENT };
         let lease = tick * ticks * (100 - DRIFT_PERCENT) / 100;
         let limits = config.split;
+        let load_limits =
+            if config.split_check_ticks == 0 { LoadLimits::default() } else { config.load_split };
         let capacity = Capacity::from_config(&config);
         let store = Store::open(config, Arc::clone(&engine), log.clone(), &snapshots, rng)?;
         let applier = Applier::new(Arc::clone(&engine), machine);
@@ -134,8 +138,15 @@ impl<A: fmt::Debug + Send + 'static, W: Waiter<A>> StoreShell<A, W> {
             syncs: log.syncs(),
             applies: apply.durations(),
         };
+        let traffic = Monitor::new(
+            Arc::clone(&views),
+            Arc::clone(&clock),
+            Arc::clone(&key_encoding),
+            load_limits,
+        );
         let mut poll = Poll {
             store,
+            traffic,
             inbox,
             views,
             log: Arc::clone(&log),

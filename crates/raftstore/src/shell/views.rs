@@ -21,6 +21,7 @@ use runtime::Clock;
 use rustc_hash::FxHashMap;
 use types::{Bytes, KeyRange, PeerId, Region, RegionId, TimeStamp, marks::mutant};
 
+use super::traffic::{LazyCounters, StoreCounters};
 use crate::{Lease, PeerView};
 
 /// The number of recent ticks whose start times are kept. It must exceed the lease duration in
@@ -37,11 +38,13 @@ pub struct Views {
     lease: Duration,
     stamp: AtomicU64,
     slots: RwLock<Slots>,
+    pub(super) traffic: StoreCounters,
 }
 
 #[derive(Debug, Default)]
 struct Slots {
-    by_id: FxHashMap<RegionId, ArcSwap<ViewEntry>>,
+    /// Each region's view, and its traffic counters, which outlive the view.
+    by_id: FxHashMap<RegionId, (ArcSwap<ViewEntry>, LazyCounters)>,
     /// The region IDs, indexed by start key.
     by_start: BTreeMap<Bytes, RegionId>,
 }
@@ -77,7 +80,8 @@ impl Views {
     /// Creates an empty set of views. `lease` is the lease duration on `clock`, measured from the
     /// start of the tick in [`Lease::Since`].
     pub fn new(clock: Arc<dyn Clock>, lease: Duration) -> Views {
-        Views { clock, lease, stamp: AtomicU64::new(0), slots: RwLock::default() }
+        let (slots, traffic) = Default::default();
+        Views { clock, lease, stamp: AtomicU64::new(0), slots, traffic }
     }
 
     /// Returns the current read stamp. Call this before taking the engine snapshot.
@@ -185,7 +189,15 @@ impl Views {
     }
 
     fn with<T>(&self, region: RegionId, inspect: impl FnOnce(&ViewEntry) -> T) -> Option<T> {
-        self.read().by_id.get(&region).map(|slot| inspect(&slot.load()))
+        self.read().by_id.get(&region).map(|(slot, _)| inspect(&slot.load()))
+    }
+
+    pub(super) fn with_counters<T>(
+        &self,
+        region: RegionId,
+        inspect: impl FnOnce(&LazyCounters) -> T,
+    ) -> Option<T> {
+        self.read().by_id.get(&region).map(|(_, counters)| inspect(counters))
     }
 
     /// Publishes a view. `ticks` provides the start times for computing the lease expiry. Returns
@@ -197,7 +209,7 @@ impl Views {
         let resolved_ts = AtomicU64::new(view.resolved_ts.0);
         let entry = Arc::new(ViewEntry { view, stamp, expires_at, resolved_ts });
         let (mut start_changed, mut was_leader) = (true, false);
-        if let Some(slot) = self.read().by_id.get(&region.id) {
+        if let Some((slot, _)) = self.read().by_id.get(&region.id) {
             let previous = slot.load();
             // Revoke the old view's lease. A reader may still hold the old view, but it checks the
             // lease after taking its engine snapshot.
@@ -212,7 +224,8 @@ impl Views {
                 slots.by_start.retain(|_, id| *id != region.id);
             }
             slots.by_start.insert(region.range.start.clone(), region.id);
-            slots.by_id.entry(region.id).or_insert_with(|| ArcSwap::new(Arc::clone(&entry)));
+            let new_slot = || (ArcSwap::new(Arc::clone(&entry)), LazyCounters::new());
+            slots.by_id.entry(region.id).or_insert_with(new_slot);
         }
         was_leader && !entry.view.is_leader()
     }
@@ -239,7 +252,7 @@ impl Views {
     /// Removes a region's view, and revokes its lease in case a reader still holds the view.
     pub fn remove(&self, region: RegionId) {
         let mut slots = self.write();
-        if let Some(slot) = slots.by_id.remove(&region) {
+        if let Some((slot, _)) = slots.by_id.remove(&region) {
             let entry = slot.load();
             entry.expires_at.store(0, Ordering::Release);
             let start = &entry.view.region.range.start;
@@ -276,7 +289,7 @@ impl ViewEntry {
 
 impl Slots {
     fn find(&self, region: RegionId) -> Option<arc_swap::Guard<Arc<ViewEntry>>> {
-        self.by_id.get(&region).map(ArcSwap::load)
+        self.by_id.get(&region).map(|(slot, _)| slot.load())
     }
 }
 

@@ -139,6 +139,7 @@ impl<A> Store<A> {
             Input::EngineSynced => self.on_engine_synced()?,
             Input::DiskSpace(disk_space) => self.disk_space = disk_space,
             Input::ReportAll => self.reporter.report_all(cx, &mut self.split_checker),
+            Input::Report(regions) => self.reporter.report(cx, &mut self.split_checker, regions),
             Input::DrainLeaders { stopping } => {
                 self.drain.insert(drain::LeaderDrain::new(stopping)).tick(cx, &mut self.hibernator);
             }

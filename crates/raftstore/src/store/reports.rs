@@ -1,7 +1,8 @@
 //! Schedules the region heartbeats that leaders send to the scheduler.
 //!
 //! A leader sends its first heartbeat once it has applied an entry of its term. It then sends a
-//! heartbeat periodically, and after every change that affects placement.
+//! heartbeat periodically, and after every change that affects placement. A busy region sends
+//! additional heartbeats (`traffic/tracker.rs`).
 
 use std::collections::BTreeSet;
 
@@ -66,7 +67,17 @@ impl Reporter {
 
     /// Sends a heartbeat for every region led by this store.
     pub(super) fn report_all<A>(&mut self, cx: &mut Context<A>, splits: &mut SplitChecker) {
-        for region_id in self.led_regions().collect::<Vec<_>>() {
+        self.report(cx, splits, self.led_regions().collect());
+    }
+
+    /// Sends a heartbeat for each of `regions` that this store leads.
+    pub(super) fn report<A>(
+        &mut self,
+        cx: &mut Context<A>,
+        splits: &mut SplitChecker,
+        regions: Vec<RegionId>,
+    ) {
+        for region_id in regions {
             self.report_progress(cx, splits, region_id, true);
         }
     }

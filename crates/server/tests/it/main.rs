@@ -25,6 +25,7 @@ mod resolved_ts;
 mod restored;
 mod sql;
 mod startup_order;
+mod traffic;
 mod txn;
 mod txn_gc;
 mod txn_ranges;

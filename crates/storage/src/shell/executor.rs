@@ -16,9 +16,10 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
+use raftstore::traffic::Served;
 use txn::{
     Concurrency, KeyError,
-    commands::{Command as TxnCommand, Outcome, PessimisticLock, PessimisticLockResponse},
+    commands::{Outcome, PessimisticLock, PessimisticLockResponse},
 };
 use types::{
     Bytes, Cf, KeyMode, KeyRange, Modify, Region, RegionError, RegionId, RequestContext, TimeStamp,
@@ -32,7 +33,9 @@ use super::{
     storage::LeaderSnapshot,
     ts_limit::TsLimit,
 };
-use crate::{Error, Result, command::Command, raw::Routed, regions, safe_point::SafePoint};
+use crate::{
+    Error, Result, TxnWrite, command::Command, pick, raw::Routed, regions, safe_point::SafePoint,
+};
 
 /// A pending TSO request. Resolves to a timestamp or an error message.
 pub type TimestampFuture = Pin<Box<dyn Future<Output = Result<TimeStamp, String>> + Send>>;
@@ -193,7 +196,7 @@ impl Storage {
     /// # Errors
     ///
     /// Returns the same errors as a raw write.
-    pub async fn txn_write<C: TxnCommand>(
+    pub async fn txn_write<C: TxnWrite>(
         &self,
         ctx: &RequestContext,
         command: C,
@@ -239,7 +242,7 @@ impl Storage {
     /// Evaluates a command, proposes its changes and waits for them to be applied. Key errors are
     /// passed to `on_key_error`. If the evaluation itself returned the key error, `on_key_error`
     /// runs with the latches still held.
-    async fn evaluate_and_write<C: TxnCommand, E>(
+    async fn evaluate_and_write<C: TxnWrite, E>(
         &self,
         ctx: &RequestContext,
         command: &C,
@@ -263,6 +266,11 @@ impl Storage {
             return Ok(Err(on_key_error(error)));
         }
         inner.pin_key_mode(KeyMode::Txn).await?;
+        if let Some(query) = C::QUERY {
+            let served = Served { query, keys: keys.len(), bytes: size };
+            let sample = |random| pick(&keys, random).map(|key| (key, key));
+            inner.checks().count_txn(region.id, served, sample);
+        }
         let executor = inner.executor();
         let permit = if LARGE_COMMAND_BYTES <= size {
             let region = Bytes::copy_from_slice(&region.id.0.to_be_bytes());

@@ -433,7 +433,8 @@ impl Storage {
         &self,
         check: impl FnOnce(&Checks) -> Result<Routed>,
     ) -> Proposal<T> {
-        match check(&self.inner.checks) {
+        let checks = &self.inner.checks;
+        match check(checks).inspect(|command| checks.count_raw_write(command)) {
             Ok(command) if self.inner.ident.api == ApiMode::V1 => self.pin_and_write(command),
             Ok(command) => self.inner.propose(command),
             Err(error) => Proposal::rejected(error),

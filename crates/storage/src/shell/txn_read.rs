@@ -5,8 +5,11 @@
 use std::sync::Arc;
 
 use engine::{Meter, Snapshot};
+use raftstore::traffic::Served;
 use txn::{KeyError, Read};
-use types::{Bytes, KeyRange, Region, RegionError, RequestContext, TimeStamp, key, marks::pause};
+use types::{
+    Bytes, KeyRange, Region, RegionError, RegionId, RequestContext, TimeStamp, key, marks::pause,
+};
 
 use super::{Storage, latched::Latched};
 use crate::{Error, Result, regions};
@@ -99,6 +102,18 @@ impl Storage {
             Ok(view) => view.read(at, read),
             Err(error) => Ok(Err(error)),
         }
+    }
+
+    /// Counts a successful transactional read in its region's traffic. `sample` runs only for a few
+    /// reads of a hot region, and returns the first and last user key that the read accessed. For a
+    /// batch, it should pass its argument to [`pick`](crate::pick).
+    pub fn count_txn_read<'a>(
+        &self,
+        region_id: RegionId,
+        served: Served,
+        sample: impl FnOnce(usize) -> Option<(&'a Bytes, &'a Bytes)>,
+    ) {
+        self.inner().checks().count_txn(region_id, served, sample);
     }
 
     /// Takes the snapshot for [`txn_read`](Storage::txn_read) without performing the read.

@@ -16,7 +16,7 @@ use engine::{Engine, WriteBatch};
 use raftstore::store::DiskSpace;
 use runtime::Rng;
 use storage::{Error, KeyModePinner, PinKeyModeFuture, Proposal, Result, StorageOptions};
-use txn::commands::{BatchRollback, Command, Commit, Mutation, MutationOp, Prewrite, TxnHeartBeat};
+use txn::commands::{BatchRollback, Commit, Mutation, MutationOp, Prewrite, TxnHeartBeat};
 use types::{
     ApiMode, Bytes, Cf, ErrorClass, KeyMode, RegionError, RequestContext, TimeStamp, limits,
 };
@@ -515,7 +515,11 @@ fn large_txn_writes_are_serialized_without_blocking_small_ones() {
 }
 
 /// Executes a transactional command, and panics on a key error.
-fn write<C: Command>(store: &Store, ctx: RequestContext, command: C) -> Result<C::Response> {
+fn write<C: storage::TxnWrite>(
+    store: &Store,
+    ctx: RequestContext,
+    command: C,
+) -> Result<C::Response> {
     let written = store.release_and_wait(store.storage.txn_write(&ctx, command))?;
     Ok(written.unwrap_or_else(|error| panic!("{error:?}")))
 }

@@ -15,12 +15,18 @@ use proto::{
     coprocessor::{Request, Response},
     tipb,
 };
+use raftstore::traffic::{Query, Served};
 use rpc::convert::with_remedy;
-use storage::{Error, ReadTarget};
+use storage::{Error, ReadTarget, pick};
 use txn::{Cursor, CursorOptions, KeyError, Read};
 use types::{Bytes, Code, KeyRange, Region, key};
 
-use super::{KvService, errors::ErrorResponse, reads::ReadBudget, txn::convert_txn::lock_to_proto};
+use super::{
+    KvService,
+    errors::ErrorResponse,
+    reads::ReadBudget,
+    txn::{convert_txn::lock_to_proto, region_of},
+};
 
 /// The `Request.tp` values of DAG requests and analyze requests.
 const SELECT: i64 = 103;
@@ -72,20 +78,29 @@ impl KvService {
                          snapshot: &dyn Snapshot,
                          region: &Region| {
             let (keys, keyspace) = (storage::user_range(region), keyspace.clone());
-            let mut rows = Rows { read, snapshot, region_range: keys, keyspace, cursor: None };
+            let served = Served { query: Query::Coprocessor, keys: 0, bytes: 0 };
+            let mut rows =
+                Rows { read, snapshot, region_range: keys, keyspace, cursor: None, served };
             match compute(plan.clone(), &ranges_to_read, &mut rows, &mut RequestBudget(budget)) {
-                Ok(data) => Ok(Ok(budget.take_reservation().resize_and_attach(data.into()))),
+                Ok(data) => {
+                    Ok(Ok((budget.take_reservation().resize_and_attach(data.into()), rows.served)))
+                }
                 // Pass engine and lock errors to the storage layer. It handles them in the same way
                 // for all reads.
                 Err(coprocessor::Error::Read(error)) => Err(error),
                 Err(error) => Ok(Err(error_response(error))),
             }
         };
+        let region_id = region_of(context.as_ref());
         // Discard the returned reservation. It is empty, because the closure has already attached
         // the reserved memory to the response data.
         let (computed, _) = self.read_as_of(context, start_ts, target, read).await?;
         Ok(match computed {
-            Ok(Ok(data)) => Response { data, ..Response::default() },
+            Ok(Ok((data, served))) => {
+                let sample = |random| pick(&ranges, random).map(|range| (&range.start, &range.end));
+                self.storage().count_txn_read(region_id, served, sample);
+                Response { data, ..Response::default() }
+            }
             Ok(Err(response)) => response,
             Err(KeyError::Locked(lock)) => {
                 Response { locked: Some(lock_to_proto(*lock).into()), ..Response::default() }
@@ -161,6 +176,8 @@ struct Rows<'a> {
     /// The keyspace prefix. Keys in the plan do not include this prefix.
     keyspace: Bytes,
     cursor: Option<Cursor<'a>>,
+    /// The rows read so far. An aggregation reads far more than it returns.
+    served: Served,
 }
 
 impl Rows<'_> {
@@ -195,6 +212,10 @@ impl Source for Rows<'_> {
         match &mut self.cursor {
             Some(cursor) => {
                 let found = cursor.next()?;
+                if let Some((key, value)) = found {
+                    self.served.keys += 1;
+                    self.served.bytes += key.len() + value.len();
+                }
                 Ok(found.map(|(key, value)| (&key[self.keyspace.len()..], value)))
             }
             None => Ok(None),
@@ -204,7 +225,10 @@ impl Source for Rows<'_> {
     fn get(&mut self, key: &[u8]) -> coprocessor::Result<Option<Bytes>> {
         let key = self.with_keyspace(key);
         if self.region_range.contains(&key) {
-            Ok(self.read.get(self.snapshot, &key)?)
+            let value = self.read.get(self.snapshot, &key)?;
+            self.served.keys += 1;
+            self.served.bytes += key.len() + value.as_ref().map_or(0, Bytes::len);
+            Ok(value)
         } else {
             Ok(None)
         }

@@ -4,14 +4,14 @@
 use std::{
     path::PathBuf,
     sync::{
-        Arc, OnceLock,
+        Arc, Mutex, OnceLock, PoisonError,
         atomic::{AtomicBool, Ordering},
     },
 };
 
 use config::StopCause;
 use engine::Engine;
-use raftstore::{RegionReport, shell::Events};
+use raftstore::{RegionReport, shell::Events, traffic::TrafficReport};
 use rpc::process::Process;
 use storage::{RaftHandle, Storage};
 use tokio::{
@@ -197,6 +197,7 @@ fn reporting(
                 dir: dir.clone(),
                 start_timestamp_s: meta.start_timestamp_s,
                 is_stopping: Arc::clone(is_stopping),
+                reported_traffic: Mutex::default(),
             };
             Box::new(move || store.report())
         },
@@ -224,6 +225,8 @@ struct StoreReporter {
     start_timestamp_s: u64,
     /// Set when the store is shutting down.
     is_stopping: Arc<AtomicBool>,
+    /// The store's cumulative traffic as of the previous heartbeat.
+    reported_traffic: Mutex<TrafficReport>,
 }
 
 impl StoreReporter {
@@ -231,7 +234,12 @@ impl StoreReporter {
         let space = |dir| disk::space_for_data(dir, &*self.engine);
         let (capacity, available) = self.dir.as_deref().map_or((0, 0), space);
         let log_bytes = if self.dir.is_some() { self.storage.log_disk_bytes() } else { 0 };
+        let mut reported = self.reported_traffic.lock().unwrap_or_else(PoisonError::into_inner);
+        let total = self.storage.raft().views().store_traffic();
+        let traffic = total.since(&std::mem::replace(&mut *reported, total));
+        drop(reported);
         StoreReport {
+            traffic,
             store_id: self.storage.ident().store_id,
             capacity,
             available,

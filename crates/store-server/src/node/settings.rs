@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use config::{Config, Machine, StartError, bytes};
-use raftstore::{StoreConfig, split_check::SplitLimits};
+use raftstore::{StoreConfig, split_check::SplitLimits, traffic::LoadLimits};
 use rpc::process::Process;
 use runtime::Pool;
 use types::{Code, StoreId};
@@ -53,6 +53,10 @@ pub(super) fn store_config(config: &Config, store_id: StoreId) -> StoreConfig {
         split_bytes: regions.region_split_size.0,
         max_keys: regions.region_max_keys as u64,
         split_keys: regions.region_split_keys as u64,
+    };
+    settings.load_split = LoadLimits {
+        requests_per_s: config.split.qps_threshold as u64,
+        bytes_per_s: config.split.byte_threshold.0,
     };
     settings
 }

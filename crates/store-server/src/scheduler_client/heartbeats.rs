@@ -27,7 +27,10 @@ use client::scheduler::check;
 use config::StopCause;
 use futures_util::{Stream, StreamExt, stream};
 use proto::{metapb, pdpb};
-use raftstore::RegionReport;
+use raftstore::{
+    RegionReport,
+    traffic::{Query, Traffic, TrafficReport},
+};
 use rpc::{convert, net::listen, process::Process, timer};
 use scheduler::DispatchedStep;
 use tokio::{sync::Notify, task::JoinSet};
@@ -135,10 +138,15 @@ impl Heartbeats {
         heartbeats
     }
 
-    /// Queues a region report, replacing any queued report for the same region.
-    pub(crate) fn send(&self, report: RegionReport) {
+    /// Queues a region report, replacing any queued report for the same region. The traffic of
+    /// a replaced report from the same term is carried over.
+    pub(crate) fn send(&self, mut report: RegionReport) {
         let mut reports = self.queue.lock();
         let id = report.region.id;
+        if let Some(replaced) = reports.newest.get(&id).filter(|queued| queued.term == report.term)
+        {
+            report.traffic.prepend(&replaced.traffic);
+        }
         if reports.newest.len() < REGION_REPORTS_WAITING_MAX || reports.newest.contains_key(&id) {
             reports.newest.insert(id, report);
         } else {
@@ -407,6 +415,7 @@ fn report_to_proto(report: &RegionReport, tick: Duration) -> pdpb::RegionHeartbe
         pending_peers,
         approximate_size,
         approximate_keys,
+        traffic,
     } = report;
     let downtime = |ticks: u64| tick.saturating_mul(u32::try_from(ticks).unwrap_or(u32::MAX));
     let down = |(peer, ticks): &(types::Peer, u64)| pdpb::PeerStats {
@@ -421,7 +430,34 @@ fn report_to_proto(report: &RegionReport, tick: Duration) -> pdpb::RegionHeartbe
         pending_peers: pending_peers.iter().map(convert::peer_to_proto).collect(),
         approximate_size: *approximate_size,
         approximate_keys: *approximate_keys,
+        bytes_read: traffic.totals.bytes_read,
+        keys_read: traffic.totals.keys_read,
+        bytes_written: traffic.totals.bytes_written,
+        keys_written: traffic.totals.keys_written,
+        query_stats: Some(queries_to_proto(&traffic.totals)),
+        interval: Some(interval_to_proto(traffic)),
         ..pdpb::RegionHeartbeatRequest::default()
+    }
+}
+
+pub(super) fn interval_to_proto(traffic: &TrafficReport) -> pdpb::TimeInterval {
+    let start_timestamp = traffic.end_s.saturating_sub(traffic.duration_s);
+    pdpb::TimeInterval { start_timestamp, end_timestamp: traffic.end_s }
+}
+
+pub(super) fn queries_to_proto(traffic: &Traffic) -> pdpb::QueryStats {
+    pdpb::QueryStats {
+        gc: traffic.count(Query::Gc),
+        get: traffic.count(Query::Get),
+        scan: traffic.count(Query::Scan),
+        coprocessor: traffic.count(Query::Coprocessor),
+        delete: traffic.count(Query::Delete),
+        delete_range: traffic.count(Query::DeleteRange),
+        put: traffic.count(Query::Put),
+        prewrite: traffic.count(Query::Prewrite),
+        acquire_pessimistic_lock: traffic.count(Query::PessimisticLock),
+        commit: traffic.count(Query::Commit),
+        rollback: traffic.count(Query::Rollback),
     }
 }
 
@@ -464,6 +500,23 @@ mod tests {
         assert_eq!(take(queue, stream), Some((3, 5)));
         assert_eq!(take(queue, stream), Some((1, 7)));
         assert!(matches!(queue.take(stream), Dequeued::Empty));
+    }
+
+    #[test]
+    fn replaced_report_keeps_its_traffic() {
+        let heartbeats = Heartbeats::default();
+        let stream = heartbeats.queue.start_stream();
+        for (term, end_s) in [(4, 1010), (5, 1020), (5, 1030)] {
+            let mut totals = Traffic { bytes_read: 7, ..Traffic::default() };
+            totals.queries[Query::Scan as usize] = 2;
+            let traffic = TrafficReport { totals, duration_s: 10, end_s };
+            heartbeats.send(RegionReport { traffic, ..report(1, term) });
+        }
+        let Dequeued::Report(report) = heartbeats.queue.take(stream) else { panic!("no report") };
+        let request = report_to_proto(&report, Duration::from_millis(100));
+        let interval = pdpb::TimeInterval { start_timestamp: 1010, end_timestamp: 1030 };
+        assert_eq!((request.bytes_read, request.interval), (14, Some(interval)));
+        assert_eq!(request.query_stats.map(|queries| queries.scan), Some(4));
     }
 
     #[test]

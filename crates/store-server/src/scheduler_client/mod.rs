@@ -117,6 +117,8 @@ pub(crate) struct StoreReport {
     pub(crate) sending_snapshots: u32,
     pub(crate) receiving_snapshots: u32,
     pub(crate) applying_snapshots: u32,
+    /// The traffic since the previous store heartbeat.
+    pub(crate) traffic: raftstore::traffic::TrafficReport,
 }
 
 /// A client for the scheduler. Clones share the connection.
@@ -373,6 +375,7 @@ impl SchedulerClient {
     /// # Errors
     /// Returns `StoreRemoved` if the store has been permanently removed from the cluster.
     pub(crate) async fn report_store(&self, report: &StoreReport) -> Result<()> {
+        let totals = &report.traffic.totals;
         let stats = pdpb::StoreStats {
             store_id: report.store_id.0,
             capacity: report.capacity,
@@ -384,6 +387,12 @@ impl SchedulerClient {
             sending_snap_count: report.sending_snapshots,
             receiving_snap_count: report.receiving_snapshots,
             applying_snap_count: report.applying_snapshots,
+            bytes_read: totals.bytes_read,
+            keys_read: totals.keys_read,
+            bytes_written: totals.bytes_written,
+            keys_written: totals.keys_written,
+            query_stats: Some(heartbeats::queries_to_proto(totals)),
+            interval: Some(heartbeats::interval_to_proto(&report.traffic)),
             ..pdpb::StoreStats::default()
         };
         call_pd!(self.store_heartbeat(pdpb::StoreHeartbeatRequest {

@@ -34,11 +34,13 @@ pub(crate) async fn run(
                 continue;
             }
         };
-        if safe_point == TimeStamp::ZERO {
-            continue;
-        }
+        // Learn the key mode even if there is nothing to collect. A store that only serves raw
+        // reads needs the mode to choose the keys of load-based splits.
         if let Err(error) = learn_key_mode(&storage, &scheduler).await {
             tracing::debug!(%error, code = %error.code, "failed to fetch key mode from scheduler");
+            continue;
+        }
+        if safe_point == TimeStamp::ZERO {
             continue;
         }
         let pass = match &mut pass {

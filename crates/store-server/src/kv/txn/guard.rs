@@ -35,7 +35,7 @@ use rpc::{
 use storage::TimestampOracle;
 use txn::{
     Key, KeyError, Lock, Reader, TxnRecord,
-    commands::{Command, PessimisticRollback, ResolveLocks},
+    commands::{PessimisticRollback, ResolveLocks},
 };
 use types::{Bytes, KeyRange, Region, RequestContext, TimeStamp, key, limits::KEY_BYTES_MAX};
 
@@ -291,7 +291,11 @@ impl KvService {
         Ok(())
     }
 
-    async fn write(&self, context: &RequestContext, command: impl Command) -> Result<(), Failure> {
+    async fn write(
+        &self,
+        context: &RequestContext,
+        command: impl storage::TxnWrite,
+    ) -> Result<(), Failure> {
         self.await_split_reports(std::pin::pin!(self.storage().txn_write(context, command)))
             .await??;
         Ok(())

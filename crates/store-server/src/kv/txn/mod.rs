@@ -29,12 +29,13 @@ use proto::kvrpcpb::{
     ResolveLockRequest, ResolveLockResponse, ScanLockRequest, ScanLockResponse, ScanRequest,
     ScanResponse, TxnHeartBeatRequest, TxnHeartBeatResponse,
 };
+use raftstore::traffic::{Query, Served};
 use rpc::{
     admission::memory_quota::Reservation,
     convert::{self, context},
 };
 use runtime::offload;
-use storage::ReadTarget;
+use storage::{ReadTarget, TxnWrite, pick};
 use txn::{
     FoundKey, KeyError, Lock, Read, ScanOptions,
     commands::{
@@ -43,7 +44,7 @@ use txn::{
         TxnAction, TxnHeartBeat, WaitTimeout, WakeUpMode,
     },
 };
-use types::{Bytes, KeyRange, Region, RequestContext, TimeStamp, limits};
+use types::{Bytes, KeyRange, Region, RegionId, RequestContext, TimeStamp, limits};
 
 use super::{
     GET_STEPS, KvService, attach_reservation,
@@ -119,6 +120,11 @@ impl KvService {
             },
             result => result,
         };
+        if let Ok(Ok(found)) = &result {
+            let bytes = key.len() + found.as_ref().map_or(0, |(_, value)| value.len());
+            let served = Served { query: Query::Get, keys: 1, bytes };
+            self.storage().count_txn_read(context.region_id, served, |_| Some((key, key)));
+        }
         match result {
             Ok(Ok(Some((found_ts, value)))) => {
                 let commit_ts = if request.need_commit_ts { found_ts.0 } else { 0 };
@@ -140,6 +146,7 @@ impl KvService {
                          read: &Read<'_>,
                          snapshot: &dyn Snapshot,
                          _: &Region| { read.batch_get(snapshot, &keys_to_read) };
+        let region_id = region_of(request.context.as_ref());
         let result = self.read_as_of(request.context, request.version, target, read);
         match self.await_split_reports(pin!(result)).await {
             Ok((Ok(found), reservation)) => {
@@ -152,6 +159,10 @@ impl KvService {
                     proto::kvrpcpb::KvPair { commit_ts, ..pair }
                 };
                 let mut pairs: Vec<_> = found.into_iter().map(pair_of).collect();
+                let served =
+                    Served { query: Query::Get, keys: keys.len(), bytes: size_of_pairs(&pairs) };
+                let sample = |random| pick(&keys, random).map(|key| (key, key));
+                self.storage().count_txn_read(region_id, served, sample);
                 attach_reservation(&mut pairs, reservation);
                 BatchGetResponse { pairs, ..BatchGetResponse::default() }
             }
@@ -179,6 +190,7 @@ impl KvService {
                 let range = range_to_read.intersect(&storage::user_range(region));
                 read.scan(snapshot, &range, &options)
             };
+        let region_id = region_of(request.context.as_ref());
         let scanned = self.read_as_of(request.context, request.version, target, read);
         match self.await_split_reports(pin!(scanned)).await {
             Ok((Ok(found), reservation)) => {
@@ -187,6 +199,12 @@ impl KvService {
                     Err(error) => pair(convert_txn::key_of(&error), Err(error)),
                 });
                 let mut pairs: Vec<_> = found.collect();
+                let served =
+                    Served { query: Query::Scan, keys: pairs.len(), bytes: size_of_pairs(&pairs) };
+                self.storage().count_txn_read(region_id, served, |_| {
+                    let (one, other) = (&pairs.first()?.key, &pairs.last()?.key);
+                    Some((one.min(other), one.max(other)))
+                });
                 attach_reservation(&mut pairs, reservation);
                 ScanResponse { pairs, ..ScanResponse::default() }
             }
@@ -580,7 +598,7 @@ impl KvService {
     }
 
     /// Runs `command` on all locks in the region that match `filter`, one batch at a time.
-    async fn resolve_region_locks<C: Command, A: KeyErrorResponse>(
+    async fn resolve_region_locks<C: TxnWrite, A: KeyErrorResponse>(
         &self,
         context: &RequestContext,
         filter: impl Fn(&Lock) -> bool + Send + Sync + 'static,
@@ -640,7 +658,7 @@ impl KvService {
     }
 
     /// Executes a write command and calls `fill` to copy its result into the response.
-    pub(crate) async fn run<C: Command, A: KeyErrorResponse>(
+    pub(crate) async fn run<C: TxnWrite, A: KeyErrorResponse>(
         &self,
         context: &RequestContext,
         command: C,
@@ -657,6 +675,16 @@ impl KvService {
             fill,
         )
     }
+}
+
+/// Returns the region that a request is addressed to.
+pub(super) fn region_of(context: Option<&Context>) -> RegionId {
+    RegionId(context.map_or(0, |context| context.region_id))
+}
+
+/// Returns the size of the keys and values of `pairs`.
+fn size_of_pairs(pairs: &[proto::kvrpcpb::KvPair]) -> usize {
+    pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum()
 }
 
 /// Converts the result of a command to a response.

@@ -143,7 +143,7 @@ impl Store<'_> {
         Ok(to_response(read.await?, |response| response))
     }
 
-    async fn write<C: commands::Command>(
+    async fn write<C: storage::TxnWrite>(
         &self,
         command: C,
         convert: impl FnOnce(C::Response) -> TxnResponse,

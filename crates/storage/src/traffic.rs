@@ -1,0 +1,117 @@
+//! Counts requests in the traffic statistics of their regions ([`raftstore::traffic`]).
+//!
+//! A read is counted when it has succeeded. A write is counted when it has passed the routing
+//! checks. Backup exports and internal scans are not counted, because the scheduler should not move
+//! or split regions for them.
+
+use raftstore::traffic::{Query, Served};
+use txn::commands::{self, Command as TxnCommand};
+use types::{Bytes, Modify, RegionId, key};
+
+use crate::{
+    KvPair,
+    command::Command,
+    raw::{Checks, Routed},
+};
+
+/// A transactional command that a [`Storage`](crate::Storage) can execute.
+pub trait TxnWrite: TxnCommand {
+    /// The kind of request that the command counts as. PD has no kind for status checks and lock
+    /// resolution, so only their writes are counted.
+    const QUERY: Option<Query>;
+}
+
+macro_rules! txn_writes {
+    ($($command:ident => $query:expr,)*) => {
+        $(impl TxnWrite for commands::$command {
+            const QUERY: Option<Query> = $query;
+        })*
+    };
+}
+
+txn_writes! {
+    Prewrite => Some(Query::Prewrite),
+    PessimisticLock => Some(Query::PessimisticLock),
+    Commit => Some(Query::Commit),
+    BatchRollback => Some(Query::Rollback),
+    PessimisticRollback => Some(Query::Rollback),
+    DeleteKeys => Some(Query::DeleteRange),
+    Gc => Some(Query::Gc),
+    CheckSecondaryLocks => None,
+    CheckTxnStatus => None,
+    Cleanup => None,
+    ResolveLocks => None,
+    TxnHeartBeat => None,
+}
+
+impl Checks {
+    /// Counts a raw read. `sample` returns the first and last user key that the read accessed.
+    pub(crate) fn count_raw_read<'a>(
+        &self,
+        region_id: RegionId,
+        served: Served,
+        sample: impl FnOnce(usize) -> Option<(&'a [u8], &'a [u8])>,
+    ) {
+        let stored = |key| Some(Bytes::from(self.layout.stored(key).ok()?.into_owned()));
+        self.regions.views().count_request(region_id, served, |random| {
+            let (first, last) = sample(random)?;
+            stored(first).zip(stored(last))
+        });
+    }
+
+    /// Counts a raw scan that returned `pairs`, in either order.
+    pub(crate) fn count_raw_scan(&self, region_id: RegionId, pairs: &[KvPair]) {
+        let served = Served { query: Query::Scan, keys: pairs.len(), bytes: pair_bytes(pairs) };
+        self.count_raw_read(region_id, served, |_| {
+            let keys = pairs.iter().map(|pair| &pair.key[..]);
+            keys.clone().min().zip(keys.max())
+        });
+    }
+
+    /// Counts a raw write.
+    pub(crate) fn count_raw_write(&self, Routed { region, command, .. }: &Routed) {
+        let (changes, swapped_key) = match command {
+            Command::Change(change) => (std::slice::from_ref(change), None),
+            Command::Changes(changes) => (&changes[..], None),
+            Command::CompareAndSwap(cas) => (&[][..], Some(&cas.key)),
+            Command::Gc { .. } | Command::RemoveExpired { .. } => return,
+        };
+        let query = match changes.first() {
+            Some(Modify::Delete { .. }) => Query::Delete,
+            Some(Modify::DeleteRange { .. }) => Query::DeleteRange,
+            Some(Modify::Put { .. }) | None => Query::Put,
+        };
+        let served = Served { query, keys: changes.len().max(1), bytes: command.size() };
+        self.regions.views().count_request(region.id, served, |random| {
+            let key = match pick(changes, random) {
+                Some(Modify::Put { key, .. } | Modify::Delete { key, .. }) => key,
+                Some(Modify::DeleteRange { .. }) => return None,
+                None => swapped_key?,
+            };
+            Some((key.clone(), key.clone()))
+        });
+    }
+
+    /// Counts a transactional request. `sample` returns the first and last user key that the
+    /// request accessed.
+    pub(crate) fn count_txn<'a>(
+        &self,
+        region_id: RegionId,
+        served: Served,
+        sample: impl FnOnce(usize) -> Option<(&'a Bytes, &'a Bytes)>,
+    ) {
+        self.regions.views().count_request(region_id, served, |random| {
+            sample(random).map(|(first, last)| (key::encode(first), key::encode(last)))
+        });
+    }
+}
+
+/// Picks the item that represents a batch in a sample. Returns `None` for an empty batch.
+pub fn pick<T>(items: &[T], random: usize) -> Option<&T> {
+    items.get(random.checked_rem(items.len())?)
+}
+
+/// Returns the size of the keys and values of `pairs`.
+pub(crate) fn pair_bytes(pairs: &[KvPair]) -> usize {
+    pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum()
+}
