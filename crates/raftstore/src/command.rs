@@ -16,13 +16,17 @@ use types::{
     codec::{DecodeError, Reader, Writer},
 };
 
-use crate::state::{get_peer, put_peer};
+use crate::{
+    admin::merge::MergeCommand,
+    state::{get_peer, put_peer},
+};
 
 const WRITE: u8 = 0;
 const ADMIN: u8 = 1;
 
 const SPLIT: u8 = 1;
 const COMPACT_LOG: u8 = 2;
+const MERGE: u8 = 3;
 
 /// The decoded data of a normal Raft entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,6 +54,8 @@ pub enum AdminCommand {
         /// The index of the last entry to remove.
         index: u64,
     },
+    /// Takes one step of a region merge.
+    Merge(MergeCommand),
 }
 
 /// A region created by a split. Its range extends from `start` to the next child's start key. The
@@ -137,6 +143,7 @@ impl AdminCommand {
             AdminCommand::CompactLog { index } => {
                 writer.u8(COMPACT_LOG).u64(*index);
             }
+            AdminCommand::Merge(step) => step.encode(writer.u8(MERGE)),
         }
     }
 
@@ -155,6 +162,7 @@ impl AdminCommand {
                 Ok(AdminCommand::Split { children })
             }
             COMPACT_LOG => Ok(AdminCommand::CompactLog { index: reader.u64()? }),
+            MERGE => MergeCommand::decode(reader).map(AdminCommand::Merge),
             _ => Err(DecodeError::NewerKind("a command")),
         }
     }
@@ -190,6 +198,7 @@ pub(crate) mod tests {
     use types::{PeerRole, StoreId};
 
     use super::*;
+    use crate::{MergeId, MergePoint};
 
     pub(crate) fn child() -> SplitChild {
         SplitChild {
@@ -209,7 +218,16 @@ pub(crate) mod tests {
             Payload::Admin { epoch, command: AdminCommand::Split { children: vec![child()] } },
             Payload::Admin { epoch, command: AdminCommand::CompactLog { index: 9 } },
         ];
-        for payload in payloads {
+        let point = MergePoint { id: MergeId { target: RegionId(1), index: 2 }, last: 3 };
+        let merge_steps = [
+            MergeCommand::Begin { source: types::Region::default() },
+            MergeCommand::Seal(point),
+            MergeCommand::Decline,
+            MergeCommand::Commit(point),
+            MergeCommand::Cancel { index: 2 },
+        ];
+        let merge = |step| Payload::Admin { epoch, command: AdminCommand::Merge(step) };
+        for payload in payloads.into_iter().chain(merge_steps.map(merge)) {
             let bytes = payload.encode();
             assert_eq!(Payload::decode(&bytes), Ok(payload.clone()));
             if matches!(payload, Payload::Admin { .. }) {

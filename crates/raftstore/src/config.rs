@@ -47,6 +47,9 @@ pub struct StoreConfig {
     pub load_split: LoadLimits,
     /// The maximum number of concurrent split checks. Further checks are queued.
     pub split_checks_max: usize,
+    /// The maximum number of ticks for which the source of a merge pauses its writes. If a store
+    /// has not acknowledged the merge by then, the source declines it.
+    pub merge_pause_ticks: u64,
     /// The maximum number of snapshots generated concurrently. Further requests are queued.
     pub snapshots_generating_max: usize,
     /// The maximum number of snapshots sent concurrently. Further sends are retried later.
@@ -105,6 +108,7 @@ impl StoreConfig {
             split: SplitLimits::default(),
             load_split: LoadLimits { requests_per_s: 3000, bytes_per_s: 30 << 20 },
             split_checks_max: 8,
+            merge_pause_ticks: 10,
             snapshots_generating_max: 4,
             snapshots_sending_max: 4,
             snapshots_receiving_max: 4,

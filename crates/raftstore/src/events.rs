@@ -183,11 +183,14 @@ pub enum Output<A> {
     },
     /// Send a region heartbeat to the scheduler.
     Report(Box<RegionReport>),
-    /// Fetch a region from the scheduler, and deliver [`Input::RegionFetched`] if the region
-    /// exists. A peer without a leader emits this periodically.
+    /// Fetch a region from the scheduler, and deliver [`Input::RegionFetched`]. The store emits this
+    /// periodically for a peer without a leader and for a slow merge.
     FetchRegion {
         /// The region to fetch.
         region_id: RegionId,
+        /// The region's start key. If the scheduler does not know `region_id`, fetch the region
+        /// that contains this key instead.
+        start_key: Bytes,
     },
     /// Scan for locks that hold back the resolved timestamps of regions led by this store, then
     /// deliver [`Input::LocksScanned`]. The driver must do the following in order:

@@ -3,6 +3,8 @@
 use raft::Message;
 use types::{KeyRange, Peer, PeerId, Region, RegionEpoch, RegionId, TimeStamp};
 
+use crate::merge_state::MergePoint;
+
 /// A message from a peer on one store to a peer on another store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoreMessage {
@@ -58,6 +60,11 @@ pub enum MessageBody {
         /// The follower's highest read timestamp.
         ts: TimeStamp,
     },
+    /// Asks a replica of a merge's source to acknowledge the merge. The replica responds once its
+    /// store has durably applied the source's log up to this point and the target's `Begin` entry.
+    CheckMerge(MergePoint),
+    /// The response to [`MessageBody::CheckMerge`].
+    CheckMergeResponse(MergePoint),
     /// A store-level request to confirm that the sender still leads these regions. Each region's
     /// resolved timestamp becomes valid once a quorum has confirmed the leader.
     CheckLeader {

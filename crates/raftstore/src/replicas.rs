@@ -8,6 +8,7 @@ use types::{LogPoint, Replica, ReplicaContents, StoreId};
 
 use crate::{
     error::Result,
+    merge_state::MergeState,
     state::{self, ApplyState, PeerState},
 };
 
@@ -36,7 +37,9 @@ pub fn replicas(engine: &dyn Engine, log: &RaftLog, store_id: StoreId) -> Result
             PeerState::Normal if applied.index < base => ReplicaContents::Part,
             PeerState::Normal => ReplicaContents::Data,
         };
-        replicas.push(Replica { region, peer, holds, applied, last: last.max(applied) });
+        let merge = MergeState::load(&*snapshot, region.id)?;
+        let absorbing = merge.as_ref().and_then(MergeState::source).cloned();
+        replicas.push(Replica { region, peer, holds, applied, last: last.max(applied), absorbing });
     }
     Ok(replicas)
 }

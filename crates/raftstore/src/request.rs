@@ -67,6 +67,12 @@ pub enum RequestKind {
     /// Splits the region in half. The store finds the middle key and emits it as
     /// [`Output::AskSplit`](crate::store::Output::AskSplit).
     SplitHalf,
+    /// Starts to merge the region's right neighbour into the region. The response only confirms
+    /// the start, because the neighbour can still decline (`admin/merge.rs`).
+    Merge {
+        /// The right neighbour, with its current epoch.
+        source: Region,
+    },
     /// Changes the region's membership. A single change is applied in one step, and multiple
     /// changes use joint consensus.
     ConfChange {

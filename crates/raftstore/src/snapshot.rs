@@ -27,6 +27,7 @@ use types::{
 
 use crate::{
     error::{Error, Result},
+    merge_state::MergeState,
     state::{self, ApplyState, PeerState, conf_of, get_region, put_region},
 };
 
@@ -57,6 +58,11 @@ pub trait SnapshotSource: fmt::Debug + Send {
     /// Returns the GC safe point of the data. MVCC versions below it may be missing.
     fn safe_point(&self) -> TimeStamp {
         TimeStamp::ZERO
+    }
+
+    /// Returns the region's part in a pending merge.
+    fn merge_state(&self) -> Option<MergeState> {
+        None
     }
 }
 
@@ -130,7 +136,8 @@ impl Snapshots {
     }
 
     /// Generates a snapshot file from the region's current state in the engine. Returns `None` if
-    /// the region is not on this store.
+    /// the region is not on this store, or is sealed for a merge. A replica of a sealed region must
+    /// not install a snapshot, because its keys may already belong to the target.
     ///
     /// # Errors
     /// Returns an error if reading the engine or writing the file fails.
@@ -141,7 +148,8 @@ impl Snapshots {
         else {
             return Ok(None);
         };
-        if region_state.state != PeerState::Normal {
+        let merge = MergeState::load(&*snapshot, region)?;
+        if region_state.state != PeerState::Normal || merge.is_some_and(|it| it.is_sealed()) {
             return Ok(None);
         }
         let region = region_state.region;
@@ -174,6 +182,9 @@ impl Snapshots {
         header.u8(HEADER).u64(applied.index).u64(applied.term);
         put_region(&mut header, region);
         header.u64(state::safe_point(snapshot, region.id)?.0);
+        if let Some(merge) = MergeState::load(snapshot, region.id)? {
+            merge.encode(&mut header);
+        }
         output.record(&header.finish())?;
         let mut total = 0u64;
         for cf in Cf::ALL {
@@ -208,9 +219,11 @@ impl Snapshots {
                 return Err(DecodeError::Invalid("snapshot header"));
             }
             let applied = ApplyState { index: reader.u64()?, term: reader.u64()? };
-            Ok((applied, get_region(reader)?, TimeStamp(reader.u64()?)))
+            let (region, safe_point) = (get_region(reader)?, TimeStamp(reader.u64()?));
+            let merge = (0 < reader.remaining()).then(|| MergeState::decode(reader));
+            Ok((applied, region, safe_point, merge.transpose()?))
         };
-        let (applied, region, safe_point) =
+        let (applied, region, safe_point, merge) =
             parse(&mut reader).map_err(|error| corrupt(&path, error))?;
         if (applied, &region) != (descriptor.applied, &descriptor.region) {
             return Err(corrupt(
@@ -220,7 +233,7 @@ impl Snapshots {
                 ),
             ));
         }
-        Ok(Box::new(FileSource { input, pairs: 0, last: None, safe_point }))
+        Ok(Box::new(FileSource { input, pairs: 0, last: None, safe_point, merge }))
     }
 
     /// Reads the descriptor of a received snapshot from its file. Returns `None` if the file does
@@ -432,9 +445,14 @@ struct FileSource {
     /// The column family and key of the previous pair, used to verify the key order.
     last: Option<(Cf, Bytes)>,
     safe_point: TimeStamp,
+    merge: Option<MergeState>,
 }
 
 impl SnapshotSource for FileSource {
+    fn merge_state(&self) -> Option<MergeState> {
+        self.merge.clone()
+    }
+
     fn safe_point(&self) -> TimeStamp {
         self.safe_point
     }

@@ -23,6 +23,7 @@ const VERSION: u8 = 1;
 const REGION_STATE: u8 = 1;
 const APPLY_STATE: u8 = 2;
 const SAFE_POINT: u8 = 3;
+pub(crate) const MERGE_STATE: u8 = 4;
 
 /// The initial log index of a new Raft group. Because the index is above 0, a peer that is added
 /// later must start from a snapshot, and thereby learns the membership. The value 5 matches the
@@ -100,6 +101,13 @@ pub fn put_apply_state(batch: &mut WriteBatch, region: RegionId, state: ApplySta
 /// has been removed.
 pub fn delete_apply_state(batch: &mut WriteBatch, region: RegionId) {
     batch.delete(ColumnFamily::Meta, meta_key(region, APPLY_STATE));
+}
+
+/// Deletes all of a region's records in `batch`, except its region state.
+pub(crate) fn delete_peer_records(batch: &mut WriteBatch, region: RegionId) {
+    for kind in [APPLY_STATE, SAFE_POINT, MERGE_STATE] {
+        batch.delete(ColumnFamily::Meta, meta_key(region, kind));
+    }
 }
 
 /// Reads a region's state. Returns `None` if the store has no record of the region.

@@ -35,7 +35,7 @@ pub fn action(instruction: Instruction) -> Option<Action> {
         // The raftstore finds the region's middle key and then requests IDs for the new region.
         Instruction::Split { keys } if keys.is_empty() => RequestKind::SplitHalf,
         Instruction::Split { keys } => return Some(Action::SplitAt(keys)),
-        Instruction::Merge { .. } => return None,
+        Instruction::Merge { source } => RequestKind::Merge { source },
     }))
 }
 

@@ -43,6 +43,8 @@ pub struct Replica {
     pub applied: LogPoint,
     /// The last entry in the peer's Raft log.
     pub last: LogPoint,
+    /// The right neighbour that the region waits to absorb in a merge, if any.
+    pub absorbing: Option<Region>,
 }
 
 /// The information about the cluster that a store has persisted.

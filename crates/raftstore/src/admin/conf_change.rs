@@ -137,6 +137,9 @@ impl<M: StateMachine> Applier<M> {
         if context.epoch != replica.region.epoch {
             return reject(Outcome::EpochNotMatch, effects);
         }
+        if replica.merge.is_some() {
+            return reject(Outcome::Merging, effects);
+        }
         let (conf, region) = match next_members(replica, &change, &context.peers) {
             Ok(next) => next,
             Err(reason) => return reject(Outcome::Rejected(reason), effects),

@@ -30,6 +30,7 @@ use crate::{
     error::{Error, Result},
     events::Output,
     log_storage::from_log,
+    merge_state::MergeState,
     request::{Admission, Rejection},
     state::{self, ApplyState, FIRST_INDEX, FIRST_TERM, conf_of},
     store::{Store, initial_log},
@@ -178,13 +179,18 @@ impl<M: StateMachine> Applier<M> {
             conf_ver: target.epoch.conf_ver.max(conf_ver + 1),
             version: target.epoch.version.max(version),
         };
-        // A split in the log tail may have shrunk the region since the operator inspected it.
+        // A split in the log tail may have shrunk the region since the operator inspected it. The
+        // planned range of a merge's target includes the source, because the tail may commit the
+        // merge.
         let intersection = target.range.intersect(&replica.region.range);
         let range =
             if intersection.is_empty() { replica.region.range.clone() } else { intersection };
         let region = Arc::new(Region { range, epoch, ..target });
         replica.set_conf(conf_of(&region), region.clone());
+        // Recovery ends a pending merge. The planner recovers a target before its source.
+        replica.merge = None;
         let applied = replica.applied;
+        MergeState::save(&mut self.batch, region_id, None);
         self.put_region(&region);
         Ok(Applied::from_effect(region.id, peer_id, applied, Effect::Recovered { region }))
     }

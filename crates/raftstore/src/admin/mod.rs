@@ -12,7 +12,8 @@
 pub(crate) mod compact_log;
 mod conf_change;
 pub(crate) mod force_leader;
-mod split;
+pub(crate) mod merge;
+pub(crate) mod split;
 
 /// The most recent admin commands that a peer has proposed.
 #[derive(Debug, Default)]
@@ -20,6 +21,8 @@ pub(crate) struct ProposedAdmin {
     /// The log index of the last proposed split. The leader holds no lease until it has applied
     /// that entry.
     pub(crate) split_index: u64,
+    /// The log index of the last proposed seal of a merge.
+    seal_index: u64,
     /// The index up to which the log is, or will be, compacted.
     compact_index: u64,
 }

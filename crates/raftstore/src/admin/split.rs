@@ -7,6 +7,7 @@ use std::{collections::VecDeque, sync::Arc};
 
 use types::{
     KeyRange, Peer as Member, PeerId, Region, RegionEpoch, RegionId, TimeStamp,
+    limits::SPLIT_REGIONS_MAX,
     marks::{mutant, sometimes},
 };
 
@@ -61,6 +62,9 @@ impl<M: StateMachine> Applier<M> {
     ) -> Result<Outcome<M::Response>> {
         if epoch != replica.region.epoch {
             return Ok(Outcome::EpochNotMatch);
+        }
+        if replica.merge.is_some() {
+            return Ok(Outcome::Merging);
         }
         let parent = replica.region.clone();
         if let Some(reason) = split_error(&parent.range, parent.peers.len(), children) {
@@ -215,6 +219,22 @@ impl<A> Store<A> {
         }
         Ok(!was_removed)
     }
+}
+
+/// Returns `region` and the right-hand neighbours that it may have split off since epoch version
+/// `version`. `starting_at` looks up a local region by its start key.
+pub(crate) fn split_successors(
+    region: &Region,
+    version: u64,
+    starting_at: impl Fn(&[u8]) -> Option<Region>,
+) -> Vec<Region> {
+    let next = |last: &Region| {
+        let next = starting_at(&last.range.end).filter(|_| !last.range.end.is_empty());
+        next.filter(|next| version < next.epoch.version)
+    };
+    // A split raises the version by one per child, but a merge can raise it by any amount.
+    let children = region.epoch.version.saturating_sub(version).min(u64::from(SPLIT_REGIONS_MAX));
+    std::iter::successors(Some(region.clone()), next).take(1 + children as usize).collect()
 }
 
 /// Returns the regions that result from a split, in key order.

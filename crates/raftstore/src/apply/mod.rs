@@ -27,6 +27,7 @@ use crate::{
     admin::compact_log,
     command::{AdminCommand, Payload},
     error::{Error, Result},
+    merge_state::MergeState,
     snapshot::SnapshotSource,
     state::{self, ApplyState, PeerState, RegionState},
 };
@@ -173,6 +174,8 @@ pub enum Outcome<A> {
     Changed(Vec<Region>),
     /// The entry had no effect, because the region epoch changed after it was proposed.
     EpochNotMatch,
+    /// The entry had no effect, because the region takes part in a merge.
+    Merging,
     /// The entry had no effect, because it is invalid for the given reason.
     Rejected(&'static str),
 }
@@ -192,6 +195,20 @@ pub enum Effect {
         /// The resulting regions in key order. The first one keeps the parent's ID.
         regions: Vec<Arc<Region>>,
     },
+    /// A merge was begun, sealed, declined or cancelled.
+    MergeStep {
+        /// The region after the step. Its range has not changed.
+        region: Arc<Region>,
+        /// The region's merge state after the step.
+        merge: Option<MergeState>,
+    },
+    /// The region has absorbed its right neighbour, by a log entry or by a snapshot.
+    Merged {
+        /// The region after the merge.
+        region: Arc<Region>,
+        /// The neighbour, which no longer exists.
+        source: Arc<Region>,
+    },
     /// The Raft log can be truncated.
     CompactLog {
         /// The index of the last entry to remove.
@@ -201,6 +218,8 @@ pub enum Effect {
     Installed {
         /// The region's metadata from the snapshot.
         region: Arc<Region>,
+        /// The region's merge state from the snapshot.
+        merge: Option<MergeState>,
     },
     /// The data of a destroyed peer has been deleted.
     Destroyed,
@@ -279,13 +298,19 @@ impl<M: StateMachine> Applier<M> {
         applied: ApplyState,
     ) -> Result<()> {
         let id = region.id;
-        // Prefer the in-memory safe point, because the state of a new split child may not be in the
+        // Prefer the in-memory state, because the state of a new split child may not be in the
         // engine yet.
-        let safe_point = match self.regions.get(&id).filter(|replica| replica.peer_id == peer_id) {
-            Some(replica) => replica.safe_point,
-            None => state::safe_point(&*self.engine.snapshot()?, id)?,
+        let known = self.regions.remove(&id).filter(|replica| replica.peer_id == peer_id);
+        let (safe_point, merge) = match known {
+            Some(replica) => (replica.safe_point, replica.merge),
+            None => {
+                let snapshot = self.engine.snapshot()?;
+                let merge = MergeState::load(&*snapshot, id)?.map(Box::new);
+                (state::safe_point(&*snapshot, id)?, merge)
+            }
         };
-        let replica = AppliedRegion::new(region, peer_id, applied, safe_point);
+        let mut replica = AppliedRegion::new(region, peer_id, applied, safe_point);
+        replica.merge = merge;
         self.regions.insert(id, Box::new(replica));
         Ok(())
     }
@@ -350,6 +375,13 @@ impl<M: StateMachine> Applier<M> {
             Payload::decode(&entry.data).map_err(|error| Error::corrupt(region_id, error))?;
         match payload {
             Payload::Noop => Ok(None),
+            _ if replica.is_sealed()
+                && !mutant!("sealed_source_accepts_writes")
+                && !mutant!("sealed_source_declines") =>
+            {
+                sometimes!("store: entry is rejected because its region is sealed");
+                Ok(Some(Outcome::Merging))
+            }
             Payload::Write { version, .. }
                 if version != replica.region.epoch.version
                     && !mutant!("write_applied_after_a_split") =>
@@ -370,6 +402,7 @@ impl<M: StateMachine> Applier<M> {
                     self.apply_split(replica, epoch, &children, effects)?
                 }
                 AdminCommand::CompactLog { index } => compact_log::apply(replica, index, effects),
+                AdminCommand::Merge(step) => self.apply_merge(replica, epoch, step, effects)?,
             })),
         }
     }
@@ -384,7 +417,11 @@ impl<M: StateMachine> Applier<M> {
         let (region_id, region) = (region.id, Arc::new(region));
         let safe_point = source.safe_point();
         self.machine.before_install(safe_point);
-        let old_range = self.regions.remove(&region_id).map(|replica| replica.region.range.clone());
+        let merge = source.merge_state().filter(|_| !mutant!("snapshot_omits_merge_state"));
+        let old = self.regions.remove(&region_id);
+        let old_merge = old.as_ref().and_then(|replica| replica.merge.as_deref());
+        let merged = self.absorb_by_snapshot(old_merge, &region)?;
+        let old_range = old.map(|replica| replica.region.range.clone());
         // Clear the old range too, because it may be larger than the snapshot's range.
         for range in old_range.iter().chain([&region.range]) {
             if !mutant!("snapshot_keeps_old_data") {
@@ -416,10 +453,15 @@ impl<M: StateMachine> Applier<M> {
             next = end.unwrap_or(Ok(None))?;
         }
         self.put_installed(&region, applied, safe_point);
+        MergeState::save(&mut self.batch, region_id, merge.as_ref());
         self.flush()?;
-        let replica = AppliedRegion::new(region.clone(), peer_id, applied, safe_point);
+        let mut replica = AppliedRegion::new(region.clone(), peer_id, applied, safe_point);
+        replica.merge = merge.clone().map(Box::new);
         self.regions.insert(region_id, Box::new(replica));
-        Ok(Applied::from_effect(region_id, peer_id, applied, Effect::Installed { region }))
+        let installed = Effect::Installed { region, merge };
+        let mut result = Applied::from_effect(region_id, peer_id, applied, installed);
+        result.effects.splice(..0, merged);
+        Ok(result)
     }
 
     pub(crate) fn put_region(&mut self, region: &Region) {
@@ -458,8 +500,7 @@ impl<M: StateMachine> Applier<M> {
         }
         // Deleting the apply state marks the cleanup as complete, so that a restart does not repeat
         // the cleanup.
-        state::delete_apply_state(&mut self.batch, region_id);
-        state::delete_safe_point(&mut self.batch, region_id);
+        state::delete_peer_records(&mut self.batch, region_id);
         Ok(Applied::from_effect(region_id, peer_id, ApplyState::default(), Effect::Destroyed))
     }
 

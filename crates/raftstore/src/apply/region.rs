@@ -5,7 +5,10 @@ use std::sync::Arc;
 use raft::ConfState;
 use types::{PeerId, Region, TimeStamp};
 
-use crate::state::{ApplyState, conf_of};
+use crate::{
+    merge_state::MergeState,
+    state::{ApplyState, conf_of},
+};
 
 /// A region's metadata and apply state as seen by the applier, like TiKV's `ApplyDelegate`.
 #[derive(Debug)]
@@ -21,6 +24,8 @@ pub(crate) struct AppliedRegion {
     pub(crate) safe_point: TimeStamp,
     /// Whether the peer has applied its own removal. If so, it ignores all later entries.
     pub(crate) is_removed: bool,
+    /// The region's part in a pending merge.
+    pub(crate) merge: Option<Box<MergeState>>,
 }
 
 impl AppliedRegion {
@@ -30,7 +35,20 @@ impl AppliedRegion {
         applied: ApplyState,
         safe_point: TimeStamp,
     ) -> AppliedRegion {
-        AppliedRegion { region, peer_id, joint: None, applied, safe_point, is_removed: false }
+        AppliedRegion {
+            region,
+            peer_id,
+            joint: None,
+            applied,
+            safe_point,
+            is_removed: false,
+            merge: None,
+        }
+    }
+
+    /// Returns whether the region is the sealed source of a merge. If so, it rejects all entries.
+    pub(crate) fn is_sealed(&self) -> bool {
+        self.merge.as_deref().is_some_and(MergeState::is_sealed)
     }
 
     /// Returns the current Raft configuration.

@@ -25,6 +25,11 @@ impl Lifecycle {
         !matches!(self, Self::Uninitialized | Self::Installing { was_initialized: false, .. })
     }
 
+    /// Returns whether the peer has no data and is not installing any.
+    pub(crate) fn is_uninitialized(&self) -> bool {
+        matches!(self, Self::Uninitialized)
+    }
+
     pub(crate) fn is_active(&self) -> bool {
         matches!(self, Self::Active)
     }

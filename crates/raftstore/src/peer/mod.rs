@@ -70,10 +70,14 @@ pub(crate) struct Peer {
     reads: ReadQueue,
     unpersisted: VecDeque<UnpersistedReady>,
     pub(crate) lifecycle: Lifecycle,
+    /// Whether the region is the sealed source of a merge. It then serves no reads or writes.
+    pub(crate) is_sealed: bool,
     pub(crate) hibernation: Hibernation,
     pub(crate) snapshot_sender: SnapshotSender,
     /// Ticks since the last message from a leader.
     pub(crate) leaderless_ticks: u32,
+    /// Whether no Raft message has arrived since the last stale check.
+    pub(crate) is_unheard: bool,
     /// The highest `conf_ver` seen in any Raft message to this peer.
     pub(crate) max_seen_conf_ver: u64,
     /// Peers that have sent this peer a message but are not members of `region`. They are recorded
@@ -125,13 +129,15 @@ impl Peer {
             reads: ReadQueue::default(),
             unpersisted: VecDeque::new(),
             lifecycle,
+            is_sealed: false,
             hibernation: Hibernation::default(),
             snapshot_sender: SnapshotSender::default(),
             leaderless_ticks: 0,
+            is_unheard: false,
             max_seen_conf_ver: 0,
             addresses: BTreeMap::new(),
             size: ApproximateSize::default(),
-            resolved: resolved::Progress::default(),
+            resolved: resolved::Progress::starting_at(applied.index),
             installs: 0,
             last_heartbeat: LastHeartbeat::default(),
             published: view::Published::default(),
@@ -191,6 +197,14 @@ impl Peer {
         let leader = self.node.role().leader;
         let leader = if leader == self.id.0 { None } else { self.find(leader) };
         RegionError::NotLeader { region: self.region_id(), leader }
+    }
+
+    /// Fails the pending proposals of a region that a merge has absorbed. The results up to the
+    /// seal have already been reported, and no later entry takes effect.
+    pub(crate) fn reject_proposals<A>(&mut self, out: &mut Vec<Output<A>>) {
+        let error = RegionError::RegionNotFound { region: self.region_id() };
+        let tokens = std::mem::take(&mut self.proposals).into_values();
+        out.extend(tokens.map(|token| Output::Reply { token, result: Err(error.clone()) }));
     }
 
     /// Fails all pending requests because the peer is stopping. Pending proposals fail with

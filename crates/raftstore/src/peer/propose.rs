@@ -112,6 +112,15 @@ impl Peer {
         RegionError::EpochNotMatch { regions: vec![Region::clone(&self.region)] }
     }
 
+    /// Returns the error for a request that a pending merge does not allow. A sealed source responds
+    /// like a region without a leader, because every client retries that error with a backoff.
+    pub(crate) fn merge_in_progress(&self) -> RegionError {
+        match self.is_sealed || !self.is_leader() {
+            true => self.not_leader(),
+            false => self.busy("a merge is in progress"),
+        }
+    }
+
     pub(crate) fn invalid(&self, reason: &str) -> RegionError {
         RegionError::Invalid { region: self.region_id(), reason: reason.to_owned() }
     }

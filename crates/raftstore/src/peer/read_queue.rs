@@ -109,6 +109,10 @@ impl Peer {
         if self.lifecycle.installing().is_some() {
             return;
         }
+        if self.is_sealed && !mutant!("sealed_source_serves_reads") {
+            let error = self.merge_in_progress();
+            return self.reads.fail_all(&error, out);
+        }
         let applied = self.applied.index;
         let waiting = std::mem::take(&mut self.reads.confirmed);
         for (index, read) in waiting {

@@ -200,6 +200,7 @@ impl Peer {
                 Some(Outcome::Written(response)) => Ok(Response::Written(response)),
                 Some(Outcome::Changed(regions)) => Ok(Response::Changed(regions)),
                 Some(Outcome::EpochNotMatch) => Err(self.epoch_not_match()),
+                Some(Outcome::Merging) => Err(self.merge_in_progress()),
                 Some(Outcome::Rejected(reason)) => Err(self.invalid(reason)),
             };
             out.push(Output::Reply { token, result });

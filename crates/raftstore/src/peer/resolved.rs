@@ -13,9 +13,17 @@ pub(crate) struct Progress {
     /// never advance its resolved timestamp.
     next: Option<(u64, TimeStamp)>,
     newest: Option<(u64, TimeStamp)>,
+    /// Updates for earlier indexes are ignored, because they may predate a merge and cover only a
+    /// part of the range.
+    first_index: u64,
 }
 
 impl Progress {
+    /// Creates a progress without a resolved timestamp, which accepts updates from `index` on.
+    pub(crate) fn starting_at(index: u64) -> Progress {
+        Progress { first_index: index, ..Progress::default() }
+    }
+
     /// Creates the progress of a split child from the parent's resolved timestamp, which is valid
     /// for any part of the parent's range.
     pub(crate) fn inherit(ts: TimeStamp) -> Progress {
@@ -31,6 +39,7 @@ impl Progress {
     /// it advanced.
     pub(crate) fn record(&mut self, index: u64, ts: TimeStamp, applied: u64) -> Option<TimeStamp> {
         match self.next {
+            _ if index < self.first_index => {}
             None => self.next = Some((index, ts)),
             Some(_) => self.newest = Some((index, ts)),
         }

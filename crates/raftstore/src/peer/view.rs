@@ -13,6 +13,8 @@
 //! - The peer has proposed a split but has not applied it yet. Another store may have applied the
 //!   split, and the child's leader may acknowledge writes to keys that still belong to the parent
 //!   on this store.
+//! - The peer has proposed or applied the seal of a merge. The target's leader may acknowledge
+//!   writes to this region's keys.
 //! - Followers have requested read indexes in the current term, and the peer has not applied all
 //!   committed entries. A follower may already have applied those entries and served them to a
 //!   client.
@@ -25,7 +27,7 @@ use types::{
     marks::{mutant, sometimes},
 };
 
-use super::Peer;
+use super::{Peer, resolved::Progress};
 use crate::events::Output;
 
 /// The published state of a peer.
@@ -75,7 +77,7 @@ pub enum Lease {
 #[derive(Debug, Default)]
 pub(super) struct Published {
     summary: Summary,
-    /// The tick at which `leader_term` last changed.
+    /// The tick at which `leader_term` last changed or the region gained keys.
     led_since: u64,
 }
 
@@ -136,6 +138,15 @@ impl Peer {
         self.published.summary = summary;
     }
 
+    /// Discards the resolved timestamp, because the region may have gained keys at log index
+    /// `index`. Lock scans that started before the tick `now` did not cover those keys.
+    pub(crate) fn reset_resolved(&mut self, index: u64, now: u64) {
+        if !mutant!("merge_keeps_resolved_ts") {
+            self.resolved = Progress::starting_at(index);
+            self.published.led_since = now;
+        }
+    }
+
     /// Returns whether the peer has been the leader since before the tick `since`, with all entries
     /// of earlier terms applied.
     pub(crate) fn has_led_since(&self, since: u64) -> bool {
@@ -145,14 +156,15 @@ impl Peer {
     }
 
     /// Returns whether the peer is the leader and has applied an entry of its term.
-    fn is_up_to_date(&self) -> bool {
+    pub(crate) fn is_up_to_date(&self) -> bool {
         let is_leader = self.is_leader() && self.lifecycle.is_active();
         is_leader && self.applied.term == self.node.term()
     }
 
     fn lease(&self, ticks: u64) -> Lease {
         let is_behind = self.applied.term != self.node.term()
-            || self.applied.index < self.proposed_admin.split_index;
+            || self.applied.index < self.proposed_admin.split_index
+            || (self.may_be_sealed() && !mutant!("lease_outlives_the_seal"));
         // A follower may have served committed entries that this leader has not applied yet.
         let may_trail_followers = self.node.serves_followers()
             && self.applied.index < self.node.committed()

@@ -86,10 +86,10 @@ pub trait Events: std::fmt::Debug + Send + Sync {
         let _ = region_id;
     }
 
-    /// Fetches a region from the scheduler, because the local peer has had no leader for a long
-    /// time. The implementation must pass the result to [`StoreHandle::region_fetched`]. The store
-    /// repeats the call every few seconds.
-    fn fetch_region(&self, region_id: RegionId);
+    /// Fetches a region from the scheduler, or the region that contains `start_key` if the
+    /// scheduler does not know the ID. The implementation must pass the result to
+    /// [`StoreHandle::region_fetched`]. The store repeats the call every few seconds.
+    fn fetch_region(&self, region_id: RegionId, start_key: Bytes);
 
     /// Asks the scheduler to allocate IDs for the new regions that start at `keys`. The
     /// implementation must then submit a [`RequestKind::Split`](crate::store::RequestKind).

@@ -298,7 +298,9 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
                 self.traffic.complete(&mut report);
                 self.events.report(*report);
             }
-            Output::FetchRegion { region_id } => self.events.fetch_region(region_id),
+            Output::FetchRegion { region_id, start_key } => {
+                self.events.fetch_region(region_id, start_key)
+            }
             Output::ScanLocks { since } => self.events.scan_locks(since),
             Output::Resolved { regions } => self.views.resolve(&regions),
             Output::CheckReadTs { number, range, ts } => {

@@ -22,7 +22,7 @@ use rustc_hash::FxHashMap;
 use types::{Bytes, KeyRange, PeerId, Region, RegionId, TimeStamp, marks::mutant};
 
 use super::traffic::{LazyCounters, StoreCounters};
-use crate::{Lease, PeerView};
+use crate::{Lease, PeerView, admin::split::split_successors};
 
 /// The number of recent ticks whose start times are kept. It must exceed the lease duration in
 /// ticks.
@@ -70,6 +70,8 @@ struct ViewEntry {
 pub struct Replica {
     peer_id: PeerId,
     installs: u32,
+    /// The epoch version. A resolved timestamp from before a merge does not cover the new keys.
+    version: u64,
 }
 
 /// A logical timestamp that a reader takes just before its engine snapshot.
@@ -118,14 +120,9 @@ impl Views {
     /// not on this store.
     pub fn regions_since(&self, region: &Arc<Region>, version: u64) -> Vec<Region> {
         let slots = self.read();
-        let mut regions = vec![Region::clone(region)];
-        for _ in version..region.epoch.version {
-            let Some(end) = regions.last().map(|last| last.range.end.clone()) else { break };
-            let next = slots.by_start.get(&end).filter(|_| !end.is_empty());
-            let Some(next) = next.and_then(|id| slots.find(*id)) else { break };
-            regions.push(Region::clone(&next.view.region));
-        }
-        regions
+        split_successors(region, version, |start| {
+            Some(Region::clone(&slots.find(*slots.by_start.get(start)?)?.view.region))
+        })
     }
 
     /// Calls `inspect` with a region's view and a flag. The flag is true if the lease allows
@@ -161,7 +158,8 @@ impl Views {
     /// region is not on this store or is installing a snapshot.
     pub fn replica(&self, region: RegionId) -> Option<(Replica, TimeStamp)> {
         let extract = |entry: &ViewEntry| {
-            let replica = Replica { peer_id: entry.view.peer_id, installs: entry.view.installs? };
+            let PeerView { peer_id, installs, ref region, .. } = entry.view;
+            let replica = Replica { peer_id, installs: installs?, version: region.epoch.version };
             Some((replica, TimeStamp(entry.resolved_ts.load(Ordering::Acquire))))
         };
         self.with(region, extract).flatten()

@@ -10,6 +10,7 @@ use types::{
 
 use super::{Output, Store};
 use crate::{
+    admin::merge::supersedes_range,
     apply::Task,
     error::Result,
     peer::Peer,
@@ -53,7 +54,7 @@ impl<A> Store<A> {
         Ok(())
     }
 
-    /// Gives a peer its new range after a split or a snapshot.
+    /// Gives a peer its new range after a split, a merge or a snapshot.
     pub(super) fn replace_region(&mut self, region: &Arc<Region>) {
         let Some(peer) = self.cx.peers.get_mut(&region.id) else { return };
         self.regions.replace(&peer.region, region);
@@ -83,6 +84,24 @@ impl<A> Store<A> {
         } else {
             // An uninitialized peer has no data to delete. Its votes stay in the log.
             sometimes!("store: uninitialized peer is destroyed");
+        }
+    }
+
+    /// Destroys the peers whose regions no longer exist, given that the region `id` has had `range`
+    /// at `version`. Such a peer missed the merge that absorbed its region.
+    pub(super) fn destroy_superseded(&mut self, id: RegionId, range: &KeyRange, version: u64) {
+        let is_obsolete = |other: &RegionId| {
+            self.cx.peers.get(other).is_some_and(|peer| {
+                supersedes_range(id, range, version, &peer.region)
+                    && peer.lifecycle.installing().is_none()
+                    && (!self.merger.is_pinned(&peer.region)
+                        || mutant!("pinned_source_is_destroyed"))
+                    && !mutant!("superseded_peer_is_kept")
+            })
+        };
+        for other in self.regions.overlapping(range).filter(is_obsolete).collect::<Vec<_>>() {
+            sometimes!("store: peer of an absorbed region is destroyed");
+            self.destroy(other);
         }
     }
 

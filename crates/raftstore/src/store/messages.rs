@@ -19,8 +19,10 @@ use types::{
 
 use super::{Output, Store, hibernate};
 use crate::{
+    admin::merge::supersedes,
     error::{Error, Result},
     known_ids::is_id_collision,
+    merge_state::MergeState,
     message::{MessageBody, StoreMessage},
     peer::{
         Peer,
@@ -72,6 +74,14 @@ impl<A> Store<A> {
                 if let Some(message) = self.follower_reads.enqueue(&self.cx, message, ts) {
                     return self.on_message(message);
                 }
+            }
+            MessageBody::CheckMerge(point) => {
+                if self.cx.peers.get(&region_id).is_some_and(|peer| peer.id == message.to.id) {
+                    self.merger.on_check(&mut self.cx, region_id, message.from, point);
+                }
+            }
+            MessageBody::CheckMergeResponse(point) => {
+                self.merger.on_acknowledged(region_id, message.from.store_id, point);
             }
             MessageBody::CheckLeader { ts, regions } => {
                 self.resolver.on_check_leader(&mut self.cx, message.from.store_id, ts, regions);
@@ -132,6 +142,7 @@ impl<A> Store<A> {
         if peer.region.peers.iter().all(|member| member.id != message.from.id) {
             peer.addresses.insert(message.from.id, message.from);
         }
+        peer.is_unheard = false;
         peer.max_seen_conf_ver = peer.max_seen_conf_ver.max(message.epoch.conf_ver);
         if let RaftBody::Snapshot(snapshot) = &raft.body
             && !self.accepts_snapshot(region_id, &snapshot.data, message.to.id.0)
@@ -211,6 +222,9 @@ impl<A> Store<A> {
                 return Ok(false);
             }
         }
+        if may_create_peer(body) {
+            self.destroy_superseded(region_id, range, message.epoch.version);
+        }
         if message.epoch != RegionEpoch::default() && self.regions.overlaps(range, region_id) {
             // The range overlaps a local region, so a split that this store has not applied yet
             // will create the peer.
@@ -247,8 +261,15 @@ impl<A> Store<A> {
     fn accepts_snapshot(&mut self, region_id: RegionId, data: &[u8], to: u64) -> bool {
         let Ok(Descriptor { region, .. }) = Descriptor::decode(data) else { return false };
         let limit = self.cx.config.snapshots_receiving_max;
-        region.peers.iter().any(|peer| peer.id.0 == to)
-            && self.regions.try_reserve_snapshot(region_id, &region.range, limit)
+        if region.peers.iter().all(|peer| peer.id.0 != to) {
+            return false;
+        }
+        self.destroy_superseded(region_id, &region.range, region.epoch.version);
+        // The source of a merge stays until the applier installs the snapshot. Raft may still
+        // ignore the snapshot, and the target then needs the source to apply its log.
+        let source = self.merger.state(region_id).and_then(MergeState::source);
+        let absorbed = source.filter(|source| supersedes(&region, source)).map(|source| source.id);
+        self.regions.try_reserve_snapshot(region_id, &region.range, absorbed, limit)
     }
 
     /// Handles a notice that the local peer was removed. `region` is the sender's newer state of
@@ -283,13 +304,15 @@ impl<A> Store<A> {
     }
 
     /// Handles a region fetched from the scheduler for a local peer that has no leader. Destroys
-    /// the peer if a newer configuration excludes it.
+    /// the peer if a newer configuration excludes it, or if a merge has absorbed its region.
     ///
     /// Configurations are ordered by `conf_ver`. A leader reports a configuration only after
     /// applying it, so the removal is durable. An uninitialized peer has no configuration of its
     /// own, but it was a member at `max_seen_conf_ver`. Any later configuration that excludes the
     /// peer proves that it was removed.
     pub(super) fn on_region_fetched(&mut self, region: &Region) {
+        self.merger.on_region_fetched(region);
+        self.destroy_superseded(region.id, &region.range, region.epoch.version);
         let Some(peer) = self.cx.peers.get(&region.id) else { return };
         let known_conf_ver = peer.region.epoch.conf_ver.max(peer.max_seen_conf_ver);
         let is_member = region.peers.iter().any(|member| member.id == peer.id);
@@ -339,13 +362,24 @@ impl<A> Store<A> {
         if mutant!("nobody_asks_whether_it_is_a_member") {
             return;
         }
-        let Some(peer) = self.cx.peers.get(&region_id) else { return };
+        let Some(peer) = self.cx.peers.get_mut(&region_id) else { return };
+        // No replica can respond for a region that a merge has absorbed, and an uninitialized peer
+        // does not know its keys. The peer has no data, and the next message would recreate it.
+        if std::mem::replace(&mut peer.is_unheard, true)
+            && peer.lifecycle.is_uninitialized()
+            && !peer.has_unpersisted_ready()
+            && !mutant!("uninitialized_peer_waits_forever")
+        {
+            sometimes!("store: uninitialized peer expires");
+            return self.destroy(region_id);
+        }
         sometimes!("store: leaderless peer checks whether it is stale");
         let others = peer.region.peers.iter().chain(peer.addresses.values());
         for to in others.filter(|member| member.id != peer.id) {
             self.cx.out.push(peer.message_to(*to, MessageBody::CheckStalePeer));
         }
-        self.cx.out.push(Output::FetchRegion { region_id });
+        let start_key = peer.region.range.start.clone();
+        self.cx.out.push(Output::FetchRegion { region_id, start_key });
     }
 
     /// Notifies the sender if the local peer knows that the sender was removed.

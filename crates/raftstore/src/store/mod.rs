@@ -14,6 +14,7 @@ mod drain;
 mod hibernate;
 mod lifecycle;
 mod log_gc;
+mod merger;
 mod messages;
 mod open;
 mod reads;
@@ -41,6 +42,7 @@ use crate::{
     admin::{compact_log, force_leader::PendingForceLeader},
     apply::{Applied, Effect},
     error::Result,
+    merge_state::{MergePoint, MergeState},
     message::StoreMessage,
     state::ApplyState,
 };
@@ -66,6 +68,8 @@ pub(crate) enum AfterSync {
     DeleteSnapshot(RegionId, ApplyState),
     /// Release the reservation on a split child's range.
     ReleaseRange(KeyRange),
+    /// Acknowledge a merge to the leader of this source region.
+    AcknowledgeMerge(RegionId, MergePoint),
     /// Start the peer of a recovered region.
     RestartAsSoleVoter(Region, ApplyState),
 }
@@ -90,6 +94,7 @@ pub struct Store<A> {
     pub(crate) hibernator: hibernate::Hibernator,
     reporter: reports::Reporter,
     split_checker: split_checker::SplitChecker,
+    merger: merger::Merger,
     snapshots: snapshots::SnapshotScheduler,
     resolver: resolved::Resolver,
     follower_reads: reads::FollowerReads,
@@ -146,7 +151,8 @@ impl<A> Store<A> {
             Input::RegionFetched(region) => self.on_region_fetched(&region),
             Input::LocksScanned { since, ts, locked } => {
                 let locked = resolved::locked_regions(&self.regions, &locked);
-                self.resolver.on_locks_scanned(cx, self.reporter.led_regions(), since, ts, &locked);
+                let led = self.reporter.led_regions();
+                self.resolver.on_locks_scanned(cx, &self.merger, led, since, ts, &locked);
             }
             Input::ReadCleared(number) => {
                 if let Some(message) = self.follower_reads.release(number) {
@@ -183,6 +189,7 @@ impl<A> Store<A> {
     pub fn handle_ready(&mut self) -> Result<Vec<Output<A>>> {
         let mut must_sync = false;
         self.follower_reads.poll(&mut self.cx);
+        self.merger.advance(&mut self.cx, &self.hibernator, &mut self.after_sync);
         while !self.cx.dirty.is_empty() {
             let dirty = self.cx.dirty.take();
             must_sync |= self.persist_readies(&dirty)?;
@@ -258,6 +265,7 @@ impl<A> Store<A> {
 
     fn tick(&mut self) -> Result<()> {
         self.cx.ticks += 1;
+        self.merger.tick(&mut self.cx, &mut self.hibernator);
         let due = self.tick_peers();
         for region_id in due.leaderless {
             self.check_stale(region_id);
@@ -300,7 +308,11 @@ impl<A> Store<A> {
                 peer.leaderless_ticks = 0;
                 due.leaderless.push(region_id);
             }
-            if is_gc_tick && peer.is_leader() {
+            if is_gc_tick
+                && peer.is_leader()
+                && !peer.is_sealed
+                && !self.merger.is_paused(region_id)
+            {
                 compact_log::propose_if_due(&cx.config, &cx.log, peer);
                 self.log_gc.observe_followers(&cx.config, &cx.log, cx.ticks, peer);
             }
@@ -354,6 +366,12 @@ impl<A> Store<A> {
 
     fn on_applied(&mut self, mut applied: Applied<A>) -> Result<()> {
         let (region_id, effects) = (applied.region_id, std::mem::take(&mut applied.effects));
+        for effect in &effects {
+            self.merger.observe(region_id, effect, self.cx.ticks);
+            if let Effect::Merged { region, source } = effect {
+                self.post_apply_merge(region, source);
+            }
+        }
         if effects.iter().any(|effect| matches!(effect, Effect::Destroyed)) {
             self.after_sync.push(AfterSync::FinishDestroy(region_id));
             if let Some(applied) = self.regions.destroying(region_id) {
@@ -366,7 +384,11 @@ impl<A> Store<A> {
         else {
             return self.on_applied_without_peer(&effects, applied.state);
         };
-        let (epoch, resolved_ts) = (peer.region.epoch, peer.resolved.ts());
+        // The resolved timestamp does not cover the keys of a merge, so the children of a later
+        // split must not inherit it.
+        let has_merged = effects.iter().any(|effect| matches!(effect, Effect::Merged { .. }));
+        let resolved_ts = if has_merged { TimeStamp::ZERO } else { peer.resolved.ts() };
+        let epoch = peer.region.epoch;
         peer.size.grow(applied.written);
         for effect in &effects {
             self.post_apply(region_id, effect, applied.state)?;
@@ -411,6 +433,14 @@ impl<A> Store<A> {
                 peer.post_apply_conf_change(change, region, state.index);
             }
             Effect::Split { regions } => self.replace_region(&regions[0]),
+            Effect::MergeStep { region, merge } => {
+                peer.region = region.clone();
+                peer.is_sealed = merge.as_ref().is_some_and(MergeState::is_sealed);
+            }
+            Effect::Merged { region, .. } => {
+                peer.reset_resolved(state.index, self.cx.ticks);
+                self.replace_region(region);
+            }
             Effect::CompactLog { index } => {
                 let peer_id = peer.id;
                 compact_log::post_apply(
@@ -421,7 +451,8 @@ impl<A> Store<A> {
                     &mut self.truncations,
                 )?;
             }
-            Effect::Installed { region } => {
+            Effect::Installed { region, .. } => {
+                peer.reset_resolved(state.index, self.cx.ticks);
                 peer.lifecycle.finish_install();
                 self.regions.release_installing(region_id);
                 self.replace_region(region);
@@ -473,6 +504,9 @@ impl<A> Store<A> {
                 }
                 AfterSync::DeleteSnapshot(region_id, applied) => {
                     self.cx.out.push(Output::DeleteReceivedSnapshots { region_id, applied });
+                }
+                AfterSync::AcknowledgeMerge(source, point) => {
+                    self.merger.on_engine_synced(&mut self.cx, source, point);
                 }
                 AfterSync::ReleaseRange(range) => self.regions.release_unsynced(&range),
             }

@@ -17,13 +17,18 @@ use std::sync::Arc;
 
 use engine::{Engine, WriteBatch};
 use raft_log::{LogBatch, RaftLog};
-use types::{Region, RegionId, marks::sometimes};
+use types::{
+    Region, RegionId,
+    marks::{mutant, sometimes},
+};
 
 use super::{Context, Output, Store, initial_log};
 use crate::{
+    admin::merge::{put_absorbed, supersedes},
     apply::Task,
     config::StoreConfig,
     error::{Error, Result},
+    merge_state::MergeState,
     snapshot::Snapshots,
     state::{self, ApplyState, FIRST_INDEX, PeerState},
 };
@@ -44,6 +49,36 @@ pub fn bootstrap(engine: &dyn Engine, regions: &[Region]) -> Result<()> {
     Ok(())
 }
 
+/// Tombstones the source of each merge whose target was installing a snapshot from after the merge.
+/// The target resumes the installation, and [`Store::sweep`] deletes the source's other keys.
+fn remove_absorbed_sources(engine: &dyn Engine, log: &RaftLog, files: &Snapshots) -> Result<()> {
+    let (snapshot, mut batch) = (engine.snapshot()?, WriteBatch::new());
+    let live_region = |id| {
+        let found = state::region_state(&*snapshot, id)?;
+        Ok::<_, Error>(found.filter(|it| it.state == PeerState::Normal).map(|it| it.region))
+    };
+    for target in log.regions().into_iter().map(RegionId) {
+        let Some(MergeState::Target { source, .. }) = MergeState::load(&*snapshot, target)? else {
+            continue;
+        };
+        let Some(bounds) = log.bounds(target.0) else { continue };
+        let position = ApplyState { index: bounds.base_index, term: bounds.base_term };
+        if live_region(target)?.is_some()
+            && let Some(installing) = files.find_received(target, position)?
+            && let Some(source) = live_region(source.id)?
+            && supersedes(&installing.region, &source)
+        {
+            sometimes!("store: snapshot of a merged region resumes after a crash");
+            put_absorbed(&mut batch, &source);
+        }
+    }
+    if !batch.is_empty() && !mutant!("restart_keeps_absorbed_source") {
+        engine.write(batch)?;
+        engine.sync()?;
+    }
+    Ok(())
+}
+
 impl<A> Store<A> {
     /// Opens the store persisted in `engine`, `log` and `snapshots`. The first call to
     /// [`Store::handle_ready`] returns its initial outputs.
@@ -61,6 +96,7 @@ impl<A> Store<A> {
         // logs and snapshot files based on the engine's contents, so make those contents durable
         // first.
         engine.sync()?;
+        remove_absorbed_sources(&*engine, &log, snapshots)?;
         let (peers, dirty, awake) = Default::default();
         let mut store = Store {
             cx: Context { config, engine, log, peers, dirty, awake, ticks: 0, out: Vec::new() },
@@ -77,6 +113,7 @@ impl<A> Store<A> {
             hibernator: Default::default(),
             reporter: Default::default(),
             split_checker: Default::default(),
+            merger: Default::default(),
             snapshots: Default::default(),
             resolver: Default::default(),
             follower_reads: Default::default(),
@@ -98,6 +135,8 @@ impl<A> Store<A> {
                 PeerState::Normal => {
                     let applied = applied.unwrap_or(ApplyState::FIRST);
                     store.open_peer(found.region.clone(), applied, snapshots)?;
+                    let merge = MergeState::load(&*snapshot, found.region.id)?;
+                    store.restore_merge(found.region.id, merge);
                 }
             }
         }
@@ -109,6 +148,15 @@ impl<A> Store<A> {
         let needed = installing.map(|found| (found.region.id, found.applied)).collect();
         snapshots.remove_all_except(&needed)?;
         Ok(store)
+    }
+
+    /// Resumes the merge in which a restored peer takes part.
+    fn restore_merge(&mut self, region_id: RegionId, merge: Option<MergeState>) {
+        let merge = merge.filter(|_| !mutant!("restart_forgets_merge"));
+        if let Some(peer) = self.cx.peers.get_mut(&region_id) {
+            peer.is_sealed = merge.as_ref().is_some_and(MergeState::is_sealed);
+        }
+        self.merger.set_state(region_id, merge, 0);
     }
 
     /// Deletes data that belongs to no region. Such data can remain if a crash interrupts the

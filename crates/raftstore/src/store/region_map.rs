@@ -102,11 +102,12 @@ impl RegionMap {
 
     /// Reserves `range` for a received snapshot until the end of the loop iteration. Returns false
     /// if the range is already owned or reserved, or if the number of incoming snapshots has
-    /// reached `limit`.
+    /// reached `limit`. The snapshot may overlap `absorbed`, the source of the region's merge.
     pub(crate) fn try_reserve_snapshot(
         &mut self,
         id: RegionId,
         range: &KeyRange,
+        absorbed: Option<RegionId>,
         limit: usize,
     ) -> bool {
         if limit <= self.installing.len() + self.accepted.len() {
@@ -114,7 +115,8 @@ impl RegionMap {
         }
         let mut incoming = self.installing.iter().chain(&self.accepted);
         let is_incoming = incoming.any(|(other, keys)| *other == id || intersects(keys, range));
-        let is_owned = self.overlaps(range, id);
+        let is_owned = self.overlapping(range).any(|other| other != id && Some(other) != absorbed)
+            && !mutant!("overlap_is_not_checked");
         if is_owned {
             sometimes!("store: snapshot is rejected because it overlaps another region");
         }
@@ -150,6 +152,15 @@ impl RegionMap {
         applied: ApplyState,
     ) {
         self.destroying.insert(id, (ranges, applied));
+    }
+
+    /// Extends the reservation of a stopped peer to the range that a merge has given its region.
+    pub(crate) fn extend_reservation(&mut self, region: &Region) {
+        match self.destroying.get_mut(&region.id) {
+            Some((ranges, _)) => ranges.push(region.range.clone()),
+            // The peer was stopped by force leader recovery, which releases the range.
+            None => self.reserve_unsynced(region.range.clone()),
+        }
     }
 
     /// Returns the last apply state of the region's peer, if that peer is being destroyed.

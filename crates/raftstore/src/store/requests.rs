@@ -4,6 +4,7 @@ use types::{Region, RegionError, RegionId};
 
 use super::{Output, Store};
 use crate::{
+    admin::split::split_successors,
     error::Result,
     request::{Admission, Rejection, Request, RequestKind, Response},
 };
@@ -58,9 +59,14 @@ impl<A> Store<A> {
             RequestKind::Split { children } => self.find_used_id(children),
             _ => None,
         };
+        let is_source_current = matches!(&kind, RequestKind::Merge { source }
+            if self.cx.peers.get(&source.id).is_some_and(|peer| *peer.region == *source));
         let Some(peer) = self.cx.peers.get_mut(&region_id) else {
             return Ok(Err(RegionError::RegionNotFound { region: region_id }.into()));
         };
+        if let Err(error) = self.merger.admit(peer, &kind) {
+            return Ok(Err(error.into()));
+        }
         let accepted = || Output::Reply { token, result: Ok(Response::Accepted) };
         Ok(match kind {
             RequestKind::Write { first, last, command, term, .. } => {
@@ -73,6 +79,9 @@ impl<A> Store<A> {
                 self.cx.out.push(accepted());
                 self.split_checker.split_half(&mut self.cx, region_id);
             }),
+            RequestKind::Merge { source } => {
+                peer.propose_merge(epoch, source, is_source_current, token)
+            }
             RequestKind::ConfChange { changes } => {
                 let timeout = u64::from(self.cx.config.core.election_ticks);
                 let is_reachable =
@@ -91,18 +100,12 @@ impl<A> Store<A> {
         })
     }
 
-    /// Returns the regions that a region has split into since epoch version `version`. The result
-    /// is the region itself and one right-hand neighbour per split.
+    /// Returns the regions that a region has split into since epoch version `version`.
     fn regions_since(&self, region_id: RegionId, version: u64) -> Vec<Region> {
         let Some(peer) = self.cx.peers.get(&region_id) else { return Vec::new() };
-        let mut regions = vec![Region::clone(&peer.region)];
-        let splits = peer.region.epoch.version.saturating_sub(version);
-        for _ in 0..splits {
-            let end = regions.last().map(|region| region.range.end.clone()).unwrap_or_default();
-            let next = self.regions.starting_at(&end).filter(|_| !end.is_empty());
-            let Some(next) = next.and_then(|id| self.cx.peers.get(&id)) else { break };
-            regions.push(Region::clone(&next.region));
-        }
-        regions
+        split_successors(&peer.region, version, |start| {
+            let next = self.cx.peers.get(&self.regions.starting_at(start)?)?;
+            Some(Region::clone(&next.region))
+        })
     }
 }

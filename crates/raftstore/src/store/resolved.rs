@@ -16,9 +16,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use types::{KeyRange, RegionId, StoreId, TimeStamp};
+use types::{KeyRange, RegionId, StoreId, TimeStamp, marks::mutant};
 
-use super::{Context, Output, RegionMap};
+use super::{Context, Output, RegionMap, merger::Merger};
 use crate::message::{MessageBody, ResolvedRegion};
 
 /// The number of ticks to wait for `CheckLeader` responses, so that an unreachable store cannot
@@ -81,6 +81,7 @@ impl Resolver {
     pub(super) fn on_locks_scanned<A>(
         &mut self,
         cx: &mut Context<A>,
+        merger: &Merger,
         led_regions: impl Iterator<Item = RegionId>,
         since: u64,
         ts: TimeStamp,
@@ -94,7 +95,10 @@ impl Resolver {
         for region_id in led_regions {
             let Some(peer) = cx.peers.get(&region_id) else { continue };
             let is_included = with_hibernated || !peer.hibernation.is_hibernated();
-            if !is_included || !peer.has_led_since(since) {
+            // The keys of a merge's source change their owner at a time that neither leader knows.
+            let is_merging = (peer.may_be_sealed() && !mutant!("sealed_source_resolves"))
+                || merger.state(region_id).is_some_and(|merge| !merge.is_sealed());
+            if !is_included || is_merging || !peer.has_led_since(since) {
                 continue;
             }
             let resolved = ResolvedRegion {

@@ -3,7 +3,7 @@
 use types::{PeerId, Region, RegionId};
 
 use super::Store;
-use crate::{peer::Peer, state::ApplyState};
+use crate::{merge_state::MergeState, peer::Peer, state::ApplyState};
 
 impl<A> Store<A> {
     /// Returns the regions of all initialized peers, ordered by region ID.
@@ -33,7 +33,7 @@ impl<A> Store<A> {
                 .collect();
             format!(
                 "region {} [{}, {}) epoch {} peer {} {:?} of {} term {} log {}..={} commit {} \
-                 applied {}/{}{}{} members {members:?}",
+                 applied {}/{}{}{}{} members {members:?}",
                 region.id,
                 types::key::display(&region.range.start),
                 types::key::display(&region.range.end),
@@ -49,6 +49,11 @@ impl<A> Store<A> {
                 peer.applied.index,
                 if peer.lifecycle.installing().is_some() { " installing" } else { "" },
                 if peer.lifecycle.is_removed() { " removed" } else { "" },
+                match self.merger.state(region.id) {
+                    Some(MergeState::Target { source, .. }) => format!(" absorbing {}", source.id),
+                    Some(MergeState::Sealed(_)) => " sealed".to_owned(),
+                    None => String::new(),
+                },
             )
         })
     }
@@ -56,6 +61,11 @@ impl<A> Store<A> {
     /// Returns the number of hibernated regions.
     pub fn hibernated_count(&self) -> usize {
         self.hibernator.count()
+    }
+
+    /// Returns a region's part in a pending merge.
+    pub fn merge_state(&self, region: RegionId) -> Option<&MergeState> {
+        self.merger.state(region)
     }
 
     /// Returns the Raft status of a region's peer.

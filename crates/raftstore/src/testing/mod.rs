@@ -471,7 +471,7 @@ impl Cluster {
                     self.reported += 1;
                     self.reports.insert(report.region.id, *report);
                 }
-                Output::FetchRegion { region_id } => {
+                Output::FetchRegion { region_id, .. } => {
                     self.fetched_regions.insert((id, region_id));
                 }
                 Output::ScanLocks { since } => node.lock_scan_since = Some(since),

@@ -108,7 +108,7 @@ struct NoopHooks;
 
 impl Events for NoopHooks {
     fn report(&self, _: RegionReport) {}
-    fn fetch_region(&self, _: RegionId) {}
+    fn fetch_region(&self, _: RegionId, _: Bytes) {}
     fn ask_split(&self, _: Region, _: Vec<Bytes>) {}
     fn report_split(&self, _: Vec<Region>) {}
     fn stopped(&self, _: &raftstore::Error) {}

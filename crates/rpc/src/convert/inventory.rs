@@ -56,6 +56,7 @@ fn replica_to_proto(replica: &Replica) -> internal::Replica {
         holds: holds.into(),
         applied: point(replica.applied),
         last: point(replica.last),
+        absorbing: replica.absorbing.as_ref().map(convert::region_to_proto),
     }
 }
 
@@ -76,6 +77,7 @@ pub fn replica(replica: internal::Replica) -> Replica {
         peer: PeerId(replica.peer_id),
         applied: point(replica.applied),
         last: point(replica.last),
+        absorbing: replica.absorbing.map(convert::region),
     }
 }
 
@@ -100,6 +102,9 @@ mod tests {
             holds,
             applied: LogPoint { term: 5, index: 6 },
             last: LogPoint { term: 7, index: 8 },
+            absorbing: id
+                .is_multiple_of(2)
+                .then(|| Region { id: RegionId(99), ..Region::default() }),
         };
         let kinds = [ReplicaContents::Data, ReplicaContents::Part, ReplicaContents::Nothing];
         let sent = Inventory {

@@ -5,6 +5,9 @@
 //! replica has them. Acknowledged writes may still be lost, because they may have been stored only
 //! on the lost voters. A region with no surviving replica is recreated empty.
 //!
+//! The target of a pending merge is recovered before its source, because the target's log may
+//! commit the merge. Replicas of a region that a merge has absorbed are ignored.
+//!
 //! The plan is recomputed from fresh store inventories after each step, because applying the
 //! remaining log entries may split a region into new regions that also lack a quorum. The executor
 //! therefore needs no state other than the set of lost stores, and never repeats a step that has
@@ -91,10 +94,13 @@ pub fn plan_regions(
     let planner = Planner::new(lost_stores, survivors, known);
     let mut plan = RegionsPlan::default();
     let mut covered = Vec::new();
+    let sources = planner.sources_of_lost_targets();
     for (id, found) in &planner.regions {
         let mut range = found.newest.range.clone();
         if !planner.has_lost_majority(&found.newest.peers) {
             plan.healthy += 1;
+        } else if sources.contains(id) {
+            // A later plan recovers the region, unless its target has absorbed it by then.
         } else {
             match planner.plan_force_leader(found) {
                 Ok(force_leader) => {
@@ -150,7 +156,40 @@ impl<'a> Planner<'a> {
             }
         }
         let survivors = survivors.iter().map(|inventory| inventory.store_id).collect();
-        Planner { lost_stores, survivors, regions, known }
+        let mut planner = Planner { lost_stores, survivors, regions, known };
+        planner.forget_absorbed();
+        planner
+    }
+
+    /// Drops the regions that a merge has absorbed. The scheduler's cache proves a merge only if the
+    /// newer region has a quorum. Otherwise the absorbed region may hold the last copy of its keys.
+    fn forget_absorbed(&mut self) {
+        let available = self.known.iter().filter(|known| !self.has_lost_majority(&known.peers));
+        let witnesses: Vec<&Region> =
+            self.regions.values().map(|found| found.newest).chain(available).collect();
+        let by_start: BTreeMap<(&Bytes, RegionId), &Region> = self
+            .regions
+            .iter()
+            .map(|(id, found)| ((&found.newest.range.start, *id), found.newest))
+            .collect();
+        for newer in witnesses {
+            let inside = by_start.range((&newer.range.start, RegionId(0))..).map(|(_, it)| *it);
+            for region in inside.take_while(|region| newer.range.contains(&region.range.start)) {
+                if region.id != newer.id && region.epoch.version < newer.epoch.version {
+                    self.regions.remove(&region.id);
+                }
+            }
+        }
+    }
+
+    /// Returns the sources of the pending merges whose target must be recovered.
+    fn sources_of_lost_targets(&self) -> BTreeSet<RegionId> {
+        let lost = self.regions.values().filter(|it| self.has_lost_majority(&it.newest.peers));
+        let replicas = lost.flat_map(|found| {
+            let is_member = |peer| found.newest.peers.iter().any(|member| member.id == peer);
+            found.replicas.iter().filter(move |(_, replica)| is_member(replica.peer))
+        });
+        replicas.filter_map(|(_, replica)| Some(replica.absorbing.as_ref()?.id)).collect()
     }
 
     /// Returns whether these peers can no longer form a quorum. A joint configuration needs a
@@ -200,10 +239,15 @@ impl<'a> Planner<'a> {
         let lost = members.iter().filter(|peer| {
             peer.role != PeerRole::Learner && self.lost_stores.contains(&peer.store_id)
         });
+        // The store keeps the source's keys only if the rest of the log commits the merge.
+        let mut widest = region.clone();
+        if let Some(source) = &replica.absorbing {
+            widest.range.end = source.range.end.clone();
+        }
         let recovered = Region {
             id: region.id,
-            range: self.remaining_range(region),
-            epoch: self.superseding_epoch(region),
+            range: self.remaining_range(&widest, replica.absorbing.as_ref()),
+            epoch: self.superseding_epoch(&widest),
             peers: vec![Peer { id: replica.peer, store_id: *store, role: PeerRole::Voter }],
         };
         Ok(ForceLeader {
@@ -216,11 +260,13 @@ impl<'a> Planner<'a> {
     }
 
     /// Returns the region's key range, excluding any part that a newer region has taken over. Only
-    /// the end key can change, because a region keeps its start key in a split.
-    fn remaining_range(&self, region: &Region) -> KeyRange {
+    /// the end key can change, because a region keeps its start key. `source` is the neighbour that
+    /// the region may absorb.
+    fn remaining_range(&self, region: &Region, source: Option<&Region>) -> KeyRange {
         let others = self.regions.values().map(|found| found.newest);
         let taken = others.filter(|other| {
             other.id != region.id
+                && source.is_none_or(|source| source.id != other.id)
                 && region.epoch.version < other.epoch.version
                 && region.range.start < other.range.start
                 && region.range.contains(&other.range.start)

@@ -62,9 +62,10 @@ pub(super) struct Executor {
     permits: LatchTable,
     waits: WaitTable,
     concurrency: Arc<Concurrency>,
-    /// For each region, the leader term in which `max_ts` was last synced with the TSO. Syncing
-    /// raises `max_ts` above all reads that earlier leaders served.
-    synced_terms: Mutex<BTreeMap<RegionId, u64>>,
+    /// For each region, the leader term and the epoch version at which `max_ts` was last synced
+    /// with the TSO. Syncing raises `max_ts` above all reads that earlier leaders served, including
+    /// the leaders of a region that a merge has absorbed.
+    synced: Mutex<BTreeMap<RegionId, (u64, u64)>>,
     pub(super) timestamps: Option<Arc<dyn TimestampOracle>>,
     pub(super) ts_limit: TsLimit,
     /// An upper bound on the timestamps that the store saw before its last restart.
@@ -184,8 +185,20 @@ impl Executor {
         self.safe_point.check_read(version)
     }
 
-    fn synced_terms(&self) -> MutexGuard<'_, BTreeMap<RegionId, u64>> {
-        self.synced_terms.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Returns whether `max_ts` was synced in `term`, after the region got its current keys.
+    fn is_synced(&self, region: &Region, term: u64) -> bool {
+        self.synced().get(&region.id).is_some_and(|&(synced_term, version)| {
+            synced_term == term
+                && (region.epoch.version <= version || mutant!("txn_max_ts_ignores_merges"))
+        })
+    }
+
+    fn mark_synced(&self, region: &Region, term: u64) {
+        self.synced().insert(region.id, (term, region.epoch.version));
+    }
+
+    fn synced(&self) -> MutexGuard<'_, BTreeMap<RegionId, (u64, u64)>> {
+        self.synced.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -305,7 +318,7 @@ impl Storage {
                 self.view_by_index(ctx).await?;
                 continue;
             };
-            if command.needs_max_ts() && executor.synced_terms().get(&region.id) != Some(&term) {
+            if command.needs_max_ts() && !executor.is_synced(&region, term) {
                 continue;
             }
             if let Some(start_ts) = command.start_ts_to_check()
@@ -379,16 +392,16 @@ impl Storage {
     async fn sync_max_ts(&self, region: &Region) -> Result<()> {
         let executor = self.inner().executor();
         let Some(term) = self.inner().leader_term(region.id) else { return Ok(()) };
-        if executor.synced_terms().get(&region.id) == Some(&term) {
+        if executor.is_synced(region, term) {
             return Ok(());
         }
         if mutant!("txn_max_ts_is_not_synced") {
-            executor.synced_terms().insert(region.id, term);
+            executor.mark_synced(region, term);
             return Ok(());
         }
         let Some(timestamps) = &executor.timestamps else {
             // Without a TSO this is a standalone store, so no other store has served reads.
-            executor.synced_terms().insert(region.id, term);
+            executor.mark_synced(region, term);
             return Ok(());
         };
         let now = timestamps.timestamp().await.map_err(|reason| {
@@ -397,7 +410,7 @@ impl Storage {
         })?;
         self.observe_tso(now).await?;
         executor.concurrency.raise_max_ts(now);
-        executor.synced_terms().insert(region.id, term);
+        executor.mark_synced(region, term);
         Ok(())
     }
 

@@ -5,13 +5,13 @@
 use std::sync::Arc;
 
 use engine::{Meter, Snapshot};
-use raftstore::traffic::Served;
+use raftstore::{store::check_read, traffic::Served};
 use txn::{KeyError, Read};
 use types::{
     Bytes, KeyRange, Region, RegionError, RegionId, RequestContext, TimeStamp, key, marks::pause,
 };
 
-use super::{Storage, latched::Latched};
+use super::{Storage, latched::Latched, replicated::to_engine_error};
 use crate::{Error, Result, regions};
 
 /// The keys that a transactional read accesses.
@@ -281,8 +281,14 @@ impl Storage {
         // Check after taking the snapshot that the region still matches and that its data was not
         // replaced in the meantime.
         let (region, _) = self.inner().checks().regions.find(ctx)?;
+        // The view of a merge's source outlives the merge in the engine, and the target may already
+        // have replaced or deleted the source's data.
+        let is_live = match check_read(&*snapshot, region.id, region.epoch.version, u64::MAX) {
+            Err(Err(error)) => return Err(to_engine_error(&error).into()),
+            checked => checked.is_ok(),
+        };
         match views.replica(ctx.region_id) {
-            Some((current_replica, _)) if current_replica == replica => Ok(Ok((snapshot, region))),
+            Some((current, _)) if current == replica && is_live => Ok(Ok((snapshot, region))),
             _ => Ok(Err(TimeStamp::ZERO)),
         }
     }

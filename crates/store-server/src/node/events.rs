@@ -75,13 +75,13 @@ impl Events for StoreEvents {
         self.leadership.on_leadership_lost(region);
     }
 
-    fn fetch_region(&self, region: RegionId) {
+    fn fetch_region(&self, region: RegionId, start_key: Bytes) {
         let Some(receivers) = self.receivers.get() else { return };
         // If too many lookups are in flight, skip this one. The raftstore will ask again.
         let Ok(permit) = Arc::clone(&self.lookups).try_acquire_owned() else { return };
         let (scheduler, raft) = (self.scheduler.clone(), receivers.raft.clone());
         self.runtime.spawn(async move {
-            match scheduler.region_by_id(region).await {
+            match scheduler.region_or_successor(region, start_key).await {
                 Ok(Some(found)) => raft.region_fetched(found),
                 Ok(None) => {}
                 Err(error) => tracing::debug!(%region, %error, "region lookup failed"),

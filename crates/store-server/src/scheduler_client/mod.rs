@@ -309,6 +309,19 @@ impl SchedulerClient {
         Ok(self.get_region_by_id(id).await?.region.map(convert::region))
     }
 
+    /// Fetches the region `id`. If the scheduler does not know that ID, fetches the region that
+    /// contains `start_key`, which may have absorbed the region.
+    pub(crate) async fn region_or_successor(
+        &self,
+        id: RegionId,
+        start_key: types::Bytes,
+    ) -> Result<Option<Region>> {
+        match self.region_by_id(id).await? {
+            None => Ok(self.region_of(start_key).await?.region.map(convert::region)),
+            found => Ok(found),
+        }
+    }
+
     /// Returns true if the scheduler knows the leader of the region `id`.
     pub(crate) async fn knows_leader(&self, id: RegionId) -> Result<bool> {
         Ok(self.get_region_by_id(id).await?.leader.is_some_and(|leader| leader.id != 0))

@@ -21,7 +21,7 @@ use proto::{
 };
 use raft::{Entry, Message, MessageBody};
 use raftstore::{
-    StoreMessage,
+    MergeId, MergePoint, StoreMessage,
     message::{HibernateNotice, MessageBody as StoreBody, ResolvedRegion},
 };
 use rpc::convert::{
@@ -75,7 +75,11 @@ pub(super) fn weight(message: &StoreMessage) -> usize {
     const REGION_ID: usize = 10;
     FIXED
         + match &message.body {
-            StoreBody::CheckStalePeer | StoreBody::Wake | StoreBody::Ping => 0,
+            StoreBody::CheckStalePeer
+            | StoreBody::Wake
+            | StoreBody::Ping
+            | StoreBody::CheckMerge(_)
+            | StoreBody::CheckMergeResponse(_) => 0,
             StoreBody::Hibernate { regions } => regions.len() * HIBERNATED,
             StoreBody::ReadAt { message, .. } => raft_bytes(&message.body),
             StoreBody::CheckLeader { regions, .. } => regions.len() * RESOLVED,
@@ -173,6 +177,10 @@ pub(super) fn to_wire(message: StoreMessage) -> wire::StoreMessage {
             raft: Some(raft_to_wire(message, KeyRange::all())),
             ts: ts.0,
         }),
+        StoreBody::CheckMerge(point) => store_message::Body::CheckMerge(point_to_wire(point)),
+        StoreBody::CheckMergeResponse(point) => {
+            store_message::Body::CheckMergeResponse(point_to_wire(point))
+        }
         StoreBody::CheckLeader { ts, regions } => store_message::Body::Resolve(wire::Resolve {
             ts: ts.0,
             regions: regions.into_iter().map(resolved_to_wire).collect(),
@@ -207,6 +215,15 @@ fn hibernated_from_wire(hibernated: wire::Asleep) -> HibernateNotice {
     let wire::Asleep { region_id, from_peer, to_peer, term, index } = hibernated;
     let (from, to) = (PeerId(from_peer), PeerId(to_peer));
     HibernateNotice { region_id: RegionId(region_id), from, to, term, index }
+}
+
+fn point_to_wire(MergePoint { id, last }: MergePoint) -> wire::MergePoint {
+    wire::MergePoint { target_region_id: id.target.0, begin_index: id.index, last_index: last }
+}
+
+fn point_from_wire(point: wire::MergePoint) -> MergePoint {
+    let id = MergeId { target: RegionId(point.target_region_id), index: point.begin_index };
+    MergePoint { id, last: point.last_index }
 }
 
 fn resolved_to_wire(resolved: ResolvedRegion) -> wire::ResolvedRegion {
@@ -253,6 +270,10 @@ fn from_wire(message: wire::StoreMessage) -> Result<StoreMessage> {
             };
             let regions = regions.into_iter().map(resolved).collect();
             StoreBody::CheckLeader { ts: TimeStamp(ts), regions }
+        }
+        store_message::Body::CheckMerge(point) => StoreBody::CheckMerge(point_from_wire(point)),
+        store_message::Body::CheckMergeResponse(point) => {
+            StoreBody::CheckMergeResponse(point_from_wire(point))
         }
         store_message::Body::Agree(exceptions) => {
             let (ts, except) = exceptions_from_wire(exceptions);

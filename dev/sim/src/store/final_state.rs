@@ -51,6 +51,9 @@ impl World {
                         "store {store} does not have the current metadata of {region:?}"
                     ));
                 }
+                if process.store.merge_state(*id).is_some() {
+                    return Some(format!("region {id} on store {store} is still merging"));
+                }
                 let (leader, _) = &regions[&region.range.start];
                 let Some(leader_store) = self.store(*leader) else { continue };
                 if process.store.applied(*id) != leader_store.store.applied(*id) {

@@ -17,7 +17,7 @@ use raftstore::{
 };
 use types::{Bytes, Cf, KeyRange, PeerId, Region, RegionEpoch, RegionId, StoreId, TimeStamp};
 
-use super::{machine::WriteResult, process::StoreProcess};
+use super::{machine::WriteResult, merges::Merges, process::StoreProcess};
 use crate::{
     checker::{Violation, committed::Committed, leaders::Leaders},
     counts::count,
@@ -56,6 +56,7 @@ pub(super) struct Checker {
     committed: BTreeMap<RegionId, Committed>,
     /// Regions that have permanently lost their quorum and may be recovered by forcing a leader.
     force_leader_allowed: BTreeSet<RegionId>,
+    merges: Merges,
     /// The content hash of each region at each compared index.
     contents: BTreeMap<(RegionId, u64), u64>,
     /// Every version of every region seen so far.
@@ -172,6 +173,7 @@ impl Checker {
     /// Records a store start. Forgets the store's earlier peers and epochs, because the store may
     /// have recovered an older state from disk.
     pub(super) fn on_store_start(&mut self, store_id: StoreId, process: &StoreProcess) {
+        self.merges.on_store_start(store_id);
         self.epochs.retain(|(store, _), _| *store != store_id);
         self.latest_peers.retain(|(store, _), _| *store != store_id);
         self.check_regions(store_id, &process.store);
@@ -199,6 +201,7 @@ impl Checker {
     /// Records that `region` is about to be recovered from a single surviving peer.
     pub(super) fn allow_force_leader(&mut self, region: RegionId) {
         self.force_leader_allowed.insert(region);
+        self.merges.allow_recovery();
     }
 
     /// Checks that the entries committed by `peer` match those committed by other peers.
@@ -246,6 +249,8 @@ impl Checker {
         for applied in results {
             for effect in &applied.effects {
                 regions_changed |= !matches!(effect, Effect::CompactLog { .. });
+                let verdict = self.merges.on_effect(store_id, applied.region_id, effect);
+                self.record_verdict(verdict);
                 match effect {
                     Effect::ConfChange { .. } => count("conf_changes_applied"),
                     Effect::Split { .. } => count("splits_applied"),
@@ -255,8 +260,7 @@ impl Checker {
                     Effect::Recovered { region } => {
                         self.on_force_leader(region.id, applied.state.index)
                     }
-                    #[allow(unreachable_patterns, reason = "more effects may be added")]
-                    _ => {}
+                    Effect::MergeStep { .. } | Effect::Merged { .. } => {}
                 }
             }
             let index = applied.state.index;

@@ -8,8 +8,8 @@
 //! - `harness` holds the shared state outside the machines.
 //! - `clients` reads and writes keys using possibly stale routes, and `txn` runs transactional
 //!   workloads.
-//! - `placement` simulates an admin that splits regions and moves peers at random.
-//! - `invariants` checks the stores, and `check::history` checks the client histories.
+//! - `placement` simulates an admin that splits and merges regions and moves peers at random.
+//! - `invariants` and `merges` check the stores, and `check::history` checks the client histories.
 
 mod clients;
 mod command;
@@ -18,6 +18,7 @@ mod harness;
 mod invariants;
 mod machine;
 mod members;
+mod merges;
 mod operators;
 mod options;
 mod placement;
@@ -51,6 +52,10 @@ pub(crate) enum Action {
     Split,
     /// The admin splits the given region.
     SplitRegion(RegionId),
+    /// The admin merges two random neighbours.
+    Merge,
+    /// The stores that were chosen for the quorum loss fail.
+    LoseQuorum,
     /// Advances the round trip that moves a newly split region off a store and back (see
     /// `placement::round_trip`).
     RoundTrip,

@@ -80,12 +80,13 @@ pub(super) fn ask_split(region: Region, keys: Vec<Bytes>, context: &mut ProcessC
     call_scheduler(context, Box::new(request));
 }
 
-/// Fetches a region's metadata from the scheduler, for a peer that has lost contact with its
-/// leader.
-pub(super) fn fetch_region(region: RegionId, context: &mut ProcessContext<'_>) {
+/// Fetches a region's metadata from the scheduler. Falls back to the region that contains
+/// `start_key`.
+pub(super) fn fetch_region(region: RegionId, start_key: Bytes, context: &mut ProcessContext<'_>) {
     let machine = context.machine();
     let request = move |core: &mut Scheduler, _| -> Deferred {
-        let Response { value, after } = core.get_region_by_id(region).ok()?;
+        let by_id = core.get_region_by_id(region).ok().filter(|found| found.value.is_some());
+        let Response { value, after } = by_id.or_else(|| core.get_region(&start_key).ok())?;
         let known = Box::new(StoreInput::RegionFetched(value?.region.clone()));
         let respond = move |context: &mut ProcessContext<'_>| {
             if let Some(delay) = rpc_latency(machine, context) {

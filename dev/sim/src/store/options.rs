@@ -56,6 +56,8 @@ pub(super) struct Options {
     pub(super) regions_max: usize,
     /// The mean interval between admin splits.
     pub(super) split_interval: u64,
+    /// The mean interval between admin merges. 0 disables them.
+    pub(super) merge_interval: u64,
     /// The mean interval at which the admin considers moving a peer.
     pub(super) move_interval: u64,
     /// The probability that the admin makes a random conf change each time it considers moving a
@@ -162,6 +164,7 @@ impl Options {
             follower_reads: *pick(rng, &[0.0, 0.2, 0.5]),
             regions_max: log_uniform(rng, 3.0, 40.0) as usize,
             split_interval: log_uniform(rng, 0.3e6, 4e6) as u64,
+            merge_interval: 0,
             move_interval: log_uniform(rng, 0.1e6, 2e6) as u64,
             move_probability: *pick(rng, &[0.0, 0.2, 0.5, 0.9]),
             round_trip_interval: if rng.chance(0.3) { 5_000_000 } else { 0 },
@@ -195,6 +198,11 @@ impl Options {
         let rng = &mut seed.stream("losses");
         options.persist_timestamp_interval = log_uniform(rng, 1e6, 10e6) as u64;
         options.ends_with_quorum_loss = 1 < swarm.machines && rng.chance(0.25);
+        let rng = &mut seed.stream("merges");
+        if rng.chance(0.75) {
+            options.merge_interval = log_uniform(rng, 0.1e6, 4e6) as u64;
+        }
+        options.store.merge_pause_ticks = *pick(rng, &[3, 10, 10, 40]);
         let rng = &mut seed.stream("replacements");
         if 1 < options.schedulers && rng.chance(0.6) {
             options.replace_interval = log_uniform(rng, 1e6, 20e6) as u64;

@@ -1,4 +1,4 @@
-//! A simulated admin that splits regions, transfers leaders and moves peers at random, using both
+//! A simulated admin that splits and merges regions, transfers leaders and moves peers at random, using both
 //! simple and joint conf changes.
 //!
 //! The admin only has the scheduler's view of the cluster. That view may be stale, so the admin's
@@ -29,7 +29,7 @@ use super::{
     world::World,
 };
 use crate::{
-    rng::pick,
+    rng::{log_uniform, pick},
     world::{Disk, MachineId},
 };
 
@@ -213,6 +213,31 @@ impl Placement {
             operators::split(core, leader, region, starts)
         }));
         first
+    }
+
+    /// Merges a random region with its right neighbour. The admin usually picks regions that have
+    /// the same stores, and leaves it to the stores to reject the others.
+    pub(super) fn merge(&mut self, world: &mut World) {
+        let regions = world.scheduler_regions();
+        let is_careless = self.rng.chance(0.1);
+        let is_colocated = |pair: &&[Arc<RegionInfo>]| {
+            pair[0].region.peers.iter().all(|peer| pair[1].region.peer_on(peer.store_id).is_some())
+        };
+        let pairs: Vec<_> =
+            regions.windows(2).filter(|pair| is_careless || is_colocated(pair)).collect();
+        if pairs.is_empty() {
+            return;
+        }
+        let [target, source] = pick(&mut self.rng, &pairs) else { return };
+        let Some(leader) = target.leader else { return };
+        let kind = RequestKind::Merge { source: source.region.clone() };
+        world.send_admin_request(leader.store_id, (target.region.id, target.region.epoch), kind);
+        // Sometimes split either region during or just after the merge.
+        if self.rng.chance(0.3) {
+            let delay = log_uniform(&mut self.rng, 1e3, 2e6) as u64;
+            let region = pick(&mut self.rng, &[target, target, source]).region.id;
+            world.schedule(delay, Action::SplitRegion(region));
+        }
     }
 
     /// Transfers the leadership of a random region to a random peer.

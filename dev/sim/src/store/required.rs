@@ -66,6 +66,8 @@ const COUNTS: &[&str] = &[
     "freezes",
     "kills",
     "majorities_lost",
+    "merges_applied",
+    "merges_cancelled",
     "old_disks_put_back",
     "orders_of_the_scheduler",
     "partitions",

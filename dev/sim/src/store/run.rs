@@ -1,6 +1,7 @@
 //! The cluster scenario. A run has up to four phases:
 //!
-//! 1. **Chaos**: faults are injected while clients write and read, regions split and peers move.
+//! 1. **Chaos**: faults are injected while clients write and read, regions split and merge, and
+//!    peers move.
 //! 2. **Survivors**: faults stop, but one store may stay down if every region tolerates that.
 //!    Within the liveness bound, a sample of keys from every region must be written and read, and
 //!    the scheduler must restore the replica count of every region.
@@ -8,7 +9,7 @@
 //!    be destroyed, and the regions must cover the key space exactly once.
 //! 4. **Loss** (only in some runs): at least half of the stores are lost permanently, and the
 //!    cluster is recovered from the surviving stores. The cluster must converge again, and a region
-//!    that had a surviving replica must not lose any data.
+//!    that had a surviving replica must not lose any data. The loss may interrupt merges.
 //!
 //! The safety checkers run throughout all phases.
 
@@ -39,7 +40,7 @@ use crate::{
     counts::{count, count_by},
     nemesis::{FaultKind, FollowUp, Nemesis, NemesisAction, Timeouts, View},
     required::Required,
-    rng::{Seed, index, pick, shuffle},
+    rng::{Seed, index, log_uniform, pick, shuffle},
     runner::{self, Mutant, Run, Scenario, Settings, Simulation},
     swarm::{Fault, SECOND, Swarm},
     world::{MachineClock, MachineId, Side, Time, network::exponential},
@@ -83,6 +84,8 @@ struct Cluster {
     dead: BTreeSet<MachineId>,
     /// The machine to take down as soon as every region tolerates its loss.
     to_take_down: Option<MachineId>,
+    /// The machines that are about to be lost, while the merges before a quorum loss run.
+    to_lose: Vec<MachineId>,
     clones: Clones,
     recovery: Recovery,
     /// Whether the final history checks have already run.
@@ -152,6 +155,7 @@ impl Scenario for Cluster {
             deadline: settings.chaos,
             dead: BTreeSet::new(),
             to_take_down: None,
+            to_lose: Vec::new(),
             clones: Clones::default(),
             recovery: Recovery::default(),
             is_checked: false,
@@ -178,6 +182,9 @@ impl Scenario for Cluster {
             Action::CheckPhase,
         ] {
             self.reschedule(action);
+        }
+        if 0 < self.options.merge_interval {
+            self.reschedule(Action::Merge);
         }
         if 0 < self.options.round_trip_interval {
             self.world.schedule(self.options.round_trip_interval, Action::RoundTrip);
@@ -222,6 +229,8 @@ impl Scenario for Cluster {
             Action::Split if self.phase == Phase::Chaos => {
                 self.placement.split(&mut self.world, self.clients.names());
             }
+            Action::Merge if self.phase == Phase::Chaos => self.placement.merge(&mut self.world),
+            Action::LoseQuorum => self.lose_quorum(),
             Action::TransferLeader if self.phase == Phase::Chaos => {
                 self.placement.transfer(&mut self.world);
                 if self.world.harness.has_scheduler_group() && self.rng.chance(0.2) {
@@ -236,7 +245,9 @@ impl Scenario for Cluster {
             }
             Action::SplitRegion(_) | Action::RoundTrip => {}
             Action::ReplaceScheduler => self.replace_scheduler(),
-            Action::MovePeer | Action::Split | Action::TransferLeader => return Ok(()),
+            Action::MovePeer | Action::Split | Action::Merge | Action::TransferLeader => {
+                return Ok(());
+            }
             Action::Fault(NemesisAction::Boot(machine)) => {
                 if !self.dead.contains(&machine) {
                     self.world.boot(machine);
@@ -334,6 +345,7 @@ impl Cluster {
             }
             Action::MovePeer => self.options.move_interval,
             Action::Split => self.options.split_interval,
+            Action::Merge => self.options.merge_interval,
             Action::TransferLeader => self.options.transfer_interval,
             _ => return,
         };
@@ -560,31 +572,59 @@ impl Cluster {
         self.deadline = self.world.now() + self.options.liveness_bound();
     }
 
-    /// Permanently loses at least half of the stores, so that most regions lose their quorum.
+    /// Chooses at least half of the stores to be lost, so that most regions lose their quorum.
+    /// Starts some merges first, and schedules the loss to interrupt them.
     fn enter_loss_phase(&mut self) -> Verdict {
-        let stores = self.world.harness.stores.clone();
-        let mut machines: Vec<MachineId> = (0..stores.len()).collect();
+        let mut machines: Vec<MachineId> = (0..self.world.harness.stores.len()).collect();
         shuffle(&mut self.rng, &mut machines);
-        let lost = machines.len().div_ceil(2).max(index(&mut self.rng, machines.len()));
-        let survivors =
-            machines.split_off(lost).into_iter().map(|machine| stores[machine]).collect();
-        let has_replica = |(_, region): &(MachineId, Region)| {
-            region.peers.iter().any(|peer| BTreeSet::contains(&survivors, &peer.store_id))
-        };
-        if !self.world.regions().values().all(has_replica) {
+        machines.truncate(machines.len().div_ceil(2).max(index(&mut self.rng, machines.len())));
+        self.to_lose = machines;
+        if self.would_lose_data() {
             // Some data is about to be lost, so check the client histories now.
             self.finish()?;
         }
-        for machine in machines {
+        self.phase = Phase::Loss;
+        self.deadline = self.world.now() + self.options.liveness_bound();
+        if self.options.merge_interval == 0 {
+            self.lose_quorum();
+            return Ok(());
+        }
+        self.world.harness.executes_operators = false;
+        (0..4).for_each(|_| self.placement.merge(&mut self.world));
+        let delay = log_uniform(&mut self.rng, 2e3, 2e6) as u64;
+        self.world.schedule(delay, Action::LoseQuorum);
+        Ok(())
+    }
+
+    /// Returns true if some region has peers only on the machines that are about to be lost.
+    fn would_lose_data(&self) -> bool {
+        let survives = |peer: &types::Peer| {
+            let machine = self.world.harness.machine_of(peer.store_id);
+            machine.is_some_and(|machine| !self.to_lose.contains(&machine))
+        };
+        !self.world.regions().values().all(|(_, region)| region.peers.iter().any(survives))
+    }
+
+    /// Permanently loses the chosen stores, and starts the recovery.
+    fn lose_quorum(&mut self) {
+        self.world.harness.executes_operators = true;
+        let is_premature = !self.is_checked && self.would_lose_data();
+        let lost = std::mem::take(&mut self.to_lose);
+        if is_premature {
+            // An operator step that was in flight has moved a peer. Choose the stores again.
+            self.phase = Phase::All;
+            return;
+        }
+        let mut survivors: BTreeSet<_> = self.world.harness.stores.iter().copied().collect();
+        for machine in lost {
+            let store = self.world.harness.stores[machine];
             self.world.crash(machine);
             self.dead.insert(machine);
-            self.placement.forget(stores[machine]);
+            self.placement.forget(store);
+            survivors.remove(&store);
         }
         count("majorities_lost");
         self.recovery = Recovery::new(survivors);
-        self.phase = Phase::Loss;
-        self.deadline = self.world.now() + self.options.liveness_bound();
-        Ok(())
     }
 
     /// Returns true if a process is running on every machine. A store cannot register and start
@@ -617,6 +657,7 @@ impl Cluster {
                     false => self.phase = Phase::Done,
                 }
             }
+            Phase::Loss if !self.to_lose.is_empty() => {}
             Phase::Loss => {
                 let is_recovered = self.recovery.step(&mut self.world);
                 if is_recovered

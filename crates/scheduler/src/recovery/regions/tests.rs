@@ -43,6 +43,7 @@ fn store(id: u64, replicas: &[(&Region, (u64, u64))]) -> Inventory {
             holds: ReplicaContents::Data,
             applied: last,
             last,
+            absorbing: None,
         }
     };
     Inventory {

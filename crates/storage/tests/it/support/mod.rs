@@ -272,7 +272,7 @@ impl Transport for Standalone {
 
 impl Events for Standalone {
     fn report(&self, _: RegionReport) {}
-    fn fetch_region(&self, _: RegionId) {}
+    fn fetch_region(&self, _: RegionId, _: Bytes) {}
     fn ask_split(&self, _: Region, _: Vec<Bytes>) {}
     fn report_split(&self, _: Vec<Region>) {}
 

@@ -366,7 +366,7 @@ impl StoreProcess {
                 }
                 Output::Report(report) => operators::send_region_heartbeat(*report, context),
                 Output::AskSplit { region, keys } => operators::ask_split(region, keys, context),
-                Output::FetchRegion { region_id } => operators::fetch_region(region_id, context),
+                Output::FetchRegion { region_id, start_key } => operators::fetch_region(region_id, start_key, context),
                 Output::CheckSplit(job) => {
                     let delay = disk_delay(context);
                     context.after(delay, Event::CheckSplit(job).into());
