@@ -1,6 +1,8 @@
 //! Tracks a peer's resolved timestamp. The peer has applied every write that will ever commit at or
 //! below that timestamp.
 
+use std::num::NonZeroU64;
+
 use types::{TimeStamp, marks::mutant};
 
 /// A peer's resolved timestamp, and pending updates that wait for a log index to be applied.
@@ -11,8 +13,8 @@ pub(crate) struct Progress {
     /// The pending update that takes effect next, as a log index and a timestamp. Newer updates go
     /// to `newest` and do not replace this one. If they did, a peer that always lags slightly would
     /// never advance its resolved timestamp.
-    next: Option<(u64, TimeStamp)>,
-    newest: Option<(u64, TimeStamp)>,
+    next: Option<(NonZeroU64, TimeStamp)>,
+    newest: Option<(NonZeroU64, TimeStamp)>,
     /// Updates for earlier indexes are ignored, because they may predate a merge and cover only a
     /// part of the range.
     first_index: u64,
@@ -38,8 +40,8 @@ impl Progress {
     /// Records that `ts` is resolved once `index` is applied. Returns the new resolved timestamp if
     /// it advanced.
     pub(crate) fn record(&mut self, index: u64, ts: TimeStamp, applied: u64) -> Option<TimeStamp> {
+        let index = NonZeroU64::new(index).filter(|_| self.first_index <= index)?;
         match self.next {
-            _ if index < self.first_index => {}
             None => self.next = Some((index, ts)),
             Some(_) => self.newest = Some((index, ts)),
         }
@@ -51,7 +53,7 @@ impl Progress {
     pub(crate) fn advance(&mut self, applied: u64) -> Option<TimeStamp> {
         let before = self.ts;
         while let Some((index, ts)) = self.next
-            && (index <= applied || mutant!("resolved_before_it_is_applied"))
+            && (index.get() <= applied || mutant!("resolved_before_it_is_applied"))
         {
             self.ts = self.ts.max(ts);
             self.next = self.newest.take();
@@ -72,6 +74,13 @@ mod tests {
         assert_eq!(progress.advance(7), Some(TimeStamp(10)));
         assert_eq!(progress.advance(8), None);
         assert_eq!(progress.record(8, TimeStamp(11), 8), Some(TimeStamp(11)));
+    }
+
+    #[test]
+    fn update_from_before_a_merge_is_ignored() {
+        let mut progress = Progress::starting_at(8);
+        assert_eq!(progress.record(7, TimeStamp(10), 9), None);
+        assert_eq!(progress.record(8, TimeStamp(9), 9), Some(TimeStamp(9)));
     }
 
     #[test]

@@ -56,7 +56,7 @@ pub(super) struct Checker {
     committed: BTreeMap<RegionId, Committed>,
     /// Regions that have permanently lost their quorum and may be recovered by forcing a leader.
     force_leader_allowed: BTreeSet<RegionId>,
-    merges: Merges,
+    pub(super) merges: Merges,
     /// The content hash of each region at each compared index.
     contents: BTreeMap<(RegionId, u64), u64>,
     /// Every version of every region seen so far.

@@ -21,6 +21,8 @@ pub(super) struct Merges {
     /// The merge for which each region was sealed.
     sealed: BTreeMap<RegionId, Merge>,
     cancelled: BTreeSet<Merge>,
+    /// Whether a region was sealed since the last call to `take_new_seal`.
+    has_new_seal: bool,
     /// Whether unsafe recovery has started. Recovery may abandon a sealed merge.
     is_recovering: bool,
 }
@@ -28,6 +30,11 @@ pub(super) struct Merges {
 impl Merges {
     pub(super) fn allow_recovery(&mut self) {
         self.is_recovering = true;
+    }
+
+    /// Returns whether a region was sealed since the last call.
+    pub(super) fn take_new_seal(&mut self) -> bool {
+        std::mem::take(&mut self.has_new_seal)
     }
 
     /// Forgets a store's pending merges, because the store may have lost them in a crash.
@@ -43,7 +50,8 @@ impl Merges {
                 self.begun.insert((store, id), (id, *index));
             }
             Effect::MergeStep { merge: Some(MergeState::Sealed(point)), .. } => {
-                self.sealed.insert(id, (point.id.target, point.id.index));
+                let merge = (point.id.target, point.id.index);
+                self.has_new_seal |= self.sealed.insert(id, merge).is_none();
             }
             Effect::MergeStep { merge: None, .. } if begun.is_some() => {
                 count("merges_cancelled");

@@ -58,6 +58,8 @@ pub(super) struct Options {
     pub(super) split_interval: u64,
     /// The mean interval between admin merges. 0 disables them.
     pub(super) merge_interval: u64,
+    /// The probability that a store fails between the seal and the commit of a merge.
+    pub(super) merge_fault_probability: f64,
     /// The mean interval at which the admin considers moving a peer.
     pub(super) move_interval: u64,
     /// The probability that the admin makes a random conf change each time it considers moving a
@@ -165,6 +167,7 @@ impl Options {
             regions_max: log_uniform(rng, 3.0, 40.0) as usize,
             split_interval: log_uniform(rng, 0.3e6, 4e6) as u64,
             merge_interval: 0,
+            merge_fault_probability: 0.0,
             move_interval: log_uniform(rng, 0.1e6, 2e6) as u64,
             move_probability: *pick(rng, &[0.0, 0.2, 0.5, 0.9]),
             round_trip_interval: if rng.chance(0.3) { 5_000_000 } else { 0 },
@@ -202,6 +205,7 @@ impl Options {
         if rng.chance(0.75) {
             options.merge_interval = log_uniform(rng, 0.1e6, 4e6) as u64;
         }
+        options.merge_fault_probability = *pick(rng, &[0.0, 0.3, 0.9]);
         options.store.merge_pause_ticks = *pick(rng, &[3, 10, 10, 40]);
         let rng = &mut seed.stream("replacements");
         if 1 < options.schedulers && rng.chance(0.6) {

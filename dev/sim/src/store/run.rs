@@ -209,6 +209,9 @@ impl Scenario for Cluster {
             let delay = 1 + self.rng.range(0..SECOND);
             self.world.schedule(delay, NemesisAction::Boot(machine).into());
         }
+        if self.world.harness.checker.merges.take_new_seal() {
+            self.interrupt_merge();
+        }
         self.txns.run_until_idle(&mut self.world);
         self.world.harness.checker.verdict()
     }
@@ -379,6 +382,24 @@ impl Cluster {
                 let until = self.world.now() + duration;
                 self.world.with(machine, |process, _| process.stall_applier(until));
             }
+        }
+    }
+
+    /// Sometimes makes a store miss the end of a merge that has just been sealed. A merge needs every
+    /// store until that moment, so random faults usually prevent it instead of interrupting it.
+    fn interrupt_merge(&mut self) {
+        if self.phase != Phase::Chaos || !self.rng.chance(self.options.merge_fault_probability) {
+            return;
+        }
+        count("merges_interrupted");
+        let machine = index(&mut self.rng, self.world.harness.stores.len());
+        if self.rng.chance(0.3) {
+            let until = self.world.now() + log_uniform(&mut self.rng, 0.1e6, 10e6) as u64;
+            self.world.with(machine, |process, _| process.stall_applier(until));
+        } else {
+            let side = *pick(&mut self.rng, &[Side::Both, Side::Both, Side::In]);
+            let delay = log_uniform(&mut self.rng, 1.0, 20_000.0) as u64;
+            self.world.schedule(delay, NemesisAction::Depose(machine, side).into());
         }
     }
 
