@@ -54,7 +54,7 @@ pub use ::tls::{Files as CertificateFiles, Security};
 pub use shell::Written;
 #[cfg(feature = "grpc")]
 pub use shell::{
-    Client, ClusterState, FeatureLevels, MemberInfo, Options, RawClient, RawExport, RegionInfo,
-    Snapshot, StoreInfo, StoreLevel, StoreState, StoreStats, Transaction, TxnClient, WrittenKeys,
-    dial, scheduler, wire,
+    Client, ClusterState, FeatureLevels, GcRound, MemberInfo, Options, RawClient, RawExport,
+    RegionInfo, Snapshot, StoreInfo, StoreLevel, StoreState, StoreStats, Transaction, TxnClient,
+    WrittenKeys, dial, scheduler, wire,
 };

@@ -5,11 +5,13 @@
 //! | `node` | opens the scheduler's state, and starts and stops the other components |
 //! | `service` | gRPC services: PD, keyspaces, etcd and the internal APIs |
 //! | `http_api` | PD's HTTP API |
+//! | `gc` | automatic MVCC garbage collection |
 //! | `members` | Raft transport between scheduler members, and joining a group |
 //! | `monitoring` | cluster metrics and logging of store state changes |
 //! | [`recovery`] | recovery from quorum loss or a lost scheduler |
 #![forbid(unsafe_code)]
 
+mod gc;
 mod http_api;
 mod members;
 mod monitoring;

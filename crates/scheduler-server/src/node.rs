@@ -29,6 +29,7 @@ use tokio::task::JoinSet;
 use types::{StoreId, limits};
 
 use crate::{
+    gc::Collector,
     http_api,
     members::{self, Forwarder, LocalMember, MembersService, join::JoiningService},
     monitoring::{metrics::ClusterMetrics, store_states},
@@ -100,7 +101,13 @@ impl SchedulerNode {
         tasks.spawn(push_operator_steps(pd.clone(), process.clone()));
         tasks.spawn(store_states::run(scheduler.clone(), process.clone()));
         let placement = PlacementService::new(scheduler.clone(), pd.clone(), local_member.clone());
-        gate.open(build_services(&pd, &placement, &local_member, process, tasks));
+        let collector = Collector::new(config.gc.life_time);
+        // A process without sockets serves no transactions.
+        if let Some(addr) = addr {
+            let (scheduler, member) = (scheduler.clone(), local_member.clone());
+            tasks.spawn(collector.clone().run(scheduler, member, addr, process.clone()));
+        }
+        gate.open(build_services(&pd, &placement, &local_member, collector, process, tasks));
         tasks.spawn(stop_on_failure(scheduler.clone(), process.clone()));
         let local = Arc::new(local_scheduler(pd, placement, local_member.clone()));
         Ok(SchedulerNode { addr, address, scheduler, local_member, local })
@@ -165,6 +172,7 @@ fn build_services(
     pd: &PdService,
     placement: &PlacementService,
     local_member: &LocalMember,
+    collector: Collector,
     process: &Process,
     tasks: &mut JoinSet<()>,
 ) -> SchedulerMux {
@@ -184,7 +192,7 @@ fn build_services(
         members: MembersServer::new(MembersService::new(local_member.clone(), process.phase()))
             .max_decoding_message_size(members::MESSAGE_BYTES_MAX),
         health: HealthServer::new(HealthService::new(SchedulerMux::SERVICES, process.phase())),
-        http: http_api::router(probes, pd.clone(), recovery),
+        http: http_api::router(probes, pd.clone(), recovery).layer(axum::Extension(collector)),
         forward: Forwarder::new(pd.clone()),
     }
 }

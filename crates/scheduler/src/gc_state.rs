@@ -7,6 +7,12 @@
 //! as the service safe point named `gc_worker`, and older clients advance it under that name. A
 //! request to set a service safe point below the txn safe point is ignored, so the txn safe point
 //! is always the lowest one.
+//!
+//! Two more kinds of entry are stored as service safe points, so that older members replicate and
+//! expire them. A *client barrier* protects the open transactions of one tinykv client. The *other
+//! collector* entry records that a client such as TiDB runs its own GC.
+
+use std::time::Duration;
 
 use types::{Bytes, TimeStamp};
 
@@ -15,6 +21,13 @@ use crate::{
     last_backup::LAST_BACKUP,
     safe_point::{GC_WORKER, NEVER, ServiceEntry},
 };
+
+/// The ID of the entry that records the last request of another collector. The entry has the
+/// maximum timestamp, so it never blocks GC.
+const OTHER_COLLECTOR: &[u8] = b"tinykv-other-collector";
+
+/// How long another collector is remembered. TiDB runs a round every ten minutes by default.
+const OTHER_COLLECTOR_TTL_SECONDS: i64 = 3600;
 
 /// The current safe points and GC barriers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -38,7 +51,39 @@ pub struct SafePointAdvance {
     pub blocker: Option<ServiceSafePoint>,
 }
 
+impl GcState {
+    /// Returns the time since another collector last tried to advance a safe point, or `None` if
+    /// none has within an hour.
+    pub fn since_other_collector(&self) -> Option<Duration> {
+        let entry = self.barriers.iter().find(|barrier| barrier.service == OTHER_COLLECTOR)?;
+        let seconds = OTHER_COLLECTOR_TTL_SECONDS.saturating_sub(entry.ttl_seconds);
+        Some(Duration::from_secs(u64::try_from(seconds).unwrap_or(0)))
+    }
+}
+
+impl ServiceSafePoint {
+    /// The ID prefix of client barriers.
+    pub const CLIENT_PREFIX: &str = "tinykv-client/";
+
+    /// Returns true if this barrier protects the open transactions of a tinykv client.
+    pub fn is_client_barrier(&self) -> bool {
+        self.service.starts_with(Self::CLIENT_PREFIX.as_bytes())
+    }
+
+    /// Returns true if the scheduler itself maintains the entry with the ID `service`.
+    pub fn is_internal(service: &[u8]) -> bool {
+        service == OTHER_COLLECTOR || service.starts_with(Self::CLIENT_PREFIX.as_bytes())
+    }
+}
+
 impl Scheduler {
+    /// Records that a collector other than tinykv's own has tried to advance a safe point. Records
+    /// nothing before bootstrap, or if the limit of service safe points is reached.
+    pub fn record_other_collector(&mut self, now: Now) {
+        let ttl_seconds = OTHER_COLLECTOR_TTL_SECONDS;
+        let _ = self.update_service_safe_point(now, OTHER_COLLECTOR, ttl_seconds, TimeStamp::MAX);
+    }
+
     /// Returns both safe points and all barriers.
     ///
     /// # Errors

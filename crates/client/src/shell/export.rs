@@ -151,7 +151,7 @@ impl Client {
 
     /// Converts the error fields of a response into an error, and updates the region cache on a
     /// region error.
-    fn check_response(
+    pub(super) fn check_response(
         &self,
         target: &Target,
         region_error: Option<Box<errorpb::Error>>,
@@ -177,7 +177,7 @@ impl Client {
     }
 
     /// Converts the status of a failed RPC or a broken stream into an error.
-    fn rpc_error(&self, target: &Target, status: &tonic::Status) -> Error {
+    pub(super) fn rpc_error(&self, target: &Target, status: &tonic::Status) -> Error {
         match send::classify_status(status) {
             Ok(StoreError::Refused { code: Code::Unsupported, .. }) => {
                 let (store, address) = (target.store, &target.address);
@@ -200,7 +200,7 @@ fn invalid_response(target: &Target, what: &str) -> Error {
     Error::BadAnswer { who: format!("store {}", target.store), what: what.to_owned() }
 }
 
-fn unreachable(target: &Target, reason: String) -> Error {
+pub(super) fn unreachable(target: &Target, reason: String) -> Error {
     Error::StoreUnreachable { store: target.store, address: target.address.to_string(), reason }
 }
 

@@ -6,6 +6,7 @@
 //! | `raw.rs` | [`RawClient`], the raw key-value API |
 //! | `txn.rs` | [`TxnClient`], the transactional API |
 //! | `export.rs` | region exports for backups |
+//! | `gc.rs` | one round of MVCC garbage collection |
 //! | `keyspace.rs` | selecting, listing and creating keyspaces |
 //! | `cluster.rs` | cluster metadata: scheduler members, stores and regions |
 //! | `scheduler.rs` | the scheduler's RPCs, member discovery and error conversion |
@@ -32,6 +33,7 @@ mod connections;
 pub mod dial;
 mod export;
 mod failover;
+pub mod gc;
 pub mod http;
 mod keyspace;
 mod liveness;
@@ -72,6 +74,7 @@ pub use cluster::{
 #[allow(deprecated, reason = "released name")]
 pub use export::Written;
 pub use export::{RawExport, WrittenKeys};
+pub use gc::GcRound;
 pub use raw::RawClient;
 pub use txn::{Snapshot, Transaction, TxnClient};
 

@@ -359,7 +359,7 @@ fn key_error(error: pb::KeyError) -> Result<KeyError, StoreError> {
     })
 }
 
-fn lock(info: pb::LockInfo) -> Lock {
+pub(super) fn lock(info: pb::LockInfo) -> Lock {
     Lock {
         is_pessimistic: info.lock_type() == pb::Op::PessimisticLock,
         key: info.key,

@@ -208,7 +208,7 @@ impl TxnClient {
     }
 
     /// Drives a state machine to completion.
-    async fn drive<M: Machine>(&self, machine: M) -> M::Result {
+    pub(super) async fn drive<M: Machine>(&self, machine: M) -> M::Result {
         let mut machine = Retrying::new(machine, self.options.timeout, self.client.next_seed());
         let mut input = Input::Start;
         loop {

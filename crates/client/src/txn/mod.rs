@@ -10,6 +10,7 @@
 //! | `commit.rs` | commits |
 //! | `lock.rs` | pessimistic locking |
 //! | `resolve.rs` | resolving other transactions' locks during reads, commits and locking |
+//! | `expire.rs` | resolving the locks below a GC safe point |
 //! | `heart_beat.rs` | heartbeats that keep a long transaction alive |
 //! | `direct.rs` | running commands on in-process stores |
 //!
@@ -27,6 +28,7 @@ pub mod command;
 pub mod commit;
 #[cfg(any(test, feature = "testing"))]
 pub mod direct;
+mod expire;
 mod heart_beat;
 pub mod lock;
 mod machine;
@@ -39,6 +41,7 @@ mod transaction;
 pub use command::Answered;
 pub use command::{Command, CommitMode, TxnResponse};
 pub use commit::Commit;
+pub use expire::ExpireLocks;
 pub use heart_beat::HeartBeat;
 pub use lock::Lock;
 #[allow(deprecated, reason = "released name")]

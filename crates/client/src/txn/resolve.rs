@@ -326,6 +326,10 @@ impl Resolver {
     /// Returns the remaining TTL of a transaction. Stores compare timestamps in whole milliseconds,
     /// so a lock counts as expired only one millisecond after its TTL ends.
     fn remaining_ttl(&self, start_ts: TimeStamp, ttl_ms: u64) -> Duration {
+        // As in the stores, the maximum timestamp expires a lock with any TTL.
+        if self.now_ts == TimeStamp::MAX {
+            return Duration::ZERO;
+        }
         let end = start_ts.physical_ms().saturating_add(ttl_ms).saturating_add(1);
         Duration::from_millis(end.saturating_sub(self.now_ts.physical_ms()))
     }

@@ -1,19 +1,31 @@
-//! HTTP handlers that show the GC safe point and the service safe points, and delete a service safe
-//! point.
+//! HTTP handlers that show the state of GC, and delete a service safe point.
 
-use axum::extract::{Path, State};
+use std::time::Duration;
+
+use axum::{
+    Extension,
+    extract::{Path, State},
+};
 use scheduler::ServiceSafePoint;
 use serde_json::{Value, json};
 
 use super::{ApiResult, call_core, success};
-use crate::service::pd::{PdService, is_owner_record};
+use crate::{
+    gc::{self, Collector, LastRound, Outcome},
+    service::pd::{PdService, is_owner_record},
+};
 
 /// The service ID under which the txn safe point appears in the list of service safe points.
 const GC_WORKER: &str = "gc_worker";
 
 /// Returns the GC safe point, the txn safe point and the service safe points. The txn safe point
 /// cannot advance past any service safe point.
-pub(super) async fn safe_points(State(pd): State<PdService>) -> ApiResult {
+///
+/// In addition to PD's fields, the response describes automatic GC and lists the client barriers.
+pub(super) async fn safe_points(
+    State(pd): State<PdService>,
+    Extension(collector): Extension<Collector>,
+) -> ApiResult {
     let (state, now_s) = call_core(&pd, |scheduler, now| {
         let state = scheduler.gc_state(now)?;
         Ok(scheduler::Response { value: (state.value, now.wall_ms / 1000), after: state.after })
@@ -23,13 +35,21 @@ pub(super) async fn safe_points(State(pd): State<PdService>) -> ApiResult {
         let expires = i64::try_from(now_s).unwrap_or(0).saturating_add(barrier.ttl_seconds);
         service_json(&String::from_utf8_lossy(&barrier.service), expires, barrier.safe_point.0)
     };
-    let listed = state.barriers.iter().filter(|barrier| !is_owner_record(barrier));
+    let listed = state.barriers.iter().filter(|barrier| {
+        !is_owner_record(barrier) && !ServiceSafePoint::is_internal(&barrier.service)
+    });
+    let clients = state.barriers.iter().filter(|barrier| barrier.is_client_barrier());
     let mut services: Vec<Value> = listed.map(barrier).collect();
     services.push(service_json(GC_WORKER, i64::MAX, state.txn_safe_point.0));
     Ok(axum::Json(json!({
         "service_gc_safe_points": services,
         "min_service_gc_safe_point": state.txn_safe_point.0,
         "gc_safe_point": state.gc_safe_point.0,
+        "transactions": clients.map(barrier).collect::<Vec<_>>(),
+        "life_time_ms": collector.life_time().map(millis),
+        "round_interval_ms": collector.life_time().map(gc::interval).map(millis),
+        "last_round": collector.last_round().map(round_json),
+        "other_collector_seconds_ago": state.since_other_collector().map(|ago| ago.as_secs()),
     })))
 }
 
@@ -40,6 +60,25 @@ pub(super) async fn delete_service_safe_point(
 ) -> ApiResult {
     call_core(&pd, move |scheduler, now| scheduler.remove_gc_barrier(now, id.as_bytes())).await?;
     success("Delete service GC safepoint successfully.")
+}
+
+fn round_json(round: LastRound) -> Value {
+    let (locks_resolved, skipped, error) = match round.outcome {
+        Outcome::Finished(round) => (round.locks_resolved, None, None),
+        Outcome::Skipped(reason) => (0, Some(reason), None),
+        Outcome::Failed(code, error) => (0, None, Some(format!("{error} [{code}]"))),
+    };
+    json!({
+        "seconds_ago": round.finished_at.elapsed().as_secs(),
+        "duration_ms": millis(round.duration),
+        "locks_resolved": locks_resolved,
+        "skipped": skipped,
+        "error": error,
+    })
+}
+
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 fn service_json(id: &str, expired_at: i64, safe_point: u64) -> Value {

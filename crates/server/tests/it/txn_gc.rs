@@ -1,6 +1,8 @@
 //! Tests of MVCC GC below the scheduler's safe point, and of the requests that are rejected as a
 //! result.
 
+mod automatic;
+
 use std::time::Duration;
 
 use proto::{

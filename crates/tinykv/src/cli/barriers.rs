@@ -11,6 +11,7 @@ use types::{Code, TimeStamp};
 use super::{
     CliError, Format, Global,
     data::block_on,
+    gc::GcState,
     output::{Align, escape, table},
     pd::{self, Method},
 };
@@ -51,12 +52,12 @@ enum Action {
 /// removed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Barrier {
-    name: String,
+    pub(super) name: String,
     /// The barrier's timestamp. Garbage collection keeps the MVCC versions that are visible at this
     /// timestamp.
-    safe_point: u64,
+    pub(super) safe_point: u64,
     /// The age of the safe point, relative to the current wall-clock time.
-    age_seconds: u64,
+    pub(super) age_seconds: u64,
     /// The time until the barrier expires, or `None` if it never expires.
     expires_in_seconds: Option<u64>,
 }
@@ -84,12 +85,12 @@ pub(super) fn run(global: &Global, args: BarriersArgs) -> Result<(), CliError> {
 }
 
 /// Fetches the GC barriers from the scheduler, oldest first.
-pub(super) async fn list(global: &Global, now_ms: u64) -> Result<Vec<Barrier>, CliError> {
-    Ok(parse(&pd::request(global, Method::Get, "gc/safepoint").await?, now_ms))
+async fn list(global: &Global, now_ms: u64) -> Result<Vec<Barrier>, CliError> {
+    Ok(GcState::fetch(global, now_ms).await?.barriers)
 }
 
-/// Parses the response to `GET gc/safepoint`.
-pub(super) fn parse(response: &Value, now_ms: u64) -> Vec<Barrier> {
+/// Parses a list of service safe points in the response to `GET gc/safepoint`.
+pub(super) fn parse(list: &Value, now_ms: u64) -> Vec<Barrier> {
     let barrier = |entry: &Value| {
         let name = entry["service_id"].as_str().filter(|name| *name != GC_WORKER)?;
         let safe_point = entry["safe_point"].as_u64()?;
@@ -101,7 +102,7 @@ pub(super) fn parse(response: &Value, now_ms: u64) -> Vec<Barrier> {
             expires_in_seconds: expires_at.map(|at| at.saturating_sub(now_ms / 1000)),
         })
     };
-    let entries = response["service_gc_safe_points"].as_array().into_iter().flatten();
+    let entries = list.as_array().into_iter().flatten();
     let mut barriers: Vec<Barrier> = entries.filter_map(barrier).collect();
     barriers.sort_by_key(|barrier| barrier.safe_point);
     barriers
@@ -109,6 +110,11 @@ pub(super) fn parse(response: &Value, now_ms: u64) -> Vec<Barrier> {
 
 /// Formats `barriers` for output. Returns an empty string if there are no barriers.
 pub(super) fn show(barriers: &[Barrier], format: Format) -> String {
+    show_as("GC BARRIER", barriers, format)
+}
+
+/// Like [`show`], but with `heading` above the names.
+pub(super) fn show_as(heading: &str, barriers: &[Barrier], format: Format) -> String {
     let row = |barrier: &Barrier, seconds: fn(u64) -> String| {
         vec![
             escape(barrier.name.as_bytes()),
@@ -131,14 +137,14 @@ pub(super) fn show(barriers: &[Barrier], format: Format) -> String {
         Format::Table if barriers.is_empty() => String::new(),
         Format::Table => {
             let columns =
-                ["GC BARRIER", "SAFE POINT", "AGE", "EXPIRES IN"].map(|name| (name, Align::Left));
+                [heading, "SAFE POINT", "AGE", "EXPIRES IN"].map(|name| (name, Align::Left));
             table(&columns, barriers.iter().map(|barrier| row(barrier, format_duration)))
         }
     }
 }
 
 /// Formats a duration using its two largest units, e.g. `3h 20m`.
-fn format_duration(seconds: u64) -> String {
+pub(super) fn format_duration(seconds: u64) -> String {
     let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86_400);
     match (days, hours, minutes) {
         (0, 0, 0) => format!("{seconds}s"),

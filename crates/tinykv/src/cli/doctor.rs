@@ -55,8 +55,8 @@ const DISK_WARN_BYTES: u64 = 1 << 30;
 #[command(
     after_long_help = "On this machine, doctor checks the open-file limit, free disk space, fsync latency, \
          memory, TLS certificates and the configuration that `tinykv start` would use. For the \
-         cluster, it checks the latency to the scheduler and clock skew, and runs the health \
-         checks of `tinykv status`.\n\n\
+         cluster, it checks the latency to the scheduler and clock skew, and runs the health and \
+         garbage collection checks of `tinykv status`.\n\n\
          Exits with code 0 if all checks pass, and 8 otherwise."
 )]
 pub(super) struct DoctorArgs {
@@ -283,6 +283,12 @@ async fn probe_cluster(global: &Global, tls: &mut Reports) -> Result<Vec<Finding
     if status.problems().is_empty() {
         findings.push(Finding::passed("cluster", "all keys are available for reads and writes"));
     }
+    // Keeping old versions is valid and costs only space. Print the advice, but mark the finding as
+    // passed.
+    findings.extend(snapshot.gc_advice().map(|advice| Finding {
+        good: true,
+        ..Finding::failed("gc", advice.finding, advice.remedy)
+    }));
     Ok(findings)
 }
 

@@ -16,6 +16,7 @@ mod doctor;
 mod error;
 mod exchange;
 mod explain;
+mod gc;
 mod level;
 mod operators;
 mod output;
@@ -153,6 +154,8 @@ enum Command {
     Regions(regions::RegionsArgs),
     /// List, create or cancel region operators, such as leader transfers and splits.
     Operators(operators::OperatorsArgs),
+    /// Run one round of MVCC garbage collection, or show its status.
+    Gc(gc::GcArgs),
     /// List or remove GC barriers (service safe points).
     Barriers(barriers::BarriersArgs),
     /// Diagnose problems with this machine and the cluster, and suggest fixes.
@@ -207,6 +210,7 @@ pub fn main() -> ExitCode {
         Command::Stores(args) => stores::run(global, args),
         Command::Regions(args) => regions::run(global, args),
         Command::Operators(args) => operators::run(global, args),
+        Command::Gc(args) => gc::run(global, args),
         Command::Barriers(args) => barriers::run(global, args),
         Command::Doctor(args) => doctor::run(global, args),
         Command::Level(args) => level::run(global, args),

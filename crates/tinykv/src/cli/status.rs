@@ -271,7 +271,7 @@ mod tests {
         ApiMode, KeyMode, KeyRange, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId,
     };
 
-    use super::*;
+    use super::{super::gc::GcState, *};
 
     const NOW: u64 = 1_763_800_000_000;
 
@@ -343,7 +343,8 @@ mod tests {
             plaintext_ports: Vec::new(),
             regions: regions.to_vec(),
             max_store_down_time: Some(Duration::from_secs(30 * 60)),
-            barriers: Ok(Vec::new()),
+            gc: Ok(GcState::default()),
+            has_much_txn_data: false,
             tls: Reports::default(),
         }
     }
@@ -602,7 +603,7 @@ mod tests {
         ] });
         let mut snapshot =
             make_snapshot(vec![store(1, 0), store(2, 0), store(3, 0)], &[region(1, Some(1), &[])]);
-        snapshot.barriers = Ok(barriers::parse(&response, NOW));
+        snapshot.gc = Ok(GcState::parse(&response, NOW));
         let status = Status::new(&snapshot);
         assert!(status.healthy);
         let text = status.to_text(Style::Plain);

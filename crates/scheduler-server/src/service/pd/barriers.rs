@@ -75,7 +75,10 @@ impl PdService {
                      only {scope} [{code}]"
                 )));
             }
-            if change.id == GC_WORKER || change.id.starts_with(OWNER_RECORD.as_bytes()) {
+            if change.id == GC_WORKER
+                || change.id.starts_with(OWNER_RECORD.as_bytes())
+                || ServiceSafePoint::is_internal(change.id)
+            {
                 caller.check(Role::Admin)?;
             }
         }

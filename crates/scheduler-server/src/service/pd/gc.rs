@@ -7,6 +7,9 @@
 //!
 //! A safe point can never move backwards, so advancing it too far could not be undone. Callers
 //! therefore cannot advance a safe point past the current timestamp.
+//!
+//! The scheduler records when another collector, such as TiDB, tries to advance a safe point.
+//! Automatic GC pauses while such a collector is active.
 
 use proto::pdpb::{self, keyspace_scope::Keyspace};
 use scheduler::{Error, GcState, Now, SafePointAdvance, Scheduler, ServiceSafePoint};
@@ -68,6 +71,7 @@ impl PdService {
         let target = TimeStamp(request.target);
         let (header, SafePointAdvance { old, new, blocker }) = self
             .advance_safe_point(&request.keyspace_scope, target, move |scheduler, now| {
+                record_collector(scheduler, now, &request.header);
                 scheduler.advance_txn_safe_point(now, target)
             })
             .await?;
@@ -139,7 +143,11 @@ impl PdService {
         let target = TimeStamp(request.safe_point);
         let updated = async {
             self.check_not_future(target).await?;
-            self.scheduler.run(|scheduler, now| scheduler.update_gc_safe_point(now, target)).await
+            let update = self.scheduler.run(|scheduler, now| {
+                record_collector(scheduler, now, &request.header);
+                scheduler.update_gc_safe_point(now, target)
+            });
+            update.await
         };
         let (header, safe_point) = self.split_result(updated.await)?;
         Ok(pdpb::UpdateGcSafePointResponse { header, new_safe_point: safe_point.0 })
@@ -159,6 +167,9 @@ impl PdService {
         let checked = if id == GC_WORKER { self.check_not_future(at).await } else { Ok(()) };
         let smallest = self.change_barrier(change, |scheduler, now, ttl| {
             checked?;
+            if id == GC_WORKER {
+                record_collector(scheduler, now, &request.header);
+            }
             scheduler.update_service_safe_point(now, id, ttl, at)
         });
         let (header, smallest) = self.split_result(smallest.await?.map(Some))?;
@@ -227,6 +238,14 @@ impl PdService {
     }
 }
 
+/// Records the sender of a request that advances a safe point, unless it is tinykv's own GC.
+fn record_collector(scheduler: &mut Scheduler, now: Now, header: &Option<pdpb::RequestHeader>) {
+    if header.as_ref().is_none_or(|header| header.caller_component != client::shell::gc::COMPONENT)
+    {
+        scheduler.record_other_collector(now);
+    }
+}
+
 /// Returns the keyspace that a request is scoped to, or `None` for the whole cluster.
 fn keyspace(scope: &Option<pdpb::KeyspaceScope>) -> Option<u32> {
     match scope.as_ref()?.keyspace.as_ref()? {
@@ -249,6 +268,7 @@ fn state_to_proto(state: GcState, with_barriers: bool) -> pdpb::GcState {
         gc_barriers: barriers
             .into_iter()
             .filter(|barrier| !is_owner_record(barrier))
+            .filter(|barrier| !ServiceSafePoint::is_internal(&barrier.service))
             .map(barrier_to_proto)
             .collect(),
     }

@@ -101,8 +101,9 @@ impl Status {
         for warning in warnings.into_iter().chain(snapshot.tls.roles_warning()) {
             if warning.is_critical { &mut problems } else { &mut notes }.push(warning.to_line());
         }
-        match &snapshot.barriers {
-            Ok(barriers) if barriers.is_empty() => {}
+        notes.extend(snapshot.gc_advice().map(|gc| format!("{}: {}", gc.finding, gc.remedy)));
+        match &snapshot.gc {
+            Ok(gc) if gc.barriers.is_empty() => {}
             Ok(_) => notes.push(
                 "a GC barrier retains old MVCC versions until it expires; if it is no longer \
                  needed, remove it with `tinykv barriers remove NAME`"
@@ -124,7 +125,7 @@ impl Status {
             regions,
             problems,
             notes,
-            gc_barriers: snapshot.barriers.clone().unwrap_or_default(),
+            gc_barriers: snapshot.gc.clone().unwrap_or_default().barriers,
             certificates: snapshot.tls.entries(),
             roles_enforced: snapshot.tls.enforce_roles(),
         }

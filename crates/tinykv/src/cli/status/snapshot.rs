@@ -10,12 +10,12 @@ use client::{
     Client, ClusterState, FeatureLevels, MemberInfo, RegionInfo, StoreInfo, StoreState, StoreStats,
 };
 use runtime::{Clock as _, real::RealClock};
-use types::{Bytes, KeyRange, StoreId, TimeStamp, typed};
+use types::{ApiMode, Bytes, KeyRange, StoreId, TimeStamp, typed};
 
 use super::{
     super::{
         CliError, Global,
-        barriers::{self, Barrier},
+        gc::{Advice, GcState},
         pd::{self, Method},
     },
     Reports,
@@ -26,6 +26,13 @@ const REGIONS_PAGE: usize = 1024;
 
 /// A store counts as disconnected once it has missed three heartbeats, which are sent every 10 s.
 const DISCONNECTED_AFTER_MS: u64 = 30_000;
+
+/// A store that uses less disk space than this holds too few old versions to warn about.
+const NEARLY_EMPTY_BYTES: u64 = 8 << 20;
+
+/// The time limit for finding transactional data, so that an unavailable region does not delay the
+/// report.
+const TXN_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A snapshot of the cluster's state, as input for the health evaluation.
 #[derive(Clone, Debug)]
@@ -60,8 +67,11 @@ pub(in super::super) struct ClusterSnapshot {
     /// The scheduler's `schedule.max-store-down-time` setting, or `None` if the request for it
     /// failed.
     pub(in super::super) max_store_down_time: Option<Duration>,
-    /// The GC barriers, or the error message if they could not be listed.
-    pub(in super::super) barriers: Result<Vec<Barrier>, String>,
+    /// The state of garbage collection, or the error message if the request for it failed.
+    pub(in super::super) gc: Result<GcState, String>,
+    /// Whether the cluster has transactional data and is not nearly empty. Checked only if nothing
+    /// collects garbage.
+    pub(in super::super) has_much_txn_data: bool,
     pub(in super::super) tls: Reports,
 }
 
@@ -97,11 +107,11 @@ impl ClusterSnapshot {
         });
         let reachable_stores =
             reachable_stores.map(|store| (format!("store {}", store.id), store.address.clone()));
-        let (plaintext_ports, tls, down_after, barriers) = tokio::join!(
+        let (plaintext_ports, tls, down_after, gc) = tokio::join!(
             client.plaintext_ports(&members, &infos),
             tls_reports(client, reachable_stores.chain(schedulers).collect()),
             max_store_down_time(global),
-            barriers::list(global, now_ms),
+            GcState::fetch(global, now_ms),
         );
         let (mut stores, mut removal_blockers) = (Vec::new(), Vec::new());
         for store in infos {
@@ -113,6 +123,9 @@ impl ClusterSnapshot {
             let stats = client.store_stats(store.id).await?;
             stores.push((store, stats));
         }
+        let has_much_txn_data = gc.as_ref().is_ok_and(GcState::has_no_collector)
+            && stores.iter().any(|(_, stats)| NEARLY_EMPTY_BYTES < stats.used)
+            && has_txn_data(client, state, timestamp).await;
         Ok(ClusterSnapshot {
             cluster_id: client.cluster_id().0,
             state,
@@ -130,9 +143,15 @@ impl ClusterSnapshot {
             plaintext_ports,
             regions: all_regions(client).await?,
             max_store_down_time: down_after,
-            barriers: barriers.map_err(|error| error.to_string()),
+            gc: gc.map_err(|error| error.to_string()),
+            has_much_txn_data,
             tls,
         })
+    }
+
+    /// Returns the reason why old MVCC versions accumulate, if they do.
+    pub(in super::super) fn gc_advice(&self) -> Option<Advice> {
+        self.gc.as_ref().ok()?.advice(self.has_much_txn_data)
     }
 
     /// Returns the time since the store's last heartbeat. Returns `None` if the scheduler has no
@@ -190,6 +209,28 @@ async fn tls_reports(client: &Client, nodes: Vec<(String, String)>) -> Reports {
     let reports = names.into_iter().zip(client.tls_reports(&addresses).await);
     let nodes = reports.filter_map(|(name, report)| Some((name, report?))).collect();
     Reports { local: client.security().report(), nodes }
+}
+
+/// Returns whether any transactional key was written before `now`. In API mode v1, the key mode
+/// tells. In v2, the function looks for a key, and returns false if the search fails.
+async fn has_txn_data(client: &Client, state: ClusterState, now: Option<TimeStamp>) -> bool {
+    if state.api_mode != ApiMode::V2 {
+        return !state.txn_ranges().is_empty();
+    }
+    let search = async {
+        let client = client.with_full_keys();
+        for mut range in state.txn_ranges() {
+            while !range.is_empty() {
+                let found = client.written_keys(range.clone(), TimeStamp::ZERO, now?).await.ok()?;
+                if !found.keys.is_empty() {
+                    return Some(());
+                }
+                range.start = found.range.end;
+            }
+        }
+        None
+    };
+    matches!(tokio::time::timeout(TXN_PROBE_TIMEOUT, search).await, Ok(Some(())))
 }
 
 async fn max_store_down_time(global: &Global) -> Option<Duration> {

@@ -1,0 +1,234 @@
+//! One round of MVCC garbage collection (GC). The scheduler leader and `tinykv gc` both run it.
+//!
+//! A round advances the txn safe point, resolves every lock at or below that point, and then
+//! advances the GC safe point. The stores remove the old versions afterwards.
+//!
+//! Invariant: a round advances the GC safe point only to a timestamp for which the same round has
+//! resolved all locks. Both safe points ignore a lower value. A round can therefore fail or be
+//! cancelled at any step, and can run concurrently with other rounds and other collectors.
+
+use std::time::Duration;
+
+use proto::{
+    kvrpcpb::ScanLockRequest,
+    pdpb::{self, pd_client::PdClient},
+};
+use tokio::time::{Instant, sleep, timeout};
+use types::{ApiMode, Bytes, Code, KeyMode, KeyRange, TimeStamp, key};
+
+use super::{Client, ClusterState, export::unreachable, scheduler::check, send_txn, wire};
+use crate::{
+    Error, KeyLayout, Result,
+    backoff::{Backoff, BackoffReason},
+    keyspace::data_ranges,
+    txn::{ExpireLocks, command::Lock},
+};
+
+/// The shortest GC life time. A client needs up to 750 ms to protect a new transaction from GC.
+pub const LIFE_TIME_MIN: Duration = Duration::from_secs(1);
+
+/// The `caller_component` in the requests of a round. The scheduler uses it to tell these requests
+/// from those of another collector, such as TiDB.
+pub const COMPONENT: &str = "tinykv-gc";
+
+/// The number of locks per scan. With a key and a primary key of 8 KiB each, a page holds 4 MiB.
+const LOCKS_PER_SCAN: u32 = 256;
+
+/// The result of a successful GC round.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GcRound {
+    /// The GC safe point before the round.
+    pub old_safe_point: TimeStamp,
+    /// The GC safe point after the round.
+    pub safe_point: TimeStamp,
+    /// The start of the round minus the life time. The safe point stays below the target if a GC
+    /// barrier or an open transaction holds it back.
+    pub target: TimeStamp,
+    /// The number of locks that the round resolved.
+    pub locks_resolved: u64,
+}
+
+impl ClusterState {
+    /// Returns the ranges of request keys that can hold transactional data. The result is empty if
+    /// the cluster holds only raw data, or if its key mode is still undecided.
+    pub fn txn_ranges(&self) -> Vec<KeyRange> {
+        match (self.api_mode, self.key_mode) {
+            (ApiMode::V2, _) => data_ranges(KeyMode::Txn),
+            (ApiMode::V1, Some(KeyMode::Txn)) => vec![KeyRange::all()],
+            (ApiMode::V1 | ApiMode::V1Ttl, _) => Vec::new(),
+        }
+    }
+}
+
+impl Client {
+    /// Runs one GC round for all keyspaces, keeping the versions of the last `life_time`. Requires
+    /// the `admin` role if authorization is enabled.
+    ///
+    /// Returns `None`, and changes nothing, if the cluster has no transactional data
+    /// ([`ClusterState::txn_ranges`]).
+    ///
+    /// # Errors
+    /// Returns an error if `life_time` is below [`LIFE_TIME_MIN`], or if the scheduler or a region
+    /// is unavailable. The txn safe point may then have advanced, but no version is removed unless
+    /// all older locks were resolved.
+    pub async fn collect_garbage(&self, life_time: Duration) -> Result<Option<GcRound>> {
+        if life_time < LIFE_TIME_MIN {
+            let message =
+                format!("GC life time {life_time:?} is below the minimum of {LIFE_TIME_MIN:?}");
+            return Err(Error::refused(Code::InvalidRequest, message));
+        }
+        let ranges = self.cluster_state().await?.txn_ranges();
+        if ranges.is_empty() {
+            return Ok(None);
+        }
+        let life_time_ms = u64::try_from(life_time.as_millis()).unwrap_or(u64::MAX);
+        let target_ms = self.timestamp().await?.physical_ms().saturating_sub(life_time_ms);
+        let target = TimeStamp::compose(target_ms, 0);
+        // Another collector may have moved the txn safe point past the target. That collector is
+        // responsible for the versions after the target.
+        let allowed = self.advance_txn_safe_point(target).await?.min(target);
+        let current = self.inner.scheduler.get_gc_safe_point(Default::default()).await?;
+        let old_safe_point = TimeStamp(current.safe_point);
+        let mut round =
+            GcRound { old_safe_point, safe_point: old_safe_point, target, locks_resolved: 0 };
+        if old_safe_point < allowed {
+            let client = self.with_full_keys();
+            for range in &ranges {
+                round.locks_resolved += client.resolve_old_locks(range, allowed).await?;
+            }
+            round.safe_point = self.advance_gc_safe_point(allowed).await?;
+        }
+        Ok(Some(round))
+    }
+
+    fn gc_header(&self) -> Option<pdpb::RequestHeader> {
+        let header = self.inner.scheduler.header()?;
+        Some(pdpb::RequestHeader { caller_component: COMPONENT.to_owned(), ..header })
+    }
+
+    /// Advances the txn safe point as far towards `target` as the barriers allow, and returns it.
+    /// Unlike `AdvanceTxnSafePoint`, the RPC used here accepts a target that has been overtaken.
+    async fn advance_txn_safe_point(&self, target: TimeStamp) -> Result<TimeStamp> {
+        let rpc = self.inner.scheduler.call_with_failover(|channel| {
+            let request = pdpb::UpdateServiceGcSafePointRequest {
+                header: self.gc_header(),
+                service_id: Bytes::from_static(b"gc_worker"),
+                ttl: i64::MAX,
+                safe_point: target.0,
+            };
+            async move { PdClient::new(channel).update_service_gc_safe_point(request).await }
+        });
+        let response = rpc.await?;
+        check(response.header.as_ref())?;
+        Ok(TimeStamp(response.min_safe_point))
+    }
+
+    async fn advance_gc_safe_point(&self, target: TimeStamp) -> Result<TimeStamp> {
+        let rpc = self.inner.scheduler.call_with_failover(|channel| {
+            let request =
+                pdpb::UpdateGcSafePointRequest { header: self.gc_header(), safe_point: target.0 };
+            async move { PdClient::new(channel).update_gc_safe_point(request).await }
+        });
+        let response = rpc.await?;
+        check(response.header.as_ref())?;
+        Ok(TimeStamp(response.new_safe_point))
+    }
+
+    /// Resolves the locks in `range` whose transactions started at or before `safe_point`, one
+    /// region at a time. Returns the number of locks.
+    ///
+    /// The store rejects a scan with a stale region epoch. A successful scan therefore covers the
+    /// cached range of its region, even while regions split and merge.
+    async fn resolve_old_locks(&self, range: &KeyRange, safe_point: TimeStamp) -> Result<u64> {
+        let encode =
+            |bound: &Bytes| if bound.is_empty() { Bytes::new() } else { key::encode(bound) };
+        let mut remaining = KeyRange { start: encode(&range.start), end: encode(&range.end) };
+        let (mut page, mut resolved) = (range.clone(), 0);
+        loop {
+            let (locks, region_end) = self.scan_locks(&remaining.start, &page, safe_point).await?;
+            let resume_at = locks.get(LOCKS_PER_SCAN as usize - 1).map(|last| last.key.clone());
+            resolved += locks.len() as u64;
+            self.txn().drive(ExpireLocks::new(locks, self.inner.call.timeout)).await?;
+            match resume_at {
+                Some(key) => page.start = key,
+                None if region_end.is_empty() || !remaining.contains(&region_end) => {
+                    return Ok(resolved);
+                }
+                None => (remaining.start, page.start) = (region_end, range.start.clone()),
+            }
+        }
+    }
+
+    /// Like [`Client::try_scan_locks`], but retries until the operation timeout.
+    async fn scan_locks(
+        &self,
+        region_key: &Bytes,
+        range: &KeyRange,
+        safe_point: TimeStamp,
+    ) -> Result<(Vec<Lock>, Bytes)> {
+        let (started, mut backoff) = (Instant::now(), Backoff::new(self.next_seed()));
+        loop {
+            match self.try_scan_locks(region_key, range, safe_point).await {
+                Err(error) if error.is_retryable() => {
+                    if self.inner.call.timeout <= started.elapsed() {
+                        return Err(Error::Timeout {
+                            operation: "lock scan".to_owned(),
+                            after: self.inner.call.timeout,
+                            cause: Some(Box::new(error)),
+                        });
+                    }
+                    sleep(backoff.next(BackoffReason::NoLeader)).await;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    /// Scans the region that contains `region_key` for the first page of old locks in `range`.
+    /// Returns the locks and the region's end key.
+    async fn try_scan_locks(
+        &self,
+        region_key: &Bytes,
+        range: &KeyRange,
+        safe_point: TimeStamp,
+    ) -> Result<(Vec<Lock>, Bytes)> {
+        // The raw layout looks the region key up unchanged.
+        let location = self.locate(KeyLayout::RawV1, region_key).await?;
+        let target = &location.target;
+        let connection = self.inner.connections.get(&target.address);
+        let mut store = connection.map_err(|reason| unreachable(target, reason))?.unary();
+        let request = ScanLockRequest {
+            context: Some(wire::context(&target.context, KeyLayout::TxnV1)),
+            max_version: safe_point.0,
+            start_key: range.start.clone(),
+            end_key: range.end.clone(),
+            limit: LOCKS_PER_SCAN,
+        };
+        let attempt = self.inner.call.attempt;
+        let response = match timeout(attempt, store.kv_scan_lock(request)).await {
+            Ok(response) => {
+                response.map_err(|status| self.rpc_error(target, &status))?.into_inner()
+            }
+            Err(_) => {
+                self.on_store_failure(target);
+                return Err(unreachable(target, format!("timed out after {attempt:?}")));
+            }
+        };
+        self.check_response(target, response.region_error, "")?;
+        if let Some(error) = response.error {
+            return Err(match error.locked {
+                // A prewrite is in flight. Its lock will be stored or released shortly.
+                Some(lock) => {
+                    Error::Locked { lock_ts: TimeStamp(lock.lock_version), key: lock.key }
+                }
+                None if error.abort.is_empty() => unreachable(target, error.retryable),
+                None => {
+                    let (code, message) = wire::split_code(&error.abort);
+                    Error::refused(code.unwrap_or(Code::InvalidRequest), message)
+                }
+            });
+        }
+        Ok((response.locks.into_iter().map(send_txn::lock).collect(), location.range.end))
+    }
+}

@@ -1,0 +1,147 @@
+//! `tinykv gc`: runs one round of MVCC garbage collection (GC), or shows the state of GC.
+
+mod state;
+
+use std::{
+    io::{self, Write as _},
+    time::Duration,
+};
+
+use clap::{Args, Subcommand};
+use client::{Client, GcRound, shell::gc::LIFE_TIME_MIN};
+use runtime::{Clock as _, real::RealClock};
+use serde_json::json;
+use types::{Code, TimeStamp};
+
+use super::{
+    CliError, Format, Global,
+    barriers::format_duration,
+    data::{block_on, connect},
+    output::{self, count},
+};
+
+pub(super) use state::{Advice, GcState};
+
+/// Arguments for `tinykv gc`.
+#[derive(Debug, Args)]
+#[command(
+    after_long_help = "Examples:\n  tinykv gc                  run one round with the cluster's \
+         gc.life-time\n  tinykv gc --life-time 1h   run one round that keeps the versions of the \
+         last hour\n  tinykv gc status           show the safe points and what holds them back\n\n\
+         A round resolves old locks and advances the GC safe point. The stores then remove the old \
+         versions in the background, and reads at older timestamps fail. GC barriers and open \
+         transactions of tinykv's own client hold the safe point back. A round requires the admin \
+         role."
+)]
+pub(super) struct GcArgs {
+    /// How long to keep old versions [default: the cluster's gc.life-time].
+    #[arg(long, value_name = "DURATION", value_parser = parse_life_time)]
+    life_time: Option<Duration>,
+    #[command(subcommand)]
+    action: Option<Action>,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// Show the safe points, the life time, the last automatic round, and what holds GC back.
+    Status,
+}
+
+/// Runs `tinykv gc`.
+pub(super) fn run(global: &Global, args: GcArgs) -> Result<(), CliError> {
+    if args.action.is_some() && args.life_time.is_some() {
+        return Err(CliError::usage("--life-time cannot be used with `tinykv gc status`")
+            .with_cause("The option applies only to a round.")
+            .with_remedy("omit --life-time"));
+    }
+    let text = block_on(async {
+        let client = connect(global).await?;
+        match args.action {
+            Some(Action::Status) => Ok(fetch_state(global, &client).await?.show(global.output)),
+            None => run_round(global, &client, args.life_time).await,
+        }
+    })?;
+    Ok(io::stdout().lock().write_all(text.as_bytes())?)
+}
+
+fn parse_life_time(text: &str) -> Result<Duration, String> {
+    match types::typed::duration(text)? {
+        life_time if life_time < LIFE_TIME_MIN => {
+            Err(format!("must be at least {LIFE_TIME_MIN:?}"))
+        }
+        life_time => Ok(life_time),
+    }
+}
+
+async fn fetch_state(global: &Global, client: &Client) -> Result<GcState, CliError> {
+    let timestamp = client.timestamp().await;
+    let now_ms = timestamp.map_or_else(|_| RealClock::new().wall_ms(), TimeStamp::physical_ms);
+    GcState::fetch(global, now_ms).await
+}
+
+/// Runs one round, and returns the text to print.
+async fn run_round(
+    global: &Global,
+    client: &Client,
+    life_time: Option<Duration>,
+) -> Result<String, CliError> {
+    let life_time = match life_time {
+        Some(life_time) => life_time,
+        None => fetch_state(global, client).await?.life_time().ok_or_else(|| {
+            CliError::new(Code::InvalidRequest, "cannot run GC: no life time is given")
+                .with_cause("The scheduler's gc.life-time is not set, and neither is --life-time.")
+                .with_remedy(
+                    "pass --life-time 24h to keep the versions of the last day, or set \
+                     gc.life-time on the schedulers",
+                )
+        })?,
+    };
+    let round = client.collect_garbage(life_time).await?;
+    let held_by = match round.filter(|round| round.safe_point < round.target) {
+        Some(round) => {
+            let state = fetch_state(global, client).await;
+            state
+                .inspect_err(|error| output::warn(global, &error.to_string()))
+                .ok()
+                .and_then(|state| Some(state.holder_below(round.target)?.describe()))
+        }
+        None => None,
+    };
+    Ok(show_round(round, life_time, held_by, global.output))
+}
+
+fn show_round(
+    round: Option<GcRound>,
+    life_time: Duration,
+    held_by: Option<String>,
+    format: Format,
+) -> String {
+    match (format, round) {
+        (Format::Json, _) => {
+            let json = json!({
+                "life_time_ms": u64::try_from(life_time.as_millis()).unwrap_or(u64::MAX),
+                "old_gc_safe_point": round.map(|round| round.old_safe_point.0),
+                "gc_safe_point": round.map(|round| round.safe_point.0),
+                "locks_resolved": round.map_or(0, |round| round.locks_resolved),
+                "held_by": held_by,
+            });
+            format!("{json}\n")
+        }
+        (Format::Plain, None) => String::new(),
+        (Format::Plain, Some(round)) => format!("{}\t{}\n", round.safe_point, round.locks_resolved),
+        (Format::Table, None) => {
+            "nothing to collect: the cluster has no transactional data\n".into()
+        }
+        (Format::Table, Some(round)) => {
+            let moved = round.old_safe_point < round.safe_point;
+            format!(
+                "GC safe point {} {} · life time {} · {} resolved\n{}",
+                if moved { "advanced to" } else { "stays at" },
+                round.safe_point,
+                format_duration(life_time.as_secs()),
+                count(usize::try_from(round.locks_resolved).unwrap_or(usize::MAX), "lock"),
+                held_by.map_or_else(String::new, |holder| format!("· held back by {holder}\n")),
+            )
+        }
+    }
+}
