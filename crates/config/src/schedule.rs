@@ -3,10 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use scheduler::{ChangeStyle, ScheduleConfig};
+use scheduler::{ChangeStyle, ScheduleConfig, SplitThresholds};
 use serde_json::Value;
 
-use super::{Config, Input, ReplicationSettings, SETTINGS, ScheduleSettings, Setting, foreign};
+use super::{
+    Config, Input, Mebibytes, ReplicationSettings, SETTINGS, ScheduleSettings, Setting, foreign,
+};
 
 /// A section of placement settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,6 +43,22 @@ impl Config {
     /// Copies the placement settings into `schedule`. Fields without a corresponding setting are
     /// left unchanged.
     pub fn apply_placement(&self, schedule: &mut ScheduleConfig) {
+        self.apply_sections(schedule);
+        schedule.split_thresholds = self.split_thresholds();
+    }
+
+    /// Returns the thresholds at which a store with this configuration splits regions.
+    pub fn split_thresholds(&self) -> SplitThresholds {
+        SplitThresholds {
+            size: self.coprocessor.region_split_size.0,
+            keys: self.coprocessor.region_split_keys as u64,
+            queries_per_second: self.split.qps_threshold as u64,
+            bytes_per_second: self.split.byte_threshold.0,
+        }
+    }
+
+    /// Copies the settings that can be changed at runtime into `schedule`.
+    fn apply_sections(&self, schedule: &mut ScheduleConfig) {
         self.schedule.apply_to(schedule);
         let ReplicationSettings { location_labels, isolation_level, .. } = &self.replication;
         schedule.location_labels.clone_from(location_labels);
@@ -63,6 +81,11 @@ impl ScheduleSettings {
             leader_schedule_limit,
             region_schedule_limit,
             replica_schedule_limit,
+            merge_schedule_limit,
+            hot_region_schedule_limit,
+            max_merge_region_size,
+            max_merge_region_keys,
+            split_merge_interval,
             max_snapshot_count,
             max_pending_peer_count,
             low_space_ratio,
@@ -73,6 +96,11 @@ impl ScheduleSettings {
             leader_schedule_limit,
             region_schedule_limit,
             replica_schedule_limit,
+            merge_schedule_limit,
+            hot_region_schedule_limit,
+            max_merge_region_size: max_merge_region_size.0.saturating_mul(1 << 20),
+            max_merge_region_keys: max_merge_region_keys as u64,
+            split_merge_interval,
             max_snapshot_count: u32::try_from(max_snapshot_count).unwrap_or(u32::MAX),
             max_pending_peer_count: max_pending_peer_count as u64,
             low_space_ratio,
@@ -92,6 +120,12 @@ impl ScheduleSettings {
             leader_schedule_limit: schedule.leader_schedule_limit,
             region_schedule_limit: schedule.region_schedule_limit,
             replica_schedule_limit: schedule.replica_schedule_limit,
+            merge_schedule_limit: schedule.merge_schedule_limit,
+            hot_region_schedule_limit: schedule.hot_region_schedule_limit,
+            max_merge_region_size: Mebibytes(schedule.max_merge_region_size >> 20),
+            max_merge_region_keys: usize::try_from(schedule.max_merge_region_keys)
+                .unwrap_or(usize::MAX),
+            split_merge_interval: schedule.split_merge_interval,
             max_snapshot_count: schedule.max_snapshot_count as usize,
             max_pending_peer_count: usize::try_from(schedule.max_pending_peer_count)
                 .unwrap_or(usize::MAX),
@@ -136,7 +170,7 @@ pub fn change_placement(
     }
     config.schedule.check().map_err(|(name, why)| format!("{name} {why}"))?;
     config.replication.check().map_err(|(name, why)| format!("{name} {why}"))?;
-    config.apply_placement(schedule);
+    config.apply_sections(schedule);
     let text = |key: &String| Some((key.clone(), (section.find(key)?.to_text)(&config)));
     Ok(values.keys().filter_map(text).collect())
 }
@@ -268,6 +302,39 @@ mod tests {
                 change(&mut schedule, invalid).expect_err("invalid change should be rejected");
             assert!(error.contains(why), "{error}");
             assert_eq!(schedule, before);
+        }
+    }
+
+    #[test]
+    fn merge_settings_use_pd_format() {
+        let mut config = Config::default();
+        config.coprocessor.region_split_size = crate::ByteSize::mib(2);
+        let mut schedule = ScheduleConfig::default();
+        config.apply_placement(&mut schedule);
+        for size in [json!(54), json!("54"), json!("54MiB")] {
+            let values = json!({ "max-merge-region-size": size, "split-merge-interval": "0h1m0s" });
+            change(&mut schedule, values).unwrap();
+            assert_eq!(schedule.max_merge_region_size, 54 << 20);
+            assert_eq!(schedule.split_merge_interval.as_secs(), 60);
+        }
+        assert_eq!(placement_to_json(&schedule, Section::Schedule)["max-merge-region-size"], 54);
+        assert_eq!(schedule.split_thresholds.size, 2 << 20, "a change should keep other settings");
+        for size in [json!(-1), json!(0.5), json!("1KiB"), json!(true)] {
+            let error =
+                change(&mut schedule, json!({ "max-merge-region-size": size })).unwrap_err();
+            assert!(error.contains("whole number of MiB"), "{error}");
+        }
+        change(&mut schedule, json!({ "max-merge-region-size": 0 })).unwrap();
+        assert_eq!(schedule.max_merge_region_size, 0);
+    }
+
+    #[test]
+    fn merge_barriers_are_the_initial_region_boundaries() {
+        for api in [types::ApiMode::V1, types::ApiMode::V1Ttl, types::ApiMode::V2] {
+            let initial = storage::identity::bootstrap_ranges(api);
+            for range in &storage::identity::bootstrap_ranges(types::ApiMode::V2)[1..] {
+                assert_eq!(scheduler::is_merge_barrier(api, &range.start), initial.contains(range));
+            }
         }
     }
 

@@ -198,6 +198,42 @@ impl SettingValue for ByteSize {
     }
 }
 
+/// A size in whole MiB. As in PD, a number without a unit is in MiB.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Mebibytes(pub u64);
+
+impl SettingValue for Mebibytes {
+    const TAKES: &'static str = "a whole number of MiB";
+
+    fn read(input: &Input) -> Result<Mebibytes, String> {
+        if let Ok(number) = usize::read(input) {
+            return Ok(Mebibytes(number as u64));
+        }
+        let invalid = |value: &str| format!("must be {}, got {value}", Self::TAKES);
+        match input {
+            Input::Integer(n) => Err(invalid(&n.to_string())),
+            Input::Text(text) => match text.parse() {
+                Ok(ByteSize(bytes))
+                    if text.trim().ends_with(char::is_alphabetic)
+                        && bytes.is_multiple_of(1 << 20) =>
+                {
+                    Ok(Mebibytes(bytes >> 20))
+                }
+                _ => Err(invalid(&quoted(text))),
+            },
+            other => Err(other.mismatch(Self::TAKES)),
+        }
+    }
+
+    fn to_text(&self) -> String {
+        self.0.to_string()
+    }
+
+    fn to_json(&self) -> serde_json::Value {
+        self.0.into()
+    }
+}
+
 impl SettingValue for Duration {
     const TAKES: &'static str = "a duration such as \"10s\" or \"1h30m\"";
 

@@ -28,6 +28,19 @@ pub struct ScheduleConfig {
     pub region_schedule_limit: usize,
     /// The maximum number of concurrent replica repair operators.
     pub replica_schedule_limit: usize,
+    /// The maximum number of concurrent merges. 0 disables automatic merges.
+    pub merge_schedule_limit: usize,
+    /// The maximum number of concurrent hot-region operators. 0 disables hot-region balancing.
+    pub hot_region_schedule_limit: usize,
+    /// A region of at most this many bytes is merged into a neighbour. 0 disables automatic merges.
+    pub max_merge_region_size: u64,
+    /// A region with more keys than this is not merged into a neighbour. As in PD, 0 means 10,000
+    /// keys per MiB of `max_merge_region_size`.
+    pub max_merge_region_keys: u64,
+    /// How long a region is not merged after it was split, or after the scheduler started.
+    pub split_merge_interval: Duration,
+    /// The split thresholds of stores that have not reported their own.
+    pub split_thresholds: SplitThresholds,
     /// The maximum number of peers being added to one store at a time.
     pub store_add_limit: usize,
     /// The maximum number of peers being removed from one store at a time.
@@ -56,6 +69,40 @@ pub struct ScheduleConfig {
     pub isolation_level: Option<String>,
 }
 
+impl ScheduleConfig {
+    /// Returns the maximum number of keys in a region that is merged into a neighbour.
+    pub(crate) fn merge_keys_max(&self) -> u64 {
+        match self.max_merge_region_keys {
+            0 => self.max_merge_region_size.div_ceil(1 << 20).saturating_mul(10_000),
+            keys => keys,
+        }
+    }
+}
+
+/// The settings by which a store splits regions. Automatic merges stay below them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SplitThresholds {
+    /// The target size in bytes of the regions that a split produces.
+    pub size: u64,
+    /// The target number of keys in the regions that a split produces.
+    pub keys: u64,
+    /// The requests per second at which a region is split, or 0 for no limit.
+    pub queries_per_second: u64,
+    /// The bytes per second at which a region is split, or 0 for no limit.
+    pub bytes_per_second: u64,
+}
+
+impl Default for SplitThresholds {
+    fn default() -> SplitThresholds {
+        SplitThresholds {
+            size: 96 << 20,
+            keys: 960_000,
+            queries_per_second: 3000,
+            bytes_per_second: 30 << 20,
+        }
+    }
+}
+
 /// The conf change sequence used to replace one voter of a region with another.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ChangeStyle {
@@ -81,6 +128,12 @@ impl Default for ScheduleConfig {
             leader_schedule_limit: 4,
             region_schedule_limit: 2048,
             replica_schedule_limit: 64,
+            merge_schedule_limit: 8,
+            hot_region_schedule_limit: 4,
+            max_merge_region_size: 20 << 20,
+            max_merge_region_keys: 200_000,
+            split_merge_interval: Duration::from_secs(60 * 60),
+            split_thresholds: SplitThresholds::default(),
             store_add_limit: 8,
             store_remove_limit: 8,
             max_snapshot_count: 4,

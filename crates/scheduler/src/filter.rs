@@ -130,10 +130,25 @@ impl ClusterView<'_> {
         region: &RegionInfo,
         source: StoreId,
     ) -> Option<StoreId> {
-        let current_isolation = self.isolation(region, source, source);
-        let keeps_isolation =
-            |store: &StoreId| current_isolation <= self.isolation(region, *store, source);
-        self.targets_for(region, source).find(keeps_isolation)
+        self.replacements(region, source).next()
+    }
+
+    /// Returns the stores that can take over the region's peer from store `source` without reducing
+    /// the region's isolation, least loaded first.
+    pub(crate) fn replacements(
+        &self,
+        region: &RegionInfo,
+        source: StoreId,
+    ) -> impl Iterator<Item = StoreId> {
+        self.targets().iter().copied().filter(move |&to| self.can_replace(region, source, to))
+    }
+
+    /// Returns whether store `to` has no peer of the region, and is at least as well isolated from
+    /// the other peers as store `from`.
+    pub(crate) fn can_replace(&self, region: &RegionInfo, from: StoreId, to: StoreId) -> bool {
+        region.region.peer_on(to).is_none()
+            && !self.violates_isolation_level(region, to, from)
+            && self.isolation(region, from, from) <= self.isolation(region, to, from)
     }
 
     /// Returns the stores that can receive a new peer of the region, least loaded first. The peer

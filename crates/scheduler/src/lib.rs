@@ -69,12 +69,14 @@ mod join;
 mod keyspace;
 mod last_backup;
 mod level;
+mod merge;
 mod mutants;
 mod operator;
 mod placement;
 mod record;
 pub mod recovery;
 mod safe_point;
+mod scatter;
 mod scheduler;
 mod shell;
 mod split;
@@ -86,10 +88,12 @@ mod tso;
 
 use std::time::Duration;
 
+pub use checker::merge::is_merge_barrier;
 pub use cluster::{
-    ClusterConfig, RegionInfo, Store, StoreFilter, StoreInfo, StoreRegions, StoreState, StoreStats,
+    ClusterConfig, Direction, HotRegion, Rate, RegionInfo, Store, StoreFilter, StoreInfo,
+    StoreRegions, StoreState, StoreStats, Traffic,
 };
-pub use config::{ChangeStyle, ScheduleConfig};
+pub use config::{ChangeStyle, ScheduleConfig, SplitThresholds};
 pub use error::{Error, Result};
 pub use filter::FilterReason;
 pub use gc_state::{GcState, SafePointAdvance};

@@ -1,9 +1,9 @@
 //! The scheduling loop, equivalent to PD's coordinator.
 //!
 //! Every [`PATROL_INTERVAL`](limits::PATROL_INTERVAL), a tick updates the running operators, checks
-//! the next batch of regions in key order, runs the balancers, and turns empty offline stores into
-//! tombstones. The work per tick is bounded, and each decision is a function of the current cluster
-//! view.
+//! the next batch of regions for repairs and merges, runs the balancers, and turns empty offline
+//! stores into tombstones. The work per tick is bounded, and each decision is a function of the
+//! current cluster view.
 //!
 //! After a restart, scheduling waits until most regions have sent a heartbeat, because the log
 //! contains their peers but not their health or size.
@@ -16,10 +16,11 @@ use types::{Bytes, PeerId, RegionId, StoreId, limits, marks::mutant};
 use crate::{
     DispatchedStep, Error, LogPosition, OperatorInfo, Record, Response, Result, ScheduleConfig,
     Scheduler, Status, Store, StoreState,
-    balance::{balance_leader, balance_region},
+    balance::{balance_hot, balance_leader, balance_region},
     checker,
     cluster::{ClusterView, Health, KnownStore},
     operator::{Cause, Change, Class, Draft, Operator, Operators, Plan, Priority, build},
+    scatter,
 };
 
 /// How often to check for offline stores that are empty and can be *buried*, which is PD's term for
@@ -43,6 +44,10 @@ pub(crate) struct Placement {
     next_bury: Duration,
     /// The key at which the next patrol (the checkers' scan over all regions) resumes.
     cursor: Bytes,
+    /// The key at which the scan for regions to merge resumes.
+    pub(crate) merge_cursor: Bytes,
+    pub(crate) scatter_groups: scatter::Groups,
+    hot_backoff: Backoff,
     leader_backoff: Backoff,
     region_backoff: Backoff,
 }
@@ -80,6 +85,9 @@ impl Placement {
             next_patrol: Duration::ZERO,
             next_bury: Duration::ZERO,
             cursor: Bytes::new(),
+            merge_cursor: Bytes::new(),
+            scatter_groups: scatter::Groups::default(),
+            hot_backoff: Backoff::default(),
             leader_backoff: Backoff::default(),
             region_backoff: Backoff::default(),
         }
@@ -142,7 +150,7 @@ impl Scheduler {
     }
 
     /// Adds an admin operator for a region, replacing any lower-priority operator that is running
-    /// on the region.
+    /// on the region. A merge does the same on its other region.
     ///
     /// # Errors
     /// Returns `NotBootstrapped` before bootstrap, and `KeyTooLarge` if a split key is too large.
@@ -150,11 +158,17 @@ impl Scheduler {
     /// already has an operator of equal or higher priority.
     pub fn add_operator(&mut self, region: RegionId, change: Change) -> Result<Response<()>> {
         self.cluster.check_bootstrapped()?;
-        if self.cluster.regions.get(region).is_none() {
+        let Some(info) = self.cluster.regions.get(region) else {
             return Err(Error::invalid(format!("region {region} not found")));
-        }
-        if let Change::Split { keys } = &change {
-            self.check_split_keys(keys)?;
+        };
+        let mut held = vec![region];
+        match &change {
+            Change::Split { keys } => self.check_split_keys(keys)?,
+            Change::Merge { target } => {
+                self.check_merge_request(info, *target)?;
+                held.push(*target);
+            }
+            _ => {}
         }
         let desc = match &change {
             Change::Add { .. } => "admin-add-peer",
@@ -164,10 +178,13 @@ impl Scheduler {
             Change::TransferLeader { .. } => "admin-transfer-leader",
             Change::LeaveJoint => "admin-leave-joint-state",
             Change::Split { .. } => "admin-split-region",
+            Change::Relocate { .. } => "admin-move-region",
+            Change::Merge { .. } => "admin-merge-region",
         };
         let (cause, priority) = (Cause::Admin, Priority::High);
         let plan = Plan { region, desc, cause, priority, change };
-        if !self.placement.operators.can_start(region, priority) {
+        let is_busy = |region: &RegionId| !self.placement.operators.can_start(*region, priority);
+        if let Some(region) = held.into_iter().find(is_busy) {
             return Err(Error::invalid(format!(
                 "cannot add operator {desc}: region {region} already has an operator of equal or \
                  higher priority"
@@ -220,7 +237,8 @@ impl Scheduler {
         // Fast path: most regions have no operator.
         operators.get(region)?;
         let health = self.cluster.health(config, *now);
-        operators.on_heartbeat(self.cluster.regions.get(region)?, &health, *now)
+        let regions = &self.cluster.regions;
+        operators.on_heartbeat(regions.get(region)?, regions, &health, *now)
     }
 
     /// Sets the current time for scheduling. The first call also starts the liveness timeouts of
@@ -243,6 +261,8 @@ impl Scheduler {
             return;
         }
         self.placement.next_patrol = now + limits::PATROL_INTERVAL;
+        self.cluster.meters.on_tick(now);
+        self.cluster.history.on_tick(&self.placement.config, now);
         {
             let Placement { config, operators, .. } = &mut self.placement;
             let health = self.cluster.health(config, now);
@@ -252,6 +272,7 @@ impl Scheduler {
             return;
         }
         self.patrol();
+        self.schedule_merges();
         self.balance();
         if self.placement.next_bury <= now {
             self.placement.next_bury = now + BURY_INTERVAL;
@@ -287,12 +308,17 @@ impl Scheduler {
         is_prepared
     }
 
+    /// Returns the number of regions that a scan checks per tick.
+    pub(crate) fn patrol_batch_size(&self) -> usize {
+        (self.cluster.regions.len() / limits::PATROL_STEPS)
+            .clamp(limits::PATROL_REGIONS, limits::PATROL_REGIONS_MAX)
+    }
+
     /// Runs the checkers on the next batch of regions in key order.
     fn patrol(&mut self) {
         let mut plans = Vec::new();
         let mut next = None;
-        let batch_size = (self.cluster.regions.len() / limits::PATROL_STEPS)
-            .clamp(limits::PATROL_REGIONS, limits::PATROL_REGIONS_MAX);
+        let batch_size = self.patrol_batch_size();
         {
             let view = self.view();
             let from = self.cluster.regions.starting_at(&self.placement.cursor);
@@ -332,6 +358,10 @@ impl Scheduler {
         if regions.reported() < regions.len() && !self.prepare_timed_out() {
             return;
         }
+        if self.placement.hot_backoff.next <= now {
+            let found_move = self.run_balancer(Class::Hot);
+            self.placement.hot_backoff.record_attempt(now, found_move);
+        }
         if self.placement.leader_backoff.next <= now {
             let found_move = self.run_balancer(Class::MoveLeaders);
             self.placement.leader_backoff.record_attempt(now, found_move);
@@ -351,7 +381,10 @@ impl Scheduler {
             let plan = match class {
                 Class::MoveLeaders => balance_leader(&self.view(), &mut rng),
                 Class::MovePeers => balance_region(&self.view(), &mut rng),
-                Class::Repair | Class::Admin => unreachable!("not a balancer operator class"),
+                Class::Hot => balance_hot(&self.view()),
+                Class::Repair | Class::Admin | Class::Merge | Class::Scatter => {
+                    unreachable!("not a balancer operator class")
+                }
             };
             self.placement.rng = rng;
             match plan {
@@ -362,19 +395,20 @@ impl Scheduler {
         started > 0
     }
 
-    fn has_capacity_for(&self, class: Class) -> bool {
+    pub(crate) fn has_capacity_for(&self, class: Class) -> bool {
         self.placement.operators.has_capacity_for(class, &self.placement.config)
     }
 
     /// Builds an operator from a plan and starts it. Returns whether it was started.
-    fn start_operator(&mut self, plan: &Plan) -> bool {
+    pub(crate) fn start_operator(&mut self, plan: &Plan) -> bool {
         let Some(region) = self.cluster.regions.get(plan.region).cloned() else { return false };
         if !self.placement.operators.can_start(plan.region, plan.priority) {
             return false;
         }
         let (mut new_peer_id, mut depends_on) = (PeerId(0), LogPosition::default());
-        if plan.needs_id(&region) {
-            let Ok(Response { value, after }) = self.alloc_id(1) else { return false };
+        let new_peers = plan.new_peers(&region, &self.cluster.regions);
+        if let Ok(count @ 1..) = u32::try_from(new_peers) {
+            let Ok(Response { value, after }) = self.alloc_id(count) else { return false };
             (new_peer_id, depends_on) = (PeerId(value.first), after);
         }
         if mutant!("ids_before_they_are_durable") {
@@ -382,10 +416,20 @@ impl Scheduler {
         }
         let Some(steps) = build(plan, &region, &self.view(), new_peer_id) else { return false };
         let now = self.placement.now;
-        let draft = Draft { steps, depends_on };
-        let operator = Operator::new(plan, draft, region.region.epoch, now);
+        let mut started = Vec::new();
+        if let Change::Merge { target } = plan.change
+            && let Some(other) = self.cluster.regions.get(target)
+        {
+            let draft = Draft { steps: steps[steps.len() - 1..].to_vec(), depends_on };
+            let plan = Plan { region: target, ..plan.clone() };
+            started.push(Operator::new(&plan, draft, other.region.epoch, now));
+        }
+        started.push(Operator::new(plan, Draft { steps, depends_on }, region.region.epoch, now));
+        if plan.cause == Cause::Hot {
+            self.cluster.history.on_hot_move(plan.region, now);
+        }
         let Placement { config, operators, .. } = &mut self.placement;
-        operators.start(operator, &region, &self.cluster.health(config, now), now);
+        operators.start(started, &self.cluster.regions, &self.cluster.health(config, now), now);
         true
     }
 

@@ -390,13 +390,14 @@ impl Scheduler {
     /// store is unknown or removed.
     pub fn store_heartbeat(&mut self, now: Now, stats: StoreStats) -> Result<Response<()>> {
         let known = self.cluster.check_reporting_store(stats.store_id)?;
-        known.stats = Some(stats);
+        known.stats = Some(stats.clone());
         // The heartbeat's age is measured in TSO time. `time_ms` also initializes TSO time if this
         // is its first use since startup.
         let wall_ms = self.oracle.time_ms(now);
         known.last_heartbeat = Some(Now { wall_ms, ..now });
         known.last_seen = Some(now.monotonic);
         known.is_stream_closed = false;
+        self.cluster.meters.on_store_heartbeat(&stats, now.monotonic);
         Ok(self.cluster_response(()))
     }
 
@@ -425,9 +426,13 @@ impl Scheduler {
         self.observe_region_ids(&report.region);
         let change = self.cluster.check_region_heartbeat(&report)?;
         let id = report.region.id;
+        if change == RegionUpdate::Region {
+            self.cluster.observe_split(&report.region, self.placement.now());
+        }
         if change >= RegionUpdate::Leader {
             self.commit(Record::RegionPut { region: report.region.clone(), leader: report.leader });
         }
+        self.cluster.meters.on_region_heartbeat(&report, self.placement.now());
         match change {
             RegionUpdate::Unchanged => self.cluster.regions.touch(id, self.placement.now()),
             _ => self.cluster.regions.put(report, Some(self.placement.now())),
@@ -738,6 +743,7 @@ impl Scheduler {
                 return Err(format!("region {} has an empty key range", region.id));
             }
             Record::RegionPut { region, leader } => {
+                self.cluster.observe_evictions(region);
                 let (region, leader) = (region.clone(), *leader);
                 let info = RegionInfo { region, leader, ..RegionInfo::default() };
                 self.cluster.regions.put(info, None);

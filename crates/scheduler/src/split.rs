@@ -170,6 +170,7 @@ impl Scheduler {
             };
             match self.cluster.check_region_heartbeat(&info) {
                 Ok(RegionUpdate::Region) => {
+                    self.cluster.observe_split(&info.region, self.placement.now());
                     let region = info.region.clone();
                     self.commit(Record::RegionPut { region, leader });
                     // Cache the region without a heartbeat time, so that it is not scheduled until

@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use runtime::Rng;
-use types::{Peer, PeerId, PeerRole, RegionId, StoreId};
+use types::{FeatureLevel, Peer, PeerId, PeerRole, RegionId, StoreId};
 
 use crate::{
     FilterReason, Instruction, OperatorInfo, PeerChange, PeerChangeKind, RegionInfo, Scheduler,
@@ -12,7 +12,7 @@ use crate::{
     balance::{balance_leader, balance_region},
     checker,
     cluster::{Load, is_joint},
-    operator::{Draft, Operator, build},
+    operator::{Draft, Operator, build, peer_moves},
 };
 
 /// The scheduling decision to run.
@@ -64,6 +64,11 @@ pub fn decide(
     Some(operator.info(Status::Running))
 }
 
+/// Raises the cluster's feature level, whether or not the stores support it.
+pub fn set_level(scheduler: &mut Scheduler, level: FeatureLevel) {
+    scheduler.advance_level(level);
+}
+
 /// Sets the scheduling time without running a tick.
 pub fn set_time(scheduler: &mut Scheduler, now: Duration) {
     scheduler.set_placement_time(now);
@@ -81,7 +86,8 @@ pub fn filter_reasons(scheduler: &Scheduler, store: StoreId) -> [Option<FilterRe
 }
 
 /// Applies an instruction to a region as if the region leader had executed it immediately. If
-/// `new_peers_lag` is set, new peers start out as pending. Splits are not supported.
+/// `new_peers_lag` is set, new peers start out as pending. Splits are not supported. For merges, use
+/// [`merge`].
 ///
 /// # Errors
 /// Returns the reason why a leader would reject the instruction. The region is then unchanged.
@@ -118,6 +124,33 @@ pub fn execute(
     let leader = info.leader.map(|leader| leader.id);
     info.leader = info.region.peers.iter().find(|peer| Some(peer.id) == leader).copied();
     result
+}
+
+/// Extends region `left` by its right neighbour, as the stores do in a merge.
+///
+/// # Errors
+/// Returns the reason why the stores would reject the merge. `left` is then unchanged.
+pub fn merge(left: &mut RegionInfo, right: &RegionInfo) -> Result<(), &'static str> {
+    let (end, peers) = (&left.region.range.end, &left.region.peers);
+    if end.is_empty() || *end != right.region.range.start {
+        return Err("the regions are not adjacent");
+    }
+    if peers.iter().chain(&right.region.peers).any(|peer| peer.role != PeerRole::Voter) {
+        return Err("not all peers are voters");
+    }
+    if peer_moves(left, right).is_none_or(|moves| !moves.is_empty()) {
+        return Err("the regions are on different stores");
+    }
+    left.region.range.end = right.region.range.end.clone();
+    left.region.epoch.version = left.region.epoch.version.max(right.region.epoch.version) + 1;
+    // Size 1 stands for an empty region.
+    left.approximate_size = [left.approximate_size, right.approximate_size]
+        .into_iter()
+        .filter(|&size| 1 < size)
+        .sum::<u64>()
+        .max(1);
+    left.approximate_keys += right.approximate_keys;
+    Ok(())
 }
 
 fn change_peer(

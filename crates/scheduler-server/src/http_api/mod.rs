@@ -14,6 +14,7 @@ mod regions;
 mod resolved;
 mod settings;
 mod stores;
+mod traffic;
 mod unsafe_recovery;
 
 use axum::{
@@ -54,6 +55,10 @@ pub(crate) fn router(probes: Probes, pd: PdService, recovery: QuorumRecovery) ->
         .route("/regions/check/{what}", get(regions::by_check))
         .route("/region/id/{id}", get(regions::by_id))
         .route("/region/key/{key}", get(regions::by_key))
+        .route("/hotspot/regions/read", get(traffic::read_regions))
+        .route("/hotspot/regions/write", get(traffic::write_regions))
+        .route("/hotspot/stores", get(traffic::stores))
+        .route("/stats/region", get(traffic::region_stats))
         .route("/operators", get(operators::list).post(operators::add))
         .route("/operators/{region}", get(operators::by_region).delete(operators::cancel))
         .route("/schedulers", get(operators::schedulers))

@@ -36,7 +36,16 @@ pub(super) async fn by_region(State(pd): State<PdService>, Path(region): Path<u6
 
 /// Creates an operator for a region.
 pub(super) async fn add(State(pd): State<PdService>, body: String) -> ApiResult {
-    let (region, mut change) = parse_request(&parse_object(&body)?)?;
+    let request = parse_object(&body)?;
+    if request.get("name").is_some_and(|name| name == "scatter-region") {
+        let region = RegionId(number(&request, "region_id")?);
+        let group = request.get("group").and_then(Value::as_str).unwrap_or_default();
+        return match pd.scatter(&[region], group, 0).await?.pop() {
+            Some((_, error)) => Err(error.into()),
+            None => success("The operator is created."),
+        };
+    }
+    let (region, mut change) = parse_request(&request)?;
     let remaining = match &mut change {
         Change::Split { keys } => keys.split_off(keys.len().min(SPLIT_KEYS_MAX)).len(),
         _ => 0,
@@ -57,10 +66,14 @@ pub(super) async fn cancel(State(pd): State<PdService>, Path(region): Path<u64>)
     success("The pending operator is canceled.")
 }
 
-/// Lists the leader balancer and the region balancer, under the names that PD uses for them. The
-/// list is fixed. To disable a balancer, set its schedule limit to zero.
+/// Lists the balancers, under the names that PD uses for them. The list is fixed. To disable a
+/// balancer, set its schedule limit to zero.
 pub(super) async fn schedulers() -> Json<Value> {
-    Json(json!(["balance-leader-scheduler", "balance-region-scheduler"]))
+    Json(json!([
+        "balance-hot-region-scheduler",
+        "balance-leader-scheduler",
+        "balance-region-scheduler"
+    ]))
 }
 
 fn format_operator(info: &OperatorInfo) -> String {
@@ -75,10 +88,7 @@ fn format_operator(info: &OperatorInfo) -> String {
 
 /// Parses a request in PD's format into the target region and the requested change.
 fn parse_request(request: &Map<String, Value>) -> Result<(RegionId, Change), ApiError> {
-    let number = |name: &str| {
-        let value = request.get(name).and_then(Value::as_u64);
-        value.ok_or_else(|| ApiError::bad_request(format!("missing {name}")))
-    };
+    let number = |name: &str| number(request, name);
     let store = |name: &str| number(name).map(StoreId);
     let name = request.get("name").and_then(Value::as_str);
     let change = match name.ok_or_else(|| ApiError::bad_request("missing operator name"))? {
@@ -89,15 +99,24 @@ fn parse_request(request: &Map<String, Value>) -> Result<(RegionId, Change), Api
             Change::Replace { from: store("from_store_id")?, to: store("to_store_id")? }
         }
         "split-region" => Change::Split { keys: split_keys(request)? },
+        "merge-region" => {
+            let source = RegionId(number("source_region_id")?);
+            return Ok((source, Change::Merge { target: RegionId(number("target_region_id")?) }));
+        }
         other => {
             let message = format!(
                 "unsupported operator {other}: expected transfer-leader, transfer-peer, add-peer, \
-                 remove-peer or split-region"
+                 remove-peer, split-region, merge-region or scatter-region"
             );
             return Err(ApiError::bad_request(message));
         }
     };
     Ok((RegionId(number("region_id")?), change))
+}
+
+fn number(request: &Map<String, Value>, name: &str) -> Result<u64, ApiError> {
+    let value = request.get(name).and_then(Value::as_u64);
+    value.ok_or_else(|| ApiError::bad_request(format!("missing {name}")))
 }
 
 /// Parses the split keys of a `split-region` request. Each key is a hex string, and is already in
@@ -160,6 +179,10 @@ mod tests {
                 json!({ "name": "split-region", "region_id": 2, "policy": "approximate" }),
                 Change::Split { keys: Vec::new() },
             ),
+            (
+                json!({ "name": "merge-region", "source_region_id": 2, "target_region_id": 5 }),
+                Change::Merge { target: RegionId(5) },
+            ),
         ];
         for (request, change) in cases {
             assert_eq!(parse(request), Ok((RegionId(2), change)));
@@ -172,10 +195,8 @@ mod tests {
             (json!({ "region_id": 2 }), "missing operator name"),
             (json!({ "name": "add-peer", "store_id": 4 }), "missing region_id"),
             (json!({ "name": "add-peer", "region_id": 2 }), "missing store_id"),
-            (
-                json!({ "name": "merge-region", "source_region_id": 2 }),
-                "unsupported operator merge-region",
-            ),
+            (json!({ "name": "merge-region", "source_region_id": 2 }), "missing target_region_id"),
+            (json!({ "name": "add-learner", "region_id": 2 }), "unsupported operator add-learner"),
             (json!({ "name": "split-region", "region_id": 2, "policy": "usekey" }), "missing keys"),
             (
                 json!({ "name": "split-region", "region_id": 2, "policy": "usekey", "keys": ["x"] }),

@@ -8,9 +8,9 @@ use axum::{
     http::{HeaderName, StatusCode, Uri, header},
 };
 use proto::metapb;
-use scheduler::{RegionInfo, Scheduler};
+use scheduler::{Direction, RegionInfo, Scheduler, Traffic};
 use serde_json::{Value, json};
-use types::{Bytes, KeyRange, Peer, PeerRole, RegionId, StoreId, typed};
+use types::{Bytes, FeatureLevel, KeyRange, Peer, PeerRole, RegionId, StoreId, typed};
 
 use super::{ApiError, ApiResult, call_core};
 use crate::service::pd::PdService;
@@ -23,6 +23,9 @@ const SCAN_LIMIT: usize = 16;
 /// TSO requests.
 const SCAN_BATCH_SIZE: usize = 1024;
 const SERIALIZE_BATCH_SIZE: usize = 32;
+
+/// A region with its current traffic.
+pub(super) type Listed = (Arc<RegionInfo>, Traffic);
 
 /// Lists all regions.
 pub(super) async fn all(State(pd): State<PdService>) -> ListResult {
@@ -58,8 +61,8 @@ pub(super) async fn by_store(State(pd): State<PdService>, Path(id): Path<u64>) -
 }
 
 /// Lists the regions that have the condition named by `check`, such as `miss-peer` (too few
-/// replicas). The names are PD's, except for `one-machine`, which lists the regions that would lose
-/// quorum if a single machine failed.
+/// replicas). The names are PD's, except for `hot-region` and `one-machine`. The latter lists the
+/// regions that would lose quorum if a single machine failed.
 pub(super) async fn by_check(State(pd): State<PdService>, Path(check): Path<String>) -> ListResult {
     let predicate: fn(&Scheduler, &RegionInfo, usize) -> bool = match check.as_str() {
         "miss-peer" => |_, info, max_replicas| info.region.peers.len() < max_replicas,
@@ -69,18 +72,26 @@ pub(super) async fn by_check(State(pd): State<PdService>, Path(check): Path<Stri
         "learner-peer" => {
             |_, info, _| info.region.peers.iter().any(|peer| peer.role == PeerRole::Learner)
         }
-        "empty-region" => |_, info, _| info.approximate_size <= types::limits::REGION_WEIGHT_MIN,
+        "empty-region" => |scheduler, info, _| is_empty(scheduler.level(), info),
+        "hot-region" => |scheduler, info, _| {
+            let traffic = scheduler.region_traffic(info.region.id);
+            Direction::ALL.into_iter().any(|direction| traffic.is_hot(direction))
+        },
         "one-machine" => |scheduler, info, _| scheduler.has_single_point_of_failure(info),
         _ => return Err(ApiError::bad_request(format!("unknown region check {check}"))),
     };
     regions_where(&pd, predicate).await
 }
 
+/// Returns whether a region counts as empty. Size 0 normally means unknown, but stores that predate
+/// region merge also report it for empty regions.
+pub(super) fn is_empty(level: FeatureLevel, info: &RegionInfo) -> bool {
+    info.is_empty() || (info.approximate_size == 0 && level < FeatureLevel::REGION_MERGE)
+}
+
 /// Returns the region with the given ID.
 pub(super) async fn by_id(State(pd): State<PdService>, Path(id): Path<u64>) -> ApiResult {
-    region_or_not_found(
-        call_core(&pd, move |scheduler, _| scheduler.get_region_by_id(RegionId(id))).await?,
-    )
+    find(&pd, move |scheduler| scheduler.get_region_by_id(RegionId(id))).await
 }
 
 /// Returns the region that contains the key in the URL path. The key must be in the encoding that
@@ -91,11 +102,24 @@ pub(super) async fn by_key(State(pd): State<PdService>, uri: Uri) -> ApiResult {
     // only UTF-8.
     let (_, key) = uri.path().rsplit_once('/').unwrap_or_default();
     let key = stored_key(typed::bytes::from_url(key), uri.query().unwrap_or_default())?;
-    region_or_not_found(call_core(&pd, move |scheduler, _| scheduler.get_region(&key)).await?)
+    find(&pd, move |scheduler| scheduler.get_region(&key)).await
 }
 
-fn region_or_not_found(found: Option<Arc<RegionInfo>>) -> ApiResult {
-    match found {
+fn with_traffic(scheduler: &Scheduler, info: Arc<RegionInfo>) -> Listed {
+    let traffic = scheduler.region_traffic(info.region.id);
+    (info, traffic)
+}
+
+async fn find(
+    pd: &PdService,
+    lookup: impl FnOnce(&Scheduler) -> scheduler::Result<scheduler::Response<Option<Arc<RegionInfo>>>>
+    + Send,
+) -> ApiResult {
+    let found = call_core(pd, move |scheduler, _| {
+        let scheduler::Response { value, after } = lookup(scheduler)?;
+        Ok(scheduler::Response { value: value.map(|info| with_traffic(scheduler, info)), after })
+    });
+    match found.await? {
         Some(info) => Ok(Json(region_json(&info))),
         None => Err(ApiError(StatusCode::NOT_FOUND, "region not found".to_owned())),
     }
@@ -115,12 +139,12 @@ async fn regions_where(
 }
 
 /// Scans the first `limit` regions that overlap `range`, and returns those that match `predicate`.
-async fn scan(
+pub(super) async fn scan(
     pd: &PdService,
     mut range: KeyRange,
     limit: usize,
     predicate: impl Fn(&Scheduler, &RegionInfo) -> bool + Copy + Send,
-) -> Result<Vec<Arc<RegionInfo>>, ApiError> {
+) -> Result<Vec<Listed>, ApiError> {
     let (mut found, mut remaining) = (Vec::new(), limit);
     while 0 < remaining {
         let (part, count) = (range.clone(), remaining.min(SCAN_BATCH_SIZE));
@@ -129,6 +153,7 @@ async fn scan(
                 scheduler.scan_regions(&part, count)?;
             let end = part.last().map(|last| last.region.range.end.clone()).unwrap_or_default();
             let matching = part.into_iter().filter(|info| predicate(scheduler, info));
+            let matching = matching.map(|info| with_traffic(scheduler, info));
             Ok(scheduler::Response { value: (matching.collect::<Vec<_>>(), end), after })
         });
         let (matching, end) = part.await?;
@@ -148,7 +173,7 @@ type SerializedJson = ([(HeaderName, &'static str); 1], Vec<u8>);
 
 type ListResult = Result<SerializedJson, ApiError>;
 
-async fn serialize_regions(regions: &[Arc<RegionInfo>]) -> SerializedJson {
+async fn serialize_regions(regions: &[Listed]) -> SerializedJson {
     let mut body = format!("{{\"count\":{},\"regions\":[", regions.len()).into_bytes();
     for (at, part) in regions.chunks(SERIALIZE_BATCH_SIZE).enumerate() {
         for (nth, info) in part.iter().enumerate() {
@@ -163,8 +188,13 @@ async fn serialize_regions(regions: &[Arc<RegionInfo>]) -> SerializedJson {
     ([(header::CONTENT_TYPE, "application/json")], body)
 }
 
-fn region_json(info: &RegionInfo) -> Value {
-    let RegionInfo { region, leader, pending_peers, down_peers, .. } = info;
+fn region_json((info, traffic): &Listed) -> Value {
+    let RegionInfo { region, leader, pending_peers, down_peers, .. } = &**info;
+    let rate = |rate: scheduler::Rate| {
+        let [bytes, keys, queries] =
+            [rate.bytes, rate.keys, rate.queries].map(|rate| rate.round() as u64);
+        json!({ "bytes": bytes, "keys": keys, "queries": queries })
+    };
     let down =
         |(peer, seconds): &(Peer, u64)| json!({ "peer": peer_json(peer), "down_seconds": seconds });
     json!({
@@ -180,6 +210,9 @@ fn region_json(info: &RegionInfo) -> Value {
         "read_bytes": info.bytes_read,
         "written_keys": info.keys_written,
         "read_keys": info.keys_read,
+        // PD's fields above count the traffic since the previous heartbeat. These are per second.
+        "read_rate": rate(traffic.read),
+        "write_rate": rate(traffic.write),
         // The size is in MiB, rounded up so that a non-empty region never reports 0.
         "approximate_size": info.approximate_size.div_ceil(1 << 20),
         "approximate_keys": info.approximate_keys,
@@ -202,14 +235,14 @@ fn hex(key: &[u8]) -> String {
 }
 
 /// Returns the value of the query parameter `name`, or an empty value if it is absent.
-fn query_value(query: &str, name: &str) -> Vec<u8> {
+pub(super) fn query_value(query: &str, name: &str) -> Vec<u8> {
     let mut pairs = typed::bytes::from_query(query);
     pairs.find(|(found, _)| found == name.as_bytes()).map(|(_, value)| value).unwrap_or_default()
 }
 
 /// Decodes a key that was taken from a URL. If `query` contains `format=hex`, the key is
 /// hex-decoded. Otherwise it is returned unchanged.
-fn stored_key(key: Vec<u8>, query: &str) -> Result<Bytes, ApiError> {
+pub(super) fn stored_key(key: Vec<u8>, query: &str) -> Result<Bytes, ApiError> {
     match query_value(query, "format").as_slice() {
         b"hex" => from_hex(&String::from_utf8_lossy(&key)),
         _ => Ok(key.into()),
@@ -241,7 +274,7 @@ mod tests {
                 tokio::task::yield_now().await;
             }
         });
-        let region = Arc::new(RegionInfo::default());
+        let region = Listed::default();
         let regions = vec![region; 10 * SERIALIZE_BATCH_SIZE + 1];
         let (_, body) = serialize_regions(&regions).await;
         assert!(10 <= polls.load(Ordering::Relaxed));

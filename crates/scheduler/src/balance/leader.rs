@@ -9,13 +9,15 @@
 //! 3. A region is eligible only if all of its peers are healthy.
 //! 4. The leader counts must differ by at least twice the tolerance, so the source never ends up
 //!    with fewer leaders than the target.
+//!
+//! In addition, a transfer must not work against the hot-region balancer.
 
 use std::cmp::Reverse;
 
 use runtime::Rng;
 use types::{StoreId, marks::mutant};
 
-use super::{plan, sample_regions};
+use super::{hot::keeps_traffic_balanced, plan, sample_regions};
 use crate::{
     cluster::{ClusterView, Liveness, RegionInfo, StoreRole},
     operator::{Change, Plan},
@@ -93,5 +95,6 @@ fn transfer(
         && !view.has_operator(region.region.id)
         && view.filter_leader_target(target).is_none();
     let change = Change::TransferLeader { to: target };
-    may_move.then(|| plan(region, "balance-leader", change))
+    (may_move && keeps_traffic_balanced(view, region, &change))
+        .then(|| plan(region, "balance-leader", change))
 }

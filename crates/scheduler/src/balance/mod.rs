@@ -1,12 +1,14 @@
-//! Balancers, which even out region sizes and leader counts across stores.
+//! Balancers, which even out region sizes, leader counts and traffic across stores.
 //!
 //! A move is made only if it narrows the load gap between two stores. The gap must also be too
 //! large to be explained by rounding or delayed heartbeats. A balanced cluster therefore does not
 //! oscillate.
 
+mod hot;
 mod leader;
 mod region;
 
+pub(crate) use hot::balance as balance_hot;
 pub(crate) use leader::balance as balance_leader;
 pub(crate) use region::balance as balance_region;
 

@@ -10,16 +10,19 @@
 //!    region's isolation.
 //! 6. The loads of the two stores must differ by more than twice the region's size. The source is
 //!    then still more loaded than the target after the move, so the peer is never moved back.
+//!
+//! In addition, a move must not work against the hot-region balancer or a backlog of merges.
 
 use std::cmp::Reverse;
 
 use runtime::Rng;
 use types::{StoreId, limits, marks::mutant};
 
-use super::{plan, sample_regions};
+use super::{hot::keeps_traffic_balanced, plan, sample_regions};
 use crate::{
+    checker::merge,
     cluster::{ClusterView, Liveness, RegionInfo, StoreRole, StoreState},
-    operator::{Change, Plan},
+    operator::{Change, Class, Plan},
 };
 
 /// Returns a peer move that improves the balance, if one is found among the sampled regions.
@@ -71,13 +74,23 @@ fn target(view: &ClusterView<'_>, region: &RegionInfo, source: StoreId) -> Optio
         && view.is_stable(region, source)
         && view.is_schedulable(region)
         && !view.has_operator(region.region.id)
-        && !is_leader_at_snapshot_limit(view, region);
+        && !is_leader_at_snapshot_limit(view, region)
+        && keeps_traffic_balanced(view, region, &Change::Replace { from: source, to: target })
+        && !is_awaiting_merge(view, region);
     may_move.then_some(target)
+}
+
+/// Returns whether the region is probably waiting for a merge slot. Moving such a region would be
+/// wasted work, and would use up the per-store limits that the merges need.
+fn is_awaiting_merge(view: &ClusterView<'_>, region: &RegionInfo) -> bool {
+    merge::is_enabled(view)
+        && merge::is_small(view, region)
+        && !view.operators.has_capacity_for(Class::Merge, view.config)
 }
 
 /// Returns whether the leader's store is already sending `max_snapshot_count` snapshots. That store
 /// would also have to send a snapshot to the new peer.
-fn is_leader_at_snapshot_limit(view: &ClusterView<'_>, region: &RegionInfo) -> bool {
+pub(super) fn is_leader_at_snapshot_limit(view: &ClusterView<'_>, region: &RegionInfo) -> bool {
     let Some(leader) = region.leader else { return true };
     let stats = view.health.store(leader.store_id).and_then(|known| known.stats.as_ref());
     stats.is_some_and(|stats| view.config.max_snapshot_count <= stats.sending_snapshots)

@@ -1,6 +1,8 @@
-//! Checkers, which detect problems with a single region and plan the most urgent repair.
+//! Checkers, which detect problems with a single region and plan the most urgent repair, or
+//! which find a small region to merge.
 
 mod leader;
+pub(crate) mod merge;
 mod replica;
 
 use crate::{

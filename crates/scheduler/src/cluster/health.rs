@@ -36,8 +36,8 @@ pub(crate) struct Health<'a> {
     /// When this scheduler started. Liveness timeouts of unregistered stores are measured from this
     /// time.
     pub(super) started_at: Duration,
-    pub(super) config: &'a ScheduleConfig,
-    pub(super) now: Duration,
+    pub(crate) config: &'a ScheduleConfig,
+    pub(crate) now: Duration,
 }
 
 impl<'a> Health<'a> {

@@ -9,10 +9,12 @@
 //! state. Scheduling decisions are made in `checker/` and `balance/`, based on a [`ClusterView`].
 
 mod health;
+mod history;
 mod location;
 mod region_multiset;
 mod region_tree;
 mod store;
+mod traffic;
 mod view;
 
 use std::{
@@ -26,12 +28,15 @@ use types::{
 };
 
 pub(crate) use health::{Health, Liveness, is_pending};
+pub(crate) use history::History;
 pub use region_tree::{RegionInfo, StoreRegions};
 pub(crate) use region_tree::{RegionTree, StoreRole, is_joint};
 pub use store::{Store, StoreFilter, StoreInfo, StoreState, StoreStats};
+pub use traffic::{Direction, HotRegion, Rate, Traffic};
+pub(crate) use traffic::{HOT, Heat, Meters};
 pub(crate) use view::{ClusterView, Load};
 
-use crate::{Error, Now, Result, ScheduleConfig};
+use crate::{Error, Now, Result, ScheduleConfig, SplitThresholds};
 
 /// Cluster-wide settings that clients can read and change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,6 +70,8 @@ pub(crate) struct Cluster {
     /// again.
     pub(crate) purged: BTreeSet<StoreId>,
     pub(crate) regions: RegionTree,
+    pub(crate) meters: Meters,
+    pub(crate) history: History,
     /// The time of the first tick after startup. Not persisted.
     pub(crate) started_at: Option<Duration>,
 }
@@ -84,6 +91,8 @@ pub(crate) struct KnownStore {
     pub(crate) last_seen: Option<Duration>,
     /// The highest supported feature level that the store reported since the scheduler started.
     pub(crate) supported_level: FeatureLevel,
+    /// The split thresholds that the store reported since the scheduler started.
+    pub(crate) split_thresholds: Option<SplitThresholds>,
     /// The latest incarnation of the store's data directory, or `None` if the store has never
     /// reported an incarnation.
     pub(crate) incarnation: Option<Incarnation>,
@@ -294,6 +303,11 @@ impl Cluster {
                 {
                     return Err(stale(&other.region));
                 }
+            }
+            if let Some(newer) = self.history.newer_than(region)
+                && !mutant!("stale_reports_replace_others")
+            {
+                return Err(stale(newer));
             }
         }
         Ok(match known {

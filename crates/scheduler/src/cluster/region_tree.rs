@@ -31,7 +31,7 @@ pub struct RegionInfo {
     pub pending_peers: Vec<Peer>,
     /// The peers that are not responding to the leader, each with its downtime in seconds.
     pub down_peers: Vec<(Peer, u64)>,
-    /// The approximate size of the region in bytes.
+    /// The approximate size of the region in bytes, or 0 if unknown. An empty region has size 1.
     pub approximate_size: u64,
     /// The approximate number of keys in the region.
     pub approximate_keys: u64,
@@ -43,6 +43,12 @@ pub struct RegionInfo {
     pub keys_written: u64,
     /// Keys read since the previous heartbeat.
     pub keys_read: u64,
+    /// Write requests since the previous heartbeat.
+    pub queries_written: u64,
+    /// Read requests since the previous heartbeat.
+    pub queries_read: u64,
+    /// The time since the previous heartbeat, which the traffic counters cover.
+    pub interval: Duration,
 }
 
 impl RegionInfo {
@@ -53,6 +59,22 @@ impl RegionInfo {
         let weight =
             self.approximate_size.clamp(limits::REGION_WEIGHT_MIN, limits::REGION_WEIGHT_MAX);
         weight.cast_signed()
+    }
+
+    /// Returns whether the region is known to hold at most 1 MiB, which PD calls empty.
+    pub fn is_empty(&self) -> bool {
+        (1..=limits::REGION_WEIGHT_MIN).contains(&self.approximate_size)
+    }
+
+    /// Returns this region and `other` as a left and a right region, or `None` if they are not
+    /// adjacent.
+    pub(crate) fn in_key_order_with<'a>(
+        &'a self,
+        other: &'a RegionInfo,
+    ) -> Option<(&'a RegionInfo, &'a RegionInfo)> {
+        [(self, other), (other, self)].into_iter().find(|(left, right)| {
+            !left.region.range.end.is_empty() && left.region.range.end == right.region.range.start
+        })
     }
 
     /// Returns whether the region's last known leader is on `store_id`.

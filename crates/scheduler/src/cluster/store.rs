@@ -1,5 +1,7 @@
 //! Store metadata, lifecycle states and heartbeat statistics.
 
+use std::time::Duration;
+
 use types::{StoreId, TimeStamp, codec::DecodeError, codec::Reader, codec::Writer};
 
 use super::StoreRegions;
@@ -145,6 +147,12 @@ pub struct StoreStats {
     pub bytes_read: u64,
     /// Keys read since the previous heartbeat.
     pub keys_read: u64,
+    /// Write requests since the previous heartbeat.
+    pub queries_written: u64,
+    /// Read requests since the previous heartbeat.
+    pub queries_read: u64,
+    /// The time since the previous heartbeat, which the traffic counters cover.
+    pub interval: Duration,
 }
 
 /// A store's metadata, latest statistics and region counts.

@@ -9,10 +9,11 @@
 
 use std::{cell::OnceCell, collections::BTreeMap, time::Duration};
 
-use types::{PeerRole, RegionId, StoreId, marks::mutant};
+use types::{FeatureLevel, PeerRole, RegionId, StoreId, marks::mutant};
 
 use super::{
-    Cluster, Health, KnownStore, Liveness, RegionInfo, RegionTree, StoreState, is_pending,
+    Cluster, Health, Heat, History, KnownStore, Liveness, Meters, RegionInfo, RegionTree,
+    StoreState, is_pending,
 };
 use crate::{ScheduleConfig, operator::Operators};
 
@@ -24,7 +25,12 @@ pub(crate) struct ClusterView<'a> {
     pub(crate) config: &'a ScheduleConfig,
     /// The desired number of voters per region.
     pub(crate) max_replicas: usize,
-    operators: &'a Operators,
+    pub(crate) level: FeatureLevel,
+    /// When this scheduler started or became the leader.
+    pub(crate) started_at: Duration,
+    pub(crate) meters: &'a Meters,
+    pub(crate) history: &'a History,
+    pub(crate) operators: &'a Operators,
     loads: BTreeMap<StoreId, Load>,
     /// The stores that can receive a new peer, least loaded first. Computed lazily.
     targets: OnceCell<Vec<StoreId>>,
@@ -37,6 +43,8 @@ pub(crate) struct Load {
     pub(crate) weight: i64,
     /// The number of leaders on the store.
     pub(crate) leaders: i64,
+    /// The read heat of the store's leaders and the write heat of its peers.
+    pub(crate) heat: Heat,
     /// The number of peers being added to the store.
     pub(crate) adding: usize,
     /// The number of peers being removed from the store.
@@ -53,7 +61,8 @@ impl<'a> ClusterView<'a> {
         let current_load = |(&id, known): (&StoreId, &KnownStore)| {
             let regions = &cluster.regions;
             let leaders = i64::try_from(regions.store_counts(id).leaders).unwrap_or(i64::MAX);
-            let load = Load { weight: regions.store_weight(id), leaders, ..Load::default() };
+            let (weight, heat) = (regions.store_weight(id), cluster.meters.store_heat(id));
+            let load = Load { weight, leaders, heat, ..Load::default() };
             (known.store.state != StoreState::Tombstone).then_some((id, load))
         };
         let mut loads: BTreeMap<StoreId, Load> =
@@ -63,12 +72,24 @@ impl<'a> ClusterView<'a> {
                 break;
             }
             if let Some(region) = cluster.regions.get(operator.region) {
-                operator.add_influence(region, &mut loads);
+                operator.add_influence(region, cluster.meters.heat(operator.region), &mut loads);
             }
         }
         let (config, regions) = (health.config, &cluster.regions);
         let targets = OnceCell::new();
-        ClusterView { health, regions, config, max_replicas, operators, loads, targets }
+        ClusterView {
+            health,
+            regions,
+            config,
+            max_replicas,
+            level: cluster.level,
+            started_at: health.started_at,
+            meters: &cluster.meters,
+            history: &cluster.history,
+            operators,
+            loads,
+            targets,
+        }
     }
 
     /// Overrides the store loads, so that tests can describe a cluster without creating all of its

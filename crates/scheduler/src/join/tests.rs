@@ -105,7 +105,10 @@ fn raising_level_requires_support_from_all_stores() {
     join(&mut scheduler, join_request(1, "a", None)).unwrap();
     let newest = FeatureLevel::NEWEST;
     let rejected = scheduler.raise_level(newest).unwrap_err();
-    assert_eq!(rejected.to_string(), "feature level 4 is not yet supported by store 2 (b)");
+    assert_eq!(
+        rejected.to_string(),
+        format!("feature level {newest} is not yet supported by store 2 (b)")
+    );
     assert!(scheduler.raise_level(FeatureLevel(newest.0 + 1)).is_err());
 
     join(&mut scheduler, join_request(2, "b", None)).unwrap();

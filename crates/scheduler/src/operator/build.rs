@@ -12,7 +12,7 @@ use types::{
 use super::{Change, Plan, Step};
 use crate::{
     LogPosition,
-    cluster::{ClusterView, Liveness, RegionInfo, is_joint},
+    cluster::{ClusterView, Liveness, RegionInfo, RegionTree, is_joint},
     config::ChangeStyle,
 };
 
@@ -26,19 +26,22 @@ pub(crate) struct Draft {
 }
 
 impl Plan {
-    /// Returns whether the plan creates a peer and therefore needs a new peer ID.
-    pub(crate) fn needs_id(&self, region: &RegionInfo) -> bool {
-        match self.change {
-            Change::Add { store } | Change::Replace { to: store, .. } => {
-                region.region.peer_on(store).is_none()
+    /// Returns the number of peers that the plan creates, each of which needs a new ID.
+    pub(crate) fn new_peers(&self, region: &RegionInfo, regions: &RegionTree) -> usize {
+        let is_new = |store: &StoreId| region.region.peer_on(*store).is_none();
+        match &self.change {
+            Change::Add { store } | Change::Replace { to: store, .. } => usize::from(is_new(store)),
+            Change::Relocate { stores, .. } => stores.iter().copied().filter(is_new).count(),
+            Change::Merge { target } => {
+                regions.get(*target).map_or(0, |target| stores_of(target).filter(is_new).count())
             }
-            _ => false,
+            _ => 0,
         }
     }
 }
 
-/// Builds the steps for a plan. If the plan creates a peer, that peer gets `new_peer_id`. Returns
-/// `None` if the change does not apply to the region's current state.
+/// Builds the steps for a plan. The peers that the plan creates get consecutive IDs, starting at
+/// `new_peer_id`. Returns `None` if the change does not apply to the region's current state.
 pub(crate) fn build(
     plan: &Plan,
     region: &RegionInfo,
@@ -102,7 +105,73 @@ pub(crate) fn build(
             let in_order = keys.windows(2).all(|pair| pair[0] < pair[1]);
             (in_order && keys.iter().all(inside)).then(|| vec![Step::Split { keys: keys.clone() }])
         }
+        Change::Relocate { ref stores, leader } => {
+            let steps = relocate(region, view, moves_to(region, stores)?, leader, new_peer_id)?;
+            (!steps.is_empty()).then_some(steps)
+        }
+        Change::Merge { target } => {
+            let target = view.regions.get(target)?;
+            let (left, right) = region.in_key_order_with(target)?;
+            let mut steps = relocate(region, view, peer_moves(region, target)?, None, new_peer_id)?;
+            let boundary = right.region.range.start.clone();
+            steps.push(Step::Merge { left: left.region.id, right: right.region.id, boundary });
+            Some(steps)
+        }
     }
+}
+
+/// Returns the moves, as source and target stores, that put the peers of `region` on the stores of
+/// `other`. Returns `None` if the two regions have different numbers of peers.
+pub(crate) fn peer_moves(
+    region: &RegionInfo,
+    other: &RegionInfo,
+) -> Option<Vec<(StoreId, StoreId)>> {
+    moves_to(region, &stores_of(other).collect::<Vec<_>>())
+}
+
+fn moves_to(region: &RegionInfo, stores: &[StoreId]) -> Option<Vec<(StoreId, StoreId)>> {
+    let mut sources: Vec<StoreId> =
+        stores_of(region).filter(|store| !stores.contains(store)).collect();
+    let targets = stores.iter().copied().filter(|&store| region.region.peer_on(store).is_none());
+    // Move the leader's peer last, so that leadership is transferred only once.
+    sources.sort_by_key(|&store| region.is_led_by(store));
+    let is_complete =
+        stores.len() == region.region.peers.len() && sources.len() == targets.clone().count();
+    is_complete.then(|| sources.into_iter().zip(targets).collect())
+}
+
+fn stores_of(region: &RegionInfo) -> impl Iterator<Item = StoreId> {
+    region.region.peers.iter().map(|peer| peer.store_id)
+}
+
+/// Builds the steps that replace voters one after another, and then transfer leadership.
+fn relocate(
+    region: &RegionInfo,
+    view: &ClusterView<'_>,
+    moves: Vec<(StoreId, StoreId)>,
+    leader: Option<StoreId>,
+    first_peer_id: PeerId,
+) -> Option<Vec<Step>> {
+    // The region as it will be after the steps so far.
+    let mut region = region.clone();
+    let mut steps = Vec::new();
+    for ((from, to), id) in moves.into_iter().zip(first_peer_id.0..) {
+        let peer = new_peer(&region, to, PeerId(id))?;
+        let replacement = replace(&region, view, from, to, peer.id)?;
+        region.region.peers.retain(|peer| peer.store_id != from);
+        region.region.peers.push(peer);
+        for step in &replacement {
+            if let Step::TransferLeader { to, .. } = step {
+                region.leader = region.region.peer_on(*to).copied();
+            }
+        }
+        steps.extend(replacement);
+    }
+    if let Some(to) = leader.filter(|&to| !region.is_led_by(to)) {
+        region.region.peer_on(to)?;
+        steps.push(Step::TransferLeader { from: region.leader?.store_id, to });
+    }
+    Some(steps)
 }
 
 fn replace(

@@ -7,12 +7,12 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use types::{
-    RegionId,
+    RegionId, StoreId,
     limits::{OPERATOR_RECORD_TTL, OPERATOR_STEPS_WAITING_MAX},
     marks::{mutant, sometimes},
 };
 
-use super::{Cause, DispatchedStep, Operator, OperatorInfo, Progress};
+use super::{Cause, DispatchedStep, Instruction, Operator, OperatorInfo, Progress};
 use crate::{
     LogPosition, ScheduleConfig,
     cluster::{Health, RegionInfo, RegionTree},
@@ -20,6 +20,10 @@ use crate::{
 
 /// How often a step is resent to a region leader that has not sent a heartbeat.
 const PUSH_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The maximum number of scatter operators, including queued ones. Every cluster view iterates over
+/// them.
+const SCATTERS_MAX: usize = 1024;
 
 /// The status of an operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,6 +48,9 @@ pub(crate) enum Class {
     Repair,
     MovePeers,
     MoveLeaders,
+    Merge,
+    Hot,
+    Scatter,
 }
 
 /// The operator steps that are queued for sending. They must not be sent until the log is durable
@@ -89,8 +96,23 @@ impl Operators {
             Class::Repair => config.replica_schedule_limit,
             Class::MovePeers => config.region_schedule_limit,
             Class::MoveLeaders => config.leader_schedule_limit,
+            Class::Merge => config.merge_schedule_limit,
+            Class::Hot => config.hot_region_schedule_limit,
+            Class::Scatter => SCATTERS_MAX,
         };
-        self.running.values().filter(|operator| operator.class() == class).count() < limit
+        // The two operators of a merge count as one.
+        let counts = |operator: &&Operator| {
+            operator.class() == class
+                && operator.merged_regions().is_none_or(|(left, _)| left == operator.region)
+        };
+        self.running.values().filter(counts).count() < limit
+    }
+
+    /// Returns the time at which the region's last operator ended, if it was a merge that failed.
+    pub(crate) fn merge_failed_at(&self, region: RegionId) -> Option<Duration> {
+        let (info, end) = self.finished.get(&region)?;
+        let is_merge = matches!(info.steps.last(), Some(super::Step::Merge { .. }));
+        (is_merge && info.status != Status::Success).then_some(*end)
     }
 
     /// Returns whether an operator with this priority can start, i.e. the region has no operator of
@@ -100,22 +122,27 @@ impl Operators {
             || self.get(region).is_none_or(|running| running.priority < priority)
     }
 
-    /// Starts an operator and queues its first step. Any operator that is already running on the
-    /// region is replaced.
+    /// Starts one operator, or the two operators of a merge, and queues the first steps. Any
+    /// operator that is already running on one of the regions is replaced.
     pub(crate) fn start(
         &mut self,
-        operator: Operator,
-        region: &RegionInfo,
+        operators: Vec<Operator>,
+        regions: &RegionTree,
         health: &Health<'_>,
         now: Duration,
     ) {
-        if self.running.contains_key(&operator.region) {
-            sometimes!("an operator replaces a lower-priority one");
-            self.finish(operator.region, Status::Replaced, now);
+        let ids: Vec<RegionId> = operators.iter().map(|operator| operator.region).collect();
+        for &id in &ids {
+            if self.running.contains_key(&id) {
+                sometimes!("an operator replaces a lower-priority one");
+                self.finish(id, Status::Replaced, now);
+            }
         }
-        self.running.insert(operator.region, operator);
-        if let Some((step, after)) = self.on_heartbeat(region, health, now) {
-            self.push(step, after);
+        self.running.extend(operators.into_iter().map(|operator| (operator.region, operator)));
+        for region in ids.into_iter().filter_map(|id| regions.get(id)) {
+            if let Some((step, after)) = self.on_heartbeat(region, regions, health, now) {
+                self.push(step, after);
+            }
         }
     }
 
@@ -134,6 +161,7 @@ impl Operators {
     pub(crate) fn on_heartbeat(
         &mut self,
         region: &RegionInfo,
+        regions: &RegionTree,
         health: &Health<'_>,
         now: Duration,
     ) -> Option<(DispatchedStep, LogPosition)> {
@@ -144,11 +172,13 @@ impl Operators {
         let instruction = match operator.advance(region, health) {
             Progress::Dispatch(instruction) => instruction,
             Progress::Wait => return None,
+            Progress::ReadyToMerge => self.merge_instruction(region, regions, health, now)?,
             Progress::Finished(status) => {
                 self.finish(region.region.id, status, now);
                 return None;
             }
         };
+        let operator = self.running.get_mut(&region.region.id)?;
         operator.next_push = now + PUSH_INTERVAL;
         let step = DispatchedStep {
             region: region.region.id,
@@ -159,20 +189,48 @@ impl Operators {
         Some((step, operator.depends_on))
     }
 
+    /// Returns the instruction for a region that is ready to be merged. There is one only for the
+    /// left region, and only once the right region is ready too.
+    fn merge_instruction(
+        &mut self,
+        region: &RegionInfo,
+        regions: &RegionTree,
+        health: &Health<'_>,
+        now: Duration,
+    ) -> Option<Instruction> {
+        let (left, right) = self.running.get(&region.region.id)?.merged_regions()?;
+        if region.region.id == right {
+            // Do not wait for a heartbeat of the left region, which may be hibernated.
+            self.running.get_mut(&left)?.next_push = now;
+            return None;
+        }
+        let source = regions.get(right)?;
+        match self.running.get_mut(&right)?.advance(source, health) {
+            Progress::ReadyToMerge => Some(Instruction::Merge { source: source.region.clone() }),
+            Progress::Dispatch(_) | Progress::Wait => None,
+            Progress::Finished(status) => {
+                self.finish(right, status, now);
+                None
+            }
+        }
+    }
+
     /// Times out overdue operators, resends unfinished steps, and drops old operator results.
     pub(crate) fn on_tick(&mut self, regions: &RegionTree, health: &Health<'_>, now: Duration) {
         self.finished.retain(|_, (_, end)| now.saturating_sub(*end) < OPERATOR_RECORD_TTL);
+        self.dequeue(health.config, now);
         let is_due = |operator: &&Operator| {
             operator.next_push <= now
-                || operator.is_timed_out(now)
+                || self.is_timed_out(operator, now)
                 || regions.get(operator.region).is_none()
         };
         let due = self.running.values().filter(is_due);
         let due: Vec<RegionId> = due.map(|operator| operator.region).collect();
         for id in due {
-            let operator = self.running.get_mut(&id).expect("a due operator should be running");
+            // The operator may have ended together with the other operator of its merge.
+            let Some(operator) = self.running.get_mut(&id) else { continue };
             operator.next_push = now + PUSH_INTERVAL;
-            let is_timed_out = operator.is_timed_out(now);
+            let is_timed_out = self.is_timed_out(&self.running[&id], now);
             let Some(region) = regions.get(id) else {
                 self.finish(id, Status::Canceled("the region no longer exists"), now);
                 continue;
@@ -180,7 +238,7 @@ impl Operators {
             if is_timed_out {
                 sometimes!("an operator times out");
                 self.finish(id, Status::Timeout, now);
-            } else if let Some((step, after)) = self.on_heartbeat(region, health, now) {
+            } else if let Some((step, after)) = self.on_heartbeat(region, regions, health, now) {
                 self.push(step, after);
             }
         }
@@ -192,6 +250,31 @@ impl Operators {
         std::mem::take(&mut self.outbox)
     }
 
+    /// Starts queued operators whose target stores have room. Scattering uses only half of each
+    /// store's limit, which leaves the other half for repairs.
+    fn dequeue(&mut self, config: &ScheduleConfig, now: Duration) {
+        let mut adding: BTreeMap<StoreId, usize> = BTreeMap::new();
+        let started = self.running.values().filter(|operator| !operator.is_queued);
+        for store in started.flat_map(Operator::stores_to_fill) {
+            *adding.entry(store).or_default() += 1;
+        }
+        let limit = config.store_add_limit.div_ceil(2);
+        for operator in self.running.values_mut().filter(|operator| operator.is_queued) {
+            if operator.stores_to_fill().all(|store| *adding.entry(store).or_default() < limit) {
+                operator.stores_to_fill().for_each(|store| *adding.entry(store).or_default() += 1);
+                (operator.is_queued, operator.started, operator.next_push) = (false, now, now);
+            }
+        }
+    }
+
+    /// Returns whether an operator has run for too long. A region that only waits to be merged gets
+    /// as much time as the region that has to move.
+    fn is_timed_out(&self, operator: &Operator, now: Duration) -> bool {
+        let partner = operator.partner().and_then(|partner| self.running.get(&partner));
+        let timeout = partner.map_or(Duration::ZERO, Operator::timeout).max(operator.timeout());
+        timeout < now.saturating_sub(operator.started)
+    }
+
     fn push(&mut self, step: DispatchedStep, after: LogPosition) {
         let steps = &mut self.outbox.steps;
         if steps.len() < OPERATOR_STEPS_WAITING_MAX || steps.contains_key(&step.region) {
@@ -200,10 +283,21 @@ impl Operators {
         }
     }
 
+    /// Ends a region's operator. If that operator is part of a merge, ends the other one too.
     fn finish(&mut self, region: RegionId, status: Status, now: Duration) {
         let operator = self.running.remove(&region).expect("only a running operator can end");
         self.outbox.steps.remove(&region);
         self.finished.insert(region, (operator.info(status), now));
+        if let Some(partner) = operator.partner().and_then(|id| self.running.get_mut(&id))
+            && partner.partner() == Some(region)
+            && !mutant!("merge_operators_end_alone")
+        {
+            if status == Status::Success {
+                partner.finished_steps = partner.steps.len();
+            }
+            let partner = partner.region;
+            self.finish(partner, status, now);
+        }
     }
 }
 
@@ -212,12 +306,11 @@ impl Operator {
         match self.cause {
             Cause::Admin => Class::Admin,
             Cause::Replica => Class::Repair,
+            Cause::Merge => Class::Merge,
+            Cause::Hot => Class::Hot,
+            Cause::Scatter => Class::Scatter,
             Cause::Balance if self.moves_peers() => Class::MovePeers,
             Cause::Balance => Class::MoveLeaders,
         }
-    }
-
-    fn is_timed_out(&self, now: Duration) -> bool {
-        self.timeout() < now.saturating_sub(self.started)
     }
 }

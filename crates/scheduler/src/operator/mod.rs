@@ -6,6 +6,8 @@
 //! until a heartbeat shows that the step is finished. Steps are idempotent, and the checkers can
 //! repair the region if an operator is lost at any step.
 //!
+//! A merge has one operator on each of its two regions. The two operators start and end together.
+//!
 //! Invariant: no step causes a region to lose its quorum. Each time a step is about to be sent, its
 //! preconditions are checked against the latest heartbeat (`step.rs`).
 
@@ -20,7 +22,7 @@ use types::{
     marks::{mutant, sometimes},
 };
 
-pub(crate) use build::{Draft, build};
+pub(crate) use build::{Draft, build, peer_moves};
 pub use controller::Status;
 pub(crate) use controller::{Class, Operators};
 use step::Precondition;
@@ -28,7 +30,7 @@ pub use step::Step;
 
 use crate::{
     LogPosition,
-    cluster::{Health, Load, RegionInfo},
+    cluster::{Health, Heat, Load, RegionInfo},
 };
 
 /// A planned change to one region.
@@ -79,6 +81,19 @@ pub enum Change {
         /// The split keys in their stored encoding. If empty, the region is split in half.
         keys: Vec<Bytes>,
     },
+    /// Moves any number of voters, one after another.
+    Relocate {
+        /// The stores that have the region's voters afterwards, one for each current voter.
+        stores: Vec<StoreId>,
+        /// The store that has the leader afterwards, if it matters.
+        leader: Option<StoreId>,
+    },
+    /// Moves the region's voters to the stores of an adjacent region, then merges the two regions.
+    /// The merged region keeps the ID of the left region.
+    Merge {
+        /// The adjacent region.
+        target: RegionId,
+    },
 }
 
 /// The component that created an operator.
@@ -88,6 +103,12 @@ pub(crate) enum Cause {
     Balance,
     /// A checker created the operator to repair a region.
     Replica,
+    /// The merge checker created the operator.
+    Merge,
+    /// The hot-region balancer created the operator.
+    Hot,
+    /// A client asked to scatter the region.
+    Scatter,
     /// An administrator requested the operator.
     Admin,
 }
@@ -98,7 +119,9 @@ impl Cause {
         match self {
             Cause::Balance => "balance",
             Cause::Replica => "replica",
-            Cause::Admin => "admin",
+            Cause::Merge => "merge",
+            Cause::Hot => "hot-region",
+            Cause::Admin | Cause::Scatter => "admin",
         }
     }
 }
@@ -201,6 +224,8 @@ pub(crate) struct Operator {
     initial_epoch: RegionEpoch,
     steps: Vec<Step>,
     finished_steps: usize,
+    /// Whether the operator waits for its turn to add peers. Only scatter operators are queued.
+    is_queued: bool,
     started: Duration,
     /// When to resend the current step.
     next_push: Duration,
@@ -216,6 +241,8 @@ enum Progress {
     Dispatch(Instruction),
     /// There is nothing to send yet.
     Wait,
+    /// The region is ready to be merged. The next move depends on the other region.
+    ReadyToMerge,
     /// The operator has ended with this status.
     Finished(Status),
 }
@@ -231,6 +258,7 @@ impl Operator {
         assert!(!steps.is_empty(), "an operator must have at least one step");
         let Plan { region, desc, cause, priority, .. } = *plan;
         let (started, next_push) = (now, now);
+        let is_queued = cause == Cause::Scatter && steps.iter().any(Step::changes_peers);
         Operator {
             region,
             desc,
@@ -239,6 +267,7 @@ impl Operator {
             initial_epoch,
             steps,
             finished_steps: 0,
+            is_queued,
             started,
             next_push,
             depends_on,
@@ -251,11 +280,37 @@ impl Operator {
         self.steps.iter().any(Step::changes_peers)
     }
 
+    /// Returns the left and the right region if the operator is part of a merge.
+    fn merged_regions(&self) -> Option<(RegionId, RegionId)> {
+        match self.steps.last() {
+            Some(&Step::Merge { left, right, .. }) => Some((left, right)),
+            _ => None,
+        }
+    }
+
+    /// Returns the other region if the operator is part of a merge.
+    fn partner(&self) -> Option<RegionId> {
+        self.merged_regions().map(|(left, right)| if self.region == left { right } else { left })
+    }
+
+    /// Returns the stores to which the operator still has to add a peer.
+    fn stores_to_fill(&self) -> impl Iterator<Item = StoreId> {
+        self.steps[self.finished_steps..].iter().filter_map(|step| match step {
+            Step::AddLearner { peer } | Step::AddPeer { peer } => Some(peer.store_id),
+            _ => None,
+        })
+    }
+
     /// Returns how long the operator may run before it times out.
     fn timeout(&self) -> Duration {
         const MOVE: Duration = Duration::from_secs(10 * 60);
         const TRANSFER: Duration = Duration::from_secs(10);
-        if self.moves_peers() { MOVE } else { TRANSFER }
+        const MERGE: Duration = Duration::from_secs(30);
+        match (self.moves_peers(), self.partner()) {
+            (true, _) => MOVE,
+            (false, Some(_)) => MERGE,
+            (false, None) => TRANSFER,
+        }
     }
 
     /// Returns the operator kinds used in PD's API.
@@ -265,6 +320,7 @@ impl Operator {
         kinds.extend(transfers.then_some("leader"));
         kinds.extend(self.moves_peers().then_some("region"));
         kinds.push(self.cause.name());
+        kinds.extend((self.partner().is_some() && self.cause != Cause::Merge).then_some("merge"));
         kinds
     }
 
@@ -295,11 +351,20 @@ impl Operator {
                 sometimes!("an operator is cancelled by a region split");
                 return Progress::Finished(Status::Canceled("the region's key range changed"));
             }
-            let expected_conf_changes: u64 = self.steps[..=self.finished_steps]
-                .iter()
-                .map(|step| step.conf_ver_changes(region))
-                .sum();
+            let finished = self.steps[..self.finished_steps].iter().map(|step| match step {
+                // A later step may have entered another joint configuration.
+                Step::LeaveJoint { peers } => *peers,
+                _ => step.conf_ver_changes(region),
+            });
+            let expected_conf_changes = finished.sum::<u64>() + step.conf_ver_changes(region);
             if self.initial_epoch.conf_ver + expected_conf_changes < epoch.conf_ver {
+                // Stores decline a merge by raising `conf_ver`.
+                if matches!(step, Step::Merge { .. }) {
+                    sometimes!("a merge is declined");
+                    return Progress::Finished(Status::Canceled(
+                        "the stores declined the merge, or a conf change interrupted it",
+                    ));
+                }
                 sometimes!("an operator is cancelled by an unrelated conf change");
                 return Progress::Finished(Status::Canceled(
                     "an unrelated conf change was applied to the region",
@@ -307,43 +372,66 @@ impl Operator {
             }
         }
         match step.check_precondition(region, health) {
-            Precondition::Met => Progress::Dispatch(step.instruction(region)),
+            Precondition::Met if self.is_queued => Progress::Wait,
+            Precondition::Met => {
+                step.instruction(region).map_or(Progress::ReadyToMerge, Progress::Dispatch)
+            }
             Precondition::Wait => Progress::Wait,
             Precondition::Failed(reason) => Progress::Finished(Status::Canceled(reason)),
         }
     }
 
     /// Adds the effect of the operator's unfinished steps to the store loads.
-    pub(crate) fn add_influence(&self, region: &RegionInfo, loads: &mut BTreeMap<StoreId, Load>) {
+    pub(crate) fn add_influence(
+        &self,
+        region: &RegionInfo,
+        heat: Heat,
+        loads: &mut BTreeMap<StoreId, Load>,
+    ) {
         let weight = region.weight();
         let mut change = |store: StoreId, change: &dyn Fn(&mut Load)| {
             if let Some(load) = loads.get_mut(&store) {
                 change(load);
             }
         };
+        let mut leader = region.leader.map(|leader| leader.store_id);
         for step in &self.steps[self.finished_steps..] {
             match step {
                 Step::AddLearner { peer } | Step::AddPeer { peer } => {
                     if region.region.peer_on(peer.store_id).is_none() {
-                        change(peer.store_id, &|load| load.weight += weight);
+                        change(peer.store_id, &|load| {
+                            load.weight += weight;
+                            load.heat.write += heat.write;
+                        });
                     }
                 }
                 Step::RemovePeer { peer } => {
                     if region.region.peer_on(peer.store_id).is_some() {
-                        change(peer.store_id, &|load| load.weight -= weight);
+                        change(peer.store_id, &|load| {
+                            load.weight -= weight;
+                            load.heat.write -= heat.write;
+                        });
                     }
-                    change(peer.store_id, &|load| load.removing += 1);
+                    change(peer.store_id, &|load| load.removing += usize::from(!self.is_queued));
                 }
                 Step::TransferLeader { from, to } => {
-                    if region.is_led_by(*from) {
-                        change(*from, &|load| load.leaders -= 1);
-                        change(*to, &|load| load.leaders += 1);
+                    if leader == Some(*from) {
+                        leader = Some(*to);
+                        change(*from, &|load| {
+                            load.leaders -= 1;
+                            load.heat.read -= heat.read;
+                        });
+                        change(*to, &|load| {
+                            load.leaders += 1;
+                            load.heat.read += heat.read;
+                        });
                     }
                 }
                 Step::PromoteLearner { .. }
                 | Step::EnterJoint { .. }
                 | Step::LeaveJoint { .. }
-                | Step::Split { .. } => {}
+                | Step::Split { .. }
+                | Step::Merge { .. } => {}
             }
         }
         // A new peer counts towards `adding` until it becomes a voter, because until then it is
@@ -355,7 +443,7 @@ impl Operator {
                 .peers
                 .iter()
                 .any(|known| known.id == peer.id && known.role != PeerRole::Learner);
-            if !has_caught_up {
+            if !has_caught_up && !self.is_queued {
                 change(peer.store_id, &|load| load.adding += 1);
             }
         }

@@ -8,7 +8,7 @@
 use std::fmt;
 
 use types::{
-    Bytes, Peer, PeerRole, RegionEpoch, StoreId,
+    Bytes, Peer, PeerRole, RegionEpoch, RegionId, StoreId,
     marks::{mutant, sometimes},
 };
 
@@ -62,6 +62,16 @@ pub enum Step {
         /// The split keys. If empty, the region is split in half.
         keys: Vec<Bytes>,
     },
+    /// Merges two adjacent regions whose peers are on the same stores. It is the last step of both
+    /// regions' operators.
+    Merge {
+        /// The region that survives.
+        left: RegionId,
+        /// The region that disappears.
+        right: RegionId,
+        /// The key at which the right region starts.
+        boundary: Bytes,
+    },
 }
 
 /// The result of checking a step's preconditions.
@@ -77,7 +87,7 @@ pub(super) enum Precondition {
 impl Step {
     /// Returns whether the step is a conf change.
     pub(super) fn changes_peers(&self) -> bool {
-        !matches!(self, Step::TransferLeader { .. } | Step::Split { .. })
+        !matches!(self, Step::TransferLeader { .. } | Step::Split { .. } | Step::Merge { .. })
     }
 
     /// Returns whether the heartbeat shows the step as finished. `initial_epoch` is the region
@@ -100,6 +110,9 @@ impl Step {
             }
             Step::LeaveJoint { .. } => !region.is_joint(),
             Step::Split { .. } => initial_epoch.version < region.region.epoch.version,
+            Step::Merge { left, boundary, .. } => {
+                region.region.id == *left && region.region.range.contains(boundary)
+            }
         }
     }
 
@@ -117,7 +130,10 @@ impl Step {
                     + u64::from(role(demote) != Some(PeerRole::Voter))
             }
             Step::LeaveJoint { peers } if !region.is_joint() => *peers,
-            Step::LeaveJoint { .. } | Step::TransferLeader { .. } | Step::Split { .. } => 0,
+            Step::LeaveJoint { .. }
+            | Step::TransferLeader { .. }
+            | Step::Split { .. }
+            | Step::Merge { .. } => 0,
         }
     }
 
@@ -224,13 +240,24 @@ impl Step {
                 }
             }
             Step::Split { .. } => Precondition::Met,
+            // The stores merge only if every replica takes part.
+            Step::Merge { .. } => {
+                if !peers.iter().all(|peer| health.is_serving(peer.store_id)) {
+                    Precondition::Failed("a replica's store is disconnected or being removed")
+                } else if peers.iter().all(|peer| health.is_healthy(region, peer)) {
+                    Precondition::Met
+                } else {
+                    Precondition::Wait
+                }
+            }
         }
     }
 
-    /// Returns the instruction to send to the region leader.
-    pub(super) fn instruction(&self, region: &RegionInfo) -> Instruction {
+    /// Returns the instruction to send to the region leader. Returns `None` for a merge, whose
+    /// instruction depends on both regions.
+    pub(super) fn instruction(&self, region: &RegionInfo) -> Option<Instruction> {
         let change = Instruction::change;
-        match self {
+        Some(match self {
             Step::AddLearner { peer } => {
                 Instruction::ChangePeer(change(PeerChangeKind::Learner, *peer))
             }
@@ -252,7 +279,8 @@ impl Step {
             ]),
             Step::LeaveJoint { .. } => Instruction::ChangePeers(Vec::new()),
             Step::Split { keys } => Instruction::Split { keys: keys.clone() },
-        }
+            Step::Merge { .. } => return None,
+        })
     }
 }
 
@@ -315,6 +343,7 @@ impl fmt::Display for Step {
             Step::LeaveJoint { .. } => f.write_str("leave joint state"),
             Step::Split { keys } if keys.is_empty() => f.write_str("split in the middle"),
             Step::Split { keys } => write!(f, "split at {} keys", keys.len()),
+            Step::Merge { left, right, .. } => write!(f, "merge region {right} into region {left}"),
         }
     }
 }

@@ -83,7 +83,10 @@ impl World {
                     usize::from(self.scheduler.add_operator(region, change).is_ok()),
                 );
             }
-            16 => self.settings(),
+            16 => {
+                self.settings();
+                let _ = self.scheduler.scatter_region(RegionId(self.rng.range(0..8)), "");
+            }
             17 => {
                 let id = StoreId(self.rng.range(0..=STORES));
                 // Errors are expected for random store IDs.
@@ -149,6 +152,9 @@ impl World {
         info.pending_peers = sample_peers(0.1);
         info.down_peers = sample_peers(0.1).into_iter().map(|peer| (peer, 3000)).collect();
         info.approximate_size = [0, 1 << 20, 1 << 30, u64::MAX][rng.range(0..4) as usize];
+        let mut count = || [0, 1, 1 << 20, u64::MAX][rng.range(0..4) as usize];
+        (info.bytes_read, info.queries_written) = (count(), count());
+        (info.approximate_keys, info.interval) = (count(), Duration::from_secs(count()));
         if rng.chance(0.05) {
             info.leader = Some(random_peer(rng));
         }
@@ -173,13 +179,15 @@ impl World {
     fn change(&mut self) -> Change {
         let mut store = || StoreId(self.rng.range(0..=STORES));
         let (a, b) = (store(), store());
-        match self.rng.range(0..7) {
+        match self.rng.range(0..9) {
             0 => Change::Add { store: a },
             1 => Change::Promote { store: a },
             2 => Change::Remove { store: a },
             3 => Change::Replace { from: a, to: b },
             4 => Change::TransferLeader { to: a },
             5 => Change::LeaveJoint,
+            6 => Change::Merge { target: RegionId(a.0) },
+            7 => Change::Relocate { stores: vec![a, b], leader: Some(b) },
             _ => Change::Split { keys: vec![b"b".to_vec().into()] },
         }
     }
@@ -192,11 +200,14 @@ impl World {
             change_style: styles[rng.range(0..3) as usize],
             leader_tolerance: [0, 1, u64::MAX][rng.range(0..3) as usize],
             store_add_limit: rng.range(0..4) as usize,
+            split_merge_interval: [Duration::ZERO, Duration::MAX][rng.range(0..2) as usize],
+            max_merge_region_size: [1 << 20, u64::MAX][rng.range(0..2) as usize],
             ..ScheduleConfig::default()
         };
         // Ignore the result, because a replica count of 0 is rejected.
         let _ = self.scheduler.put_cluster_config(ClusterConfig { max_peer_count });
         self.scheduler.set_schedule_config(config);
+        scheduler::testing::set_level(&mut self.scheduler, types::FeatureLevel::REGION_MERGE);
     }
 
     /// Checks that a step matches the region's last reported epoch and leader, and does not remove

@@ -6,6 +6,7 @@ mod arbitrary;
 mod crash;
 mod golden;
 mod group;
+mod maintenance;
 mod model;
 mod mutants;
 mod placement;

@@ -20,8 +20,12 @@ mod notation;
 use std::{error::Error, fmt::Write as _, fs, path::Path, time::Duration};
 
 use goldenscript::{Context, Runner};
-use scheduler::{ChangeStyle, ClusterConfig, RegionInfo, Store, StoreFilter, testing::Decision};
-use types::{KeyRange, Region, RegionEpoch, RegionId, StoreId};
+use scheduler::{
+    Change, ChangeStyle, ClusterConfig, Direction, Instruction, RegionInfo, SplitThresholds, Store,
+    StoreFilter,
+    testing::{self, Decision},
+};
+use types::{FeatureLevel, KeyRange, Region, RegionEpoch, RegionId, StoreId};
 
 use harness::Harness;
 use notation::{
@@ -80,6 +84,46 @@ enum Command {
         epoch: Option<String>,
         #[arg(key, optional)]
         term: u64,
+    },
+    /// Reports a region's size in bytes and its key count. Example: size 1 0 keys=0
+    Size {
+        id: u64,
+        bytes: u64,
+        #[arg(key, optional)]
+        keys: u64,
+    },
+    /// Reports a region's requests per second over 10 seconds. Example: traffic 1 reads=500
+    Traffic {
+        id: u64,
+        #[arg(key, optional)]
+        reads: u64,
+        #[arg(key, optional)]
+        writes: u64,
+    },
+    /// Prints the hot regions with their requests per second.
+    Hot,
+    /// Raises the feature level. Example: level 5
+    Level(u32),
+    /// Changes the merge settings, in MiB and seconds. Example: set_merge interval=0 split_size=2
+    SetMerge {
+        #[arg(key)]
+        size: Option<u64>,
+        #[arg(key)]
+        interval: Option<u64>,
+        #[arg(key)]
+        limit: Option<usize>,
+        #[arg(key)]
+        split_size: Option<u64>,
+    },
+    /// Asks to merge one region into another. Example: merge 2 1
+    Merge(u64, u64),
+    /// Declines the merge that was sent to a region. Example: decline 1
+    Decline(u64),
+    /// Scatters regions. Example: scatter 1 2 group=a
+    Scatter {
+        regions: Vec<u64>,
+        #[arg(key, optional)]
+        group: String,
     },
     /// Changes scheduling settings. Example: set max=5 style=one-by-one labels=zone,host
     Set {
@@ -315,6 +359,71 @@ impl Harness {
                 }
                 config.isolation_level = isolation.clone().or(config.isolation_level);
                 self.scheduler.set_schedule_config(config);
+            }
+            Command::Size { id, bytes, keys } => {
+                let info = self.regions[id].clone();
+                out = self.report(RegionInfo {
+                    approximate_size: *bytes,
+                    approximate_keys: *keys,
+                    ..info
+                });
+            }
+            Command::Traffic { id, reads, writes } => {
+                out = self.report(RegionInfo {
+                    queries_read: 10 * reads,
+                    queries_written: 10 * writes,
+                    interval: Duration::from_secs(10),
+                    ..self.regions[id].clone()
+                });
+            }
+            Command::Hot => {
+                for direction in Direction::ALL {
+                    for hot in self.scheduler.hot_regions(direction) {
+                        let (id, rate) = (hot.info.region.id, hot.rate.queries);
+                        writeln!(
+                            out,
+                            "region {id}: {direction:?} {rate:.0}/s, degree {}",
+                            hot.degree
+                        )?;
+                    }
+                }
+            }
+            Command::Level(level) => testing::set_level(&mut self.scheduler, FeatureLevel(*level)),
+            Command::SetMerge { size, interval, limit, split_size } => {
+                let mut config = self.scheduler.schedule_config().clone();
+                config.max_merge_region_size =
+                    size.map_or(config.max_merge_region_size, |size| size << 20);
+                config.split_merge_interval =
+                    interval.map_or(config.split_merge_interval, Duration::from_secs);
+                config.merge_schedule_limit = limit.unwrap_or(config.merge_schedule_limit);
+                if let Some(size) = split_size {
+                    let thresholds =
+                        SplitThresholds { size: size << 20, ..config.split_thresholds };
+                    self.scheduler.set_split_thresholds(StoreId(1), thresholds);
+                }
+                self.scheduler.set_schedule_config(config);
+            }
+            Command::Merge(source, target) => {
+                let change = Change::Merge { target: RegionId(*target) };
+                let result = format_result(self.scheduler.add_operator(RegionId(*source), change));
+                out = format!("{result}\n{}", self.take_steps());
+            }
+            Command::Decline(id) => {
+                let Some(Instruction::Merge { source }) =
+                    self.steps.remove(id).map(|step| step.instruction)
+                else {
+                    return Err("no merge was sent to this region".into());
+                };
+                let mut info = self.regions[&source.id.0].clone();
+                info.region.epoch.conf_ver += 1;
+                out = self.report(info);
+            }
+            Command::Scatter { regions, group } => {
+                for id in regions {
+                    if let Err(error) = self.scheduler.scatter_region(RegionId(*id), group) {
+                        writeln!(out, "region {id}: refused: {error}")?;
+                    }
+                }
             }
             Command::Pass(seconds) => self.advance_time(*seconds),
             Command::Run(seconds) => out = self.run_for(Duration::from_secs_f64(*seconds)),

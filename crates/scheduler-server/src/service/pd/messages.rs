@@ -1,6 +1,6 @@
 //! Conversions between scheduler types and PD's protobuf messages.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use config::Address;
 use proto::{metapb, pdpb};
@@ -105,6 +105,7 @@ pub(super) fn covers_ranges(
 pub(super) fn region_info_from_proto(report: pdpb::RegionHeartbeatRequest) -> Option<RegionInfo> {
     let down =
         |down: &pdpb::PeerStats| Some((convert::peer(down.peer.as_ref()?), down.down_seconds));
+    let (queries_read, queries_written) = query_counts(report.query_stats.as_ref());
     Some(RegionInfo {
         region: convert::region(report.region?),
         leader: report.leader.as_ref().map(convert::peer),
@@ -117,7 +118,26 @@ pub(super) fn region_info_from_proto(report: pdpb::RegionHeartbeatRequest) -> Op
         bytes_read: report.bytes_read,
         keys_written: report.keys_written,
         keys_read: report.keys_read,
+        queries_written,
+        queries_read,
+        interval: duration(report.interval.as_ref()),
     })
+}
+
+/// Returns the numbers of read requests and write requests. They are classified as in PD.
+fn query_counts(stats: Option<&pdpb::QueryStats>) -> (u64, u64) {
+    let Some(stats) = stats else { return (0, 0) };
+    let sum = |counts: &[u64]| counts.iter().copied().fold(0, u64::saturating_add);
+    let pdpb::QueryStats { put, delete, delete_range, prewrite, commit, rollback, .. } = *stats;
+    let lock = stats.acquire_pessimistic_lock;
+    let writes = [put, delete, delete_range, lock, prewrite, commit, rollback];
+    (sum(&[stats.get, stats.scan, stats.coprocessor]), sum(&writes))
+}
+
+/// Returns the length of a heartbeat's interval, whose bounds are in Unix seconds.
+fn duration(interval: Option<&pdpb::TimeInterval>) -> Duration {
+    let seconds = interval.map(|time| time.end_timestamp.saturating_sub(time.start_timestamp));
+    Duration::from_secs(seconds.unwrap_or(0))
 }
 
 /// Converts a running or finished operator to a `GetOperator` response. As in PD, the operator's
@@ -197,16 +217,6 @@ pub(crate) fn check_address(store: &metapb::Store) -> Result<(), Status> {
     }
 }
 
-/// Returns the IDs of the regions in a scatter request. Older clients send a single ID in
-/// `region_id`, and newer clients may send several in `regions_id`.
-pub(super) fn scatter_region_ids(request: &pdpb::ScatterRegionRequest) -> Vec<RegionId> {
-    let ids = match request.regions_id.as_slice() {
-        [] => std::slice::from_ref(&request.region_id),
-        several => several,
-    };
-    ids.iter().map(|id| RegionId(*id)).collect()
-}
-
 pub(super) fn store_to_proto(info: StoreInfo) -> metapb::Store {
     let store = info.store;
     let node_state = node_state(store.state);
@@ -243,6 +253,7 @@ pub(super) fn node_state(state: StoreState) -> metapb::NodeState {
 }
 
 pub(super) fn stats_from_proto(stats: &pdpb::StoreStats) -> StoreStats {
+    let (queries_read, queries_written) = query_counts(stats.query_stats.as_ref());
     StoreStats {
         store_id: StoreId(stats.store_id),
         capacity: stats.capacity,
@@ -258,6 +269,9 @@ pub(super) fn stats_from_proto(stats: &pdpb::StoreStats) -> StoreStats {
         keys_written: stats.keys_written,
         bytes_read: stats.bytes_read,
         keys_read: stats.keys_read,
+        queries_written,
+        queries_read,
+        interval: duration(stats.interval.as_ref()),
     }
 }
 

@@ -12,6 +12,7 @@ mod lookups;
 mod members;
 mod messages;
 mod rpcs;
+mod scatter;
 mod splits;
 
 use std::{iter, sync::Arc};

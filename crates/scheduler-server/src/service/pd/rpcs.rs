@@ -15,11 +15,10 @@ use types::{KeyRange, RegionId, StoreId, TimeStamp};
 
 use super::{
     Member, PdService, RpcResult,
-    barriers::caller_of,
     messages::{
         batch_scan_regions, check_address, covers_ranges, leader_to_proto, node_state,
-        operator_to_proto, region_to_proto, scatter_region_ids, stats_from_proto, stats_to_proto,
-        store_to_proto, timestamp_to_proto,
+        operator_to_proto, region_to_proto, stats_from_proto, stats_to_proto, store_to_proto,
+        timestamp_to_proto,
     },
     status,
 };
@@ -54,6 +53,7 @@ impl Pd for PdService {
         report_split(ReportSplitRequest) -> ReportSplitResponse = on_report_split(into_inner);
         report_batch_split(ReportBatchSplitRequest) -> ReportBatchSplitResponse = on_report_batch_split(into_inner);
         split_regions(SplitRegionsRequest) -> SplitRegionsResponse = on_split_regions;
+        scatter_region(ScatterRegionRequest) -> ScatterRegionResponse = on_scatter_region;
         split_and_scatter_regions(SplitAndScatterRegionsRequest) -> SplitAndScatterRegionsResponse = on_split_and_scatter_regions;
     }
 
@@ -413,36 +413,6 @@ impl Pd for PdService {
     /// Checks that the regions exist and reports success, without moving any replica. Explicit
     /// scattering is unnecessary, because the scheduler's regular balancing eventually spreads all
     /// regions across the stores.
-    async fn scatter_region(
-        &self,
-        request: Request<pdpb::ScatterRegionRequest>,
-    ) -> RpcResult<pdpb::ScatterRegionResponse> {
-        let (caller, request) = (caller_of(&request), request.into_inner());
-        self.check_header(&request.header)?;
-        for id in scatter_region_ids(&request) {
-            let found = self.run(move |scheduler, _| scheduler.get_region_by_id(id)).await?;
-            let Some(found) = found else {
-                let message = format!("region {id} not found");
-                return Ok(Response::new(pdpb::ScatterRegionResponse {
-                    header: self.error_header(pdpb::ErrorType::RegionNotFound, message),
-                    ..pdpb::ScatterRegionResponse::default()
-                }));
-            };
-            // A caller that is limited to a key prefix may scatter a region if either of the
-            // region's boundaries is within that prefix. Requiring both would be too strict: after
-            // a split, clients scatter the regions on both sides of the split key, and those
-            // regions may extend beyond the prefix.
-            let KeyRange { start, end } = &found.region.range;
-            self.check_bounds(caller.as_ref(), |in_prefix| in_prefix(start) || in_prefix(end))
-                .await?;
-        }
-        Ok(Response::new(pdpb::ScatterRegionResponse {
-            header: self.header(),
-            finished_percentage: 100,
-            failed_regions_id: Vec::new(),
-        }))
-    }
-
     async fn get_operator(
         &self,
         request: Request<pdpb::GetOperatorRequest>,

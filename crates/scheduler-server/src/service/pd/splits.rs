@@ -12,14 +12,15 @@ use scheduler::{Change, Error, LogPosition, Scheduler};
 use tonic::{Request, Status};
 use types::{Bytes, RegionId, limits::SPLIT_REGIONS_MAX};
 
-use super::{PdService, barriers::caller_of, messages::split_ids_to_proto};
+use super::{PdService, barriers::caller_of, messages::split_ids_to_proto, status};
 
 /// Maximum number of times that a client's split request is retried. A higher retry limit in the
 /// request is reduced to this value.
-const RETRIES_MAX: u64 = 30;
+pub(super) const RETRIES_MAX: u64 = 30;
 
 /// The initial and the maximum delay between retries of a client's split request.
-const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
+pub(super) const RETRY_BACKOFF: (Duration, Duration) =
+    (Duration::from_millis(50), Duration::from_secs(1));
 
 /// The progress of a client's split request.
 #[derive(Debug, Default)]
@@ -33,8 +34,7 @@ struct SplitProgress {
 
 impl SplitProgress {
     fn percentage(&self) -> u64 {
-        let (done, all) = (self.done.len(), self.done.len() + self.missing);
-        (100 * done).checked_div(all).map_or(100, |percentage| percentage as u64)
+        percentage(self.done.len(), self.missing)
     }
 
     fn regions(&self) -> Vec<u64> {
@@ -127,12 +127,13 @@ impl PdService {
         .await?;
         let progress = self.split_at(request.split_keys, request.retry_limit).await;
         let (header, progress) = self.split_result(progress)?;
+        let failed = self.scatter(&progress.done, &request.group, request.retry_limit).await;
+        let failed = failed.map_err(status)?.len();
+        let scattered = progress.done.len() - failed;
         Ok(pdpb::SplitAndScatterRegionsResponse {
             header,
             split_finished_percentage: progress.percentage(),
-            // Report scattering as finished. No explicit scattering is done, because the
-            // scheduler's regular balancing spreads the new regions across the stores.
-            scatter_finished_percentage: 100,
+            scatter_finished_percentage: percentage(scattered, failed + progress.missing),
             regions_id: progress.regions(),
         })
     }
@@ -207,6 +208,11 @@ fn start_splits(
         let _ = scheduler.add_operator(region, Change::Split { keys });
     }
     Ok(scheduler::Response { value: progress, after: LogPosition::default() })
+}
+
+/// Returns how much of a request is done, in percent.
+pub(super) fn percentage(done: usize, missing: usize) -> u64 {
+    (100 * done).checked_div(done + missing).map_or(100, |percentage| percentage as u64)
 }
 
 fn required_region(region: Option<proto::metapb::Region>) -> Result<types::Region, Status> {

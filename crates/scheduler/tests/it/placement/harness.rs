@@ -9,7 +9,8 @@ use std::{
 
 use runtime::Rng;
 use scheduler::{
-    DispatchedStep, LogPosition, Now, OperatorInfo, RegionInfo, Scheduler, Store, StoreStats,
+    DispatchedStep, Instruction, LogPosition, Now, OperatorInfo, RegionInfo, Scheduler, Store,
+    StoreStats,
     testing::{self, Decision, LoadOverride},
 };
 use types::{ApiMode, ClusterId, RegionId, StoreId};
@@ -116,7 +117,7 @@ impl Harness {
     /// Executes a step as the region leader would, then sends a heartbeat.
     pub(crate) fn execute_step(&mut self, id: u64, step: &DispatchedStep) -> String {
         let mut info = self.regions[&id].clone();
-        if let Err(reason) = testing::execute(&mut info, &step.instruction, true) {
+        if let Err(reason) = self.apply(&mut info, &step.instruction, true) {
             return format!("the leader refuses: {reason}");
         }
         let text = format_region(&info);
@@ -124,13 +125,29 @@ impl Harness {
         format!("{text}\n{next}")
     }
 
+    /// Applies an instruction to a region. A merge also removes the right region.
+    fn apply(
+        &mut self,
+        info: &mut RegionInfo,
+        instruction: &Instruction,
+        new_peers_lag: bool,
+    ) -> Result<(), &'static str> {
+        let Instruction::Merge { source } = instruction else {
+            return testing::execute(info, instruction, new_peers_lag);
+        };
+        let right = self.regions.get(&source.id.0).filter(|right| right.region == *source);
+        testing::merge(info, right.ok_or("the right region has changed")?)?;
+        self.regions.remove(&source.id.0);
+        Ok(())
+    }
+
     /// Executes pending steps until the scheduler sends no more.
     pub(crate) fn execute_all_steps(&mut self) -> String {
         let mut out = String::new();
         while let Some((id, step)) = self.steps.pop_first() {
-            let mut info = self.regions[&id].clone();
+            let Some(mut info) = self.regions.get(&id).cloned() else { continue };
             if info.region.epoch != step.epoch
-                || testing::execute(&mut info, &step.instruction, false).is_err()
+                || self.apply(&mut info, &step.instruction, false).is_err()
             {
                 continue;
             }

@@ -67,6 +67,8 @@ pub(crate) fn format_change(change: &Change) -> String {
         Change::TransferLeader { to } => format!("let store {to} lead"),
         Change::LeaveJoint => "leave the joint state".to_owned(),
         Change::Split { keys } => format!("split at {} keys", keys.len()),
+        Change::Relocate { stores, .. } => format!("move to stores {stores:?}"),
+        Change::Merge { target } => format!("merge with region {target}"),
     }
 }
 

@@ -1,0 +1,129 @@
+//! Recent region splits, evictions and hot-region moves. They hold back scheduling decisions that
+//! would undo them, and heartbeats that would revive a merged region.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
+
+use types::{FeatureLevel, Region, RegionId, marks::mutant};
+
+use super::Cluster;
+use crate::ScheduleConfig;
+
+/// How long the balancers leave a region alone after the hot-region balancer has moved it.
+const HOT_REST: Duration = Duration::from_secs(10 * 60);
+
+/// The rest begins this long after the first move. A region may need several moves, and those should
+/// not be spread over several rests.
+const HOT_SETTLE: Duration = Duration::from_secs(2 * 60);
+
+/// The number of evicted regions to remember. Each split adds one, and a gap lasts only seconds.
+const EVICTED_MAX: usize = 1024;
+
+/// How often expired entries are dropped.
+const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Recent events, by region. The history is not persisted.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct History {
+    split_at: BTreeMap<RegionId, Duration>,
+    /// The time of the first move in a series of hot-region moves.
+    hot_moves: BTreeMap<RegionId, Duration>,
+    last_hot_move: Option<Duration>,
+    /// Regions whose eviction left a gap in the region tree, oldest first.
+    evicted: VecDeque<Evicted>,
+    next_prune: Duration,
+}
+
+/// A region that was replaced by a newer region which covers only part of its range.
+#[derive(Clone, Debug)]
+struct Evicted {
+    region: Region,
+    /// Whether the next pruning drops this entry.
+    is_old: bool,
+}
+
+impl History {
+    /// Returns the time of the region's last split, if it was recent.
+    pub(crate) fn split_at(&self, region: RegionId) -> Option<Duration> {
+        self.split_at.get(&region).copied()
+    }
+
+    /// Returns a recently evicted region that overlaps `region` and has a higher version.
+    ///
+    /// Normally the region tree itself rejects a late heartbeat from before a merge, because the
+    /// merged region overlaps it. If that region splits again, the tree briefly has a gap there.
+    pub(crate) fn newer_than(&self, region: &Region) -> Option<&Region> {
+        self.evicted.iter().map(|evicted| &evicted.region).find(|other| {
+            region.epoch.version < other.epoch.version
+                && !other.range.intersect(&region.range).is_empty()
+        })
+    }
+
+    /// Returns whether the hot-region balancer has moved any region recently.
+    pub(crate) fn is_settling(&self, now: Duration) -> bool {
+        self.last_hot_move.is_some_and(|last| now < last + HOT_SETTLE)
+    }
+
+    pub(crate) fn on_hot_move(&mut self, region: RegionId, now: Duration) {
+        self.last_hot_move = Some(now);
+        let first = self.hot_moves.entry(region).or_insert(now);
+        if *first + HOT_SETTLE <= now {
+            *first = now;
+        }
+    }
+
+    /// Returns whether all balancers must leave the region alone.
+    pub(crate) fn is_resting(&self, region: RegionId, now: Duration) -> bool {
+        let start = self.hot_moves.get(&region).map(|first| *first + HOT_SETTLE);
+        start.is_some_and(|start| start <= now && now < start + HOT_REST)
+    }
+
+    pub(crate) fn on_tick(&mut self, config: &ScheduleConfig, now: Duration) {
+        if self.next_prune <= now {
+            self.next_prune = now + PRUNE_INTERVAL;
+            self.split_at.retain(|_, at| now.saturating_sub(*at) < config.split_merge_interval);
+            self.hot_moves.retain(|_, first| now < *first + HOT_SETTLE + HOT_REST);
+            self.evicted.retain_mut(|evicted| !std::mem::replace(&mut evicted.is_old, true));
+        }
+    }
+}
+
+impl Cluster {
+    /// Records a split if a validated report shows one. The caller must call this before it puts
+    /// `region` into the region tree.
+    pub(crate) fn observe_split(&mut self, region: &Region, now: Duration) {
+        let was_split = self.regions.get(region.id).is_none_or(|known| {
+            let (old, new) = (&known.region.range, &region.range);
+            let has_grown = old.start == new.start && !old.end.is_empty() && new.contains(&old.end);
+            known.region.epoch.version < region.epoch.version && !has_grown
+        });
+        if was_split {
+            self.history.split_at.insert(region.id, now);
+            self.meters.on_split(region.id);
+        }
+    }
+
+    /// Records the regions that `region` replaces. The caller must call this before it puts `region`
+    /// into the region tree.
+    pub(crate) fn observe_evictions(&mut self, region: &Region) {
+        let overlapping = self.regions.overlapping(&region.range).map(|other| &other.region);
+        for other in overlapping.filter(|other| other.epoch.version < region.epoch.version) {
+            if other.id != region.id && region.range.start < other.range.start {
+                self.meters.on_merge(region.id, other.id);
+                self.history.split_at.remove(&other.id);
+            }
+            let leaves_gap = other.range.intersect(&region.range) != other.range;
+            // Without merges, a stale range always overlaps the region that replaced it.
+            let may_merge = FeatureLevel::REGION_MERGE <= self.level;
+            if leaves_gap && may_merge && !mutant!("gaps_revive_merged_regions") {
+                let evicted = &mut self.history.evicted;
+                if evicted.len() == EVICTED_MAX {
+                    evicted.pop_front();
+                }
+                evicted.push_back(Evicted { region: other.clone(), is_old: false });
+            }
+        }
+    }
+}

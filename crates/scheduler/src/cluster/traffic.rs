@@ -1,0 +1,402 @@
+//! Read and write rates of regions and stores, derived from the counters in heartbeats.
+//!
+//! A heartbeat counts the traffic since the previous heartbeat. A [`Meter`] averages these counts
+//! over about [`WINDOW`], and lets the rates decay when heartbeats stop. Idle regions have no
+//! meter. Nothing here is persisted.
+//!
+//! Balancing compares *heat*, a single number for the bytes, keys and requests of one direction. A
+//! region's read heat loads the leader's store, and its write heat loads the stores of all peers.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use types::{RegionId, StoreId};
+
+use super::{RegionInfo, StoreStats};
+use crate::Scheduler;
+
+/// The time over which rates are averaged. Busy regions report every 10 seconds, so the latest
+/// heartbeat has two thirds of the weight.
+const WINDOW: Duration = Duration::from_secs(15);
+
+/// Counts are accumulated until they cover this long, because heartbeats give their interval in
+/// whole seconds.
+const SAMPLE_MIN: Duration = Duration::from_secs(2);
+
+/// How often the rates of a meter with overdue heartbeats are halved.
+const DECAY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A meter is dropped when its heartbeats are overdue by this long.
+const DECAY_TIME: Duration = Duration::from_secs(20);
+
+/// The heat at which a region is hot.
+pub(crate) const HOT: i64 = 1000;
+
+/// The maximum heat. The total heat of ten million regions does not overflow.
+const HEAT_MAX: f64 = 1e11;
+
+/// The direction of traffic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Direction {
+    /// Reads, which a region's leader serves.
+    Read,
+    /// Writes, which every peer of a region applies.
+    Write,
+}
+
+impl Direction {
+    /// Both directions.
+    pub const ALL: [Direction; 2] = [Direction::Read, Direction::Write];
+
+    /// Returns the rates at which a region is hot. The values are PD's.
+    fn hot_rate(self) -> Rate {
+        match self {
+            Direction::Read => Rate { bytes: 8192.0, keys: 128.0, queries: 128.0 },
+            Direction::Write => Rate { bytes: 1024.0, keys: 32.0, queries: 32.0 },
+        }
+    }
+}
+
+/// The traffic per second in one direction.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct Rate {
+    /// Bytes per second.
+    pub bytes: f64,
+    /// Keys per second.
+    pub keys: f64,
+    /// Requests per second.
+    pub queries: f64,
+}
+
+/// The traffic per second of a region or store.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct Traffic {
+    /// The read rate.
+    pub read: Rate,
+    /// The write rate.
+    pub write: Rate,
+}
+
+impl Traffic {
+    /// Returns the rate in one direction.
+    pub fn rate(&self, direction: Direction) -> Rate {
+        match direction {
+            Direction::Read => self.read,
+            Direction::Write => self.write,
+        }
+    }
+
+    /// Returns whether a region with this traffic is hot in the given direction.
+    pub fn is_hot(&self, direction: Direction) -> bool {
+        HOT <= self.heat().of(direction)
+    }
+
+    pub(crate) fn heat(&self) -> Heat {
+        let heat = |direction: Direction| {
+            let (rate, hot) = (self.rate(direction), direction.hot_rate());
+            let ratio =
+                (rate.bytes / hot.bytes).max(rate.keys / hot.keys).max(rate.queries / hot.queries);
+            (ratio * HOT as f64).min(HEAT_MAX) as i64
+        };
+        Heat { read: heat(Direction::Read), write: heat(Direction::Write) }
+    }
+
+    fn from_counts(read: [u64; 3], write: [u64; 3]) -> Traffic {
+        let rate = |counts: [u64; 3]| {
+            let [bytes, keys, queries] = counts.map(|count| count as f64);
+            Rate { bytes, keys, queries }
+        };
+        Traffic { read: rate(read), write: rate(write) }
+    }
+
+    /// Returns the sum of two rates.
+    pub fn plus(self, other: Traffic) -> Traffic {
+        self.combine(other, |own, other| own + other)
+    }
+
+    fn times(self, factor: f64) -> Traffic {
+        self.combine(self, |own, _| own * factor)
+    }
+
+    fn combine(self, other: Traffic, combine: impl Fn(f64, f64) -> f64) -> Traffic {
+        let rate = |own: Rate, other: Rate| Rate {
+            bytes: combine(own.bytes, other.bytes),
+            keys: combine(own.keys, other.keys),
+            queries: combine(own.queries, other.queries),
+        };
+        Traffic { read: rate(self.read, other.read), write: rate(self.write, other.write) }
+    }
+}
+
+/// A region that is hot in one direction.
+#[derive(Clone, Debug, PartialEq)]
+pub struct HotRegion {
+    /// The region as of its last heartbeat.
+    pub info: std::sync::Arc<RegionInfo>,
+    /// The region's rate in that direction.
+    pub rate: Rate,
+    /// The number of consecutive measurements in which the region was hot.
+    pub degree: u32,
+}
+
+/// Traffic relative to the rates at which a region is hot, in units of 1/[`HOT`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Heat {
+    pub(crate) read: i64,
+    pub(crate) write: i64,
+}
+
+impl Heat {
+    pub(crate) fn of(self, direction: Direction) -> i64 {
+        match direction {
+            Direction::Read => self.read,
+            Direction::Write => self.write,
+        }
+    }
+}
+
+/// A moving average of the traffic in a series of heartbeats.
+#[derive(Clone, Debug, Default)]
+struct Meter {
+    traffic: Traffic,
+    /// How much time `traffic` is based on.
+    measured: Duration,
+    /// The counts that are not part of `traffic` yet, and the time that they cover.
+    pending: (Traffic, Duration),
+    /// The rates decay from this time on.
+    overdue_at: Duration,
+}
+
+impl Meter {
+    /// Adds the counts of one heartbeat. Returns whether the rates were updated.
+    fn record(&mut self, counts: Traffic, interval: Duration, now: Duration) -> bool {
+        // Tolerate one lost heartbeat, but not an absurd interval.
+        let expected = interval.clamp(Duration::from_secs(10), Duration::from_secs(60));
+        self.overdue_at = now + 2 * expected + Duration::from_secs(2);
+        let (counts, interval) =
+            (self.pending.0.plus(counts), self.pending.1.saturating_add(interval));
+        if interval < SAMPLE_MIN {
+            self.pending = (counts, interval);
+            return false;
+        }
+        self.pending = Default::default();
+        // A region reports only once after it goes quiet, so an empty sample ends the average.
+        let kept = match counts == Traffic::default() {
+            true => Duration::ZERO,
+            false => self.measured.min(WINDOW.saturating_sub(interval)),
+        };
+        self.measured = kept.saturating_add(interval);
+        let total = self.traffic.times(kept.as_secs_f64()).plus(counts);
+        self.traffic = total.times(1.0 / self.measured.as_secs_f64());
+        true
+    }
+
+    /// Halves the rates if heartbeats are overdue. Returns whether the meter should be kept.
+    fn decay(&mut self, now: Duration) -> bool {
+        if self.overdue_at <= now {
+            (self.traffic, self.measured) = (self.traffic.times(0.5), Duration::ZERO);
+        }
+        now < self.overdue_at + DECAY_TIME
+    }
+
+    fn is_idle(&self) -> bool {
+        self.traffic.plus(self.pending.0) == Traffic::default()
+    }
+}
+
+/// The traffic of one region, and the stores that carry it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct RegionMeter {
+    meter: Meter,
+    pub(crate) heat: Heat,
+    /// The number of consecutive measurements with hot reads and with hot writes.
+    degrees: [u32; 2],
+    leader: Option<StoreId>,
+    stores: Vec<StoreId>,
+}
+
+impl RegionMeter {
+    /// Returns the number of consecutive measurements in which the region was hot.
+    pub(crate) fn degree(&self, direction: Direction) -> u32 {
+        if HOT <= self.heat.of(direction) { self.degrees[direction as usize] } else { 0 }
+    }
+
+    /// Returns the stores that carry the region's traffic in the given direction.
+    pub(crate) fn stores(&self, direction: Direction) -> &[StoreId] {
+        match direction {
+            Direction::Read => self.leader.as_slice(),
+            Direction::Write => &self.stores,
+        }
+    }
+}
+
+/// The total heat of the cluster and of each store.
+#[derive(Clone, Debug, Default)]
+struct Totals {
+    cluster: Heat,
+    stores: BTreeMap<StoreId, Heat>,
+}
+
+impl Totals {
+    /// Adds a region's heat if `sign` is 1, and subtracts it if `sign` is -1.
+    fn add(&mut self, region: &RegionMeter, sign: i64) {
+        let (read, write) = (sign * region.heat.read, sign * region.heat.write);
+        self.cluster.read += read;
+        self.cluster.write += write;
+        if let Some(leader) = region.leader {
+            self.stores.entry(leader).or_default().read += read;
+        }
+        for &store in &region.stores {
+            self.stores.entry(store).or_default().write += write;
+        }
+    }
+}
+
+/// The meters of all active regions and stores.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Meters {
+    regions: BTreeMap<RegionId, RegionMeter>,
+    stores: BTreeMap<StoreId, Meter>,
+    totals: Totals,
+    next_decay: Duration,
+}
+
+impl Meters {
+    /// Records the traffic in an accepted region heartbeat.
+    pub(crate) fn on_region_heartbeat(&mut self, report: &RegionInfo, now: Duration) {
+        let counts = Traffic::from_counts(
+            [report.bytes_read, report.keys_read, report.queries_read],
+            [report.bytes_written, report.keys_written, report.queries_written],
+        );
+        let is_empty = counts == Traffic::default();
+        if is_empty && !self.regions.contains_key(&report.region.id) {
+            return;
+        }
+        self.update(report.region.id, |region| {
+            let leader = report.leader.map(|leader| leader.store_id);
+            // A new leader has not counted anything yet, which does not mean that traffic stopped.
+            let has_counted = !is_empty || leader == region.leader;
+            region.leader = leader;
+            region.stores.clear();
+            region.stores.extend(report.region.peers.iter().map(|peer| peer.store_id));
+            if has_counted && region.meter.record(counts, report.interval, now) {
+                for direction in Direction::ALL {
+                    let degree = &mut region.degrees[direction as usize];
+                    let is_hot = region.meter.traffic.is_hot(direction);
+                    *degree = if is_hot { degree.saturating_add(1) } else { 0 };
+                }
+            }
+        });
+    }
+
+    /// Records the traffic in a store heartbeat.
+    pub(crate) fn on_store_heartbeat(&mut self, stats: &StoreStats, now: Duration) {
+        let counts = Traffic::from_counts(
+            [stats.bytes_read, stats.keys_read, stats.queries_read],
+            [stats.bytes_written, stats.keys_written, stats.queries_written],
+        );
+        self.stores.entry(stats.store_id).or_default().record(counts, stats.interval, now);
+    }
+
+    /// Restarts the average of a region that was split. Its share of the traffic is unknown.
+    pub(crate) fn on_split(&mut self, id: RegionId) {
+        if self.regions.contains_key(&id) {
+            self.update(id, |region| {
+                region.meter.traffic = region.meter.traffic.times(0.5);
+                (region.meter.measured, region.degrees) = (Duration::ZERO, [0; 2]);
+            });
+        }
+    }
+
+    /// Moves the traffic of region `right` to region `left`, which has absorbed it.
+    pub(crate) fn on_merge(&mut self, left: RegionId, right: RegionId) {
+        let Some(right) = self.regions.remove(&right) else { return };
+        self.totals.add(&right, -1);
+        self.update(left, |left| match left.meter.is_idle() {
+            true => *left = right,
+            false => left.meter.traffic = left.meter.traffic.plus(right.meter.traffic),
+        });
+    }
+
+    /// Lets the rates of regions and stores with overdue heartbeats decay.
+    pub(crate) fn on_tick(&mut self, now: Duration) {
+        if now < self.next_decay {
+            return;
+        }
+        self.next_decay = now + DECAY_INTERVAL;
+        self.stores.retain(|_, meter| meter.decay(now));
+        let Meters { regions, totals, .. } = self;
+        regions.retain(|_, region| {
+            if now < region.meter.overdue_at {
+                return true;
+            }
+            totals.add(region, -1);
+            let is_kept = region.meter.decay(now);
+            region.heat = region.meter.traffic.heat();
+            totals.add(region, i64::from(is_kept));
+            is_kept
+        });
+        totals.stores.retain(|_, heat| *heat != Heat::default());
+    }
+
+    pub(crate) fn traffic(&self, id: RegionId) -> Traffic {
+        self.regions.get(&id).map(|region| region.meter.traffic).unwrap_or_default()
+    }
+
+    pub(crate) fn heat(&self, id: RegionId) -> Heat {
+        self.regions.get(&id).map(|region| region.heat).unwrap_or_default()
+    }
+
+    /// Returns the read heat of a store's leaders and the write heat of its peers.
+    pub(crate) fn store_heat(&self, store: StoreId) -> Heat {
+        self.totals.stores.get(&store).copied().unwrap_or_default()
+    }
+
+    /// Returns the total heat of all regions.
+    pub(crate) fn cluster_heat(&self) -> Heat {
+        self.totals.cluster
+    }
+
+    /// Returns the regions that are hot in the given direction, ordered by ID.
+    pub(crate) fn hot(
+        &self,
+        direction: Direction,
+    ) -> impl Iterator<Item = (RegionId, &RegionMeter)> {
+        let regions = self.regions.iter().map(|(id, region)| (*id, region));
+        regions.filter(move |(_, region)| HOT <= region.heat.of(direction))
+    }
+
+    /// Changes a region's meter and keeps the totals consistent.
+    fn update(&mut self, id: RegionId, change: impl FnOnce(&mut RegionMeter)) {
+        let region = self.regions.entry(id).or_default();
+        self.totals.add(region, -1);
+        change(region);
+        if region.meter.is_idle() {
+            self.regions.remove(&id);
+            return;
+        }
+        region.heat = region.meter.traffic.heat();
+        self.totals.add(region, 1);
+    }
+}
+
+impl Scheduler {
+    /// Returns a region's current traffic. The rates of an idle or unknown region are zero.
+    pub fn region_traffic(&self, region: RegionId) -> Traffic {
+        self.cluster.meters.traffic(region)
+    }
+
+    /// Returns a store's current traffic, based on the totals in its heartbeats.
+    pub fn store_traffic(&self, store: StoreId) -> Traffic {
+        self.cluster.meters.stores.get(&store).map(|meter| meter.traffic).unwrap_or_default()
+    }
+
+    /// Returns the regions that are hot in the given direction, ordered by ID.
+    pub fn hot_regions(&self, direction: Direction) -> Vec<HotRegion> {
+        let hot_region = |(id, region): (RegionId, &RegionMeter)| {
+            let info = self.cluster.regions.get(id)?.clone();
+            let rate = region.meter.traffic.rate(direction);
+            Some(HotRegion { info, rate, degree: region.degree(direction) })
+        };
+        self.cluster.meters.hot(direction).filter_map(hot_region).collect()
+    }
+}

@@ -1,0 +1,157 @@
+//! Region scattering, which spreads new regions across the stores before a client fills them.
+//!
+//! The balancers would spread the regions only after they have grown. Scattering instead counts the
+//! peers and leaders that it has placed on each store, and picks the least used stores. Counts are
+//! kept per *group*, a name that the client chooses, so each group is spread evenly by itself.
+
+use std::{
+    cmp::Reverse,
+    collections::BTreeMap,
+    hash::{DefaultHasher, Hash as _, Hasher as _},
+    time::Duration,
+};
+
+use types::{PeerRole, RegionId, StoreId, marks::mutant};
+
+use crate::{
+    Change, Error, FilterReason, LogPosition, RegionInfo, Response, Result, Scheduler,
+    cluster::ClusterView,
+    operator::{Cause, Class, Plan, Priority},
+};
+
+/// The maximum number of groups. Beyond this, the least recently used group is dropped.
+const GROUPS_MAX: usize = 1024;
+
+/// A group that has been unused for this long starts over. Otherwise a store that joins later would
+/// receive every region of the group until it has caught up with the old counts.
+const GROUP_TTL: Duration = Duration::from_secs(5 * 60);
+
+/// The scatter groups, by the hash of their name. Hashing bounds the memory for long names.
+#[derive(Debug, Default)]
+pub(crate) struct Groups(BTreeMap<u64, Group>);
+
+/// The number of peers and leaders that were placed on each store.
+#[derive(Clone, Debug, Default)]
+struct Group {
+    peers: BTreeMap<StoreId, u64>,
+    leaders: BTreeMap<StoreId, u64>,
+    used_at: Duration,
+}
+
+impl Groups {
+    fn get(&mut self, name: &str, now: Duration) -> &mut Group {
+        let mut hasher = DefaultHasher::new();
+        name.hash(&mut hasher);
+        let key = hasher.finish();
+        if GROUPS_MAX <= self.0.len() && !self.0.contains_key(&key) {
+            let oldest = self.0.iter().min_by_key(|(_, group)| group.used_at).map(|(key, _)| *key);
+            self.0.retain(|key, _| Some(*key) != oldest);
+        }
+        let group = self.0.entry(key).or_default();
+        if GROUP_TTL <= now.saturating_sub(group.used_at) {
+            *group = Group::default();
+        }
+        group.used_at = now;
+        group
+    }
+}
+
+impl Scheduler {
+    /// Starts a `scatter-region` operator that moves a region to the stores that `group` has used
+    /// least. Starts no operator if the region is already there or is already being scattered.
+    ///
+    /// # Errors
+    /// Returns `NotBootstrapped` before bootstrap, and `Invalid` if the region does not exist.
+    /// Returns `Busy` if the region cannot be moved yet or too many regions are being scattered.
+    pub fn scatter_region(&mut self, id: RegionId, group: &str) -> Result<Response<()>> {
+        self.cluster.check_bootstrapped()?;
+        let Some(region) = self.cluster.regions.get(id).cloned() else {
+            return Err(Error::invalid(format!("region {id} not found")));
+        };
+        let done = Ok(Response { value: (), after: LogPosition::default() });
+        let running = self.placement.operators.get(id).map(|operator| operator.cause);
+        let now = self.placement.now();
+        let counts = self.placement.scatter_groups.get(group, now).clone();
+        let view = self.view();
+        if running == Some(Cause::Scatter) || view.stores().count() < 2 {
+            return done;
+        }
+        let is_ready = |peer: &types::Peer| {
+            peer.role == PeerRole::Voter && view.health.is_healthy(&region, peer)
+        };
+        if running.is_some() {
+            return Err(Error::Busy { reason: "the region already has an operator" });
+        } else if !view.is_schedulable(&region) || !region.region.peers.iter().all(is_ready) {
+            return Err(Error::Busy { reason: "not all replicas of the region are healthy" });
+        } else if !self.has_capacity_for(Class::Scatter) {
+            return Err(Error::Busy { reason: "too many regions are being scattered" });
+        }
+        let (stores, leader) = choose_stores(&view, &region, &counts);
+        let stays = stores.iter().all(|&store| region.region.peer_on(store).is_some())
+            && leader.is_none_or(|leader| region.is_led_by(leader));
+        let change = Change::Relocate { stores: stores.clone(), leader };
+        let (cause, priority) = (Cause::Scatter, Priority::Normal);
+        let plan = Plan { region: id, desc: "scatter-region", cause, priority, change };
+        if !stays && !self.start_operator(&plan) {
+            return Err(Error::Busy { reason: "the region cannot be moved yet" });
+        }
+        if !mutant!("scatter_counts_nothing") {
+            let counts = self.placement.scatter_groups.get(group, now);
+            stores.into_iter().for_each(|store| *counts.peers.entry(store).or_default() += 1);
+            leader.into_iter().for_each(|store| *counts.leaders.entry(store).or_default() += 1);
+        }
+        done
+    }
+}
+
+/// Returns the stores for the region's peers, and the store for its leader. A peer moves only to a
+/// less used store, and only if the move does not reduce the region's isolation.
+fn choose_stores(
+    view: &ClusterView<'_>,
+    region: &RegionInfo,
+    group: &Group,
+) -> (Vec<StoreId>, Option<StoreId>) {
+    let count = |counts: &BTreeMap<StoreId, u64>, store| counts.get(&store).copied().unwrap_or(0);
+    // Momentary limits would skew the choice. The operator waits for its turn instead.
+    let can_receive = |store: &StoreId| {
+        use FilterReason::{Limit, Pending, Snapshots};
+        matches!(view.filter_peer_target(*store), None | Some(Limit | Pending | Snapshots))
+    };
+    let targets: Vec<StoreId> = view.stores().filter(can_receive).collect();
+    let mut placed = region.clone();
+    placed.region.peers.sort_by_key(|peer| Reverse(count(&group.peers, peer.store_id)));
+    for index in 0..placed.region.peers.len() {
+        let from = placed.region.peers[index].store_id;
+        let to = targets
+            .iter()
+            .copied()
+            .filter(|&to| count(&group.peers, to) < count(&group.peers, from))
+            .filter(|&to| view.can_replace(&placed, from, to))
+            .min_by_key(|&to| (count(&group.peers, to), view.load(to).weight));
+        placed.region.peers[index].store_id = to.unwrap_or(from);
+    }
+    let stores: Vec<StoreId> = placed.region.peers.iter().map(|peer| peer.store_id).collect();
+    let can_lead = |store: &StoreId| view.filter_leader_target(*store).is_none();
+    let leader = stores.iter().copied().filter(can_lead).min_by_key(|&store| {
+        (count(&group.leaders, store), !region.is_led_by(store), view.load(store).leaders)
+    });
+    (stores, leader)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unused_groups_are_dropped() {
+        let mut groups = Groups::default();
+        let at = |ms: usize| Duration::from_millis(ms as u64);
+        groups.get("kept", at(0)).peers.insert(StoreId(1), 1);
+        for number in 1..3 * GROUPS_MAX {
+            groups.get(&number.to_string(), at(number));
+            assert_eq!(groups.get("kept", at(number)).peers.len(), 1);
+        }
+        assert_eq!(groups.0.len(), GROUPS_MAX);
+        assert!(groups.get("kept", at(3 * GROUPS_MAX) + GROUP_TTL).peers.is_empty());
+    }
+}
