@@ -8,6 +8,7 @@ mod base;
 mod lease;
 mod objects;
 mod pairs;
+mod presplit;
 mod prune;
 mod repository;
 mod restore;

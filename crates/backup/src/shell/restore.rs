@@ -12,7 +12,7 @@ use runtime::{Clock as _, real::RealClock};
 use types::{ApiMode, Bytes, Code, KeyMode, KeyRange, key::display};
 
 use super::{
-    Progress, Repository,
+    Progress, Repository, presplit,
     retry::with_retries,
     scan::{Scanner, Source},
     whole_cluster,
@@ -26,6 +26,10 @@ use crate::{
 
 /// The number of ranges restored concurrently. Concurrent writes share an fsync.
 const WRITERS: usize = 16;
+
+/// The number of steps, about 16 GiB, whose ranges are split and scattered together. Regions that
+/// were prepared much earlier would be merged again before they are filled.
+const STEPS_PER_BATCH: usize = 4096;
 
 /// Options for [`restore`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -132,7 +136,11 @@ async fn restore_pinned(
     for keyspace in &plan.create {
         with_retries(async || client.create_keyspace(keyspace).await).await?;
     }
-    run.run_pass(&tasks, Pass::Write).await?;
+    for batch in tasks.chunks(STEPS_PER_BATCH) {
+        // Spreading only speeds up the restore. If the cluster has a problem, the writes report it.
+        let _ = presplit::spread(client, state.api_mode, batch).await;
+        run.run_pass(batch, Pass::Write).await?;
+    }
     Ok(RestoreSummary {
         written: run.written.into_inner(),
         removed: run.removed.into_inner(),

@@ -4,10 +4,13 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use futures_util::future::join_all;
-use proto::{internal, metapb, pdpb};
-use types::{Bytes, Code, FeatureLevel, KeyRange, Peer, Region, StoreId};
+use proto::{
+    internal, metapb,
+    pdpb::{self, pd_client::PdClient},
+};
+use types::{Bytes, Code, FeatureLevel, KeyRange, Peer, Region, RegionId, StoreId};
 
-use super::{Client, dial, wire};
+use super::{Client, dial, scheduler::check, wire};
 use crate::{Error, KeyLayout, Result, request::Route, request::RouteQuery};
 
 /// How many times the scheduler checks for split completion before it responds. The checks take
@@ -314,6 +317,52 @@ impl Client {
         };
         let response = self.inner.scheduler.split_regions(request).await?;
         Ok(response.finished_percentage)
+    }
+
+    /// Asks the scheduler to spread `regions` evenly across the stores, together with the regions
+    /// that were recently scattered under the same `group` name. Returns the regions that cannot be
+    /// moved at the moment. The others move in the background (see [`Client::is_scattering`]).
+    ///
+    /// # Errors
+    /// Returns an error if the scheduler is unreachable or a region does not exist.
+    pub async fn scatter_regions(
+        &self,
+        regions: &[RegionId],
+        group: &str,
+    ) -> Result<Vec<RegionId>> {
+        if regions.is_empty() {
+            return Ok(Vec::new());
+        }
+        let scheduler = &self.inner.scheduler;
+        let call = scheduler.call_with_failover(|channel| {
+            let request = pdpb::ScatterRegionRequest {
+                header: scheduler.header(),
+                group: group.to_owned(),
+                regions_id: regions.iter().map(|region| region.0).collect(),
+                retry_limit: SPLIT_RETRY_LIMIT,
+                ..pdpb::ScatterRegionRequest::default()
+            };
+            async move { PdClient::new(channel).scatter_region(request).await }
+        });
+        let response = call.await?;
+        check(response.header.as_ref())?;
+        Ok(response.failed_regions_id.into_iter().map(RegionId).collect())
+    }
+
+    /// Returns whether the scheduler is still moving a region that was scattered.
+    ///
+    /// # Errors
+    /// Returns an error if the scheduler is unreachable.
+    pub async fn is_scattering(&self, region: RegionId) -> Result<bool> {
+        let scheduler = &self.inner.scheduler;
+        let call = scheduler.call_with_failover(|channel| {
+            let request =
+                pdpb::GetOperatorRequest { header: scheduler.header(), region_id: region.0 };
+            async move { PdClient::new(channel).get_operator(request).await }
+        });
+        // If the region has no operator, the response has an error in its header and no `desc`.
+        let operator = call.await?;
+        Ok(operator.desc == "scatter-region" && operator.status() == pdpb::OperatorStatus::Running)
     }
 
     /// Returns up to `limit` regions that overlap `range`, in key order. `range` is given in region
