@@ -70,6 +70,12 @@ enum Action {
         /// ID of the store to remove the replica from.
         store: u64,
     },
+    /// Move the replicas and the leader of a region to the stores that recent scattering has used
+    /// least.
+    Scatter {
+        /// ID of the region to scatter.
+        region: u64,
+    },
     /// Split a region at the given keys, or approximately in half.
     Split {
         /// ID of the region to split.
@@ -126,6 +132,7 @@ async fn request_body(global: &Global, action: Action) -> Result<Value, CliError
         Action::RemovePeer { region, store } => {
             json!({ "name": "remove-peer", "region_id": region, "store_id": store })
         }
+        Action::Scatter { region } => json!({ "name": "scatter-region", "region_id": region }),
         Action::Split { region, keys, .. } if keys.is_empty() => {
             json!({ "name": "split-region", "region_id": region, "policy": "approximate" })
         }

@@ -27,6 +27,16 @@ pub(super) async fn request(
     method: Method,
     path: &str,
 ) -> Result<Value, CliError> {
+    parse_response(&send(global, method, path).await?)
+}
+
+/// Like [`request`] with `GET`, but returns `None` if the scheduler responds with 404 Not Found.
+pub(super) async fn find(global: &Global, path: &str) -> Result<Option<Value>, CliError> {
+    let response = send(global, Method::Get, path).await?;
+    (response.status != 404).then(|| parse_response(&response)).transpose()
+}
+
+async fn send(global: &Global, method: Method, path: &str) -> Result<http::Response, CliError> {
     let (verb, body) = match &method {
         Method::Get => ("GET", String::new()),
         Method::Post(body) => ("POST", body.to_string()),
@@ -39,7 +49,7 @@ pub(super) async fn request(
         let address = host_port_for(&address, &security)?;
         let reason =
             match http::send(&security, address, &request_line, &body, global.timeout).await {
-                Ok(response) if response.status != 0 => return parse_response(&response),
+                Ok(response) if response.status != 0 => return Ok(response),
                 Ok(_) => "did not send a valid HTTP response".to_owned(),
                 Err(error) => reason(&error),
             };

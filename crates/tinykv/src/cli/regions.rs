@@ -1,14 +1,18 @@
 //! `tinykv regions`: lists regions with their key ranges, leaders, replicas and availability.
+//! `tinykv regions merge` merges two regions.
+
+mod merge;
 
 use std::{
-    collections::BTreeSet,
+    cmp::Reverse,
+    collections::BTreeMap,
     io::{self, Write as _},
 };
 
 use bytes::Bytes;
-use clap::Args;
+use clap::{Args, Subcommand};
 use client::{KeyLayout, RegionInfo};
-use serde_json::json;
+use serde_json::{Value, json};
 use types::{KeyMode, StoreId};
 
 use super::{
@@ -22,13 +26,18 @@ use super::{
 /// Arguments for `tinykv regions`.
 #[derive(Debug, Args)]
 #[command(
+    args_conflicts_with_subcommands = true,
     after_long_help = "Examples:\n  tinykv regions                        list all regions in key order\n  \
          tinykv regions user/5000              show the region that contains this key\n  tinykv \
-         regions --check down-peer      list regions with an unresponsive replica\n\n\
+         regions --check down-peer      list regions with an unresponsive replica\n  \
+         tinykv regions --hot                  list the busiest regions with their traffic\n  \
+         tinykv regions merge 42 43            merge two adjacent regions\n\n\
          The STATE column is \"serves\" if the region is available for reads and writes, and \
          \"stands still\" if it is unavailable."
 )]
 pub(super) struct RegionsArgs {
+    #[command(subcommand)]
+    action: Option<Action>,
     /// Show only the region that contains this key.
     #[arg(value_parser = parse_key)]
     key: Option<Key>,
@@ -40,13 +49,33 @@ pub(super) struct RegionsArgs {
     /// single machine failed.
     #[arg(long, value_name = "CONDITION")]
     check: Option<String>,
+    /// Show only hot regions, busiest first, with their read and write traffic per second.
+    #[arg(long)]
+    hot: bool,
     #[command(flatten)]
     scope: ScopeArgs,
 }
 
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// Merge two adjacent regions, and wait for the outcome.
+    ///
+    /// The merged region keeps the ID of the region with the lower keys.
+    Merge(merge::MergeArgs),
+}
+
+/// Regions in the format of the scheduler's HTTP API, by ID.
+type RegionsById = BTreeMap<u64, Value>;
+
+/// The fields of a region in the scheduler's HTTP API that hold its traffic per second.
+const RATES: [&str; 2] = ["read_rate", "write_rate"];
+
 /// Runs `tinykv regions`.
 pub(super) fn run(global: &Global, args: RegionsArgs) -> Result<(), CliError> {
     let text = block_on(async {
+        if let Some(Action::Merge(args)) = &args.action {
+            return merge::run(global, args).await;
+        }
         let client = args.scope.connect(global).await?;
         let layout = match args.scope.mode(&client).await? {
             KeyMode::Raw => client.layout(),
@@ -54,27 +83,45 @@ pub(super) fn run(global: &Global, args: RegionsArgs) -> Result<(), CliError> {
         };
         let matching_ids = match &args.check {
             None => None,
-            Some(condition) => {
-                let response =
-                    pd::request(global, Method::Get, &format!("regions/check/{condition}")).await?;
-                let regions = response["regions"].as_array().into_iter().flatten();
-                Some(regions.filter_map(|region| region["id"].as_u64()).collect::<BTreeSet<u64>>())
-            }
+            Some(condition) => Some(check(global, condition).await?),
         };
+        let hot = if args.hot { Some(check(global, "hot-region").await?) } else { None };
         let key = args.key.map(|Key(key)| layout.region_key(&layout.request_key(key)));
         let mut snapshot = ClusterSnapshot::gather(global, &client).await?;
         snapshot.regions.retain(|info| {
             let region = &info.region;
             key.as_ref().is_none_or(|key| region.range.contains(key))
                 && args.store.is_none_or(|store| region.peer_on(StoreId(store)).is_some())
-                && matching_ids.as_ref().is_none_or(|ids| ids.contains(&region.id.0))
+                && matching_ids.as_ref().is_none_or(|ids| ids.contains_key(&region.id.0))
+                && hot.as_ref().is_none_or(|hot| hot.contains_key(&region.id.0))
         });
-        Ok(show(&snapshot, layout, global.output))
+        if let Some(hot) = &hot {
+            let total = |info: &RegionInfo, unit: &str| {
+                let rates = RATES.map(|rate| &hot[&info.region.id.0][rate][unit]);
+                rates.into_iter().filter_map(Value::as_u64).fold(0, u64::saturating_add)
+            };
+            let load = |info: &RegionInfo| (total(info, "queries"), total(info, "bytes"));
+            snapshot.regions.sort_by_key(|info| Reverse(load(info)));
+        }
+        Ok(show(&snapshot, hot.as_ref(), layout, global.output))
     })?;
     Ok(io::stdout().lock().write_all(text.as_bytes())?)
 }
 
-fn show(snapshot: &ClusterSnapshot, layout: KeyLayout, format: Format) -> String {
+/// Returns the regions that are in the given condition.
+async fn check(global: &Global, condition: &str) -> Result<RegionsById, CliError> {
+    let response = pd::request(global, Method::Get, &format!("regions/check/{condition}")).await?;
+    let regions = response["regions"].as_array().into_iter().flatten();
+    Ok(regions.filter_map(|region| Some((region["id"].as_u64()?, region.clone()))).collect())
+}
+
+/// Formats the regions. If `traffic` is given, it must contain all of them.
+fn show(
+    snapshot: &ClusterSnapshot,
+    traffic: Option<&RegionsById>,
+    layout: KeyLayout,
+    format: Format,
+) -> String {
     let available = snapshot.available_stores();
     let stores = |info: &RegionInfo| {
         let ids: Vec<String> =
@@ -82,21 +129,37 @@ fn show(snapshot: &ClusterSnapshot, layout: KeyLayout, format: Format) -> String
         ids.join(",")
     };
     let row = |info: &RegionInfo| {
-        vec![
+        let mut row = vec![
             info.region.id.to_string(),
             bound(&info.region.range.start, layout, "-∞"),
             bound(&info.region.range.end, layout, "∞"),
             info.leader.map_or_else(|| "none".to_owned(), |store| store.to_string()),
             stores(info),
             if is_available(info, &available) { "serves" } else { "stands still" }.to_owned(),
-        ]
+        ];
+        for rate in traffic.iter().flat_map(|all| RATES.map(|rate| &all[&info.region.id.0][rate])) {
+            let [queries, bytes] =
+                ["queries", "bytes"].map(|unit| rate[unit].as_u64().unwrap_or(0));
+            let is_table = format == Format::Table;
+            row.push(queries.to_string());
+            row.push(if is_table { output::bytes(bytes) } else { bytes.to_string() });
+        }
+        row
+    };
+    let json_line = |info: &RegionInfo| {
+        let mut object = region_object(info);
+        if let Some(all) = traffic {
+            object
+                .extend(RATES.map(|rate| (rate.to_owned(), all[&info.region.id.0][rate].clone())));
+        }
+        format!("{}\n", Value::Object(object))
     };
     match format {
-        Format::Json => snapshot.regions.iter().map(|info| region_json(info) + "\n").collect(),
+        Format::Json => snapshot.regions.iter().map(json_line).collect(),
         Format::Plain => snapshot.regions.iter().map(|info| row(info).join("\t") + "\n").collect(),
         Format::Table if snapshot.regions.is_empty() => String::new(),
         Format::Table => {
-            let columns = [
+            let mut columns = vec![
                 ("REGION", Align::Left),
                 ("START KEY", Align::Left),
                 ("END KEY", Align::Left),
@@ -104,6 +167,10 @@ fn show(snapshot: &ClusterSnapshot, layout: KeyLayout, format: Format) -> String
                 ("STORES", Align::Left),
                 ("STATE", Align::Left),
             ];
+            if traffic.is_some() {
+                let rates = ["READS/S", "READ BYTES/S", "WRITES/S", "WRITTEN BYTES/S"];
+                columns.extend(rates.map(|name| (name, Align::Right)));
+            }
             table(&columns, snapshot.regions.iter().map(row))
         }
     }
@@ -137,6 +204,10 @@ pub(super) fn region_text(info: &RegionInfo, layout: KeyLayout) -> String {
 
 /// Formats a region as a JSON object. The boundaries stay in their encoded form.
 pub(super) fn region_json(info: &RegionInfo) -> String {
+    Value::Object(region_object(info)).to_string()
+}
+
+fn region_object(info: &RegionInfo) -> serde_json::Map<String, Value> {
     let region = &info.region;
     let mut object = serde_json::Map::new();
     object.insert("id".to_owned(), region.id.0.into());
@@ -146,7 +217,7 @@ pub(super) fn region_json(info: &RegionInfo) -> String {
     object.insert("stores".to_owned(), region.peers.iter().map(|peer| peer.store_id.0).collect());
     object.insert("conf_ver".to_owned(), region.epoch.conf_ver.into());
     object.insert("version".to_owned(), region.epoch.version.into());
-    serde_json::Value::Object(object).to_string()
+    object
 }
 
 #[cfg(test)]
