@@ -25,6 +25,8 @@
 pub mod backoff;
 pub mod call;
 pub mod error;
+#[cfg(feature = "grpc")]
+mod gc_barrier;
 pub mod key_mode;
 pub mod keyspace;
 mod mutants;

@@ -12,6 +12,8 @@
 //! expire them. A *client barrier* protects the open transactions of one tinykv client. The *other
 //! collector* entry records that a client such as TiDB runs its own GC.
 
+mod client_barrier;
+
 use std::time::Duration;
 
 use types::{Bytes, TimeStamp};

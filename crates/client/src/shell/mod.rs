@@ -7,6 +7,7 @@
 //! | `txn.rs` | [`TxnClient`], the transactional API |
 //! | `export.rs` | region exports for backups |
 //! | `gc.rs` | one round of MVCC garbage collection |
+//! | `gc_barrier.rs` | protecting open transactions from garbage collection |
 //! | `keyspace.rs` | selecting, listing and creating keyspaces |
 //! | `cluster.rs` | cluster metadata: scheduler members, stores and regions |
 //! | `scheduler.rs` | the scheduler's RPCs, member discovery and error conversion |
@@ -34,6 +35,7 @@ pub mod dial;
 mod export;
 mod failover;
 pub mod gc;
+mod gc_barrier;
 pub mod http;
 mod keyspace;
 mod liveness;
@@ -79,6 +81,7 @@ pub use raw::RawClient;
 pub use txn::{Snapshot, Transaction, TxnClient};
 
 use connections::Connections;
+use gc_barrier::BarrierKeeper;
 use keyspace::Scope;
 use scheduler::Scheduler;
 use tso::TimestampOracle;
@@ -143,6 +146,7 @@ pub struct Client {
 struct Inner {
     scheduler: Arc<Scheduler>,
     timestamps: TimestampOracle,
+    gc_barrier: Arc<BarrierKeeper>,
     connections: Connections,
     /// The region cache. Locked for one step of a call, never across I/O.
     routes: Mutex<RegionCache>,
@@ -189,6 +193,7 @@ impl Client {
         };
         let inner = Inner {
             timestamps: TimestampOracle::new(Arc::clone(&scheduler)),
+            gc_barrier: BarrierKeeper::new(Arc::clone(&scheduler)),
             scheduler,
             connections: Connections::new(
                 options.connections_per_store,

@@ -314,6 +314,19 @@ impl Scheduler {
         Scheduler { cluster_id: OnceCell::from(id), ..self }
     }
 
+    /// Returns a client for the same scheduler that opens its own connections, for use on another
+    /// runtime.
+    pub(super) fn detached(&self) -> Scheduler {
+        let members = Members { configured: self.in_order(), ..Members::default() };
+        Scheduler {
+            cluster_id: self.cluster_id.clone(),
+            api_mode: self.api_mode.clone(),
+            timeout: self.timeout,
+            security: self.security.clone(),
+            members: Mutex::new(members),
+        }
+    }
+
     /// Returns the cluster ID, or 0 if it is not known yet.
     pub fn cluster_id(&self) -> ClusterId {
         self.cluster_id.get().copied().unwrap_or_default()

@@ -9,7 +9,7 @@ use proto::pdpb;
 use tokio::task::JoinHandle;
 use types::{Bytes, KeyRange, TimeStamp};
 
-use super::Client;
+use super::{Client, gc_barrier::Protection};
 use crate::{
     CallOptions, Direction, Error, Pair, Request, Response, Result,
     txn::{
@@ -148,15 +148,20 @@ impl TxnClient {
     async fn begin_with(&self, locking: Locking) -> Result<Transaction> {
         let start_ts = self.client.timestamp().await?;
         let core = Core::new(start_ts, locking, self.mode, self.now());
-        Ok(Transaction { txns: self.clone(), core, heart_beat: None })
+        let _protection = self.client.inner.gc_barrier.protect(start_ts);
+        Ok(Transaction { txns: self.clone(), core, heart_beat: None, _protection })
     }
 
     /// Returns a read-only snapshot of the data committed at or before `version`.
     ///
+    /// Within a second, the snapshot starts to hold garbage collection (GC) back. It does so until
+    /// the snapshot and all its clones are dropped.
+    ///
     /// If `version` is below the GC safe point, reads may fail or miss data. If `version` is in the
     /// future, a read forces later async commits to use a commit timestamp above `version`.
     pub fn snapshot(&self, version: TimeStamp) -> Snapshot {
-        Snapshot { txns: self.clone(), version }
+        let _protection = Arc::new(self.client.inner.gc_barrier.protect(version));
+        Snapshot { txns: self.clone(), version, _protection }
     }
 
     /// Fetches a timestamp from the TSO, for example to take a [`snapshot`](TxnClient::snapshot) of
@@ -245,6 +250,7 @@ fn into_txn_response(response: Response) -> Result<TxnResponse> {
 pub struct Snapshot {
     txns: TxnClient,
     version: TimeStamp,
+    _protection: Arc<Protection>,
 }
 
 impl Snapshot {
@@ -315,7 +321,7 @@ fn in_order(keys: &[Bytes], mut found: Vec<Pair>) -> Vec<Pair> {
     keys.iter().filter_map(pair).collect()
 }
 
-/// An active transaction.
+/// An active transaction. It holds garbage collection back for as long as it is open.
 ///
 /// Dropping a transaction without calling [`Transaction::commit`] or [`Transaction::rollback`]
 /// discards its writes. Any pessimistic locks remain until their TTL expires and another client
@@ -326,6 +332,7 @@ pub struct Transaction {
     core: Core,
     /// The task that extends the TTL of the transaction's pessimistic locks.
     heart_beat: Option<JoinHandle<()>>,
+    _protection: Protection,
 }
 
 impl Drop for Transaction {

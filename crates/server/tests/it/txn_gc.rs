@@ -2,6 +2,7 @@
 //! result.
 
 mod automatic;
+mod open_transactions;
 
 use std::time::Duration;
 

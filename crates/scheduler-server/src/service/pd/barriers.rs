@@ -10,12 +10,15 @@
 //! GC. This design needs no change to the scheduler's log format: older schedulers replicate and
 //! expire owner records like any other barrier.
 
+use std::time::Duration;
+
+use proto::internal::{HoldVersionsRequest, HoldVersionsResponse};
 use rpc::{auth::Role, net::acceptor::Caller};
 use scheduler::{Error, Now, Response, Scheduler, ServiceSafePoint};
 use tonic::{Request, Status};
 use types::{Code, TimeStamp, limits::SERVICE_ID_BYTES_MAX};
 
-use super::PdService;
+use super::{PdService, status};
 
 /// The service ID under which older clients advance the txn safe point.
 pub(super) const GC_WORKER: &[u8] = b"gc_worker";
@@ -27,6 +30,10 @@ const OWNER_RECORD: &str = "tinykv-owner/";
 
 /// The ID prefix of the GC barriers that are created by backups.
 const BACKUP: &[u8] = b"tinykv-backup-";
+
+/// The maximum age of the client barrier of a caller that may not set ordinary barriers. Such a
+/// caller can delay GC by this much, but cannot stop it.
+const RESTRICTED_AGE_MAX: Duration = Duration::from_secs(48 * 3600);
 
 /// Returns true if `barrier` is an owner record, which exists only to store the owner of another
 /// barrier. Owner records are hidden from the barrier lists that clients see.
@@ -56,6 +63,27 @@ pub(super) struct BarrierChange<'a> {
 }
 
 impl PdService {
+    /// Sets or removes the barrier that protects a client's open transactions.
+    pub(crate) async fn on_hold_versions(
+        &self,
+        request: Request<HoldVersionsRequest>,
+    ) -> Result<HoldVersionsResponse, Status> {
+        let (caller, request) = (request.extensions().get::<Caller>(), request.get_ref());
+        self.check_cluster(request.cluster_id)?;
+        let is_restricted =
+            |caller: &Caller| !caller.has_role(Role::Write) || caller.scope().is_some();
+        let age_max =
+            if caller.is_some_and(is_restricted) { RESTRICTED_AGE_MAX } else { Duration::MAX };
+        let client = (caller.and_then(Caller::name).unwrap_or_default(), request.client_id);
+        let set = self.scheduler.run(|scheduler, now| {
+            scheduler.set_client_barrier(now, client, request.oldest_ts.map(TimeStamp), age_max)
+        });
+        Ok(HoldVersionsResponse {
+            protectable_min_ts: set.await.map_err(status)?.0,
+            ttl_seconds: Scheduler::CLIENT_BARRIER_TTL_SECONDS,
+        })
+    }
+
     /// Checks that the caller may make `change` to a GC barrier. If so, calls `apply` to make the
     /// change, and then records the barrier's owner. `apply` is passed the TTL to use, which may be
     /// longer than the requested TTL.

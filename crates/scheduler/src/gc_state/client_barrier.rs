@@ -1,0 +1,143 @@
+//! Client barriers, which protect the open transactions and snapshots of tinykv's own client.
+//!
+//! Every role may set a client barrier, so the scheduler bounds their cost. It chooses the ID and
+//! the TTL, limits the number of barriers, and can limit their age.
+
+use std::time::Duration;
+
+use types::{
+    TimeStamp,
+    limits::{SERVICE_ID_BYTES_MAX, SERVICE_SAFE_POINTS_MAX},
+};
+
+use crate::{Now, Response, Result, Scheduler, ServiceSafePoint};
+
+/// The number of clients that get a barrier of their own. Further clients share barriers, which
+/// leaves most service safe points for backups and other services.
+const OWN_BARRIERS_MAX: usize = SERVICE_SAFE_POINTS_MAX / 4;
+
+impl Scheduler {
+    /// The TTL of a client barrier. It is longer than a scheduler election.
+    pub const CLIENT_BARRIER_TTL_SECONDS: u64 = 15;
+
+    /// Sets the barrier of a client so that it protects `oldest_ts`, or removes the barrier if
+    /// `oldest_ts` is `None`. `client` holds the client's certificate name and its random ID.
+    ///
+    /// Returns the lowest timestamp that can still be protected, which is limited by the txn safe
+    /// point and by `age_max`. The barrier is never set below that timestamp.
+    ///
+    /// # Errors
+    /// Returns the same errors as `update_service_safe_point`.
+    pub fn set_client_barrier(
+        &mut self,
+        now: Now,
+        client: (&str, u64),
+        oldest_ts: Option<TimeStamp>,
+        age_max: Duration,
+    ) -> Result<Response<TimeStamp>> {
+        let now_seconds = self.expire_service_safe_points(now);
+        let oldest_allowed_ms = now_seconds.saturating_sub(age_max.as_secs()) * 1000;
+        let protectable_min =
+            self.safe_points.txn(now_seconds).max(TimeStamp::compose(oldest_allowed_ms, 0));
+        let mut id = barrier_id(client);
+        let Some(oldest_ts) = oldest_ts else {
+            let after = self.update_service_safe_point(now, &id, 0, TimeStamp::ZERO)?.after;
+            return Ok(Response { value: protectable_min, after });
+        };
+        // A transaction can write only if its start timestamp is strictly above the safe point.
+        let mut barrier_ts = TimeStamp(oldest_ts.0.saturating_sub(1)).max(protectable_min);
+        let services = &self.safe_points.services;
+        let prefix = ServiceSafePoint::CLIENT_PREFIX;
+        let count = || services.keys().filter(|id| id.starts_with(prefix.as_bytes())).count();
+        if !services.contains_key(&id[..]) && OWN_BARRIERS_MAX <= count() {
+            // A shared barrier only moves backwards, so each period uses a new one.
+            let period = now_seconds / Self::CLIENT_BARRIER_TTL_SECONDS;
+            id = format!("{prefix}shared-{period}").into_bytes();
+            barrier_ts = services
+                .get(&id[..])
+                .map_or(barrier_ts, |shared| barrier_ts.min(shared.safe_point));
+        }
+        let ttl_seconds = Self::CLIENT_BARRIER_TTL_SECONDS.cast_signed();
+        let after = self.update_service_safe_point(now, &id, ttl_seconds, barrier_ts)?.after;
+        Ok(Response { value: protectable_min, after })
+    }
+}
+
+/// Returns the ID of a client's own barrier. The ID contains the certificate name, so a caller
+/// cannot change the barrier of another name.
+fn barrier_id((name, client_id): (&str, u64)) -> Vec<u8> {
+    let id = format!("{}{client_id:016x}/{name}", ServiceSafePoint::CLIENT_PREFIX);
+    id.strip_suffix('/').unwrap_or(&id).bytes().take(SERVICE_ID_BYTES_MAX).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use types::{ApiMode, ClusterId, StoreId};
+
+    use super::*;
+    use crate::Store;
+
+    const START_SECONDS: u64 = 1_763_800_000;
+
+    fn at(seconds: u64) -> Now {
+        Now { monotonic: Duration::from_secs(seconds), wall_ms: (START_SECONDS + seconds) * 1000 }
+    }
+
+    fn ts(seconds: u64) -> TimeStamp {
+        TimeStamp::compose(at(seconds).wall_ms, 1)
+    }
+
+    fn just_before(ts: TimeStamp) -> TimeStamp {
+        TimeStamp(ts.0 - 1)
+    }
+
+    fn bootstrapped() -> Scheduler {
+        let mut scheduler = Scheduler::new(ClusterId(1), ApiMode::V1);
+        let store = Store { id: StoreId(1), address: "host:1".to_owned(), ..Store::default() };
+        let _ = scheduler.bootstrap(store, Vec::new(), ApiMode::V1).unwrap();
+        scheduler
+    }
+
+    fn hold(scheduler: &mut Scheduler, seconds: u64, client: (&str, u64), ts: Option<TimeStamp>) {
+        let _ = scheduler.set_client_barrier(at(seconds), client, ts, Duration::MAX).unwrap();
+    }
+
+    /// Advances the txn safe point as far as possible, and returns it.
+    fn advance(scheduler: &mut Scheduler, seconds: u64) -> TimeStamp {
+        scheduler.advance_txn_safe_point(at(seconds), ts(seconds)).unwrap().value.new
+    }
+
+    #[test]
+    fn barrier_holds_until_its_owner_removes_it_or_it_expires() {
+        let mut scheduler = bootstrapped();
+        hold(&mut scheduler, 10, ("app", 1), Some(ts(5)));
+        hold(&mut scheduler, 10, ("crashed", 2), Some(ts(7)));
+        hold(&mut scheduler, 10, ("other", 1), None);
+        assert_eq!(advance(&mut scheduler, 11), just_before(ts(5)));
+        hold(&mut scheduler, 12, ("app", 1), None);
+        assert_eq!(advance(&mut scheduler, 25), just_before(ts(7)));
+        assert_eq!(advance(&mut scheduler, 26), ts(26));
+    }
+
+    #[test]
+    fn age_limit_lets_gc_advance_despite_renewals() {
+        let mut scheduler = bootstrapped();
+        for seconds in (100..1000).step_by(10) {
+            let age_max = Duration::from_secs(60);
+            let set = scheduler.set_client_barrier(at(seconds), ("r", 1), Some(ts(0)), age_max);
+            assert_eq!(set.unwrap().value, just_before(ts(seconds - 60)));
+            assert_eq!(advance(&mut scheduler, seconds), just_before(ts(seconds - 60)));
+        }
+    }
+
+    #[test]
+    fn many_clients_are_protected_by_a_bounded_number_of_barriers() {
+        let mut scheduler = bootstrapped();
+        for client in 0..2 * SERVICE_SAFE_POINTS_MAX as u64 {
+            let oldest = if client == 1500 { ts(3) } else { ts(9) };
+            hold(&mut scheduler, 10, ("app", client), Some(oldest));
+        }
+        assert_eq!(scheduler.gc_state(at(10)).unwrap().value.barriers.len(), OWN_BARRIERS_MAX + 1);
+        assert_eq!(advance(&mut scheduler, 11), just_before(ts(3)));
+    }
+}

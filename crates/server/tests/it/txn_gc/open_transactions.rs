@@ -1,0 +1,121 @@
+//! Tests that the open transactions and snapshots of tinykv's own client hold GC back.
+
+use std::time::Duration;
+
+use client::{Client, Options, Security};
+use serde_json::Value;
+use server::{Roles, Server};
+use tls::authority::Purpose;
+use types::{ApiMode, Code, TimeStamp};
+
+use super::{
+    TOO_OLD,
+    automatic::{collect_quickly, connect, put, safe_point, wait_for},
+    versions,
+};
+use crate::{
+    common::{cluster_with, http},
+    encrypted::{TestCa, config, today},
+    txn::Txn,
+};
+
+/// Holds GC back at the current time, so that a slow machine has time to set the client barriers.
+async fn pause_gc(client: &Client) {
+    let (txns, ttl) = (client.txn(), Duration::from_secs(3600));
+    while !txns.set_service_safe_point("test", txns.timestamp().await.unwrap(), ttl).await.unwrap()
+    {
+    }
+}
+
+/// Waits until `clients` clients have a barrier, and then lets GC continue.
+async fn resume_gc(server: &Server, client: &Client, clients: usize) -> Value {
+    let state = wait_for(server, |state| barriers(state).len() == clients).await;
+    client.txn().remove_service_safe_point("test").await.unwrap();
+    state
+}
+
+fn barriers(state: &Value) -> &[Value] {
+    state["transactions"].as_array().unwrap()
+}
+
+/// Waits until GC has advanced as far as a transaction at `start_ts` allows.
+async fn wait_until_held_by(server: &Server, start_ts: TimeStamp) {
+    let state = wait_for(server, |state| start_ts.0 - 1 <= safe_point(state).0).await;
+    assert!(safe_point(&state) < start_ts, "{state}");
+}
+
+#[tokio::test]
+async fn long_transaction_survives_gc_and_a_leader_change() {
+    let server = cluster_with(ApiMode::V1, |config| {
+        collect_quickly(config);
+        config.node.schedulers = 3;
+    })
+    .await;
+    let client = connect(&server).await;
+    pause_gc(&client).await;
+    put(&client, "a", "1").await;
+    let seen = put(&client, "a", "2").await;
+    let mut long = client.txn().begin_pessimistic().await.unwrap();
+    long.put("locked", "1").await.unwrap();
+    let snapshot = client.txn().snapshot(client.timestamp().await.unwrap());
+    let last = put(&client, "a", "3").await;
+    let mut store = Txn::at(&server, b"a").await;
+    resume_gc(&server, &client, 1).await;
+    while http(server.ready().scheduler, "POST", "/pd/api/v1/leader/resign", "").await.0 != 200 {}
+    wait_for(&server, |state| state["last_round"].is_object()).await;
+    wait_until_held_by(&server, long.start_ts()).await;
+
+    while versions(&mut store, "a").await != [last.0, seen.0] {}
+    assert_eq!(long.get("a").await, Ok(Some("2".into())));
+    long.put("b", "1").await.unwrap();
+    long.commit().await.unwrap();
+    assert_eq!(snapshot.get("a").await, Ok(Some("2".into())));
+
+    drop(snapshot);
+    while versions(&mut store, "a").await != [last.0] {}
+    // A snapshot that is opened too late fails, and does not block GC.
+    let expired = client.txn().snapshot(seen);
+    assert!(expired.get("a").await.unwrap_err().to_string().contains(TOO_OLD));
+    let later = put(&client, "a", "4").await;
+    wait_for(&server, |state| later < safe_point(state)).await;
+}
+
+#[tokio::test]
+async fn every_role_holds_gc_back_with_tls_and_keyspaces() {
+    let (test_ca, mut settings) = (TestCa::new(), config());
+    collect_quickly(&mut settings);
+    test_ca.enable_tls(&mut settings);
+    settings.security.roles_path = test_ca.dir().join("roles.toml");
+    let roles = "node = 'peer'\nreader = 'read'\nwriter = 'write'\nlimited = 'write orders/'\n";
+    std::fs::write(&settings.security.roles_path, roles).unwrap();
+    let server = Server::start(settings, Roles::ALL).await.unwrap();
+    let admin = connect(&server).await;
+    admin.create_keyspace(&client::Keyspace::new(7, "shop")).await.unwrap();
+    let admin = admin.with_keyspace("shop").await.unwrap();
+    pause_gc(&admin).await;
+
+    let mut open = Vec::new();
+    for name in ["reader", "limited", "writer"] {
+        let security = Security::open(test_ca.issue(name, Purpose::Client, today())).unwrap();
+        let endpoint = server.ready().scheduler.unwrap().to_string();
+        let client = Client::with_security([endpoint], Options::default(), security).await.unwrap();
+        let client = client.with_keyspace("shop").await.unwrap();
+        put(&admin, "orders/1", name).await;
+        open.push((name, client.txn().begin().await.unwrap(), client));
+    }
+    let last = put(&admin, "orders/1", "last").await;
+    let state = resume_gc(&server, &admin, open.len()).await;
+
+    // A writer can neither remove a client barrier nor run a round.
+    let (writer, barrier) = (&open[2].2, barriers(&state)[0]["service_id"].as_str().unwrap());
+    let removed = writer.txn().remove_service_safe_point(barrier).await;
+    assert_eq!(removed.unwrap_err().code(), Code::RoleMissing);
+    let round = writer.collect_garbage(Duration::from_secs(1)).await;
+    assert_eq!(round.unwrap_err().code(), Code::RoleMissing);
+
+    for (name, txn, _) in open {
+        wait_until_held_by(&server, txn.start_ts()).await;
+        assert_eq!(txn.get("orders/1").await, Ok(Some(name.into())));
+    }
+    wait_for(&server, |state| last < safe_point(state)).await;
+}
