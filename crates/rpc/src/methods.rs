@@ -142,7 +142,7 @@ const OTHER_METHODS: &[(&str, Role, &str)] = &[
     ("etcdserverpb.KV", Admin, "Put DeleteRange Txn"),
     ("etcdserverpb.Cluster", Read, "MemberList"),
     ("grpc.health.v1.Health", Read, "Check Watch"),
-    ("tinykv.internal.Placement", Read, "GetClusterState GetFeatureLevels"),
+    ("tinykv.internal.Placement", Read, "GetClusterState GetFeatureLevels HoldVersions"),
     ("tinykv.internal.Placement", Admin, "RaiseFeatureLevel"),
     ("tinykv.internal.Placement", Peer, "ChooseApiMode LatchKeyMode ReportSeen Join Stay"),
     ("tinykv.internal.Presence", Read, "WhoIsThere"),

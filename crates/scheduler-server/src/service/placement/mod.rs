@@ -131,6 +131,13 @@ impl Placement for PlacementService {
         self.on_stay(request.into_inner()).await.map(Response::new)
     }
 
+    async fn hold_versions(
+        &self,
+        request: Request<internal::HoldVersionsRequest>,
+    ) -> Result<Response<internal::HoldVersionsResponse>, Status> {
+        self.pd.on_hold_versions(request).await.map(Response::new)
+    }
+
     async fn get_feature_levels(
         &self,
         request: Request<internal::GetFeatureLevelsRequest>,
