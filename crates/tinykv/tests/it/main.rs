@@ -14,6 +14,7 @@ mod crash;
 mod encrypted;
 mod exchange;
 mod former_names;
+mod gc;
 mod operations;
 mod processes;
 mod readme;

@@ -8,7 +8,7 @@ use super::{page::Section, site::Site};
 use crate::processes::{Running, TINYKV, block_on, output};
 
 /// Creates a GC barrier with the name of a backup's barrier, and removes the barrier with the
-/// manual's command.
+/// manual's command. Also runs the manual's GC commands.
 pub(super) fn remove_gc_barrier(section: &Section, site: &mut Site) {
     let name = "tinykv-backup-20200101-020000-000";
     block_on(async {
@@ -21,6 +21,9 @@ pub(super) fn remove_gc_barrier(section: &Section, site: &mut Site) {
         );
     });
     assert!(site.ok("tinykv barriers -o plain").starts_with(name));
+    assert!(site.ok(section.command("tinykv gc status")).contains(name));
+    let round = site.ok(section.command("tinykv gc --life-time"));
+    assert!(round.contains("GC safe point") || round.contains("nothing to collect"), "{round}");
     site.ok(&section.command("tinykv barriers remove").replace("NAME", name));
     assert_eq!(site.ok("tinykv barriers"), "");
 }
