@@ -26,6 +26,10 @@ use crate::{
     peer::Peer,
 };
 
+/// The number of stale checks for which a source stays pinned after the recovery of its target.
+/// With the default settings this is a minute, and the source's recovery follows within seconds.
+const RECOVERY_PIN_CHECKS: u64 = 20;
+
 /// The merges in which this store's regions take part.
 #[derive(Debug, Default)]
 pub(crate) struct Merger {
@@ -36,6 +40,10 @@ pub(crate) struct Merger {
     pauses: BTreeMap<RegionId, Pause>,
     /// The acknowledgements that leaders have requested from this store, by source.
     checks: BTreeMap<RegionId, Check>,
+    /// The sources whose target was recovered without them, each with its epoch and the tick of the
+    /// recovery. The merge may have been committed on the lost stores. The scheduler then shows the
+    /// source as absorbed, although this store has the last copy of its keys.
+    left_by_recovery: BTreeMap<RegionId, (RegionEpoch, u64)>,
 }
 
 /// A region's part in a pending merge.
@@ -106,7 +114,15 @@ impl Merger {
                 self.pending.remove(&region_id);
                 self.pending.remove(&source.id);
             }
-            Effect::Destroyed | Effect::Recovered { .. } => _ = self.pending.remove(&region_id),
+            Effect::Destroyed => _ = self.pending.remove(&region_id),
+            Effect::Recovered { .. } => {
+                let ended = self.pending.remove(&region_id);
+                if let Some(source) = ended.as_ref().and_then(|ended| ended.state.source())
+                    && !mutant!("recovery_unpins_source")
+                {
+                    self.left_by_recovery.insert(source.id, (source.epoch, now));
+                }
+            }
             Effect::ConfChange { .. } | Effect::Split { .. } | Effect::CompactLog { .. } => {}
         }
     }
@@ -125,10 +141,18 @@ impl Merger {
         })
     }
 
-    /// Returns whether a target on this store may still need the data of `region`. Only that target
-    /// may remove such a region after the merge.
+    /// Returns the target on this store that waits to absorb `region`, if any.
+    fn target_of(&self, region: &Region) -> Option<RegionId> {
+        let mut merges = self.merges();
+        let found = merges.find(|(_, it)| it.id == region.id && it.epoch == region.epoch);
+        found.map(|(id, _)| id.target)
+    }
+
+    /// Returns whether a target on this store or unsafe recovery may still need the data of
+    /// `region`. A newer region with the same keys does not destroy a pinned region.
     pub(super) fn is_pinned(&self, region: &Region) -> bool {
-        self.merges().any(|(_, source)| source.id == region.id && source.epoch == region.epoch)
+        self.target_of(region).is_some()
+            || self.left_by_recovery.get(&region.id).is_some_and(|(at, _)| *at == region.epoch)
     }
 
     /// Returns whether the region's leader must not append entries, so that it can be sealed.
@@ -174,6 +198,8 @@ impl Merger {
         }
         let timeout = cx.config.merge_pause_ticks;
         self.checks.retain(|_, check| cx.ticks <= check.requested_at + timeout);
+        let timeout = RECOVERY_PIN_CHECKS * u64::from(cx.config.stale_ticks);
+        self.left_by_recovery.retain(|_, (_, since)| cx.ticks <= *since + timeout);
     }
 
     /// Notes the merges whose source can no longer be sealed, according to a region from the
