@@ -81,6 +81,12 @@ impl<A> Store<A> {
                  removed";
             return Ok(Err(peer.busy(reason).into()));
         }
+        if let Some(first) = self.target_to_recover_first(&peer.region) {
+            let reason = format!(
+                "cannot force leader: region {first} may absorb this region, so recover it first"
+            );
+            return Ok(Err(peer.busy(&reason).into()));
+        }
         sometimes!("store: force leader recovers a region without a quorum");
         // Rewrite the hard state only to obtain a log ticket. Once that ticket is durable, all
         // earlier log writes are durable too.

@@ -16,7 +16,7 @@ use types::{
     marks::{mutant, sometimes},
 };
 
-use super::{AfterSync, Context, Output, RequestKind, hibernate::Hibernator};
+use super::{AfterSync, Context, Output, RequestKind, Store, hibernate::Hibernator};
 use crate::{
     admin::merge::{MergeCommand, supersedes},
     apply::Effect,
@@ -407,6 +407,18 @@ impl Merger {
             self.pending.entry(id.target).and_modify(|pending| pending.proposed_term = term);
             cx.dirty.push(id.target);
         }
+    }
+}
+
+impl<A> Store<A> {
+    /// Returns the target that must be recovered before `source`, if any. The log of a target
+    /// without a leader may hold a `Commit`, which stops the store if the source has changed.
+    pub(crate) fn target_to_recover_first(&self, source: &Region) -> Option<RegionId> {
+        let is_leaderless = |target: &RegionId| {
+            self.cx.peers.get(target).is_none_or(|peer| peer.node.role().leader == 0)
+        };
+        let target = self.merger.target_of(source).filter(is_leaderless);
+        target.filter(|_| !mutant!("source_is_recovered_first"))
     }
 }
 
