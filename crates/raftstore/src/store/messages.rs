@@ -269,6 +269,9 @@ impl<A> Store<A> {
         // ignore the snapshot, and the target then needs the source to apply its log.
         let source = self.merger.state(region_id).and_then(MergeState::source);
         let absorbed = source.filter(|source| supersedes(&region, source)).map(|source| source.id);
+        if let Some(source) = absorbed.filter(|_| mutant!("snapshot_destroys_source_on_receipt")) {
+            self.destroy(source);
+        }
         self.regions.try_reserve_snapshot(region_id, &region.range, absorbed, limit)
     }
 

@@ -297,6 +297,19 @@ impl Cluster {
         self.stopped.insert(id, (fs, engine));
     }
 
+    /// Like [`Cluster::crash`], but the engine keeps exactly the first `batches` of its unsynced
+    /// writes.
+    pub fn crash_keeping(&mut self, id: StoreId, batches: usize) {
+        let Some(node) = self.nodes.remove(&id) else { return };
+        let unsynced = node.engine.unsynced();
+        assert!(batches <= unsynced, "store {id} has only {unsynced} unsynced writes");
+        // The engine uses its first random number as the number of surviving writes.
+        let is_match = |seed: &u64| Rng::new(*seed).range(0..=unsynced as u64) == batches as u64;
+        let mut rng = Rng::new((0..u64::MAX).find(is_match).unwrap());
+        let engine = Arc::new(node.engine.crash(&mut rng));
+        self.stopped.insert(id, (node.fs.crash(&mut self.rng), engine));
+    }
+
     /// Resets a stopped store's engine to its bootstrap state, to simulate the loss of durable
     /// data.
     pub fn lose_engine(&mut self, id: StoreId, first: &Region) {
@@ -465,8 +478,14 @@ impl Cluster {
                         "{token:?} received two responses"
                     );
                 }
-                Output::View(view) => drop(node.views.insert(view.region.id, *view)),
-                Output::Lease { .. } | Output::PeerStopped { .. } => {}
+                Output::View(view) => {
+                    node.resolved.entry(view.region.id).and_modify(|ts| *ts = view.resolved_ts);
+                    node.views.insert(view.region.id, *view);
+                }
+                Output::Lease { region_id, lease } => {
+                    node.views.entry(region_id).and_modify(|view| view.lease = lease);
+                }
+                Output::PeerStopped { .. } => {}
                 Output::Report(report) => {
                     self.reported += 1;
                     self.reports.insert(report.region.id, *report);

@@ -9,6 +9,7 @@ mod force_leader;
 mod hibernate;
 mod ids;
 mod log_gc;
+mod merge;
 mod project2b;
 mod project2c;
 mod project3b;

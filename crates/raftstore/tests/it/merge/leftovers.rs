@@ -1,0 +1,139 @@
+//! Replicas of the source that outlive the merge. A store keeps such a replica while its target
+//! needs the data, and destroys the replica afterwards.
+
+use super::{FIRST, Pair, SECOND, SPARE, THIRD, check};
+use crate::common::{must_put, ticks};
+
+/// cockroach#31842: the right replica was collected while the left replica still needed it.
+/// Invariant 4: the scheduler's state does not destroy a pinned source.
+#[test]
+fn pinned_source_outlives_the_scheduler_report() {
+    check(&["pinned_source_is_destroyed"], |seed| {
+        let mut pair = Pair::new(seed);
+        pair.commit_without_third();
+        pair.until("the source asks the scheduler", |pair| {
+            pair.fetched_regions.contains(&(THIRD, pair.source.id))
+        });
+        let merged = pair.region("x");
+        pair.region_fetched(THIRD, merged);
+        pair.clear_filters();
+        pair.expect_merged("old");
+    });
+}
+
+/// Invariant 4: messages from a later split at the same key do not destroy a pinned source.
+#[test]
+fn pinned_source_outlives_messages_from_its_successor() {
+    check(&["pinned_source_is_destroyed"], |seed| {
+        let mut pair = Pair::new(seed);
+        pair.commit_without_third();
+        pair.split("m");
+        must_put(&mut pair, "y", "new");
+        pair.clear_filters();
+        pair.settle();
+        assert!(!pair.has_peer(THIRD, pair.source.id));
+        assert_eq!(pair.stored(THIRD, "x").as_deref(), Some("old"));
+    });
+}
+
+/// Leaves the sealed source on the third store without a pending merge. That store's target
+/// installs a snapshot from after a split at the source's start key. The new right region cannot
+/// reach the third store until the filters are cleared.
+fn orphan_on_third(seed: u64) -> Pair {
+    let mut pair = Pair::new(seed);
+    pair.commit_without_third();
+    let (left, right) = pair.split("m");
+    must_put(&mut pair, "x", "new");
+    pair.compact_past("b", THIRD);
+    pair.clear_filters();
+    pair.block(right.id, THIRD);
+    pair.until("the snapshot is installed", |pair| !pair.is_merging(THIRD));
+    assert!(pair.is_sealed(THIRD));
+    pair.target = left;
+    pair
+}
+
+/// Invariant 5: a newer region with the orphan's start key destroys the orphan.
+#[test]
+fn orphan_gives_way_to_its_successor() {
+    check(&["superseded_peer_is_kept"], |seed| {
+        let mut pair = orphan_on_third(seed);
+        pair.clear_filters();
+        pair.settle();
+        assert_eq!(pair.stored(THIRD, "x").as_deref(), Some("new"));
+    });
+}
+
+#[test]
+fn seal_of_an_earlier_merge_does_not_count() {
+    check(&[], |seed| {
+        let mut pair = orphan_on_third(seed);
+        pair.lead("a", THIRD);
+        pair.begin();
+        pair.until("the merge ends", |pair| !pair.is_merging(THIRD));
+        pair.clear_filters();
+        pair.settle();
+        assert_eq!(pair.region("a"), pair.target);
+        assert_eq!(pair.stored(THIRD, "x").as_deref(), Some("new"));
+    });
+}
+
+/// Invariant 5: the scheduler's state destroys a source whose target has left the store.
+#[test]
+fn orphan_of_a_removed_target_is_destroyed() {
+    check(&["superseded_peer_is_kept"], |seed| {
+        let mut pair = Pair::new(seed);
+        pair.commit_without_third();
+        let moved = pair.remove_peer("a", THIRD);
+        pair.region_fetched(THIRD, moved.clone());
+        pair.until("the target is destroyed", |pair| !pair.is_merging(THIRD));
+        pair.fetched_regions.clear();
+        pair.until("the source asks the scheduler", |pair| {
+            pair.fetched_regions.contains(&(THIRD, pair.source.id))
+        });
+        pair.region_fetched(THIRD, moved);
+        ticks(&mut pair, 1);
+        assert_eq!(pair.nodes[&THIRD].store.peers().count(), 0);
+        assert_eq!((pair.stored(THIRD, "a"), pair.stored(THIRD, "x")), (None, None));
+    });
+}
+
+#[test]
+fn target_that_is_removed_with_a_queued_commit_takes_the_source_along() {
+    check(&[], |seed| {
+        let mut pair = Pair::new(seed);
+        pair.propose_seal();
+        pair.stalled.insert(THIRD);
+        pair.until("a quorum has merged", |pair| pair.is_merged(FIRST) && pair.is_merged(SECOND));
+        ticks(&mut pair, 3);
+        let moved = pair.remove_peer("a", THIRD);
+        pair.region_fetched(THIRD, moved);
+        assert!(!pair.has_peer(THIRD, pair.target.id) && pair.has_peer(THIRD, pair.source.id));
+        pair.stalled.clear();
+        ticks(&mut pair, 1);
+        for _ in 0..2 {
+            assert_eq!(pair.nodes[&THIRD].store.peers().count(), 0);
+            assert_eq!((pair.stored(THIRD, "a"), pair.stored(THIRD, "x")), (None, None));
+            pair.crash(THIRD);
+            pair.start(THIRD);
+        }
+    });
+}
+
+/// tikv#15919: an uninitialized peer of the source stayed forever, because no replica and no
+/// scheduler could report its removal.
+#[test]
+fn uninitialized_peer_of_the_source_expires() {
+    check(&["uninitialized_peer_waits_forever"], |seed| {
+        let mut pair = Pair::new(seed);
+        pair.fail_snapshots = true;
+        pair.add_learner("x");
+        pair.until("the peer exists", |pair| pair.has_peer(SPARE, pair.source.id));
+        pair.isolated.insert(SPARE);
+        pair.source = pair.remove_peer("x", SPARE);
+        pair.settle();
+        pair.begin();
+        pair.expect_merged("old");
+        pair.until("the peer expires", |pair| !pair.has_peer(SPARE, pair.source.id));
+    });
+}

@@ -1,0 +1,86 @@
+//! Unsafe recovery of the third store, after the other stores were lost during a merge.
+
+use raftstore::{store::RequestKind, testing::Outcome};
+use types::{KeyRange, Region, RegionEpoch, RegionError};
+
+use super::{FIRST, Pair, SECOND, THIRD, check};
+use crate::common::ticks;
+
+/// Loses the first two stores, and waits until the third store has no leaders.
+fn lose_quorum(pair: &mut Pair) {
+    for store in [FIRST, SECOND] {
+        pair.isolated.insert(store);
+        pair.crash(store);
+    }
+    ticks(pair, 20);
+}
+
+/// Makes the third store the only member of `region`. `range` is the range that recovery plans.
+fn force_leader(pair: &mut Pair, region: &Region, range: KeyRange) -> Outcome {
+    let epoch = RegionEpoch { conf_ver: region.epoch.conf_ver + 1000, version: 10 };
+    let peers = vec![*region.peer_on(THIRD).unwrap()];
+    let planned = Region { id: region.id, range, epoch, peers };
+    let token = pair.request(THIRD, region, RequestKind::ForceLeader { region: planned });
+    ticks(pair, 2);
+    pair.outcome(token)
+}
+
+/// Commits the merge on the lost stores only, and recovers the target without the source. Returns
+/// the merged region, which the scheduler still has in its cache.
+fn recover_target_without_commit(pair: &mut Pair) -> Region {
+    pair.commit_without_third();
+    let (target, merged) = (pair.target.clone(), pair.region("x"));
+    lose_quorum(pair);
+    assert_eq!(force_leader(pair, &target, KeyRange::all()), Outcome::Accepted);
+    assert_eq!(pair.region("a").range, target.range);
+    merged
+}
+
+/// tikv#12627: recovering the source first could lose data, because the target's log then committed
+/// the merge.
+#[test]
+fn target_is_recovered_before_its_source() {
+    check(&["source_is_recovered_first"], |seed| {
+        let mut pair = Pair::new(seed);
+        let (target, source) = (pair.target.clone(), pair.source.clone());
+        pair.propose_seal();
+        pair.block(target.id, SECOND);
+        let begin = pair.status(THIRD, target.id).last_index;
+        pair.until("Commit is appended", |pair| begin < pair.status(THIRD, target.id).last_index);
+        lose_quorum(&mut pair);
+        assert!(pair.is_merging(THIRD));
+
+        let too_early = force_leader(&mut pair, &source, source.range.clone());
+        assert_eq!(force_leader(&mut pair, &target, KeyRange::all()), Outcome::Accepted);
+        assert!(matches!(too_early, Outcome::Error(RegionError::ServerIsBusy { .. })));
+        assert!(pair.is_merged(THIRD) && !pair.has_peer(THIRD, source.id));
+        pair.expect_service();
+    });
+}
+
+#[test]
+fn last_copy_of_the_source_survives_until_its_recovery() {
+    check(&["recovery_unpins_source"], |seed| {
+        let mut pair = Pair::new(seed);
+        let merged = recover_target_without_commit(&mut pair);
+        pair.region_fetched(THIRD, merged);
+        let source = pair.source.clone();
+        assert_eq!(force_leader(&mut pair, &source, source.range.clone()), Outcome::Accepted);
+        pair.expect_service();
+        pair.crash(THIRD);
+        pair.start(THIRD);
+        pair.expect_service();
+        assert!(!pair.has_pending_merge());
+    });
+}
+
+#[test]
+fn source_that_recovery_skips_is_destroyed_in_the_end() {
+    let mut pair = Pair::new(1);
+    let merged = recover_target_without_commit(&mut pair);
+    let source = pair.source.id;
+    pair.run_until(1000, "the source is destroyed", |cluster| {
+        cluster.region_fetched(THIRD, merged.clone());
+        cluster.nodes[&THIRD].store.raft_status(source).is_none()
+    });
+}
