@@ -9,6 +9,7 @@ mod expiry;
 mod failing_disk;
 mod faults;
 mod golden;
+mod merge;
 mod model;
 mod project1;
 mod support;
