@@ -197,3 +197,82 @@ fn quorum_loss_and_gaps_are_detected_from_cached_regions() {
     assert!(lost(&[1, 4], &[&left_part, &right]));
     assert!(lost(&[], &[&right]), "a gap in the key range should need recovery");
 }
+
+/// Returns the target and the source of a merge on stores 1 to 3, and the merged region.
+fn merging_regions() -> (Region, Region, Region) {
+    let (target, source) =
+        (region(1, ("", "m"), (3, 2), "1 2 3"), region(2, ("m", ""), (3, 4), "1 2 3"));
+    (target, source, region(1, ("", ""), (3, 5), "1 2 3"))
+}
+
+/// tikv#12627: recovering the source first revived keys that the target's log then took over.
+#[test]
+fn merge_target_is_recovered_before_its_source() {
+    let (target, source, _) = merging_regions();
+    let mut survivor = store(1, &[(&target, (6, 9)), (&source, (6, 9))]);
+    survivor.replicas[0].absorbing = Some(source.clone());
+    let (lost, known) = (lost_stores(&[2, 3]), [target, source.clone()]);
+    let plan = plan_regions(&lost, &[survivor], &known);
+    assert_eq!(forced_leaders(&plan), [(1, 1)]);
+    assert!(plan.empty.is_empty() && plan.waiting.is_empty(), "{plan:?}");
+    let planned = &plan.force_leaders[0].region;
+    assert_eq!(planned.range, KeyRange::all(), "the target's log may commit the merge");
+    assert!(source.epoch.version < planned.epoch.version);
+
+    // The target's log committed the merge.
+    assert!(plan_regions(&lost, &[store(1, &[(planned, (7, 10))])], &known).is_complete());
+
+    // The target's log did not commit the merge.
+    let narrow = Region { range: KeyRange::new("", "m"), ..planned.clone() };
+    let plan = plan_regions(&lost, &[store(1, &[(&narrow, (7, 10)), (&source, (6, 9))])], &known);
+    assert_eq!(forced_leaders(&plan), [(2, 1)]);
+    assert_eq!(plan.force_leaders[0].region.range, source.range);
+}
+
+#[test]
+fn merge_source_waits_for_its_blocked_target() {
+    let (target, source, _) = merging_regions();
+    let mut survivor = store(1, &[(&target, (6, 9)), (&source, (6, 9))]);
+    survivor.replicas[0].absorbing = Some(source.clone());
+    survivor.replicas[0].holds = ReplicaContents::Part;
+    let plan = plan_regions(&lost_stores(&[2, 3]), &[survivor], &[target, source]);
+    assert_eq!(plan.waiting, [BlockedRegion { region: RegionId(1), stores: vec![StoreId(1)] }]);
+    assert!(plan.force_leaders.is_empty() && plan.empty.is_empty(), "{plan:?}");
+}
+
+#[test]
+fn absorbed_region_is_not_recovered() {
+    // Only store 2 has applied the merge, and the scheduler has not heard of it.
+    let five = "1 2 3 4 5";
+    let (target, source) = (region(1, ("", "m"), (5, 2), five), region(2, ("m", ""), (5, 2), five));
+    let merged = region(1, ("", ""), (5, 3), five);
+    let survivors =
+        [store(1, &[(&target, (6, 9)), (&source, (6, 9))]), store(2, &[(&merged, (6, 10))])];
+    let plan = plan_regions(&lost_stores(&[3, 4, 5]), &survivors, &[target, source]);
+    assert_eq!(forced_leaders(&plan), [(1, 2)]);
+    assert_eq!(plan.force_leaders[0].region.range, KeyRange::all());
+    assert!(plan.empty.is_empty() && plan.waiting.is_empty(), "{plan:?}");
+}
+
+#[test]
+fn orphan_is_not_recovered_while_the_merged_region_has_a_quorum() {
+    // The merged region has moved to stores that did not respond.
+    let (_, source, _) = merging_regions();
+    let moved = region(1, ("", ""), (9, 5), "4 5 6");
+    let plan = plan_regions(&lost_stores(&[2, 3]), &[store(1, &[(&source, (6, 9))])], &[moved]);
+    assert!(plan.force_leaders.is_empty() && plan.empty.is_empty(), "{plan:?}");
+    assert_eq!(plan.waiting.iter().map(|blocked| blocked.region.0).collect::<Vec<_>>(), [1]);
+}
+
+#[test]
+fn orphan_is_recovered_if_it_is_the_last_copy() {
+    let (_, source, merged) = merging_regions();
+    let survivors = [store(1, &[(&source, (6, 9))])];
+    let plan = plan_regions(&lost_stores(&[2, 3]), &survivors, std::slice::from_ref(&merged));
+    assert_eq!(forced_leaders(&plan), [(2, 1)]);
+    let recovered = &plan.force_leaders[0].region;
+    assert_eq!(recovered.range, source.range);
+    assert!(merged.epoch.version < recovered.epoch.version);
+    let range = KeyRange::new("", "m");
+    assert_eq!(plan.empty, [EmptyRegion { store: StoreId(1), range, version: 6 }]);
+}

@@ -131,6 +131,13 @@ fn exceptions() -> impl Strategy<Value = (TimeStamp, Vec<RegionId>)> {
         .prop_map(|(ts, except)| (TimeStamp(ts), except.into_iter().map(RegionId).collect()))
 }
 
+fn merge_point() -> impl Strategy<Value = MergePoint> {
+    (any::<u64>(), any::<u64>(), any::<u64>()).prop_map(|(target, index, last)| MergePoint {
+        id: MergeId { target: RegionId(target), index },
+        last,
+    })
+}
+
 fn any_message() -> impl Strategy<Value = StoreMessage> {
     let raft = (any::<u64>(), any::<u64>(), any::<u64>(), raft_body())
         .prop_map(|(from, to, term, body)| Message { from, to, term, body })
@@ -147,6 +154,8 @@ fn any_message() -> impl Strategy<Value = StoreMessage> {
             .prop_map(|(ts, regions)| StoreBody::CheckLeader { ts: TimeStamp(ts), regions }),
         1 => exceptions().prop_map(|(ts, except)| StoreBody::CheckLeaderResponse { ts, except }),
         1 => exceptions().prop_map(|(ts, except)| StoreBody::Resolved { ts, except }),
+        1 => merge_point().prop_map(StoreBody::CheckMerge),
+        1 => merge_point().prop_map(StoreBody::CheckMergeResponse),
         14 => (raft, range()).prop_map(|(message, range)| StoreBody::Raft { message, range }),
     ];
     (any::<u64>(), any_peer(), any_peer(), epoch(), body).prop_map(
