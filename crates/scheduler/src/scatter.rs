@@ -87,8 +87,12 @@ impl Scheduler {
             return Err(Error::Busy { reason: "too many regions are being scattered" });
         }
         let (stores, leader) = choose_stores(&view, &region, &counts);
-        let stays = stores.iter().all(|&store| region.region.peer_on(store).is_some())
-            && leader.is_none_or(|leader| region.is_led_by(leader));
+        let moves_peers = stores.iter().any(|&store| region.region.peer_on(store).is_none());
+        if moves_peers && stores.len() != view.max_replicas {
+            // Moving peers would hold up the repair.
+            return Err(Error::Busy { reason: "the region has the wrong number of replicas" });
+        }
+        let stays = !moves_peers && leader.is_none_or(|leader| region.is_led_by(leader));
         let change = Change::Relocate { stores: stores.clone(), leader };
         let (cause, priority) = (Cause::Scatter, Priority::Normal);
         let plan = Plan { region: id, desc: "scatter-region", cause, priority, change };

@@ -58,8 +58,10 @@ pub(super) fn keeps_traffic_balanced(
     }
     let heat = view.meters.heat(region.region.id);
     let is_harmless = |direction: Direction, from: StoreId, to: StoreId| {
+        // If the gap equalled the region's heat, the move would only swap the loads. The margin
+        // keeps noise from deciding that case.
         heat.of(direction) < HOT
-            || heat.of(direction) <= load(view, from, direction) - load(view, to, direction)
+            || heat.of(direction) / 4 * 5 <= load(view, from, direction) - load(view, to, direction)
             || mutant!("balancers_ignore_traffic")
     };
     match *change {

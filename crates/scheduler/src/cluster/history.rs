@@ -97,7 +97,12 @@ impl Cluster {
         let was_split = self.regions.get(region.id).is_none_or(|known| {
             let (old, new) = (&known.region.range, &region.range);
             let has_grown = old.start == new.start && !old.end.is_empty() && new.contains(&old.end);
-            known.region.epoch.version < region.epoch.version && !has_grown
+            // If the new end is not a known boundary, the merged region has already split again.
+            let ends_at_boundary = || {
+                let last = self.regions.overlapping(new).last();
+                last.is_some_and(|last| last.region.range.end == new.end)
+            };
+            known.region.epoch.version < region.epoch.version && !(has_grown && ends_at_boundary())
         });
         if was_split {
             self.history.split_at.insert(region.id, now);

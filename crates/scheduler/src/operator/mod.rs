@@ -356,7 +356,12 @@ impl Operator {
                 Step::LeaveJoint { peers } => *peers,
                 _ => step.conf_ver_changes(region),
             });
-            let expected_conf_changes = finished.sum::<u64>() + step.conf_ver_changes(region);
+            let current = match &self.steps[self.finished_steps..] {
+                // The leader may leave the joint configuration by itself, before the transfer.
+                [Step::TransferLeader { .. }, leave @ Step::LeaveJoint { .. }, ..] => leave,
+                _ => step,
+            };
+            let expected_conf_changes = finished.sum::<u64>() + current.conf_ver_changes(region);
             if self.initial_epoch.conf_ver + expected_conf_changes < epoch.conf_ver {
                 // Stores decline a merge by raising `conf_ver`.
                 if matches!(step, Step::Merge { .. }) {
