@@ -5,8 +5,10 @@
 
 use std::time::Duration;
 
-use scheduler::{Response, Store, StoreFilter, StoreState};
-use types::{Peer, PeerId, PeerRole, RegionId, StoreId};
+use scheduler::{
+    ClusterConfig, JoinRequest, ProbeResult, Responder, Response, Store, StoreFilter, StoreState,
+};
+use types::{FeatureLevel, Peer, PeerId, PeerRole, RegionId, StoreId};
 
 use super::{
     cluster::{Cluster, Event, MAX_STORE_DOWN_TIME, MINUTE, SECOND},
@@ -38,9 +40,22 @@ impl Cluster {
         }
     }
 
+    /// Makes one random change that leads to merges, hot-region moves or scattering.
+    pub(crate) fn maintenance(&mut self) {
+        let region = self.pick_region();
+        match self.rng.range(0..8) {
+            0..=2 => self.raise_level(),
+            3 => self.forget_size(region),
+            4..=5 => self.heat_range(region),
+            6 => self.scatter(),
+            _ => self.ask_split_of(region),
+        }
+    }
+
     /// Ends the chaos phase. Heals partitions, and adds stores until every replica can be placed.
     /// Permanently failed machines stay down.
     pub(crate) fn end_chaos(&mut self) {
+        (self.has_faults, self.last_activity) = (false, self.now);
         for machine in self.machines.values_mut() {
             machine.partitioned_until = self.now;
         }
@@ -88,7 +103,14 @@ impl Cluster {
         }
         self.use_id(id.0, format!("store {id}"));
         let store = Store { id, address: id.to_string(), ..Store::default() };
-        let _ = self.call(|core, _| core.put_store(store)).unwrap();
+        let request = JoinRequest {
+            store,
+            first_regions: Vec::new(),
+            supported_level: FeatureLevel::NEWEST,
+            registration: None,
+            probe: ProbeResult { responder: Responder::SameProcess, is_duplicate: false },
+        };
+        let _ = self.call(|core, _| core.join(request, ClusterConfig::default())).unwrap();
         self.make_durable();
         count("stores joined");
         self.start_machine(id);
@@ -96,7 +118,12 @@ impl Cluster {
 
     pub(crate) fn ask_split(&mut self) {
         let id = self.pick_region();
-        let region = self.groups[&id].info.region.clone();
+        self.ask_split_of(id);
+    }
+
+    pub(crate) fn ask_split_of(&mut self, id: RegionId) {
+        let Some(group) = self.groups.get(&id) else { return };
+        let region = group.info.region.clone();
         if REGIONS_MAX <= self.groups.len() {
             return;
         }
@@ -243,7 +270,10 @@ impl Cluster {
         for id in purged {
             let store = Store { id, address: "again".into(), ..Store::default() };
             assert!(
-                self.call(|core, _| core.put_store(store)).is_err(),
+                matches!(
+                    self.call(|core, _| core.put_store(store)),
+                    Err(scheduler::Error::StoreTombstone { .. })
+                ),
                 "tombstone store {id} was able to register again"
             );
         }

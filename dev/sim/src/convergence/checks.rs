@@ -152,10 +152,14 @@ impl Cluster {
             );
             *known = epoch;
         }
-        // This simulation has no merges, so the version of the region that contains a given key
-        // never decreases.
+        // Splits and merges both raise the version of the region that contains a given key. The
+        // start keys of regions that were merged away are still checked.
         for group in self.groups.values() {
-            let key = &group.info.region.range.start;
+            self.known_versions.entry(group.info.region.range.start.clone()).or_default();
+        }
+        for key in &self.known_versions.keys().cloned().collect::<Vec<_>>() {
+            let contains_key = |group: &&Group| group.info.region.range.contains(key);
+            let group = self.groups.values().find(contains_key).unwrap();
             let Some(found) = self.scheduler().get_region(key).unwrap().value else { continue };
             let version = found.region.epoch.version;
             assert!(
@@ -174,7 +178,16 @@ impl Cluster {
     fn check_operators(&mut self) {
         let running = self.scheduler().operators().value;
         let mut adding: BTreeMap<StoreId, usize> = BTreeMap::new();
-        for operator in &running {
+        self.check_merges(&running);
+        self.check_balancers(&running);
+        if !running.is_empty() {
+            self.last_activity = self.now;
+        }
+        if running.iter().any(|operator| operator.kinds.contains(&"hot-region")) {
+            self.last_hot_move = Some(self.now);
+        }
+        // Scatter operators may be waiting for their turn.
+        for operator in running.iter().filter(|operator| operator.desc != "scatter-region") {
             if let (0, Some(Step::AddLearner { peer })) =
                 (operator.finished_steps, operator.steps.first())
             {
@@ -305,7 +318,11 @@ impl Cluster {
         if let Some(operator) = self.scheduler().operators().value.first() {
             return Some(format!("{operator:?} is still running"));
         }
-        self.imbalance(&in_service)
+        if self.now < self.last_activity + self.merge_delay().max(self.sampling_delay()) {
+            return Some("the scheduler was active recently".to_owned());
+        }
+        let blocker = self.missing_merge().or_else(|| self.traffic_blocker(&in_service));
+        blocker.or_else(|| self.imbalance(&in_service))
     }
 
     /// Describes a peer move or leader transfer that is still needed to balance the stores. Returns
@@ -324,7 +341,8 @@ impl Cluster {
         };
         for &from in in_service {
             for &to in in_service {
-                for group in self.groups.values() {
+                // A region with traffic stays where it is if moving it would unbalance the traffic.
+                for group in self.groups.values().filter(|group| group.rates == [0; 2]) {
                     let region = &group.info.region;
                     let (on_from, on_to) = (region.peer_on(from), region.peer_on(to));
                     if on_from.is_some()

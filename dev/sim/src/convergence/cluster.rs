@@ -18,7 +18,7 @@ use types::{
     StoreId,
 };
 
-use super::{Member, group::Group};
+use super::{Member, group::Group, merges};
 use crate::{
     counts::count,
     rng::Seed,
@@ -32,7 +32,7 @@ pub(crate) const SECOND: Duration = Duration::from_secs(1);
 pub(crate) const MINUTE: Duration = Duration::from_secs(60);
 /// The time without heartbeats after which a store is considered down.
 pub(crate) const MAX_STORE_DOWN_TIME: Duration = Duration::from_secs(120);
-const MIB: u64 = 1 << 20;
+pub(crate) const MIB: u64 = 1 << 20;
 const CLUSTER: ClusterId = ClusterId(7);
 
 /// The true state of a store.
@@ -76,6 +76,9 @@ pub(crate) enum Event {
     OperatorStep(Box<DispatchedStep>),
     CatchUp(RegionId, PeerId),
     Elect(RegionId),
+    AskSplit(RegionId),
+    CancelMerge(RegionId),
+    Maintenance,
     Split(Box<Region>, SplitIds),
     SplitReport(Vec<Region>),
     Restart(StoreId),
@@ -111,6 +114,16 @@ pub(crate) struct Cluster {
     pub(crate) config: ScheduleConfig,
     /// The number of dead machines that are scheduled to restart.
     pub(super) pending_restarts: usize,
+    /// The left and right regions of the merges that were running at the last tick.
+    pub(super) running_merges: BTreeSet<(RegionId, RegionId)>,
+    /// The operators that were running at the last tick.
+    pub(super) last_running: Vec<scheduler::OperatorInfo>,
+    /// When an operator was last running, or else when the faults ended.
+    pub(super) last_activity: Duration,
+    /// When the hot-region balancer last had an operator running.
+    pub(super) last_hot_move: Option<Duration>,
+    /// Whether faults are still being injected.
+    pub(super) has_faults: bool,
     loss: f64,
     delay: Duration,
 }
@@ -145,7 +158,12 @@ impl Cluster {
             known_versions: BTreeMap::new(),
             checked: BTreeSet::new(),
             external_peers: BTreeSet::new(),
-            config,
+            config: merges::configure(config),
+            running_merges: BTreeSet::new(),
+            last_running: Vec::new(),
+            last_activity: Duration::ZERO,
+            last_hot_move: None,
+            has_faults: true,
             pending_restarts: 0,
             loss: [0.0, 0.05, 0.15][rng.range(0..3) as usize],
             delay: Duration::from_millis([10, 500, 3000][rng.range(0..3) as usize]),
@@ -218,7 +236,7 @@ impl Cluster {
     }
 
     pub(crate) fn random_size(&mut self) -> u64 {
-        self.rng.range(0..40) * MIB
+        (self.rng.range(0..40) * MIB).max(1)
     }
 
     /// Advances virtual time by `time`, handling all events that become due.
@@ -246,9 +264,10 @@ impl Cluster {
             Event::Tick => self.tick(),
             Event::SendStoreHeartbeat(id) => self.send_store_heartbeat(id),
             Event::SendRegionHeartbeat(id) => {
-                if self.groups.contains_key(&id) {
+                if let Some(group) = self.groups.get(&id) {
+                    let seconds = if group.rates == [0; 2] { 20 } else { 10 };
                     self.send_region_heartbeat(id);
-                    self.after(20 * SECOND, Event::SendRegionHeartbeat(id));
+                    self.after(seconds * SECOND, Event::SendRegionHeartbeat(id));
                 }
             }
             Event::StreamClosed(id) => {
@@ -268,6 +287,13 @@ impl Cluster {
             Event::OperatorStep(step) => self.execute(&step),
             Event::CatchUp(region, peer) => self.catch_up(region, peer),
             Event::Elect(region) => self.elect(region),
+            Event::AskSplit(region) => self.ask_split_of(region),
+            Event::CancelMerge(region) => self.raise_conf_ver(region),
+            Event::Maintenance => {
+                self.maintenance();
+                let pause = self.random_seconds(20..150);
+                self.after(pause, Event::Maintenance);
+            }
             Event::Split(region, ids) => self.split(&region, &ids),
             Event::SplitReport(regions) => {
                 let response = self.call(|core, _| core.report_batch_split(regions));
@@ -403,8 +429,11 @@ impl Cluster {
         let Some(leader) = group.info.leader else { return };
         let machine = &self.machines[&leader.store_id];
         let is_connected = machine.is_alive() && machine.partitioned_until <= self.now;
-        let report = group.heartbeat(self.now, |store| self.machines[&store].died_at);
-        if is_connected && !self.is_lost() {
+        let mut report = group.heartbeat(self.now, |store| self.machines[&store].died_at);
+        // Lost heartbeats make rates decay, so traffic settles only once they all arrive.
+        let is_reliable = !self.has_faults && group.rates != [0; 2];
+        self.count_traffic(&mut report);
+        if is_connected && (is_reliable || !self.is_lost()) {
             let delay = self.random_delay();
             self.after(delay, Event::RegionHeartbeat(Box::new(report.clone())));
             // Occasionally deliver a late duplicate.
@@ -454,6 +483,9 @@ impl Cluster {
         let mut changed = group.clone();
         if !self.has_majority(group) {
             return;
+        }
+        if let Instruction::Merge { source } = &step.instruction {
+            return self.merge(step.region, source);
         }
         if testing::execute(&mut changed.info, &step.instruction, false).is_err() {
             return;
@@ -528,8 +560,10 @@ impl Cluster {
         let now = self.now;
         let before = group.heartbeat(self.now, |store| self.machines[&store].died_at);
         let mut old = group.clone();
+        let loses_report = std::mem::take(&mut old.loses_split_report);
         old.info.region.epoch.version += 1;
-        old.info.approximate_size /= 2;
+        old.info.approximate_size = (old.info.approximate_size / 2).max(1);
+        (old.split_at, old.rates) = (now, old.rates.map(|rate| rate / 2));
         let mut new = old.info.clone();
         new.region.id = ids.region;
         let new_is_left = self.rng.chance(0.5);
@@ -548,7 +582,7 @@ impl Cluster {
         let had_data = old.peers().iter().filter(|peer| old.has_data(peer.id));
         let had_data = had_data.filter_map(matching_peer).map(|peer| peer.id).collect();
         new.leader = old.info.leader.and_then(|leader| matching_peer(&leader));
-        let mut new = Group { had_data, ..Group::new(new, now) };
+        let mut new = Group { had_data, rates: old.rates, ..Group::new(new, now) };
         let all: Vec<PeerId> = new.peers().iter().map(|peer| peer.id).collect();
         for id in all {
             if !new.had_data.contains(&id) {
@@ -560,7 +594,7 @@ impl Cluster {
         self.groups.insert(ids.region, new);
         self.groups.insert(requested.id, old);
         self.after(Duration::ZERO, Event::SendRegionHeartbeat(ids.region));
-        if self.rng.chance(0.3) {
+        if self.rng.chance(0.3) || loses_report {
             // Skip the split report and deliver a stale pre-split heartbeat for the old region
             // instead.
             let late_delay = self.random_seconds(1..20);

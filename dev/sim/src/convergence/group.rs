@@ -18,13 +18,33 @@ pub(crate) struct Group {
     pub(crate) lagging: BTreeMap<PeerId, Duration>,
     /// The time at which each peer was added.
     pub(crate) added_at: BTreeMap<PeerId, Duration>,
+    /// The time of the last split that involved the region.
+    pub(crate) split_at: Duration,
+    /// Whether the report of the region's next split is lost, which leaves the scheduler a gap.
+    pub(crate) loses_split_report: bool,
+    /// Heartbeats report an unknown size until this time.
+    pub(crate) size_unknown_until: Duration,
+    /// The read and write requests per second.
+    pub(crate) rates: [u64; 2],
+    /// The time up to which heartbeats have counted the traffic.
+    pub(crate) reported_at: Duration,
 }
 
 impl Group {
     pub(crate) fn new(info: RegionInfo, now: Duration) -> Group {
         let ids = || info.region.peers.iter().map(|peer| peer.id);
         let (had_data, added_at) = (ids().collect(), ids().map(|id| (id, now)).collect());
-        Group { had_data, added_at, lagging: BTreeMap::new(), info }
+        Group {
+            had_data,
+            added_at,
+            lagging: BTreeMap::new(),
+            split_at: now,
+            loses_split_report: false,
+            size_unknown_until: now,
+            rates: [0; 2],
+            reported_at: now,
+            info,
+        }
     }
 
     pub(crate) fn peers(&self) -> &[Peer] {
@@ -66,6 +86,9 @@ impl Group {
         died_at: impl Fn(StoreId) -> Option<Duration>,
     ) -> RegionInfo {
         let mut report = self.info.clone();
+        if now < self.size_unknown_until {
+            report.approximate_size = 0;
+        }
         report.pending_peers =
             self.peers().iter().filter(|peer| !self.has_data(peer.id)).copied().collect();
         let down = |peer: &Peer| {

@@ -6,6 +6,9 @@
 //! Throughout the run, the scheduler must never cause a region to lose quorum, never allocate an ID
 //! twice, and never show any of the bugs in `scheduler::MUTANTS`.
 //!
+//! In half of the runs, regions also merge, get hot and are scattered. In the end, small regions must
+//! be merged and traffic must be balanced.
+//!
 //! Because regions are only modelled, an hour of virtual time takes less than a second. The `store`
 //! simulation tests the scheduler with real stores.
 
@@ -15,6 +18,8 @@ mod chaos;
 mod checks;
 mod cluster;
 mod group;
+mod merges;
+mod traffic;
 
 use std::time::Duration;
 
@@ -35,6 +40,7 @@ const REQUIRED_PROBES: &[&str] = &[
     "an operator is cancelled by a region split",
     "an operator is cancelled by an unrelated conf change",
     "an operator times out",
+    "a merge is declined",
     "a peer removal waits for a healthy quorum",
 ];
 
@@ -73,6 +79,8 @@ enum Phase {
 /// The scheduler convergence scenario.
 pub struct Clusters {
     cluster: Cluster,
+    /// Whether regions merge, get hot and are scattered in this run.
+    has_maintenance: bool,
     phase: Phase,
     deadline: Duration,
     /// The time by which the cluster must have converged.
@@ -82,8 +90,11 @@ pub struct Clusters {
 impl Simulation for Clusters {
     const COMMAND: &'static str = "scheduler ";
     const DEFAULT_SETTINGS: Settings = Settings::with_chaos(20 * 60_000_000);
-    const REQUIRED: &'static [Required] =
-        &[Required { min_seeds: 16, probes: REQUIRED_PROBES, counts: &[] }];
+    const REQUIRED: &'static [Required] = &[Required {
+        min_seeds: 16,
+        probes: REQUIRED_PROBES,
+        counts: &["merges", "hot ranges", "regions scattered"],
+    }];
     const MUTANTS: &'static [&'static [Mutant]] = &[scheduler::MUTANTS];
 
     fn run(seed: u64, settings: Settings) -> Run {
@@ -100,6 +111,7 @@ impl Scenario for Clusters {
     fn new(root: Seed, swarm: Swarm, settings: Settings) -> Clusters {
         Clusters {
             cluster: Cluster::new(root, &swarm, settings),
+            has_maintenance: root.stream("maintenance").chance(0.5),
             phase: Phase::Chaos,
             deadline: Duration::from_micros(settings.chaos),
             convergence_deadline: Duration::ZERO,
@@ -116,11 +128,17 @@ impl Scenario for Clusters {
             self.cluster.ask_split();
         }
         self.cluster.after(30 * SECOND, Event::Chaos);
+        if self.has_maintenance {
+            self.cluster.after(MINUTE, Event::Maintenance);
+        }
         Ok(())
     }
 
     fn act(&mut self, event: Event) -> Verdict {
-        let is_chaos = matches!(event, Event::Chaos | Event::Crash | Event::StressReplicaRemoval);
+        let is_chaos = matches!(
+            event,
+            Event::Chaos | Event::Maintenance | Event::Crash | Event::StressReplicaRemoval
+        );
         if is_chaos && self.phase != Phase::Chaos {
             return Ok(());
         }
@@ -155,7 +173,10 @@ impl Scenario for Clusters {
         match self.phase {
             Phase::Chaos => {
                 self.cluster.end_chaos();
-                self.enter(Phase::Converging, 30 * MINUTE);
+                self.enter(
+                    Phase::Converging,
+                    if self.cluster.sampling_delay().is_zero() { 30 * MINUTE } else { 60 * MINUTE },
+                );
                 self.convergence_deadline = self.deadline;
             }
             Phase::Converged if self.cluster.convergence_blocker().is_none() => {
