@@ -4,6 +4,7 @@
 
 mod machines;
 mod page;
+mod regions;
 mod schedulers;
 mod site;
 mod status;
