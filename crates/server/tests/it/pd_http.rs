@@ -149,7 +149,7 @@ async fn operators_are_added_shown_and_cancelled() {
     assert_eq!(call(&server, "POST", "/pd/api/v1/operators", unknown_store).await.0, 400);
     let (status, message) = call(&server, "POST", "/pd/api/v1/operators", json!({})).await;
     assert_eq!((status, message), (400, json!("missing operator name")));
-    assert_eq!(get(&server, "/pd/api/v1/schedulers").await.as_array().unwrap().len(), 2);
+    assert_eq!(get(&server, "/pd/api/v1/schedulers").await.as_array().unwrap().len(), 3);
 }
 
 #[tokio::test]
