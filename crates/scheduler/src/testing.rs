@@ -86,8 +86,8 @@ pub fn filter_reasons(scheduler: &Scheduler, store: StoreId) -> [Option<FilterRe
 }
 
 /// Applies an instruction to a region as if the region leader had executed it immediately. If
-/// `new_peers_lag` is set, new peers start out as pending. Splits are not supported. For merges, use
-/// [`merge`].
+/// `new_peers_lag` is set, new peers start out as pending. Splits are not supported. For merges,
+/// use [`merge`].
 ///
 /// # Errors
 /// Returns the reason why a leader would reject the instruction. The region is then unchanged.

@@ -1,9 +1,10 @@
 //! The hot-region balancer, which spreads traffic across stores. It transfers the leaders of
 //! read-hot regions and moves the peers of write-hot regions.
 //!
-//! Balancing starts if the heat of two stores differs by more than twice the heat of a region. Every
-//! move narrows the gap between its two stores, so no region is moved back. The leader and region
-//! balancers never widen such a gap ([`keeps_traffic_balanced`]), so they do not undo moves either.
+//! Balancing starts if the heat of two stores differs by more than twice the heat of a region.
+//! Every move narrows the gap between its two stores, so no region is moved back. The leader and
+//! region balancers never widen such a gap ([`keeps_traffic_balanced`]), so they do not undo moves
+//! either.
 
 use std::cmp::Reverse;
 

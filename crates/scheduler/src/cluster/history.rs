@@ -14,8 +14,8 @@ use crate::ScheduleConfig;
 /// How long the balancers leave a region alone after the hot-region balancer has moved it.
 const HOT_REST: Duration = Duration::from_secs(10 * 60);
 
-/// The rest begins this long after the first move. A region may need several moves, and those should
-/// not be spread over several rests.
+/// The rest begins this long after the first move. A region may need several moves, and those
+/// should not be spread over several rests.
 const HOT_SETTLE: Duration = Duration::from_secs(2 * 60);
 
 /// The number of evicted regions to remember. Each split adds one, and a gap lasts only seconds.
@@ -110,8 +110,8 @@ impl Cluster {
         }
     }
 
-    /// Records the regions that `region` replaces. The caller must call this before it puts `region`
-    /// into the region tree.
+    /// Records the regions that `region` replaces. The caller must call this before it puts
+    /// `region` into the region tree.
     pub(crate) fn observe_evictions(&mut self, region: &Region) {
         let overlapping = self.regions.overlapping(&region.range).map(|other| &other.region);
         for other in overlapping.filter(|other| other.epoch.version < region.epoch.version) {

@@ -62,8 +62,8 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// Creates `count` regions of `size` bytes. Each region is on three consecutive stores, of which
-    /// `first_store` picks the first.
+    /// Creates `count` regions of `size` bytes. Each region is on three consecutive stores, of
+    /// which `first_store` picks the first.
     fn new(seed: u64, count: u64, size: u64, mut first_store: impl FnMut(u64) -> u64) -> Cluster {
         let mut scheduler = Scheduler::new(ClusterId(seed + 1), ApiMode::V1);
         let store = |id| Store { id: StoreId(id), address: format!("{id}:1"), ..Store::default() };

@@ -6,8 +6,8 @@
 //! Throughout the run, the scheduler must never cause a region to lose quorum, never allocate an ID
 //! twice, and never show any of the bugs in `scheduler::MUTANTS`.
 //!
-//! In half of the runs, regions also merge, get hot and are scattered. In the end, small regions must
-//! be merged and traffic must be balanced.
+//! In half of the runs, regions also merge, get hot and are scattered. In the end, small regions
+//! must be merged and traffic must be balanced.
 //!
 //! Because regions are only modelled, an hour of virtual time takes less than a second. The `store`
 //! simulation tests the scheduler with real stores.
