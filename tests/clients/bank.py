@@ -1,4 +1,4 @@
-"""Money moves between accounts, by a client of other people, while regions split, and stores and schedulers are killed.
+"""Money moves between accounts, by a client of other people, while regions split and merge, and stores and schedulers are killed.
 
 Usage: bank.py TINYKV SCRATCH_FOLDER PROGRAM [ARGUMENT...]
 
@@ -14,6 +14,7 @@ from checks import Checks
 from cluster import Cluster
 from killer import SCHEDULERS, Killer
 from program import Program
+from reshaper import Reshaper
 
 # Regions are cut in the middle of the load, again and again.
 SETTINGS = [
@@ -21,41 +22,24 @@ SETTINGS = [
     "coprocessor.region-split-keys=120",
     "raftstore.split-region-check-tick-interval=1s",
 ]
-REGIONS_MIN = 5
+# Stores split the receipts by size. The reshaper splits the accounts.
+SPLITS_MIN = 3
 
 # Transfers before the first store dies, while it is dead, and after it has come back.
 TRANSFERS = 100
 WITHIN_S = 180
 
 
-def regions(cluster):
-    return cluster.ask("/pd/api/v1/regions")["regions"]
-
-
-def is_whole(region, stores):
-    voters = [peer for peer in region["peers"] if peer["role_name"] == "Voter"]
-    return len(voters) == stores and not region["pending_peers"]
-
-
-def until_replicated(cluster):
-    """Waits until each region has a replica on every store: one of them may die then."""
-    begin = time.monotonic()
-    while not all(is_whole(region, len(cluster.stores)) for region in regions(cluster)):
-        if time.monotonic() - begin > WITHIN_S:
-            raise AssertionError("regions are not replicated")
-        time.sleep(0.1)
-
-
 def main():
     binary, scratch, *command = sys.argv[1:]
     check = Checks()
     with Cluster(binary, scratch, 3, SETTINGS, SCHEDULERS) as cluster:
-        until_replicated(cluster)
+        cluster.until_replicated()
         with Program([*command, cluster.endpoints]) as program:
             program.until(TRANSFERS)
-            with Killer(cluster) as killer:
+            with Killer(cluster) as killer, Reshaper(list(cluster.schedulers)) as reshaper:
                 for store in cluster.stores[:2]:
-                    until_replicated(cluster)
+                    cluster.until_replicated()
                     store.kill()
                     took = program.until(TRANSFERS)
                     check.equal(f"transfers go on without {store.name} ({took:.1f} s)", took < WITHIN_S, True)
@@ -63,10 +47,13 @@ def main():
                     store.ready()
                     program.until(TRANSFERS)
                 begin = time.monotonic()
-                while (len(regions(cluster)) < REGIONS_MIN or not killer.kills) and time.monotonic() - begin < WITHIN_S:
+                while time.monotonic() - begin < WITHIN_S:
+                    if reshaper.size_splits >= SPLITS_MIN and reshaper.merges and killer.kills:
+                        break
                     program.until(TRANSFERS)
-                count = len(regions(cluster))
-                check.equal(f"regions have split ({count})", count >= REGIONS_MIN, True)
+                reshaper.end()
+                check.equal(f"regions have split by size ({reshaper.size_splits})", reshaper.size_splits >= SPLITS_MIN, True)
+                check.equal(f"regions have merged ({reshaper.merges})", 0 < reshaper.merges, True)
                 killed = killer.end()
                 check.equal(f"the leading scheduler was killed {killed} times", 0 < killed, True)
             check.passed += program.end()

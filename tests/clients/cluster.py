@@ -7,8 +7,10 @@ import subprocess
 import time
 import urllib.request
 from pathlib import Path
+from typing import Any
 
 READY_WITHIN_S = 60
+REPLICATED_WITHIN_S = 180
 
 # Below the ports that the kernel gives to outgoing connections, so that nobody takes one while its process is down.
 PORTS = range(20_000, 32_000)
@@ -125,6 +127,18 @@ class Cluster:
             if leader:
                 return self.schedulers[leader["client_urls"][0].removeprefix("http://")]
             time.sleep(0.05)
+
+    def is_replicated(self, region: dict[str, Any]) -> bool:
+        voters = [peer for peer in region["peers"] if peer["role_name"] == "Voter"]
+        return len(voters) == len(self.stores) and not region["pending_peers"]
+
+    def until_replicated(self) -> None:
+        """Waits until each region has a replica on every store, so that one store may fail."""
+        begin = time.monotonic()
+        while not all(map(self.is_replicated, self.ask("/pd/api/v1/regions")["regions"])):
+            if time.monotonic() - begin > REPLICATED_WITHIN_S:
+                raise AssertionError("regions are not replicated")
+            time.sleep(0.1)
 
     def __enter__(self):
         nodes = [*self.schedulers.values(), *self.stores]

@@ -1,5 +1,5 @@
-//! The bank test: third-party clients transfer money between accounts. Meanwhile, regions split,
-//! and stores and schedulers are killed.
+//! The bank test: third-party clients transfer money between accounts. Meanwhile, regions split
+//! and merge, and stores and schedulers are killed.
 //!
 //! The test uses client-go and tikv-client-java. Each client has a small test program in
 //! `tests/clients`. `tests/clients/bank.py` runs the cluster and kills its processes.

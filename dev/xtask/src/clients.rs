@@ -12,8 +12,9 @@
 //!   it also runs against a TLS cluster.
 //!
 //! Our Rust test program and the Python scripts then run again while scheduler members are killed.
-//! The TTL script is left out of this second pass. This module also runs the Rust and Python
-//! examples from the documentation (see [`crate::examples`]).
+//! The TTL script is left out of this second pass. Meanwhile, the Rust program also transfers money
+//! on a cluster whose regions split and merge. This module also runs the Rust and Python examples
+//! from the documentation (see [`crate::examples`]).
 //!
 //! Everything is built in the user's cache directory and reused by later runs.
 
@@ -100,17 +101,20 @@ pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
     let (script, package) = WITH_TLS;
     let encrypted = encrypted(root, &binary, &program, 0)?
         + encrypted(root, &binary, &command(script, package)?, 0)?;
-    let mut programs = vec![(SURREALDB.0, program)];
+    // The scheduler tests mostly wait, so the bank test runs beside them.
+    let bank = [&program[..], &["--bank".into()]].concat();
+    let mut jobs =
+        vec![("surrealdb bank", ("merges.py", bank)), (SURREALDB.0, ("schedulers.py", program))];
     for &(script, package, _) in SCRIPTS.iter().filter(|(.., settings)| settings.is_empty()) {
-        programs.push((script, command(script, package)?.into()));
+        jobs.push((script, ("schedulers.py", command(script, package)?.into())));
     }
-    let losses =
-        in_parallel(&programs, |program| run_script(root, "schedulers.py", &binary, program))?;
+    let disturbed =
+        in_parallel(&jobs, |(script, program)| run_script(root, script, &binary, program))?;
     Ok(Executed::new(
-        surrealdb + python + examples + encrypted + losses,
+        surrealdb + python + examples + encrypted + disturbed,
         format!(
             "tests: {surrealdb} from {}, {python} with Python clients, {examples} examples, \
-             {encrypted} with TLS, {losses} while schedulers are killed",
+             {encrypted} with TLS, {disturbed} while schedulers are killed or regions merge",
             SURREALDB.0
         ),
     ))
