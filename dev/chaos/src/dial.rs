@@ -10,11 +10,11 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use client::{
-    CallOptions, Client, Kind, MemberInfo, Options, RawClient, RegionInfo, StoreInfo,
+    CallOptions, Client, Kind, MemberInfo, Options, Pair, RawClient, RegionInfo, StoreInfo,
     call::AmbiguousWrites, scheduler::Scheduler,
 };
 use proto::pdpb::{AllocIdRequest, UpdateGcSafePointRequest};
-use types::KeyRange;
+use types::{FeatureLevel, KeyRange};
 
 use crate::{
     kv::{CallResult, Failure, Kv, Swapped},
@@ -75,6 +75,27 @@ impl Tinykv {
         self.client.regions(everything, REGIONS_MAX).await.map_err(failure)
     }
 
+    /// Requests splits at the region keys `keys`. Returns true if all splits have finished.
+    pub async fn split(&self, keys: &[Bytes]) -> CallResult<bool> {
+        Ok(self.client.split_regions(keys).await.map_err(failure)? == 100)
+    }
+
+    /// Fetches the cluster's feature level.
+    pub async fn feature_level(&self) -> CallResult<FeatureLevel> {
+        Ok(self.client.feature_levels().await.map_err(failure)?.cluster)
+    }
+
+    /// Sets all of the raw `keys` to `value`.
+    pub async fn put_all(&self, keys: Vec<Bytes>, value: Bytes) -> CallResult<()> {
+        let pairs = keys.into_iter().map(|key| Pair::new(key, value.clone()));
+        self.raw.batch_put(pairs, None).await.map_err(failure)
+    }
+
+    /// Deletes all of the raw `keys`.
+    pub async fn delete_all(&self, keys: Vec<Bytes>) -> CallResult<()> {
+        self.raw.batch_delete(keys).await.map_err(failure)
+    }
+
     /// Fetches all stores from the scheduler.
     pub async fn stores(&self) -> CallResult<Vec<StoreInfo>> {
         self.client.stores().await.map_err(failure)
@@ -101,9 +122,8 @@ impl Tinykv {
     }
 }
 
-/// The maximum number of regions to fetch. The workloads use few keys, so the cluster stays far
-/// below this limit.
-const REGIONS_MAX: usize = 1000;
+/// The maximum number of regions to fetch. It is twice the limit of `--emptied-regions`.
+const REGIONS_MAX: usize = 20_000;
 
 fn failure(error: client::Error) -> Failure {
     let text = format!("{}: {error}", error.code());

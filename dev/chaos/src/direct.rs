@@ -21,13 +21,14 @@ use tokio::{
     task::JoinSet,
 };
 use tonic::transport::{Channel, Endpoint};
-use types::{Peer, Region};
+use types::{Peer, Region, RegionId};
 
 use crate::{
     cluster::NodeId,
     history::Recorder,
     kv::{CallResult, Failure, Kv},
     load::{hot_key, pick_key},
+    merges::{MergeCounter, MergeCounts},
     txn_history::{self, KEYS, TxnRecorder},
 };
 
@@ -47,20 +48,43 @@ pub enum ReadAs {
     Replica,
 }
 
-/// A shared cache of the cluster's regions.
+/// Returns the region key of the user key `key` under `layout`.
+pub fn region_key(layout: KeyLayout, key: &Bytes) -> Bytes {
+    layout.region_key(&layout.request_key(key.clone()))
+}
+
+/// A shared cache of the cluster's regions, which also counts their merges.
 #[derive(Clone, Debug, Default)]
-pub struct Regions(Arc<Mutex<Vec<Region>>>);
+pub struct Regions {
+    list: Arc<Mutex<Vec<Region>>>,
+    counter: Arc<Mutex<MergeCounter>>,
+}
 
 impl Regions {
-    /// Replaces the cached regions.
+    /// Replaces the cached regions. The list must be in key order.
     pub fn set(&self, regions: Vec<Region>) {
-        *self.0.lock().expect("mutex poisoned") = regions;
+        self.counter.lock().expect("mutex poisoned").observe(&regions);
+        *self.list.lock().expect("mutex poisoned") = regions;
+    }
+
+    /// Returns the number of merges that the lists have shown so far.
+    pub fn merges(&self) -> MergeCounts {
+        self.counter.lock().expect("mutex poisoned").counts()
+    }
+
+    /// Returns the pairs of consecutive regions whose boundary separates the region keys `first`
+    /// and `last`.
+    pub fn neighbours(&self, first: &Bytes, last: &Bytes) -> Vec<[RegionId; 2]> {
+        let regions = self.list.lock().expect("mutex poisoned");
+        let separates =
+            |pair: &&[Region]| *first < pair[1].range.start && pair[1].range.start <= *last;
+        regions.windows(2).filter(separates).map(|pair| [pair[0].id, pair[1].id]).collect()
     }
 
     /// Returns the cached region that contains the user key `key` under `layout`.
     pub fn locate(&self, layout: KeyLayout, key: &Bytes) -> Option<Region> {
-        let key = &layout.region_key(&layout.request_key(key.clone()));
-        let regions = self.0.lock().expect("mutex poisoned");
+        let key = &region_key(layout, key);
+        let regions = self.list.lock().expect("mutex poisoned");
         let contains_key = |region: &&Region| {
             let range = &region.range;
             range.start <= *key && (range.end.is_empty() || *key < range.end)
@@ -70,7 +94,7 @@ impl Regions {
 
     /// Returns the number of cached regions.
     pub fn count(&self) -> usize {
-        self.0.lock().expect("mutex poisoned").len()
+        self.list.lock().expect("mutex poisoned").len()
     }
 }
 

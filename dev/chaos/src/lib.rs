@@ -10,6 +10,7 @@
 //! | test run | [`run`], [`report`] |
 //! | nodes | [`cluster`], [`process`], [`network`], [`disks`], [`disk`] |
 //! | nemeses | [`nemesis`] plans faults; [`stage`], `members` and `one_store` inject them |
+//! | region merge | [`merges`], `emptied` |
 //! | clients | [`kv`], [`txns`], [`dial`], `connect` |
 //! | workloads | [`load`], [`txn_load`], [`direct`], [`pollers`], [`probe`], [`values`] |
 //! | checkers | [`history`], [`txn_history`], [`monitor`], [`verify`] |
@@ -23,10 +24,12 @@ pub mod dial;
 pub mod direct;
 pub mod disk;
 pub mod disks;
+mod emptied;
 pub mod history;
 pub mod kv;
 pub mod load;
 mod members;
+pub mod merges;
 pub mod monitor;
 pub mod nemesis;
 pub mod network;

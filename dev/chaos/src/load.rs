@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use check::history::{Action, Content, Observation};
-use tokio::{sync::watch, task::JoinSet};
+use tokio::{sync::watch, task::JoinSet, time::Instant};
 
 use crate::{
     history::Recorder,
@@ -21,7 +21,7 @@ use crate::{
 const HOT_KEYS: u32 = 4;
 
 /// The total number of keys.
-const KEYS: u32 = 64;
+pub(crate) const KEYS: u32 = 64;
 
 /// The request rate and key distribution of a workload.
 #[derive(Clone, Copy, Debug)]
@@ -91,6 +91,8 @@ pub struct Tally {
     pub rejected: u64,
     /// The first few distinct error messages, for the report.
     pub errors: Vec<String>,
+    /// The latency of the slowest raw request, including the client's retries.
+    pub latency_max: Duration,
 }
 
 /// The maximum number of distinct error messages in a tally.
@@ -101,6 +103,7 @@ impl Tally {
     pub fn add(&mut self, other: Tally) {
         self.indeterminate += other.indeterminate;
         self.rejected += other.rejected;
+        self.latency_max = self.latency_max.max(other.latency_max);
         for error in other.errors {
             self.add_error(error);
         }
@@ -203,6 +206,7 @@ impl RawLoad {
                     recorder: recorder.clone(),
                     rng: seeds.fork(),
                     stopped: stopped.clone(),
+                    latency_max: Duration::ZERO,
                 };
                 task_id += 1;
                 tasks.spawn(task.run());
@@ -238,6 +242,7 @@ struct Task<K> {
     recorder: Recorder,
     rng: fastrand::Rng,
     stopped: watch::Receiver<bool>,
+    latency_max: Duration,
 }
 
 impl<K: Kv> Task<K> {
@@ -255,12 +260,23 @@ impl<K: Kv> Task<K> {
             tally.record(result, &self.stopped);
             self.profile.pause(&mut self.rng, &mut self.stopped, has_failed).await;
         }
-        tally
+        Tally { latency_max: self.latency_max, ..tally }
+    }
+
+    /// Sends one request and records its latency.
+    async fn call<T, F>(&mut self, request: impl FnOnce(K) -> F) -> CallResult<T>
+    where
+        F: Future<Output = CallResult<T>>,
+    {
+        let begin = Instant::now();
+        let result = until_stopped(&mut self.stopped, request(self.kv.clone())).await;
+        self.latency_max = self.latency_max.max(begin.elapsed());
+        result
     }
 
     async fn read(&mut self, key: Bytes) -> CallResult<Option<Content>> {
         let invocation = self.recorder.invoke(self.task_id, &key, Action::Read);
-        match until_stopped(&mut self.stopped, self.kv.get(key)).await {
+        match self.call(|kv| async move { kv.get(key).await }).await {
             Ok(found) => Ok(self.recorder.read(invocation, found.as_deref())),
             Err(failure) => {
                 self.recorder.failed(invocation, &failure);
@@ -273,7 +289,7 @@ impl<K: Kv> Task<K> {
         let value = self.recorder.new_value();
         let bytes = Recorder::bytes(&key, value);
         let invocation = self.recorder.invoke(self.task_id, &key, Action::Put(value));
-        let result = until_stopped(&mut self.stopped, self.kv.put(key, bytes)).await;
+        let result = self.call(|kv| async move { kv.put(key, bytes).await }).await;
         match &result {
             Ok(()) => self.recorder.completed(invocation, Observation::Nothing),
             Err(failure) => self.recorder.failed(invocation, failure),
@@ -283,7 +299,7 @@ impl<K: Kv> Task<K> {
 
     async fn delete(&mut self, key: Bytes) -> CallResult<()> {
         let invocation = self.recorder.invoke(self.task_id, &key, Action::Delete);
-        let result = until_stopped(&mut self.stopped, self.kv.delete(key)).await;
+        let result = self.call(|kv| async move { kv.delete(key).await }).await;
         match &result {
             Ok(()) => self.recorder.completed(invocation, Observation::Nothing),
             Err(failure) => self.recorder.failed(invocation, failure),
@@ -300,8 +316,9 @@ impl<K: Kv> Task<K> {
         let previous = expected.map(|value| Recorder::bytes(&key, value));
         let bytes = Recorder::bytes(&key, new);
         let invocation = self.recorder.invoke(self.task_id, &key, Action::Swap { expected, new });
-        let swap = self.kv.compare_and_swap(key.clone(), previous, bytes);
-        match until_stopped(&mut self.stopped, swap).await {
+        let target = key.clone();
+        let swap = |kv: K| async move { kv.compare_and_swap(target, previous, bytes).await };
+        match self.call(swap).await {
             Ok(swapped) => {
                 let Some(content) = self.recorder.decode_value(&key, swapped.previous.as_deref())
                 else {

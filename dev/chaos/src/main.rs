@@ -29,7 +29,7 @@ use tokio::signal::unix::{SignalKind, signal};
 #[command(name = "chaos", max_term_width = 100)]
 struct Cli {
     /// Run this scenario against a single process that contains the scheduler and one store.
-    #[arg(long, value_name = "SCENARIO", conflicts_with_all = ["kills", "losses", "only", "older"])]
+    #[arg(long, value_name = "SCENARIO", conflicts_with_all = ["kills", "losses", "only", "older", "emptied_regions"])]
     one_store: Option<Scenario>,
     /// The number of faults in one-store mode.
     #[arg(long, default_value_t = 20, value_name = "N", requires = "one_store", value_parser = clap::value_parser!(u32).range(1..))]
@@ -50,6 +50,10 @@ struct Cli {
     /// The number of seconds between scheduler leader faults.
     #[arg(long, default_value_t = 20, value_name = "S", requires = "losses")]
     every: u64,
+    /// Instead of injecting faults, empty this many regions under load. They must merge into a
+    /// handful, and no request may fail.
+    #[arg(long, value_name = "N", conflicts_with_all = ["kills", "losses", "only", "older"], value_parser = clap::value_parser!(u32).range(10..=10_000))]
+    emptied_regions: Option<u32>,
     /// Stop injecting faults after this many minutes. The run fails if it has not reached --kills
     /// by then.
     #[arg(long, value_name = "M")]
@@ -134,14 +138,15 @@ fn main() -> anyhow::Result<ExitCode> {
         Some(binary) => binary,
         None => std::env::current_exe()?.with_file_name("tinykv"),
     };
-    let mode = match (options.one_store, options.losses) {
-        (Some(scenario), _) => {
+    let mode = match (options.one_store, options.losses, options.emptied_regions) {
+        (Some(scenario), ..) => {
             Mode::OneStore { scenario, rounds: options.rounds, writers: options.writers }
         }
-        (None, Some(leader_faults)) => {
+        (None, Some(leader_faults), _) => {
             Mode::SchedulerFaults { leader_faults, interval: Duration::from_secs(options.every) }
         }
-        (None, None) => Mode::AllFaults { kills: options.kills, only: options.only.clone() },
+        (None, None, Some(regions)) => Mode::EmptiedRegions { regions },
+        (None, None, None) => Mode::AllFaults { kills: options.kills, only: options.only.clone() },
     };
     let engine = options.engine.iter().map(|engine| format!("storage.engine={engine}"));
     let run_options = Options {

@@ -48,8 +48,11 @@ pub enum Nemesis {
     Upgrade,
     /// Performs a rolling downgrade of all nodes.
     Downgrade,
-    /// Raises the cluster's feature level. The older version must fail to start afterwards.
+    /// Raises the cluster's feature level. Regions must merge only afterwards, and the older
+    /// version must then fail to start.
     RaiseLevel,
+    /// Deletes the filler keys of this many regions, which must then merge into a handful.
+    EmptyRegions(u32),
     /// Kills the only store with SIGKILL under load.
     KillUnderLoad,
     /// Kills the only store with SIGKILL under load, and again during its recovery.
@@ -176,6 +179,7 @@ impl Nemesis {
             Nemesis::Upgrade => "upgrade",
             Nemesis::Downgrade => "downgrade",
             Nemesis::RaiseLevel => "raise-level",
+            Nemesis::EmptyRegions(_) => "empty-regions",
             Nemesis::KillUnderLoad => "kill-under-load",
             Nemesis::KillDuringStartup => "kill-during-startup",
             Nemesis::PauseUnderLoad => "pause-under-load",

@@ -9,8 +9,10 @@ use serde::Serialize;
 use crate::{
     history::{Counts, RawCheckResult},
     load::Tally,
+    merges::MergeCounts,
     nemesis::{Nemesis, Scenario},
     probe::percentile,
+    stage::millis,
     txn_history::TxnCounts,
 };
 
@@ -114,6 +116,15 @@ pub struct Report {
     pub replica_reads: u64,
     /// The number of regions at the end of the run.
     pub regions: usize,
+    /// The number of completed region merges.
+    #[serde(flatten)]
+    pub merges: MergeCounts,
+    /// The number of regions that the run empties, or 0 if it injects faults instead.
+    pub emptied_regions: u32,
+    /// The time from the first deletion until the emptied regions had merged into a handful.
+    pub merged_after_ms: u64,
+    /// The latency of the slowest request of the raw workload, including the client's retries.
+    pub latency_max_ms: u64,
     /// The duration of the run in seconds.
     pub seconds: u64,
     /// The number of violations from the monitor, plus one if the run itself failed.
@@ -158,6 +169,11 @@ impl Report {
         }
     }
 
+    /// Creates an empty report for a run that empties `regions` regions.
+    pub fn emptied_regions(seed: u64, regions: u32) -> Report {
+        Report { scenario: "cluster", seed, emptied_regions: regions, ..Report::default() }
+    }
+
     /// Records the startup times of the only store.
     pub fn record_startups(&mut self, millis: Vec<u64>) {
         let starts = summary(millis);
@@ -176,6 +192,9 @@ impl Report {
         self.rounds_executed += nemesis.rounds();
         self.kills += u32::from(nemesis.is_kill());
         self.losses += u32::from(nemesis.is_scheduler_leader_fault());
+        if let Nemesis::EmptyRegions(_) = nemesis {
+            self.merged_after_ms = event.took_ms;
+        }
         self.events.push(event);
     }
 
@@ -188,6 +207,19 @@ impl Report {
     pub fn record_failures(&mut self, tally: Tally) {
         self.client_errors = tally.rejected + tally.indeterminate;
         self.first_errors = tally.errors;
+        self.latency_max_ms = millis(tally.latency_max);
+    }
+
+    /// Returns true if the run injects store faults, which may make client calls fail.
+    fn allows_client_errors(&self) -> bool {
+        self.losses_requested == 0 && self.emptied_regions == 0
+    }
+
+    /// Returns true if regions have merged in every key space in which the run expects merges.
+    fn has_expected_merges(&self) -> bool {
+        let MergeCounts { raw_merges, txn_merges } = self.merges;
+        0 < self.rounds_requested
+            || (0 < raw_merges && (0 < txn_merges || 0 < self.emptied_regions))
     }
 
     /// Adds the results of the checkers and the monitor, and computes the unavailability
@@ -207,7 +239,7 @@ impl Report {
         let txn_result = txn_result.lost.iter().chain(&txn_result.anomalies);
         self.violations.extend(txn_result.take(VIOLATIONS_SHOWN_MAX).map(ToString::to_string));
         self.violations.extend_from_slice(others);
-        if 0 < self.losses_requested {
+        if !self.allows_client_errors() {
             let describe = |error: &String| format!("client error: {error}");
             self.violations.extend(self.first_errors.iter().map(describe));
         }
@@ -229,14 +261,15 @@ impl Report {
         (self.pause_p50_ms, self.pause_p99_ms) = (pauses.p50_ms, pauses.p99_ms);
     }
 
-    /// Returns true if all requested faults were injected, the workloads made progress, and no
-    /// violation was found.
+    /// Returns true if all requested faults were injected, the workloads made progress, a cluster's
+    /// regions merged, and no violation was found.
     pub fn passed(&self) -> bool {
         !self.events.is_empty()
             && self.rounds_requested <= self.rounds_executed
             && self.kills_requested <= self.kills
             && self.losses_requested <= self.losses
-            && (self.losses_requested == 0 || self.client_errors == 0)
+            && (self.allows_client_errors() || self.client_errors == 0)
+            && self.has_expected_merges()
             && 0 < self.counts.acknowledged_writes
             && (0 < self.rounds_requested || 0 < self.txn_counts.transactions)
             && self.lost == 0
@@ -288,6 +321,10 @@ impl Report {
             "timestamps: {}, ids: {}, client errors: {}\n",
             self.timestamps, self.ids, self.client_errors
         );
+        if self.rounds_requested == 0 {
+            let MergeCounts { raw_merges, txn_merges } = self.merges;
+            text += &format!("region merges: {raw_merges} raw, {txn_merges} transactional\n");
+        }
         if !self.violations.is_empty() {
             for event in &self.events {
                 text += &format!(
@@ -307,6 +344,20 @@ impl Report {
                 "scheduler leader faults: {}, TSO unavailable: p50 {} ms, p99 {} ms\n",
                 self.losses, self.pause_p50_ms, self.pause_p99_ms
             );
+        }
+        if 0 < self.emptied_regions {
+            return text
+                + &format!(
+                    "emptied regions: {}, merged after: {} ms, longest request: {} ms, failed \
+                     requests: {}, lost: {}, linearizable: {}, other violations: {}\n",
+                    self.emptied_regions,
+                    self.merged_after_ms,
+                    self.latency_max_ms,
+                    self.client_errors,
+                    self.lost,
+                    self.linearizable,
+                    self.other_violations
+                );
         }
         if 0 < self.rounds_requested {
             return text
@@ -382,6 +433,11 @@ mod tests {
         report.counts.acknowledged_writes = 1;
         assert!(!report.passed(), "a run without committed transactions should fail");
         report.txn_counts.transactions = 1;
+        for (raw_merges, txn_merges) in [(0, 0), (1, 0), (0, 1)] {
+            report.merges = MergeCounts { raw_merges, txn_merges };
+            assert!(!report.passed(), "regions of both workloads should have to merge");
+        }
+        report.merges = MergeCounts { raw_merges: 1, txn_merges: 1 };
         assert!(report.passed());
         assert_eq!((report.kills, report.nemeses["pause"]), (2, 1));
         assert_eq!((report.unavailable_p50_ms, report.unavailable_p99_ms), (900, 900));
@@ -407,6 +463,7 @@ mod tests {
     fn scheduler_run_fails_on_client_errors() {
         let mut report = Report::new(1, 0, 1);
         (report.counts.acknowledged_writes, report.txn_counts.transactions) = (1, 1);
+        report.merges = MergeCounts { raw_merges: 1, txn_merges: 1 };
         report.record_event(Nemesis::ReplaceSchedulers, event(Nemesis::ReplaceSchedulers, 900));
         finish(&mut report);
         assert!(!report.passed(), "a run without a scheduler leader fault should fail");
@@ -422,6 +479,18 @@ mod tests {
         finish(&mut report);
         assert!(!report.passed());
         assert_eq!(report.violations, ["client error: unavailable"]);
+    }
+
+    #[test]
+    fn emptied_regions_run_fails_on_client_errors() {
+        let (mut report, nemesis) = (Report::emptied_regions(1, 10), Nemesis::EmptyRegions(10));
+        (report.counts.acknowledged_writes, report.txn_counts.transactions) = (1, 1);
+        report.merges.raw_merges = 9;
+        report.record_event(nemesis, event(nemesis, 10));
+        finish(&mut report);
+        assert!(report.passed());
+        report.record_failures(Tally { indeterminate: 1, ..Tally::default() });
+        assert!(!report.passed());
     }
 
     #[test]
@@ -456,6 +525,8 @@ mod tests {
             "unavailable_p50_ms",
             "unavailable_p99_ms",
             "skipped",
+            "raw_merges",
+            "txn_merges",
         ] {
             assert!(json.get(field).is_some(), "{field}");
         }

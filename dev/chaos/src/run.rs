@@ -32,8 +32,10 @@ use crate::{
     dial::Dialer,
     direct::{Direct, RAW, ReadAs, Readers, Regions},
     disks::Disks,
+    emptied,
     history::Recorder,
     load::{Profile, RawLoad, Tally},
+    merges::{reshape, workload_keys},
     monitor::Monitor,
     nemesis::{Nemesis, Scenario, plan, plan_scheduler_faults},
     network::Network,
@@ -62,15 +64,16 @@ const FIRST_READER_TASK: u16 = 1000;
 /// The number of availability probe clients.
 const PROBES: u64 = 2;
 
-/// The cluster settings. Small regions and short Raft logs trigger splits, log compaction and
-/// snapshots within minutes. Election timeouts keep their defaults.
-const SETTINGS: [&str; 8] = [
+/// The cluster settings. Small regions and short Raft logs trigger splits, merges, log compaction
+/// and snapshots within minutes. Election timeouts keep their defaults.
+const SETTINGS: [&str; 9] = [
     "storage.api=v2",
     "coprocessor.region-max-keys=24",
     "coprocessor.region-split-keys=12",
     "raftstore.split-region-check-tick-interval=1s",
     "raftstore.raft-log-gc-count-limit=300",
     "raftstore.raft-log-gc-tick-interval=1s",
+    "schedule.split-merge-interval=1s",
     "gc.poll-safe-point-interval=2s",
     "memory.limit=128MiB",
 ];
@@ -113,6 +116,12 @@ pub enum Mode {
         /// The interval between faults.
         interval: Duration,
     },
+    /// Three stores without faults, on which many regions are emptied and must merge. Clients must
+    /// see no errors.
+    EmptiedRegions {
+        /// The number of regions to empty.
+        regions: u32,
+    },
     /// Faults against a single process that runs the scheduler and the only store.
     OneStore {
         /// The kind of fault.
@@ -129,6 +138,7 @@ impl Options {
         let (schedulers, stores, settings) = match self.mode {
             Mode::AllFaults { .. } => (1, STORES, &SETTINGS[..]),
             Mode::SchedulerFaults { .. } => (3, STORES, &SETTINGS[..]),
+            Mode::EmptiedRegions { .. } => (1, STORES, &emptied::SETTINGS[..]),
             Mode::OneStore { .. } => (0, 1, &[][..]),
         };
         let settings = settings.iter().map(ToString::to_string);
@@ -149,6 +159,7 @@ impl Options {
             Mode::SchedulerFaults { leader_faults, .. } => {
                 plan_scheduler_faults(*leader_faults, rng)
             }
+            Mode::EmptiedRegions { regions } => vec![Nemesis::EmptyRegions(*regions)],
             Mode::OneStore { scenario, rounds, .. } => scenario.plan(*rounds, rng),
         };
         if self.older.is_some() {
@@ -164,7 +175,9 @@ impl Options {
             Mode::OneStore { scenario: Scenario::Pause, .. } => (50, 300),
             Mode::OneStore { scenario: Scenario::PowerCut, .. } => (50, 800),
             Mode::OneStore { scenario: Scenario::DiskFull, .. } => (100, 400),
-            Mode::AllFaults { .. } | Mode::SchedulerFaults { .. } => (200, 800),
+            Mode::AllFaults { .. } | Mode::SchedulerFaults { .. } | Mode::EmptiedRegions { .. } => {
+                (200, 800)
+            }
         }
     }
 
@@ -185,6 +198,7 @@ pub async fn run(options: Options, progress: impl Fn(&Event, usize)) -> Report {
     let report = match options.mode {
         Mode::AllFaults { kills, .. } => Report::new(options.seed, kills, 0),
         Mode::SchedulerFaults { leader_faults, .. } => Report::new(options.seed, 0, leader_faults),
+        Mode::EmptiedRegions { regions } => Report::emptied_regions(options.seed, regions),
         Mode::OneStore { scenario, rounds, .. } => {
             Report::one_store(options.seed, scenario, rounds)
         }
@@ -222,6 +236,7 @@ impl Run {
             self.test_cluster(&mut stage, progress).await
         };
         stage.stop_load().await;
+        self.report.merges = stage.regions.merges();
         self.report.record_failures(stage.failures.clone());
         outcome.with_context(|| stage.cluster.log_tails())?;
         for node_id in [stage.cluster.stores(), stage.cluster.schedulers()].concat() {
@@ -323,8 +338,12 @@ impl Run {
         clients.insert(0, client.clone());
         stage.direct = dial_stores(&stage.cluster, &client).await?;
         wait_for_replication(&client, &stage.regions).await?;
-        let mut watch = JoinSet::new();
-        watch.spawn(watch_regions(client.clone(), stage.regions.clone()));
+        if let Mode::EmptiedRegions { regions } = self.options.mode {
+            stage.fill_regions(regions).await?;
+        }
+        // These tasks keep running during the final reads.
+        let mut background = JoinSet::new();
+        background.spawn(watch_regions(client.clone(), stage.regions.clone()));
         stage.start_probes(
             &dial_all(&stage.cluster.endpoints(), other_seed, PROBES, probe_dialer).await?,
         );
@@ -357,7 +376,10 @@ impl Run {
             FIRST_READER_TASK,
             seed,
         );
-        let outcome = self.inject_faults(stage, progress).await;
+        let outcome = match self.options.mode {
+            Mode::EmptiedRegions { .. } => self.inject_faults(stage, progress).await,
+            _ => self.inject_faults_among_merges(stage, &mut background, progress).await,
+        };
         stage.failures.add(load.stop().await);
         stage.failures.add(txn_load.stop().await);
         self.report.direct_reads = readers.stop().await;
@@ -378,6 +400,24 @@ impl Run {
         .await;
         self.last_txns = Some(last.context("cannot read the final transactional snapshot")?);
         Ok(())
+    }
+
+    /// Starts tasks in `background` that merge and split both workloads' regions, and then injects
+    /// the faults.
+    async fn inject_faults_among_merges(
+        &mut self,
+        stage: &mut Stage,
+        background: &mut JoinSet<()>,
+        progress: &impl Fn(&Event, usize),
+    ) -> anyhow::Result<()> {
+        for keys in workload_keys() {
+            let (client, regions) = (stage.client.clone(), stage.regions.clone());
+            let endpoints = stage.cluster.endpoints();
+            background.spawn(reshape(client, endpoints, regions, keys, stage.rng.fork()));
+        }
+        self.inject_faults(stage, progress).await?;
+        // A merge needs all stores, so a short run may not have completed one yet.
+        stage.wait_for_merges().await
     }
 
     async fn inject_faults(
@@ -438,14 +478,16 @@ impl Run {
     ) -> anyhow::Result<()> {
         let begin = Instant::now();
         loop {
-            let region = regions.locate(RAW, key).context("no cached region contains the key")?;
+            // The scheduler's list has a gap until both halves of a split have reported.
+            let region = wait_for(async || Ok(regions.locate(RAW, key))).await;
+            let region = region.with_context(|| format!("no region contains {key:?}"))?;
             let invocation = self.recorder.invoke(HARNESS_TASK, key, Action::Read);
             match store.get(&region, key.clone(), ReadAs::Replica, AVAILABILITY_TIMEOUT).await {
                 Ok(found) => {
                     self.recorder.read(invocation, found.as_deref());
                     return Ok(());
                 }
-                // Retry, because the region may have just split or elected a new leader.
+                // Retry, because the region may have just split, merged or elected a new leader.
                 Err(failure) => {
                     self.recorder.failed(invocation, &failure);
                     if AVAILABILITY_TIMEOUT < begin.elapsed() {

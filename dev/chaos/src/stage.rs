@@ -128,6 +128,7 @@ impl Stage {
             Nemesis::Upgrade => self.switch_version(Version::Newer).await?,
             Nemesis::Downgrade => self.switch_version(Version::Older).await?,
             Nemesis::RaiseLevel => self.raise_level().await?,
+            Nemesis::EmptyRegions(regions) => self.empty_regions(regions).await?,
             Nemesis::KillSchedulerLeader
             | Nemesis::PauseSchedulerLeader
             | Nemesis::PartitionSchedulerLeader => self.lose_scheduler_leader(nemesis).await?,
@@ -391,9 +392,10 @@ impl Stage {
         Ok(names(&node_ids))
     }
 
-    /// Raises the feature level. Then checks that a store fails to start with the older version,
-    /// and restarts the store with the newer version.
+    /// Raises the feature level, and checks that regions merge only afterwards. Then checks that a
+    /// store fails to start with the older version, and restarts the store with the newer version.
     async fn raise_level(&mut self) -> anyhow::Result<String> {
+        let empty_regions = self.check_merges_are_disabled().await?;
         let begin = Instant::now();
         // Retry, because stores only report their supported level to the scheduler periodically.
         while let Err(error) = self.cluster.run_cli(&["level", "raise"]) {
@@ -401,6 +403,9 @@ impl Stage {
                 return Err(error.context("cannot raise the feature level"));
             }
             sleep(self.random_delay(300, 600)).await;
+        }
+        if let Some(keys) = empty_regions {
+            self.check_merges_are_enabled(&keys).await?;
         }
         let node_id = self.any_store();
         self.cluster.stop(node_id).await?;

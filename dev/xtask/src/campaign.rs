@@ -107,6 +107,7 @@ const SUITES: &[Suite] = &[
     Suite::new("upgrade", 30, 15, |root, share| {
         faults::upgrade(root, Harness::Release, share.amount)
     }),
+    Suite::new("emptied-regions", 1, 5, |root, _| faults::emptied_regions(root)),
     Suite::new("gates", GATES.len() as u64, 60, gates),
     Suite::new("sim", 100_000, 36, |root, share| seeds(root, World::Group, share)),
     Suite::new("sim-store", 20_000, 100, |root, share| seeds(root, World::Stores, share)),

@@ -78,6 +78,8 @@ struct ClusterReport {
     transactions: u64,
     lost_commits: u64,
     anomalies: u64,
+    raw_merges: u64,
+    txn_merges: u64,
     unavailable_p50_ms: u64,
     unavailable_p99_ms: u64,
     skipped: Vec<String>,
@@ -108,10 +110,11 @@ pub(crate) fn cluster(root: &Path, harness: Harness, kills: u64) -> anyhow::Resu
     }
     let others = report.nemeses.values().sum::<u64>() - report.kills;
     let description = format!(
-        "kills, {others} other faults, {} fault types skipped, {} writes acknowledged, {} lost, \
-         linearizable: {}, {} transactions committed, {} lost, {} anomalies, unavailable for {} \
-         ms at p50 and {} ms at p99",
+        "kills, {others} other faults, {} fault types skipped, {} region merges, {} writes \
+         acknowledged, {} lost, linearizable: {}, {} transactions committed, {} lost, {} \
+         anomalies, unavailable for {} ms at p50 and {} ms at p99",
         report.skipped.len(),
+        report.raw_merges + report.txn_merges,
         report.acknowledged_writes,
         report.lost,
         report.linearizable,
@@ -191,9 +194,10 @@ pub(crate) fn upgrade(root: &Path, harness: Harness, kills: u64) -> anyhow::Resu
     let count = |name: &str| report.nemeses.get(name).copied().unwrap_or_default();
     ensure!(0 < count("raise-level"), "the feature level was not raised");
     let description = format!(
-        "rolling upgrades and downgrades, {} kills, {} writes acknowledged, {} lost, \
-         linearizable: {}, {} transactions committed, {} lost, {} anomalies",
+        "rolling upgrades and downgrades, {} kills, {} region merges, {} writes acknowledged, {} \
+         lost, linearizable: {}, {} transactions committed, {} lost, {} anomalies",
         report.kills,
+        report.raw_merges + report.txn_merges,
         report.acknowledged_writes,
         report.lost,
         report.linearizable,
@@ -202,6 +206,39 @@ pub(crate) fn upgrade(root: &Path, harness: Harness, kills: u64) -> anyhow::Resu
         report.anomalies,
     );
     Ok(Executed::new(count("upgrade") + count("downgrade"), description))
+}
+
+/// The fields that xtask reads from the `chaos` report after a run that empties regions.
+#[derive(Debug, Deserialize)]
+struct EmptiedReport {
+    raw_merges: u64,
+    merged_after_ms: u64,
+    latency_max_ms: u64,
+    client_errors: u64,
+}
+
+/// The number of regions that [`emptied_regions`] empties.
+const EMPTIED_REGIONS: u32 = 1000;
+
+/// The time within which [`EMPTIED_REGIONS`] must merge on an otherwise idle machine.
+const MERGE_TIME_MAX: Duration = Duration::from_secs(5 * 60);
+
+/// Empties many regions of a cluster under load. They must merge into a handful in time, and no
+/// request may fail.
+pub(crate) fn emptied_regions(root: &Path) -> anyhow::Result<Executed> {
+    let arguments = [format!("--emptied-regions={EMPTIED_REGIONS}")];
+    let report: EmptiedReport =
+        chaos(root, Engine::Default, Harness::Release, "emptied", &arguments, 6 * MERGE_TIME_MAX)?;
+    let elapsed = Duration::from_millis(report.merged_after_ms);
+    ensure!(elapsed <= MERGE_TIME_MAX, "the merges took {elapsed:?}, more than {MERGE_TIME_MAX:?}");
+    let description = format!(
+        "merges of {EMPTIED_REGIONS} emptied regions in {} s, {} failed requests, longest request \
+         {} ms",
+        elapsed.as_secs(),
+        report.client_errors,
+        report.latency_max_ms
+    );
+    Ok(Executed::new(report.raw_merges, description))
 }
 
 /// Runs the `chaos` binary against a release build of tinykv, and returns its JSON report.

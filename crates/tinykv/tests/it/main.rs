@@ -15,6 +15,7 @@ mod encrypted;
 mod exchange;
 mod former_names;
 mod gc;
+mod merges;
 mod operations;
 mod processes;
 mod readme;

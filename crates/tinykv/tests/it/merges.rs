@@ -1,0 +1,232 @@
+//! Takes a backup and runs an unsafe recovery while the regions of real processes merge, under a
+//! bank transfer workload.
+#![cfg(all(feature = "cli", target_os = "linux"))]
+
+use std::{path::Path, sync::Arc, time::Duration};
+
+use backup::{LocalStorage, Repository};
+use chaos::{
+    cluster::{Cluster, ClusterLaunch},
+    direct::{Regions, TXN, region_key},
+    network::Network,
+};
+use client::{Client, Options, Pair, RegionInfo, TxnClient, shell::http};
+use serde_json::json;
+use types::{Bytes, KeyRange, TimeStamp};
+
+use crate::processes::TINYKV;
+
+const ACCOUNTS: usize = 40;
+const INITIAL_BALANCE: i64 = 100;
+
+/// The number of merges that the scheduler runs at a time. A low number spreads them over time.
+const CONCURRENT_MERGES: usize = 3;
+
+/// The timeout for all waits, which allows for a heavily loaded machine.
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Settings that merge regions right after they were split, once merges are enabled.
+const SETTINGS: [&str; 4] = [
+    "storage.api=v2",
+    "schedule.merge-schedule-limit=0",
+    "schedule.split-merge-interval=100ms",
+    "raftstore.split-region-check-tick-interval=100ms",
+];
+
+struct TestCluster {
+    nodes: Cluster,
+    _network: Network,
+    client: Client,
+    regions: Regions,
+}
+
+impl TestCluster {
+    async fn start(dir: &Path, stores: usize) -> TestCluster {
+        let mut settings = Vec::from(SETTINGS.map(str::to_owned));
+        settings.push(format!("replication.max-replicas={stores}"));
+        let mut nodes = Cluster::new(ClusterLaunch {
+            binary: TINYKV.into(),
+            older: None,
+            dir: dir.to_owned(),
+            schedulers: 1,
+            stores,
+            has_spare: false,
+            settings,
+        })
+        .unwrap();
+        let network = Network::start(&nodes).await.unwrap();
+        for node_id in nodes.node_ids() {
+            nodes.start(node_id).unwrap();
+        }
+        nodes.wait_until_ready().await.unwrap();
+        let client = Client::connect([nodes.endpoints()], Options::default()).await.unwrap();
+        let cluster = TestCluster { nodes, _network: network, client, regions: Regions::default() };
+        let is_replicated = |info: &RegionInfo| {
+            let peers = &info.region.peers;
+            peers.len() == stores && peers.iter().all(|peer| peer.role == types::PeerRole::Voter)
+        };
+        let all_replicated = async || cluster.list_regions().await.iter().all(is_replicated);
+        cluster.wait_until("all regions are replicated", all_replicated).await;
+        cluster
+    }
+
+    async fn list_regions(&self) -> Vec<RegionInfo> {
+        self.client.regions(KeyRange::all(), 1000).await.unwrap()
+    }
+
+    /// Returns the number of merges that have completed so far.
+    async fn merges(&self) -> u64 {
+        self.regions.set(self.list_regions().await.into_iter().map(|info| info.region).collect());
+        self.regions.merges().total()
+    }
+
+    async fn set_merge_limit(&self, limit: usize) {
+        let body = json!({ "merge-schedule-limit": limit }).to_string();
+        let (address, path) = (self.nodes.endpoints(), "/pd/api/v1/config/schedule");
+        let response = http::post(&address, path, &body, TIMEOUT).await.unwrap();
+        assert!(response.is_success(), "{}", response.body);
+    }
+
+    async fn is_merging(&self) -> bool {
+        let operators = http::get(&self.nodes.endpoints(), "/pd/api/v1/operators", TIMEOUT).await;
+        operators.unwrap().body.contains("merge-region")
+    }
+
+    /// Gives each account its own region, and lets the scheduler merge the regions again. Returns
+    /// when some merges have completed and others are in flight.
+    async fn start_merges(&self) {
+        self.set_merge_limit(0).await;
+        self.wait_until("no merge is in flight", async || !self.is_merging().await).await;
+        let keys: Vec<_> = (1..ACCOUNTS).map(|number| region_key(TXN, &account(number))).collect();
+        let is_split = async || self.client.split_regions(&keys).await.unwrap() == 100;
+        self.wait_until("the regions have split", is_split).await;
+        let before = self.merges().await;
+        self.set_merge_limit(CONCURRENT_MERGES).await;
+        let has_started = async || before < self.merges().await && self.is_merging().await;
+        self.wait_until("regions merge", has_started).await;
+    }
+
+    /// Runs a command without blocking the proxies and the workload.
+    fn tinykv(&self, args: &[&str]) -> Result<String, String> {
+        let args = [args, &["--timeout", "60s"]].concat();
+        tokio::task::block_in_place(|| self.nodes.run_cli(&args)).map_err(|error| error.to_string())
+    }
+
+    async fn wait_until(&self, description: &str, condition: impl AsyncFn() -> bool) {
+        let poll = async {
+            while !condition().await {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        };
+        if tokio::time::timeout(TIMEOUT, poll).await.is_err() {
+            panic!("timed out waiting until {description}\n{}", self.nodes.log_tails());
+        }
+    }
+
+    /// Reads all accounts at `ts`, or at a new timestamp.
+    async fn accounts(&self, ts: Option<TimeStamp>) -> Vec<Pair> {
+        let ts = ts.unwrap_or(self.client.timestamp().await.unwrap());
+        let pairs = self.client.txn().snapshot(ts).scan(KeyRange::all(), 1000).await.unwrap();
+        assert_eq!(pairs.len(), ACCOUNTS);
+        pairs
+    }
+}
+
+fn account(number: usize) -> Bytes {
+    format!("account-{number:03}").into()
+}
+
+fn amount(value: &Bytes) -> i64 {
+    std::str::from_utf8(value).unwrap().parse().unwrap()
+}
+
+fn total(accounts: &[Pair]) -> i64 {
+    accounts.iter().map(|pair| amount(&pair.value)).sum()
+}
+
+/// Moves one unit of money from an account to the account in the opposite half of the key range.
+async fn transfer(txns: &TxnClient, from: usize) -> client::Result<()> {
+    let mut txn = txns.begin().await?;
+    for (number, change) in [(from, -1), ((from + ACCOUNTS / 2) % ACCOUNTS, 1)] {
+        let balance = txn.get(account(number)).await?.expect("account should exist");
+        txn.put(account(number), (amount(&balance) + change).to_string()).await?;
+    }
+    txn.commit().await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backup_and_unsafe_recovery_succeed_while_regions_merge() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = TestCluster::start(&dir.path().join("source"), 3).await;
+    let mut txn = cluster.client.txn().begin().await.unwrap();
+    for number in 0..ACCOUNTS {
+        txn.put(account(number), INITIAL_BALANCE.to_string()).await.unwrap();
+    }
+    txn.commit().await.unwrap();
+    let txns = cluster.client.txn();
+    let workload = tokio::spawn(async move {
+        for from in (0..ACCOUNTS / 2).cycle() {
+            transfer(&txns, from).await.unwrap();
+        }
+    });
+
+    // Repeat the backup in the rare case that no merge completes while it runs.
+    let location = dir.path().join("backups");
+    let path = location.to_str().unwrap();
+    let overlaps_merge = async || {
+        cluster.start_merges().await;
+        let before = cluster.merges().await;
+        cluster.tinykv(&["backup", path]).unwrap();
+        before < cluster.merges().await
+    };
+    cluster.wait_until("regions merge during a backup", overlaps_merge).await;
+    let repository = Repository::new(Arc::new(LocalStorage::new(&location)));
+    let name = repository.find(None).await.unwrap();
+    let backup_ts = repository.manifest(&name).await.unwrap().header.backup_ts;
+    let backed_up = cluster.accounts(Some(backup_ts)).await;
+    assert_eq!(total(&backed_up), INITIAL_BALANCE * ACCOUNTS as i64);
+
+    // Lose two stores while merges are in flight.
+    let lost = &cluster.nodes.stores()[1..];
+    let stores = cluster.client.stores().await.unwrap();
+    let store_id = |node_id: &_| {
+        let address = &cluster.nodes.node(*node_id).advertised;
+        stores.iter().find(|store| store.address == *address).unwrap().id.to_string()
+    };
+    let lost_ids = Vec::from_iter(lost.iter().map(store_id)).join(",");
+    cluster.start_merges().await;
+    workload.abort();
+    cluster.nodes.kill(lost).unwrap();
+    assert!(workload.await.unwrap_err().is_cancelled(), "no transfer should fail");
+
+    // Check the backup while the scheduler waits for the lost stores' heartbeats.
+    let restored = TestCluster::start(&dir.path().join("restored"), 1).await;
+    restored.tinykv(&["restore", path]).unwrap();
+    assert_eq!(restored.accounts(None).await, backed_up);
+    drop(restored);
+
+    let recover = ["recover", "regions", "--without-store", &lost_ids, "--yes"];
+    let is_recovered = async || match cluster.tinykv(&recover) {
+        Ok(_) => true,
+        Err(error) => {
+            assert!(error.contains("TK3021"), "{error}\n{}", cluster.nodes.log_tails());
+            tokio::time::sleep(Duration::from_millis(500)).await;
+            false
+        }
+    };
+    cluster.wait_until("the regions are recovered", is_recovered).await;
+
+    // The regions cover the key space without a gap, and every account accepts writes. The total
+    // may have changed, because recovery can lose a part of the last transfers.
+    let regions = cluster.list_regions().await;
+    let starts = regions.iter().map(|info| &info.region.range.start[..]);
+    let ends = regions.iter().map(|info| &info.region.range.end[..]);
+    assert!(starts.chain([&b""[..]]).eq([&b""[..]].into_iter().chain(ends)), "{regions:?}");
+    let recovered = cluster.accounts(None).await;
+    for from in 0..ACCOUNTS {
+        transfer(&cluster.client.txn(), from).await.unwrap();
+    }
+    assert_eq!(cluster.accounts(None).await, recovered, "opposite transfers should cancel out");
+    // Older versions are intact.
+    assert_eq!(cluster.accounts(Some(backup_ts)).await, backed_up);
+}
