@@ -1,5 +1,6 @@
 //! Known classes of multi-Raft bugs that the `mutants` feature can inject. The store simulator must
-//! detect each of them.
+//! detect each of them. Merge mutants that need a precise order of events are not listed here. The
+//! scenarios in `tests/it/merge` detect those.
 
 /// The name of each mutant and the failure that it causes.
 pub const MUTANTS: &[(&str, &str)] = &[
@@ -27,6 +28,10 @@ pub const MUTANTS: &[(&str, &str)] = &[
         "log_truncated_before_engine_flush",
         "a queued log truncation removes entries whose writes the engine can still lose",
     ),
+    ("merge_clears_source_keys", "a merge deletes the keys of the absorbed region"),
+    ("merge_ignores_source_version", "a merged region has a lower version than its source"),
+    ("merge_is_cancelled_on_timeout", "a merge is cancelled although its source is sealed"),
+    ("merge_needs_only_a_quorum", "a store commits a merge without the source's last writes"),
     (
         "nobody_asks_whether_it_is_a_member",
         "a removed peer is never destroyed unless it is notified of its removal",
@@ -39,6 +44,7 @@ pub const MUTANTS: &[(&str, &str)] = &[
         "resolved_before_it_is_applied",
         "a replica serves a stale read before applying the required entries",
     ),
+    ("restart_forgets_merge", "a merge never ends after a restart"),
     (
         "snapshot_before_its_range_is_settled",
         "after a crash, a snapshot's range belongs to its previous region again",

@@ -205,6 +205,10 @@ impl Options {
         if rng.chance(0.75) {
             options.merge_interval = log_uniform(rng, 0.1e6, 4e6) as u64;
         }
+        if rng.chance(0.3) {
+            // The scheduler merges small regions too, soon after they have split.
+            options.schedule.split_merge_interval = Duration::from_secs(rng.range(1..=10));
+        }
         options.merge_fault_probability = *pick(rng, &[0.0, 0.3, 0.9]);
         options.store.merge_pause_ticks = *pick(rng, &[3, 10, 10, 40]);
         let rng = &mut seed.stream("replacements");

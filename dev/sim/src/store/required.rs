@@ -33,11 +33,17 @@ const COMMON_PROBES: &[&str] = &[
     "store: follower retains old log entries for other members",
     "store: log truncation follows an engine flush",
     "store: log truncation forces an engine sync",
+    "store: source declines a merge",
+    "store: merge is cancelled",
 ];
 
 /// Coverage probes that a batch of 100 seeds may miss.
 const RARE_PROBES: &[&str] = &[
+    "store: entry is rejected because its region is sealed",
     "store: peer destruction resumes after a crash",
+    "store: peer of an absorbed region is destroyed",
+    "store: snapshot of a merged region replaces the source",
+    "store: uninitialized peer expires",
     "store: read is rejected because its peer was destroyed",
     "store: snapshot arrives before the split that creates its region",
     "store: snapshot installation resumes after a crash",
@@ -68,6 +74,7 @@ const COUNTS: &[&str] = &[
     "majorities_lost",
     "merges_applied",
     "merges_cancelled",
+    "merges_interrupted",
     "old_disks_put_back",
     "orders_of_the_scheduler",
     "partitions",
