@@ -84,6 +84,8 @@ impl GatesArgs {
         certificates: Option<CertificateFiles>,
     ) -> Result<Cluster, Error> {
         let mut all = vec![format!("storage.engine={}", self.engine)];
+        // The gates compare fixed region layouts, so regions must not split under load.
+        all.extend(["split.qps-threshold=0", "split.byte-threshold=0"].map(str::to_owned));
         all.extend(settings.iter().map(|setting| (*setting).to_owned()));
         Cluster::start(stores, all, self.data_dir.as_deref(), certificates).await
     }
