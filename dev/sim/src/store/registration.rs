@@ -186,7 +186,17 @@ impl StoreProcess {
         let (newest, is_new) = (self.registration.incarnation(), self.registration.is_pending());
         let stats =
             StoreStats { store_id, capacity: 1 << 40, available: 1 << 39, ..StoreStats::default() };
+        let faults_ended = context.harness.faults_ended;
         let request: CoreRequest<Process> = Box::new(move |core, now| {
+            // During the faults, the scheduler merges regions that the stores split again at once.
+            // Stop those merges, so that the cluster can converge.
+            if faults_ended && 0 < core.schedule_config().merge_schedule_limit {
+                let config = core.schedule_config().clone();
+                core.set_schedule_config(scheduler::ScheduleConfig {
+                    merge_schedule_limit: 0,
+                    ..config
+                });
+            }
             if let Some(seen) = seen {
                 let _ = core.report_seen(now, store_id, seen).ok()?;
             }
