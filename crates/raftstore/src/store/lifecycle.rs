@@ -90,6 +90,13 @@ impl<A> Store<A> {
     /// Destroys the peers whose regions no longer exist, given that the region `id` has had `range`
     /// at `version`. Such a peer missed the merge that absorbed its region.
     pub(super) fn destroy_superseded(&mut self, id: RegionId, range: &KeyRange, version: u64) {
+        // Ignore a state that this store knows to be outdated. Unsafe recovery may have undone the
+        // merge, and the absorbed region then has the last copy of its keys.
+        if self.cx.peers.get(&id).is_some_and(|peer| version < peer.region.epoch.version)
+            && !mutant!("outdated_region_supersedes")
+        {
+            return;
+        }
         let is_obsolete = |other: &RegionId| {
             self.cx.peers.get(other).is_some_and(|peer| {
                 supersedes_range(id, range, version, &peer.region)

@@ -1,7 +1,7 @@
 //! Unsafe recovery of the third store, after the other stores were lost during a merge.
 
 use raftstore::{store::RequestKind, testing::Outcome};
-use types::{KeyRange, Region, RegionEpoch, RegionError};
+use types::{KeyRange, Region, RegionEpoch, RegionError, RegionId};
 
 use super::{FIRST, Pair, SECOND, THIRD, check};
 use crate::common::ticks;
@@ -36,6 +36,12 @@ fn recover_target_without_commit(pair: &mut Pair) -> Region {
     merged
 }
 
+/// Returns a region that the lost stores have split off `merged`, with the keys of the source.
+fn lost_child(pair: &Pair, merged: &Region) -> Region {
+    let epoch = RegionEpoch { version: merged.epoch.version + 1, ..merged.epoch };
+    Region { id: RegionId(9_999), epoch, ..pair.source.clone() }
+}
+
 /// tikv#12627: recovering the source first could lose data, because the target's log then committed
 /// the merge.
 #[test]
@@ -60,9 +66,13 @@ fn target_is_recovered_before_its_source() {
 
 #[test]
 fn last_copy_of_the_source_survives_until_its_recovery() {
-    check(&["recovery_unpins_source"], |seed| {
+    check(&["recovery_unpins_source", "outdated_region_supersedes"], |seed| {
         let mut pair = Pair::new(seed);
         let merged = recover_target_without_commit(&mut pair);
+        let child = lost_child(&pair, &merged);
+        pair.region_fetched(THIRD, child);
+        pair.crash(THIRD);
+        pair.start(THIRD);
         pair.region_fetched(THIRD, merged);
         let source = pair.source.clone();
         assert_eq!(force_leader(&mut pair, &source, source.range.clone()), Outcome::Accepted);
@@ -78,9 +88,9 @@ fn last_copy_of_the_source_survives_until_its_recovery() {
 fn source_that_recovery_skips_is_destroyed_in_the_end() {
     let mut pair = Pair::new(1);
     let merged = recover_target_without_commit(&mut pair);
-    let source = pair.source.id;
+    let (source, child) = (pair.source.id, lost_child(&pair, &merged));
     pair.run_until(1000, "the source is destroyed", |cluster| {
-        cluster.region_fetched(THIRD, merged.clone());
+        cluster.region_fetched(THIRD, child.clone());
         cluster.nodes[&THIRD].store.raft_status(source).is_none()
     });
 }
