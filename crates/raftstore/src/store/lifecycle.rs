@@ -98,12 +98,12 @@ impl<A> Store<A> {
             return;
         }
         let is_obsolete = |other: &RegionId| {
-            self.cx.peers.get(other).is_some_and(|peer| {
-                supersedes_range(id, range, version, &peer.region)
-                    && peer.lifecycle.installing().is_none()
-                    && (!self.merger.is_pinned(&peer.region)
-                        || mutant!("pinned_source_is_destroyed"))
-                    && !mutant!("superseded_peer_is_kept")
+            let peer = self.cx.peers.get(other).filter(|_| !mutant!("superseded_peer_is_kept"));
+            peer.is_some_and(|peer| {
+                let is_pinned =
+                    self.merger.is_pinned(&peer.region) && !mutant!("pinned_source_is_destroyed");
+                let is_superseded = supersedes_range(id, range, version, &peer.region);
+                is_superseded && !is_pinned && peer.lifecycle.installing().is_none()
             })
         };
         for other in self.regions.overlapping(range).filter(is_obsolete).collect::<Vec<_>>() {

@@ -120,9 +120,9 @@ impl RegionMap {
         if is_owned {
             sometimes!("store: snapshot is rejected because it overlaps another region");
         }
-        let is_reserved = self.is_reserved(range)
-            && !mutant!("overlap_is_not_checked")
-            && !mutant!("snapshot_before_its_range_is_settled");
+        let ignores_reservations =
+            mutant!("overlap_is_not_checked") | mutant!("snapshot_before_its_range_is_settled");
+        let is_reserved = self.is_reserved(range) && !ignores_reservations;
         if is_reserved {
             sometimes!("store: snapshot is rejected because its range is still reserved");
         }

@@ -71,6 +71,7 @@ fn last_copy_of_the_source_survives_until_its_recovery() {
         let merged = recover_target_without_commit(&mut pair);
         let child = lost_child(&pair, &merged);
         pair.region_fetched(THIRD, child);
+        ticks(&mut pair, 2);
         pair.crash(THIRD);
         pair.start(THIRD);
         pair.region_fetched(THIRD, merged);
