@@ -156,7 +156,8 @@ impl StoreEvents {
         let reporting = reporting(context, storage, &operators, &is_stopping);
         let (interval, reregister) = (reporting.store_interval, Arc::clone(&reporting.reregister));
         let heartbeats = Heartbeats::start(scheduler.clone(), reporting, process, tasks);
-        tasks.spawn(registrar.keep_renewing(interval, reregister, process.clone()));
+        let thresholds = config.split_thresholds();
+        tasks.spawn(registrar.keep_renewing(interval, thresholds, reregister, process.clone()));
         let transfer = LeaderTransfer {
             heartbeats: heartbeats.clone(),
             is_stopping,

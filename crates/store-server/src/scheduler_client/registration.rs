@@ -22,6 +22,7 @@ use rpc::{
     timer,
 };
 use runtime::Rng;
+use scheduler::SplitThresholds;
 use storage::identity;
 use store_control::Registration;
 use tokio::sync::Notify;
@@ -111,13 +112,14 @@ impl Registrar {
     pub(crate) async fn keep_renewing(
         mut self,
         interval: Duration,
+        thresholds: SplitThresholds,
         reregister: Arc<Notify>,
         process: Process,
     ) {
         let mut ticks = timer::ticks(interval);
         loop {
             let result = tokio::select! {
-                _ = ticks.tick() => self.renew(process.clock.monotonic()).await,
+                _ = ticks.tick() => self.renew(thresholds, process.clock.monotonic()).await,
                 () = reregister.notified() => self.join(Vec::new()).await,
                 () = listen::until_draining(process.phase()) => return,
             };
@@ -190,7 +192,12 @@ impl Registrar {
         Ok(scheduler.put_store(store).await?)
     }
 
-    async fn renew(&mut self, now: Duration) -> Result<(), StartError> {
+    async fn renew(
+        &mut self,
+        thresholds: SplitThresholds,
+        now: Duration,
+    ) -> Result<(), StartError> {
+        let SplitThresholds { size, keys, queries_per_second, bytes_per_second } = thresholds;
         if self.state.is_due(now) {
             self.begin_incarnation().await?;
         }
@@ -199,6 +206,12 @@ impl Registrar {
             store_id: self.store.id.0,
             knows_level: FeatureLevel::NEWEST.0,
             standing: self.state.state().map(convert::registration_state_to_proto),
+            split_thresholds: Some(internal::SplitThresholds {
+                size,
+                keys,
+                queries_per_second,
+                bytes_per_second,
+            }),
         };
         let response = self.scheduler.renew(request).await?;
         let level = FeatureLevel::from_wire(response.feature_level);

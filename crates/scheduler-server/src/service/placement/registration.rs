@@ -7,7 +7,7 @@
 use client::dial;
 use proto::internal::{self, WhoIsThereRequest, presence_client::PresenceClient};
 use rpc::convert;
-use scheduler::{Error, JoinOutcome, JoinRequest, ProbeResult, Responder};
+use scheduler::{Error, JoinOutcome, JoinRequest, ProbeResult, Responder, SplitThresholds};
 use tls::Security;
 use tokio::time::timeout;
 use tonic::{Response, Status};
@@ -75,6 +75,13 @@ impl PlacementService {
         let registration = request.standing.map(convert::registration_state);
         let renewed = self.scheduler.run(move |scheduler, _| {
             let renewed = scheduler.renew_registration(id, supported_level, registration)?;
+            if let Some(reported) = request.split_thresholds {
+                let internal::SplitThresholds { size, keys, queries_per_second, bytes_per_second } =
+                    reported;
+                let thresholds =
+                    SplitThresholds { size, keys, queries_per_second, bytes_per_second };
+                scheduler.set_split_thresholds(id, thresholds);
+            }
             Ok(scheduler::Response { value: scheduler.level(), after: renewed.after })
         });
         let level = renewed.await.map_err(status)?;
