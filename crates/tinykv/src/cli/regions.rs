@@ -27,6 +27,7 @@ use super::{
 #[derive(Debug, Args)]
 #[command(
     args_conflicts_with_subcommands = true,
+    disable_help_subcommand = true,
     after_long_help = "Examples:\n  tinykv regions                        list all regions in key order\n  \
          tinykv regions user/5000              show the region that contains this key\n  tinykv \
          regions --check down-peer      list regions with an unresponsive replica\n  \
@@ -60,7 +61,8 @@ pub(super) struct RegionsArgs {
 enum Action {
     /// Merge two adjacent regions, and wait for the outcome.
     ///
-    /// The merged region keeps the ID of the region with the lower keys.
+    /// The merged region keeps the ID of the region with the lower keys. Without IDs, the command
+    /// shows the region that contains the key "merge".
     Merge(merge::MergeArgs),
 }
 
@@ -71,10 +73,13 @@ type RegionsById = BTreeMap<u64, Value>;
 const RATES: [&str; 2] = ["read_rate", "write_rate"];
 
 /// Runs `tinykv regions`.
-pub(super) fn run(global: &Global, args: RegionsArgs) -> Result<(), CliError> {
+pub(super) fn run(global: &Global, mut args: RegionsArgs) -> Result<(), CliError> {
     let text = block_on(async {
-        if let Some(Action::Merge(args)) = &args.action {
-            return merge::run(global, args).await;
+        if let Some(Action::Merge(merge)) = &args.action {
+            match merge.ids() {
+                Some(ids) => return merge::run(global, ids).await,
+                None => args.key = Some(Key(Bytes::from_static(b"merge"))),
+            }
         }
         let client = args.scope.connect(global).await?;
         let layout = match args.scope.mode(&client).await? {

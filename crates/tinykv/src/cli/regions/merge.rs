@@ -17,14 +17,21 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Debug, Args)]
 pub(super) struct MergeArgs {
     /// ID of the region whose replicas move if the two regions are on different stores.
-    source: u64,
+    #[arg(requires = "target")]
+    source: Option<u64>,
     /// ID of the adjacent region.
-    target: u64,
+    target: Option<u64>,
+}
+
+impl MergeArgs {
+    /// Returns the IDs of the source and the target, if the command has them.
+    pub(super) fn ids(&self) -> Option<(u64, u64)> {
+        self.source.zip(self.target)
+    }
 }
 
 /// Merges the regions and returns the text to print. The wait is bounded by the operator's timeout.
-pub(super) async fn run(global: &Global, args: &MergeArgs) -> Result<String, CliError> {
-    let MergeArgs { source, target } = *args;
+pub(super) async fn run(global: &Global, (source, target): (u64, u64)) -> Result<String, CliError> {
     let body =
         json!({ "name": "merge-region", "source_region_id": source, "target_region_id": target });
     let remedy = "run `tinykv regions` to list regions in key order, or `tinykv operators` to list \

@@ -86,6 +86,10 @@ async fn scattered_regions_merge_on_request_and_automatically() {
         let (source, target) = (ids[source].to_string(), ids[target].to_string());
         run(&cluster, &["regions", "merge", &source, &target, "-o", "json"], b"")
     };
+    for key in ["merge", "help"] {
+        let lookup = |args: &[&str]| run(&cluster, args, b"").1.lines().count();
+        assert_eq!(lookup(&["regions", key, "-o", "plain"]), 1, "{key} should be a key");
+    }
     assert!(merge(2, 4).2.contains("not adjacent"));
     assert!(merge(0, 1).2.contains("API v2 clients"));
     for (source, target) in [(2, 3), (5, 4)] {
