@@ -10,7 +10,7 @@ use runtime::testing::FailingDisk;
 use crate::support::{Store, bytes};
 
 /// The test injects a failure at every `STEP`-th fsync, with a separate run for each failure.
-const STEP: usize = 5;
+const STEP: usize = 4;
 
 /// The maximum number of writes between restarts.
 const WRITES: u32 = 20;
