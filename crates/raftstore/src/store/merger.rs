@@ -155,6 +155,11 @@ impl Merger {
             || self.left_by_recovery.get(&region.id).is_some_and(|(at, _)| *at == region.epoch)
     }
 
+    /// Returns whether the region is the target or the source of a pending merge.
+    pub(super) fn involves(&self, region_id: RegionId) -> bool {
+        self.pending.contains_key(&region_id) || self.merges().any(|(_, it)| it.id == region_id)
+    }
+
     /// Returns whether the region's leader must not append entries, so that it can be sealed.
     pub(super) fn is_paused(&self, region_id: RegionId) -> bool {
         let pause = self.pauses.get(&region_id);

@@ -326,6 +326,7 @@ impl<A> Store<A> {
             // heartbeats.
             if hibernate::is_idle(&cx.config, idle_timeout, peer)
                 && self.hibernator.are_all_reachable(&cx.config, cx.ticks, peer)
+                && (!self.merger.involves(region_id) || mutant!("merging_leader_hibernates"))
             {
                 due.idle_leaders.push(region_id);
                 continue;

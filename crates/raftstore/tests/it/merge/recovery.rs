@@ -1,9 +1,9 @@
 //! Unsafe recovery of the third store, after the other stores were lost during a merge.
 
-use raftstore::{store::RequestKind, testing::Outcome};
+use raftstore::{StoreConfig, store::RequestKind, testing::Outcome};
 use types::{KeyRange, Region, RegionEpoch, RegionError, RegionId};
 
-use super::{FIRST, Pair, SECOND, THIRD, check};
+use super::{FIRST, Pair, SECOND, THIRD, check, long_pause};
 use crate::common::ticks;
 
 /// Loses the first two stores, and waits until the third store has no leaders.
@@ -40,6 +40,25 @@ fn recover_target_without_commit(pair: &mut Pair) -> Region {
 fn lost_child(pair: &Pair, merged: &Region) -> Region {
     let epoch = RegionEpoch { version: merged.epoch.version + 1, ..merged.epoch };
     Region { id: RegionId(9_999), epoch, ..pair.source.clone() }
+}
+
+/// A leader that hibernated and woke on every tick never noticed that it had lost its quorum.
+/// Recovery then rejected the region forever, because it still had a leader.
+#[test]
+fn merging_leader_steps_down_without_a_quorum() {
+    check(&["merging_leader_hibernates"], |seed| {
+        let mut pair = Pair::with(seed, 3, StoreConfig { hibernate_ticks: 1, ..long_pause() });
+        pair.engine_sync_paused.insert(THIRD);
+        pair.begin();
+        ticks(&mut pair, 3);
+        let (leader, target) = pair.leader_of(b"a").unwrap();
+        for store in [FIRST, SECOND, THIRD].into_iter().filter(|store| *store != leader) {
+            pair.isolated.insert(store);
+            pair.crash(store);
+        }
+        ticks(&mut pair, 40);
+        assert_eq!(pair.nodes[&leader].store.raft_status(target.id).unwrap().leader, 0);
+    });
 }
 
 /// tikv#12627: recovering the source first could lose data, because the target's log then committed
