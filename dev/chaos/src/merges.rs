@@ -1,7 +1,7 @@
 //! Merges and splits regions under the workloads, and counts the merges that complete.
 //!
 //! The scheduler merges small regions by itself. It leaves a region alone for a minute after a
-//! failed merge, and faults make many merges fail. [`reshape`] therefore also requests merges and
+//! failed merge, and faults make many merges fail. `reshape` therefore also requests merges and
 //! splits, as an administrator would. A request may be rejected or lost, so only the scheduler's
 //! region lists count as evidence of a merge.
 
