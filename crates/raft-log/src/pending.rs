@@ -129,6 +129,11 @@ impl Pending {
     /// `size` must have passed [`Pending::check`].
     pub(crate) fn reserve(&mut self, size: Size, segments: &mut Segments) -> &mut WriteGroup {
         if !self.fits(size) {
+            // A crash can leave the last segment without a write group. Give it an empty group,
+            // because the new segment would otherwise get the same name and share its file.
+            if self.tail.is_some_and(|tail| tail.name == self.next_number) {
+                self.reserve(Size::default(), segments);
+            }
             self.close();
             let capacity = u64::from(self.segment_bytes).max(size.segment_bytes());
             let capacity = u32::try_from(capacity).expect("segment capacity should fit in u32");
@@ -191,5 +196,23 @@ impl Pending {
     pub(crate) fn take(&mut self) -> Vec<WriteGroup> {
         self.close();
         std::mem::take(&mut self.groups)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn oversized_group_does_not_reuse_the_name_of_an_empty_segment() {
+        let (name, capacity, mut segments) = (7, 4096, Segments::default());
+        let segment = segments.push(Segment::new(name, capacity));
+        let tail = Tail { segment, name, capacity, offset: 0, footer: 0 };
+        let mut pending = Pending::new(capacity, Some(tail), name);
+        pending.reserve(Size { blob: 5000, digest: 0 }, &mut segments);
+        let names: Vec<u64> = segments.iter().map(|segment| segment.name).collect();
+        assert_eq!(names, [7, 8]);
+        let groups = pending.take().into_iter().map(|group| (group.segment_name, group.number));
+        assert_eq!(groups.collect::<Vec<_>>(), [(7, 7), (8, 8)]);
     }
 }
