@@ -14,12 +14,14 @@ from killer import SCHEDULERS, Killer
 from program import Program
 
 LOSSES = 2
+# A raw scan of the Python package tikv-client ignores region errors, so the region must not split under load.
+SETTINGS = ["split.qps-threshold=0", "split.byte-threshold=0"]
 
 
 def main():
     binary, scratch, *command = sys.argv[1:]
     check = Checks()
-    with Cluster(binary, scratch, 1, schedulers=SCHEDULERS) as cluster:
+    with Cluster(binary, scratch, 1, SETTINGS, schedulers=SCHEDULERS) as cluster:
         with Program([*command, cluster.endpoints]) as program:
             # It is connected.
             program.read()
