@@ -189,6 +189,22 @@ settings! {
         /// to these addresses, unless a scheduler runs in the same process.
         endpoints "scheduler.endpoints": Vec<String> = vec!["127.0.0.1:2379".to_owned()];
     }
+    /// The dashboard and the JSON API, which the scheduler serves on `scheduler.addr`.
+    http: HttpSettings {
+        /// Whether to serve the dashboard at `/dashboard`, and to collect its history.
+        dashboard "http.dashboard": bool = true;
+        /// Whether to serve the JSON API for keys and values. `tinykv dev` enables the API by
+        /// default.
+        data_api "http.data-api": bool = false;
+        /// Whether other machines may use the dashboard and the JSON API without TLS. Anyone who
+        /// can reach the port then has access. Clients with a TLS certificate do not need this
+        /// setting.
+        allow_remote "http.allow-remote": bool = false;
+        /// Additional host names that may appear in URLs of the dashboard and the JSON API, such as
+        /// the name of a reverse proxy. IP addresses, `localhost` and the scheduler's advertised
+        /// host name are always accepted.
+        allowed_hosts "http.allowed-hosts": Vec<String> = Vec::new();
+    }
     /// TLS and authorization. Once the certificate paths are set, all connections are encrypted and
     /// every client must present a certificate issued by the CA. The path settings have the same
     /// names as in TiKV. PD's `cacert-path` is accepted as an alias of `ca-path`.

@@ -11,6 +11,8 @@
 //! | [`recovery`] | recovery from quorum loss or a lost scheduler |
 #![forbid(unsafe_code)]
 
+mod console;
+mod data_api;
 mod gc;
 mod http_api;
 mod members;

@@ -29,6 +29,7 @@ use tokio::task::JoinSet;
 use types::{StoreId, limits};
 
 use crate::{
+    console, data_api,
     gc::Collector,
     http_api,
     members::{self, Forwarder, LocalMember, MembersService, join::JoiningService},
@@ -107,7 +108,14 @@ impl SchedulerNode {
             let (scheduler, member) = (scheduler.clone(), local_member.clone());
             tasks.spawn(collector.clone().run(scheduler, member, addr, process.clone()));
         }
-        gate.open(build_services(&pd, &placement, &local_member, collector, process, tasks));
+        let mut services =
+            build_services(&pd, &placement, &local_member, collector, process, tasks);
+        if addr.is_some() {
+            let dashboard = console::start(config, &pd, &local_member, process, tasks);
+            let web = dashboard.merge(data_api::router(config, &pd, process));
+            services.http = services.http.merge(web);
+        }
+        gate.open(services);
         tasks.spawn(stop_on_failure(scheduler.clone(), process.clone()));
         let local = Arc::new(local_scheduler(pd, placement, local_member.clone()));
         Ok(SchedulerNode { addr, address, scheduler, local_member, local })

@@ -1,5 +1,7 @@
 //! The lifecycle of a server process, which runs a scheduler, a store or both.
 
+mod in_process;
+
 use std::{future::Future, net::SocketAddr, sync::Arc, time::Duration};
 
 use config::{ApiModeSource, Config, Machine, Roles, StartError, StopCause, bytes};

@@ -32,12 +32,14 @@ mod manual {
     struct Rust;
     #[doc = include_str!("../../../docs/clients/embedding.md")]
     struct Embedding;
+    #[doc = include_str!("../../../docs/clients/testing.md")]
+    struct Testing;
     #[doc = include_str!("../../../docs/clients/retries.md")]
     struct Retries;
 }
 
-pub use cluster::{Cluster, ClusterBuilder};
-pub use db::{Db, DbBuilder};
+pub use cluster::*;
+pub use db::*;
 pub use error::{Error, Result};
 pub use server::Config;
 pub use types::{ApiMode, Cf};

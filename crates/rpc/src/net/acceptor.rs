@@ -304,7 +304,12 @@ pub(crate) fn set_sender_header<B>(request: &mut Request<B>) {
 pub(crate) struct AuthorizingService<S> {
     pub service: S,
     pub(crate) kind: ConnectionKind,
+    pub(crate) from: SocketAddr,
 }
+
+/// The address of the client. Every HTTP request other than gRPC has it in its extensions.
+#[derive(Clone, Copy, Debug)]
+pub struct RemoteAddr(pub SocketAddr);
 
 impl<S> Service<Request<Incoming>> for AuthorizingService<S>
 where
@@ -319,6 +324,9 @@ where
     }
 
     fn call(&mut self, mut request: Request<Incoming>) -> Self::Future {
+        if !is_grpc(&request) {
+            request.extensions_mut().insert(RemoteAddr(self.from));
+        }
         let rejection = match &self.kind {
             ConnectionKind::Plaintext => None,
             ConnectionKind::Tls(caller) => match authorize(caller, &mut request) {

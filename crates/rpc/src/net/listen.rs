@@ -168,7 +168,7 @@ async fn connection<S>(
     };
     let Some((stream, kind)) = admitted else { return };
     let is_rejected = matches!(kind, ConnectionKind::RejectedPlaintext);
-    let service = AuthorizingService { service, kind };
+    let service = AuthorizingService { service, kind, from };
     let handlers = Handlers::default();
     let mut builder = auto::Builder::new(handlers.clone());
     if protocol == Protocol::Http2 {

@@ -5,3 +5,4 @@ pub mod acceptor;
 mod handlers;
 pub mod listen;
 pub mod mux;
+pub mod web_guard;

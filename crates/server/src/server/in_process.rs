@@ -1,0 +1,1 @@
+//! Access to a server for callers in the same process.

@@ -1,0 +1,1 @@
+//! Access to a store for callers in the same process.
