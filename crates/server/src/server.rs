@@ -50,6 +50,21 @@ impl Ready {
     pub fn status(&self) -> Option<SocketAddr> {
         self.statuses.first().copied()
     }
+
+    /// Returns the URL of the first scheduler's dashboard. Returns `None` if `config` disables the
+    /// dashboard, or if no scheduler in this process has a port.
+    pub fn dashboard_url(&self, config: &Config) -> Option<String> {
+        let bound = self.scheduler.filter(|_| config.http.dashboard)?;
+        let has_tls = !config.security.ca_path.as_os_str().is_empty();
+        let is_loopback_only = !has_tls && !config.http.allow_remote;
+        let address = if is_loopback_only && bound.ip().is_unspecified() {
+            // The dashboard would reject a browser that connects to the advertised address.
+            format!("127.0.0.1:{}", bound.port())
+        } else {
+            config.scheduler_address(0, bound)
+        };
+        Some(format!("{}://{address}/dashboard", if has_tls { "https" } else { "http" }))
+    }
 }
 
 /// Rejects a data directory path that is a file or is nested under a file. Without this check, the

@@ -136,6 +136,11 @@ impl Cluster {
         addresses(&self.config.server.status_addr, &self.ready().statuses)
     }
 
+    /// Returns the URL of the dashboard, or `None` if `http.dashboard` is off.
+    pub fn dashboard_url(&self) -> Option<String> {
+        self.ready().dashboard_url(&self.config)
+    }
+
     /// Connects a client to this cluster. If TLS is enabled, the client uses the cluster's own
     /// certificate.
     pub async fn client(&self) -> Result<Client> {

@@ -250,7 +250,8 @@ fn announce(launch: &Launch, ready: Ready, elapsed: Duration) -> Result<(), CliE
     let Addresses { stores, status, .. } = &addresses;
     let scheduler = addresses.scheduler.as_deref().unwrap_or_default();
     let elapsed = output::duration(elapsed);
-    tracing::info!(cluster_id = ready.cluster_id.0, scheduler, ?stores, ?status, elapsed, "ready");
+    let (cluster_id, dashboard) = (ready.cluster_id.0, addresses.dashboard.as_deref());
+    tracing::info!(cluster_id, scheduler, ?stores, ?status, dashboard, elapsed, "ready");
     Ok(())
 }
 
@@ -310,6 +311,8 @@ pub(super) struct Addresses {
     schedulers: Vec<String>,
     stores: Vec<String>,
     status: Vec<String>,
+    /// The dashboard's URL, if this process serves the dashboard.
+    dashboard: Option<String>,
 }
 
 impl Addresses {
@@ -325,12 +328,13 @@ impl Addresses {
             schedulers,
             stores: ready.store_addresses.clone(),
             status: ready.statuses.iter().copied().map(status).collect(),
+            dashboard: ready.dashboard_url(config),
         }
     }
 
     /// Formats the addresses as a single line of JSON, for the ready file.
     fn to_json(&self) -> String {
-        let object = serde_json::json!({
+        let mut object = serde_json::json!({
             "format": 1,
             "pid": std::process::id(),
             "scheduler": self.scheduler,
@@ -338,6 +342,9 @@ impl Addresses {
             "stores": self.stores,
             "status": self.status,
         });
+        if let Some(url) = &self.dashboard {
+            object["dashboard"] = url.as_str().into();
+        }
         format!("{object}\n")
     }
 }
@@ -464,6 +471,9 @@ impl std::fmt::Display for Banner<'_> {
         writeln!(f, "tinykv {} · dev cluster {} · {data}\n", self.version, self.cluster_id)?;
         let schedulers = self.addresses.schedulers.join("  ");
         writeln!(f, "  scheduler  {schedulers:<18} PD endpoint for TiKV clients")?;
+        if let Some(url) = &self.addresses.dashboard {
+            writeln!(f, "  dashboard  {url}")?;
+        }
         writeln!(f, "  store      {}", self.addresses.stores.join("  "))?;
         for status in &self.addresses.status {
             writeln!(f, "  status     {}://{status}/metrics", self.scheme)?;

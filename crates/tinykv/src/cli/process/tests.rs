@@ -54,6 +54,32 @@ fn ready_file_contains_advertised_addresses() {
 }
 
 #[test]
+fn ready_file_names_the_dashboard_if_this_process_serves_it() {
+    let url = |ready: &Ready, change: fn(&mut Config)| {
+        let mut config = Config::default();
+        change(&mut config);
+        let json: serde_json::Value =
+            serde_json::from_str(&Addresses::new(&config, ready).to_json()).unwrap();
+        json.get("dashboard").map(|url| url.as_str().unwrap().to_owned())
+    };
+    let both = ready(true, true);
+    assert_eq!(url(&both, |_| ()).unwrap(), "http://127.0.0.1:2379/dashboard");
+    let with_tls = url(&both, |config| config.security.ca_path = "ca.pem".into());
+    assert_eq!(with_tls.unwrap(), "https://127.0.0.1:2379/dashboard");
+    assert_eq!(url(&both, |config| config.http.dashboard = false), None);
+    assert_eq!(url(&ready(false, true), |_| ()), None);
+
+    let wildcard = Ready { scheduler: "0.0.0.0:2379".parse().ok(), ..both };
+    let local = url(&wildcard, |config| config.scheduler.advertise_addr = "pd:2379".to_owned());
+    assert_eq!(local.unwrap(), "http://127.0.0.1:2379/dashboard");
+    let remote = url(&wildcard, |config| {
+        config.scheduler.advertise_addr = "pd:2379".to_owned();
+        config.http.allow_remote = true;
+    });
+    assert_eq!(remote.unwrap(), "http://pd:2379/dashboard");
+}
+
+#[test]
 fn ready_file_is_written_atomically_and_removed_when_stale() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("ready.json");
@@ -93,6 +119,7 @@ fn banner_shows_addresses_and_example_command() {
     tinykv 0.1.0 · dev cluster 7312099 · data in ./tinykv-data (use --memory for a throwaway cluster)
 
       scheduler  127.0.0.1:2379     PD endpoint for TiKV clients
+      dashboard  http://127.0.0.1:2379/dashboard
       store      10.0.0.5:20160
       status     http://127.0.0.1:20180/metrics
       memory     256 MiB limit · 38.0 MiB used
@@ -105,6 +132,7 @@ fn banner_shows_addresses_and_example_command() {
         schedulers: vec!["127.0.0.1:41001".to_owned()],
         stores: vec!["127.0.0.1:41002".to_owned()],
         status: Vec::new(),
+        dashboard: None,
     };
     insta::assert_snapshot!(banner(None, &elsewhere, None), @r"
     tinykv 0.1.0 · dev cluster 7312099 · data in memory, lost on exit
