@@ -1,1 +1,4 @@
 //! Evaluates the health of a cluster.
+#![forbid(unsafe_code)]
+
+pub mod format;

@@ -1,0 +1,84 @@
+//! Formats sizes, durations, counts and keys for people.
+
+use std::{fmt::Write as _, time::Duration};
+
+/// Formats a duration with about three significant digits and a unit, e.g. `1.9 ms`.
+pub fn duration(duration: Duration) -> String {
+    let micros = duration.as_secs_f64() * 1e6;
+    let (value, unit) = match micros {
+        m if m < 999.5 => (m, "µs"),
+        m if m < 999.5e3 => (m / 1e3, "ms"),
+        m if m < 120e6 => (m / 1e6, "s"),
+        m => (m / 60e6, "min"),
+    };
+    let digits = match value {
+        v if v >= 99.95 || unit == "µs" => 0,
+        _ => 1,
+    };
+    format!("{value:.digits$} {unit}")
+}
+
+/// Formats a byte count with a binary unit, e.g. `1.2 GiB`.
+pub fn bytes(bytes: u64) -> String {
+    const UNITS: [&str; 6] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
+    let mut value = bytes as f64;
+    let mut unit = 0;
+    while value >= 1023.95 && unit + 1 < UNITS.len() {
+        value /= 1024.0;
+        unit += 1;
+    }
+    if unit == 0 || value >= 99.95 {
+        format!("{value:.0} {}", UNITS[unit])
+    } else {
+        format!("{value:.1} {}", UNITS[unit])
+    }
+}
+
+/// Formats a duration using its two largest units, e.g. `3h 20m`.
+pub fn age(seconds: u64) -> String {
+    let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86_400);
+    match (days, hours, minutes) {
+        (0, 0, 0) => format!("{seconds}s"),
+        (0, 0, _) => format!("{minutes}m {}s", seconds % 60),
+        (0, _, _) => format!("{hours}h {}m", minutes % 60),
+        _ => format!("{days}d {}h", hours % 24),
+    }
+}
+
+/// Formats a count with a singular or plural noun, e.g. `1 key` or `2 keys`.
+pub fn count(n: usize, noun: &str) -> String {
+    format!("{n} {noun}{}", if n == 1 { "" } else { "s" })
+}
+
+/// Escapes a key or value as a single line of text. `types::typed::bytes::key` parses the result
+/// back.
+pub fn escape(bytes: &[u8]) -> String {
+    let mut out = String::with_capacity(bytes.len());
+    let mut rest = bytes;
+    if rest.starts_with(b"0x") {
+        out.push_str("\\x30"); // so the key is not parsed back as hexadecimal
+        rest = &rest[1..];
+    }
+    for chunk in rest.utf8_chunks() {
+        for c in chunk.valid().chars() {
+            match c {
+                '\\' => out.push_str("\\\\"),
+                '\n' => out.push_str("\\n"),
+                '\r' => out.push_str("\\r"),
+                '\t' => out.push_str("\\t"),
+                // Print quotes unescaped. For other characters, `escape_debug` detects the
+                // unprintable ones: control characters, bidirectional marks and private-use code
+                // points.
+                '"' | '\'' => out.push(c),
+                c if c.escape_debug().len() == 1 => out.push(c),
+                c => c.encode_utf8(&mut [0; 4]).bytes().for_each(|byte| push_byte(&mut out, byte)),
+            }
+        }
+        chunk.invalid().iter().for_each(|&byte| push_byte(&mut out, byte));
+    }
+    out
+}
+
+fn push_byte(out: &mut String, byte: u8) {
+    write!(out, "\\x{byte:02x}").expect("writing to a string cannot fail");
+}
