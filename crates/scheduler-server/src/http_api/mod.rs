@@ -28,6 +28,7 @@ use proto::pdpb::{self, pd_server::Pd as _};
 use rpc::{
     TIKV_VERSION,
     monitoring::probes::{self, Probes},
+    net::web_guard,
 };
 use scheduler::{Now, Scheduler};
 use serde_json::{Map, Value, json};
@@ -72,7 +73,7 @@ pub(crate) fn router(probes: Probes, pd: PdService, recovery: QuorumRecovery) ->
         .route("/min-resolved-ts/{store}", get(resolved::by_store))
         .merge(members::router())
         .with_state(pd.clone());
-    Router::new()
+    let router = Router::new()
         .nest("/pd/api/v1", api.merge(unsafe_recovery::router(recovery)))
         .nest("/pd/api/v2", keyspaces::router().with_state(pd))
         .route(
@@ -80,7 +81,9 @@ pub(crate) fn router(probes: Probes, pd: PdService, recovery: QuorumRecovery) ->
             get(async || Json(CATALOGUE.iter().map(error_entry).collect::<Vec<_>>())),
         )
         .route("/api/v1/errors/{code}", get(error_by_code))
-        .merge(probes::router(probes))
+        .merge(probes::router(probes));
+    // The handlers accept form-typed bodies, which any web page can make a browser send.
+    web_guard::reject_cross_origin(router)
 }
 
 /// An error response. As in PD, the body is a JSON string.
