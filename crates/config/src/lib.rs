@@ -22,6 +22,7 @@ use value::{Input, SettingValue};
 mod address;
 mod advertise;
 mod client;
+mod describe;
 mod error;
 mod file;
 mod foreign;
@@ -42,6 +43,7 @@ mod tests;
 pub use address::{advertised, as_configured};
 pub use advertise::reachable_address;
 pub use client::ClientSettings;
+pub use describe::{Origins, SettingInfo};
 pub use error::{StartError, StopCause};
 pub use load::{ApiModeSource, Base, File, Flag, Loaded, Origin, Sources, load};
 pub use machine::Machine;
@@ -82,6 +84,8 @@ macro_rules! settings {
         #[derive(Clone, Debug, PartialEq)]
         pub struct Config {
             $($(#[doc = $section_doc])* pub $section: $Section,)*
+            /// The source of each value, for [`Config::describe`].
+            pub origins: Origins,
         }
 
         $(
@@ -95,7 +99,10 @@ macro_rules! settings {
         /// The static defaults, which do not depend on the machine.
         impl Default for Config {
             fn default() -> Config {
-                Config { $($section: $Section { $($field: $default,)* },)* }
+                Config {
+                    $($section: $Section { $($field: $default,)* },)*
+                    origins: Origins::default(),
+                }
             }
         }
 
@@ -201,8 +208,8 @@ settings! {
         /// setting.
         allow_remote "http.allow-remote": bool = false;
         /// Additional host names that may appear in URLs of the dashboard and the JSON API, such as
-        /// the name of a reverse proxy. IP addresses, `localhost` and the scheduler's advertised
-        /// host name are always accepted.
+        /// the name of a reverse proxy. IP addresses, `localhost`, the host names in the address
+        /// settings and, with TLS, the names in the node's certificate are always accepted.
         allowed_hosts "http.allowed-hosts": Vec<String> = Vec::new();
     }
     /// TLS and authorization. Once the certificate paths are set, all connections are encrypted and
@@ -459,7 +466,7 @@ impl Config {
         ] {
             *addr = address::nth(addr, nth);
         }
-        config
+        config.derived_from(self, &format!("store {}", nth + 1))
     }
 
     /// Returns the configuration of the `nth` (0-based) scheduler member in this process. The
@@ -470,7 +477,7 @@ impl Config {
             *addr = address::nth(addr, nth);
         }
         config.scheduler.join = vec![first.to_owned()];
-        config
+        config.derived_from(self, &format!("scheduler {}", nth + 1))
     }
 
     /// Returns the configuration as JSON, with one object per section.

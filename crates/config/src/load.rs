@@ -59,7 +59,7 @@ pub enum ApiModeSource {
 /// The set of defaults that the sources are applied to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Base {
-    /// A local development cluster, with a small fixed memory limit and quiet logs.
+    /// A local development cluster, with a small fixed memory limit, quiet logs and the JSON API.
     Dev,
     /// A dedicated server, whose memory limit is derived from the machine's memory.
     Server,
@@ -307,6 +307,7 @@ impl Layers {
         let mut origins = BTreeMap::new();
         if base == Base::Dev {
             config.log.level = LogLevel::Warn;
+            config.http.data_api = true;
         }
         if base == Base::Course {
             config.server.status_addr = "127.0.0.1:0".to_owned();
@@ -422,7 +423,10 @@ impl Layers {
             self.warnings.push(finding.at(&self.origins));
         }
         self.warnings.sort_by_key(source_order);
-        Ok(Loaded { config: self.config, origins: self.origins, warnings: self.warnings })
+        let Layers { config, origins, warnings, .. } = self;
+        let mut loaded = Loaded { config, origins, warnings };
+        loaded.record_origins();
+        Ok(loaded)
     }
 
     /// Derives the values of unset settings from related settings that are set.

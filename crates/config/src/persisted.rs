@@ -63,6 +63,7 @@ impl Loaded {
         if 1 < schedulers {
             set("node.schedulers", &|config| config.node.schedulers = schedulers);
         }
+        self.record_origins();
     }
 }
 

@@ -673,3 +673,20 @@ fn read_pool_size_and_response_quota_defaults() {
     assert_eq!(loaded.config.readpool.max_thread_count, 4);
     assert_eq!(loaded.warnings.len(), 1, "readpool.storage should only cause a warning");
 }
+
+#[test]
+fn json_api_is_enabled_only_for_dev() {
+    let is_enabled = |base| load(Sources::new(base)).unwrap().config.http.data_api;
+    assert_eq!([Base::Dev, Base::Server, Base::Course].map(is_enabled), [true, false, false]);
+}
+
+#[test]
+fn allowed_hosts_must_be_host_names() {
+    let file = |host: &str| format!("[http]\nallowed-hosts = [\"{host}\"]\n");
+    for host in ["kv.example.com", "kv_1:8080"] {
+        assert!(load(with_file(&file(host))).is_ok(), "{host}");
+    }
+    for host in ["*", "*.example.com", "https://kv.example.com", "http://kv:80", "kv/", ""] {
+        assert!(errors_of(&file(host)).contains("is not a host name"), "{host}");
+    }
+}

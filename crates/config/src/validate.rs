@@ -81,6 +81,7 @@ pub(crate) fn errors(config: &Config, machine: &Machine, roles: Roles) -> Vec<Fi
         );
     }
     security(config, &mut findings);
+    allowed_hosts(config, &mut findings);
     if config.node.name.is_empty() {
         findings.push(Finding::invalid("node.name", "is empty"));
     }
@@ -126,6 +127,23 @@ pub(crate) fn errors(config: &Config, machine: &Machine, roles: Roles) -> Vec<Fi
     }
     replication(config, &mut findings);
     findings
+}
+
+/// Rejects entries of `http.allowed-hosts` that would never match a request, such as URLs.
+fn allowed_hosts(config: &Config, findings: &mut Vec<Finding>) {
+    let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
+    for host in &config.http.allowed_hosts {
+        // An IPv6 address is unnecessary here, but harmless.
+        let is_ipv6 = host.starts_with('[') || host.parse::<std::net::Ipv6Addr>().is_ok();
+        let with_port = host.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok());
+        let name = with_port.map_or(host.as_str(), |(name, _)| name);
+        if !is_ipv6 && (name.is_empty() || !name.bytes().all(is_name_byte)) {
+            let reason = format!("has the entry \"{host}\", which is not a host name");
+            findings.push(Finding::invalid("http.allowed-hosts", reason).with_remedy(
+                "list each name without a scheme or a wildcard, such as \"kv.example.com\"",
+            ));
+        }
+    }
 }
 
 fn intervals(config: &Config, findings: &mut Vec<Finding>) {

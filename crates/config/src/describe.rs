@@ -1,0 +1,127 @@
+//! Describes the settings of a running process: their values, origins and documentation.
+//!
+//! A program may change a [`Config`] after loading it. Each recorded origin therefore holds the
+//! value that it explains, and applies only while the setting still has that value.
+
+use std::{collections::BTreeMap, fmt, sync::Arc};
+
+use super::{Config, Loaded, Origin, SETTINGS};
+
+/// The origin that is reported for a value that a program assigned to a field of [`Config`].
+const SET_BY_PROGRAM: &str = "set by the program";
+
+/// One setting of a [`Config`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SettingInfo {
+    /// The full name, `section.key`.
+    pub name: String,
+    /// The value, as `tinykv config show` prints it.
+    pub value: String,
+    /// The source of the value, such as `default`, `flag --addr` or `set by the program`.
+    pub origin: String,
+    /// The documentation, as one paragraph.
+    pub description: String,
+    /// Whether the value is the built-in default and no source has set it.
+    pub is_default: bool,
+}
+
+/// The origins of a [`Config`]'s values. All `Origins` are equal, so they do not affect whether two
+/// configurations are equal.
+#[derive(Clone, Default)]
+pub struct Origins(Arc<BTreeMap<&'static str, (String, Origin)>>);
+
+impl PartialEq for Origins {
+    fn eq(&self, _: &Origins) -> bool {
+        true
+    }
+}
+
+impl fmt::Debug for Origins {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Origins").finish_non_exhaustive()
+    }
+}
+
+impl Config {
+    /// Returns every setting with its value and origin, in sample file order.
+    pub fn describe(&self) -> Vec<SettingInfo> {
+        let defaults = Config::default();
+        let describe = |setting: &super::Setting| {
+            let value = (setting.to_text)(self);
+            let origin = match self.origins.0.get(setting.name) {
+                Some((recorded, origin)) => (*recorded == value).then_some(origin),
+                None => ((setting.to_text)(&defaults) == value).then_some(&Origin::Default),
+            };
+            SettingInfo {
+                name: setting.name.to_owned(),
+                value,
+                origin: origin.map_or(SET_BY_PROGRAM.to_owned(), Origin::to_string),
+                description: setting.doc.split_whitespace().collect::<Vec<_>>().join(" "),
+                is_default: origin == Some(&Origin::Default),
+            }
+        };
+        SETTINGS.iter().map(describe).collect()
+    }
+
+    /// Records that the settings that differ from `base` were derived from it for `server`.
+    pub(super) fn derived_from(mut self, base: &Config, server: &str) -> Config {
+        for setting in SETTINGS {
+            let value = (setting.to_text)(&self);
+            if value != (setting.to_text)(base) {
+                let origin = Origin::Detected(format!("derived for {server} of this process"));
+                Arc::make_mut(&mut self.origins.0).insert(setting.name, (value, origin));
+            }
+        }
+        self
+    }
+}
+
+impl Loaded {
+    /// Copies the origins into the configuration, so that they travel with it.
+    pub(super) fn record_origins(&mut self) {
+        let rows = self.rows().map(|(name, value, origin)| (name, (value, origin)));
+        self.config.origins = Origins(Arc::new(rows.collect()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Base, Flag, Sources, load};
+
+    fn row(config: &Config, name: &str) -> (String, String, bool) {
+        let found = config.describe().into_iter().find(|setting| setting.name == name).unwrap();
+        (found.value, found.origin, found.is_default)
+    }
+
+    #[test]
+    fn origins_travel_with_the_configuration() {
+        let flags = vec![Flag::new("--stores", "node.stores", "1")];
+        let config = load(Sources { flags, ..Sources::new(Base::Dev) }).unwrap().config;
+        assert_eq!(row(&config, "node.stores"), ("1".into(), "flag --stores".into(), false));
+        assert_eq!(row(&config, "log.level"), ("warn".into(), "default".into(), true));
+        let second = config.of_scheduler(1, "127.0.0.1:2379");
+        let derived = "detected: derived for scheduler 2 of this process";
+        assert_eq!(
+            row(&second, "scheduler.addr"),
+            ("127.0.0.1:2380".into(), derived.into(), false)
+        );
+        assert_eq!(load(Sources::new(Base::Server)).unwrap().config, Config::default());
+        let is_paragraph = |text: &str| text.ends_with('.') && !text.contains('\n');
+        assert!(config.describe().iter().all(|setting| is_paragraph(&setting.description)));
+    }
+
+    #[test]
+    fn assigned_value_is_not_a_default() {
+        let flags = vec![Flag::new("--stores", "node.stores", "2")];
+        let loaded = load(Sources { flags, ..Sources::new(Base::Dev) }).unwrap().config;
+        for mut config in [Config::default(), loaded] {
+            (config.node.stores, config.node.schedulers) = (3, 3);
+            for name in ["node.stores", "node.schedulers"] {
+                assert_eq!(row(&config, name), ("3".into(), SET_BY_PROGRAM.into(), false));
+            }
+            assert!(row(&config, "node.name").2);
+        }
+    }
+}
