@@ -13,8 +13,8 @@ use proto::tikvpb::batch_commands_request::request::Cmd as Command;
 
 use crate::auth::Role::{self, Admin, Peer, Read, Write};
 
-/// The pseudo service name for HTTP requests. The required role depends only on the HTTP method,
-/// not on the path.
+/// The pseudo service name for HTTP requests outside the JSON API. The required role depends only
+/// on the HTTP method.
 pub(crate) const HTTP: &str = "HTTP";
 
 /// Passes the key-value RPCs of `tikvpb.Tikv` to the macro `$callback`. A row has the form
@@ -178,6 +178,14 @@ pub(crate) fn required_role(service: &str, method: &str) -> Option<Role> {
     static ALL: LazyLock<HashMap<(&str, &str), Role>> = LazyLock::new(|| methods().collect());
     let all: &HashMap<(&str, &str), Role> = &ALL;
     all.get(&(service, method)).copied()
+}
+
+/// Returns whether `path` is a route of the JSON API for keys and values.
+pub(crate) fn is_data_api(path: &str) -> bool {
+    let route = path.strip_prefix("/api/v1/");
+    route.is_some_and(|route| {
+        matches!(route, "kv" | "scan" | "cas" | "txn") || route.starts_with("kv/")
+    })
 }
 
 #[cfg(test)]

@@ -418,6 +418,51 @@ pub const HELD_READS_MAX: usize = 4096;
 /// depth can use 24 MiB of memory.
 pub const EXPRESSION_DEPTH_MAX: usize = 1000;
 
+/// The maximum size of a JSON request body of the HTTP API. It fits a compare-and-swap with two
+/// values of the maximum size in base64.
+pub const HTTP_BODY_BYTES_MAX: usize = 24 * MIB;
+
+/// How long a request body of the HTTP API may stall. It matches the limit for gRPC requests.
+pub const HTTP_BODY_STALL_MAX: Duration = Duration::from_secs(10);
+
+/// The maximum number of requests that one scheduler's HTTP API holds at a time. Further requests
+/// are rejected.
+pub const HTTP_REQUESTS_MAX: usize = 512;
+
+/// The maximum number of requests that one scheduler's HTTP API executes concurrently. Further
+/// requests wait. At 5 ms per write, the limit allows 12,000 writes per second.
+pub const HTTP_EXECUTING_MAX: usize = 64;
+
+/// The memory quota for the requests and responses of one scheduler's HTTP API. It fits two of the
+/// largest requests, each of which is held both encoded and decoded.
+pub const HTTP_MEMORY_BYTES_MAX: usize = 96 * MIB;
+
+/// The size up to which a request or a response does not use [`HTTP_MEMORY_BYTES_MAX`], so that
+/// large requests cannot starve small ones. All requests together can use 32 MiB in this way.
+pub const HTTP_MEMORY_BYTES_FREE: usize = 32 * KIB;
+
+/// The maximum number of pairs in one page of an HTTP scan.
+pub const HTTP_SCAN_PAIRS_MAX: usize = 10_000;
+
+/// The size of keys and values at which a page of an HTTP scan ends.
+pub const HTTP_SCAN_BYTES: usize = 4 * MIB;
+
+/// The maximum number of pairs that an HTTP scan reads from the stores at once. Their size is not
+/// known in advance, and can reach 127 MiB.
+pub const HTTP_SCAN_BATCH_MAX: usize = 16;
+
+/// The maximum number of comparisons in an HTTP transaction, and of operations in each branch. The
+/// value is etcd's default `max-txn-ops`.
+pub const HTTP_TXN_OPS_MAX: usize = 128;
+
+/// The maximum total size of the values that an HTTP transaction returns. It fits two values of the
+/// maximum size.
+pub const HTTP_TXN_RESULT_BYTES_MAX: usize = 16 * MIB;
+
+/// The longest timeout that a request to the HTTP API may ask for.
+pub const HTTP_TIMEOUT_MAX: Duration = Duration::from_secs(60);
+
+const _: () = assert!(2 * VALUE_BYTES_MAX.div_ceil(3) * 4 + MIB < HTTP_BODY_BYTES_MAX);
 const _: () = assert!(VALUE_BYTES_MAX + KEY_BYTES_MAX < ENTRY_BYTES_MAX);
 const _: () = assert!(ENTRY_BYTES_MAX < MESSAGE_BYTES_MAX);
 const _: () = assert!(ENTRY_BYTES_MAX + TRANSPORT_BATCH_BYTES < MESSAGE_BYTES_MAX);

@@ -46,6 +46,11 @@ impl KeyScope {
         KeyScope { prefix, keyspace_len }
     }
 
+    /// Returns the same scope for user keys, which have no keyspace prefix.
+    pub fn for_user_keys(&self) -> KeyScope {
+        KeyScope { prefix: self.prefix.clone(), keyspace_len: 0 }
+    }
+
     /// Returns whether `key` is in the scope.
     pub fn contains(&self, key: &[u8]) -> bool {
         // In API v2, SQL keys (`m…`, `t…`) belong to no keyspace and are never in a scope.
@@ -109,7 +114,7 @@ impl KeyScope {
     }
 
     /// Returns whether the entire range `[low, high)` is in the scope.
-    fn contains_range(&self, low: &[u8], high: &[u8]) -> bool {
+    pub fn contains_range(&self, low: &[u8], high: &[u8]) -> bool {
         let halves =
             (low.split_at_checked(self.keyspace_len), high.split_at_checked(self.keyspace_len));
         let (Some((keyspace, _)), Some((high_keyspace, high))) = halves else { return false };

@@ -163,12 +163,14 @@ impl Authorizer {
 
 /// Returns the role that a request requires. If the path names a known gRPC method, that method
 /// determines the role. Any other gRPC request requires `peer`. For a plain HTTP request, the HTTP
-/// method determines the role.
+/// method determines the role, except in the JSON API.
 pub(crate) fn role_for_request(method: &Method, path: &str, is_grpc: bool) -> Role {
     let grpc_method = path.strip_prefix('/').and_then(|path| path.split_once('/'));
     match grpc_method.and_then(|(service, method)| methods::required_role(service, method)) {
         Some(role) => role,
         None if is_grpc => Role::Peer,
+        // A POST to the JSON API may be a read, so its handlers check for `write` themselves.
+        None if methods::is_data_api(path) => Role::Read,
         None => methods::required_role(methods::HTTP, method.as_str()).unwrap_or(Role::Admin),
     }
 }
@@ -212,6 +214,9 @@ mod tests {
         assert_eq!(role_for(Method::POST, "/compact"), Role::Admin);
         assert_eq!(role_for(Method::DELETE, "/pd/api/v1/store/1"), Role::Admin);
         assert_eq!(role_for(Method::PUT, "/metrics"), Role::Admin);
+        assert_eq!(role_for(Method::POST, "/api/v1/txn"), Role::Read);
+        assert_eq!(role_for(Method::PUT, "/api/v1/kv/a/b"), Role::Read);
+        assert_eq!(role_for(Method::POST, "/api/v1/txns"), Role::Admin);
         assert_eq!(role_for(Method::POST, "/tikvpb.Tikv/KvGet"), Role::Read);
         assert_eq!(role_for_request(&Method::POST, "/of.a/LaterRelease", true), Role::Peer);
     }
