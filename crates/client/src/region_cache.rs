@@ -363,6 +363,8 @@ impl RegionCache {
                 BackoffReason::Route
             }
             RegionError::RegionNotFound { .. } | RegionError::KeyNotInRegion { .. } => {
+                // If the scheduler is unavailable, the fallback tries another replica.
+                self.switch_peer_from(region, store);
                 self.invalidate_region(region);
                 BackoffReason::Route
             }

@@ -9,7 +9,9 @@
 use std::sync::Arc;
 
 use raftstore::shell::{ReadStamp, Views};
-use types::{Bytes, ClusterId, Region, RegionEpoch, RegionError, RequestContext, StoreId};
+use types::{
+    Bytes, ClusterId, Region, RegionEpoch, RegionError, RegionId, RequestContext, StoreId,
+};
 
 use crate::{Error, Result, StoreIdent};
 
@@ -109,8 +111,7 @@ impl Regions {
         ctx: &RequestContext,
     ) -> Result<(Arc<Region>, Result<(), RegionError>)> {
         self.check_store(ctx)?;
-        let not_found = RegionError::RegionNotFound { region: ctx.region_id };
-        let view = self.views.find(ctx.region_id).ok_or(not_found)?;
+        let view = self.views.find(ctx.region_id).ok_or_else(|| self.missing(ctx.region_id))?;
         let region = &view.region;
         self.check_peer(ctx, region)?;
         check_epoch(ctx, region, || {
@@ -122,6 +123,15 @@ impl Regions {
             false => Err(RegionError::NotLeader { region: region.id, leader: view.leader }),
         };
         Ok((view.region, leader))
+    }
+
+    /// Returns the error for a region that is not on this store. If the region was merged, the error
+    /// names its successors, so that the client can continue without the scheduler.
+    fn missing(&self, region: RegionId) -> RegionError {
+        match self.views.successors(region) {
+            regions if regions.is_empty() => RegionError::RegionNotFound { region },
+            regions => RegionError::EpochNotMatch { regions },
+        }
     }
 
     /// Rejects a request that is addressed to another cluster. The other checks cannot detect such
@@ -192,7 +202,7 @@ mod tests {
 
     use raftstore::{Lease, PeerView, shell::TickTimes};
     use runtime::sim::SimClock;
-    use types::{ApiMode, ApiVersion, KeyRange, Peer, PeerId, PeerRole, RegionId, TimeStamp};
+    use types::{ApiMode, ApiVersion, KeyRange, Peer, PeerId, PeerRole, TimeStamp};
 
     use super::*;
 
@@ -282,6 +292,37 @@ mod tests {
             regions().check(&RequestContext { epoch: None, ..context() }),
             Err(Error::InvalidRequest(_))
         ));
+    }
+
+    #[test]
+    fn merged_region_names_its_successors() {
+        let regions = regions();
+        let template = regions.views.find(RegionId(9)).unwrap();
+        let put = |id, start, end, version| {
+            let region = Arc::new(Region {
+                id: RegionId(id),
+                range: KeyRange::new(start, end),
+                epoch: RegionEpoch { conf_ver: 3, version },
+                ..Region::clone(&template.region)
+            });
+            let view = PeerView { region, ..template.clone() };
+            regions.views.put(view, &TickTimes::new(Duration::ZERO));
+        };
+        let successors = || match regions.check(&context()) {
+            Err(Error::Region(RegionError::RegionNotFound { .. })) => None,
+            Err(Error::Region(RegionError::EpochNotMatch { regions })) => {
+                Some(regions.iter().map(|region| region.id.0).collect::<Vec<_>>())
+            }
+            other => panic!("expected a region error, got {other:?}"),
+        };
+        regions.views.remove(RegionId(7));
+        assert_eq!(successors(), None, "a replica that has moved away has no successor");
+        put(9, "", "", 6);
+        assert_eq!(successors(), Some(vec![9]));
+        put(9, "", "c", 8);
+        put(11, "c", "p", 8);
+        put(12, "p", "", 8);
+        assert_eq!(successors(), Some(vec![11, 12]));
     }
 
     #[test]

@@ -211,6 +211,18 @@ fn invalidated_entry_is_replaced_or_used_as_fallback() {
 }
 
 #[test]
+fn fallback_tries_another_replica_after_region_not_found() {
+    let mut cache = cache([region(1, "", "", 5)]);
+    for store in [2, 3, 1] {
+        let Located::At(Location { target, .. }) = cache.locate(b"a") else { panic!("cache miss") };
+        cache.on_region_error(&target, &RegionError::RegionNotFound { region: RegionId(1) });
+        assert_eq!(find(&cache, "a"), "region of a?");
+        cache.fall_back(&RouteQuery::RegionOf("a".into()));
+        assert_eq!(find(&cache, "a"), format!("region 1 on s{store}:1"));
+    }
+}
+
+#[test]
 fn removed_store_switches_its_regions_to_other_peers() {
     let mut cache = cache([region(1, "", "m", 1), region(2, "m", "", 1)]);
     assert!(!cache.update(Route::NoStore(StoreId(1))));

@@ -6,7 +6,7 @@
 //! may lack the entry that enabled the view's lease.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, VecDeque},
     fmt,
     ops::Bound::{Included, Unbounded},
     sync::{
@@ -28,6 +28,13 @@ use crate::{Lease, PeerView, admin::split::split_successors};
 /// ticks.
 const TICKS: usize = 64;
 
+/// The number of removed regions whose key ranges are remembered. It covers the merges that can
+/// complete between a client's last request and the start of a scheduler outage.
+const REMOVED_MAX: usize = 1024;
+
+/// The maximum number of regions that [`Views::successors`] returns, which bounds the error's size.
+const SUCCESSORS_MAX: usize = 64;
+
 /// The expiry time of a lease that lasts until its view is replaced.
 const UNLIMITED: u64 = u64::MAX;
 
@@ -47,6 +54,8 @@ struct Slots {
     by_id: FxHashMap<RegionId, (ArcSwap<ViewEntry>, LazyCounters)>,
     /// The region IDs, indexed by start key.
     by_start: BTreeMap<Bytes, RegionId>,
+    /// The last states of the most recently removed regions, oldest first.
+    removed: VecDeque<Arc<Region>>,
 }
 
 /// A published view, with the fields that are updated in place.
@@ -123,6 +132,23 @@ impl Views {
         split_successors(region, version, |start| {
             Some(Region::clone(&slots.find(*slots.by_start.get(start)?)?.view.region))
         })
+    }
+
+    /// Returns the local regions that have taken over the keys of a recently removed region, in key
+    /// order. The result is empty if the region has only moved to other stores.
+    pub fn successors(&self, removed: RegionId) -> Vec<Region> {
+        let slots = self.read();
+        let Some(old) = slots.removed.iter().rfind(|region| region.id == removed) else {
+            return Vec::new();
+        };
+        let before = slots.by_start.range::<Bytes, _>(..&old.range.start).next_back();
+        let within = slots.by_start.range::<Bytes, _>(&old.range.start..);
+        let within = within.take_while(|(start, _)| old.range.contains(start));
+        (before.into_iter().chain(within).take(SUCCESSORS_MAX))
+            .filter_map(|(_, id)| Some(Region::clone(&slots.find(*id)?.view.region)))
+            .filter(|new| old.epoch.version < new.epoch.version)
+            .filter(|new| !new.range.intersect(&old.range).is_empty())
+            .collect()
     }
 
     /// Calls `inspect` with a region's view and a flag. The flag is true if the lease allows
@@ -257,6 +283,10 @@ impl Views {
             if slots.by_start.get(start) == Some(&region) {
                 slots.by_start.remove(start);
             }
+            if slots.removed.len() == REMOVED_MAX {
+                slots.removed.pop_front();
+            }
+            slots.removed.push_back(Arc::clone(&entry.view.region));
         }
     }
 
