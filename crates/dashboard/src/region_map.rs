@@ -1,0 +1,143 @@
+//! Lays out the map of the key space, which has a row for each store.
+//!
+//! Each region gets a column of the same width. If there are too many regions, a column aggregates
+//! several neighbours, and shows the worst state among them.
+
+use std::ops::Range;
+
+use crate::{
+    model::{Region, Regions, Replica, Severity},
+    text::Integer,
+};
+
+/// The maximum number of columns. A column is then about 8 pixels wide on a laptop.
+const COLUMNS_MAX: usize = 120;
+
+/// The maximum number of key labels below the map.
+const LABELS_MAX: usize = 6;
+
+/// One region, or several neighbouring regions.
+pub(crate) struct Column {
+    /// The ID of the first region.
+    pub(crate) id: u64,
+    /// The region's page, or the map of the aggregated regions.
+    pub(crate) url: String,
+    pub(crate) title: String,
+    /// The start key, if the column has a label.
+    pub(crate) label: Option<String>,
+    pub(crate) is_unavailable: bool,
+    /// Whether the search found one of the column's regions.
+    pub(crate) is_found: bool,
+    /// The traffic relative to the busiest column, from 0 to 4.
+    pub(crate) heat: u64,
+    /// The CSS class of each store's cell.
+    pub(crate) cells: Vec<&'static str>,
+}
+
+/// Lays out the regions at the positions `window`. `found` holds the positions of search results.
+pub(crate) fn columns(all: &Regions, window: Range<usize>, found: &[usize]) -> Vec<Column> {
+    let count = window.len().min(COLUMNS_MAX);
+    let start_of = |column: usize| window.start + column * window.len() / count;
+    let spans: Vec<_> = (0..count).map(|column| start_of(column)..start_of(column + 1)).collect();
+    let traffic = |span: &Range<usize>| {
+        all.regions[span.clone()].iter().map(Region::traffic).fold(0, u64::saturating_add)
+    };
+    let busiest = spans.iter().map(traffic).max().unwrap_or(0).max(1);
+    let label_step = count.div_ceil(LABELS_MAX);
+    let column = |(index, span): (usize, &Range<usize>)| {
+        let regions = &all.regions[span.clone()];
+        let (first, last) = (&regions[0], &regions[regions.len() - 1]);
+        let (name, url) = match regions.len() {
+            1 => (format!("Region {}", first.id), format!("/dashboard/regions/{}", first.id)),
+            n => (n.counted("region"), format!("/dashboard/regions?from={}&count={n}", span.start)),
+        };
+        let (start, end) = (all.start_key(first), all.end_key(last));
+        Column {
+            id: first.id,
+            url,
+            title: format!("{name}\n{start} to {end}\n{}/s", traffic(span).bytes()),
+            // A label needs the width of several columns, so the last columns get none.
+            label: (index % label_step == 0 && index + label_step <= count).then_some(start),
+            is_unavailable: regions.iter().any(|region| !region.is_available),
+            is_found: found.iter().any(|position| span.contains(position)),
+            heat: (traffic(span) as f64 * 4.0 / busiest as f64).ceil() as u64,
+            cells: all.stores.iter().map(|store| cell(regions, *store)).collect(),
+        }
+    };
+    spans.iter().enumerate().map(column).collect()
+}
+
+/// Returns the CSS class that summarizes the replicas of `regions` on `store`.
+fn cell(regions: &[Region], store: u64) -> &'static str {
+    let replicas = regions.iter().flat_map(|region| &region.replicas);
+    let replicas = replicas.filter(|replica| replica.store == store);
+    let leaders = regions.iter().filter(|region| region.leader == Some(store)).count();
+    if replicas.clone().next().is_none() {
+        "none"
+    } else if replicas.clone().any(|replica| replica.is_down) {
+        "down"
+    } else if replicas.clone().any(|replica| replica.is_learner || replica.is_pending) {
+        "lagging"
+    } else if leaders == 0 {
+        "follower"
+    } else if leaders * 3 < regions.len() * 2 {
+        "mixed"
+    } else {
+        "leader"
+    }
+}
+
+impl Regions {
+    pub(crate) fn start_key(&self, region: &Region) -> String {
+        if region.start.is_empty() { "−∞".to_owned() } else { (self.format_key)(&region.start) }
+    }
+
+    pub(crate) fn end_key(&self, region: &Region) -> String {
+        if region.end.is_empty() { "+∞".to_owned() } else { (self.format_key)(&region.end) }
+    }
+}
+
+impl Region {
+    /// Returns the bytes read and written per second.
+    pub(crate) fn traffic(&self) -> u64 {
+        self.read_bytes.saturating_add(self.written_bytes)
+    }
+
+    pub(crate) fn is_healthy(&self) -> bool {
+        self.state().1 == Severity::Good
+    }
+
+    pub(crate) fn state(&self) -> (&'static str, Severity) {
+        if !self.is_available {
+            ("unavailable", Severity::Critical)
+        } else if self.replicas.iter().any(|replica| replica.is_down) {
+            ("replica down", Severity::Warning)
+        } else if self.replicas.iter().any(|replica| replica.is_pending) {
+            ("replica lagging", Severity::Neutral)
+        } else {
+            ("healthy", Severity::Good)
+        }
+    }
+
+    pub(crate) fn role_of(&self, replica: &Replica) -> &'static str {
+        if self.leader == Some(replica.store) {
+            "leader"
+        } else if replica.is_learner {
+            "learner"
+        } else {
+            "follower"
+        }
+    }
+}
+
+impl Replica {
+    pub(crate) fn state(&self) -> (&'static str, Severity) {
+        if self.is_down {
+            ("down", Severity::Critical)
+        } else if self.is_pending {
+            ("lagging", Severity::Warning)
+        } else {
+            ("up", Severity::Good)
+        }
+    }
+}

@@ -1,0 +1,201 @@
+//! Renders every page from a fixed source.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use axum::{
+    body::{Body, to_bytes},
+    http::{HeaderMap, Request, StatusCode, header},
+};
+use bytes::Bytes;
+use tower::ServiceExt;
+
+use crate::model::*;
+
+/// The text in every string of the fixed source.
+const HOSTILE: &str = "<script>alert('\"x\"')</script>";
+
+const PAGES: [&str; 9] = [
+    "",
+    "/nodes",
+    "/regions",
+    "/regions?q=%22%3E%3Cscript%3Ealert(&keyspace=%22%3E%3Cscript%3Ealert(",
+    "/regions/2",
+    "/heatmap",
+    "/transactions",
+    "/events",
+    "/settings?q=%3Cscript%3Ealert(",
+];
+
+/// A cluster of three stores. Region `n` starts at the key `n - 1`, as six digits.
+struct Fixed {
+    regions: u64,
+    has_quorum: bool,
+}
+
+fn text() -> String {
+    HOSTILE.to_owned()
+}
+
+fn problem() -> Problem {
+    Problem { message: text(), remedy: Some(format!("run `{HOSTILE}`")) }
+}
+
+impl Fixed {
+    fn respond<T>(&self, value: T) -> Result<T> {
+        self.has_quorum.then_some(value).ok_or_else(problem)
+    }
+}
+
+#[async_trait]
+impl Source for Fixed {
+    async fn summary(&self) -> Summary {
+        Summary {
+            served_by: text(),
+            has_keyspaces: true,
+            problems: vec![problem()],
+            notes: vec![problem()],
+            totals: self.has_quorum.then(Totals::default),
+            ..Summary::default()
+        }
+    }
+
+    async fn history(&self) -> Vec<Sample> {
+        vec![Sample::default()]
+    }
+
+    async fn nodes(&self) -> Result<Nodes> {
+        let store = Store { address: text(), labels: vec![(text(), text())], ..Store::default() };
+        let scheduler = Scheduler { name: text(), ..Scheduler::default() };
+        self.respond(Nodes { stores: vec![store], schedulers: vec![scheduler] })
+    }
+
+    async fn regions(&self) -> Result<Arc<Regions>> {
+        let bound = |n: u64| match n % self.regions {
+            0 => Bytes::new(),
+            n => format!("{n:06}").into(),
+        };
+        let region = |id| Region {
+            id,
+            start: bound(id - 1),
+            end: bound(id),
+            leader: Some(id % 3 + 1),
+            replicas: [1, 2, 3].map(|store| Replica { store, ..Replica::default() }).into(),
+            is_available: id != 77_777,
+            size_bytes: id,
+            ..Region::default()
+        };
+        self.respond(Arc::new(Regions {
+            regions: (1..=self.regions).map(region).collect(),
+            stores: vec![1, 2, 3],
+            format_key: Box::new(|key| format!("{}{HOSTILE}", String::from_utf8_lossy(key))),
+        }))
+    }
+
+    async fn encode_key(&self, key: &str, _: &str) -> Result<Vec<Bytes>> {
+        self.respond(vec![key.to_owned().into()])
+    }
+
+    async fn heatmap(&self, _: Metric) -> Result<Heatmap> {
+        let (starts, regions) = (vec![String::new(), text()], vec![1, 2]);
+        self.respond(Heatmap { starts, regions, times_ms: vec![1], columns: vec![vec![0, 9]] })
+    }
+
+    async fn transactions(&self) -> Result<Transactions> {
+        self.respond(Transactions {
+            locks: vec![LockHolder { primary: text(), key: text(), ..LockHolder::default() }],
+            waits: vec![Wait { waiter_ts: 2, holder_ts: 1, key: text() }],
+            safe_points: vec![SafePoint::default()],
+            holders: vec![SafePointHolder { name: text(), ..SafePointHolder::default() }],
+            collector: text(),
+            warnings: vec![problem()],
+        })
+    }
+
+    async fn operators(&self) -> Result<Vec<Operator>> {
+        let steps = vec![text()];
+        self.respond(vec![Operator { region: 2, name: text(), steps, ..Operator::default() }])
+    }
+
+    async fn events(&self) -> Vec<Event> {
+        let (topic, severity) = (Topic::Region, Severity::Neutral);
+        vec![Event { at_ms: 0, topic, severity, message: text(), region: Some(2) }]
+    }
+
+    async fn settings(&self) -> Vec<Setting> {
+        let (name, value, origin, description) = (text(), text(), text(), text());
+        vec![Setting { name, value, origin, is_default: false, description }]
+    }
+}
+
+async fn get(source: Fixed, path: &str) -> (StatusCode, HeaderMap, String) {
+    let request = Request::get(format!("/dashboard{path}")).body(Body::empty()).unwrap();
+    let (head, body) = crate::router(Arc::new(source)).oneshot(request).await.unwrap().into_parts();
+    let body = to_bytes(body, usize::MAX).await.unwrap();
+    (head.status, head.headers, String::from_utf8(body.into()).unwrap())
+}
+
+/// Returns the region list for `query` in a cluster of `regions` regions.
+async fn list(regions: u64, query: &str) -> String {
+    let (status, _, html) =
+        get(Fixed { regions, has_quorum: true }, &format!("/regions?{query}")).await;
+    assert_eq!(status, StatusCode::OK, "{query}");
+    html
+}
+
+/// Returns the IDs in the rows of a region list.
+fn rows(html: &str) -> Vec<u64> {
+    let id = |row: &str| row.split('"').next().unwrap().parse().unwrap();
+    html.split("<tr id=\"region-").skip(1).map(id).collect()
+}
+
+#[tokio::test]
+async fn every_page_escapes_text_and_has_the_policy() {
+    for has_quorum in [true, false] {
+        for page in PAGES {
+            let (status, headers, html) = get(Fixed { regions: 3, has_quorum }, page).await;
+            assert_eq!(status, StatusCode::OK, "{page}");
+            assert_eq!(headers[header::CONTENT_SECURITY_POLICY], crate::CONTENT_SECURITY_POLICY);
+            let content = html.split_once("<main").unwrap().1;
+            assert!(content.contains("&#60;script&#62;alert("), "{page}: {html}");
+            assert!(!content.contains("<script") && !html.contains("<script>"), "{page}: {html}");
+            assert_eq!(html.contains("Scheduler unavailable"), !has_quorum, "{page}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn hundred_thousand_regions_fit_into_a_small_page() {
+    let html = list(100_000, "").await;
+    assert!(html.len() < 150_000, "{} bytes", html.len());
+    assert_eq!(rows(&html), (1..=50).collect::<Vec<_>>());
+    assert_eq!(html.matches("class=\"unavailable").count(), 1);
+    assert_eq!(rows(&list(100_000, "show=unhealthy").await), [77_777]);
+}
+
+#[tokio::test]
+async fn search_finds_the_key_and_the_region_id() {
+    assert_eq!(rows(&list(1000, "q=000500x").await), [501]);
+    assert_eq!(rows(&list(1000, "q=000500").await), [500, 501]);
+    assert_eq!(rows(&list(1000, "q=!").await), [1]);
+    assert_eq!(rows(&list(1000, "q=z&from=0&count=5").await), [1000]);
+}
+
+#[tokio::test]
+async fn window_and_page_stay_within_the_list() {
+    assert_eq!(rows(&list(100, "from=10&count=2").await), [11, 12]);
+    assert_eq!(rows(&list(100, "from=18446744073709551615&count=2").await), [99, 100]);
+    assert_eq!(rows(&list(52, "page=18446744073709551615&sort=size").await), [2, 1]);
+    assert_eq!(rows(&list(2, "page=-1&count=0&from=x&store=%ff").await), [1, 2]);
+    assert!(rows(&list(0, "q=a&from=3").await).is_empty());
+    assert!(rows(&list(2, "store=4").await).is_empty());
+}
+
+#[tokio::test]
+async fn unknown_paths_are_not_found() {
+    for path in ["/regions/9", "/regions/x", "/nothing", "/assets/nothing.js"] {
+        let (status, headers, _) = get(Fixed { regions: 3, has_quorum: true }, path).await;
+        assert_eq!(status, StatusCode::NOT_FOUND, "{path}");
+        assert!(headers.contains_key(header::CONTENT_SECURITY_POLICY), "{path}");
+    }
+}

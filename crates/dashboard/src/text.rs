@@ -1,0 +1,169 @@
+//! Formats values for the templates.
+//!
+//! The formatters are methods, because a template cannot tell whether it holds a value or a
+//! reference.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use health::format;
+
+use crate::model::{Problem, Severity, Topic};
+
+/// The placeholder for an unknown value.
+pub(crate) const UNKNOWN: &str = "–";
+
+/// The last millisecond of the year 9999, which is the limit of RFC 3339.
+const TIME_MS_MAX: u64 = 253_402_300_799_999;
+
+/// Formats sizes, counts and times.
+pub(crate) trait Integer {
+    fn value(&self) -> u64;
+
+    /// Formats a size, such as "1.5 MiB".
+    fn bytes(&self) -> String {
+        format::bytes(self.value())
+    }
+
+    /// Formats a count with thousands separators.
+    fn grouped(&self) -> String {
+        let digits = self.value().to_string();
+        let mut text = String::new();
+        for (index, digit) in digits.chars().enumerate() {
+            if 0 < index && (digits.len() - index).is_multiple_of(3) {
+                text.push(',');
+            }
+            text.push(digit);
+        }
+        text
+    }
+
+    /// Formats a count with its noun, such as "1,200 regions".
+    fn counted(&self, noun: &str) -> String {
+        format!("{} {noun}{}", self.grouped(), if self.value() == 1 { "" } else { "s" })
+    }
+
+    /// Formats a time in RFC 3339.
+    fn rfc3339(&self) -> String {
+        let time = UNIX_EPOCH + Duration::from_millis(self.value().min(TIME_MS_MAX));
+        humantime::format_rfc3339_seconds(time).to_string()
+    }
+
+    /// Formats a time relative to `now_ms`, such as "5s ago" or "in 3h 20m".
+    fn relative(&self, now_ms: &u64) -> String {
+        let seconds = self.value().abs_diff(*now_ms) / 1000;
+        let distance = format::age(seconds);
+        match seconds {
+            0 => "just now".to_owned(),
+            _ if self.value() < *now_ms => format!("{distance} ago"),
+            _ => format!("in {distance}"),
+        }
+    }
+}
+
+impl Integer for u64 {
+    fn value(&self) -> u64 {
+        *self
+    }
+}
+
+impl Integer for usize {
+    fn value(&self) -> u64 {
+        *self as u64
+    }
+}
+
+/// Formats measurements that may be unknown.
+pub(crate) trait Measurement {
+    /// Formats a rate per second.
+    fn rate(&self) -> String;
+    /// Formats a latency that is given in milliseconds.
+    fn latency(&self) -> String;
+}
+
+impl Measurement for Option<f64> {
+    fn rate(&self) -> String {
+        match *self {
+            None => UNKNOWN.to_owned(),
+            Some(rate) if 0.0 < rate && rate < 10.0 => format!("{rate:.1}"),
+            Some(rate) => (rate.round() as u64).grouped(),
+        }
+    }
+
+    fn latency(&self) -> String {
+        match *self {
+            None => UNKNOWN.to_owned(),
+            Some(ms) if ms < 1.0 => format!("{:.0} µs", ms * 1000.0),
+            Some(ms) if ms < 1000.0 => format!("{ms:.1} ms"),
+            Some(ms) => format!("{:.1} s", ms / 1000.0),
+        }
+    }
+}
+
+/// Splits prose at its backticks.
+pub(crate) trait Prose {
+    /// Returns the parts of the text, each with a flag that is true for code.
+    fn spans(&self) -> Vec<(bool, &str)>;
+}
+
+impl Prose for str {
+    fn spans(&self) -> Vec<(bool, &str)> {
+        if !self.matches('`').count().is_multiple_of(2) {
+            return vec![(false, self)];
+        }
+        self.split('`').enumerate().map(|(index, part)| (index % 2 == 1, part)).collect()
+    }
+}
+
+impl Problem {
+    pub(crate) fn with_remedy(message: impl Into<String>, remedy: &str) -> Problem {
+        Problem { message: message.into(), remedy: Some(remedy.to_owned()) }
+    }
+}
+
+impl Severity {
+    /// Returns the CSS class.
+    pub(crate) fn class(&self) -> &'static str {
+        match self {
+            Severity::Good => "good",
+            Severity::Neutral => "neutral",
+            Severity::Warning => "warning",
+            Severity::Critical => "critical",
+        }
+    }
+}
+
+impl Topic {
+    pub(crate) const ALL: [Topic; 4] =
+        [Topic::Operator, Topic::Region, Topic::Store, Topic::Scheduler];
+
+    pub(crate) fn name(&self) -> &'static str {
+        match self {
+            Topic::Operator => "operator",
+            Topic::Region => "region",
+            Topic::Store => "store",
+            Topic::Scheduler => "scheduler",
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counts_have_separators_and_plurals() {
+        let counts = [0_u64, 1, 999, 1000, 1_234_567].map(|count| count.counted("key"));
+        assert_eq!(counts, ["0 keys", "1 key", "999 keys", "1,000 keys", "1,234,567 keys"]);
+    }
+
+    #[test]
+    fn distant_time_is_clamped() {
+        assert_eq!(u64::MAX.rfc3339(), "9999-12-31T23:59:59Z");
+    }
+
+    #[test]
+    fn unpaired_backtick_stays_text() {
+        assert_eq!("run `a` now".spans(), [(false, "run "), (true, "a"), (false, " now")]);
+        assert_eq!("key a`b".spans(), [(false, "key a`b")]);
+    }
+}
