@@ -1,0 +1,196 @@
+// Drives every page of the dashboard in headless Chromium, during a split and a failover.
+//
+// The tests are the stages of one scenario. Each page stays open in its own tab, so every check
+// after the first stage also tests the live updates.
+//
+// TINYKV names the binary, and CHROMIUM names the browser if it is not `chromium` on the PATH. If
+// SCREENSHOTS names a directory, the stages save pictures of every page in both themes there.
+
+import assert from "node:assert/strict";
+import { existsSync } from "node:fs";
+import { delimiter, join } from "node:path";
+import { after, afterEach, before, test } from "node:test";
+import { chromium } from "playwright-core";
+import { Cluster } from "./cluster.js";
+
+const HOSTILE = "<script>alert(1)</script>";
+const LABEL = "<img/src=x/onerror=alert(2)>";
+const PAGES = ["", "nodes", "regions", "heatmap", "transactions", "events", "settings"];
+const FAST_REPORTS = [
+  "raftstore.pd-heartbeat-tick-interval=1s",
+  "raftstore.pd-store-heartbeat-tick-interval=1s",
+];
+
+const cluster = new Cluster(process.env.TINYKV);
+const tabs = {};
+/** Console messages, exceptions, dialogs and requests to other hosts. */
+const complaints = [];
+let browser;
+let context;
+let base;
+
+function findChromium() {
+  const paths = process.env.PATH.split(delimiter).map((dir) => join(dir, "chromium"));
+  const path = process.env.CHROMIUM ?? paths.find((path) => existsSync(path));
+  assert.ok(path, "Chromium is not on the PATH: install it, or set CHROMIUM");
+  return path;
+}
+
+async function open(path) {
+  const page = await context.newPage();
+  page.on("console", (message) => complaints.push(`${page.url()}: ${message.text()}`));
+  page.on("pageerror", (error) => complaints.push(`${page.url()}: ${error.stack}`));
+  page.on("dialog", (dialog) => complaints.push(`${page.url()}: dialog ${dialog.message()}`));
+  page.on("request", (request) => {
+    if (!request.url().startsWith(base)) complaints.push(`foreign request ${request.url()}`);
+  });
+  await page.goto(path ? `${base}/${path}` : base);
+  return page;
+}
+
+/** Waits until an element that matches `selector` contains `text`. */
+async function shows(page, selector, text) {
+  try {
+    await page.locator(selector, { hasText: text }).first().waitFor();
+  } catch {
+    assert.fail(`no ${selector} with ${text} in:\n${await page.locator("body").innerText()}`);
+  }
+}
+
+async function screenshots(stage) {
+  if (!process.env.SCREENSHOTS) return;
+  for (const [name, page] of Object.entries(tabs)) {
+    for (const colorScheme of ["dark", "light"]) {
+      await page.emulateMedia({ colorScheme });
+      const file = `${stage}-${name || "overview"}-${colorScheme}.png`;
+      await page.screenshot({ path: join(process.env.SCREENSHOTS, file), animations: "disabled" });
+    }
+  }
+}
+
+async function pd(path) {
+  return (await fetch(new URL(`/pd/api/v1/${path}`, base))).json();
+}
+
+before(async () => {
+  for (const name of ["first", "second", "third"]) {
+    await cluster.start("scheduler", [`node.name=${name}`]);
+  }
+  // The first member is the leader, so a follower serves the pages.
+  base = `http://${cluster.schedulers()[1]}/dashboard`;
+  browser = await chromium.launch({ executablePath: findChromium() });
+  context = await browser.newContext({ viewport: { width: 1440, height: 900 } });
+  context.setDefaultTimeout(90_000);
+});
+
+after(async () => {
+  await browser?.close();
+  cluster.stop();
+});
+
+afterEach(() => assert.deepEqual(complaints.splice(0), []));
+
+test("every page opens on a cluster without stores", async () => {
+  for (const name of PAGES) tabs[name] = await open(name);
+  await shows(tabs.nodes, "#schedulers", "third");
+  await shows(tabs.nodes, "main", "No store has joined");
+  await shows(tabs.settings, "tr[id='node.name']", "second");
+  await screenshots("new");
+});
+
+test("stores appear, and their labels stay text", async () => {
+  for (const zone of ["east", "west", LABEL]) {
+    await cluster.start("store", [`node.labels=zone=${zone}`, ...FAST_REPORTS]);
+  }
+  await shows(tabs.nodes, "#stores .tag", `zone=${LABEL}`);
+  await shows(tabs.regions, "#regions .replica:nth-child(3).follower", /\d/);
+  await shows(tabs[""], "#health", "Healthy");
+  await screenshots("empty");
+});
+
+test("a split appears, and its key stays text", async () => {
+  await cluster.run("put", "--txn", HOSTILE, "value");
+  const [region] = (await pd("regions")).regions;
+  tabs.region = await open(`regions/${region.id}`);
+  await tabs.regions.locator("[type=search]").fill("typed text");
+  await cluster.run("operators", "split", String(region.id), HOSTILE);
+  await shows(tabs.regions, "#regions td.key", HOSTILE);
+  await shows(tabs.regions, "#map span", HOSTILE);
+  await shows(tabs.region, "td.key", HOSTILE);
+  await shows(tabs.events, ".timeline li", HOSTILE);
+  assert.equal(await tabs.regions.locator("#map a").count(), 2);
+  assert.equal(await tabs.regions.locator("[type=search]:focus").inputValue(), "typed text");
+});
+
+test("locks and waits appear", async () => {
+  const lock = `begin pessimistic\nput ${HOSTILE} value\n`;
+  cluster.background(["shell", "--txn"], lock);
+  await shows(tabs.transactions, "#locks td.key", HOSTILE);
+  cluster.background(["shell", "--txn", "--keep-going", "--timeout", "5m"], lock.repeat(50));
+  await shows(tabs.transactions, "#waits .edge text", HOSTILE.slice(0, 12));
+});
+
+test("traffic appears in the charts and the heatmap", async () => {
+  const load = "--rate 200 --seconds 600 --keys 2000 --distribution zipfian --across-regions 24";
+  cluster.background(["bench", "txn-mixed", ...load.split(" ")]);
+  await shows(tabs[""], "#throughput .u-value", /^[1-9][\d.]*K?$/);
+  await shows(tabs[""], "#latency .u-value", /\d [mµ]s/);
+  await shows(tabs.heatmap, "#busiest td", "/s");
+  await shows(tabs.heatmap, "#heatmap .scale", /0 to [1-9]/);
+  await shows(tabs.nodes, "#stores td", /\d [mµ]s/);
+  await screenshots("busy");
+});
+
+test("the keyboard reaches the search, the map, the heatmap and the theme", async () => {
+  const page = await open("regions");
+  await page.keyboard.press("/");
+  await page.keyboard.type(`${HOSTILE}!`);
+  await page.keyboard.press("Enter");
+  await page.locator("#map a.found").waitFor();
+  assert.equal(await page.locator("#regions td.key").first().innerText(), HOSTILE);
+
+  await page.locator("#map a").first().focus();
+  await page.keyboard.press("ArrowRight");
+  const target = await page.locator("#map a:focus").getAttribute("href");
+  await page.keyboard.press("Enter");
+  await page.waitForURL((url) => url.pathname === target);
+
+  await page.goto(`${base}/heatmap`);
+  await shows(page, "#heatmap .scale", "0 to");
+  await page.locator("canvas").press("ArrowDown");
+  await shows(page, "#heatmap output", "−∞ to");
+  await page.keyboard.press("Enter");
+  await shows(page, "#replicas", "leader");
+
+  const background = () => page.evaluate(() => getComputedStyle(document.body).backgroundColor);
+  const light = await background();
+  await page.locator("#theme").press("Enter");
+  await page.reload();
+  assert.notEqual(await background(), light);
+  await page.evaluate(() => localStorage.clear());
+  await page.close();
+});
+
+test("every page follows a failover of a store and of the scheduler leader", async () => {
+  const { leader } = await pd("region/key/");
+  const { store } = await pd(`store/${leader.store_id}`);
+  const scheduler = new URL((await pd("leader")).client_urls[0]).host;
+  assert.notEqual(scheduler, new URL(base).host);
+  await Promise.all([cluster.kill(store.address), cluster.kill(scheduler)]);
+
+  await shows(tabs.nodes, `#store-${store.id} .badge`, /unreachable|disconnected/);
+  await shows(tabs.nodes, "#schedulers .badge", "unreachable");
+  await shows(tabs.nodes, "#schedulers .badge", "leader");
+  await shows(tabs[""], "#problems .notice:has(.remedy)", `store ${store.id}`);
+  await shows(tabs.regions, "#regions .replica.down", String(store.id));
+  await shows(tabs.events, ".timeline li", HOSTILE);
+  for (const page of Object.values(tabs)) await shows(page, "#health", /\d problems/);
+  assert.ok(await tabs.regions.locator("#offline").isHidden());
+  await screenshots("degraded");
+});
+
+test("every page reports the loss of the scheduler quorum", async () => {
+  await cluster.kill(cluster.schedulers()[2]);
+  for (const page of Object.values(tabs)) await shows(page, "#health", "Scheduler unavailable");
+  await screenshots("lost");
+});
