@@ -24,6 +24,9 @@ use crate::{
 const WRITE: u8 = 0;
 const ADMIN: u8 = 1;
 
+/// The size of a write entry without its command: the kind and the version.
+pub(crate) const WRITE_HEADER_BYTES: usize = 9;
+
 const SPLIT: u8 = 1;
 const COMPACT_LOG: u8 = 2;
 const MERGE: u8 = 3;
@@ -86,7 +89,7 @@ impl Payload {
             Payload::Noop => {}
             Payload::Write { version, command } => {
                 // Values can be large, so allocate the exact size up front.
-                let mut bytes = Vec::with_capacity(9 + command.len());
+                let mut bytes = Vec::with_capacity(WRITE_HEADER_BYTES + command.len());
                 bytes.push(WRITE);
                 bytes.extend_from_slice(&version.to_be_bytes());
                 bytes.extend_from_slice(command);

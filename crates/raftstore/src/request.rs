@@ -5,7 +5,7 @@ use types::{
     TimeStamp,
 };
 
-use crate::command::SplitChild;
+use crate::command::{SplitChild, WRITE_HEADER_BYTES};
 
 /// Identifies a pending request, so that the driver can match the response to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -47,6 +47,20 @@ pub enum RequestKind {
         /// that finish a transaction are urgent.
         is_urgent: bool,
     },
+    /// Applies commands to several regions, so that a crash keeps all or none of them
+    /// (`store/atomic_writes.rs`). This store must be the only voter of each region. The request's
+    /// own region and epoch are ignored. The response is that of the last applied command.
+    AtomicWrite {
+        /// The commands, with one part per region. The caller must have checked their keys against
+        /// the region.
+        parts: Vec<RegionWrite>,
+        /// Whether the store accepts the commands at [`DiskSpace::Low`].
+        is_urgent: bool,
+    },
+    /// Waits until every peer leads its region and has applied the entries of earlier terms. Fails
+    /// unless this store is the only voter for every key. The request's region and epoch are
+    /// ignored.
+    Barrier,
     /// Performs a ReadIndex, so that the read sees all previously acknowledged writes.
     Read {
         /// Whether a follower may serve the read after getting a read index from the leader.
@@ -97,6 +111,28 @@ pub enum RequestKind {
     },
 }
 
+/// One region's part of a [`RequestKind::AtomicWrite`].
+#[derive(Clone, Debug)]
+pub struct RegionWrite {
+    /// The target region.
+    pub region_id: RegionId,
+    /// The epoch version at which the commands' keys are in the region.
+    pub version: u64,
+    /// The encoded commands. Each command becomes one Raft entry.
+    pub commands: Vec<Bytes>,
+}
+
+impl RegionWrite {
+    /// Returns the total size of the commands.
+    pub fn bytes(&self) -> usize {
+        self.commands.iter().map(Bytes::len).sum()
+    }
+
+    pub(crate) fn largest_entry_bytes(&self) -> usize {
+        WRITE_HEADER_BYTES + self.commands.iter().map(Bytes::len).max().unwrap_or(0)
+    }
+}
+
 /// The free disk space level of a store. The level determines which writes the store's leaders
 /// accept.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -115,8 +151,13 @@ impl RequestKind {
     /// Returns the free space level that the leader needs to accept the request.
     pub(crate) fn required_space(&self) -> DiskSpace {
         match self {
-            RequestKind::Write { is_urgent: false, .. } => DiskSpace::Sufficient,
-            RequestKind::Write { is_urgent: true, .. } => DiskSpace::Low,
+            RequestKind::Write { is_urgent, .. } | RequestKind::AtomicWrite { is_urgent, .. } => {
+                if *is_urgent {
+                    DiskSpace::Low
+                } else {
+                    DiskSpace::Sufficient
+                }
+            }
             _ => DiskSpace::None,
         }
     }

@@ -67,6 +67,9 @@ pub(crate) struct Peer {
     /// applied.
     proposals: BTreeMap<(u64, u64), Token>,
     pub(crate) proposed_admin: ProposedAdmin,
+    /// An upper bound on the size of the writes that are proposed but not applied. It is reset
+    /// whenever the whole log is applied.
+    pub(crate) unapplied_bytes: usize,
     reads: ReadQueue,
     unpersisted: VecDeque<UnpersistedReady>,
     pub(crate) lifecycle: Lifecycle,
@@ -126,6 +129,7 @@ impl Peer {
             applied,
             proposals: BTreeMap::new(),
             proposed_admin: ProposedAdmin::default(),
+            unapplied_bytes: 0,
             reads: ReadQueue::default(),
             unpersisted: VecDeque::new(),
             lifecycle,

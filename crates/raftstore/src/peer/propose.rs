@@ -38,8 +38,22 @@ impl Peer {
                 return Err(RegionError::KeyNotInRegion { key: key.clone(), region }.into());
             }
         }
+        self.propose_write(version, command, token)
+    }
+
+    /// Proposes a write that the caller has checked against the region at `version`.
+    pub(crate) fn propose_write(
+        &mut self,
+        version: u64,
+        command: Bytes,
+        token: Token,
+    ) -> Admission {
         let data = Payload::Write { version, command }.encode();
+        let bytes = data.len();
         let result = self.node.propose(data);
+        if result.is_ok() {
+            self.unapplied_bytes = self.unapplied_bytes.saturating_add(bytes);
+        }
         self.track_proposal(result, token)
     }
 

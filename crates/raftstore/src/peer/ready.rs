@@ -158,6 +158,9 @@ impl Peer {
     pub(crate) fn on_applied<A>(&mut self, applied: Applied<A>, out: &mut Vec<Output<A>>) {
         let Applied { state, results, .. } = applied;
         self.applied = state;
+        if state.index == self.node.last_index() {
+            self.unapplied_bytes = 0;
+        }
         if let Some(ts) = self.resolved.advance(state.index) {
             out.push(Output::Resolved { regions: vec![(self.region_id(), ts)] });
         }

@@ -9,6 +9,7 @@
 //! (`open.rs`, `lifecycle.rs`). Every other job belongs to a component. Each component has private
 //! state and borrows the shared `Context`.
 
+mod atomic_writes;
 mod context;
 mod drain;
 mod hibernate;
@@ -49,7 +50,7 @@ use crate::{
 
 pub use crate::{
     events::{Input, Output},
-    request::{DiskSpace, Request, RequestKind, Response, Token},
+    request::{DiskSpace, RegionWrite, Request, RequestKind, Response, Token},
 };
 pub(crate) use context::Context;
 pub(crate) use lifecycle::initial_log;
@@ -98,6 +99,7 @@ pub struct Store<A> {
     snapshots: snapshots::SnapshotScheduler,
     resolver: resolved::Resolver,
     follower_reads: reads::FollowerReads,
+    atomic_writes: atomic_writes::AtomicWrites<A>,
     /// The leader drain. It is `None` until the store starts shutting down.
     drain: Option<drain::LeaderDrain>,
 }
@@ -189,6 +191,7 @@ impl<A> Store<A> {
     pub fn handle_ready(&mut self) -> Result<Vec<Output<A>>> {
         let mut must_sync = false;
         self.follower_reads.poll(&mut self.cx);
+        self.advance_atomic_writes()?;
         self.merger.advance(&mut self.cx, &self.hibernator, &mut self.after_sync);
         while !self.cx.dirty.is_empty() {
             let dirty = self.cx.dirty.take();
@@ -205,6 +208,7 @@ impl<A> Store<A> {
             }
         }
         self.regions.release_accepted();
+        self.atomic_writes.join_replies(&mut self.cx.out);
         if must_sync {
             self.cx.out.push(Output::SyncLog);
         }

@@ -117,6 +117,7 @@ impl<A> Store<A> {
             snapshots: Default::default(),
             resolver: Default::default(),
             follower_reads: Default::default(),
+            atomic_writes: Default::default(),
             drain: None,
         };
         let snapshot = store.cx.engine.snapshot()?;

@@ -2,7 +2,7 @@
 
 use types::{Region, RegionError, RegionId};
 
-use super::{Output, Store};
+use super::{Output, Store, atomic_writes::Waiting};
 use crate::{
     admin::split::split_successors,
     error::Result,
@@ -11,6 +11,17 @@ use crate::{
 
 impl<A> Store<A> {
     pub(super) fn on_request(&mut self, request: Request) -> Result<()> {
+        let space = request.kind.required_space();
+        let waiting = match request.kind {
+            RequestKind::AtomicWrite { parts, .. } => Waiting::Write(parts, space),
+            RequestKind::Barrier => Waiting::Barrier,
+            _ => return self.on_region_request(request),
+        };
+        self.atomic_writes.enqueue(request.token, waiting, &mut self.cx.out);
+        Ok(())
+    }
+
+    fn on_region_request(&mut self, request: Request) -> Result<()> {
         let Request { token, region_id, epoch, store_id, .. } = request;
         let local_store = self.cx.config.store_id;
         let peer = self.cx.peers.get(&region_id).filter(|peer| peer.lifecycle.is_initialized());
@@ -97,6 +108,9 @@ impl<A> Store<A> {
             RequestKind::CreateEmpty { .. } => Err(peer
                 .invalid("cannot create empty region: it already exists on this store")
                 .into()),
+            RequestKind::AtomicWrite { .. } | RequestKind::Barrier => {
+                unreachable!("requests to the whole store should not be routed to a peer")
+            }
         })
     }
 

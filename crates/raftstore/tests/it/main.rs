@@ -2,6 +2,7 @@
 //! threads, and projects 2B, 2C and 3B of the TinyKV course.
 #![allow(clippy::unwrap_used, reason = "tests report failure by panicking")]
 
+mod atomic_writes;
 mod common;
 mod course;
 mod drain;
