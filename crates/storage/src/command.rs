@@ -47,6 +47,12 @@ pub(crate) struct CompareAndSwap {
     pub(crate) now_ms: u64,
 }
 
+impl From<CompareAndSwap> for Command {
+    fn from(swap: CompareAndSwap) -> Command {
+        Command::CompareAndSwap(swap)
+    }
+}
+
 /// The result of a command or read index request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum CommandResult {

@@ -148,7 +148,8 @@ impl Layout {
         }
     }
 
-    fn check_key(self, user_key: &[u8]) -> Result<()> {
+    /// Checks the key of a raw write.
+    pub(crate) fn check_key(self, user_key: &[u8]) -> Result<()> {
         if self.api == ApiMode::V2
             && user_key.len() <= limits::KEY_BYTES_MAX
             && (user_key.len() < KEYSPACE_PREFIX_BYTES || user_key[0] != RAW_PREFIX)

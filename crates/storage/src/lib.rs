@@ -30,6 +30,7 @@ pub mod identity;
 mod inventory;
 mod key_mode;
 mod layout;
+mod local;
 mod machine;
 mod range_set;
 mod raw;
@@ -50,12 +51,14 @@ pub use identity::{Identity, StoreIdent};
 pub use inventory::inventory_on_disk;
 pub use key_mode::{KeyModePinner, PinKeyModeFuture};
 pub use layout::txn_keyspace;
-pub use read::{Checksum, KvPair, RawBatchScan, RawPage, RawScan};
+pub use local::RawChange;
+pub use range_set::RangeSet;
+pub use read::{Checksum, KvPair, PageLimits, RawBatchScan, RawPage, RawScan};
 pub use seen::{PERSIST_INTERVAL, seen_on_disk};
 pub use shell::{
     Driven, Driver, EntryApplier, GcPass, LockWaitEnv, Proposal, RaftHandle, ReadTarget,
     Replication, Storage, StorageOptions, TimestampFuture, TimestampOracle, TxnView, View,
-    WaitFuture, user_range,
+    WaitFuture, block_on, user_range,
 };
 pub use statistics::Statistics;
 pub use traffic::{TxnWrite, pick};

@@ -1,19 +1,23 @@
-//! A set of key ranges. A GC pass uses it to track the ranges that it has already scanned.
+//! A set of key ranges. It tracks the ranges that a GC pass has scanned, and the ranges that an
+//! embedded transaction has read.
 
-use std::collections::BTreeMap;
+use std::{
+    collections::BTreeMap,
+    ops::Bound::{Excluded, Included, Unbounded},
+};
 
 use types::{Bytes, KeyRange};
 
 /// A set of disjoint key ranges.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct RangeSet {
+pub struct RangeSet {
     /// Maps each range's start key to its end key. Ranges neither overlap nor touch.
     ranges: BTreeMap<Bytes, Bytes>,
 }
 
 impl RangeSet {
     /// Adds a range, merging it with any overlapping or adjacent ranges.
-    pub(crate) fn add(&mut self, range: KeyRange) {
+    pub fn add(&mut self, range: KeyRange) {
         if range.is_empty() {
             return;
         }
@@ -33,6 +37,19 @@ impl RangeSet {
             self.ranges.remove(&next);
         }
         self.ranges.insert(start, end);
+    }
+
+    /// Returns whether a range in the set contains `key`.
+    pub fn contains(&self, key: &[u8]) -> bool {
+        let mut earlier = self.ranges.range::<[u8], _>((Unbounded, Included(key)));
+        earlier.next_back().is_some_and(|(_, end)| end.is_empty() || key < &end[..])
+    }
+
+    /// Returns whether the set contains any key of `range`.
+    pub fn overlaps(&self, range: &KeyRange) -> bool {
+        let end = if range.end.is_empty() { Unbounded } else { Excluded(&range.end[..]) };
+        let last = self.ranges.range::<[u8], _>((Unbounded, end)).next_back();
+        !range.is_empty() && last.is_some_and(|(_, end)| end.is_empty() || range.start < *end)
     }
 
     /// Returns the first subrange of `range` that is not in the set.
@@ -57,6 +74,21 @@ mod tests {
 
     fn range(start: &'static str, end: &'static str) -> KeyRange {
         KeyRange::new(start, end)
+    }
+
+    #[test]
+    fn finds_keys_and_overlaps() {
+        let mut set = RangeSet::default();
+        set.add(range("b", "d"));
+        set.add(range("x", ""));
+        let contained = ["a", "b", "c", "d", "z"].map(|key| set.contains(key.as_bytes()));
+        assert_eq!(contained, [false, true, true, false, true]);
+        for (start, end) in [("", "c"), ("c", "e"), ("a", "e"), ("e", ""), ("y", "z")] {
+            assert!(set.overlaps(&range(start, end)), "{start}..{end}");
+        }
+        for (start, end) in [("", "b"), ("d", "x"), ("c", "c")] {
+            assert!(!set.overlaps(&range(start, end)), "{start}..{end}");
+        }
     }
 
     #[test]

@@ -9,7 +9,7 @@
 
 use std::sync::Arc;
 
-use types::{Bytes, Cf, Modify, Region, RegionError, RequestContext, limits};
+use types::{ApiMode, Bytes, Cf, KeyRange, Modify, Region, RegionError, RequestContext, limits};
 
 use crate::{
     Error, KvPair, Result,
@@ -123,13 +123,19 @@ impl Checks {
         end: &[u8],
     ) -> Result<Routed> {
         let cf = self.check_version_and_cf(ctx, cf)?;
+        let range = self.deleted_range(start, end)?;
+        self.route(ctx, Command::Change(Modify::DeleteRange { cf, range }))
+    }
+
+    /// Validates the range of a deletion, and converts it to its stored encoding.
+    pub(crate) fn deleted_range(&self, start: &[u8], end: &[u8]) -> Result<KeyRange> {
         let range = self.layout.stored_range(start, end)?;
         if range.is_empty() {
             return Err(Error::InvalidRequest(
                 "invalid range: the start key must be less than the end key".to_owned(),
             ));
         }
-        self.route(ctx, Command::Change(Modify::DeleteRange { cf, range }))
+        Ok(range)
     }
 
     /// Builds a command that replaces a key's value if it equals `expected`.
@@ -145,6 +151,18 @@ impl Checks {
         now_ms: u64,
     ) -> Result<Routed> {
         let cf = self.check_version_and_cf(ctx, cf)?;
+        self.route(ctx, self.stored_swap(cf, key, (expected, new), ttl_s, now_ms)?.into())
+    }
+
+    /// Validates a compare-and-swap, and converts it to its stored encoding.
+    pub(crate) fn stored_swap(
+        &self,
+        cf: Cf,
+        key: Bytes,
+        (expected, new): (Option<Bytes>, Option<Bytes>),
+        ttl_s: u64,
+        now_ms: u64,
+    ) -> Result<CompareAndSwap> {
         let key = self.layout.stored_bytes(key)?;
         if let Some(expected) = &expected {
             check_value(expected)?;
@@ -157,10 +175,16 @@ impl Checks {
             }
             None => None,
         };
-        self.route(ctx, Command::CompareAndSwap(CompareAndSwap { cf, key, expected, new, now_ms }))
+        Ok(CompareAndSwap { cf, key, expected, new, now_ms })
     }
 
-    fn stored_pair(&self, pair: KvPair, ttl_s: u64, now_ms: u64) -> Result<(Bytes, Bytes)> {
+    /// Validates a pair, and converts it to its stored encoding.
+    pub(crate) fn stored_pair(
+        &self,
+        pair: KvPair,
+        ttl_s: u64,
+        now_ms: u64,
+    ) -> Result<(Bytes, Bytes)> {
         let key = self.layout.stored_bytes(pair.key)?;
         check_value(&pair.value)?;
         let expire_at_ms = self.expire_at_ms(ttl_s, now_ms)?;
@@ -168,9 +192,7 @@ impl Checks {
     }
 
     fn expire_at_ms(&self, ttl_s: u64, now_ms: u64) -> Result<Option<u64>> {
-        if ttl_s != 0 && !self.layout.api().has_ttl() {
-            return Err(Error::TtlNotEnabled);
-        }
+        check_ttl(self.layout.api(), ttl_s)?;
         Ok(value::expire_at_ms(now_ms, ttl_s))
     }
 
@@ -210,7 +232,11 @@ fn check_change(region: &Region, change: &Modify) -> Result<()> {
     }
 }
 
-fn check_value(value: &[u8]) -> Result<()> {
+pub(crate) fn check_ttl(api: ApiMode, ttl_s: u64) -> Result<()> {
+    if ttl_s != 0 && !api.has_ttl() { Err(Error::TtlNotEnabled) } else { Ok(()) }
+}
+
+pub(crate) fn check_value(value: &[u8]) -> Result<()> {
     if limits::VALUE_BYTES_MAX < value.len() {
         Err(Error::ValueTooLarge { size: value.len() })
     } else {

@@ -8,6 +8,8 @@
 //! read reports the size of its results through [`Snapshot::add_response_bytes`], which can abort
 //! the read with an error.
 
+use std::ops::ControlFlow::{self, Break, Continue};
+
 use crc_fast::{CrcAlgorithm, Digest};
 use engine::{Iter, Snapshot};
 use raftstore::traffic::{Query, Served};
@@ -73,6 +75,15 @@ pub struct RawPage {
     pub pairs: Vec<(KvPair, Option<u64>)>,
     /// Whether the region has more pairs in the range.
     pub has_more: bool,
+}
+
+/// The size at which a page of a scan ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PageLimits {
+    /// The maximum number of pairs.
+    pub pairs: usize,
+    /// The total size of the keys and values. The pair that crosses this limit is included.
+    pub bytes: usize,
 }
 
 /// The result of a raw checksum request.
@@ -244,6 +255,32 @@ impl Reader<'_> {
         Ok(page)
     }
 
+    /// Returns the value of a key in the `default` column family, without checking any region.
+    pub(crate) fn local_get(&self, key: &[u8]) -> Result<Option<Bytes>> {
+        self.get_unexpired(Cf::Default, &self.checks.layout.stored(key)?)
+    }
+
+    /// Returns pairs from one end of a range in the `default` column family, without checking any
+    /// region. Also returns whether the range may have more pairs.
+    pub(crate) fn local_page(
+        &self,
+        range: &KeyRange,
+        reverse: bool,
+        limits: PageLimits,
+    ) -> Result<(Vec<KvPair>, bool)> {
+        let range = self.checks.layout.stored_range(&range.start, &range.end)?;
+        let options =
+            ScanOptions { cf: Cf::Default, limit: limits.pairs, key_only: false, reverse };
+        let (mut pairs, mut bytes) = (Vec::new(), 0);
+        self.for_each_pair(&range, options, |pair| {
+            bytes += pair.key.len() + pair.value.len();
+            pairs.push(pair);
+            Ok(if bytes < limits.bytes { Continue(()) } else { Break(()) })
+        })?;
+        let is_full = limits.pairs <= pairs.len() || limits.bytes <= bytes;
+        Ok((pairs, is_full))
+    }
+
     /// Computes a checksum over several ranges of the `default` column family.
     pub(crate) fn checksum(&self, ctx: &RequestContext, ranges: &[KeyRange]) -> Result<Checksum> {
         let cf = self.checks.check_version_and_cf(ctx, "")?;
@@ -261,7 +298,7 @@ impl Reader<'_> {
                 sum.checksum ^= digest.finalize();
                 sum.total_kvs += 1;
                 sum.total_bytes += (pair.key.len() + pair.value.len()) as u64;
-                Ok(())
+                Ok(Continue(()))
             })?;
         }
         let (keys, bytes) = (sum.total_kvs as usize, sum.total_bytes as usize);
@@ -288,7 +325,7 @@ impl Reader<'_> {
         found: &mut Vec<KvPair>,
     ) -> Result<()> {
         self.for_each_pair(&clip(region, range, options.reverse)?, options, |pair| {
-            self.add(pair, found)
+            self.add(pair, found).map(Continue)
         })
     }
 
@@ -298,12 +335,12 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// Calls `visit` for each unexpired pair in `range`, up to the limit.
+    /// Calls `visit` for each unexpired pair in `range`, up to the limit or until it breaks.
     fn for_each_pair(
         &self,
         range: &KeyRange,
         options: ScanOptions,
-        mut visit: impl FnMut(KvPair) -> Result<()>,
+        mut visit: impl FnMut(KvPair) -> Result<ControlFlow<()>>,
     ) -> Result<()> {
         if range.is_empty() || options.limit == 0 {
             return Ok(());
@@ -313,9 +350,8 @@ impl Reader<'_> {
         let mut valid = if options.reverse { iter.seek_to_last()? } else { iter.seek_to_first()? };
         while valid {
             if let Some(pair) = self.pair(&*iter, options)? {
-                visit(pair)?;
                 remaining -= 1;
-                if remaining == 0 {
+                if visit(pair)?.is_break() || remaining == 0 {
                     break;
                 }
             }

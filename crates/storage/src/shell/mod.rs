@@ -5,6 +5,7 @@ mod executor;
 mod inspect;
 mod inventory;
 mod latched;
+mod local;
 mod lock_waits;
 mod proposal;
 mod replicated;
@@ -21,7 +22,7 @@ mod waiting;
 
 pub use driven::{Driven, Driver, EntryApplier};
 pub use executor::{TimestampFuture, TimestampOracle, user_range};
-pub use proposal::Proposal;
+pub use proposal::{Proposal, block_on};
 pub(crate) use replicated::to_engine_error;
 pub use replicated::{RaftHandle, Replication};
 pub use storage::{Storage, StorageOptions};

@@ -227,14 +227,19 @@ impl<T: FromCommandResult> Proposal<T> {
     /// Blocks the current thread until the result is available. Must not be called from async
     /// tasks.
     pub fn wait(self) -> Result<T> {
-        let waker = Waker::from(Arc::new(Unpark(thread::current())));
-        let mut cx = Context::from_waker(&waker);
-        let mut proposal = pin!(self);
-        loop {
-            match proposal.as_mut().poll(&mut cx) {
-                Poll::Ready(result) => return result,
-                Poll::Pending => thread::park(),
-            }
+        block_on(self)
+    }
+}
+
+/// Runs `future` on the current thread, which is parked until the future is woken.
+pub fn block_on<F: Future>(future: F) -> F::Output {
+    let waker = Waker::from(Arc::new(Unpark(thread::current())));
+    let mut cx = Context::from_waker(&waker);
+    let mut future = pin!(future);
+    loop {
+        match future.as_mut().poll(&mut cx) {
+            Poll::Ready(output) => return output,
+            Poll::Pending => thread::park(),
         }
     }
 }

@@ -236,10 +236,15 @@ impl Replicated {
             (region.range.start.clone(), region.range.start.clone())
         });
         let entry = entry::encode(command);
-        self.commands.fetch_add(1, Ordering::Relaxed);
+        self.count_command();
         let (first, last) = keys;
         let kind = RequestKind::Write { first, last, command: entry, term, is_urgent: *is_urgent };
         self.handle.0.request(region.id, region.epoch, kind, ticket);
+    }
+
+    /// Counts a proposed command for the store's statistics.
+    pub(super) fn count_command(&self) {
+        self.commands.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Persists the pinned key mode, unless it is already persisted. The write is fsynced only if

@@ -465,7 +465,7 @@ impl Inner {
     }
 
     /// Records the expiry times of a write, for [`Storage::has_expired_keys`].
-    fn note_ttls(&self, ttls_s: &[u64], now_ms: u64) {
+    pub(super) fn note_ttls(&self, ttls_s: &[u64], now_ms: u64) {
         if let Some(at) =
             ttls_s.iter().filter_map(|ttl_s| crate::value::expire_at_ms(now_ms, *ttl_s)).min()
         {
@@ -567,7 +567,7 @@ impl Inner {
 
     /// Returns the wall clock time in Unix milliseconds. In API modes without TTLs, returns 0
     /// without reading the clock.
-    fn now_ms(&self) -> u64 {
+    pub(super) fn now_ms(&self) -> u64 {
         if self.ident.api.has_ttl() { self.replicated.clock.wall_ms() } else { 0 }
     }
 

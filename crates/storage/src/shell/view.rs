@@ -7,7 +7,8 @@ use types::{Bytes, Cf, KeyRange, Region, RequestContext};
 
 use super::storage::Inner;
 use crate::{
-    Checksum, Error, KvPair, RawBatchScan, RawPage, RawScan, Result, read::Reader, regions::Access,
+    Checksum, Error, KvPair, PageLimits, RawBatchScan, RawPage, RawScan, Result, read::Reader,
+    regions::Access,
 };
 
 /// The maximum number of keys to prefetch. With more keys, the prefetched rows would evict each
@@ -128,6 +129,34 @@ impl View {
     /// do not call it on a latency-sensitive thread.
     pub fn raw_checksum(&self, ctx: &RequestContext, ranges: &[KeyRange]) -> Result<Checksum> {
         self.read(|reader| reader.checksum(ctx, ranges))
+    }
+
+    /// Returns a view of the same snapshot in which keys expire by the current time.
+    #[must_use]
+    pub fn at_current_time(&self) -> View {
+        View { now_ms: self.inner.now_ms(), ..self.clone() }
+    }
+
+    /// Like [`raw_get`](View::raw_get), but checks no region. The result is valid only after
+    /// [`Storage::local_barrier`](super::Storage::local_barrier) has succeeded.
+    pub fn local_get(&self, key: &[u8]) -> Result<Option<Bytes>> {
+        self.read(|reader| reader.local_get(key))
+    }
+
+    /// Returns the first pairs of a range of user keys, and whether the range may have more. The
+    /// range may span regions, as for [`local_get`](View::local_get).
+    pub fn local_first(&self, range: &KeyRange, limits: PageLimits) -> Result<(Vec<KvPair>, bool)> {
+        self.read(|reader| reader.local_page(range, false, limits))
+    }
+
+    /// Like [`local_first`](View::local_first), but returns the last pairs in descending order.
+    pub fn local_last(&self, range: &KeyRange, limits: PageLimits) -> Result<(Vec<KvPair>, bool)> {
+        self.read(|reader| reader.local_page(range, true, limits))
+    }
+
+    /// Checks the bounds of a range of user keys, without reading it.
+    pub fn check_range(&self, range: &KeyRange) -> Result<()> {
+        self.inner.checks().layout.stored_range(&range.start, &range.end).map(drop)
     }
 
     /// Runs a read. A fatal engine error stops the store, as it would for a write.
