@@ -1,95 +1,62 @@
 //! An embedded database that runs in the current process and opens no sockets.
+//!
+//! Every method reads and writes raw keys, so all methods share one key space in every API mode.
+//! Transactions need neither MVCC records nor locks on disk, because one process is the only writer
+//! and one store holds every region:
+//!
+//! - A snapshot is an engine snapshot (`db/snapshot.rs`).
+//! - A write to several regions is one append to the Raft log (`storage/shell/local.rs`).
+//! - Writes become visible in rounds, which also validate transactions (`db/rounds.rs`).
+//!
+//! docs/internals/decisions/0012-embedded-transactions-on-raw-keys.md gives the reasons.
 
-use std::{path::Path, sync::Arc};
+mod batch;
+mod bounds;
+mod builder;
+mod history;
+mod iter;
+mod rounds;
+mod snapshot;
+mod store;
+#[cfg(test)]
+mod tests;
+mod transaction;
 
-use server::{Config, Roles, Server, config::EngineKind};
-use storage::{KvPair, RawScan, Storage};
+use std::{fmt, path::Path, sync::Arc};
+
+use server::Server;
 use tokio::runtime::Runtime;
-use types::{ApiMode, ApiVersion, Bytes, Code, ErrorClass, PeerId, Region, RequestContext, limits};
+use types::{ApiMode, Code, KeyRange, limits};
 
-use crate::{Cf, Error, Result, cluster::stop_runtime};
+use self::{history::Written, store::Store};
+use crate::{Error, Result, cluster::stop_runtime};
 
-/// The maximum number of retries after a transient region error. Retries are `RETRY_INTERVAL`
-/// apart.
-const ATTEMPTS_MAX: u32 = 5_000;
-const RETRY_INTERVAL: std::time::Duration = std::time::Duration::from_millis(1);
-
-/// The length of the key prefix in API mode v2: one mode byte and a three-byte keyspace ID.
-const KEYSPACE_PREFIX: usize = 4;
-
-/// Configures and opens a [`Db`]. Created by [`Db::builder`].
-#[derive(Clone, Debug)]
-pub struct DbBuilder {
-    config: Config,
-}
-
-impl DbBuilder {
-    /// Sets the combined memory budget for caches and buffers, in bytes.
-    pub fn memory_limit(mut self, bytes: u64) -> DbBuilder {
-        self.config.memory.limit = server::config::ByteSize(bytes);
-        self
-    }
-
-    /// Enables TTL support (API mode v1ttl). The mode cannot be changed once the database has been
-    /// created.
-    pub fn with_ttl(mut self) -> DbBuilder {
-        self.config.storage.api = ApiMode::V1Ttl;
-        self
-    }
-
-    /// Modifies the [`Config`] directly, for settings that have no builder method.
-    pub fn configure(mut self, change: impl FnOnce(&mut Config)) -> DbBuilder {
-        change(&mut self.config);
-        self
-    }
-
-    /// Opens the database in `dir`, creating the database if it does not exist.
-    ///
-    /// # Errors
-    /// Returns an error if the directory is in use by another process, is corrupt, has a newer
-    /// format or contains files that tinykv did not create.
-    pub fn open(mut self, dir: impl AsRef<Path>) -> Result<Db> {
-        self.config.node.data_dir = dir.as_ref().to_path_buf();
-        let runtime = crate::runtime(1)?;
-        let config = self.config;
-        // Start the server on the new runtime and wait on a channel. `block_on` would panic if the
-        // calling thread belongs to another runtime.
-        let (sender, receiver) = std::sync::mpsc::sync_channel(1);
-        runtime.spawn(async move {
-            let _ = sender.send(Server::start(config, Roles::ALL).await);
-        });
-        let server = receiver.recv().map_err(|_| {
-            Error::new(Code::Bug, "database startup task exited without a result")
-        })??;
-        let storage = server.storage().expect("server should have the store role").clone();
-        Ok(Db { storage, server: Some(server), runtime: Some(Arc::new(runtime)) })
-    }
-}
+pub use self::{
+    batch::Batch, bounds::KeyBounds, builder::DbBuilder, iter::Iter, snapshot::Snapshot,
+    transaction::Transaction,
+};
+pub use types::Bytes;
 
 /// An embedded, ordered key-value database on disk.
 ///
-/// Writes return once they are durable. Concurrent writes from several threads share an fsync. The
-/// database directory has the same layout as a cluster's data directory, so `tinykv dev --data DIR`
-/// can serve the same data later.
+/// Single operations, [batches](Db::batch), [transactions](Db::transaction),
+/// [snapshots](Db::snapshot) and [iterators](Db::range) all work on the same keys. Writes return
+/// once they are durable, and concurrent writes from several threads share an fsync.
 ///
-/// In API mode v2, keys must include the keyspace prefix, as they do in RPCs.
-#[derive(Debug)]
+/// The database directory has the same layout as a cluster's data directory, so
+/// `tinykv dev --data DIR` can serve the same data later through the raw API.
+///
+/// In API mode v2, keys must include the raw keyspace prefix, as they do in RPCs.
 pub struct Db {
-    storage: Storage,
-    server: Option<Server>,
-    runtime: Option<Arc<Runtime>>,
+    store: Arc<Store>,
+    /// The server and the runtime of its background tasks, until the database is closed.
+    server: Option<(Server, Arc<Runtime>)>,
 }
 
 impl Db {
     /// Returns a builder for opening a database with custom settings.
     pub fn builder() -> DbBuilder {
-        let mut config = Config::default();
-        config.storage.engine = EngineKind::Fjall;
-        // Empty addresses disable the listeners.
-        config.server.addr = String::new();
-        config.server.status_addr = String::new();
-        config.scheduler.addr = String::new();
-        DbBuilder { config }
+        DbBuilder::new()
     }
 
     /// Opens the database in `dir` with default settings, creating the database if it does not
@@ -103,8 +70,7 @@ impl Db {
 
     /// Returns the value of `key`, or `None` if the key does not exist.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>> {
-        let key = key.as_ref();
-        self.run_for_key(key, |context| self.storage.view()?.raw_get(context, "", key))
+        self.store.get(key.as_ref())
     }
 
     /// Sets `key` to `value`.
@@ -120,10 +86,9 @@ impl Db {
         value: impl Into<Bytes>,
         ttl_s: u64,
     ) -> Result<()> {
-        let (key, value) = (key.into(), value.into());
-        self.run_for_key(&key, |context| {
-            self.storage.raw_put(context, "", key.clone(), value.clone(), ttl_s).wait()
-        })
+        let mut batch = self.batch();
+        batch.put_with_ttl(key, value, ttl_s)?;
+        batch.commit()
     }
 
     /// Deprecated alias for [`Self::put_with_ttl`].
@@ -139,8 +104,9 @@ impl Db {
 
     /// Deletes `key`. Does nothing if the key does not exist.
     pub fn delete(&self, key: impl Into<Bytes>) -> Result<()> {
-        let key = key.into();
-        self.run_for_key(&key, |context| self.storage.raw_delete(context, "", key.clone()).wait())
+        let mut batch = self.batch();
+        batch.delete(key)?;
+        batch.commit()
     }
 
     /// Atomically sets `key` to `new` if its current value equals `expected`.
@@ -154,164 +120,119 @@ impl Db {
         new: Option<Bytes>,
     ) -> Result<(bool, Option<Bytes>)> {
         let key = key.into();
-        let swapped = self.run_for_key(&key, |context| {
-            let (key, expected, new) = (key.clone(), expected.clone(), new.clone());
-            self.storage.raw_compare_and_swap(context, "", key, expected, new, 0).wait()
+        let swapped = self.store.write(Written::keys([&key]), None, async |storage| {
+            storage.local_compare_and_swap(key, expected, new).await
         })?;
         Ok((swapped.succeeded, swapped.previous))
     }
 
     /// Returns up to `limit` key-value pairs in the range `[start, end)`, in key order. An empty
-    /// `end` means no upper bound.
+    /// `end` means no upper bound. In API mode v2, the scan stays in the keyspace of `start`.
     ///
-    /// The whole result is held in memory. To fetch the next page, scan again from just after the
-    /// last key returned.
+    /// The whole result is held in memory. [`Db::range`] reads a range of any size.
     pub fn scan(
         &self,
         start: impl Into<Bytes>,
         end: impl Into<Bytes>,
         limit: usize,
     ) -> Result<Vec<(Bytes, Bytes)>> {
-        let (mut start, end): (Bytes, Bytes) = (start.into(), end.into());
-        let mut results = Vec::new();
-        loop {
-            let remaining = limit - results.len();
-            let scan = RawScan {
-                start: start.clone(),
-                end: end.clone(),
-                limit: remaining,
-                ..RawScan::default()
-            };
-            let (pairs, region) = self
-                .run_in_region(&start, |context| self.storage.view()?.raw_scan(context, &scan))?;
-            results.extend(pairs.into_iter().map(|KvPair { key, value }| (key, value)));
-            match self.user_bound(&start, &region.range.end) {
-                Some(next) if results.len() < limit && (end.is_empty() || next < end) => {
-                    start = next
-                }
-                _ => return Ok(results),
-            }
-        }
+        let range = bounds::within_keyspace(self.store.api(), KeyRange::new(start, end));
+        Iter::new(self.snapshot()?, range)?.take(limit).collect()
     }
 
-    /// Deletes all keys in the range `[start, end)`. An empty `end` means no upper bound.
+    /// Atomically deletes all keys in the range `[start, end)`. An empty `end` means no upper
+    /// bound. In API mode v2, the deletion stays in the keyspace of `start`.
     pub fn delete_range(&self, start: impl Into<Bytes>, end: impl Into<Bytes>) -> Result<()> {
-        let (mut start, end): (Bytes, Bytes) = (start.into(), end.into());
-        loop {
-            let mut next = None;
-            self.run_in_region(&start, |context| {
-                let region = self.storage.region_at(&self.encode_key(&start));
-                let bound = region.and_then(|region| self.user_bound(&start, &region.range.end));
-                next = bound.filter(|bound| end.is_empty() || *bound < end);
-                let delete_end = next.clone().unwrap_or_else(|| end.clone());
-                let cf = Cf::Default.name();
-                self.storage.raw_delete_range(context, cf, start.clone(), delete_end).wait()
-            })?;
-            match next {
-                Some(next) => start = next,
-                None => return Ok(()),
-            }
+        let api = self.store.api();
+        let range = bounds::within_keyspace(api, KeyRange::new(start, end));
+        if api == ApiMode::V2 && bounds::keyspace(&range.start).is_none() {
+            let message = "cannot delete range: the start key has no keyspace prefix";
+            return Err(Error::new(Code::KeyspacePrefix, message));
         }
+        self.store.write(Written::Range(range.clone()), None, async |storage| {
+            storage.local_delete_range(&range).await
+        })
     }
 
-    /// Flushes all data to disk and closes the database. Dropping a `Db` also closes it, but
-    /// ignores any error.
+    /// Returns an iterator over all key-value pairs, as of this call.
+    pub fn iter(&self) -> Result<Iter> {
+        self.range(..)
+    }
+
+    /// Returns an iterator over the key-value pairs in `range`, as of this call.
+    ///
+    /// # Errors
+    /// Returns an error if the range starts after its end, or if a bound is too long.
+    pub fn range(&self, range: impl KeyBounds) -> Result<Iter> {
+        self.snapshot()?.range(range)
+    }
+
+    /// Returns an iterator over the pairs whose keys start with `prefix`, as of this call.
+    pub fn prefix(&self, prefix: impl AsRef<[u8]>) -> Result<Iter> {
+        self.snapshot()?.prefix(prefix)
+    }
+
+    /// Returns a read-only view of the database that later writes do not change.
+    pub fn snapshot(&self) -> Result<Snapshot> {
+        self.store.snapshot()
+    }
+
+    /// Returns an empty batch, whose writes take effect atomically when it is committed.
+    pub fn batch(&self) -> Batch {
+        Batch::new(Arc::clone(&self.store))
+    }
+
+    /// Starts a serializable transaction. The caller must retry it after a conflict, which
+    /// [`Db::transaction`] does automatically.
+    ///
+    /// # Errors
+    /// Returns an error if the store was configured to listen on a port, because conflicts with
+    /// network clients cannot be detected.
+    pub fn begin(&self) -> Result<Transaction> {
+        Transaction::begin(&self.store, None)
+    }
+
+    /// Runs `body` in a serializable transaction and commits it. After a conflict, runs `body`
+    /// again in a new transaction. `body` should therefore have no other side effects.
+    ///
+    /// From the fourth attempt, other writers wait for up to a second while `body` runs. A `body`
+    /// that is faster than that cannot conflict again.
+    ///
+    /// # Errors
+    /// Returns the error of `body`, and writes nothing in that case. Returns a conflict error after
+    /// ten attempts, and any other error of [`Transaction::commit`] immediately.
+    pub fn transaction<T>(&self, body: impl FnMut(&mut Transaction) -> Result<T>) -> Result<T> {
+        self.try_transaction(body)
+    }
+
+    /// Like [`Db::transaction`], but `body` can abort with the application's own error type.
+    pub fn try_transaction<T, E: From<Error>>(
+        &self,
+        body: impl FnMut(&mut Transaction) -> Result<T, E>,
+    ) -> Result<T, E> {
+        transaction::run_with_retries(&self.store, body)
+    }
+
+    /// Waits for writes in flight and closes the database. Its snapshots, iterators, batches and
+    /// transactions return errors from then on. Dropping a `Db` also closes it, but ignores any
+    /// error.
     pub fn close(mut self) -> Result<()> {
         self.stop()
     }
 
-    /// Runs `operation` against the region that contains `key`.
-    fn run_for_key<T>(
-        &self,
-        key: &[u8],
-        operation: impl FnMut(&RequestContext) -> storage::Result<T>,
-    ) -> Result<T> {
-        self.run_in_region(key, operation).map(|(output, _)| output)
-    }
-
-    /// Runs `operation` against the region that contains `key`, retrying on transient region
-    /// errors. Returns the output and the region.
-    fn run_in_region<T>(
-        &self,
-        key: &[u8],
-        mut operation: impl FnMut(&RequestContext) -> storage::Result<T>,
-    ) -> Result<(T, Arc<Region>)> {
-        let encoded_key = self.encode_key(key);
-        let ident = self.storage.ident();
-        let api_version = match ident.api {
-            ApiMode::V1 => ApiVersion::V1,
-            ApiMode::V1Ttl => ApiVersion::V1Ttl,
-            ApiMode::V2 => ApiVersion::V2,
-        };
-        let mut attempts = 0;
-        loop {
-            let region = self.storage.region_at(&encoded_key).unwrap_or_default();
-            let context = RequestContext {
-                cluster_id: ident.cluster_id,
-                region_id: region.id,
-                epoch: Some(region.epoch),
-                peer_id: region
-                    .peer_on(ident.store_id)
-                    .map_or_else(PeerId::default, |peer| peer.id),
-                store_id: ident.store_id,
-                api_version,
-                replica_read: false,
-                stale_read: false,
-                allowed_on_almost_full: false,
-            };
-            match operation(&context) {
-                Ok(output) => return Ok((output, region)),
-                Err(error) if attempts < ATTEMPTS_MAX && is_transient(&error) => {
-                    attempts += 1;
-                    std::thread::park_timeout(RETRY_INTERVAL);
-                }
-                Err(error) => return Err(error.into()),
-            }
-        }
-    }
-
-    fn encode_key(&self, key: &[u8]) -> Bytes {
-        match self.storage.ident().api {
-            ApiMode::V1 | ApiMode::V1Ttl => Bytes::copy_from_slice(key),
-            ApiMode::V2 => types::key::encode(key),
-        }
-    }
-
-    /// Converts `bound`, the end key of the region that contains `start`, to a user key. Returns
-    /// `None` if a range operation should not continue into the next region.
-    fn user_bound(&self, start: &[u8], bound: &Bytes) -> Option<Bytes> {
-        if bound.is_empty() {
-            return None;
-        }
-        match self.storage.ident().api {
-            ApiMode::V1 | ApiMode::V1Ttl => Some(bound.clone()),
-            // A range operation never leaves the keyspace of its start key.
-            ApiMode::V2 => types::key::decode_exact(bound)
-                .filter(|bound| bound.get(..KEYSPACE_PREFIX) == start.get(..KEYSPACE_PREFIX))
-                .map(Bytes::from),
-        }
-    }
-
     fn stop(&mut self) -> Result<()> {
-        let (Some(server), Some(runtime)) = (self.server.take(), self.runtime.take()) else {
-            return Ok(());
-        };
-        let (sender, receiver) = std::sync::mpsc::sync_channel(1);
-        runtime.spawn(async move {
-            server.shutdown(limits::DRAIN_TIMEOUT).await;
-            let _ = sender.send(());
-        });
-        let stopped = receiver.recv();
+        let Some((server, runtime)) = self.server.take() else { return Ok(()) };
+        self.store.close();
+        let stopped = builder::run_on(&runtime, server.shutdown(limits::DRAIN_TIMEOUT));
         stop_runtime(runtime);
         stopped
-            .map_err(|_| Error::new(Code::Bug, "database shutdown task exited before completing"))
     }
 }
 
-/// Returns whether the error is worth retrying, e.g. because the region is splitting or has no
-/// leader yet.
-fn is_transient(error: &storage::Error) -> bool {
-    matches!(error.class(), ErrorClass::Reroute | ErrorClass::BackOff)
+impl fmt::Debug for Db {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Db").field("api", &self.store.api()).finish_non_exhaustive()
+    }
 }
 
 impl Drop for Db {

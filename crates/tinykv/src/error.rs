@@ -13,11 +13,18 @@ pub struct Error {
     code: Code,
     message: String,
     is_undetermined: bool,
+    /// A remedy that is more specific than the one in the error catalogue.
+    help: Option<&'static str>,
 }
 
 impl Error {
     pub(crate) fn new(code: Code, message: impl Into<String>) -> Error {
-        Error { code, message: message.into(), is_undetermined: false }
+        Error { code, message: message.into(), is_undetermined: false, help: None }
+    }
+
+    /// Replaces the catalogue's remedy.
+    pub(crate) fn with_help(self, help: &'static str) -> Error {
+        Error { help: Some(help), ..self }
     }
 
     /// Returns the error code. `tinykv explain CODE` describes each code.
@@ -30,6 +37,12 @@ impl Error {
         self.code.entry().retryable
     }
 
+    /// Returns whether a transaction failed because of a concurrent write. The transaction wrote
+    /// nothing, and may succeed if it runs again from the start.
+    pub fn is_conflict(&self) -> bool {
+        self.code == Code::WriteConflict
+    }
+
     /// Returns whether a write may or may not have been applied. An undetermined write is safe to
     /// retry only if it is idempotent.
     pub fn is_undetermined(&self) -> bool {
@@ -38,7 +51,7 @@ impl Error {
 
     /// Returns the suggested remedy for this error.
     pub fn help(&self) -> &'static str {
-        self.code.entry().remedy
+        self.help.unwrap_or(self.code.entry().remedy)
     }
 }
 
@@ -51,14 +64,14 @@ impl From<server::StartError> for Error {
 impl From<storage::Error> for Error {
     fn from(error: storage::Error) -> Error {
         let is_undetermined = error.class() == ErrorClass::Undetermined;
-        Error { code: error.code(), message: error.to_string(), is_undetermined }
+        Error { is_undetermined, ..Error::new(error.code(), error.to_string()) }
     }
 }
 
 impl From<client::Error> for Error {
     fn from(error: client::Error) -> Error {
         let is_undetermined = error.kind() == client::Kind::Undetermined;
-        Error { code: error.code(), message: error.to_string(), is_undetermined }
+        Error { is_undetermined, ..Error::new(error.code(), error.to_string()) }
     }
 }
 

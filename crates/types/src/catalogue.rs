@@ -381,6 +381,22 @@ catalogue! {
                  features",
         retryable: false, alias: ""
     }
+    DatabaseClosed = "TK4110" {
+        title: "embedded database is closed",
+        cause: "A snapshot, iterator, batch or transaction was used after its database was closed \
+                or dropped.",
+        remedy: "keep the Db open for as long as you use its snapshots, iterators, batches and \
+                 transactions",
+        retryable: false, alias: ""
+    }
+    BatchTooLarge = "TK4111" {
+        title: "batch or transaction is too large",
+        cause: "An embedded database holds a batch or transaction in memory, and appends it to the \
+                log in one write. The limit is 48 MiB, and each key counts 32 bytes more than its \
+                key and value.",
+        remedy: "divide the writes among several batches or transactions",
+        retryable: false, alias: ""
+    }
     WriteConflict = "TK4201" {
         title: "write conflict",
         cause: "Another transaction wrote one of the same keys, and committed after this \

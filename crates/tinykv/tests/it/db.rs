@@ -1,1 +1,437 @@
-//! Tests.
+//! The embedded database, through its public API. `src/db/tests.rs` compares it with a model while
+//! regions split and merge.
+
+use std::{sync::Barrier, thread};
+
+use tempfile::TempDir;
+use tinykv::{ApiMode, Batch, Bytes, Cluster, Db, Iter, Result, Snapshot, Transaction};
+use types::{
+    Code,
+    limits::{ENTRY_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX},
+};
+
+fn open() -> (Db, TempDir) {
+    let dir = TempDir::new().unwrap();
+    (Db::open(&dir).unwrap(), dir)
+}
+
+fn keys(iter: impl Iterator<Item = Result<(Bytes, Bytes)>>) -> Vec<String> {
+    iter.map(|pair| String::from_utf8(pair.unwrap().0.to_vec()).unwrap()).collect()
+}
+
+fn number(value: Option<Bytes>) -> u64 {
+    value.map_or(0, |value| str::from_utf8(&value).unwrap().parse().unwrap())
+}
+
+fn increment(txn: &mut Transaction, key: &'static str) -> Result<()> {
+    let value = number(txn.get(key)?) + 1;
+    txn.put(key, value.to_string())
+}
+
+#[track_caller]
+fn code<T: std::fmt::Debug>(result: Result<T>) -> Code {
+    result.unwrap_err().code()
+}
+
+#[test]
+fn all_methods_share_one_key_space() -> Result<()> {
+    let (db, dir) = open();
+    db.transaction(|txn| txn.put("a", "from a transaction"))?;
+    db.put("b", "from a put")?;
+    let mut batch = db.batch();
+    batch.put("c", "from a batch")?;
+    assert_eq!((batch.len(), db.get("c")?), (1, None));
+    batch.commit()?;
+    let before = db.snapshot()?;
+    assert!(db.compare_and_swap("a", Some("from a transaction".into()), None)?.0);
+
+    let mut txn = db.begin()?;
+    txn.put("d", "uncommitted")?;
+    txn.delete("b")?;
+    assert_eq!(keys(txn.iter()?), ["c", "d"]);
+    assert_eq!(keys(db.iter()?.rev()), ["c", "b"]);
+    txn.rollback();
+    assert_eq!(keys(before.range("a"..="b")?), ["a", "b"]);
+    assert_eq!(keys(before.range(b"b"..b"z")?), ["b", "c"]);
+    assert_eq!(keys(before.range(.."")?), [""; 0]);
+    db.close()?;
+    assert_eq!(keys(Db::open(&dir)?.iter()?), ["b", "c"]);
+    Ok(())
+}
+
+#[test]
+fn transaction_conflicts_with_every_kind_of_write_to_its_reads() -> Result<()> {
+    let (db, _dir) = open();
+    let writes: [&dyn Fn() -> Result<()>; 5] = [
+        &|| db.put("k", "1"),
+        &|| db.compare_and_swap("k", Some("1".into()), Some("2".into())).map(drop),
+        &|| db.transaction(|txn| increment(txn, "k")),
+        &|| db.delete("k"),
+        &|| db.delete_range("a", "l"),
+    ];
+    for write in writes {
+        let (mut reader, mut writer, mut unrelated) = (db.begin()?, db.begin()?, db.begin()?);
+        let read_only = db.begin()?;
+        let before = db.get("k")?;
+        write()?;
+        assert_eq!((reader.get("k")?, read_only.get("k")?), (before.clone(), before));
+        reader.put("out", "1")?;
+        writer.put("k", "lost update")?;
+        increment(&mut unrelated, "unrelated")?;
+        assert!(reader.commit().unwrap_err().is_conflict());
+        assert!(writer.commit().unwrap_err().is_conflict());
+        unrelated.commit()?;
+        read_only.commit()?;
+    }
+    assert_eq!(keys(db.iter()?), ["unrelated"]);
+    Ok(())
+}
+
+#[test]
+fn write_skew_and_phantoms_are_conflicts() -> Result<()> {
+    let (db, _dir) = open();
+    let (mut first, mut second) = (db.begin()?, db.begin()?);
+    for (txn, own, other) in [(&mut first, "x", "y"), (&mut second, "y", "x")] {
+        assert_eq!(txn.get(other)?, None);
+        txn.put(own, "taken")?;
+    }
+    first.commit()?;
+    assert!(second.commit().unwrap_err().is_conflict());
+
+    let (mut first, mut second) = (db.begin()?, db.begin()?);
+    for (txn, booking) in [(&mut first, "room/ada"), (&mut second, "room/grace")] {
+        assert_eq!(txn.prefix("room/")?.count(), 0);
+        txn.put(booking, "")?;
+    }
+    first.commit()?;
+    assert!(second.commit().unwrap_err().is_conflict());
+    assert_eq!(keys(db.iter()?), ["room/ada", "x"]);
+    Ok(())
+}
+
+#[test]
+fn only_the_consumed_part_of_a_range_conflicts() -> Result<()> {
+    let (db, _dir) = open();
+    db.put("job/5", "")?;
+    for (is_reversed, concurrent, is_conflict) in [
+        (false, "job/6", false),
+        (false, "job/4", true),
+        (true, "job/4", false),
+        (true, "job/6", true),
+    ] {
+        let mut txn = db.begin()?;
+        let mut jobs = txn.prefix("job/")?;
+        let (job, _) = if is_reversed { jobs.next_back() } else { jobs.next() }.unwrap()?;
+        txn.put("taken", job)?;
+        db.put(concurrent, "")?;
+        assert_eq!(txn.commit().is_err(), is_conflict, "{is_reversed} {concurrent}");
+        db.delete(concurrent)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn concurrent_counters_lose_no_update() {
+    const THREADS: u64 = 16;
+    const INCREMENTS: u64 = 15;
+    let (db, _dir) = open();
+    let (db, start) = (&db, &Barrier::new(THREADS as usize));
+    thread::scope(|scope| {
+        for thread in 0..THREADS {
+            scope.spawn(move || {
+                start.wait();
+                for _ in 0..INCREMENTS {
+                    if thread % 4 != 0 {
+                        db.transaction(|txn| increment(txn, "counter")).unwrap();
+                        continue;
+                    }
+                    let mut old = db.get("counter").unwrap();
+                    loop {
+                        let new = Some((number(old.clone()) + 1).to_string().into());
+                        match db.compare_and_swap("counter", old, new).unwrap() {
+                            (true, _) => break,
+                            (false, current) => old = current,
+                        }
+                    }
+                }
+            });
+        }
+    });
+    assert_eq!(number(db.get("counter").unwrap()), THREADS * INCREMENTS);
+}
+
+#[test]
+fn retry_helper_reruns_conflicts_and_stops_at_other_errors() -> Result<()> {
+    let (db, _dir) = open();
+    let mut attempts = 0;
+    db.transaction(|txn| {
+        attempts += 1;
+        increment(txn, "k")?;
+        // The fourth attempt has priority. A write from inside it must not deadlock.
+        if attempts <= 4 { db.put("k", attempts.to_string()) } else { Ok(()) }
+    })?;
+    assert_eq!((attempts, number(db.get("k")?)), (5, 5));
+
+    let aborted: Result<(), Box<dyn std::error::Error>> = db.try_transaction(|txn| {
+        attempts += 1;
+        txn.delete("k")?;
+        Err("aborted".into())
+    });
+    assert_eq!((attempts, aborted.unwrap_err().to_string()), (6, "aborted".to_owned()));
+    assert_eq!(number(db.get("k")?), 5);
+    Ok(())
+}
+
+#[test]
+fn batch_may_exceed_a_raft_entry_up_to_its_own_limit() -> Result<()> {
+    let (db, dir) = open();
+    let value = Bytes::from(vec![7; VALUE_BYTES_MAX]);
+    let mut batch = db.batch();
+    for key in ["a", "b", "c", "d", "e", "f", "a"] {
+        batch.put(key, value.clone())?;
+    }
+    assert_eq!(code(batch.put("g", value.clone())), Code::BatchTooLarge);
+    assert!(ENTRY_BYTES_MAX < batch.len() * value.len());
+    batch.commit()?;
+    db.close()?;
+    let db = Db::open(&dir)?;
+    assert_eq!(keys(db.iter()?), ["a", "b", "c", "d", "e", "f"]);
+    assert!(db.get("f")? == Some(value));
+    Ok(())
+}
+
+#[test]
+fn invalid_input_is_rejected_and_changes_nothing() -> Result<()> {
+    let (db, _dir) = open();
+    let (long, huge) = (vec![b'k'; KEY_BYTES_MAX + 1], vec![0; VALUE_BYTES_MAX + 1]);
+    let mut txn = db.begin()?;
+    assert_eq!(code(txn.put("", "v")), Code::InvalidRequest);
+    assert_eq!(code(txn.put(long.clone(), "v")), Code::KeyTooLarge);
+    assert_eq!(code(txn.put("k", huge.clone())), Code::ValueTooLarge);
+    assert_eq!(code(txn.get(&long)), Code::KeyTooLarge);
+    assert_eq!(code(txn.range("b".."a")), Code::InvalidRequest);
+    assert!(txn.put_with_ttl("k", "v", 1).unwrap_err().help().contains("with_ttl()"));
+    txn.put(long[1..].to_vec(), "the longest key")?;
+    txn.commit()?;
+    assert_eq!(code(db.delete("")), Code::InvalidRequest);
+    assert_eq!(
+        code(db.compare_and_swap("k", None, Some(huge.clone().into()))),
+        Code::ValueTooLarge
+    );
+    assert_eq!(code(db.delete_range("z", "a")), Code::InvalidRequest);
+    assert_eq!(code(db.prefix(&huge)), Code::KeyTooLarge);
+    assert_eq!((db.get("")?, db.scan("z", "a", 10)?), (None, Vec::new()));
+    assert_eq!(db.range(..=&long[1..])?.count(), 1);
+    Ok(())
+}
+
+#[test]
+fn handles_fail_after_close_and_do_not_keep_the_directory_open() -> Result<()> {
+    let (db, dir) = open();
+    db.transaction(|txn| txn.put("a", "1").and(txn.put("b", "2")))?;
+    let (snapshot, mut iter, mut batch, mut txn) =
+        (db.snapshot()?, db.iter()?, db.batch(), db.begin()?);
+    iter.next().unwrap()?;
+    batch.put("c", "3")?;
+    txn.put("d", "4")?;
+    assert_eq!(code(Db::open(&dir)), Code::DataDirLocked);
+    db.close()?;
+
+    let db = Db::open(&dir)?;
+    assert_eq!(code(snapshot.get("a")), Code::DatabaseClosed);
+    assert_eq!(code(snapshot.iter()), Code::DatabaseClosed);
+    assert_eq!(code(iter.next().unwrap()), Code::DatabaseClosed);
+    assert!(iter.next().is_none());
+    assert_eq!(code(batch.commit()), Code::DatabaseClosed);
+    assert_eq!(code(txn.get("d")), Code::DatabaseClosed);
+    assert_eq!(code(txn.commit()), Code::DatabaseClosed);
+    assert_eq!(keys(db.iter()?), ["a", "b"]);
+    Ok(())
+}
+
+#[test]
+fn keys_expire_in_the_database_but_not_in_a_snapshot() -> Result<()> {
+    let dir = TempDir::new().unwrap();
+    let db = Db::builder().with_ttl().open(&dir)?;
+    let mut txn = db.begin()?;
+    txn.put_with_ttl("brief", "1", 1)?;
+    txn.put_with_ttl("lasting", "2", 3600)?;
+    txn.commit()?;
+    let snapshot = db.snapshot()?;
+    let before = keys(snapshot.iter()?);
+    while db.get("brief")?.is_some() {
+        thread::park_timeout(std::time::Duration::from_millis(20));
+    }
+    assert_eq!(keys(db.begin()?.iter()?), ["lasting"]);
+    assert_eq!(keys(snapshot.iter()?), before);
+    Ok(())
+}
+
+#[test]
+fn transactions_span_keyspaces_but_range_deletions_do_not() -> Result<()> {
+    let dir = TempDir::new().unwrap();
+    let db = Db::builder().configure(|config| config.storage.api = ApiMode::V2).open(&dir)?;
+    let all = ["r\0\0\0a", "r\0\0\x01a", "r\0\0\x02a"];
+    db.transaction(|txn| all.iter().try_for_each(|key| txn.put_with_ttl(*key, "v", 3600)))?;
+    assert_eq!(keys(db.iter()?), all);
+    assert_eq!(db.scan("r\0\0\x01", "", 10)?.len(), 1);
+    assert_eq!(code(db.batch().put("x\0\0\0a", "v")), Code::KeyspacePrefix);
+    assert_eq!(code(db.prefix("a")), Code::KeyspacePrefix);
+    assert_eq!(code(db.delete_range("", "")), Code::KeyspacePrefix);
+    db.delete_range("r\0\0\x01", "")?;
+    assert_eq!(keys(db.iter()?), [all[0], all[2]]);
+    Ok(())
+}
+
+#[tokio::test]
+async fn database_works_inside_a_runtime_and_across_threads() -> Result<()> {
+    fn is_shareable<T: Send + Sync + 'static>() {}
+    is_shareable::<(Db, Snapshot, Iter, Batch, Transaction)>();
+
+    let (db, dir) = open();
+    assert_eq!(code(Db::open(&dir)), Code::DataDirLocked);
+    let mut txn = db.begin()?;
+    txn.put("a", "1")?;
+    txn.commit()?;
+    let iter = db.iter()?;
+    assert_eq!(tokio::task::spawn_blocking(|| keys(iter)).await.unwrap(), ["a"]);
+    db.close()
+}
+
+#[test]
+fn database_with_network_clients_rejects_only_transactions() -> Result<()> {
+    let dir = TempDir::new().unwrap();
+    let db = Db::builder().configure(|it| it.server.addr = "127.0.0.1:0".into()).open(&dir)?;
+    db.put("a", "1")?;
+    assert_eq!(keys(db.iter()?), ["a"]);
+    assert_eq!(code(db.begin()), Code::Unsupported);
+    Ok(())
+}
+
+#[tokio::test]
+async fn directory_with_mvcc_data_is_rejected() -> Result<()> {
+    let dir = TempDir::new().unwrap();
+    let cluster = Cluster::builder().data_dir(dir.path()).start().await?;
+    let mut txn = cluster.client().await?.txn().begin().await?;
+    txn.put("a", "1").await?;
+    txn.commit().await?;
+    cluster.shutdown().await?;
+    let error = Db::open(&dir).unwrap_err();
+    assert_eq!(error.code(), Code::KeyModeConflict);
+    assert!(error.help().contains("tinykv dev"));
+    Ok(())
+}
+
+#[cfg(feature = "cli")]
+mod kill {
+    use std::{
+        io::{BufRead, BufReader},
+        path::Path,
+        process::{Command, Stdio},
+        time::Duration,
+    };
+
+    use types::KeyRange;
+
+    use super::*;
+    use crate::processes::{EPHEMERAL_PORTS, Running, TINYKV, block_on};
+
+    /// Makes the test binary run [`write_until_killed`] in this directory.
+    const WRITER_DIR: &str = "EMBEDDED_WRITER_DIR";
+    const WRITERS: [&str; 2] = ["batch", "transaction"];
+    const KEYS: usize = 100;
+
+    /// Each writer repeatedly sets all of its keys to the next number, and then prints the number.
+    /// The keys of the writers alternate, and regions split at a fraction of them.
+    fn write_until_killed(dir: &Path) {
+        let builder = Db::builder().configure(|config| {
+            config.coprocessor.region_max_keys = 30;
+            config.coprocessor.region_split_keys = 20;
+            config.raftstore.raft_base_tick_interval = Duration::from_millis(10);
+            config.raftstore.split_region_check_tick_interval = Duration::from_millis(10);
+        });
+        let db = &builder.open(dir).unwrap();
+        thread::scope(|scope| {
+            for writer in WRITERS {
+                scope.spawn(move || {
+                    let keys = || (0..KEYS).map(|at| format!("{at:03}/{writer}"));
+                    for next in number(db.get(format!("000/{writer}")).unwrap()) + 1.. {
+                        let value = || format!("{next:0500}");
+                        if writer == "batch" {
+                            let mut batch = db.batch();
+                            keys().try_for_each(|key| batch.put(key, value())).unwrap();
+                            batch.commit().unwrap();
+                        } else {
+                            db.transaction(|txn| keys().try_for_each(|key| txn.put(key, value())))
+                                .unwrap();
+                        }
+                        println!("\n{writer} {next}");
+                    }
+                });
+            }
+        });
+    }
+
+    /// Kills a writing process after `commits` commits. Returns each writer's last acknowledged
+    /// number.
+    fn run_and_kill(dir: &Path, commits: usize) -> [u64; 2] {
+        let mut child = Command::new(std::env::current_exe().unwrap())
+            .args(["--exact", "db::kill::writes_are_atomic_and_durable", "--nocapture"])
+            .env(WRITER_DIR, dir)
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let (mut acknowledged, mut seen) = ([0; 2], 0);
+        for line in BufReader::new(child.stdout.take().unwrap()).lines().map_while(|it| it.ok()) {
+            let Some((writer, number)) = line.split_once(' ') else { continue };
+            let Some(at) = WRITERS.iter().position(|name| *name == writer) else { continue };
+            acknowledged[at] = number.parse().unwrap();
+            seen += 1;
+            if seen == commits {
+                child.kill().unwrap();
+            }
+        }
+        child.wait().unwrap();
+        assert!(commits <= seen, "the writer exited by itself");
+        acknowledged
+    }
+
+    #[track_caller]
+    fn check(pairs: &[(Bytes, Bytes)], acknowledged: [u64; 2]) {
+        for (writer, acknowledged) in WRITERS.into_iter().zip(acknowledged) {
+            let own = pairs.iter().filter(|(key, _)| key.ends_with(writer.as_bytes()));
+            let numbers: Vec<u64> = own.map(|(_, value)| number(Some(value.clone()))).collect();
+            assert_eq!(numbers, [numbers[0]; KEYS], "a {writer} was applied in part");
+            assert!(acknowledged <= numbers[0], "an acknowledged {writer} was lost");
+        }
+    }
+
+    #[test]
+    fn writes_are_atomic_and_durable() {
+        if let Some(dir) = std::env::var_os(WRITER_DIR) {
+            return write_until_killed(Path::new(&dir));
+        }
+        let dir = TempDir::new().unwrap();
+        let data = dir.path().join("data");
+        for commits in [150, 31, 12, 53] {
+            let acknowledged = run_and_kill(&data, commits);
+            check(&Db::open(&data).unwrap().scan("", "", usize::MAX).unwrap(), acknowledged);
+        }
+
+        // A server recovers the same state, without the help of a `Db`.
+        let acknowledged = run_and_kill(&data, 40);
+        let args = [&["dev", "--data", "data"], &EPHEMERAL_PORTS[..]].concat();
+        let (server, ready) = Running::start(TINYKV, dir.path(), &args);
+        let (pairs, regions) = block_on(async {
+            let endpoint = ready["schedulers"][0].as_str().unwrap().to_owned();
+            let client =
+                client::Client::connect([endpoint], client::Options::default()).await.unwrap();
+            let pairs = client.raw().scan(KeyRange::all(), 1000).await.unwrap();
+            (pairs, client.regions(KeyRange::all(), 100).await.unwrap().len())
+        });
+        let pairs: Vec<_> = pairs.into_iter().map(|pair| (pair.key, pair.value)).collect();
+        check(&pairs, acknowledged);
+        assert!(1 < regions, "the writes never spanned regions");
+        server.stop();
+    }
+}

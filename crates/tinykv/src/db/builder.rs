@@ -1,0 +1,97 @@
+//! Configures a database, starts its server, and waits until the store has recovered.
+
+use std::{path::Path, sync::Arc};
+
+use server::{Config, Roles, Server, config::EngineKind};
+use tokio::runtime::Runtime;
+use types::{ApiMode, Code};
+
+use super::{
+    Db,
+    store::{Store, Writers},
+};
+use crate::{Error, Result, cluster::stop_runtime};
+
+/// Configures and opens a [`Db`]. Created by [`Db::builder`].
+#[derive(Clone, Debug)]
+pub struct DbBuilder {
+    config: Config,
+}
+
+impl DbBuilder {
+    pub(super) fn new() -> DbBuilder {
+        let mut config = Config::default();
+        config.storage.engine = EngineKind::Fjall;
+        // Empty addresses disable the listeners.
+        config.server.addr = String::new();
+        config.server.status_addr = String::new();
+        config.scheduler.addr = String::new();
+        DbBuilder { config }
+    }
+
+    /// Sets the combined memory budget for caches and buffers, in bytes.
+    pub fn memory_limit(mut self, bytes: u64) -> DbBuilder {
+        self.config.memory.limit = server::config::ByteSize(bytes);
+        self
+    }
+
+    /// Enables TTL support (API mode v1ttl). The mode cannot be changed once the database has been
+    /// created.
+    pub fn with_ttl(mut self) -> DbBuilder {
+        self.config.storage.api = ApiMode::V1Ttl;
+        self
+    }
+
+    /// Modifies the [`Config`] directly, for settings that have no builder method.
+    pub fn configure(mut self, change: impl FnOnce(&mut Config)) -> DbBuilder {
+        change(&mut self.config);
+        self
+    }
+
+    /// Opens the database in `dir`, creating the database if it does not exist.
+    ///
+    /// # Errors
+    /// Returns an error if the directory is in use by another process, is corrupt, has a newer
+    /// format or contains files that tinykv did not create. Also returns an error for the directory
+    /// of a cluster that has several replicas, or that holds transactional data in API mode v1.
+    pub fn open(mut self, dir: impl AsRef<Path>) -> Result<Db> {
+        self.config.node.data_dir = dir.as_ref().to_path_buf();
+        let writers =
+            if self.config.server.addr.is_empty() { Writers::Local } else { Writers::Network };
+        let runtime = Arc::new(crate::runtime(1)?);
+        let started = run_on(&runtime, Server::start(self.config, Roles::ALL));
+        let server = match started.and_then(|started| Ok(started?)) {
+            Ok(server) => server,
+            Err(error) => {
+                // Dropping a runtime would panic if the caller runs in another one.
+                stop_runtime(runtime);
+                return Err(error);
+            }
+        };
+        let storage = server.storage().cloned();
+        let Some(storage) = storage else {
+            drop(server);
+            stop_runtime(runtime);
+            return Err(Error::new(Code::InvalidSetting, "node.stores must be at least 1"));
+        };
+        let db =
+            Db { store: Arc::new(Store::new(storage, writers)), server: Some((server, runtime)) };
+        db.store.wait_until_recovered()?;
+        Ok(db)
+    }
+}
+
+/// Runs `task` on `runtime` and waits for its output. Unlike [`Runtime::block_on`], this also works
+/// on a thread that belongs to another runtime.
+pub(super) fn run_on<T: Send + 'static>(
+    runtime: &Runtime,
+    task: impl Future<Output = T> + Send + 'static,
+) -> Result<T> {
+    let (sender, receiver) = std::sync::mpsc::sync_channel(1);
+    runtime.spawn(async move {
+        let _ = sender.send(task.await);
+    });
+    receiver
+        .recv()
+        .map_err(|_| Error::new(Code::Bug, "the database's startup or shutdown panicked"))
+}

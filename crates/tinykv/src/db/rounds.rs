@@ -1,0 +1,299 @@
+//! Orders concurrent writes, validates transactions, and hides unfinished writes from readers.
+//!
+//! Writes take effect in *rounds*. The first writer of a round freezes a view of the data, and
+//! readers use that view until the round ends. Further writers join until the first write has been
+//! applied. Each member proposes its own write, so the members share fsyncs. The round ends when
+//! all of its writes have been applied, and only then do the members return.
+//!
+//! The result is serializable:
+//!
+//! 1. A reader sees whole rounds only.
+//! 2. A transaction joins a round only if no write since its snapshot has changed a key that it has
+//!    read or written. It can therefore be ordered at the moment when it joins.
+//! 3. The store may apply the members of a round in any order. That order matters only for writes
+//!    to the same key. Such a write waits for the round's transactions, and other writes may take
+//!    effect in any order.
+//!
+//! A transaction that keeps failing can take *priority*, which keeps other writers out for a
+//! limited time. Writers and priorities wait in one queue, so that neither starves the other.
+
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, RwLock},
+    time::Duration,
+};
+
+use runtime::{Clock, real::RealClock};
+use storage::{RangeSet, Storage, View};
+use types::{Code, key};
+
+use super::{
+    bounds,
+    history::{Conflict, History, Written},
+    store::Store,
+};
+use crate::{Error, Result};
+
+/// How long a priority keeps other writers waiting. The limit prevents a deadlock if the
+/// transaction itself waits for a write.
+const PRIORITY_DURATION: Duration = Duration::from_secs(1);
+
+/// The rounds of one database.
+pub(super) struct Rounds {
+    state: Mutex<State>,
+    changed: Condvar,
+    /// The data as of the start of the current round, or `None` between rounds. It changes only
+    /// while `state` is locked.
+    frozen: RwLock<Option<View>>,
+    clock: RealClock,
+}
+
+#[derive(Default)]
+struct State {
+    /// The number of the current round, or of the next one between rounds.
+    round: u64,
+    /// The number of members whose writes have not been applied yet.
+    writing: usize,
+    /// The number of transactions among those members.
+    committing: usize,
+    /// The keys that the round's transactions write.
+    committed_keys: RangeSet,
+    /// Whether the round takes no more members.
+    is_full: bool,
+    history: History,
+    /// The ticket of the priority in force, and the time at which it lapses.
+    priority: Option<(u64, Duration)>,
+    /// The tickets of the callers that wait to join a round or to take priority.
+    queue: BTreeSet<u64>,
+    last_ticket: u64,
+}
+
+/// The keys that a transaction has read or written, and the first round that it does not see.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Reads<'a> {
+    pub(super) keys: &'a RangeSet,
+    pub(super) since: u64,
+}
+
+/// A writer's membership in a round. Dropping it reports the write as applied or failed, and waits
+/// for the end of the round.
+pub(super) struct Member<'a> {
+    rounds: &'a Rounds,
+    is_transaction: bool,
+}
+
+/// A transaction's right to commit before any other writer. Dropping it admits the other writers.
+pub(super) struct Priority {
+    store: Arc<Store>,
+    ticket: u64,
+}
+
+impl Default for Rounds {
+    fn default() -> Rounds {
+        let (state, changed, frozen) = Default::default();
+        Rounds { state, changed, frozen, clock: RealClock::new() }
+    }
+}
+
+impl Rounds {
+    /// Returns a view of all finished rounds.
+    pub(super) fn view(&self, storage: &Storage) -> Result<View> {
+        // Keep the lock while taking a new view, so that no round starts in the meantime.
+        let frozen = self.frozen.read().unwrap_or_else(PoisonError::into_inner);
+        Ok(match &*frozen {
+            Some(view) => view.at_current_time(),
+            None => storage.view()?,
+        })
+    }
+
+    /// Registers a transaction. Returns its view, and the first round that the view lacks.
+    pub(super) fn begin_transaction(&self, storage: &Storage) -> Result<(View, u64)> {
+        let mut state = self.state();
+        let (view, round) = (self.view(storage)?, state.round);
+        state.history.begin_transaction(round);
+        Ok((view, round))
+    }
+
+    /// Unregisters a transaction that started at `round`.
+    pub(super) fn end_transaction(&self, round: u64) {
+        self.state().history.end_transaction(round);
+    }
+
+    /// Adds a write that depends on no reads to a round.
+    pub(super) fn join(&self, storage: &Storage, written: Written) -> Result<Member<'_>> {
+        let mut state = self.wait_to_join(self.state());
+        let follows_transaction = written.find_in(&state.committed_keys).is_some();
+        self.add_member(&mut state, storage, written)?;
+        while follows_transaction && 0 < state.committing {
+            state = self.wait(state);
+        }
+        Ok(Member { rounds: self, is_transaction: false })
+    }
+
+    /// Validates a transaction and adds its write to a round.
+    ///
+    /// # Errors
+    /// Returns a conflict once the conflicting write is visible, so that a retry sees that write.
+    pub(super) fn commit(
+        &self,
+        storage: &Storage,
+        written: Written,
+        reads: Reads<'_>,
+        priority: Option<&Priority>,
+    ) -> Result<Member<'_>> {
+        let mut state = self.state();
+        if let Some(priority) = priority {
+            self.release(&mut state, priority.ticket);
+        }
+        state = self.wait_to_join(state);
+        if let Err(conflict) = state.history.validate(reads.since, reads.keys) {
+            while matches!(conflict, Conflict::Key { round, .. } if round == state.round) {
+                state = self.wait(state);
+            }
+            return Err(conflict_error(&conflict));
+        }
+        let keys = match &written {
+            Written::Keys(keys) => keys.iter().map(|key| bounds::single(key)).collect(),
+            Written::Range(range) => vec![range.clone()],
+        };
+        self.add_member(&mut state, storage, written)?;
+        keys.into_iter().for_each(|key| state.committed_keys.add(key));
+        state.committing += 1;
+        Ok(Member { rounds: self, is_transaction: true })
+    }
+
+    /// Waits until a round takes members and no priority is in force.
+    fn wait_to_join<'a>(&self, mut state: MutexGuard<'a, State>) -> MutexGuard<'a, State> {
+        let can_join = |state: &State| !state.is_full && state.priority.is_none();
+        if can_join(&state) {
+            return state;
+        }
+        let ticket = state.enqueue();
+        while !can_join(&state) {
+            state = self.wait(state);
+        }
+        state.queue.remove(&ticket);
+        if state.queue.first().is_some_and(|next| ticket < *next) {
+            // The next caller in the queue may be waiting to take priority.
+            self.changed.notify_all();
+        }
+        state
+    }
+
+    fn add_member(&self, state: &mut State, storage: &Storage, written: Written) -> Result<()> {
+        if state.writing == 0 {
+            *self.frozen.write().unwrap_or_else(PoisonError::into_inner) = Some(storage.view()?);
+        }
+        state.writing += 1;
+        state.history.record(state.round, written);
+        Ok(())
+    }
+
+    /// Ends the priority with `ticket`, unless it has already ended.
+    fn release(&self, state: &mut State, ticket: u64) {
+        if state.priority.take_if(|(holder, _)| *holder == ticket).is_some() {
+            self.changed.notify_all();
+        }
+    }
+
+    /// Waits until the state changes, or until the priority in force lapses.
+    fn wait<'a>(&self, mut state: MutexGuard<'a, State>) -> MutexGuard<'a, State> {
+        let Some((ticket, deadline)) = state.priority else {
+            return self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
+        };
+        let remaining = deadline.saturating_sub(self.clock.monotonic());
+        if remaining.is_zero() {
+            self.release(&mut state, ticket);
+            return state;
+        }
+        self.changed.wait_timeout(state, remaining).unwrap_or_else(PoisonError::into_inner).0
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        // No application code runs under the lock, so a panic cannot leave the state inconsistent.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl State {
+    fn enqueue(&mut self) -> u64 {
+        self.last_ticket += 1;
+        self.queue.insert(self.last_ticket);
+        self.last_ticket
+    }
+}
+
+impl Drop for Member<'_> {
+    fn drop(&mut self) {
+        let rounds = self.rounds;
+        let mut state = rounds.state();
+        state.writing -= 1;
+        state.committing -= usize::from(self.is_transaction);
+        state.is_full = 0 < state.writing;
+        if state.writing == 0 {
+            let frozen = rounds.frozen.write().unwrap_or_else(PoisonError::into_inner).take();
+            state.round += 1;
+            state.committed_keys = RangeSet::default();
+            state.history.trim();
+            drop(state);
+            rounds.changed.notify_all();
+            // Dropping a view can free memory and delete files, so it happens outside the locks.
+            return drop(frozen);
+        }
+        if self.is_transaction && state.committing == 0 {
+            rounds.changed.notify_all();
+        }
+        let round = state.round;
+        while state.round == round {
+            state = rounds.wait(state);
+        }
+    }
+}
+
+impl Priority {
+    /// Waits for all earlier callers and for the current round. A transaction that starts next sees
+    /// every write, and cannot conflict before the priority lapses.
+    pub(super) fn take(store: &Arc<Store>) -> Priority {
+        let rounds = &store.rounds;
+        let mut state = rounds.state();
+        let ticket = state.enqueue();
+        while state.priority.is_some() || state.queue.first() != Some(&ticket) {
+            state = rounds.wait(state);
+        }
+        state.queue.remove(&ticket);
+        state.priority = Some((ticket, rounds.clock.monotonic() + PRIORITY_DURATION));
+        // Waiting callers must learn of the deadline.
+        rounds.changed.notify_all();
+        let round = state.round;
+        while 0 < state.writing && state.round == round {
+            state = rounds.wait(state);
+        }
+        if let Some((_, deadline)) = state.priority.as_mut().filter(|(it, _)| *it == ticket) {
+            // The wait for the round does not count against the transaction.
+            *deadline = rounds.clock.monotonic() + PRIORITY_DURATION;
+        }
+        Priority { store: Arc::clone(store), ticket }
+    }
+}
+
+impl Drop for Priority {
+    fn drop(&mut self) {
+        let rounds = &self.store.rounds;
+        rounds.release(&mut rounds.state(), self.ticket);
+    }
+}
+
+fn conflict_error(conflict: &Conflict) -> Error {
+    let message = match conflict {
+        Conflict::Key { key, .. } => {
+            format!("transaction conflicts with a concurrent write at key {}", key::display(key))
+        }
+        Conflict::TooOld => {
+            "cannot check the transaction for conflicts: too many keys were written while it was \
+             open"
+                .to_owned()
+        }
+    };
+    Error::new(Code::WriteConflict, message)
+        .with_help("run the transaction again from the start, or let Db::transaction retry it")
+}

@@ -1,0 +1,106 @@
+//! Read-only views of a database at one point in time.
+//!
+//! A snapshot is an engine snapshot, which covers all regions. Splits, merges, compactions and the
+//! removal of expired keys therefore cannot change it.
+
+use std::{
+    collections::HashMap,
+    fmt,
+    sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock},
+};
+
+use storage::View;
+use types::Bytes;
+
+use super::{
+    Iter, KeyBounds, bounds,
+    store::{Store, closed_error},
+};
+use crate::Result;
+
+/// A read-only view of a [`Db`](super::Db) at one point in time. Keys with a TTL do not expire in
+/// it.
+///
+/// Taking and cloning a snapshot is cheap. The database keeps the memory and disk space of the data
+/// that a snapshot sees, so drop snapshots that are no longer needed.
+#[derive(Clone)]
+pub struct Snapshot(Arc<Registered>);
+
+/// A view that the database can revoke.
+type Revocable = RwLock<Option<View>>;
+
+struct Registered {
+    store: Arc<Store>,
+    view: Arc<Revocable>,
+}
+
+/// The views of a database's open snapshots, by address.
+#[derive(Default)]
+pub(super) struct OpenSnapshots(Mutex<HashMap<usize, Arc<Revocable>>>);
+
+impl Snapshot {
+    pub(super) fn new(store: &Arc<Store>, view: View) -> Snapshot {
+        let view = Arc::new(RwLock::new(Some(view)));
+        store.snapshots.views().insert(Arc::as_ptr(&view).addr(), Arc::clone(&view));
+        Snapshot(Arc::new(Registered { store: Arc::clone(store), view }))
+    }
+
+    /// Returns the value of `key`, or `None` if the key does not exist.
+    pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>> {
+        let key = key.as_ref();
+        self.read(|view| view.local_get(key))
+    }
+
+    /// Returns an iterator over all key-value pairs.
+    pub fn iter(&self) -> Result<Iter> {
+        self.range(..)
+    }
+
+    /// Returns an iterator over the key-value pairs in `range`.
+    ///
+    /// # Errors
+    /// Returns an error if the range starts after its end, or if a bound is too long.
+    pub fn range(&self, range: impl KeyBounds) -> Result<Iter> {
+        Iter::new(self.clone(), bounds::half_open(&range)?)
+    }
+
+    /// Returns an iterator over the pairs whose keys start with `prefix`.
+    pub fn prefix(&self, prefix: impl AsRef<[u8]>) -> Result<Iter> {
+        Iter::new(self.clone(), bounds::prefixed(prefix.as_ref()))
+    }
+
+    /// Calls `read` with the view, unless the database is closed.
+    pub(super) fn read<T>(&self, read: impl FnOnce(&View) -> storage::Result<T>) -> Result<T> {
+        let view = self.0.view.read().unwrap_or_else(PoisonError::into_inner);
+        Ok(read(view.as_ref().ok_or_else(closed_error)?)?)
+    }
+}
+
+impl fmt::Debug for Snapshot {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Snapshot").finish_non_exhaustive()
+    }
+}
+
+impl Drop for Registered {
+    fn drop(&mut self) {
+        // Release the view first, so that a concurrent close cannot return while it exists.
+        revoke(&self.view);
+        self.store.snapshots.views().remove(&Arc::as_ptr(&self.view).addr());
+    }
+}
+
+impl OpenSnapshots {
+    /// Waits for the reads in flight, and releases all engine snapshots.
+    pub(super) fn revoke_all(&self) {
+        self.views().values().for_each(|view| revoke(view));
+    }
+
+    fn views(&self) -> MutexGuard<'_, HashMap<usize, Arc<Revocable>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn revoke(view: &Revocable) {
+    *view.write().unwrap_or_else(PoisonError::into_inner) = None;
+}
