@@ -82,3 +82,54 @@ pub fn escape(bytes: &[u8]) -> String {
 fn push_byte(out: &mut String, byte: u8) {
     write!(out, "\\x{byte:02x}").expect("writing to a string cannot fail");
 }
+
+#[cfg(test)]
+mod tests {
+    use types::typed;
+
+    use super::*;
+
+    #[test]
+    fn escaped_keys_round_trip() {
+        let keys: [&[u8]; 12] = [
+            b"",
+            b"user/1",
+            b"a b",
+            b"\x00\x01\xff",
+            b"0x41",
+            b"0x",
+            b"\\x41",
+            b"tab\tnewline\n",
+            "grün/日本".as_bytes(),
+            "\u{202e}reversed".as_bytes(),
+            b"half \xe6\x97",
+            b"\"quoted' \\",
+        ];
+        for key in keys {
+            let text = escape(key);
+            assert!(!text.contains(['\n', '\t', '\u{202e}', '\0']), "{text:?}");
+            assert_eq!(typed::bytes::key(&text).as_deref(), Ok(key), "{text}");
+        }
+        assert_eq!(escape("grün".as_bytes()), "grün");
+        assert_eq!(escape(b"\x00a"), "\\x00a");
+    }
+
+    #[test]
+    fn formats_durations() {
+        let formatted: Vec<String> =
+            [812, 1_900, 99_960, 250_000, 1_200_000, 61_000_000, 7_200_000_000]
+                .map(|us| duration(Duration::from_micros(us)))
+                .into();
+        assert_eq!(
+            formatted,
+            ["812 µs", "1.9 ms", "100 ms", "250 ms", "1.2 s", "61.0 s", "120 min"]
+        );
+    }
+
+    #[test]
+    fn formats_sizes_in_binary_units() {
+        let formatted: Vec<String> =
+            [0, 1023, 1024, 1_288_490_189, 80 << 30, u64::MAX].map(bytes).into();
+        assert_eq!(formatted, ["0 B", "1023 B", "1.0 KiB", "1.2 GiB", "80.0 GiB", "16384 PiB"]);
+    }
+}

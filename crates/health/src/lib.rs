@@ -1,4 +1,27 @@
-//! Evaluates the health of a cluster.
+//! Evaluates the health of a cluster. `tinykv status`, `doctor`, `regions` and the dashboard all
+//! use this crate, so they agree on what is wrong.
+//!
+//! Collection and evaluation are separate. A [`ClusterSnapshot`] holds the facts, and
+//! [`Health::of`] is a pure function of a snapshot.
+//!
+//! A cluster is healthy if every node is reachable, and every region has a leader and the expected
+//! number of live replicas. The expected number is the configured replica count, capped at the
+//! number of stores.
 #![forbid(unsafe_code)]
 
+pub mod certificates;
+mod evaluate;
+mod finding;
 pub mod format;
+pub mod gc;
+mod keys;
+mod machines;
+mod quorum;
+mod snapshot;
+
+pub use evaluate::{
+    Health, RegionCounts, StoreCondition, StoreHealth, is_available, node_problems,
+};
+pub use finding::Finding;
+pub use keys::KeyFormat;
+pub use snapshot::{ClusterSnapshot, NEARLY_EMPTY_BYTES, replaced_stores};

@@ -3,25 +3,17 @@
 use std::io::{self, Write as _};
 
 use clap::{Args, Subcommand};
+use health::{format::age, gc::Barrier};
 use runtime::{Clock as _, real::RealClock};
-use serde::Serialize;
-use serde_json::Value;
-use types::{Code, TimeStamp};
+use types::Code;
 
 use super::{
     CliError, Format, Global,
     data::block_on,
-    gc::GcState,
+    gc,
     output::{Align, escape, table},
     pd::{self, Method},
 };
-
-/// The service ID under which the scheduler lists the txn safe point. This entry is not a barrier,
-/// and cannot be removed.
-const GC_WORKER: &str = "gc_worker";
-
-/// The end of the year 9999, in Unix seconds. A barrier with a later expiry time never expires.
-const NEVER_AFTER_SECONDS: u64 = 253_402_300_799;
 
 /// Arguments for `tinykv barriers`.
 #[derive(Debug, Args)]
@@ -48,20 +40,6 @@ enum Action {
     },
 }
 
-/// A GC barrier. The struct is serialized as JSON output, so fields may be added but not renamed or
-/// removed.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(super) struct Barrier {
-    pub(super) name: String,
-    /// The barrier's timestamp. Garbage collection keeps the MVCC versions that are visible at this
-    /// timestamp.
-    pub(super) safe_point: u64,
-    /// The age of the safe point, relative to the current wall-clock time.
-    pub(super) age_seconds: u64,
-    /// The time until the barrier expires, or `None` if it never expires.
-    expires_in_seconds: Option<u64>,
-}
-
 /// Runs `tinykv barriers`.
 pub(super) fn run(global: &Global, args: BarriersArgs) -> Result<(), CliError> {
     let barriers = block_on(list(global, RealClock::new().wall_ms()))?;
@@ -86,26 +64,7 @@ pub(super) fn run(global: &Global, args: BarriersArgs) -> Result<(), CliError> {
 
 /// Fetches the GC barriers from the scheduler, oldest first.
 async fn list(global: &Global, now_ms: u64) -> Result<Vec<Barrier>, CliError> {
-    Ok(GcState::fetch(global, now_ms).await?.barriers)
-}
-
-/// Parses a list of service safe points in the response to `GET gc/safepoint`.
-pub(super) fn parse(list: &Value, now_ms: u64) -> Vec<Barrier> {
-    let barrier = |entry: &Value| {
-        let name = entry["service_id"].as_str().filter(|name| *name != GC_WORKER)?;
-        let safe_point = entry["safe_point"].as_u64()?;
-        let expires_at = entry["expired_at"].as_u64().filter(|at| *at <= NEVER_AFTER_SECONDS);
-        Some(Barrier {
-            name: name.to_owned(),
-            safe_point,
-            age_seconds: now_ms.saturating_sub(TimeStamp(safe_point).physical_ms()) / 1000,
-            expires_in_seconds: expires_at.map(|at| at.saturating_sub(now_ms / 1000)),
-        })
-    };
-    let entries = list.as_array().into_iter().flatten();
-    let mut barriers: Vec<Barrier> = entries.filter_map(barrier).collect();
-    barriers.sort_by_key(|barrier| barrier.safe_point);
-    barriers
+    Ok(gc::fetch(global, now_ms).await?.barriers)
 }
 
 /// Formats `barriers` for output. Returns an empty string if there are no barriers.
@@ -138,18 +97,7 @@ pub(super) fn show_as(heading: &str, barriers: &[Barrier], format: Format) -> St
         Format::Table => {
             let columns =
                 [heading, "SAFE POINT", "AGE", "EXPIRES IN"].map(|name| (name, Align::Left));
-            table(&columns, barriers.iter().map(|barrier| row(barrier, format_duration)))
+            table(&columns, barriers.iter().map(|barrier| row(barrier, age)))
         }
-    }
-}
-
-/// Formats a duration using its two largest units, e.g. `3h 20m`.
-pub(super) fn format_duration(seconds: u64) -> String {
-    let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86_400);
-    match (days, hours, minutes) {
-        (0, 0, 0) => format!("{seconds}s"),
-        (0, 0, _) => format!("{minutes}m {}s", seconds % 60),
-        (0, _, _) => format!("{hours}h {}m", minutes % 60),
-        _ => format!("{days}d {}h", hours % 24),
     }
 }

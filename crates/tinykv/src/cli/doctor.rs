@@ -12,6 +12,10 @@ use std::{
 };
 
 use clap::Args;
+use health::{
+    Health,
+    certificates::{Reports, Warning},
+};
 use runtime::{
     Clock,
     real::{RealClock, disk_space},
@@ -28,7 +32,7 @@ use super::{
     data::{block_on, connect},
     output::{self, Align, Style, table},
     process::OPEN_FILES_WARN,
-    status::{ClusterSnapshot, Reports, Status, Warning},
+    status,
 };
 
 /// The number of samples per latency measurement.
@@ -258,7 +262,7 @@ fn median(mut latencies: Vec<Duration>) -> Duration {
 /// all reachable nodes.
 async fn probe_cluster(global: &Global, tls: &mut Reports) -> Result<Vec<Finding>, CliError> {
     let (client, clock) = (connect(global).await?, RealClock::new());
-    let mut snapshot = ClusterSnapshot::gather(global, &client).await?;
+    let mut snapshot = status::snapshot(global, &client).await?;
     // Move the TLS reports out of `snapshot`. Certificate problems get their own findings, and
     // should not also be listed as cluster problems.
     *tls = std::mem::take(&mut snapshot.tls);
@@ -274,13 +278,12 @@ async fn probe_cluster(global: &Global, tls: &mut Reports) -> Result<Vec<Finding
         findings.push(check_round_trip(median(round_trips)));
         findings.push(check_clock_skew(clock.wall_ms(), scheduler_ms));
     }
-    let status = Status::new(&snapshot);
-    let remedy = "run `tinykv status` to see the state of each store; check the processes, logs and disks \
-         of the affected nodes";
-    findings.extend(
-        status.problems().iter().map(|problem| Finding::failed("cluster", problem, remedy)),
-    );
-    if status.problems().is_empty() {
+    let problems = Health::of(&snapshot).problems;
+    findings.extend(problems.iter().map(|problem| {
+        let remedy = problem.separate_remedy().unwrap_or("run `tinykv status` to see each store");
+        Finding::failed("cluster", &problem.line, remedy)
+    }));
+    if problems.is_empty() {
         findings.push(Finding::passed("cluster", "all keys are available for reads and writes"));
     }
     // Keeping old versions is valid and costs only space. Print the advice, but mark the finding as

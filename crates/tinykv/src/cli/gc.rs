@@ -9,18 +9,18 @@ use std::{
 
 use clap::{Args, Subcommand};
 use client::{Client, GcRound, shell::gc::LIFE_TIME_MIN};
+use health::{format::age, gc::GcState};
 use runtime::{Clock as _, real::RealClock};
 use serde_json::json;
 use types::{Code, TimeStamp};
 
 use super::{
     CliError, Format, Global,
-    barriers::format_duration,
     data::{block_on, connect},
     output::{self, count},
 };
 
-pub(super) use state::{Advice, GcState};
+pub(super) use state::fetch;
 
 /// Arguments for `tinykv gc`.
 #[derive(Debug, Args)]
@@ -57,7 +57,9 @@ pub(super) fn run(global: &Global, args: GcArgs) -> Result<(), CliError> {
     let text = block_on(async {
         let client = connect(global).await?;
         match args.action {
-            Some(Action::Status) => Ok(fetch_state(global, &client).await?.show(global.output)),
+            Some(Action::Status) => {
+                Ok(state::show(&fetch_state(global, &client).await?, global.output))
+            }
             None => run_round(global, &client, args.life_time).await,
         }
     })?;
@@ -76,7 +78,7 @@ fn parse_life_time(text: &str) -> Result<Duration, String> {
 async fn fetch_state(global: &Global, client: &Client) -> Result<GcState, CliError> {
     let timestamp = client.timestamp().await;
     let now_ms = timestamp.map_or_else(|_| RealClock::new().wall_ms(), TimeStamp::physical_ms);
-    GcState::fetch(global, now_ms).await
+    fetch(global, now_ms).await
 }
 
 /// Runs one round, and returns the text to print.
@@ -138,7 +140,7 @@ fn show_round(
                 "GC safe point {} {} · life time {} · {} resolved\n{}",
                 if moved { "advanced to" } else { "stays at" },
                 round.safe_point,
-                format_duration(life_time.as_secs()),
+                age(life_time.as_secs()),
                 count(usize::try_from(round.locks_resolved).unwrap_or(usize::MAX), "lock"),
                 held_by.map_or_else(String::new, |holder| format!("· held back by {holder}\n")),
             )

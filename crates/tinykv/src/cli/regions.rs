@@ -12,6 +12,7 @@ use std::{
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use client::{KeyLayout, RegionInfo};
+use health::{ClusterSnapshot, is_available};
 use serde_json::{Value, json};
 use types::{KeyMode, StoreId};
 
@@ -20,7 +21,7 @@ use super::{
     data::{Key, ScopeArgs, block_on, parse_key},
     output::{self, Align, escape, table},
     pd::{self, Method},
-    status::{ClusterSnapshot, is_available},
+    status,
 };
 
 /// Arguments for `tinykv regions`.
@@ -92,7 +93,7 @@ pub(super) fn run(global: &Global, mut args: RegionsArgs) -> Result<(), CliError
         };
         let hot = if args.hot { Some(check(global, "hot-region").await?) } else { None };
         let key = args.key.map(|Key(key)| layout.region_key(&layout.request_key(key)));
-        let mut snapshot = ClusterSnapshot::gather(global, &client).await?;
+        let mut snapshot = status::snapshot(global, &client).await?;
         snapshot.regions.retain(|info| {
             let region = &info.region;
             key.as_ref().is_none_or(|key| region.range.contains(key))

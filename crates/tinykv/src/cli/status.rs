@@ -5,34 +5,25 @@
 //! command also probes each store directly (see [`ClusterSnapshot`]). Heartbeat ages are measured
 //! against a timestamp from the scheduler, not against the local clock.
 //!
-//! A cluster is healthy if every store is reachable, and every region has a leader and the expected
-//! number of live replicas. The expected number is the configured replica count, capped at the
-//! number of stores.
-//!
-//! Data collection (`snapshot.rs`), evaluation (`health.rs`) and formatting are separate, so that
-//! the output can be tested without a server.
-
-mod certificates;
-mod health;
-mod machines;
-mod snapshot;
+//! The `health` crate collects and evaluates the data. This file only formats the result.
 
 use std::io::{self, Write as _};
 
 use clap::Args;
-use client::{Client, MemberInfo};
+use client::{Client, MemberInfo, StoreInfo, StoreStats};
+use health::{
+    ClusterSnapshot, Finding, Health, RegionCounts, StoreCondition, StoreHealth,
+    certificates::CertificateEntry, gc::Barrier,
+};
 use serde::Serialize;
+use types::KeyMode;
 
 use super::{
-    CliError, Exit, Format, Global,
-    barriers::{self, Barrier},
+    CliError, Exit, Format, Global, barriers,
     data::{block_on, connect},
     output::{self, Align, Style, count, table},
+    pd::{self, Method},
 };
-
-pub(super) use certificates::{Reports, Warning};
-pub(super) use health::is_available;
-pub(super) use snapshot::ClusterSnapshot;
 
 /// Arguments for `tinykv status`.
 #[derive(Debug, Args)]
@@ -42,7 +33,8 @@ pub(super) use snapshot::ClusterSnapshot;
          heartbeat for 30 s\n  down        no heartbeat for longer than \
          schedule.max-store-down-time\n  leaving     being decommissioned (PD's Offline state)\n  \
          gone        decommissioned (PD's Tombstone state)\n\n\
-         Lines that start with ! are problems, and lines that start with · are notes.\n\n\
+         Lines that start with ! are problems, each with a remedy. Lines that start with · are \
+         notes.\n\n\
          Exits with code 0 if the cluster is healthy, 8 if it has problems, and 4 if no scheduler \
          responds."
 )]
@@ -66,9 +58,13 @@ pub(super) struct Status {
     /// `healthy`.
     notes: Vec<String>,
     gc_barriers: Vec<Barrier>,
-    certificates: Vec<certificates::CertificateEntry>,
+    certificates: Vec<CertificateEntry>,
     /// Whether every node has a roles file. `None` if unknown, for example because TLS is disabled.
     roles_enforced: Option<bool>,
+    /// The remedy for each entry of `problems`.
+    remedies: Vec<String>,
+    #[serde(skip)]
+    findings: Vec<Finding>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -105,24 +101,36 @@ struct Store {
     last_heartbeat_ms: u64,
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
-struct RegionCounts {
-    count: usize,
-    /// The number of regions that cannot serve reads or writes, because they have no leader or no
-    /// quorum.
-    unavailable: usize,
-    /// The number of regions without a leader on a reachable store.
-    leaderless: usize,
-    /// The number of regions whose leader has a full disk.
-    read_only: usize,
-    /// The number of regions with fewer live replicas than expected. The expected number is the
-    /// configured replica count, capped at the number of stores in the `Up` state.
-    under_replicated: usize,
-    /// The number of regions that would lose quorum if a single machine failed.
-    on_one_machine: usize,
-    /// The number of gaps in the key space, i.e. key ranges for which the scheduler knows no
-    /// region.
-    unknown_ranges: usize,
+impl Store {
+    fn new(
+        snapshot: &ClusterSnapshot,
+        (info, stats): &(StoreInfo, StoreStats),
+        health: &StoreHealth,
+    ) -> Store {
+        Store {
+            id: info.id.0,
+            address: info.address.clone(),
+            state: match health.condition {
+                StoreCondition::Up => "up",
+                StoreCondition::Busy => "busy",
+                StoreCondition::Unreachable => "unreached",
+                StoreCondition::Disconnected => "silent",
+                StoreCondition::Down => "down",
+                StoreCondition::Decommissioning => "leaving",
+                StoreCondition::Tombstone => "gone",
+            },
+            version: info.version.clone(),
+            program: snapshot.binaries.get(&info.id).cloned().unwrap_or_default(),
+            regions: health.replicas,
+            leaders: health.leaders,
+            capacity: stats.capacity,
+            available: stats.available,
+            used: stats.used,
+            memory_used: stats.memory_used,
+            memory_total: stats.memory_total,
+            last_heartbeat_ms: info.last_heartbeat_ms,
+        }
+    }
 }
 
 /// Runs `tinykv status`.
@@ -143,10 +151,43 @@ pub(super) fn run(global: &Global, _: StatusArgs) -> Result<(), CliError> {
 
 /// Fetches the cluster's state and evaluates its health.
 pub(super) async fn gather(global: &Global, client: &Client) -> Result<Status, CliError> {
-    Ok(Status::new(&ClusterSnapshot::gather(global, client).await?))
+    Ok(Status::new(&snapshot(global, client).await?))
+}
+
+/// Fetches the cluster's state, and probes its nodes.
+pub(super) async fn snapshot(
+    global: &Global,
+    client: &Client,
+) -> Result<ClusterSnapshot, CliError> {
+    let get = async |path: &str| {
+        pd::request(global, Method::Get, path).await.map_err(|error| error.to_string())
+    };
+    Ok(ClusterSnapshot::gather(client, &global.endpoints(), get).await?)
 }
 
 impl Status {
+    fn new(snapshot: &ClusterSnapshot) -> Status {
+        let Health { stores, regions, problems, notes } = Health::of(snapshot);
+        let stores = snapshot.stores.iter().zip(&stores);
+        let remedy = |problem: &Finding| problem.remedy.clone().unwrap_or_default();
+        Status {
+            cluster_id: snapshot.cluster_id,
+            healthy: problems.is_empty(),
+            api_mode: snapshot.state.api_mode.name(),
+            key_mode: snapshot.state.key_mode.map(KeyMode::name),
+            schedulers: snapshot.members.iter().map(Member::new).collect(),
+            stores: stores.map(|(store, health)| Store::new(snapshot, store, health)).collect(),
+            regions,
+            problems: problems.iter().map(|problem| problem.line.clone()).collect(),
+            notes: notes.into_iter().map(|note| note.line).collect(),
+            gc_barriers: snapshot.gc.clone().unwrap_or_default().barriers,
+            certificates: snapshot.tls.entries(),
+            roles_enforced: snapshot.tls.enforce_roles(),
+            remedies: problems.iter().map(remedy).collect(),
+            findings: problems,
+        }
+    }
+
     /// Formats the status as a summary line, the store table, the GC barriers, and any problems and
     /// notes.
     pub(super) fn to_text(&self, style: Style) -> String {
@@ -172,19 +213,17 @@ impl Status {
             out.push_str(&self.stores_table());
         }
         out.push_str(&barriers::show(&self.gc_barriers, Format::Table));
-        for problem in &self.problems {
-            out.push_str(&style.warning(&format!("! {problem}")));
+        for problem in &self.findings {
+            out.push_str(&style.warning(&format!("! {}", problem.line)));
             out.push('\n');
+            if let Some(remedy) = problem.separate_remedy() {
+                out.push_str(&format!("  {}  {remedy}\n", style.label("try")));
+            }
         }
         for note in &self.notes {
             out.push_str(&format!("· {note}\n"));
         }
         out
-    }
-
-    /// Returns the problems that make the cluster unhealthy.
-    pub(super) fn problems(&self) -> &[String] {
-        &self.problems
     }
 
     /// Formats only the store list, for `tinykv stores`.
@@ -266,12 +305,13 @@ impl Status {
 mod tests {
     use std::{collections::BTreeMap, time::Duration};
 
-    use client::{ClusterState, RegionInfo, StoreInfo, StoreState, StoreStats};
+    use client::{ClusterState, RegionInfo, StoreState};
+    use health::{certificates::Reports, gc::GcState};
     use types::{
-        ApiMode, KeyMode, KeyRange, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId,
+        ApiMode, KeyRange, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId,
     };
 
-    use super::{super::gc::GcState, *};
+    use super::*;
 
     const NOW: u64 = 1_763_800_000_000;
 

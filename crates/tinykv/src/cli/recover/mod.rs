@@ -3,15 +3,12 @@
 //! Each subcommand collects the surviving state and prints a plan, including what may be lost. It
 //! changes nothing until the user confirms, either at the prompt or with `--yes`.
 
-mod hint;
 mod regions;
 mod scheduler;
 
 use clap::{Args, Subcommand};
 
 use super::{CliError, Global};
-
-pub(super) use hint::{needed_stores, quorum_loss_advice};
 
 /// Arguments for `tinykv recover`.
 #[derive(Debug, Args)]

@@ -1,37 +1,40 @@
-//! Merges the TLS reports of all nodes and of this command into findings for `status` and `doctor`.
+//! Merges the TLS reports of all nodes and of this command into findings.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use serde::Serialize;
 use tls::{Certificate, Kind, Report, Urgency};
 
+use crate::Finding;
+
 /// The maximum number of nodes to name in one message.
 const NAMED_MAX: usize = 3;
 
 /// The TLS reports of the cluster's nodes and of this command.
 #[derive(Clone, Debug, Default)]
-pub(in super::super) struct Reports {
+pub struct Reports {
     /// The report for this command's own certificates, or `None` if the command does not use TLS.
-    pub(in super::super) local: Option<Report>,
+    pub local: Option<Report>,
     /// The nodes' reports, each with a node name such as `store 1`. Nodes that run older versions
     /// send no report.
-    pub(in super::super) nodes: Vec<(String, Report)>,
+    pub nodes: Vec<(String, Report)>,
 }
 
 /// A certificate problem that an operator should know about.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in super::super) struct Warning {
+pub struct Warning {
     /// Whether the problem already prevents connections to the cluster, or will prevent them within
     /// days.
-    pub(in super::super) is_critical: bool,
-    pub(in super::super) message: String,
+    pub is_critical: bool,
+    /// What is wrong, and which processes report it.
+    pub message: String,
     /// The suggested remedy, or `None` if `message` already includes a remedy.
-    pub(in super::super) remedy: Option<&'static str>,
+    pub remedy: Option<&'static str>,
 }
 
 /// A certificate entry in the JSON output of `tinykv status`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(super) struct CertificateEntry {
+pub struct CertificateEntry {
     kind: &'static str,
     name: String,
     expires_ms: u64,
@@ -69,7 +72,8 @@ impl Reports {
         reporters
     }
 
-    pub(super) fn entries(&self) -> Vec<CertificateEntry> {
+    /// Lists each distinct certificate.
+    pub fn entries(&self) -> Vec<CertificateEntry> {
         let listed = |(certificate, holders): (&Certificate, Vec<&str>)| CertificateEntry {
             kind: certificate.kind.label(),
             name: certificate.name.clone(),
@@ -80,13 +84,13 @@ impl Reports {
     }
 
     /// Returns the certificate that expires first.
-    pub(in super::super) fn first_to_expire(&self) -> Option<&Certificate> {
+    pub fn first_to_expire(&self) -> Option<&Certificate> {
         self.certificates().into_keys().min_by_key(|certificate| certificate.not_after)
     }
 
     /// Returns warnings for expiring, expired and defective certificates. `now` is the time since
     /// the Unix epoch.
-    pub(in super::super) fn warnings(&self, now: Duration) -> Vec<Warning> {
+    pub fn warnings(&self, now: Duration) -> Vec<Warning> {
         let mut warnings = Vec::new();
         for (certificate, holders) in self.certificates() {
             let urgency = certificate.urgency(now);
@@ -121,12 +125,12 @@ impl Reports {
     }
 
     /// Returns whether all nodes enforce roles, or `None` if no node sent a report.
-    pub(super) fn enforce_roles(&self) -> Option<bool> {
+    pub fn enforce_roles(&self) -> Option<bool> {
         self.nodes.iter().map(|(_, report)| report.enforces_roles).min()
     }
 
     /// Returns a warning that lists the nodes without a roles file, if there are any.
-    pub(in super::super) fn roles_warning(&self) -> Option<Warning> {
+    pub fn roles_warning(&self) -> Option<Warning> {
         let without_roles = self.nodes.iter().filter(|(_, report)| !report.enforces_roles);
         let without_roles: Vec<&str> = without_roles.map(|(node, _)| node.as_str()).collect();
         (!without_roles.is_empty()).then(|| Warning {
@@ -144,10 +148,11 @@ impl Reports {
 }
 
 impl Warning {
-    pub(super) fn to_line(&self) -> String {
+    /// Converts the warning to a finding whose line includes the remedy.
+    pub(crate) fn to_finding(&self) -> Finding {
         match self.remedy {
-            Some(remedy) => format!("{}: {remedy}", self.message),
-            None => self.message.clone(),
+            Some(remedy) => Finding::joined(&self.message, ": ", remedy),
+            None => Finding::without_remedy(&self.message),
         }
     }
 }

@@ -10,15 +10,12 @@ use client::{
     Client, ClusterState, FeatureLevels, MemberInfo, RegionInfo, StoreInfo, StoreState, StoreStats,
 };
 use runtime::{Clock as _, real::RealClock};
+use serde_json::Value;
 use types::{ApiMode, Bytes, KeyRange, StoreId, TimeStamp, typed};
 
-use super::{
-    super::{
-        CliError, Global,
-        gc::{Advice, GcState},
-        pd::{self, Method},
-    },
-    Reports,
+use crate::{
+    certificates::Reports,
+    gc::{Advice, GcState},
 };
 
 /// The number of regions to fetch from the scheduler per request.
@@ -28,7 +25,7 @@ const REGIONS_PAGE: usize = 1024;
 const DISCONNECTED_AFTER_MS: u64 = 30_000;
 
 /// A store that uses less disk space than this holds too few old versions to warn about.
-const NEARLY_EMPTY_BYTES: u64 = 8 << 20;
+pub const NEARLY_EMPTY_BYTES: u64 = 8 << 20;
 
 /// The time limit for finding transactional data, so that an unavailable region does not delay the
 /// report.
@@ -36,51 +33,63 @@ const TXN_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A snapshot of the cluster's state, as input for the health evaluation.
 #[derive(Clone, Debug)]
-pub(in super::super) struct ClusterSnapshot {
-    pub(in super::super) cluster_id: u64,
-    pub(in super::super) state: ClusterState,
-    pub(in super::super) members: Vec<MemberInfo>,
+pub struct ClusterSnapshot {
+    /// The cluster ID.
+    pub cluster_id: u64,
+    /// The API mode and the key mode.
+    pub state: ClusterState,
+    /// The scheduler members.
+    pub members: Vec<MemberInfo>,
     /// The IDs of the scheduler members that do not vote.
-    pub(in super::super) learners: Vec<u64>,
+    pub learners: Vec<u64>,
     /// The scheduler members that this machine cannot reach, with the reason.
-    pub(in super::super) unreachable_members: BTreeMap<u64, String>,
+    pub unreachable_members: BTreeMap<u64, String>,
     /// Whether the scheduler returned a timestamp. Transactions block while the TSO is unavailable.
-    pub(in super::super) tso_available: bool,
+    pub tso_available: bool,
     /// The current time according to the TSO. The scheduler uses the same clock to timestamp
     /// heartbeats. Falls back to the local clock if the TSO is unavailable.
-    pub(in super::super) now_ms: u64,
+    pub now_ms: u64,
     /// The configured number of replicas per region.
-    pub(in super::super) replicas: usize,
+    pub replicas: usize,
     /// The feature levels, or `None` if the scheduler's version does not support feature levels.
-    pub(in super::super) levels: Option<FeatureLevels>,
-    pub(in super::super) stores: Vec<(StoreInfo, StoreStats)>,
+    pub levels: Option<FeatureLevels>,
+    /// The stores without tombstones, each with the statistics from its last heartbeat.
+    pub stores: Vec<(StoreInfo, StoreStats)>,
     /// The name and version of the binary that each store runs.
-    pub(in super::super) binaries: BTreeMap<StoreId, String>,
+    pub binaries: BTreeMap<StoreId, String>,
     /// The stores that this machine cannot reach, with the reason.
-    pub(in super::super) unreachable_stores: BTreeMap<StoreId, String>,
+    pub unreachable_stores: BTreeMap<StoreId, String>,
     /// The stores whose decommission is blocked, with the reason that the scheduler reports.
-    pub(in super::super) removal_blockers: Vec<(StoreId, String)>,
+    pub removal_blockers: Vec<(StoreId, String)>,
     /// The non-loopback addresses that accept plaintext connections.
-    pub(in super::super) plaintext_ports: Vec<String>,
+    pub plaintext_ports: Vec<String>,
     /// All regions, in key order.
-    pub(in super::super) regions: Vec<RegionInfo>,
+    pub regions: Vec<RegionInfo>,
     /// The scheduler's `schedule.max-store-down-time` setting, or `None` if the request for it
     /// failed.
-    pub(in super::super) max_store_down_time: Option<Duration>,
+    pub max_store_down_time: Option<Duration>,
     /// The state of garbage collection, or the error message if the request for it failed.
-    pub(in super::super) gc: Result<GcState, String>,
+    pub gc: Result<GcState, String>,
     /// Whether the cluster has transactional data and is not nearly empty. Checked only if nothing
     /// collects garbage.
-    pub(in super::super) has_much_txn_data: bool,
-    pub(in super::super) tls: Reports,
+    pub has_much_txn_data: bool,
+    /// The certificates that the nodes use.
+    pub tls: Reports,
 }
 
 impl ClusterSnapshot {
     /// Fetches the cluster's state from the scheduler, and probes every store and scheduler member.
-    pub(in super::super) async fn gather(
-        global: &Global,
+    ///
+    /// `endpoints` are the scheduler addresses that `client` connected to. `get` fetches a path
+    /// below `/pd/api/v1` from the scheduler's HTTP API.
+    ///
+    /// # Errors
+    /// Returns an error if the scheduler is unreachable or the cluster is not bootstrapped.
+    pub async fn gather(
         client: &Client,
-    ) -> Result<ClusterSnapshot, CliError> {
+        endpoints: &[String],
+        get: impl AsyncFn(&str) -> Result<Value, String>,
+    ) -> client::Result<ClusterSnapshot> {
         let state = client.cluster_state().await?;
         let members = client.members().await?;
         let learners = client.learner_members().await?;
@@ -92,14 +101,14 @@ impl ClusterSnapshot {
         let replicas = client.max_peer_count().await?;
         let infos = client.stores().await?;
         let mut unreachable_stores = client.unreachable_stores(&infos).await;
-        unreachable_stores.extend(replaced(&infos));
+        unreachable_stores.extend(replaced_stores(&infos));
         // A single-member scheduler may advertise an address that this machine cannot reach, so use
         // the configured endpoint for that member.
         let schedulers =
             members.iter().filter(|member| !unreachable_members.contains_key(&member.id));
         let schedulers = schedulers.filter_map(|member| {
             let urls =
-                if members.len() == 1 { global.endpoints() } else { member.client_urls.clone() };
+                if members.len() == 1 { endpoints.to_vec() } else { member.client_urls.clone() };
             Some((format!("scheduler {}", member.id), urls.into_iter().next()?))
         });
         let reachable_stores = infos.iter().filter(|store| {
@@ -110,15 +119,15 @@ impl ClusterSnapshot {
         let (plaintext_ports, tls, down_after, gc) = tokio::join!(
             client.plaintext_ports(&members, &infos),
             tls_reports(client, reachable_stores.chain(schedulers).collect()),
-            max_store_down_time(global),
-            GcState::fetch(global, now_ms),
+            max_store_down_time(&get),
+            get("gc/safepoint"),
         );
+        let gc = gc.map(|response| GcState::parse(&response, now_ms));
         let (mut stores, mut removal_blockers) = (Vec::new(), Vec::new());
         for store in infos {
             if store.state == StoreState::Offline {
-                removal_blockers.extend(
-                    removal_blocker(global, store.id).await.map(|reason| (store.id, reason)),
-                );
+                removal_blockers
+                    .extend(removal_blocker(&get, store.id).await.map(|reason| (store.id, reason)));
             }
             let stats = client.store_stats(store.id).await?;
             stores.push((store, stats));
@@ -143,30 +152,30 @@ impl ClusterSnapshot {
             plaintext_ports,
             regions: all_regions(client).await?,
             max_store_down_time: down_after,
-            gc: gc.map_err(|error| error.to_string()),
+            gc,
             has_much_txn_data,
             tls,
         })
     }
 
     /// Returns the reason why old MVCC versions accumulate, if they do.
-    pub(in super::super) fn gc_advice(&self) -> Option<Advice> {
+    pub fn gc_advice(&self) -> Option<Advice> {
         self.gc.as_ref().ok()?.advice(self.has_much_txn_data)
     }
 
     /// Returns the time since the store's last heartbeat. Returns `None` if the scheduler has no
     /// heartbeat from the store, e.g. because the store just joined.
-    pub(in super::super) fn heartbeat_age_ms(&self, store: &StoreInfo) -> Option<u64> {
+    pub(crate) fn heartbeat_age_ms(&self, store: &StoreInfo) -> Option<u64> {
         (store.last_heartbeat_ms > 0).then(|| self.now_ms.saturating_sub(store.last_heartbeat_ms))
     }
 
     /// Returns whether the store's heartbeat is overdue.
-    pub(in super::super) fn is_disconnected(&self, store: &StoreInfo) -> bool {
+    pub(crate) fn is_disconnected(&self, store: &StoreInfo) -> bool {
         self.heartbeat_age_ms(store).is_some_and(|age| DISCONNECTED_AFTER_MS <= age)
     }
 
     /// Returns the stores that are neither tombstones nor disconnected.
-    pub(in super::super) fn connected_stores(&self) -> BTreeSet<StoreId> {
+    pub(crate) fn connected_stores(&self) -> BTreeSet<StoreId> {
         let stores = self.stores.iter().map(|(store, _)| store);
         let is_connected = |store: &&StoreInfo| {
             store.state != StoreState::Tombstone && !self.is_disconnected(store)
@@ -179,9 +188,9 @@ impl ClusterSnapshot {
     /// A store is lost if it is disconnected, or if a newer store has taken over its address. The
     /// scheduler forgets heartbeats when it restarts, so a store is also lost if it has no recorded
     /// heartbeat and is unreachable.
-    pub(in super::super) fn surviving(&self) -> BTreeSet<StoreId> {
+    pub(crate) fn surviving(&self) -> BTreeSet<StoreId> {
         let stores: Vec<StoreInfo> = self.stores.iter().map(|(store, _)| store.clone()).collect();
-        let replaced = replaced(&stores);
+        let replaced = replaced_stores(&stores);
         let mut surviving = self.connected_stores();
         for store in &stores {
             let is_missing =
@@ -195,7 +204,7 @@ impl ClusterSnapshot {
 
     /// Returns the stores that clients can use. A usable store sends heartbeats and is reachable
     /// from this machine.
-    pub(in super::super) fn available_stores(&self) -> BTreeSet<StoreId> {
+    pub fn available_stores(&self) -> BTreeSet<StoreId> {
         let mut available_stores = self.connected_stores();
         available_stores.retain(|store| !self.unreachable_stores.contains_key(store));
         available_stores
@@ -233,14 +242,17 @@ async fn has_txn_data(client: &Client, state: ClusterState, now: Option<TimeStam
     matches!(tokio::time::timeout(TXN_PROBE_TIMEOUT, search).await, Ok(Some(())))
 }
 
-async fn max_store_down_time(global: &Global) -> Option<Duration> {
-    let settings = pd::request(global, Method::Get, "config/schedule").await.ok()?;
+async fn max_store_down_time(get: impl AsyncFn(&str) -> Result<Value, String>) -> Option<Duration> {
+    let settings = get("config/schedule").await.ok()?;
     typed::duration(settings["max-store-down-time"].as_str()?).ok()
 }
 
 /// Returns the reason why the store's decommission is blocked, or `None` if it is not blocked.
-async fn removal_blocker(global: &Global, store: StoreId) -> Option<String> {
-    match pd::request(global, Method::Get, &format!("store/{store}")).await {
+async fn removal_blocker(
+    get: impl AsyncFn(&str) -> Result<Value, String>,
+    store: StoreId,
+) -> Option<String> {
+    match get(&format!("store/{store}")).await {
         Ok(response) => response["status"]["removal_obstacle"].as_str().map(str::to_owned),
         Err(error) => Some(format!("cannot get the decommission status of store {store}: {error}")),
     }
@@ -248,7 +260,7 @@ async fn removal_blocker(global: &Global, store: StoreId) -> Option<String> {
 
 /// Returns the stores whose address a newer store has taken over, each with a message that names
 /// the newer store. A takeover happens when a machine loses its disk and rejoins as a new store.
-fn replaced(stores: &[StoreInfo]) -> BTreeMap<StoreId, String> {
+pub fn replaced_stores(stores: &[StoreInfo]) -> BTreeMap<StoreId, String> {
     let registered = stores.iter().filter(|store| store.state != StoreState::Tombstone);
     let mut newest = BTreeMap::<&str, StoreId>::new();
     for store in registered.clone() {
@@ -264,7 +276,7 @@ fn replaced(stores: &[StoreInfo]) -> BTreeMap<StoreId, String> {
 }
 
 /// Fetches all regions from the scheduler, in key order.
-async fn all_regions(client: &Client) -> Result<Vec<RegionInfo>, CliError> {
+async fn all_regions(client: &Client) -> client::Result<Vec<RegionInfo>> {
     let mut regions = Vec::new();
     let mut start = Bytes::new();
     loop {

@@ -1,11 +1,11 @@
-//! The recovery advice that `tinykv status` prints for regions that have lost quorum.
+//! The recovery advice for regions that have lost quorum.
 
 use std::collections::BTreeSet;
 
 use client::RegionInfo;
 use types::{PeerRole, StoreId};
 
-use super::super::output::count;
+use crate::{Finding, format::count};
 
 /// Finds the regions that have no quorum on the `surviving` stores. For each such region, yields
 /// the store IDs of the missing voters, and whether all voters are missing.
@@ -23,7 +23,7 @@ fn without_quorum<'a>(
 
 /// Returns the lost stores that hold a voter of a region without a quorum. A store is lost if it is
 /// not in `surviving`.
-pub(in super::super) fn needed_stores(
+pub(crate) fn needed_stores(
     regions: &[RegionInfo],
     surviving: &BTreeSet<StoreId>,
 ) -> BTreeSet<StoreId> {
@@ -32,10 +32,10 @@ pub(in super::super) fn needed_stores(
 
 /// Returns recovery advice for the regions that have no quorum on the `surviving` stores, or `None`
 /// if every region has a quorum.
-pub(in super::super) fn quorum_loss_advice(
+pub(crate) fn quorum_loss_advice(
     regions: &[RegionInfo],
     surviving: &BTreeSet<StoreId>,
-) -> Option<String> {
+) -> Option<Finding> {
     let lost = without_quorum(regions, surviving).count();
     let without_replicas =
         without_quorum(regions, surviving).filter(|(_, is_empty)| *is_empty).count();
@@ -54,12 +54,14 @@ pub(in super::super) fn quorum_loss_advice(
         if without_replicas == 0 { "again" } else { "again with its original data directory" };
     // Recovery needs at least one store to recreate the regions on.
     let first_step = if surviving.is_empty() { "start a new store, then run " } else { "run " };
-    Some(format!(
-        "{summary}: start store {} {restart_hint}; only if that is impossible, {first_step}tinykv \
-         recover regions --without-store {}",
+    let remedy = format!(
+        "start store {} {restart_hint}; only if that is impossible, {first_step}`tinykv recover \
+         regions --without-store {}`",
         store_ids.join(" or "),
         store_ids.join(",")
-    ))
+    );
+    let line = format!("{summary}: {}", remedy.replace('`', ""));
+    Some(Finding { line, ..Finding::new(summary, remedy) })
 }
 
 #[cfg(test)]
@@ -80,15 +82,15 @@ mod tests {
         let regions = [region(&[1, 2, 3]), region(&[1, 4, 5])];
         let surviving = |ids: &[u64]| ids.iter().copied().map(StoreId).collect();
         assert_eq!(quorum_loss_advice(&regions, &surviving(&[1, 3, 4, 5])), None);
-        let message = quorum_loss_advice(&regions, &surviving(&[])).unwrap();
+        let message = quorum_loss_advice(&regions, &surviving(&[])).unwrap().line;
         let advice = "start a new store, then run tinykv recover regions --without-store 1,2,3,4,5";
         assert!(message.ends_with(advice), "{message}");
-        let message = quorum_loss_advice(&regions, &surviving(&[2])).unwrap();
+        let message = quorum_loss_advice(&regions, &surviving(&[2])).unwrap().line;
         assert!(
             message.starts_with("2 regions without a quorum, 1 with no replica left"),
             "{message}"
         );
-        let message = quorum_loss_advice(&regions, &surviving(&[1, 4, 5])).unwrap();
+        let message = quorum_loss_advice(&regions, &surviving(&[1, 4, 5])).unwrap().line;
         assert!(
             message.starts_with("1 region without a quorum: start store 2 or 3 again"),
             "{message}"

@@ -1,0 +1,465 @@
+//! Evaluates cluster health from a [`ClusterSnapshot`]: availability, problems and notes.
+//!
+//! A region is available if its leader and a majority of its voters are on available stores. A
+//! store is unavailable if its heartbeat is overdue or if this machine cannot reach the store.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use client::{RegionInfo, StoreInfo, StoreState, StoreStats};
+use serde::Serialize;
+use types::{Peer, PeerRole, StoreId, limits::DISK_RESERVE_BYTES};
+
+use crate::{
+    ClusterSnapshot, Finding,
+    format::{self, count},
+    machines::Machines,
+    quorum::{needed_stores, quorum_loss_advice},
+};
+
+/// The fraction of free disk space below which a store is reported as low on disk space.
+const LOW_DISK: f64 = 0.05;
+
+/// The number of replicas and the number of leaders on each store.
+type StoreCounts = BTreeMap<StoreId, (usize, usize)>;
+
+/// The health of a cluster.
+#[derive(Clone, Debug)]
+pub struct Health {
+    /// The stores, in the order of [`ClusterSnapshot::stores`].
+    pub stores: Vec<StoreHealth>,
+    /// The number of regions in each condition.
+    pub regions: RegionCounts,
+    /// The conditions that make the cluster unhealthy. Each has a remedy.
+    pub problems: Vec<Finding>,
+    /// The conditions that are unavoidable or temporary.
+    pub notes: Vec<Finding>,
+}
+
+/// The health of a store.
+#[derive(Clone, Copy, Debug)]
+pub struct StoreHealth {
+    /// The store's condition.
+    pub condition: StoreCondition,
+    /// The number of replicas on the store.
+    pub replicas: usize,
+    /// The number of region leaders on the store.
+    pub leaders: usize,
+}
+
+/// The condition of a store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StoreCondition {
+    /// The store is healthy.
+    Up,
+    /// The store is overloaded.
+    Busy,
+    /// This machine cannot reach the store.
+    Unreachable,
+    /// The store's heartbeat is overdue.
+    Disconnected,
+    /// The store has sent no heartbeat for longer than `schedule.max-store-down-time`.
+    Down,
+    /// The store's replicas are being moved to other stores.
+    Decommissioning,
+    /// The store has been decommissioned.
+    Tombstone,
+}
+
+/// The number of regions in each condition. The struct is serialized as JSON output, so fields may
+/// be added but not renamed or removed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
+pub struct RegionCounts {
+    /// The number of regions.
+    pub count: usize,
+    /// The number of regions that cannot serve reads or writes, because they have no leader or no
+    /// quorum.
+    pub unavailable: usize,
+    /// The number of regions without a leader on a reachable store.
+    pub leaderless: usize,
+    /// The number of regions whose leader has a full disk.
+    pub read_only: usize,
+    /// The number of regions with fewer live replicas than expected. The expected number is the
+    /// configured replica count, capped at the number of stores in the `Up` state.
+    pub under_replicated: usize,
+    /// The number of regions that would lose quorum if a single machine failed.
+    pub on_one_machine: usize,
+    /// The number of gaps in the key space, i.e. key ranges for which the scheduler knows no
+    /// region.
+    pub unknown_ranges: usize,
+}
+
+impl Health {
+    /// Evaluates the health of the cluster described by `snapshot`.
+    pub fn of(snapshot: &ClusterSnapshot) -> Health {
+        // A region can have at most one replica per store. If there are fewer stores than
+        // configured replicas, expect only one replica per store. Otherwise a single-store cluster
+        // would always be reported as under-replicated.
+        let up = snapshot.stores.iter().map(|(store, _)| store);
+        let up = up.filter(|store| store.state == StoreState::Up);
+        let replicas = snapshot.replicas.min(up.clone().count());
+        let mut machines = Machines::of(up);
+        let (regions, counts) = count_regions(snapshot, replicas, &mut machines);
+
+        let mut problems: Vec<Finding> = store_problems(snapshot).collect();
+        // A lost store cannot be decommissioned while a region needs that store for its quorum.
+        // Omit the scheduler's decommission advice for such stores, because the advice would not
+        // work.
+        let surviving = snapshot.surviving();
+        let needed = needed_stores(&snapshot.regions, &surviving);
+        let blockers =
+            snapshot.removal_blockers.iter().filter(|(store, _)| !needed.contains(store));
+        problems.extend(blockers.map(|(store, reason)| removal_problem(*store, reason)));
+        problems.extend(scheduler_problems(snapshot));
+        if !snapshot.tso_available {
+            problems.push(Finding::new(
+                "the scheduler is not allocating timestamps yet, so transactions are blocked",
+                "start the stores that are down, or wait; after a restart, the scheduler waits a \
+                 limited time for every store to report",
+            ));
+        }
+        problems.extend(region_problems(snapshot, &regions, replicas));
+        let mut notes = Vec::new();
+        match machines.count() < replicas {
+            true => notes.extend(machines.findings("add a store on another machine")),
+            false => problems.extend(machines.findings(
+                "wait for the scheduler to move the replicas, and check that the other machines \
+                 have free disk space; `tinykv regions --check one-machine` lists the regions",
+            )),
+        }
+        notes.extend(learner_notes(snapshot).map(Finding::without_remedy));
+        notes.extend(decommissioning(snapshot, &counts).map(Finding::without_remedy));
+        notes.extend(upgrade_notes(snapshot));
+        notes.extend(plaintext_note(&snapshot.plaintext_ports));
+        let warnings = snapshot.tls.warnings(Duration::from_millis(snapshot.now_ms));
+        for warning in warnings.into_iter().chain(snapshot.tls.roles_warning()) {
+            if warning.is_critical { &mut problems } else { &mut notes }.push(warning.to_finding());
+        }
+        notes.extend(gc_notes(snapshot));
+        let store = |(info, stats): &(StoreInfo, StoreStats)| {
+            let (replicas, leaders) = counts.get(&info.id).copied().unwrap_or_default();
+            StoreHealth { condition: store_condition(snapshot, info, stats), replicas, leaders }
+        };
+        Health { stores: snapshot.stores.iter().map(store).collect(), regions, problems, notes }
+    }
+}
+
+/// Returns the problems that probing the nodes reveals. Unlike the other problems, these remain
+/// valid if the snapshot was taken from a scheduler member that is not the leader.
+pub fn node_problems(snapshot: &ClusterSnapshot) -> Vec<Finding> {
+    let mut problems = scheduler_problems(snapshot);
+    problems.extend(store_problems(snapshot));
+    let warnings = snapshot.tls.warnings(Duration::from_millis(snapshot.now_ms));
+    let critical = warnings.iter().filter(|warning| warning.is_critical);
+    problems.extend(critical.map(|warning| warning.to_finding()));
+    problems
+}
+
+fn scheduler_problems(snapshot: &ClusterSnapshot) -> Vec<Finding> {
+    let unreachable = snapshot.members.iter().filter_map(|member| {
+        let (id, reason) = (member.id, snapshot.unreachable_members.get(&member.id)?);
+        Some(Finding::new(
+            format!("scheduler {id} is unreachable: {reason}"),
+            format!(
+                "start the scheduler, or check its log and the network; if its machine is lost, \
+                 run `tinykv scheduler remove {id}`"
+            ),
+        ))
+    });
+    let mut problems: Vec<Finding> = unreachable.collect();
+    if !snapshot.members.iter().any(|member| member.is_leader) {
+        problems.push(Finding::new(
+            "the scheduler has no leader",
+            "start a majority of the scheduler members, and check that they can reach each other",
+        ));
+    }
+    problems
+}
+
+fn region_problems(
+    snapshot: &ClusterSnapshot,
+    regions: &RegionCounts,
+    replicas: usize,
+) -> Vec<Finding> {
+    let mut problems = Vec::new();
+    if regions.leaderless > 0 {
+        problems.push(Finding::new(
+            format!("{} without a leader", count(regions.leaderless, "region")),
+            "start the stores that are down; a region with a majority of its replicas elects a \
+             leader within seconds",
+        ));
+    }
+    // Base the recovery advice on the surviving stores instead of the available stores. A store
+    // that this machine cannot reach may still be running.
+    problems.extend(quorum_loss_advice(&snapshot.regions, &snapshot.surviving()));
+    if regions.unknown_ranges > 0 {
+        let ranges = count(regions.unknown_ranges, "range");
+        problems.push(Finding::new(
+            format!("{ranges} of keys not covered by any region known to the scheduler"),
+            "start the stores that are down; after a split, the gap closes by itself within seconds",
+        ));
+    }
+    if regions.read_only > 0 {
+        let read_only = count(regions.read_only, "region");
+        problems.push(Finding::new(
+            format!(
+                "{read_only} with a leader whose disk is full: only reads and deletes are accepted"
+            ),
+            "free up disk space, delete data or add a store",
+        ));
+    }
+    if regions.under_replicated > 0 {
+        let under_replicated = count(regions.under_replicated, "region");
+        problems.push(Finding::new(
+            format!("{under_replicated} with fewer than {}", count(replicas, "live replica")),
+            "start the stores that are down, or wait for the scheduler to add replicas; `tinykv \
+             operators` shows its progress",
+        ));
+    }
+    problems
+}
+
+/// Converts the scheduler's reason for a blocked decommission, which usually ends with a remedy.
+fn removal_problem(store: StoreId, reason: &str) -> Finding {
+    match reason.rsplit_once("; ") {
+        Some((message, remedy)) => Finding::joined(message, "; ", remedy),
+        None => Finding::new(
+            reason,
+            format!("to cancel the decommission, run `tinykv stores restore {store}`"),
+        ),
+    }
+}
+
+fn gc_notes(snapshot: &ClusterSnapshot) -> impl Iterator<Item = Finding> {
+    let advice = snapshot.gc_advice().map(|gc| Finding::joined(&gc.finding, ": ", gc.remedy));
+    advice.into_iter().chain(match &snapshot.gc {
+        Ok(gc) if gc.barriers.is_empty() => None,
+        Ok(_) => Some(Finding::joined(
+            "a GC barrier retains old MVCC versions until it expires",
+            "; ",
+            "if it is no longer needed, remove it with `tinykv barriers remove NAME`",
+        )),
+        Err(reason) => {
+            Some(Finding::without_remedy(format!("cannot list the GC barriers: {reason}")))
+        }
+    })
+}
+
+/// Returns a note for each scheduler member that does not vote.
+///
+/// The scheduler keeps an odd number of voters, so an even number of members leaves one learner as
+/// a spare. Any other learner awaits promotion. That is not a problem, because every cluster passes
+/// through this state just after it starts, when scripts expect it to be healthy.
+fn learner_notes(snapshot: &ClusterSnapshot) -> impl Iterator<Item = String> {
+    let is_spare = snapshot.learners.len() == 1 && snapshot.members.len().is_multiple_of(2);
+    let until = if is_spare { "while the member count is even" } else { "until it is promoted" };
+    snapshot.learners.iter().map(move |id| {
+        format!("scheduler {id} is a learner: it does not count towards the quorum {until}")
+    })
+}
+
+fn count_regions(
+    snapshot: &ClusterSnapshot,
+    replicas: usize,
+    machines: &mut Machines,
+) -> (RegionCounts, StoreCounts) {
+    let available = snapshot.available_stores();
+    let is_full = |stats: &StoreStats| {
+        DISK_RESERVE_BYTES <= stats.capacity && stats.available < DISK_RESERVE_BYTES
+    };
+    let full =
+        snapshot.stores.iter().filter(|(_, stats)| is_full(stats)).map(|(store, _)| store.id);
+    let full: BTreeSet<StoreId> = full.collect();
+    let mut regions = RegionCounts { count: snapshot.regions.len(), ..RegionCounts::default() };
+    let mut counts = StoreCounts::new();
+    // The end key of the previous region, for detecting gaps. `None` after a region with no upper
+    // bound.
+    let mut previous_end = Some(&[][..]);
+    for info in &snapshot.regions {
+        let (_, live) = voters(info, &available);
+        regions.leaderless += usize::from(!has_leader(info, &available));
+        regions.unavailable += usize::from(!is_available(info, &available));
+        regions.read_only += usize::from(info.leader.is_some_and(|leader| full.contains(&leader)));
+        regions.under_replicated += usize::from(live < replicas);
+        regions.on_one_machine += usize::from(machines.check_region(info));
+        let (start, end) = (&info.region.range.start[..], &info.region.range.end[..]);
+        regions.unknown_ranges += usize::from(previous_end.is_some_and(|known| known < start));
+        previous_end = Some(end).filter(|end| !end.is_empty());
+        for peer in &info.region.peers {
+            counts.entry(peer.store_id).or_default().0 += 1;
+        }
+        if let Some(leader) = info.leader {
+            counts.entry(leader).or_default().1 += 1;
+        }
+    }
+    regions.unknown_ranges += usize::from(previous_end.is_some());
+    (regions, counts)
+}
+
+fn store_condition(
+    snapshot: &ClusterSnapshot,
+    store: &StoreInfo,
+    stats: &StoreStats,
+) -> StoreCondition {
+    // Mark a store as down only if it is also disconnected or unreachable. The configured
+    // `max-store-down-time` may be shorter than the interval between a healthy store's heartbeats.
+    let is_unavailable =
+        snapshot.is_disconnected(store) || snapshot.unreachable_stores.contains_key(&store.id);
+    match store.state {
+        StoreState::Offline => StoreCondition::Decommissioning,
+        StoreState::Tombstone => StoreCondition::Tombstone,
+        StoreState::Up => {
+            match snapshot
+                .heartbeat_age_ms(store)
+                .map(Duration::from_millis)
+                .zip(snapshot.max_store_down_time)
+            {
+                Some((heartbeat_age, down_after))
+                    if is_unavailable && down_after < heartbeat_age =>
+                {
+                    StoreCondition::Down
+                }
+                _ if snapshot.is_disconnected(store) => StoreCondition::Disconnected,
+                _ if snapshot.unreachable_stores.contains_key(&store.id) => {
+                    StoreCondition::Unreachable
+                }
+                _ if stats.is_busy => StoreCondition::Busy,
+                _ => StoreCondition::Up,
+            }
+        }
+    }
+}
+
+fn store_problems(snapshot: &ClusterSnapshot) -> impl Iterator<Item = Finding> {
+    snapshot.stores.iter().filter_map(|(info, stats)| store_problem(snapshot, info, stats))
+}
+
+fn store_problem(
+    snapshot: &ClusterSnapshot,
+    store: &StoreInfo,
+    stats: &StoreStats,
+) -> Option<Finding> {
+    let free = stats.available as f64 / stats.capacity.max(1) as f64;
+    let unreachable = snapshot.unreachable_stores.get(&store.id);
+    let restart = match store.state {
+        StoreState::Offline => "wait for the decommission to finish, or start the store".to_owned(),
+        _ => format!(
+            "start the store, or check its log and the network; if its disk is lost, run `tinykv \
+             stores remove {}`",
+            store.id
+        ),
+    };
+    let (problem, remedy) = match store.state {
+        StoreState::Tombstone => return None,
+        _ if snapshot.is_disconnected(store) => {
+            let heartbeat_age =
+                Duration::from_millis(snapshot.heartbeat_age_ms(store).unwrap_or_default());
+            (format!("no heartbeat for {}", format::duration(heartbeat_age)), &*restart)
+        }
+        _ if unreachable.is_some() => {
+            (format!("unreachable at {}: {}", store.address, unreachable?), &*restart)
+        }
+        _ if stats.is_busy => (
+            "overloaded".to_owned(),
+            "reduce the load or add a store; `tinykv regions --hot` lists the busiest regions",
+        ),
+        _ if stats.capacity > 0 && free < LOW_DISK => (
+            format!("only {} of disk space left", format::bytes(stats.available)),
+            "free up disk space or add a store; a store rejects writes when its disk is full",
+        ),
+        _ => return None,
+    };
+    Some(Finding::new(format!("store {}: {problem}", store.id), remedy))
+}
+
+/// Returns a progress note for each store that is being decommissioned.
+fn decommissioning<'a>(
+    snapshot: &'a ClusterSnapshot,
+    counts: &'a StoreCounts,
+) -> impl Iterator<Item = String> + 'a {
+    let decommissioning =
+        snapshot.stores.iter().filter(|(store, _)| store.state == StoreState::Offline);
+    decommissioning.map(|(store, _)| {
+        let regions = counts.get(&store.id).map_or(0, |(regions, _)| *regions);
+        format!(
+            "store {} is being decommissioned: {} left to move",
+            store.id,
+            count(regions, "region")
+        )
+    })
+}
+
+/// Returns a note that lists the addresses that accept plaintext connections, if there are any.
+fn plaintext_note(ports: &[String]) -> Option<Finding> {
+    const NAMED: usize = 3;
+    let (named, more) = ports.split_at(ports.len().min(NAMED));
+    let more = match more.len() {
+        0 => String::new(),
+        more => format!(" and {more} more"),
+    };
+    let (verb, pronoun) = if ports.len() == 1 { ("accepts", "it") } else { ("accept", "them") };
+    (!ports.is_empty()).then(|| {
+        Finding::joined(
+            &format!("{}{more} {verb} unauthenticated plaintext connections", named.join(", ")),
+            ": ",
+            &format!("see `tinykv cert --help` to secure {pronoun} with TLS"),
+        )
+    })
+}
+
+/// Returns notes about an unfinished upgrade: mixed store versions, or a feature level that can be
+/// raised.
+fn upgrade_notes(snapshot: &ClusterSnapshot) -> Vec<Finding> {
+    let mut stores_by_version = BTreeMap::<&str, Vec<String>>::new();
+    for (store, _) in snapshot.stores.iter().filter(|(store, _)| store.state == StoreState::Up) {
+        let binary = snapshot.binaries.get(&store.id).filter(|binary| !binary.is_empty());
+        let version = binary.unwrap_or(&store.version);
+        stores_by_version.entry(version).or_default().push(store.id.to_string());
+    }
+    let mut notes = Vec::new();
+    if 1 < stores_by_version.len() {
+        let groups = stores_by_version.iter().map(|(version, stores)| {
+            format!(
+                "{version} on {} {}",
+                if stores.len() == 1 { "store" } else { "stores" },
+                stores.join(", ")
+            )
+        });
+        let groups = groups.collect::<Vec<_>>().join("; ");
+        notes.push(Finding::without_remedy(format!("mixed versions: {groups}")));
+    }
+    if let Some(levels) = &snapshot.levels
+        && levels.cluster < levels.newest
+        && levels.stores.iter().all(|store| levels.newest <= store.knows)
+    {
+        notes.push(Finding::joined(
+            "all nodes are upgraded",
+            ": ",
+            "run `tinykv level raise` to finalize the upgrade",
+        ));
+    }
+    notes
+}
+
+/// Returns whether the region can serve reads and writes, i.e. whether its leader and a majority of
+/// its voters are on available stores.
+pub fn is_available(info: &RegionInfo, available: &BTreeSet<StoreId>) -> bool {
+    let (all, live) = voters(info, available);
+    has_leader(info, available) && all < 2 * live
+}
+
+fn has_leader(info: &RegionInfo, available: &BTreeSet<StoreId>) -> bool {
+    info.leader.is_some_and(|leader| available.contains(&leader))
+}
+
+/// Returns the region's total number of voters and its number of live voters. A voter is live if
+/// its store is available and the leader does not report it as down.
+fn voters(info: &RegionInfo, available: &BTreeSet<StoreId>) -> (usize, usize) {
+    let is_live = |peer: &Peer| {
+        available.contains(&peer.store_id) && !info.down.iter().any(|down| down.id == peer.id)
+    };
+    let voters = info.region.peers.iter().filter(|peer| peer.role != PeerRole::Learner);
+    voters.fold((0, 0), |(all, live), peer| (all + 1, live + usize::from(is_live(peer))))
+}

@@ -1,0 +1,288 @@
+//! The state of garbage collection (GC), and the advice that follows from it.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use types::TimeStamp;
+
+use crate::format::{self, escape};
+
+/// The service ID under which the scheduler lists the txn safe point. This entry is not a barrier,
+/// and cannot be removed.
+const GC_WORKER: &str = "gc_worker";
+
+/// The end of the year 9999, in Unix seconds. A barrier with a later expiry time never expires.
+const NEVER_AFTER_SECONDS: u64 = 253_402_300_799;
+
+/// Without `gc.life-time`, a GC safe point of this age means that no client collects any more. It
+/// allows for a daily job that keeps one day of versions.
+const ABANDONED_AFTER_SECONDS: u64 = 3 * 24 * 3600;
+
+/// The state of GC. The struct is serialized as JSON output, so fields may be added but not renamed
+/// or removed.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct GcState {
+    /// The scheduler leader's `gc.life-time`, or `None` if automatic GC is off.
+    pub life_time_ms: Option<u64>,
+    /// The time between automatic rounds.
+    pub round_interval_ms: Option<u64>,
+    /// The txn safe point.
+    pub txn_safe_point: u64,
+    /// The GC safe point.
+    pub gc_safe_point: u64,
+    /// The last automatic round of the scheduler leader.
+    pub last_round: Option<LastRound>,
+    /// The time since another collector, such as TiDB, last tried to advance a safe point. `None`
+    /// if none has within an hour.
+    pub other_collector_seconds_ago: Option<u64>,
+    /// The name of the barrier or client that keeps the safe points behind the life time.
+    pub held_by: Option<String>,
+    /// The GC barriers, oldest first.
+    pub barriers: Vec<Barrier>,
+    /// For each client with long transactions, the barrier of its oldest one. Oldest first.
+    pub transactions: Vec<Barrier>,
+    #[serde(skip)]
+    now_ms: u64,
+}
+
+/// A GC barrier. The struct is serialized as JSON output, so fields may be added but not renamed or
+/// removed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Barrier {
+    /// The service ID.
+    pub name: String,
+    /// The barrier's timestamp. Garbage collection keeps the MVCC versions that are visible at this
+    /// timestamp.
+    pub safe_point: u64,
+    /// The age of the safe point, relative to the current wall-clock time.
+    pub age_seconds: u64,
+    /// The time until the barrier expires, or `None` if it never expires.
+    pub expires_in_seconds: Option<u64>,
+}
+
+/// The last automatic round of the scheduler leader.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LastRound {
+    seconds_ago: u64,
+    duration_ms: u64,
+    locks_resolved: u64,
+    /// The reason why the round was unnecessary.
+    skipped: Option<String>,
+    error: Option<String>,
+}
+
+/// A barrier that holds the safe points back.
+#[derive(Clone, Copy, Debug)]
+pub enum Holder<'a> {
+    /// A GC barrier.
+    Barrier(&'a Barrier),
+    /// The barrier of a client's open transactions.
+    Transaction(&'a Barrier),
+}
+
+/// A reason why old versions are not being removed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Advice {
+    /// The reason.
+    pub finding: String,
+    /// What the operator can do.
+    pub remedy: &'static str,
+}
+
+impl GcState {
+    /// Parses the response to `GET gc/safepoint`. An older scheduler omits the fields about
+    /// automatic GC, which then appears to be off.
+    pub fn parse(response: &Value, now_ms: u64) -> GcState {
+        let mut state = GcState {
+            life_time_ms: response["life_time_ms"].as_u64(),
+            round_interval_ms: response["round_interval_ms"].as_u64(),
+            txn_safe_point: response["min_service_gc_safe_point"].as_u64().unwrap_or(0),
+            gc_safe_point: response["gc_safe_point"].as_u64().unwrap_or(0),
+            last_round: LastRound::deserialize(&response["last_round"]).ok(),
+            other_collector_seconds_ago: response["other_collector_seconds_ago"].as_u64(),
+            held_by: None,
+            barriers: parse_barriers(&response["service_gc_safe_points"], now_ms),
+            transactions: parse_barriers(&response["transactions"], now_ms),
+            now_ms,
+        };
+        state.held_by = state.holder(1).map(|holder| holder.barrier().name.clone());
+        state
+    }
+
+    /// Returns `gc.life-time`, or `None` if automatic GC is off.
+    pub fn life_time(&self) -> Option<Duration> {
+        self.life_time_ms.map(Duration::from_millis)
+    }
+
+    /// Returns the oldest barrier or transaction, if it is below `target`.
+    pub fn holder_below(&self, target: TimeStamp) -> Option<Holder<'_>> {
+        let barrier = self.barriers.first().map(Holder::Barrier);
+        let holders = barrier.into_iter().chain(self.transactions.first().map(Holder::Transaction));
+        let oldest = holders.min_by_key(|holder| holder.barrier().safe_point);
+        oldest.filter(|holder| holder.barrier().safe_point < target.0)
+    }
+
+    /// Returns the oldest barrier or transaction, if it is older than `life_times` life times.
+    pub fn holder(&self, life_times: u64) -> Option<Holder<'_>> {
+        let age_ms = self.life_time_ms?.saturating_mul(life_times);
+        self.holder_below(TimeStamp::compose(self.now_ms.saturating_sub(age_ms), 0))
+    }
+
+    /// Returns the age of a timestamp.
+    pub fn age_seconds(&self, safe_point: u64) -> u64 {
+        self.now_ms.saturating_sub(TimeStamp(safe_point).physical_ms()) / 1000
+    }
+
+    /// Returns true if neither the scheduler nor any client advances the GC safe point.
+    pub fn has_no_collector(&self) -> bool {
+        self.life_time_ms.is_none()
+            && self.other_collector_seconds_ago.is_none()
+            && ABANDONED_AFTER_SECONDS < self.age_seconds(self.gc_safe_point)
+    }
+
+    /// Returns the reason why old versions accumulate, if they do. `has_much_txn_data` says whether
+    /// the cluster has enough transactional data for a missing collector to matter.
+    pub fn advice(&self, has_much_txn_data: bool) -> Option<Advice> {
+        if self.has_no_collector() {
+            return has_much_txn_data.then(|| Advice {
+                finding: "garbage collection is off, so old versions of transactional keys \
+                          accumulate"
+                    .to_owned(),
+                remedy: "set gc.life-time on the schedulers, for example to 24h",
+            });
+        }
+        let round = self.last_round.as_ref().filter(|round| round.skipped.is_none())?;
+        if let Some(error) = &round.error {
+            return Some(Advice {
+                finding: format!("garbage collection is stuck: the last round failed: {error}"),
+                remedy: "fix the cause; the scheduler retries by itself",
+            });
+        }
+        // A nightly backup routinely holds a life time of one day back by a little.
+        let holder = self.holder(2)?;
+        Some(Advice {
+            finding: format!(
+                "garbage collection is stuck behind gc.life-time: the safe point is held back by {}",
+                holder.describe()
+            ),
+            remedy: match holder {
+                Holder::Barrier(_) => "if it is not needed, run `tinykv barriers remove NAME`",
+                Holder::Transaction(_) => "end the transaction, or stop its client",
+            },
+        })
+    }
+}
+
+impl LastRound {
+    /// Says when and how the round ended.
+    pub fn describe(&self) -> String {
+        let ago = format::age(self.seconds_ago);
+        match (&self.error, &self.skipped) {
+            (Some(error), _) => format!("failed {ago} ago: {error}"),
+            (None, Some(reason)) => format!("skipped {ago} ago: {reason}"),
+            (None, None) => format!(
+                "finished {ago} ago in {} ms, locks resolved: {}",
+                self.duration_ms, self.locks_resolved
+            ),
+        }
+    }
+}
+
+impl<'a> Holder<'a> {
+    /// Returns the barrier, whatever its kind.
+    pub fn barrier(self) -> &'a Barrier {
+        let (Holder::Barrier(barrier) | Holder::Transaction(barrier)) = self;
+        barrier
+    }
+
+    /// Names the holder and its age.
+    pub fn describe(self) -> String {
+        let kind = match self {
+            Holder::Barrier(_) => "the GC barrier",
+            Holder::Transaction(_) => "an open transaction or snapshot of",
+        };
+        let Barrier { name, age_seconds, .. } = self.barrier();
+        format!("{kind} {} ({} old)", escape(name.as_bytes()), format::age(*age_seconds))
+    }
+}
+
+/// Parses a list of service safe points in the response to `GET gc/safepoint`.
+fn parse_barriers(list: &Value, now_ms: u64) -> Vec<Barrier> {
+    let barrier = |entry: &Value| {
+        let name = entry["service_id"].as_str().filter(|name| *name != GC_WORKER)?;
+        let safe_point = entry["safe_point"].as_u64()?;
+        let expires_at = entry["expired_at"].as_u64().filter(|at| *at <= NEVER_AFTER_SECONDS);
+        Some(Barrier {
+            name: name.to_owned(),
+            safe_point,
+            age_seconds: now_ms.saturating_sub(TimeStamp(safe_point).physical_ms()) / 1000,
+            expires_in_seconds: expires_at.map(|at| at.saturating_sub(now_ms / 1000)),
+        })
+    };
+    let entries = list.as_array().into_iter().flatten();
+    let mut barriers: Vec<Barrier> = entries.filter_map(barrier).collect();
+    barriers.sort_by_key(|barrier| barrier.safe_point);
+    barriers
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    const NOW: u64 = 1_763_800_000_000;
+    const DAY: u64 = 86_400;
+
+    fn ago(seconds: u64) -> u64 {
+        TimeStamp::compose(NOW - seconds * 1000, 0).0
+    }
+
+    fn barrier(name: &str, age_seconds: u64) -> Value {
+        json!([{ "service_id": name, "safe_point": ago(age_seconds), "expired_at": NOW / 1000 + 9 }])
+    }
+
+    /// Returns the state of a cluster with a life time of one day, with `changes` applied.
+    fn collecting(changes: Value) -> GcState {
+        let mut response = json!({
+            "life_time_ms": DAY * 1000,
+            "round_interval_ms": 600_000,
+            "min_service_gc_safe_point": ago(DAY),
+            "gc_safe_point": ago(DAY),
+            "last_round": { "seconds_ago": 70, "duration_ms": 12, "locks_resolved": 2 },
+        });
+        response.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
+        GcState::parse(&response, NOW)
+    }
+
+    #[test]
+    fn missing_collector_matters_only_with_data() {
+        let advice = |response: Value, has_data| GcState::parse(&response, NOW).advice(has_data);
+        assert_eq!(advice(json!({}), false), None);
+        assert!(advice(json!({}), true).unwrap().remedy.contains("gc.life-time"));
+        assert!(advice(json!({ "gc_safe_point": ago(4 * DAY) }), true).is_some());
+        assert_eq!(advice(json!({ "gc_safe_point": ago(600) }), true), None);
+        assert_eq!(advice(json!({ "other_collector_seconds_ago": 5 }), true), None);
+    }
+
+    #[test]
+    fn stuck_collector_is_reported_with_its_cause() {
+        let finding = |changes| collecting(changes).advice(false).map(|advice| advice.finding);
+        assert_eq!(finding(json!({})), None);
+        assert_eq!(finding(json!({ "service_gc_safe_points": barrier("b", DAY + 600) })), None);
+        let stuck = [
+            (json!({ "service_gc_safe_points": barrier("cdc", 3 * DAY) }), "GC barrier cdc (3d 0h"),
+            (json!({ "transactions": barrier("app", 3 * DAY) }), "transaction or snapshot of app"),
+            (json!({ "last_round": { "error": "store 4 is down" } }), "failed: store 4 is down"),
+        ];
+        for (changes, expected) in stuck {
+            let finding = finding(changes).unwrap();
+            assert!(finding.contains(expected), "{finding}");
+        }
+        let raw =
+            json!({ "last_round": { "skipped": "raw" }, "transactions": barrier("a", 3 * DAY) });
+        assert_eq!(finding(raw), None);
+    }
+}
