@@ -168,6 +168,11 @@ impl Scheduler {
         }
     }
 
+    /// Returns whether recovery is in progress, so that no IDs or timestamps are allocated.
+    pub fn is_recovering(&self) -> bool {
+        self.check_recovered().is_err()
+    }
+
     /// Finishes recovery if all stores have reported or the deadline has passed.
     pub(crate) fn maybe_finish_recovery(&mut self, now: Now) {
         let Phase::Waiting(deadline) = self.id_tso_recovery.phase else { return };

@@ -60,6 +60,7 @@ mod checker;
 mod cluster;
 mod config;
 mod error;
+mod events;
 mod filter;
 mod gc_state;
 pub mod group;
@@ -95,6 +96,7 @@ pub use cluster::{
 };
 pub use config::{ChangeStyle, ScheduleConfig, SplitThresholds};
 pub use error::{Error, Result};
+pub use events::{Event, Events};
 pub use filter::FilterReason;
 pub use gc_state::{GcState, SafePointAdvance};
 pub use group::Member;

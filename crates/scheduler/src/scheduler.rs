@@ -690,6 +690,7 @@ impl Scheduler {
 
     /// Applies a record and queues it in the outbox to be written to the log.
     pub(crate) fn commit(&mut self, record: Record) {
+        self.observe_record(&record);
         self.position.0 += 1;
         self.apply(&record).expect("a validated request should produce a valid record");
         self.outbox.push(record);

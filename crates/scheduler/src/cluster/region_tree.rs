@@ -183,6 +183,13 @@ impl RegionTree {
         cached.info.region.range.contains(key).then_some(&cached.info)
     }
 
+    /// Returns whether a region starts or ends at `key`.
+    pub(crate) fn is_boundary(&self, key: &[u8]) -> bool {
+        let up_to_key = (Bound::Unbounded, Bound::Included(key));
+        let last = self.by_start.range::<[u8], _>(up_to_key).next_back();
+        last.is_some_and(|(start, cached)| start == key || cached.info.region.range.end == key)
+    }
+
     /// Returns the region immediately before the one that contains `key`.
     pub(crate) fn find_previous(&self, key: &[u8]) -> Option<&Arc<RegionInfo>> {
         let start = &self.find(key)?.region.range.start;

@@ -385,6 +385,19 @@ impl Scheduler {
         self.cluster.meters.traffic(region)
     }
 
+    /// Returns up to `limit` regions that have traffic, in order of ID from `first`. Idle regions
+    /// cost nothing.
+    pub fn active_regions(
+        &self,
+        first: RegionId,
+        limit: usize,
+    ) -> Vec<(std::sync::Arc<RegionInfo>, Traffic)> {
+        let active = self.cluster.meters.regions.range(first..).filter_map(|(id, region)| {
+            Some((self.cluster.regions.get(*id)?.clone(), region.meter.traffic))
+        });
+        active.take(limit).collect()
+    }
+
     /// Returns a store's current traffic, based on the totals in its heartbeats.
     pub fn store_traffic(&self, store: StoreId) -> Traffic {
         self.cluster.meters.stores.get(&store).map(|meter| meter.traffic).unwrap_or_default()

@@ -17,6 +17,9 @@ impl Replicated {
         self.role = Role::Serving;
         self.batch = Batch::new(self.scheduler.position());
         self.scheduler.become_leader();
+        if self.process_state.records_events {
+            self.scheduler.record_events();
+        }
         let mut schedule = self.settings.schedule.clone();
         (self.settings.apply_settings)(&mut schedule, self.scheduler.settings());
         self.scheduler.set_schedule_config(schedule);

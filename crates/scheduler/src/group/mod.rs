@@ -56,7 +56,8 @@ use types::{
 };
 
 use crate::{
-    Error, LogPosition, Now, Record, RecoveryOutcome, Response, Result, ScheduleConfig, Scheduler,
+    Error, Events, LogPosition, Now, Record, RecoveryOutcome, Response, Result, ScheduleConfig,
+    Scheduler,
     storage::{Batch, GroupLog},
 };
 use disk::{Checkpoint, CheckpointReasons, InFlight, Unpersisted};
@@ -145,6 +146,8 @@ struct ProcessState {
     is_log_current: bool,
     /// The last Raft log index when the process started.
     last_index_at_start: u64,
+    /// Whether this member records events while it is the leader.
+    records_events: bool,
 }
 
 /// Adapts [`Rng`] to the Raft node's random number generator trait.
@@ -224,7 +227,7 @@ impl Replicated {
             messages: Vec::new(),
             ticks: Ticks::new(now.monotonic),
             process_state: process_state
-                .unwrap_or(ProcessState { is_log_current: false, last_index_at_start }),
+                .unwrap_or(ProcessState { last_index_at_start, ..ProcessState::default() }),
         };
         if member.node.is_quorum(|voter| voter == id) {
             member.node.campaign();
@@ -355,6 +358,17 @@ impl Replicated {
     /// Takes the latest outcome of ID and TSO recovery (see [`Scheduler::take_recovery_outcome`]).
     pub fn take_recovery_outcome(&mut self) -> Option<RecoveryOutcome> {
         self.scheduler.take_recovery_outcome()
+    }
+
+    /// Makes this member record events whenever it is the leader.
+    pub fn record_events(&mut self) {
+        self.process_state.records_events = true;
+        self.scheduler.record_events();
+    }
+
+    /// Takes the recorded events (see [`Scheduler::take_events`]).
+    pub fn take_events(&mut self) -> Events {
+        self.scheduler.take_events()
     }
 
     /// Returns the cluster ID.

@@ -14,8 +14,9 @@ use types::{
 
 use super::{Cause, DispatchedStep, Instruction, Operator, OperatorInfo, Progress};
 use crate::{
-    LogPosition, ScheduleConfig,
+    Event, LogPosition, ScheduleConfig,
     cluster::{Health, RegionInfo, RegionTree},
+    events::Recorder,
 };
 
 /// How often a step is resent to a region leader that has not sent a heartbeat.
@@ -69,6 +70,8 @@ pub(crate) struct Operators {
     /// The last finished operator of each region, with its end time.
     finished: BTreeMap<RegionId, (OperatorInfo, Duration)>,
     outbox: Outbox,
+    /// Records all events, so that operator events and other events stay in order.
+    pub(crate) recorder: Recorder,
 }
 
 impl Operators {
@@ -137,6 +140,9 @@ impl Operators {
                 sometimes!("an operator replaces a lower-priority one");
                 self.finish(id, Status::Replaced, now);
             }
+        }
+        for operator in operators.iter().filter(|operator| !operator.only_awaits_merge()) {
+            self.recorder.record(now, || Event::Operator(operator.info(Status::Running)));
         }
         self.running.extend(operators.into_iter().map(|operator| (operator.region, operator)));
         for region in ids.into_iter().filter_map(|id| regions.get(id)) {
@@ -287,6 +293,9 @@ impl Operators {
     fn finish(&mut self, region: RegionId, status: Status, now: Duration) {
         let operator = self.running.remove(&region).expect("only a running operator can end");
         self.outbox.steps.remove(&region);
+        if !operator.only_awaits_merge() {
+            self.recorder.record(now, || Event::Operator(operator.info(status)));
+        }
         self.finished.insert(region, (operator.info(status), now));
         if let Some(partner) = operator.partner().and_then(|id| self.running.get_mut(&id))
             && partner.partner() == Some(region)
@@ -302,6 +311,12 @@ impl Operators {
 }
 
 impl Operator {
+    /// Returns whether this is the right region of a merge and has no other step. The events of the
+    /// left region's operator then describe the whole merge.
+    fn only_awaits_merge(&self) -> bool {
+        matches!(self.steps[..], [super::Step::Merge { right, .. }] if right == self.region)
+    }
+
     fn class(&self) -> Class {
         match self.cause {
             Cause::Admin => Class::Admin,

@@ -211,6 +211,8 @@ pub struct OperatorInfo {
     pub finished_steps: usize,
     /// The operator's status.
     pub status: Status,
+    /// The monotonic time at which the operator started.
+    pub started: Duration,
 }
 
 /// A running operator.
@@ -332,6 +334,7 @@ impl Operator {
             steps: self.steps.clone(),
             finished_steps: self.finished_steps,
             status,
+            started: self.started,
         }
     }
 

@@ -29,7 +29,7 @@ use tokio::sync::watch;
 use types::{ApiMode, ClusterId, TimeStamp, limits::SCHEDULER_LOG_BYTES};
 
 use crate::{
-    DispatchedStep, Error, LogPosition, Member, Now, RecoveryOutcome, Response, Result,
+    DispatchedStep, Error, Events, LogPosition, Member, Now, RecoveryOutcome, Response, Result,
     ScheduleConfig, Scheduler,
     group::{ApplySettings, PersistedState, Replicated, Settings},
     storage::{Recovered, Storage},
@@ -481,6 +481,25 @@ impl SchedulerHandle {
             member.tick(now)
         });
         outcome
+    }
+
+    /// Makes this member record events whenever it is the leader. The caller must then call
+    /// [`take_events`](SchedulerHandle::take_events) about once per second.
+    pub fn record_events(&self) {
+        self.inner.shared.input(|member, _| {
+            member.record_events();
+            Ok(())
+        });
+    }
+
+    /// Takes the events that were recorded since the previous call. They may not be durable yet.
+    pub fn take_events(&self) -> Events {
+        let mut events = Events::default();
+        self.inner.shared.input(|member, _| {
+            events = member.take_events();
+            Ok(())
+        });
+        events
     }
 
     /// Returns a future that resolves once the scheduler has stopped. Its output is the fatal

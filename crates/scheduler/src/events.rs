@@ -1,0 +1,289 @@
+//! Notable changes to the cluster, for the dashboard's timeline.
+//!
+//! The leader derives most events from the records that it commits. Events are not persisted, and
+//! no scheduling decision depends on them. Recording is off until the shell enables it.
+
+use std::{collections::VecDeque, time::Duration};
+
+use types::{Bytes, FeatureLevel, KeyRange, Peer, Region, RegionId, StoreId};
+
+use crate::{Member, OperatorInfo, Record, Scheduler, Store, StoreState};
+
+/// The number of queued events at which region and operator events are dropped. Other events are
+/// dropped at twice this number. The shell takes the events every second.
+const QUEUED_MAX: usize = 1024;
+
+/// The number of split regions to remember. The parts of a split are reported within seconds.
+const PARENTS_MAX: usize = 16;
+
+/// A notable change to the cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Event {
+    /// A region was split.
+    Split {
+        /// The region before the split.
+        region: RegionId,
+        /// The new boundary.
+        key: Bytes,
+    },
+    /// A region absorbed its right neighbour.
+    Merged {
+        /// The region that remains.
+        left: RegionId,
+        /// The region that disappeared.
+        right: RegionId,
+    },
+    /// A region has a leader on another store.
+    LeaderChanged {
+        /// The region.
+        region: RegionId,
+        /// The store of the previous leader, if known.
+        from: Option<StoreId>,
+        /// The store of the new leader.
+        to: StoreId,
+    },
+    /// An operator started or ended, depending on its status.
+    Operator(OperatorInfo),
+    /// A store joined the cluster at the given address.
+    StoreJoined(StoreId, String),
+    /// A store restarted at the given address.
+    StoreRestarted(StoreId, String),
+    /// A store entered the given lifecycle state.
+    StoreState(StoreId, StoreState),
+    /// A member joined the scheduler group.
+    MemberAdded(Member),
+    /// The member with the given ID left the scheduler group.
+    MemberRemoved(u64),
+    /// A setting changed at run time.
+    Setting {
+        /// The setting's name without its section.
+        name: String,
+        /// The new value.
+        value: String,
+    },
+    /// The cluster's feature level was raised.
+    LevelRaised(FeatureLevel),
+}
+
+/// The events since they were last taken.
+#[derive(Debug, Default)]
+pub struct Events {
+    /// The events, oldest first, each with the monotonic time of the preceding tick.
+    pub events: Vec<(Duration, Event)>,
+    /// The number of events that were dropped because the queue was full.
+    pub dropped: u64,
+}
+
+/// Queues events while recording is enabled.
+#[derive(Debug, Default)]
+pub(crate) struct Recorder {
+    is_enabled: bool,
+    queue: Events,
+    /// The regions that were split most recently. The first reported part of a split evicts its
+    /// parent from the region tree, so the tree cannot tell where the other parts came from.
+    parents: VecDeque<(RegionId, KeyRange)>,
+}
+
+impl Recorder {
+    /// Queues the event that `event` builds, unless recording is off or the queue is full.
+    pub(crate) fn record(&mut self, now: Duration, event: impl FnOnce() -> Event) {
+        if !self.is_enabled {
+            return;
+        }
+        let event = event();
+        let limit = match event {
+            Event::Split { .. }
+            | Event::Merged { .. }
+            | Event::LeaderChanged { .. }
+            | Event::Operator(_) => QUEUED_MAX,
+            _ => 2 * QUEUED_MAX,
+        };
+        match self.queue.events.len() < limit {
+            true => self.queue.events.push((now, event)),
+            false => self.queue.dropped += 1,
+        }
+    }
+}
+
+impl Scheduler {
+    /// Starts recording events.
+    pub fn record_events(&mut self) {
+        self.placement.operators.recorder.is_enabled = true;
+    }
+
+    /// Takes the events that were recorded since the previous call.
+    pub fn take_events(&mut self) -> Events {
+        std::mem::take(&mut self.placement.operators.recorder.queue)
+    }
+
+    /// Records the events that `record` causes. The caller must not have applied the record yet.
+    pub(crate) fn observe_record(&mut self, record: &Record) {
+        if !self.placement.operators.recorder.is_enabled {
+            return;
+        }
+        let setting = |name: &str, value| Event::Setting { name: name.to_owned(), value };
+        let events = match record {
+            Record::RegionPut { region, leader } => self.region_events(region, *leader),
+            Record::StorePut(store) => self.store_events(store),
+            Record::SettingPut { name, value } => vec![setting(name, value.clone())],
+            // The replica count and the level are first set before any region has reported.
+            Record::ConfigPut(config) if 0 < self.cluster.regions.len() => {
+                vec![setting("max-replicas", config.max_peer_count.to_string())]
+            }
+            Record::LevelRaised(level) if 0 < self.cluster.regions.len() => {
+                vec![Event::LevelRaised(*level)]
+            }
+            Record::MemberPut(member) if !self.members().contains_key(&member.id) => {
+                vec![Event::MemberAdded(member.clone())]
+            }
+            Record::MemberRemoved { id } if self.members().contains_key(id) => {
+                vec![Event::MemberRemoved(*id)]
+            }
+            _ => return,
+        };
+        let now = self.placement.now();
+        for event in events {
+            self.placement.operators.recorder.record(now, || event);
+        }
+    }
+
+    fn store_events(&self, store: &Store) -> Vec<Event> {
+        let (id, address) = (store.id, store.address.clone());
+        let Some(known) = self.cluster.stores.get(&id).map(|known| &known.store) else {
+            return vec![Event::StoreJoined(id, address)];
+        };
+        let has_restarted = known.start_timestamp != store.start_timestamp;
+        let restarted = has_restarted.then_some(Event::StoreRestarted(id, address));
+        let state = (known.state != store.state).then_some(Event::StoreState(id, store.state));
+        restarted.into_iter().chain(state).collect()
+    }
+
+    fn region_events(&mut self, region: &Region, leader: Option<Peer>) -> Vec<Event> {
+        let (mut events, range) = (Vec::new(), &region.range);
+        let known = self.cluster.regions.get(region.id).cloned();
+        if known.as_ref().is_none_or(|known| known.region.range != *range) {
+            let overlapping = self.cluster.regions.overlapping(range).map(|other| &other.region);
+            let absorbed = overlapping
+                .filter(|other| other.id != region.id && range.start < other.range.start);
+            events.extend(absorbed.map(|right| Event::Merged { left: region.id, right: right.id }));
+            events.extend([&range.start, &range.end].into_iter().filter_map(|key| self.split(key)));
+        }
+        if let (Some(known), Some(to)) = (known, leader.map(|leader| leader.store_id))
+            && !known.is_led_by(to)
+        {
+            let from = known.leader.map(|leader| leader.store_id);
+            events.push(Event::LeaderChanged { region: region.id, from, to });
+        }
+        events
+    }
+
+    /// Returns a split event if `key` is a new boundary inside a known region.
+    fn split(&mut self, key: &Bytes) -> Option<Event> {
+        let regions = &self.cluster.regions;
+        if key.is_empty() || regions.is_boundary(key) {
+            return None;
+        }
+        let parents = &mut self.placement.operators.recorder.parents;
+        if let Some(parent) = regions.find(key) {
+            parents.truncate(PARENTS_MAX - 1);
+            parents.push_front((parent.region.id, parent.region.range.clone()));
+        }
+        let (region, _) =
+            parents.iter().find(|(_, range)| range.start < key && range.contains(key))?;
+        Some(Event::Split { region: *region, key: key.clone() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use types::{ApiMode, ClusterId, PeerId, RegionEpoch};
+
+    use super::*;
+    use crate::{Change, RegionInfo, Status};
+
+    fn region(id: u64, start: &str, end: &str, version: u64) -> Region {
+        let peer = |store| Peer {
+            id: PeerId(id * 10 + store),
+            store_id: StoreId(store),
+            ..Peer::default()
+        };
+        Region {
+            id: RegionId(id),
+            range: KeyRange::new(start.to_owned(), end.to_owned()),
+            epoch: RegionEpoch { conf_ver: 1, version },
+            peers: vec![peer(1), peer(2)],
+        }
+    }
+
+    fn store(id: u64) -> Store {
+        Store { id: StoreId(id), address: format!("{id}:1"), ..Store::default() }
+    }
+
+    fn report(scheduler: &mut Scheduler, region: Region, leader_store: u64) {
+        let leader = region.peer_on(StoreId(leader_store)).copied();
+        let info = RegionInfo { region, leader, ..RegionInfo::default() };
+        let _ = scheduler.region_heartbeat(info).unwrap();
+    }
+
+    /// Returns a recording scheduler with two stores and region 1.
+    fn scheduler() -> Scheduler {
+        let mut scheduler = Scheduler::new(ClusterId(1), ApiMode::V1);
+        let _ = scheduler.bootstrap(store(1), Vec::new(), ApiMode::V1).unwrap();
+        let _ = scheduler.put_store(store(2)).unwrap();
+        report(&mut scheduler, region(1, "", "", 1), 1);
+        assert!(take(&mut scheduler).is_empty(), "recording should be off by default");
+        scheduler.record_events();
+        scheduler
+    }
+
+    fn take(scheduler: &mut Scheduler) -> Vec<Event> {
+        scheduler.take_events().events.into_iter().map(|(_, event)| event).collect()
+    }
+
+    #[test]
+    fn each_split_key_is_reported_once_in_any_order() {
+        let parts = [region(2, "", "g", 3), region(3, "g", "p", 3), region(1, "p", "", 3)];
+        for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
+            let mut scheduler = scheduler();
+            order.iter().for_each(|&at| report(&mut scheduler, parts[at].clone(), 1));
+            let _ = scheduler.report_batch_split(parts.to_vec()).unwrap();
+            let events = take(&mut scheduler);
+            let split = |key: &'static str| Event::Split { region: RegionId(1), key: key.into() };
+            let is_complete = ["g", "p"].iter().all(|key| events.contains(&split(key)));
+            assert!(is_complete && events.len() == 2, "{order:?}: {events:?}");
+        }
+    }
+
+    #[test]
+    fn merges_leaders_and_operators_are_reported_in_order() {
+        let mut scheduler = scheduler();
+        let parts = vec![region(2, "", "g", 2), region(1, "g", "", 2)];
+        let _ = scheduler.report_batch_split(parts).unwrap();
+        take(&mut scheduler);
+        report(&mut scheduler, region(2, "", "", 3), 1);
+        let _ = scheduler.add_operator(RegionId(2), Change::Split { keys: Vec::new() }).unwrap();
+        report(&mut scheduler, region(2, "", "", 3), 2);
+        let _ = scheduler.cancel_operator(RegionId(2)).unwrap();
+        let events = take(&mut scheduler);
+        let [merged, Event::Operator(started), elected, Event::Operator(ended)] = &events[..]
+        else {
+            panic!("{events:?}");
+        };
+        assert_eq!(*merged, Event::Merged { left: RegionId(2), right: RegionId(1) });
+        let (from, to) = (Some(StoreId(1)), StoreId(2));
+        assert_eq!(*elected, Event::LeaderChanged { region: RegionId(2), from, to });
+        assert!(started.status == Status::Running && matches!(ended.status, Status::Canceled(_)));
+    }
+
+    #[test]
+    fn region_events_leave_room_for_store_events() {
+        let mut scheduler = scheduler();
+        for nth in 1..=QUEUED_MAX as u64 + 5 {
+            report(&mut scheduler, region(1, "", "", 1), 1 + nth % 2);
+        }
+        let _ = scheduler.put_store(Store { start_timestamp: 9, ..store(2) }).unwrap();
+        let Events { events, dropped } = scheduler.take_events();
+        assert_eq!((events.len(), dropped), (QUEUED_MAX + 1, 5));
+        assert_eq!(events[QUEUED_MAX].1, Event::StoreRestarted(StoreId(2), "2:1".to_owned()));
+    }
+}
