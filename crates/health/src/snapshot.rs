@@ -53,7 +53,7 @@ pub struct ClusterSnapshot {
     pub replicas: usize,
     /// The feature levels, or `None` if the scheduler's version does not support feature levels.
     pub levels: Option<FeatureLevels>,
-    /// The stores without tombstones, each with the statistics from its last heartbeat.
+    /// The stores, each with the statistics from its last heartbeat.
     pub stores: Vec<(StoreInfo, StoreStats)>,
     /// The name and version of the binary that each store runs.
     pub binaries: BTreeMap<StoreId, String>,

@@ -9,7 +9,8 @@ use proto::health::{
     HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus,
     health_server::Health,
 };
-use tls::Report;
+use proto::internal::{NodeSecurity, ProbeRequest};
+use tls::{Report, Security};
 use tokio::sync::watch;
 use tonic::{Request, Response, Status, codegen::BoxStream, metadata::MetadataValue};
 
@@ -17,6 +18,15 @@ use crate::net::{
     acceptor::Caller,
     listen::{Phase, until_draining},
 };
+
+/// Describes a node's TLS configuration in the response to the dashboard's probe.
+pub fn node_security(security: &Security, request: &ProbeRequest) -> NodeSecurity {
+    let report = request.is_detailed.then(|| security.report()).flatten();
+    NodeSecurity {
+        accepts_plaintext: !security.has_tls() || security.allows_plaintext(),
+        tls_report: report.map(|report| report.encode()).unwrap_or_default(),
+    }
+}
 
 /// Reports `SERVING` until the process starts draining.
 #[derive(Clone, Debug)]

@@ -1,21 +1,171 @@
-//! Collects the data that the dashboard shows.
+//! Collects the data that the dashboard shows, on every scheduler member.
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | `source` | the interface to the pages |
+//! | `recorder` | continuous recording into `history`, `heatmap` and `timeline` |
+//! | `describe` | the wording of events |
+//! | `cache` | on-demand computation that all open pages share |
+//! | `facts`, `view` | the nodes, the regions and the health, on demand |
+//! | `transactions` | locks, lock waits and safe points, on demand |
+//! | `nodes`, `service` | calls to other nodes, and calls from other members |
+//!
+//! Invariant: a page never waits for a node directly. Nothing here changes the cluster's state.
 
-use std::sync::Arc;
+mod cache;
+mod describe;
+mod facts;
+mod heatmap;
+mod history;
+mod nodes;
+mod recorder;
+mod service;
+mod source;
+#[cfg(test)]
+mod tests;
+mod timeline;
+mod transactions;
+mod view;
 
-use axum::Router;
+use std::{sync::Arc, time::Duration};
+
+use axum::{Router, http::StatusCode, routing::get};
 use config::Config;
-use rpc::process::Process;
-use tokio::task::JoinSet;
+use dashboard::model::{self, Metric};
+use futures_util::future::join_all;
+use proto::internal::console_server::ConsoleServer;
+use rpc::{
+    net::{listen, web_guard},
+    process::Process,
+};
+use tokio::{task::JoinSet, time::Instant};
 
 use crate::{members::LocalMember, service::pd::PdService};
+use cache::Cache;
+use nodes::Nodes;
+use recorder::Recorder;
+use service::ConsoleService;
+use source::ClusterSource;
+use view::View;
 
-/// Spawns the collecting tasks on `tasks`, and builds the routes of the dashboard.
+/// The name of the gRPC service that the router of [`start`] serves.
+pub(crate) const SERVICE: &str = "tinykv.internal.Console";
+
+const DISABLED: &str = "The dashboard is disabled. To enable it, set http.dashboard = true and restart the scheduler.\n";
+
+/// Spawns the collecting tasks on `tasks`, and builds the routes of the dashboard and of
+/// [`SERVICE`].
 pub(crate) fn start(
-    _config: &Arc<Config>,
-    _pd: &PdService,
+    config: &Arc<Config>,
+    pd: &PdService,
     _member: &LocalMember,
-    _process: &Process,
-    _tasks: &mut JoinSet<()>,
+    process: &Process,
+    tasks: &mut JoinSet<()>,
 ) -> Router {
-    Router::new()
+    let source = config.http.dashboard.then(|| collect(config, pd, process, tasks));
+    let recorder = source.as_ref().map(|source| source.recorder.clone());
+    let pages = match source {
+        Some(source) => dashboard::router(Arc::new(source)),
+        None => {
+            let disabled = get(async || (StatusCode::NOT_FOUND, DISABLED));
+            let paths = ["/dashboard", "/dashboard/", "/dashboard/{*page}"].into_iter();
+            paths.fold(Router::new(), |router, path| router.route(path, disabled.clone()))
+        }
+    };
+    // The other members need this service even if this member's dashboard is off.
+    let service = ConsoleServer::new(ConsoleService { pd: pd.clone(), recorder });
+    let service = Router::new().route_service(&format!("/{SERVICE}/{{method}}"), service);
+    service.merge(web_guard::protect(pages, config, &pd.member().client_address))
+}
+
+/// Spawns the task that records and that fills the caches, until the process starts shutting down.
+fn collect(
+    config: &Arc<Config>,
+    pd: &PdService,
+    process: &Process,
+    tasks: &mut JoinSet<()>,
+) -> ClusterSource {
+    pd.scheduler().record_events();
+    let (clock, recorder) = (Arc::clone(&process.clock), Recorder::new(Arc::clone(&process.clock)));
+    let (view, view_worker) = cache::new();
+    let (transactions, transactions_worker) = cache::new();
+    let metrics = [Metric::ReadBytes, Metric::WrittenBytes, Metric::ReadKeys, Metric::WrittenKeys];
+    let heatmap_cache = |metric| {
+        let (cache, worker) = cache::new();
+        ((metric, cache), (metric, worker))
+    };
+    let (heatmaps, heatmap_workers): (_, Vec<_>) = metrics.into_iter().map(heatmap_cache).unzip();
+    let view = Arc::new(view);
+    let source = ClusterSource {
+        config: Arc::clone(config),
+        pd: pd.clone(),
+        clock: Arc::clone(&clock),
+        recorder: recorder.clone(),
+        view: Arc::clone(&view),
+        transactions,
+        heatmaps,
+    };
+    let nodes = Nodes::new(pd.clone(), config);
+    let local = ConsoleService { pd: pd.clone(), recorder: Some(recorder.clone()) };
+    let draining = listen::until_draining(process.phase());
+    tasks.spawn(async move {
+        let (nodes, local, recorder, view, clock) = (&nodes, &local, &recorder, &*view, &*clock);
+        let mut heatmaps = Vec::new();
+        for (metric, worker) in heatmap_workers {
+            heatmaps.push(worker.run(move || compute_heatmap(recorder, view, metric)));
+        }
+        let views = view_worker.run(move || compute_view(nodes, local, clock.wall_ms()));
+        let transactions = transactions_worker.run(move || async move {
+            Some((transactions::gather(nodes, clock.wall_ms()).await?, Duration::ZERO))
+        });
+        let work =
+            async { tokio::join!(recorder.run(nodes), views, transactions, join_all(heatmaps)) };
+        tokio::select! {
+            _ = work => {}
+            () = draining => {}
+        }
+    });
+    source
+}
+
+async fn compute_view(
+    nodes: &Nodes,
+    local: &ConsoleService,
+    now_ms: u64,
+) -> Option<(View, Duration)> {
+    let (facts, listing_cost) = facts::gather(nodes, local, now_ms).await?;
+    let (view, cost) = offload(move || View::new(facts)).await?;
+    Some((view, listing_cost + cost))
+}
+
+async fn compute_heatmap(
+    recorder: &Recorder,
+    view: &Cache<View>,
+    metric: Metric,
+) -> Option<(model::Heatmap, Duration)> {
+    let regions = Arc::clone(&view.get().await?.regions);
+    let columns = recorder.records().columns.all();
+    let render = move || {
+        let model::Regions { regions, format_key, .. } = &*regions;
+        let grid = heatmap::render(&columns, metric, regions.iter().map(|region| &region.start));
+        let region_at = |key| {
+            let region = regions[..regions.partition_point(|region| region.start <= key)].last()?;
+            (region.end.is_empty() || key < region.end).then_some(region.id)
+        };
+        model::Heatmap {
+            starts: grid.starts.iter().map(|key| format_key(key)).collect(),
+            regions: grid.starts.iter().map(|key| region_at(key.clone()).unwrap_or(0)).collect(),
+            times_ms: columns.iter().map(|column| column.at_ms).collect(),
+            columns: grid.columns,
+        }
+    };
+    offload(render).await
+}
+
+/// Runs `work` outside the threads that serve timestamps. Returns its result and its duration.
+async fn offload<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Option<(T, Duration)> {
+    let started_at = Instant::now();
+    Some((tokio::task::spawn_blocking(work).await.ok()?, started_at.elapsed()))
 }

@@ -28,7 +28,7 @@ pub(crate) enum Liveness {
 
 /// A change in a store's state or liveness.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum StoreEvent {
+pub(crate) enum StoreEvent {
     Joined,
     Disconnected,
     Down,
@@ -40,7 +40,7 @@ enum StoreEvent {
 
 /// Detects store state changes by comparing each poll with the previous poll.
 #[derive(Debug, Default)]
-struct StoreWatcher {
+pub(crate) struct StoreWatcher {
     /// The time of the first poll, or `None` before that poll. For a store that has not sent a
     /// heartbeat yet, the heartbeat age is measured from this time.
     started_at: Option<Duration>,
@@ -50,7 +50,7 @@ struct StoreWatcher {
 impl StoreWatcher {
     /// Records the current state of `stores`, and returns the changes since the previous call. The
     /// first call returns no changes.
-    fn poll(
+    pub(crate) fn poll(
         &mut self,
         stores: &[StoreInfo],
         config: &ScheduleConfig,

@@ -35,7 +35,10 @@ use super::{
     etcd::EtcdService, keyspace::KeyspaceService, meta_storage::MetaStorageService, pd::PdService,
     placement::PlacementService, regions_recovery::RegionsRecoveryService,
 };
-use crate::members::{Forwarder, MembersService, join::JoiningService};
+use crate::{
+    console,
+    members::{Forwarder, MembersService, join::JoiningService},
+};
 
 /// The services on a scheduler's port. gRPC requests are routed by path, and all other requests go
 /// to the HTTP API.
@@ -94,6 +97,7 @@ impl SchedulerMux {
             "tinykv.internal.RegionsRecovery" => Either::Left(self.recovery.clone().call(request)),
             "tinykv.internal.Members" => Either::Left(self.members.clone().call(request)),
             "grpc.health.v1.Health" => Either::Left(self.health.clone().call(request)),
+            console::SERVICE => Either::Left(serve_http(self.http.clone(), request)),
             _ if is_grpc(&request) => Either::Right(ready(Ok(unimplemented_service(&request)))),
             _ => Either::Left(serve_http(self.http.clone(), request)),
         }

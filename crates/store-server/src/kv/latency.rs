@@ -1,5 +1,5 @@
-//! Per-method request latency histograms. Updates are lock-free, and the histograms are read at
-//! scrape time.
+//! Per-method request latency histograms, and counts of failed requests. Updates are lock-free, and
+//! the values are read at scrape time.
 
 use std::{
     fmt,
@@ -19,6 +19,8 @@ use rpc::{
 use runtime::Clock;
 use types::Histogram;
 
+use crate::service::outcome::Outcome;
+
 /// The number of histogram buckets. The bucket bounds are powers of two in microseconds, up to
 /// about a minute.
 const BUCKETS: usize = 27;
@@ -31,24 +33,43 @@ struct Counts {
     micros: AtomicU64,
 }
 
+#[derive(Debug, Default)]
+struct ErrorCounts {
+    region: AtomicU64,
+    other: AtomicU64,
+}
+
+/// The requests of all methods since the store started.
+#[derive(Debug, Default)]
+pub(crate) struct Totals {
+    /// The histogram buckets of the methods that read user data.
+    pub(crate) reads: [u64; BUCKETS],
+    /// The histogram buckets of the methods that change data or locks.
+    pub(crate) writes: [u64; BUCKETS],
+    pub(crate) region_errors: u64,
+    pub(crate) other_errors: u64,
+}
+
 /// The latency histograms of all methods. Clones share the same histograms.
 #[derive(Clone)]
 pub(crate) struct RpcLatency {
     clock: Arc<dyn Clock>,
     /// One histogram per method, indexed by `KvMethod`.
     methods: Arc<[Counts]>,
+    errors: Arc<ErrorCounts>,
 }
 
 impl RpcLatency {
     pub(crate) fn new(clock: Arc<dyn Clock>) -> RpcLatency {
-        RpcLatency { clock, methods: KvMethod::ALL.iter().map(|_| Counts::default()).collect() }
+        let methods = KvMethod::ALL.iter().map(|_| Counts::default()).collect();
+        RpcLatency { clock, methods, errors: Arc::default() }
     }
 
-    /// Awaits `request` and records its latency under `method`.
+    /// Awaits `request`, records its latency under `method`, and counts its error.
     ///
     /// The caller pins the future. If the future were passed by value, the caller's async state
     /// machine would contain two copies of it.
-    pub(crate) async fn timed<F: Future>(
+    pub(crate) async fn timed<F: Future<Output: Outcome>>(
         &self,
         method: KvMethod,
         request: Pin<&mut F>,
@@ -56,7 +77,56 @@ impl RpcLatency {
         let start = self.now();
         let response = request.await;
         self.record(method, start, 1);
+        self.count_errors(&response);
         response
+    }
+
+    /// Counts `response` if it reports a failure.
+    pub(crate) fn count_errors(&self, response: &impl Outcome) {
+        if response.region_error().is_some() {
+            self.errors.region.fetch_add(1, Relaxed);
+        } else if response.has_other_error() {
+            self.errors.other.fetch_add(1, Relaxed);
+        }
+    }
+
+    /// Sums the histograms of reads and of writes. Administrative methods count as neither.
+    pub(crate) fn totals(&self) -> Totals {
+        use KvMethod::*;
+        let mut totals = Totals {
+            region_errors: self.errors.region.load(Relaxed),
+            other_errors: self.errors.other.load(Relaxed),
+            ..Totals::default()
+        };
+        for &method in KvMethod::ALL {
+            let sums = match method {
+                KvGet | KvBatchGet | KvScan | RawGet | RawBatchGet | RawScan | RawBatchScan
+                | RawGetKeyTtl | RawChecksum | Coprocessor | RawCoprocessor => &mut totals.reads,
+                KvPrewrite
+                | KvCommit
+                | KvBatchRollback
+                | KvPessimisticLock
+                | KvPessimisticRollback
+                | KvTxnHeartBeat
+                | KvCheckTxnStatus
+                | KvCheckSecondaryLocks
+                | KvCleanup
+                | KvResolveLock
+                | KvDeleteRange
+                | RawPut
+                | RawBatchPut
+                | RawDelete
+                | RawBatchDelete
+                | RawDeleteRange
+                | RawCompareAndSwap => &mut totals.writes,
+                KvScanLock | MvccGetByKey | MvccGetByStartTs | SplitRegion | UnsafeDestroyRange
+                | PhysicalScanLock => continue,
+            };
+            for (sum, count) in sums.iter_mut().zip(self.histogram(method).buckets) {
+                *sum += count;
+            }
+        }
+        totals
     }
 
     /// Returns the current monotonic time, for use as the start time in
@@ -138,6 +208,23 @@ mod tests {
 
     use super::*;
     use rpc::monitoring::metrics::Metrics;
+
+    #[test]
+    fn totals_separate_reads_writes_and_errors() {
+        use proto::kvrpcpb::{KeyError, PrewriteResponse, RawGetResponse};
+        let latency = RpcLatency::new(Arc::new(SimClock::new(Duration::ZERO)));
+        latency.record(KvMethod::RawGet, latency.now(), 3);
+        latency.record(KvMethod::KvScan, latency.now(), 1);
+        latency.record(KvMethod::KvCommit, latency.now(), 2);
+        latency.record(KvMethod::KvScanLock, latency.now(), 9);
+        let region_error = Some(Box::default());
+        latency.count_errors(&RawGetResponse { region_error, ..Default::default() });
+        latency.count_errors(&RawGetResponse { not_found: true, ..Default::default() });
+        let errors = vec![KeyError::default(); 2];
+        latency.count_errors(&PrewriteResponse { errors, ..Default::default() });
+        let Totals { reads, writes, region_errors, other_errors } = latency.totals();
+        assert_eq!([reads[0], writes[0], region_errors, other_errors], [4, 2, 1, 1]);
+    }
 
     #[test]
     fn records_latency_by_method() {

@@ -8,8 +8,9 @@ use proto::{
     deadlock::deadlock_server::DeadlockServer,
     health::health_server::HealthServer,
     internal::{
-        raw_export_server::RawExportServer, store_recovery_server::StoreRecoveryServer,
-        store_transport_server::StoreTransportServer, txn_export_server::TxnExportServer,
+        raw_export_server::RawExportServer, store_monitor_server::StoreMonitorServer,
+        store_recovery_server::StoreRecoveryServer, store_transport_server::StoreTransportServer,
+        txn_export_server::TxnExportServer,
     },
     tikvpb::tikv_server::TikvServer,
     tinykvpb::tiny_kv_server::TinyKvServer,
@@ -28,7 +29,7 @@ use crate::{
     node::metrics::{ReadMetrics, StoreHealth, StoreMetrics, TransportMetrics},
     scheduler_client::store_to_proto,
     service::{
-        deadlock::DeadlockService, forward::Forwarding, mux::StoreMux,
+        deadlock::DeadlockService, forward::Forwarding, monitor::MonitorService, mux::StoreMux,
         raw_export::RawExportService, recovery::RecoveryService, status, tikv::TikvService,
         tinykv::TinyKvService, txn_export::TxnExportService,
     },
@@ -62,7 +63,13 @@ pub(super) fn grpc(
     let response_quota = ResponseQuota::new(move |chunk| memory.charge(chunk));
     let (requests, backlog) = (config.memory.requests(), config.memory.backlog());
     let requests = request_quota(bytes(requests), bytes(backlog), reads.memory().clone());
+    let security = process.access.security.clone();
     StoreMux {
+        monitor: StoreMonitorServer::new(MonitorService::new(
+            kv.clone(),
+            security,
+            config.memory.limit.0,
+        )),
         forwarding: Forwarding::new(scheduler.clone(), meta.address.clone()),
         tikv: TikvServer::new(TikvService::new(kv.clone(), process.phase()))
             .max_decoding_message_size(limits::BATCH_MESSAGE_BYTES_MAX)

@@ -251,6 +251,7 @@ impl BatchCommands {
                 Some(Command::RawGet(get)) if !self.ready.is_large() => {
                     match view.as_ref().and_then(|view| self.kv.try_raw_get(view, &get)) {
                         Some(reply) => {
+                            self.kv.latency().count_errors(&reply);
                             self.ready.push(id, Some(Reply::RawGet(reply)));
                             gets += 1;
                         }
@@ -335,7 +336,9 @@ impl BatchCommands {
                 match command {
                     $($(Some(Command::$command(request)) => {
                         if let Some(rejection) = &rejection {
-                            return Started::Completed(Some(Reply::$command(ErrorResponse::failed(rejection))));
+                            let response = ErrorResponse::failed(rejection);
+                            self.kv.latency().count_errors(&response);
+                            return Started::Completed(Some(Reply::$command(response)));
                         }
                         let (kv, permit) = (Arc::clone(&self.kv), permit.clone());
                         Started::Pending(Box::pin(async move {

@@ -2,12 +2,14 @@
 //!
 //! [`mux`] routes each request to its service. [`tikv`], [`batch_commands`] and [`tinykv`] serve
 //! clients by calling [`crate::kv`]. Other stores call [`deadlock`], the scheduler calls
-//! [`presence`] and [`recovery`], and backups call [`raw_export`] and [`txn_export`].
+//! [`presence`], [`monitor`] and [`recovery`], and backups call [`raw_export`] and [`txn_export`].
 
 mod batch_commands;
 pub(crate) mod deadlock;
 pub(crate) mod forward;
+pub(crate) mod monitor;
 pub(crate) mod mux;
+pub(crate) mod outcome;
 pub(crate) mod presence;
 pub(crate) mod raw_export;
 pub(crate) mod recovery;

@@ -15,8 +15,8 @@ use proto::{
     health::health_server::HealthServer,
     internal::{
         presence_server::PresenceServer, raw_export_server::RawExportServer,
-        store_recovery_server::StoreRecoveryServer, store_transport_server::StoreTransportServer,
-        txn_export_server::TxnExportServer,
+        store_monitor_server::StoreMonitorServer, store_recovery_server::StoreRecoveryServer,
+        store_transport_server::StoreTransportServer, txn_export_server::TxnExportServer,
     },
     tikvpb::tikv_server::TikvServer,
     tinykvpb::tiny_kv_server::TinyKvServer,
@@ -30,9 +30,9 @@ use tonic::body::Body;
 use tower::Service;
 
 use super::{
-    deadlock::DeadlockService, forward::Forwarding, presence::PresenceService,
-    raw_export::RawExportService, recovery::RecoveryService, tikv::TikvService,
-    tinykv::TinyKvService, txn_export::TxnExportService,
+    deadlock::DeadlockService, forward::Forwarding, monitor::MonitorService,
+    presence::PresenceService, raw_export::RawExportService, recovery::RecoveryService,
+    tikv::TikvService, tinykv::TinyKvService, txn_export::TxnExportService,
 };
 use crate::transport::Receiver;
 
@@ -48,6 +48,7 @@ pub(crate) struct StoreMux {
     pub(crate) recovery: StoreRecoveryServer<RecoveryService>,
     pub(crate) raw_export: RawExportServer<RawExportService>,
     pub(crate) txn_export: TxnExportServer<TxnExportService>,
+    pub(crate) monitor: StoreMonitorServer<MonitorService>,
     pub(crate) health: HealthServer<HealthService>,
 }
 
@@ -70,6 +71,7 @@ impl StoreMux {
             "tinykv.internal.StoreRecovery" => Either::Left(self.recovery.clone().call(request)),
             "tinykv.internal.RawExport" => Either::Left(self.raw_export.clone().call(request)),
             "tinykv.internal.TxnExport" => Either::Left(self.txn_export.clone().call(request)),
+            "tinykv.internal.StoreMonitor" => Either::Left(self.monitor.clone().call(request)),
             "grpc.health.v1.Health" => Either::Left(self.health.clone().call(request)),
             _ => Either::Right(ready(Ok(unimplemented_service(&request)))),
         }

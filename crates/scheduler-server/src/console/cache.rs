@@ -1,0 +1,146 @@
+//! A value that is computed on demand and shared by all requests.
+//!
+//! One worker computes the value, so any number of open pages cause one computation at a time. The
+//! worker runs in the scheduler's task set and not in a request, so a slow computation neither
+//! delays a response nor is cancelled with it.
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::{
+    sync::{Notify, watch},
+    time::{Instant, timeout},
+};
+
+/// A value is reused for at least this long.
+const FRESH_MIN: Duration = Duration::from_secs(1);
+
+/// A value stays fresh for this multiple of its cost, so a worker is busy a fifth of the time at
+/// most.
+const FRESH_PER_COST: u32 = 4;
+
+/// How long a request waits for a new value. It waits less if the old value is recent.
+const WAIT_MAX: Duration = Duration::from_millis(1800);
+const WAIT_IF_RECENT: Duration = Duration::from_millis(500);
+const RECENT: Duration = Duration::from_secs(10);
+
+/// A value is dropped after this long without a request.
+const IDLE_MAX: Duration = Duration::from_secs(30);
+
+/// The side of a cache that requests use.
+pub(super) struct Cache<T> {
+    entry: watch::Receiver<Option<Entry<T>>>,
+    demand: Arc<Notify>,
+}
+
+/// The side of a cache that computes the value.
+pub(super) struct Worker<T> {
+    entry: watch::Sender<Option<Entry<T>>>,
+    demand: Arc<Notify>,
+}
+
+struct Entry<T> {
+    value: Arc<T>,
+    computed_at: Instant,
+    fresh_for: Duration,
+}
+
+impl<T> Entry<T> {
+    fn is_fresh(&self) -> bool {
+        self.computed_at.elapsed() < self.fresh_for
+    }
+}
+
+/// Creates an empty cache and its worker.
+pub(super) fn new<T>() -> (Cache<T>, Worker<T>) {
+    let ((sender, receiver), demand) = (watch::channel(None), Arc::<Notify>::default());
+    (Cache { entry: receiver, demand: Arc::clone(&demand) }, Worker { entry: sender, demand })
+}
+
+impl<T> Cache<T> {
+    /// Returns a fresh value, or the previous value if the worker takes too long or has stopped.
+    /// Returns `None` if there is neither.
+    pub(super) async fn get(&self) -> Option<Arc<T>> {
+        let mut receiver = self.entry.clone();
+        let wait = match &*receiver.borrow_and_update() {
+            Some(entry) if entry.is_fresh() => return Some(Arc::clone(&entry.value)),
+            Some(entry) if entry.computed_at.elapsed() < RECENT => WAIT_IF_RECENT,
+            _ => WAIT_MAX,
+        };
+        self.demand.notify_one();
+        let computed =
+            async { while receiver.changed().await.is_ok() && receiver.borrow().is_none() {} };
+        let _ = timeout(wait, computed).await;
+        self.entry.borrow().as_ref().map(|entry| Arc::clone(&entry.value))
+    }
+}
+
+impl<T> Worker<T> {
+    /// Computes the value whenever a request needs it, and never returns. `compute` returns the
+    /// value and its cost, which should exclude the time spent waiting for unresponsive nodes. If
+    /// `compute` returns `None`, the previous value stays.
+    pub(super) async fn run<F>(self, compute: impl Fn() -> F)
+    where
+        F: Future<Output = Option<(T, Duration)>>,
+    {
+        loop {
+            if timeout(IDLE_MAX, self.demand.notified()).await.is_err() {
+                self.entry.send_replace(None);
+                self.demand.notified().await;
+            }
+            if self.entry.borrow().as_ref().is_some_and(Entry::is_fresh) {
+                continue;
+            }
+            if let Some((value, cost)) = compute().await {
+                let (value, fresh_for) = (Arc::new(value), FRESH_MIN.max(cost * FRESH_PER_COST));
+                let entry = Entry { value, computed_at: Instant::now(), fresh_for };
+                self.entry.send_replace(Some(entry));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+
+    use futures_util::future::join_all;
+    use tokio::time::sleep;
+
+    use super::*;
+
+    /// Returns a cache whose nth computation takes `delay` and returns n.
+    fn counting(delay: Duration) -> (Cache<u32>, Arc<AtomicU32>) {
+        let ((cache, worker), runs) = (new(), Arc::<AtomicU32>::default());
+        let counter = Arc::clone(&runs);
+        tokio::spawn(worker.run(move || {
+            let nth = counter.fetch_add(1, Relaxed) + 1;
+            async move {
+                sleep(delay).await;
+                Some((nth, Duration::ZERO))
+            }
+        }));
+        (cache, runs)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn many_requests_share_one_computation_and_none_causes_none() {
+        let (cache, runs) = counting(Duration::from_millis(100));
+        for round in 1..=3 {
+            sleep(Duration::from_secs(3600)).await;
+            let values = join_all((0..50).map(|_| cache.get())).await;
+            assert!(values.iter().all(|value| value.as_deref() == Some(&round)));
+            assert_eq!(cache.get().await.as_deref(), Some(&round));
+            assert_eq!(runs.load(Relaxed), round);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_computation_does_not_delay_requests() {
+        let (cache, _) = counting(Duration::from_secs(5));
+        let start = Instant::now();
+        assert_eq!((cache.get().await, start.elapsed()), (None, WAIT_MAX));
+        sleep(Duration::from_secs(6)).await;
+        let start = Instant::now();
+        assert_eq!((cache.get().await.as_deref(), start.elapsed()), (Some(&1), WAIT_IF_RECENT));
+    }
+}

@@ -1,0 +1,102 @@
+//! Turns the scheduler's events into the sentences of the timeline.
+
+use health::KeyFormat;
+use proto::internal::{
+    ConsoleEvent,
+    console_event::{Severity, Topic},
+};
+use scheduler::{Event, OperatorInfo, Status, StoreState};
+use types::{RegionId, StoreId};
+
+use crate::monitoring::store_states::StoreEvent;
+
+/// Creates an event without a time and an ID.
+pub(super) fn new(topic: Topic, severity: Severity, message: String) -> ConsoleEvent {
+    ConsoleEvent { topic: topic.into(), severity: severity.into(), message, ..Default::default() }
+}
+
+/// Describes an event of the scheduler core.
+pub(super) fn event(event: &Event, keys: &KeyFormat) -> ConsoleEvent {
+    use Severity::{Good, Neutral};
+    let region = |id: &RegionId, message| ConsoleEvent {
+        region_id: id.0,
+        ..new(Topic::Region, Neutral, message)
+    };
+    let store = |severity, message| new(Topic::Store, severity, message);
+    let scheduler = |message| new(Topic::Scheduler, Neutral, message);
+    match event {
+        Event::Split { region: id, key } => {
+            region(id, format!("region {id} split at {}", keys.boundary(key)))
+        }
+        Event::Merged { left, right } => {
+            region(left, format!("region {right} merged into region {left}"))
+        }
+        Event::LeaderChanged { region: id, from: None, to } => {
+            region(id, format!("region {id} elected a leader on store {to}"))
+        }
+        Event::LeaderChanged { region: id, from: Some(from), to } => region(
+            id,
+            format!("region {id} elected a leader on store {to}, replacing store {from}"),
+        ),
+        Event::Operator(info) => operator(info),
+        Event::StoreJoined(id, address) => store(Good, format!("store {id} joined at {address}")),
+        Event::StoreRestarted(id, address) => {
+            store(Neutral, format!("store {id} restarted at {address}"))
+        }
+        Event::StoreState(id, state) => {
+            let change = match state {
+                StoreState::Up => "returned to service",
+                StoreState::Offline => "started decommissioning",
+                StoreState::Tombstone => "was removed from the cluster",
+            };
+            store(Neutral, format!("store {id} {change}"))
+        }
+        Event::MemberAdded(member) => {
+            scheduler(format!("scheduler {} joined the group at {}", member.id, member.address))
+        }
+        Event::MemberRemoved(id) => scheduler(format!("scheduler {id} was removed from the group")),
+        Event::Setting { name, value } if value.is_empty() => {
+            scheduler(format!("setting {name} was cleared"))
+        }
+        Event::Setting { name, value } => scheduler(format!("setting {name} changed to {value}")),
+        Event::LevelRaised(level) => scheduler(format!("the feature level was raised to {level}")),
+    }
+}
+
+/// Describes a change of a store's liveness. Returns `None` for the other changes, because the
+/// scheduler core reports them.
+pub(super) fn liveness(id: StoreId, event: StoreEvent) -> Option<ConsoleEvent> {
+    let (severity, change) = match event {
+        StoreEvent::Disconnected => (Severity::Warning, "disconnected"),
+        StoreEvent::Down => {
+            (Severity::Critical, "is down, so the scheduler recreates its replicas elsewhere")
+        }
+        StoreEvent::Reconnected => (Severity::Good, "reconnected"),
+        StoreEvent::Joined
+        | StoreEvent::Decommissioning
+        | StoreEvent::DecommissionCancelled
+        | StoreEvent::Removed => return None,
+    };
+    Some(new(Topic::Store, severity, format!("store {id} {change}")))
+}
+
+fn operator(info: &OperatorInfo) -> ConsoleEvent {
+    let OperatorInfo { region, desc, steps, finished_steps, status, .. } = info;
+    let (severity, outcome) = match status {
+        Status::Running => {
+            let steps: Vec<String> = steps.iter().map(ToString::to_string).collect();
+            (Severity::Neutral, format!("started: {}", steps.join("; ")))
+        }
+        Status::Success => (Severity::Good, "finished".to_owned()),
+        Status::Timeout => {
+            let step = steps.get(*finished_steps).map(|step| format!(" at the step: {step}"));
+            (Severity::Warning, format!("timed out{}", step.unwrap_or_default()))
+        }
+        Status::Canceled(reason) => (Severity::Warning, format!("was cancelled: {reason}")),
+        Status::Replaced => {
+            (Severity::Neutral, "was replaced by a more urgent operator".to_owned())
+        }
+    };
+    let message = format!("{desc} on region {region} {outcome}");
+    ConsoleEvent { region_id: region.0, ..new(Topic::Operator, severity, message) }
+}

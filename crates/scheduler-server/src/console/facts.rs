@@ -1,0 +1,132 @@
+//! Gathers the facts about the cluster when a page needs them.
+//!
+//! The leader provides the heartbeats, the operators and the regions. If no leader responds, the
+//! regions come from this member's replicated state. All nodes are asked concurrently, so
+//! unresponsive nodes cost one time limit in total.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use health::{KeyFormat, gc::GcState};
+use proto::internal::{
+    GetReportRequest, LeaderReport, ListRegionsRequest, NodeSecurity, ProbeRequest, RegionPage,
+    ReportedRegion, StoreProbe, console_server::Console as _,
+};
+use tokio::time::Instant;
+use tonic::{Request, Response};
+use types::{Bytes, StoreId};
+
+use super::{
+    nodes::{Called, Failure, Nodes, Topology, call},
+    service::{BATCH_REGIONS, ConsoleService},
+};
+use crate::service::pd::Member;
+
+/// Everything that the health of the cluster depends on.
+#[derive(Debug)]
+pub(super) struct Facts {
+    pub(super) now_ms: u64,
+    pub(super) cluster_id: u64,
+    pub(super) topology: Topology,
+    pub(super) keys: KeyFormat,
+    pub(super) report: Called<LeaderReport>,
+    /// All regions in key order.
+    pub(super) regions: Vec<ReportedRegion>,
+    pub(super) stores: BTreeMap<StoreId, Called<StoreProbe>>,
+    pub(super) members: BTreeMap<u64, Called<NodeSecurity>>,
+    pub(super) gc: Result<GcState, String>,
+}
+
+/// Returns the facts, and the time that listing the regions took. Returns `None` if the scheduler
+/// has failed.
+pub(super) async fn gather(
+    nodes: &Nodes,
+    local: &ConsoleService,
+    now_ms: u64,
+) -> Option<(Facts, Duration)> {
+    let (topology, keys) = (nodes.topology()?, nodes.key_format()?);
+    let from_leader = async {
+        let Some(leader) = &topology.leader else {
+            return Err(Failure::Failed("no leader".to_owned()));
+        };
+        let report = report(nodes, local, leader).await?;
+        let remote = (!nodes.is_local(leader)).then_some(leader);
+        Ok((report, regions(nodes, local, remote).await?))
+    };
+    let (from_leader, stores, members, gc) = tokio::join!(
+        from_leader,
+        nodes.probe_stores(&topology, ProbeRequest { is_detailed: true, ..Default::default() }),
+        nodes.probe_members(&topology),
+        nodes.gc_state(&topology, now_ms),
+    );
+    let (report, (regions, cost)) = match from_leader {
+        Ok((report, regions)) => (Ok(report), regions),
+        Err(failure) => (Err(failure), regions(nodes, local, None).await.ok()?),
+    };
+    let cluster_id = nodes.cluster_id();
+    Some((Facts { now_ms, cluster_id, topology, keys, report, regions, stores, members, gc }, cost))
+}
+
+async fn report(nodes: &Nodes, local: &ConsoleService, leader: &Member) -> Called<LeaderReport> {
+    let request = GetReportRequest { cluster_id: nodes.cluster_id() };
+    match nodes.is_local(leader) {
+        true => call(local.get_report(Request::new(request))).await,
+        false => call(async { nodes.member(leader)?.get_report(request).await }).await,
+    }
+}
+
+/// Lists the regions of the member `remote`, or else of this member. Also returns the time taken.
+async fn regions(
+    nodes: &Nodes,
+    local: &ConsoleService,
+    remote: Option<&Member>,
+) -> Called<(Vec<ReportedRegion>, Duration)> {
+    let (mut regions, mut start_key, started_at) = (Vec::new(), Bytes::new(), Instant::now());
+    loop {
+        let page = call(async {
+            let Some(member) = remote else {
+                return local.local_regions(start_key).map(Response::new);
+            };
+            let request = ListRegionsRequest { cluster_id: nodes.cluster_id(), start_key };
+            nodes.member(member)?.list_regions(request).await
+        });
+        match append(&mut regions, page.await?) {
+            Some(next) => start_key = next,
+            None => return Ok((regions, started_at.elapsed())),
+        }
+        tokio::task::yield_now().await;
+    }
+}
+
+/// Appends a page, and returns the start key of the next page, if there is one.
+fn append(regions: &mut Vec<ReportedRegion>, page: RegionPage) -> Option<Bytes> {
+    let start = &page.regions.first()?.region.as_ref()?.start_key;
+    // If regions merged since the previous page, the new region replaces its parts.
+    let overlaps =
+        |old: &mut ReportedRegion| old.region.as_ref().is_none_or(|old| *start < old.end_key);
+    while regions.pop_if(overlaps).is_some() {}
+    let is_full = BATCH_REGIONS <= page.regions.len();
+    regions.extend(page.regions);
+    let end = &regions.last()?.region.as_ref()?.end_key;
+    (is_full && !end.is_empty()).then(|| end.clone())
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::metapb;
+
+    use super::*;
+
+    #[test]
+    fn merge_between_two_pages_leaves_no_overlap() {
+        let region = |start: usize, end: usize| {
+            let [start_key, end_key] = [start, end].map(|nth| format!("{nth:04}").into());
+            let region = metapb::Region { start_key, end_key, ..Default::default() };
+            ReportedRegion { region: Some(region), ..Default::default() }
+        };
+        let mut regions = Vec::new();
+        let first = (0..BATCH_REGIONS).map(|nth| region(nth, nth + 1)).collect();
+        assert_eq!(append(&mut regions, RegionPage { regions: first }).unwrap(), "1024");
+        assert_eq!(append(&mut regions, RegionPage { regions: vec![region(1022, 1030)] }), None);
+        assert_eq!(regions[1021..], [region(1021, 1022), region(1022, 1030)]);
+    }
+}

@@ -1,0 +1,216 @@
+//! One hour of throughput, latency and errors, derived from the stores' counters.
+//!
+//! A rate is the difference between two probes of one store, divided by the difference of the
+//! store's uptime. A missed probe therefore lengthens the interval and causes no spike.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use proto::internal::{StoreProbe, TrafficSample};
+use types::StoreId;
+
+/// How long samples are kept.
+const SPAN_MS: u64 = 3_600_000;
+
+/// The number of samples in an hour, plus the shorter intervals after a start.
+const SAMPLES_MAX: usize = 730;
+
+/// The number of probes that are kept for each store. They span one minute.
+const PROBES_MAX: usize = 13;
+
+/// If a store is seen for the first time with at most this uptime, all its requests are recent.
+const YOUNG_MS: u64 = 15_000;
+
+/// The samples of the last hour, and the recent probes of each store.
+#[derive(Debug, Default)]
+pub(super) struct History {
+    samples: VecDeque<TrafficSample>,
+    /// The probes since each store last started, oldest first.
+    probes: BTreeMap<StoreId, VecDeque<StoreProbe>>,
+    loads: BTreeMap<StoreId, StoreLoad>,
+    previous_ms: u64,
+}
+
+/// The recent load of one store.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) struct StoreLoad {
+    /// Requests per second in the last interval.
+    pub(super) requests: f64,
+    /// The 99th percentile of the fsyncs of the last minute, or `None` if there were none.
+    pub(super) fsync_p99_ms: Option<f64>,
+}
+
+impl History {
+    /// Adds one round of probes. `probes` lists every store, with `None` if the store did not
+    /// respond. Adds no sample if the traffic of every store is unknown.
+    pub(super) fn record(
+        &mut self,
+        at_ms: u64,
+        mut probes: BTreeMap<StoreId, Option<StoreProbe>>,
+        regions: Option<u64>,
+    ) {
+        let previous_ms = std::mem::replace(&mut self.previous_ms, at_ms);
+        let round_ms = if previous_ms == 0 { 0 } else { at_ms.saturating_sub(previous_ms) };
+        self.probes.retain(|store, _| probes.contains_key(store));
+        self.loads.clear();
+        let mut sample = TrafficSample { at_ms, regions, ..TrafficSample::default() };
+        let (mut reads, mut writes) = (Vec::new(), Vec::new());
+        for (store, probe) in probes.iter_mut().filter_map(|(id, probe)| Some((*id, probe.take()?)))
+        {
+            let known = self.probes.entry(store).or_default();
+            push_probe(known, probe);
+            let [.., old, new] = &*known.make_contiguous() else { continue };
+            // A store that started during the round served nothing in the first part of the round.
+            let interval_ms = match old.uptime_ms {
+                0 => new.uptime_ms.max(round_ms),
+                _ => new.uptime_ms.saturating_sub(old.uptime_ms),
+            };
+            let rate = |count: u64| count as f64 * 1000.0 / interval_ms.max(1) as f64;
+            let read_rate = rate(add_growth(&mut reads, &old.read_buckets, &new.read_buckets));
+            let write_rate = rate(add_growth(&mut writes, &old.write_buckets, &new.write_buckets));
+            sample.reads += read_rate;
+            sample.writes += write_rate;
+            sample.region_errors += rate(new.region_errors.saturating_sub(old.region_errors));
+            sample.other_errors += rate(new.other_errors.saturating_sub(old.other_errors));
+            let mut fsyncs = Vec::new();
+            add_growth(&mut fsyncs, &known[0].fsync_buckets, &known[known.len() - 1].fsync_buckets);
+            let fsync_p99_ms = quantile_ms(&fsyncs, 0.99);
+            self.loads.insert(store, StoreLoad { requests: read_rate + write_rate, fsync_p99_ms });
+        }
+        // Samples from the future remain if the clock was set back.
+        self.samples.retain(|old| old.at_ms < at_ms && at_ms - old.at_ms <= SPAN_MS);
+        if !self.loads.is_empty() {
+            self.samples.push_back(TrafficSample {
+                read_p50_ms: quantile_ms(&reads, 0.5),
+                read_p99_ms: quantile_ms(&reads, 0.99),
+                write_p50_ms: quantile_ms(&writes, 0.5),
+                write_p99_ms: quantile_ms(&writes, 0.99),
+                ..sample
+            });
+            self.samples.drain(..self.samples.len().saturating_sub(SAMPLES_MAX));
+        }
+    }
+
+    /// Prepends those of another member's samples that are older than all local ones.
+    pub(super) fn backfill(&mut self, samples: Vec<TrafficSample>) {
+        for sample in samples.into_iter().rev() {
+            let is_older = self.samples.front().is_none_or(|first| sample.at_ms < first.at_ms);
+            if is_older && self.samples.len() < SAMPLES_MAX {
+                self.samples.push_front(sample);
+            }
+        }
+    }
+
+    /// Returns the samples, oldest first.
+    pub(super) fn samples(&self) -> impl Iterator<Item = &TrafficSample> {
+        self.samples.iter()
+    }
+
+    /// Returns a store's load, or `None` if the store did not respond in the last round.
+    pub(super) fn load(&self, store: StoreId) -> Option<StoreLoad> {
+        self.loads.get(&store).copied()
+    }
+}
+
+fn push_probe(known: &mut VecDeque<StoreProbe>, probe: StoreProbe) {
+    known.retain(|old| old.start_nonce == probe.start_nonce);
+    if known.is_empty() && probe.uptime_ms <= YOUNG_MS {
+        known.push_back(StoreProbe { start_nonce: probe.start_nonce, ..StoreProbe::default() });
+    }
+    known.push_back(probe);
+    known.drain(..known.len().saturating_sub(PROBES_MAX));
+}
+
+/// Adds the growth of each histogram bucket to `sums`, and returns the total growth.
+fn add_growth(sums: &mut Vec<u64>, old: &[u64], new: &[u64]) -> u64 {
+    sums.resize(sums.len().max(new.len()), 0);
+    let mut total = 0u64;
+    for (index, (sum, count)) in sums.iter_mut().zip(new).enumerate() {
+        let growth = count.saturating_sub(old.get(index).copied().unwrap_or(0));
+        (*sum, total) = (sum.saturating_add(growth), total.saturating_add(growth));
+    }
+    total
+}
+
+/// Estimates a quantile of a histogram whose bucket `i` ends at 2^i microseconds. Like Prometheus,
+/// the estimate interpolates linearly within the bucket.
+fn quantile_ms(buckets: &[u64], quantile: f64) -> Option<f64> {
+    let mut rank = quantile * buckets.iter().map(|count| *count as f64).sum::<f64>();
+    let (mut low, mut high) = (0.0, 0.001);
+    for count in buckets.iter().map(|count| *count as f64) {
+        if 0.0 < count && rank <= count {
+            return Some(low + (high - low) * rank / count);
+        }
+        (rank, low, high) = (rank - count, high, 2.0 * high);
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the probe of a store whose reads and fsyncs all took between 512 and 1,024 µs.
+    fn probe(start_nonce: u64, uptime_s: u64, reads: u64) -> Option<StoreProbe> {
+        let buckets = [vec![0; 10], vec![reads]].concat();
+        Some(StoreProbe {
+            start_nonce,
+            uptime_ms: uptime_s * 1000,
+            read_buckets: buckets.clone(),
+            fsync_buckets: buckets,
+            region_errors: reads / 10,
+            ..StoreProbe::default()
+        })
+    }
+
+    fn record<const N: usize>(history: &mut History, at_s: u64, probes: [Option<StoreProbe>; N]) {
+        history.record(at_s * 1000, (1..).map(StoreId).zip(probes).collect(), Some(1));
+    }
+
+    fn reads(history: &History) -> Vec<f64> {
+        history.samples().map(|sample| sample.reads).collect()
+    }
+
+    #[test]
+    fn rates_and_percentiles_cover_all_stores() {
+        let mut history = History::default();
+        record(&mut history, 100, [probe(1, 900, 7000), probe(2, 900, 0)]);
+        assert_eq!(reads(&history), [0.0; 0], "old requests should not count as recent");
+        record(&mut history, 105, [probe(1, 905, 7500), probe(2, 905, 1000)]);
+        let sample = history.samples[0];
+        assert_eq!((sample.reads, sample.writes, sample.region_errors), (300.0, 0.0, 30.0));
+        assert_eq!((sample.read_p50_ms, sample.write_p50_ms), (Some(0.768), None));
+        assert!(sample.read_p99_ms.is_some_and(|p99| (1.01..1.024).contains(&p99)));
+        let load = history.load(StoreId(1)).unwrap();
+        assert!(load.requests == 100.0 && load.fsync_p99_ms.is_some());
+    }
+
+    #[test]
+    fn restarts_and_missed_probes_cause_no_spike() {
+        let mut history = History::default();
+        record(&mut history, 100, [probe(1, 5, 500)]);
+        record(&mut history, 105, [None]);
+        assert_eq!(history.load(StoreId(1)), None);
+        record(&mut history, 110, [probe(1, 15, 1500)]);
+        // The restarted store has already counted more than its previous process.
+        record(&mut history, 115, [probe(2, 2, 2000)]);
+        record(&mut history, 120, [probe(3, 1, 50)]);
+        assert_eq!(reads(&history), [100.0, 100.0, 400.0, 10.0]);
+    }
+
+    #[test]
+    fn history_is_bounded_and_ordered() {
+        let mut history = History::default();
+        for at_s in (5..=10_000).step_by(5) {
+            record(&mut history, at_s, [probe(1, at_s, at_s)]);
+        }
+        assert_eq!((history.samples.len(), history.probes[&StoreId(1)].len()), (721, PROBES_MAX));
+        record(&mut history, 9_000, [probe(1, 10_005, 10_005)]);
+        assert!(history.samples().is_sorted_by(|old, new| old.at_ms < new.at_ms));
+
+        let mut restarted = History::default();
+        record(&mut restarted, 8_001, [probe(1, 1, 0)]);
+        restarted.backfill(history.samples().copied().collect());
+        assert_eq!(restarted.samples[0], history.samples[0]);
+        assert_eq!(restarted.samples.back().unwrap().at_ms, 8_001_000);
+    }
+}

@@ -1,0 +1,240 @@
+//! Reads this member's replicated state, and calls the other nodes with a time limit.
+//!
+//! The replicated state lists the stores and the members even if the scheduler group has no quorum,
+//! so every member can always probe every node.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    net::{Ipv4Addr, SocketAddr},
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use client::{ClusterState, dial};
+use config::Config;
+use futures_util::future::join_all;
+use health::{KeyFormat, gc::GcState};
+use http_body_util::BodyExt as _;
+use proto::internal::{
+    NodeSecurity, ProbeRequest, StoreProbe, console_client::ConsoleClient,
+    store_monitor_client::StoreMonitorClient,
+};
+use rpc::monitoring::health::node_security;
+use scheduler::{Scheduler, Store, StoreFilter, StoreState};
+use tonic::{Code, Response, Status, body::Body, transport::Channel};
+use tower::ServiceExt as _;
+use types::{FeatureLevel, StoreId};
+
+use crate::{
+    members::{DIAL_TIMEOUT, MESSAGE_BYTES_MAX},
+    service::pd::{Member, PdService},
+};
+
+/// The time limit for one call. It leaves a page enough time to respond within two seconds.
+pub(super) const CALL_TIMEOUT: Duration = Duration::from_millis(1200);
+
+/// The reason for a call that timed out.
+pub(super) const NO_RESPONSE: &str = "does not respond";
+
+/// The reason why a call failed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Failure {
+    /// The node responded, but runs a release that does not have the method.
+    TooOld,
+    /// The node is unreachable or returned an error.
+    Failed(String),
+}
+
+pub(super) type Called<T> = Result<T, Failure>;
+
+/// The replicated state of the cluster, except for regions and keyspaces.
+#[derive(Debug)]
+pub(super) struct Topology {
+    pub(super) members: Vec<Member>,
+    pub(super) leader: Option<Member>,
+    /// All stores, including tombstones.
+    pub(super) stores: Vec<Store>,
+    pub(super) state: ClusterState,
+    pub(super) replicas: usize,
+    pub(super) level: FeatureLevel,
+    /// The number of regions, or `None` if no store has bootstrapped the cluster.
+    pub(super) regions: Option<u64>,
+}
+
+impl Topology {
+    /// Returns the stores that are not tombstones.
+    pub(super) fn live_stores(&self) -> impl Iterator<Item = &Store> {
+        self.stores.iter().filter(|store| store.state != StoreState::Tombstone)
+    }
+}
+
+/// The connections from this member to the nodes of its cluster.
+pub(super) struct Nodes {
+    pub(super) pd: PdService,
+    /// The address at which this member reaches its own HTTP API.
+    own_address: String,
+    channels: Mutex<HashMap<String, Channel>>,
+}
+
+impl Nodes {
+    pub(super) fn new(pd: PdService, config: &Config) -> Nodes {
+        // The advertised address may be unreachable from this host. With TLS, it is the only
+        // address that the certificate is known to cover.
+        let listen_addr = config.scheduler.addr.parse::<SocketAddr>().ok();
+        let own_address = match listen_addr {
+            Some(mut addr) if addr.port() != 0 && !pd.security().has_tls() => {
+                if addr.ip().is_unspecified() {
+                    addr.set_ip(Ipv4Addr::LOCALHOST.into());
+                }
+                addr.to_string()
+            }
+            _ => pd.member().client_address.clone(),
+        };
+        Nodes { pd, own_address, channels: Mutex::default() }
+    }
+
+    pub(super) fn cluster_id(&self) -> u64 {
+        self.pd.cluster_id().0
+    }
+
+    pub(super) fn is_local(&self, member: &Member) -> bool {
+        member.id == self.pd.member().id
+    }
+
+    /// Reads the replicated state. Returns `None` if the scheduler has failed.
+    pub(super) fn topology(&self) -> Option<Topology> {
+        let (members, leader) = self.pd.members().ok()?;
+        let topology = self.pd.scheduler().inspect(|member| {
+            let scheduler = member.state();
+            let stores = scheduler.all_stores(StoreFilter::All).map(|stores| stores.value);
+            let config = scheduler.cluster_config().map(|config| config.value);
+            Topology {
+                members,
+                leader,
+                stores: stores.into_iter().flatten().map(|info| info.store).collect(),
+                state: cluster_state(scheduler),
+                replicas: config.unwrap_or(self.pd.initial_config()).max_peer_count as usize,
+                level: scheduler.level(),
+                regions: scheduler.region_count().ok().map(|count| count.value as u64),
+            }
+        });
+        topology.ok()
+    }
+
+    /// Returns the format of the cluster's keys, or `None` if the scheduler has failed.
+    pub(super) fn key_format(&self) -> Option<KeyFormat> {
+        let read = self.pd.scheduler().inspect(|member| {
+            (cluster_state(member.state()), member.state().all_keyspaces(0, 0).value)
+        });
+        let (state, keyspaces) = read.ok()?;
+        let names = keyspaces.iter().map(|keyspace| (keyspace.id, keyspace.name.clone()));
+        Some(KeyFormat { state, keyspaces: names.collect() })
+    }
+
+    /// Probes all stores concurrently, except for tombstones.
+    pub(super) async fn probe_stores(
+        &self,
+        topology: &Topology,
+        request: ProbeRequest,
+    ) -> BTreeMap<StoreId, Called<StoreProbe>> {
+        let probe = |store: &Store| {
+            let (id, client) = (store.id, self.store(store));
+            let request = ProbeRequest { cluster_id: self.cluster_id(), node_id: id.0, ..request };
+            async move { (id, call(async { client?.probe(request).await }).await) }
+        };
+        let probes: Vec<_> = topology.live_stores().map(probe).collect();
+        join_all(probes).await.into_iter().collect()
+    }
+
+    /// Probes all scheduler members concurrently, in detail.
+    pub(super) async fn probe_members(
+        &self,
+        topology: &Topology,
+    ) -> BTreeMap<u64, Called<NodeSecurity>> {
+        let probes = topology.members.iter().map(async |member| {
+            let (cluster_id, node_id) = (self.cluster_id(), member.id);
+            let request = ProbeRequest { cluster_id, node_id, is_detailed: true };
+            match self.is_local(member) {
+                true => (node_id, Ok(node_security(self.pd.security(), &request))),
+                false => (node_id, call(async { self.member(member)?.probe(request).await }).await),
+            }
+        });
+        join_all(probes).await.into_iter().collect()
+    }
+
+    /// Fetches the state of GC from the leader's HTTP API, as `tinykv gc status` does.
+    pub(super) async fn gc_state(
+        &self,
+        topology: &Topology,
+        now_ms: u64,
+    ) -> Result<GcState, String> {
+        let leader = topology.leader.as_ref().ok_or("the scheduler has no leader")?;
+        let address =
+            if self.is_local(leader) { &self.own_address } else { &leader.client_address };
+        let fetch = async {
+            let channel = self.channel(address).map_err(|status| dial::reason(&status))?;
+            let mut request = http::Request::new(Body::empty());
+            *request.uri_mut() = http::Uri::from_static("/pd/api/v1/gc/safepoint");
+            let response = channel.oneshot(request).await.map_err(|e| dial::innermost(&e))?;
+            let is_success = response.status().is_success();
+            let body = response.into_body().collect().await.map_err(|e| dial::reason(&e))?;
+            let body = body.to_bytes();
+            match serde_json::from_slice(&body) {
+                Ok(json) if is_success => Ok(GcState::parse(&json, now_ms)),
+                Ok(serde_json::Value::String(message)) => Err(message),
+                _ => Err(String::from_utf8_lossy(&body).trim().to_owned()),
+            }
+        };
+        let fetched = tokio::time::timeout(CALL_TIMEOUT, fetch).await;
+        fetched.unwrap_or_else(|_| Err(format!("the scheduler leader {NO_RESPONSE}")))
+    }
+
+    pub(super) fn store(&self, store: &Store) -> Result<StoreMonitorClient<Channel>, Status> {
+        Ok(StoreMonitorClient::new(self.channel(&store.address)?))
+    }
+
+    pub(super) fn member(&self, member: &Member) -> Result<ConsoleClient<Channel>, Status> {
+        let client = ConsoleClient::new(self.channel(&member.client_address)?);
+        Ok(client.max_decoding_message_size(MESSAGE_BYTES_MAX))
+    }
+
+    /// Closes the connections to addresses that are no longer part of the cluster.
+    pub(super) fn close_unused(&self, topology: &Topology) {
+        self.channels().retain(|address, _| {
+            *address == self.own_address
+                || topology.live_stores().any(|store| store.address == *address)
+                || topology.members.iter().any(|member| member.client_address == *address)
+        });
+    }
+
+    fn channel(&self, address: &str) -> Result<Channel, Status> {
+        let mut channels = self.channels();
+        if let Some(channel) = channels.get(address) {
+            return Ok(channel.clone());
+        }
+        let dialer = dial::Dialer::to(address, DIAL_TIMEOUT, self.pd.security());
+        let channel =
+            dialer.map_err(|error| Status::unavailable(error.to_string()))?.connect_lazy();
+        channels.insert(address.to_owned(), channel.clone());
+        Ok(channel)
+    }
+
+    fn channels(&self) -> MutexGuard<'_, HashMap<String, Channel>> {
+        self.channels.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Awaits an RPC for at most [`CALL_TIMEOUT`].
+pub(super) async fn call<T>(rpc: impl Future<Output = Result<Response<T>, Status>>) -> Called<T> {
+    match tokio::time::timeout(CALL_TIMEOUT, rpc).await {
+        Ok(Ok(response)) => Ok(response.into_inner()),
+        Ok(Err(status)) if status.code() == Code::Unimplemented => Err(Failure::TooOld),
+        Ok(Err(status)) => Err(Failure::Failed(dial::reason(&status))),
+        Err(_) => Err(Failure::Failed(NO_RESPONSE.to_owned())),
+    }
+}
+
+fn cluster_state(scheduler: &Scheduler) -> ClusterState {
+    let key_mode = scheduler.key_mode().ok().and_then(|mode| mode.value);
+    ClusterState { api_mode: scheduler.api_mode(), key_mode }
+}

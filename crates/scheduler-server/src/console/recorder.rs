@@ -1,0 +1,282 @@
+//! Records the history, the heatmap and the events, whether or not a page is open.
+//!
+//! Every member probes the stores itself, so its history continues without a quorum. Only the
+//! leader sees region traffic and events. Each member copies these from all other members, so they
+//! survive both a leader change and a rolling restart.
+//!
+//! The work does not grow with the number of idle regions.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use health::format::count;
+use proto::internal::{
+    ConsoleEvent, ProbeRequest, SyncCursor, SyncRequest, SyncResponse,
+    console_event::{Severity, Topic},
+};
+use runtime::{Clock, Rng};
+use scheduler::{Events, StoreFilter};
+use tokio::time::sleep;
+use types::RegionId;
+
+use super::{
+    describe,
+    heatmap::{self, Columns},
+    history::History,
+    nodes::{Failure, Nodes, call},
+    service::BATCH_REGIONS,
+    timeline::Timeline,
+};
+use crate::monitoring::store_states::StoreWatcher;
+
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The delays before the first samples, which are short so that a new cluster soon has a chart.
+const FIRST_SAMPLE_DELAYS_S: [u64; 4] = [1, 1, 1, 2];
+
+/// Busy regions report their traffic at this interval.
+const COLUMN_INTERVAL: Duration = Duration::from_secs(10);
+const FIRST_COLUMN_DELAY: Duration = Duration::from_secs(2);
+
+/// How often the leader collects events, and how often a member copies from the others.
+const EVENT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A missing leader or member becomes an event after this many intervals. An ordinary election
+/// takes less.
+const MISSED_INTERVALS_MIN: u32 = 3;
+
+/// The limits of one `Sync` response, which keep the response near 1 MiB.
+const SYNC_EVENTS_MAX: usize = 500;
+const SYNC_COLUMNS_MAX: usize = 32;
+
+/// What this member has recorded. Clones share the records.
+#[derive(Clone, Debug)]
+pub(super) struct Recorder {
+    records: Arc<Mutex<Records>>,
+    clock: Arc<dyn Clock>,
+    /// Identifies this process. It is never 0.
+    start_nonce: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Records {
+    pub(super) history: History,
+    pub(super) columns: Columns,
+    pub(super) timeline: Timeline,
+    /// The number of events that this member created.
+    created: u64,
+    /// The time of the last event that this member created.
+    last_created_ms: u64,
+}
+
+impl Recorder {
+    pub(super) fn new(clock: Arc<dyn Clock>) -> Recorder {
+        let start_nonce = Rng::from_entropy().range(1..=u64::MAX / 2);
+        Recorder { records: Arc::default(), clock, start_nonce }
+    }
+
+    pub(super) fn records(&self) -> MutexGuard<'_, Records> {
+        self.records.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the records after `cursor`, for another member.
+    pub(super) fn sync(&self, cursor: SyncCursor) -> SyncResponse {
+        let (records, start_nonce) = (self.records(), self.start_nonce);
+        let (mut cursor, samples) = match cursor.start_nonce == start_nonce {
+            true => (cursor, Vec::new()),
+            false => (
+                SyncCursor { start_nonce, ..SyncCursor::default() },
+                records.history.samples().copied().collect(),
+            ),
+        };
+        let events = records.timeline.after(&mut cursor.event_sequence, SYNC_EVENTS_MAX);
+        let columns = records.columns.after(&mut cursor.column_sequence, SYNC_COLUMNS_MAX);
+        SyncResponse { cursor: Some(cursor), events, columns, samples }
+    }
+
+    /// Records until the future is dropped or the scheduler fails.
+    pub(super) async fn run(&self, nodes: &Nodes) {
+        tokio::join!(
+            self.sample_stores(nodes),
+            self.sample_regions(nodes),
+            self.collect_events(nodes),
+            self.copy_from_members(nodes),
+        );
+    }
+
+    async fn sample_stores(&self, nodes: &Nodes) {
+        let mut delays = FIRST_SAMPLE_DELAYS_S.into_iter().map(Duration::from_secs);
+        let mut probe_time = Duration::ZERO;
+        loop {
+            sleep(delays.next().unwrap_or(SAMPLE_INTERVAL).saturating_sub(probe_time)).await;
+            let Some(topology) = nodes.topology() else { return };
+            nodes.close_unused(&topology);
+            let (at_ms, start) = (self.clock.wall_ms(), self.clock.monotonic());
+            let probes = nodes.probe_stores(&topology, ProbeRequest::default()).await;
+            let probes = probes.into_iter().map(|(store, probe)| (store, probe.ok())).collect();
+            self.records().history.record(at_ms, probes, topology.regions);
+            probe_time = self.clock.monotonic().saturating_sub(start);
+        }
+    }
+
+    async fn sample_regions(&self, nodes: &Nodes) {
+        let scheduler = nodes.pd.scheduler();
+        sleep(FIRST_COLUMN_DELAY).await;
+        loop {
+            if scheduler.check_leader().is_ok() {
+                let (mut active, mut first) = (Vec::new(), RegionId(0));
+                while let Ok(batch) =
+                    scheduler.inspect(|member| member.state().active_regions(first, BATCH_REGIONS))
+                    && let Some((last, _)) = batch.last()
+                {
+                    let next = last.region.id.0.checked_add(1);
+                    let ranges =
+                        batch.iter().map(|(info, rate)| (info.region.range.clone(), *rate));
+                    active.extend(ranges);
+                    let Some(next) = next else { break };
+                    first = RegionId(next);
+                    tokio::task::yield_now().await;
+                }
+                let at_ms = self.clock.wall_ms();
+                let column = match active.len() <= BATCH_REGIONS {
+                    true => Ok(heatmap::column(at_ms, &active)),
+                    false => {
+                        tokio::task::spawn_blocking(move || heatmap::column(at_ms, &active)).await
+                    }
+                };
+                if let Ok(column) = column {
+                    self.records().columns.insert(column, at_ms);
+                }
+            }
+            sleep(COLUMN_INTERVAL).await;
+        }
+    }
+
+    /// Collects the core's events, and watches the leadership and the stores' liveness.
+    async fn collect_events(&self, nodes: &Nodes) {
+        let scheduler = nodes.pd.scheduler();
+        let (id, mut leadership) = (scheduler.member_id(), scheduler.leadership());
+        // The watcher exists while this member is the leader.
+        let mut watcher: Option<StoreWatcher> = None;
+        let (mut previous, mut leaderless) = (self.clock.monotonic(), 0);
+        loop {
+            let current = *leadership.borrow_and_update();
+            if current.is_serving && watcher.is_none() {
+                let message = format!("scheduler {id} became the leader");
+                self.add(previous, describe::new(Topic::Scheduler, Severity::Neutral, message));
+            }
+            watcher = current.is_serving.then(|| watcher.unwrap_or_default());
+            leaderless = if current.leader.is_some() { 0 } else { leaderless + 1 };
+            if leaderless == MISSED_INTERVALS_MIN + 1 {
+                let message = format!("scheduler {id} has no leader");
+                self.add_now(describe::new(Topic::Scheduler, Severity::Critical, message));
+            }
+            self.add_core_events(nodes, scheduler.take_events(), previous);
+            previous = self.clock.monotonic();
+            if let Some(watcher) = &mut watcher {
+                self.watch_stores(nodes, watcher);
+            }
+            if let Ok(Ok(())) = tokio::time::timeout(EVENT_INTERVAL, leadership.changed()).await {
+                previous = self.clock.monotonic();
+            }
+        }
+    }
+
+    /// Adds events that happened after the monotonic time `since`.
+    fn add_core_events(&self, nodes: &Nodes, Events { events, dropped }: Events, since: Duration) {
+        if events.is_empty() {
+            return;
+        }
+        let Some(keys) = nodes.key_format() else { return };
+        for (at, event) in events {
+            self.add(at.max(since), describe::event(&event, &keys));
+        }
+        if 0 < dropped {
+            let omitted = count(usize::try_from(dropped).unwrap_or(usize::MAX), "more event");
+            let message = format!("{omitted} in the same second not recorded");
+            self.add_now(describe::new(Topic::Region, Severity::Neutral, message));
+        }
+    }
+
+    fn watch_stores(&self, nodes: &Nodes, watcher: &mut StoreWatcher) {
+        let read = nodes.pd.scheduler().inspect(|member| {
+            let stores = member.state().all_stores(StoreFilter::All).map(|stores| stores.value);
+            let config = member.state().schedule_config().clone();
+            member.is_serving().then(|| (stores.unwrap_or_default(), config))
+        });
+        let Ok(Some((stores, config))) = read else { return };
+        let changes = watcher.poll(&stores, &config, self.clock.monotonic());
+        let events = changes.into_iter().filter_map(|(id, change)| describe::liveness(id, change));
+        events.for_each(|event| self.add_now(event));
+    }
+
+    /// Copies the other members' records. The leader also records which members do not respond.
+    async fn copy_from_members(&self, nodes: &Nodes) {
+        // The cursor of each member, and the number of consecutive failed calls.
+        let mut peers = BTreeMap::<u64, (SyncCursor, u32)>::new();
+        let mut reported_missing = BTreeSet::new();
+        loop {
+            sleep(EVENT_INTERVAL).await;
+            let Ok((members, _)) = nodes.pd.members() else { return };
+            peers.retain(|id, _| members.iter().any(|member| member.id == *id));
+            let mut calls = Vec::new();
+            for member in members.iter().filter(|member| !nodes.is_local(member)) {
+                let cursor = peers.get(&member.id).map(|(cursor, _)| *cursor);
+                let request = SyncRequest { cluster_id: nodes.cluster_id(), cursor };
+                let response = call(async move { nodes.member(member)?.sync(request).await });
+                calls.push(async move { (member.id, response.await) });
+            }
+            for (id, response) in join_all(calls).await {
+                let (cursor, failures) = peers.entry(id).or_default();
+                let is_failed = matches!(response, Err(Failure::Failed(_)));
+                *failures = if is_failed { failures.saturating_add(1) } else { 0 };
+                if let Ok(response) = response {
+                    *cursor = self.merge(response);
+                }
+                let is_leader = nodes.pd.scheduler().check_leader().is_ok();
+                let (severity, change) = match *failures {
+                    0 if reported_missing.remove(&id) => (Severity::Good, "is reachable again"),
+                    MISSED_INTERVALS_MIN.. if is_leader && reported_missing.insert(id) => {
+                        (Severity::Warning, "is unreachable")
+                    }
+                    _ => continue,
+                };
+                let message = format!("scheduler {id} {change}");
+                self.add_now(describe::new(Topic::Scheduler, severity, message));
+            }
+        }
+    }
+
+    /// Adds another member's records, and returns the cursor for the next request.
+    fn merge(&self, response: SyncResponse) -> SyncCursor {
+        let SyncResponse { cursor, events, columns, samples } = response;
+        let (mut records, now_ms) = (self.records(), self.clock.wall_ms());
+        events.into_iter().for_each(|event| records.timeline.insert(event));
+        columns.into_iter().for_each(|column| records.columns.insert(column, now_ms));
+        records.history.backfill(samples);
+        cursor.unwrap_or_default()
+    }
+
+    fn add_now(&self, event: ConsoleEvent) {
+        self.add(self.clock.monotonic(), event);
+    }
+
+    /// Adds an event that happened at the monotonic time `at`.
+    fn add(&self, at: Duration, event: ConsoleEvent) {
+        let wall = self.clock.wall().saturating_sub(self.clock.monotonic().saturating_sub(at));
+        let mut records = self.records();
+        records.created += 1;
+        let at_ms = u64::try_from(wall.as_millis()).unwrap_or(u64::MAX);
+        let id = self.start_nonce + records.created;
+        // Two conversions of the same time can differ by a millisecond, which must not reorder
+        // events.
+        let is_rounding = |last_ms: &u64| (at_ms..=at_ms + 1).contains(last_ms);
+        let at_ms = Some(records.last_created_ms).filter(is_rounding).unwrap_or(at_ms);
+        records.last_created_ms = at_ms;
+        records.timeline.insert(ConsoleEvent { at_ms, id, ..event });
+    }
+}

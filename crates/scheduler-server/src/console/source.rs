@@ -1,0 +1,217 @@
+//! Implements the dashboard's [`Source`] on top of the caches and the records.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use client::KeyLayout;
+use config::Config;
+use dashboard::model::{self, Metric, Problem, Severity, Source, Topic};
+use proto::internal::{ConsoleEvent, TrafficSample, console_event};
+use runtime::Clock;
+use scheduler::Scheduler;
+use types::{ApiMode, Bytes, KeyMode, StoreId, typed};
+
+use super::{
+    cache::Cache,
+    recorder::Recorder,
+    view::{View, problem},
+};
+use crate::service::pd::PdService;
+
+/// The data behind one member's dashboard.
+pub(super) struct ClusterSource {
+    pub(super) config: Arc<Config>,
+    pub(super) pd: PdService,
+    pub(super) clock: Arc<dyn Clock>,
+    pub(super) recorder: Recorder,
+    pub(super) view: Arc<Cache<View>>,
+    pub(super) transactions: Cache<model::Transactions>,
+    pub(super) heatmaps: Vec<(Metric, Cache<model::Heatmap>)>,
+}
+
+fn not_ready() -> Problem {
+    problem(
+        "this scheduler has not collected the cluster's state yet",
+        "wait a few seconds; if the scheduler is overloaded or stopping, use another scheduler",
+    )
+}
+
+impl ClusterSource {
+    async fn view(&self) -> model::Result<Arc<View>> {
+        self.view.get().await.ok_or_else(not_ready)
+    }
+}
+
+#[async_trait]
+impl Source for ClusterSource {
+    async fn summary(&self) -> model::Summary {
+        let (problems, notes, totals) = match self.view().await {
+            Ok(view) => (view.problems.clone(), view.notes.clone(), view.totals),
+            Err(problem) => (vec![problem], Vec::new(), None),
+        };
+        let api_mode = self.pd.scheduler().api_mode();
+        model::Summary {
+            now_ms: self.clock.wall_ms(),
+            cluster_id: self.pd.cluster_id().0,
+            served_by: self.pd.member().client_address.clone(),
+            api_mode: api_mode.name().to_owned(),
+            has_keyspaces: api_mode == ApiMode::V2,
+            problems,
+            notes,
+            totals,
+        }
+    }
+
+    async fn history(&self) -> Vec<model::Sample> {
+        self.recorder.records().history.samples().map(sample).collect()
+    }
+
+    async fn nodes(&self) -> model::Result<model::Nodes> {
+        let mut nodes = self.view().await?.nodes.clone();
+        let records = self.recorder.records();
+        for store in &mut nodes.stores {
+            let is_responding = store.severity != Severity::Critical;
+            if let Some(load) = records.history.load(StoreId(store.id)).filter(|_| is_responding) {
+                (store.requests, store.fsync_p99_ms) = (Some(load.requests), load.fsync_p99_ms);
+            }
+        }
+        Ok(nodes)
+    }
+
+    async fn regions(&self) -> model::Result<Arc<model::Regions>> {
+        Ok(Arc::clone(&self.view().await?.regions))
+    }
+
+    async fn encode_key(&self, key: &str, keyspace: &str) -> model::Result<Vec<Bytes>> {
+        let key = typed::bytes::key(key).map_err(|reason| {
+            let remedy = r"write other bytes as `\xNN`, or the whole key as `0x` and hex digits";
+            problem(format!("invalid key: {reason}"), remedy)
+        })?;
+        let layouts =
+            self.pd.scheduler().inspect(|member| layouts(member.state(), keyspace.trim()));
+        let layouts = layouts.map_err(|_| not_ready())??;
+        let encode =
+            |layout: &KeyLayout| layout.region_key(&layout.request_key(key.clone().into()));
+        Ok(layouts.iter().map(encode).collect())
+    }
+
+    async fn heatmap(&self, metric: Metric) -> model::Result<model::Heatmap> {
+        let (_, cache) =
+            self.heatmaps.iter().find(|(of, _)| *of == metric).ok_or_else(not_ready)?;
+        cache.get().await.as_deref().cloned().ok_or_else(not_ready)
+    }
+
+    async fn transactions(&self) -> model::Result<model::Transactions> {
+        self.transactions.get().await.as_deref().cloned().ok_or_else(not_ready)
+    }
+
+    async fn operators(&self) -> model::Result<Vec<model::Operator>> {
+        self.view().await?.operators.clone()
+    }
+
+    async fn events(&self) -> Vec<model::Event> {
+        self.recorder.records().timeline.newest_first().into_iter().map(event).collect()
+    }
+
+    async fn settings(&self) -> Vec<model::Setting> {
+        let described = self.config.describe().into_iter().map(|setting| model::Setting {
+            name: setting.name,
+            value: setting.value,
+            origin: setting.origin,
+            is_default: setting.is_default,
+            description: setting.description,
+        });
+        let mut settings: Vec<model::Setting> = described.collect();
+        let _ =
+            self.pd.scheduler().inspect(|member| override_settings(member.state(), &mut settings));
+        settings
+    }
+}
+
+/// Returns the layouts in which the cluster may hold a key of `keyspace`.
+fn layouts(scheduler: &Scheduler, keyspace: &str) -> model::Result<Vec<KeyLayout>> {
+    let key_mode = scheduler.key_mode().ok().and_then(|mode| mode.value);
+    match (scheduler.api_mode(), key_mode) {
+        (ApiMode::V2, _) => {
+            let by_id =
+                |error| keyspace.parse().map_or(Err(error), |id| scheduler.keyspace_by_id(id));
+            let found = match keyspace {
+                "" => scheduler.keyspace_by_id(client::key_mode::DEFAULT_KEYSPACE),
+                name => scheduler.keyspace(name).or_else(by_id),
+            };
+            let found = found.map_err(|_| {
+                let remedy = "enter the name or ID of a keyspace, or nothing for DEFAULT";
+                problem(format!("no keyspace is named {keyspace}"), remedy)
+            })?;
+            let layout = |mode| KeyLayout::in_keyspace(mode, found.value.id);
+            Ok([KeyMode::Raw, KeyMode::Txn].map(layout).into())
+        }
+        (mode, _) if !keyspace.is_empty() => {
+            Err(problem(format!("API mode {mode} has no keyspaces"), "leave the keyspace empty"))
+        }
+        (ApiMode::V1Ttl, _) | (_, Some(KeyMode::Raw)) => Ok(vec![KeyLayout::RawV1]),
+        (_, Some(KeyMode::Txn)) => Ok(vec![KeyLayout::TxnV1]),
+        (_, None) => Ok(vec![KeyLayout::RawV1, KeyLayout::TxnV1]),
+    }
+}
+
+/// Replaces the configured values that the cluster's replicated state overrides.
+fn override_settings(scheduler: &Scheduler, settings: &mut [model::Setting]) {
+    for setting in settings {
+        let differing = |value: String| Some(value).filter(|value| *value != setting.value);
+        let (value, origin) = match setting.name.split_once('.') {
+            Some(("storage", "api")) => {
+                (differing(scheduler.api_mode().name().to_owned()), "chosen by the first store")
+            }
+            Some(("replication", "max-replicas")) => (
+                scheduler
+                    .cluster_config()
+                    .ok()
+                    .and_then(|config| differing(config.value.max_peer_count.to_string())),
+                "stored in the cluster, at its creation or over the HTTP API",
+            ),
+            Some(("schedule" | "replication", key)) => {
+                (scheduler.settings().get(key).cloned(), "changed over the HTTP API")
+            }
+            _ => continue,
+        };
+        if let Some(value) = value {
+            (setting.value, setting.origin, setting.is_default) = (value, origin.to_owned(), false);
+        }
+    }
+}
+
+fn sample(sample: &TrafficSample) -> model::Sample {
+    model::Sample {
+        at_ms: sample.at_ms,
+        reads: sample.reads,
+        writes: sample.writes,
+        read_p50_ms: sample.read_p50_ms,
+        read_p99_ms: sample.read_p99_ms,
+        write_p50_ms: sample.write_p50_ms,
+        write_p99_ms: sample.write_p99_ms,
+        region_errors: sample.region_errors,
+        other_errors: sample.other_errors,
+        regions: sample.regions,
+    }
+}
+
+fn event(event: &ConsoleEvent) -> model::Event {
+    model::Event {
+        at_ms: event.at_ms,
+        topic: match event.topic() {
+            console_event::Topic::Operator => Topic::Operator,
+            console_event::Topic::Region => Topic::Region,
+            console_event::Topic::Store => Topic::Store,
+            console_event::Topic::Scheduler => Topic::Scheduler,
+        },
+        severity: match event.severity() {
+            console_event::Severity::Good => Severity::Good,
+            console_event::Severity::Neutral => Severity::Neutral,
+            console_event::Severity::Warning => Severity::Warning,
+            console_event::Severity::Critical => Severity::Critical,
+        },
+        message: event.message.clone(),
+        region: Some(event.region_id).filter(|id| *id != 0),
+    }
+}

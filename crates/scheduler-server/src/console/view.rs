@@ -1,0 +1,363 @@
+//! Evaluates the [`Facts`] with the `health` crate, and converts the result for the pages.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use client::{
+    FeatureLevels, MemberInfo, RegionInfo, StoreInfo, StoreLevel, StoreState, StoreStats, wire,
+};
+use dashboard::model::{self, Problem, Severity};
+use health::{
+    ClusterSnapshot, Finding, Health, NEARLY_EMPTY_BYTES, StoreCondition, certificates::Reports,
+    gc::GcState,
+};
+use proto::internal::{LeaderReport, NodeSecurity, ReportedRegion, ReportedStore};
+use tls::{Kind, Report, Urgency};
+use types::{FeatureLevel, KeyMode, Peer, PeerRole, StoreId, typed::Address};
+
+use super::{
+    facts::Facts,
+    nodes::{Called, Failure},
+};
+
+/// The state of the cluster at one time, as the pages show it.
+pub(super) struct View {
+    pub(super) problems: Vec<Problem>,
+    pub(super) notes: Vec<Problem>,
+    pub(super) totals: Option<model::Totals>,
+    /// The nodes, without the stores' load.
+    pub(super) nodes: model::Nodes,
+    pub(super) regions: Arc<model::Regions>,
+    pub(super) operators: model::Result<Vec<model::Operator>>,
+}
+
+/// Creates a problem with a remedy.
+pub(super) fn problem(message: impl Into<String>, remedy: &str) -> Problem {
+    Problem { message: message.into(), remedy: Some(remedy.to_owned()) }
+}
+
+impl View {
+    /// Evaluates `facts`. The time that this takes grows with the number of regions.
+    pub(super) fn new(mut facts: Facts) -> View {
+        let (infos, mut regions): (Vec<_>, Vec<_>) =
+            std::mem::take(&mut facts.regions).into_iter().map(region).unzip();
+        let snapshot = snapshot(&facts, infos);
+        let health = Health::of(&snapshot);
+        let available = snapshot.available_stores();
+        for (region, info) in regions.iter_mut().zip(&snapshot.regions) {
+            region.is_available = health::is_available(info, &available);
+            for replica in &mut region.replicas {
+                replica.is_down |= !available.contains(&StoreId(replica.store));
+            }
+        }
+        let live = snapshot.stores.iter().filter(|(store, _)| store.state != StoreState::Tombstone);
+        let stores: Vec<u64> = live.clone().map(|(store, _)| store.id.0).collect();
+        let totals = model::Totals {
+            stores: stores.len(),
+            stores_up: available.len(),
+            schedulers: snapshot.members.len(),
+            schedulers_up: snapshot.members.len() - snapshot.unreachable_members.len(),
+            regions: health.regions.count,
+            unavailable: health.regions.unavailable,
+            under_replicated: health.regions.under_replicated,
+            used_bytes: live.map(|(_, stats)| stats.used).fold(0, u64::saturating_add),
+        };
+        let nodes = nodes(&facts, &snapshot, &health);
+        let (problems, notes) = findings(&facts, &snapshot, health);
+        let (operators, totals) = (operators(&facts), facts.has_leader().then_some(totals));
+        let format_key = Box::new(move |key: &[u8]| facts.keys.boundary(key));
+        let regions = Arc::new(model::Regions { regions, stores, format_key });
+        View { problems, notes, totals, nodes, regions, operators }
+    }
+}
+
+impl Facts {
+    fn has_leader(&self) -> bool {
+        !matches!(self.report, Err(Failure::Failed(_)))
+    }
+
+    fn reported(&self, store: StoreId) -> Option<&ReportedStore> {
+        self.report.as_ref().ok()?.stores.iter().find(|reported| reported.id == store.0)
+    }
+
+    fn store_security(&self, store: StoreId) -> Option<&NodeSecurity> {
+        self.stores.get(&store)?.as_ref().ok()?.security.as_ref()
+    }
+
+    fn member_security(&self, member: u64) -> Option<&NodeSecurity> {
+        self.members.get(&member)?.as_ref().ok()
+    }
+}
+
+/// Converts a region for the health evaluation and for the pages.
+fn region(reported: ReportedRegion) -> (RegionInfo, model::Region) {
+    let info = RegionInfo {
+        region: wire::region(reported.region.unwrap_or_default()),
+        leader: Some(StoreId(reported.leader_store_id)).filter(|store| !store.is_none()),
+        down: reported.down_peers.iter().map(wire::peer).collect(),
+        pending: reported.pending_peers.iter().map(wire::peer).collect(),
+    };
+    let replica = |peer: &Peer| model::Replica {
+        id: peer.id.0,
+        store: peer.store_id.0,
+        is_learner: peer.role == PeerRole::Learner,
+        is_pending: info.pending.iter().any(|pending| pending.id == peer.id),
+        is_down: info.down.iter().any(|down| down.id == peer.id),
+    };
+    let region = model::Region {
+        id: info.region.id.0,
+        start: info.region.range.start.clone(),
+        end: info.region.range.end.clone(),
+        version: info.region.epoch.version,
+        conf_version: info.region.epoch.conf_ver,
+        leader: info.leader.map(|store| store.0),
+        replicas: info.region.peers.iter().map(replica).collect(),
+        is_available: false,
+        size_bytes: reported.size_bytes,
+        keys: reported.keys,
+        read_bytes: reported.read_bytes,
+        written_bytes: reported.written_bytes,
+    };
+    (info, region)
+}
+
+fn snapshot(facts: &Facts, regions: Vec<RegionInfo>) -> ClusterSnapshot {
+    let Facts { topology, .. } = facts;
+    let report = facts.report.as_ref().ok();
+    let leader = topology.leader.as_ref().filter(|_| facts.has_leader()).map(|leader| leader.id);
+    let members = topology.members.iter().map(|member| MemberInfo {
+        name: member.name.clone(),
+        id: member.id,
+        client_urls: vec![member.client_url()],
+        is_leader: leader == Some(member.id),
+    });
+    let learners = topology.members.iter().filter(|member| member.is_learner);
+    let stores: Vec<_> = topology.stores.iter().map(|meta| store(facts, meta)).collect();
+    let infos: Vec<StoreInfo> = stores.iter().map(|(info, _)| info.clone()).collect();
+    let mut unreachable_stores = unreachable(&facts.stores);
+    unreachable_stores.extend(health::replaced_stores(&infos));
+    let blocker = |id| Some((id, facts.reported(id)?.decommission_blocker.clone()?));
+    let has_txn_data = topology.state.key_mode == Some(KeyMode::Txn)
+        || facts.stores.values().flatten().any(|probe| probe.has_txn_data);
+    let (plaintext_ports, tls) = security(facts);
+    ClusterSnapshot {
+        cluster_id: facts.cluster_id,
+        state: topology.state,
+        members: members.collect(),
+        learners: learners.map(|member| member.id).collect(),
+        unreachable_members: unreachable(&facts.members),
+        tso_available: report.is_none_or(|report| report.is_tso_available),
+        now_ms: facts.now_ms,
+        replicas: topology.replicas,
+        levels: report.map(|report| levels(topology.level, report)),
+        has_much_txn_data: has_txn_data
+            && facts.gc.as_ref().is_ok_and(GcState::has_no_collector)
+            && stores.iter().any(|(_, stats)| NEARLY_EMPTY_BYTES < stats.used),
+        stores,
+        binaries: topology.stores.iter().map(|store| (store.id, store.git_hash.clone())).collect(),
+        unreachable_stores,
+        removal_blockers: topology.stores.iter().filter_map(|store| blocker(store.id)).collect(),
+        plaintext_ports,
+        regions,
+        max_store_down_time: report
+            .map(|report| Duration::from_millis(report.max_store_down_time_ms)),
+        gc: facts.gc.clone(),
+        tls,
+    }
+}
+
+fn store(facts: &Facts, meta: &scheduler::Store) -> (StoreInfo, StoreStats) {
+    let reported = facts.reported(meta.id).cloned().unwrap_or_default();
+    let probe = facts.stores.get(&meta.id).and_then(|probe| probe.as_ref().ok());
+    let heartbeat_ms = reported.heartbeat_age_ms.map(|age| facts.now_ms.saturating_sub(age));
+    let info = StoreInfo {
+        id: meta.id,
+        address: meta.address.clone(),
+        status_address: meta.status_address.clone(),
+        version: meta.version.clone(),
+        state: match meta.state {
+            scheduler::StoreState::Up => StoreState::Up,
+            scheduler::StoreState::Offline => StoreState::Offline,
+            scheduler::StoreState::Tombstone => StoreState::Tombstone,
+        },
+        last_heartbeat_ms: heartbeat_ms.unwrap_or(0),
+        labels: meta.labels.iter().cloned().collect(),
+    };
+    let stats = StoreStats {
+        capacity: reported.capacity_bytes,
+        available: reported.available_bytes,
+        used: reported.used_bytes,
+        memory_total: probe.map_or(0, |probe| probe.memory_limit_bytes),
+        memory_used: probe.map_or(0, |probe| probe.memory_used_bytes),
+        is_busy: reported.is_busy,
+    };
+    (info, stats)
+}
+
+fn unreachable<Id: Copy + Ord, T>(probes: &BTreeMap<Id, Called<T>>) -> BTreeMap<Id, String> {
+    let reason = |(id, probe): (&Id, &Called<T>)| match probe {
+        Err(Failure::Failed(reason)) => Some((*id, reason.clone())),
+        Ok(_) | Err(Failure::TooOld) => None,
+    };
+    probes.iter().filter_map(reason).collect()
+}
+
+fn levels(cluster: FeatureLevel, report: &LeaderReport) -> FeatureLevels {
+    let stores = report.stores.iter().map(|store| StoreLevel {
+        id: StoreId(store.id),
+        address: String::new(),
+        knows: FeatureLevel(store.supported_level),
+    });
+    FeatureLevels { cluster, newest: FeatureLevel(report.newest_level), stores: stores.collect() }
+}
+
+/// Returns the non-loopback addresses that accept plaintext, and the nodes' TLS reports.
+fn security(facts: &Facts) -> (Vec<String>, Reports) {
+    let stores = facts.topology.stores.iter().map(|store| {
+        (format!("store {}", store.id), &store.address, facts.store_security(store.id))
+    });
+    let members = facts.topology.members.iter().map(|member| {
+        let name = format!("scheduler {}", member.id);
+        (name, &member.client_address, facts.member_security(member.id))
+    });
+    let (mut plaintext_ports, mut reports) = (Vec::new(), Reports::default());
+    for (name, address, security) in stores.chain(members) {
+        let is_remote = address.parse::<Address>().is_ok_and(|address| !address.is_loopback());
+        if is_remote && security.is_some_and(|security| security.accepts_plaintext) {
+            plaintext_ports.push(address.clone());
+        }
+        reports.nodes.extend(tls_report(security).map(|report| (name, report)));
+    }
+    plaintext_ports.sort_unstable();
+    (plaintext_ports, reports)
+}
+
+fn tls_report(security: Option<&NodeSecurity>) -> Option<Report> {
+    let text = &security?.tls_report;
+    (!text.is_empty()).then(|| Report::decode(text))
+}
+
+/// Returns the problems and the notes.
+fn findings(
+    facts: &Facts,
+    snapshot: &ClusterSnapshot,
+    health: Health,
+) -> (Vec<Problem>, Vec<Problem>) {
+    let convert = |findings: Vec<Finding>| -> Vec<Problem> {
+        let convert = |Finding { message, remedy, .. }| Problem { message, remedy };
+        findings.into_iter().map(convert).collect()
+    };
+    if !facts.has_leader() {
+        let message = "without a scheduler leader, the regions and their leaders may be outdated, \
+                       and sizes and heartbeats are unknown";
+        let note = Problem { message: message.to_owned(), remedy: None };
+        return (convert(health::node_problems(snapshot)), vec![note]);
+    }
+    if facts.topology.regions.is_none() {
+        let mut problems = convert(health::node_problems(snapshot));
+        let remedy = "start a store with this scheduler in `scheduler.endpoints`";
+        problems.push(problem("no store has joined the cluster", remedy));
+        return (problems, Vec::new());
+    }
+    let mut notes = convert(health.notes);
+    let old_stores = facts.stores.iter().filter(|(_, probe)| **probe == Err(Failure::TooOld));
+    notes.extend(old_stores.map(|(id, _)| {
+        let message = format!("store {id} runs an older release, so the charts omit its requests");
+        problem(message, "upgrade the store")
+    }));
+    notes.extend(match &facts.report {
+        Ok(report) if report.is_recording => None,
+        Ok(_) => Some(problem(
+            "the scheduler leader records no events and no heatmap",
+            "set `http.dashboard = true` on every scheduler",
+        )),
+        Err(_) => Some(old_leader("sizes, heartbeats, events and the heatmap")),
+    });
+    (convert(health.problems), notes)
+}
+
+fn old_leader(missing: &str) -> Problem {
+    let message = format!("the scheduler leader runs an older release, so {missing} are unknown");
+    problem(message, "upgrade the leader, or move the leadership with `tinykv scheduler transfer`")
+}
+
+fn nodes(facts: &Facts, snapshot: &ClusterSnapshot, health: &Health) -> model::Nodes {
+    let stores = snapshot.stores.iter().zip(&health.stores).map(|((info, stats), health)| {
+        let (state, severity) = match health.condition {
+            StoreCondition::Up => ("up", Severity::Good),
+            StoreCondition::Busy => ("busy", Severity::Warning),
+            StoreCondition::Unreachable => ("unreachable", Severity::Critical),
+            StoreCondition::Disconnected => ("disconnected", Severity::Critical),
+            StoreCondition::Down => ("down", Severity::Critical),
+            StoreCondition::Decommissioning => ("decommissioning", Severity::Warning),
+            StoreCondition::Tombstone => ("tombstone", Severity::Neutral),
+        };
+        let binary = snapshot.binaries.get(&info.id).filter(|binary| !binary.is_empty());
+        model::Store {
+            id: info.id.0,
+            address: info.address.clone(),
+            state: state.to_owned(),
+            severity,
+            labels: info.labels.clone().into_iter().collect(),
+            version: binary.unwrap_or(&info.version).clone(),
+            replicas: health.replicas,
+            leaders: health.leaders,
+            used_bytes: stats.used,
+            available_bytes: stats.available,
+            capacity_bytes: stats.capacity,
+            memory_used_bytes: stats.memory_used,
+            memory_total_bytes: stats.memory_total,
+            heartbeat_ms: Some(info.last_heartbeat_ms).filter(|at_ms| 0 < *at_ms),
+            certificate: certificate(facts.store_security(info.id), facts.now_ms),
+            ..model::Store::default()
+        }
+    });
+    let schedulers = facts.topology.members.iter().zip(&snapshot.members).map(|(member, info)| {
+        let (state, severity) = if snapshot.unreachable_members.contains_key(&member.id) {
+            ("unreachable", Severity::Critical)
+        } else if info.is_leader {
+            ("leader", Severity::Good)
+        } else if member.is_learner {
+            ("learner", Severity::Neutral)
+        } else {
+            ("follower", if facts.has_leader() { Severity::Good } else { Severity::Warning })
+        };
+        model::Scheduler {
+            id: member.id,
+            name: member.name.clone(),
+            address: member.client_address.clone(),
+            state: state.to_owned(),
+            severity,
+            certificate: certificate(facts.member_security(member.id), facts.now_ms),
+        }
+    });
+    model::Nodes { stores: stores.collect(), schedulers: schedulers.collect() }
+}
+
+/// Returns the expiry of a node's own certificate.
+fn certificate(security: Option<&NodeSecurity>, now_ms: u64) -> Option<model::Certificate> {
+    let own = tls_report(security)?.certificates.into_iter().find(|own| own.kind == Kind::Node)?;
+    let severity = match own.urgency(Duration::from_millis(now_ms)) {
+        Urgency::None => Severity::Good,
+        Urgency::Soon => Severity::Warning,
+        _ => Severity::Critical,
+    };
+    Some(model::Certificate { expires_ms: own.not_after.as_secs().saturating_mul(1000), severity })
+}
+
+fn operators(facts: &Facts) -> model::Result<Vec<model::Operator>> {
+    let report = facts.report.as_ref().map_err(|failure| match failure {
+        Failure::TooOld => old_leader("the operators"),
+        Failure::Failed(_) => problem(
+            "cannot list the operators: the scheduler has no leader",
+            "start a majority of the scheduler members",
+        ),
+    })?;
+    let operators = report.operators.iter().map(|operator| model::Operator {
+        region: operator.region_id,
+        name: operator.name.clone(),
+        created_ms: facts.now_ms.saturating_sub(operator.age_ms),
+        steps: operator.steps.clone(),
+        finished_steps: usize::try_from(operator.finished_steps).unwrap_or(usize::MAX),
+    });
+    Ok(operators.collect())
+}

@@ -1,0 +1,196 @@
+//! The `tinykv.internal.StoreMonitor` service, from which the dashboard gets a store's counters,
+//! locks and lock waits.
+//!
+//! The service reads only local state. It sends no Raft message, so hibernated regions stay
+//! hibernated.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use engine::{ColumnFamily, Snapshot};
+use proto::internal::{
+    ListTransactionsRequest, LockHolder, LockWait, ProbeRequest, StoreProbe, StoreTransactions,
+    store_monitor_server::StoreMonitor,
+};
+use rpc::{admission::memory_quota::resident_bytes, monitoring::health::node_security};
+use runtime::Rng;
+use storage::{Error, Storage};
+use tls::Security;
+use tonic::{Request, Response, Status};
+use txn::{Lock, LockKind};
+use types::{ApiMode, ApiVersion, Bytes, KeyRange, RequestContext, key};
+
+use crate::kv::{KvService, errors, reads::ReadBudget};
+
+/// The limits of one lock scan. Decoding 20,000 locks takes about 10 ms.
+const SCANNED_LOCKS_MAX: u64 = 20_000;
+const PAGE_LOCKS: usize = 256;
+const SCAN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The time limit for finding transactional data, which must not make a probe time out.
+const TXN_DATA_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// The number of transactions and of lock waits in a response.
+const HOLDERS_MAX: usize = 100;
+const WAITS_MAX: usize = 200;
+
+/// Keys are cut to this length. The dashboard shows less than that.
+const KEY_BYTES_MAX: usize = 256;
+
+/// An estimated cost that makes a read start in the read pool.
+const LONG_READ_STEPS: usize = usize::MAX;
+
+/// A store's monitoring service.
+#[derive(Clone, Debug)]
+pub(crate) struct MonitorService {
+    kv: KvService,
+    security: Security,
+    memory_limit_bytes: u64,
+    start_nonce: u64,
+    started_at: Duration,
+}
+
+impl MonitorService {
+    pub(crate) fn new(kv: KvService, security: Security, memory_limit_bytes: u64) -> Self {
+        let (start_nonce, started_at) = (Rng::from_entropy().u64(), kv.latency().now());
+        MonitorService { kv, security, memory_limit_bytes, start_nonce, started_at }
+    }
+
+    fn check_cluster(&self, cluster_id: u64) -> Result<(), Status> {
+        match self.kv.storage().ident().cluster_id {
+            own if own.0 == cluster_id => Ok(()),
+            own => Err(Status::failed_precondition(format!("belongs to cluster {own}"))),
+        }
+    }
+
+    /// Returns whether the store holds a committed transactional key, or false if the search fails.
+    async fn has_txn_data(&self) -> bool {
+        let storage = self.kv.storage().clone();
+        let search = self.kv.reads().run(LONG_READ_STEPS, TXN_DATA_TIMEOUT, move |_| {
+            inspect(&storage, |snapshot| {
+                Ok(snapshot.iter(ColumnFamily::Write, &KeyRange::all())?.seek_to_first()?)
+            })
+        });
+        matches!(tokio::time::timeout(TXN_DATA_TIMEOUT, search).await, Ok(Ok((true, _))))
+    }
+}
+
+impl StoreMonitor for MonitorService {
+    async fn probe(&self, request: Request<ProbeRequest>) -> Result<Response<StoreProbe>, Status> {
+        let ProbeRequest { cluster_id, node_id, is_detailed } = *request.get_ref();
+        self.check_cluster(cluster_id)?;
+        let (storage, latency) = (self.kv.storage(), self.kv.latency());
+        let ident = *storage.ident();
+        if ident.store_id.0 != node_id {
+            let message = format!("store {} now uses this address", ident.store_id);
+            return Err(Status::failed_precondition(message));
+        }
+        let has_txn_data = is_detailed && ident.api == ApiMode::V2 && self.has_txn_data().await;
+        let (totals, uptime) = (latency.totals(), latency.now().saturating_sub(self.started_at));
+        Ok(Response::new(StoreProbe {
+            start_nonce: self.start_nonce,
+            uptime_ms: u64::try_from(uptime.as_millis()).unwrap_or(u64::MAX),
+            read_buckets: totals.reads.into(),
+            write_buckets: totals.writes.into(),
+            fsync_buckets: storage.statistics().sync_micros.buckets.into(),
+            region_errors: totals.region_errors,
+            other_errors: totals.other_errors,
+            memory_used_bytes: is_detailed.then(resident_bytes).flatten().unwrap_or(0),
+            memory_limit_bytes: self.memory_limit_bytes,
+            security: Some(node_security(&self.security, request.get_ref())),
+            has_txn_data,
+        }))
+    }
+
+    async fn list_transactions(
+        &self,
+        request: Request<ListTransactionsRequest>,
+    ) -> Result<Response<StoreTransactions>, Status> {
+        self.check_cluster(request.get_ref().cluster_id)?;
+        let storage = self.kv.storage().clone();
+        let scan = move |budget: &ReadBudget<'_>| scan_locks(&storage, budget);
+        let scanned = self.kv.reads().run(LONG_READ_STEPS, SCAN_TIMEOUT, scan).await;
+        let (found, _) = scanned.map_err(|error| Status::unavailable(errors::text(&error)))?;
+        let edges = self.kv.detector().map(|detector| detector.edges()).unwrap_or_default();
+        let waits = edges.iter().take(WAITS_MAX).map(|edge| LockWait {
+            waiter_ts: edge.start_ts.0,
+            holder_ts: edge.wait_for_ts.0,
+            key: shorten(&edge.key),
+        });
+        Ok(Response::new(StoreTransactions { waits: waits.collect(), ..found }))
+    }
+}
+
+/// Runs `read` on the transactional records of all keyspaces.
+fn inspect<T>(
+    storage: &Storage,
+    read: impl FnOnce(&dyn Snapshot) -> Result<T, txn::Error>,
+) -> Result<T, Error> {
+    let is_v2 = storage.ident().api == ApiMode::V2;
+    let api_version = if is_v2 { ApiVersion::V2 } else { ApiVersion::V1 };
+    storage.txn_inspect_local(&RequestContext { api_version, ..RequestContext::default() }, read)
+}
+
+/// Finds the oldest transactions with locks in the regions that this store leads. The locks of
+/// other regions are skipped, because their leaders report them.
+fn scan_locks(storage: &Storage, budget: &ReadBudget<'_>) -> Result<StoreTransactions, Error> {
+    let views = storage.raft().views();
+    let (mut holders, mut scanned_locks) = (BTreeMap::new(), 0);
+    let mut next = Some(Bytes::new());
+    while let Some(start) = next.take_if(|_| scanned_locks < SCANNED_LOCKS_MAX) {
+        budget.check(0)?;
+        let range = KeyRange { start, end: Bytes::new() };
+        let locks;
+        (locks, next) =
+            inspect(storage, |snapshot| txn::find_locks(snapshot, &range, |_| true, PAGE_LOCKS))?;
+        scanned_locks += locks.len() as u64;
+        for (key, lock) in &locks {
+            if views.at(&key::encode(key)).is_some_and(|view| view.is_leader()) {
+                add_lock(&mut holders, key, lock);
+            }
+        }
+    }
+    let holders = holders.into_values().collect();
+    Ok(StoreTransactions { holders, waits: Vec::new(), scanned_locks, is_complete: next.is_none() })
+}
+
+/// Adds a lock to its transaction, and keeps only the oldest transactions.
+fn add_lock(holders: &mut BTreeMap<u64, LockHolder>, key: &[u8], lock: &Lock) {
+    let holder = holders.entry(lock.start_ts.0).or_insert_with(|| LockHolder {
+        start_ts: lock.start_ts.0,
+        primary: shorten(&lock.primary),
+        first_key: shorten(key),
+        ..LockHolder::default()
+    });
+    holder.locks += 1;
+    holder.ttl_ms = holder.ttl_ms.max(lock.ttl);
+    holder.has_prewrite |= lock.kind != LockKind::Pessimistic;
+    if HOLDERS_MAX < holders.len() {
+        holders.pop_last();
+    }
+}
+
+fn shorten(key: &[u8]) -> Bytes {
+    Bytes::copy_from_slice(&key[..key.len().min(KEY_BYTES_MAX)])
+}
+
+#[cfg(test)]
+mod tests {
+    use types::TimeStamp;
+
+    use super::*;
+
+    #[test]
+    fn only_the_oldest_transactions_are_kept() {
+        let mut holders = BTreeMap::new();
+        for (key, kind, ttl) in [(b"a", LockKind::Pessimistic, 9), (b"b", LockKind::Put, 3)] {
+            for start_ts in (1..=3 * HOLDERS_MAX as u64).rev() {
+                let lock = Lock::new(kind, vec![0; 4096], TimeStamp(start_ts), ttl);
+                add_lock(&mut holders, key, &lock);
+            }
+        }
+        assert!(holders.keys().copied().eq(1..=HOLDERS_MAX as u64));
+        let LockHolder { ttl_ms, primary, first_key, locks, has_prewrite, .. } = &holders[&1];
+        assert_eq!((*ttl_ms, *locks, *has_prewrite), (9, 2, true));
+        assert_eq!((primary.len(), &first_key[..]), (KEY_BYTES_MAX, &b"a"[..]));
+    }
+}
