@@ -447,9 +447,9 @@ pub const HTTP_SCAN_PAIRS_MAX: usize = 10_000;
 /// The size of keys and values at which a page of an HTTP scan ends.
 pub const HTTP_SCAN_BYTES: usize = 4 * MIB;
 
-/// The maximum number of pairs that an HTTP scan reads from the stores at once. Their size is not
-/// known in advance, and can reach 127 MiB.
-pub const HTTP_SCAN_BATCH_MAX: usize = 16;
+/// The maximum number of values that one scheduler's HTTP API reads from the stores at once. Their
+/// size is not known in advance, and can reach 127 MiB. One scan reads at most half as many.
+pub const HTTP_VALUES_IN_FLIGHT_MAX: usize = 16;
 
 /// The maximum number of comparisons in an HTTP transaction, and of operations in each branch. The
 /// value is etcd's default `max-txn-ops`.

@@ -1,14 +1,114 @@
-//! The JSON API for keys and values.
+//! The JSON API for keys and values, which `openapi.json` describes.
+//!
+//! Every scheduler member serves the API itself, as an ordinary client of the cluster. The stores
+//! therefore see the node's certificate, and the handlers must enforce the caller's role and key
+//! prefix before they send anything.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `handlers.rs` | one handler per operation |
+//! | `request.rs` | the options, the key in the path and the caller's permissions |
+//! | `body.rs` | the JSON request bodies |
+//! | `encoding.rs` | keys and values in JSON |
+//! | `admission.rs` | the limits on memory and concurrency |
+//! | `cluster.rs` | the client, the choice of the key mode, and retries |
+//! | `scan.rs` | one page of a scan |
+//! | `txn.rs` | conditional transactions |
+//! | `latches.rs` | the queue of the transactions that share a key |
+//! | `error.rs` | the HTTP status of each error |
+
+mod admission;
+mod body;
+mod cluster;
+mod encoding;
+mod error;
+mod handlers;
+mod latches;
+mod request;
+mod scan;
+mod txn;
 
 use std::sync::Arc;
 
-use axum::Router;
+use axum::{
+    Router,
+    extract::Request,
+    middleware,
+    response::Response,
+    routing::{any, get, post},
+};
 use config::Config;
-use rpc::process::Process;
+use http::{HeaderValue, StatusCode, header};
+use rpc::{
+    net::web_guard::{self, Problem},
+    process::Process,
+};
+use types::Code;
 
 use crate::service::pd::PdService;
+use admission::Admission;
+use cluster::Cluster;
+
+const OPENAPI: &str = include_str!("openapi.json");
+
+/// The state that all requests share.
+#[derive(Debug)]
+struct Api {
+    admission: Admission,
+    cluster: Cluster,
+}
 
 /// Builds the routes of the API.
-pub(crate) fn router(_config: &Arc<Config>, _pd: &PdService, _process: &Process) -> Router {
+pub(crate) fn router(config: &Arc<Config>, pd: &PdService, process: &Process) -> Router {
+    let routes = if config.http.data_api {
+        let cluster = Cluster::new(config, pd, process);
+        routes().with_state(Arc::new(Api { admission: Admission::new(), cluster }))
+    } else {
+        Router::new().route("/api/v1/{*unknown}", any(disabled))
+    };
+    let routes = web_guard::protect(routes, config, &pd.member().client_address);
+    routes.route_layer(middleware::map_response(restrict_browsers))
+}
+
+fn routes() -> Router<Arc<Api>> {
+    let openapi = async || ([(header::CONTENT_TYPE, "application/json")], OPENAPI);
     Router::new()
+        .route("/api/v1/kv/{*key}", get(handlers::get).put(handlers::put).delete(handlers::delete))
+        .route("/api/v1/scan", post(handlers::scan))
+        .route("/api/v1/cas", post(handlers::cas))
+        .route("/api/v1/txn", post(handlers::txn))
+        .route("/api/v1/openapi.json", get(openapi))
+        .method_not_allowed_fallback(wrong_method)
+        .route("/api/v1/{*unknown}", any(unknown_route))
+}
+
+/// Stops a browser from caching a response, and from running a stored value as a page.
+async fn restrict_browsers(mut response: Response) -> Response {
+    let policy = HeaderValue::from_static("default-src 'none'; frame-ancestors 'none'; sandbox");
+    response.headers_mut().insert(header::CONTENT_SECURITY_POLICY, policy);
+    response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    response
+}
+
+async fn disabled() -> Problem {
+    Problem::new(StatusCode::NOT_FOUND, Code::Unsupported, "the JSON API is disabled")
+        .with_cause("Only `tinykv dev` serves the JSON API by default.")
+        .with_remedy("restart the scheduler with --config http.data-api=true")
+}
+
+async fn wrong_method(request: Request) -> Problem {
+    let detail = format!("this route does not support {}", request.method());
+    Problem::new(StatusCode::METHOD_NOT_ALLOWED, Code::InvalidRequest, detail)
+        .with_remedy("use a method that the Allow header lists")
+}
+
+async fn unknown_route(request: Request) -> Problem {
+    let path = request.uri().path();
+    if path.trim_end_matches('/') == "/api/v1/kv" {
+        return error::invalid("the path has no key")
+            .with_remedy("use /api/v1/kv/KEY, or list keys with POST /api/v1/scan");
+    }
+    let detail = format!("unknown route {}", types::key::display(path.as_bytes()));
+    Problem::new(StatusCode::NOT_FOUND, Code::InvalidRequest, detail)
+        .with_remedy("GET /api/v1/openapi.json lists the routes")
 }

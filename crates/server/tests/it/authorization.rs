@@ -4,6 +4,7 @@
 //! change.
 
 mod cluster_state;
+mod data_api;
 mod rig;
 mod transactions;
 
@@ -90,8 +91,8 @@ async fn call(channel: &mut Channel, path: &str) -> Outcome {
 }
 
 /// Sends an HTTP request, given as `METHOD /path`, and returns its outcome.
-async fn request(security: &Security, port: &str, request_line: &str) -> Outcome {
-    let Ok(response) = send(security, port, request_line, "?", TIMEOUT).await else {
+async fn request(security: &Security, port: &str, request_line: &str, body: &str) -> Outcome {
+    let Ok(response) = send(security, port, request_line, body, TIMEOUT).await else {
         return Outcome::NoConnection;
     };
     match response.status {
@@ -137,10 +138,10 @@ const STORE_SERVICES: [&str; 8] = [
 ];
 
 /// A value that matches no existing ID or name.
-const UNKNOWN_ID: &str = "987654";
+pub(crate) const UNKNOWN_ID: &str = "987654";
 
 /// Extracts the HTTP methods and paths from the `.route(...)` calls in a source file.
-fn routes(source: &str) -> Vec<(&'static str, String)> {
+pub(crate) fn routes(source: &str) -> Vec<(&'static str, String)> {
     let mut routes = Vec::new();
     for route in source.split(".route(").skip(1) {
         // Ignore any code after the last call in a chain.
@@ -181,10 +182,36 @@ fn all_routes() -> [Vec<(&'static str, String)>; 2] {
     [scheduler, store]
 }
 
+/// Returns a request line and a body for each row of the documented roles of the JSON API and the
+/// dashboard, with the required role as an index into [`ROLES`].
+fn web_requests() -> Vec<(String, &'static str, usize)> {
+    let manual = include_str!("../../../../docs/reference/authorization.md");
+    let table = manual.split_once("| Request | Role |\n|---|---|\n").unwrap().1;
+    let row = |row: &str| {
+        let [_, line, rest] = row.split('`').collect::<Vec<_>>()[..] else { panic!("{row}") };
+        let (condition, role) = rest.trim_end_matches('|').split_once('|').unwrap();
+        let body = match condition.trim() {
+            "" => "?",
+            "without writes" => r#"{"success": [{"get": {"key": "a"}}]}"#,
+            "with a write in either branch" => r#"{"failure": [{"delete": {"key": "a"}}]}"#,
+            other => panic!("unknown condition {other}"),
+        };
+        let needed = ROLES.iter().position(|known| *known == role.trim()).unwrap();
+        (line.replace("{key}", UNKNOWN_ID), body, needed)
+    };
+    let requests: Vec<_> =
+        table.lines().take_while(|line| line.starts_with('|')).map(row).collect();
+    for (method, path) in routes(include_str!("../../../scheduler-server/src/data_api/mod.rs")) {
+        let served = format!("{method} {path}");
+        assert!(requests.iter().any(|(line, ..)| *line == served), "{served} has no role");
+    }
+    requests
+}
+
 #[tokio::test]
 async fn every_endpoint_requires_its_documented_role() {
     let (trusted_ca, foreign_ca) = (TestCa::new(), TestCa::new());
-    let server = with_roles(&trusted_ca, "", |_| {}).await;
+    let server = with_roles(&trusted_ca, "", |config| config.http.data_api = true).await;
     let ca = trusted_ca.dir().join("ca.pem");
     let foreign =
         CertificateFiles { ca: ca.clone(), ..foreign_ca.issue("peer", Purpose::Client, today()) };
@@ -201,6 +228,11 @@ async fn every_endpoint_requires_its_documented_role() {
             "expired",
             with(trusted_ca.issue("late", Purpose::Client, expired)),
             Err(Outcome::NoConnection),
+        ),
+        (
+            "unlisted",
+            with(trusted_ca.issue("stranger", Purpose::Client, today())),
+            Err(Outcome::RoleMissing),
         ),
     ];
     for (rank, role) in ROLES.into_iter().enumerate() {
@@ -234,12 +266,16 @@ async fn every_endpoint_requires_its_documented_role() {
                 assert_eq!(call(channel, &path).await, expected(*needed), "{caller}: {path}");
             }
         }
+        for (line, body, needed) in web_requests() {
+            let outcome = request(&security, &scheduler, &line, body).await;
+            assert_eq!(outcome, expected(needed), "{caller}: {line} {body}");
+        }
         for (port, routes) in [(&scheduler, &scheduler_routes), (&status, &store_routes)] {
             for (method, path) in routes {
                 let request_line = format!("{method} {path}");
                 let expected = expected(needed_over_http(method));
                 assert_eq!(
-                    request(&security, port, &request_line).await,
+                    request(&security, port, &request_line, "?").await,
                     expected,
                     "{caller}: {request_line}"
                 );

@@ -9,6 +9,7 @@ mod authorization;
 mod common;
 mod connections;
 mod coprocessor;
+mod data_api;
 mod encrypted;
 mod forward;
 mod gc_state;

@@ -1,1 +1,78 @@
-//! Tests.
+//! Uses the JSON API of `tinykv dev` with curl, as the example and the manual do.
+#![cfg(all(feature = "cli", target_os = "linux"))]
+
+use std::path::Path;
+
+use crate::processes::{EPHEMERAL_PORTS, Running, TINYKV, command, output};
+
+const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/http_api.sh");
+
+/// Starts `tinykv dev` with its default settings. Returns the process and the scheduler's address.
+fn dev(dir: &Path) -> (Running, String) {
+    let args: Vec<&str> = ["dev", "--memory"].into_iter().chain(EPHEMERAL_PORTS).collect();
+    let (process, ready) = Running::start(TINYKV, dir, &args);
+    (process, ready["scheduler"].as_str().unwrap().to_owned())
+}
+
+/// Runs `sh` with `args`, with `tinykv` on the `PATH`. Returns the standard output.
+fn shell(dir: &Path, scheduler: &str, args: &[&str]) -> String {
+    let bin_dir = Path::new(TINYKV).parent().unwrap().display();
+    let output = command("sh", dir)
+        .args(args)
+        .env("PATH", format!("{bin_dir}:{}", std::env::var("PATH").unwrap_or_default()))
+        .env("TINYKV_ENDPOINTS", scheduler)
+        .env("no_proxy", "*")
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{args:?}: {output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+#[test]
+fn example_writes_the_keys_that_the_command_line_shows() {
+    let dir = tempfile::tempdir().unwrap();
+    let (process, scheduler) = dev(dir.path());
+    let printed = shell(dir.path(), &scheduler, &[EXAMPLE, &format!("http://{scheduler}")]);
+    let responses: Vec<&str> = printed.lines().filter(|line| !line.starts_with('#')).collect();
+    assert_eq!(
+        responses,
+        [
+            "100",
+            r#"{"previous":null,"swapped":true}"#,
+            r#"{"previous":"0","swapped":false}"#,
+            r#"{"results":[{"put":{}},{"put":{}}],"succeeded":true}"#,
+            r#"{"results":[{"get":{"key":"accounts/ada","value":"70"}}],"succeeded":false}"#,
+            r#"{"cursor":"YWNjb3VudHMvYWRh","pairs":[{"key":"accounts/ada","value":"70"}]}"#,
+            r#"{"cursor":null,"pairs":[{"key":"accounts/grace","value":"30"}]}"#,
+            r#"{"cursor":null,"pairs":[{"key":"/wA=","value":"AP8="}]}"#,
+            "404",
+        ]
+    );
+    let (code, value, _) = output(TINYKV, dir.path(), &["-e", &scheduler, "get", "accounts/grace"]);
+    assert_eq!((code, &value[..]), (0, "30\n"));
+    process.stop();
+}
+
+#[test]
+fn manual_transcripts_match_actual_output() {
+    let page = include_str!("../../../../docs/clients/http.md");
+    let dir = tempfile::tempdir().unwrap();
+    let (_process, scheduler) = dev(dir.path());
+    let blocks = page.split("```console").skip(1).map(|rest| rest.split("```").next().unwrap());
+    let exchanges: Vec<&str> = blocks.flat_map(|block| block.split("\n$ ").skip(1)).collect();
+    assert!(8 < exchanges.len(), "too few commands were found");
+    for exchange in exchanges {
+        // A command continues on indented lines.
+        let mut lines = exchange.lines();
+        let mut typed = lines.next().unwrap().to_owned();
+        let (continued, expected): (Vec<&str>, Vec<&str>) =
+            lines.partition(|line| line.starts_with(' '));
+        typed.extend(continued);
+        let typed = typed.replace("localhost:2379", &scheduler);
+        assert_eq!(
+            shell(dir.path(), &scheduler, &["-c", &typed]).trim_end(),
+            expected.join("\n"),
+            "{typed}"
+        );
+    }
+}

@@ -1,0 +1,272 @@
+//! Bounds the number of requests and the memory of their bodies and responses.
+//!
+//! Only a request that holds no memory yet waits for memory, so requests cannot deadlock on the
+//! quota. Any other request that does not fit is rejected before it has any effect.
+
+use std::{sync::Arc, time::Duration};
+
+use axum::{body::Body, extract::Request};
+use futures_util::StreamExt as _;
+use http::{StatusCode, header};
+use hyper::body::Body as _;
+use rpc::net::web_guard::Problem;
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit},
+    time::{Instant, timeout, timeout_at},
+};
+use types::{Bytes, Code, limits};
+
+use super::error::{self, Result};
+
+/// The limits that all requests share.
+#[derive(Debug)]
+pub(super) struct Admission {
+    requests: Arc<Semaphore>,
+    executing: Semaphore,
+    memory: Arc<Semaphore>,
+}
+
+/// An admitted request. Dropping the ticket frees the request's slot and the memory of its body.
+#[derive(Debug)]
+pub(super) struct Ticket {
+    _slot: OwnedSemaphorePermit,
+    memory: Reservation,
+}
+
+/// A share of the memory quota, which is released on drop.
+#[derive(Debug)]
+pub(super) struct Reservation {
+    quota: Arc<Semaphore>,
+    bytes: usize,
+    permit: Option<OwnedSemaphorePermit>,
+}
+
+impl Admission {
+    pub(super) fn new() -> Admission {
+        Admission {
+            requests: Arc::new(Semaphore::new(limits::HTTP_REQUESTS_MAX)),
+            executing: Semaphore::new(limits::HTTP_EXECUTING_MAX),
+            memory: Arc::new(Semaphore::new(limits::HTTP_MEMORY_BYTES_MAX)),
+        }
+    }
+
+    pub(super) fn admit(&self) -> Result<Ticket> {
+        match Arc::clone(&self.requests).try_acquire_owned() {
+            Ok(slot) => Ok(Ticket { _slot: slot, memory: self.reservation() }),
+            Err(_) => Err(error::busy("too many requests are in flight")),
+        }
+    }
+
+    /// Waits until the request may use the cluster.
+    pub(super) async fn wait_for_turn(&self, deadline: Instant) -> Result<SemaphorePermit<'_>> {
+        let permit = timeout_at(deadline, self.executing.acquire()).await.ok().and_then(Result::ok);
+        permit.ok_or_else(|| error::busy("timed out while waiting for earlier requests"))
+    }
+
+    /// Returns an empty reservation.
+    pub(super) fn reservation(&self) -> Reservation {
+        Reservation { quota: Arc::clone(&self.memory), bytes: 0, permit: None }
+    }
+}
+
+impl Ticket {
+    /// Reads the body of `request`. Waits up to `max_wait` for memory. Fails with `too_large` if the
+    /// body exceeds `limit` bytes.
+    pub(super) async fn read_body(
+        &mut self,
+        request: Request,
+        max_wait: Duration,
+        limit: usize,
+        too_large: fn() -> Problem,
+    ) -> Result<Bytes> {
+        // The body is held twice: as received, and decoded or in a request to a store.
+        let announced = usize::try_from(request.body().size_hint().lower()).ok();
+        let mut body = match announced.filter(|length| *length <= limit) {
+            Some(length) => self
+                .memory
+                .wait_for(2 * length, max_wait)
+                .await
+                .map(|()| Vec::with_capacity(length)),
+            None => Err(too_large()),
+        };
+        if body.is_err() && request.headers().contains_key(header::EXPECT) {
+            return body.map(Bytes::from);
+        }
+        let mut chunks = request.into_body().into_data_stream();
+        // A rejected body is read and discarded, up to a limit. Otherwise a client that is still
+        // sending would see a connection reset instead of the response.
+        let mut received = 0;
+        while received <= 2 * limits::HTTP_BODY_BYTES_MAX {
+            let chunk = match timeout(limits::HTTP_BODY_STALL_MAX, chunks.next()).await {
+                Ok(Some(Ok(chunk))) => chunk,
+                Ok(None) => break,
+                Ok(Some(Err(error))) => {
+                    return body.and(Err(error::invalid(format!("cannot read the body: {error}"))));
+                }
+                Err(_) => return body.and(Err(stalled())),
+            };
+            received += chunk.len();
+            body = body.and_then(|mut body| {
+                if limit < received {
+                    return Err(too_large());
+                }
+                self.memory.grow((2 * received).saturating_sub(self.memory.bytes))?;
+                body.extend_from_slice(&chunk);
+                Ok(body)
+            });
+            if body.is_err() {
+                self.memory.clear();
+            }
+        }
+        body.map(Bytes::from)
+    }
+}
+
+impl Reservation {
+    /// Reserves `bytes` more, or fails immediately.
+    pub(super) fn grow(&mut self, bytes: usize) -> Result<()> {
+        let missing = self.missing(bytes);
+        if 0 < missing {
+            let more = Arc::clone(&self.quota).try_acquire_many_owned(missing);
+            let more = more.map_err(|_| out_of_memory())?;
+            match &mut self.permit {
+                Some(permit) => permit.merge(more),
+                None => self.permit = Some(more),
+            }
+        }
+        self.bytes += bytes;
+        Ok(())
+    }
+
+    /// Replaces this reservation with one of `bytes`, and waits up to `max_wait` for them.
+    async fn wait_for(&mut self, bytes: usize, max_wait: Duration) -> Result<()> {
+        self.clear();
+        let missing = self.missing(bytes);
+        if 0 < missing {
+            let permit = timeout(max_wait, Arc::clone(&self.quota).acquire_many_owned(missing));
+            self.permit = Some(permit.await.ok().and_then(Result::ok).ok_or_else(out_of_memory)?);
+        }
+        self.bytes = bytes;
+        Ok(())
+    }
+
+    /// Returns the permits that `bytes` more would need. A reservation never needs more than half of
+    /// the quota, so every request succeeds on an idle server, together with its response.
+    fn missing(&self, bytes: usize) -> u32 {
+        let charged = (self.bytes + bytes).saturating_sub(limits::HTTP_MEMORY_BYTES_FREE);
+        let held = self.permit.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
+        let missing = charged.min(limits::HTTP_MEMORY_BYTES_MAX / 2) - held;
+        u32::try_from(missing).expect("the quota should be below 4 GiB")
+    }
+
+    /// Returns the total size that has been reserved.
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    fn clear(&mut self) {
+        (self.bytes, self.permit) = (0, None);
+    }
+
+    /// Returns a response body that holds this reservation until `content` has been sent.
+    pub(super) fn into_body(self, content: Bytes) -> Body {
+        struct Reserved {
+            content: Bytes,
+            _memory: Reservation,
+        }
+
+        impl AsRef<[u8]> for Reserved {
+            fn as_ref(&self) -> &[u8] {
+                &self.content
+            }
+        }
+
+        Bytes::from_owner(Reserved { content, _memory: self }).into()
+    }
+}
+
+fn out_of_memory() -> Problem {
+    error::busy("large requests and responses have used up the memory")
+}
+
+fn stalled() -> Problem {
+    let detail = format!("the body stalled for {:?}", limits::HTTP_BODY_STALL_MAX);
+    Problem::new(StatusCode::REQUEST_TIMEOUT, Code::Timeout, detail)
+        .with_cause("The client stopped sending in the middle of the request.")
+        .with_remedy("retry, and check that Content-Length matches the body")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use axum::response::IntoResponse as _;
+    use futures_util::stream;
+
+    use super::*;
+    use crate::data_api::encoding::value_too_large;
+
+    fn status<T>(result: Result<T>) -> u16 {
+        result.map_or_else(|problem| problem.into_response().status().as_u16(), |_| 200)
+    }
+
+    #[test]
+    fn large_responses_hold_the_quota_but_do_not_starve_small_ones() {
+        let admission = Admission::new();
+        let mut responses = Vec::from([(); 2].map(|()| {
+            let mut memory = admission.reservation();
+            memory.grow(limits::HTTP_MEMORY_BYTES_MAX).unwrap();
+            memory.into_body("response".into())
+        }));
+        let mut memory = admission.reservation();
+        assert_eq!(status(memory.grow(limits::HTTP_MEMORY_BYTES_FREE)), 200);
+        assert_eq!(status(memory.grow(1)), 503);
+        responses.pop();
+        assert_eq!(status(memory.grow(1)), 200);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn excess_requests_wait_and_then_fail() {
+        let admission = Admission::new();
+        let mut tickets: Vec<_> =
+            (0..limits::HTTP_REQUESTS_MAX).map(|_| admission.admit().unwrap()).collect();
+        assert_eq!(status(admission.admit()), 503);
+        tickets.pop();
+        assert_eq!(status(admission.admit()), 200);
+
+        let deadline = Instant::now() + limits::HTTP_TIMEOUT_MAX;
+        let mut turns = Vec::new();
+        for _ in 0..limits::HTTP_EXECUTING_MAX {
+            turns.push(admission.wait_for_turn(deadline).await.unwrap());
+        }
+        assert_eq!(status(admission.wait_for_turn(deadline).await), 503);
+        assert!(deadline <= Instant::now());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn endless_and_stalled_bodies_are_rejected() {
+        let mut ticket = Admission::new().admit().unwrap();
+        let chunk = Bytes::from(vec![0; 1 << 20]);
+        let endless = Body::from_stream(stream::repeat(chunk).map(Ok::<_, io::Error>));
+        let read =
+            ticket.read_body(Request::new(endless), Duration::ZERO, 3 << 20, value_too_large).await;
+        assert_eq!(status(read), 413);
+        let stalled = Body::from_stream(stream::pending::<io::Result<Bytes>>());
+        let read = ticket.read_body(Request::new(stalled), Duration::ZERO, 1, value_too_large);
+        assert_eq!(status(read.await), 408);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn large_body_waits_for_memory() {
+        let admission = Admission::new();
+        let others = Arc::clone(&admission.memory);
+        let others = others.acquire_many_owned(limits::HTTP_MEMORY_BYTES_MAX as u32).await;
+        let upload = async || {
+            let (mut ticket, request) = (admission.admit()?, Request::new(vec![0; 1 << 20].into()));
+            ticket.read_body(request, limits::HTTP_TIMEOUT_MAX, 1 << 20, value_too_large).await
+        };
+        assert_eq!(status(upload().await), 503);
+        let (read, ()) = tokio::join!(biased; upload(), async { drop(others) });
+        assert_eq!(status(read), 200);
+    }
+}

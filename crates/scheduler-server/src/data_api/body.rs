@@ -1,0 +1,252 @@
+//! The JSON request bodies, and their conversion to operations on bytes.
+//!
+//! Parsing is strict, because an ignored misspelling could turn a conditional write into an
+//! unconditional one. `Content-Type` is ignored, because curl labels every body as form data.
+
+use std::{fmt, marker::PhantomData, time::Duration};
+
+use client::Direction;
+use serde::{
+    Deserialize, Deserializer,
+    de::{self, DeserializeOwned, value::MapAccessDeserializer},
+};
+use types::{Bytes, KeyRange, key, limits};
+
+use super::{
+    encoding::Encoding,
+    error::{self, Result},
+    scan::Scan,
+    txn::{Comparison, Op, Relation, Txn},
+};
+
+/// The page size of a scan without a `limit`.
+const SCAN_LIMIT_DEFAULT: f64 = 100.0;
+
+/// A compare-and-swap. `None` stands for a key that does not exist.
+#[derive(Debug)]
+pub(super) struct Cas {
+    pub(super) key: Bytes,
+    pub(super) expected: Option<Bytes>,
+    pub(super) value: Option<Bytes>,
+    pub(super) ttl: Option<Duration>,
+    pub(super) encoding: Encoding,
+}
+
+/// Parses the body of a scan. An empty body scans all keys.
+pub(super) fn scan(body: &[u8]) -> Result<Scan> {
+    let ScanBody { prefix, start, end, limit, reverse, keys_only, cursor, encoding } =
+        parse(if body.is_empty() { b"{}" } else { body })?;
+    let limit = count("limit", limit, limits::HTTP_SCAN_PAIRS_MAX)?;
+    let prefix = encoding.bound("prefix", prefix)?;
+    let range = KeyRange::new(encoding.bound("start", start)?, encoding.bound("end", end)?);
+    Ok(Scan {
+        range: range.intersect(&KeyRange::new(prefix.clone(), key::prefix_end(&prefix))),
+        after: cursor.map(|cursor| Encoding::Base64.bound("cursor", cursor)).transpose()?,
+        limit,
+        direction: if reverse { Direction::Reverse } else { Direction::Forward },
+        keys_only,
+        encoding,
+    })
+}
+
+pub(super) fn cas(body: &[u8]) -> Result<Cas> {
+    let CasBody { key, expected, value, ttl, encoding } = parse(body)?;
+    let ttl = ttl.map(|ttl| count("ttl", ttl, u32::MAX as usize)).transpose()?;
+    Ok(Cas {
+        key: encoding.key(key)?,
+        expected: encoding.optional_value(expected)?,
+        value: encoding.optional_value(value)?,
+        ttl: ttl.map(|seconds| Duration::from_secs(seconds as u64)),
+        encoding,
+    })
+}
+
+pub(super) fn txn(body: &[u8]) -> Result<Txn> {
+    let TxnBody { compare, success, failure, encoding } = parse(body)?;
+    let comparison = |Object(ComparisonBody { key, op, value })| {
+        let (key, value) = (encoding.key(key)?, encoding.optional_value(value)?);
+        Ok(Comparison { key, relation: op, value })
+    };
+    let op = |Object(op)| match op {
+        OpBody { get: Some(Object(get)), put: None, delete: None } => {
+            Ok(Op::Get(encoding.key(get.key)?))
+        }
+        OpBody { get: None, put: Some(Object(put)), delete: None } => {
+            Ok(Op::Put(encoding.key(put.key)?, encoding.value(put.value)?))
+        }
+        OpBody { get: None, put: None, delete: Some(Object(delete)) } => {
+            Ok(Op::Delete(encoding.key(delete.key)?))
+        }
+        _ => Err(error::invalid("an operation needs exactly one of get, put and delete")),
+    };
+    Ok(Txn {
+        compare: compare.0.into_iter().map(comparison).collect::<Result<_>>()?,
+        success: success.0.into_iter().map(op).collect::<Result<_>>()?,
+        failure: failure.0.into_iter().map(op).collect::<Result<_>>()?,
+        encoding,
+    })
+}
+
+/// Converts the field `name` to a positive integer. In JSON Schema, `60.0` is an integer too.
+fn count(name: &str, number: f64, max: usize) -> Result<usize> {
+    if number.fract() == 0.0 && (1.0..=max as f64).contains(&number) {
+        return Ok(number as usize);
+    }
+    Err(error::invalid(format!("{name} must be an integer from 1 to {max}, got {number}")))
+}
+
+fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T> {
+    match serde_json::from_slice(body) {
+        Ok(Object(parsed)) => Ok(parsed),
+        Err(error) => {
+            let problem = error::invalid(format!("invalid request body: {error}"));
+            let is_option =
+                |name: &&str| error.to_string().starts_with(&format!("unknown field `{name}`"));
+            Err(match ["keyspace", "mode", "timeout_ms"].into_iter().find(is_option) {
+                Some(name) => problem.with_remedy(format!("pass {name} in the URL: ?{name}=...")),
+                None => problem,
+            })
+        }
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct ScanBody {
+    prefix: String,
+    start: String,
+    end: String,
+    limit: f64,
+    reverse: bool,
+    keys_only: bool,
+    cursor: Option<String>,
+    encoding: Encoding,
+}
+
+impl Default for ScanBody {
+    fn default() -> ScanBody {
+        let (prefix, start, end, reverse, keys_only, cursor, encoding) = Default::default();
+        let limit = SCAN_LIMIT_DEFAULT;
+        ScanBody { prefix, start, end, limit, reverse, keys_only, cursor, encoding }
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct CasBody {
+    key: String,
+    // `deserialize_with` makes a field required, so that only an explicit null means "no value".
+    #[serde(deserialize_with = "Option::deserialize")]
+    expected: Option<String>,
+    #[serde(deserialize_with = "Option::deserialize")]
+    value: Option<String>,
+    ttl: Option<f64>,
+    #[serde(default)]
+    encoding: Encoding,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct TxnBody {
+    compare: List<ComparisonBody>,
+    success: List<OpBody>,
+    failure: List<OpBody>,
+    encoding: Encoding,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ComparisonBody {
+    key: String,
+    #[serde(default)]
+    op: Relation,
+    #[serde(deserialize_with = "Option::deserialize")]
+    value: Option<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct OpBody {
+    #[serde(deserialize_with = "not_null")]
+    get: Option<Object<KeyBody>>,
+    #[serde(deserialize_with = "not_null")]
+    put: Option<Object<PairBody>>,
+    #[serde(deserialize_with = "not_null")]
+    delete: Option<Object<KeyBody>>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct KeyBody {
+    key: String,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct PairBody {
+    key: String,
+    value: String,
+}
+
+fn not_null<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    from: D,
+) -> Result<Option<T>, D::Error> {
+    T::deserialize(from).map(Some)
+}
+
+/// A struct that must be written as a JSON object. Serde alone would also accept an array.
+struct Object<T>(T);
+
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Object<T>, D::Error> {
+        struct Visitor<T>(PhantomData<T>);
+
+        impl<'de, T: Deserialize<'de>> de::Visitor<'de> for Visitor<T> {
+            type Value = T;
+
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("an object")
+            }
+
+            fn visit_map<A: de::MapAccess<'de>>(self, fields: A) -> Result<T, A::Error> {
+                T::deserialize(MapAccessDeserializer::new(fields))
+            }
+        }
+
+        from.deserialize_map(Visitor(PhantomData)).map(Object)
+    }
+}
+
+/// An array of objects. Parsing stops at the length limit, because a parsed element is several
+/// times larger than its JSON.
+struct List<T>(Vec<Object<T>>);
+
+impl<T> Default for List<T> {
+    fn default() -> List<T> {
+        List(Vec::new())
+    }
+}
+
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for List<T> {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<List<T>, D::Error> {
+        from.deserialize_seq(List::default())
+    }
+}
+
+impl<'de, T: Deserialize<'de>> de::Visitor<'de> for List<T> {
+    type Value = List<T>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "an array of at most {} objects", limits::HTTP_TXN_OPS_MAX)
+    }
+
+    fn visit_seq<A: de::SeqAccess<'de>>(mut self, mut elements: A) -> Result<List<T>, A::Error> {
+        while let Some(element) = elements.next_element()? {
+            if self.0.len() == limits::HTTP_TXN_OPS_MAX {
+                return Err(de::Error::invalid_length(self.0.len() + 1, &self));
+            }
+            self.0.push(element);
+        }
+        Ok(self)
+    }
+}

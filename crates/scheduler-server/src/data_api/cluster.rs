@@ -1,0 +1,275 @@
+//! Connects to the cluster, chooses the keys that a request addresses, and retries.
+//!
+//! A request without `mode` addresses the keys that `tinykv get` shows: the cluster's key mode in
+//! API mode v1, and raw keys in the other modes. A new v1 cluster has no key mode yet. The API then
+//! uses transactional keys, because they support every operation. The first write pins that mode,
+//! and the command line follows it.
+
+use std::{
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
+    pin::pin,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+use client::{Client, ClusterState, Kind, RawClient, TxnClient};
+use config::Config;
+use http::StatusCode;
+use rpc::{net::web_guard::Problem, process::Process};
+use runtime::Rng;
+use tls::Security;
+use tokio::{
+    sync::{OnceCell, Semaphore},
+    time::{Instant, sleep, timeout, timeout_at},
+};
+use types::{ApiMode, Bytes, Code, KeyMode, limits, typed::Address};
+
+use super::{
+    error::{self, Failure, Result},
+    latches::{Latched, Latches},
+    request::Context,
+};
+use crate::service::pd::PdService;
+
+/// The pause before another attempt while the cluster is unavailable. An election takes about
+/// twenty times as long.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+/// The initial bound of the pause after a conflict. It doubles up to [`RETRY_PAUSE`].
+const CONFLICT_PAUSE_MIN: Duration = Duration::from_millis(2);
+
+/// The time that a write gets even if its request has almost timed out. With less time, an overload
+/// would turn many writes into writes with an unknown outcome.
+const WRITE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
+
+/// A read that takes longer is waiting for a lock or a leader, and is not receiving values. It then
+/// stops counting as in flight, so that one unavailable region does not block all reads.
+const BLOCKED_AFTER: Duration = Duration::from_secs(1);
+
+/// The API's connection to the cluster. It is opened by the first request.
+#[derive(Debug)]
+pub(super) struct Cluster {
+    pd: PdService,
+    listen_addr: String,
+    security: Security,
+    client: OnceCell<Client>,
+    /// The cluster's modes, once they can no longer change.
+    state: OnceLock<ClusterState>,
+    queues: Arc<Queues>,
+}
+
+/// The queues in which attempts wait for each other.
+#[derive(Debug)]
+struct Queues {
+    latches: Latches,
+    /// One permit for each value that is being read from the stores.
+    values: Semaphore,
+}
+
+/// The keys that one attempt at a request operates on.
+#[derive(Debug)]
+pub(super) struct Target {
+    client: Client,
+    pub(super) api_mode: ApiMode,
+    pub(super) key_mode: KeyMode,
+    queues: Arc<Queues>,
+    deadline: Instant,
+    /// The shortest timeout of an operation.
+    timeout_min: Duration,
+}
+
+impl Cluster {
+    pub(super) fn new(config: &Config, pd: &PdService, process: &Process) -> Cluster {
+        Cluster {
+            pd: pd.clone(),
+            listen_addr: config.scheduler.addr.clone(),
+            security: process.access.security.clone(),
+            client: OnceCell::new(),
+            state: OnceLock::new(),
+            queues: Arc::new(Queues {
+                latches: Latches::default(),
+                values: Semaphore::new(limits::HTTP_VALUES_IN_FLIGHT_MAX),
+            }),
+        }
+    }
+
+    /// Runs `attempt` until it succeeds, fails for good, or `deadline` passes. An attempt is
+    /// repeated only after an error that proves that it had no effect.
+    pub(super) async fn run<T, F: Future<Output = Result<T, Failure>>>(
+        &self,
+        context: &Context,
+        deadline: Instant,
+        attempt: impl Fn(Target) -> F,
+    ) -> Result<T> {
+        let (mut conflict_pause, mut first_error) = (CONFLICT_PAUSE_MIN, None);
+        loop {
+            let may_guess_mode = context.mode.is_none() && self.state.get().is_none();
+            let result = match until(deadline, self.target(context, deadline)).await {
+                Ok(target) => attempt(target).await,
+                Err(failure) => Err(failure),
+            };
+            let error = match result {
+                Ok(value) => return Ok(value),
+                Err(Failure::Rejected(problem)) => return Err(problem),
+                Err(Failure::Cluster(error)) => error,
+            };
+            let pause = match error.kind() {
+                Kind::Conflict => {
+                    conflict_pause = (2 * conflict_pause).min(RETRY_PAUSE);
+                    // The jitter keeps the losers from colliding again.
+                    conflict_pause.mul_f64(Rng::from_entropy().f64())
+                }
+                Kind::Unavailable => RETRY_PAUSE,
+                // Another client has just pinned a new cluster to raw keys.
+                Kind::Refused if may_guess_mode && error.code() == Code::KeyModeConflict => {
+                    RETRY_PAUSE
+                }
+                _ => return Err(context.problem(&error)),
+            };
+            let first_error = first_error.get_or_insert(error);
+            if deadline <= Instant::now() + pause {
+                return Err(context.problem(first_error));
+            }
+            sleep(pause).await;
+        }
+    }
+
+    async fn target(&self, context: &Context, deadline: Instant) -> Result<Target, Failure> {
+        let client = self.client.get_or_try_init(|| self.connect()).await?;
+        let ClusterState { api_mode, key_mode: pinned } = self.state(client).await?;
+        let key_mode = match (context.mode, api_mode) {
+            (Some(named), _) => named,
+            (None, ApiMode::V1) => pinned.unwrap_or(KeyMode::Txn),
+            (None, ApiMode::V1Ttl | ApiMode::V2) => KeyMode::Raw,
+        };
+        let client = match &context.keyspace {
+            None => client.clone(),
+            Some(name) => client.with_keyspace(name).await.map_err(keyspace_failure)?,
+        };
+        let queues = Arc::clone(&self.queues);
+        let timeout_min = context.timeout.min(WRITE_TIMEOUT_MIN);
+        Ok(Target { client, api_mode, key_mode, queues, deadline, timeout_min })
+    }
+
+    async fn state(&self, client: &Client) -> client::Result<ClusterState> {
+        if let Some(state) = self.state.get() {
+            return Ok(*state);
+        }
+        let state = client.cluster_state().await?;
+        if state.api_mode != ApiMode::V1 || state.key_mode.is_some() {
+            self.state.get_or_init(|| state);
+        }
+        Ok(state)
+    }
+
+    async fn connect(&self) -> client::Result<Client> {
+        let own = &self.pd.member().client_address;
+        let members = self.pd.members().map(|(members, _)| members).unwrap_or_default();
+        // The advertised address may be unreachable from this host, and the certificate may not
+        // cover the listen address. The client uses the first address that works.
+        let endpoints = [own.clone()]
+            .into_iter()
+            .chain(members.into_iter().map(|member| member.client_address))
+            .chain(local_address(&self.listen_addr, own));
+        let options = client::Options { connections_per_store: 2, ..client::Options::default() };
+        let client = Client::with_security(endpoints, options, self.security.clone()).await?;
+        if client.cluster_id() != self.pd.cluster_id() {
+            let message = format!("a member's address belongs to cluster {}", client.cluster_id());
+            return Err(client::Error::refused(Code::ClusterMismatch, message));
+        }
+        // The scheduler reports API mode v1 until the first store has chosen the mode. This empty
+        // read waits for that choice, and sends nothing to a store.
+        client.raw().batch_get(Vec::<Bytes>::new()).await?;
+        Ok(client)
+    }
+}
+
+impl Target {
+    /// Returns a raw client whose operations end at the request's deadline.
+    pub(super) fn raw(&self) -> RawClient {
+        self.client.raw().with_timeout(self.remaining())
+    }
+
+    /// Returns a transactional client whose operations each take at most the remaining time.
+    pub(super) fn txn(&self) -> TxnClient {
+        self.client.txn().with_timeout(self.remaining())
+    }
+
+    /// Awaits `step`, which must not write, but no longer than the request's deadline allows.
+    pub(super) async fn read<T>(
+        &self,
+        step: impl Future<Output = client::Result<T>>,
+    ) -> Result<T, Failure> {
+        // The grace period lets a step report its own timeout, which names the cause.
+        until(self.deadline + RETRY_PAUSE, async { Ok(step.await?) }).await
+    }
+
+    /// Like [`Target::read`], for a `step` that returns up to `count` values of unknown size.
+    pub(super) async fn read_values<T>(
+        &self,
+        count: usize,
+        step: impl Future<Output = client::Result<T>>,
+    ) -> Result<T, Failure> {
+        let count = u32::try_from(count).expect("a batch should be small");
+        let permits = timeout_at(self.deadline, self.queues.values.acquire_many(count)).await;
+        let permits =
+            permits.map_err(|_| error::busy("timed out while waiting for other reads"))?;
+        let mut read = pin!(self.read(step));
+        if let Ok(result) = timeout(BLOCKED_AFTER, &mut read).await {
+            return result;
+        }
+        drop(permits);
+        read.await
+    }
+
+    /// Waits for this scheduler's earlier transactions that use one of `keys`.
+    pub(super) async fn latch(&self, keys: Vec<&Bytes>) -> Result<Latched<'_>> {
+        let latched = self.queues.latches.acquire(self.client.txn_layout().keyspace(), keys);
+        let latched = timeout_at(self.deadline, latched).await;
+        latched.map_err(|_| error::busy("timed out while waiting for earlier writes of these keys"))
+    }
+
+    fn remaining(&self) -> Duration {
+        self.deadline.saturating_duration_since(Instant::now()).max(self.timeout_min)
+    }
+}
+
+async fn until<T>(
+    deadline: Instant,
+    step: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
+    timeout_at(deadline, step).await.unwrap_or_else(|_| {
+        let message = "the cluster did not respond before the timeout";
+        Err(client::Error::refused(Code::Timeout, message).into())
+    })
+}
+
+fn keyspace_failure(error: client::Error) -> Failure {
+    let problem = |status| Problem::new(status, error.code(), error.to_string());
+    match error.code() {
+        Code::ApiVersionMismatch => problem(StatusCode::CONFLICT)
+            .with_cause("A cluster in API mode v1 or v1ttl has no keyspaces.")
+            .with_remedy("omit keyspace, or create a cluster with storage.api = \"v2\"")
+            .into(),
+        Code::InvalidRequest => problem(StatusCode::NOT_FOUND)
+            .with_cause("The API works only on an enabled keyspace. Names are case-sensitive.")
+            .with_remedy("list keyspaces with GET /pd/api/v2/keyspaces, or create one with POST")
+            .into(),
+        _ => error.into(),
+    }
+}
+
+/// Returns an address that reaches the listen address `listen` from this host. For port 0, the
+/// bound port is that of `advertised`.
+fn local_address(listen: &str, advertised: &str) -> Option<String> {
+    let mut local: SocketAddr = listen.parse().ok()?;
+    match local {
+        _ if !local.ip().is_unspecified() => {}
+        SocketAddr::V4(_) => local.set_ip(Ipv4Addr::LOCALHOST.into()),
+        SocketAddr::V6(_) => local.set_ip(Ipv6Addr::LOCALHOST.into()),
+    }
+    if local.port() == 0 {
+        local.set_port(advertised.parse::<Address>().ok()?.port);
+    }
+    Some(local.to_string())
+}

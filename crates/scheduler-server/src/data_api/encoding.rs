@@ -1,0 +1,96 @@
+//! The representation of keys and values as JSON strings.
+
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use serde::Deserialize;
+use serde_json::{Map, Value};
+use types::{Bytes, Code, limits};
+
+use super::error::{self, Result};
+
+/// The encoding of all keys and values in a request and in its response.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Encoding {
+    /// A string stands for its UTF-8 bytes.
+    #[default]
+    Utf8,
+    /// A string is base64, with the standard alphabet and padding.
+    Base64,
+}
+
+impl Encoding {
+    pub(super) fn key(self, text: String) -> Result<Bytes> {
+        check_key(self.decode("key", text)?)
+    }
+
+    pub(super) fn value(self, text: String) -> Result<Bytes> {
+        let value = self.decode("value", text)?;
+        if limits::VALUE_BYTES_MAX < value.len() {
+            return Err(value_too_large());
+        }
+        Ok(value)
+    }
+
+    pub(super) fn optional_value(self, text: Option<String>) -> Result<Option<Bytes>> {
+        text.map(|text| self.value(text)).transpose()
+    }
+
+    /// Decodes a bound of a scan. `name` is its field.
+    pub(super) fn bound(self, name: &str, text: String) -> Result<Bytes> {
+        let bound = self.decode(name, text)?;
+        if limits::BOUND_BYTES_MAX < bound.len() {
+            return Err(error::too_large(Code::KeyTooLarge, name, limits::BOUND_BYTES_MAX));
+        }
+        Ok(bound)
+    }
+
+    fn decode(self, name: &str, text: String) -> Result<Bytes> {
+        match self {
+            Encoding::Utf8 => Ok(text.into()),
+            Encoding::Base64 => BASE64_STANDARD
+                .decode(text)
+                .map(Bytes::from)
+                .map_err(|error| error::invalid(format!("{name} is not valid base64: {error}"))),
+        }
+    }
+
+    /// Sets the field `name` of `object` to `bytes`, or to null. If this encoding cannot represent
+    /// the bytes, sets `NAME_base64` instead.
+    pub(super) fn set(self, object: &mut Map<String, Value>, name: &str, bytes: Option<&[u8]>) {
+        let (name, value) = match (self, bytes.map(|bytes| (bytes, str::from_utf8(bytes)))) {
+            (_, None) => (name.to_owned(), Value::Null),
+            (Encoding::Utf8, Some((_, Ok(text)))) => (name.to_owned(), text.into()),
+            (Encoding::Utf8, Some((bytes, Err(_)))) => {
+                (format!("{name}_base64"), BASE64_STANDARD.encode(bytes).into())
+            }
+            (Encoding::Base64, Some((bytes, _))) => {
+                (name.to_owned(), BASE64_STANDARD.encode(bytes).into())
+            }
+        };
+        object.insert(name, value);
+    }
+
+    /// Estimates the memory that `bytes` take while a response is built: once as a JSON value, and
+    /// once serialized. JSON escapes a control character with up to six bytes.
+    pub(super) fn memory(self, bytes: &[u8]) -> usize {
+        const FIELD_BYTES: usize = 256;
+        let escaped = match self {
+            Encoding::Utf8 => bytes.iter().filter(|byte| **byte < b' ').count(),
+            Encoding::Base64 => 0,
+        };
+        FIELD_BYTES + 3 * bytes.len() + 5 * escaped
+    }
+}
+
+/// Returns `key` if its size is valid.
+pub(super) fn check_key(key: Bytes) -> Result<Bytes> {
+    match key.len() {
+        0 => Err(error::invalid("key is empty")),
+        1..=limits::KEY_BYTES_MAX => Ok(key),
+        _ => Err(error::too_large(Code::KeyTooLarge, "key", limits::KEY_BYTES_MAX)),
+    }
+}
+
+pub(super) fn value_too_large() -> rpc::net::web_guard::Problem {
+    error::too_large(Code::ValueTooLarge, "value", limits::VALUE_BYTES_MAX)
+}

@@ -1,0 +1,85 @@
+//! Maps failures to problems with a fitting HTTP status.
+
+use client::Kind;
+use http::StatusCode;
+use rpc::net::web_guard::Problem;
+use types::Code;
+
+pub(super) type Result<T, E = Problem> = std::result::Result<T, E>;
+
+/// The failure of one attempt at an operation.
+#[derive(Debug)]
+pub(super) enum Failure {
+    /// The cluster failed. Another attempt may be possible.
+    Cluster(client::Error),
+    /// The API rejects the request.
+    Rejected(Problem),
+}
+
+impl From<client::Error> for Failure {
+    fn from(error: client::Error) -> Failure {
+        Failure::Cluster(error)
+    }
+}
+
+impl From<Problem> for Failure {
+    fn from(problem: Problem) -> Failure {
+        Failure::Rejected(problem)
+    }
+}
+
+/// Returns the problem for a malformed request. Truncates `detail`, which may quote the request.
+pub(super) fn invalid(detail: impl Into<String>) -> Problem {
+    const DETAIL_BYTES_MAX: usize = 512;
+    let detail: String = detail.into();
+    let detail = &detail[..detail.floor_char_boundary(DETAIL_BYTES_MAX)];
+    Problem::new(StatusCode::BAD_REQUEST, Code::InvalidRequest, detail)
+        .with_cause("The request does not match the API's OpenAPI document.")
+        .with_remedy("correct the request; GET /api/v1/openapi.json describes every field")
+}
+
+/// Returns the problem for a part of a request that exceeds `limit` bytes.
+pub(super) fn too_large(code: Code, what: &str, limit: usize) -> Problem {
+    let detail = format!("{what} is too large: the limit is {limit} bytes");
+    Problem::new(StatusCode::PAYLOAD_TOO_LARGE, code, detail)
+}
+
+/// Returns the problem for a request that was not executed because the API is overloaded.
+pub(super) fn busy(detail: &str) -> Problem {
+    Problem::new(StatusCode::SERVICE_UNAVAILABLE, Code::ServerIsBusy, detail)
+        .with_cause("This scheduler limits the memory and the concurrency of JSON API requests.")
+        .with_remedy("retry later, send fewer requests at once, or use another scheduler")
+}
+
+/// Converts an error of the cluster. `detail` replaces the error's own message.
+pub(super) fn from_cluster(error: &client::Error, detail: String) -> Problem {
+    let code = error.code();
+    let problem = |status| Problem::new(status, code, detail);
+    match (error.kind(), code) {
+        (Kind::Undetermined, _) => problem(StatusCode::GATEWAY_TIMEOUT)
+            .with_remedy("read the keys to learn whether the write took effect, before you retry"),
+        (Kind::Bug, _) => problem(StatusCode::INTERNAL_SERVER_ERROR),
+        (Kind::Conflict, _) => problem(StatusCode::CONFLICT)
+            .with_cause("Concurrent transactions won every attempt until the timeout.")
+            .with_remedy("repeat the request, or increase timeout_ms")
+            .retryable(),
+        (_, Code::DiskFull) => problem(StatusCode::INSUFFICIENT_STORAGE),
+        (Kind::Unavailable, Code::Timeout | Code::SchedulerUnreachable) => {
+            problem(StatusCode::SERVICE_UNAVAILABLE)
+                .with_remedy("retry, increase timeout_ms, or run `tinykv status`")
+                .retryable()
+        }
+        (Kind::Unavailable, _) => problem(StatusCode::SERVICE_UNAVAILABLE).retryable(),
+        (_, Code::KeyTooLarge | Code::ValueTooLarge | Code::EntryTooLarge) => {
+            problem(StatusCode::PAYLOAD_TOO_LARGE)
+        }
+        (_, Code::KeyModeConflict) => {
+            problem(StatusCode::CONFLICT).with_remedy("omit the query parameter mode")
+        }
+        (_, Code::ApiVersionMismatch | Code::TtlNotEnabled) => problem(StatusCode::CONFLICT),
+        (_, Code::InvalidRequest) => problem(StatusCode::BAD_REQUEST),
+        // The caller cannot correct anything else, such as a store that rejects this node's
+        // certificate.
+        _ => problem(StatusCode::INTERNAL_SERVER_ERROR),
+    }
+}

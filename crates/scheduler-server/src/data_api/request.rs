@@ -1,0 +1,136 @@
+//! The parts of a request that all operations share: the query, the key in the path and the
+//! caller's permissions.
+
+use std::{num::NonZeroU32, time::Duration};
+
+use axum::extract::{FromRequestParts, Query};
+use http::{Method, Uri, request::Parts};
+use percent_encoding::percent_decode_str;
+use rpc::{
+    auth::{KeyScope, Role},
+    net::{acceptor::Caller, web_guard::Problem},
+};
+use serde::Deserialize;
+use types::{Bytes, KeyMode, KeyRange, limits};
+
+use super::{
+    encoding::check_key,
+    error::{self, Result},
+};
+
+/// The options of a request, and its sender.
+#[derive(Debug)]
+pub(super) struct Context {
+    pub(super) keyspace: Option<String>,
+    /// The key mode that the request names, if any.
+    pub(super) mode: Option<KeyMode>,
+    /// The TTL of a PUT.
+    pub(super) ttl: Option<Duration>,
+    pub(super) timeout: Duration,
+    caller: Option<Caller>,
+    /// The caller's key prefix. It applies to user keys, and thus in every keyspace.
+    scope: Option<KeyScope>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Parameters {
+    keyspace: Option<String>,
+    mode: Option<Mode>,
+    ttl: Option<NonZeroU32>,
+    timeout_ms: Option<u64>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Mode {
+    Raw,
+    Txn,
+}
+
+impl<S: Sync> FromRequestParts<S> for Context {
+    type Rejection = Problem;
+
+    async fn from_request_parts(request: &mut Parts, _: &S) -> Result<Context> {
+        let parsed = Query::try_from_uri(&request.uri).map_err(|error| {
+            let reason = std::error::Error::source(&error).unwrap_or(&error);
+            error::invalid(format!("invalid query: {reason}"))
+        });
+        let Query(Parameters { keyspace, mode, ttl, timeout_ms }) = parsed?;
+        if ttl.is_some() && request.method != Method::PUT {
+            return Err(error::invalid("invalid query: only PUT has the parameter ttl"));
+        }
+        if keyspace.as_ref().is_some_and(String::is_empty) {
+            return Err(error::invalid("invalid query: keyspace is empty"));
+        }
+        let timeout = timeout_ms.map(Duration::from_millis);
+        let timeout = timeout.unwrap_or(client::CallOptions::default().timeout);
+        if timeout.is_zero() || limits::HTTP_TIMEOUT_MAX < timeout {
+            let max = limits::HTTP_TIMEOUT_MAX.as_millis();
+            let detail = format!("invalid query: timeout_ms must be between 1 and {max}");
+            return Err(error::invalid(detail));
+        }
+        let caller = request.extensions.get::<Caller>().cloned();
+        Ok(Context {
+            keyspace,
+            mode: mode.map(|mode| match mode {
+                Mode::Raw => KeyMode::Raw,
+                Mode::Txn => KeyMode::Txn,
+            }),
+            ttl: ttl.map(|seconds| Duration::from_secs(seconds.get().into())),
+            timeout,
+            scope: caller.as_ref().and_then(Caller::scope).map(|scope| scope.for_user_keys()),
+            caller,
+        })
+    }
+}
+
+impl Context {
+    /// Checks that the caller has `role` for all of `keys`.
+    pub(super) fn authorize<'a>(
+        &self,
+        role: Role,
+        keys: impl IntoIterator<Item = &'a Bytes>,
+    ) -> Result<()> {
+        self.check(role, |scope| scope.contains_all(keys))
+    }
+
+    /// Checks that the caller may read all of `range`.
+    pub(super) fn authorize_scan(&self, range: &KeyRange) -> Result<()> {
+        self.check(Role::Read, |scope| scope.contains_range(&range.start, &range.end))
+    }
+
+    fn check(&self, role: Role, is_in: impl FnOnce(&KeyScope) -> bool) -> Result<()> {
+        let Some(caller) = &self.caller else { return Ok(()) };
+        caller.check(role).map_err(|rejection| Problem::denied(&rejection))?;
+        match &self.scope {
+            Some(scope) if !is_in(scope) => Err(Problem::denied(
+                &caller.reject_out_of_scope(scope),
+            )
+            .with_remedy("use only keys with this prefix, and give a scan the field prefix")),
+            _ => Ok(()),
+        }
+    }
+
+    /// Converts an error of the cluster. A caller with a key prefix gets only the catalogue's
+    /// title, because the message may name another transaction's primary key.
+    pub(super) fn problem(&self, error: &client::Error) -> Problem {
+        let detail = match self.scope {
+            Some(_) => error.code().entry().title.to_owned(),
+            None => error.to_string(),
+        };
+        error::from_cluster(error, detail)
+    }
+}
+
+/// Returns the key in `/api/v1/kv/KEY`. Only percent-encoding has a meaning in the key, so `+`,
+/// `//` and `..` stand for themselves.
+pub(super) fn key_in_path(uri: &Uri) -> Result<Bytes> {
+    let encoded = uri.path().strip_prefix("/api/v1/kv/").unwrap_or_default();
+    let is_escape = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
+    if !encoded.split('%').skip(1).all(is_escape) {
+        return Err(error::invalid("the key has a % without two hexadecimal digits")
+            .with_remedy("write a percent sign as %25"));
+    }
+    check_key(percent_decode_str(encoded).collect())
+}

@@ -1,0 +1,185 @@
+//! Conditional transactions in the style of etcd: comparisons select one of two branches.
+//!
+//! Snapshot isolation alone would allow write skew. A transaction that writes therefore also locks
+//! every key that it has read, including keys that do not exist. A branch without writes only reads
+//! one snapshot, so it needs no locks and no `write` role.
+//!
+//! Transactions are optimistic. Pessimistic locks would outlive a crashed scheduler for longer than
+//! a request's default timeout.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+use serde_json::{Map, Value, json};
+use types::{Bytes, Code, limits};
+
+use super::{
+    admission::Reservation,
+    cluster::Target,
+    encoding::Encoding,
+    error::{self, Failure},
+};
+
+/// A conditional transaction.
+#[derive(Debug, Default)]
+pub(super) struct Txn {
+    pub(super) compare: Vec<Comparison>,
+    /// The operations to run if all comparisons hold.
+    pub(super) success: Vec<Op>,
+    pub(super) failure: Vec<Op>,
+    pub(super) encoding: Encoding,
+}
+
+/// A condition on the value of a key. `None` stands for a key that does not exist.
+#[derive(Debug)]
+pub(super) struct Comparison {
+    pub(super) key: Bytes,
+    pub(super) relation: Relation,
+    pub(super) value: Option<Bytes>,
+}
+
+/// How the stored value must relate to the given value. Values are ordered by their bytes.
+#[derive(Clone, Copy, Debug, Default, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Relation {
+    #[default]
+    Equal,
+    NotEqual,
+    Less,
+    Greater,
+}
+
+/// An operation in a branch. It sees the earlier operations of the branch.
+#[derive(Debug)]
+pub(super) enum Op {
+    Get(Bytes),
+    Put(Bytes, Bytes),
+    Delete(Bytes),
+}
+
+/// The result of a committed transaction.
+#[derive(Debug)]
+pub(super) struct Outcome {
+    pub(super) has_succeeded: bool,
+    /// The value that each `Get` of the branch has read, in order.
+    pub(super) values: Vec<Option<Bytes>>,
+}
+
+impl Txn {
+    /// Returns the keys of the comparisons and of both branches.
+    pub(super) fn keys(&self) -> impl Iterator<Item = &Bytes> {
+        let compared = self.compare.iter().map(|comparison| &comparison.key);
+        compared.chain(self.success.iter().chain(&self.failure).map(Op::key))
+    }
+
+    /// Returns whether either branch writes.
+    pub(super) fn may_write(&self) -> bool {
+        self.success.iter().chain(&self.failure).any(|op| !matches!(op, Op::Get(_)))
+    }
+
+    /// Makes one attempt. Reserves the memory of the response before it commits.
+    pub(super) async fn run(
+        &self,
+        target: &Target,
+        memory: &mut Reservation,
+    ) -> Result<Outcome, Failure> {
+        let _latched = match self.may_write() {
+            true => Some(target.latch(self.keys().collect()).await?),
+            false => None,
+        };
+        let mut txn = target.read(target.txn().begin()).await?;
+        // Values are read one at a time, because each of them may have the maximum size.
+        let mut read_keys = Vec::new();
+        let mut has_succeeded = true;
+        for comparison in &self.compare {
+            read_keys.push(comparison.key.clone());
+            if !comparison.holds(target.read_values(1, txn.get(comparison.key.clone())).await?) {
+                has_succeeded = false;
+                break;
+            }
+        }
+        let (mut writes, mut values, mut bytes) = (BTreeMap::new(), Vec::new(), 0);
+        for op in self.branch(has_succeeded) {
+            match op {
+                Op::Put(key, value) => drop(writes.insert(key, Some(value))),
+                Op::Delete(key) => drop(writes.insert(key, None)),
+                Op::Get(key) => {
+                    read_keys.push(key.clone());
+                    let value = match writes.get(key) {
+                        Some(written) => written.cloned(),
+                        None => target.read_values(1, txn.get(key.clone())).await?,
+                    };
+                    let content = value.as_deref().unwrap_or_default();
+                    bytes += content.len();
+                    if limits::HTTP_TXN_RESULT_BYTES_MAX < bytes {
+                        return Err(result_too_large());
+                    }
+                    memory.grow(self.encoding.memory(key) + self.encoding.memory(content))?;
+                    values.push(value);
+                }
+            }
+        }
+        let outcome = Outcome { has_succeeded, values };
+        if writes.is_empty() {
+            return Ok(outcome);
+        }
+        txn.lock_keys(read_keys).await?;
+        for (key, value) in writes {
+            match value {
+                Some(value) => txn.put(key.clone(), value.clone()).await?,
+                None => txn.delete(key.clone()).await?,
+            }
+        }
+        txn.commit().await?;
+        Ok(outcome)
+    }
+
+    /// Builds the response, with one result for each operation that ran.
+    pub(super) fn response(&self, outcome: Outcome) -> Map<String, Value> {
+        let mut values = outcome.values.into_iter();
+        let results = self.branch(outcome.has_succeeded).iter().map(|op| match op {
+            Op::Put(..) => json!({ "put": {} }),
+            Op::Delete(_) => json!({ "delete": {} }),
+            Op::Get(key) => {
+                let mut pair = Map::new();
+                self.encoding.set(&mut pair, "key", Some(key));
+                self.encoding.set(&mut pair, "value", values.next().flatten().as_deref());
+                Map::from_iter([("get".to_owned(), pair.into())]).into()
+            }
+        });
+        let results = ("results".to_owned(), results.collect());
+        Map::from_iter([("succeeded".to_owned(), outcome.has_succeeded.into()), results])
+    }
+
+    fn branch(&self, has_succeeded: bool) -> &[Op] {
+        if has_succeeded { &self.success } else { &self.failure }
+    }
+}
+
+impl Comparison {
+    fn holds(&self, stored: Option<Bytes>) -> bool {
+        let order =
+            stored.as_ref().zip(self.value.as_ref()).map(|(stored, given)| stored.cmp(given));
+        match self.relation {
+            Relation::Equal => stored == self.value,
+            Relation::NotEqual => stored != self.value,
+            Relation::Less => order.is_some_and(|order| order.is_lt()),
+            Relation::Greater => order.is_some_and(|order| order.is_gt()),
+        }
+    }
+}
+
+impl Op {
+    fn key(&self) -> &Bytes {
+        let (Op::Get(key) | Op::Put(key, _) | Op::Delete(key)) = self;
+        key
+    }
+}
+
+fn result_too_large() -> Failure {
+    let limit = limits::HTTP_TXN_RESULT_BYTES_MAX;
+    error::too_large(Code::InvalidRequest, "the result of the transaction", limit)
+        .with_cause("The values that the get operations return exceed the limit.")
+        .with_remedy("read fewer values in one transaction; nothing was written")
+        .into()
+}

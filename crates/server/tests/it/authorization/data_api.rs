@@ -1,0 +1,81 @@
+//! Checks that the JSON API enforces roles and key prefixes, although it reaches the stores with
+//! the node's own certificate.
+
+use client::{Client, Keyspace, Options, Security, shell::http::send};
+use serde_json::{Value, json};
+use tls::authority::Purpose;
+
+use super::with_roles;
+use crate::encrypted::{TIMEOUT, TestCa, today};
+
+#[tokio::test]
+async fn every_key_of_every_operation_must_be_within_the_prefix() {
+    let test_ca = TestCa::new();
+    let roles = "orders = \"write orders/\"\nreports = \"read orders/\"\n";
+    let server = with_roles(&test_ca, roles, |config| config.http.data_api = true).await;
+    let scheduler = server.ready().scheduler.unwrap().to_string();
+    let security = |name| Security::open(test_ca.issue(name, Purpose::Client, today())).unwrap();
+    let [admin, orders, reports] = ["admin", "orders", "reports"].map(security);
+    let client = Client::with_security([&scheduler], Options::default(), admin.clone());
+    client.await.unwrap().create_keyspace(&Keyspace::new(7, "app")).await.unwrap();
+
+    let (own, foreign) = ("orders/1", "other/1");
+    let op = |name: &str, key| json!([{ name: {"key": key} }]);
+    let put = |key| json!([{"put": {"key": key, "value": "v"}}]);
+    let compare = |key| json!([{"key": key, "value": null}]);
+    let cas = |key| json!({"key": key, "expected": null, "value": "v"});
+    // Each row ends with whether the request is served for `orders` and for `reports`.
+    let (both, writer, neither) = ([true, true], [true, false], [false, false]);
+    let requests = [
+        ("PUT kv/orders/1", Value::Null, writer),
+        ("GET kv/orders%2F1", Value::Null, both),
+        ("DELETE kv/orders/2", Value::Null, writer),
+        ("GET kv/other/1", Value::Null, neither),
+        ("GET kv/orders", Value::Null, neither),
+        ("PUT kv/other/1", Value::Null, neither),
+        ("DELETE kv/other/1", Value::Null, neither),
+        ("POST cas", cas(own), writer),
+        ("POST cas", cas(foreign), neither),
+        ("POST scan", json!({"prefix": "orders/"}), both),
+        ("POST scan", json!({"start": "orders/", "end": "orders0", "reverse": true}), both),
+        ("POST scan", json!({"prefix": "orders/", "cursor": "YQ=="}), both),
+        ("POST scan", json!({"prefix": "orders/", "cursor": "eg==", "reverse": true}), both),
+        ("POST scan", json!({}), neither),
+        ("POST scan", json!({"prefix": "orders"}), neither),
+        ("POST scan", json!({"start": "orders/"}), neither),
+        ("POST txn", json!({"compare": compare(own), "failure": op("get", own)}), both),
+        ("POST txn", json!({"success": put(own)}), writer),
+        ("POST txn", json!({"failure": op("delete", own)}), writer),
+        ("POST txn", json!({"compare": compare(foreign)}), neither),
+        ("POST txn", json!({"success": op("get", foreign)}), neither),
+        ("POST txn", json!({"success": put(own), "failure": put(foreign)}), neither),
+        ("POST txn", json!({"failure": op("delete", foreign)}), neither),
+    ];
+    for query in ["mode=raw", "mode=txn", "keyspace=app&mode=raw", "keyspace=app&mode=txn"] {
+        let request = async |security: &Security, line: &str, body: &str| {
+            let line = format!("{}?{query}", line.replacen(' ', " /api/v1/", 1));
+            send(security, &scheduler, &line, body, TIMEOUT).await.unwrap()
+        };
+        for key in ["b", foreign] {
+            assert_eq!(request(&admin, &format!("PUT kv/{key}"), "secret").await.status, 204);
+        }
+        for (line, body, allowed) in &requests {
+            for (caller, is_allowed) in [&orders, &reports].into_iter().zip(allowed) {
+                let response = request(caller, line, &body.to_string()).await;
+                let context = format!("{line}?{query} {body}: {}", response.body);
+                match is_allowed {
+                    true if *line == "POST txn" && query.ends_with("raw") => {
+                        assert_eq!(response.status, 409, "{context}");
+                    }
+                    true => assert!(response.is_success(), "{context}"),
+                    false => {
+                        let problem: Value = serde_json::from_str(&response.body).unwrap();
+                        assert_eq!((response.status, &problem["code"]), (403, &json!("TK2013")));
+                    }
+                }
+                assert!(!response.body.contains("secret"), "{context}");
+            }
+        }
+        assert_eq!(request(&admin, "GET kv/other/1", "").await.body, "secret");
+    }
+}

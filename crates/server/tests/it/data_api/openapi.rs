@@ -1,0 +1,167 @@
+//! Checks that the JSON API and its OpenAPI document agree.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use futures_util::future::join_all;
+use serde_json::json;
+use tokio::{
+    net::{TcpListener, TcpStream},
+    sync::watch,
+};
+use types::{ApiMode, limits};
+
+use super::{
+    contract::{Api, DOCUMENT, documented_cases, validate},
+    start,
+};
+use crate::{authorization::routes, common::cluster, members};
+
+/// One valid request for each operation on keys. `KEY` stands for the key.
+const OPERATIONS: [(&str, &str); 6] = [
+    ("PUT kv/KEY?", "value"),
+    ("GET kv/KEY?", ""),
+    ("DELETE kv/KEY?", ""),
+    ("POST scan?", r#"{"prefix": "KEY"}"#),
+    ("POST cas?", r#"{"key": "KEY", "expected": null, "value": "v"}"#),
+    ("POST txn?mode=txn&", r#"{"success": [{"put": {"key": "KEY", "value": "v"}}]}"#),
+];
+
+/// Sends every operation at once. Returns `ok` or the error of each, in order.
+async fn send_all(api: &Api, key: &str, query: &str, headers: &str) -> Vec<String> {
+    let send = async |(line, body): (&str, &str)| {
+        let (line, body) = (line.replace("KEY", key) + query, body.replace("KEY", key));
+        let response = api.send_with(&line, headers, body.as_bytes()).await;
+        if response.status < 400 { "ok".to_owned() } else { response.error() }
+    };
+    join_all(OPERATIONS.map(send)).await
+}
+
+/// Relays connections to `target` until `is_frozen` is set. The connections then stay open, but
+/// carry no more data.
+async fn relay(listener: TcpListener, target: String, is_frozen: watch::Receiver<bool>) {
+    while let Ok((mut client, _)) = listener.accept().await {
+        let Ok(mut store) = TcpStream::connect(&target).await else { continue };
+        let mut is_frozen = is_frozen.clone();
+        tokio::spawn(async move {
+            tokio::select! {
+                biased;
+                _ = is_frozen.wait_for(|is_frozen| *is_frozen) => {}
+                _ = tokio::io::copy_bidirectional(&mut client, &mut store) => return,
+            }
+            std::future::pending().await
+        });
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_documented_status_occurs() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (relay_addr, store_addr) = (listener.local_addr().unwrap(), members::address(0, 1));
+    let (freeze, is_frozen) = watch::channel(false);
+    tokio::spawn(relay(listener, store_addr.clone(), is_frozen));
+    let (_server, api) = start(ApiMode::V2, |config| {
+        (config.server.addr, config.server.advertise_addr) = (store_addr, relay_addr.to_string());
+    })
+    .await;
+    for (line, body) in OPERATIONS {
+        assert!(api.send(line, body).await.status < 300, "{line}");
+    }
+    assert_eq!(api.send("GET openapi.json", "").await.json(), *DOCUMENT);
+
+    let foreign = "Origin: http://other.example\r\n";
+    assert_eq!(send_all(&api, "a", "", foreign).await, ["403 TK2013"; 6]);
+    assert_eq!(api.send_with("GET openapi.json", foreign, b"").await.status, 403);
+    assert_eq!(send_all(&api, "a", "keyspce=a", "").await, ["400 TK4108"; 6]);
+    assert_eq!(send_all(&api, "a", "keyspace=none", "").await, ["404 TK4108"; 6]);
+    let long_key = "k".repeat(2 * limits::KEY_BYTES_MAX);
+    assert_eq!(send_all(&api, &long_key, "", "").await, ["413 TK4106"; 6]);
+
+    // The writes reach the relay, so the server cannot know that the store never gets them.
+    freeze.send_replace(true);
+    let outcomes = send_all(&api, "a", "timeout_ms=1000", "").await;
+    let [put, get, delete, scan, cas, txn] = &outcomes[..] else { unreachable!() };
+    assert_eq!([put, delete, cas, txn], ["504 TK5009"; 4]);
+    assert!(get.starts_with("503") && scan.starts_with("503"), "{outcomes:?}");
+
+    let (v1, _) = start(ApiMode::V1, |_| {}).await;
+    assert_eq!(send_all(&api.at(&v1), "a", "keyspace=a", "").await, ["409 TK4102"; 6]);
+
+    let no_stores = members::start("127.0.0.1:0", |config| config.http.data_api = true).await;
+    let no_stores = no_stores.unwrap();
+    let outcomes = send_all(&api.at(&no_stores), "a", "timeout_ms=50", "").await;
+    assert!(outcomes.iter().all(|outcome| outcome.starts_with("503")), "{outcomes:?}");
+    no_stores.shutdown(Duration::ZERO).await;
+
+    let disabled = cluster(ApiMode::V1).await;
+    assert_eq!(send_all(&api.at(&disabled), "a", "", "").await, ["404 TK4109"; 6]);
+    let problem = api.at(&disabled).send("GET openapi.json", "").await.json();
+    assert!(problem["try"].as_str().unwrap().contains("http.data-api=true"), "{problem}");
+
+    assert_eq!(*api.seen.lock().unwrap(), documented_cases());
+}
+
+#[test]
+fn every_route_is_documented() {
+    let served = routes(include_str!("../../../../scheduler-server/src/data_api/mod.rs"));
+    let served = served.into_iter().map(|(method, path)| format!("{method} {path}"));
+    let documented = documented_cases().into_iter().map(|(method, path, _)| {
+        format!("{method} {}", path.replace("{key}", crate::authorization::UNKNOWN_ID))
+    });
+    assert_eq!(served.collect::<BTreeSet<_>>(), documented.collect());
+}
+
+#[tokio::test]
+async fn bodies_that_the_document_forbids_are_rejected() {
+    let (_server, api) = start(ApiMode::V1, |_| {}).await;
+    let get = json!({"get": {"key": "a"}});
+    for (schema, body) in [
+        ("Scan", json!([])),
+        ("Scan", json!({"prefx": "a"})),
+        ("Scan", json!({"limit": 0})),
+        ("Scan", json!({"limit": 1.5})),
+        ("Scan", json!({"limit": limits::HTTP_SCAN_PAIRS_MAX + 1})),
+        ("Scan", json!({"cursor": "?"})),
+        ("Scan", json!({"encoding": "hex"})),
+        ("Scan", json!({"prefix": "a", "encoding": "base64"})),
+        ("Cas", json!({"key": "YQ==", "expected": "a", "value": null, "encoding": "base64"})),
+        ("Txn", json!({"failure": [&get], "encoding": "base64"})),
+        ("Cas", json!({"key": "a", "value": "v"})),
+        ("Cas", json!({"key": "a", "expected": "v"})),
+        ("Cas", json!({"key": "", "expected": null, "value": "v"})),
+        ("Cas", json!({"key": "a", "expected": null, "value": 1})),
+        ("Cas", json!({"key": "a", "expected": null, "value": "v", "ttl": 0})),
+        ("Txn", json!({"comparisons": []})),
+        ("Txn", json!({"compare": [{"key": "a"}]})),
+        ("Txn", json!({"compare": [["a", "equal", "v"]]})),
+        ("Txn", json!({"success": [{}]})),
+        ("Txn", json!({"success": [{"get": {"key": "a"}, "delete": {"key": "a"}}]})),
+        ("Txn", json!({"failure": [{"put": {"key": "a", "value": "v", "ttl": 1}}]})),
+        ("Txn", json!({"success": vec![&get; limits::HTTP_TXN_OPS_MAX + 1]})),
+    ] {
+        assert!(
+            validate(&format!("/components/schemas/{schema}Request"), &body).is_err(),
+            "{body}"
+        );
+        let response = api.send(&format!("POST {}", schema.to_lowercase()), body.to_string()).await;
+        assert_eq!(response.error(), "400 TK4108", "{body}");
+    }
+    api.post("txn", json!({"success": vec![&get; limits::HTTP_TXN_OPS_MAX]})).await;
+    api.post("scan", json!({"limit": limits::HTTP_SCAN_PAIRS_MAX})).await;
+    api.post("scan", json!({"limit": 1.0})).await;
+    for (line, body, error) in [
+        ("POST cas", &b"key=a&value=b"[..], "400 TK4108"),
+        ("POST txn", b"{} {}", "400 TK4108"),
+        ("POST scan", b"{\"prefix\": \"\xff\"}", "400 TK4108"),
+        ("POST scan", br#"{"prefix": "a", "prefix": "b"}"#, "400 TK4108"),
+        ("GET kv/", b"", "400 TK4108"),
+        ("GET kv/100%", b"", "400 TK4108"),
+        ("GET kv/a?ttl=1", b"", "400 TK4108"),
+        ("GET kv/a?timeout_ms=0", b"", "400 TK4108"),
+        ("GET keys", b"", "404 TK4108"),
+        ("POST kv/a", b"", "405 TK4108"),
+        ("OPTIONS txn", b"", "405 TK4108"),
+    ] {
+        assert_eq!(api.send(line, body).await.error(), error, "{line}");
+    }
+    assert_eq!(api.send("GET scan", "").await.headers["allow"], "POST");
+}
