@@ -205,7 +205,15 @@ fn web_requests() -> Vec<(String, &'static str, usize)> {
         let served = format!("{method} {path}");
         assert!(requests.iter().any(|(line, ..)| *line == served), "{served} has no role");
     }
-    requests
+    let pages = dashboard_paths().into_iter().map(|path| (format!("GET {path}"), "", 0));
+    requests.into_iter().chain(pages).collect()
+}
+
+/// Returns a path for each route of the dashboard.
+fn dashboard_paths() -> Vec<String> {
+    let routes = routes(include_str!("../../../dashboard/src/lib.rs"));
+    assert!(8 < routes.len() && routes.iter().all(|(method, _)| *method == "GET"), "{routes:?}");
+    routes.into_iter().map(|(_, path)| path).collect()
 }
 
 #[tokio::test]
@@ -280,6 +288,21 @@ async fn every_endpoint_requires_its_documented_role() {
                     "{caller}: {request_line}"
                 );
             }
+        }
+    }
+}
+
+#[tokio::test]
+async fn dashboard_rejects_callers_with_a_prefix() {
+    let test_ca = TestCa::new();
+    let extra_roles = "reports = \"read orders/\"\norders = \"write orders/\"\n";
+    let server = with_roles(&test_ca, extra_roles, |_| {}).await;
+    let scheduler = server.ready().scheduler.unwrap().to_string();
+    for name in ["reports", "orders"] {
+        let security = Security::open(test_ca.issue(name, Purpose::Client, today())).unwrap();
+        for path in dashboard_paths() {
+            let outcome = request(&security, &scheduler, &format!("GET {path}"), "").await;
+            assert_eq!(outcome, Outcome::RoleMissing, "{name}: {path}");
         }
     }
 }
