@@ -19,6 +19,7 @@ mod certificate;
 mod defect;
 mod error;
 mod files;
+mod firewall;
 mod name;
 mod node;
 mod security;
@@ -29,6 +30,7 @@ mod watched;
 pub use certificate::{Certificate, Kind, Report, Urgency};
 pub use error::Error;
 pub use files::{Files, provider};
+pub use firewall::{Filtered, Firewall};
 pub use node::PeerCheck;
 #[allow(deprecated, reason = "released name")]
 pub use security::Speaks;

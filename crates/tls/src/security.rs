@@ -12,7 +12,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use types::typed::Address;
 
 use crate::{
-    Encrypted, Error, Files, Kind, PeerCheck, Report, Stream, Watched,
+    Encrypted, Error, Files, Firewall, Kind, PeerCheck, Report, Stream, Watched,
     defect::Defect,
     error::{closed_during_handshake, explain},
     files::{Configs, HTTP_2},
@@ -36,6 +36,8 @@ pub struct Security {
     /// The state of a store or scheduler, or `None` if the process is a client.
     node: Option<Arc<Node>>,
     allows_plaintext: bool,
+    /// Set only for a node of a test cluster.
+    firewall: Option<Firewall>,
 }
 
 /// The application protocol of a connection. It determines which protocols are offered through
@@ -81,7 +83,7 @@ impl Security {
                 None => Ok(()),
             };
         let certificates = Watched::open(watched, load).map_err(Error::new)?.reload_if(accept);
-        Ok(Security { certificates: Some(Arc::new(certificates)), node, allows_plaintext: false })
+        Ok(Security { certificates: Some(Arc::new(certificates)), node, ..Security::default() })
     }
 
     /// Declares `address` (`HOST:PORT`) as an advertised address of this node. A certificate that
@@ -127,6 +129,19 @@ impl Security {
         Security { allows_plaintext: true, ..self }
     }
 
+    /// Passes every connection that [`Security::connect`] opens through `firewall`.
+    #[doc(hidden)]
+    pub fn behind(self, firewall: Firewall) -> Security {
+        Security { firewall: Some(firewall), ..self }
+    }
+
+    /// Returns whether connections must be opened with [`Security::connect`], because a plain TCP
+    /// connection would bypass TLS or the firewall.
+    #[doc(hidden)]
+    pub fn wraps_connections(&self) -> bool {
+        self.has_tls() || self.firewall.is_some()
+    }
+
     /// Returns whether TLS is configured.
     pub fn has_tls(&self) -> bool {
         self.certificates.is_some()
@@ -151,6 +166,15 @@ impl Security {
     /// Fails if the server is unreachable, the handshake fails, or the server's certificate is
     /// rejected.
     pub async fn connect(&self, address: &str, protocol: Protocol) -> io::Result<Stream> {
+        let port = address.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
+        let Some((firewall, port)) = self.firewall.as_ref().zip(port) else {
+            return self.connect_unfiltered(address, protocol).await;
+        };
+        firewall.clone().unblocked(port).await;
+        Ok(firewall.filter(self.connect_unfiltered(address, protocol).await?, port))
+    }
+
+    async fn connect_unfiltered(&self, address: &str, protocol: Protocol) -> io::Result<Stream> {
         let stream = dial(address).await?;
         let Some(certificates) = &self.certificates else { return Ok(Stream::Plain(stream)) };
         let configs = certificates.current();

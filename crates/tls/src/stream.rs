@@ -18,6 +18,7 @@ use tokio_rustls::TlsStream;
 use crate::{
     error::{explain, rejected},
     files::Configs,
+    firewall::{Direction, Filtered},
     name::common_name,
     node::Node,
 };
@@ -42,6 +43,8 @@ pub enum Stream {
     Plain(TcpStream),
     /// A TLS connection.
     Tls(Box<Encrypted>),
+    /// A connection of either kind that a node of a test cluster has opened.
+    Filtered(Box<Filtered>),
 }
 
 /// The state of an established TLS connection.
@@ -86,7 +89,11 @@ fn peer_name(stream: &TlsStream<BufReader<TcpStream>>) -> Option<String> {
 impl Stream {
     /// Returns whether the connection uses TLS.
     pub fn is_tls(&self) -> bool {
-        matches!(self, Stream::Tls(_))
+        match self {
+            Stream::Plain(_) => false,
+            Stream::Tls(_) => true,
+            Stream::Filtered(filtered) => filtered.stream.is_tls(),
+        }
     }
 
     /// Returns the underlying TCP socket.
@@ -94,6 +101,7 @@ impl Stream {
         match self {
             Stream::Plain(stream) => stream,
             Stream::Tls(tls) => tls.stream.get_ref().0.get_ref(),
+            Stream::Filtered(filtered) => filtered.stream.socket(),
         }
     }
 
@@ -103,12 +111,14 @@ impl Stream {
         match self {
             Stream::Plain(_) => None,
             Stream::Tls(tls) => peer_name(&tls.stream),
+            Stream::Filtered(filtered) => filtered.stream.peer_name(),
         }
     }
 
     fn check_role(&mut self) -> io::Result<()> {
         match self {
-            Stream::Plain(_) => Ok(()),
+            // The stream inside a filtered stream checks the role when it is written to.
+            Stream::Plain(_) | Stream::Filtered(_) => Ok(()),
             Stream::Tls(tls) => tls.check_role(),
         }
     }
@@ -116,12 +126,15 @@ impl Stream {
 
 /// Forwards a poll method to the inner stream, and rewrites TLS errors as operator-facing messages.
 macro_rules! forward_poll {
-    ($self:ident.$method:ident($($argument:expr),*)) => {
+    ($direction:ident, $self:ident.$method:ident($cx:ident $(, $argument:expr)*)) => {
         match $self.get_mut() {
-            Stream::Plain(stream) => Pin::new(stream).$method($($argument),*),
+            Stream::Plain(stream) => Pin::new(stream).$method($cx $(, $argument)*),
             Stream::Tls(tls) => Pin::new(&mut tls.stream)
-                .$method($($argument),*)
+                .$method($cx $(, $argument)*)
                 .map_err(|error| explain(error, &tls.configs)),
+            Stream::Filtered(filtered) => filtered.poll(Direction::$direction, $cx, |stream, cx| {
+                stream.$method(cx $(, $argument)*)
+            }),
         }
     };
 }
@@ -132,7 +145,7 @@ impl AsyncRead for Stream {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        forward_poll!(self.poll_read(cx, buffer))
+        forward_poll!(Read, self.poll_read(cx, buffer))
     }
 }
 
@@ -143,7 +156,7 @@ impl AsyncWrite for Stream {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         self.check_role()?;
-        forward_poll!(self.poll_write(cx, bytes))
+        forward_poll!(Write, self.poll_write(cx, bytes))
     }
 
     fn poll_write_vectored(
@@ -152,21 +165,22 @@ impl AsyncWrite for Stream {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         self.check_role()?;
-        forward_poll!(self.poll_write_vectored(cx, slices))
+        forward_poll!(Write, self.poll_write_vectored(cx, slices))
     }
 
     fn is_write_vectored(&self) -> bool {
         match self {
             Stream::Plain(stream) => stream.is_write_vectored(),
             Stream::Tls(tls) => tls.stream.is_write_vectored(),
+            Stream::Filtered(filtered) => filtered.stream.is_write_vectored(),
         }
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        forward_poll!(self.poll_flush(cx))
+        forward_poll!(Write, self.poll_flush(cx))
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        forward_poll!(self.poll_shutdown(cx))
+        forward_poll!(Write, self.poll_shutdown(cx))
     }
 }

@@ -113,9 +113,11 @@ impl Dialer {
     pub fn to(address: &str, connect_timeout: Duration, security: &Security) -> Result<Dialer> {
         let host_port = host_port_for(address, security)?.to_owned();
         let mut endpoint = base_endpoint(address, &host_port)?;
-        if !security.has_tls() {
+        if !security.wraps_connections() {
             endpoint = endpoint.connect_timeout(connect_timeout);
-        } else if let Ok(origin) = Uri::try_from(format!("https://{host_port}")) {
+        } else if security.has_tls()
+            && let Ok(origin) = Uri::try_from(format!("https://{host_port}"))
+        {
             endpoint = endpoint.origin(origin);
         }
         Ok(Dialer {
@@ -169,7 +171,7 @@ impl Dialer {
     }
 
     fn has_connector(&self) -> bool {
-        self.security.has_tls() || self.liveness.is_some()
+        self.security.wraps_connections() || self.liveness.is_some()
     }
 
     /// Returns a connector that enforces the connect timeout itself. With tonic's own timeout
@@ -186,7 +188,7 @@ impl Dialer {
             let liveness = liveness.clone();
             async move {
                 let connecting = async move {
-                    match security.has_tls() {
+                    match security.wraps_connections() {
                         true => security.connect(&host_port, Protocol::Grpc).await,
                         false => dial_plain(uri, connect_timeout).await,
                     }
