@@ -21,4 +21,4 @@ mod node;
 pub mod recovery;
 mod service;
 
-pub use node::SchedulerNode;
+pub use node::{MemberView, RegionsView, SchedulerNode};

@@ -1,5 +1,7 @@
 //! Assembles a scheduler member from its on-disk state, its services and its background tasks.
 
+mod view;
+
 use std::{
     net::SocketAddr,
     sync::{Arc, OnceLock},
@@ -46,6 +48,8 @@ use crate::{
     },
 };
 
+pub use view::{MemberView, RegionsView};
+
 /// A running scheduler member.
 #[derive(Debug)]
 pub struct SchedulerNode {
@@ -68,6 +72,18 @@ impl SchedulerNode {
         process: &Process,
         tasks: &mut JoinSet<()>,
     ) -> Result<SchedulerNode, StartError> {
+        SchedulerNode::start_on(&SimFs::new(), config, nth, process, tasks).await
+    }
+
+    /// Like [`SchedulerNode::start`], but an in-memory member keeps its data in `memory`. A member
+    /// that starts on the same value again finds its state, as it would in a data directory.
+    pub async fn start_on(
+        memory: &SimFs,
+        config: &Arc<Config>,
+        nth: usize,
+        process: &Process,
+        tasks: &mut JoinSet<()>,
+    ) -> Result<SchedulerNode, StartError> {
         let listener = bind_when_available(&config.scheduler.addr).await?;
         let addr = local_addr(listener.as_ref())?;
         let address = match addr {
@@ -79,7 +95,7 @@ impl SchedulerNode {
             tasks.spawn(listen::serve(listener, Protocol::Any, gate.clone(), process.acceptor()));
         }
         let (transport, queue) = members::transport();
-        let scheduler = open_scheduler(config, nth, process, &address, transport).await?;
+        let scheduler = open_scheduler(memory, config, nth, process, &address, transport).await?;
         let local_member = LocalMember::new(scheduler.clone(), address.clone(), process);
         tasks.spawn(members::api_mode::sync_to_authorizer(&local_member, process));
         tasks.spawn(members::run_sender(queue, local_member.clone(), process.clone()));
@@ -126,23 +142,29 @@ impl SchedulerNode {
         &self.address
     }
 
-    /// Tells this member to send its messages for `other` to the address where `other` is listening
-    /// now. The replicated member list may still hold the address that `other` had before a
-    /// restart.
-    pub fn add_route_to(&self, other: &SchedulerNode) {
-        self.local_member.record_address(other.scheduler.member_id(), other.address());
+    /// Returns this member's ID.
+    pub fn member_id(&self) -> u64 {
+        self.scheduler.member_id()
+    }
+
+    /// Tells this member to send its messages for `member` to `address`, where that member is
+    /// listening now. The replicated member list may still hold an address from before a restart.
+    pub fn add_route(&self, member: u64, address: &str) {
+        self.local_member.record_address(member, address);
     }
 
     /// Waits until the scheduler group has a leader. Returns immediately in a single-member group,
     /// whose only member is the leader from the start.
-    pub async fn wait_for_leader(&self) {
+    pub fn wait_for_leader(&self) -> impl Future<Output = ()> + use<> {
         let mut leadership = self.scheduler.leadership();
         if leadership.borrow().leader.is_none() {
             tracing::info!("waiting for a quorum of scheduler members");
         }
-        // The wait fails only if the scheduler has stopped. The error is ignored here because the
-        // `stop_on_failure` task reports it.
-        let _ = leadership.wait_for(|leadership| leadership.leader.is_some()).await;
+        async move {
+            // The wait fails only if the scheduler has stopped. The error is ignored here because
+            // the `stop_on_failure` task reports it.
+            let _ = leadership.wait_for(|leadership| leadership.leader.is_some()).await;
+        }
     }
 
     /// Returns the listening address, or `None` if no socket is open.
@@ -233,6 +255,7 @@ fn local_scheduler(
 }
 
 async fn open_scheduler(
+    memory: &SimFs,
     config: &Arc<Config>,
     nth: usize,
     process: &Process,
@@ -246,7 +269,7 @@ async fn open_scheduler(
     options.adopts_api_mode = process.api_source == ApiModeSource::Cluster;
     options.recover_from_stores = !config.is_in_memory();
     let fs: Arc<dyn Fs> =
-        if config.is_in_memory() { Arc::new(SimFs::new()) } else { process.fs.clone() };
+        if config.is_in_memory() { Arc::new(memory.clone()) } else { process.fs.clone() };
     let (clock, data_dir) = (process.clock.clone(), config.node.data_dir.clone());
     let dir = match nth {
         0 => data_dir.join("scheduler"),

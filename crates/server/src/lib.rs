@@ -16,7 +16,7 @@ pub use rpc::{
     admission::memory_quota::{limit_resident, resident_bytes},
     monitoring::logging,
 };
-pub use server::{Ready, Server};
+pub use server::{Ready, Server, isolated};
 
 /// Recovery from quorum loss or a lost scheduler, for `tinykv recover`.
 pub mod recovery {

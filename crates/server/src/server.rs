@@ -1,6 +1,7 @@
 //! The lifecycle of a server process, which runs a scheduler, a store or both.
 
 mod in_process;
+pub mod isolated;
 
 use std::{future::Future, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -20,7 +21,7 @@ use store_server::{
     waiting::{self, Waiting},
 };
 use tls::Security;
-use tokio::task::JoinSet;
+use tokio::{sync::watch, task::JoinSet};
 use types::{ClusterId, Code, StoreId};
 
 /// The cluster ID and listening addresses of a started server.
@@ -178,7 +179,9 @@ impl Server {
             }
         }
         for scheduler in &schedulers {
-            schedulers.iter().for_each(|other| scheduler.add_route_to(other));
+            schedulers
+                .iter()
+                .for_each(|other| scheduler.add_route(other.member_id(), other.address()));
         }
         if let (Some(scheduler), true) = (schedulers.first(), roles.store) {
             scheduler.wait_for_leader().await;
@@ -193,6 +196,16 @@ impl Server {
             let placement = placement.clone();
             stores.push(StoreNode::start(&config, nth, &process, placement, &mut tasks).await?);
         }
+        Ok(Server::assemble(process, tasks, schedulers, stores))
+    }
+
+    /// Creates the server that owns the started `schedulers` and `stores`.
+    fn assemble(
+        process: Process,
+        tasks: JoinSet<()>,
+        schedulers: Vec<SchedulerNode>,
+        stores: Vec<StoreNode>,
+    ) -> Server {
         let cluster_id = match (schedulers.first(), stores.first()) {
             (Some(scheduler), _) => scheduler.local().cluster_id,
             (None, Some(store)) => store.storage().ident().cluster_id,
@@ -208,9 +221,9 @@ impl Server {
         };
         let store_addresses = ready.store_addresses.iter().map(String::as_str);
         for address in schedulers.iter().map(SchedulerNode::address).chain(store_addresses) {
-            access.security.advertise(address);
+            process.access.security.advertise(address);
         }
-        Ok(Server { ready, process, tasks, monitor: JoinSet::new(), schedulers, stores })
+        Server { ready, process, tasks, monitor: JoinSet::new(), schedulers, stores }
     }
 
     /// Returns the cluster ID and the listening addresses.
@@ -232,15 +245,7 @@ impl Server {
     /// Resolves when a component has failed fatally and the server has stopped acknowledging
     /// requests. Never resolves while the server is healthy.
     pub fn stopped(&self) -> impl Future<Output = StopCause> + Send + 'static {
-        let mut stopped = self.process.stopped.subscribe();
-        async move {
-            let cause = stopped.wait_for(Option::is_some).await.map(|cause| cause.clone());
-            match cause {
-                Ok(cause) => cause.expect("stop cause should be set after the wait"),
-                // The server was dropped, so nothing can fail any more.
-                Err(_) => std::future::pending().await,
-            }
-        }
+        wait_for_failure(self.process.stopped.subscribe())
     }
 
     /// Shuts down gracefully. First transfers leadership to other nodes, for up to
@@ -250,7 +255,7 @@ impl Server {
         Box::pin(self.stop_components(deadline))
     }
 
-    async fn stop_components(mut self, deadline: Duration) {
+    async fn stop_components(self, deadline: Duration) {
         let stopping: Vec<StoreId> =
             self.stores.iter().map(|store| store.storage().ident().store_id).collect();
         let transfers = self.stores.iter().map(|store| store.transfer_leaders(stopping.clone()));
@@ -260,6 +265,11 @@ impl Server {
         if let [scheduler] = &self.schedulers[..] {
             scheduler.resign().await;
         }
+        self.drain_and_stop(deadline).await;
+    }
+
+    /// Shuts down gracefully without transferring leadership.
+    async fn drain_and_stop(mut self, deadline: Duration) {
         self.process.phase.send_replace(Phase::Draining);
         for store in &self.stores {
             store.disconnect();
@@ -293,5 +303,15 @@ impl Server {
 impl Drop for Server {
     fn drop(&mut self) {
         self.process.phase.send_replace(Phase::Stopped);
+    }
+}
+
+/// Waits for the first fatal error that a component reports on `stopped`.
+async fn wait_for_failure(mut stopped: watch::Receiver<Option<StopCause>>) -> StopCause {
+    let cause = stopped.wait_for(Option::is_some).await.map(|cause| cause.clone());
+    match cause {
+        Ok(cause) => cause.expect("stop cause should be set after the wait"),
+        // The server was dropped, so nothing can fail any more.
+        Err(_) => std::future::pending().await,
     }
 }

@@ -17,5 +17,5 @@ mod service;
 mod transport;
 mod workers;
 
-pub use node::{StoreNode, offline::read_store};
+pub use node::{Replica, StoreMemory, StoreNode, offline::read_store};
 pub use scheduler_client::{SchedulerClient, SchedulerError, waiting};

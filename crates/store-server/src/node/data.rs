@@ -2,7 +2,7 @@
 
 use std::{
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
@@ -26,6 +26,14 @@ use crate::{
     scheduler_client::{ClusterState, SchedulerClient},
     workers::engine_upgrade,
 };
+
+/// The data of an in-memory store. A store that starts on the same value again finds its identity,
+/// its engine and its Raft log, as it would in a data directory. Clones share the data.
+#[derive(Clone, Debug, Default)]
+pub struct StoreMemory {
+    engine: Arc<OnceLock<Arc<dyn Engine>>>,
+    fs: SimFs,
+}
 
 /// The persistent state of a store.
 #[derive(Debug)]
@@ -51,13 +59,14 @@ impl StoreData {
         process: &Process,
         scheduler: &SchedulerClient,
         cluster: &ClusterState,
+        memory: &StoreMemory,
     ) -> Result<StoreData, StartError> {
         let path = store_dir(config, nth);
-        let opened = open_engine(config, process, scheduler, cluster, path.clone()).await?;
+        let opened = open_engine(config, process, scheduler, cluster, memory, path.clone()).await?;
         let (engine, ident, dir) = opened;
         let is_persistent = dir.is_some();
         let fs: Arc<dyn Fs> = match (is_persistent, config.storage.sync) {
-            (false, _) => Arc::new(SimFs::new()),
+            (false, _) => Arc::new(memory.fs.clone()),
             (true, SyncMode::Os) => {
                 Arc::new(SyncedFs { fs: process.fs.clone(), policy: SyncPolicy::Skip })
             }
@@ -175,6 +184,7 @@ async fn open_engine(
     process: &Process,
     scheduler: &SchedulerClient,
     cluster: &ClusterState,
+    memory: &StoreMemory,
     path: PathBuf,
 ) -> Result<(Arc<dyn Engine>, StoreIdent, Option<DataDir>), StartError> {
     let kind = match config.storage.engine {
@@ -189,8 +199,12 @@ async fn open_engine(
         cluster.level < engine_upgrade::LEVEL && scheduler.is_bootstrapped().await?;
     let options = engine::Options { allow_rollback, ..engine_options(config, capacity) };
     if kind == Kind::Memory {
-        let engine = engine::open(kind, &path, &options)?;
-        let ident = new_identity(&*engine, scheduler, cluster).await?;
+        let empty = engine::open(kind, &path, &options)?;
+        let engine = Arc::clone(memory.engine.get_or_init(|| empty));
+        let ident = match identity::load(&*engine)? {
+            Some(found) => found.ident,
+            None => new_identity(&*engine, scheduler, cluster).await?,
+        };
         return Ok((engine, ident, None));
     }
     // Opening the engine can take seconds, because it may have to replay a WAL.

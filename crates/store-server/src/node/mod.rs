@@ -10,6 +10,7 @@ mod leader_transfer;
 mod leadership;
 mod metrics;
 pub(crate) mod offline;
+mod replicas;
 mod services;
 mod settings;
 
@@ -42,6 +43,9 @@ use crate::{
     workers::{engine_upgrade, expiry, mvcc_gc, seen_ts},
 };
 
+pub use data::StoreMemory;
+pub use replicas::Replica;
+
 /// Startup waits for the store to become the leader of its single-replica regions. These constants
 /// limit the duration of the wait and the number of regions to wait for.
 const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -71,6 +75,19 @@ impl StoreNode {
         scheduler: SchedulerClient,
         tasks: &mut JoinSet<()>,
     ) -> Result<StoreNode, StartError> {
+        StoreNode::start_on(&StoreMemory::default(), config, nth, process, scheduler, tasks).await
+    }
+
+    /// Like [`StoreNode::start`], but an in-memory store keeps its data in `memory`. No other
+    /// running store may use `memory`.
+    pub async fn start_on(
+        memory: &StoreMemory,
+        config: &Arc<Config>,
+        nth: usize,
+        process: &Process,
+        scheduler: SchedulerClient,
+        tasks: &mut JoinSet<()>,
+    ) -> Result<StoreNode, StartError> {
         let listener = bind_when_available(&config.server.addr).await?;
         let status_listener = bind_when_available(&config.server.status_addr).await?;
         let addr = local_addr(listener.as_ref())?;
@@ -79,7 +96,7 @@ impl StoreNode {
         let cluster = agree_on_api_mode(config, nth, process, &scheduler).await?;
         let config = &adopt_api_mode(config, process, cluster.api);
         let start_timestamp_s = process.clock.wall().as_secs();
-        let data = StoreData::open(config, nth, process, &scheduler, &cluster).await?;
+        let data = StoreData::open(config, nth, process, &scheduler, &cluster, memory).await?;
         let (cluster_id, store_id) = (data.ident.cluster_id, data.ident.store_id);
         let meta = store_meta(config, store_id, addr, status_addr, start_timestamp_s).await;
 
@@ -113,6 +130,7 @@ impl StoreNode {
             engine_upgrade::start(dir, &data.engine, &level, process, tasks).await?;
         }
         let (storage, _data_dir) = context.open_storage(data, &transport, &events).await?;
+        let mut unfinished = UnfinishedStart(Some(storage.clone()));
         let leader_transfer = events.connect(&context, &storage, registrar, tasks);
         let elected = wait_for_leaders(storage.raft(), &context.scheduler, store_id);
         if tokio::time::timeout(LEADER_WAIT_TIMEOUT, elected).await.is_err() {
@@ -129,6 +147,7 @@ impl StoreNode {
             tasks.spawn(listen::serve(listener, Protocol::Any, routes, process.acceptor()));
         }
         context.spawn_workers(&storage, level, tasks);
+        unfinished.0 = None;
         let address = context.meta.address;
         Ok(StoreNode {
             addr,
@@ -179,6 +198,18 @@ impl StoreNode {
     pub fn stop(self) {
         self.reads.stop();
         self.storage.shutdown();
+    }
+}
+
+/// Stops the raftstore if startup fails or is cancelled. Dropping the storage layer is not enough,
+/// because the raftstore's event handlers hold a reference to it.
+struct UnfinishedStart(Option<Storage>);
+
+impl Drop for UnfinishedStart {
+    fn drop(&mut self) {
+        if let Some(storage) = &self.0 {
+            storage.shutdown();
+        }
     }
 }
 
