@@ -15,6 +15,7 @@
 //! `tinykv dev` is interactive. It prints human-readable messages to stderr, unless stderr carries
 //! structured logs. The other commands run as services and write only log records.
 
+mod fault_commands;
 mod memory;
 
 use std::{
@@ -26,7 +27,7 @@ use std::{
 use runtime::{Clock, real::RealClock};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use server::{
-    Config, Ready, Roles, Server, StartError,
+    Config, Ready, Roles, Server, StartError, StopCause,
     config::{Loaded, LogFormat, Origin, Problem, advertised, as_configured},
     logging,
 };
@@ -34,6 +35,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use types::{Code, limits::DRAIN_TIMEOUT};
 
 use super::{CliError, Exit, config::warning_text, output, port_owner};
+use crate::Cluster;
 
 pub use memory::set_memory_pressure_hook;
 
@@ -89,6 +91,19 @@ pub(super) enum StopSignal {
 /// Returns an error if startup fails or the server hits a fatal error. Returns
 /// [`Exit::Interrupted`] if a second signal interrupts the graceful shutdown.
 pub(super) fn run(launch: &Launch) -> Result<StopSignal, CliError> {
+    run_with(launch, serve)
+}
+
+/// Like [`run`], but runs a [`Cluster`] and injects the faults that stdin requests. Also shuts down
+/// when stdin is closed or the parent process exits.
+pub(super) fn run_with_faults(launch: &Launch) -> Result<StopSignal, CliError> {
+    run_with(launch, serve_with_faults)
+}
+
+fn run_with<S>(launch: &Launch, serve: S) -> Result<StopSignal, CliError>
+where
+    S: AsyncFnOnce(&Launch, Signals, &dyn Fn() -> Duration) -> Result<StopSignal, CliError>,
+{
     let clock = RealClock::new();
     let start_time = clock.monotonic();
     let log = logging::install(&launch.loaded.config.log, launch.color).map_err(|error| {
@@ -115,7 +130,7 @@ pub(super) fn run(launch: &Launch) -> Result<StopSignal, CliError> {
         .map_err(|error| CliError::new(error.code(), error.to_string()))?;
     let reopen = log.reopen().filter(|_| !launch.interactive);
     let elapsed = || clock.monotonic().saturating_sub(start_time);
-    let result = runtime.block_on(serve(launch, reopen, &elapsed));
+    let result = runtime.block_on(async { serve(launch, Signals::new(reopen)?, &elapsed).await });
     // Do not wait for the remaining tasks. After a graceful shutdown they are idle, and after a
     // forced exit they may be blocked.
     runtime.shutdown_background();
@@ -131,43 +146,90 @@ pub(super) fn run(launch: &Launch) -> Result<StopSignal, CliError> {
 
 async fn serve(
     launch: &Launch,
-    reopen: Option<logging::Reopen>,
+    mut signals: Signals,
     elapsed: &dyn Fn() -> Duration,
 ) -> Result<StopSignal, CliError> {
-    let mut signals = Signals::new(reopen)?;
     let server = tokio::select! {
         biased;
         stopped = signals.next() => return Ok(stopped),
         started = start(launch) => started.map_err(|error| explain_start(launch, &error))?,
     };
     announce(launch, server.ready(), elapsed())?;
+    match wait_for_stop(launch, &mut signals, server.stopped()).await {
+        Ok(stopped) => {
+            shut_down(launch, &mut signals, server.shutdown(DRAIN_TIMEOUT)).await.map(|()| stopped)
+        }
+        Err(error) => Err(abandon(server, error)),
+    }
+}
 
-    let failed = server.stopped();
+async fn serve_with_faults(
+    launch: &Launch,
+    mut signals: Signals,
+    elapsed: &dyn Fn() -> Duration,
+) -> Result<StopSignal, CliError> {
+    let mut orphaned = std::pin::pin!(fault_commands::parent_exit());
+    let starting = Cluster::start(launch.loaded.config.clone(), launch.loaded.api_source());
+    let cluster = tokio::select! {
+        biased;
+        stopped = signals.next() => return Ok(stopped),
+        () = &mut orphaned => return Ok(StopSignal::Terminated),
+        started = starting => started.map_err(|error| explain_start(launch, &error))?,
+    };
+    announce(launch, cluster.ready().clone(), elapsed())?;
+    let stopped = tokio::select! {
+        stopped = wait_for_stop(launch, &mut signals, cluster.failure()) => stopped,
+        () = orphaned => Ok(StopSignal::Terminated),
+        served = fault_commands::serve(&cluster) => served.map(|()| StopSignal::Terminated),
+    };
+    match stopped {
+        Ok(stopped) => {
+            shut_down(launch, &mut signals, cluster.shutdown()).await??;
+            Ok(stopped)
+        }
+        Err(error) => Err(abandon(cluster, error)),
+    }
+}
+
+/// Monitors memory usage until a signal arrives, or until `failed` reports a fatal error.
+async fn wait_for_stop(
+    launch: &Launch,
+    signals: &mut Signals,
+    failed: impl Future<Output = StopCause>,
+) -> Result<StopSignal, CliError> {
     let memory = memory::watch(launch.loaded.config.memory.limit);
     tokio::select! {
-        stopped = signals.next() => {
-            launch.print_message("shutting down: draining in-flight requests (press Ctrl-C to exit immediately)\n");
-            tracing::info!("shutting down, draining in-flight requests");
-            let mut shutdown = Box::pin(server.shutdown(DRAIN_TIMEOUT));
-            tokio::select! {
-                () = &mut shutdown => Ok(stopped),
-                _ = signals.next() => {
-                    // Dropping the future would join threads that may be blocked in fsync. Leak the
-                    // future instead, since the process is about to exit.
-                    std::mem::forget(shutdown);
-                    tracing::warn!("received a second signal, exiting immediately");
-                    Err(CliError::silent(Exit::Interrupted))
-                }
-            }
-        }
+        stopped = signals.next() => Ok(stopped),
         never = memory, if launch.roles.store => match never {},
-        cause = failed => {
-            // Dropping the server would join its threads, and a thread may be stuck on the failed
-            // disk. Leak the server instead.
-            std::mem::forget(server);
-            Err(CliError::new(cause.code, cause.message))
+        cause = failed => Err(CliError::new(cause.code, cause.message)),
+    }
+}
+
+/// Awaits the graceful `shutdown`, unless a signal interrupts it.
+async fn shut_down<T>(
+    launch: &Launch,
+    signals: &mut Signals,
+    shutdown: impl Future<Output = T>,
+) -> Result<T, CliError> {
+    launch.print_message(
+        "shutting down: draining in-flight requests (press Ctrl-C to exit immediately)\n",
+    );
+    tracing::info!("shutting down, draining in-flight requests");
+    let mut shutdown = Box::pin(shutdown);
+    tokio::select! {
+        output = &mut shutdown => Ok(output),
+        _ = signals.next() => {
+            tracing::warn!("received a second signal, exiting immediately");
+            Err(abandon(shutdown, CliError::silent(Exit::Interrupted)))
         }
     }
+}
+
+/// Leaks `servers` because the process is about to exit with `error`. Dropping them would join
+/// their threads, and a thread may be blocked in an fsync or stuck on a failed disk.
+fn abandon<T>(servers: T, error: CliError) -> CliError {
+    std::mem::forget(servers);
+    error
 }
 
 /// Starts the servers. Unless the API mode is configured explicitly, the servers adopt the

@@ -55,6 +55,10 @@ pub(super) struct DevArgs {
     /// Write the listen addresses to this file as JSON once the cluster is ready.
     #[arg(long, value_name = "FILE")]
     ready_file: Option<PathBuf>,
+    /// Read fault injection commands from stdin and respond on stdout, as JSON lines. The cluster
+    /// stops when stdin is closed or the parent process exits.
+    #[arg(long)]
+    faults: bool,
 }
 
 /// Arguments for `tinykv start`.
@@ -118,7 +122,7 @@ pub(super) fn dev(global: &Global, args: DevArgs) -> Result<(), CliError> {
         loaded: config::load(global, Base::Dev, Roles::ALL, dev_flags(&args))?,
         roles: Roles::ALL,
         ready_file: args.ready_file,
-        print_ready: global.output == Format::Json,
+        print_ready: global.output == Format::Json || args.faults,
         interactive: !global.quiet,
         color: global.color.stderr() == Style::Coloured,
         flags: FlagNames {
@@ -127,7 +131,8 @@ pub(super) fn dev(global: &Global, args: DevArgs) -> Result<(), CliError> {
             status_addr: "--status-addr",
         },
     };
-    process::run(&launch).map(|_| ())
+    let run = if args.faults { process::run_with_faults } else { process::run };
+    run(&launch).map(|_| ())
 }
 
 /// Runs `tinykv start`: starts a single node, and returns when it has shut down.

@@ -1,0 +1,88 @@
+//! The settings with which a [`Cluster`] starts.
+
+use std::path::PathBuf;
+
+use server::{
+    Config,
+    config::{ApiModeSource, EngineKind},
+};
+use types::ApiMode;
+
+use super::Cluster;
+use crate::Result;
+
+/// Configures and starts a [`Cluster`]. Created by [`Cluster::builder`]. By default, all servers
+/// listen on ephemeral ports.
+#[derive(Clone, Debug)]
+pub struct ClusterBuilder {
+    config: Config,
+}
+
+impl ClusterBuilder {
+    pub(super) fn new() -> ClusterBuilder {
+        let mut config = Config::default();
+        config.scheduler.addr = "127.0.0.1:0".to_owned();
+        config.server.addr = "127.0.0.1:0".to_owned();
+        config.server.status_addr = "127.0.0.1:0".to_owned();
+        ClusterBuilder { config }.in_memory()
+    }
+
+    /// Sets the number of stores. If the store address has a fixed port, the first store listens on
+    /// that port, and the other stores use the following ports.
+    pub fn stores(mut self, stores: usize) -> ClusterBuilder {
+        self.config.node.stores = stores;
+        self
+    }
+
+    /// Sets the number of scheduler members. With three members, the scheduler stays available
+    /// while a [fault](crate::Faults) affects one of them.
+    pub fn schedulers(mut self, schedulers: usize) -> ClusterBuilder {
+        self.config.node.schedulers = schedulers;
+        self
+    }
+
+    /// Keeps all data in memory. The data is lost when the cluster stops. This is the default.
+    pub fn in_memory(mut self) -> ClusterBuilder {
+        self.config.storage.engine = EngineKind::Memory;
+        self
+    }
+
+    /// Persists data in `dir`. The directory is created if it does not exist.
+    pub fn data_dir(mut self, dir: impl Into<PathBuf>) -> ClusterBuilder {
+        self.config.node.data_dir = dir.into();
+        if self.config.storage.engine == EngineKind::Memory {
+            self.config.storage.engine = EngineKind::Fjall;
+        }
+        self
+    }
+
+    /// Sets the API mode, which determines the requests that the cluster accepts. The mode cannot
+    /// be changed once the data directory has been created.
+    pub fn api(mut self, api: ApiMode) -> ClusterBuilder {
+        self.config.storage.api = api;
+        self
+    }
+
+    /// Sets the scheduler's listen address, which is the endpoint for clients. Port 0 selects an
+    /// ephemeral port.
+    pub fn scheduler_addr(mut self, addr: impl Into<String>) -> ClusterBuilder {
+        self.config.scheduler.addr = addr.into();
+        self
+    }
+
+    /// Modifies the [`Config`] directly, for settings that have no builder method.
+    pub fn configure(mut self, change: impl FnOnce(&mut Config)) -> ClusterBuilder {
+        change(&mut self.config);
+        self
+    }
+
+    /// Starts the cluster on threads of its own, and returns once the cluster is ready to serve
+    /// clients.
+    ///
+    /// # Errors
+    /// Returns an error if a port is in use, or if the data directory is locked, is corrupt or
+    /// contains files that tinykv did not create.
+    pub async fn start(self) -> Result<Cluster> {
+        Ok(Cluster::start(self.config, ApiModeSource::Setting).await?)
+    }
+}
