@@ -35,10 +35,11 @@ def main(binary, version, platform, folder):
     source = (package / "__init__.py").read_text()
     info = f"tinykv-{version}.dist-info"
     files = {
-        "tinykv/__init__.py": source.encode(),
+        **{f"tinykv/{module.name}": module.read_bytes() for module in sorted(package.glob("*.py"))},
         f"tinykv-{version}.data/scripts/tinykv": Path(binary).read_bytes(),
         f"{info}/METADATA": METADATA.format(version=version, description=source.split('"""')[1]).encode(),
         f"{info}/WHEEL": WHEEL.format(platform=platform).encode(),
+        f"{info}/entry_points.txt": b"[pytest11]\ntinykv = tinykv.pytest_plugin\n",
     }
     record = ""
     for name, content in files.items():

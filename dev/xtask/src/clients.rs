@@ -69,7 +69,10 @@ const MOTO: &str = "moto[s3]==5.2.1 flask==3.1.3 flask-cors==6.0.2";
 const TIKV_CLIENT: &str = "tikv-client==0.0.4";
 
 /// The pip requirement that pins the version of the tikv-python package.
-const TIKV_PYTHON: &str = "tikv-python==0.1.1";
+pub(crate) const TIKV_PYTHON: &str = "tikv-python==0.1.1";
+
+/// The pip requirement for the last version of pytest that supports Python 3.8, as the wheel does.
+pub(crate) const PYTEST: &str = "pytest==8.3.5";
 
 /// The Python client tests. Each entry consists of a script in `tests/clients`, the client's pip
 /// requirement, and the settings for the test cluster.
@@ -295,7 +298,7 @@ fn python_examples(root: &Path, binary: &Path, cache: &Path) -> anyhow::Result<u
             Ok(command)
         })
     };
-    Ok(run_page("python.md")? + run_page("embedding.md")?)
+    Ok(run_page("python.md")? + run_page("testing.md")?)
 }
 
 /// Parses the `output` of the surrealdb-tikv-client tests, and returns the lowest region count in
@@ -412,7 +415,7 @@ pub(crate) fn checks_passed(output: &str) -> Option<u64> {
 /// Creates a Python virtual environment with `packages` installed, or reuses an existing one.
 /// Returns the path of the environment's interpreter. `packages` is a space-separated list of
 /// `name==version`.
-fn venv(cache: &Path, packages: &str) -> anyhow::Result<PathBuf> {
+pub(crate) fn venv(cache: &Path, packages: &str) -> anyhow::Result<PathBuf> {
     let dir = cache.join(packages.replace("==", "-").replace(' ', "+"));
     let python = dir.join("bin/python");
     let complete = dir.join(".complete");

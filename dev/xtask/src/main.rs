@@ -18,6 +18,7 @@ mod clients;
 mod cluster;
 mod examples;
 mod faults;
+mod lint;
 mod package;
 mod programs;
 mod run;

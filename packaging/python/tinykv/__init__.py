@@ -16,7 +16,10 @@ import subprocess
 import sysconfig
 import tempfile
 
-__all__ = ["Cluster", "program"]
+from ._commands import Commands, FaultError
+from ._faults import ClusterControl, Faults, Key, NodeInfo, Placement
+
+__all__ = ["Cluster", "FaultError", "Faults", "Key", "NodeInfo", "Placement", "program"]
 
 
 def program():
@@ -31,23 +34,26 @@ def program():
     return path
 
 
-class Cluster:
+class Cluster(ClusterControl):
     """A cluster of one process on free ports of this machine, for use with `with`.
 
     `stores`: how many; with three there are three replicas of everything.
     `data`: a folder that keeps the data; without one they are gone at the end.
     `settings`: by their full names, such as `{"storage.api": "v2"}`; `tinykv config sample` lists them.
     `timeout`: so many seconds may pass until it is ready.
+    `schedulers`: the number of scheduler members. A new cluster has one by default.
     """
 
-    def __init__(self, stores=1, data=None, settings=None, timeout=30.0):
+    def __init__(self, stores=1, data=None, settings=None, timeout=30.0, schedulers=None):
         self._timeout = timeout
-        self._command = [program(), "dev", "-o", "json"]
+        self._command = [program(), "dev", "--faults", "-o", "json"]
         self._command += ["--memory"] if data is None else ["--data", os.fspath(data)]
         for option in ("--scheduler-addr", "--store-addr", "--status-addr"):
             self._command += [option, "127.0.0.1:0"]
         self._command += ["--stores", str(stores)]
+        self._command += [] if schedulers is None else ["--schedulers", str(schedulers)]
         for name, value in (settings or {}).items():
+            value = str(value).lower() if isinstance(value, bool) else value
             self._command += ["--config", f"{name}={value}"]
         self._process = None
         self._ready = {}
@@ -56,7 +62,7 @@ class Cluster:
         """Starts the cluster and returns it when it takes requests."""
         with tempfile.TemporaryFile() as log:
             self._process = subprocess.Popen(
-                self._command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=log
+                self._command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log
             )
             # It prints one line, when it is ready; or none, and ends.
             readable, _, _ = select.select([self._process.stdout], [], [], self._timeout)
@@ -67,6 +73,7 @@ class Cluster:
                 said = log.read().decode(errors="replace").strip()
                 why = "ended" if readable else f"was not ready after {self._timeout:g} s"
                 raise RuntimeError(f"tinykv {why}: {said}")
+        self._pipes = Commands(self._process.stdin, self._process.stdout)
         self._ready = json.loads(line)
         return self
 
@@ -81,6 +88,7 @@ class Cluster:
         except subprocess.TimeoutExpired:
             process.kill()
             process.wait()
+        process.stdin.close()
         process.stdout.close()
 
     @property

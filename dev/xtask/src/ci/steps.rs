@@ -5,6 +5,7 @@ use std::{path::Path, time::Duration};
 use crate::{
     bank, checks, clients,
     faults::{self, Scenario},
+    lint,
     package::smoke_test,
     programs::{Engine, Harness},
     run::Executed,
@@ -124,6 +125,7 @@ const SCHEDULER_FAULT_INTERVAL: Duration = Duration::from_secs(6);
 pub(crate) const STEPS: &[Step] = &[
     Step::always("tidy", "repository conventions", 1, tidy::run),
     Step::always("fmt", "cargo fmt --check", 1, checks::fmt),
+    Step::always("lint", "ruff and mypy on the Python files", 1, lint::run),
     Step::always("clippy", "cargo clippy, warnings are errors", 3, checks::clippy),
     Step::always(TEST, "cargo test --workspace", 12, checks::test),
     Step::always("doc", "cargo doc, warnings are errors", 1, checks::doc),

@@ -1,5 +1,5 @@
 //! The `package` CI step. It packages the release build, then installs and uses the packages as a
-//! user would. The step downloads nothing from package registries.
+//! user would. The step downloads only pytest and a TiKV client, to test the wheel's fixture.
 
 use std::{fs, path::Path, process::Command, time::Duration};
 
@@ -7,7 +7,7 @@ use anyhow::Context;
 
 use super::{Packages, pack};
 use crate::{
-    clients::{checks_passed, interpreter},
+    clients::{PYTEST, TIKV_PYTHON, checks_passed, interpreter, venv},
     programs::{self, Engine},
     run::{Executed, cache, capture, stream, with_timeout},
 };
@@ -29,7 +29,7 @@ pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
     );
 
     let mut skipped = vec!["building the container image needs a Docker engine".to_owned()];
-    let mut checks = with_wheel(root, &dir, &wheel)?;
+    let mut checks = with_wheel(root, &dir, &wheel)? + with_pytest(root, &dir, &wheel)?;
     match capture(with_timeout(TIMEOUT, "unshare").args(["--net", "true"])) {
         Ok(_) => {
             let installed = dir.join("installed");
@@ -83,10 +83,28 @@ fn with_wheel(root: &Path, dir: &Path, wheel: &Path) -> anyhow::Result<u64> {
         let _ = fs::remove_dir_all(&environment);
         capture(with_timeout(TIMEOUT, interpreter()?).args(["-m", "venv"]).arg(&environment))?;
     }
-    let mut pip = with_timeout(TIMEOUT, &python);
-    pip.args(["-m", "pip", "install", "--quiet", "--disable-pip-version-check"]);
-    capture(pip.args(["--no-index", "--no-deps", "--force-reinstall"]).arg(wheel))?;
+    install(&python, wheel)?;
     passed(root, with_timeout(TIMEOUT, &python).arg(root.join("tests/package/wheel.py")))
+}
+
+/// Installs the wheel next to pytest and a TiKV client, and runs the tests that inject faults.
+/// Returns the number of tests that passed.
+fn with_pytest(root: &Path, dir: &Path, wheel: &Path) -> anyhow::Result<u64> {
+    let python = venv(dir, &format!("{PYTEST} {TIKV_PYTHON}"))?;
+    install(&python, wheel)?;
+    let mut pytest = with_timeout(TIMEOUT, &python);
+    pytest.current_dir(root).env("PYTHONDONTWRITEBYTECODE", "1");
+    pytest.args(["-m", "pytest", "--quiet", "--strict-markers", "-p", "no:cacheprovider"]);
+    let output =
+        stream(pytest.args(["tests/package/test_faults.py", "examples/test_failover.py"]))?;
+    let summary = output.lines().last().and_then(|line| line.split_once(" passed in "));
+    summary.and_then(|(count, _)| count.parse().ok()).context("pytest did not pass every test")
+}
+
+fn install(python: &Path, wheel: &Path) -> anyhow::Result<()> {
+    let mut pip = with_timeout(TIMEOUT, python);
+    pip.args(["-m", "pip", "install", "--quiet", "--disable-pip-version-check"]);
+    capture(pip.args(["--no-index", "--no-deps", "--force-reinstall"]).arg(wheel)).map(drop)
 }
 
 /// Runs a test script and returns the number of passed checks.

@@ -1,0 +1,61 @@
+//! The `lint` CI step, which checks the sources that are not written in Rust.
+//!
+//! The tools have pinned versions, and are installed once into the user's cache directory.
+
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use anyhow::ensure;
+
+use crate::{
+    clients::{PYTEST, venv},
+    run::{Executed, cache, capture, stream, with_timeout},
+};
+
+/// The Python tools. mypy checks the code for Python 3.8, which newer versions of mypy do not
+/// support. It also reads pytest's dependency `packaging`, whose newer versions use later syntax.
+const PYTHON_TOOLS: &str = "ruff==0.17.8 mypy==1.14.1 packaging==24.2";
+
+const TIMEOUT: Duration = Duration::from_secs(3 * 60);
+
+/// Runs all linters.
+pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
+    Ok(Executed::new(python(root)?, "Python files without warnings"))
+}
+
+/// Runs ruff on all Python files that `ruff.toml` does not exclude, and mypy on those of them that
+/// are not tests. Returns the number of files.
+fn python(root: &Path) -> anyhow::Result<u64> {
+    let cache = cache("lint")?;
+    // mypy needs pytest to check the pytest plugin.
+    let python = venv(&cache, &format!("{PYTHON_TOOLS} {PYTEST}"))?;
+    let tool = |name: &str| {
+        let mut command = with_timeout(TIMEOUT, python.with_file_name(name));
+        command.current_dir(root).env("RUFF_NO_CACHE", "true");
+        command
+    };
+    let root = root.canonicalize()?;
+    let listed = capture(tool("ruff").args(["check", "--show-files"]))?;
+    let files = listed.lines().filter(|file| file.ends_with(".py")).map(Path::new);
+    let files: Vec<PathBuf> =
+        files.map(|file| file.strip_prefix(&root).unwrap_or(file).to_owned()).collect();
+    let sources: Vec<&PathBuf> = files.iter().filter(|file| !is_test(file)).collect();
+    ensure!(!sources.is_empty(), "ruff found no Python source files");
+
+    stream(tool("ruff").arg("check").args(&files))?;
+    stream(tool("ruff").args(["format", "--diff"]).args(&files))?;
+    let mut mypy = tool("mypy");
+    mypy.args(["--strict", "--python-version", "3.8", "--cache-dir"]).arg(cache.join("mypy"));
+    // The excluded files have no annotations. Read them for their names, but do not report them.
+    mypy.args(["--follow-imports", "silent", "--untyped-calls-exclude", "tinykv.Cluster"]);
+    stream(mypy.args(sources))?;
+    Ok(files.len() as u64)
+}
+
+/// Returns whether `file`, a path relative to the workspace root, is a test or belongs to one.
+fn is_test(file: &Path) -> bool {
+    let name = file.file_name().unwrap_or_default().to_string_lossy();
+    file.starts_with("tests") || name.starts_with("test_")
+}

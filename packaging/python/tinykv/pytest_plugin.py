@@ -1,0 +1,31 @@
+"""The pytest fixture `tinykv_cluster`. pytest loads this module through the wheel's entry point."""
+
+from __future__ import annotations
+
+from typing import Any, Iterator
+
+import pytest
+
+from . import Cluster
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Registers the marker that configures the fixture."""
+    config.addinivalue_line(
+        "markers",
+        "tinykv(stores=3, schedulers=1, data=None, settings=None, timeout=30): "
+        "the arguments of the cluster that the fixture tinykv_cluster starts",
+    )
+
+
+@pytest.fixture
+def tinykv_cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
+    """A new in-memory cluster of three stores. `@pytest.mark.tinykv(...)` changes its arguments."""
+    arguments: dict[str, Any] = {"stores": 3}
+    # A marker on a test overrides the markers on its class and module, which come later.
+    for marker in reversed(list(request.node.iter_markers("tinykv"))):
+        if marker.args:
+            raise pytest.UsageError("the marker tinykv takes keyword arguments, such as stores=5")
+        arguments.update(marker.kwargs)
+    with Cluster(**arguments) as cluster:
+        yield cluster
