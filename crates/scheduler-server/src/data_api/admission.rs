@@ -70,8 +70,8 @@ impl Admission {
 }
 
 impl Ticket {
-    /// Reads the body of `request`. Waits up to `max_wait` for memory. Fails with `too_large` if the
-    /// body exceeds `limit` bytes.
+    /// Reads the body of `request`. Waits up to `max_wait` for memory. Fails with `too_large` if
+    /// the body exceeds `limit` bytes.
     pub(super) async fn read_body(
         &mut self,
         request: Request,
@@ -150,8 +150,8 @@ impl Reservation {
         Ok(())
     }
 
-    /// Returns the permits that `bytes` more would need. A reservation never needs more than half of
-    /// the quota, so every request succeeds on an idle server, together with its response.
+    /// Returns the permits that `bytes` more would need. A reservation never needs more than half
+    /// of the quota, so every request succeeds on an idle server, together with its response.
     fn missing(&self, bytes: usize) -> u32 {
         let charged = (self.bytes + bytes).saturating_sub(limits::HTTP_MEMORY_BYTES_FREE);
         let held = self.permit.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
