@@ -446,8 +446,13 @@ fn upgrade_notes(snapshot: &ClusterSnapshot) -> Vec<Finding> {
 /// Returns whether the region can serve reads and writes, i.e. whether its leader and a majority of
 /// its voters are on available stores.
 pub fn is_available(info: &RegionInfo, available: &BTreeSet<StoreId>) -> bool {
+    has_leader(info, available) && has_quorum(info, available)
+}
+
+/// Returns whether a majority of the region's voters is on available stores.
+pub fn has_quorum(info: &RegionInfo, available: &BTreeSet<StoreId>) -> bool {
     let (all, live) = voters(info, available);
-    has_leader(info, available) && all < 2 * live
+    all < 2 * live
 }
 
 fn has_leader(info: &RegionInfo, available: &BTreeSet<StoreId>) -> bool {

@@ -42,14 +42,14 @@ impl KeyFormat {
     /// Formats a key as it appears in requests and locks.
     pub fn request_key(&self, key: &[u8]) -> String {
         let (mode, id, user_key) = match (self.state.api_mode, key) {
-            (ApiMode::V2, [b'r', a, b, c, rest @ ..]) => (KeyMode::Raw, [0, *a, *b, *c], rest),
-            (ApiMode::V2, [b'x', a, b, c, rest @ ..]) => (KeyMode::Txn, [0, *a, *b, *c], rest),
+            (ApiMode::V2, [b'r', a, b, c, rest @ ..]) => ("raw", [0, *a, *b, *c], rest),
+            (ApiMode::V2, [b'x', a, b, c, rest @ ..]) => ("txn", [0, *a, *b, *c], rest),
             _ => return shorten(key),
         };
         let id = u32::from_be_bytes(id);
         let keyspace = self.keyspaces.get(&id).cloned().unwrap_or(format!("keyspace {id}"));
         let separator = if user_key.is_empty() { "" } else { " " };
-        format!("[{keyspace} {}]{separator}{}", mode.name(), shorten(user_key))
+        format!("[{keyspace} {mode}]{separator}{}", shorten(user_key))
     }
 }
 

@@ -20,7 +20,7 @@ mod quorum;
 mod snapshot;
 
 pub use evaluate::{
-    Health, RegionCounts, StoreCondition, StoreHealth, is_available, node_problems,
+    Health, RegionCounts, StoreCondition, StoreHealth, has_quorum, is_available, node_problems,
 };
 pub use finding::Finding;
 pub use keys::KeyFormat;

@@ -116,6 +116,11 @@ impl Scheduler {
         std::mem::take(&mut self.placement.operators.recorder.queue)
     }
 
+    /// Queues the events of a deposed leader again, so that its reload does not lose them.
+    pub(crate) fn restore_events(&mut self, events: Events) {
+        self.placement.operators.recorder.queue = events;
+    }
+
     /// Records the events that `record` causes. The caller must not have applied the record yet.
     pub(crate) fn observe_record(&mut self, record: &Record) {
         if !self.placement.operators.recorder.is_enabled {
@@ -126,11 +131,16 @@ impl Scheduler {
             Record::RegionPut { region, leader } => self.region_events(region, *leader),
             Record::StorePut(store) => self.store_events(store),
             Record::SettingPut { name, value } => vec![setting(name, value.clone())],
-            // The replica count and the level are first set before any region has reported.
-            Record::ConfigPut(config) if 0 < self.cluster.regions.len() => {
+            // The bootstrap sets both before any region has sent a heartbeat.
+            Record::ConfigPut(_) | Record::LevelRaised(_)
+                if self.cluster.regions.reported() == 0 =>
+            {
+                return;
+            }
+            Record::ConfigPut(config) => {
                 vec![setting("max-replicas", config.max_peer_count.to_string())]
             }
-            Record::LevelRaised(level) if 0 < self.cluster.regions.len() => {
+            Record::LevelRaised(level) => {
                 vec![Event::LevelRaised(*level)]
             }
             Record::MemberPut(member) if !self.members().contains_key(&member.id) => {

@@ -18,10 +18,11 @@ const FRESH_MIN: Duration = Duration::from_secs(1);
 /// most.
 const FRESH_PER_COST: u32 = 4;
 
-/// How long a request waits for a new value. It waits less if the old value is recent.
+/// How long a request waits for a new value. It waits less if the old value was still fresh at the
+/// page's previous update, two seconds ago.
 const WAIT_MAX: Duration = Duration::from_millis(1800);
 const WAIT_IF_RECENT: Duration = Duration::from_millis(500);
-const RECENT: Duration = Duration::from_secs(10);
+const RECENT: Duration = Duration::from_millis(2500);
 
 /// A value is dropped after this long without a request.
 const IDLE_MAX: Duration = Duration::from_secs(30);
@@ -63,7 +64,7 @@ impl<T> Cache<T> {
         let mut receiver = self.entry.clone();
         let wait = match &*receiver.borrow_and_update() {
             Some(entry) if entry.is_fresh() => return Some(Arc::clone(&entry.value)),
-            Some(entry) if entry.computed_at.elapsed() < RECENT => WAIT_IF_RECENT,
+            Some(entry) if entry.computed_at.elapsed() < entry.fresh_for + RECENT => WAIT_IF_RECENT,
             _ => WAIT_MAX,
         };
         self.demand.notify_one();
@@ -139,7 +140,7 @@ mod tests {
         let (cache, _) = counting(Duration::from_secs(5));
         let start = Instant::now();
         assert_eq!((cache.get().await, start.elapsed()), (None, WAIT_MAX));
-        sleep(Duration::from_secs(6)).await;
+        sleep(Duration::from_secs(5)).await;
         let start = Instant::now();
         assert_eq!((cache.get().await.as_deref(), start.elapsed()), (Some(&1), WAIT_IF_RECENT));
     }

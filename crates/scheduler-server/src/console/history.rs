@@ -14,6 +14,9 @@ const SPAN_MS: u64 = 3_600_000;
 /// The number of samples in an hour, plus the shorter intervals after a start.
 const SAMPLES_MAX: usize = 730;
 
+/// Another member's sample fills a gap only if no local sample is this close to it.
+const GAP_MS: u64 = 4000;
+
 /// The number of probes that are kept for each store. They span one minute.
 const PROBES_MAX: usize = 13;
 
@@ -41,7 +44,7 @@ pub(super) struct StoreLoad {
 
 impl History {
     /// Adds one round of probes. `probes` lists every store, with `None` if the store did not
-    /// respond. Adds no sample if the traffic of every store is unknown.
+    /// respond. Adds no sample if the stores that responded have no earlier probe to compare with.
     pub(super) fn record(
         &mut self,
         at_ms: u64,
@@ -52,6 +55,7 @@ impl History {
         let round_ms = if previous_ms == 0 { 0 } else { at_ms.saturating_sub(previous_ms) };
         self.probes.retain(|store, _| probes.contains_key(store));
         self.loads.clear();
+        let is_outage = !probes.is_empty() && probes.values().all(Option::is_none);
         let mut sample = TrafficSample { at_ms, regions, ..TrafficSample::default() };
         let (mut reads, mut writes) = (Vec::new(), Vec::new());
         for (store, probe) in probes.iter_mut().filter_map(|(id, probe)| Some((*id, probe.take()?)))
@@ -78,7 +82,7 @@ impl History {
         }
         // Samples from the future remain if the clock was set back.
         self.samples.retain(|old| old.at_ms < at_ms && at_ms - old.at_ms <= SPAN_MS);
-        if !self.loads.is_empty() {
+        if is_outage || !self.loads.is_empty() {
             self.samples.push_back(TrafficSample {
                 read_p50_ms: quantile_ms(&reads, 0.5),
                 read_p99_ms: quantile_ms(&reads, 0.99),
@@ -90,14 +94,16 @@ impl History {
         }
     }
 
-    /// Prepends those of another member's samples that are older than all local ones.
+    /// Adds those of another member's samples that cover times without local samples.
     pub(super) fn backfill(&mut self, samples: Vec<TrafficSample>) {
-        for sample in samples.into_iter().rev() {
-            let is_older = self.samples.front().is_none_or(|first| sample.at_ms < first.at_ms);
-            if is_older && self.samples.len() < SAMPLES_MAX {
-                self.samples.push_front(sample);
-            }
-        }
+        let local: Vec<u64> = self.samples.iter().map(|sample| sample.at_ms).collect();
+        let is_missing = |sample: &TrafficSample| {
+            let next = local.partition_point(|at_ms| at_ms + GAP_MS <= sample.at_ms);
+            local.get(next).is_none_or(|at_ms| GAP_MS <= at_ms.abs_diff(sample.at_ms))
+        };
+        self.samples.extend(samples.into_iter().filter(is_missing));
+        self.samples.make_contiguous().sort_by_key(|sample| sample.at_ms);
+        self.samples.drain(..self.samples.len().saturating_sub(SAMPLES_MAX));
     }
 
     /// Returns the samples, oldest first.
@@ -194,7 +200,7 @@ mod tests {
         // The restarted store has already counted more than its previous process.
         record(&mut history, 115, [probe(2, 2, 2000)]);
         record(&mut history, 120, [probe(3, 1, 50)]);
-        assert_eq!(reads(&history), [100.0, 100.0, 400.0, 10.0]);
+        assert_eq!(reads(&history), [100.0, 0.0, 100.0, 400.0, 10.0]);
     }
 
     #[test]
@@ -210,7 +216,10 @@ mod tests {
         let mut restarted = History::default();
         record(&mut restarted, 8_001, [probe(1, 1, 0)]);
         restarted.backfill(history.samples().copied().collect());
-        assert_eq!(restarted.samples[0], history.samples[0]);
-        assert_eq!(restarted.samples.back().unwrap().at_ms, 8_001_000);
+        restarted.backfill(history.samples().copied().collect());
+        let replaced = |at_ms| if at_ms == 8_000_000 { 8_001_000 } else { at_ms };
+        let expected = history.samples().map(|sample| replaced(sample.at_ms));
+        let expected: Vec<u64> = expected.collect();
+        assert_eq!(restarted.samples().map(|sample| sample.at_ms).collect::<Vec<_>>(), expected);
     }
 }

@@ -19,7 +19,7 @@ use proto::internal::{
     console_event::{Severity, Topic},
 };
 use runtime::{Clock, Rng};
-use scheduler::{Events, StoreFilter};
+use scheduler::{Event, Events, StoreFilter};
 use tokio::time::sleep;
 use types::RegionId;
 
@@ -117,7 +117,8 @@ impl Recorder {
             nodes.close_unused(&topology);
             let (at_ms, start) = (self.clock.wall_ms(), self.clock.monotonic());
             let probes = nodes.probe_stores(&topology, ProbeRequest::default()).await;
-            let probes = probes.into_iter().map(|(store, probe)| (store, probe.ok())).collect();
+            let probes = probes.into_iter().filter(|(_, probe)| *probe != Err(Failure::TooOld));
+            let probes = probes.map(|(store, probe)| (store, probe.ok())).collect();
             self.records().history.record(at_ms, probes, topology.regions);
             probe_time = self.clock.monotonic().saturating_sub(start);
         }
@@ -167,7 +168,9 @@ impl Recorder {
             let current = *leadership.borrow_and_update();
             if current.is_serving && watcher.is_none() {
                 let message = format!("scheduler {id} became the leader");
-                self.add(previous, describe::new(Topic::Scheduler, Severity::Neutral, message));
+                self.add_now(describe::new(Topic::Scheduler, Severity::Neutral, message));
+                // A new leader's events carry no valid time until its first tick.
+                previous = self.clock.monotonic();
             }
             watcher = current.is_serving.then(|| watcher.unwrap_or_default());
             leaderless = if current.leader.is_some() { 0 } else { leaderless + 1 };
@@ -180,9 +183,7 @@ impl Recorder {
             if let Some(watcher) = &mut watcher {
                 self.watch_stores(nodes, watcher);
             }
-            if let Ok(Ok(())) = tokio::time::timeout(EVENT_INTERVAL, leadership.changed()).await {
-                previous = self.clock.monotonic();
-            }
+            let _ = tokio::time::timeout(EVENT_INTERVAL, leadership.changed()).await;
         }
     }
 
@@ -193,6 +194,10 @@ impl Recorder {
         }
         let Some(keys) = nodes.key_format() else { return };
         for (at, event) in events {
+            // The first member lists itself only when the second member joins.
+            if matches!(&event, Event::MemberAdded(member) if member.id == nodes.pd.member().id) {
+                continue;
+            }
             self.add(at.max(since), describe::event(&event, &keys));
         }
         if 0 < dropped {

@@ -17,8 +17,8 @@ use types::{Bytes, FeatureLevel, KeyRange, Peer};
 use super::recorder::Recorder;
 use crate::service::pd::{PdService, status};
 
-/// The number of regions that are read while the scheduler's lock is held once. This takes about
-/// 50 µs, so it does not delay timestamps noticeably.
+/// The number of regions that are read while the scheduler's lock is held once. Timestamp requests
+/// can run between two batches.
 pub(super) const BATCH_REGIONS: usize = 1024;
 
 /// Implements `tinykv.internal.Console`.

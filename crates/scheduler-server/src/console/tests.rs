@@ -1,1 +1,160 @@
-//! Tests.
+//! Tests the [`Source`] on a real scheduler with synthetic regions and mock stores.
+
+use std::{net::TcpListener, path::Path};
+
+use dashboard::model::Source as _;
+use rpc::net::{acceptor::Access, listen::Phase};
+use runtime::{Rng, sim::SimFs};
+use scheduler::{LogPosition, RegionInfo, Response, Scheduler, SchedulerHandle, Store};
+use types::{
+    ApiMode, Bytes, KeyMode, KeyRange, Peer, PeerId, Region, RegionEpoch, RegionId, StoreId,
+};
+
+use super::*;
+use crate::service::pd::Member;
+
+/// A scheduler with one store. The store accepts connections but never responds, like a paused
+/// process. The scheduler's own HTTP API behaves in the same way.
+struct Fixture {
+    source: ClusterSource,
+    process: Process,
+    tasks: JoinSet<()>,
+    _paused: TcpListener,
+}
+
+impl Fixture {
+    async fn new(api_mode: ApiMode) -> Fixture {
+        let paused = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = paused.local_addr().unwrap().to_string();
+        let (process, mut config) = (Process::new(Access::default()), Config::default());
+        config.scheduler.addr.clone_from(&address);
+        let options = scheduler::Options::new(api_mode, Rng::new(1));
+        let (fs, clock) = (Arc::new(SimFs::new()), Arc::clone(&process.clock));
+        let handle = SchedulerHandle::open(fs, clock, Path::new("/s"), options).unwrap();
+        let store = Store { id: StoreId(1), address: address.clone(), ..Store::default() };
+        handle.run(|scheduler, _| scheduler.bootstrap(store, Vec::new(), api_mode)).await.unwrap();
+        let member = Member { name: "s".into(), id: 1, client_address: address, is_learner: false };
+        let pd = PdService::new(handle.clone(), handle.cluster_id(), member, 3, &process);
+        let mut tasks = JoinSet::new();
+        let source = collect(&Arc::new(config), &pd, &process, &mut tasks);
+        Fixture { source, process, tasks, _paused: paused }
+    }
+
+    async fn change(&self, change: impl FnOnce(&mut Scheduler)) {
+        let changed = self.source.pd.scheduler().run(|scheduler, _| {
+            change(scheduler);
+            Ok(Response { value: (), after: LogPosition::default() })
+        });
+        changed.await.unwrap();
+    }
+}
+
+/// Repeats `read` until it returns a value.
+async fn eventually<T>(read: impl AsyncFn() -> Option<T>) -> T {
+    let poll = async {
+        loop {
+            match read().await {
+                Some(value) => return value,
+                None => tokio::time::sleep(Duration::from_millis(50)).await,
+            }
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(120), poll).await.expect("timed out")
+}
+
+#[tokio::test]
+async fn hundred_thousand_regions_on_a_paused_store() {
+    const REGIONS: u64 = 100_000;
+    const HOT: u64 = 54_321;
+    let fixture = Fixture::new(ApiMode::V1Ttl).await;
+    let key = |nth: u64| match nth % REGIONS {
+        0 => Bytes::new(),
+        _ => format!("user/{nth:06}").into(),
+    };
+    let report = |id: u64| {
+        let peer = Peer { id: PeerId(id), store_id: StoreId(1), ..Peer::default() };
+        let range = KeyRange::new(key(id - 1), key(id));
+        RegionInfo {
+            region: Region {
+                id: RegionId(id),
+                range,
+                epoch: RegionEpoch::FIRST,
+                peers: vec![peer],
+            },
+            leader: Some(peer),
+            bytes_written: if id == HOT { 1_000_000 } else { 100 * u64::from(id % 20 == 0) },
+            interval: Duration::from_secs(10),
+            ..RegionInfo::default()
+        }
+    };
+    let report_all = |scheduler: &mut Scheduler| {
+        (1..=REGIONS).for_each(|id| drop(scheduler.region_heartbeat(report(id)).unwrap()));
+    };
+    fixture.change(report_all).await;
+    let source = &fixture.source;
+
+    let regions = eventually(async || source.regions().await.ok()).await;
+    assert!(regions.regions.iter().map(|region| region.id).eq(1..=REGIONS));
+    assert_eq!(regions.regions[HOT as usize - 1].written_bytes, 100_000);
+    let summary = source.summary().await;
+    assert_eq!(summary.totals.unwrap().unavailable, REGIONS as usize);
+    assert!(summary.problems[0].message.starts_with("store 1: unreachable"), "{summary:?}");
+    assert!(summary.problems.iter().all(|problem| problem.remedy.is_some()), "{summary:?}");
+
+    let heatmap = eventually(async || {
+        source.heatmap(Metric::WrittenBytes).await.ok().filter(|map| !map.columns.is_empty())
+    });
+    let heatmap = heatmap.await;
+    let hottest = heatmap.columns[0].iter().enumerate().max_by_key(|(_, rate)| **rate);
+    let (row, rate) = hottest.unwrap();
+    assert_eq!((*rate, heatmap.regions[row]), (100_000, HOT));
+    assert_eq!(heatmap.starts[row..row + 2], ["user/054320", "user/054321"]);
+    assert!(heatmap.starts.len() <= 256 && heatmap.starts[0].is_empty());
+}
+
+#[tokio::test]
+async fn shutdown_does_not_wait_for_a_paused_store() {
+    let mut fixture = Fixture::new(ApiMode::V1).await;
+    let drain = async {
+        tokio::task::yield_now().await;
+        fixture.process.phase.send_replace(Phase::Draining);
+        fixture.tasks.join_next().await.unwrap().unwrap();
+    };
+    let (summary, ()) = tokio::join!(fixture.source.summary(), drain);
+    assert!(summary.problems[0].message.contains("has not collected"), "{summary:?}");
+}
+
+#[tokio::test]
+async fn typed_keys_are_encoded_for_each_possible_key_mode() {
+    let v1 = Fixture::new(ApiMode::V1).await;
+    let encoded = types::key::encode(b"a\0");
+    assert_eq!(v1.source.encode_key(r"a\x00", "").await.unwrap(), ["a\0".into(), encoded.clone()]);
+    v1.change(|scheduler| assert!(scheduler.pin_key_mode(KeyMode::Txn).is_ok())).await;
+    assert_eq!(v1.source.encode_key("0x6100", "").await.unwrap(), [encoded]);
+    assert!(v1.source.encode_key("0xg", "").await.is_err());
+    assert!(v1.source.encode_key("a", "DEFAULT").await.is_err());
+
+    let v2 = Fixture::new(ApiMode::V2).await;
+    let expected = [b"r\0\0\0a", b"x\0\0\0a"].map(|key| types::key::encode(key));
+    for keyspace in ["", "DEFAULT", "0"] {
+        assert_eq!(v2.source.encode_key("a", keyspace).await.unwrap(), expected);
+    }
+    assert!(v2.source.encode_key("a", "99999999").await.is_err());
+}
+
+#[tokio::test]
+async fn settings_show_changes_at_run_time() {
+    let fixture = Fixture::new(ApiMode::V1).await;
+    let changed = async || {
+        let settings = fixture.source.settings().await.into_iter();
+        let changed = settings.filter(|setting| setting.origin.contains("HTTP API"));
+        changed.map(|setting| format!("{}={}", setting.name, setting.value)).collect::<Vec<_>>()
+    };
+    assert_eq!(changed().await, [""; 0]);
+    let change = |scheduler: &mut Scheduler| {
+        let _ = scheduler.put_settings([("leader-schedule-limit".into(), "9".into())].into());
+        let _ = scheduler.put_cluster_config(scheduler::ClusterConfig { max_peer_count: 5 });
+    };
+    fixture.change(change).await;
+    assert_eq!(changed().await, ["schedule.leader-schedule-limit=9", "replication.max-replicas=5"]);
+}

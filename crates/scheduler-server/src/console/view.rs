@@ -44,7 +44,11 @@ impl View {
         let health = Health::of(&snapshot);
         let available = snapshot.available_stores();
         for (region, info) in regions.iter_mut().zip(&snapshot.regions) {
-            region.is_available = health::is_available(info, &available);
+            // Without a scheduler leader, a region may have elected a leader that is not known here.
+            region.is_available = match facts.has_leader() {
+                true => health::is_available(info, &available),
+                false => health::has_quorum(info, &available),
+            };
             for replica in &mut region.replicas {
                 replica.is_down |= !available.contains(&StoreId(replica.store));
             }
@@ -112,7 +116,8 @@ fn region(reported: ReportedRegion) -> (RegionInfo, model::Region) {
         leader: info.leader.map(|store| store.0),
         replicas: info.region.peers.iter().map(replica).collect(),
         is_available: false,
-        size_bytes: reported.size_bytes,
+        // Stores report an empty region as one byte, because 0 means that the size is unknown.
+        size_bytes: if reported.size_bytes == 1 { 0 } else { reported.size_bytes },
         keys: reported.keys,
         read_bytes: reported.read_bytes,
         written_bytes: reported.written_bytes,

@@ -46,7 +46,9 @@ impl Replicated {
         let is_log_current =
             self.process_state.is_log_current || self.scheduler.check_recovered().is_ok();
         let process_state = ProcessState { is_log_current, ..self.process_state };
+        let events = self.scheduler.take_events();
         *self = Replicated::init(persisted, self.settings.clone(), now, Some(process_state))?;
+        self.scheduler.restore_events(events);
         Ok(())
     }
 }

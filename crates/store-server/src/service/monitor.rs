@@ -21,7 +21,7 @@ use types::{ApiMode, ApiVersion, Bytes, KeyRange, RequestContext, key};
 
 use crate::kv::{KvService, errors, reads::ReadBudget};
 
-/// The limits of one lock scan. Decoding 20,000 locks takes about 10 ms.
+/// The limits of one lock scan. An open transactions page repeats the scan every two seconds.
 const SCANNED_LOCKS_MAX: u64 = 20_000;
 const PAGE_LOCKS: usize = 256;
 const SCAN_TIMEOUT: Duration = Duration::from_secs(1);

@@ -1,1 +1,115 @@
-//! Tests.
+//! Tests the data on the dashboard's pages with embedded clusters. A browser test checks the
+//! scripts and the layout.
+
+use std::time::Duration;
+
+use client::shell::http;
+use serde_json::Value;
+use tinykv::Cluster;
+use types::ApiMode;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Fetches a page below `/dashboard` until `is_ready` accepts it, and returns the page.
+async fn page_where(scheduler: &str, path: &str, is_ready: impl Fn(&str) -> bool) -> String {
+    let deadline = tokio::time::Instant::now() + TIMEOUT;
+    loop {
+        let page = http::get(scheduler, &format!("/dashboard{path}"), TIMEOUT).await.unwrap().body;
+        if is_ready(&page) {
+            return page;
+        }
+        assert!(tokio::time::Instant::now() < deadline, "{scheduler}/dashboard{path}:\n{page}");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
+async fn page_with(scheduler: &str, path: &str, texts: &[&str]) -> String {
+    page_where(scheduler, path, |page| texts.iter().all(|text| page.contains(text))).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_member_keeps_the_records_across_a_leader_change() {
+    let builder = Cluster::builder().schedulers(3).in_memory().api(ApiMode::V2);
+    let cluster = builder.start().await.unwrap();
+    let client = cluster.client().await.unwrap();
+    client.raw().put("a", "1").await.unwrap();
+    let layout = client.layout();
+    client.split_regions(&[layout.region_key(&layout.request_key("m".into()))]).await.unwrap();
+    let has_writes = |page: &str| {
+        let history: Value = serde_json::from_str(page).unwrap();
+        let mut samples = history.as_array().unwrap().iter();
+        samples
+            .any(|sample| sample["writes"].as_f64() > Some(0.0) && sample["write_p99_ms"].is_f64())
+    };
+    for member in cluster.endpoints() {
+        page_with(&member, "/events", &["split at [DEFAULT raw] m"]).await;
+        page_with(&member, "/regions", &["[DEFAULT raw] m"]).await;
+        page_where(&member, "/data/history", has_writes).await;
+    }
+
+    let members = client.members().await.unwrap();
+    let successor = members.iter().find(|member| !member.is_leader).unwrap().id;
+    let deadline = tokio::time::Instant::now() + TIMEOUT;
+    while !client.learner_members().await.unwrap().is_empty() {
+        assert!(tokio::time::Instant::now() < deadline, "the members were not promoted");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    client.transfer_leader(Some(successor)).await.unwrap();
+    let body = r#"{"leader-schedule-limit": 17}"#;
+    let changed = http::post(&cluster.endpoints()[0], "/pd/api/v1/config", body, TIMEOUT).await;
+    assert!(changed.as_ref().unwrap().is_success(), "{changed:?}");
+    let elected = format!("scheduler {successor} became the leader");
+    let events = ["split at [DEFAULT raw] m", &elected, "leader-schedule-limit changed to 17"];
+    for member in cluster.endpoints() {
+        let page = page_with(&member, "/events", &events).await;
+        assert_eq!(page.matches(events[0]).count(), 1, "{page}");
+        page_with(&member, "/settings", &["changed over the HTTP API"]).await;
+        page_where(&member, "/data/history", has_writes).await;
+    }
+    cluster.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn transactions_page_shows_locks_waits_and_barriers() {
+    let cluster = Cluster::builder().stores(3).in_memory().start().await.unwrap();
+    let (client, scheduler) = (cluster.client().await.unwrap(), &cluster.endpoints()[0]);
+    page_with(scheduler, "/transactions", &["Nothing advances the safe points"]).await;
+    assert_eq!(client.cluster_state().await.unwrap().key_mode, None);
+
+    let txns = client.txn();
+    let mut holder = txns.begin_pessimistic().await.unwrap();
+    holder.lock_keys(["contended"]).await.unwrap();
+    assert!(txns.set_service_safe_point("my-cdc", holder.start_ts(), TIMEOUT).await.unwrap());
+    let holder_ts = holder.start_ts().to_string();
+    page_with(scheduler, "/transactions", &["contended", "pessimistic", &holder_ts, "my-cdc"])
+        .await;
+
+    // The deadlock detector tracks only waiters that hold a lock themselves.
+    let mut waiter = txns.begin_pessimistic().await.unwrap();
+    waiter.lock_keys(["other"]).await.unwrap();
+    let edge = format!("{} waits for {holder_ts} at the key contended", waiter.start_ts());
+    let wait = async {
+        while waiter.lock_keys(["contended"]).await.is_err() {}
+        panic!("the waiter got a lock that another transaction holds");
+    };
+    let texts = [edge.as_str()];
+    tokio::select! {
+        () = wait => {}
+        _ = page_with(scheduler, "/transactions", &texts) => {}
+    }
+    holder.rollback();
+    waiter.rollback();
+    page_where(scheduler, "/transactions", |page| !page.contains("contended")).await;
+    cluster.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn disabled_dashboard_names_its_setting() {
+    let builder = Cluster::builder().in_memory().configure(|config| config.http.dashboard = false);
+    let cluster = builder.start().await.unwrap();
+    for path in ["/dashboard", "/dashboard/", "/dashboard/regions/2"] {
+        let response = http::get(&cluster.endpoints()[0], path, TIMEOUT).await.unwrap();
+        assert!(response.status == 404 && response.body.contains("http.dashboard"), "{response:?}");
+    }
+    cluster.shutdown().await.unwrap();
+}
