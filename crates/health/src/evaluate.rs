@@ -158,18 +158,23 @@ pub fn node_problems(snapshot: &ClusterSnapshot) -> Vec<Finding> {
 }
 
 fn scheduler_problems(snapshot: &ClusterSnapshot) -> Vec<Finding> {
+    let has_leader = snapshot.members.iter().any(|member| member.is_leader);
+    let restart = "start the scheduler, or check its log and the network";
     let unreachable = snapshot.members.iter().filter_map(|member| {
         let (id, reason) = (member.id, snapshot.unreachable_members.get(&member.id)?);
         Some(Finding::new(
             format!("scheduler {id} is unreachable: {reason}"),
-            format!(
-                "start the scheduler, or check its log and the network; if its machine is lost, \
-                 run `tinykv scheduler remove {id}`"
-            ),
+            // Removing a member needs a quorum.
+            match has_leader {
+                true => {
+                    format!("{restart}; if its machine is lost, run `tinykv scheduler remove {id}`")
+                }
+                false => restart.to_owned(),
+            },
         ))
     });
     let mut problems: Vec<Finding> = unreachable.collect();
-    if !snapshot.members.iter().any(|member| member.is_leader) {
+    if !has_leader {
         problems.push(Finding::new(
             "the scheduler has no leader",
             "start a majority of the scheduler members, and check that they can reach each other",
@@ -333,24 +338,30 @@ fn store_condition(
 }
 
 fn store_problems(snapshot: &ClusterSnapshot) -> impl Iterator<Item = Finding> {
-    snapshot.stores.iter().filter_map(|(info, stats)| store_problem(snapshot, info, stats))
+    let needed = needed_stores(&snapshot.regions, &snapshot.available_stores());
+    snapshot
+        .stores
+        .iter()
+        .filter_map(move |(info, stats)| store_problem(snapshot, info, stats, &needed))
 }
 
+/// Returns a store's problem. `needed` are the stores without which a region has no quorum.
 fn store_problem(
     snapshot: &ClusterSnapshot,
     store: &StoreInfo,
     stats: &StoreStats,
+    needed: &BTreeSet<StoreId>,
 ) -> Option<Finding> {
     let free = stats.available as f64 / stats.capacity.max(1) as f64;
     let unreachable = snapshot.unreachable_stores.get(&store.id);
-    let restart = match store.state {
-        StoreState::Offline => "wait for the decommission to finish, or start the store".to_owned(),
-        _ => format!(
-            "start the store, or check its log and the network; if its disk is lost, run `tinykv \
-             stores remove {}`",
+    let mut restart = "start the store, or check its log and the network".to_owned();
+    // A decommission cannot move the replicas of a region that has no quorum.
+    if store.state == StoreState::Up && !needed.contains(&store.id) {
+        restart += &format!(
+            "; if its disk is lost, replace it and run `tinykv stores remove {}`",
             store.id
-        ),
-    };
+        );
+    }
     let (problem, remedy) = match store.state {
         StoreState::Tombstone => return None,
         _ if snapshot.is_disconnected(store) => {

@@ -475,7 +475,7 @@ mod tests {
         2      10.0.0.2:20160  silent        3        0  1.2 GiB / 80.0 GiB  31 %  tinykv-0.1.0
         3      10.0.0.3:20160  up            3        0  1.2 GiB / 80.0 GiB  31 %  tinykv-0.1.0
         ! store 2: no heartbeat for 41.0 s
-          try  start the store, or check its log and the network; if its disk is lost, run `tinykv stores remove 2`
+          try  start the store, or check its log and the network; if its disk is lost, replace it and run `tinykv stores remove 2`
         ! store 3: only 1.0 GiB of disk space left
           try  free up disk space or add a store; a store rejects writes when its disk is full
         ! 1 region without a leader
@@ -504,9 +504,9 @@ mod tests {
         2      10.0.0.2:20160  unreached        2        1  1.2 GiB / 80.0 GiB  31 %  tinykv-0.1.0
         3      10.0.0.3:20160  unreached        2        0  1.2 GiB / 80.0 GiB  31 %  tinykv-0.1.0
         ! store 2: unreachable at 10.0.0.2:20160: Connection refused
-          try  start the store, or check its log and the network; if its disk is lost, run `tinykv stores remove 2`
+          try  start the store, or check its log and the network
         ! store 3: unreachable at 10.0.0.3:20160: Connection refused
-          try  start the store, or check its log and the network; if its disk is lost, run `tinykv stores remove 3`
+          try  start the store, or check its log and the network
         ! 1 region without a leader
           try  start the stores that are down; a region with a majority of its replicas elects a leader within seconds
         ! 2 regions with fewer than 3 live replicas
@@ -701,7 +701,7 @@ mod tests {
     #[test]
     fn json_status_is_a_single_object() {
         let status = status(vec![store(1, 4000)], &[region(1, Some(1), &[])]);
-        insta::assert_snapshot!(status.to_json(), @r#"{"cluster_id":7312099,"healthy":false,"api_mode":"v1","key_mode":"raw","schedulers":[{"id":5,"name":"scheduler-1","client_urls":["http://10.0.0.1:2379"],"leader":true}],"stores":[{"id":1,"address":"10.0.0.1:20160","state":"down","version":"8.5.0","program":"tinykv-0.1.0","regions":1,"leaders":1,"capacity":85899345920,"available":75161927680,"used":1288490189,"memory_used":333000000,"memory_total":1073741824,"last_heartbeat_ms":1763796000000}],"regions":{"count":1,"unavailable":1,"leaderless":1,"read_only":0,"under_replicated":1,"on_one_machine":0,"unknown_ranges":0},"problems":["store 1: no heartbeat for 66.7 min","1 region without a leader","1 region without a quorum, and with no replica left: start store 1 or 2 or 3 again with its original data directory; only if that is impossible, start a new store, then run tinykv recover regions --without-store 1,2,3","1 region with fewer than 1 live replica"],"notes":[],"gc_barriers":[],"certificates":[],"roles_enforced":null,"remedies":["start the store, or check its log and the network; if its disk is lost, run `tinykv stores remove 1`","start the stores that are down; a region with a majority of its replicas elects a leader within seconds","start store 1 or 2 or 3 again with its original data directory; only if that is impossible, start a new store, then run `tinykv recover regions --without-store 1,2,3`","start the stores that are down, or wait for the scheduler to add replicas; `tinykv operators` shows its progress"]}"#);
+        insta::assert_snapshot!(status.to_json(), @r#"{"cluster_id":7312099,"healthy":false,"api_mode":"v1","key_mode":"raw","schedulers":[{"id":5,"name":"scheduler-1","client_urls":["http://10.0.0.1:2379"],"leader":true}],"stores":[{"id":1,"address":"10.0.0.1:20160","state":"down","version":"8.5.0","program":"tinykv-0.1.0","regions":1,"leaders":1,"capacity":85899345920,"available":75161927680,"used":1288490189,"memory_used":333000000,"memory_total":1073741824,"last_heartbeat_ms":1763796000000}],"regions":{"count":1,"unavailable":1,"leaderless":1,"read_only":0,"under_replicated":1,"on_one_machine":0,"unknown_ranges":0},"problems":["store 1: no heartbeat for 66.7 min","1 region without a leader","1 region without a quorum, and with no replica left: start store 1 or 2 or 3 again with its original data directory; only if that is impossible, start a new store, then run tinykv recover regions --without-store 1,2,3","1 region with fewer than 1 live replica"],"notes":[],"gc_barriers":[],"certificates":[],"roles_enforced":null,"remedies":["start the store, or check its log and the network","start the stores that are down; a region with a majority of its replicas elects a leader within seconds","start store 1 or 2 or 3 again with its original data directory; only if that is impossible, start a new store, then run `tinykv recover regions --without-store 1,2,3`","start the stores that are down, or wait for the scheduler to add replicas; `tinykv operators` shows its progress"]}"#);
         let json: serde_json::Value = serde_json::from_str(&status.to_json()).unwrap();
         assert_eq!(json["stores"][0]["state"], "down");
         assert_eq!(json["regions"]["count"], 1);

@@ -47,6 +47,12 @@ async fn every_member_keeps_the_records_across_a_leader_change() {
         page_where(&member, "/data/history", has_writes).await;
     }
 
+    let first_column =
+        |page: &str| serde_json::from_str::<Value>(page).unwrap()["times_ms"][0].as_u64();
+    let has_column = |page: &str| first_column(page).is_some();
+    let column =
+        first_column(&page_where(&cluster.endpoints()[0], "/data/heatmap", has_column).await);
+
     let members = client.members().await.unwrap();
     let successor = members.iter().find(|member| !member.is_leader).unwrap().id;
     let deadline = tokio::time::Instant::now() + TIMEOUT;
@@ -54,15 +60,17 @@ async fn every_member_keeps_the_records_across_a_leader_change() {
         assert!(tokio::time::Instant::now() < deadline, "the members were not promoted");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    client.transfer_leader(Some(successor)).await.unwrap();
+    // The old leader is deposed before it has passed this event on.
     let body = r#"{"leader-schedule-limit": 17}"#;
     let changed = http::post(&cluster.endpoints()[0], "/pd/api/v1/config", body, TIMEOUT).await;
     assert!(changed.as_ref().unwrap().is_success(), "{changed:?}");
+    client.transfer_leader(Some(successor)).await.unwrap();
     let elected = format!("scheduler {successor} became the leader");
     let events = ["split at [DEFAULT raw] m", &elected, "leader-schedule-limit changed to 17"];
     for member in cluster.endpoints() {
         let page = page_with(&member, "/events", &events).await;
         assert_eq!(page.matches(events[0]).count(), 1, "{page}");
+        page_where(&member, "/data/heatmap", |page| first_column(page) == column).await;
         page_with(&member, "/settings", &["changed over the HTTP API"]).await;
         page_where(&member, "/data/history", has_writes).await;
     }
