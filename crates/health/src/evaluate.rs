@@ -203,7 +203,7 @@ fn region_problems(
         let ranges = count(regions.unknown_ranges, "range");
         problems.push(Finding::new(
             format!("{ranges} of keys not covered by any region known to the scheduler"),
-            "start the stores that are down; after a split, the gap closes by itself within seconds",
+            "start the stores that are down; after a split, the gap closes within seconds",
         ));
     }
     if regions.read_only > 0 {

@@ -51,7 +51,8 @@ use view::View;
 /// The name of the gRPC service that the router of [`start`] serves.
 pub(crate) const SERVICE: &str = "tinykv.internal.Console";
 
-const DISABLED: &str = "The dashboard is disabled. To enable it, set http.dashboard = true and restart the scheduler.\n";
+const DISABLED: &str = "The dashboard is disabled. To enable it, set http.dashboard = true \
+                        and restart the scheduler.\n";
 
 /// Spawns the collecting tasks on `tasks`, and builds the routes of the dashboard and of
 /// [`SERVICE`].

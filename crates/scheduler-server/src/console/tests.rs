@@ -82,7 +82,11 @@ async fn hundred_thousand_regions_on_a_paused_store() {
                 peers: vec![peer],
             },
             leader: Some(peer),
-            bytes_written: if id == HOT { 1_000_000 } else { 100 * u64::from(id % 20 == 0) },
+            bytes_written: if id == HOT {
+                1_000_000
+            } else {
+                100 * u64::from(id.is_multiple_of(20))
+            },
             interval: Duration::from_secs(10),
             ..RegionInfo::default()
         }

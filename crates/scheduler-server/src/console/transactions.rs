@@ -196,7 +196,10 @@ mod tests {
     #[test]
     fn only_a_holder_behind_the_life_time_is_blocking() {
         let now_ms = 1_000_000;
-        let barrier = |name: &str, age_ms: u64| json!([{ "service_id": name, "safe_point": TimeStamp::compose(now_ms - age_ms, 0).0 }]);
+        let barrier = |name: &str, age_ms: u64| {
+            let ts = TimeStamp::compose(now_ms - age_ms, 0);
+            json!([{ "service_id": name, "safe_point": ts.0 }])
+        };
         let response = json!({
             "life_time_ms": 60_000,
             "service_gc_safe_points": barrier("tinykv-backup-a", 1_000),

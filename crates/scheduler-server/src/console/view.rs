@@ -44,7 +44,7 @@ impl View {
         let health = Health::of(&snapshot);
         let available = snapshot.available_stores();
         for (region, info) in regions.iter_mut().zip(&snapshot.regions) {
-            // Without a scheduler leader, a region may have elected a leader that is not known here.
+            // Without a scheduler leader, a region's recorded leader may be outdated.
             region.is_available = match facts.has_leader() {
                 true => health::is_available(info, &available),
                 false => health::has_quorum(info, &available),
