@@ -8,7 +8,7 @@ use types::{ApiMode, Code};
 
 use super::{
     Db,
-    store::{Store, Writers},
+    store::{Store, Writers, cluster_error},
 };
 use crate::{Error, Result, cluster::stop_runtime};
 
@@ -35,8 +35,8 @@ impl DbBuilder {
         self
     }
 
-    /// Enables TTL support (API mode v1ttl). The mode cannot be changed once the database has been
-    /// created.
+    /// Enables TTL support (API mode v1ttl). The mode is fixed when the database is created, and
+    /// every later open must select it too.
     pub fn with_ttl(mut self) -> DbBuilder {
         self.config.storage.api = ApiMode::V1Ttl;
         self
@@ -53,9 +53,10 @@ impl DbBuilder {
     /// # Errors
     /// Returns an error if the directory is in use by another process, is corrupt, has a newer
     /// format or contains files that tinykv did not create. Also returns an error for the directory
-    /// of a cluster that has several replicas, or that holds transactional data in API mode v1.
+    /// of a cluster that is replicated, or that holds transactional data in API mode v1.
     pub fn open(mut self, dir: impl AsRef<Path>) -> Result<Db> {
         self.config.node.data_dir = dir.as_ref().to_path_buf();
+        check_schedulers(&self.config)?;
         let writers =
             if self.config.server.addr.is_empty() { Writers::Local } else { Writers::Network };
         let runtime = Arc::new(crate::runtime(1)?);
@@ -78,6 +79,15 @@ impl DbBuilder {
             Db { store: Arc::new(Store::new(storage, writers)), server: Some((server, runtime)) };
         db.store.wait_until_recovered()?;
         Ok(db)
+    }
+}
+
+/// Rejects the directory of a scheduler group. Its first member would wait forever for a quorum.
+fn check_schedulers(config: &Config) -> Result<()> {
+    let has_others = !config.is_in_memory() && config.node.data_dir.join("scheduler-2").exists();
+    match has_others && config.node.schedulers == 1 {
+        true => Err(cluster_error("it has several schedulers")),
+        false => Ok(()),
     }
 }
 

@@ -131,6 +131,15 @@ pub(super) fn closed_error() -> Error {
     Error::new(Code::DatabaseClosed, "the database is closed")
 }
 
+/// Returns the error for a directory that cannot be used without the rest of its cluster.
+pub(super) fn cluster_error(reason: &str) -> Error {
+    let message = format!("the directory belongs to a replicated cluster: {reason}");
+    Error::new(Code::DataDirMismatch, message).with_help(
+        "start the whole cluster to use this data, or restore its backup into a cluster with one \
+         store and one scheduler, and open that directory",
+    )
+}
+
 fn barrier(storage: &Storage) -> Result<()> {
     wait(storage.local_barrier()).map_err(|error| match error {
         storage::Error::KeyModeConflict { .. } => {
@@ -141,13 +150,7 @@ fn barrier(storage: &Storage) -> Result<()> {
                  or open another directory",
             )
         }
-        storage::Error::Region(RegionError::Invalid { reason, .. }) => {
-            let message = format!("the directory belongs to a cluster of several stores: {reason}");
-            Error::new(Code::DataDirMismatch, message).with_help(
-                "start the whole cluster to use this data, or restore its backup into a cluster \
-                 with one store and open that directory",
-            )
-        }
+        storage::Error::Region(RegionError::Invalid { reason, .. }) => cluster_error(&reason),
         error => error.into(),
     })
 }

@@ -322,6 +322,14 @@ async fn directory_with_mvcc_data_is_rejected() -> Result<()> {
     Ok(())
 }
 
+#[tokio::test]
+async fn directory_of_a_scheduler_group_is_rejected() -> Result<()> {
+    let dir = TempDir::new().unwrap();
+    Cluster::builder().schedulers(3).data_dir(dir.path()).start().await?.shutdown().await?;
+    assert_eq!(code(Db::open(&dir)), Code::DataDirMismatch);
+    Ok(())
+}
+
 #[cfg(feature = "cli")]
 mod kill {
     use std::{
