@@ -10,6 +10,7 @@
 //!
 //! docs/internals/decisions/0012-embedded-transactions-on-raw-keys.md gives the reasons.
 
+mod background;
 mod batch;
 mod bounds;
 mod builder;
@@ -25,11 +26,10 @@ mod transaction;
 use std::{fmt, path::Path, sync::Arc};
 
 use server::Server;
-use tokio::runtime::Runtime;
 use types::{ApiMode, Code, KeyRange, limits};
 
-use self::{history::Written, store::Store};
-use crate::{Error, Result, cluster::stop_runtime};
+use self::{background::Background, history::Written, store::Store};
+use crate::{Error, Result};
 
 pub use self::{
     batch::Batch, bounds::KeyBounds, builder::DbBuilder, iter::Iter, snapshot::Snapshot,
@@ -50,7 +50,7 @@ pub use types::Bytes;
 pub struct Db {
     store: Arc<Store>,
     /// The server and the runtime of its background tasks, until the database is closed.
-    server: Option<(Server, Arc<Runtime>)>,
+    server: Option<(Server, Background)>,
 }
 
 impl Db {
@@ -221,11 +221,9 @@ impl Db {
     }
 
     fn stop(&mut self) -> Result<()> {
-        let Some((server, runtime)) = self.server.take() else { return Ok(()) };
+        let Some((server, background)) = self.server.take() else { return Ok(()) };
         self.store.close();
-        let stopped = builder::run_on(&runtime, server.shutdown(limits::DRAIN_TIMEOUT));
-        stop_runtime(runtime);
-        stopped
+        background.run(server.shutdown(limits::DRAIN_TIMEOUT))
     }
 }
 

@@ -3,14 +3,14 @@
 use std::{path::Path, sync::Arc};
 
 use server::{Config, Roles, Server, config::EngineKind};
-use tokio::runtime::Runtime;
 use types::{ApiMode, Code};
 
 use super::{
     Db,
+    background::Background,
     store::{Store, Writers, cluster_error},
 };
-use crate::{Error, Result, cluster::stop_runtime};
+use crate::{Error, Result};
 
 /// Configures and opens a [`Db`]. Created by [`Db::builder`].
 #[derive(Clone, Debug)]
@@ -59,24 +59,13 @@ impl DbBuilder {
         check_schedulers(&self.config)?;
         let writers =
             if self.config.server.addr.is_empty() { Writers::Local } else { Writers::Network };
-        let runtime = Arc::new(crate::runtime(1)?);
-        let started = run_on(&runtime, Server::start(self.config, Roles::ALL));
-        let server = match started.and_then(|started| Ok(started?)) {
-            Ok(server) => server,
-            Err(error) => {
-                // Dropping a runtime would panic if the caller runs in another one.
-                stop_runtime(runtime);
-                return Err(error);
-            }
-        };
-        let storage = server.storage().cloned();
-        let Some(storage) = storage else {
-            drop(server);
-            stop_runtime(runtime);
+        let background = Background::start()?;
+        let server = background.run(Server::start(self.config, Roles::ALL))??;
+        let Some(storage) = server.storage().cloned() else {
             return Err(Error::new(Code::InvalidSetting, "node.stores must be at least 1"));
         };
-        let db =
-            Db { store: Arc::new(Store::new(storage, writers)), server: Some((server, runtime)) };
+        let store = Arc::new(Store::new(storage, writers));
+        let db = Db { store, server: Some((server, background)) };
         db.store.wait_until_recovered()?;
         Ok(db)
     }
@@ -89,19 +78,4 @@ fn check_schedulers(config: &Config) -> Result<()> {
         true => Err(cluster_error("it has several schedulers")),
         false => Ok(()),
     }
-}
-
-/// Runs `task` on `runtime` and waits for its output. Unlike [`Runtime::block_on`], this also works
-/// on a thread that belongs to another runtime.
-pub(super) fn run_on<T: Send + 'static>(
-    runtime: &Runtime,
-    task: impl Future<Output = T> + Send + 'static,
-) -> Result<T> {
-    let (sender, receiver) = std::sync::mpsc::sync_channel(1);
-    runtime.spawn(async move {
-        let _ = sender.send(task.await);
-    });
-    receiver
-        .recv()
-        .map_err(|_| Error::new(Code::Bug, "the database's startup or shutdown panicked"))
 }

@@ -14,11 +14,15 @@
 //!    to the same key. Such a write waits for the round's transactions, and other writes may take
 //!    effect in any order.
 //!
+//! Between rounds, a write to one key that depends on no reads is *standalone*. It is atomic by
+//! itself, so it needs no frozen view and does not wait for other writes. It enters the history
+//! when it finishes, and a transaction that depends on its key waits until then.
+//!
 //! A transaction that keeps failing can take *priority*, which keeps other writers out for a
 //! limited time. Writers and priorities wait in one queue, so that neither starves the other.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, RwLock},
     time::Duration,
 };
@@ -60,6 +64,8 @@ struct State {
     committed_keys: RangeSet,
     /// Whether the round takes no more members.
     is_full: bool,
+    /// The standalone writes in flight, by ticket.
+    standalone: BTreeMap<u64, Written>,
     history: History,
     /// The ticket of the priority in force, and the time at which it lapses.
     priority: Option<(u64, Duration)>,
@@ -75,11 +81,21 @@ pub(super) struct Reads<'a> {
     pub(super) since: u64,
 }
 
-/// A writer's membership in a round. Dropping it reports the write as applied or failed, and waits
-/// for the end of the round.
-pub(super) struct Member<'a> {
+/// The permission to perform one write. Dropping it reports the write as applied or failed, and
+/// waits until readers see the write.
+pub(super) struct Permit<'a> {
     rounds: &'a Rounds,
-    is_transaction: bool,
+    role: Role,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Role {
+    /// A member of a round that depends on no reads.
+    Member,
+    /// A member of a round that commits a transaction.
+    Transaction,
+    /// The standalone write with this ticket.
+    Standalone(u64),
 }
 
 /// A transaction's right to commit before any other writer. Dropping it admits the other writers.
@@ -119,15 +135,20 @@ impl Rounds {
         self.state().history.end_transaction(round);
     }
 
-    /// Adds a write that depends on no reads to a round.
-    pub(super) fn join(&self, storage: &Storage, written: Written) -> Result<Member<'_>> {
+    /// Admits a write that depends on no reads.
+    pub(super) fn join(&self, storage: &Storage, written: Written) -> Result<Permit<'_>> {
         let mut state = self.wait_to_join(self.state());
+        if state.writing == 0 && matches!(&written, Written::Keys(keys) if keys.len() == 1) {
+            let ticket = state.next_ticket();
+            state.standalone.insert(ticket, written);
+            return Ok(Permit { rounds: self, role: Role::Standalone(ticket) });
+        }
         let follows_transaction = written.find_in(&state.committed_keys).is_some();
         self.add_member(&mut state, storage, written)?;
         while follows_transaction && 0 < state.committing {
             state = self.wait(state);
         }
-        Ok(Member { rounds: self, is_transaction: false })
+        Ok(Permit { rounds: self, role: Role::Member })
     }
 
     /// Validates a transaction and adds its write to a round.
@@ -140,17 +161,23 @@ impl Rounds {
         written: Written,
         reads: Reads<'_>,
         priority: Option<&Priority>,
-    ) -> Result<Member<'_>> {
+    ) -> Result<Permit<'_>> {
         let mut state = self.state();
         if let Some(priority) = priority {
             self.release(&mut state, priority.ticket);
         }
-        state = self.wait_to_join(state);
-        if let Err(conflict) = state.history.validate(reads.since, reads.keys) {
-            while matches!(conflict, Conflict::Key { round, .. } if round == state.round) {
-                state = self.wait(state);
+        loop {
+            state = self.wait_to_join(state);
+            if let Err(conflict) = state.history.validate(reads.since, reads.keys) {
+                while matches!(conflict, Conflict::Key { round, .. } if round == state.round) {
+                    state = self.wait(state);
+                }
+                return Err(conflict_error(&conflict));
             }
-            return Err(conflict_error(&conflict));
+            if state.standalone.values().all(|written| written.find_in(reads.keys).is_none()) {
+                break;
+            }
+            state = self.wait(state);
         }
         let keys = match &written {
             Written::Keys(keys) => keys.iter().map(|key| bounds::single(key)).collect(),
@@ -159,7 +186,7 @@ impl Rounds {
         self.add_member(&mut state, storage, written)?;
         keys.into_iter().for_each(|key| state.committed_keys.add(key));
         state.committing += 1;
-        Ok(Member { rounds: self, is_transaction: true })
+        Ok(Permit { rounds: self, role: Role::Transaction })
     }
 
     /// Waits until a round takes members and no priority is in force.
@@ -216,20 +243,32 @@ impl Rounds {
 }
 
 impl State {
-    fn enqueue(&mut self) -> u64 {
+    fn next_ticket(&mut self) -> u64 {
         self.last_ticket += 1;
-        self.queue.insert(self.last_ticket);
         self.last_ticket
+    }
+
+    fn enqueue(&mut self) -> u64 {
+        let ticket = self.next_ticket();
+        self.queue.insert(ticket);
+        ticket
     }
 }
 
-impl Drop for Member<'_> {
+impl Drop for Permit<'_> {
     fn drop(&mut self) {
         let rounds = self.rounds;
         let mut state = rounds.state();
-        state.writing -= 1;
-        state.committing -= usize::from(self.is_transaction);
-        state.is_full = 0 < state.writing;
+        let round = state.round;
+        if let Role::Standalone(ticket) = self.role {
+            // The write counts as a part of the current round, or else as a round of its own.
+            let written = state.standalone.remove(&ticket).expect("write should be in flight");
+            state.history.record(round, written);
+        } else {
+            state.writing -= 1;
+            state.committing -= usize::from(self.role == Role::Transaction);
+            state.is_full = 0 < state.writing;
+        }
         if state.writing == 0 {
             let frozen = rounds.frozen.write().unwrap_or_else(PoisonError::into_inner).take();
             state.round += 1;
@@ -240,10 +279,9 @@ impl Drop for Member<'_> {
             // Dropping a view can free memory and delete files, so it happens outside the locks.
             return drop(frozen);
         }
-        if self.is_transaction && state.committing == 0 {
+        if self.role == Role::Transaction && state.committing == 0 {
             rounds.changed.notify_all();
         }
-        let round = state.round;
         while state.round == round {
             state = rounds.wait(state);
         }
@@ -251,7 +289,7 @@ impl Drop for Member<'_> {
 }
 
 impl Priority {
-    /// Waits for all earlier callers and for the current round. A transaction that starts next sees
+    /// Waits for all earlier callers and writes in flight. A transaction that starts next sees
     /// every write, and cannot conflict before the priority lapses.
     pub(super) fn take(store: &Arc<Store>) -> Priority {
         let rounds = &store.rounds;
@@ -264,12 +302,13 @@ impl Priority {
         state.priority = Some((ticket, rounds.clock.monotonic() + PRIORITY_DURATION));
         // Waiting callers must learn of the deadline.
         rounds.changed.notify_all();
-        let round = state.round;
-        while 0 < state.writing && state.round == round {
+        while state.priority.is_some_and(|(holder, _)| holder == ticket)
+            && (0 < state.writing || !state.standalone.is_empty())
+        {
             state = rounds.wait(state);
         }
         if let Some((_, deadline)) = state.priority.as_mut().filter(|(it, _)| *it == ticket) {
-            // The wait for the round does not count against the transaction.
+            // The wait for other writes does not count against the transaction.
             *deadline = rounds.clock.monotonic() + PRIORITY_DURATION;
         }
         Priority { store: Arc::clone(store), ticket }

@@ -88,7 +88,7 @@ impl Store {
         write: impl AsyncFnOnce(&Storage) -> storage::Result<T>,
     ) -> Result<T> {
         self.with_storage(|storage| {
-            let _member = match transaction {
+            let _permit = match transaction {
                 Some((reads, priority)) => self.rounds.commit(storage, written, reads, priority)?,
                 None => self.rounds.join(storage, written)?,
             };

@@ -223,8 +223,23 @@ fn database_matches_a_btree_map_while_regions_split_and_merge() {
 }
 
 #[test]
+fn directory_can_be_reopened_while_background_work_was_in_flight() {
+    let dir = TempDir::new().unwrap();
+    let (mut churn, mut rng) = (Churn::default(), Rng::new(1));
+    for number in 0..10 {
+        let db = open(&dir, ApiMode::V1);
+        for key in 0..10 {
+            db.put(format!("{key}/{number}"), "").unwrap();
+            churn.step(&db, &mut rng);
+        }
+        assert_eq!(db.iter().unwrap().count(), 10 * (number + 1));
+    }
+}
+
+#[test]
 fn readers_never_see_a_part_of_a_write_while_regions_split_and_merge() {
     const ACCOUNTS: usize = 40;
+    const RANGE_KEYS: usize = 200;
     let number = |value: Bytes| i64::from_be_bytes(value[..].try_into().unwrap());
     let account = |at: usize| format!("{at:02}");
     let dir = TempDir::new().unwrap();
@@ -271,6 +286,15 @@ fn readers_never_see_a_part_of_a_write_while_regions_split_and_merge() {
             let _stop = Stop(&is_done);
             (1..).take_while(|_| is_running()).for_each(set_epoch);
         });
+        scope.spawn(|| {
+            let _stop = Stop(&is_done);
+            while is_running() {
+                let mut batch = db.batch();
+                (0..RANGE_KEYS).for_each(|at| batch.put(format!("range/{at}"), "").unwrap());
+                batch.commit().unwrap();
+                db.delete_range("range/", "").unwrap();
+            }
+        });
         let _stop = Stop(&is_done);
         let (mut churn, mut rng, mut next_step) = (Churn::default(), Rng::new(9), 0);
         while is_running() && !(churn.is_enough() && 200 <= next_step) {
@@ -279,10 +303,14 @@ fn readers_never_see_a_part_of_a_write_while_regions_split_and_merge() {
                 next_step += 8;
                 churn.step(&db, &mut rng);
             }
-            let pairs = db.iter().unwrap().map(Result::unwrap);
+            let pairs = db.range(.."range/").unwrap().map(Result::unwrap);
             let (epochs, balances): (Vec<_>, Vec<_>) = pairs.partition(|(key, _)| 2 < key.len());
             assert_eq!(balances.into_iter().map(|(_, value)| number(value)).sum::<i64>(), 0);
             assert!(epochs.iter().all(|(_, epoch)| *epoch == epochs[0].1), "{epochs:?}");
+            for _ in 0..50 {
+                let snapshot = db.snapshot().unwrap();
+                assert_eq!(snapshot.get("range/0").unwrap(), snapshot.get("range/99").unwrap());
+            }
             // Two separate reads must not go back in time either.
             for keys in [["00/epoch", "39/epoch"], ["39/epoch", "00/epoch"]] {
                 let [earlier, later] = keys.map(|key| db.get(key).unwrap().map(number));
