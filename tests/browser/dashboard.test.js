@@ -104,7 +104,7 @@ test("stores appear, and their labels stay text", async () => {
   }
   await shows(tabs.nodes, "#stores .tag", `zone=${LABEL}`);
   await shows(tabs.regions, "#regions .replica:nth-child(3).follower", /\d/);
-  await shows(tabs[""], "#health", "Healthy");
+  await shows(tabs[""], "#health", "Cluster healthy");
   await screenshots("empty");
 });
 
@@ -127,16 +127,16 @@ test("locks and waits appear", async () => {
   cluster.background(["shell", "--txn"], lock);
   await shows(tabs.transactions, "#locks td.key", HOSTILE);
   cluster.background(["shell", "--txn", "--keep-going", "--timeout", "5m"], lock.repeat(50));
-  await shows(tabs.transactions, "#waits .edge text", HOSTILE.slice(0, 12));
+  await shows(tabs.transactions, "#waits .edge text", "</script>");
 });
 
 test("traffic appears in the charts and the heatmap", async () => {
   const load = "--rate 200 --seconds 600 --keys 2000 --distribution zipfian --across-regions 24";
   cluster.background(["bench", "txn-mixed", ...load.split(" ")]);
-  await shows(tabs[""], "#throughput .u-value", /^[1-9][\d.]*K?$/);
+  await shows(tabs[""], "#throughput .u-value", /^[1-9]\d+(\.\d+)?$/);
   await shows(tabs[""], "#latency .u-value", /\d [mµ]s/);
-  await shows(tabs.heatmap, "#busiest td", "/s");
-  await shows(tabs.heatmap, "#heatmap .scale", /0 to [1-9]/);
+  await shows(tabs.heatmap, "#busiest td", "KiB/s");
+  await shows(tabs.heatmap, "#heatmap .scale", "KiB/s");
   await shows(tabs.nodes, "#stores td", /\d [mµ]s/);
   await screenshots("busy");
 });
@@ -158,7 +158,7 @@ test("the keyboard reaches the search, the map, the heatmap and the theme", asyn
   await page.goto(`${base}/heatmap`);
   await shows(page, "#heatmap .scale", "0 to");
   await page.locator("canvas").press("ArrowDown");
-  await shows(page, "#heatmap output", "−∞ to");
+  await shows(page, "#heatmap output", "(start) to");
   await page.keyboard.press("Enter");
   await shows(page, "#replicas", "leader");
 
@@ -172,7 +172,7 @@ test("the keyboard reaches the search, the map, the heatmap and the theme", asyn
 });
 
 test("every page follows a failover of a store and of the scheduler leader", async () => {
-  const { leader } = await pd("region/key/");
+  const [{ leader }] = (await pd("regions")).regions;
   const { store } = await pd(`store/${leader.store_id}`);
   const scheduler = new URL((await pd("leader")).client_urls[0]).host;
   assert.notEqual(scheduler, new URL(base).host);

@@ -112,6 +112,9 @@ function draw(chart) {
     width: container.clientWidth,
     height: HEIGHT,
     padding: [8, 20, 0, 0],
+    legend: {
+      markers: { dash: (_plot, n) => (chart.series[n - 1]?.isDashed ? "dotted" : "solid") },
+    },
     cursor: { sync: { key: "overview" }, y: false, drag: { x: false, y: false } },
     scales: {
       x: {
@@ -126,6 +129,7 @@ function draw(chart) {
       {
         ...axis,
         size: 28,
+        gap: 8,
         space: 80,
         values: (_plot, times, _axis, _space, step) =>
           times.map((time) => clock(time * 1000).slice(0, step < 60 ? 8 : 5)),

@@ -79,9 +79,11 @@ function drawAxes() {
   context.textAlign = "right";
   context.textBaseline = "top";
   for (let row = 0; row < heatmap.starts.length; row += Math.ceil(LABEL_HEIGHT / height)) {
-    const key = heatmap.starts[row] || "−∞";
+    const key = heatmap.starts[row] || "(start)";
     // Neighbouring keys usually differ at their ends.
-    const label = key.length <= charsMax ? key : `…${key.slice(1 - charsMax)}`;
+    const head = Math.floor(charsMax / 3);
+    const shortened = `${key.slice(0, head)}…${key.slice(head + 1 - charsMax)}`;
+    const label = key.length <= charsMax ? key : shortened;
     context.fillText(label, left - 10, row * height + 1);
     context.fillRect(left - 6, Math.round(row * height), 6, 1);
   }
@@ -97,7 +99,8 @@ function drawAxes() {
  * @returns {string}
  */
 function describe({ column, row }) {
-  const range = `${heatmap.starts[row] || "−∞"} to ${heatmap.starts[row + 1] ?? "+∞"}`;
+  const { starts } = heatmap;
+  const range = `${starts[row] || "(start)"} to ${starts[row + 1] ?? "(end)"}`;
   return `${rate(heatmap.columns[column][row])} at ${clock(heatmap.times_ms[column])} · ${range}`;
 }
 

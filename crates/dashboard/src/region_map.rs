@@ -7,14 +7,15 @@ use std::ops::Range;
 
 use crate::{
     model::{Region, Regions, Replica, Severity},
-    text::Integer,
+    text::{Integer, shorten},
 };
 
 /// The maximum number of columns. A column is then about 8 pixels wide on a laptop.
 const COLUMNS_MAX: usize = 120;
 
 /// The maximum number of key labels below the map.
-const LABELS_MAX: usize = 6;
+const LABELS_MAX: usize = 5;
+const LABEL_CHARS_MAX: usize = 26;
 
 /// One region, or several neighbouring regions.
 pub(crate) struct Column {
@@ -57,7 +58,8 @@ pub(crate) fn columns(all: &Regions, window: Range<usize>, found: &[usize]) -> V
             url,
             title: format!("{name}\n{start} to {end}\n{}/s", traffic(span).bytes()),
             // A label needs the width of several columns, so the last columns get none.
-            label: (index % label_step == 0 && index + label_step <= count).then_some(start),
+            label: (index % label_step == 0 && index + label_step <= count)
+                .then(|| shorten(&start, LABEL_CHARS_MAX)),
             is_unavailable: regions.iter().any(|region| !region.is_available),
             is_found: found.iter().any(|position| span.contains(position)),
             heat: (traffic(span) as f64 * 4.0 / busiest as f64).ceil() as u64,
@@ -89,11 +91,15 @@ fn cell(regions: &[Region], store: u64) -> &'static str {
 
 impl Regions {
     pub(crate) fn start_key(&self, region: &Region) -> String {
-        if region.start.is_empty() { "−∞".to_owned() } else { (self.format_key)(&region.start) }
+        if region.start.is_empty() {
+            "(start)".to_owned()
+        } else {
+            (self.format_key)(&region.start)
+        }
     }
 
     pub(crate) fn end_key(&self, region: &Region) -> String {
-        if region.end.is_empty() { "+∞".to_owned() } else { (self.format_key)(&region.end) }
+        if region.end.is_empty() { "(end)".to_owned() } else { (self.format_key)(&region.end) }
     }
 }
 

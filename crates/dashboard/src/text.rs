@@ -114,6 +114,18 @@ impl Prose for str {
     }
 }
 
+/// Shortens a key to at most `chars_max` characters. Most of the end stays, because neighbouring
+/// keys usually differ there.
+pub(crate) fn shorten(key: &str, chars_max: usize) -> String {
+    let chars: Vec<char> = key.chars().collect();
+    if chars.len() <= chars_max {
+        return key.to_owned();
+    }
+    let head = chars_max / 3;
+    let tail = chars.len() - (chars_max - head - 1);
+    chars[..head].iter().chain(&['…']).chain(&chars[tail..]).collect()
+}
+
 impl Problem {
     pub(crate) fn with_remedy(message: impl Into<String>, remedy: &str) -> Problem {
         Problem { message: message.into(), remedy: Some(remedy.to_owned()) }
@@ -159,6 +171,12 @@ mod tests {
     #[test]
     fn distant_time_is_clamped() {
         assert_eq!(u64::MAX.rfc3339(), "9999-12-31T23:59:59Z");
+    }
+
+    #[test]
+    fn long_key_keeps_both_ends() {
+        assert_eq!(shorten("äbcdefghi", 9), "äbcdefghi");
+        assert_eq!(shorten("äbcdefghiö", 9), "äbc…fghiö");
     }
 
     #[test]

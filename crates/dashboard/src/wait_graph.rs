@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::model::Wait;
+use crate::{model::Wait, text::shorten};
 
 /// The size of a transaction's box, and the distances between boxes, in pixels.
 pub(crate) const BOX_WIDTH: usize = 172;
@@ -56,10 +56,7 @@ pub(crate) fn lay_out(waits: &[Wait]) -> Graph {
         let (waiter, holder) = (layout.nodes[&wait.waiter_ts], layout.nodes[&wait.holder_ts]);
         let (x, y) = (waiter.x, waiter.y + BOX_HEIGHT / 2);
         let (to_x, to_y) = (holder.x + BOX_WIDTH + 2, holder.y + BOX_HEIGHT / 2);
-        let mut label: String = wait.key.chars().take(LABEL_CHARS_MAX).collect();
-        if label.len() < wait.key.len() {
-            label.push('…');
-        }
+        let label = shorten(&wait.key, LABEL_CHARS_MAX);
         let path = format!("M{x} {y}H{}V{to_y}H{to_x}", to_x + 22);
         Edge { path, label, x: x - MARGIN, y: y - 6 }
     };

@@ -80,7 +80,7 @@ impl Frame {
             (Some(totals), _) if 0 < totals.unavailable => {
                 format!("{} unavailable", totals.unavailable.counted("region"))
             }
-            (Some(_), 0) => "Healthy".to_owned(),
+            (Some(_), 0) => "Cluster healthy".to_owned(),
             (Some(_), problems) => problems.counted("problem"),
         }
     }
