@@ -18,7 +18,7 @@ use std::{
 
 use raftstore::traffic::Served;
 use txn::{
-    Concurrency, KeyError,
+    Concurrency, KeyError, WaitFor,
     commands::{Outcome, PessimisticLock, PessimisticLockResponse},
 };
 use types::{
@@ -250,6 +250,12 @@ impl Storage {
     /// Returns the number of requests that are waiting for a lock.
     pub fn lock_waits(&self) -> usize {
         self.inner().executor().waits.len()
+    }
+
+    /// Returns the waits of up to `limit` requests, longest wait first. Unlike the deadlock
+    /// detector, the list includes transactions that hold no lock yet.
+    pub fn lock_wait_edges(&self, limit: usize) -> Vec<WaitFor> {
+        self.inner().executor().waits.edges(limit)
     }
 
     /// Evaluates a command, proposes its changes and waits for them to be applied. Key errors are

@@ -2,12 +2,13 @@
 //! lock wakes one waiter.
 
 use std::{
+    collections::BTreeMap,
     fmt,
     future::poll_fn,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use txn::{LockInfo, LockWaits};
+use txn::{LockInfo, LockWaits, WaitFor};
 use types::{Bytes, TimeStamp};
 
 use super::wait_list::WaitList;
@@ -19,6 +20,8 @@ pub(super) struct WaitTable(Arc<Mutex<Table>>);
 #[derive(Debug, Default)]
 struct Table {
     waits: LockWaits,
+    /// The lock that blocked each request, until the request leaves or retries.
+    edges: BTreeMap<u64, WaitFor>,
     last_id: u64,
     wait_list: WaitList,
 }
@@ -49,6 +52,8 @@ impl WaitTable {
         table.last_id += 1;
         let id = table.last_id;
         table.waits.wait(id, locked.key.clone(), start_ts);
+        let (wait_for_ts, key) = (locked.start_ts, locked.key.clone());
+        table.edges.insert(id, WaitFor { start_ts, wait_for_ts, key, tag: Bytes::new() });
         LockWait { locked, id, table: self.clone() }
     }
 
@@ -73,6 +78,11 @@ impl WaitTable {
         self.table().waits.len()
     }
 
+    /// Returns the waits of up to `limit` requests, longest wait first.
+    pub(super) fn edges(&self, limit: usize) -> Vec<WaitFor> {
+        self.table().edges.values().take(limit).cloned().collect()
+    }
+
     fn table(&self) -> MutexGuard<'_, Table> {
         // Poisoning is harmless, because no panic can leave the table partially updated.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
@@ -84,6 +94,7 @@ impl Drop for LockWait {
         let was_notified = {
             let mut table = self.table.table();
             table.waits.leave(self.id);
+            table.edges.remove(&self.id);
             table.wait_list.remove(self.id)
         };
         // This waiter was woken but will not retry, so wake the next waiter instead.
@@ -133,8 +144,10 @@ mod tests {
         drop(old);
         assert!(is_notified(&mut young));
         assert!(!table.is_empty());
+        let edges = table.edges(9).into_iter().map(|edge| (edge.start_ts.0, edge.wait_for_ts.0));
+        assert_eq!(edges.collect::<Vec<_>>(), [(20, 1), (5, 1)]);
         drop((young, other));
-        assert!(table.is_empty());
+        assert!(table.is_empty() && table.edges(9).is_empty());
         old = table.wait(locked("a"), TimeStamp(10));
         table.wake_next(&Bytes::from_static(b"a"));
         assert!(is_notified(&mut old) && !is_notified(&mut old));

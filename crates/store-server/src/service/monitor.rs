@@ -110,8 +110,8 @@ impl StoreMonitor for MonitorService {
         let scan = move |budget: &ReadBudget<'_>| scan_locks(&storage, budget);
         let scanned = self.kv.reads().run(LONG_READ_STEPS, SCAN_TIMEOUT, scan).await;
         let (found, _) = scanned.map_err(|error| Status::unavailable(errors::text(&error)))?;
-        let edges = self.kv.detector().map(|detector| detector.edges()).unwrap_or_default();
-        let waits = edges.iter().take(WAITS_MAX).map(|edge| LockWait {
+        let edges = self.kv.storage().lock_wait_edges(WAITS_MAX);
+        let waits = edges.iter().map(|edge| LockWait {
             waiter_ts: edge.start_ts.0,
             holder_ts: edge.wait_for_ts.0,
             key: shorten(&edge.key),
