@@ -486,13 +486,7 @@ pub(super) async fn perform(
         Op::Cas { key, expected, new, ttl } => {
             let (swapped, previous) =
                 raw.compare_and_swap(key.clone(), expected, Some(new), ttl).await?;
-            if format == Format::Json {
-                write_swap(out, swapped, previous.as_deref())?;
-            }
-            if !swapped {
-                return Err(cas_mismatch(&key, previous.as_deref()));
-            }
-            Ok(1)
+            report_swap(out, format, &key, swapped, previous.as_deref())
         }
         Op::Scan { range, limit, direction, keys_only } => {
             scan_pages(Source::Raw(raw), range, limit, direction, keys_only, format, out).await
@@ -550,6 +544,20 @@ pub(super) fn not_found(key: &[u8]) -> CliError {
 
 /// Builds the error for a failed compare-and-swap. The message omits the values, because errors are
 /// often logged and values may be sensitive.
+/// Prints the outcome of a compare-and-swap, and turns a mismatch into an error.
+pub(super) fn report_swap(
+    out: &mut impl Write,
+    format: Format,
+    key: &[u8],
+    swapped: bool,
+    previous: Option<&[u8]>,
+) -> Result<usize, CliError> {
+    if format == Format::Json {
+        write_swap(out, swapped, previous)?;
+    }
+    if swapped { Ok(1) } else { Err(cas_mismatch(key, previous)) }
+}
+
 fn cas_mismatch(key: &[u8], previous: Option<&[u8]>) -> CliError {
     let cause = match previous {
         Some(_) => "The key's current value differs from the expected value.",

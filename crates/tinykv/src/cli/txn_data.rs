@@ -3,20 +3,24 @@
 
 use std::io::Write;
 
-use client::{Direction, Error, Transaction, TxnClient};
-use types::{Code, limits};
+use client::{Direction, Error, Kind, Transaction, TxnClient};
+use types::{Bytes, Code, limits};
 
 use super::{
     CliError, Format,
     data::{self, Op, Source},
 };
 
+/// A conflict usually changes the value, so the second attempt of a compare-and-swap ends with a
+/// mismatch.
+const SWAP_ATTEMPTS_MAX: u32 = 10;
+
 /// Executes a data command in `txn` and prints its result. Returns the number of keys read or
 /// written. A range deletion deletes at most one scan page of keys.
 ///
 /// # Errors
-/// Returns an error if the transaction fails. Returns `Unsupported` for compare-and-swap and TTL
-/// commands, because they work only on raw keys.
+/// Returns an error if the transaction fails. Returns `Unsupported` for TTL commands, because they
+/// work only on raw keys.
 pub(super) async fn perform(
     op: &Op,
     txn: &mut Transaction,
@@ -49,11 +53,12 @@ pub(super) async fn perform(
             let source = Source::Txn(txn);
             data::scan_pages(source, range, limit, direction, keys_only, format, out).await
         }
-        Op::Put { ttl: Some(_), .. } | Op::Ttl { .. } => {
+        Op::Put { ttl: Some(_), .. } | Op::Cas { ttl: Some(_), .. } | Op::Ttl { .. } => {
             Err(raw_only("transactional keys do not support a TTL"))
         }
-        Op::Cas { .. } => {
-            Err(raw_only("cas requires raw keys; in a transaction, use get and put instead"))
+        Op::Cas { key, expected, new, ttl: None } => {
+            let previous = swap(txn, &key, &expected, &new).await?;
+            data::report_swap(out, format, &key, previous == expected, previous.as_deref())
         }
     }
 }
@@ -68,6 +73,10 @@ pub(super) async fn perform_autocommit(
     format: Format,
     out: &mut impl Write,
 ) -> Result<usize, CliError> {
+    if let Op::Cas { key, expected, new, ttl: None } = op {
+        let previous = commit_swap(txns, key, expected, new).await?;
+        return data::report_swap(out, format, key, previous == *expected, previous.as_deref());
+    }
     let mut total = 0;
     loop {
         let mut txn = txns.begin().await?;
@@ -78,6 +87,40 @@ pub(super) async fn perform_autocommit(
         // page.
         if !matches!(op, Op::DeleteRange { .. }) || pairs < limits::CLIENT_SCAN_PAGE {
             return Ok(total);
+        }
+    }
+}
+
+/// Sets `key` to `new` if its value is `expected`. Returns the previous value.
+async fn swap(
+    txn: &mut Transaction,
+    key: &Bytes,
+    expected: &Option<Bytes>,
+    new: &Bytes,
+) -> Result<Option<Bytes>, Error> {
+    let previous = txn.get(key.clone()).await?;
+    if previous == *expected {
+        txn.put(key.clone(), new.clone()).await?;
+    }
+    Ok(previous)
+}
+
+/// Runs [`swap`] in a new transaction. After a conflict, a new transaction compares again.
+async fn commit_swap(
+    txns: &TxnClient,
+    key: &Bytes,
+    expected: &Option<Bytes>,
+    new: &Bytes,
+) -> Result<Option<Bytes>, Error> {
+    let mut attempts = 1;
+    loop {
+        let mut txn = txns.begin().await?;
+        let previous = swap(&mut txn, key, expected, new).await?;
+        match commit(txn, txns).await {
+            Err(error) if error.kind() == Kind::Conflict && attempts < SWAP_ATTEMPTS_MAX => {
+                attempts += 1;
+            }
+            committed => return committed.map(|_| previous),
         }
     }
 }

@@ -281,7 +281,9 @@ fn shell_supports_transactions() {
     assert_eq!(fixture.ok(&["get", "c"]), "3\n");
     fixture.ok(&["put", "d", "4"]);
     assert_eq!(fixture.ok(&["get", "d", "--txn"]), "4\n");
-    for (script, code) in [("commit\n", 2), ("begin\nbegin\n", 2), ("cas a 1 2\n", 7)] {
+    fixture.ok(&["cas", "d", "4", "5"]);
+    assert_eq!(fixture.run_with(b"begin\ncas d 5 6\ncommit\nget d\n", &["shell"]).stdout, b"6\n");
+    for (script, code) in [("commit\n", 2), ("begin\nbegin\n", 2), ("cas d 5 7\n", 6)] {
         assert_eq!(fixture.run_with(script.as_bytes(), &["shell"]).code, Some(code), "{script}");
     }
 }
