@@ -120,7 +120,7 @@ function draw() {
   const peak = Math.max(...heatmap.columns.map((rates) => Math.max(...rates)));
   drawCells(peak);
   drawAxes();
-  element("#heatmap .scale").textContent = `0 to ${rate(peak)}`;
+  element("#heatmap .scale").textContent = peak === 0 ? "" : `0 to ${rate(peak)}`;
   element("#heatmap output").textContent = selected ? describe(selected) : HINT;
   if (selected) {
     const { left, width, height } = grid();

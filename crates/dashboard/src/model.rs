@@ -238,7 +238,7 @@ pub struct Region {
     pub replicas: Vec<Replica>,
     /// Whether the region has a reachable leader and a quorum.
     pub is_available: bool,
-    /// The approximate size.
+    /// The approximate size. As in heartbeats, 0 means unknown and 1 means empty.
     pub size_bytes: u64,
     /// The approximate number of keys.
     pub keys: u64,

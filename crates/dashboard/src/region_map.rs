@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use crate::{
     model::{Region, Regions, Replica, Severity},
-    text::{Integer, shorten},
+    text::{Integer, UNKNOWN, shorten},
 };
 
 /// The maximum number of columns. A column is then about 8 pixels wide on a laptop.
@@ -107,6 +107,14 @@ impl Region {
     /// Returns the bytes read and written per second.
     pub(crate) fn traffic(&self) -> u64 {
         self.read_bytes.saturating_add(self.written_bytes)
+    }
+
+    pub(crate) fn size(&self) -> String {
+        match self.size_bytes {
+            0 => UNKNOWN.to_owned(),
+            1 => "empty".to_owned(),
+            size => size.bytes(),
+        }
     }
 
     pub(crate) fn is_healthy(&self) -> bool {

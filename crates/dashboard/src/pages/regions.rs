@@ -13,10 +13,13 @@ use super::{Cluster, Frame, Params, param, render};
 use crate::{
     model::{Problem, Region, Regions},
     region_map::{self, Column},
-    text::{Integer, Prose},
+    text::{Integer, Prose, shorten},
 };
 
 const ROWS_PER_PAGE: usize = 50;
+
+/// The width of a key in the list. A region's own page shows more.
+const KEY_CHARS_MAX: usize = 32;
 
 /// The values and the labels of the parameters `show` and `sort`.
 const FILTERS: [(&str, &str); 2] = [("", "Any state"), ("unhealthy", "Unhealthy")];
@@ -130,6 +133,10 @@ impl<'a> Selection<'a> {
 impl Page<'_> {
     fn is_zoomed(&self) -> bool {
         self.query.window.len() < self.all.regions.len()
+    }
+
+    fn short(&self, key: &str) -> String {
+        shorten(key, KEY_CHARS_MAX)
     }
 
     fn pages(&self) -> usize {
