@@ -149,6 +149,8 @@ const OTHER_METHODS: &[(&str, Role, &str)] = &[
     ("tinykv.internal.Members", Read, "Introduce"),
     ("tinykv.internal.Members", Admin, "Remove Transfer"),
     ("tinykv.internal.Members", Peer, "Messages State TakeIn"),
+    ("tinykv.internal.Console", Peer, "Probe Sync GetReport ListRegions"),
+    ("tinykv.internal.StoreMonitor", Peer, "Probe ListTransactions"),
     ("tinykv.internal.RawExport", Read, "Export"),
     ("tinykv.internal.RegionsRecovery", Admin, "Plan Begin Show"),
     ("tinykv.internal.StoreRecovery", Admin, "TakeInventory"),

@@ -22,7 +22,10 @@ use proto::{
 use rpc::{
     local::LocalScheduler,
     monitoring::{health::HealthService, metrics::Metrics, probes::Probes},
-    net::listen::{self, Protocol, bind_when_available, local_addr},
+    net::{
+        listen::{self, Protocol, bind_when_available, local_addr},
+        web_guard::Guard,
+    },
     process::{Process, blocking},
 };
 use runtime::{Fs, Rng, sim::SimFs};
@@ -124,8 +127,9 @@ impl SchedulerNode {
             let (scheduler, member) = (scheduler.clone(), local_member.clone());
             tasks.spawn(collector.clone().run(scheduler, member, addr, process.clone()));
         }
+        let guard = Guard::new(config, &address);
         let mut services =
-            build_services(&pd, &placement, &local_member, collector, process, tasks);
+            build_services(&pd, &placement, &local_member, collector, guard, process, tasks);
         if addr.is_some() {
             let dashboard = console::start(config, &pd, &local_member, process, tasks);
             let web = dashboard.merge(data_api::router(config, &pd, process));
@@ -203,6 +207,7 @@ fn build_services(
     placement: &PlacementService,
     local_member: &LocalMember,
     collector: Collector,
+    guard: Guard,
     process: &Process,
     tasks: &mut JoinSet<()>,
 ) -> SchedulerMux {
@@ -224,6 +229,7 @@ fn build_services(
         health: HealthServer::new(HealthService::new(SchedulerMux::SERVICES, process.phase())),
         http: http_api::router(probes, pd.clone(), recovery).layer(axum::Extension(collector)),
         forward: Forwarder::new(pd.clone()),
+        guard,
     }
 }
 

@@ -23,8 +23,11 @@ use proto::{
 };
 use rpc::{
     monitoring::{health::HealthService, probes},
-    net::mux::{
-        ResponseFuture, is_grpc, rename_service, serve_http, service_of, unimplemented_service,
+    net::{
+        mux::{
+            ResponseFuture, is_grpc, rename_service, serve_http, service_of, unimplemented_service,
+        },
+        web_guard::Guard,
     },
 };
 use tokio::sync::SetOnce;
@@ -55,6 +58,7 @@ pub(crate) struct SchedulerMux {
     pub(crate) health: HealthServer<HealthService>,
     pub(crate) http: axum::Router,
     pub(crate) forward: Forwarder,
+    pub(crate) guard: Guard,
 }
 
 impl SchedulerMux {
@@ -69,6 +73,10 @@ impl SchedulerMux {
     ];
 
     fn route(&self, request: Request<Incoming>) -> ResponseFuture {
+        // A web page can also reach the gRPC services, which ignore the content type.
+        if let Some(rejection) = self.guard.check_browser(&request) {
+            return Either::Right(ready(Ok(rejection.map(Body::new))));
+        }
         let forwarded = if is_grpc(&request) {
             self.forward.forward_grpc(request)
         } else {

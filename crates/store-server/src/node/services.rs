@@ -18,7 +18,7 @@ use proto::{
 use rpc::{
     admission::memory_quota::request_quota,
     monitoring::{health::HealthService, metrics::Metrics, probes::Probes},
-    net::mux::HttpMux,
+    net::{mux::HttpMux, web_guard},
 };
 use storage::Storage;
 use types::limits;
@@ -112,5 +112,6 @@ pub(super) fn status(
         Box::new(TransportMetrics(transport.counters())),
     ]);
     let probes = Probes::new(process, metrics);
-    HttpMux(status::router(probes, Arc::clone(config), storage.clone(), Arc::clone(engine)))
+    let routes = status::router(probes, Arc::clone(config), storage.clone(), Arc::clone(engine));
+    HttpMux(web_guard::protect_from_browsers(routes, config, ""))
 }

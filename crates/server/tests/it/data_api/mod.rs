@@ -405,3 +405,17 @@ async fn unknown_host_reaches_only_the_released_routes() {
         start(ApiMode::V1, |config| config.http.allowed_hosts = vec!["test".into()]).await;
     assert_eq!(http(server.ready().scheduler, "PUT", "/api/v1/kv/a", "1").await.0, 204);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn web_pages_reach_no_route_of_any_member_or_store() {
+    // The helper sends `Host: test`, as a page would after DNS rebinding.
+    let (server, _) = start_two(ApiMode::V1).await;
+    let (ready, origin) = (server.ready(), "Origin: http://other.example\r\n");
+    for scheduler in ready.schedulers.iter().copied().map(Some) {
+        let stores = |headers| http_with(scheduler, "GET", "/pd/api/v1/stores", headers, "");
+        assert_eq!((stores("").await.0, stores("Accept-Language: en\r\n").await.0), (200, 403));
+        let rpc = http_with(scheduler, "POST", "/pdpb.PD/GetMembers", origin, "\0\0\0\0\0");
+        assert_eq!(rpc.await.0, 403);
+    }
+    assert_eq!(http_with(ready.status(), "POST", "/compact", origin, "").await.0, 403);
+}
