@@ -13,7 +13,7 @@ use clap::Args;
 use serde::Deserialize;
 
 use crate::{
-    bank, checks, clients,
+    bank, browser, checks, clients, downstream,
     faults::{self, Scenario},
     package::smoke_test,
     programs::{self, BUILD_TIMEOUT, Engine, Harness},
@@ -81,6 +81,8 @@ const SUITES: &[Suite] = &[
     Suite::new("large", 1, 6, |root, _| simulator::schedulers(root)),
     Suite::new("package", 1, 1, |root, _| smoke_test::run(root)),
     Suite::new("clients", 1, 4, |root, _| clients::run(root)),
+    Suite::new("dashboard", 1, 1, |root, _| browser::run(root)),
+    Suite::new("downstream", 1, 4, |root, _| downstream::run(root)),
     Suite::new("s3", 1, 1, |root, _| clients::s3(root)),
     Suite::new("juicefs", 1, 2, |root, _| clients::juicefs(root)),
     Suite::new("bank", 1, 2, |root, _| bank::run(root)),

@@ -10,6 +10,7 @@ use std::{
 use anyhow::ensure;
 
 use crate::{
+    browser,
     clients::{PYTEST, venv},
     run::{Executed, cache, capture, stream, with_timeout},
 };
@@ -22,7 +23,25 @@ const TIMEOUT: Duration = Duration::from_secs(3 * 60);
 
 /// Runs all linters.
 pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
-    Ok(Executed::new(python(root)?, "Python files without warnings"))
+    let files = python(root)? + javascript(root)?;
+    Ok(Executed::new(files, "Python and JavaScript files without warnings"))
+}
+
+/// Runs ESLint on all JavaScript files, and TypeScript's checker on the dashboard's scripts.
+/// Returns the number of files.
+fn javascript(root: &Path) -> anyhow::Result<u64> {
+    let dir = browser::install(root)?;
+    let tool = |name: &str| {
+        let mut command = with_timeout(TIMEOUT, dir.join("node_modules/.bin").join(name));
+        command.current_dir(root);
+        command
+    };
+    let mut git = with_timeout(TIMEOUT, "git");
+    let listed = capture(git.current_dir(root).args(["ls-files", "*.js", ":!*/vendor/*"]))?;
+    let config = dir.join("eslint.config.js");
+    stream(tool("eslint").args(["--max-warnings", "0", "-c"]).arg(config).args(listed.lines()))?;
+    stream(tool("tsc").arg("-p").arg(&dir))?;
+    Ok(listed.lines().count() as u64)
 }
 
 /// Runs ruff on all Python files that `ruff.toml` does not exclude, and mypy on those of them that

@@ -11,11 +11,13 @@
 #![forbid(unsafe_code)]
 
 mod bank;
+mod browser;
 mod campaign;
 mod checks;
 mod ci;
 mod clients;
 mod cluster;
+mod downstream;
 mod examples;
 mod faults;
 mod lint;

@@ -177,6 +177,8 @@ impl Release<'_> {
         let documents = dir("usr/share/doc/tinykv")?;
         fs::write(documents.join("tinykv.toml"), tinykv(&["config", "sample"])?)?;
         fs::copy(self.root.join("LICENSE"), documents.join("copyright"))?;
+        let uplot = self.root.join("crates/dashboard/assets/vendor/uPlot.LICENSE");
+        fs::copy(uplot, documents.join("copyright.uplot"))?;
         fs::copy(self.root.join("docs/alerts.yml"), documents.join("alerts.yml"))?;
         Ok(())
     }
