@@ -35,7 +35,7 @@ pub use self::{
     batch::Batch, bounds::KeyBounds, builder::DbBuilder, iter::Iter, snapshot::Snapshot,
     transaction::Transaction,
 };
-pub use types::Bytes;
+use types::Bytes;
 
 /// An embedded, ordered key-value database on disk.
 ///

@@ -1,8 +1,8 @@
 //! A TiKV-compatible key-value store. This crate provides the embedding API and the three binaries.
 //!
 //! - [`Cluster`] runs a scheduler and stores in the current process and accepts connections from
-//!   any TiKV client. It is intended for tests.
-//! - [`Db`] runs a single store without networking, as an embedded database.
+//!   any TiKV client. It is intended for tests, which can break it with [`Faults`].
+//! - [`Db`] runs a single store without networking, as an embedded database with transactions.
 //!
 //! ```
 //! # fn main() -> tinykv::Result<()> {
@@ -38,11 +38,12 @@ mod manual {
     struct Retries;
 }
 
-pub use cluster::*;
-pub use db::*;
+pub use client::{Client, RawClient, TxnClient};
+pub use cluster::{Cluster, ClusterBuilder, Faults, Key, Node, NodeInfo, NodeState, Placement};
+pub use db::{Batch, Db, DbBuilder, Iter, KeyBounds, Snapshot, Transaction};
 pub use error::{Error, Result};
 pub use server::Config;
-pub use types::{ApiMode, Cf};
+pub use types::{ApiMode, Bytes, Cf};
 
 use tokio::runtime::{Builder, Runtime};
 use types::Code;

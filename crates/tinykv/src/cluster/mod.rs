@@ -25,7 +25,7 @@ use self::topology::Topology;
 use crate::{Error, Result};
 
 pub use builder::ClusterBuilder;
-pub use client::{Client, RawClient, TxnClient};
+use client::Client;
 pub use faults::Faults;
 pub use key::Key;
 pub use node::{Node, NodeInfo, NodeState, Placement};

@@ -1,5 +1,5 @@
 //! Takes a backup and runs an unsafe recovery while the regions of real processes merge, under a
-//! bank transfer workload.
+//! bank transfer workload. Also merges regions just before the scheduler fails.
 #![cfg(all(feature = "cli", target_os = "linux"))]
 
 use std::{path::Path, sync::Arc, time::Duration};
@@ -229,4 +229,35 @@ async fn backup_and_unsafe_recovery_succeed_while_regions_merge() {
     assert_eq!(cluster.accounts(None).await, recovered, "opposite transfers should cancel out");
     // Older versions are intact.
     assert_eq!(cluster.accounts(Some(backup_ts)).await, backed_up);
+}
+
+#[tokio::test]
+async fn cached_route_of_a_merged_region_works_without_the_scheduler() {
+    let cluster = tinykv::Cluster::builder().stores(3).start().await.unwrap();
+    let raw = cluster.client().await.unwrap().raw();
+    raw.put("a", "1").await.unwrap();
+    cluster.wait_for_replication().await.unwrap();
+    // The client learns the address of every store, and the route to the source.
+    cluster.faults().split("m").await.unwrap();
+    for store in cluster.store_nodes() {
+        cluster.faults().transfer_leader("z", store).await.unwrap();
+        raw.put("z", "1").await.unwrap();
+    }
+    let region_of = async |key: &'static str| cluster.region_of(key).await.unwrap().id;
+    let (target, source) = (region_of("a").await, region_of("z").await);
+    let body =
+        json!({ "name": "merge-region", "source_region_id": source, "target_region_id": target });
+    let (endpoint, body) = (&cluster.endpoints()[0], body.to_string());
+    let merged = async {
+        while region_of("z").await != target {
+            // The scheduler rejects the request while another operator is running.
+            http::post(endpoint, "/pd/api/v1/operators", &body, TIMEOUT).await.unwrap();
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    tokio::time::timeout(TIMEOUT, merged).await.unwrap();
+
+    cluster.faults().crash(tinykv::Node::Scheduler(1)).await.unwrap();
+    raw.put("z", "2").await.unwrap();
+    assert_eq!(raw.get("z").await.unwrap(), Some("2".into()));
 }
