@@ -267,8 +267,8 @@ impl Faults {
 
     /// Returns the leader and the replicas of the region that contains `key`. Waits until the
     /// region has a leader that a majority of its replicas can reach and follow. A crashed, paused
-    /// or isolated leader is therefore never returned. The call does not need the scheduler, unless
-    /// the key names a keyspace.
+    /// or isolated leader is therefore never returned. The call also waits until an isolated leader
+    /// has stepped down. It does not need the scheduler, unless the key names a keyspace.
     pub async fn region_of(&self, key: impl Into<Key>) -> Result<Placement> {
         let key = key.into();
         self.run(move |faults| async move {

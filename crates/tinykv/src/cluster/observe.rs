@@ -15,7 +15,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use server::isolated::{MemberView, SchedulerNode, StoreNode};
+use server::isolated::{MemberView, Replica, SchedulerNode, StoreNode};
 use tokio::time::{Instant, sleep, timeout};
 use types::{Code, PeerRole, Region, RegionId};
 
@@ -128,6 +128,7 @@ impl Topology {
                 is_majority(voters.map(|peer| self.store_by_id(peer.store_id).is_none_or(follows)))
             });
             if has_quorum == [true; 2] {
+                self.check_no_rival(leader, &replicas).await?;
                 return Ok((Arc::clone(&claim.region), leader));
             }
         }
@@ -203,6 +204,18 @@ impl Topology {
         F: Future<Output: Send> + Send + 'static,
     {
         probe(node, self.get(node).map_err(|error| error.to_string())?.on_scheduler(call)).await
+    }
+
+    /// Checks that no store other than `leader` still acts as the leader. A deposed leader that is
+    /// partitioned accepts writes, and holds them until the partition heals.
+    async fn check_no_rival(&self, leader: Node, replicas: &BTreeMap<Node, Replica>) -> Check<()> {
+        let rival =
+            replicas.iter().find(|(store, replica)| replica.is_serving && **store != leader);
+        let Some((&rival, replica)) = rival else { return Ok(()) };
+        // The read wakes a hibernated leader, which would not notice the loss of its quorum.
+        let region = Arc::clone(&replica.region);
+        let _ = self.ask_store(rival, move |store| store.catch_up(&region)).await;
+        Err(format!("{rival} has not stepped down in favour of {leader}"))
     }
 
     async fn keyspace_id(&self, name: &str) -> Check<Option<u32>> {

@@ -186,6 +186,18 @@ async fn partition_cuts_existing_connections_but_not_clients() {
 }
 
 #[tokio::test]
+async fn isolated_leader_has_stepped_down_once_its_successor_is_reported() {
+    let cluster = three_stores().start().await.unwrap();
+    let raw = cluster.client().await.unwrap().raw();
+    // This client gives up if a store accepts its write and does not respond.
+    let raw = raw.with_ambiguous_writes(client::AmbiguousWrites::Report);
+    raw.put("k", "1").await.unwrap();
+    cluster.faults().isolate(cluster.leader_of("k").await.unwrap()).await.unwrap();
+    cluster.leader_of("k").await.unwrap();
+    raw.put("k", "2").await.unwrap();
+}
+
+#[tokio::test]
 async fn partition_separates_a_store_from_the_scheduler() {
     let cluster = Cluster::builder().start().await.unwrap();
     let (faults, client) = (cluster.faults(), cluster.client().await.unwrap());
