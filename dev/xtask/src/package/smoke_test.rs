@@ -97,7 +97,8 @@ fn with_pytest(root: &Path, dir: &Path, wheel: &Path) -> anyhow::Result<u64> {
     pytest.args(["-m", "pytest", "--quiet", "--strict-markers", "-p", "no:cacheprovider"]);
     let output =
         stream(pytest.args(["tests/package/test_faults.py", "examples/test_failover.py"]))?;
-    let summary = output.lines().last().and_then(|line| line.split_once(" passed in "));
+    let summary = output.lines().last().filter(|line| !line.contains("skipped"));
+    let summary = summary.and_then(|line| line.split_once(" passed"));
     summary.and_then(|(count, _)| count.parse().ok()).context("pytest did not pass every test")
 }
 
