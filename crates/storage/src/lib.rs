@@ -58,7 +58,7 @@ pub use seen::{PERSIST_INTERVAL, seen_on_disk};
 pub use shell::{
     Driven, Driver, EntryApplier, GcPass, LockWaitEnv, Proposal, RaftHandle, ReadTarget,
     Replication, Storage, StorageOptions, TimestampFuture, TimestampOracle, TxnView, View,
-    WaitFuture, block_on, user_range,
+    WaitFuture, run_to_completion, user_range,
 };
 pub use statistics::Statistics;
 pub use traffic::{TxnWrite, pick};

@@ -22,7 +22,7 @@ mod waiting;
 
 pub use driven::{Driven, Driver, EntryApplier};
 pub use executor::{TimestampFuture, TimestampOracle, user_range};
-pub use proposal::{Proposal, block_on};
+pub use proposal::{Proposal, run_to_completion};
 pub(crate) use replicated::to_engine_error;
 pub use replicated::{RaftHandle, Replication};
 pub use storage::{Storage, StorageOptions};

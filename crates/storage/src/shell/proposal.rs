@@ -227,12 +227,12 @@ impl<T: FromCommandResult> Proposal<T> {
     /// Blocks the current thread until the result is available. Must not be called from async
     /// tasks.
     pub fn wait(self) -> Result<T> {
-        block_on(self)
+        run_to_completion(self)
     }
 }
 
 /// Runs `future` on the current thread, which is parked until the future is woken.
-pub fn block_on<F: Future>(future: F) -> F::Output {
+pub fn run_to_completion<F: Future>(future: F) -> F::Output {
     let waker = Waker::from(Arc::new(Unpark(thread::current())));
     let mut cx = Context::from_waker(&waker);
     let mut future = pin!(future);

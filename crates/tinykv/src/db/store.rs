@@ -158,5 +158,5 @@ fn barrier(storage: &Storage) -> Result<()> {
 /// Blocks on `future`. The caller may be a Tokio task, whose cooperative budget is never refilled
 /// while it blocks.
 fn wait<T>(future: impl Future<Output = T>) -> T {
-    storage::block_on(tokio::task::unconstrained(future))
+    storage::run_to_completion(tokio::task::unconstrained(future))
 }
