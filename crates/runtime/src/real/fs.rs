@@ -82,7 +82,7 @@ impl Fs for RealFs {
         // Record the holder for diagnostics. The lock remains valid if this write fails, for
         // example on a full disk.
         let _ = write_holder(&file);
-        Ok(Some(FileLock::new((file, entry))))
+        Ok(Some(FileLock::new((LockedFile(file), entry))))
     }
 
     fn make_private(&self, dir: &Path) {
@@ -203,6 +203,18 @@ static HELD_LOCKS: Mutex<BTreeSet<(u64, u64)>> = Mutex::new(BTreeSet::new());
 
 fn held_locks() -> MutexGuard<'static, BTreeSet<(u64, u64)>> {
     HELD_LOCKS.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// A file that this process has locked with `flock`.
+#[derive(Debug)]
+struct LockedFile(fs::File);
+
+impl Drop for LockedFile {
+    fn drop(&mut self) {
+        // Closing the file is not enough. A child process that another thread is spawning shares
+        // the descriptor until it calls `exec`, and would keep the lock until then.
+        let _ = flock(&self.0, FlockOperation::Unlock);
+    }
 }
 
 /// An entry in [`HELD_LOCKS`]. The entry is removed when this guard is dropped.

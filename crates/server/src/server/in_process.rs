@@ -1,1 +1,0 @@
-//! Access to a server for callers in the same process.

@@ -1,1 +1,0 @@
-//! Access to a store for callers in the same process.
