@@ -1,6 +1,5 @@
 //! The lifecycle of a server process, which runs a scheduler, a store or both.
 
-mod in_process;
 pub mod isolated;
 
 use std::{future::Future, net::SocketAddr, sync::Arc, time::Duration};

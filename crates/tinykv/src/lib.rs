@@ -43,10 +43,9 @@ pub use cluster::{Cluster, ClusterBuilder, Faults, Key, Node, NodeInfo, NodeStat
 pub use db::{Batch, Db, DbBuilder, Iter, KeyBounds, Snapshot, Transaction};
 pub use error::{Error, Result};
 pub use server::Config;
-pub use types::{ApiMode, Bytes, Cf};
+pub use types::{ApiMode, Bytes, Cf, Code};
 
 use tokio::runtime::{Builder, Runtime};
-use types::Code;
 
 /// Builds a Tokio runtime with `threads` workers. The threads are named so that tools such as `top`
 /// can identify them.

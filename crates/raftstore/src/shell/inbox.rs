@@ -224,6 +224,7 @@ impl<A, W> Inbox<A, W> {
 pub(super) fn cost(kind: &RequestKind) -> usize {
     match kind {
         RequestKind::Write { command, .. } => command.len(),
+        RequestKind::AtomicWrite { parts, .. } => parts.iter().map(|part| part.bytes()).sum(),
         _ => 0,
     }
 }

@@ -5,7 +5,6 @@ mod data;
 pub(crate) mod disk;
 mod events;
 mod fsync;
-mod in_process;
 mod leader_transfer;
 mod leadership;
 mod metrics;
