@@ -1,8 +1,9 @@
 //! A cluster in one process whose nodes can fail independently, for tests.
 //!
-//! Each scheduler member and each store is a [`Server`] of its own, on a thread of its own
-//! (`isolated/thread.rs`). The nodes talk to each other only through sockets, as separate processes
-//! would. They share only their certificates, their roles and the channel for fatal errors.
+//! Each scheduler member and each store is a [`Server`](super::Server) of its own, on a thread of
+//! its own (`isolated/thread.rs`). The nodes talk to each other only through sockets, as separate
+//! processes would. They share only their certificates, their roles and the channel for fatal
+//! errors.
 //!
 //! | fault | mechanism |
 //! |---|---|
