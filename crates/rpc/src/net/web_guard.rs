@@ -204,11 +204,17 @@ impl<'a> Head<'a> {
     /// browsers would download `application/problem+json`.
     fn reject(&self, problem: Problem) -> Response {
         let accept = self.headers.get(header::ACCEPT).map(HeaderValue::as_bytes);
-        if accept.is_some_and(|accept| accept.starts_with(b"text/html")) {
+        let response = if accept.is_some_and(|accept| accept.starts_with(b"text/html")) {
             problem.into_text()
         } else {
             problem.into_response()
-        }
+        };
+        // The body quotes the request's headers, so a browser must never treat it as a page.
+        let headers = [
+            (header::CONTENT_SECURITY_POLICY, "default-src 'none'; sandbox"),
+            (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        ];
+        (headers, response).into_response()
     }
 }
 

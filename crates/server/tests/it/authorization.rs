@@ -126,12 +126,13 @@ fn documented_roles() -> Vec<Row> {
 }
 
 /// The services on a store's port. All others are on the scheduler's port.
-const STORE_SERVICES: [&str; 8] = [
+const STORE_SERVICES: [&str; 9] = [
     "tikvpb.Tikv",
     "tinykvpb.TinyKv",
     "deadlock.Deadlock",
     "tinykv.internal.Presence",
     "tinykv.internal.RawExport",
+    "tinykv.internal.StoreMonitor",
     "tinykv.internal.StoreRecovery",
     "tinykv.internal.StoreTransport",
     "tinykv.internal.TxnExport",
