@@ -43,7 +43,7 @@ const CHARTS = [
     format: compact,
     series: [
       { field: "region_errors", label: "Region errors (retried)", color: "series-1" },
-      { field: "other_errors", label: "Other errors", color: "series-2" },
+      { field: "other_errors", label: "Conflicts and other errors", color: "series-2" },
     ],
   },
   {

@@ -64,12 +64,10 @@ pub(super) fn grpc(
     let (requests, backlog) = (config.memory.requests(), config.memory.backlog());
     let requests = request_quota(bytes(requests), bytes(backlog), reads.memory().clone());
     let security = process.access.security.clone();
+    // The monitor reports the memory of the whole process, but `config` has this store's share.
+    let process_limit = config.memory.limit.0.saturating_mul(config.node.stores as u64);
     StoreMux {
-        monitor: StoreMonitorServer::new(MonitorService::new(
-            kv.clone(),
-            security,
-            config.memory.limit.0,
-        )),
+        monitor: StoreMonitorServer::new(MonitorService::new(kv.clone(), security, process_limit)),
         forwarding: Forwarding::new(scheduler.clone(), meta.address.clone()),
         tikv: TikvServer::new(TikvService::new(kv.clone(), process.phase()))
             .max_decoding_message_size(limits::BATCH_MESSAGE_BYTES_MAX)
