@@ -11,7 +11,7 @@ import { promisify } from "node:util";
 const ANY_PORT = "127.0.0.1:0";
 
 export class Cluster {
-  /** Each node's process and the addresses that it printed. */
+  /** Each running node's process and the addresses that it printed. */
   nodes = [];
   #children = [];
   #dir = mkdtempSync(join(tmpdir(), "tinykv-browser-"));
@@ -65,6 +65,7 @@ export class Cluster {
   /** Kills the process that listens on `address` with SIGKILL. */
   async kill(address) {
     const node = this.nodes.find((node) => [node.scheduler, ...node.stores].includes(address));
+    this.nodes = this.nodes.filter((other) => other !== node);
     node.child.kill("SIGKILL");
     await once(node.child, "exit");
   }

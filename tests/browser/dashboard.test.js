@@ -174,8 +174,12 @@ test("the keyboard reaches the search, the map, the heatmap and the theme", asyn
 test("every page follows a failover of a store and of the scheduler leader", async () => {
   const [{ leader }] = (await pd("regions")).regions;
   const { store } = await pd(`store/${leader.store_id}`);
-  const scheduler = new URL((await pd("leader")).client_urls[0]).host;
-  assert.notEqual(scheduler, new URL(base).host);
+  const schedulerLeader = async () => new URL((await pd("leader")).client_urls[0]).host;
+  // On a busy machine, the member that serves the pages may have won an election.
+  while ((await schedulerLeader()) === new URL(base).host) {
+    await cluster.run("scheduler", "transfer");
+  }
+  const scheduler = await schedulerLeader();
   await Promise.all([cluster.kill(store.address), cluster.kill(scheduler)]);
 
   await shows(tabs.nodes, `#store-${store.id} .badge`, /unreachable|disconnected/);
@@ -190,7 +194,7 @@ test("every page follows a failover of a store and of the scheduler leader", asy
 });
 
 test("every page reports the loss of the scheduler quorum", async () => {
-  await cluster.kill(cluster.schedulers()[2]);
+  await cluster.kill(cluster.schedulers().find((address) => address !== new URL(base).host));
   for (const page of Object.values(tabs)) await shows(page, "#health", "Scheduler unavailable");
   await screenshots("lost");
 });
