@@ -112,7 +112,7 @@ impl Scheduler {
     }
 
     /// Returns whether any region starts at a key that is not a valid encoded transactional key.
-    pub(crate) fn has_raw_bounds(&self) -> bool {
+    pub fn has_raw_bounds(&self) -> bool {
         let mut starts = self.cluster.regions.iter().map(|info| &info.region.range.start);
         starts.any(|start| !start.is_empty() && key::decode_exact(start).is_none())
     }

@@ -69,9 +69,15 @@ impl SchedulerNode {
         Some((info.region.clone(), info.leader.map(|leader| leader.store_id)))
     }
 
-    /// Returns the key mode of an API v1 cluster, or `None` before the first write.
+    /// Returns the key mode of an API v1 cluster, or `None` before the first write. A split at a
+    /// raw key also decides the mode.
     pub fn key_mode(&self) -> Option<KeyMode> {
-        self.scheduler.inspect(|member| member.state().key_mode()).ok()?.ok()?.value
+        let mode = self.scheduler.inspect(|member| {
+            let state = member.state();
+            let pinned = state.key_mode().ok()?.value;
+            pinned.or_else(|| state.has_raw_bounds().then_some(KeyMode::Raw))
+        });
+        mode.ok()?
     }
 
     /// Returns the ID of the keyspace `name`, or `None` if this member knows no such keyspace.

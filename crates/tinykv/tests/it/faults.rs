@@ -274,6 +274,13 @@ async fn splits_use_the_encoding_of_the_data() {
     assert_fails(cluster.faults().split(Key::raw("p")).await, Code::KeyModeConflict, "raw key");
 }
 
+#[tokio::test]
+async fn split_at_a_raw_key_rules_out_transactional_keys() {
+    let cluster = Cluster::builder().start().await.unwrap();
+    cluster.faults().split("m").await.unwrap();
+    assert_fails(cluster.faults().split(Key::txn("n")).await, Code::KeyModeConflict, "raw data");
+}
+
 #[cfg(all(feature = "cli", target_os = "linux"))]
 #[tokio::test]
 async fn faults_apply_to_a_cluster_with_tls_and_roles() {

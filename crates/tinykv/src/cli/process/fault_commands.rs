@@ -102,8 +102,10 @@ fn read_line(input: &mut impl BufRead) -> io::Result<Option<Result<Vec<u8>>>> {
 async fn respond(cluster: &Cluster, line: Result<Vec<u8>>) -> Value {
     let mut id = Value::Null;
     let result = async {
+        let line = line?;
+        let json = line.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&line);
         let mut fields: serde_json::Map<String, Value> =
-            serde_json::from_slice(&line?).map_err(invalid)?;
+            serde_json::from_slice(json).map_err(invalid)?;
         id = fields.remove("id").unwrap_or_default();
         let timeout = fields.remove("timeout").as_ref().map(parse_timeout).transpose()?;
         execute(cluster, serde_json::from_value(fields.into()).map_err(invalid)?, timeout).await
