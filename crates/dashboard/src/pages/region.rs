@@ -37,10 +37,11 @@ pub(crate) async fn show(source: Cluster, Path(id): Path<String>, headers: Heade
     };
     let number = id.parse::<u64>().ok();
     let Some(position) = all.regions.iter().position(|region| Some(region.id) == number) else {
-        let problem = Problem::with_remedy(
-            format!("Region {id} does not exist. It may have merged into its left neighbour."),
-            "search for one of its keys on the Regions page",
-        );
+        let message = match number {
+            Some(id) => format!("Region {id} does not exist. It may have merged into a neighbour."),
+            None => format!("{id} is not a region ID."),
+        };
+        let problem = Problem::with_remedy(message, "search for a key on the Regions page");
         // A region may merge while its page is open. That is not a failed request.
         let is_refresh = headers.contains_key(REFRESH);
         let status = if is_refresh { StatusCode::OK } else { StatusCode::NOT_FOUND };

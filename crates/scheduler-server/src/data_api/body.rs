@@ -96,12 +96,16 @@ fn count(name: &str, number: f64, max: usize) -> Result<usize> {
 }
 
 fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T> {
-    match serde_json::from_slice(body) {
+    if body.starts_with(b"\xff\xfe") || body.starts_with(b"\xfe\xff") {
+        return Err(error::invalid("the request body is UTF-16").with_remedy("send it as UTF-8"));
+    }
+    // Windows tools start a UTF-8 file with a byte order mark.
+    match serde_json::from_slice(body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body)) {
         Ok(Object(parsed)) => Ok(parsed),
         Err(error) => {
-            let problem = error::invalid(format!("invalid request body: {error}"));
-            let is_option =
-                |name: &&str| error.to_string().starts_with(&format!("unknown field `{name}`"));
+            let reason = error.to_string().replace("expected f64", "expected an integer");
+            let problem = error::invalid(format!("invalid request body: {reason}"));
+            let is_option = |name: &&str| reason.starts_with(&format!("unknown field `{name}`"));
             Err(match ["keyspace", "mode", "timeout_ms"].into_iter().find(is_option) {
                 Some(name) => problem.with_remedy(format!("pass {name} in the URL: ?{name}=...")),
                 None => problem,

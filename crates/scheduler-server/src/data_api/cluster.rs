@@ -142,6 +142,11 @@ impl Cluster {
             (None, ApiMode::V1) => pinned.unwrap_or(KeyMode::Txn),
             (None, ApiMode::V1Ttl | ApiMode::V2) => KeyMode::Raw,
         };
+        // A store serves raw reads in any key mode, but they would find nothing.
+        if api_mode == ApiMode::V1 && pinned == Some(KeyMode::Txn) && key_mode == KeyMode::Raw {
+            let message = "cannot use raw keys: this cluster holds transactional data";
+            return Err(client::Error::refused(Code::KeyModeConflict, message.to_owned()).into());
+        }
         let client = match &context.keyspace {
             None => client.clone(),
             Some(name) => client.with_keyspace(name).await.map_err(keyspace_failure)?,

@@ -215,7 +215,7 @@ fn check_mode(operation: &Operation, context: &Context, target: &Target) -> Resu
         (ApiMode::V1Ttl, mode) if needs_txn || mode == KeyMode::Txn => {
             Err(conflict(Code::ApiVersionMismatch, "cannot run a transaction in API mode v1ttl")
                 .with_cause("A cluster in API mode v1ttl holds only raw keys.")
-                .with_remedy("use cas without mode=txn, or a cluster with storage.api = \"v2\""))
+                .with_remedy("omit mode=txn and use cas instead of txn, or use API mode v2"))
         }
         (_, KeyMode::Txn) if ttl.is_some() => {
             Err(conflict(Code::Unsupported, "cannot set a TTL on a transactional key")

@@ -4,7 +4,7 @@
 use std::{num::NonZeroU32, time::Duration};
 
 use axum::extract::{FromRequestParts, Query};
-use http::{Method, Uri, request::Parts};
+use http::{Method, Uri, header, request::Parts};
 use percent_encoding::percent_decode_str;
 use rpc::{
     auth::{KeyScope, Role},
@@ -37,7 +37,7 @@ pub(super) struct Context {
 struct Parameters {
     keyspace: Option<String>,
     mode: Option<Mode>,
-    ttl: Option<NonZeroU32>,
+    ttl: Option<String>,
     timeout_ms: Option<u64>,
 }
 
@@ -58,8 +58,13 @@ impl<S: Sync> FromRequestParts<S> for Context {
         });
         let Query(Parameters { keyspace, mode, ttl, timeout_ms }) = parsed?;
         if ttl.is_some() && request.method != Method::PUT {
-            return Err(error::invalid("invalid query: only PUT has the parameter ttl"));
+            return Err(error::invalid("invalid query: only PUT has the parameter ttl")
+                .with_remedy("omit ttl; a compare-and-swap takes ttl in its body"));
         }
+        let ttl = ttl.map(|ttl| ttl.parse::<NonZeroU32>()).transpose().map_err(|_| {
+            error::invalid(format!("invalid query: ttl must be from 1 to {} seconds", u32::MAX))
+        })?;
+        check_headers(request)?;
         if keyspace.as_ref().is_some_and(String::is_empty) {
             return Err(error::invalid("invalid query: keyspace is empty"));
         }
@@ -121,6 +126,22 @@ impl Context {
         };
         error::from_cluster(error, detail)
     }
+}
+
+/// Rejects the headers that would change the meaning of a write. Ignoring them could overwrite a
+/// value, or store a value in another form than the caller expects.
+fn check_headers(request: &Parts) -> Result<()> {
+    let conditions = [header::IF_MATCH, header::IF_NONE_MATCH, header::IF_UNMODIFIED_SINCE];
+    let condition = conditions.into_iter().find(|name| request.headers.contains_key(name));
+    if let Some(name) = condition.filter(|_| !request.method.is_safe()) {
+        return Err(error::invalid(format!("the header {name} is not supported"))
+            .with_remedy("use POST /api/v1/cas for a conditional write"));
+    }
+    if request.headers.get(header::CONTENT_ENCODING).is_some_and(|coding| coding != "identity") {
+        return Err(error::invalid("the header content-encoding is not supported")
+            .with_remedy("omit the header; the API stores a value exactly as it is sent"));
+    }
+    Ok(())
 }
 
 /// Returns the key in `/api/v1/kv/KEY`. Only percent-encoding has a meaning in the key, so `+`,

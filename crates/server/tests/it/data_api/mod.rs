@@ -82,8 +82,23 @@ async fn new_cluster_has_one_set_of_keys_whichever_write_comes_first() {
         let txn = client(&server).await.txn().begin().await.unwrap();
         assert_eq!(txn.scan(KeyRange::all(), 10).await.unwrap().len(), 3);
         assert_eq!(api.send("PUT kv/a?mode=raw", "2").await.error(), "409 TK4101");
+        assert_eq!(api.send("GET kv/a?mode=raw", "").await.error(), "409 TK4101");
         assert_eq!(api.send("PUT kv/a?ttl=60", "2").await.error(), "409 TK4104");
     }
+}
+
+#[tokio::test]
+async fn byte_order_mark_is_accepted_but_unsupported_headers_are_not() {
+    let allow = |config: &mut server::Config| config.http.allowed_hosts = vec!["test".into()];
+    let (server, api) = start(ApiMode::V1, allow).await;
+    api.put("a", "1").await;
+    let body = "\u{feff}{\r\n\"limit\": 1\r\n}\r\n";
+    assert_eq!(http(server.ready().scheduler, "POST", "/api/v1/scan", body).await.0, 200);
+    assert_eq!(api.send("POST scan", b"\xff\xfe{\0}\0").await.error(), "400 TK4108");
+    for header in ["If-None-Match: *\r\n", "If-Match: x\r\n", "Content-Encoding: gzip\r\n"] {
+        assert_eq!(api.send_with("PUT kv/a", header, b"2").await.error(), "400 TK4108");
+    }
+    assert_eq!(api.get("a").await.as_deref(), Some("1"));
 }
 
 #[tokio::test]
