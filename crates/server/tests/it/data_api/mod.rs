@@ -89,7 +89,7 @@ async fn new_cluster_has_one_set_of_keys_whichever_write_comes_first() {
 
 #[tokio::test]
 async fn byte_order_mark_is_accepted_but_unsupported_headers_are_not() {
-    let allow = |config: &mut server::Config| config.http.allowed_hosts = vec!["test".into()];
+    let allow = |config: &mut Config| config.http.allowed_hosts = vec!["test".into()];
     let (server, api) = start(ApiMode::V1, allow).await;
     api.put("a", "1").await;
     let body = "\u{feff}{\r\n\"limit\": 1\r\n}\r\n";
