@@ -120,7 +120,7 @@ const OTHER_METHODS: &[(&str, Role, &str)] = &[
         "GetMembers GetClusterInfo IsBootstrapped GetClusterConfig IsSnapshotRecovering Tso \
          GetMinTS GetStore GetAllStores GetRegion GetPrevRegion GetRegionByID QueryRegion \
          ScanRegions BatchScanRegions GetOperator GetGCSafePoint GetGCState \
-         GetAllKeyspacesGCStates",
+         GetAllKeyspacesGCStates GetExternalTimestamp LoadGlobalConfig",
     ),
     (
         "pdpb.PD",
@@ -128,7 +128,12 @@ const OTHER_METHODS: &[(&str, Role, &str)] = &[
         "SplitRegions SplitAndScatterRegions ScatterRegion UpdateServiceGCSafePoint SetGCBarrier \
          DeleteGCBarrier",
     ),
-    ("pdpb.PD", Admin, "PutClusterConfig UpdateGCSafePoint AdvanceTxnSafePoint AdvanceGCSafePoint"),
+    (
+        "pdpb.PD",
+        Admin,
+        "PutClusterConfig UpdateGCSafePoint AdvanceTxnSafePoint AdvanceGCSafePoint \
+         SetExternalTimestamp StoreGlobalConfig",
+    ),
     (
         "pdpb.PD",
         Peer,
@@ -137,7 +142,7 @@ const OTHER_METHODS: &[(&str, Role, &str)] = &[
     ),
     ("keyspacepb.Keyspace", Read, "LoadKeyspace LoadKeyspaceByID GetAllKeyspaces"),
     ("keyspacepb.Keyspace", Admin, "UpdateKeyspaceState"),
-    ("meta_storagepb.MetaStorage", Read, "Get"),
+    ("meta_storagepb.MetaStorage", Read, "Get Watch"),
     ("etcdserverpb.KV", Read, "Range"),
     ("etcdserverpb.KV", Admin, "Put DeleteRange Txn"),
     ("etcdserverpb.Cluster", Read, "MemberList"),

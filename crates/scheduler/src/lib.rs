@@ -60,6 +60,7 @@ mod checker;
 mod cluster;
 mod config;
 mod error;
+pub mod etcd;
 mod events;
 mod filter;
 mod gc_state;

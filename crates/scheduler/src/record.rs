@@ -14,6 +14,7 @@ use types::{
 use crate::{
     Keyspace, KeyspaceState, Member,
     cluster::{ClusterConfig, Store},
+    etcd,
     tso::Correction,
 };
 
@@ -109,6 +110,8 @@ pub enum Record {
     /// Sets the API mode that the first store chose, in a cluster that was created without a fixed
     /// mode. Snapshots never contain this record, because they store the chosen mode in `Created`.
     ApiModeChosen(ApiMode),
+    /// Changes the keys or leases of the etcd API.
+    Etcd(etcd::Change),
 }
 
 impl Record {
@@ -169,6 +172,7 @@ impl Record {
             Record::ApiModeChosen(mode) => {
                 out.u8(20).u8(mode.to_byte());
             }
+            Record::Etcd(change) => change.encode_into(out.u8(21)),
         }
     }
 
@@ -224,6 +228,7 @@ impl Record {
             20 => Record::ApiModeChosen(
                 ApiMode::from_byte(bytes.u8()?).ok_or(DecodeError::Invalid("API mode"))?,
             ),
+            21 => Record::Etcd(etcd::Change::decode(bytes)?),
             _ => return Err(DecodeError::NewerKind("a record")),
         })
     }

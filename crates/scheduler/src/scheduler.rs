@@ -18,6 +18,7 @@ use crate::{
     ClusterConfig, DispatchedStep, Error, IdBatch, LogPosition, Member, Now, Record, RegionInfo,
     Response, Result, ServiceSafePoint, Store, StoreFilter, StoreInfo, StoreStats,
     cluster::{AddressClaim, Cluster, KnownStore, RegionUpdate},
+    etcd::Etcd,
     id_alloc::{self, IdAllocator},
     id_tso_recovery::IdTsoRecovery,
     keyspace::Keyspaces,
@@ -41,6 +42,7 @@ pub struct Scheduler {
     pub(crate) id_tso_recovery: IdTsoRecovery,
     pub(crate) safe_points: SafePoints,
     pub(crate) keyspaces: Keyspaces,
+    pub(crate) etcd: Etcd,
     settings: BTreeMap<String, String>,
     /// The members of the scheduler group. Empty if the scheduler has always run standalone.
     members: BTreeMap<u64, Member>,
@@ -65,6 +67,8 @@ pub(crate) struct Dependencies {
     /// for this position. Region queries wait only for `bootstrap`.
     pub(crate) regions: LogPosition,
     pub(crate) safe_points: LogPosition,
+    /// The last change to the keys or leases of the etcd API.
+    pub(crate) etcd: LogPosition,
     ids: Windows,
     timestamps: Windows,
 }
@@ -105,6 +109,7 @@ impl Scheduler {
             id_tso_recovery: IdTsoRecovery::default(),
             safe_points: SafePoints::default(),
             keyspaces: Keyspaces::default(),
+            etcd: Etcd::default(),
             settings: BTreeMap::new(),
             members: BTreeMap::new(),
             removed_members: BTreeSet::new(),
@@ -175,6 +180,7 @@ impl Scheduler {
         let settings = self.settings.iter().map(|(name, value)| (name.clone(), value.clone()));
         records.extend(settings.map(|(name, value)| Record::SettingPut { name, value }));
         records.extend(self.keyspaces.persisted().cloned().map(Record::KeyspacePut));
+        records.extend(self.etcd.snapshot().into_iter().map(Record::Etcd));
         records.extend(self.members.values().cloned().map(Record::MemberPut));
         records.extend(self.removed_members.iter().map(|&id| Record::MemberRemoved { id }));
         records
@@ -235,6 +241,7 @@ impl Scheduler {
         {
             self.commit(Record::ClockCorrected(correction));
         }
+        self.tick_etcd(now);
         self.tick_placement(now.monotonic);
     }
 
@@ -679,6 +686,7 @@ impl Scheduler {
     /// Prepares this scheduler to serve as the leader. Skips the rest of the ID and TSO windows,
     /// since the previous leader may have allocated from them.
     pub(crate) fn become_leader(&mut self) {
+        self.etcd.become_leader();
         if mutant!("a_new_leader_goes_on_within_the_window") {
             return;
         }
@@ -701,6 +709,7 @@ impl Scheduler {
             Record::GcSafePoint(_)
             | Record::ServiceSafePointPut { .. }
             | Record::ServiceSafePointRemoved { .. } => depends_on.safe_points = position,
+            Record::Etcd(_) => depends_on.etcd = position,
             // No response depends on this record.
             Record::ClockCorrected(_) => {}
             Record::Created { .. }
@@ -791,6 +800,7 @@ impl Scheduler {
                 self.safe_points.services.remove(service);
             }
             Record::KeyspacePut(keyspace) => self.keyspaces.put(keyspace)?,
+            Record::Etcd(change) => self.etcd.apply(change)?,
             Record::MemberPut(member) => {
                 self.members.insert(member.id, member.clone());
             }

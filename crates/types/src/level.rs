@@ -11,7 +11,7 @@
 //! | 2 | store incarnations ([`crate::RegistrationState`]), persisted timestamp high-water marks ([`crate::Seen`]), clock correction |
 //! | 3 | multiple scheduler members, keyspaces |
 //! | 4 | the default engine's own manifest (data directory format 3) |
-//! | 5 | region merge |
+//! | 5 | region merge, the etcd API, GC per keyspace, pipelined transactions, shared locks, ingest |
 //!
 //! Add a format change to the newest level if that level has not been released yet. If it has been
 //! released, create a new level.
@@ -35,6 +35,16 @@ impl FeatureLevel {
 
     /// The level that adds the log entries, messages and region states of a region merge.
     pub const REGION_MERGE: FeatureLevel = FeatureLevel(5);
+
+    /// The level that adds the scheduler records for the etcd API, cluster metadata and GC per
+    /// keyspace.
+    pub const SCHEDULER_METADATA: FeatureLevel = FeatureLevel(5);
+
+    /// The level that adds the lock formats of pipelined transactions and shared locks.
+    pub const EXTENDED_LOCKS: FeatureLevel = FeatureLevel(5);
+
+    /// The level that adds ingested MVCC versions.
+    pub const INGEST: FeatureLevel = FeatureLevel(5);
 
     /// The highest level that this binary supports.
     pub const NEWEST: FeatureLevel = FeatureLevel(5);

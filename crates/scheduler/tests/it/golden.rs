@@ -653,6 +653,7 @@ fn format_record(record: &Record) -> String {
         Record::MemberRemoved { id } => format!("member {id} removed"),
         Record::KeyspacePut(keyspace) => format!("{keyspace:?}"),
         Record::ApiModeChosen(mode) => format!("API mode {mode}"),
+        Record::Etcd(change) => format!("etcd {change:?}"),
     }
 }
 
