@@ -114,7 +114,12 @@ fn infos(columns: &[usize]) -> Vec<ColumnInfo> {
 }
 
 fn table(columns: &[usize]) -> Executor {
-    let scan = TableScan { table_id: Some(TABLE), columns: infos(columns), desc: None };
+    let scan = TableScan {
+        table_id: Some(TABLE),
+        columns: infos(columns),
+        desc: None,
+        ..TableScan::default()
+    };
     Executor { tp: Some(0), tbl_scan: Some(scan), ..Executor::default() }
 }
 
@@ -169,12 +174,12 @@ fn group(functions: &[(ExprType, Expr)], group_by: Vec<Expr>) -> Executor {
 
 fn top(limit: u64, expr: Expr) -> Executor {
     let order_by = vec![ByItem { expr: Some(expr), desc: Some(true) }];
-    let top_n = Some(TopN { order_by, limit: Some(limit) });
+    let top_n = Some(TopN { order_by, limit: Some(limit), ..TopN::default() });
     Executor { tp: Some(ExecType::TypeTopN.into()), top_n, ..Executor::default() }
 }
 
 fn limit(limit: u64) -> Executor {
-    let limit = Some(Limit { limit: Some(limit) });
+    let limit = Some(Limit { limit: Some(limit), ..Limit::default() });
     Executor { tp: Some(ExecType::TypeLimit.into()), limit, ..Executor::default() }
 }
 

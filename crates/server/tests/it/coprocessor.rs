@@ -56,7 +56,12 @@ fn statistics() -> Bytes {
 
 /// Returns an encoded table scan plan that outputs the row handles.
 fn plan() -> Bytes {
-    let scan = TableScan { table_id: Some(TABLE), columns: vec![handle()], desc: None };
+    let scan = TableScan {
+        table_id: Some(TABLE),
+        columns: vec![handle()],
+        desc: None,
+        ..TableScan::default()
+    };
     let executor = Executor {
         tp: Some(ExecType::TypeTableScan.into()),
         tbl_scan: Some(scan),

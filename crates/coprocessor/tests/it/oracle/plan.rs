@@ -88,7 +88,8 @@ fn executor(tp: ExecType) -> Executor {
 }
 
 pub(crate) fn table_scan(table: i64, columns: Vec<ColumnInfo>, desc: bool) -> Executor {
-    let scan = TableScan { table_id: Some(table), columns, desc: Some(desc) };
+    let scan =
+        TableScan { table_id: Some(table), columns, desc: Some(desc), ..TableScan::default() };
     Executor { tbl_scan: Some(scan), ..executor(ExecType::TypeTableScan) }
 }
 
@@ -105,6 +106,7 @@ pub(crate) fn index_scan(table: &Table, index: &Index, with_handle: bool, desc: 
         columns,
         desc: Some(desc),
         unique: Some(index.unique),
+        ..IndexScan::default()
     };
     Executor { idx_scan: Some(scan), ..executor(ExecType::TypeIndexScan) }
 }
@@ -127,12 +129,19 @@ pub(crate) fn aggregation(agg_func: Vec<Expr>, group_by: Vec<Expr>, streamed: bo
 
 pub(crate) fn top_n(order_by: Vec<(Expr, bool)>, limit: u64) -> Executor {
     let by = |(expr, desc)| ByItem { expr: Some(expr), desc: Some(desc) };
-    let top_n = TopN { order_by: order_by.into_iter().map(by).collect(), limit: Some(limit) };
+    let top_n = TopN {
+        order_by: order_by.into_iter().map(by).collect(),
+        limit: Some(limit),
+        ..TopN::default()
+    };
     Executor { top_n: Some(top_n), ..executor(ExecType::TypeTopN) }
 }
 
 pub(crate) fn limit(limit: u64) -> Executor {
-    Executor { limit: Some(Limit { limit: Some(limit) }), ..executor(ExecType::TypeLimit) }
+    Executor {
+        limit: Some(Limit { limit: Some(limit), ..Limit::default() }),
+        ..executor(ExecType::TypeLimit)
+    }
 }
 
 /// Builds a DAG request that returns the columns at `offsets` from its last executor.

@@ -46,7 +46,7 @@ fn scan(stage: &str) -> Fallible<(Executor, Vec<KeyRange>, Vec<String>)> {
     let executor = match index_id {
         None => Executor {
             tp: Some(ExecType::TypeTableScan.into()),
-            tbl_scan: Some(TableScan { table_id, columns, desc }),
+            tbl_scan: Some(TableScan { table_id, columns, desc, ..TableScan::default() }),
             ..Executor::default()
         },
         Some(_) => Executor {
@@ -57,6 +57,7 @@ fn scan(stage: &str) -> Fallible<(Executor, Vec<KeyRange>, Vec<String>)> {
                 columns,
                 desc,
                 unique: Some(name == "ub"),
+                ..IndexScan::default()
             }),
             ..Executor::default()
         },
@@ -125,11 +126,12 @@ fn executor(word: &str, rest: &str, columns: &mut Vec<String>) -> Fallible<Execu
                 order_by.push(ByItem { expr, desc: Some(rest.is_some()) });
                 order = rest.unwrap_or(order).trim_start_matches([',', ' ']);
             }
-            executor.top_n = Some(TopN { order_by, limit: Some(limit.parse()?) });
+            executor.top_n =
+                Some(TopN { order_by, limit: Some(limit.parse()?), ..TopN::default() });
             ExecType::TypeTopN
         }
         "limit" => {
-            executor.limit = Some(Limit { limit: Some(rest.parse()?) });
+            executor.limit = Some(Limit { limit: Some(rest.parse()?), ..Limit::default() });
             ExecType::TypeLimit
         }
         _ => return Err(format!("unknown executor {word}").into()),
