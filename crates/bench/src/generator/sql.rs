@@ -160,7 +160,12 @@ fn plan(executors: Vec<Executor>, output_columns: &[u32]) -> Vec<u8> {
 }
 
 fn table(columns: &[(i64, i32)]) -> Executor {
-    let scan = TableScan { table_id: Some(TABLE), columns: infos(columns), desc: Some(false) };
+    let scan = TableScan {
+        table_id: Some(TABLE),
+        columns: infos(columns),
+        desc: Some(false),
+        ..TableScan::default()
+    };
     let tp = Some(ExecType::TypeTableScan.into());
     Executor { tp, tbl_scan: Some(scan), ..Executor::default() }
 }
@@ -172,6 +177,7 @@ fn index(columns: &[(i64, i32)]) -> Executor {
         columns: infos(columns),
         desc: Some(false),
         unique: Some(true),
+        ..IndexScan::default()
     };
     let tp = Some(ExecType::TypeIndexScan.into());
     Executor { tp, idx_scan: Some(scan), ..Executor::default() }

@@ -436,7 +436,8 @@ impl Neighbor {
             tp: Some(VARCHAR),
             ..Default::default()
         };
-        let scan = tipb::TableScan { table_id: Some(TABLE), columns: vec![column], desc: None };
+        let scan =
+            tipb::TableScan { table_id: Some(TABLE), columns: vec![column], ..Default::default() };
         let scan = tipb::Executor {
             tp: Some(tipb::ExecType::TypeTableScan.into()),
             tbl_scan: Some(scan),
