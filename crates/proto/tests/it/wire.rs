@@ -339,6 +339,15 @@ const SERVICES: &str = "\
   Put
   DeleteRange
   Txn
+  Compact
+/etcdserverpb.Watch
+  >Watch>
+/etcdserverpb.Lease
+  LeaseGrant
+  LeaseRevoke
+  >LeaseKeepAlive>
+  LeaseTimeToLive
+  LeaseLeases
 /etcdserverpb.Cluster
   MemberList
 /etcdserverpb.Maintenance

@@ -285,7 +285,7 @@ pub fn check_scope<Q: InScope>(request: &tonic::Request<Q>) -> Result<Option<Key
 
 /// Sets the `SENDER` header on a request that is about to be forwarded. Without the header, the
 /// receiving node would authorize the request with this node's role.
-pub(crate) fn set_sender_header<B>(request: &mut Request<B>) {
+pub fn set_sender_header<B>(request: &mut Request<B>) {
     let sender = match request.extensions().get::<Caller>() {
         None => HeaderValue::from_static(PLAINTEXT),
         Some(Caller(info)) => {
