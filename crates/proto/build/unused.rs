@@ -25,8 +25,6 @@ const UNUSED: &[&str] = &[
     "pdpb.PD/GetDCLocationInfo",
     "pdpb.PD/ReportBuckets",
     "pdpb.PD/SyncRegions",
-    "pdpb.PD/SetGlobalGCBarrier",
-    "pdpb.PD/DeleteGlobalGCBarrier",
     "pdpb.PD/GetGCSafePointV2",
     "pdpb.PD/WatchGCSafePointV2",
     "pdpb.PD/UpdateGCSafePointV2",

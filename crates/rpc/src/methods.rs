@@ -132,7 +132,7 @@ const OTHER_METHODS: &[(&str, Role, &str)] = &[
         "pdpb.PD",
         Admin,
         "PutClusterConfig UpdateGCSafePoint AdvanceTxnSafePoint AdvanceGCSafePoint \
-         SetExternalTimestamp StoreGlobalConfig",
+         SetExternalTimestamp StoreGlobalConfig SetGlobalGCBarrier DeleteGlobalGCBarrier",
     ),
     (
         "pdpb.PD",
@@ -143,6 +143,16 @@ const OTHER_METHODS: &[(&str, Role, &str)] = &[
     ("keyspacepb.Keyspace", Read, "LoadKeyspace LoadKeyspaceByID GetAllKeyspaces"),
     ("keyspacepb.Keyspace", Admin, "UpdateKeyspaceState"),
     ("meta_storagepb.MetaStorage", Read, "Get Watch"),
+    (
+        "resource_manager.ResourceManager",
+        Read,
+        "ListResourceGroups GetResourceGroup AcquireTokenBuckets",
+    ),
+    (
+        "resource_manager.ResourceManager",
+        Admin,
+        "AddResourceGroup ModifyResourceGroup DeleteResourceGroup",
+    ),
     ("etcdserverpb.KV", Read, "Range"),
     ("etcdserverpb.KV", Admin, "Put DeleteRange Txn Compact"),
     ("etcdserverpb.Lease", Read, "LeaseTimeToLive LeaseLeases"),
@@ -152,7 +162,11 @@ const OTHER_METHODS: &[(&str, Role, &str)] = &[
     ("grpc.health.v1.Health", Read, "Check Watch"),
     ("tinykv.internal.Placement", Read, "GetClusterState GetFeatureLevels HoldVersions"),
     ("tinykv.internal.Placement", Admin, "RaiseFeatureLevel"),
-    ("tinykv.internal.Placement", Peer, "ChooseApiMode LatchKeyMode ReportSeen Join Stay"),
+    (
+        "tinykv.internal.Placement",
+        Peer,
+        "ChooseApiMode LatchKeyMode ReportSeen Join Stay SyncSafePoints",
+    ),
     ("tinykv.internal.Presence", Read, "WhoIsThere"),
     ("tinykv.internal.Members", Read, "Introduce"),
     ("tinykv.internal.Members", Admin, "Remove Transfer"),
@@ -166,7 +180,7 @@ const OTHER_METHODS: &[(&str, Role, &str)] = &[
     ("tinykv.internal.StoreTransport", Peer, "Messages Snapshot"),
     ("tinykv.internal.TxnExport", Read, "Written"),
     (HTTP, Read, "GET HEAD"),
-    (HTTP, Admin, "POST PUT DELETE"),
+    (HTTP, Admin, "POST PUT PATCH DELETE"),
 ];
 
 /// Service aliases, as (alias, target service) pairs.
