@@ -87,6 +87,7 @@ impl Histogram {
             lower_bound: Some(bucket.lower.into()),
             upper_bound: Some(bucket.upper.into()),
             repeats: Some(bucket.repeats),
+            ndv: None,
         });
         tipb::Histogram { ndv: Some(self.distinct), buckets: buckets.collect() }
     }

@@ -76,6 +76,6 @@ impl Statistics for IndexStatistics {
 
     fn finish(self) -> Vec<u8> {
         let (hist, cms) = (Some(self.histogram.finish()), self.counts.map(CountSketch::finish));
-        tipb::AnalyzeIndexResp { hist, cms }.encode_to_vec()
+        tipb::AnalyzeIndexResp { hist, cms, collector: None }.encode_to_vec()
     }
 }

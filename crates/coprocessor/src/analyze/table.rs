@@ -115,6 +115,6 @@ impl Statistics for TableStatistics {
     fn finish(self) -> Vec<u8> {
         let collectors = self.columns.into_iter().map(Column::finish).collect();
         let pk_hist = self.handles.map(Histogram::finish);
-        tipb::AnalyzeColumnsResp { collectors, pk_hist }.encode_to_vec()
+        tipb::AnalyzeColumnsResp { collectors, pk_hist, row_collector: None }.encode_to_vec()
     }
 }

@@ -97,6 +97,7 @@ fn statistics_match_tinysql_byte_for_byte() {
                 num_columns: Some(2),
                 cmsketch_depth: Some(sizes[1]),
                 cmsketch_width: Some(sizes[2]),
+                ..Default::default()
             };
             let response = analyze(index_request(request), &[entries()], &mut pairs).unwrap();
             let read = |bytes: &[u8]| AnalyzeIndexResp::decode(bytes).unwrap();
@@ -110,6 +111,7 @@ fn statistics_match_tinysql_byte_for_byte() {
                 columns_info: columns(),
                 cmsketch_depth: Some(sizes[2]),
                 cmsketch_width: Some(sizes[3]),
+                ..Default::default()
             };
             let response = analyze_columns(request, &mut pairs);
             assert_eq!(response, AnalyzeColumnsResp::decode(&expected[..]).unwrap());
@@ -223,6 +225,7 @@ fn empty_region_has_empty_statistics() {
         num_columns: Some(1),
         cmsketch_depth: Some(2),
         cmsketch_width: Some(3),
+        ..Default::default()
     };
     let response = analyze(index_request(request), &[entries()], &mut Pairs::default()).unwrap();
     let response = AnalyzeIndexResp::decode(&response[..]).unwrap();
@@ -239,6 +242,7 @@ fn invalid_requests_are_rejected() {
         num_columns: Some(columns),
         cmsketch_depth: Some(depth),
         cmsketch_width: Some(1),
+        ..Default::default()
     };
     let oversized = AnalyzeIndexReq { cmsketch_width: Some(i32::MAX), ..index(1, 1, i32::MAX) };
     for request in [index(0, 1, 1), index(-1, 1, 1), index(1, 0, 1), index(1, 1, -1), oversized] {
@@ -270,6 +274,7 @@ fn memory_budget_is_checked_before_allocating() {
             num_columns: Some(1),
             cmsketch_depth: Some(depth),
             cmsketch_width: Some(width),
+            ..Default::default()
         })
     };
     let wide = AnalyzeColumnsReq {
