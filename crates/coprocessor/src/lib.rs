@@ -4,7 +4,7 @@
 //! A SQL layer such as TinySQL stores tables as key-value pairs (see [`codec`]). The SQL layer
 //! sends a DAG request with key ranges and a timestamp, and receives the result rows. The request's
 //! plan is a chain of executors that starts with a scan. The SQL layer can also request statistics
-//! with [`analyze()`].
+//! with [`analyze()`], and checksums with [`checksum()`].
 //!
 //! # Execution
 //!
@@ -26,6 +26,7 @@
 
 mod analyze;
 mod batch;
+mod checksum;
 pub mod codec;
 mod column;
 mod context;
@@ -39,6 +40,7 @@ mod source;
 mod value;
 
 pub use analyze::analyze;
+pub use checksum::checksum;
 pub use error::{Error, Result};
 pub use plan::select;
 pub use source::{Budget, Direction, Source, Unlimited};

@@ -26,6 +26,11 @@ pub trait Source {
 
     /// Returns the value of `key`. Does not affect a scan in progress.
     fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>>;
+
+    /// Returns the API v2 keyspace prefix of the stored keys. The other methods omit this prefix.
+    fn keyspace(&self) -> &[u8] {
+        &[]
+    }
 }
 
 /// The resource budget of a request. The coprocessor checks the budget after every batch of rows.

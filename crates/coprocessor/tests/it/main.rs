@@ -4,6 +4,7 @@
 mod analyze;
 mod arbitrary;
 mod captured;
+mod checksum;
 mod codec;
 mod hostile;
 mod oracle;

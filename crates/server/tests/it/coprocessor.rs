@@ -264,10 +264,10 @@ async fn rejects_invalid_requests() {
         assert!(rejected.other_error.contains("is empty"), "{rejected:?}");
         assert_eq!(rejected.data, Bytes::new());
     }
-    let unknown = Request { tp: 105, ..table.request(20, vec![rows(0, 1)]) };
+    let unknown = Request { tp: 106, ..table.request(20, vec![rows(0, 1)]) };
     let rejected = table.send(unknown.clone()).await;
     assert!(
-        rejected.other_error.contains("unsupported coprocessor request type 105 [TK4109]"),
+        rejected.other_error.contains("unsupported coprocessor request type 106 [TK4109]"),
         "{rejected:?}"
     );
     let mut course = TinyKvClient::new(dial(table.server.ready().store()).await);

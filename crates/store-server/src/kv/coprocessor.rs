@@ -28,9 +28,10 @@ use super::{
     txn::{convert_txn::lock_to_proto, region_of},
 };
 
-/// The `Request.tp` values of DAG requests and analyze requests.
+/// The `Request.tp` values of DAG, analyze and checksum requests.
 const SELECT: i64 = 103;
 const ANALYZE: i64 = 104;
+const CHECKSUM: i64 = 105;
 
 /// A function that executes one type of coprocessor request.
 type Compute =
@@ -42,6 +43,7 @@ impl KvService {
         let compute = match request.tp {
             SELECT => coprocessor::select,
             ANALYZE => coprocessor::analyze,
+            CHECKSUM => coprocessor::checksum,
             other => {
                 let message = format!("unsupported coprocessor request type {other}");
                 return failed(with_remedy(&message, Code::Unsupported));
@@ -188,6 +190,10 @@ impl Rows<'_> {
 }
 
 impl Source for Rows<'_> {
+    fn keyspace(&self) -> &[u8] {
+        &self.keyspace
+    }
+
     fn seek(
         &mut self,
         range: &KeyRange,

@@ -69,6 +69,7 @@ pub(super) fn targets() -> Vec<Target> {
         num_columns: Some(1),
         cmsketch_depth: Some(2),
         cmsketch_width: Some(8),
+        ..Default::default()
     };
     let columns = AnalyzeColumnsReq {
         bucket_size: Some(3),
@@ -77,6 +78,7 @@ pub(super) fn targets() -> Vec<Target> {
         columns_info: vec![column(2, 3, 0), column(3, 15, 0), column(4, 5, 0), column(5, 8, 32)],
         cmsketch_depth: Some(2),
         cmsketch_width: Some(8),
+        ..Default::default()
     };
     let (columns, index) = (columns_request(columns).into(), index_request(index).into());
     vec![

@@ -151,6 +151,7 @@ async fn statistics_count_every_row_once() {
         columns_info: infos(&table),
         cmsketch_depth: Some(5),
         cmsketch_width: Some(2_048),
+        ..Default::default()
     };
     let request = AnalyzeReq {
         tp: Some(AnalyzeType::TypeColumn.into()),
@@ -184,6 +185,7 @@ async fn statistics_count_every_row_once() {
         num_columns: Some(1),
         cmsketch_depth: Some(5),
         cmsketch_width: Some(2_048),
+        ..Default::default()
     };
     let request = AnalyzeReq {
         tp: Some(AnalyzeType::TypeIndex.into()),
