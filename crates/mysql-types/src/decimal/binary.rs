@@ -1,0 +1,164 @@
+//! The stored form of a decimal: a precision byte, a scale byte and MySQL's packed digits.
+//!
+//! The digits form groups of nine, counted outwards from the decimal point. Each group is a
+//! big-endian integer in the fewest bytes that hold its digits. A negative value inverts all these
+//! bytes. Every value then inverts its first bit. Encodings with the same precision and scale
+//! therefore sort like their values.
+
+use std::iter;
+
+use super::int::{Int, POWERS};
+use super::{Decimal, GROUP_DIGITS, scale_max};
+use crate::{Error, Result};
+
+const HEADER_BYTES: usize = 2;
+const SIGN_BIT: u8 = 0x80;
+
+/// The largest number of digits that always fits an `i128`.
+const SMALL_DIGITS_MAX: u32 = 38;
+
+/// A precision and a scale that fit in nine groups.
+#[derive(Clone, Copy)]
+struct Layout {
+    integer_digits: u32,
+    scale: u32,
+}
+
+impl Decimal {
+    /// Returns the length of the decimal at the start of `input`, without checking its digits.
+    #[inline]
+    pub fn encoded_len(input: &[u8]) -> Result<usize> {
+        Layout::read(input).map(|(_, packed)| HEADER_BYTES + packed.len())
+    }
+
+    /// Decodes the decimal at the start of `input`, and advances `input` past it.
+    #[inline]
+    pub fn decode(input: &mut &[u8]) -> Result<Self> {
+        let (layout, packed) = Layout::read(input)?;
+        let sign = if packed[0] & SIGN_BIT == 0 { -1 } else { 1 };
+        let value = if layout.integer_digits + layout.scale <= SMALL_DIGITS_MAX {
+            let magnitude = layout.fold(packed, 0, |sum, base, group| sum * base + group)?;
+            Self::from_small(sign * magnitude, layout.scale as u8)
+        } else {
+            let append = |sum, base, group| sum * Int::Small(base) + Int::Small(sign * group);
+            Self::from_parts(layout.fold(packed, Int::ZERO, append)?, layout.scale)
+        };
+        *input = &input[HEADER_BYTES + packed.len()..];
+        Ok(Self { declared_digits: layout.integer_digits as u8, ..value })
+    }
+
+    /// Appends the value with its own precision and scale. No digit is lost.
+    pub fn encode(&self, output: &mut Vec<u8>) {
+        let scale = u32::from(self.scale);
+        Layout { integer_digits: u32::from(self.precision()) - scale, scale }
+            .write(self.coefficient(), output);
+    }
+
+    /// Appends the value as a DECIMAL(`precision`, `scale`) column stores it.
+    ///
+    /// Fails without writing if the type cannot hold the value exactly. See [`Self::cast`].
+    pub fn encode_as(&self, precision: u8, scale: u8, output: &mut Vec<u8>) -> Result<()> {
+        let layout = Layout::new(precision, scale)?;
+        if layout.integer_digits < self.integer_digits()
+            || (scale < self.scale && scale < self.normalized().scale)
+        {
+            return Err(Error::incorrect("DECIMAL", self));
+        }
+        layout.write(self.coefficient_at(scale.into()), output);
+        Ok(())
+    }
+
+    /// Appends a key that is the same for two decimals exactly if they are equal. No key is a
+    /// prefix of another.
+    pub fn write_hash_key(&self, output: &mut Vec<u8>) {
+        self.normalized().encode(output);
+    }
+}
+
+impl Layout {
+    #[inline]
+    fn new(precision: u8, scale: u8) -> Result<Self> {
+        let layout =
+            Self { integer_digits: precision.saturating_sub(scale).into(), scale: scale.into() };
+        let fits = scale_max(layout.integer_digits).is_some_and(|max| layout.scale <= max);
+        if precision == 0 || precision < scale || !fits {
+            return Err(corrupt("the precision or scale is out of range"));
+        }
+        Ok(layout)
+    }
+
+    /// Reads the header. Also returns the packed digits, which are never empty.
+    #[inline]
+    fn read(input: &[u8]) -> Result<(Self, &[u8])> {
+        let [precision, scale, rest @ ..] = input else {
+            return Err(corrupt("the header is incomplete"));
+        };
+        let layout = Self::new(*precision, *scale)?;
+        let packed =
+            rest.get(..layout.packed_len()).ok_or_else(|| corrupt("the digits are incomplete"))?;
+        Ok((layout, packed))
+    }
+
+    #[inline]
+    fn packed_len(self) -> usize {
+        packed_len(self.integer_digits) + packed_len(self.scale)
+    }
+
+    /// Returns the number of digits in each group, most significant first.
+    #[inline]
+    fn group_digits(self) -> impl DoubleEndedIterator<Item = u32> {
+        let full = self.integer_digits / GROUP_DIGITS + self.scale / GROUP_DIGITS;
+        let partial =
+            |digits: u32| Some(digits % GROUP_DIGITS).filter(|&rest| 0 < rest).into_iter();
+        partial(self.integer_digits)
+            .chain(iter::repeat_n(GROUP_DIGITS, full as usize))
+            .chain(partial(self.scale))
+    }
+
+    /// Calls `append` with the base and the magnitude of each group, most significant first.
+    #[inline]
+    fn fold<T>(self, mut packed: &[u8], zero: T, append: impl Fn(T, i128, i128) -> T) -> Result<T> {
+        let negation = if packed[0] & SIGN_BIT == 0 { u8::MAX } else { 0 };
+        let mut mask = negation ^ SIGN_BIT;
+        let sum = self.group_digits().try_fold(zero, |sum, digits| {
+            let bytes;
+            (bytes, packed) = packed.split_at(packed_len(digits));
+            let mut group = 0;
+            for byte in bytes {
+                group = group << 8 | u32::from(byte ^ mask);
+                mask = negation;
+            }
+            let base = POWERS[digits as usize] as u32;
+            (group < base).then(|| append(sum, base.into(), group.into()))
+        });
+        sum.ok_or_else(|| corrupt("a group of digits is out of range"))
+    }
+
+    /// Appends a coefficient that has this layout's scale and fits its precision.
+    fn write(self, coefficient: Int, output: &mut Vec<u8>) {
+        output.extend([(self.integer_digits + self.scale) as u8, self.scale as u8]);
+        let start = output.len();
+        output.resize(start + self.packed_len(), 0);
+        let negation = if coefficient.is_negative() { u32::MAX } else { 0 };
+        let (mut rest, mut end) = (coefficient.abs(), output.len());
+        for digits in self.group_digits().rev() {
+            let group;
+            (rest, group) = rest.div_rem(Int::power_of_ten(digits));
+            let group = group.to_i128().expect("a group has at most nine digits") as u32;
+            let len = packed_len(digits);
+            output[end - len..end].copy_from_slice(&(group ^ negation).to_be_bytes()[4 - len..]);
+            end -= len;
+        }
+        output[start] ^= SIGN_BIT;
+    }
+}
+
+/// A full group takes four bytes. A partial group takes one byte for every two digits.
+#[inline]
+fn packed_len(digits: u32) -> usize {
+    (digits / GROUP_DIGITS * 4 + (digits % GROUP_DIGITS).div_ceil(2)) as usize
+}
+
+fn corrupt(reason: &'static str) -> Error {
+    Error::corrupt("DECIMAL", reason)
+}
