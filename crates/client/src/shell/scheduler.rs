@@ -57,6 +57,9 @@ const LEADER_PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 /// How long the cached member list is used before it is refreshed.
 const MEMBERS_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
+/// The interval between probes of the member that holds a store's heartbeat stream.
+const LEADER_PROBE_INTERVAL: Duration = Duration::from_secs(1);
+
 /// The poll interval while waiting for the first store to choose the API mode.
 const API_MODE_POLL: Duration = Duration::from_millis(100);
 
@@ -488,6 +491,24 @@ impl Scheduler {
             });
             Ok(rpc.await?.boxed())
         })
+    }
+
+    /// Completes once requests fail over from the member that serves them now to another member.
+    ///
+    /// A paused or partitioned leader leaves its streams open until a keepalive expires. The owner
+    /// of a stream uses this method to move to the new leader sooner.
+    pub async fn until_failover(&self) {
+        let serving = self.members().preferred.clone();
+        loop {
+            tokio::time::sleep(LEADER_PROBE_INTERVAL).await;
+            if self.is_single_member() {
+                continue;
+            }
+            let probe = self.is_bootstrapped(pdpb::IsBootstrappedRequest::default()).await;
+            if probe.is_ok() && self.members().preferred != serving {
+                return;
+            }
+        }
     }
 
     /// Resolves a route query.

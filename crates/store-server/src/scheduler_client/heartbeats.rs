@@ -224,6 +224,7 @@ impl Reporter {
                     backoff = shortest;
                     let cause = tokio::select! {
                         cause = self.handle_responses(responses) => cause,
+                        cause = self.until_leader_changes() => cause,
                         removed = self.report_store() => removed,
                         never = self.report_resolved() => match never {},
                     };
@@ -310,6 +311,18 @@ impl Reporter {
                 },
             }
         }
+    }
+
+    /// Returns once the scheduler has a new leader, even if the old leader keeps the stream open.
+    /// The new leader may allocate no timestamps until it has this store's handshake.
+    async fn until_leader_changes(&self) -> SchedulerError {
+        match self.scheduler.leader_client() {
+            Ok(SchedulerClient::Remote(scheduler)) => scheduler.until_failover().await,
+            // A scheduler in this process ends the stream when it loses leadership.
+            Ok(SchedulerClient::Local(_)) => std::future::pending().await,
+            Err(error) => return error,
+        }
+        SchedulerError::new(Code::SchedulerUnreachable, "scheduler leader changed")
     }
 
     /// Sends a store heartbeat immediately and then periodically. Returns only when the scheduler
