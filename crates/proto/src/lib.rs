@@ -76,6 +76,10 @@ pub mod etcdserverpb {
     include_proto!("etcdserverpb");
 }
 
+pub mod import_sstpb {
+    include_proto!("import_sstpb");
+}
+
 pub mod keyspacepb {
     include_proto!("keyspacepb");
 }

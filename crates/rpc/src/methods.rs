@@ -113,6 +113,12 @@ const OTHER_METHODS: &[(&str, Role, &str)] = &[
         "KvGet KvScan KvCheckTxnStatus KvResolveLock RawGet RawScan Coprocessor",
     ),
     ("tinykvpb.TinyKv", Write, "KvPrewrite KvCommit KvBatchRollback RawPut RawDelete"),
+    (
+        "import_sstpb.ImportSST",
+        Admin,
+        "Write Ingest MultiIngest DuplicateDetect SwitchMode AddForcePartitionRange \
+         RemoveForcePartitionRange",
+    ),
     ("deadlock.Deadlock", Peer, "GetWaitForEntries Detect"),
     (
         "pdpb.PD",

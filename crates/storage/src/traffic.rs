@@ -37,6 +37,7 @@ txn_writes! {
     PessimisticRollback => Some(Query::Rollback),
     DeleteKeys => Some(Query::DeleteRange),
     Gc => Some(Query::Gc),
+    Ingest => None,
     CheckSecondaryLocks => None,
     CheckTxnStatus => None,
     Cleanup => None,

@@ -18,7 +18,8 @@ pub const SHORT_VALUE_MAX: usize = u8::MAX as usize;
 const HAS_SHORT_VALUE: u8 = 1;
 const HAS_OVERLAPPED_ROLLBACK: u8 = 2;
 const IS_PROTECTED: u8 = 4;
-const FLAGS: u8 = HAS_SHORT_VALUE | HAS_OVERLAPPED_ROLLBACK | IS_PROTECTED;
+const IS_INGESTED: u8 = 8;
+const FLAGS: u8 = HAS_SHORT_VALUE | HAS_OVERLAPPED_ROLLBACK | IS_PROTECTED | IS_INGESTED;
 
 /// The operation that a write record represents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,6 +57,10 @@ pub struct Write<V = Bytes> {
     pub is_protected: bool,
     /// The key's latest put or delete before this record. Set only for `Lock` records.
     pub last_change: LastChange,
+    /// Set if the record was ingested. An ingested version appears later than its commit timestamp.
+    /// Only reads above this timestamp are certain to see the version, so an incremental backup
+    /// must read the key again if its base is not newer.
+    pub ingested_by: Option<TimeStamp>,
 }
 
 impl Write {
@@ -68,6 +73,7 @@ impl Write {
             has_overlapped_rollback: false,
             is_protected: false,
             last_change: LastChange::Unknown,
+            ingested_by: None,
         }
     }
 
@@ -88,6 +94,9 @@ impl Write {
         if self.is_protected {
             flags |= IS_PROTECTED;
         }
+        if self.ingested_by.is_some() {
+            flags |= IS_INGESTED;
+        }
         let kind = match self.kind {
             WriteKind::Put => 1,
             WriteKind::Delete => 2,
@@ -95,9 +104,13 @@ impl Write {
             WriteKind::Rollback => 4,
         };
         let short = self.short_value.as_ref().map_or(0, |value| 1 + value.len());
-        let mut out = Writer::with_capacity(11 + self.last_change.encoded_len() + short);
+        let ingested = self.ingested_by.map_or(0, |_| 8);
+        let mut out = Writer::with_capacity(11 + self.last_change.encoded_len() + ingested + short);
         out.u8(VERSION).u8(kind).u8(flags).u64(self.start_ts.0);
         self.last_change.write(&mut out);
+        if let Some(ts) = self.ingested_by {
+            out.u64(ts.0);
+        }
         let mut out = out.finish();
         if let Some(value) = &self.short_value {
             put_short(&mut out, value);
@@ -115,6 +128,7 @@ impl Write {
             has_overlapped_rollback: view.has_overlapped_rollback,
             is_protected: view.is_protected,
             last_change: view.last_change,
+            ingested_by: view.ingested_by,
         })
     }
 }
@@ -150,6 +164,8 @@ impl<'a> Write<&'a [u8]> {
         }
         let start_ts = TimeStamp(from.u64()?);
         let last_change = LastChange::read(&mut from)?;
+        let ingested_by =
+            if flags & IS_INGESTED == 0 { None } else { Some(TimeStamp(from.u64()?)) };
         let short_value =
             if flags & HAS_SHORT_VALUE == 0 { None } else { Some(read_short(&mut from)?) };
         from.finish()?;
@@ -160,6 +176,7 @@ impl<'a> Write<&'a [u8]> {
             has_overlapped_rollback: flags & HAS_OVERLAPPED_ROLLBACK != 0,
             is_protected: flags & IS_PROTECTED != 0,
             last_change,
+            ingested_by,
         })
     }
 }
@@ -210,6 +227,11 @@ mod tests {
                 last_change: LastChange::At(TimeStamp(4)),
                 ..Write::new(WriteKind::Lock, TimeStamp(5))
             },
+            Write {
+                short_value: Some("v".into()),
+                ingested_by: Some(TimeStamp(9)),
+                ..Write::new(WriteKind::Put, TimeStamp(3))
+            },
             Write::rollback(TimeStamp(6), false),
             Write::rollback(TimeStamp(6), true),
         ]
@@ -246,6 +268,14 @@ mod tests {
         assert_eq!(&write.encode()[..], [1, 1, 3, 0, 0, 0, 0, 0, 0, 1, 2, 0, 1, b'v']);
         let rollback = Write::rollback(TimeStamp(9), true);
         assert_eq!(&rollback.encode()[..], [1, 4, 4, 0, 0, 0, 0, 0, 0, 0, 9, 0]);
+        let ingested = Write {
+            ingested_by: Some(TimeStamp(7)),
+            ..Write::new(WriteKind::Delete, TimeStamp(5))
+        };
+        assert_eq!(
+            &ingested.encode()[..],
+            [1, 2, 8, 0, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0, 0, 7]
+        );
         let lock = Write {
             last_change: LastChange::At(TimeStamp(3)),
             ..Write::new(WriteKind::Lock, TimeStamp(5))
@@ -262,7 +292,7 @@ mod tests {
         bytes[0] = 2;
         assert_eq!(Write::decode(&bytes), Err(DecodeError::Newer { found: 2, known: 1 }));
         bytes[0] = 1;
-        bytes[2] = 8;
+        bytes[2] = 16;
         assert!(Write::decode(&bytes).is_err());
     }
 }

@@ -18,8 +18,8 @@ use crate::{
 /// One page of the keys that changed between two timestamps.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Written {
-    /// The user keys that were put or deleted in the interval, or whose lock may still commit in
-    /// the interval. Sorted in ascending order.
+    /// The user keys that were put, deleted or ingested in the interval, or whose lock may still
+    /// commit in the interval. Sorted in ascending order.
     pub keys: Vec<Bytes>,
     /// The number of scanned keys that exist and did not change.
     pub others: u64,
@@ -65,8 +65,8 @@ pub fn written(
             locks.next()?;
         }
         let mut exists = false;
-        if let Some((commit_ts, kind)) = latest_change(&mut *records, &key, until)? {
-            is_written |= since < commit_ts;
+        if let Some((visible_at, kind)) = latest_change(&mut *records, &key, until)? {
+            is_written |= since < visible_at;
             exists = kind == WriteKind::Put;
         }
         skip_versions(&mut *records, &key)?;
@@ -86,8 +86,9 @@ pub fn written(
     Ok(found)
 }
 
-/// Returns the newest put or delete of `key` at or below `until`. If the key has write records, the
-/// iterator must be on the newest of them.
+/// Finds the newest put or delete of `key` at or below `until`. Returns its kind, and the lowest
+/// timestamp at which every read has seen it. If the key has write records, the iterator must be on
+/// the newest of them.
 fn latest_change(
     records: &mut dyn Iter,
     key: &[u8],
@@ -97,7 +98,8 @@ fn latest_change(
         let (_, commit_ts) = split_write_key(records.key())?;
         let write = view(records)?;
         if commit_ts <= until && write.is_change() {
-            return Ok(Some((commit_ts, write.kind)));
+            let ingested = write.ingested_by.map(|ts| TimeStamp(ts.0.saturating_add(1)));
+            return Ok(Some((commit_ts.max(ingested.unwrap_or_default()), write.kind)));
         }
         records.next()?;
     }

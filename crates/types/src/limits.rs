@@ -169,6 +169,15 @@ pub const TS_AHEAD_MAX: Duration = Duration::from_secs(60);
 /// The number of IDs that the scheduler reserves with each durable write.
 pub const ID_WINDOW: u64 = 1000;
 
+/// The maximum number of ingest uploads that a store receives or holds at a time.
+pub const UPLOADS_MAX: usize = 128;
+
+/// The maximum size of one ingest upload. TiDB uploads about one region at a time.
+pub const UPLOAD_BYTES_MAX: u64 = 2 << 30;
+
+/// How long a store keeps an upload that makes no progress or is not ingested.
+pub const UPLOAD_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+
 /// How long a restarted scheduler waits for stores to report the highest IDs and timestamps that
 /// they have seen. A live store reconnects within [`TRANSPORT_RETRY_MAX`] and scans its regions in
 /// a second or two.

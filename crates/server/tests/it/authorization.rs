@@ -131,6 +131,7 @@ const STORE_SERVICES: [&str; 9] = [
     "tinykvpb.TinyKv",
     "deadlock.Deadlock",
     "tinykv.internal.Presence",
+    "import_sstpb.ImportSST",
     "tinykv.internal.RawExport",
     "tinykv.internal.StoreMonitor",
     "tinykv.internal.StoreRecovery",

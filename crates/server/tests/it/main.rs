@@ -13,6 +13,7 @@ mod data_api;
 mod encrypted;
 mod forward;
 mod gc_state;
+mod ingest;
 mod lock_waits;
 mod members;
 mod members_of_pd;

@@ -88,12 +88,12 @@ pub(crate) fn region_error(error: &RegionError) -> Box<errorpb::Error> {
 }
 
 /// The wire form of an error: either a region error or a message string.
-enum WireError {
+pub(crate) enum WireError {
     Region(Box<errorpb::Error>),
     Text(String),
 }
 
-fn to_wire(error: &Error) -> WireError {
+pub(crate) fn to_wire(error: &Error) -> WireError {
     match error {
         Error::Region(error) => WireError::Region(region_error(error)),
         // Nothing was written, and the scheduler outage is temporary. Return a region error,

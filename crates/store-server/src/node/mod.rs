@@ -139,7 +139,14 @@ impl StoreNode {
         let latency = RpcLatency::new(process.clock.clone());
         let reads = settings::read_pool(config, process)?;
         if addr.is_some() {
-            gate.open(services::grpc(&context, &storage, &reads, &latency, transport_service));
+            gate.open(services::grpc(
+                &context,
+                &storage,
+                &reads,
+                &latency,
+                &level,
+                transport_service,
+            ));
         }
         if let Some(listener) = status_listener {
             let routes = services::status(&context, &storage, &reads, latency, &transport);

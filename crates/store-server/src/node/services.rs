@@ -7,6 +7,7 @@ use proto::{
     ResponseQuota,
     deadlock::deadlock_server::DeadlockServer,
     health::health_server::HealthServer,
+    import_sstpb::import_sst_server::ImportSstServer,
     internal::{
         raw_export_server::RawExportServer, store_monitor_server::StoreMonitorServer,
         store_recovery_server::StoreRecoveryServer, store_transport_server::StoreTransportServer,
@@ -21,7 +22,7 @@ use rpc::{
     net::{mux::HttpMux, web_guard},
 };
 use storage::Storage;
-use types::limits;
+use types::{ClusterLevel, limits};
 
 use super::Context;
 use crate::{
@@ -29,9 +30,10 @@ use crate::{
     node::metrics::{ReadMetrics, StoreHealth, StoreMetrics, TransportMetrics},
     scheduler_client::store_to_proto,
     service::{
-        deadlock::DeadlockService, forward::Forwarding, monitor::MonitorService, mux::StoreMux,
-        raw_export::RawExportService, recovery::RecoveryService, status, tikv::TikvService,
-        tinykv::TinyKvService, txn_export::TxnExportService,
+        deadlock::DeadlockService, forward::Forwarding, import::ImportService,
+        monitor::MonitorService, mux::StoreMux, raw_export::RawExportService,
+        recovery::RecoveryService, status, tikv::TikvService, tinykv::TinyKvService,
+        txn_export::TxnExportService,
     },
     transport::{Receiver, StoreTransport},
     workers::deadlock_detector::DeadlockDetector,
@@ -43,6 +45,7 @@ pub(super) fn grpc(
     storage: &Storage,
     reads: &Reads,
     latency: &RpcLatency,
+    level: &ClusterLevel,
     transport: StoreTransportServer<Receiver>,
 ) -> StoreMux {
     let Context { config, process, scheduler, meta, unreported, .. } = context;
@@ -73,6 +76,14 @@ pub(super) fn grpc(
             .max_decoding_message_size(limits::BATCH_MESSAGE_BYTES_MAX)
             .request_quota(requests.clone())
             .response_quota(response_quota.clone()),
+        import: ImportSstServer::new(ImportService::new(
+            kv.clone(),
+            level.clone(),
+            context.dir.clone(),
+        ))
+        .max_decoding_message_size(limits::MESSAGE_BYTES_MAX)
+        .request_quota(requests.clone())
+        .response_quota(response_quota.clone()),
         txn_export: TxnExportServer::new(TxnExportService(kv.clone())),
         tinykv: TinyKvServer::new(TinyKvService::new(kv, on_missing))
             .max_decoding_message_size(limits::MESSAGE_BYTES_MAX)

@@ -7,6 +7,7 @@
 mod batch_commands;
 pub(crate) mod deadlock;
 pub(crate) mod forward;
+pub(crate) mod import;
 pub(crate) mod monitor;
 pub(crate) mod mux;
 pub(crate) mod outcome;

@@ -13,6 +13,7 @@ use hyper::body::Incoming;
 use proto::{
     deadlock::deadlock_server::DeadlockServer,
     health::health_server::HealthServer,
+    import_sstpb::import_sst_server::ImportSstServer,
     internal::{
         presence_server::PresenceServer, raw_export_server::RawExportServer,
         store_monitor_server::StoreMonitorServer, store_recovery_server::StoreRecoveryServer,
@@ -30,7 +31,7 @@ use tonic::body::Body;
 use tower::Service;
 
 use super::{
-    deadlock::DeadlockService, forward::Forwarding, monitor::MonitorService,
+    deadlock::DeadlockService, forward::Forwarding, import::ImportService, monitor::MonitorService,
     presence::PresenceService, raw_export::RawExportService, recovery::RecoveryService,
     tikv::TikvService, tinykv::TinyKvService, txn_export::TxnExportService,
 };
@@ -43,6 +44,7 @@ pub(crate) struct StoreMux {
     pub(crate) forwarding: Forwarding,
     pub(crate) tikv: TikvServer<TikvService>,
     pub(crate) tinykv: TinyKvServer<TinyKvService>,
+    pub(crate) import: ImportSstServer<ImportService>,
     pub(crate) deadlock: DeadlockServer<DeadlockService>,
     pub(crate) transport: StoreTransportServer<Receiver>,
     pub(crate) recovery: StoreRecoveryServer<RecoveryService>,
@@ -66,6 +68,7 @@ impl StoreMux {
                 }
             },
             "tinykvpb.TinyKv" => Either::Left(self.tinykv.clone().call(request)),
+            "import_sstpb.ImportSST" => Either::Left(self.import.clone().call(request)),
             "deadlock.Deadlock" => Either::Left(self.deadlock.clone().call(request)),
             "tinykv.internal.StoreTransport" => Either::Left(self.transport.clone().call(request)),
             "tinykv.internal.StoreRecovery" => Either::Left(self.recovery.clone().call(request)),

@@ -17,6 +17,7 @@ mod commit;
 mod delete_keys;
 mod gc;
 mod heart_beat;
+mod ingest;
 mod pessimistic_lock;
 mod pessimistic_rollback;
 mod prewrite;
@@ -36,6 +37,7 @@ pub use self::{
     delete_keys::DeleteKeys,
     gc::Gc,
     heart_beat::TxnHeartBeat,
+    ingest::Ingest,
     pessimistic_lock::{
         LockedKey, PessimisticKey, PessimisticLock, PessimisticLockResponse, WaitTimeout,
         WakeUpMode,

@@ -5,6 +5,7 @@
 mod gc;
 mod golden;
 mod histories;
+mod ingest;
 mod interleavings;
 mod model;
 mod mvcc;

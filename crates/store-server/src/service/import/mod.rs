@@ -1,0 +1,348 @@
+//! The `import_sstpb.ImportSST` service, which TiDB uses for ADD INDEX and IMPORT INTO.
+//!
+//! A client streams sorted pairs to every peer of a region (`Write`), and then asks the leader to
+//! ingest them (`MultiIngest`). Here only the leader keeps the upload, and replicates the pairs
+//! through the Raft log in chunks. An ingest that fails may have written some of the chunks. The
+//! client then repeats the ingest, which is idempotent.
+
+mod uploads;
+
+use std::{path::PathBuf, pin::pin};
+
+use futures_util::{StreamExt, stream};
+use proto::{
+    errorpb,
+    import_sstpb::{
+        self as import, DuplicateDetectRequest, DuplicateDetectResponse, IngestRequest,
+        IngestResponse, MultiIngestRequest, SstMeta, WriteRequest, WriteResponse,
+        import_sst_server::ImportSst, pair::Op, write_request::Chunk,
+    },
+    kvrpcpb,
+};
+use rpc::{auth::Limits, convert};
+use storage::Error;
+use tonic::{Request, Response, Status, Streaming, codegen::BoxStream};
+use txn::{DuplicateScan, commands::Ingest};
+use types::{
+    ApiMode, ApiVersion, ClusterLevel, FeatureLevel, KeyRange, RegionError, RequestContext,
+    TimeStamp, limits::UPLOAD_TIMEOUT,
+};
+
+use self::uploads::{Upload, Uploads, busy, invalid};
+use crate::kv::{
+    KvService,
+    errors::{ErrorResponse, WireError, text, to_wire},
+};
+
+/// The length of an upload's UUID.
+const UUID_BYTES: usize = 16;
+
+/// How far [`txn::Write::ingested_by`] is ahead of the TSO when a chunk is proposed.
+const INGEST_MARGIN_MS: u64 = 10_000;
+
+/// The number of keys that `DuplicateDetect` scans on one snapshot.
+const DUPLICATE_SCAN_KEYS: usize = 16 << 10;
+
+type RpcResult<T> = Result<Response<T>, Status>;
+
+/// A store's ingest service.
+#[derive(Clone, Debug)]
+pub(crate) struct ImportService {
+    kv: KvService,
+    level: ClusterLevel,
+    uploads: Uploads,
+}
+
+impl ImportService {
+    /// Creates the service. `dir` is the store's data directory, if it has one.
+    pub(crate) fn new(kv: KvService, level: ClusterLevel, dir: Option<PathBuf>) -> ImportService {
+        ImportService { kv, level, uploads: Uploads::new(dir) }
+    }
+
+    fn check_level(&self) -> Result<(), Error> {
+        let (level, required) = (self.level.get(), FeatureLevel::INGEST);
+        if level < required {
+            return Err(invalid(format!(
+                "the cluster is at feature level {level} and ingest needs level {required}; \
+                 upgrade all nodes and run `tinykv level raise`"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Receives one upload. The outer error is a failure of the stream.
+    async fn receive(
+        &self,
+        mut requests: Streaming<WriteRequest>,
+    ) -> Result<Result<SstMeta, Error>, Status> {
+        let mut next = async || match tokio::time::timeout(UPLOAD_TIMEOUT, requests.message()).await
+        {
+            Ok(request) => Ok(request?.map(|request| request.chunk)),
+            Err(_) => Err(Status::deadline_exceeded("the upload has stalled")),
+        };
+        let Some(Some(Chunk::Meta(mut meta))) = next().await? else {
+            return Ok(Err(invalid("the upload does not start with a description")));
+        };
+        let mut upload = match self.start_upload(&meta).await {
+            Ok(upload) => upload,
+            Err(error) => return Ok(Err(error)),
+        };
+        (meta.total_kvs, meta.total_bytes) = (0, 0);
+        while let Some(chunk) = next().await? {
+            let Some(Chunk::Batch(batch)) = chunk else {
+                return Ok(Err(invalid("a message after the description has no batch")));
+            };
+            meta.total_kvs += batch.pairs.len() as u64;
+            let sizes = batch.pairs.iter().map(|pair| (pair.key.len() + pair.value.len()) as u64);
+            meta.total_bytes += sizes.sum::<u64>();
+            if let Some(upload) = &mut upload
+                && let Err(error) = upload.append(batch).await
+            {
+                return Ok(Err(error));
+            }
+        }
+        if let Some(mut upload) = upload {
+            if let Err(error) = upload.flush().await {
+                return Ok(Err(error));
+            }
+            self.uploads.keep(meta.uuid.clone(), upload);
+        }
+        Ok(Ok(SstMeta { cf_name: "write".to_owned(), ..meta }))
+    }
+
+    /// Starts an upload, or returns `None` if this store will not be asked to ingest it.
+    async fn start_upload(&self, meta: &SstMeta) -> Result<Option<Upload>, Error> {
+        self.check_level()?;
+        if meta.uuid.len() != UUID_BYTES {
+            return Err(invalid(format!("the upload's UUID must have {UUID_BYTES} bytes")));
+        }
+        let context = kvrpcpb::Context {
+            region_id: meta.region_id,
+            region_epoch: meta.region_epoch,
+            api_version: meta.api_version,
+            ..kvrpcpb::Context::default()
+        };
+        match self.check_leader(&convert::context(Some(&context))).await {
+            Err(Error::Region(
+                RegionError::NotLeader { .. } | RegionError::RegionNotFound { .. },
+            )) => Ok(None),
+            // After a split, the client may still ingest the upload with the new epoch.
+            _ => self.uploads.start().await.map(Some),
+        }
+    }
+
+    async fn check_leader(&self, context: &RequestContext) -> Result<(), Error> {
+        self.kv.read_mvcc(context, 0, |_, _| Ok(())).await
+    }
+
+    async fn ingest_all(
+        &self,
+        context: Option<kvrpcpb::Context>,
+        metas: Vec<SstMeta>,
+    ) -> IngestResponse {
+        for meta in metas {
+            // TiDB sends the API version only in the description.
+            let api_version = meta.api_version;
+            let context = kvrpcpb::Context { api_version, ..context.clone().unwrap_or_default() };
+            let context = convert::context(Some(&context));
+            let ingested = self.ingest_upload(&context, &meta);
+            if let Err(error) = self.kv.await_split_reports(pin!(ingested)).await {
+                return IngestResponse::failed(&error);
+            }
+        }
+        IngestResponse::default()
+    }
+
+    async fn ingest_upload(&self, context: &RequestContext, meta: &SstMeta) -> Result<(), Error> {
+        self.check_level()?;
+        let upload = self.uploads.take(&meta.uuid);
+        self.check_leader(context).await?;
+        let Some(mut upload) = upload else {
+            return Err(invalid("this store does not have the upload; write the pairs again"));
+        };
+        let result = self.ingest_chunks(context, &mut upload).await;
+        // After this error the client repeats only the ingest. After others it uploads again.
+        if let Err(Error::Region(RegionError::ServerIsBusy { .. })) = result {
+            self.uploads.keep(meta.uuid.clone(), upload);
+        }
+        result
+    }
+
+    async fn ingest_chunks(
+        &self,
+        context: &RequestContext,
+        upload: &mut Upload,
+    ) -> Result<(), Error> {
+        let mut now = self.timestamp().await?;
+        while let Some(chunk) = upload.next_chunk().await? {
+            runtime::offload::enter_heavy().await;
+            let ingested_by = TimeStamp::compose(now.physical_ms() + INGEST_MARGIN_MS, 0);
+            let pair = |pair: import::Pair| {
+                let is_put = pair.op() == Op::Put;
+                (pair.key, is_put.then_some(pair.value))
+            };
+            let pairs = chunk.pairs.into_iter().map(pair).collect();
+            let command = Ingest { pairs, commit_ts: TimeStamp(chunk.commit_ts), ingested_by };
+            let written = self.kv.storage().txn_write(context, command).await?;
+            written.map_err(|error| Error::InvalidRequest(error.to_string()))?;
+            // The records claim that the chunk was applied by `ingested_by`. If the write took too
+            // long for that, repeat it with a later timestamp.
+            now = self.timestamp().await?;
+            upload.ingested += usize::from(now <= ingested_by);
+        }
+        Ok(())
+    }
+
+    async fn timestamp(&self) -> Result<TimeStamp, Error> {
+        storage::TimestampOracle::timestamp(self.kv.scheduler()).await.map_err(busy)
+    }
+
+    /// Scans one page for duplicates. Returns the response and the scan for the next page.
+    async fn duplicates(
+        &self,
+        context: &RequestContext,
+        mut scan: DuplicateScan,
+    ) -> (DuplicateDetectResponse, Option<DuplicateScan>) {
+        loop {
+            let requested = scan.clone();
+            let page = self.kv.read_mvcc(context, DUPLICATE_SCAN_KEYS, move |snapshot, region| {
+                let range = requested.range.intersect(&storage::user_range(region));
+                DuplicateScan { range, ..requested.clone() }.page(snapshot)
+            });
+            let (found, next) = match page.await {
+                Ok(page) => page,
+                Err(error) => return (DuplicateDetectResponse::failed(&error), None),
+            };
+            let has_more = next.map(|next| scan.range.start = next).is_some();
+            if found.is_empty() && has_more {
+                continue;
+            }
+            let pair = |txn::Duplicate { key, value, commit_ts }| import::KvPair {
+                key,
+                value,
+                commit_ts: commit_ts.0,
+            };
+            let pairs = found.into_iter().map(pair).collect();
+            let response = DuplicateDetectResponse { pairs, ..Default::default() };
+            return (response, has_more.then_some(scan));
+        }
+    }
+}
+
+/// Rejects a caller that is limited to a key prefix. SQL tables are never under such a prefix.
+fn check_unlimited<Q>(request: &Request<Q>) -> Result<(), Status> {
+    match Limits::of_request(request) {
+        None => Ok(()),
+        Some(limits) => Err(Status::permission_denied(limits.reject("use the ingest service"))),
+    }
+}
+
+impl ImportSst for ImportService {
+    async fn write(&self, request: Request<Streaming<WriteRequest>>) -> RpcResult<WriteResponse> {
+        check_unlimited(&request)?;
+        match self.receive(request.into_inner()).await? {
+            Ok(meta) => Ok(Response::new(WriteResponse { error: None, metas: vec![meta] })),
+            // TiDB retries after this status, and gives up after an error in the response.
+            Err(error @ Error::Region(_)) => Err(Status::unavailable(error.to_string())),
+            Err(error) => Ok(Response::new(WriteResponse::failed(&error))),
+        }
+    }
+
+    async fn ingest(&self, request: Request<IngestRequest>) -> RpcResult<IngestResponse> {
+        check_unlimited(&request)?;
+        let IngestRequest { context, sst } = request.into_inner();
+        Ok(Response::new(self.ingest_all(context, vec![sst.unwrap_or_default()]).await))
+    }
+
+    async fn multi_ingest(
+        &self,
+        request: Request<MultiIngestRequest>,
+    ) -> RpcResult<IngestResponse> {
+        check_unlimited(&request)?;
+        let MultiIngestRequest { context, ssts } = request.into_inner();
+        Ok(Response::new(self.ingest_all(context, ssts).await))
+    }
+
+    async fn duplicate_detect(
+        &self,
+        request: Request<DuplicateDetectRequest>,
+    ) -> RpcResult<BoxStream<DuplicateDetectResponse>> {
+        check_unlimited(&request)?;
+        let request = request.into_inner();
+        let mut context = convert::context(request.context.as_ref());
+        // TiDB sends no API version here, even for the keys of a keyspace.
+        if self.kv.storage().ident().api == ApiMode::V2 && request.start_key.starts_with(b"x") {
+            context.api_version = ApiVersion::V2;
+        }
+        let scan = DuplicateScan {
+            range: KeyRange { start: request.start_key, end: request.end_key },
+            since: TimeStamp(request.min_commit_ts),
+            key_only: request.key_only,
+            keys_max: DUPLICATE_SCAN_KEYS,
+        };
+        let pages = stream::unfold((self.clone(), Some(scan)), move |(service, scan)| async move {
+            let (response, next) = service.duplicates(&context, scan?).await;
+            Some((Ok(response), (service, next)))
+        });
+        Ok(Response::new(pages.boxed()))
+    }
+
+    async fn switch_mode(
+        &self,
+        _: Request<import::SwitchModeRequest>,
+    ) -> RpcResult<import::SwitchModeResponse> {
+        Ok(Response::new(import::SwitchModeResponse {}))
+    }
+
+    async fn add_force_partition_range(
+        &self,
+        _: Request<import::AddPartitionRangeRequest>,
+    ) -> RpcResult<import::AddPartitionRangeResponse> {
+        Ok(Response::new(import::AddPartitionRangeResponse {}))
+    }
+
+    async fn remove_force_partition_range(
+        &self,
+        _: Request<import::RemovePartitionRangeRequest>,
+    ) -> RpcResult<import::RemovePartitionRangeResponse> {
+        Ok(Response::new(import::RemovePartitionRangeResponse {}))
+    }
+}
+
+impl ErrorResponse for IngestResponse {
+    fn set_error(&mut self, error: &Error) {
+        self.error = Some(match to_wire(error) {
+            WireError::Region(error) => error,
+            WireError::Text(message) => Box::new(errorpb::Error { message, ..Default::default() }),
+        });
+    }
+
+    fn region_error(&self) -> Option<&errorpb::Error> {
+        self.error.as_deref()
+    }
+}
+
+impl ErrorResponse for WriteResponse {
+    fn set_error(&mut self, error: &Error) {
+        self.error = Some(import::Error { message: text(error), store_error: None });
+    }
+
+    fn region_error(&self) -> Option<&errorpb::Error> {
+        None
+    }
+}
+
+impl ErrorResponse for DuplicateDetectResponse {
+    fn set_error(&mut self, error: &Error) {
+        match to_wire(error) {
+            WireError::Region(error) => self.region_error = Some(error),
+            WireError::Text(message) => {
+                self.key_error = Some(import::Error { message, store_error: None });
+            }
+        }
+    }
+
+    fn region_error(&self) -> Option<&errorpb::Error> {
+        self.region_error.as_deref()
+    }
+}

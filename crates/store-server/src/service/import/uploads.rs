@@ -1,0 +1,268 @@
+//! Holds uploaded pairs in temporary files until they are ingested.
+//!
+//! An upload is not durable. The files have no name, so a crash leaves nothing behind. If an upload
+//! is missing, the ingest fails and the client uploads the pairs again.
+
+use std::{
+    collections::HashMap,
+    fs::File,
+    io,
+    os::unix::fs::FileExt,
+    path::PathBuf,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use prost::Message;
+use proto::import_sstpb::{Pair, WriteBatch, pair::Op};
+use storage::Error;
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
+    task::{AbortHandle, spawn_blocking},
+};
+use txn::commands::Ingest;
+use types::{
+    Bytes, RegionError,
+    limits::{
+        KEY_BYTES_MAX, RETRY_STOPPED_AFTER, UPLOAD_BYTES_MAX, UPLOAD_TIMEOUT, UPLOADS_MAX,
+        VALUE_BYTES_MAX,
+    },
+};
+
+/// The target size of a chunk. Each chunk is ingested as one Raft entry.
+const CHUNK_BYTES: usize = 512 << 10;
+
+/// The uploads of one store. Clones share the uploads.
+#[derive(Clone, Debug)]
+pub(super) struct Uploads {
+    dir: PathBuf,
+    permits: Arc<Semaphore>,
+    /// The finished uploads by UUID, each with the task that discards it after a timeout.
+    finished: Arc<Mutex<HashMap<Bytes, (Upload, AbortHandle)>>>,
+}
+
+/// The pairs of one `Write` stream, divided into chunks.
+#[derive(Debug)]
+pub(super) struct Upload {
+    file: Arc<File>,
+    chunks: Vec<ChunkLocation>,
+    /// The pairs that have not been written to the file yet, and their estimated size.
+    pending: WriteBatch,
+    pending_bytes: usize,
+    last_key: Bytes,
+    /// The number of chunks that have been ingested.
+    pub(super) ingested: usize,
+    _permit: OwnedSemaphorePermit,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct ChunkLocation {
+    offset: u64,
+    len: usize,
+    crc: u32,
+}
+
+impl Uploads {
+    /// Keeps uploads in `dir`, or in the system's temporary directory for an in-memory store.
+    pub(super) fn new(dir: Option<PathBuf>) -> Uploads {
+        Uploads {
+            dir: dir.unwrap_or_else(std::env::temp_dir),
+            permits: Arc::new(Semaphore::new(UPLOADS_MAX)),
+            finished: Arc::default(),
+        }
+    }
+
+    /// Starts an empty upload.
+    pub(super) async fn start(&self) -> Result<Upload, Error> {
+        let permit = Arc::clone(&self.permits).try_acquire_owned();
+        let permit = permit.map_err(|_| busy(format!("{UPLOADS_MAX} uploads are in progress")))?;
+        let dir = self.dir.clone();
+        Ok(Upload {
+            file: Arc::new(blocking(move || tempfile::tempfile_in(dir)).await?),
+            chunks: Vec::new(),
+            pending: WriteBatch::default(),
+            pending_bytes: 0,
+            last_key: Bytes::new(),
+            ingested: 0,
+            _permit: permit,
+        })
+    }
+
+    /// Keeps `upload` under `uuid` for at most [`UPLOAD_TIMEOUT`].
+    pub(super) fn keep(&self, uuid: Bytes, upload: Upload) {
+        // Copy the UUID, because it is a slice of a receive buffer.
+        let (uuid, finished) = (Bytes::copy_from_slice(&uuid), Arc::downgrade(&self.finished));
+        let mut uploads = lock(&self.finished);
+        let expired = uuid.clone();
+        let expiry = tokio::spawn(async move {
+            tokio::time::sleep(UPLOAD_TIMEOUT).await;
+            finished.upgrade().map(|finished| lock(&finished).remove(&expired));
+        });
+        if let Some((_, replaced)) = uploads.insert(uuid, (upload, expiry.abort_handle())) {
+            replaced.abort();
+        }
+    }
+
+    /// Removes the upload `uuid` and returns it.
+    pub(super) fn take(&self, uuid: &[u8]) -> Option<Upload> {
+        let (upload, expiry) = lock(&self.finished).remove(uuid)?;
+        expiry.abort();
+        Some(upload)
+    }
+}
+
+impl Upload {
+    /// Validates the pairs of `batch` and appends them.
+    pub(super) async fn append(&mut self, batch: WriteBatch) -> Result<(), Error> {
+        if batch.commit_ts == 0 {
+            return Err(invalid("a batch has no commit timestamp"));
+        }
+        if batch.commit_ts != self.pending.commit_ts {
+            self.flush().await?;
+            self.pending.commit_ts = batch.commit_ts;
+        }
+        for pair in batch.pairs {
+            self.check(&pair)?;
+            self.last_key = pair.key.clone();
+            self.pending_bytes += Ingest::pair_bytes(pair.key.len(), pair.value.len());
+            self.pending.pairs.push(pair);
+            if CHUNK_BYTES <= self.pending_bytes {
+                self.flush().await?;
+            }
+        }
+        Ok(())
+    }
+
+    fn check(&self, Pair { key, value, op }: &Pair) -> Result<(), Error> {
+        if Op::try_from(*op).is_err() {
+            Err(invalid(format!("unknown operation {op}")))
+        } else if key.is_empty() {
+            Err(invalid("a key is empty"))
+        } else if KEY_BYTES_MAX < key.len() {
+            Err(Error::KeyTooLarge { size: key.len() })
+        } else if VALUE_BYTES_MAX < value.len() {
+            Err(Error::ValueTooLarge { size: value.len() })
+        } else if *key <= self.last_key {
+            Err(invalid(format!("key {} is not in ascending order", types::key::display(key))))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Writes the pending pairs to the file as one chunk.
+    pub(super) async fn flush(&mut self) -> Result<(), Error> {
+        if self.pending.pairs.is_empty() {
+            return Ok(());
+        }
+        let data = self.pending.encode_to_vec();
+        (self.pending.pairs, self.pending_bytes) = (Vec::new(), 0);
+        // Release the receive buffer that the key is a slice of.
+        self.last_key = Bytes::copy_from_slice(&self.last_key);
+        let offset = self.chunks.last().map_or(0, |last| last.offset + last.len as u64);
+        // Count every chunk as full, so that tiny chunks cannot grow the list without bound.
+        if UPLOAD_BYTES_MAX < (offset + data.len() as u64).max(self.chunks_bytes()) {
+            let limit = UPLOAD_BYTES_MAX >> 20;
+            return Err(invalid(format!("the upload exceeds {limit} MiB; send smaller uploads")));
+        }
+        self.chunks.push(ChunkLocation { offset, len: data.len(), crc: crc32c::crc32c(&data) });
+        let file = Arc::clone(&self.file);
+        blocking(move || file.write_all_at(&data, offset)).await
+    }
+
+    fn chunks_bytes(&self) -> u64 {
+        self.chunks.len() as u64 * CHUNK_BYTES as u64
+    }
+
+    /// Reads the first chunk that has not been ingested.
+    pub(super) async fn next_chunk(&self) -> Result<Option<WriteBatch>, Error> {
+        let Some(&ChunkLocation { offset, len, crc }) = self.chunks.get(self.ingested) else {
+            return Ok(None);
+        };
+        let file = Arc::clone(&self.file);
+        blocking(move || {
+            let mut data = vec![0; len];
+            file.read_exact_at(&mut data, offset)?;
+            if crc32c::crc32c(&data) != crc {
+                return Err(io::Error::other("checksum mismatch"));
+            }
+            WriteBatch::decode(Bytes::from(data)).map(Some).map_err(io::Error::other)
+        })
+        .await
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> Result<T, Error> {
+    let result = spawn_blocking(work).await.unwrap_or_else(|error| Err(io::Error::other(error)));
+    result.map_err(|error| invalid(format!("cannot use the upload's temporary file: {error}")))
+}
+
+pub(super) fn invalid(reason: impl std::fmt::Display) -> Error {
+    Error::InvalidRequest(format!("cannot ingest: {reason}"))
+}
+
+pub(super) fn busy(reason: impl std::fmt::Display) -> Error {
+    let reason = format!("cannot ingest right now: {reason}");
+    RegionError::ServerIsBusy { reason, retry_after: RETRY_STOPPED_AFTER }.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn batch(commit_ts: u64, keys: std::ops::Range<u32>, value_len: usize) -> WriteBatch {
+        let pair = |key: u32| Pair {
+            key: Bytes::copy_from_slice(&key.to_be_bytes()),
+            value: vec![7; value_len].into(),
+            op: Op::Put.into(),
+        };
+        WriteBatch { commit_ts, pairs: keys.map(pair).collect() }
+    }
+
+    #[tokio::test]
+    async fn chunks_are_bounded_and_keep_their_timestamps() {
+        let mut upload = Uploads::new(None).start().await.unwrap();
+        upload.append(batch(5, 0..3, 300 << 10)).await.unwrap();
+        upload.append(batch(5, 3..4, 1)).await.unwrap();
+        upload.append(batch(6, 4..6, 1)).await.unwrap();
+        upload.flush().await.unwrap();
+        let mut chunks = Vec::new();
+        while let Some(chunk) = upload.next_chunk().await.unwrap() {
+            chunks.push((chunk.commit_ts, chunk.pairs.len()));
+            upload.ingested += 1;
+        }
+        assert_eq!(chunks, [(5, 2), (5, 2), (6, 2)]);
+    }
+
+    #[tokio::test]
+    async fn every_damaged_byte_of_a_chunk_is_detected() {
+        let mut upload = Uploads::new(None).start().await.unwrap();
+        upload.append(batch(5, 0..3, 4)).await.unwrap();
+        upload.flush().await.unwrap();
+        let data = batch(5, 0..3, 4).encode_to_vec();
+        for (offset, byte) in (0..).zip(data) {
+            upload.file.write_all_at(&[!byte], offset).unwrap();
+            let error = upload.next_chunk().await.unwrap_err();
+            assert!(error.to_string().contains("checksum mismatch"), "{error}");
+            upload.file.write_all_at(&[byte], offset).unwrap();
+        }
+    }
+
+    #[tokio::test]
+    async fn abandoned_uploads_expire_and_free_their_slots() {
+        let uploads = Uploads::new(None);
+        for id in 0..UPLOADS_MAX {
+            uploads.keep(id.to_string().into(), uploads.start().await.unwrap());
+        }
+        let error = uploads.start().await.unwrap_err();
+        assert!(matches!(error, Error::Region(RegionError::ServerIsBusy { .. })), "{error}");
+        tokio::time::pause();
+        tokio::time::sleep(2 * UPLOAD_TIMEOUT).await;
+        assert!(uploads.take(b"0").is_none());
+        assert_eq!(uploads.permits.available_permits(), UPLOADS_MAX);
+    }
+}

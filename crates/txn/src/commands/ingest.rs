@@ -1,0 +1,147 @@
+//! The Ingest command, which writes committed versions without a transaction.
+
+use engine::{Snapshot, VERSION_BYTES};
+use types::{Bytes, TimeStamp, key};
+
+use super::{Command, Outcome, highest_persisted_ts};
+use crate::{
+    Concurrency, Key, KeyError, LastChange, Reader, SHORT_VALUE_MAX, Write, WriteKind,
+    changes::Changes, error::Result,
+};
+
+/// The approximate size of an ingested write record without its value.
+const RECORD_BYTES: usize = 21;
+
+/// Writes versions at a commit timestamp that may be in the past. TiDB uses ingest to fill an index
+/// or a table that no query reads yet.
+///
+/// Ingest gives no isolation: it ignores locks and newer versions, and it changes the results of
+/// reads that were already served. Repeating the command has no further effect.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Ingest {
+    /// The user keys in strictly ascending order, with their values. `None` deletes the key.
+    pub pairs: Vec<(Bytes, Option<Bytes>)>,
+    /// The timestamp that the versions use as their start and commit timestamp.
+    pub commit_ts: TimeStamp,
+    /// The value of [`Write::ingested_by`] for the new records.
+    pub ingested_by: TimeStamp,
+}
+
+impl Ingest {
+    /// Estimates how many bytes one pair adds to the command's changes.
+    pub fn pair_bytes(key_len: usize, value_len: usize) -> usize {
+        let copies = if SHORT_VALUE_MAX < value_len { 2 } else { 1 };
+        copies * (key::encoded_len(key_len) + VERSION_BYTES) + RECORD_BYTES + value_len
+    }
+
+    /// Clears the [`LastChange`] pointers that would skip the new version of `key`. Returns the
+    /// record that is already stored at the commit timestamp, if any.
+    fn prepare(
+        &self,
+        reader: &mut Reader<'_>,
+        key: &Key,
+        changes: &mut Changes,
+    ) -> Result<Option<Write>> {
+        let skips = |pointer| match pointer {
+            LastChange::Unknown => false,
+            LastChange::None => true,
+            LastChange::At(ts) => ts < self.commit_ts,
+        };
+        if let Some(mut lock) = reader.load_lock(key)? {
+            if lock.start_ts == self.commit_ts {
+                return Err(self.collision(key).into());
+            }
+            if skips(lock.last_change) {
+                lock.last_change = LastChange::Unknown;
+                changes.put_lock(key, &lock);
+            }
+        }
+        let mut at_most = TimeStamp::MAX;
+        while let Some((ts, write)) = reader.seek_write(key, at_most)? {
+            if ts <= self.commit_ts {
+                return Ok((ts == self.commit_ts).then_some(write));
+            }
+            if write.start_ts == self.commit_ts {
+                return Err(self.collision(key).into());
+            }
+            if skips(write.last_change) {
+                changes.put_write(key, ts, &Write { last_change: LastChange::Unknown, ..write });
+            }
+            at_most = TimeStamp(ts.0 - 1);
+        }
+        Ok(None)
+    }
+
+    /// Values are stored under their start timestamp, so ingest must not share a transaction's.
+    fn collision(&self, key: &Key) -> KeyError {
+        let (key, ts) = (key::display(key.user()), self.commit_ts);
+        KeyError::InvalidRequest(format!(
+            "cannot ingest key {key} at timestamp {ts}: a transaction with that start timestamp \
+             has written the key; fetch a new timestamp for the ingest"
+        ))
+    }
+}
+
+impl Command for Ingest {
+    type Response = ();
+
+    fn keys(&self) -> Vec<Bytes> {
+        self.pairs.iter().map(|(key, _)| key.clone()).collect()
+    }
+
+    fn latest_ts(&self) -> Option<TimeStamp> {
+        highest_persisted_ts([self.commit_ts])
+    }
+
+    fn adds_data(&self) -> bool {
+        true
+    }
+
+    fn bytes(&self) -> usize {
+        let size = |(key, value): &(Bytes, Option<Bytes>)| {
+            Ingest::pair_bytes(key.len(), value.as_ref().map_or(0, Bytes::len))
+        };
+        self.pairs.iter().map(size).sum()
+    }
+
+    fn run(&self, snapshot: &dyn Snapshot, _: &Concurrency) -> Result<Outcome<()>> {
+        if !self.pairs.is_sorted_by(|(a, _), (b, _)| a < b) {
+            let reason = "cannot ingest: the keys are not in strictly ascending order";
+            return Err(KeyError::InvalidRequest(reason.to_owned()).into());
+        }
+        let (mut reader, mut changes) = (Reader::new(snapshot), Changes::new());
+        for (key, value) in &self.pairs {
+            let key = Key::new(key.clone());
+            let existing = self.prepare(&mut reader, &key, &mut changes)?;
+            // Async commit can choose a commit timestamp that the TSO also allocates. The
+            // transaction needs its commit record, so it counts as the later write.
+            if existing.as_ref().is_some_and(|old| old.start_ts != self.commit_ts) {
+                if existing.is_some_and(|old| old.is_change()) {
+                    continue;
+                }
+                return Err(self.collision(&key).into());
+            }
+            let kind = if value.is_some() { WriteKind::Put } else { WriteKind::Delete };
+            let mut write = Write {
+                has_overlapped_rollback: existing.as_ref().is_some_and(Write::has_rollback),
+                ingested_by: Some(self.ingested_by),
+                ..Write::new(kind, self.commit_ts)
+            };
+            match value {
+                Some(value) if SHORT_VALUE_MAX < value.len() => {
+                    changes.put_value(&key, self.commit_ts, value.clone());
+                }
+                _ => {
+                    write.short_value.clone_from(value);
+                    let had_long_value =
+                        |old: Write| old.kind == WriteKind::Put && old.short_value.is_none();
+                    if existing.is_some_and(had_long_value) {
+                        changes.delete_value(&key, self.commit_ts);
+                    }
+                }
+            }
+            changes.put_write(&key, self.commit_ts, &write);
+        }
+        Ok(Outcome::new(changes, ()))
+    }
+}

@@ -1,0 +1,97 @@
+//! Finds the keys that an ingest has written more than once. TiDB uses the result to detect
+//! violations of a unique index.
+
+use engine::{ColumnFamily, Snapshot};
+use types::{Bytes, Cf, KeyRange, TimeStamp};
+
+use crate::{
+    cursor::{is_at, replace, skip_versions, split_write_key},
+    error::Result,
+    layout,
+    reader::{current_record, load_value, user_key},
+    write::{Write, WriteKind},
+};
+
+/// A page ends after the key that brings it to this many bytes.
+const PAGE_BYTES: usize = 1 << 20;
+
+/// One version of a key that has several live versions.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Duplicate {
+    /// The user key.
+    pub key: Bytes,
+    /// The value, or an empty value if the scan reads only keys.
+    pub value: Bytes,
+    /// The version's commit timestamp.
+    pub commit_ts: TimeStamp,
+}
+
+/// A scan for keys where one put has replaced another put.
+#[derive(Clone, Debug)]
+pub struct DuplicateScan {
+    /// The user keys to scan.
+    pub range: KeyRange,
+    /// Only puts above this timestamp count as replacing another put.
+    pub since: TimeStamp,
+    /// Whether to omit the values.
+    pub key_only: bool,
+    /// The maximum number of keys to scan for one page. Must not be zero.
+    pub keys_max: usize,
+}
+
+impl DuplicateScan {
+    /// Returns one page of duplicates and the key at which to resume, if any. The versions of a key
+    /// are listed newest first. A delete hides all older versions.
+    ///
+    /// # Errors
+    /// Returns an error if the engine fails or a record is corrupt.
+    pub fn page(&self, snapshot: &dyn Snapshot) -> Result<(Vec<Duplicate>, Option<Bytes>)> {
+        let (mut found, mut encoded) = (Vec::new(), Vec::new());
+        if self.range.is_empty() {
+            return Ok((found, None));
+        }
+        let mut records = snapshot.scan(ColumnFamily::Write, &layout::stored_range(&self.range))?;
+        records.seek_to_first()?;
+        let (mut scanned, mut bytes) = (0, 0);
+        while records.valid() {
+            replace(&mut encoded, split_write_key(records.key())?.0);
+            if self.keys_max <= scanned || PAGE_BYTES <= bytes {
+                return Ok((found, Some(user_key(Cf::Write, &encoded)?.user().clone())));
+            }
+            scanned += 1;
+            let mut puts: Vec<(TimeStamp, Write)> = Vec::new();
+            while let Some((ts, write)) = current_record(&*records, is_at(&*records, &encoded))? {
+                match write.kind {
+                    WriteKind::Lock | WriteKind::Rollback => {}
+                    WriteKind::Delete => break,
+                    WriteKind::Put => {
+                        if !puts.is_empty() {
+                            snapshot.add_response_bytes(records.value().len())?;
+                        }
+                        puts.push((ts, write));
+                        if ts <= self.since {
+                            break;
+                        }
+                    }
+                }
+                records.next()?;
+            }
+            skip_versions(&mut *records, &encoded)?;
+            if puts.len() < 2 {
+                continue;
+            }
+            let key = user_key(Cf::Write, &encoded)?;
+            for (commit_ts, write) in puts {
+                let value = match self.key_only {
+                    true => Bytes::new(),
+                    false => load_value(snapshot, &key, write.short_value, write.start_ts)?,
+                };
+                let size = key.user().len() + value.len();
+                snapshot.add_response_bytes(size)?;
+                bytes += size;
+                found.push(Duplicate { key: key.user().clone(), value, commit_ts });
+            }
+        }
+        Ok((found, None))
+    }
+}
