@@ -355,6 +355,14 @@ const SERVICES: &str = "\
 /grpc.health.v1.Health
   Check
   Watch>
+/import_sstpb.ImportSST
+  >Write
+  Ingest
+  MultiIngest
+  DuplicateDetect>
+  SwitchMode
+  AddForcePartitionRange
+  RemoveForcePartitionRange
 ";
 
 #[test]
@@ -367,6 +375,7 @@ fn service_and_method_paths_are_stable() {
         "tinykv/tinykvpb.proto",
         "etcd/etcdserverpb.proto",
         "health/health.proto",
+        "tikv/import_sstpb.proto",
     ];
     let mut services = String::new();
     for file in protox::compile(roots, ["../../proto"]).expect("proto files should compile").file {

@@ -126,7 +126,7 @@ fn documented_roles() -> Vec<Row> {
 }
 
 /// The services on a store's port. All others are on the scheduler's port.
-const STORE_SERVICES: [&str; 9] = [
+const STORE_SERVICES: [&str; 10] = [
     "tikvpb.Tikv",
     "tinykvpb.TinyKv",
     "deadlock.Deadlock",

@@ -27,7 +27,7 @@ struct Importer<'a> {
 
 impl<'a> Importer<'a> {
     async fn new(server: &'a Server, api: ApiVersion, prefix: &'static [u8]) -> Importer<'a> {
-        let client = ImportSstClient::new(dial(server.store_addr()).await);
+        let client = ImportSstClient::new(dial(server.ready().store()).await);
         let context = context(server, &key::encode(prefix)).await;
         Importer { server, client, context, api_version: api.into(), prefix, uploads: 0 }
     }
@@ -126,7 +126,7 @@ async fn ingested_pairs_are_read_backed_up_and_checked_for_duplicates() {
 
         let (context, until) = (importer.versioned_context(), importer.timestamp().await);
         let request = WrittenRequest { context, start_key, end_key, since: backup_ts, until };
-        let mut export = TxnExportClient::new(dial(server.store_addr()).await);
+        let mut export = TxnExportClient::new(dial(server.ready().store()).await);
         let changed = export.written(request).await.unwrap().into_inner().keys;
         assert_eq!(changed, [1998, 1999, 2000].map(|number| importer.key(number)));
     }

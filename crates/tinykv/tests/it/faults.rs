@@ -239,6 +239,19 @@ async fn scheduler_fails_over_under_each_fault() {
 }
 
 #[tokio::test]
+async fn scheduler_client_notices_that_a_paused_leader_was_replaced() {
+    let cluster = Cluster::builder().schedulers(3).start().await.unwrap();
+    let timeout = Duration::from_secs(3);
+    let scheduler = client::scheduler::Scheduler::new(cluster.endpoints(), timeout).unwrap();
+    scheduler.is_bootstrapped(Default::default()).await.unwrap();
+    let mut failover = std::pin::pin!(scheduler.until_failover());
+    assert!(futures_util::FutureExt::now_or_never(&mut failover).is_none());
+    cluster.faults().pause(cluster.scheduler_leader().await.unwrap()).await.unwrap();
+    failover.await;
+    assert!(scheduler.is_bootstrapped(Default::default()).await.unwrap().bootstrapped);
+}
+
+#[tokio::test]
 async fn splits_use_the_encoding_of_the_data() {
     let cluster = three_stores().api(ApiMode::V2).start().await.unwrap();
     let (faults, client) = (cluster.faults(), cluster.client().await.unwrap());
