@@ -9,7 +9,10 @@ use std::{
 
 use config::{ApiModeSource, Config, StartError, StopCause, restore_placement};
 use proto::{
-    etcdserverpb::{cluster_server::ClusterServer, kv_server::KvServer},
+    etcdserverpb::{
+        cluster_server::ClusterServer, kv_server::KvServer, lease_server::LeaseServer,
+        watch_server::WatchServer,
+    },
     health::health_server::HealthServer,
     internal::{
         members_server::MembersServer, placement_server::PlacementServer,
@@ -216,12 +219,15 @@ fn build_services(
     tasks.spawn(recovery.clone().run(process.clone()));
     let cluster = ClusterMetrics::new(scheduler.clone(), process.clock.monotonic());
     let probes = Probes::new(process, Metrics::new(vec![Box::new(cluster)]));
+    let etcd = EtcdService::new(pd.clone(), process);
     SchedulerMux {
         pd: PdServer::new(pd.clone()).max_decoding_message_size(limits::MESSAGE_BYTES_MAX),
         keyspace: KeyspaceServer::new(KeyspaceService::new(pd.clone())),
         meta_storage: MetaStorageServer::new(MetaStorageService(cluster_id)),
-        etcd_kv: KvServer::new(EtcdService::new(pd.clone())),
-        etcd_cluster: ClusterServer::new(EtcdService::new(pd.clone())),
+        etcd_kv: KvServer::new(etcd.clone()),
+        etcd_lease: LeaseServer::new(etcd.clone()),
+        etcd_watch: WatchServer::new(etcd.clone()),
+        etcd_cluster: ClusterServer::new(etcd),
         placement: PlacementServer::new(placement.clone()),
         recovery: RegionsRecoveryServer::new(RegionsRecoveryService(recovery.clone())),
         members: MembersServer::new(MembersService::new(local_member.clone(), process.phase()))

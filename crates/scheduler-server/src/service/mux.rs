@@ -11,7 +11,10 @@ use futures_util::future::Either;
 use http::{Request, Response};
 use hyper::body::Incoming;
 use proto::{
-    etcdserverpb::{cluster_server::ClusterServer, kv_server::KvServer},
+    etcdserverpb::{
+        cluster_server::ClusterServer, kv_server::KvServer, lease_server::LeaseServer,
+        watch_server::WatchServer,
+    },
     health::health_server::HealthServer,
     internal::{
         members_server::MembersServer, placement_server::PlacementServer,
@@ -51,6 +54,8 @@ pub(crate) struct SchedulerMux {
     pub(crate) keyspace: KeyspaceServer<KeyspaceService>,
     pub(crate) meta_storage: MetaStorageServer<MetaStorageService>,
     pub(crate) etcd_kv: KvServer<EtcdService>,
+    pub(crate) etcd_lease: LeaseServer<EtcdService>,
+    pub(crate) etcd_watch: WatchServer<EtcdService>,
     pub(crate) etcd_cluster: ClusterServer<EtcdService>,
     pub(crate) placement: PlacementServer<PlacementService>,
     pub(crate) recovery: RegionsRecoveryServer<RegionsRecoveryService>,
@@ -69,6 +74,8 @@ impl SchedulerMux {
         "keyspacepb.Keyspace",
         "meta_storagepb.MetaStorage",
         "etcdserverpb.KV",
+        "etcdserverpb.Lease",
+        "etcdserverpb.Watch",
         "etcdserverpb.Cluster",
     ];
 
@@ -100,6 +107,8 @@ impl SchedulerMux {
             "keyspacepb.Keyspace" => Either::Left(self.keyspace.clone().call(request)),
             "meta_storagepb.MetaStorage" => Either::Left(self.meta_storage.clone().call(request)),
             "etcdserverpb.KV" => Either::Left(self.etcd_kv.clone().call(request)),
+            "etcdserverpb.Lease" => Either::Left(self.etcd_lease.clone().call(request)),
+            "etcdserverpb.Watch" => Either::Left(self.etcd_watch.clone().call(request)),
             "etcdserverpb.Cluster" => Either::Left(self.etcd_cluster.clone().call(request)),
             "tinykv.internal.Placement" => Either::Left(self.placement.clone().call(request)),
             "tinykv.internal.RegionsRecovery" => Either::Left(self.recovery.clone().call(request)),

@@ -398,6 +398,11 @@ impl Replicated {
         Some(self.node.role().leader).filter(|&leader| leader != 0)
     }
 
+    /// Returns this member's Raft term.
+    pub fn term(&self) -> u64 {
+        self.node.term()
+    }
+
     /// Returns a `NotLeader` error with a hint for the current leader, if known.
     pub fn not_leader(&self) -> Error {
         Error::NotLeader { leader: self.leader().filter(|&leader| leader != self.node.id()) }

@@ -31,6 +31,7 @@ use types::{ApiMode, ClusterId, TimeStamp, limits::SCHEDULER_LOG_BYTES};
 use crate::{
     DispatchedStep, Error, Events, LogPosition, Member, Now, RecoveryOutcome, Response, Result,
     ScheduleConfig, Scheduler,
+    etcd::Revision,
     group::{ApplySettings, PersistedState, Replicated, Settings},
     storage::{Recovered, Storage},
 };
@@ -162,6 +163,7 @@ struct Shared {
     progress: Progress,
     leadership: watch::Sender<Leadership>,
     api_mode: watch::Sender<ApiMode>,
+    etcd_revision: watch::Sender<Revision>,
 }
 
 struct LockedState {
@@ -283,6 +285,12 @@ impl SchedulerHandle {
     /// ([`Scheduler::choose_api_mode`]).
     pub fn subscribe_api_mode(&self) -> watch::Receiver<ApiMode> {
         self.inner.shared.api_mode.subscribe()
+    }
+
+    /// Subscribes to the newest revision of the etcd API. The revision may not be committed, so it
+    /// only tells a watcher when to call [`Scheduler::etcd_changes`].
+    pub fn subscribe_etcd_revision(&self) -> watch::Receiver<Revision> {
+        self.inner.shared.etcd_revision.subscribe()
     }
 
     /// Returns this member's ID. It never changes.
@@ -562,6 +570,7 @@ impl Shared {
             progress: Progress::new(position),
             leadership: watch::Sender::default(),
             api_mode: watch::Sender::new(api_mode),
+            etcd_revision: watch::Sender::default(),
         };
         shared.flush_and_unlock(shared.lock()?);
         Ok(shared)
@@ -660,6 +669,8 @@ impl Shared {
             .send_if_modified(|published| std::mem::replace(published, leadership) != leadership);
         let api_mode = member.state().api_mode();
         self.api_mode.send_if_modified(|known| std::mem::replace(known, api_mode) != api_mode);
+        let revision = member.state().etcd_revision();
+        self.etcd_revision.send_if_modified(|known| std::mem::replace(known, revision) != revision);
         if member.has_task() || member.needs_reload() {
             self.work.notify_one();
         }

@@ -20,7 +20,8 @@ fn mutant_tables_match_source() {
             in_source.extend(uses.map(|rest| rest.split('"').next().unwrap().to_owned()));
         }
     }
-    let tables = [scheduler::MUTANTS, scheduler::MUTANTS_WITH_STORES].concat();
+    let tables =
+        [scheduler::MUTANTS, scheduler::MUTANTS_WITH_STORES, scheduler::etcd::MUTANTS].concat();
     let names = tables.into_iter().map(|(name, _)| name.to_owned());
     assert_eq!(names.collect::<BTreeSet<_>>(), in_source);
 }

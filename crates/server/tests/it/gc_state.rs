@@ -109,7 +109,6 @@ async fn legacy_gc_worker_advances_same_safe_points() {
     };
     etcd.put(put(key, "100")).await.unwrap();
     assert!(etcd.put(put(key, "now")).await.is_err());
-    assert!(etcd.put(put("/other", "1")).await.is_err());
     let range = etcdserverpb::RangeRequest { key: key.into(), ..Default::default() };
     assert_eq!(etcd.range(range).await.unwrap().into_inner().kvs[0].value, "100");
     let update = pdpb::UpdateGcSafePointRequest { header: header(&server), safe_point: 150 };

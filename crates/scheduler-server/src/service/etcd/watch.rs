@@ -1,0 +1,336 @@
+//! etcd's `Watch` service. The leader serves a stream, and a follower relays it to the leader.
+//!
+//! A stream produces its next response only when the client has room for it. It reads events like
+//! any other request, so it sees them only once they are committed.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+    time::Duration,
+};
+
+use client::dial::Dialer;
+use futures_util::{Stream, StreamExt, future::ready, stream};
+use proto::etcdserverpb::{
+    WatchCreateRequest, WatchRequest, WatchResponse, watch_client::WatchClient,
+    watch_create_request::FilterType, watch_request::RequestUnion, watch_server::Watch,
+};
+use rpc::auth::Role;
+use scheduler::etcd::{
+    Event, Keys, Notification, Revision, Watcher, Watchers, limits::REQUEST_BYTES_MAX,
+};
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch},
+    time::{Instant, Interval, MissedTickBehavior, interval_at},
+};
+use tonic::{Request, Response, Status, Streaming, codegen::BoxStream};
+use types::Bytes;
+
+use super::{
+    EtcdService, RpcResult,
+    access::Sender,
+    convert,
+    route::{FORWARDED_BYTES_MAX, Failure, Retry, reconnect},
+};
+use crate::members::DIAL_TIMEOUT;
+
+/// The maximum number of streams that a member serves or relays. A TiDB server opens about ten.
+const STREAMS_MAX: usize = 4096;
+
+/// The maximum number of watchers on all streams. A TiDB server has about twenty.
+const WATCHERS_MAX: usize = 16_384;
+
+/// How long a new stream waits for a leader. An election takes up to two seconds.
+const LEADER_WAIT: Duration = Duration::from_secs(3);
+
+/// The interval of progress notifications for idle watchers that asked for them. It is shorter than
+/// etcd's ten minutes, because the history is shorter too.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The watcher ID of a response that concerns the whole stream or a rejected watcher.
+const NO_WATCHER: i64 = -1;
+
+/// The streams and watchers that a member still has room for.
+#[derive(Debug)]
+pub(super) struct Quota {
+    streams: Arc<Semaphore>,
+    watchers: Arc<Semaphore>,
+}
+
+/// The place where a stream is served.
+enum Source {
+    Local,
+    /// The leader's responses, and the slot for the requests that go to the leader.
+    Leader(Box<Streaming<WatchResponse>>, oneshot::Sender<Streaming<WatchRequest>>),
+}
+
+/// A stream that this member serves as the leader.
+struct Session {
+    service: EtcdService,
+    sender: Sender,
+    /// The client's requests. The watchers stay active after the client has closed its side.
+    requests: BoxStream<WatchRequest>,
+    watchers: Watchers,
+    options: BTreeMap<i64, Options>,
+    /// The leader's newest revision, which may not be committed yet.
+    newest: watch::Receiver<Revision>,
+    /// The committed revision as of the last read.
+    revision: Revision,
+    responses: VecDeque<WatchResponse>,
+    is_progress_requested: bool,
+    progress_ticks: Interval,
+}
+
+/// The part of a watcher that only affects the form of its responses.
+struct Options {
+    fragment: bool,
+    progress_notify: bool,
+    /// Whether the watcher has had no events since the last progress tick.
+    is_idle: bool,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl Default for Quota {
+    fn default() -> Quota {
+        let permits = |count| Arc::new(Semaphore::new(count));
+        Quota { streams: permits(STREAMS_MAX), watchers: permits(WATCHERS_MAX) }
+    }
+}
+
+impl Watch for EtcdService {
+    async fn watch(
+        &self,
+        request: Request<Streaming<WatchRequest>>,
+    ) -> RpcResult<BoxStream<WatchResponse>> {
+        let (sender, requests) = Sender::of(request);
+        let permit = Arc::clone(&self.watch_quota.streams).try_acquire_owned().map_err(|_| {
+            Status::resource_exhausted(format!(
+                "cannot open more than {STREAMS_MAX} watch streams: put watchers on shared streams"
+            ))
+        })?;
+        let local = || async {
+            self.pd.scheduler().check_leader().map_err(|_| Failure::NotApplied)?;
+            Ok(Source::Local)
+        };
+        let remote = |address| self.open_relay(&sender, address);
+        let source = self.at_leader(&sender, Retry::within(LEADER_WAIT), local, remote).await?;
+        let responses = match source {
+            Source::Local => Session::new(self.clone(), sender, requests).into_stream(),
+            Source::Leader(responses, slot) => {
+                // If the connection has failed already, the responses end with an error.
+                let _ = slot.send(requests);
+                let responses = responses.map(|response| {
+                    response.map_err(|status| match Failure::of_forwarded(status) {
+                        Failure::Final(status) => status,
+                        Failure::NotApplied | Failure::Unknown => reconnect(),
+                    })
+                });
+                responses.chain(stream::once(ready(Err(reconnect())))).boxed()
+            }
+        };
+        let responses = responses.inspect(move |_| {
+            let _held_until_the_stream_ends = &permit;
+        });
+        Ok(Response::new(self.until_interrupted(responses)))
+    }
+}
+
+impl EtcdService {
+    /// Opens a stream to the leader. The client's requests are attached only after the leader has
+    /// accepted the stream, so a failed attempt consumes none of them.
+    async fn open_relay(&self, sender: &Sender, address: String) -> Result<Source, Failure> {
+        // On a shared connection, a slow client would use up the flow control window of all others.
+        let dialer = Dialer::to(&address, DIAL_TIMEOUT, self.pd.security());
+        let channel =
+            dialer.map_err(|error| Status::unavailable(error.to_string()))?.connect_lazy();
+        let (slot, requests) = oneshot::channel();
+        let mut leader = WatchClient::new(channel).max_decoding_message_size(FORWARDED_BYTES_MAX);
+        let responses = leader.watch(sender.forward(relayed(requests))).await;
+        Ok(Source::Leader(Box::new(responses.map_err(Failure::of_forwarded)?.into_inner()), slot))
+    }
+}
+
+impl Session {
+    fn new(service: EtcdService, sender: Sender, requests: Streaming<WatchRequest>) -> Session {
+        let mut progress_ticks = interval_at(Instant::now() + PROGRESS_INTERVAL, PROGRESS_INTERVAL);
+        progress_ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        Session {
+            newest: service.pd.scheduler().subscribe_etcd_revision(),
+            service,
+            sender,
+            requests: requests.chain(stream::pending()).boxed(),
+            watchers: Watchers::default(),
+            options: BTreeMap::new(),
+            revision: 0,
+            responses: VecDeque::new(),
+            is_progress_requested: false,
+            progress_ticks,
+        }
+    }
+
+    fn into_stream(self) -> BoxStream<WatchResponse> {
+        stream::unfold(self, async |mut session| Some((session.next().await, session))).boxed()
+    }
+
+    async fn next(&mut self) -> Result<WatchResponse, Status> {
+        loop {
+            if let Some(response) = self.responses.pop_front() {
+                return Ok(response);
+            }
+            if let Some((id, notification)) = self.watchers.next_notification() {
+                self.notify(id, notification)?;
+                continue;
+            }
+            if self.is_progress_requested && self.watchers.are_all_at(self.revision) {
+                self.is_progress_requested = false;
+                return Ok(self.response(NO_WATCHER));
+            }
+            let (needed, newest) = (self.watchers.first_needed(), &mut self.newest);
+            let has_changed = async { newest.wait_for(|&newest| needed <= newest).await.is_ok() };
+            tokio::select! {
+                Some(request) = self.requests.next() => self.on_request(request?).await?,
+                _ = has_changed => self.read_changes().await?,
+                _ = self.progress_ticks.tick() => self.on_progress_tick(),
+            }
+        }
+    }
+
+    async fn read_changes(&mut self) -> Result<(), Status> {
+        let (scheduler, first) = (self.service.pd.scheduler(), self.watchers.first_needed());
+        let changes = scheduler.run_after_recovery(|core, now| core.etcd_changes(now, first));
+        let changes = changes.await.map_err(|_| reconnect())?;
+        self.revision = changes.revision;
+        self.watchers.feed(changes);
+        Ok(())
+    }
+
+    async fn on_request(&mut self, request: WatchRequest) -> Result<(), Status> {
+        self.sender.check_role(Role::Read)?;
+        self.read_changes().await?;
+        match request.request_union {
+            Some(RequestUnion::CreateRequest(request)) => {
+                let response = match self.create(&request) {
+                    Ok(id) => self.response(id),
+                    Err(status) => WatchResponse {
+                        canceled: true,
+                        cancel_reason: status.message().to_owned(),
+                        ..self.response(NO_WATCHER)
+                    },
+                };
+                self.responses.push_back(WatchResponse { created: true, ..response });
+            }
+            Some(RequestUnion::CancelRequest(request)) => {
+                // As in etcd, the cancellation of an unknown watcher gets no response.
+                if self.watchers.cancel(request.watch_id) {
+                    self.options.remove(&request.watch_id);
+                    let response = self.response(request.watch_id);
+                    self.responses.push_back(WatchResponse { canceled: true, ..response });
+                }
+            }
+            Some(RequestUnion::ProgressRequest(_)) => self.is_progress_requested = true,
+            None => {
+                return Err(Status::invalid_argument(
+                    "unsupported watch request: expected create, cancel or progress",
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    fn create(&mut self, request: &WatchCreateRequest) -> Result<i64, Status> {
+        // As in etcd, an empty key means the smallest key.
+        let start = if request.key.is_empty() { &[0] } else { &request.key[..] };
+        let (start, end) =
+            (Bytes::copy_from_slice(start), Bytes::copy_from_slice(&request.range_end));
+        let mut watcher = Watcher {
+            keys: Keys { start, end },
+            next: if request.start_revision == 0 {
+                self.revision + 1
+            } else {
+                request.start_revision
+            },
+            prev_kv: request.prev_kv,
+            ..Watcher::default()
+        };
+        for &filter in &request.filters {
+            match filter.try_into().map_err(|_| convert::unsupported("watch filter", filter))? {
+                FilterType::Noput => watcher.no_put = true,
+                FilterType::Nodelete => watcher.no_delete = true,
+            }
+        }
+        self.sender.check_keys(&watcher.keys)?;
+        let permit = Arc::clone(&self.service.watch_quota.watchers).try_acquire_owned();
+        let permit = permit.map_err(|_| {
+            Status::resource_exhausted(format!(
+                "cannot create more than {WATCHERS_MAX} watchers in the cluster: watch prefixes"
+            ))
+        })?;
+        let id = Some(request.watch_id).filter(|&id| id != 0);
+        let id = self.watchers.create(id, watcher).map_err(convert::rejected)?;
+        let WatchCreateRequest { fragment, progress_notify, .. } = *request;
+        self.options
+            .insert(id, Options { fragment, progress_notify, is_idle: true, _permit: permit });
+        Ok(id)
+    }
+
+    fn notify(&mut self, id: i64, notification: Notification) -> Result<(), Status> {
+        let response = self.response(id);
+        let events = match notification {
+            Notification::Events(events) => events,
+            Notification::Compacted(compact_revision) => {
+                self.options.remove(&id);
+                self.responses.push_back(WatchResponse {
+                    canceled: true,
+                    compact_revision,
+                    ..response
+                });
+                return Ok(());
+            }
+        };
+        // The caller may have lost its role or its prefix since it created the watcher.
+        self.sender.check_role(Role::Read)?;
+        self.watchers.get(id).map_or(Ok(()), |watcher| self.sender.check_keys(&watcher.keys))?;
+        let options = self.options.get_mut(&id).expect("every watcher should have options");
+        options.is_idle = false;
+        let bytes_max = if options.fragment { REQUEST_BYTES_MAX } else { usize::MAX };
+        let mut rest = &events[..];
+        while !rest.is_empty() {
+            let part = rest.split_off(..fitting(rest, bytes_max)).unwrap_or_default();
+            let (events, fragment) = (part.iter().map(convert::event).collect(), !rest.is_empty());
+            self.responses.push_back(WatchResponse { events, fragment, ..response.clone() });
+        }
+        Ok(())
+    }
+
+    fn on_progress_tick(&mut self) {
+        let template = self.response(NO_WATCHER);
+        for (&watch_id, options) in &mut self.options {
+            let next = self.watchers.get(watch_id).map(|watcher| watcher.next);
+            let was_idle = std::mem::replace(&mut options.is_idle, true);
+            if options.progress_notify && was_idle && next == Some(self.revision + 1) {
+                self.responses.push_back(WatchResponse { watch_id, ..template.clone() });
+            }
+        }
+    }
+
+    fn response(&self, watch_id: i64) -> WatchResponse {
+        WatchResponse { header: self.service.header(self.revision), watch_id, ..Default::default() }
+    }
+}
+
+/// Returns the client's requests once they are attached. The stream ends at the first error.
+fn relayed(
+    attached: oneshot::Receiver<Streaming<WatchRequest>>,
+) -> impl Stream<Item = WatchRequest> + Send {
+    let requests = stream::once(attached).flat_map(stream::iter).flatten();
+    tokio_stream::StreamExt::map_while(requests, Result::ok)
+}
+
+/// Returns how many of the leading `events` fit in `bytes_max`, but at least one.
+fn fitting(events: &[Event], bytes_max: usize) -> usize {
+    let totals = events.iter().scan(0, |total, event| {
+        *total += event.bytes();
+        Some(*total)
+    });
+    totals.take_while(|&total| total <= bytes_max).count().max(1)
+}
