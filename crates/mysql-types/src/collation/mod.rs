@@ -2,8 +2,17 @@
 //!
 //! A collation maps a string to a sort key. Two strings compare as their sort keys do. TiDB stores
 //! sort keys in indexes, so the keys here equal TiDB's byte for byte.
+//!
+//! Text is UTF-8 in every character set. Invalid text is not an error, and has TiDB's sort key too.
+
+mod chinese;
+mod table;
+mod unicode;
+mod weights;
 
 use std::cmp::Ordering;
+
+use weights::Weights;
 
 /// A collation. MySQL collations that differ only in their character set share a variant.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -17,6 +26,16 @@ pub enum Collation {
     PaddedBinary,
     /// `utf8mb4_0900_bin`, which compares the bytes of UTF-8 text.
     Utf8Binary,
+    /// `utf8mb4_general_ci` and `utf8_general_ci`, which have one weight per character.
+    General,
+    /// `utf8mb4_unicode_ci` and `utf8_unicode_ci`, which follow UCA 4.0.0.
+    Uca400,
+    /// `utf8mb4_0900_ai_ci`, which follows UCA 9.0.0. Trailing spaces are significant.
+    Uca900,
+    /// `gbk_bin`, which compares the text's GBK encoding.
+    GbkBinary,
+    /// `gb18030_bin`, which compares the text's GB 18030 encoding.
+    Gb18030Binary,
 }
 
 /// The error for a collation that this crate does not implement.
@@ -42,23 +61,61 @@ impl Collation {
             63 => Ok(Collation::Binary),
             46 | 47 | 65 | 83 => Ok(Collation::PaddedBinary),
             309 => Ok(Collation::Utf8Binary),
+            33 | 45 => Ok(Collation::General),
+            192 | 224 => Ok(Collation::Uca400),
+            255 => Ok(Collation::Uca900),
+            87 => Ok(Collation::GbkBinary),
+            249 => Ok(Collation::Gb18030Binary),
             id => Err(UnsupportedCollation { id }),
         }
     }
 
     /// Compares two strings by their sort keys. This is a total order, even for invalid text.
+    #[inline]
     pub fn compare(self, a: &[u8], b: &[u8]) -> Ordering {
-        self.trim(a).cmp(self.trim(b))
+        let (a, b) = (self.trim(a), self.trim(b));
+        match self {
+            Collation::Binary | Collation::PaddedBinary | Collation::Utf8Binary => a.cmp(b),
+            Collation::General => unicode::compare(a, b, unicode::general),
+            Collation::Uca400 => unicode::compare(a, b, unicode::uca_400),
+            Collation::Uca900 => unicode::compare(a, b, unicode::uca_900),
+            Collation::GbkBinary => chinese::gbk(a).flatten().cmp(chinese::gbk(b).flatten()),
+            Collation::Gb18030Binary => {
+                chinese::gb18030(a).flatten().cmp(chinese::gb18030(b).flatten())
+            }
+        }
     }
 
-    /// Appends the sort key of `text` to `key`.
+    /// Appends the sort key of `text` to `key`. The key is at most six times as long as the text.
     pub fn write_sort_key(self, text: &[u8], key: &mut Vec<u8>) {
-        key.extend_from_slice(self.trim(text));
+        let text = self.trim(text);
+        let append = |weights: Weights| key.extend_from_slice(weights.as_bytes());
+        match self {
+            Collation::Binary | Collation::PaddedBinary | Collation::Utf8Binary => {
+                key.extend_from_slice(text);
+            }
+            Collation::General => unicode::write_sort_key(text, key, unicode::general),
+            Collation::Uca400 => unicode::write_sort_key(text, key, unicode::uca_400),
+            Collation::Uca900 => unicode::write_sort_key(text, key, unicode::uca_900),
+            Collation::GbkBinary => chinese::gbk(text).for_each(append),
+            Collation::Gb18030Binary => chinese::gb18030(text).for_each(append),
+        }
+    }
+
+    /// Returns whether LIKE treats two characters as equal.
+    pub fn is_same_character(self, a: char, b: char) -> bool {
+        a == b
+            || match self {
+                Collation::General => unicode::general(a) == unicode::general(b),
+                Collation::Uca400 => unicode::is_match_in_uca_400(a, b),
+                Collation::Uca900 => unicode::uca_900(a) == unicode::uca_900(b),
+                _ => false,
+            }
     }
 
     /// Returns whether the collation ignores trailing spaces.
     pub fn is_padded(self) -> bool {
-        self == Collation::PaddedBinary
+        !matches!(self, Collation::Binary | Collation::Utf8Binary | Collation::Uca900)
     }
 
     /// Returns whether the sort key of a string is the string itself, apart from trailing spaces.
@@ -70,13 +127,14 @@ impl Collation {
     }
 
     /// Returns whether an index on a CHAR, VARCHAR or TEXT column stores restored data, because the
-    /// sort key loses information. Of the bytewise collations, only a padded one on a VARCHAR column
-    /// does.
+    /// sort key loses information. Of the bytewise collations, only a padded one on a VARCHAR
+    /// column does.
     pub fn needs_restored_data(self, is_varchar: bool) -> bool {
         !self.is_bytewise() || (self.is_padded() && is_varchar)
     }
 
     /// Removes trailing spaces if the collation ignores them.
+    #[inline]
     fn trim(self, text: &[u8]) -> &[u8] {
         if !self.is_padded() {
             return text;

@@ -1,0 +1,129 @@
+//! The collations `gbk_bin` and `gb18030_bin`. TiDB stores their text as UTF-8, and sorts it by its
+//! encoding in GBK or GB 18030-2022.
+//!
+//! The encoders of `encoding_rs` search linearly, and follow the web's variant of GB 18030. This
+//! module therefore inverts the decoder into a table on first use.
+
+use std::{iter, ops::RangeInclusive, sync::LazyLock};
+
+use encoding_rs::GB18030;
+
+use super::weights::Weights;
+
+/// The number of four-byte codes that GB 18030 assigns to the Basic Multilingual Plane (BMP).
+const BMP_FOUR_BYTE_CODES: u32 = 39_420;
+/// The index of the four-byte code of U+10000. All later code points follow in order.
+const SUPPLEMENTARY_INDEX: u32 = 189_000;
+/// Contains all private-use characters whose codes differ between editions of GB 18030.
+const SWAPPED_RANGE: RangeInclusive<char> = '\u{e78d}'..='\u{e864}';
+
+/// The GB 18030 code of each BMP character beyond ASCII, as a big-endian number.
+static CODES: LazyLock<Vec<u32>> = LazyLock::new(invert_decoder);
+
+/// Returns the `gbk_bin` weights of `text`. A character that GBK lacks sorts as a question mark.
+/// So does an invalid sequence.
+pub(super) fn gbk(text: &[u8]) -> impl Iterator<Item = Weights> {
+    sequences(text).map(|sequence| match decode(sequence) {
+        Some(character) if is_in_gbk(character) => encode(character),
+        _ => Weights::new(b"?"),
+    })
+}
+
+/// Returns the `gb18030_bin` weights of `text`. Each invalid byte sorts as U+FFFD.
+pub(super) fn gb18030(text: &[u8]) -> impl Iterator<Item = Weights> {
+    sequences(text).map(|sequence| match decode(sequence) {
+        // TiDB appends a zero byte to these characters.
+        Some(character) if is_displaced(character) => encode(character).and(&[0]),
+        Some(character) => encode(character),
+        None => {
+            let characters = sequence.utf8_chunks().flat_map(|chunk| {
+                let replaced = chunk.invalid().iter().map(|_| char::REPLACEMENT_CHARACTER);
+                chunk.valid().chars().chain(replaced)
+            });
+            characters.fold(Weights::default(), |all, next| all.and(encode(next).as_bytes()))
+        }
+    })
+}
+
+/// Splits `text` into UTF-8 sequences. As in TiDB, the first byte alone determines the length, even
+/// if the sequence is invalid.
+fn sequences(mut text: &[u8]) -> impl Iterator<Item = &[u8]> {
+    iter::from_fn(move || {
+        let len = match text.first()? {
+            ..0x80 => 1,
+            0x80..0xe0 => 2,
+            0xe0..0xf0 => 3,
+            0xf0.. => 4,
+        };
+        text.split_off(..len.min(text.len()))
+    })
+}
+
+fn decode(sequence: &[u8]) -> Option<char> {
+    str::from_utf8(sequence).ok()?.chars().next()
+}
+
+/// Returns the GB 18030 encoding of a character.
+fn encode(character: char) -> Weights {
+    let code = match u32::from(character) {
+        ascii @ ..0x80 => return Weights::new(&[ascii as u8]),
+        bmp @ 0x80..0x1_0000 => CODES[bmp as usize],
+        other => four_byte_code(SUPPLEMENTARY_INDEX + other - 0x1_0000),
+    };
+    Weights::new(&code.to_be_bytes()[if code <= 0xffff { 2 } else { 0 }..])
+}
+
+/// Returns whether TiDB's GBK has a character. It has the one- and two-byte codes of GB 18030,
+/// except for private use, the euro sign and the characters that later editions moved there.
+fn is_in_gbk(character: char) -> bool {
+    let is_excluded = matches!(
+        u32::from(character),
+        0x1e3f | 0x20ac | 0x9fb4..=0x9fbb | 0xe000..=0xf8ff | 0xfe10..=0xfe19
+    );
+    !is_excluded && encode(character).as_bytes().len() <= 2
+}
+
+/// Returns whether a private-use character lost its two-byte code to a standard character in the
+/// 2005 or 2022 edition.
+fn is_displaced(character: char) -> bool {
+    // The character received the standard character's four-byte code. The original four-byte codes
+    // in this range all start with 0x8336.
+    SWAPPED_RANGE.contains(&character) && !matches!(CODES[character as usize] >> 16, 0 | 0x8336)
+}
+
+/// Returns the four-byte code with the given index. Its bytes alternate between 126 and 10 values.
+fn four_byte_code(index: u32) -> u32 {
+    let digits = [index / 12_600, index / 1_260 % 10, index / 10 % 126, index % 10];
+    0x8130_8130 + u32::from_be_bytes(digits.map(|digit| digit as u8))
+}
+
+fn invert_decoder() -> Vec<u32> {
+    let decode = |bytes: &[u8]| {
+        let (text, _) = GB18030.decode_without_bom_handling(bytes);
+        text.chars().next().expect("a code decodes to a character") as usize
+    };
+    let mut codes = vec![0; 0x1_0000];
+    for index in 0..BMP_FOUR_BYTE_CODES {
+        let code = four_byte_code(index);
+        codes[decode(&code.to_be_bytes())] = code;
+    }
+    // The 2022 edition swapped the codes of 18 standard characters and 18 private-use characters.
+    // The web's variant decodes both codes to the standard character, but still encodes the
+    // private-use character with its old two-byte code.
+    for private in SWAPPED_RANGE {
+        let mut buffer = [0; 4];
+        let (old_code, ..) = GB18030.encode(private.encode_utf8(&mut buffer));
+        codes[private as usize] = codes[decode(&old_code)];
+    }
+    for lead in 0x81..=0xfe_u8 {
+        for trail in (0x40..=0x7e).chain(0x80..=0xfe) {
+            let character = match [lead, trail] {
+                // The web's variant decodes this code as a second ideographic space.
+                [0xa3, 0xa0] => 0xe5e5,
+                code => decode(&code),
+            };
+            codes[character] = u16::from_be_bytes([lead, trail]).into();
+        }
+    }
+    codes
+}
