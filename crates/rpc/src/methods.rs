@@ -159,8 +159,10 @@ const OTHER_METHODS: &[(&str, Role, &str)] = &[
         Admin,
         "AddResourceGroup ModifyResourceGroup DeleteResourceGroup",
     ),
-    ("etcdserverpb.KV", Read, "Range"),
-    ("etcdserverpb.KV", Admin, "Put DeleteRange Txn Compact"),
+    // The service also requires `write` for a Txn that writes, and `admin` for the safe point key.
+    ("etcdserverpb.KV", Read, "Range Txn"),
+    ("etcdserverpb.KV", Write, "Put DeleteRange"),
+    ("etcdserverpb.KV", Admin, "Compact"),
     ("etcdserverpb.Lease", Read, "LeaseTimeToLive LeaseLeases"),
     ("etcdserverpb.Lease", Write, "LeaseGrant LeaseRevoke LeaseKeepAlive"),
     ("etcdserverpb.Watch", Read, "Watch"),

@@ -224,6 +224,9 @@ impl Scheduler {
     }
 
     fn set_recovery_outcome(&mut self, was_behind: bool, unreported: Vec<StoreId>) {
+        if was_behind {
+            self.etcd.mark_stale();
+        }
         let (next_id, last_timestamp) = (self.ids.next(), self.oracle.last_timestamp());
         self.id_tso_recovery.outcome =
             Some(RecoveryOutcome { was_behind, unreported, next_id, last_timestamp });

@@ -215,6 +215,9 @@ impl Scheduler {
         let has_changed = known.incarnation != newest;
         // Adopt the store's feature level if it is higher. The scheduler may have been restored
         // from a backup taken before the level was raised.
+        if self.level() < registration.level {
+            self.etcd.mark_stale();
+        }
         self.advance_level(registration.level);
         if let Some(Incarnation { counter, number }) = newest.filter(|_| has_changed) {
             self.commit(Record::StoreIncarnation { store: id, counter, number });

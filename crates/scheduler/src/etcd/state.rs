@@ -209,7 +209,6 @@ impl Etcd {
 
     /// Notes that the log was restored from an old copy or rebuilt. The leader then skips the
     /// revisions that may have been lost.
-    #[allow(dead_code)]
     pub(crate) fn mark_stale(&mut self) {
         self.is_stale = true;
     }
