@@ -179,6 +179,8 @@ impl Release<'_> {
         fs::copy(self.root.join("LICENSE"), documents.join("copyright"))?;
         let uplot = self.root.join("crates/dashboard/assets/vendor/uPlot.LICENSE");
         fs::copy(uplot, documents.join("copyright.uplot"))?;
+        let unicode = self.root.join("crates/mysql-types/src/collation/tables/LICENSE");
+        fs::copy(unicode, documents.join("copyright.unicode"))?;
         fs::copy(self.root.join("docs/alerts.yml"), documents.join("alerts.yml"))?;
         Ok(())
     }
