@@ -169,12 +169,17 @@ async fn run_round(
 ) -> Outcome {
     let other_collector = scheduler.run(|scheduler, now| {
         let Response { value: state, after } = scheduler.gc_state(now)?;
-        Ok(Response { value: state.since_other_collector(), after })
+        let tidb = scheduler.is_used_by_tidb();
+        let value = (tidb.value, state.since_other_collector());
+        Ok(Response { value, after: after.max(tidb.after) })
     });
     match other_collector.await {
+        // TiDB's life time and its switch for GC are stored in its tables, where the scheduler
+        // cannot read them. They apply before TiDB's first round, and while TiDB is stopped.
+        Ok((true, _)) => return Outcome::Skipped("TiDB uses this cluster and runs its own GC"),
         // The other collector has its own life time, which may be longer. TiDB also skips its own
         // cleanup if it finds the safe point ahead of its target.
-        Ok(Some(elapsed)) if elapsed < life_time => {
+        Ok((_, Some(elapsed))) if elapsed < life_time => {
             return Outcome::Skipped("another collector, such as TiDB, advances the safe points");
         }
         Ok(_) => {}

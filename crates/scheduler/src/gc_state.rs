@@ -11,8 +11,11 @@
 //! Two more kinds of entry are stored as service safe points, so that older members replicate and
 //! expire them. A *client barrier* protects the open transactions of one tinykv client. The *other
 //! collector* entry records that a client such as TiDB runs its own GC.
+//!
+//! The open transactions of TiDB's servers act as barriers too (see `gc_state/tidb.rs`).
 
 mod client_barrier;
+mod tidb;
 
 use std::time::Duration;
 
@@ -163,8 +166,10 @@ impl Scheduler {
     ) -> Result<Response<TimeStamp>> {
         self.cluster.check_bootstrapped()?;
         let now_seconds = self.ttl_clock_seconds(now);
-        let barriers = self.safe_points.barriers(now_seconds).map(|barrier| barrier.safe_point);
-        let allowed = barriers.fold(target, TimeStamp::min);
+        let blocker = self.find_blocker(now_seconds, target);
+        // A TiDB server may report a transaction that the txn safe point has already passed.
+        let txn = self.safe_points.txn(now_seconds);
+        let allowed = blocker.map_or(target, |blocker| blocker.safe_point.max(txn).min(target));
         if self.safe_points.gc < allowed {
             self.commit(Record::GcSafePoint(allowed));
         }
@@ -225,9 +230,7 @@ impl Scheduler {
         now_seconds: u64,
         target: TimeStamp,
     ) -> Option<ServiceSafePoint> {
-        let lowest =
-            self.safe_points.barriers(now_seconds).min_by_key(|barrier| barrier.safe_point);
-        let blocker = lowest.filter(|barrier| barrier.safe_point < target);
+        let blocker = self.find_blocker(now_seconds, target);
         let allowed = blocker.as_ref().map_or(target, |barrier| barrier.safe_point);
         let safe_point = allowed.max(self.safe_points.txn(now_seconds));
         let service = Bytes::from_static(GC_WORKER);
@@ -236,6 +239,12 @@ impl Scheduler {
             self.commit(Record::ServiceSafePointPut { service, safe_point, expires_at: NEVER });
         }
         blocker
+    }
+
+    /// Returns the lowest barrier or open TiDB transaction, if it is below `target`.
+    fn find_blocker(&self, now_seconds: u64, target: TimeStamp) -> Option<ServiceSafePoint> {
+        let barriers = self.safe_points.barriers(now_seconds).chain(self.tidb_transactions());
+        barriers.min_by_key(|barrier| barrier.safe_point).filter(|low| low.safe_point < target)
     }
 
     /// Deletes expired service safe points, so that a backward clock jump cannot revive them.

@@ -72,11 +72,13 @@ mod keyspace;
 mod last_backup;
 mod level;
 mod merge;
+mod metadata;
 mod mutants;
 mod operator;
 mod placement;
 mod record;
 pub mod recovery;
+mod region_label;
 mod safe_point;
 mod scatter;
 mod scheduler;
@@ -106,11 +108,14 @@ pub use id_tso_recovery::RecoveryOutcome;
 pub use join::{JoinOutcome, JoinRequest, ProbeResult, Responder};
 pub use keyspace::Keyspace;
 pub use level::Levels;
+pub use metadata::{MetadataChange, RuleGroup};
 pub use mutants::{MUTANTS, MUTANTS_WITH_STORES};
 pub use operator::{
     Change, DispatchedStep, Instruction, OperatorInfo, PeerChange, PeerChangeKind, Status, Step,
 };
+pub use placement::ReplicationState;
 pub use record::Record;
+pub use region_label::{Label, LabelRule, LabelTtl};
 pub use safe_point::ServiceSafePoint;
 pub use scheduler::Scheduler;
 pub use shell::{Leadership, Options, SchedulerHandle, Transport, create, create_joining, exists};

@@ -11,11 +11,11 @@
 use std::time::Duration;
 
 use runtime::Rng;
-use types::{Bytes, PeerId, RegionId, StoreId, limits, marks::mutant};
+use types::{Bytes, PeerId, PeerRole, RegionId, StoreId, limits, marks::mutant};
 
 use crate::{
-    DispatchedStep, Error, LogPosition, OperatorInfo, Record, Response, Result, ScheduleConfig,
-    Scheduler, Status, Store, StoreState,
+    DispatchedStep, Error, LogPosition, OperatorInfo, Record, RegionInfo, Response, Result,
+    ScheduleConfig, Scheduler, Status, Store, StoreState,
     balance::{balance_hot, balance_leader, balance_region},
     checker,
     cluster::{ClusterView, Health, KnownStore},
@@ -29,6 +29,17 @@ const BURY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The maximum number of operators that each balancer creates per tick.
 const MOVES_PER_TICK: usize = 4;
+
+/// Whether a region has the configured number of replicas, ordered from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ReplicationState {
+    /// The region has exactly `max-replicas` peers, and all are voters.
+    Replicated,
+    /// A repair is running, or can start.
+    InProgress,
+    /// No repair can start, for example because there are too few stores.
+    Pending,
+}
 
 /// In-memory scheduling state that is kept between ticks. It is not persisted.
 #[derive(Debug)]
@@ -147,6 +158,22 @@ impl Scheduler {
         let running = self.placement.operators.running();
         let value = running.filter_map(|operator| self.placement.operators.info(operator.region));
         Response { value: value.collect(), after: LogPosition::default() }
+    }
+
+    /// Returns whether the region has the configured number of replicas, or is on its way there.
+    pub fn replication_state(&self, info: &RegionInfo) -> ReplicationState {
+        let peers = &info.region.peers;
+        if u32::try_from(peers.len()) == Ok(self.cluster.config.max_peer_count)
+            && peers.iter().all(|peer| peer.role == PeerRole::Voter)
+        {
+            return ReplicationState::Replicated;
+        }
+        let view = self.view();
+        if view.has_operator(info.region.id) || checker::check(&view, info).is_some() {
+            ReplicationState::InProgress
+        } else {
+            ReplicationState::Pending
+        }
     }
 
     /// Adds an admin operator for a region, replacing any lower-priority operator that is running
@@ -467,10 +494,10 @@ fn is_empty(view: &ClusterView<'_>, known: &KnownStore) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use types::{ApiMode, ClusterId, KeyRange, Peer, PeerRole, Region, RegionEpoch};
+    use types::{ApiMode, ClusterId, KeyRange, Peer, Region, RegionEpoch};
 
     use super::*;
-    use crate::{Now, RegionInfo, StoreStats};
+    use crate::{Now, StoreStats};
 
     #[test]
     fn patrol_finds_missing_replica_among_many_regions() {

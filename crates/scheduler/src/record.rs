@@ -12,7 +12,7 @@ use types::{
 };
 
 use crate::{
-    Keyspace, KeyspaceState, Member,
+    Keyspace, KeyspaceState, LabelRule, Member, MetadataChange,
     cluster::{ClusterConfig, Store},
     etcd,
     tso::Correction,
@@ -112,6 +112,15 @@ pub enum Record {
     ApiModeChosen(ApiMode),
     /// Changes the keys or leases of the etcd API.
     Etcd(etcd::Change),
+    /// Changes the external timestamp, the global configuration or a rule group.
+    Metadata(MetadataChange),
+    /// Adds or replaces a region label rule.
+    LabelRulePut(LabelRule),
+    /// Deletes a region label rule that was removed or has expired.
+    LabelRuleRemoved {
+        /// The rule ID.
+        id: String,
+    },
 }
 
 impl Record {
@@ -173,6 +182,11 @@ impl Record {
                 out.u8(20).u8(mode.to_byte());
             }
             Record::Etcd(change) => change.encode_into(out.u8(21)),
+            Record::Metadata(change) => change.encode_into(out.u8(22)),
+            Record::LabelRulePut(rule) => rule.encode_into(out.u8(23)),
+            Record::LabelRuleRemoved { id } => {
+                out.u8(24).bytes(id.as_bytes());
+            }
         }
     }
 
@@ -229,6 +243,9 @@ impl Record {
                 ApiMode::from_byte(bytes.u8()?).ok_or(DecodeError::Invalid("API mode"))?,
             ),
             21 => Record::Etcd(etcd::Change::decode(bytes)?),
+            22 => Record::Metadata(MetadataChange::decode(bytes)?),
+            23 => Record::LabelRulePut(LabelRule::decode(bytes)?),
+            24 => Record::LabelRuleRemoved { id: bytes.text()? },
             _ => return Err(DecodeError::NewerKind("a record")),
         })
     }
@@ -307,7 +324,7 @@ fn key_mode_from_byte(byte: u8) -> Result<KeyMode, DecodeError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::StoreState;
+    use crate::{Label, LabelTtl, RuleGroup, cluster::StoreState};
 
     const PEER: Peer = Peer { id: PeerId(3), store_id: StoreId(1), role: PeerRole::Learner };
 
@@ -408,6 +425,36 @@ mod tests {
                 "13 00000005 00000001 'n' 01 0000000000000006 0000000000000007 00000001 00000001 \
                  'k' 00000001 'v'",
             ),
+            (Record::Metadata(MetadataChange::ExternalTs(TimeStamp(7))), "16 01 0000000000000007"),
+            (
+                Record::Metadata(MetadataChange::ConfigPut { key: "k".into(), value: "v".into() }),
+                "16 02 00000001 'k' 00000001 'v'",
+            ),
+            (
+                Record::Metadata(MetadataChange::ConfigRemoved { key: "k".into() }),
+                "16 03 00000001 'k'",
+            ),
+            (
+                Record::Metadata(MetadataChange::RuleGroupPut {
+                    id: "g".into(),
+                    group: RuleGroup { index: -1, overrides: true },
+                }),
+                "16 04 00000001 'g' ffffffffffffffff 01",
+            ),
+            (
+                Record::LabelRulePut(LabelRule {
+                    id: "r".into(),
+                    index: 2,
+                    labels: [None, Some(LabelTtl { start: 3, seconds: 4 })]
+                        .map(|ttl| Label { key: "k".into(), value: "v".into(), ttl })
+                        .into(),
+                    ranges: vec![KeyRange::new("a", "")],
+                }),
+                "17 00000001 'r' 0000000000000002 00000002 00000001 'k' 00000001 'v' 00 00000001 \
+                 'k' 00000001 'v' 01 0000000000000003 0000000000000004 00000001 00000001 'a' \
+                 00000000",
+            ),
+            (Record::LabelRuleRemoved { id: "r".into() }, "18 00000001 'r'"),
         ]
     }
 

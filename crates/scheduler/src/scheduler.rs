@@ -22,6 +22,7 @@ use crate::{
     id_alloc::{self, IdAllocator},
     id_tso_recovery::IdTsoRecovery,
     keyspace::Keyspaces,
+    metadata::Metadata,
     placement::Placement,
     safe_point::{GC_WORKER, NEVER, SafePoints, ServiceEntry},
     tso::{self, Correction, Oracle},
@@ -43,6 +44,7 @@ pub struct Scheduler {
     pub(crate) safe_points: SafePoints,
     pub(crate) keyspaces: Keyspaces,
     pub(crate) etcd: Etcd,
+    pub(crate) metadata: Metadata,
     settings: BTreeMap<String, String>,
     /// The members of the scheduler group. Empty if the scheduler has always run standalone.
     members: BTreeMap<u64, Member>,
@@ -69,6 +71,8 @@ pub(crate) struct Dependencies {
     pub(crate) safe_points: LogPosition,
     /// The last change to the keys or leases of the etcd API.
     pub(crate) etcd: LogPosition,
+    /// The last change to the metadata or the region label rules.
+    pub(crate) metadata: LogPosition,
     ids: Windows,
     timestamps: Windows,
 }
@@ -110,6 +114,7 @@ impl Scheduler {
             safe_points: SafePoints::default(),
             keyspaces: Keyspaces::default(),
             etcd: Etcd::default(),
+            metadata: Metadata::default(),
             settings: BTreeMap::new(),
             members: BTreeMap::new(),
             removed_members: BTreeSet::new(),
@@ -181,6 +186,9 @@ impl Scheduler {
         records.extend(settings.map(|(name, value)| Record::SettingPut { name, value }));
         records.extend(self.keyspaces.persisted().cloned().map(Record::KeyspacePut));
         records.extend(self.etcd.snapshot().into_iter().map(Record::Etcd));
+        records.extend(self.metadata.snapshot().map(Record::Metadata));
+        let label_rules = self.cluster.labels.rules();
+        records.extend(label_rules.map(|rule| Record::LabelRulePut((**rule).clone())));
         records.extend(self.members.values().cloned().map(Record::MemberPut));
         records.extend(self.removed_members.iter().map(|&id| Record::MemberRemoved { id }));
         records
@@ -242,6 +250,7 @@ impl Scheduler {
             self.commit(Record::ClockCorrected(correction));
         }
         self.tick_etcd(now);
+        self.expire_labels(now);
         self.tick_placement(now.monotonic);
     }
 
@@ -710,6 +719,9 @@ impl Scheduler {
             | Record::ServiceSafePointPut { .. }
             | Record::ServiceSafePointRemoved { .. } => depends_on.safe_points = position,
             Record::Etcd(_) => depends_on.etcd = position,
+            Record::Metadata(_) | Record::LabelRulePut(_) | Record::LabelRuleRemoved { .. } => {
+                depends_on.metadata = position;
+            }
             // No response depends on this record.
             Record::ClockCorrected(_) => {}
             Record::Created { .. }
@@ -801,6 +813,9 @@ impl Scheduler {
             }
             Record::KeyspacePut(keyspace) => self.keyspaces.put(keyspace)?,
             Record::Etcd(change) => self.etcd.apply(change)?,
+            Record::Metadata(change) => self.metadata.apply(change),
+            Record::LabelRulePut(rule) => self.cluster.labels.put(rule),
+            Record::LabelRuleRemoved { id } => self.cluster.labels.remove(id),
             Record::MemberPut(member) => {
                 self.members.insert(member.id, member.clone());
             }

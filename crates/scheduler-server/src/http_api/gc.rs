@@ -21,14 +21,17 @@ const GC_WORKER: &str = "gc_worker";
 /// Returns the GC safe point, the txn safe point and the service safe points. The txn safe point
 /// cannot advance past any service safe point.
 ///
-/// In addition to PD's fields, the response describes automatic GC and lists the client barriers.
+/// In addition to PD's fields, the response describes automatic GC and lists the open
+/// transactions of tinykv's clients and TiDB's servers.
 pub(super) async fn safe_points(
     State(pd): State<PdService>,
     Extension(collector): Extension<Collector>,
 ) -> ApiResult {
-    let (state, now_s) = call_core(&pd, |scheduler, now| {
-        let state = scheduler.gc_state(now)?;
-        Ok(scheduler::Response { value: (state.value, now.wall_ms / 1000), after: state.after })
+    let (state, is_used_by_tidb, tidb_transactions, now_s) = call_core(&pd, |scheduler, now| {
+        let (state, tidb) = (scheduler.gc_state(now)?, scheduler.is_used_by_tidb());
+        let transactions: Vec<_> = scheduler.tidb_transactions().collect();
+        let value = (state.value, tidb.value, transactions, now.wall_ms / 1000);
+        Ok(scheduler::Response { value, after: state.after.max(tidb.after) })
     })
     .await?;
     let barrier = |barrier: &ServiceSafePoint| {
@@ -45,7 +48,8 @@ pub(super) async fn safe_points(
         "service_gc_safe_points": services,
         "min_service_gc_safe_point": state.txn_safe_point.0,
         "gc_safe_point": state.gc_safe_point.0,
-        "transactions": clients.map(barrier).collect::<Vec<_>>(),
+        "transactions": clients.chain(&tidb_transactions).map(barrier).collect::<Vec<_>>(),
+        "used_by_tidb": is_used_by_tidb,
         "life_time_ms": collector.life_time().map(millis),
         "round_interval_ms": collector.life_time().map(gc::interval).map(millis),
         "last_round": collector.last_round().map(round_json),

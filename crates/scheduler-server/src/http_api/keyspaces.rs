@@ -13,7 +13,7 @@ use scheduler::{Keyspace, KeyspaceState};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{ApiError, ApiResult, call_core};
+use super::{ApiError, ApiResult, call_core, parse_body};
 use crate::service::pd::PdService;
 
 pub(super) fn router() -> Router<PdService> {
@@ -35,11 +35,6 @@ struct CreateRequest {
 }
 
 impl CreateRequest {
-    fn parse(body: &str) -> Result<CreateRequest, ApiError> {
-        serde_json::from_str(body)
-            .map_err(|error| ApiError::bad_request(format!("invalid request body: {error}")))
-    }
-
     async fn create(self, pd: &PdService) -> ApiResult {
         let CreateRequest { name, id, config } = self;
         let config = config.unwrap_or_default();
@@ -51,7 +46,7 @@ impl CreateRequest {
 
 /// Creates a keyspace from `{"name": N, "config": {}}` and allocates an unused ID for it.
 async fn create(State(pd): State<PdService>, body: String) -> ApiResult {
-    CreateRequest { id: None, ..CreateRequest::parse(&body)? }.create(&pd).await
+    CreateRequest { id: None, ..parse_body(&body)? }.create(&pd).await
 }
 
 /// Handles `POST keyspaces/id`, which creates a keyspace with the ID given in the body. This is
@@ -70,7 +65,7 @@ async fn create_with_id(
             format!("cannot POST to keyspaces/{path}: use keyspaces or keyspaces/id"),
         ));
     }
-    let request = CreateRequest::parse(&body)?;
+    let request: CreateRequest = parse_body(&body)?;
     if request.id.is_none() {
         // The message is copied from PD.
         return Err(ApiError::bad_request("keyspace id is empty"));

@@ -7,9 +7,11 @@
 
 mod gc;
 mod keyspaces;
+mod labels;
 mod levels;
 mod members;
 mod operators;
+mod placement_rules;
 mod regions;
 mod resolved;
 mod settings;
@@ -52,6 +54,7 @@ pub(crate) fn router(probes: Probes, pd: PdService, recovery: QuorumRecovery) ->
         .route("/regions", get(regions::all))
         .route("/regions/count", get(regions::count))
         .route("/regions/key", get(regions::from_key))
+        .route("/regions/replicated", get(regions::replicated))
         .route("/regions/store/{id}", get(regions::by_store))
         .route("/regions/check/{what}", get(regions::by_check))
         .route("/region/id/{id}", get(regions::by_id))
@@ -71,7 +74,9 @@ pub(crate) fn router(probes: Probes, pd: PdService, recovery: QuorumRecovery) ->
         .route("/gc/safepoint/{id}", delete(gc::delete_service_safe_point))
         .route("/min-resolved-ts", get(resolved::by_scope))
         .route("/min-resolved-ts/{store}", get(resolved::by_store))
+        .merge(labels::router())
         .merge(members::router())
+        .merge(placement_rules::router())
         .with_state(pd.clone());
     let router = Router::new()
         .nest("/pd/api/v1", api.merge(unsafe_recovery::router(recovery)))
@@ -147,9 +152,14 @@ async fn call_core<T: Send + 'static>(
     Ok(pd.scheduler().run(call).await?)
 }
 
-/// Parses a request body as a JSON object. The `Content-Type` header is ignored, because curl
-/// labels every body as form data by default, even if the body is JSON.
+/// Parses a request body as a JSON object.
 fn parse_object(body: &str) -> Result<Map<String, Value>, ApiError> {
+    parse_body(body)
+}
+
+/// Parses a JSON request body. The `Content-Type` header is ignored, because curl labels every body
+/// as form data by default, even if the body is JSON.
+fn parse_body<T: serde::de::DeserializeOwned>(body: &str) -> Result<T, ApiError> {
     serde_json::from_str(body)
         .map_err(|error| ApiError::bad_request(format!("invalid request body: {error}")))
 }

@@ -8,7 +8,7 @@ use axum::{
     http::{HeaderName, StatusCode, Uri, header},
 };
 use proto::metapb;
-use scheduler::{Direction, RegionInfo, Scheduler, Traffic};
+use scheduler::{Direction, RegionInfo, ReplicationState, Scheduler, Traffic};
 use serde_json::{Value, json};
 use types::{Bytes, FeatureLevel, KeyRange, Peer, PeerRole, RegionId, StoreId, typed};
 
@@ -81,6 +81,27 @@ pub(super) async fn by_check(State(pd): State<PdService>, Path(check): Path<Stri
         _ => return Err(ApiError::bad_request(format!("unknown region check {check}"))),
     };
     regions_where(&pd, predicate).await
+}
+
+/// Returns the worst replication state of the regions between the hex keys `startKey` and `endKey`.
+pub(super) async fn replicated(
+    State(pd): State<PdService>,
+    RawQuery(query): RawQuery,
+) -> ApiResult {
+    let query = query.unwrap_or_default();
+    let key = |name| from_hex(&String::from_utf8_lossy(&query_value(&query, name)));
+    let range = KeyRange { start: key("startKey")?, end: key("endKey")? };
+    let states =
+        [(ReplicationState::Pending, "PENDING"), (ReplicationState::InProgress, "INPROGRESS")];
+    for (state, name) in states {
+        let has_state = move |scheduler: &Scheduler, info: &RegionInfo| {
+            scheduler.replication_state(info) == state
+        };
+        if !scan(&pd, range.clone(), usize::MAX, has_state).await?.is_empty() {
+            return Ok(Json(name.into()));
+        }
+    }
+    Ok(Json("REPLICATED".into()))
 }
 
 /// Returns whether a region counts as empty. Size 0 normally means unknown, but stores that predate

@@ -96,6 +96,7 @@ pub(super) async fn region_stats(
         "store_leader_read_bytes": by_store(&as_leader, |sums| sums.traffic.read.bytes as u64),
         "store_leader_read_keys": by_store(&as_leader, |sums| sums.traffic.read.keys as u64),
         "store_leader_read_query": by_store(&as_leader, |sums| sums.traffic.read.queries as u64),
+        "store_engine": as_peer.keys().map(|id| (id.to_string(), "tikv".into())).collect::<Map<_, _>>(),
     })))
 }
 

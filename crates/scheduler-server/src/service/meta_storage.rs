@@ -1,15 +1,21 @@
-//! The `meta_storagepb.MetaStorage` service, which clients use to discover PD's microservices.
+//! The `meta_storagepb.MetaStorage` service. Clients use it to discover PD's microservices and to
+//! follow changes to resource groups.
 //!
-//! tinykv has no microservices, so `Get` always returns an empty result. If `Get` were
-//! unimplemented, clients would retry it for five seconds before they continued.
+//! tinykv has neither, so this storage is always empty: `Get` returns no keys, and `Watch` reports
+//! no events. If the methods were unimplemented, clients would keep retrying them.
 
-use proto::meta_storagepb::{self, GetRequest, GetResponse, meta_storage_server::MetaStorage};
-use tonic::{Request, Response, Status};
+use futures_util::stream;
+use proto::meta_storagepb::{
+    self, GetRequest, GetResponse, WatchRequest, WatchResponse, meta_storage_server::MetaStorage,
+};
+use tonic::{Request, Response, Status, codegen::BoxStream};
 use types::ClusterId;
+
+use super::idle_streams::IdleStreams;
 
 /// Implements `meta_storagepb.MetaStorage`.
 #[derive(Clone, Debug)]
-pub(crate) struct MetaStorageService(pub(crate) ClusterId);
+pub(crate) struct MetaStorageService(pub(crate) ClusterId, pub(crate) IdleStreams);
 
 impl MetaStorage for MetaStorageService {
     async fn get(&self, _: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
@@ -19,5 +25,12 @@ impl MetaStorage for MetaStorageService {
             ..meta_storagepb::ResponseHeader::default()
         };
         Ok(Response::new(GetResponse { header: Some(header), ..GetResponse::default() }))
+    }
+
+    async fn watch(
+        &self,
+        _: Request<WatchRequest>,
+    ) -> Result<Response<BoxStream<WatchResponse>>, Status> {
+        self.1.admit(stream::pending()).map(Response::new)
     }
 }

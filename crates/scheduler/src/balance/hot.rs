@@ -33,7 +33,7 @@ pub(crate) fn balance(view: &ClusterView<'_>) -> Option<Plan> {
     [Direction::Write, Direction::Read].into_iter().find_map(|direction| {
         candidates(view, direction).into_iter().find_map(|(source, id)| {
             let region = view.regions.get(id)?;
-            if !view.is_schedulable(region) || !view.is_stable(region, StoreId::default()) {
+            if !view.is_balanceable(region) || !view.is_stable(region, StoreId::default()) {
                 return None;
             }
             let (desc, change) = match direction {

@@ -89,7 +89,7 @@ fn transfer(
         return None;
     }
     let peers = &region.region.peers;
-    let may_move = view.is_schedulable(region)
+    let may_move = view.is_balanceable(region)
         && !region.is_joint()
         && peers.iter().all(|peer| view.health.is_healthy(region, peer))
         && !view.has_operator(region.region.id)

@@ -72,7 +72,7 @@ fn target(view: &ClusterView<'_>, region: &RegionInfo, source: StoreId) -> Optio
     let difference = view.load(source).weight - view.load(target).weight;
     let may_move = min_difference(region.weight()) < difference
         && view.is_stable(region, source)
-        && view.is_schedulable(region)
+        && view.is_balanceable(region)
         && !view.has_operator(region.region.id)
         && !is_leader_at_snapshot_limit(view, region)
         && keeps_traffic_balanced(view, region, &Change::Replace { from: source, to: target })

@@ -2,7 +2,8 @@
 //!
 //! The small region's peers move to the neighbour's stores, and the stores then join the two
 //! ranges. The checker avoids merges that a store or an administrator would undo. It leaves
-//! recently split regions and hot spots alone, and stays below the stores' split thresholds.
+//! recently split regions, hot spots and ranges with a `deny` label alone, and stays below the
+//! stores' split thresholds.
 
 use std::time::Duration;
 
@@ -95,6 +96,7 @@ fn is_mergeable(view: &ClusterView<'_>, region: &RegionInfo) -> bool {
     });
     is_measured(region)
         && !was_split
+        && !view.labels.denies_merge(&region.region.range)
         && !view.has_operator(id)
         && !view.operators.merge_failed_at(id).is_some_and(|at| is_within(at, FAILED_MERGE_REST))
         && view.is_schedulable(region)

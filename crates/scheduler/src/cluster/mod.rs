@@ -72,6 +72,7 @@ pub(crate) struct Cluster {
     pub(crate) regions: RegionTree,
     pub(crate) meters: Meters,
     pub(crate) history: History,
+    pub(crate) labels: crate::region_label::RegionLabels,
     /// The time of the first tick after startup. Not persisted.
     pub(crate) started_at: Option<Duration>,
 }

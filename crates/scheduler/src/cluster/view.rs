@@ -15,7 +15,7 @@ use super::{
     Cluster, Health, Heat, History, KnownStore, Liveness, Meters, RegionInfo, RegionTree,
     StoreState, is_pending,
 };
-use crate::{ScheduleConfig, operator::Operators};
+use crate::{ScheduleConfig, operator::Operators, region_label::RegionLabels};
 
 /// A read-only view of the cluster for making scheduling decisions.
 #[derive(Debug)]
@@ -30,6 +30,7 @@ pub(crate) struct ClusterView<'a> {
     pub(crate) started_at: Duration,
     pub(crate) meters: &'a Meters,
     pub(crate) history: &'a History,
+    pub(crate) labels: &'a RegionLabels,
     pub(crate) operators: &'a Operators,
     loads: BTreeMap<StoreId, Load>,
     /// The stores that can receive a new peer, least loaded first. Computed lazily.
@@ -86,6 +87,7 @@ impl<'a> ClusterView<'a> {
             started_at: health.started_at,
             meters: &cluster.meters,
             history: &cluster.history,
+            labels: &cluster.labels,
             operators,
             loads,
             targets,
@@ -134,6 +136,11 @@ impl<'a> ClusterView<'a> {
     /// not scheduled until that store registers or the peer is considered lost.
     pub(crate) fn is_schedulable(&self, region: &RegionInfo) -> bool {
         self.is_schedulable_with_heartbeat(region, self.regions.reported_at(region.region.id))
+    }
+
+    /// Returns whether a balancer may move the region's peers or leader.
+    pub(crate) fn is_balanceable(&self, region: &RegionInfo) -> bool {
+        self.is_schedulable(region) && !self.labels.denies_scheduling(&region.region.range)
     }
 
     /// Like `is_schedulable`, but takes the time of the region's last heartbeat instead of looking

@@ -654,6 +654,9 @@ fn format_record(record: &Record) -> String {
         Record::KeyspacePut(keyspace) => format!("{keyspace:?}"),
         Record::ApiModeChosen(mode) => format!("API mode {mode}"),
         Record::Etcd(change) => format!("etcd {change:?}"),
+        Record::Metadata(change) => format!("{change:?}"),
+        Record::LabelRulePut(rule) => format!("{rule:?}"),
+        Record::LabelRuleRemoved { id } => format!("label rule {id} removed"),
     }
 }
 

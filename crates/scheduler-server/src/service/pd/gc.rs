@@ -77,7 +77,12 @@ impl PdService {
             .await?;
         let blocker_description = blocker.map(|blocker| {
             let name = String::from_utf8_lossy(&blocker.service).into_owned();
-            format!("barrier {name:?} at {}", blocker.safe_point)
+            match name.strip_prefix(ServiceSafePoint::TIDB_PREFIX) {
+                Some(server) => {
+                    format!("open transaction of TiDB server {server:?} at {}", blocker.safe_point)
+                }
+                None => format!("barrier {name:?} at {}", blocker.safe_point),
+            }
         });
         Ok(pdpb::AdvanceTxnSafePointResponse {
             header,

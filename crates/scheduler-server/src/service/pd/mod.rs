@@ -11,6 +11,7 @@ mod heartbeats;
 mod lookups;
 mod members;
 mod messages;
+mod metadata;
 mod rpcs;
 mod scatter;
 mod splits;

@@ -48,6 +48,10 @@ impl Pd for PdService {
         set_gc_barrier(SetGcBarrierRequest) -> SetGcBarrierResponse = on_set_gc_barrier;
         delete_gc_barrier(DeleteGcBarrierRequest) -> DeleteGcBarrierResponse = on_delete_gc_barrier;
         update_service_gc_safe_point(UpdateServiceGcSafePointRequest) -> UpdateServiceGcSafePointResponse = on_update_service_gc_safe_point;
+        get_external_timestamp(GetExternalTimestampRequest) -> GetExternalTimestampResponse = on_get_external_timestamp(into_inner);
+        set_external_timestamp(SetExternalTimestampRequest) -> SetExternalTimestampResponse = on_set_external_timestamp(into_inner);
+        store_global_config(StoreGlobalConfigRequest) -> StoreGlobalConfigResponse = on_store_global_config(into_inner);
+        load_global_config(LoadGlobalConfigRequest) -> LoadGlobalConfigResponse = on_load_global_config(into_inner);
         ask_split(AskSplitRequest) -> AskSplitResponse = on_ask_split(into_inner);
         ask_batch_split(AskBatchSplitRequest) -> AskBatchSplitResponse = on_ask_batch_split(into_inner);
         report_split(ReportSplitRequest) -> ReportSplitResponse = on_report_split(into_inner);

@@ -1,0 +1,223 @@
+//! HTTP handlers for region label rules. TiDB stores table attributes as such rules, and uses them
+//! to pause scheduling while it ingests data.
+
+use std::{
+    collections::BTreeSet,
+    sync::Arc,
+    time::{Duration, UNIX_EPOCH},
+};
+
+use axum::{
+    Json, Router,
+    extract::{Path, State},
+    http::StatusCode,
+    routing::{get, post},
+};
+use scheduler::{Label, LabelRule, LabelTtl};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use types::{KeyRange, typed};
+
+use super::{ApiError, ApiResult, call_core, parse_body, regions::from_hex, success};
+use crate::service::pd::PdService;
+
+/// The only rule type.
+const KEY_RANGE: &str = "key-range";
+
+const WEEKDAYS_FROM_EPOCH: [&str; 7] = ["Thu", "Fri", "Sat", "Sun", "Mon", "Tue", "Wed"];
+const MONTHS: [&str; 12] =
+    ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
+
+pub(super) fn router() -> Router<PdService> {
+    Router::new()
+        .route("/config/region-label/rules", get(list).patch(patch))
+        .route("/config/region-label/rules/ids", get(by_ids))
+        .route("/config/region-label/rule", post(set))
+        .route("/config/region-label/rule/{*id}", get(by_id).delete(remove))
+}
+
+// Go encodes an empty list as `null`, so all lists in requests are optional.
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct PatchRequest {
+    sets: Option<Vec<RuleRequest>>,
+    deletes: Option<BTreeSet<String>>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct RuleRequest {
+    id: String,
+    index: i64,
+    labels: Option<Vec<LabelRequest>>,
+    rule_type: String,
+    data: Option<Vec<RangeRequest>>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct LabelRequest {
+    key: String,
+    value: String,
+    ttl: String,
+    start_at: String,
+}
+
+#[derive(Deserialize)]
+struct RangeRequest {
+    start_key: String,
+    end_key: String,
+}
+
+async fn list(State(pd): State<PdService>) -> ApiResult {
+    let rules = call_core(&pd, |scheduler, _| Ok(scheduler.label_rules())).await?;
+    Ok(Json(rules.iter().map(|rule| rule_json(rule)).collect()))
+}
+
+/// Lists the rules whose IDs are in the request body.
+async fn by_ids(State(pd): State<PdService>, body: String) -> ApiResult {
+    let ids: Option<BTreeSet<String>> = parse_body(&body)?;
+    let rules = find(&pd, ids.unwrap_or_default()).await?;
+    Ok(Json(rules.iter().map(|rule| rule_json(rule)).collect()))
+}
+
+async fn by_id(State(pd): State<PdService>, Path(id): Path<String>) -> ApiResult {
+    Ok(Json(rule_json(&*find_one(&pd, id).await?)))
+}
+
+async fn set(State(pd): State<PdService>, body: String) -> ApiResult {
+    apply(&pd, vec![parse_body(&body)?], BTreeSet::new()).await?;
+    success("Update region label rule successfully.")
+}
+
+async fn patch(State(pd): State<PdService>, body: String) -> ApiResult {
+    let PatchRequest { sets, deletes } = parse_body(&body)?;
+    apply(&pd, sets.unwrap_or_default(), deletes.unwrap_or_default()).await?;
+    success("Update region label rules successfully.")
+}
+
+async fn remove(State(pd): State<PdService>, Path(id): Path<String>) -> ApiResult {
+    apply(&pd, Vec::new(), BTreeSet::from([id])).await?;
+    success("Delete rule successfully.")
+}
+
+async fn find(pd: &PdService, ids: BTreeSet<String>) -> Result<Vec<Arc<LabelRule>>, ApiError> {
+    call_core(pd, move |scheduler, _| Ok(scheduler.label_rules_by_id(&ids))).await
+}
+
+async fn find_one(pd: &PdService, id: String) -> Result<Arc<LabelRule>, ApiError> {
+    let missing = ApiError(StatusCode::NOT_FOUND, format!("region label rule {id} not found"));
+    find(pd, BTreeSet::from([id])).await?.pop().ok_or(missing)
+}
+
+async fn apply(
+    pd: &PdService,
+    sets: Vec<RuleRequest>,
+    deletes: BTreeSet<String>,
+) -> Result<(), ApiError> {
+    let sets = sets.into_iter().map(RuleRequest::into_rule).collect::<Result<_, _>>()?;
+    call_core(pd, move |scheduler, now| scheduler.patch_label_rules(now, sets, deletes)).await
+}
+
+impl RuleRequest {
+    fn into_rule(self) -> Result<LabelRule, ApiError> {
+        let RuleRequest { id, index, labels, rule_type, data } = self;
+        let invalid =
+            |reason| ApiError::bad_request(format!("invalid region label rule {id}: {reason}"));
+        if rule_type != KEY_RANGE {
+            return Err(invalid(format!("rule_type is {rule_type:?}; use {KEY_RANGE:?}")));
+        }
+        let labels = labels.into_iter().flatten().map(LabelRequest::into_label);
+        let labels = labels.collect::<Result<_, _>>().map_err(invalid)?;
+        let ranges = data.into_iter().flatten().map(|range| {
+            Ok(KeyRange { start: from_hex(&range.start_key)?, end: from_hex(&range.end_key)? })
+        });
+        Ok(LabelRule { id, index, labels, ranges: ranges.collect::<Result<_, ApiError>>()? })
+    }
+}
+
+impl LabelRequest {
+    fn into_label(self) -> Result<Label, String> {
+        let LabelRequest { key, value, ttl, start_at } = self;
+        if ttl.is_empty() {
+            return Ok(Label { key, value, ttl: None });
+        }
+        let ttl = typed::duration::duration(&ttl)?;
+        let seconds = ttl.as_secs().saturating_add(u64::from(0 < ttl.subsec_nanos()));
+        let start = match start_at.as_str() {
+            "" => 0,
+            // The scheduler takes a start of zero to mean the current time.
+            text => parse_date(text).map(|start| start.max(1)).ok_or_else(|| {
+                format!("start_at is {text:?}; write it like \"Thu Jan  1 00:00:00 UTC 2026\"")
+            })?,
+        };
+        Ok(Label { key, value, ttl: Some(LabelTtl { start, seconds }) })
+    }
+}
+
+fn rule_json(rule: &LabelRule) -> Value {
+    let hex = |key: &[u8]| key.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+    let range =
+        |range: &KeyRange| json!({ "start_key": hex(&range.start), "end_key": hex(&range.end) });
+    let label = |Label { key, value, ttl }: &Label| match *ttl {
+        None => json!({ "key": key, "value": value }),
+        Some(LabelTtl { start, seconds }) => {
+            let (ttl, start_at) = (format_duration(seconds), format_date(start));
+            json!({ "key": key, "value": value, "ttl": ttl, "start_at": start_at })
+        }
+    };
+    json!({
+        "id": rule.id,
+        "index": rule.index,
+        "labels": rule.labels.iter().map(label).collect::<Vec<_>>(),
+        "rule_type": KEY_RANGE,
+        "data": rule.ranges.iter().map(range).collect::<Vec<_>>(),
+    })
+}
+
+/// Formats a duration as Go does, for example `1h0m30s`.
+fn format_duration(seconds: u64) -> String {
+    match (seconds / 3600, seconds / 60 % 60, seconds % 60) {
+        (0, 0, seconds) => format!("{seconds}s"),
+        (0, minutes, seconds) => format!("{minutes}m{seconds}s"),
+        (hours, minutes, seconds) => format!("{hours}h{minutes}m{seconds}s"),
+    }
+}
+
+/// Formats Unix seconds as the `date` command does, in UTC.
+fn format_date(seconds: u64) -> String {
+    let text = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds));
+    let text = text.to_string();
+    let number = |at: usize| text[at..at + 2].parse::<usize>().unwrap_or(1);
+    let weekday = WEEKDAYS_FROM_EPOCH[(seconds / 86_400 % 7) as usize];
+    let (month, day) = (MONTHS[number(5) - 1], number(8));
+    format!("{weekday} {month} {day:2} {} UTC {}", &text[11..19], &text[..4])
+}
+
+/// Parses the output of [`format_date`]. Other time zones are rejected, because their
+/// abbreviations are ambiguous.
+fn parse_date(text: &str) -> Option<u64> {
+    let words: Vec<&str> = text.split_whitespace().collect();
+    let [_, month, day, time, "UTC" | "GMT", year] = words[..] else { return None };
+    let month = MONTHS.iter().position(|name| *name == month)? + 1;
+    let parsed = humantime::parse_rfc3339(&format!("{year}-{month:02}-{day:0>2}T{time}Z")).ok()?;
+    Some(parsed.duration_since(UNIX_EPOCH).ok()?.as_secs())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dates_and_durations_use_the_formats_of_go() {
+        assert_eq!(format_date(1_772_600_461), "Wed Mar  4 05:01:01 UTC 2026");
+        for seconds in [0, 1_772_600_461, 253_402_300_799] {
+            assert_eq!(parse_date(&format_date(seconds)), Some(seconds));
+        }
+        for text in ["", "Wed Mar  4 05:01:01 CST 2026", "Wed Mär 44 05:01:01 UTC 2026"] {
+            assert_eq!(parse_date(text), None);
+        }
+        assert_eq!([5, 300, 3630].map(format_duration), ["5s", "5m0s", "1h0m30s"]);
+    }
+}

@@ -1,0 +1,63 @@
+//! What GC needs to know about TiDB. TiDB's servers publish it in keys of the etcd API.
+//!
+//! A server without a keyspace uses the keys as they appear here. A server in a keyspace may prefix
+//! them with `/keyspaces/tidb/ID`.
+
+use types::{Bytes, TimeStamp};
+
+use crate::{Response, Scheduler, ServiceSafePoint};
+
+const KEYSPACE_PREFIX: &[u8] = b"/keyspaces/tidb/";
+
+/// Each server keeps the start timestamp of its oldest open transaction under this prefix, as a
+/// decimal number. The key is deleted when the server's lease expires.
+const MIN_START_TS: &[u8] = b"/tidb/server/minstartts/";
+
+/// Keys that show that TiDB uses the cluster. The first has no lease, so it outlives all servers.
+/// The second covers running servers after the scheduler was rebuilt.
+const SIGNS_OF_TIDB: [&[u8]; 2] = [b"/tidb/ddl/global_schema_version", b"/tidb/server/info/"];
+
+impl ServiceSafePoint {
+    /// The ID prefix under which the oldest open transaction of a TiDB server is reported. The
+    /// server's ID follows.
+    pub const TIDB_PREFIX: &str = "tidb-server/";
+}
+
+impl Scheduler {
+    /// Returns whether TiDB has data under the cluster's safe points, even if no server is running.
+    /// Only TiDB knows which versions of that data it still needs.
+    pub fn is_used_by_tidb(&self) -> Response<bool> {
+        let value = SIGNS_OF_TIDB.iter().any(|prefix| self.tidb_keys(prefix).next().is_some());
+        Response { value, after: self.depends_on.etcd }
+    }
+
+    /// Returns a barrier for the oldest open transaction of each TiDB server.
+    ///
+    /// A value of zero means that the server has none. An unreadable value blocks GC, because the
+    /// server may have transactions of any age.
+    pub fn tidb_transactions(&self) -> impl Iterator<Item = ServiceSafePoint> {
+        self.tidb_keys(MIN_START_TS).filter_map(|(server, value)| {
+            let safe_point = match parse_decimal(value) {
+                Some(0) => return None,
+                parsed => TimeStamp(parsed.unwrap_or(0)),
+            };
+            let service = Bytes::from([ServiceSafePoint::TIDB_PREFIX.as_bytes(), server].concat());
+            Some(ServiceSafePoint { service, safe_point, ttl_seconds: i64::MAX })
+        })
+    }
+
+    /// Returns TiDB's keys that start with `prefix`, in all keyspaces. Strips the prefixes.
+    fn tidb_keys(&self, prefix: &'static [u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
+        let in_keyspaces = self.etcd.with_prefix(KEYSPACE_PREFIX).filter_map(|(key, value)| {
+            let key = &key[KEYSPACE_PREFIX.len()..];
+            let (_, key) = key.split_at(key.iter().position(|byte| *byte == b'/')?);
+            Some((key, value))
+        });
+        let keys = self.etcd.with_prefix(prefix).chain(in_keyspaces);
+        keys.filter_map(move |(key, value)| Some((key.strip_prefix(prefix)?, value)))
+    }
+}
+
+fn parse_decimal(text: &[u8]) -> Option<u64> {
+    std::str::from_utf8(text).ok()?.parse().ok()
+}

@@ -1,0 +1,251 @@
+//! Small values that the scheduler stores for clients and does not interpret: the external
+//! timestamp, the global configuration and the settings of placement rule groups.
+//!
+//! Writing any of them requires [`FeatureLevel::SCHEDULER_METADATA`]. Reading works at every level.
+
+use std::collections::BTreeMap;
+
+use types::{
+    Bytes, FeatureLevel, TimeStamp,
+    codec::{DecodeError, Reader, Writer},
+};
+
+use crate::{Error, Now, Record, Response, Result, Scheduler};
+
+/// The limits of the global configuration. TiDB stores a few short items. All items together fit
+/// in one gRPC response of the default size, 4 MiB.
+const CONFIG_ITEMS_MAX: usize = 4096;
+const CONFIG_BYTES_MAX: usize = 2 << 20;
+
+/// The limits of rule groups. TiDB configures one group, `tiflash`.
+const RULE_GROUPS_MAX: usize = 1024;
+const RULE_GROUP_ID_BYTES_MAX: usize = 256;
+
+/// The settings of a placement rule group. They order the group's rules relative to other groups.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RuleGroup {
+    /// Groups apply in ascending order of their index.
+    pub index: i64,
+    /// Whether the group's rules disable those of earlier groups.
+    pub overrides: bool,
+}
+
+/// A change to the metadata.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum MetadataChange {
+    /// Sets the external timestamp.
+    ExternalTs(TimeStamp),
+    /// Sets an item of the global configuration.
+    ConfigPut {
+        /// The full path of the item.
+        key: String,
+        /// The new value.
+        value: Bytes,
+    },
+    /// Deletes an item of the global configuration.
+    ConfigRemoved {
+        /// The full path of the item.
+        key: String,
+    },
+    /// Sets the settings of a rule group. Default settings delete the entry.
+    RuleGroupPut {
+        /// The group ID.
+        id: String,
+        /// The new settings.
+        group: RuleGroup,
+    },
+}
+
+/// The stored metadata.
+#[derive(Debug, Default)]
+pub(crate) struct Metadata {
+    external_ts: TimeStamp,
+    config: BTreeMap<String, Bytes>,
+    rule_groups: BTreeMap<String, RuleGroup>,
+}
+
+impl Scheduler {
+    /// Returns the external timestamp, or zero if it was never set.
+    pub fn external_ts(&self) -> Response<TimeStamp> {
+        self.metadata_response(self.metadata.external_ts)
+    }
+
+    /// Sets the external timestamp. A replication tool uses it to tell readers up to which
+    /// timestamp the data is consistent.
+    ///
+    /// # Errors
+    /// Returns the errors of [`tso`](Scheduler::tso), and `NotBootstrapped` before bootstrap.
+    /// Returns `Invalid` if `ts` is in the future or not above the stored value, or if the feature
+    /// level is too low.
+    pub fn set_external_ts(&mut self, now: Now, ts: TimeStamp) -> Result<Response<()>> {
+        self.check_metadata_level("set the external timestamp")?;
+        let (stored, current) = (self.metadata.external_ts, self.tso(now, 1)?.value);
+        // Clients match on the first half of both messages.
+        if current < ts {
+            return Err(Error::invalid(format!(
+                "the external timestamp should not be larger than global ts: {ts} is above {current}"
+            )));
+        }
+        if ts <= stored {
+            return Err(Error::invalid(format!(
+                "the external timestamp should be larger than current external timestamp: {ts} is \
+                 not above {stored}"
+            )));
+        }
+        self.commit(Record::Metadata(MetadataChange::ExternalTs(ts)));
+        Ok(self.metadata_response(()))
+    }
+
+    /// Returns the items of the global configuration, by full path.
+    pub fn global_config(&self) -> Response<&BTreeMap<String, Bytes>> {
+        self.metadata_response(&self.metadata.config)
+    }
+
+    /// Atomically sets items of the global configuration. A value of `None` deletes the item.
+    ///
+    /// # Errors
+    /// Returns `NotBootstrapped` before bootstrap, and `Invalid` if the configuration would become
+    /// too large or the feature level is too low.
+    pub fn change_global_config(
+        &mut self,
+        changes: BTreeMap<String, Option<Bytes>>,
+    ) -> Result<Response<()>> {
+        self.check_metadata_level("store global configuration")?;
+        let kept = self.metadata.config.iter().filter(|(key, _)| !changes.contains_key(*key));
+        let added = changes.iter().filter_map(|(key, value)| Some((key, value.as_ref()?)));
+        let (items, bytes) = kept.chain(added).fold((0, 0), |(items, bytes), (key, value)| {
+            (items + 1, bytes + key.len() + value.len())
+        });
+        if CONFIG_ITEMS_MAX < items || CONFIG_BYTES_MAX < bytes {
+            return Err(Error::invalid(format!(
+                "cannot store global configuration: it would have {items} items and {bytes} bytes, \
+                 but the limits are {CONFIG_ITEMS_MAX} and {CONFIG_BYTES_MAX}; delete some items"
+            )));
+        }
+        for (key, value) in changes {
+            if self.metadata.config.get(&key) == value.as_ref() {
+                continue;
+            }
+            self.commit(Record::Metadata(match value {
+                // The copy keeps a small value from retaining its request's buffer.
+                Some(value) => {
+                    MetadataChange::ConfigPut { key, value: Bytes::copy_from_slice(&value) }
+                }
+                None => MetadataChange::ConfigRemoved { key },
+            }));
+        }
+        Ok(self.metadata_response(()))
+    }
+
+    /// Returns the rule groups whose settings differ from the default, by ID.
+    pub fn rule_groups(&self) -> Response<BTreeMap<String, RuleGroup>> {
+        self.metadata_response(self.metadata.rule_groups.clone())
+    }
+
+    /// Sets the settings of a rule group.
+    ///
+    /// # Errors
+    /// Returns `NotBootstrapped` before bootstrap. Returns `Invalid` if the ID is empty or too
+    /// long, there are too many groups, or the feature level is too low.
+    pub fn put_rule_group(&mut self, id: String, group: RuleGroup) -> Result<Response<()>> {
+        if id.is_empty() || RULE_GROUP_ID_BYTES_MAX < id.len() {
+            return Err(Error::invalid(format!(
+                "invalid rule group id: must be 1 to {RULE_GROUP_ID_BYTES_MAX} bytes long"
+            )));
+        }
+        let groups = &self.metadata.rule_groups;
+        if groups.get(&id).copied().unwrap_or_default() != group {
+            self.check_metadata_level("configure a rule group")?;
+            if !groups.contains_key(&id) && RULE_GROUPS_MAX <= groups.len() {
+                return Err(Error::invalid(format!(
+                    "cannot configure rule group {id}: the limit is {RULE_GROUPS_MAX} groups"
+                )));
+            }
+            self.commit(Record::Metadata(MetadataChange::RuleGroupPut { id, group }));
+        }
+        Ok(self.metadata_response(()))
+    }
+
+    /// Rejects `action` unless the cluster may write the records of
+    /// [`FeatureLevel::SCHEDULER_METADATA`].
+    pub(crate) fn check_metadata_level(&self, action: &str) -> Result<()> {
+        self.cluster.check_bootstrapped()?;
+        let (level, needed) = (self.level(), FeatureLevel::SCHEDULER_METADATA);
+        if level < needed {
+            return Err(Error::invalid(format!(
+                "cannot {action}: feature level {needed} is required but the cluster is at level \
+                 {level}; upgrade all nodes, then run `tinykv level raise`"
+            )));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn metadata_response<T>(&self, value: T) -> Response<T> {
+        Response { value, after: self.depends_on.metadata }
+    }
+}
+
+impl Metadata {
+    pub(crate) fn apply(&mut self, change: &MetadataChange) {
+        match change.clone() {
+            MetadataChange::ExternalTs(ts) => self.external_ts = ts,
+            MetadataChange::ConfigPut { key, value } => {
+                self.config.insert(key, value);
+            }
+            MetadataChange::ConfigRemoved { key } => {
+                self.config.remove(&key);
+            }
+            MetadataChange::RuleGroupPut { id, group } if group == RuleGroup::default() => {
+                self.rule_groups.remove(&id);
+            }
+            MetadataChange::RuleGroupPut { id, group } => {
+                self.rule_groups.insert(id, group);
+            }
+        }
+    }
+
+    /// Returns the changes that reproduce this state.
+    pub(crate) fn snapshot(&self) -> impl Iterator<Item = MetadataChange> {
+        let ts = Some(self.external_ts).filter(|ts| TimeStamp::ZERO < *ts);
+        let config = self.config.clone().into_iter();
+        let groups = self.rule_groups.clone().into_iter();
+        ts.map(MetadataChange::ExternalTs)
+            .into_iter()
+            .chain(config.map(|(key, value)| MetadataChange::ConfigPut { key, value }))
+            .chain(groups.map(|(id, group)| MetadataChange::RuleGroupPut { id, group }))
+    }
+}
+
+impl MetadataChange {
+    pub(crate) fn encode_into(&self, out: &mut Writer) {
+        match self {
+            MetadataChange::ExternalTs(ts) => out.u8(1).u64(ts.0),
+            MetadataChange::ConfigPut { key, value } => {
+                out.u8(2).bytes(key.as_bytes()).bytes(value)
+            }
+            MetadataChange::ConfigRemoved { key } => out.u8(3).bytes(key.as_bytes()),
+            MetadataChange::RuleGroupPut { id, group } => {
+                let (index, overrides) = (group.index.cast_unsigned(), u8::from(group.overrides));
+                out.u8(4).bytes(id.as_bytes()).u64(index).u8(overrides)
+            }
+        };
+    }
+
+    pub(crate) fn decode(bytes: &mut Reader<'_>) -> Result<MetadataChange, DecodeError> {
+        Ok(match bytes.u8()? {
+            1 => MetadataChange::ExternalTs(TimeStamp(bytes.u64()?)),
+            2 => MetadataChange::ConfigPut { key: bytes.text()?, value: bytes.owned()? },
+            3 => MetadataChange::ConfigRemoved { key: bytes.text()? },
+            4 => {
+                let (id, index) = (bytes.text()?, bytes.u64()?.cast_signed());
+                let overrides = match bytes.u8()? {
+                    0 => false,
+                    1 => true,
+                    _ => return Err(DecodeError::Invalid("override flag")),
+                };
+                MetadataChange::RuleGroupPut { id, group: RuleGroup { index, overrides } }
+            }
+            _ => return Err(DecodeError::NewerKind("a record")),
+        })
+    }
+}
