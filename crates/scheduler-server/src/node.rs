@@ -21,6 +21,7 @@ use proto::{
     keyspacepb::keyspace_server::KeyspaceServer,
     meta_storagepb::meta_storage_server::MetaStorageServer,
     pdpb::pd_server::PdServer,
+    resource_manager::resource_manager_server::ResourceManagerServer,
 };
 use rpc::{
     local::LocalScheduler,
@@ -45,12 +46,14 @@ use crate::{
     recovery::{self, quorum_loss::QuorumRecovery},
     service::{
         etcd::EtcdService,
+        idle_streams::IdleStreams,
         keyspace::KeyspaceService,
         meta_storage::MetaStorageService,
         mux::{SchedulerGate, SchedulerMux},
         pd::{Member, PdService},
         placement::PlacementService,
         regions_recovery::RegionsRecoveryService,
+        resource_manager::ResourceManagerService,
     },
 };
 
@@ -220,10 +223,12 @@ fn build_services(
     let cluster = ClusterMetrics::new(scheduler.clone(), process.clock.monotonic());
     let probes = Probes::new(process, Metrics::new(vec![Box::new(cluster)]));
     let etcd = EtcdService::new(pd.clone(), process);
+    let idle_streams = || IdleStreams::new(process.phase());
     SchedulerMux {
         pd: PdServer::new(pd.clone()).max_decoding_message_size(limits::MESSAGE_BYTES_MAX),
         keyspace: KeyspaceServer::new(KeyspaceService::new(pd.clone())),
-        meta_storage: MetaStorageServer::new(MetaStorageService(cluster_id)),
+        meta_storage: MetaStorageServer::new(MetaStorageService(cluster_id, idle_streams())),
+        resource_manager: ResourceManagerServer::new(ResourceManagerService(idle_streams())),
         etcd_kv: KvServer::new(etcd.clone()),
         etcd_lease: LeaseServer::new(etcd.clone()),
         etcd_watch: WatchServer::new(etcd.clone()),

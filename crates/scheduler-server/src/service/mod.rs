@@ -1,10 +1,12 @@
 //! The scheduler's gRPC services. [`mux`] routes each request to its service.
 
 pub(crate) mod etcd;
+pub(crate) mod idle_streams;
 pub(crate) mod keyspace;
 pub(crate) mod meta_storage;
 pub(crate) mod mux;
 pub(crate) mod pd;
 pub(crate) mod placement;
 pub(crate) mod regions_recovery;
+pub(crate) mod resource_manager;
 pub(crate) mod urls;

@@ -23,6 +23,7 @@ use proto::{
     keyspacepb::keyspace_server::KeyspaceServer,
     meta_storagepb::meta_storage_server::MetaStorageServer,
     pdpb::pd_server::PdServer,
+    resource_manager::resource_manager_server::ResourceManagerServer,
 };
 use rpc::{
     monitoring::{health::HealthService, probes},
@@ -40,6 +41,7 @@ use tower::Service;
 use super::{
     etcd::EtcdService, keyspace::KeyspaceService, meta_storage::MetaStorageService, pd::PdService,
     placement::PlacementService, regions_recovery::RegionsRecoveryService,
+    resource_manager::ResourceManagerService,
 };
 use crate::{
     console,
@@ -53,6 +55,7 @@ pub(crate) struct SchedulerMux {
     pub(crate) pd: PdServer<PdService>,
     pub(crate) keyspace: KeyspaceServer<KeyspaceService>,
     pub(crate) meta_storage: MetaStorageServer<MetaStorageService>,
+    pub(crate) resource_manager: ResourceManagerServer<ResourceManagerService>,
     pub(crate) etcd_kv: KvServer<EtcdService>,
     pub(crate) etcd_lease: LeaseServer<EtcdService>,
     pub(crate) etcd_watch: WatchServer<EtcdService>,
@@ -73,6 +76,7 @@ impl SchedulerMux {
         "schedulerpb.Scheduler",
         "keyspacepb.Keyspace",
         "meta_storagepb.MetaStorage",
+        "resource_manager.ResourceManager",
         "etcdserverpb.KV",
         "etcdserverpb.Lease",
         "etcdserverpb.Watch",
@@ -106,6 +110,9 @@ impl SchedulerMux {
             }
             "keyspacepb.Keyspace" => Either::Left(self.keyspace.clone().call(request)),
             "meta_storagepb.MetaStorage" => Either::Left(self.meta_storage.clone().call(request)),
+            "resource_manager.ResourceManager" => {
+                Either::Left(self.resource_manager.clone().call(request))
+            }
             "etcdserverpb.KV" => Either::Left(self.etcd_kv.clone().call(request)),
             "etcdserverpb.Lease" => Either::Left(self.etcd_lease.clone().call(request)),
             "etcdserverpb.Watch" => Either::Left(self.etcd_watch.clone().call(request)),
