@@ -25,6 +25,7 @@ mod duration;
 mod elements;
 mod error;
 mod field_type;
+mod float;
 mod json;
 mod time;
 mod time_zone;

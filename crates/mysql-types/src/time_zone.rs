@@ -11,6 +11,9 @@ use crate::{Error, Result, Time, TimeParts};
 
 const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 
+/// TiDB moves a skipped time by at most four hours. Only a move of the date line skips more.
+const GAP_ADJUSTMENT_MAX_S: i64 = 4 * 3600;
+
 /// A named zone or a fixed offset. Cloning is cheap.
 #[derive(Clone, Debug)]
 pub struct TimeZone(tz::TimeZone);
@@ -58,16 +61,29 @@ impl TimeZone {
 
     /// Converts a time in this zone to UTC. The zero time stays zero.
     ///
-    /// A clock change makes some local times occur twice and others never. Such a time resolves as
-    /// in Go's `time.Date`, which TiDB uses. In zones west of UTC that is usually the offset before
-    /// the change, and in zones east of UTC the offset after it. Fails like [`Self::to_local`].
+    /// A local time that a clock change repeats resolves as in Go's `time.Date`: to the first
+    /// occurrence in zones west of UTC, and to the second in zones east of it. A local time that a
+    /// clock change skips becomes the instant of that change, as in TiDB's `CONVERT_TZ`.
+    ///
+    /// Fails like [`Self::to_local`], and for some times in a gap of more than four hours.
     pub fn to_utc(&self, local: Time) -> Result<Time> {
         if local.is_zero() {
             return Ok(local);
         }
         let local_s = to_seconds(local)?;
         let estimate_s = local_s - self.offset_s(local_s);
-        with_seconds(local, local_s - self.offset_s(estimate_s))
+        let utc_s = local_s - self.offset_s(estimate_s);
+        let corrected_s = local_s - self.offset_s(utc_s);
+        if corrected_s == utc_s {
+            return with_seconds(local, utc_s);
+        }
+        // The offsets before and after the gap give one instant on each side of the change.
+        let change = self.0.following(to_instant(utc_s.min(corrected_s))).next();
+        let change_s = change.map(|change| change.timestamp().as_second());
+        let change_s = change_s.filter(|change_s| (change_s - utc_s).abs() <= GAP_ADJUSTMENT_MAX_S);
+        let whole =
+            Time::new(TimeParts { microsecond: 0, ..local.parts() }, local.kind(), local.fsp())?;
+        with_seconds(whole, change_s.ok_or_else(|| incorrect(local))?)
     }
 
     /// Like [`Self::to_utc`], but also fails if a clock change skips the time. TiDB applies this
@@ -87,9 +103,7 @@ impl TimeZone {
     }
 
     fn offset_s(&self, utc_s: i64) -> i64 {
-        // jiff's timestamps end a day before the year 9999 does. No zone changes on that day.
-        let instant = Timestamp::from_second(utc_s).unwrap_or(Timestamp::MAX);
-        self.0.to_offset(instant).seconds().into()
+        self.0.to_offset(to_instant(utc_s)).seconds().into()
     }
 }
 
@@ -97,6 +111,11 @@ impl Default for TimeZone {
     fn default() -> Self {
         Self::UTC
     }
+}
+
+/// jiff's timestamps end a day before the year 9999 does. No zone changes its offset on that day.
+fn to_instant(utc_s: i64) -> Timestamp {
+    Timestamp::from_second(utc_s).unwrap_or(Timestamp::MAX)
 }
 
 /// Returns the whole seconds from 1970-01-01 00:00:00 to `time` on a clock that never changes.

@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 use std::fmt;
 
-use crate::{Error, Result};
+use crate::{Error, Result, float};
 
 /// A borrowed vector of finite floats. Vectors are ordered lexicographically.
 #[derive(Clone, Copy)]
@@ -73,7 +73,7 @@ impl fmt::Display for Vector<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("[")?;
         for (index, element) in self.iter().enumerate() {
-            write!(f, "{}{element}", if index == 0 { "" } else { "," })?;
+            write!(f, "{}{}", if index == 0 { "" } else { "," }, float::positional(element))?;
         }
         f.write_str("]")
     }

@@ -88,8 +88,8 @@ impl Decimal {
         self.round(self.result_scale.into(), Rounding::HalfUp).value()
     }
 
-    /// Converts to DECIMAL(`precision`, `scale`) as CAST does. It rounds half up, and clamps a value
-    /// that is out of range. The outcome is `Truncated` if rounding changed the value.
+    /// Converts to DECIMAL(`precision`, `scale`) as CAST does. It rounds half up, and clamps a
+    /// value that is out of range. The outcome is `Truncated` if rounding changed the value.
     ///
     /// Arguments beyond the limits of a column, 65 and 30, are reduced to those limits.
     pub fn cast(self, precision: u8, scale: u8) -> Outcome<Self> {
@@ -174,12 +174,22 @@ impl Sub for Decimal {
 }
 
 /// The scale of a product is the sum of its operands' scales. The result scale is at most 30.
+///
+/// MySQL decides on overflow from the lengths of the operands, before it multiplies. A product of
+/// more than 65 integer digits can therefore overflow although it has fewer than 81.
 impl Mul for Decimal {
     type Output = Outcome<Self>;
 
     fn mul(self, other: Self) -> Outcome<Self> {
-        let integer_groups =
-            groups(self.reserved_digits() + other.reserved_digits()).min(GROUPS_MAX);
+        let integer_groups = groups(self.reserved_digits() + other.reserved_digits());
+        if GROUPS_MAX < integer_groups {
+            let bound = Self::largest(DIGITS_MAX, 0);
+            return Outcome::Overflow(if self.is_negative == other.is_negative {
+                bound
+            } else {
+                -bound
+            });
+        }
         let (left_groups, right_groups) = (groups(self.scale.into()), groups(other.scale.into()));
         let excess = (integer_groups + left_groups + right_groups).saturating_sub(GROUPS_MAX);
 

@@ -5,8 +5,6 @@
 //! bytes. Every value then inverts its first bit. Encodings with the same precision and scale
 //! therefore sort like their values.
 
-use std::iter;
-
 use super::int::{Int, POWERS};
 use super::{Decimal, GROUP_DIGITS, scale_max};
 use crate::{Error, Result};
@@ -37,11 +35,11 @@ impl Decimal {
         let (layout, packed) = Layout::read(input)?;
         let sign = if packed[0] & SIGN_BIT == 0 { -1 } else { 1 };
         let value = if layout.integer_digits + layout.scale <= SMALL_DIGITS_MAX {
-            let magnitude = layout.fold(packed, 0, |sum, base, group| sum * base + group)?;
+            let magnitude = layout
+                .fold(packed, 0, |sum, base, group| sum * i128::from(base) + i128::from(group))?;
             Self::from_small(sign * magnitude, layout.scale as u8)
         } else {
-            let append = |sum, base, group| sum * Int::Small(base) + Int::Small(sign * group);
-            Self::from_parts(layout.fold(packed, Int::ZERO, append)?, layout.scale)
+            layout.unpack_large(packed, sign)?
         };
         *input = &input[HEADER_BYTES + packed.len()..];
         Ok(Self { declared_digits: layout.integer_digits as u8, ..value })
@@ -104,34 +102,51 @@ impl Layout {
         packed_len(self.integer_digits) + packed_len(self.scale)
     }
 
+    fn unpack_large(self, packed: &[u8], sign: i128) -> Result<Decimal> {
+        let append = |sum, base: u32, group: u32| {
+            sum * Int::Small(base.into()) + Int::Small(sign * i128::from(group))
+        };
+        Ok(Decimal::from_parts(self.fold(packed, Int::ZERO, append)?, self.scale))
+    }
+
     /// Returns the number of digits in each group, most significant first.
-    #[inline]
     fn group_digits(self) -> impl DoubleEndedIterator<Item = u32> {
         let full = self.integer_digits / GROUP_DIGITS + self.scale / GROUP_DIGITS;
         let partial =
             |digits: u32| Some(digits % GROUP_DIGITS).filter(|&rest| 0 < rest).into_iter();
         partial(self.integer_digits)
-            .chain(iter::repeat_n(GROUP_DIGITS, full as usize))
+            .chain((0..full).map(|_| GROUP_DIGITS))
             .chain(partial(self.scale))
     }
 
     /// Calls `append` with the base and the magnitude of each group, most significant first.
     #[inline]
-    fn fold<T>(self, mut packed: &[u8], zero: T, append: impl Fn(T, i128, i128) -> T) -> Result<T> {
-        let negation = if packed[0] & SIGN_BIT == 0 { u8::MAX } else { 0 };
-        let mut mask = negation ^ SIGN_BIT;
-        let sum = self.group_digits().try_fold(zero, |sum, digits| {
-            let bytes;
-            (bytes, packed) = packed.split_at(packed_len(digits));
-            let mut group = 0;
-            for byte in bytes {
-                group = group << 8 | u32::from(byte ^ mask);
-                mask = negation;
-            }
+    fn fold<T>(self, packed: &[u8], mut sum: T, append: impl Fn(T, u32, u32) -> T) -> Result<T> {
+        let negation = if packed[0] & SIGN_BIT == 0 { u32::MAX } else { 0 };
+        let mut mask = negation ^ u32::from(SIGN_BIT) << 24;
+        let (mut offset, mut remaining) = (0, self.integer_digits + self.scale);
+        let mut digits = match self.integer_digits % GROUP_DIGITS {
+            0 => remaining.min(GROUP_DIGITS),
+            partial => partial,
+        };
+        while 0 < digits {
+            let len = packed_len(digits);
+            let word = match packed[offset..] {
+                [a, b, c, d, ..] => [a, b, c, d],
+                [a, b, c] => [a, b, c, 0],
+                [a, b] => [a, b, 0, 0],
+                _ => [packed[offset], 0, 0, 0],
+            };
+            let group = (u32::from_be_bytes(word) ^ mask) >> (8 * (4 - len));
             let base = POWERS[digits as usize] as u32;
-            (group < base).then(|| append(sum, base.into(), group.into()))
-        });
-        sum.ok_or_else(|| corrupt("a group of digits is out of range"))
+            if base <= group {
+                return Err(corrupt("a group of digits is out of range"));
+            }
+            sum = append(sum, base, group);
+            (mask, offset, remaining) = (negation, offset + len, remaining - digits);
+            digits = remaining.min(GROUP_DIGITS);
+        }
+        Ok(sum)
     }
 
     /// Appends a coefficient that has this layout's scale and fits its precision.

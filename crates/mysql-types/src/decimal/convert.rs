@@ -5,12 +5,12 @@ use std::str::FromStr;
 
 use super::int::{Int, POWERS};
 use super::{DIGITS_MAX, Decimal, scale_max};
-use crate::{Error, Outcome, Result};
+use crate::{Error, Outcome, Result, float};
 
 impl Decimal {
     /// Converts the shortest decimal text that identifies `value`. Fails for NaN and infinities.
     pub fn from_f64(value: f64) -> Result<Outcome<Self>> {
-        Self::parse(format!("{value:e}").as_bytes())
+        Self::parse(float::scientific(value).as_bytes())
     }
 
     /// Parses an optional sign, digits with an optional point, and an optional exponent.
@@ -58,7 +58,7 @@ impl Decimal {
     /// Returns the float nearest to the value at its [result scale](Self::result_scale).
     pub fn to_f64(self) -> f64 {
         let value = self.to_result_scale();
-        // A float holds 53-bit integers and powers up to 10^22 exactly, so only the division rounds.
+        // 53-bit integers and powers up to 10^22 are exact floats, so only the division rounds.
         match value.small() {
             Some(small)
                 if small.unsigned_abs() <= 1 << f64::MANTISSA_DIGITS && value.scale <= 22 =>

@@ -6,7 +6,7 @@ use base64::display::Base64Display;
 use base64::engine::general_purpose::STANDARD;
 
 use super::{Json, JsonBuf, JsonValue};
-use crate::{Duration, Fsp};
+use crate::{Duration, Fsp, float};
 
 impl fmt::Display for Json<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -62,11 +62,11 @@ impl fmt::Debug for JsonBuf {
 /// Prints the shortest digits that identify `value`, always with a point or an exponent.
 fn write_double(value: f64, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     if value != 0.0 && !(1e-15..1e15).contains(&value.abs()) {
-        write!(f, "{value:e}")
+        f.write_str(&float::scientific(value))
     } else if value.fract() == 0.0 {
         write!(f, "{value}.0")
     } else {
-        write!(f, "{value}")
+        f.write_str(&float::positional(value))
     }
 }
 
