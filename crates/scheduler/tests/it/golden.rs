@@ -664,8 +664,8 @@ fn format_record(record: &Record) -> String {
 fn golden_scripts() {
     let dirs = fs::read_dir("tests/golden").unwrap().map(|dir| dir.unwrap().path());
     let mut scripts = 0;
-    // The placement and group scripts have their own runners and commands.
-    for dir in dirs.filter(|dir| !dir.ends_with("placement") && !dir.ends_with("group")) {
+    let with_own_runner = ["etcd", "group", "placement"];
+    for dir in dirs.filter(|dir| !with_own_runner.iter().any(|name| dir.ends_with(name))) {
         for script in fs::read_dir(dir).unwrap() {
             let path = script.unwrap().path();
             let text = fs::read_to_string(&path).unwrap();
