@@ -33,6 +33,9 @@ macro_rules! kv_methods {
             Read KvGet: kv_get(GetRequest) -> GetResponse, batch Get;
             Read KvBatchGet: kv_batch_get(BatchGetRequest) -> BatchGetResponse, batch BatchGet;
             Read KvScan: kv_scan(ScanRequest) -> ScanResponse, batch Scan;
+            Read KvBufferBatchGet: kv_buffer_batch_get(BufferBatchGetRequest) -> BufferBatchGetResponse, batch BufferBatchGet;
+            Read BroadcastTxnStatus: broadcast_txn_status(BroadcastTxnStatusRequest) -> BroadcastTxnStatusResponse, batch BroadcastTxnStatus;
+            Read GetLockWaitInfo: get_lock_wait_info(GetLockWaitInfoRequest) -> GetLockWaitInfoResponse;
             Read KvScanLock: kv_scan_lock(ScanLockRequest) -> ScanLockResponse, batch ScanLock;
             Read KvCheckTxnStatus: kv_check_txn_status(CheckTxnStatusRequest) -> CheckTxnStatusResponse, batch CheckTxnStatus;
             Read KvCheckSecondaryLocks: kv_check_secondary_locks(CheckSecondaryLocksRequest) -> CheckSecondaryLocksResponse, batch CheckSecondaryLocks;
@@ -49,6 +52,7 @@ macro_rules! kv_methods {
             Read MvccGetByKey: mvcc_get_by_key(MvccGetByKeyRequest) -> MvccGetByKeyResponse;
             Read MvccGetByStartTs: mvcc_get_by_start_ts(MvccGetByStartTsRequest) -> MvccGetByStartTsResponse;
             Write KvPrewrite: kv_prewrite(PrewriteRequest) -> PrewriteResponse, batch Prewrite;
+            Write KvFlush: kv_flush(FlushRequest) -> FlushResponse, batch Flush;
             Write KvCommit: kv_commit(CommitRequest) -> CommitResponse, batch Commit;
             Write KvBatchRollback: kv_batch_rollback(BatchRollbackRequest) -> BatchRollbackResponse, batch BatchRollback;
             Write KvPessimisticLock: kv_pessimistic_lock(PessimisticLockRequest) -> PessimisticLockResponse, batch PessimisticLock;
@@ -91,8 +95,7 @@ macro_rules! declare {
                 $($(Command::$command(_) => Some($role),)?)*
                 // This version does not support these commands. A caller that has the role gets an
                 // error for the command alone, and the rest of its batch still runs.
-                Command::BufferBatchGet(_) | Command::BroadcastTxnStatus(_) => Some(Read),
-                Command::Flush(_) | Command::Import(_) => Some(Write),
+                Command::Import(_) => Some(Write),
                 Command::Gc(_) | Command::PrepareFlashbackToVersion(_) | Command::FlashbackToVersion(_) => Some(Admin),
                 Command::Empty(_) | Command::GetHealthFeedback(_) => None,
             }

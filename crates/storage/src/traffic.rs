@@ -41,6 +41,7 @@ txn_writes! {
     CheckSecondaryLocks => None,
     CheckTxnStatus => None,
     Cleanup => None,
+    CloseSharedLock => None,
     ResolveLocks => None,
     TxnHeartBeat => None,
 }

@@ -1,6 +1,6 @@
 //! A write batch expressed in MVCC terms: locks, write records and values.
 
-use types::{Bytes, Cf, Modify, TimeStamp};
+use types::{Bytes, Cf, Modify, TimeStamp, marks::mutant};
 
 use crate::{layout::Key, lock::Lock, write::Write};
 
@@ -21,7 +21,24 @@ impl Changes {
         self.put(Cf::Lock, key.encoded().clone(), lock.encode());
     }
 
-    /// Removes the lock on `key`.
+    /// Releases `lock`, which the caller has loaded from `key`. The other holders of a shared lock
+    /// keep their locks.
+    pub fn release_lock(&mut self, key: &Key, lock: &Lock) {
+        self.replace_lock(
+            key,
+            lock.remainder().filter(|_| !mutant!("txn_release_drops_all_holders")),
+        );
+    }
+
+    /// Sets the lock record of `key`, or removes the record if `lock` is `None`.
+    pub(crate) fn replace_lock(&mut self, key: &Key, lock: Option<Lock>) {
+        match lock {
+            Some(lock) => self.put_lock(key, &lock),
+            None => self.delete_lock(key),
+        }
+    }
+
+    /// Removes the lock record of `key`, with all its holders.
     pub fn delete_lock(&mut self, key: &Key) {
         self.delete(Cf::Lock, key.encoded().clone());
     }

@@ -37,6 +37,9 @@ struct Wait {
     /// The time at which the wait started, in milliseconds.
     since: u64,
     tag: Bytes,
+    /// The number of times that the edge was added and not yet removed. When a request waits again,
+    /// its new edge can reach the detector before the removal of its old edge.
+    count: usize,
 }
 
 /// A wait-for cycle that a new edge would have closed.
@@ -84,17 +87,22 @@ impl Deadlocks {
         if self.edges < EDGES_MAX {
             let keys = self.waits.entry(edge.start_ts).or_default();
             let keys = keys.entry(edge.wait_for_ts).or_default();
-            let wait = Wait { since: now, tag: edge.tag };
+            let count = keys.get(&edge.key).map_or(0, |wait| wait.count) + 1;
+            let wait = Wait { since: now, tag: edge.tag, count };
             self.edges += usize::from(keys.insert(edge.key, wait).is_none());
         }
         None
     }
 
-    /// Removes an edge whose wait has ended.
+    /// Removes an edge whose wait has ended. An edge that was added several times remains until it
+    /// has been removed as often.
     pub fn remove_edge(&mut self, edge: &WaitFor) {
         let Some(waits) = self.waits.get_mut(&edge.start_ts) else { return };
         let Some(keys) = waits.get_mut(&edge.wait_for_ts) else { return };
-        self.edges -= usize::from(keys.remove(&edge.key).is_some());
+        match keys.get_mut(&edge.key) {
+            Some(wait) if 1 < wait.count => wait.count -= 1,
+            _ => self.edges -= usize::from(keys.remove(&edge.key).is_some()),
+        }
         if keys.is_empty() {
             waits.remove(&edge.wait_for_ts);
         }
@@ -238,6 +246,17 @@ mod tests {
         graph.remove_txn(TimeStamp(1));
         assert_eq!(graph.wait(edge(2, 1, "c"), 0), None);
         assert_eq!(graph.edges(), [edge(2, 1, "c")]);
+    }
+
+    #[test]
+    fn late_removal_of_an_earlier_wait_keeps_the_edge() {
+        let mut graph = Deadlocks::new();
+        graph.wait(edge(1, 2, "a"), 0);
+        graph.wait(edge(1, 2, "a"), 0);
+        graph.remove_edge(&edge(1, 2, "a"));
+        assert_eq!(graph.edges(), [edge(1, 2, "a")]);
+        graph.remove_edge(&edge(1, 2, "a"));
+        assert_eq!(graph.edges(), []);
     }
 
     #[test]

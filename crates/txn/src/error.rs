@@ -6,7 +6,10 @@
 
 use types::{Bytes, Cf, TimeStamp, codec::DecodeError, key};
 
-use crate::lock::LockKind;
+use crate::{
+    layout::Key,
+    lock::{Lock, LockKind},
+};
 
 /// The result of a command or a read.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -128,6 +131,17 @@ pub enum KeyError {
     /// Another transaction has locked the key. The client either waits or resolves the lock.
     #[error("key {} is locked by transaction {}", key::display(&.0.key), .0.start_ts)]
     Locked(Box<LockInfo>),
+    /// The key has a shared lock that the request cannot join. The client either waits or resolves
+    /// the locks of the holders.
+    #[error("key {} has a shared lock with {} holders", key::display(key), holders.len())]
+    SharedLocked {
+        /// The user key.
+        key: Bytes,
+        /// The locks of all holders, oldest first. The list is never empty.
+        holders: Vec<LockInfo>,
+        /// True if the lock admits no new holders, because an exclusive request has waited for it.
+        is_closed: bool,
+    },
     /// Another transaction wrote the key after this transaction took its snapshot. The client must
     /// retry.
     #[error(
@@ -305,10 +319,29 @@ pub enum KeyError {
 }
 
 impl KeyError {
-    /// Returns the approximate size of the error in a response. Only `Locked` errors are counted,
-    /// because a lock can list many long keys.
+    /// Returns the approximate size of the error in a response. Only locks are counted, because a
+    /// lock can list many long keys.
     pub(crate) fn size(&self) -> usize {
-        if let KeyError::Locked(lock) = self { lock.size() } else { 0 }
+        self.blocking_locks().iter().map(LockInfo::size).sum()
+    }
+
+    /// Returns the locks that blocked the request, or nothing if the error has another cause.
+    pub fn blocking_locks(&self) -> &[LockInfo] {
+        match self {
+            KeyError::Locked(lock) => std::slice::from_ref(lock),
+            KeyError::SharedLocked { holders, .. } => holders,
+            _ => &[],
+        }
+    }
+
+    /// Creates the error for a request that is blocked by `lock`, which is exclusive or shared.
+    pub(crate) fn blocked_by(key: &Key, lock: Lock) -> KeyError {
+        let key = key.user().clone();
+        let Some(is_closed) = lock.sharing.as_ref().map(|sharing| sharing.is_closed) else {
+            return KeyError::locked(lock.into_info(key));
+        };
+        let holders = lock.into_holders().map(|holder| holder.into_info(key.clone())).collect();
+        KeyError::SharedLocked { key, holders, is_closed }
     }
 
     /// Creates a [`KeyError::Locked`] error.

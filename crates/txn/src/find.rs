@@ -16,10 +16,11 @@ use crate::{
 pub type LocksPage = (Vec<(Bytes, Lock)>, Option<Bytes>);
 
 /// Returns up to `limit` locks in the user key range `range` that match `filter`. `limit` must not
-/// be zero.
+/// be zero. Each holder of a shared lock is a separate result. A page can exceed `limit` to include
+/// all matching holders of its last key.
 ///
 /// Scans at most `limit * SCAN_LIMIT_FACTOR` locks, so that a page takes bounded time even if few
-/// locks match.
+/// locks match. A page also ends once its records total `PAGE_BYTES_MAX`.
 pub fn find_locks(
     snapshot: &dyn Snapshot,
     range: &KeyRange,
@@ -28,17 +29,23 @@ pub fn find_locks(
 ) -> Result<LocksPage> {
     let mut locks = snapshot.iter(ColumnFamily::Lock, &stored_range(range))?;
     let mut found = Vec::new();
-    let mut scanned = 0;
+    let (mut scanned, mut bytes) = (0, 0);
     let mut valid = !range.is_empty() && locks.seek_to_first()?;
     while valid {
-        if found.len() == limit || scanned == limit.saturating_mul(SCAN_LIMIT_FACTOR) {
+        let is_full = limit <= found.len() || PAGE_BYTES_MAX <= bytes;
+        if is_full || limit.saturating_mul(SCAN_LIMIT_FACTOR) <= scanned {
             return Ok((found, Some(decode_key(Cf::Lock, locks.key())?)));
         }
-        let lock = decode_lock(locks.key(), locks.value())?;
-        if filter(&lock) {
-            found.push((decode_key(Cf::Lock, locks.key())?, lock));
+        let found_before = found.len();
+        for lock in decode_lock(locks.key(), locks.value())?.into_holders() {
+            if filter(&lock) {
+                found.push((decode_key(Cf::Lock, locks.key())?, lock));
+            }
+            scanned += 1;
         }
-        scanned += 1;
+        if found_before < found.len() {
+            bytes += locks.key().len() + locks.value().len();
+        }
         valid = locks.next()?;
     }
     Ok((found, None))
@@ -46,3 +53,7 @@ pub fn find_locks(
 
 /// A page scans at most this multiple of its `limit` locks.
 const SCAN_LIMIT_FACTOR: usize = 64;
+
+/// The size of the lock records at which a page ends. Resolving a lock writes at most about twice
+/// its size, so the Raft entry for one page stays far below `limits::ENTRY_BYTES_MAX`.
+const PAGE_BYTES_MAX: usize = 1 << 20;

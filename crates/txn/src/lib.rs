@@ -51,7 +51,7 @@
 //!   transaction back once its TTL expired. The rollback leaves a record at `name !10`, which makes
 //!   a late prewrite fail.
 //!
-//! The protocol has three variants:
+//! The protocol has four variants:
 //!
 //! - *Async commit*: the transaction is committed as soon as all keys are prewritten. Its commit
 //!   timestamp is the largest `min_commit_ts` that the stores assigned. The primary lock lists the
@@ -61,7 +61,8 @@
 //!   above every earlier read.
 //! - *Pessimistic*: the transaction locks keys before it knows what it will write
 //!   ([`commands::PessimisticLock`]). The prewrite converts these pessimistic locks into ordinary
-//!   locks.
+//!   locks. A pessimistic lock is exclusive or [`shared`].
+//! - [`pipelined`]: the transaction prewrites its keys in several flushes while it still runs.
 //!
 //! # Crate structure
 //!
@@ -94,10 +95,12 @@ pub mod lock;
 mod lock_wait;
 mod mutants;
 pub mod mvcc;
+pub mod pipelined;
 pub mod read;
 pub mod reader;
 pub mod resolved;
 pub mod scanner;
+pub mod shared;
 pub mod write;
 mod written;
 

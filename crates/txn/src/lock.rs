@@ -11,11 +11,15 @@ use crate::{
     error::LockInfo,
     layout::Key,
     resolved::{NotCommittedUntil, not_committed_until},
+    shared::{self, Sharing},
     write::{WriteKind, put_short, read_short, read_version},
 };
 
-/// The format version written by [`Lock::encode`].
+/// The format version of ordinary locks.
 const VERSION: u8 = 1;
+/// The format version of flushed locks and shared locks, which require
+/// [`FeatureLevel::EXTENDED_LOCKS`](types::FeatureLevel::EXTENDED_LOCKS).
+pub(crate) const EXTENDED_VERSION: u8 = 2;
 
 const HAS_SHORT_VALUE: u8 = 1;
 const USES_ASYNC_COMMIT: u8 = 2;
@@ -73,6 +77,11 @@ pub struct Lock {
     /// True if this pessimistic lock was acquired despite a version newer than the requested
     /// `for_update_ts`.
     pub is_locked_with_conflict: bool,
+    /// The generation of the flush that wrote this lock, or zero if the transaction is not
+    /// [`pipelined`](crate::pipelined).
+    pub generation: u64,
+    /// The rest of the record if the lock is [`shared`], or `None` if the lock is exclusive.
+    pub sharing: Option<Box<Sharing>>,
 }
 
 impl Lock {
@@ -92,7 +101,14 @@ impl Lock {
             rollback_ts: Vec::new(),
             last_change: LastChange::Unknown,
             is_locked_with_conflict: false,
+            generation: 0,
+            sharing: None,
         }
+    }
+
+    /// Returns true if a flush of a pipelined transaction wrote this lock.
+    pub fn is_pipelined(&self) -> bool {
+        self.generation != 0
     }
 
     /// Returns true if this is a pessimistic lock that has not been prewritten yet.
@@ -136,6 +152,14 @@ impl Lock {
 
     /// Encodes the lock in its on-disk format (docs/internals/formats.md).
     pub fn encode(&self) -> Bytes {
+        match &self.sharing {
+            None => self.encode_holder(),
+            Some(sharing) => shared::encode(self, sharing),
+        }
+    }
+
+    /// Encodes all fields except `sharing`.
+    pub(crate) fn encode_holder(&self) -> Bytes {
         let mut flags = 0;
         if self.short_value.is_some() {
             flags |= HAS_SHORT_VALUE;
@@ -155,10 +179,15 @@ impl Lock {
         let short = self.short_value.as_ref().map_or(0, |value| 1 + value.len());
         let lists = self.secondaries.iter().map(|key| 4 + key.len()).sum::<usize>()
             + 8 * self.rollback_ts.len();
-        let fixed = 55 + self.primary.len() + self.last_change.encoded_len();
+        let (version, header) =
+            if self.is_pipelined() { (EXTENDED_VERSION, 63) } else { (VERSION, 55) };
+        let fixed = header + self.primary.len() + self.last_change.encoded_len();
         let mut out = Writer::with_capacity(fixed + lists + short);
-        out.u8(VERSION).u8(kind).u8(flags).u64(self.start_ts.0).u64(self.ttl);
+        out.u8(version).u8(kind).u8(flags).u64(self.start_ts.0).u64(self.ttl);
         out.u64(self.for_update_ts.0).u64(self.txn_size).u64(self.min_commit_ts.0);
+        if self.is_pipelined() {
+            out.u64(self.generation);
+        }
         out.bytes(&self.primary);
         put_count(&mut out, self.secondaries.len());
         self.secondaries.iter().for_each(|key| {
@@ -181,8 +210,11 @@ impl Lock {
     ///
     /// Decodes only the fixed-size header, because a resolved-ts scan may visit a million locks.
     pub fn not_committed_until(bytes: &[u8]) -> NotCommittedUntil {
+        if shared::is_shared_record(bytes) {
+            return Ok(None);
+        }
         let mut from = Reader::new(bytes);
-        read_version(&mut from, VERSION)?;
+        read_version(&mut from, EXTENDED_VERSION)?;
         let changes_value = match read_kind(&mut from)? {
             LockKind::Put | LockKind::Delete => true,
             // A pessimistic lock cannot commit until it is prewritten, and its commit timestamp is
@@ -195,10 +227,26 @@ impl Lock {
         Ok(changes_value.then_some(not_committed_until(start_ts, TimeStamp(from.u64()?))))
     }
 
-    /// Decodes a lock from its on-disk format.
+    /// Given an encoded lock, returns its start timestamp if a pipelined transaction flushed it.
+    pub(crate) fn pipelined_start_ts(bytes: &[u8]) -> Option<TimeStamp> {
+        let [EXTENDED_VERSION, _kind, _flags, rest @ ..] = bytes else { return None };
+        let start_ts = rest.first_chunk().filter(|_| !shared::is_shared_record(bytes))?;
+        Some(TimeStamp(u64::from_be_bytes(*start_ts)))
+    }
+
+    /// Decodes a lock from its on-disk format. For a shared lock, returns the lock of the oldest
+    /// holder.
     pub fn decode(bytes: &[u8]) -> Result<Lock, DecodeError> {
+        match shared::is_shared_record(bytes) {
+            false => Lock::decode_holder(bytes),
+            true => shared::decode(bytes),
+        }
+    }
+
+    /// Decodes the output of [`encode_holder`](Lock::encode_holder).
+    pub(crate) fn decode_holder(bytes: &[u8]) -> Result<Lock, DecodeError> {
         let mut from = Reader::new(bytes);
-        read_version(&mut from, VERSION)?;
+        read_version(&mut from, EXTENDED_VERSION)?;
         let kind = read_kind(&mut from)?;
         let flags = from.u8()?;
         if flags & !FLAGS != 0 {
@@ -209,6 +257,11 @@ impl Lock {
         let for_update_ts = TimeStamp(from.u64()?);
         let txn_size = from.u64()?;
         let min_commit_ts = TimeStamp(from.u64()?);
+        let is_pipelined = bytes.first() == Some(&EXTENDED_VERSION);
+        let generation = if is_pipelined { from.u64()? } else { 0 };
+        if is_pipelined && generation == 0 {
+            return Err(DecodeError::Invalid("lock generation"));
+        }
         let primary = from.owned()?;
         let secondaries = (0..from.u32()?).map(|_| from.owned()).collect::<Result<_, _>>()?;
         let rollback_ts =
@@ -233,6 +286,8 @@ impl Lock {
             rollback_ts,
             last_change,
             is_locked_with_conflict: flags & IS_LOCKED_WITH_CONFLICT != 0,
+            generation,
+            sharing: None,
         })
     }
 }
@@ -333,8 +388,8 @@ mod tests {
     #[test]
     fn decode_rejects_newer_version_and_unknown_flags() {
         let mut bytes = lock_with_all_fields().encode().to_vec();
-        bytes[0] = 2;
-        assert_eq!(Lock::decode(&bytes), Err(DecodeError::Newer { found: 2, known: 1 }));
+        bytes[0] = 3;
+        assert_eq!(Lock::decode(&bytes), Err(DecodeError::Newer { found: 3, known: 2 }));
         bytes[0] = 1;
         bytes[2] = 0x80;
         assert!(Lock::decode(&bytes).is_err());

@@ -10,6 +10,7 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("txn_chooses_below_reads", "an async commit gets a timestamp below an earlier read"),
     ("txn_commits_before_its_minimum", "a transaction commits below its pushed min_commit_ts"),
     ("txn_commits_without_its_lock", "a commit succeeds for a rolled-back transaction"),
+    ("txn_flush_ignores_generations", "a delayed flush replaces the write of a later flush"),
     ("txn_gc_takes_the_newest", "GC removes a version that is still visible"),
     ("txn_latches_are_not_held", "two conflicting commands run against the same state"),
     ("txn_lock_is_not_published", "a read misses a lock that is not yet applied"),
@@ -30,6 +31,7 @@ pub const MUTANTS: &[(&str, &str)] = &[
         "txn_push_is_not_written",
         "a reader bypasses a lock whose min_commit_ts push was not persisted",
     ),
+    ("txn_release_drops_all_holders", "one holder's release removes the whole shared lock"),
     ("txn_resolved_over_locks", "a write commits below the timestamp of an earlier stale read"),
     (
         "txn_retry_commits_again",

@@ -76,7 +76,7 @@ pub fn find_txn(
             stopped_at = Some(key.user().clone());
             break;
         }
-        if decode_lock(locks.key(), locks.value())?.start_ts == start_ts {
+        if decode_lock(locks.key(), locks.value())?.seen_by(start_ts).start_ts == start_ts {
             return Ok((Some(key.user().clone()), None));
         }
         scanned += 1;

@@ -114,7 +114,13 @@ impl<'a> Reader<'a> {
         Reader { snapshot, records: None }
     }
 
-    /// Returns the lock on `key`, if any.
+    /// Returns the lock that transaction `start_ts` holds on `key`, or else another transaction's
+    /// lock on `key`, if any.
+    pub fn load_lock_for(&self, key: &Key, start_ts: TimeStamp) -> Result<Option<Lock>> {
+        Ok(self.load_lock(key)?.map(|lock| lock.seen_by(start_ts)))
+    }
+
+    /// Returns the lock on `key`, if any. For a shared lock, returns the lock of the oldest holder.
     pub fn load_lock(&self, key: &Key) -> Result<Option<Lock>> {
         match self.snapshot.get(ColumnFamily::Lock, key.encoded())? {
             None => Ok(None),

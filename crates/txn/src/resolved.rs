@@ -12,6 +12,7 @@ use types::{Bytes, KeyRange, TimeStamp, codec::DecodeError, marks::mutant};
 use crate::{
     error::{Error, Result},
     lock::Lock,
+    pipelined::CommitBounds,
 };
 
 /// Returns the regions whose locks may commit at or below `ts`. Each entry holds the region's range
@@ -19,16 +20,18 @@ use crate::{
 ///
 /// The callback `region` maps an encoded key to the range of its region, and to a flag that says
 /// whether to scan that region. If the callback returns `None`, the key is treated as a single-key
-/// range.
+/// range. `bounds` can show that a pipelined transaction commits later than its locks say.
 pub fn held_back(
     snapshot: &dyn Snapshot,
     ts: TimeStamp,
+    bounds: &CommitBounds,
     mut region: impl FnMut(&[u8]) -> Option<(KeyRange, bool)>,
 ) -> Result<Vec<(KeyRange, TimeStamp)>> {
     let mut held_ranges = Vec::new();
     if mutant!("txn_resolved_over_locks") {
         return Ok(held_ranges);
     }
+    let bounds = bounds.to_map();
     let mut locks = snapshot.iter(ColumnFamily::Lock, &KeyRange::all())?;
     let mut valid = locks.seek_to_first()?;
     while valid {
@@ -44,7 +47,9 @@ pub fn held_back(
                 let key = Bytes::copy_from_slice(locks.key());
                 Error::Corrupt { cf: types::Cf::Lock, key, source }
             })?;
-            until = until.min(lock_until.unwrap_or(ts));
+            let announced = Lock::pipelined_start_ts(locks.value())
+                .and_then(|start_ts| Some(not_committed_until(start_ts, *bounds.get(&start_ts)?)));
+            until = until.min(lock_until.unwrap_or(ts).max(announced.unwrap_or_default()));
             valid = locks.next()?;
         }
         if until < ts {

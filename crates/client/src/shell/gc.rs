@@ -229,6 +229,6 @@ impl Client {
                 }
             });
         }
-        Ok((response.locks.into_iter().map(send_txn::lock).collect(), location.range.end))
+        Ok((response.locks.into_iter().flat_map(send_txn::holders).collect(), location.range.end))
     }
 }

@@ -318,7 +318,16 @@ fn response_errors(
 }
 
 fn key_errors(errors: Vec<pb::KeyError>) -> Result<Vec<KeyError>, StoreError> {
-    errors.into_iter().map(key_error).collect()
+    let mut converted = Vec::with_capacity(errors.len());
+    for mut error in errors {
+        match error.locked.take() {
+            Some(info) => {
+                converted.extend(holders(*info).map(|lock| KeyError::Locked(Box::new(lock))));
+            }
+            None => converted.push(key_error(error)?),
+        }
+    }
+    Ok(converted)
 }
 
 /// Converts a protobuf key error. Returns `Err` for errors that concern the request rather than the
@@ -359,9 +368,19 @@ fn key_error(error: pb::KeyError) -> Result<KeyError, StoreError> {
     })
 }
 
-pub(super) fn lock(info: pb::LockInfo) -> Lock {
+/// Returns the lock of each transaction that holds the lock `info`. A shared lock can have several
+/// holders.
+pub(super) fn holders(mut info: pb::LockInfo) -> impl Iterator<Item = Lock> {
+    let shared = std::mem::take(&mut info.shared_lock_infos);
+    shared.is_empty().then_some(info).into_iter().chain(shared).map(lock)
+}
+
+fn lock(info: pb::LockInfo) -> Lock {
     Lock {
-        is_pessimistic: info.lock_type() == pb::Op::PessimisticLock,
+        is_pessimistic: matches!(
+            info.lock_type(),
+            pb::Op::PessimisticLock | pb::Op::SharedPessimisticLock
+        ),
         key: info.key,
         primary: info.primary_lock,
         start_ts: TimeStamp(info.lock_version),
@@ -432,6 +451,25 @@ mod tests {
         assert_eq!((keys(&scan), scan.errors.len()), (vec!["a".into()], 2));
         let batch = pairs(all()).unwrap();
         assert_eq!((keys(&batch), batch.errors.len()), (vec!["a".into(), "c".into()], 2));
+    }
+
+    #[test]
+    fn shared_lock_yields_one_error_per_holder() {
+        let holder = |lock_version, kind: pb::Op| pb::LockInfo {
+            lock_version,
+            lock_type: kind.into(),
+            ..pb::LockInfo::default()
+        };
+        let shared = pb::LockInfo {
+            shared_lock_infos: vec![holder(5, pb::Op::PessimisticLock), holder(6, pb::Op::Lock)],
+            ..holder(0, pb::Op::SharedLock)
+        };
+        let error = pb::KeyError { locked: Some(Box::new(shared)), ..pb::KeyError::default() };
+        let locked = |start_ts, is_pessimistic| {
+            let start_ts = TimeStamp(start_ts);
+            KeyError::Locked(Box::new(Lock { start_ts, is_pessimistic, ..Lock::default() }))
+        };
+        assert_eq!(key_errors(vec![error]), Ok(vec![locked(5, true), locked(6, false)]));
     }
 
     #[test]

@@ -222,6 +222,10 @@ pub fn key_error(error: txn::KeyError) -> KeyError {
     use txn::KeyError as Theirs;
     match error {
         Theirs::Locked(info) => KeyError::Locked(Box::new(found_lock(*info))),
+        // A writer needs every holder to release the lock, so it can resolve them one at a time.
+        Theirs::SharedLocked { mut holders, .. } => {
+            KeyError::Locked(Box::new(found_lock(holders.swap_remove(0))))
+        }
         Theirs::WriteConflict { reason: txn::ConflictReason::SelfRolledBack, key, .. } => {
             KeyError::Conflict { key, commit_ts: TimeStamp::ZERO }
         }

@@ -108,7 +108,12 @@ impl MockTxnStore {
                 self.respond(&txn::commands::ResolveLocks { keys, txns }, |_| done_response())
             }
             Command::HeartBeat { primary, start_ts, ttl_ms } => {
-                let command = txn::commands::TxnHeartBeat { primary, start_ts, advise_ttl: ttl_ms };
+                let command = txn::commands::TxnHeartBeat {
+                    primary,
+                    start_ts,
+                    advise_ttl: ttl_ms,
+                    ..Default::default()
+                };
                 self.respond(&command, |_| done_response())
             }
         }

@@ -199,6 +199,10 @@ requests! {
         scope.contains_all(r.mutations.iter().map(|mutation| &mutation.key)) && scope.contains(&r.primary_key)
     };
     kvrpcpb::BufferBatchGetRequest: |r, scope| scope.contains_all(&r.keys);
+    // The store ignores the announcements of a prefix-limited caller.
+    kvrpcpb::BroadcastTxnStatusRequest: |_r, _scope| true;
+    // The response lists only the waits for keys under the prefix.
+    kvrpcpb::GetLockWaitInfoRequest: |_r, _scope| true;
     kvrpcpb::DeleteRangeRequest: |r, scope| scope.contains_range(&r.start_key, &r.end_key);
     kvrpcpb::SplitRegionRequest: |r, scope| {
         scope.contains_all(&r.split_keys) && (r.split_key.is_empty() || scope.contains(&r.split_key))
@@ -223,10 +227,8 @@ macro_rules! commands {
         pub(crate) fn command_is_in(command: &Command, scope: &KeyScope) -> bool {
             match command {
                 $($(Command::$command(request) => request.is_in(scope),)?)*
-                Command::Flush(request) => request.is_in(scope),
-                Command::BufferBatchGet(request) => request.is_in(scope),
                 // These commands carry no keys.
-                Command::Empty(_) | Command::GetHealthFeedback(_) | Command::BroadcastTxnStatus(_) => true,
+                Command::Empty(_) | Command::GetHealthFeedback(_) => true,
                 Command::Import(_) | Command::Gc(_) | Command::PrepareFlashbackToVersion(_) | Command::FlashbackToVersion(_) => false,
             }
         }

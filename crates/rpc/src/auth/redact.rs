@@ -48,6 +48,7 @@ impl Redact for kvrpcpb::LockInfo {
             // from a partial list.
             (self.use_async_commit, self.secondaries) = (false, Vec::new());
         }
+        self.shared_lock_infos.redact(scope);
     }
 }
 
@@ -71,6 +72,12 @@ impl Redact for kvrpcpb::Deadlock {
     }
 }
 
+impl Redact for kvrpcpb::GetLockWaitInfoResponse {
+    fn redact(&mut self, scope: &KeyScope) {
+        self.entries.retain(|wait| scope.contains(&wait.key));
+    }
+}
+
 /// Implements [`Redact`] by redacting the listed fields.
 macro_rules! redact_fields {
     ($($($message:ident)::+ { $($field:ident),* })*) => {$(
@@ -91,6 +98,8 @@ redact_fields! {
     kvrpcpb::ScanResponse { error, pairs }
     kvrpcpb::BatchGetResponse { error, pairs }
     kvrpcpb::PrewriteResponse { errors }
+    kvrpcpb::FlushResponse { errors }
+    kvrpcpb::BufferBatchGetResponse { error, pairs }
     kvrpcpb::CommitResponse { error }
     kvrpcpb::CleanupResponse { error }
     kvrpcpb::BatchRollbackResponse { error }
@@ -108,6 +117,7 @@ redact_fields! {
     kvrpcpb::MvccGetByStartTsResponse {}
     kvrpcpb::PhysicalScanLockResponse {}
     // These responses contain no locks.
+    kvrpcpb::BroadcastTxnStatusResponse {}
     kvrpcpb::DeleteRangeResponse {}
     kvrpcpb::SplitRegionResponse {}
     kvrpcpb::UnsafeDestroyRangeResponse {}

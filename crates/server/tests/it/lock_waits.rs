@@ -1,5 +1,7 @@
-//! End-to-end tests of pessimistic locks: lock waiting, wake-up order, timeouts and deadlock
-//! detection.
+//! End-to-end tests of pessimistic locks: lock waiting, wake-up order, timeouts, deadlock
+//! detection and shared locks.
+
+mod shared;
 
 use std::time::Duration;
 

@@ -19,6 +19,7 @@ mod members;
 mod members_of_pd;
 mod pd;
 mod pd_http;
+mod pipelined;
 mod placement;
 mod raw;
 mod reads;

@@ -97,7 +97,7 @@ async fn batch_returns_one_response_per_command() {
         Some(Command::Empty(BatchCommandsEmptyRequest { test_id: 7, delay_time: 0 })),
         Some(Command::Get(kvrpcpb::GetRequest::default())),
         None,
-        Some(Command::Flush(kvrpcpb::FlushRequest::default())),
+        Some(Command::FlashbackToVersion(kvrpcpb::FlashbackToVersionRequest::default())),
     ];
     let expected = commands.len();
     let ids: Vec<u64> = (100..100 + expected as u64).collect();
@@ -135,9 +135,11 @@ async fn batch_returns_one_response_per_command() {
         matches!(&replies[&104], Some(Reply::Get(batch_response)) if batch_response.region_error.is_some())
     );
     assert_eq!(replies[&105], None, "an unknown command should get an empty response");
-    let Some(Reply::Flush(rejected)) = &replies[&106] else { panic!("{:?}", replies[&106]) };
+    let Some(Reply::FlashbackToVersion(rejected)) = &replies[&106] else {
+        panic!("{:?}", replies[&106])
+    };
     assert!(
-        rejected.errors[0].abort.contains("[TK4109]"),
+        rejected.error.contains("[TK4109]"),
         "a known but unsupported command should be rejected in its own response type"
     );
     assert_eq!(client.raw_get(get(&context, "p")).await.unwrap().into_inner().value, "q");

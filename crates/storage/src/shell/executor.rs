@@ -14,12 +14,15 @@ use std::{
     future::Future,
     pin::Pin,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
 };
 
 use raftstore::traffic::Served;
 use txn::{
     Concurrency, KeyError, WaitFor,
     commands::{Outcome, PessimisticLock, PessimisticLockResponse},
+    pipelined::CommitBounds,
+    shared::is_shared_record,
 };
 use types::{
     Bytes, Cf, KeyMode, KeyRange, Modify, Region, RegionError, RegionId, RequestContext, TimeStamp,
@@ -62,6 +65,7 @@ pub(super) struct Executor {
     permits: LatchTable,
     waits: WaitTable,
     concurrency: Arc<Concurrency>,
+    pub(super) commit_bounds: CommitBounds,
     /// For each region, the leader term and the epoch version at which `max_ts` was last synced
     /// with the TSO. Syncing raises `max_ts` above all reads that earlier leaders served, including
     /// the leaders of a region that a merge has absorbed.
@@ -82,34 +86,40 @@ pub(super) struct CommandGuards {
     _permit: Option<Latched>,
 }
 
-/// The keys whose locks a command will release. Dropping this value wakes one waiter per key. It is
-/// dropped after the command's latches, so that the waiters can retry immediately.
+/// The keys whose locks a command will release or change. Dropping this value wakes their waiters.
+/// It is dropped after the command's latches, so that the waiters can retry immediately.
 #[derive(Debug)]
 struct Unlocks {
     waits: WaitTable,
-    keys: Vec<Bytes>,
+    /// The keys that will be unlocked. One waiter per key is woken.
+    released: Vec<Bytes>,
+    /// The keys whose shared lock will change. All their waiters are woken, because shared requests
+    /// may now join the lock, and the other requests now wait for different holders.
+    shared: Vec<Bytes>,
 }
 
 impl Unlocks {
-    /// Collects the keys whose locks are deleted by `changes`. Collects nothing if no request is
-    /// waiting for a lock.
+    /// Collects the keys from `changes`. Collects nothing if no request is waiting for a lock.
     fn of(changes: &[Modify], waits: &WaitTable) -> Unlocks {
-        let mut keys = Vec::new();
-        if !waits.is_empty() {
-            keys.extend(changes.iter().filter_map(|change| match change {
-                Modify::Delete { cf: Cf::Lock, key } => key::decode_exact(key),
-                _ => None,
-            }));
+        let (mut released, mut shared) = (Vec::new(), Vec::new());
+        for change in if waits.is_empty() { &[] } else { changes } {
+            let (keys, key) = match change {
+                Modify::Delete { cf: Cf::Lock, key } => (&mut released, key),
+                Modify::Put { cf: Cf::Lock, key, value } if is_shared_record(value) => {
+                    (&mut shared, key)
+                }
+                _ => continue,
+            };
+            keys.extend(key::decode_exact(key).map(Bytes::from));
         }
-        Unlocks { waits: waits.clone(), keys: keys.into_iter().map(Bytes::from).collect() }
+        Unlocks { waits: waits.clone(), released, shared }
     }
 }
 
 impl Drop for Unlocks {
     fn drop(&mut self) {
-        for key in &self.keys {
-            self.waits.wake_next(key);
-        }
+        self.released.iter().for_each(|key| self.waits.wake_next(key));
+        self.shared.iter().for_each(|key| self.waits.wake_all(key));
     }
 }
 
@@ -218,7 +228,7 @@ impl Storage {
     }
 
     /// Tries to acquire pessimistic locks. If another transaction holds one of them, joins that
-    /// key's wait queue instead.
+    /// key's wait queue instead. `tag` is the request's resource group tag.
     ///
     /// # Errors
     ///
@@ -227,13 +237,15 @@ impl Storage {
         &self,
         ctx: &RequestContext,
         command: &PessimisticLock,
+        tag: Bytes,
     ) -> Result<LockAttempt> {
         let waits = &self.inner().executor().waits;
-        let enqueue = |error| match error {
-            KeyError::Locked(locked) if waits.len() < limits::LOCK_WAITS_MAX => {
-                LockAttempt::Waits(waits.wait(locked, command.start_ts))
+        let enqueue = |error: KeyError| {
+            if error.blocking_locks().is_empty() || limits::LOCK_WAITS_MAX <= waits.len() {
+                return LockAttempt::Done(Err(error));
             }
-            error => LockAttempt::Done(Err(error)),
+            let now = self.inner().replicated().clock.monotonic();
+            LockAttempt::Waits(waits.wait(error, command.start_ts, tag, now))
         };
         match self.evaluate_and_write(ctx, command, enqueue).await? {
             Ok(response) => Ok(LockAttempt::Done(Ok(response))),
@@ -252,10 +264,22 @@ impl Storage {
         self.inner().executor().waits.len()
     }
 
-    /// Returns the waits of up to `limit` requests, longest wait first. Unlike the deadlock
-    /// detector, the list includes transactions that hold no lock yet.
+    /// Returns up to `limit` wait-for edges, longest wait first. A request that waits for a shared
+    /// lock has one edge per holder. Unlike the deadlock detector, the list includes transactions
+    /// that hold no lock yet.
     pub fn lock_wait_edges(&self, limit: usize) -> Vec<WaitFor> {
-        self.inner().executor().waits.edges(limit)
+        self.timed_lock_waits(|_| true, limit).into_iter().map(|(edge, _)| edge).collect()
+    }
+
+    /// Like [`lock_wait_edges`](Storage::lock_wait_edges), but lists only the user keys that match
+    /// `filter`, and also returns the duration of each wait.
+    pub fn timed_lock_waits(
+        &self,
+        filter: impl Fn(&[u8]) -> bool,
+        limit: usize,
+    ) -> Vec<(WaitFor, Duration)> {
+        let now = self.inner().replicated().clock.monotonic();
+        self.inner().executor().waits.edges(filter, limit, now)
     }
 
     /// Evaluates a command, proposes its changes and waits for them to be applied. Key errors are

@@ -1,14 +1,16 @@
 //! Wait queues for pessimistic lock requests that are blocked by another transaction. Releasing a
-//! lock wakes one waiter.
+//! lock wakes one waiter, and changing a shared lock wakes all waiters.
 
 use std::{
     collections::BTreeMap,
     fmt,
     future::poll_fn,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
+    task::Waker,
+    time::Duration,
 };
 
-use txn::{LockInfo, LockWaits, WaitFor};
+use txn::{KeyError, LockInfo, LockWaits, WaitFor};
 use types::{Bytes, TimeStamp};
 
 use super::wait_list::WaitList;
@@ -20,22 +22,55 @@ pub(super) struct WaitTable(Arc<Mutex<Table>>);
 #[derive(Debug, Default)]
 struct Table {
     waits: LockWaits,
-    /// The lock that blocked each request, until the request leaves or retries.
-    edges: BTreeMap<u64, WaitFor>,
+    /// The blocked requests, until they leave or retry.
+    waiters: BTreeMap<u64, Waiter>,
     last_id: u64,
     wait_list: WaitList,
+}
+
+/// A blocked request.
+#[derive(Debug)]
+struct Waiter {
+    start_ts: TimeStamp,
+    key: Bytes,
+    /// The start timestamps of the transactions that hold the lock.
+    holders: Vec<TimeStamp>,
+    tag: Bytes,
+    /// The monotonic time at which the request was queued.
+    since: Duration,
+}
+
+impl Waiter {
+    fn edges(&self) -> impl Iterator<Item = WaitFor> {
+        self.holders.iter().map(|&wait_for_ts| WaitFor {
+            start_ts: self.start_ts,
+            wait_for_ts,
+            key: self.key.clone(),
+            tag: self.tag.clone(),
+        })
+    }
 }
 
 /// A request's entry in the wait queue of a lock. Dropping the entry removes the request from the
 /// queue.
 pub(super) struct LockWait {
-    /// The lock that blocks the request.
-    pub(super) locked: Box<LockInfo>,
+    /// The error that lists the blocking locks.
+    pub(super) blocked: KeyError,
     id: u64,
     table: WaitTable,
 }
 
 impl LockWait {
+    /// Returns the blocking lock. For a shared lock, returns the lock of the oldest holder.
+    pub(super) fn first_lock(&self) -> &LockInfo {
+        &self.blocked.blocking_locks()[0]
+    }
+
+    /// Returns the request's edges in the wait-for graph, one per holder of the lock.
+    pub(super) fn edges(&self) -> Vec<WaitFor> {
+        self.table.table().waiters[&self.id].edges().collect()
+    }
+
     /// Waits until this request is woken, which means that the lock may have been released. The
     /// caller should then retry the request. If the retry does not take the lock, the caller must
     /// wake the next waiter with [`Storage::wake_next`](super::Storage::wake_next).
@@ -45,16 +80,37 @@ impl LockWait {
 }
 
 impl WaitTable {
-    /// Queues a request of transaction `start_ts`. The caller must still hold the request's
-    /// latches, so that the lock cannot be released before the request is queued.
-    pub(super) fn wait(&self, locked: Box<LockInfo>, start_ts: TimeStamp) -> LockWait {
+    /// Queues a request of transaction `start_ts` at time `now`. `blocked` must list at least one
+    /// blocking lock. The caller must still hold the request's latches, so that the lock cannot be
+    /// released before the request is queued.
+    pub(super) fn wait(
+        &self,
+        blocked: KeyError,
+        start_ts: TimeStamp,
+        tag: Bytes,
+        now: Duration,
+    ) -> LockWait {
+        let locks = blocked.blocking_locks();
+        let (key, holders) =
+            (locks[0].key.clone(), locks.iter().map(|lock| lock.start_ts).collect());
         let mut table = self.table();
         table.last_id += 1;
         let id = table.last_id;
-        table.waits.wait(id, locked.key.clone(), start_ts);
-        let (wait_for_ts, key) = (locked.start_ts, locked.key.clone());
-        table.edges.insert(id, WaitFor { start_ts, wait_for_ts, key, tag: Bytes::new() });
-        LockWait { locked, id, table: self.clone() }
+        table.waits.wait(id, key.clone(), start_ts);
+        table.waiters.insert(id, Waiter { start_ts, key, holders, tag, since: now });
+        LockWait { blocked, id, table: self.clone() }
+    }
+
+    /// Wakes all waiters for `key`, oldest transaction first.
+    pub(super) fn wake_all(&self, key: &Bytes) {
+        let mut wakers = Vec::new();
+        {
+            let mut table = self.table();
+            while let Some(id) = table.waits.next(key) {
+                wakers.extend(table.wait_list.notify(id));
+            }
+        }
+        wakers.into_iter().for_each(Waker::wake);
     }
 
     /// Wakes the next waiter for `key` after its lock was released.
@@ -78,9 +134,19 @@ impl WaitTable {
         self.table().waits.len()
     }
 
-    /// Returns the waits of up to `limit` requests, longest wait first.
-    pub(super) fn edges(&self, limit: usize) -> Vec<WaitFor> {
-        self.table().edges.values().take(limit).cloned().collect()
+    /// Returns up to `limit` edges whose keys match `filter`, longest wait first. Each edge comes
+    /// with the duration of its wait at time `now`.
+    pub(super) fn edges(
+        &self,
+        filter: impl Fn(&[u8]) -> bool,
+        limit: usize,
+        now: Duration,
+    ) -> Vec<(WaitFor, Duration)> {
+        let table = self.table();
+        let waiters = table.waiters.values().filter(|waiter| filter(&waiter.key));
+        let edges = waiters
+            .flat_map(|waiter| waiter.edges().map(|edge| (edge, now.saturating_sub(waiter.since))));
+        edges.take(limit).collect()
     }
 
     fn table(&self) -> MutexGuard<'_, Table> {
@@ -94,19 +160,19 @@ impl Drop for LockWait {
         let was_notified = {
             let mut table = self.table.table();
             table.waits.leave(self.id);
-            table.edges.remove(&self.id);
+            table.waiters.remove(&self.id);
             table.wait_list.remove(self.id)
         };
         // This waiter was woken but will not retry, so wake the next waiter instead.
         if was_notified {
-            self.table.wake_next(&self.locked.key);
+            self.table.wake_next(&self.first_lock().key);
         }
     }
 }
 
 impl fmt::Debug for LockWait {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("LockWait").field(&self.locked).finish()
+        f.debug_tuple("LockWait").field(&self.blocked).finish()
     }
 }
 
@@ -115,16 +181,17 @@ mod tests {
     use std::{
         future::Future,
         pin::pin,
-        task::{Context, Poll, Waker},
+        task::{Context, Poll},
     };
 
     use txn::LockKind;
 
     use super::*;
 
-    fn locked(key: &'static str) -> Box<LockInfo> {
+    fn wait(table: &WaitTable, key: &'static str, start_ts: u64) -> LockWait {
         let lock = txn::Lock::new(LockKind::Put, Bytes::from_static(b"p"), TimeStamp(1), 3000);
-        Box::new(lock.info(&txn::Key::new(Bytes::from_static(key.as_bytes()))))
+        let blocked = KeyError::Locked(Box::new(lock.into_info(key.into())));
+        table.wait(blocked, TimeStamp(start_ts), Bytes::new(), Duration::ZERO)
     }
 
     fn is_notified(wait: &mut LockWait) -> bool {
@@ -135,20 +202,21 @@ mod tests {
     #[test]
     fn wakes_oldest_waiter_and_passes_on_unused_wakeup() {
         let table = WaitTable::default();
-        let mut young = table.wait(locked("a"), TimeStamp(20));
-        let mut old = table.wait(locked("a"), TimeStamp(10));
-        let mut other = table.wait(locked("b"), TimeStamp(5));
+        let mut young = wait(&table, "a", 20);
+        let mut old = wait(&table, "a", 10);
+        let mut other = wait(&table, "b", 5);
         table.wake_next(&Bytes::from_static(b"a"));
         assert!(!is_notified(&mut young) && !is_notified(&mut other));
         // The oldest waiter is cancelled before it observes its wakeup.
         drop(old);
         assert!(is_notified(&mut young));
         assert!(!table.is_empty());
-        let edges = table.edges(9).into_iter().map(|edge| (edge.start_ts.0, edge.wait_for_ts.0));
-        assert_eq!(edges.collect::<Vec<_>>(), [(20, 1), (5, 1)]);
+        let edges = || table.edges(|_| true, 9, Duration::ZERO).into_iter();
+        let txns = edges().map(|(edge, _)| (edge.start_ts.0, edge.wait_for_ts.0));
+        assert_eq!(txns.collect::<Vec<_>>(), [(20, 1), (5, 1)]);
         drop((young, other));
-        assert!(table.is_empty() && table.edges(9).is_empty());
-        old = table.wait(locked("a"), TimeStamp(10));
+        assert!(table.is_empty() && edges().next().is_none());
+        old = wait(&table, "a", 10);
         table.wake_next(&Bytes::from_static(b"a"));
         assert!(is_notified(&mut old) && !is_notified(&mut old));
     }

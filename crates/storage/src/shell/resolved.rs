@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use raftstore::shell::Commits;
-use txn::{Concurrency, resolved};
+use txn::{Concurrency, pipelined::CommitBounds, resolved};
 use types::{ApiMode, KeyMode, KeyRange, TimeStamp};
 
 use super::Storage;
@@ -78,12 +78,20 @@ impl Storage {
         let region =
             |key: &[u8]| views.at(key).map(|view| (view.region.range.clone(), view.is_leader()));
         let mut locked = self
-            .with_txn_records(&*snapshot, |records| resolved::held_back(records, ts, region))
+            .with_txn_records(&*snapshot, |records| {
+                resolved::held_back(records, ts, self.commit_bounds(), region)
+            })
             .map_err(|error| self.txn_error(error))?;
         locked
             .extend(in_flight.iter().map(|(key, until)| (resolved::single_key_range(key), *until)));
         replicated.handle.locks_scanned(since, ts, locked);
         Ok(())
+    }
+
+    /// Returns the announced commit bounds of pipelined transactions. The resolved timestamp relies
+    /// on them, so only trusted clients may raise them.
+    pub fn commit_bounds(&self) -> &CommitBounds {
+        &self.inner().executor().commit_bounds
     }
 
     /// Returns the lowest resolved timestamp of the local regions that overlap the stored key range

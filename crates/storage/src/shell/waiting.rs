@@ -6,6 +6,10 @@
 //! delay. Waking all waiters at once would be wasteful, because most would find the key locked
 //! again.
 //!
+//! An exclusive request that waits for a shared lock first closes the lock to new holders. It has
+//! an edge to every holder in the wait-for graph. Every change to a shared lock wakes all its
+//! waiters, so that shared requests join together and the edges stay current.
+//!
 //! A wait also ends when the lock's TTL expires, because the store does not resolve expired locks
 //! itself. The waiting client must do that.
 
@@ -17,8 +21,8 @@ use std::{
 };
 
 use txn::{
-    KeyError, LockInfo,
-    commands::{PessimisticLock, PessimisticLockResponse, WaitTimeout},
+    KeyError, LockInfo, WaitFor,
+    commands::{CloseSharedLock, LockMode, PessimisticLock, PessimisticLockResponse, WaitTimeout},
 };
 use types::{Bytes, RequestContext, TimeStamp};
 
@@ -48,13 +52,14 @@ pub trait LockWaitEnv: Send + Sync {
     /// Runs `callback` after `delay`, even if the caller is cancelled in the meantime.
     fn run_after(&self, delay: Duration, callback: Box<dyn FnOnce() + Send>);
 
-    /// Completes with a deadlock error if transaction `start_ts` would form a wait-for cycle by
-    /// waiting for `locked`. Never completes otherwise.
-    fn deadlock<'a>(
-        &'a self,
-        start_ts: TimeStamp,
-        locked: &'a LockInfo,
-    ) -> WaitFuture<'a, KeyError>;
+    /// Returns the request's resource group tag, which identifies the request in wait-for edges.
+    fn tag(&self) -> Bytes {
+        Bytes::new()
+    }
+
+    /// Adds the `edges` of one waiting request to the wait-for graph until the future is dropped.
+    /// Completes with a deadlock error if one of them closes a cycle. Never completes otherwise.
+    fn deadlock(&self, edges: Vec<WaitFor>) -> WaitFuture<'_, KeyError>;
 
     /// Completes when the TTL of the transaction that holds `locked` expires. `now` is the current
     /// time. Only the primary lock has the up-to-date TTL. An implementation that cannot query the
@@ -94,7 +99,7 @@ impl Storage {
         // The key whose release last woke this request.
         let mut woken_key: Option<Bytes> = None;
         loop {
-            let mut wait = match self.try_lock(context, &command).await {
+            let mut wait = match self.try_lock(context, &command, env.tag()).await {
                 Ok(LockAttempt::Waits(wait)) => wait,
                 Ok(LockAttempt::Done(Ok(response))) => return Ok(Ok(response)),
                 Ok(LockAttempt::Done(Err(error))) => {
@@ -106,15 +111,25 @@ impl Storage {
                     return Err(error);
                 }
             };
-            let mut locked = wait.locked.clone();
+            let locked = wait.first_lock().clone();
+            if must_close(&command, &wait.blocked) {
+                // The write wakes this request too, which then waits for the closed lock.
+                let close = CloseSharedLock { key: locked.key.clone() };
+                if let Err(error) = self.txn_write(context, close).await? {
+                    return Ok(Err(error));
+                }
+            }
             let wait_start = self.inner().replicated().clock.monotonic();
             let outcome = {
-                let mut woken = pin!(wait.notified());
                 // A transaction that holds no other locks cannot be part of a deadlock.
-                let mut deadlock =
-                    (!command.is_first_lock).then(|| env.deadlock(command.start_ts, &locked));
+                let mut deadlock = (!command.is_first_lock).then(|| env.deadlock(wait.edges()));
+                let mut woken = pin!(wait.notified());
                 let mut expiry = env.expiry(&locked, self.client_time(command.for_update_ts));
                 poll_fn(|cx| {
+                    // Check the timeout first, because a busy shared lock wakes its waiters often.
+                    if timeout.as_mut().poll(cx).is_ready() {
+                        return Poll::Ready(WaitOutcome::TimedOut);
+                    }
                     if woken.as_mut().poll(cx).is_ready() {
                         return Poll::Ready(WaitOutcome::Woken);
                     }
@@ -123,10 +138,7 @@ impl Storage {
                     {
                         return Poll::Ready(WaitOutcome::Deadlock(error));
                     }
-                    if expiry.as_mut().poll(cx).is_ready() {
-                        return Poll::Ready(WaitOutcome::Expired);
-                    }
-                    timeout.as_mut().poll(cx).map(|()| WaitOutcome::TimedOut)
+                    expiry.as_mut().poll(cx).map(|()| WaitOutcome::Expired)
                 })
                 .await
             };
@@ -136,6 +148,7 @@ impl Storage {
                 WaitOutcome::Expired => {
                     // Leave the queue before pausing, so that this request does not consume the
                     // next waiter's wakeup.
+                    let blocked = wait.blocked.clone();
                     drop(wait);
                     let expiry_ms = locked.start_ts.physical_ms().saturating_add(locked.ttl);
                     if command.for_update_ts.physical_ms() <= expiry_ms {
@@ -143,15 +156,20 @@ impl Storage {
                     }
                     // Leave `unchanged_ms` at zero. client-go does not try to resolve a lock that
                     // is reported as recently changed.
-                    return Ok(Err(KeyError::Locked(locked)));
+                    return Ok(Err(blocked));
                 }
                 WaitOutcome::TimedOut => {
                     // Report the wait time, because clients check a transaction's status only after
                     // its lock has been unchanged for a while.
                     let waited =
                         self.inner().replicated().clock.monotonic().saturating_sub(wait_start);
-                    locked.unchanged_ms = (waited.as_millis() as u64).max(1);
-                    return Ok(Err(KeyError::Locked(locked)));
+                    let mut blocked = wait.blocked.clone();
+                    // Other holders can keep changing a shared lock after one holder has crashed,
+                    // so the client must always check the holders.
+                    if let KeyError::Locked(locked) = &mut blocked {
+                        locked.unchanged_ms = (waited.as_millis() as u64).max(1);
+                    }
+                    return Ok(Err(blocked));
                 }
             }
         }
@@ -164,4 +182,12 @@ impl Storage {
         let storage = self.clone();
         env.run_after(WAKE_NEXT_AFTER, Box::new(move || storage.wake_next(&key)));
     }
+}
+
+/// Returns true if `command` must close the shared lock that `blocked` it. A holder's own request
+/// does not close the lock, because it can never be granted.
+fn must_close(command: &PessimisticLock, blocked: &KeyError) -> bool {
+    let KeyError::SharedLocked { holders, is_closed: false, .. } = blocked else { return false };
+    command.mode == LockMode::Exclusive
+        && holders.iter().all(|holder| holder.start_ts != command.start_ts)
 }

@@ -471,7 +471,12 @@ fn almost_full_disk_allows_deletes_and_pending_transactions() {
     store.set_disk_space(DiskSpace::Low);
     assert_eq!((put(raw_ctx), put(allowed(raw_ctx)), delete()), (Err(true), Ok(()), Ok(())));
     let primary = key.clone();
-    let heartbeat = TxnHeartBeat { primary, start_ts: TimeStamp(10), advise_ttl: 2000 };
+    let heartbeat = TxnHeartBeat {
+        primary,
+        start_ts: TimeStamp(10),
+        advise_ttl: 2000,
+        ..TxnHeartBeat::default()
+    };
     write(&store, ctx, heartbeat).unwrap();
     write(&store, ctx, commit(10)).unwrap();
     assert!(is_full(write(&store, ctx, prewrite(MutationOp::Put, 20)).unwrap_err()));

@@ -172,6 +172,7 @@ responses_with_text!(
     kvrpcpb::RawCoprocessorResponse,
     kvrpcpb::UnsafeDestroyRangeResponse,
     kvrpcpb::DeleteRangeResponse,
+    kvrpcpb::GetLockWaitInfoResponse,
     kvrpcpb::MvccGetByKeyResponse,
     kvrpcpb::MvccGetByStartTsResponse,
     proto::tinykv::kvrpc::RawScanResponse,
@@ -197,6 +198,15 @@ impl ErrorResponse for kvrpcpb::PhysicalScanLockResponse {
     fn set_error(&mut self, error: &Error) {
         self.error = text(error);
     }
+
+    fn region_error(&self) -> Option<&errorpb::Error> {
+        None
+    }
+}
+
+/// BroadcastTxnStatus is only a hint, and its response has no error field.
+impl ErrorResponse for kvrpcpb::BroadcastTxnStatusResponse {
+    fn set_error(&mut self, _: &Error) {}
 
     fn region_error(&self) -> Option<&errorpb::Error> {
         None
@@ -301,6 +311,7 @@ responses_with_key_errors! {
         self.pairs = only_pair(&error);
         self.error = Some(Box::new(error));
     };
+    BufferBatchGetResponse(self, error) self.error = Some(Box::new(error));
     CommitResponse(self, error) self.error = Some(Box::new(error));
     BatchRollbackResponse(self, error) self.error = Some(Box::new(error));
     CleanupResponse(self, error) self.error = Some(Box::new(error));
@@ -310,6 +321,7 @@ responses_with_key_errors! {
     ResolveLockResponse(self, error) self.error = Some(Box::new(error));
     ScanLockResponse(self, error) self.error = Some(Box::new(error));
     PrewriteResponse(self, error) self.errors = vec![error];
+    FlushResponse(self, error) self.errors = vec![error];
     PessimisticLockResponse(self, error) self.errors = vec![error];
     PessimisticRollbackResponse(self, error) self.errors = vec![error];
     SplitRegionResponse(self, error) self.errors = vec![error];

@@ -100,9 +100,12 @@ impl RpcLatency {
         };
         for &method in KvMethod::ALL {
             let sums = match method {
-                KvGet | KvBatchGet | KvScan | RawGet | RawBatchGet | RawScan | RawBatchScan
-                | RawGetKeyTtl | RawChecksum | Coprocessor | RawCoprocessor => &mut totals.reads,
+                KvGet | KvBatchGet | KvBufferBatchGet | KvScan | RawGet | RawBatchGet | RawScan
+                | RawBatchScan | RawGetKeyTtl | RawChecksum | Coprocessor | RawCoprocessor => {
+                    &mut totals.reads
+                }
                 KvPrewrite
+                | KvFlush
                 | KvCommit
                 | KvBatchRollback
                 | KvPessimisticLock
@@ -120,7 +123,7 @@ impl RpcLatency {
                 | RawDeleteRange
                 | RawCompareAndSwap => &mut totals.writes,
                 KvScanLock | MvccGetByKey | MvccGetByStartTs | SplitRegion | UnsafeDestroyRange
-                | PhysicalScanLock => continue,
+                | PhysicalScanLock | BroadcastTxnStatus | GetLockWaitInfo => continue,
             };
             for (sum, count) in sums.iter_mut().zip(self.histogram(method).buckets) {
                 *sum += count;

@@ -37,7 +37,9 @@ use rpc::{
     convert::{context, key_range, pair_to_proto},
 };
 use storage::{Error, KvPair, RawBatchScan, RawScan, Storage, View};
-use types::{Bytes, Code, KeyRange, Region, RegionError, RequestContext};
+use types::{
+    Bytes, ClusterLevel, Code, FeatureLevel, KeyRange, Region, RegionError, RequestContext,
+};
 
 use crate::{
     kv::{
@@ -63,6 +65,7 @@ pub(crate) struct KvService {
     latency: RpcLatency,
     reads: Reads,
     feedback: Feedback,
+    level: ClusterLevel,
     detector: Option<DeadlockDetector>,
     channels: Arc<Channels>,
     guard: Arc<GuardState>,
@@ -94,6 +97,7 @@ impl KvService {
     /// - `latency` holds the request latency histograms. The service's callers record into them.
     /// - `reads` runs long reads in the read pool.
     /// - `feedback` tracks the store's health.
+    /// - `level` is the cluster's feature level, which limits the formats that requests may write.
     pub(crate) fn new(
         storage: Storage,
         scheduler: SchedulerClient,
@@ -101,6 +105,7 @@ impl KvService {
         latency: RpcLatency,
         reads: Reads,
         feedback: Feedback,
+        level: ClusterLevel,
     ) -> KvService {
         KvService {
             storage,
@@ -109,6 +114,7 @@ impl KvService {
             latency,
             reads,
             feedback,
+            level,
             detector: None,
             channels: Arc::default(),
             guard: Arc::default(),
@@ -158,6 +164,10 @@ impl KvService {
     /// request lists, so any other key needs this check.
     pub(crate) fn may_access(&self, key: &[u8]) -> bool {
         self.limits().and_then(Limits::scope).is_none_or(|scope| scope.contains(key))
+    }
+
+    pub(crate) fn level(&self) -> FeatureLevel {
+        self.level.get()
     }
 
     pub(crate) fn detector(&self) -> Option<&DeadlockDetector> {

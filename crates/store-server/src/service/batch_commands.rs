@@ -138,6 +138,7 @@ fn size(reply: &Reply) -> usize {
         Reply::RawScan(reply) => reply.encoded_len(),
         Reply::RawBatchScan(reply) => reply.encoded_len(),
         Reply::BatchGet(reply) => reply.encoded_len(),
+        Reply::BufferBatchGet(reply) => reply.encoded_len(),
         Reply::Scan(reply) => reply.encoded_len(),
         Reply::ScanLock(reply) => reply.encoded_len(),
         Reply::PessimisticLock(reply) => reply.encoded_len(),

@@ -6,8 +6,8 @@
 //! current wait times out and it retries. Lock wait timeouts resolve any deadlock that is missed in
 //! the meantime.
 //!
-//! Each waiter opens its own stream to the detector, on a shared connection. The waiter's edge is
-//! removed when the stream ends for any reason.
+//! Each waiter opens its own stream to the detector, on a shared connection. The waiter's edges
+//! are removed when the stream ends for any reason.
 
 use std::{
     fmt,
@@ -16,7 +16,7 @@ use std::{
     time::Duration,
 };
 
-use futures_util::StreamExt;
+use futures_util::{StreamExt, stream};
 use proto::deadlock::{DeadlockRequest, DeadlockRequestType, deadlock_client::DeadlockClient};
 use runtime::Clock;
 use storage::Storage;
@@ -62,19 +62,21 @@ impl DeadlockDetector {
         DeadlockDetector { inner: Arc::new(inner) }
     }
 
-    /// Adds `edge` to the wait-for graph. The future completes with a deadlock error if the edge
-    /// would create a cycle. If there is no cycle, the future never completes. Dropping the future
-    /// removes the edge.
-    pub(crate) async fn detect(&self, edge: WaitFor) -> KeyError {
+    /// Adds the `edges` of one waiter to the wait-for graph. The future completes with a deadlock
+    /// error if an edge would create a cycle. If there is no cycle, the future never completes.
+    /// Dropping the future removes the edges.
+    pub(crate) async fn detect(&self, edges: Vec<WaitFor>) -> KeyError {
         if self.is_leader() {
             let mut session = self.session();
-            return match session.add_edge(edge.clone()) {
-                Some(cycle) => cycle.into_error(&edge),
-                None => pending().await,
-            };
+            for edge in edges {
+                if let Some(cycle) = session.add_edge(edge.clone()) {
+                    return cycle.into_error(&edge);
+                }
+            }
+            return pending().await;
         }
-        match self.detect_remote(&edge).await {
-            Ok(cycle) => cycle.into_error(&edge),
+        match self.detect_remote(edges).await {
+            Ok(deadlock) => deadlock,
             Err(error) => {
                 tracing::debug!(error = %error, "deadlock detection request failed");
                 self.reset_channel();
@@ -113,22 +115,24 @@ impl DeadlockDetector {
         *self.channel() = None;
     }
 
-    /// Sends `edge` to the store that leads the first region, and waits until that store reports a
+    /// Sends `edges` to the store that leads the first region, and waits until that store reports a
     /// cycle.
-    async fn detect_remote(&self, edge: &WaitFor) -> Result<Cycle, SchedulerError> {
+    async fn detect_remote(&self, edges: Vec<WaitFor>) -> Result<KeyError, SchedulerError> {
         let channel = self.connect().await?;
-        let entry = convert_txn::wait_to_proto(edge);
-        let tp = DeadlockRequestType::Detect.into();
-        let request = DeadlockRequest { tp, entry: Some(entry), ..DeadlockRequest::default() };
-        // Send one request and then keep the stream open, because closing it removes the edge.
-        let requests =
-            futures_util::stream::once(async { request }).chain(futures_util::stream::pending());
+        let request = |edge: WaitFor| DeadlockRequest {
+            tp: DeadlockRequestType::Detect.into(),
+            entry: Some(convert_txn::wait_to_proto(&edge)),
+            ..DeadlockRequest::default()
+        };
+        // Keep the stream open after the last request, because closing it removes the edges.
+        let requests = stream::iter(edges).map(request).chain(stream::pending());
         let mut responses = DeadlockClient::new(channel).detect(requests).await?.into_inner();
         match responses.next().await {
             Some(Ok(found)) => {
                 let chain =
                     found.wait_chain.into_iter().map(convert_txn::wait_from_proto).collect();
-                Ok(Cycle { chain, key: found.deadlock_key })
+                let edge = convert_txn::wait_from_proto(found.entry.unwrap_or_default());
+                Ok(Cycle { chain, key: found.deadlock_key }.into_error(&edge))
             }
             Some(Err(status)) => Err(status.into()),
             None => Err(SchedulerError::new(
@@ -175,10 +179,14 @@ impl Session {
         cycle
     }
 
-    /// Removes an edge.
+    /// Removes an edge that this session added.
     pub(crate) fn remove_edge(&mut self, edge: &WaitFor) {
-        self.detector.graph().remove_edge(edge);
-        self.edges.retain(|other| other != edge);
+        let is_same = |other: &mut WaitFor| {
+            (other.start_ts, other.wait_for_ts, &other.key)
+                == (edge.start_ts, edge.wait_for_ts, &edge.key)
+        };
+        let mut graph = self.detector.graph();
+        self.edges.extract_if(.., is_same).for_each(|added| graph.remove_edge(&added));
     }
 
     /// Removes all outgoing edges of the transaction `start_ts`.

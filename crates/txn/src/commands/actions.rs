@@ -22,14 +22,26 @@ pub(super) fn check_commit_ts(start_ts: TimeStamp, commit_ts: TimeStamp) -> Resu
     )))
 }
 
-/// Commits `lock`, which the caller has loaded from `key`.
-///
-/// A leftover pessimistic lock means that the transaction never prewrote the key. Such a lock is
-/// removed without writing a record.
+/// Commits and releases `lock`, which the caller has loaded from `key`.
 pub(super) fn commit_lock(
     changes: &mut Changes,
     key: &Key,
-    lock: Lock,
+    lock: &Lock,
+    commit_ts: TimeStamp,
+) -> Result<()> {
+    record_commit(changes, key, lock, commit_ts)?;
+    changes.release_lock(key, lock);
+    Ok(())
+}
+
+/// Writes the commit record for `lock`. The caller must release the lock.
+///
+/// A leftover pessimistic lock means that the transaction never prewrote the key. Such a lock gets
+/// no record.
+pub(super) fn record_commit(
+    changes: &mut Changes,
+    key: &Key,
+    lock: &Lock,
     commit_ts: TimeStamp,
 ) -> Result<()> {
     if commit_ts < lock.min_commit_ts && !mutant!("txn_commits_before_its_minimum") {
@@ -44,7 +56,7 @@ pub(super) fn commit_lock(
     let skips_record = lock.kind == LockKind::Lock && mutant!("txn_lock_leaves_no_record");
     if let Some(kind) = lock.write_kind().filter(|_| !skips_record) {
         let write = Write {
-            short_value: lock.short_value,
+            short_value: lock.short_value.clone(),
             // This record overwrites the rollback record of any transaction that started at
             // `commit_ts`, so preserve that rollback as a flag.
             has_overlapped_rollback: lock.rollback_ts.contains(&commit_ts)
@@ -54,12 +66,24 @@ pub(super) fn commit_lock(
         };
         changes.put_write(key, commit_ts, &write);
     }
-    changes.delete_lock(key);
     Ok(())
 }
 
-/// Rolls back `lock`, which the caller has loaded from `key`.
+/// Rolls back and releases `lock`, which the caller has loaded from `key`.
 pub(super) fn rollback_lock(
+    changes: &mut Changes,
+    reader: &mut Reader<'_>,
+    key: &Key,
+    lock: &Lock,
+    is_protected: bool,
+) -> Result<()> {
+    record_rollback(changes, reader, key, lock, is_protected)?;
+    changes.release_lock(key, lock);
+    Ok(())
+}
+
+/// Writes the rollback record for `lock` and removes its value. The caller must release the lock.
+pub(super) fn record_rollback(
     changes: &mut Changes,
     reader: &mut Reader<'_>,
     key: &Key,
@@ -77,7 +101,6 @@ pub(super) fn rollback_lock(
         // existing write record.
         TxnRecord::Own { .. } | TxnRecord::OverlappedRollback => {}
     }
-    changes.delete_lock(key);
     Ok(())
 }
 

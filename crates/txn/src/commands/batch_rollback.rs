@@ -56,7 +56,7 @@ pub(super) fn rollback(
     key: &Key,
     start_ts: TimeStamp,
 ) -> Result<()> {
-    let other_lock = match reader.load_lock(key)? {
+    let other_lock = match reader.load_lock_for(key, start_ts)? {
         Some(lock) if lock.start_ts == start_ts => {
             let is_protected = actions::is_primary(key, &lock);
             return actions::rollback_lock(changes, reader, key, &lock, is_protected);

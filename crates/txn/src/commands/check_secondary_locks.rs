@@ -52,7 +52,7 @@ impl Command for CheckSecondaryLocks {
         let mut locks: Vec<LockInfo> = Vec::new();
         let mut bytes = 0;
         for key in distinct(&self.keys) {
-            let other_lock = match reader.load_lock(&key)? {
+            let other_lock = match reader.load_lock_for(&key, self.start_ts)? {
                 Some(lock) if lock.start_ts == self.start_ts => {
                     if !lock.is_pessimistic() {
                         let mut info = lock.info(&key);

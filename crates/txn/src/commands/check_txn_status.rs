@@ -125,7 +125,7 @@ impl Command for CheckTxnStatus {
         let mut reader = Reader::new(snapshot);
         let mut changes = Changes::new();
         let key = Key::new(self.primary.clone());
-        let status = match reader.load_lock(&key)? {
+        let status = match reader.load_lock_for(&key, self.lock_ts)? {
             Some(lock) if lock.start_ts == self.lock_ts => {
                 self.check_locked(&mut changes, &mut reader, &key, lock)?
             }
@@ -149,7 +149,7 @@ impl CheckTxnStatus {
                 // The client found a prewritten lock that names this key as the primary, but the
                 // pessimistic lock here names a different primary. The pessimistic lock must
                 // therefore be stale, left over from a failed locking attempt.
-                changes.delete_lock(key);
+                changes.release_lock(key, &lock);
                 return self.check_missing_lock(changes, reader, key, None);
             }
             return Err(KeyError::PrimaryMismatch(Box::new(lock.info(key))).into());
@@ -164,14 +164,14 @@ impl CheckTxnStatus {
             // transaction had ended. If so, remove the stale lock.
             let record = reader.txn_record(key, lock.start_ts)?;
             if record.commit_ts().is_some() || record.is_rollback() {
-                changes.delete_lock(key);
+                changes.release_lock(key, &lock);
                 let commit_ts = record.commit_ts().unwrap_or_default();
                 return Ok(TxnStatus { commit_ts, ..TxnStatus::default() });
             }
         }
         if self.ttl_rule.is_expired(&lock, self.current_ts) {
             if lock.is_pessimistic() && self.resolving_pessimistic_lock {
-                changes.delete_lock(key);
+                changes.release_lock(key, &lock);
                 return Ok(TxnStatus::without_lock(TxnAction::TtlExpirePessimisticRollback));
             }
             let is_protected = lock.is_pessimistic() || actions::is_primary(key, &lock);

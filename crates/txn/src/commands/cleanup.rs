@@ -46,7 +46,7 @@ impl Command for Cleanup {
         let mut reader = Reader::new(snapshot);
         let mut changes = Changes::new();
         let key = Key::new(self.key.clone());
-        let other_lock = match reader.load_lock(&key)? {
+        let other_lock = match reader.load_lock_for(&key, self.start_ts)? {
             Some(lock) if lock.start_ts == self.start_ts => {
                 let is_expired = self.current_ts == TimeStamp::ZERO
                     || TtlRule::Tikv.is_expired(&lock, self.current_ts);
@@ -61,7 +61,7 @@ impl Command for Cleanup {
                     // transaction is therefore committed, and its client may already have reported
                     // success.
                     let commit_ts = lock.min_commit_ts;
-                    actions::commit_lock(&mut changes, &key, lock, commit_ts)?;
+                    actions::commit_lock(&mut changes, &key, &lock, commit_ts)?;
                     return Ok(Outcome::new(changes, Some(commit_ts)));
                 }
                 actions::rollback_lock(&mut changes, &mut reader, &key, &lock, true)?;

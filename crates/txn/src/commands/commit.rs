@@ -53,9 +53,9 @@ impl Command for Commit {
         let mut changes = Changes::new();
         let mut committed_at = commit_ts;
         for key in distinct(&self.keys) {
-            let other_lock = match reader.load_lock(&key)? {
+            let other_lock = match reader.load_lock_for(&key, start_ts)? {
                 Some(lock) if lock.start_ts == start_ts => {
-                    actions::commit_lock(&mut changes, &key, lock, commit_ts)?;
+                    actions::commit_lock(&mut changes, &key, &lock, commit_ts)?;
                     continue;
                 }
                 other_lock => other_lock,

@@ -21,6 +21,9 @@ pub struct TxnHeartBeat {
     pub start_ts: TimeStamp,
     /// The requested TTL, in milliseconds after `start_ts`. The TTL is never shortened.
     pub advise_ttl: u64,
+    /// The lowest timestamp at which the transaction may commit from now on. It applies only to a
+    /// pipelined transaction, and never lowers the lock's bound.
+    pub min_commit_ts: TimeStamp,
 }
 
 impl Command for TxnHeartBeat {
@@ -31,13 +34,21 @@ impl Command for TxnHeartBeat {
         vec![self.primary.clone()]
     }
 
+    fn latest_ts(&self) -> Option<TimeStamp> {
+        super::highest_persisted_ts([self.min_commit_ts]).filter(|ts| *ts != TimeStamp::ZERO)
+    }
+
     fn run(&self, snapshot: &dyn Snapshot, _: &Concurrency) -> Result<Outcome<u64>> {
         let key = Key::new(self.primary.clone());
         let mut changes = Changes::new();
-        match Reader::new(snapshot).load_lock(&key)? {
+        match Reader::new(snapshot).load_lock_for(&key, self.start_ts)? {
             Some(mut lock) if lock.start_ts == self.start_ts => {
-                if lock.ttl < self.advise_ttl {
-                    lock.ttl = self.advise_ttl;
+                let before = (lock.ttl, lock.min_commit_ts);
+                lock.ttl = lock.ttl.max(self.advise_ttl);
+                if lock.is_pipelined() {
+                    lock.min_commit_ts = lock.min_commit_ts.max(self.min_commit_ts);
+                }
+                if before != (lock.ttl, lock.min_commit_ts) {
                     changes.put_lock(&key, &lock);
                 }
                 Ok(Outcome::new(changes, lock.ttl))

@@ -13,6 +13,7 @@ mod batch_rollback;
 mod check_secondary_locks;
 mod check_txn_status;
 mod cleanup;
+mod close_shared_lock;
 mod commit;
 mod delete_keys;
 mod gc;
@@ -33,13 +34,14 @@ pub use self::{
     check_secondary_locks::{CheckSecondaryLocks, SecondaryLocks},
     check_txn_status::{CheckTxnStatus, TtlRule, TxnAction, TxnStatus},
     cleanup::Cleanup,
+    close_shared_lock::CloseSharedLock,
     commit::Commit,
     delete_keys::DeleteKeys,
     gc::Gc,
     heart_beat::TxnHeartBeat,
     ingest::Ingest,
     pessimistic_lock::{
-        LockedKey, PessimisticKey, PessimisticLock, PessimisticLockResponse, WaitTimeout,
+        LockMode, LockedKey, PessimisticKey, PessimisticLock, PessimisticLockResponse, WaitTimeout,
         WakeUpMode,
     },
     pessimistic_rollback::PessimisticRollback,

@@ -1,8 +1,9 @@
 //! The PessimisticLock command. A transaction uses it to lock keys before it knows which values it
 //! will write.
 //!
-//! The command never waits. It returns [`KeyError::Locked`] if another transaction has locked a
-//! key. The executor then uses [`WaitTimeout`] to decide whether to wait and run the command again.
+//! The command never waits. It returns [`KeyError::Locked`] or [`KeyError::SharedLocked`] if a
+//! lock blocks it. The executor then uses [`WaitTimeout`] to decide whether to wait and run the
+//! command again.
 
 use engine::Snapshot;
 use types::{Bytes, TimeStamp, key, limits, marks::mutant};
@@ -15,6 +16,7 @@ use crate::{
     layout::Key,
     lock::{Lock, LockKind},
     reader::Reader,
+    shared::Sharing,
 };
 
 /// A key to lock.
@@ -24,6 +26,18 @@ pub struct PessimisticKey {
     pub key: Bytes,
     /// Fails the request if the key exists.
     pub should_not_exist: bool,
+}
+
+/// Whether other transactions can lock a key at the same time.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum LockMode {
+    /// The transaction is the only holder, and may write the key.
+    #[default]
+    Exclusive,
+    /// The lock is [`shared`](crate::shared). As in TiKV, a holder cannot upgrade it: the holder's
+    /// own exclusive request is blocked like any other. This mode requires
+    /// [`FeatureLevel::EXTENDED_LOCKS`](types::FeatureLevel::EXTENDED_LOCKS).
+    Shared,
 }
 
 /// How long to wait for a key that another transaction has locked.
@@ -54,6 +68,8 @@ pub enum WakeUpMode {
 pub struct PessimisticLock {
     /// The keys to lock.
     pub keys: Vec<PessimisticKey>,
+    /// The mode in which to lock the keys.
+    pub mode: LockMode,
     /// The transaction's primary key.
     pub primary: Bytes,
     /// The transaction's start timestamp.
@@ -184,9 +200,16 @@ impl PessimisticLock {
         requested: &PessimisticKey,
     ) -> Result<LockedKey> {
         let key = Key::new(requested.key.clone());
-        match reader.load_lock(&key)? {
+        let is_shared = self.mode == LockMode::Shared;
+        match reader.load_lock_for(&key, self.start_ts)? {
             Some(lock) if lock.start_ts != self.start_ts => {
-                Err(KeyError::locked(lock.info(&key)).into())
+                if is_shared && lock.admits_holder() {
+                    return self.acquire(changes, reader, requested, &key, Some(lock));
+                }
+                Err(KeyError::blocked_by(&key, lock).into())
+            }
+            Some(lock) if lock.is_shared() && !is_shared => {
+                Err(KeyError::blocked_by(&key, lock).into())
             }
             Some(lock) if !lock.is_pessimistic() => Err(KeyError::InvalidRequest(format!(
                 "cannot acquire pessimistic lock: transaction {} has already prewritten the key",
@@ -194,12 +217,13 @@ impl PessimisticLock {
             ))
             .into()),
             Some(lock) => self.lock_again(changes, reader, requested, &key, lock),
-            None => self.lock_unlocked_key(changes, reader, requested, &key),
+            None => self.acquire(changes, reader, requested, &key, None),
         }
     }
 
     /// Handles a key that the transaction has already locked. The request is either a retry, or a
-    /// new request with a different `for_update_ts`.
+    /// new request with a different `for_update_ts`. An exclusive lock also satisfies a shared
+    /// request, and stays exclusive.
     fn lock_again(
         &self,
         changes: &mut Changes,
@@ -232,13 +256,14 @@ impl PessimisticLock {
         self.build_result(reader, requested, key, newer)
     }
 
-    /// Handles a key that is not locked.
-    fn lock_unlocked_key(
+    /// Handles a key that is not locked, or that has the shared lock `joined`.
+    fn acquire(
         &self,
         changes: &mut Changes,
         reader: &mut Reader<'_>,
         requested: &PessimisticKey,
         key: &Key,
+        joined: Option<Lock>,
     ) -> Result<LockedKey> {
         let start_ts = self.start_ts;
         let mut newer = None;
@@ -277,6 +302,7 @@ impl PessimisticLock {
             min_commit_ts: self.min_commit_ts,
             last_change: self.last_change(reader, key, as_of)?,
             is_locked_with_conflict: newer.is_some(),
+            sharing: (self.mode == LockMode::Shared).then(|| Sharing::joining(joined)),
             ..Lock::new(LockKind::Pessimistic, self.primary.clone(), start_ts, self.ttl)
         };
         changes.put_lock(key, &lock);

@@ -44,8 +44,10 @@ impl Command for PessimisticRollback {
         let reader = Reader::new(snapshot);
         let mut changes = Changes::new();
         for key in distinct(&self.keys) {
-            if reader.load_lock(&key)?.is_some_and(|lock| self.matches(&lock)) {
-                changes.delete_lock(&key);
+            if let Some(lock) = reader.load_lock_for(&key, self.start_ts)?
+                && self.matches(&lock)
+            {
+                changes.release_lock(&key, &lock);
             }
         }
         Ok(Outcome::new(changes, ()))

@@ -7,9 +7,12 @@
 //! If the computed timestamp exceeds `max_commit_ts`, the *whole request* falls back to ordinary
 //! 2PC locks and returns a zero timestamp. The fallback reruns the request from the start, so one
 //! request never mixes async-commit and 2PC locks. However, different requests of the same
-//! transaction may write different lock types.
+//! transaction may write different lock types. A request that prewrites a shared lock also falls
+//! back.
+//!
+//! A prewrite with a generation is a flush of a [`pipelined`](crate::pipelined) transaction.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, num::NonZeroU64};
 
 use engine::Snapshot;
 use types::{Bytes, TimeStamp, key, marks::mutant};
@@ -43,6 +46,18 @@ pub enum MutationOp {
     Insert,
     /// Writes nothing, but fails if the key exists.
     CheckNotExists,
+}
+
+impl MutationOp {
+    /// Returns the kind of lock that the operation writes, if any.
+    fn lock_kind(self) -> Option<LockKind> {
+        match self {
+            MutationOp::Put | MutationOp::Insert => Some(LockKind::Put),
+            MutationOp::Del => Some(LockKind::Delete),
+            MutationOp::Lock => Some(LockKind::Lock),
+            MutationOp::CheckNotExists => None,
+        }
+    }
 }
 
 /// How the prewrite of a pessimistic transaction checks a key.
@@ -124,6 +139,31 @@ pub struct Prewrite {
     /// Skips the write conflict check of an optimistic transaction. The client guarantees that
     /// there are no newer versions.
     pub skip_constraint_check: bool,
+    /// The generation of a flush, or zero for an ordinary prewrite. Set it with
+    /// [`into_flush`](Prewrite::into_flush).
+    pub generation: u64,
+}
+
+impl Prewrite {
+    /// Converts the request to a flush of a pipelined transaction, which is optimistic and uses
+    /// 2PC. Flushes require [`FeatureLevel::EXTENDED_LOCKS`](types::FeatureLevel::EXTENDED_LOCKS).
+    #[must_use]
+    pub fn into_flush(self, generation: NonZeroU64) -> Prewrite {
+        let Prewrite { mutations, primary, start_ts, lock_ttl, assertion_level, .. } = self;
+        Prewrite {
+            generation: generation.get(),
+            // Readers can push only a lock that has a `min_commit_ts`.
+            min_commit_ts: self.min_commit_ts.max(TimeStamp(start_ts.0.saturating_add(1))),
+            // The size is unknown. A large size makes clients resolve whole regions.
+            txn_size: u64::MAX,
+            mutations,
+            primary,
+            start_ts,
+            lock_ttl,
+            assertion_level,
+            ..Prewrite::default()
+        }
+    }
 }
 
 /// The response to [`Prewrite`].
@@ -154,7 +194,7 @@ impl Command for Prewrite {
     /// long.
     fn bytes(&self) -> usize {
         let lock = Lock::new(LockKind::Put, self.primary.clone(), self.start_ts, self.lock_ttl);
-        let lock = lock.encode().len();
+        let lock = Lock { generation: self.generation, ..lock }.encode().len();
         let locks =
             self.mutations.iter().filter(|mutation| mutation.op != MutationOp::CheckNotExists);
         locks
@@ -328,8 +368,8 @@ impl<'a> Attempt<'a> {
             }
             match error {
                 KeyError::CommitTsTooLarge { .. } => return Ok(AttemptOutcome::FallBack),
-                KeyError::Locked(ref lock) => {
-                    self.locked_bytes += lock.size();
+                KeyError::Locked(_) | KeyError::SharedLocked { .. } => {
+                    self.locked_bytes += error.size();
                     self.locked.push(error);
                     if LOCKED_BYTES_MAX < self.locked_bytes {
                         break;
@@ -370,6 +410,7 @@ impl<'a> Attempt<'a> {
                 self.request.start_ts < *conflict_commit_ts
             }
             KeyError::Locked(_)
+            | KeyError::SharedLocked { .. }
             | KeyError::PessimisticLockNotFound { .. }
             | KeyError::CommitTsTooLarge { .. } => true,
             _ => false,
@@ -383,10 +424,13 @@ impl<'a> Attempt<'a> {
             )
             .into());
         }
-        let lock_state = self.check_lock(index, mutation, key)?;
-        if let LockState::Prewritten(lock) = &lock_state {
-            return self.handle_duplicate(lock);
-        }
+        let lock_state = match self.check_lock(index, mutation, key)? {
+            LockState::Prewritten(lock) if self.request.generation != 0 => {
+                return self.flush_again(mutation, key, lock);
+            }
+            LockState::Prewritten(lock) => return self.handle_duplicate(&lock),
+            lock_state => lock_state,
+        };
         let skips_check = self.request.skips_check(mutation);
         let newest = match (skips_check, &lock_state) {
             (false, _) => self.check_newer(mutation, key)?,
@@ -397,17 +441,13 @@ impl<'a> Attempt<'a> {
             (true, _) => None,
         };
         self.check_assertion(mutation, key, skips_check)?;
-        let kind = match mutation.op {
-            MutationOp::Put | MutationOp::Insert => LockKind::Put,
-            MutationOp::Del => LockKind::Delete,
-            MutationOp::Lock => LockKind::Lock,
-            MutationOp::CheckNotExists => return Ok(()),
-        };
+        let Some(kind) = mutation.op.lock_kind() else { return Ok(()) };
         let request = self.request;
         let mut lock = Lock {
             for_update_ts: request.for_update_ts,
             txn_size: request.txn_size,
             min_commit_ts: request.min_commit_ts,
+            generation: request.generation,
             ..Lock::new(kind, request.primary.clone(), request.start_ts, request.lock_ttl)
         };
         let mut was_locked = false;
@@ -418,6 +458,7 @@ impl<'a> Attempt<'a> {
             lock.ttl = lock.ttl.max(old.ttl);
             lock.min_commit_ts = lock.min_commit_ts.max(old.min_commit_ts);
             lock.for_update_ts = lock.for_update_ts.max(old.for_update_ts);
+            lock.sharing = old.sharing;
             last_change = old.last_change;
             was_locked = true;
         }
@@ -429,6 +470,56 @@ impl<'a> Attempt<'a> {
             };
         }
         self.write(key, mutation, lock, was_locked)
+    }
+
+    /// Handles a flush of a key on which the transaction already holds the lock `old`.
+    ///
+    /// The first flush checked for conflicts, and the lock has excluded other writers since. Only
+    /// the first flush's assertion is checked, because later assertions describe the transaction's
+    /// own writes.
+    fn flush_again(&mut self, mutation: &Mutation, key: &Key, old: Lock) -> Result<()> {
+        let request = self.request;
+        if !old.is_pipelined() {
+            return Err(KeyError::InvalidRequest(format!(
+                "cannot flush key {}: transaction {} has already prewritten the key",
+                key::display(key.user()),
+                request.start_ts
+            ))
+            .into());
+        }
+        if request.generation <= old.generation && !mutant!("txn_flush_ignores_generations") {
+            return Ok(());
+        }
+        if matches!(mutation.op, MutationOp::Insert | MutationOp::CheckNotExists) {
+            let exists = match old.kind {
+                LockKind::Put => true,
+                LockKind::Delete => false,
+                LockKind::Lock | LockKind::Pessimistic => {
+                    self.reader.exists(key, TimeStamp::MAX)?
+                }
+            };
+            if exists {
+                return Err(KeyError::AlreadyExist { key: key.user().clone() }.into());
+            }
+        }
+        let had_long_value = old.kind == LockKind::Put && old.short_value.is_none();
+        // Heartbeats and readers may have raised the TTL and `min_commit_ts`.
+        let lock = Lock {
+            generation: request.generation,
+            ttl: old.ttl.max(request.lock_ttl),
+            min_commit_ts: old.min_commit_ts.max(request.min_commit_ts),
+            ..old
+        };
+        let Some(kind @ (LockKind::Put | LockKind::Delete)) = mutation.op.lock_kind() else {
+            // The mutation writes no value, so the earlier write stays in effect.
+            self.changes.put_lock(key, &lock);
+            return Ok(());
+        };
+        if had_long_value && (kind == LockKind::Delete || mutation.value.len() <= SHORT_VALUE_MAX) {
+            self.changes.delete_value(key, request.start_ts);
+        }
+        let lock = Lock { kind, short_value: None, last_change: LastChange::Unknown, ..lock };
+        self.write(key, mutation, lock, false)
     }
 
     /// Handles a key that this transaction has already prewritten.
@@ -453,7 +544,7 @@ impl<'a> Attempt<'a> {
             start_ts: request.start_ts,
             key: key.user().clone(),
         };
-        let Some(lock) = self.reader.load_lock(key)? else {
+        let Some(lock) = self.reader.load_lock_for(key, request.start_ts)? else {
             if must_be_locked && request.is_pessimistic() {
                 // The pessimistic lock was lost. The prewrite can still proceed (TiKV calls this
                 // amending the lock) if the key has had no writes since the transaction started.
@@ -469,6 +560,9 @@ impl<'a> Attempt<'a> {
             if must_be_locked && request.is_pessimistic() {
                 return Err(lock_not_found().into());
             }
+            if lock.is_shared() {
+                return Err(KeyError::blocked_by(key, lock).into());
+            }
             let mut info = lock.info(key);
             if request.is_pessimistic() {
                 // A pessimistic transaction should not wait again during its prewrite. Report a
@@ -476,6 +570,18 @@ impl<'a> Attempt<'a> {
                 info.ttl = 0;
             }
             return Err(KeyError::locked(info).into());
+        }
+        if lock.is_shared() && mutation.op != MutationOp::Lock {
+            return Err(KeyError::InvalidRequest(format!(
+                "cannot write key {}: transaction {} holds only a shared lock on the key",
+                key::display(key.user()),
+                request.start_ts
+            ))
+            .into());
+        }
+        if lock.is_shared() && self.mode != Mode::TwoPhase {
+            // Only the TSO can give the holders distinct timestamps for their commit records.
+            return Err(self.commit_ts_too_large(lock.min_commit_ts));
         }
         if !lock.is_pessimistic() {
             return Ok(LockState::Prewritten(lock));

@@ -7,7 +7,7 @@ use engine::Snapshot;
 use types::{Bytes, TimeStamp};
 
 use super::{Command, Outcome, actions, distinct};
-use crate::{Concurrency, changes::Changes, error::Result, reader::Reader};
+use crate::{Concurrency, Lock, changes::Changes, error::Result, reader::Reader};
 
 /// Commits or rolls back locks, given the outcomes of their transactions.
 ///
@@ -46,19 +46,34 @@ impl Command for ResolveLocks {
         let mut changes = Changes::new();
         let mut resolved = 0;
         for key in distinct(&self.keys) {
-            let Some(lock) = reader.load_lock(&key)? else { continue };
-            match self.txns.get(&lock.start_ts) {
-                None => continue,
-                Some(&TimeStamp::ZERO) => {
-                    let is_protected = actions::is_primary(&key, &lock);
-                    actions::rollback_lock(&mut changes, &mut reader, &key, &lock, is_protected)?;
+            let Some(record) = reader.load_lock(&key)? else { continue };
+            let (resolved_before, mut remaining) = (resolved, Vec::new());
+            for lock in record.into_holders() {
+                match self.txns.get(&lock.start_ts) {
+                    None => {
+                        remaining.push(lock);
+                        continue;
+                    }
+                    Some(&TimeStamp::ZERO) => {
+                        let is_protected = actions::is_primary(&key, &lock);
+                        actions::record_rollback(
+                            &mut changes,
+                            &mut reader,
+                            &key,
+                            &lock,
+                            is_protected,
+                        )?;
+                    }
+                    Some(&commit_ts) => {
+                        actions::check_commit_ts(lock.start_ts, commit_ts)?;
+                        actions::record_commit(&mut changes, &key, &lock, commit_ts)?;
+                    }
                 }
-                Some(&commit_ts) => {
-                    actions::check_commit_ts(lock.start_ts, commit_ts)?;
-                    actions::commit_lock(&mut changes, &key, lock, commit_ts)?;
-                }
+                resolved += 1;
             }
-            resolved += 1;
+            if resolved_before < resolved {
+                changes.replace_lock(&key, Lock::from_holders(remaining));
+            }
         }
         Ok(Outcome::new(changes, resolved))
     }

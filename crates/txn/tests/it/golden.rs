@@ -15,13 +15,16 @@
 //! | `scan VERSION from=a to=b limit=9 reverse keys sample=2` | range read, with the same options |
 //! | `prewrite START a=1 insert/b=2 delete/c lock/d check-not-exists/e` | Prewrite, with options `primary=` (default: the first key), `ttl=`, `min-commit=`, `async`, `one-phase`, `max-commit=`, `retry`, `skip-check`, `exists=KEY`, `absent=KEY`, `assertions=fast` |
 //! | `prewrite … for-update=TS` | pessimistic Prewrite, which expects locks on all keys except `unlocked=KEY` and `unique=KEY`; `expect=KEY@TS` requires a specific `for_update_ts` |
+//! | `prewrite … generation=N` | Flush of a pipelined transaction |
+//! | `read-flushed START KEY…` | BufferBatchGet |
 //! | `commit START COMMIT KEY…` | Commit; `missing-is-success` selects the TinyKV course behaviour |
 //! | `rollback START KEY…`, `cleanup START KEY now=TS` | BatchRollback and Cleanup |
 //! | `check-txn-status START PRIMARY now=TS caller=TS` | CheckTxnStatus, with options `rollback-if-not-exist`, `force-sync-commit`, `resolving-pessimistic-lock`, `verify-is-primary` |
 //! | `check-secondary-locks START KEY…` | CheckSecondaryLocks |
 //! | `resolve START COMMIT KEY…`, `resolve-all START@COMMIT…` | ResolveLock for given keys or for the whole region; COMMIT 0 rolls back |
-//! | `heart-beat START PRIMARY ttl=MS` | TxnHeartBeat |
-//! | `pessimistic-lock START FOR_UPDATE KEY…` | PessimisticLock, with options `primary=`, `ttl=`, `min-commit=`, `values`, `existence`, `only-if-exists`, `force`, `absent=KEY` |
+//! | `heart-beat START PRIMARY ttl=MS min-commit=TS` | TxnHeartBeat |
+//! | `pessimistic-lock START FOR_UPDATE KEY…` | PessimisticLock, with options `primary=`, `ttl=`, `min-commit=`, `values`, `existence`, `only-if-exists`, `force`, `absent=KEY`, `shared` |
+//! | `close-shared-lock KEY` | CloseSharedLock |
 //! | `pessimistic-rollback START FOR_UPDATE KEY…` | PessimisticRollback, for the whole region if no keys are given |
 //! | `scan-lock MAX_VERSION`, `gc SAFE_POINT limit=9`, `delete-keys` | ScanLock, GC and DeleteKeys over the range given by `from=` and `to=` |
 //! | `records KEY`, `find-txn START` | MvccGetByKey and MvccGetByStartTs |
@@ -31,19 +34,21 @@
 mod arguments;
 mod format;
 
-use std::path::Path;
+use std::{num::NonZeroU64, path::Path};
 
 use goldenscript::Runner;
 use txn::{
     Assertion, Error, Isolation, Key, Read, ScanOptions,
     commands::{
-        AssertionLevel, BatchRollback, CheckSecondaryLocks, CheckTxnStatus, Cleanup, Command,
-        Commit, DeleteKeys, Gc, PessimisticAction, PessimisticKey, PessimisticLock,
-        PessimisticRollback, Prewrite, ResolveLocks, TxnHeartBeat, WakeUpMode,
+        AssertionLevel, BatchRollback, CheckSecondaryLocks, CheckTxnStatus, Cleanup,
+        CloseSharedLock, Command, Commit, DeleteKeys, Gc, LockMode, PessimisticAction,
+        PessimisticKey, PessimisticLock, PessimisticRollback, Prewrite, ResolveLocks, TxnHeartBeat,
+        WakeUpMode,
     },
     find_locks,
     gc::find_garbage,
     mvcc::{find_keys, find_txn, records_of},
+    pipelined::read_flushed,
 };
 use types::{Bytes, KeyRange, Modify, TimeStamp};
 
@@ -109,8 +114,18 @@ impl Script {
             "given" => self.given(args),
             "get" | "batch-get" | "scan" => self.read(name, args),
             "prewrite" => {
-                let command = prewrite(args)?;
+                let command = match NonZeroU64::new(args.number("generation", 0)?) {
+                    Some(generation) => prewrite(args)?.into_flush(generation),
+                    None => prewrite(args)?,
+                };
                 self.run_command(&command, |response| format::prewritten(&response))
+            }
+            "read-flushed" => {
+                let pairs = read_flushed(&*self.store.snapshot(), args.ts()?, &args.keys())?;
+                Ok(format::pairs(&pairs.into_iter().map(Ok).collect::<Vec<_>>(), false))
+            }
+            "close-shared-lock" => {
+                self.run_command(&CloseSharedLock { key: args.key()? }, |()| "ok".into())
             }
             "commit" => {
                 let missing_is_success = args.flag("missing-is-success");
@@ -154,8 +169,13 @@ impl Script {
             "resolve-all" => self.resolve_all(args),
             "heart-beat" => {
                 let advise_ttl = args.number("ttl", 0)?;
-                let command =
-                    TxnHeartBeat { start_ts: args.ts()?, primary: args.key()?, advise_ttl };
+                let min_commit_ts = args.ts_option("min-commit")?;
+                let command = TxnHeartBeat {
+                    start_ts: args.ts()?,
+                    primary: args.key()?,
+                    advise_ttl,
+                    min_commit_ts,
+                };
                 self.run_command(&command, |ttl| format!("ttl {ttl}"))
             }
             "pessimistic-lock" => {
@@ -435,6 +455,7 @@ fn pessimistic_lock(args: &mut Arguments<'_>) -> Fallible<PessimisticLock> {
         for_update_ts,
         ttl: args.number("ttl", 0)?,
         min_commit_ts: args.ts_option("min-commit")?,
+        mode: if args.flag("shared") { LockMode::Shared } else { LockMode::Exclusive },
         return_values: args.flag("values"),
         check_existence: args.flag("existence"),
         lock_only_if_exists: args.flag("only-if-exists"),

@@ -7,6 +7,7 @@ mod golden;
 mod histories;
 mod ingest;
 mod interleavings;
+mod lock_records;
 mod model;
 mod mvcc;
 mod pessimistic;

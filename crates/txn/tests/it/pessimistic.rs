@@ -207,7 +207,12 @@ fn pessimistic_prewrite_reports_foreign_lock_with_zero_ttl() {
 fn prewrite_keeps_pushed_min_commit_ts_and_extended_ttl() {
     let mut store = Store::new();
     store.run(&PessimisticLock { min_commit_ts: ts(13), ..lock(10, 12, &["k"]) }).unwrap();
-    let heartbeat = TxnHeartBeat { primary: bytes("k"), start_ts: ts(10), advise_ttl: 9000 };
+    let heartbeat = TxnHeartBeat {
+        primary: bytes("k"),
+        start_ts: ts(10),
+        advise_ttl: 9000,
+        ..TxnHeartBeat::default()
+    };
     assert_eq!(store.run(&heartbeat).unwrap(), 9000);
     assert_eq!(store.run(&TxnHeartBeat { advise_ttl: 5, ..heartbeat.clone() }).unwrap(), 9000);
     let push = CheckTxnStatus {

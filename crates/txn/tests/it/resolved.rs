@@ -1,8 +1,11 @@
 //! Tests how locks hold back the resolved timestamp, and how stale reads treat locks.
 
+use std::num::NonZeroU64;
+
 use txn::{
     Key, Lock, LockKind, Read,
     commands::{Commit, PessimisticKey, PessimisticLock, Prewrite},
+    pipelined::CommitBounds,
     resolved::held_back,
 };
 use types::{KeyRange, TimeStamp};
@@ -22,7 +25,27 @@ fn stored(start: &str, end: &str) -> KeyRange {
 fn held_ranges(store: &Store, at: u64, scan_second: bool) -> Vec<(KeyRange, TimeStamp)> {
     let regions = [(stored("", "m"), true), (stored("m", ""), scan_second)];
     let region = |key: &[u8]| regions.iter().find(|(range, _)| range.contains(key)).cloned();
-    held_back(&*store.snapshot(), ts(at), region).unwrap()
+    held_back(&*store.snapshot(), ts(at), &CommitBounds::default(), region).unwrap()
+}
+
+#[test]
+fn announced_bound_applies_only_to_flushed_locks() {
+    let mut store = Store::new();
+    store.must_prewrite(&prewrite(10, vec![put("a", "1")]).into_flush(NonZeroU64::MIN));
+    let bounds = CommitBounds::default();
+    let until = |store: &Store| {
+        let held =
+            held_back(&*store.snapshot(), ts(100), &bounds, |_| Some((KeyRange::all(), true)));
+        held.unwrap().pop().map(|(_, until)| until)
+    };
+    assert_eq!(until(&store), Some(ts(10)));
+    bounds.raise(ts(10), ts(60));
+    assert_eq!(until(&store), Some(ts(59)));
+    bounds.raise(ts(10), ts(101));
+    assert_eq!(until(&store), None);
+    store.must_prewrite(&prewrite(20, vec![put("b", "1")]));
+    bounds.raise(ts(20), ts(101));
+    assert_eq!(until(&store), Some(ts(20)));
 }
 
 #[test]

@@ -100,6 +100,8 @@ commands! {
     BatchGet: kv_batch_get,
     ScanLock: kv_scan_lock,
     Prewrite: kv_prewrite,
+    Flush: kv_flush,
+    BufferBatchGet: kv_buffer_batch_get,
     Commit: kv_commit,
     Cleanup: kv_cleanup,
     BatchRollback: kv_batch_rollback,

@@ -36,8 +36,7 @@ pub(crate) fn mutation(
     let op = match mutation.op() {
         kvrpcpb::Op::Put => MutationOp::Put,
         kvrpcpb::Op::Del => MutationOp::Del,
-        // Shared locks are treated as exclusive: the first transaction takes the lock and the
-        // others wait.
+        // The lock keeps the mode in which the transaction acquired it.
         kvrpcpb::Op::Lock | kvrpcpb::Op::SharedLock => MutationOp::Lock,
         kvrpcpb::Op::Insert => MutationOp::Insert,
         kvrpcpb::Op::CheckNotExists => MutationOp::CheckNotExists,
@@ -71,6 +70,52 @@ pub(crate) fn assertion_level(level: kvrpcpb::AssertionLevel) -> AssertionLevel 
 /// Converts a user key and the lock found on it to protobuf.
 pub(crate) fn found_lock((key, lock): (Bytes, Lock)) -> kvrpcpb::LockInfo {
     lock_to_proto(lock.into_info(key))
+}
+
+/// How a response lists the holders of a shared lock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SharedLockForm {
+    /// One lock of type `SharedLock` contains the holders, as in TiKV.
+    Nested,
+    /// Each holder is listed like an exclusive lock.
+    Flat,
+}
+
+impl SharedLockForm {
+    /// Returns the form for a request. API v2 clients get the flat form, because client-go does not
+    /// strip the keyspace prefix from nested locks, and would resolve them at the wrong keys.
+    pub(crate) fn for_request(context: Option<&kvrpcpb::Context>) -> SharedLockForm {
+        match context.map(kvrpcpb::Context::api_version) {
+            Some(kvrpcpb::ApiVersion::V2) => SharedLockForm::Flat,
+            _ => SharedLockForm::Nested,
+        }
+    }
+
+    /// Converts the results of [`key_error`], which are nested, to this form.
+    pub(crate) fn apply(self, errors: &mut Vec<kvrpcpb::KeyError>) {
+        if self == SharedLockForm::Nested {
+            return;
+        }
+        for mut error in std::mem::take(errors) {
+            match error.locked.take_if(|lock| !lock.shared_lock_infos.is_empty()) {
+                Some(lock) => errors.extend(lock.shared_lock_infos.into_iter().map(|holder| {
+                    kvrpcpb::KeyError { locked: Some(holder.into()), ..Default::default() }
+                })),
+                None => errors.push(error),
+            }
+        }
+    }
+}
+
+/// Nests the holders of one shared lock. The outer lock repeats the first holder, so that a client
+/// that does not know shared locks can still resolve the holders one at a time.
+pub(crate) fn nest_holders(holders: Vec<kvrpcpb::LockInfo>) -> kvrpcpb::LockInfo {
+    let first = holders.first().cloned().unwrap_or_default();
+    kvrpcpb::LockInfo {
+        lock_type: kvrpcpb::Op::SharedLock.into(),
+        shared_lock_infos: holders,
+        ..first
+    }
 }
 
 /// Converts a lock to protobuf.
@@ -123,6 +168,10 @@ pub(crate) fn key_error(error: KeyError) -> kvrpcpb::KeyError {
     let mut out = kvrpcpb::KeyError::default();
     match error {
         KeyError::Locked(lock) => out.locked = Some(lock_to_proto(*lock).into()),
+        KeyError::SharedLocked { holders, .. } => {
+            out.locked =
+                Some(nest_holders(holders.into_iter().map(lock_to_proto).collect()).into());
+        }
         KeyError::WriteConflict {
             start_ts,
             conflict_start_ts,

@@ -12,14 +12,15 @@ use storage::Error;
 use txn::Lock;
 use types::{Bytes, KeyRange};
 
-use super::convert_txn::found_lock;
+use super::convert_txn::{SharedLockForm, found_lock, nest_holders};
 use crate::kv::reads::Reads;
 
 /// A page of locks, and the key to resume from.
 type Page = (Vec<(Bytes, Lock)>, Option<Bytes>);
 
 /// Lists up to `limit` locks in `range`, or all locks if `limit` is 0. `scan_page` is called for
-/// each page with the remaining range and the remaining limit.
+/// each page with the remaining range and the remaining limit. A nested shared lock counts as one
+/// lock. A flat list can exceed the limit to include all holders of its last key.
 ///
 /// If the locks do not fit in the memory quota, drops the locks collected so far, waits for memory
 /// and restarts the scan.
@@ -32,6 +33,7 @@ pub(crate) async fn list<F>(
     timeout: Duration,
     range: KeyRange,
     limit: u32,
+    form: SharedLockForm,
     mut scan_page: impl FnMut(KeyRange, usize) -> F,
 ) -> Result<Vec<LockInfo>, Error>
 where
@@ -43,7 +45,7 @@ where
     let mut rest = range.clone();
     while listed.locks.len() < limit {
         let (found, next) = scan_page(rest.clone(), limit - listed.locks.len()).await?;
-        listed.extend(found);
+        listed.extend(found, form);
         if !listed.reservation.grow(listed.bytes) {
             let bytes = listed.bytes;
             drop(listed);
@@ -73,8 +75,19 @@ impl FoundLocks {
         FoundLocks { locks: Vec::new(), bytes: 0, reservation }
     }
 
-    fn extend(&mut self, found: Vec<(Bytes, Lock)>) {
-        for lock in found.into_iter().map(found_lock) {
+    fn extend(&mut self, found: Vec<(Bytes, Lock)>, form: SharedLockForm) {
+        let mut found = found.into_iter().peekable();
+        while let Some((key, lock)) = found.next() {
+            let lock = if lock.is_shared() && form == SharedLockForm::Nested {
+                let mut holders = vec![found_lock((key.clone(), lock))];
+                while let Some(holder) = found.next_if(|(next, _)| *next == key) {
+                    holders.push(found_lock(holder));
+                }
+                self.bytes += holders.len() * size_of::<LockInfo>();
+                nest_holders(holders)
+            } else {
+                found_lock((key, lock))
+            };
             self.bytes += size_of::<LockInfo>() + lock.encoded_len();
             self.locks.push(lock);
         }
@@ -126,7 +139,8 @@ mod tests {
         let mut cx = Context::from_waker(Waker::noop());
         let other_response = quota.charge(vec![0; 600 << 10].into());
         {
-            let mut scan = pin!(list(&reads, timeout, KeyRange::all(), 0, pages(3)));
+            let mut scan =
+                pin!(list(&reads, timeout, KeyRange::all(), 0, SharedLockForm::Flat, pages(3)));
             // The scan yields after each page, so poll repeatedly to reach the quota wait.
             for _ in 0..4 {
                 assert!(scan.as_mut().poll(&mut cx).is_pending());
@@ -142,7 +156,8 @@ mod tests {
             assert!(3 << 18 <= quota.reserved_bytes());
         }
         assert_eq!(quota.reserved_bytes(), 0);
-        let rejected = list(&reads, timeout, KeyRange::all(), 0, pages(5)).await;
+        let rejected =
+            list(&reads, timeout, KeyRange::all(), 0, SharedLockForm::Flat, pages(5)).await;
         assert!(matches!(rejected, Err(Error::InvalidRequest(_))), "{rejected:?}");
         reads.stop();
     }

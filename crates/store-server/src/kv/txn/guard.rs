@@ -42,6 +42,7 @@ use types::{Bytes, KeyRange, Region, RequestContext, TimeStamp, key, limits::KEY
 use super::{
     RESOLVE_BATCH_LOCKS,
     convert_txn::found_lock,
+    next_batch_size,
     peers::Failure,
     status::{Status, is_pessimistic},
 };
@@ -109,6 +110,10 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 fn is_inside(scope: &KeyScope, lock: &LockInfo) -> bool {
     scope.contains_all([&lock.key, &lock.primary_lock].into_iter().chain(&lock.secondaries))
 }
+
+/// The results of one request's searches of all stores: whether each transaction is confined to
+/// the caller's prefix. A request that resolves many batches of locks searches only once.
+type Searches = BTreeMap<TimeStamp, bool>;
 
 /// The locks that a request may resolve after verification.
 #[derive(Debug, Default)]
@@ -195,7 +200,9 @@ impl KvService {
     ) -> Result<(), Failure> {
         let locks = self.locks_on(context, keys, move |lock| lock.start_ts == start_ts).await?;
         let count = locks.len();
-        if self.verify(limits, locks, start_ts, Some(commit_ts)).await?.decided.len() == count {
+        let verified =
+            self.verify(limits, locks, start_ts, Some(commit_ts), &mut Searches::new()).await?;
+        if verified.decided.len() == count {
             Ok(())
         } else {
             Err(unverified_claim_error(limits, start_ts, Some(commit_ts)))
@@ -244,17 +251,19 @@ impl KvService {
         let claims = Arc::new(claims);
         let claimed = Arc::clone(&claims);
         let filter = move |lock: &Lock| claimed.contains_key(&lock.start_ts) && filter(lock);
+        let mut searches = Searches::new();
         if !keys.is_empty() {
             let locks = self.locks_on(context, keys, filter).await?;
-            return self.resolve_page(limits, context, locks, &claims).await;
+            return self.resolve_page(limits, context, locks, &claims, &mut searches).await;
         }
-        let mut rest = KeyRange::all();
+        let (mut rest, mut batch_size) = (KeyRange::all(), RESOLVE_BATCH_LOCKS);
         loop {
             let (page, next) =
-                self.scan_locks(context, rest.clone(), RESOLVE_BATCH_LOCKS, filter.clone()).await?;
+                self.scan_locks(context, rest.clone(), batch_size, filter.clone()).await?;
+            batch_size = next_batch_size(&page);
             let locks =
                 page.into_iter().filter(|(key, _)| self.may_access(key)).map(found_lock).collect();
-            self.resolve_page(limits, context, locks, &claims).await?;
+            self.resolve_page(limits, context, locks, &claims, &mut searches).await?;
             let Some(next) = next else { return Ok(()) };
             rest.start = next;
             runtime::offload::enter_heavy().await;
@@ -267,6 +276,7 @@ impl KvService {
         context: &RequestContext,
         locks: Vec<LockInfo>,
         claims: &BTreeMap<TimeStamp, Option<TimeStamp>>,
+        searches: &mut Searches,
     ) -> Result<(), Failure> {
         let mut by_txn: BTreeMap<TimeStamp, Vec<LockInfo>> = BTreeMap::new();
         for lock in locks {
@@ -275,7 +285,7 @@ impl KvService {
         for (start_ts, locks) in by_txn {
             let claim = claims.get(&start_ts).copied().flatten();
             let Verified { decided, abandoned } =
-                self.verify(limits, locks, start_ts, claim).await?;
+                self.verify(limits, locks, start_ts, claim, searches).await?;
             if let Some(commit_ts) = claim.filter(|_| !decided.is_empty()) {
                 let txns = [(start_ts, commit_ts)].into();
                 self.write(context, ResolveLocks { keys: decided, txns }).await?;
@@ -310,9 +320,10 @@ impl KvService {
         locks: Vec<LockInfo>,
         start_ts: TimeStamp,
         claim: Option<TimeStamp>,
+        searches: &mut Searches,
     ) -> Result<Verified, Failure> {
         let mut verified = Verified::default();
-        if locks.is_empty() || self.is_trusted(limits, start_ts, &locks).await? {
+        if locks.is_empty() || self.is_trusted_with(limits, start_ts, &locks, searches).await? {
             match claim {
                 Some(_) => verified.decided = locks.into_iter().map(|lock| lock.key).collect(),
                 None => verified.abandoned = locks,
@@ -355,6 +366,17 @@ impl KvService {
         start_ts: TimeStamp,
         locks: &[LockInfo],
     ) -> Result<bool, Failure> {
+        self.is_trusted_with(limits, start_ts, locks, &mut Searches::new()).await
+    }
+
+    /// Like [`is_trusted`](Self::is_trusted), but reuses and extends the request's `searches`.
+    async fn is_trusted_with(
+        &self,
+        limits: &Limits,
+        start_ts: TimeStamp,
+        locks: &[LockInfo],
+        searches: &mut Searches,
+    ) -> Result<bool, Failure> {
         let Some(scope) = limits.writable_scope() else { return Ok(false) };
         if !locks.iter().all(|lock| is_inside(scope, lock)) {
             return Ok(false);
@@ -362,7 +384,12 @@ impl KvService {
         if self.are_created_by(limits, locks) {
             return Ok(true);
         }
-        Ok(self.find_lock(start_ts, |lock| !is_inside(scope, lock)).await?.is_none())
+        if let Some(&is_confined) = searches.get(&start_ts) {
+            return Ok(is_confined);
+        }
+        let is_confined = self.find_lock(start_ts, |lock| !is_inside(scope, lock)).await?.is_none();
+        searches.insert(start_ts, is_confined);
+        Ok(is_confined)
     }
 
     /// Returns true if `locks` is not empty and the cache shows that every lock was created by a
@@ -383,8 +410,9 @@ impl KvService {
         let read_fn = move |snapshot: &dyn Snapshot, _: &Region| {
             let (reader, mut locks) = (Reader::new(snapshot), Vec::new());
             for key in &keys {
-                let lock = reader.load_lock(&Key::new(key.clone()))?.filter(&filter);
-                locks.extend(lock.map(|lock| found_lock((key.clone(), lock))));
+                let record = reader.load_lock(&Key::new(key.clone()))?;
+                let holders = record.into_iter().flat_map(Lock::into_holders).filter(&filter);
+                locks.extend(holders.map(|lock| found_lock((key.clone(), lock))));
             }
             Ok(locks)
         };
@@ -542,7 +570,7 @@ impl KvService {
             for user_key in &keys {
                 let key = Key::new(user_key.clone());
                 let would_roll_back = match reader
-                    .load_lock(&key)?
+                    .load_lock_for(&key, start_ts)?
                     .filter(|lock| lock.start_ts == start_ts)
                 {
                     Some(lock) if !lock.is_pessimistic() => continue,

@@ -1,18 +1,59 @@
-//! Connects pessimistic lock waits to the server's timers and to the deadlock detector.
+//! Connects pessimistic lock waits to the server's timers and to the deadlock detector, and
+//! serves GetLockWaitInfo.
 
 use std::time::Duration;
 
+use proto::{
+    deadlock::WaitForEntry,
+    kvrpcpb::{ApiVersion, GetLockWaitInfoRequest, GetLockWaitInfoResponse, context::Keyspace},
+};
+use rpc::convert::context;
 use storage::{LockWaitEnv, WaitFuture};
 use txn::{KeyError, LockInfo, WaitFor};
-use types::{Bytes, TimeStamp};
+use types::{Bytes, TimeStamp, limits};
 
-use super::status::Status;
-use crate::kv::KvService;
+use super::{convert_txn::wait_to_proto, status::Status};
+use crate::kv::{KvService, errors::ErrorResponse};
+
+/// The maximum size of the keys and tags in a GetLockWaitInfo response. It fits
+/// [`limits::LOCK_WAITS_MAX`] waits with TiDB's keys and tags, and stays below gRPC's default
+/// message limit of 4 MiB.
+const LISTED_BYTES_MAX: usize = 3 << 20;
+
+impl KvService {
+    /// Lists the requests that wait for a lock on this store, longest wait first. The list has only
+    /// keys that the caller may access, and only keys of the request's keyspace if it names one.
+    #[expect(clippy::unused_async, reason = "every handler in the method table is async")]
+    pub(crate) async fn get_lock_wait_info(
+        &self,
+        request: GetLockWaitInfoRequest,
+    ) -> GetLockWaitInfoResponse {
+        if let Err(error) = self.storage().check_cluster(&context(request.context.as_ref())) {
+            return GetLockWaitInfoResponse::failed(&error);
+        }
+        let v2_context = request.context.filter(|context| context.api_version() == ApiVersion::V2);
+        let prefix = match v2_context.and_then(|context| context.keyspace) {
+            Some(Keyspace::KeyspaceId(id)) => [b"x", &id.to_be_bytes()[1..]].concat(),
+            _ => Vec::new(),
+        };
+        let is_visible = |key: &[u8]| key.starts_with(&prefix) && self.may_access(key);
+        let (mut response, mut bytes) = (GetLockWaitInfoResponse::default(), 0);
+        for (edge, waited) in self.storage().timed_lock_waits(is_visible, limits::LOCK_WAITS_MAX) {
+            bytes += edge.key.len() + edge.tag.len();
+            if LISTED_BYTES_MAX < bytes {
+                break;
+            }
+            let wait_time = waited.as_millis() as u64;
+            response.entries.push(WaitForEntry { wait_time, ..wait_to_proto(&edge) });
+        }
+        response
+    }
+}
 
 /// The lock wait context of one pessimistic lock request.
 pub(crate) struct LockWaiter<'a> {
     pub(crate) kv: &'a KvService,
-    /// The request's resource group tag. A deadlock error includes the tag in its wait chain.
+    /// The request's resource group tag. TiDB uses it to identify the waiting statement.
     pub(crate) tag: Bytes,
 }
 
@@ -28,15 +69,13 @@ impl LockWaitEnv for LockWaiter<'_> {
         });
     }
 
-    fn deadlock<'a>(
-        &'a self,
-        start_ts: TimeStamp,
-        locked: &'a LockInfo,
-    ) -> WaitFuture<'a, KeyError> {
-        let (key, tag) = (locked.key.clone(), self.tag.clone());
-        let edge = WaitFor { start_ts, wait_for_ts: locked.start_ts, key, tag };
+    fn tag(&self) -> Bytes {
+        self.tag.clone()
+    }
+
+    fn deadlock(&self, edges: Vec<WaitFor>) -> WaitFuture<'_, KeyError> {
         match self.kv.detector() {
-            Some(detector) => Box::pin(detector.detect(edge)),
+            Some(detector) => Box::pin(detector.detect(edges)),
             None => Box::pin(std::future::pending()),
         }
     }

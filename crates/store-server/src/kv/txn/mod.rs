@@ -14,6 +14,7 @@ pub(crate) mod guard;
 mod lock_waits;
 mod mvcc;
 pub(crate) mod peers;
+mod pipelined;
 mod status;
 
 use std::{collections::BTreeMap, pin::pin, sync::Arc};
@@ -23,7 +24,7 @@ use proto::kvrpcpb::{
     Assertion, BatchGetRequest, BatchGetResponse, BatchRollbackRequest, BatchRollbackResponse,
     CheckSecondaryLocksRequest, CheckSecondaryLocksResponse, CheckTxnStatusRequest,
     CheckTxnStatusResponse, CleanupRequest, CleanupResponse, CommitRequest, CommitResponse,
-    Context, GetRequest, GetResponse, PessimisticLockKeyResult, PessimisticLockKeyResultType,
+    Context, GetRequest, GetResponse, Op, PessimisticLockKeyResult, PessimisticLockKeyResultType,
     PessimisticLockRequest, PessimisticLockResponse, PessimisticLockWakeUpMode,
     PessimisticRollbackRequest, PessimisticRollbackResponse, PrewriteRequest, PrewriteResponse,
     ResolveLockRequest, ResolveLockResponse, ScanLockRequest, ScanLockResponse, ScanRequest,
@@ -39,19 +40,19 @@ use storage::{ReadTarget, TxnWrite, pick};
 use txn::{
     FoundKey, KeyError, Lock, Read, ScanOptions,
     commands::{
-        BatchRollback, CheckSecondaryLocks, CheckTxnStatus, Cleanup, Command, Commit, LockedKey,
-        PessimisticKey, PessimisticLock, PessimisticRollback, Prewrite, ResolveLocks, TtlRule,
-        TxnAction, TxnHeartBeat, WaitTimeout, WakeUpMode,
+        BatchRollback, CheckSecondaryLocks, CheckTxnStatus, Cleanup, Command, Commit, LockMode,
+        LockedKey, PessimisticKey, PessimisticLock, PessimisticRollback, Prewrite, ResolveLocks,
+        TtlRule, TxnAction, TxnHeartBeat, WaitTimeout, WakeUpMode,
     },
 };
-use types::{Bytes, KeyRange, Region, RegionId, RequestContext, TimeStamp, limits};
+use types::{Bytes, FeatureLevel, KeyRange, Region, RegionId, RequestContext, TimeStamp, limits};
 
 use super::{
     GET_STEPS, KvService, attach_reservation,
     errors::{ErrorResponse, KeyErrorResponse},
     reads::{ReadBudget, offload_if_large},
     txn::{
-        convert_txn::{key_error, lock_to_proto, pair},
+        convert_txn::{SharedLockForm, key_error, lock_to_proto, pair},
         lock_waits::LockWaiter,
         peers::Failure,
     },
@@ -69,6 +70,9 @@ pub(crate) enum OnMissing {
 
 /// The number of locks resolved per batch when a request lists no keys.
 pub(crate) const RESOLVE_BATCH_LOCKS: usize = 256;
+/// The batch size for the locks of a pipelined transaction. A region can hold a million of them,
+/// and each batch waits for a Raft write.
+const RESOLVE_BATCH_PIPELINED_LOCKS: usize = 2048;
 /// The number of locks scanned from one snapshot before yielding to other requests.
 const SCAN_BATCH_LOCKS: usize = 4096;
 /// Reads that cost more cursor steps than this start in the read pool.
@@ -280,24 +284,33 @@ impl KvService {
     pub(crate) async fn kv_prewrite(&self, request: PrewriteRequest) -> PrewriteResponse {
         let context = context(request.context.as_ref());
         let is_retry = request.context.as_ref().is_some_and(|context| context.is_retry_request);
+        let form = SharedLockForm::for_request(request.context.as_ref());
         let command = match prewrite(request, is_retry) {
             Ok(command) => command,
             Err(reason) => {
                 return PrewriteResponse::from_key_error(KeyError::InvalidRequest(reason));
             }
         };
-        if let Some(limits) = self.limits()
-            && let Err(failure) =
-                Box::pin(self.admit_locks(limits, &context, command.start_ts, command.keys())).await
-        {
+        if let Err(failure) = self.admit_prewrite(&context, &command).await {
             return failure.into_response();
         }
         self.run(&context, command, |result, response: &mut PrewriteResponse| {
             response.errors = result.errors.into_iter().map(key_error).collect();
+            form.apply(&mut response.errors);
             response.min_commit_ts = result.min_commit_ts.0;
             response.one_pc_commit_ts = result.one_pc_commit_ts.0;
         })
         .await
+    }
+
+    /// Authorizes the prewrite or flush of a restricted caller.
+    async fn admit_prewrite(
+        &self,
+        context: &RequestContext,
+        command: &Prewrite,
+    ) -> Result<(), Failure> {
+        let Some(limits) = self.limits() else { return Ok(()) };
+        Box::pin(self.admit_locks(limits, context, command.start_ts, command.keys())).await
     }
 
     pub(crate) async fn kv_commit(&self, request: CommitRequest) -> CommitResponse {
@@ -430,6 +443,7 @@ impl KvService {
             primary: request.primary_lock,
             start_ts: TimeStamp(request.start_version),
             advise_ttl: request.advise_lock_ttl,
+            min_commit_ts: TimeStamp(request.min_commit_ts),
         };
         if let Some(limits) = self.limits()
             && let Err(failure) =
@@ -483,7 +497,9 @@ impl KvService {
         let context = context(request.context.as_ref());
         let is_forced = request.wake_up_mode() == PessimisticLockWakeUpMode::WakeUpModeForceLock;
         let (with_values, with_existence) = (request.return_values, request.check_existence);
+        let form = SharedLockForm::for_request(request.context.as_ref());
         let command = PessimisticLock {
+            mode: lock_mode(&request.mutations, self.level()),
             keys: request
                 .mutations
                 .into_iter()
@@ -536,6 +552,7 @@ impl KvService {
                     }
                 }
             });
+        form.apply(&mut response.errors);
         if is_forced && response.errors.iter().any(|error| error.locked.is_some()) {
             // A ForceLock client expects a per-key result even if the lock wait timed out.
             let kind = PessimisticLockKeyResultType::LockResultFailed;
@@ -605,16 +622,18 @@ impl KvService {
         command: impl Fn(Vec<Bytes>) -> C,
     ) -> A {
         let (mut from, filter) = (KeyRange::all(), Arc::new(filter));
+        let mut batch_size = RESOLVE_BATCH_LOCKS;
         loop {
             let page_filter = Arc::clone(&filter);
-            let found = self.scan_locks(context, from.clone(), RESOLVE_BATCH_LOCKS, move |lock| {
-                page_filter(lock)
-            });
+            let found =
+                self.scan_locks(context, from.clone(), batch_size, move |lock| page_filter(lock));
             let (locks, next) = match found.await {
                 Ok(found) => found,
                 Err(error) => return A::failed(&error),
             };
-            let keys: Vec<_> = locks.into_iter().map(|(key, _)| key).collect();
+            batch_size = next_batch_size(&locks);
+            let mut keys: Vec<_> = locks.into_iter().map(|(key, _)| key).collect();
+            keys.dedup();
             if !keys.is_empty() {
                 match self
                     .await_split_reports(pin!(self.storage().txn_write(context, command(keys))))
@@ -646,12 +665,13 @@ impl KvService {
             Err(error) => return ScanLockResponse::failed(&error),
         }
         let timeout = self.timeout_for(request.context.as_ref());
-        let context = &context;
+        let (context, form) = (&context, SharedLockForm::for_request(request.context.as_ref()));
         let scan_page = |rest: KeyRange, remaining: usize| {
             let remaining = remaining.min(SCAN_BATCH_LOCKS);
             self.scan_locks(context, rest, remaining, move |lock| lock.start_ts <= version)
         };
-        match found_locks::list(self.reads(), timeout, range, request.limit, scan_page).await {
+        match found_locks::list(self.reads(), timeout, range, request.limit, form, scan_page).await
+        {
             Ok(locks) => ScanLockResponse { locks, ..ScanLockResponse::default() },
             Err(error) => ScanLockResponse::failed(&error),
         }
@@ -680,6 +700,22 @@ impl KvService {
 /// Returns the region that a request is addressed to.
 pub(super) fn region_of(context: Option<&Context>) -> RegionId {
     RegionId(context.map_or(0, |context| context.region_id))
+}
+
+/// Returns the number of locks to resolve in the batch that follows `batch`.
+fn next_batch_size(batch: &[(Bytes, Lock)]) -> usize {
+    let is_pipelined = batch.iter().any(|(_, lock)| lock.is_pipelined());
+    if is_pipelined { RESOLVE_BATCH_PIPELINED_LOCKS } else { RESOLVE_BATCH_LOCKS }
+}
+
+/// Returns the mode of a pessimistic lock request. An exclusive lock is a safe substitute for a
+/// shared lock, so it is used if the request mixes both modes or if `level` is too low.
+fn lock_mode(mutations: &[proto::kvrpcpb::Mutation], level: FeatureLevel) -> LockMode {
+    let is_shared = mutations.iter().all(|mutation| mutation.op() == Op::SharedPessimisticLock);
+    match is_shared && FeatureLevel::EXTENDED_LOCKS <= level {
+        true => LockMode::Shared,
+        false => LockMode::Exclusive,
+    }
 }
 
 /// Returns the size of the keys and values of `pairs`.
@@ -749,6 +785,7 @@ fn prewrite(request: PrewriteRequest, is_retry: bool) -> Result<Prewrite, String
             })
             .collect(),
         skip_constraint_check: request.skip_constraint_check,
+        generation: 0,
     })
 }
 
@@ -782,6 +819,19 @@ fn action(action: TxnAction) -> proto::kvrpcpb::Action {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn locks_are_shared_only_at_the_feature_level() {
+        let mode = |ops: &[Op], level| {
+            let mutation =
+                |op: &Op| proto::kvrpcpb::Mutation { op: (*op).into(), ..Default::default() };
+            lock_mode(&ops.iter().map(mutation).collect::<Vec<_>>(), level)
+        };
+        let (shared, level) = (Op::SharedPessimisticLock, FeatureLevel::EXTENDED_LOCKS);
+        assert_eq!(mode(&[shared, shared], level), LockMode::Shared);
+        assert_eq!(mode(&[shared, Op::PessimisticLock], level), LockMode::Exclusive);
+        assert_eq!(mode(&[shared], FeatureLevel(4)), LockMode::Exclusive);
+    }
 
     #[test]
     fn prewrite_accepts_extra_but_not_missing_pessimistic_actions() {

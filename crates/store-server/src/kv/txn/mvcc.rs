@@ -12,14 +12,18 @@ use rpc::convert::context;
 use txn::{LastChange, Lock, Write, WriteKind, mvcc};
 use types::{Bytes, KeyRange, TimeStamp};
 
-use super::{convert_txn::lock_kind, found_locks};
+use super::{
+    convert_txn::{SharedLockForm, lock_kind},
+    found_locks,
+};
 use crate::kv::{KvService, errors::ErrorResponse};
 
 /// The number of locks and write records scanned before yielding to other requests.
 const SCAN_BATCH_RECORDS: usize = 4096;
 
 impl KvService {
-    /// Returns the lock, write records and values stored for a key.
+    /// Returns the lock, write records and values stored for a key. As in TiKV, only the oldest
+    /// holder of a shared lock is shown.
     pub(crate) async fn mvcc_get_by_key(
         &self,
         request: MvccGetByKeyRequest,
@@ -64,7 +68,8 @@ impl KvService {
             });
             let result = self.await_split_reports(pin!(result)).await;
             match result {
-                Ok((Some((key, records)), _)) => {
+                Ok((Some((key, mut records)), _)) => {
+                    records.lock = records.lock.map(|lock| lock.seen_by(start_ts));
                     let info = Some(info(records));
                     return MvccGetByStartTsResponse { key, info, ..Default::default() };
                 }
@@ -76,7 +81,8 @@ impl KvService {
         }
     }
 
-    /// Scans the locks in this store's engine, regardless of region boundaries and leadership.
+    /// Scans the locks in this store's engine, regardless of region boundaries and leadership. Each
+    /// holder of a shared lock is listed separately.
     pub(crate) async fn physical_scan_lock(
         &self,
         request: PhysicalScanLockRequest,
@@ -91,7 +97,16 @@ impl KvService {
                 txn::find_locks(snapshot, &rest, is_old, remaining.min(SCAN_BATCH_RECORDS))
             }))
         };
-        match found_locks::list(self.reads(), timeout, range, request.limit, scan_page).await {
+        match found_locks::list(
+            self.reads(),
+            timeout,
+            range,
+            request.limit,
+            SharedLockForm::Flat,
+            scan_page,
+        )
+        .await
+        {
             Ok(locks) => PhysicalScanLockResponse { locks, ..Default::default() },
             Err(error) => PhysicalScanLockResponse::failed(&error),
         }

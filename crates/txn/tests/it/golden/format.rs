@@ -70,10 +70,19 @@ fn record(cf: Cf, stored: &[u8], value: Option<&Bytes>) -> Fallible<String> {
 }
 
 pub(crate) fn lock(lock: &Lock) -> String {
+    let Some(sharing) = &lock.sharing else { return holder(lock) };
+    let holders: Vec<_> = lock.clone().into_holders().map(|lock| holder(&lock)).collect();
+    format!("shared{} [{}]", if sharing.is_closed { ", closed" } else { "" }, holders.join("; "))
+}
+
+fn holder(lock: &Lock) -> String {
     let value =
         lock.short_value.as_ref().map_or(String::new(), |value| format!(" {}", text(value)));
     let mut out = format!("{}{value} by {}", lock_kind(lock.kind), ts(lock.start_ts));
     out += &lock_details(&lock.info(&txn::Key::new(Bytes::new())));
+    if lock.is_pipelined() {
+        out += &format!(", generation {}", lock.generation);
+    }
     if lock.is_locked_with_conflict {
         out += ", with a conflict";
     }
@@ -150,6 +159,10 @@ fn last_change(last_change: LastChange) -> String {
 pub(crate) fn error(error: &KeyError) -> String {
     match error {
         KeyError::Locked(info) => format!("locked {}", lock_info(info)),
+        KeyError::SharedLocked { key, holders, .. } => {
+            let holders: Vec<_> = holders.iter().map(|holder| ts(holder.start_ts)).collect();
+            format!("locked {}: shared by {}", text(key), holders.join(" "))
+        }
         KeyError::PrimaryMismatch(info) => format!("not the primary {}", lock_info(info)),
         error => format!("refused: {error}"),
     }

@@ -329,7 +329,12 @@ impl World {
             0 => self.clients[actor].is_done = true,
             1 => {
                 let primary = client.primary().clone();
-                let _ = self.run(&TxnHeartBeat { primary, start_ts, advise_ttl: 5 });
+                let _ = self.run(&TxnHeartBeat {
+                    primary,
+                    start_ts,
+                    advise_ttl: 5,
+                    ..TxnHeartBeat::default()
+                });
             }
             2 if client.is_pessimistic && client.prewrites.is_empty() => {
                 self.clients[actor].locked.clear();
