@@ -25,7 +25,7 @@ use scheduler::{RegionInfo, Response as SchedulerResponse, Scheduler};
 use types::{Bytes, RegionError, RequestContext, TimeStamp};
 
 use super::{
-    CallError, Effect, TxnCall, TxnPort, port,
+    CallError, Effect, Extension, TxnCall, TxnPort, port,
     tasks::{Body, Owner},
 };
 use crate::{
@@ -192,6 +192,15 @@ impl Client {
 
     /// Runs a state machine to completion.
     pub(super) async fn drive<M: Machine>(self: &Rc<Client>, machine: M) -> M::Result {
+        self.drive_as(machine, Extension::None).await
+    }
+
+    /// Like [`drive`](Client::drive), but attaches `extension` to the machine's commands.
+    pub(super) async fn drive_as<M: Machine>(
+        self: &Rc<Client>,
+        machine: M,
+        extension: Extension,
+    ) -> M::Result {
         let mut machine = Retrying::new(machine, self.config.timeout, self.seed());
         let mut input = txn::Input::Start;
         loop {
@@ -200,7 +209,7 @@ impl Client {
             input = match output {
                 txn::Output::Done(result) => return result,
                 txn::Output::Run { command, timeout } => {
-                    txn::Input::Ran(self.run(command, timeout).await)
+                    txn::Input::Ran(self.run(command, extension, timeout).await)
                 }
                 txn::Output::Timestamp => txn::Input::Timestamp(self.timestamp().await),
                 txn::Output::Wait(duration) => {
@@ -241,7 +250,8 @@ impl Client {
         let (reply, response) = port::oneshot();
         let at = ReadAt { version, resolved: Vec::new() };
         let command = Command::Get { key: key.clone(), at };
-        let call = TxnCall { context, command, reply, is_cancellable: false };
+        let extension = Extension::None;
+        let call = TxnCall { context, command, extension, reply, is_cancellable: false };
         let delay = exponential(&mut self.rng(), self.config.delay) + 1;
         self.port.emit(Effect::Send(delay, peer.store_id, Box::new(call)));
         let deadline = self.port.sleep(micros(self.config.rpc_timeout));
@@ -261,20 +271,38 @@ impl Client {
     }
 
     /// Runs a follow-up command in the background, if there is one.
-    pub(super) fn run_in_background(self: &Rc<Client>, follow_up: Option<Command>) {
+    pub(super) fn run_in_background(
+        self: &Rc<Client>,
+        follow_up: Option<Command>,
+        extension: Extension,
+    ) {
         if let Some(command) = follow_up {
             let client = Rc::clone(self);
             self.spawn(async move {
-                client.maybe_crash().await;
                 // If the command fails, other transactions resolve the remaining locks when they
                 // encounter those locks.
-                let _ = client.run(command, client.config.timeout).await;
+                let _ = client.run_once(command, extension).await;
             });
         }
     }
 
+    /// Runs a command outside of a state machine, without resolving the locks that it encounters.
+    pub(super) async fn run_once(
+        self: &Rc<Client>,
+        command: Command,
+        extension: Extension,
+    ) -> Result<TxnResponse> {
+        self.maybe_crash().await;
+        self.run(command, extension, self.config.timeout).await
+    }
+
     /// Runs a command on all regions that contain the command's keys.
-    async fn run(self: &Rc<Client>, command: Command, timeout: Duration) -> Result<TxnResponse> {
+    async fn run(
+        self: &Rc<Client>,
+        command: Command,
+        extension: Extension,
+        timeout: Duration,
+    ) -> Result<TxnResponse> {
         let options =
             CallOptions { timeout, attempt: self.config.rpc_timeout, ..CallOptions::default() };
         let mut call = Call::new(Request::Txn(command), KeyLayout::TxnV1, options, self.seed());
@@ -295,11 +323,9 @@ impl Client {
                         target,
                         request: Request::Txn(command),
                         timeout,
-                    } => {
-                        Box::pin(
-                            async move { client.send(sub_request, target, command, timeout).await },
-                        )
-                    }
+                    } => Box::pin(async move {
+                        client.send(sub_request, target, command, extension, timeout).await
+                    }),
                     Output::Send { request, .. } => {
                         panic!("unexpected request for a transactional command: {request:?}")
                     }
@@ -337,6 +363,7 @@ impl Client {
         sub_request: SubRequestId,
         target: Target,
         command: Command,
+        extension: Extension,
         timeout: Duration,
     ) -> Input {
         let (reply, response) = port::oneshot();
@@ -350,11 +377,11 @@ impl Client {
             // Send a delayed duplicate whose response is discarded.
             let (reply, _) = port::oneshot();
             let (command, extra_delay) = (command.clone(), exponential(&mut self.rng(), 200_000));
-            let call = TxnCall { context, command, reply, is_cancellable: false };
+            let call = TxnCall { context, command, extension, reply, is_cancellable: false };
             self.port.emit(Effect::Send(delay + extra_delay, store, Box::new(call)));
         }
         let is_cancellable = self.rng().chance(0.7);
-        let call = Box::new(TxnCall { context, command, reply, is_cancellable });
+        let call = Box::new(TxnCall { context, command, extension, reply, is_cancellable });
         self.port.emit(Effect::Send(delay, store, call));
         let result = async {
             let response = response.await;

@@ -19,7 +19,7 @@ use types::{Bytes, Cf, TimeStamp};
 
 use super::{
     history::{History, SharedHistory, Version},
-    session::{Record, Recorder, TxnOutcome},
+    session::{LockedKey, Record, Recorder, TxnOutcome},
     workload::{Keys, bank, lists, number, write_skew},
 };
 use crate::{
@@ -40,7 +40,7 @@ pub(super) fn check_all(
     check_gc(&history, stored, safe_point)?;
     resolve_locks(&mut history, stored)?;
     {
-        let checker = TxnChecker::new(&history, &recorder.records);
+        let checker = TxnChecker::new(&history, &recorder.records, safe_point);
         recorder.records.iter().try_for_each(|record| checker.check_txn(record))?;
         checker.check_lost_updates()?;
     }
@@ -112,7 +112,11 @@ fn resolve_locks(history: &mut History, stored: &Pairs) -> Verdict {
         locks.insert(Bytes::from(key), Lock::decode(value).map_err(|_| corrupt())?);
     }
     let mut committed = Vec::new();
-    for (key, lock) in &locks {
+    let holders = locks
+        .iter()
+        .flat_map(|(key, lock)| lock.clone().into_holders().map(move |lock| (key, lock)));
+    for (key, lock) in holders {
+        let lock = &lock;
         let commit_ts = history
             .commit_of(&lock.primary, lock.start_ts)
             .or_else(|| async_commit_ts(history, &locks, lock));
@@ -150,27 +154,41 @@ fn async_commit_ts(
 
 struct TxnChecker<'a> {
     history: &'a History,
-    /// The `for_update_ts` of each pessimistic lock, by start timestamp and key.
-    locked: BTreeMap<(TimeStamp, &'a Bytes), TimeStamp>,
+    /// The pessimistic locks, by start timestamp and key.
+    locked: BTreeMap<(TimeStamp, &'a Bytes), &'a LockedKey>,
+    safe_point: TimeStamp,
 }
 
 impl<'a> TxnChecker<'a> {
-    fn new(history: &'a History, records: &'a [Record]) -> TxnChecker<'a> {
+    fn new(history: &'a History, records: &'a [Record], safe_point: TimeStamp) -> TxnChecker<'a> {
         let locks = records.iter().flat_map(|record| {
-            record.locked.iter().map(|lock| ((record.start_ts, &lock.key), lock.for_update_ts))
+            record.locked.iter().map(|lock| ((record.start_ts, &lock.key), lock))
         });
-        TxnChecker { history, locked: locks.collect() }
+        TxnChecker { history, locked: locks.collect(), safe_point }
     }
 
     /// Checks one transaction, as recorded by its client, against the history.
     fn check_txn(&self, record: &Record) -> Verdict {
-        let Record { start_ts, last_acknowledged, reads, locked, writes, outcome: end } = record;
+        let Record {
+            start_ts,
+            last_acknowledged,
+            reads,
+            locked,
+            writes,
+            flushed_reads,
+            outcome: end,
+        } = record;
         if start_ts < last_acknowledged {
             let details = format!(
                 "transaction {start_ts} started after the commit at {last_acknowledged} was \
                  acknowledged"
             );
             return Err(Violation::new("new transactions see acknowledged commits", details));
+        }
+        if let Some((flushed, read)) = flushed_reads.iter().find(|(flushed, read)| flushed != read)
+        {
+            let details = format!("transaction {start_ts} flushed {flushed:?}, but read {read:?}");
+            return Err(Violation::new("transactions read their last flush", details));
         }
         let check_read = |key: &Bytes, read: &Option<Bytes>, read_ts: TimeStamp| {
             let actual = self.history.value_at(key, read_ts);
@@ -206,6 +224,20 @@ impl<'a> TxnChecker<'a> {
         if let Some(commit_ts) = found {
             let before = TimeStamp(commit_ts.0 - 1);
             locked_reads().try_for_each(|(key, value, _)| check_read(key, value, before))?;
+            if writes
+                .iter()
+                .any(|(key, value)| self.history.value_at(key, commit_ts) != value.as_ref())
+            {
+                return violation("transactions commit their last writes", "wrong value committed");
+            }
+            // Below the safe point, GC may have removed the primary's commit record before a lock
+            // without a value was resolved.
+            let is_lost = |lock: &LockedKey| {
+                lock.is_shared && self.history.commit_of(&lock.key, *start_ts) != Some(commit_ts)
+            };
+            if self.safe_point < commit_ts && locked.iter().any(is_lost) {
+                return violation("shared locks are held until the commit", "shared lock lost");
+            }
         }
         match (end, found) {
             _ if writes.is_empty() => Ok(()),
@@ -220,16 +252,17 @@ impl<'a> TxnChecker<'a> {
         }
     }
 
-    /// Checks that no transaction overwrote a version that it had not seen.
+    /// Checks that no transaction overwrote a version that it had not seen. Only the holders of a
+    /// shared lock may overlap with each other.
     fn check_lost_updates(&self) -> Verdict {
         for (key, versions) in &self.history.versions {
-            let mut before = TimeStamp::ZERO;
+            let (mut last, mut last_exclusive) = (TimeStamp::ZERO, TimeStamp::ZERO);
             for (commit_ts, version) in versions {
                 let start_ts = version.start_ts;
-                let since = self
-                    .locked
-                    .get(&(start_ts, key))
-                    .map_or(start_ts, |for_update_ts| *for_update_ts);
+                let lock = self.locked.get(&(start_ts, key));
+                let since = lock.map_or(start_ts, |lock| lock.for_update_ts);
+                let is_shared = lock.is_some_and(|lock| lock.is_shared);
+                let before = if is_shared { last_exclusive } else { last };
                 if since < before {
                     let details = format!(
                         "{key:?}: transaction {start_ts} read at {since} and committed at \
@@ -237,7 +270,10 @@ impl<'a> TxnChecker<'a> {
                     );
                     return Err(Violation::new("no lost updates", details));
                 }
-                before = *commit_ts;
+                last = *commit_ts;
+                if !is_shared {
+                    last_exclusive = *commit_ts;
+                }
             }
         }
         Ok(())

@@ -10,6 +10,7 @@
 //! | `port.rs`, `tasks.rs` | Run futures in virtual time. |
 //! | `server.rs` | Translates client commands into [`storage::Storage`] calls on a store. |
 //! | `client.rs` | Drives the state machines of `client::txn`, and may crash between any two steps. |
+//! | `extension.rs` | Expresses flushes and shared locks, which `client::txn` does not send. |
 //! | `session.rs` | Provides the API of one transaction and records its reads and writes. |
 //! | `workload/` | Defines the workloads. |
 //! | `gc.rs` | Advances the safe point and collects MVCC garbage. |
@@ -17,6 +18,7 @@
 //! | `isolation.rs` | Checks atomicity and snapshot isolation. |
 
 mod client;
+mod extension;
 mod gc;
 mod history;
 mod isolation;
@@ -39,6 +41,7 @@ use types::{Bytes, RequestContext, StoreId, TimeStamp};
 
 use self::{
     client::{Client, SpawnQueue},
+    extension::Extension,
     port::{Port, ScheduledCallback, Sender},
     session::{Recorder, TxnOutcome},
     tasks::Tasks,
@@ -96,6 +99,7 @@ impl From<ScheduledCallback> for Effect {
 pub(super) struct TxnCall {
     pub(super) context: RequestContext,
     pub(super) command: Command,
+    pub(super) extension: Extension,
     pub(super) reply: Sender<Result<TxnResponse, CallError>>,
     /// Whether the store cancels the request if the client stops waiting for the response.
     pub(super) is_cancellable: bool,
@@ -104,7 +108,11 @@ pub(super) struct TxnCall {
 impl fmt::Debug for TxnCall {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let RequestContext { region_id, epoch, .. } = &self.context;
-        write!(f, "region {region_id} {:?} {:?}", epoch.unwrap_or_default(), self.command)
+        write!(f, "region {region_id} {:?} {:?}", epoch.unwrap_or_default(), self.command)?;
+        match self.extension {
+            Extension::None => Ok(()),
+            extension => write!(f, " as {extension:?}"),
+        }
     }
 }
 

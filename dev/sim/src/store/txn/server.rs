@@ -2,21 +2,28 @@
 
 use std::time::Duration;
 
-use client::txn::{
-    Command, TxnResponse,
-    command::{ReadAt, Reply},
-    direct,
+use client::{
+    Pair,
+    txn::{
+        Command, TxnResponse,
+        command::{LockKeys, ReadAt, Reply},
+        direct,
+    },
 };
 use engine::Snapshot;
 use storage::{
     KeyModePinner, LockWaitEnv, PinKeyModeFuture, ReadTarget, Storage, TimestampFuture,
     TimestampOracle, WaitFuture, user_range,
 };
-use txn::{KeyError, LockInfo, Read, WaitFor, commands};
-use types::{KeyMode, Region, RequestContext, TimeStamp};
+use txn::{KeyError, Lock, Read, WaitFor, commands, pipelined::read_flushed};
+use types::{Bytes, KeyMode, KeyRange, Region, RequestContext, TimeStamp};
 
-use super::{CallError, Effect, TxnCall, TxnPort, port};
-use crate::world::Time;
+use super::{CallError, Effect, Extension, TxnCall, TxnPort, port};
+use crate::{counts::count, world::Time};
+
+/// The number of locks that a region-wide resolve handles per batch. The number is small, so that
+/// splits, merges and leader changes happen between batches.
+const RESOLVE_BATCH_LOCKS: usize = 2;
 
 /// Fetches timestamps for a store from the simulated scheduler.
 #[derive(Debug)]
@@ -44,11 +51,11 @@ impl KeyModePinner for PinTxnMode {
 /// Executes a request and sends the response. If the client abandons a cancellable request, the
 /// request is dropped at its current await point, like a gRPC handler whose connection closes.
 pub(in crate::store) async fn serve(storage: Storage, port: TxnPort, call: TxnCall) {
-    let TxnCall { context, command, reply, is_cancellable } = call;
+    let TxnCall { context, command, extension, reply, is_cancellable } = call;
     let store = Store { storage: &storage, port: &port, context: &context };
     let response = match is_cancellable {
-        true => port::either(store.execute(command), reply.closed()).await,
-        false => Ok(store.execute(command).await),
+        true => port::either(store.execute_as(command, extension), reply.closed()).await,
+        false => Ok(store.execute_as(command, extension).await),
     };
     if let Ok(response) = response {
         reply.send(response.map_err(CallError::Store));
@@ -71,6 +78,48 @@ struct Store<'a> {
 }
 
 impl Store<'_> {
+    async fn execute_as(
+        &self,
+        command: Command,
+        extension: Extension,
+    ) -> storage::Result<TxnResponse> {
+        match (extension, command) {
+            (Extension::Shared, Command::Lock(lock)) => {
+                self.lock(lock, commands::LockMode::Shared).await
+            }
+            (Extension::Flush(generation), Command::Prewrite(prewrite)) => {
+                self.write(direct::prewrite(prewrite).into_flush(generation), direct::prewritten)
+                    .await
+            }
+            (Extension::ReadFlushed { min_commit_ts }, Command::BatchGet { keys, at }) => {
+                self.storage.commit_bounds().raise(at.version, min_commit_ts);
+                let read = |read: &Read<'_>, snapshot: &dyn Snapshot, _: &Region| {
+                    let pairs = read_flushed(snapshot, read.version, &keys)?.into_iter();
+                    let pairs = pairs.map(|pair| Pair { key: pair.key, value: pair.value });
+                    Ok(TxnResponse::ok(Reply::Pairs(pairs.collect())))
+                };
+                self.read(ReadTarget::Keys(&keys), &at, read).await
+            }
+            (
+                Extension::MinCommitTs(min_commit_ts),
+                Command::HeartBeat { primary, start_ts, ttl_ms },
+            ) => {
+                let heartbeat =
+                    commands::TxnHeartBeat { primary, start_ts, advise_ttl: ttl_ms, min_commit_ts };
+                self.write(heartbeat, empty_response).await
+            }
+            (Extension::WholeRegions, Command::Commit { start_ts, commit_ts, .. }) => {
+                let resolved = self.resolve_region(start_ts, commit_ts).await?;
+                Ok(to_response(resolved, |()| TxnResponse::ok(Reply::Committed(commit_ts))))
+            }
+            (Extension::WholeRegions, Command::Rollback { start_ts, .. }) => Ok(to_response(
+                self.resolve_region(start_ts, TimeStamp::ZERO).await?,
+                empty_response,
+            )),
+            (_, command) => self.execute(command).await,
+        }
+    }
+
     async fn execute(&self, command: Command) -> storage::Result<TxnResponse> {
         match command {
             Command::Get { key, at } => {
@@ -104,11 +153,7 @@ impl Store<'_> {
             Command::Rollback { keys, start_ts } => {
                 self.write(commands::BatchRollback { keys, start_ts }, empty_response).await
             }
-            Command::Lock(lock) => {
-                let keys = lock.keys.clone();
-                let locked = self.storage.txn_lock(self.context, direct::lock(lock), self);
-                Ok(to_response(locked.await?, |result| direct::locked(keys, result)))
-            }
+            Command::Lock(lock) => self.lock(lock, commands::LockMode::Exclusive).await,
             Command::Unlock { keys, start_ts, for_update_ts } => {
                 let rollback = commands::PessimisticRollback { keys, start_ts, for_update_ts };
                 self.write(rollback, empty_response).await
@@ -125,10 +170,54 @@ impl Store<'_> {
                 self.write(commands::ResolveLocks { keys, txns }, empty_response).await
             }
             Command::HeartBeat { primary, start_ts, ttl_ms } => {
-                let heartbeat = commands::TxnHeartBeat { primary, start_ts, advise_ttl: ttl_ms };
+                let heartbeat = commands::TxnHeartBeat {
+                    primary,
+                    start_ts,
+                    advise_ttl: ttl_ms,
+                    ..Default::default()
+                };
                 self.write(heartbeat, empty_response).await
             }
         }
+    }
+
+    async fn lock(&self, lock: LockKeys, mode: commands::LockMode) -> storage::Result<TxnResponse> {
+        let keys = lock.keys.clone();
+        let command = commands::PessimisticLock { mode, ..direct::lock(lock) };
+        let locked = self.storage.txn_lock(self.context, command, self).await?;
+        Ok(to_response(locked, |result| direct::locked(keys, result)))
+    }
+
+    /// Resolves all locks of a transaction in the request's region, one batch at a time.
+    async fn resolve_region(
+        &self,
+        start_ts: TimeStamp,
+        commit_ts: TimeStamp,
+    ) -> storage::Result<Result<(), KeyError>> {
+        let mut next = Some(Bytes::new());
+        while let Some(start) = next {
+            let find = |snapshot: &dyn Snapshot, region: &Region| {
+                let range = KeyRange { start, end: Bytes::new() };
+                // The other workloads' raw keys are not MVCC records.
+                let range =
+                    range.intersect(&KeyRange::new("k", "l")).intersect(&user_range(region));
+                txn::find_locks(
+                    snapshot,
+                    &range,
+                    |lock: &Lock| lock.start_ts == start_ts,
+                    RESOLVE_BATCH_LOCKS,
+                )
+            };
+            let locks;
+            (locks, next) = self.storage.txn_inspect(self.context, find).await?;
+            let keys = locks.into_iter().map(|(key, _)| key).collect();
+            let resolve = commands::ResolveLocks { keys, txns: [(start_ts, commit_ts)].into() };
+            if let Err(error) = self.storage.txn_write(self.context, resolve).await? {
+                return Ok(Err(error));
+            }
+        }
+        count("txn_regions_resolved");
+        Ok(Ok(()))
     }
 
     async fn read(
@@ -161,33 +250,33 @@ impl LockWaitEnv for Store<'_> {
         self.port.run_after(micros(after), callback);
     }
 
-    fn deadlock<'a>(
-        &'a self,
-        start_ts: TimeStamp,
-        locked: &'a LockInfo,
-    ) -> WaitFuture<'a, KeyError> {
-        let (key, tag) = (locked.key.clone(), Default::default());
-        let edge = WaitFor { start_ts, wait_for_ts: locked.start_ts, key, tag };
-        Box::pin(deadlock(self.port, edge))
+    fn deadlock(&self, edges: Vec<WaitFor>) -> WaitFuture<'_, KeyError> {
+        Box::pin(deadlock(self.port, edges))
     }
 }
 
-/// Adds an edge to the wait-for graph, and completes only if the edge creates a cycle. The edge is
-/// removed when the future is dropped.
-async fn deadlock(port: &TxnPort, edge: WaitFor) -> KeyError {
+/// Adds edges to the wait-for graph, and completes only if one of them creates a cycle. The edges
+/// are removed when the future is dropped.
+async fn deadlock(port: &TxnPort, edges: Vec<WaitFor>) -> KeyError {
     struct EdgeGuard<'a>(&'a TxnPort, WaitFor);
     impl Drop for EdgeGuard<'_> {
         fn drop(&mut self) {
             self.0.emit(Effect::RemoveWaitEdge(self.1.clone()));
         }
     }
-    let (reply, response) = port::oneshot();
-    port.emit(Effect::AddWaitEdge(edge.clone(), reply));
-    let _guard = EdgeGuard(port, edge);
-    match response.await {
-        Some(error) => error,
-        None => std::future::pending().await,
+    if 1 < edges.len() {
+        count("txn_waits_for_several_holders");
     }
+    let mut guards = Vec::new();
+    for edge in edges {
+        let (reply, response) = port::oneshot();
+        port.emit(Effect::AddWaitEdge(edge.clone(), reply));
+        guards.push(EdgeGuard(port, edge));
+        if let Some(error) = response.await {
+            return error;
+        }
+    }
+    std::future::pending().await
 }
 
 fn micros(duration: Duration) -> Time {

@@ -1,17 +1,23 @@
 //! An application-level API for one transaction. It records the transaction's reads, writes and
 //! outcome for the checker.
 
-use std::{cell::RefCell, rc::Rc};
+use std::{cell::RefCell, num::NonZeroU64, rc::Rc};
 
 use check::{append, history};
 use client::{
     Error, Pair, Result,
-    txn::{Commit, CommitMode, HeartBeat, Lock, Locking, Lookup, Transaction, lock::LockIntent},
+    txn::{
+        Command, Commit, CommitMode, HeartBeat, Lock, Locking, Lookup, Transaction,
+        command::{Prewrite, Reply},
+        lock::LockIntent,
+        read,
+    },
 };
 use types::{Bytes, TimeStamp};
 
 use super::{
     client::Client,
+    extension::Extension,
     port::{self, Sender},
 };
 
@@ -27,6 +33,8 @@ pub(super) struct Record {
     /// The pessimistic locks that the transaction acquired.
     pub(super) locked: Vec<LockedKey>,
     pub(super) writes: Vec<(Bytes, Option<Bytes>)>,
+    /// The flushed writes that the transaction read back, as (last flushed value, value read).
+    pub(super) flushed_reads: Vec<(Bytes, Bytes)>,
     pub(super) outcome: TxnOutcome,
 }
 
@@ -40,6 +48,7 @@ pub(super) struct LockedKey {
     /// The value that was returned with the lock. The outer `None` means that no value was
     /// requested.
     pub(super) value: Option<Option<Bytes>>,
+    pub(super) is_shared: bool,
 }
 
 /// The outcome of a transaction.
@@ -87,6 +96,8 @@ pub(super) struct Session {
     number: usize,
     /// Dropping this sender stops the transaction's lock heartbeats.
     heartbeat_guard: Option<Sender<()>>,
+    /// The flushes of a pipelined transaction, in order of generation.
+    flushes: Vec<Prewrite>,
 }
 
 impl Session {
@@ -105,7 +116,7 @@ impl Session {
             records.len() - 1
         };
         let (client, recorder) = (Rc::clone(client), Rc::clone(recorder));
-        Session { client, core, recorder, number, heartbeat_guard: None }
+        Session { client, core, recorder, number, heartbeat_guard: None, flushes: Vec::new() }
     }
 
     pub(super) fn start_ts(&self) -> TimeStamp {
@@ -159,14 +170,20 @@ impl Session {
             return Ok(value);
         }
         if self.core.locked_value(key).is_none() {
-            self.lock(key, LockIntent::Values).await?;
+            self.lock(key, LockIntent::Values, Extension::None).await?;
         }
+        Ok(self.core.locked_value(key).flatten())
+    }
+
+    /// Reads the latest value of a key under a shared lock. The transaction must be pessimistic.
+    pub(super) async fn get_for_share(&mut self, key: &Bytes) -> Result<Option<Bytes>> {
+        self.lock(key, LockIntent::Values, Extension::Shared).await?;
         Ok(self.core.locked_value(key).flatten())
     }
 
     pub(super) async fn put(&mut self, key: &Bytes, value: Bytes) -> Result<()> {
         if self.core.locking() == Locking::Pessimistic {
-            self.lock(key, LockIntent::Nothing).await?;
+            self.lock(key, LockIntent::Nothing, Extension::None).await?;
         }
         self.core.put(key.clone(), value.clone());
         self.update_record(|record| {
@@ -176,12 +193,18 @@ impl Session {
         Ok(())
     }
 
-    async fn lock(&mut self, key: &Bytes, lock_mode: LockIntent) -> Result<()> {
+    async fn lock(
+        &mut self,
+        key: &Bytes,
+        lock_mode: LockIntent,
+        extension: Extension,
+    ) -> Result<()> {
         let Some(mut plan) = self.core.lock_plan([key.clone()], lock_mode) else { return Ok(()) };
         plan.ttl = self.client.ttl();
         let (timeout, seed) = (self.client.timeout(), self.client.seed());
-        let finished = self.client.drive(Lock::new(plan.clone(), timeout, seed)).await;
-        self.client.run_in_background(finished.then);
+        let finished =
+            self.client.drive_as(Lock::new(plan.clone(), timeout, seed), extension).await;
+        self.client.run_in_background(finished.then, Extension::None);
         let locked = finished.result?;
         if self.heartbeat_guard.is_none() {
             let (heartbeat_guard, stopped) = port::oneshot();
@@ -197,8 +220,57 @@ impl Session {
         self.core.on_locked(plan, locked);
         let value =
             (lock_mode == LockIntent::Values).then(|| self.core.locked_value(key).flatten());
-        let key = key.clone();
-        self.update_record(|record| record.locked.push(LockedKey { key, for_update_ts, value }));
+        let (key, is_shared) = (key.clone(), extension == Extension::Shared);
+        self.update_record(|record| {
+            record.locked.push(LockedKey { key, for_update_ts, value, is_shared })
+        });
+        Ok(())
+    }
+
+    /// Flushes all writes so far, which makes this optimistic 2PC transaction a pipelined one. The
+    /// transaction must not write any other keys afterwards. Returns false if the flush failed.
+    pub(super) async fn flush(&mut self) -> bool {
+        let plan = self.core.commit_plan();
+        self.flushes.push(Prewrite {
+            size: plan.mutations.len() as u64,
+            mutations: plan.mutations,
+            primary: plan.primary.unwrap_or_default(),
+            start_ts: plan.start_ts,
+            for_update_ts: TimeStamp::ZERO,
+            ttl_ms: self.client.ttl().as_millis() as u64,
+            min_commit_ts: TimeStamp::ZERO,
+            mode: CommitMode::TwoPhase,
+            secondaries: Vec::new(),
+            is_retry: false,
+        });
+        self.send_flush(self.flushes.len() - 1).await
+    }
+
+    /// Sends the flush with this index, which may have been sent before. Returns true on success.
+    pub(super) async fn send_flush(&self, index: usize) -> bool {
+        let command = Command::Prewrite(self.flushes[index].clone());
+        let response = self.client.run_once(command, flush_extension(index)).await;
+        response.is_ok_and(|response| response.errors.is_empty())
+    }
+
+    /// Sends a heartbeat that raises `min_commit_ts`, and then reads the last flush back.
+    pub(super) async fn read_flushed(&self) -> Result<()> {
+        let Some(flush) = self.flushes.last() else { return Ok(()) };
+        let (primary, start_ts, ttl_ms) = (flush.primary.clone(), flush.start_ts, flush.ttl_ms);
+        let now = self.client.timestamp().await?;
+        let heartbeat = Command::HeartBeat { primary, start_ts, ttl_ms };
+        let response = self.client.run_once(heartbeat, Extension::MinCommitTs(now)).await?;
+        let min_commit_ts = if response.errors.is_empty() { now } else { TimeStamp::ZERO };
+        let command = Command::BatchGet { keys: keys_of(flush), at: read::at(start_ts) };
+        let response =
+            self.client.run_once(command, Extension::ReadFlushed { min_commit_ts }).await?;
+        // Keys are missing if another client has rolled the transaction back.
+        let Reply::Pairs(pairs) = response.reply else { return Ok(()) };
+        let reads = pairs.into_iter().map(|pair| {
+            let flushed = flush.mutations.iter().find(|mutation| mutation.key == pair.key);
+            (flushed.map(|mutation| mutation.value.clone()).unwrap_or_default(), pair.value)
+        });
+        self.update_record(|record| record.flushed_reads.extend(reads));
         Ok(())
     }
 
@@ -208,9 +280,13 @@ impl Session {
         let mut plan = self.core.commit_plan();
         plan.ttl = self.client.ttl();
         let (timeout, seed) = (self.client.timeout(), self.client.seed());
-        let finished = self.client.drive(Commit::new(plan, timeout, seed)).await;
+        let (prewrite_as, clean_up_as) = match self.flushes.len() {
+            0 => (Extension::None, Extension::None),
+            flushes => (flush_extension(flushes), Extension::WholeRegions),
+        };
+        let finished = self.client.drive_as(Commit::new(plan, timeout, seed), prewrite_as).await;
         self.heartbeat_guard = None;
-        self.client.run_in_background(finished.then);
+        self.client.run_in_background(finished.then, clean_up_as);
         let outcome = match &finished.result {
             Ok(commit_ts) => TxnOutcome::Committed(commit_ts.unwrap_or_default()),
             Err(Error::Undetermined { .. }) => TxnOutcome::Unknown,
@@ -228,6 +304,19 @@ impl Session {
     pub(super) fn rollback(mut self) {
         self.heartbeat_guard = None;
         self.update_record(|record| record.outcome = TxnOutcome::Aborted);
-        self.client.run_in_background(self.core.rollback());
+        self.client.run_in_background(self.core.rollback(), Extension::None);
+        let flushed = self.flushes.last();
+        let rollback = flushed
+            .map(|flush| Command::Rollback { keys: keys_of(flush), start_ts: flush.start_ts });
+        self.client.run_in_background(rollback, Extension::WholeRegions);
     }
+}
+
+/// Returns the extension for the flush with this index. Generations start at 1.
+fn flush_extension(index: usize) -> Extension {
+    Extension::Flush(NonZeroU64::MIN.saturating_add(index as u64))
+}
+
+fn keys_of(flush: &Prewrite) -> Vec<Bytes> {
+    flush.mutations.iter().map(|mutation| mutation.key.clone()).collect()
 }

@@ -2,12 +2,17 @@
 
 use std::{cell::RefCell, rc::Rc};
 
-use client::Result;
+use client::{
+    Result,
+    txn::{CommitMode, Locking},
+};
 use types::{Bytes, TimeStamp};
 
 use super::{Keys, begin, commit_or_rollback, number, random_keys, value};
 use crate::{
     checker::{Verdict, Violation},
+    counts::count,
+    rng::index,
     store::txn::{
         client::Client,
         history::History,
@@ -52,7 +57,60 @@ pub(super) async fn transfer(
     commit_or_rollback(txn, moved).await
 }
 
+/// Transfers money in a pipelined transaction. The transaction first flushes wrong balances, which
+/// no other transaction may ever see.
+pub(super) async fn pipelined_transfer(
+    client: &Rc<Client>,
+    keys: &Keys,
+    recorder: &Rc<RefCell<Recorder>>,
+) -> Result<()> {
+    let accounts = random_keys(client, &keys.accounts, 4);
+    let mut txn = Session::begin(client, recorder, Locking::Optimistic, CommitMode::TwoPhase).await;
+    let balances = new_balances(client, &mut txn, &accounts).await?;
+    if !matches!(flush_drafts(client, &mut txn, &accounts).await, Ok(true)) {
+        txn.rollback();
+        return Ok(());
+    }
+    put_balances(&mut txn, &accounts, balances).await?;
+    txn.commit().await?;
+    count("txn_pipelined_commits");
+    Ok(())
+}
+
+/// Flushes up to three generations of wrong balances. Returns true to commit the transaction.
+async fn flush_drafts(client: &Rc<Client>, txn: &mut Session, accounts: &[Bytes]) -> Result<bool> {
+    let drafts = 1 + index(&mut client.rng(), 3);
+    for draft in 0..drafts {
+        for key in accounts {
+            let mut wrong = value(1_000_000 + draft as u64, txn.start_ts()).to_vec();
+            if client.rng().chance(0.3) {
+                wrong.resize(txn::SHORT_VALUE_MAX + 1, 0);
+            }
+            txn.put(key, wrong.into()).await?;
+        }
+        if !txn.flush().await {
+            return Ok(false);
+        }
+    }
+    if client.rng().chance(0.5) {
+        let repeated = index(&mut client.rng(), drafts);
+        txn.send_flush(repeated).await;
+    }
+    txn.read_flushed().await?;
+    Ok(client.rng().chance(0.9))
+}
+
 async fn move_money(client: &Rc<Client>, txn: &mut Session, accounts: &[Bytes]) -> Result<()> {
+    let balances = new_balances(client, txn, accounts).await?;
+    put_balances(txn, accounts, balances).await
+}
+
+/// Reads the accounts, and returns their balances after a random transfer from the first one.
+async fn new_balances(
+    client: &Rc<Client>,
+    txn: &mut Session,
+    accounts: &[Bytes],
+) -> Result<Vec<u64>> {
     let mut balances = Vec::new();
     for key in accounts {
         balances.push(balance(txn.get_for_update(key).await?.as_ref()));
@@ -65,6 +123,10 @@ async fn move_money(client: &Rc<Client>, txn: &mut Session, accounts: &[Bytes]) 
         balances[0] -= moved;
         balances[at] += moved;
     }
+    Ok(balances)
+}
+
+async fn put_balances(txn: &mut Session, accounts: &[Bytes], balances: Vec<u64>) -> Result<()> {
     for (key, balance) in accounts.iter().zip(balances) {
         txn.put(key, value(balance, txn.start_ts())).await?;
     }

@@ -2,8 +2,9 @@
 //!
 //! | file | workload | property |
 //! |---|---|---|
-//! | `bank.rs` | Transfers money between accounts. | The total balance is constant. |
+//! | `bank.rs` | Transfers money between accounts, also in pipelined transactions. | The total balance is constant. |
 //! | `lists.rs` | Reads and appends to lists. | Snapshot isolation ([`check::append`]). |
+//! | `references.rs` | Reads accounts under shared locks. | The accounts stay unchanged until the commit. |
 //! | `registers.rs` | Reads, writes and swaps single keys. | Linearizability ([`check::history`]). |
 //! | `replica_reads.rs` | Reads accounts with stale reads or follower reads. | |
 //! | `write_skew.rs` | Keeps at least one of two people on duty. | Locks prevent write skew. |
@@ -12,6 +13,7 @@
 
 pub(super) mod bank;
 pub(super) mod lists;
+mod references;
 mod registers;
 mod replica_reads;
 pub(super) mod write_skew;
@@ -41,6 +43,8 @@ pub(super) struct Keys {
     pub(super) lists: Vec<Bytes>,
     pub(super) registers: Vec<Bytes>,
     pub(super) pairs: Vec<write_skew::Pair>,
+    /// The rows that the references workload writes.
+    rows: Vec<Bytes>,
 }
 
 impl Keys {
@@ -55,19 +59,19 @@ impl Keys {
         };
         let (accounts, lists, registers) =
             (pick_keys(options.accounts, 'a'), pick_keys(4, 'l'), pick_keys(2, 'r'));
-        let people = pick_keys(6, 'p');
+        let (people, rows) = (pick_keys(6, 'p'), pick_keys(6, 'w'));
         let pairs = people.chunks_exact(2).zip(write_skew::ReadLocking::ALL);
         let pairs = pairs.map(|(people, read_locking)| write_skew::Pair {
             people: [people[0].clone(), people[1].clone()],
             read_locking,
         });
-        Keys { accounts, lists, registers, pairs: pairs.collect() }
+        Keys { accounts, lists, registers, pairs: pairs.collect(), rows }
     }
 
     /// Returns the keys of all workloads.
     pub(super) fn all(&self) -> Vec<Bytes> {
         let people = self.pairs.iter().flat_map(|pair| &pair.people);
-        let others = self.lists.iter().chain(&self.registers);
+        let others = self.lists.iter().chain(&self.registers).chain(&self.rows);
         self.accounts.iter().chain(others).chain(people).cloned().collect()
     }
 }
@@ -76,7 +80,7 @@ impl Keys {
 pub(super) async fn run(client: Rc<Client>, keys: Rc<Keys>, recorder: Rc<RefCell<Recorder>>) {
     loop {
         client.think().await;
-        let kind = client.rng().range(0..11);
+        let kind = client.rng().range(0..14);
         // Errors can be ignored, because the checker uses the recorded outcomes.
         let _ = match kind {
             0 => bank::read_all(&client, &keys, &recorder).await,
@@ -87,6 +91,8 @@ pub(super) async fn run(client: Rc<Client>, keys: Rc<Keys>, recorder: Rc<RefCell
                 replica_reads::read_accounts(&client, &keys, &recorder).await;
                 Ok(())
             }
+            10 => bank::pipelined_transfer(&client, &keys, &recorder).await,
+            11 | 12 => references::write_row(&client, &keys, &recorder).await,
             _ => write_skew::toggle_duty(&client, &keys, &recorder).await,
         };
     }
