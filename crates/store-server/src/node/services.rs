@@ -58,6 +58,7 @@ pub(super) fn grpc(
         latency.clone(),
         reads.clone(),
         feedback,
+        level.clone(),
     )
     .with_detector(detector.clone());
     let on_missing =

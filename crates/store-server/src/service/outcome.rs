@@ -25,12 +25,14 @@ outcomes! {
     RawGetResponse, RawPutResponse, RawBatchPutResponse, RawDeleteResponse, RawBatchDeleteResponse,
     RawDeleteRangeResponse, RawGetKeyTtlResponse, RawCasResponse, RawChecksumResponse,
     RawCoprocessorResponse, UnsafeDestroyRangeResponse, DeleteRangeResponse, MvccGetByKeyResponse,
-    MvccGetByStartTsResponse, PhysicalScanLockResponse => |this| !this.error.is_empty();
+    MvccGetByStartTsResponse, PhysicalScanLockResponse,
+    GetLockWaitInfoResponse => |this| !this.error.is_empty();
     GetResponse, CommitResponse, BatchRollbackResponse, CleanupResponse, CheckTxnStatusResponse,
     TxnHeartBeatResponse, CheckSecondaryLocksResponse, ResolveLockResponse,
-    ScanLockResponse => |this| this.error.is_some();
+    ScanLockResponse, BufferBatchGetResponse => |this| this.error.is_some();
     PrewriteResponse, PessimisticLockResponse, PessimisticRollbackResponse,
-    SplitRegionResponse => |this| !this.errors.is_empty();
+    FlushResponse, SplitRegionResponse => |this| !this.errors.is_empty();
+    BroadcastTxnStatusResponse => |_this| false;
     BatchGetResponse, ScanResponse => |this| this.pairs.iter().any(|pair| pair.error.is_some());
     RawBatchGetResponse => |this| is_error(&this.pairs);
     RawScanResponse, RawBatchScanResponse => |this| is_error(&this.kvs);
