@@ -303,7 +303,9 @@ where
             }
             Input::Synced => self.finish_task(now)?,
             Input::CoreRequest(request) | Input::ForLeader(request) if self.is_serving() => {
-                if let Some((after, respond)) = self.call(now, request)? {
+                if let Some((after, respond)) = self.call(now, request)?
+                    && !self.member.may_be_stale(after, now.monotonic)
+                {
                     self.defer(after, respond, context);
                 }
             }

@@ -22,8 +22,9 @@
 //!   because it then has every record that any client has observed. A response that depends only on
 //!   committed records requires a leader lease ([`Replicated::may_respond`]). The lease is checked
 //!   *after* the response is computed. A valid lease proves that no newer leader had served a
-//!   request up to that point. Timestamps therefore increase in real-time order across leader
-//!   changes.
+//!   request up to that point. A response that depends on an entry in flight requires a lease too
+//!   ([`Replicated::may_be_stale`]). Timestamps and revisions therefore increase in real-time order
+//!   across leader changes.
 //! - **Timestamps and IDs** resume after the last committed windows. A new leader continues the
 //!   previous leader's TSO time, regardless of its own wall clock.
 //! - **A deposed leader** may have applied records that will never commit. It discards its
@@ -298,7 +299,8 @@ impl Replicated {
     ///
     /// # Errors
     /// Returns `NotLeader` if this member is not serving, and `Busy` if too many records are
-    /// waiting for the disk. In both cases the request was not applied.
+    /// waiting for the disk. In both cases the request was not applied. Also returns `NotLeader` if
+    /// the response [may be stale](Replicated::may_be_stale).
     pub fn handle_request<T>(
         &mut self,
         now: Now,
@@ -307,11 +309,24 @@ impl Replicated {
         self.check_admission()?;
         let response = call(&mut self.scheduler, now);
         self.drain_outbox();
-        Ok(match response {
+        let (result, after) = match response {
             Ok(Response { value, after }) => (Ok(value), after),
             // An error depends on all earlier records.
             Err(error) => (Err(error), self.scheduler.position()),
-        })
+        };
+        match self.may_be_stale(after, now.monotonic) {
+            true => Err(self.not_leader()),
+            false => Ok((result, after)),
+        }
+    }
+
+    /// Returns whether a request at `now` must be rejected because it depends on an entry that is
+    /// in flight, and this member has no lease. The followers may have acknowledged that entry long
+    /// ago and elected a new leader since, so its commit would not confirm leadership.
+    pub fn may_be_stale(&self, after: LogPosition, now: Duration) -> bool {
+        let is_in_flight = self.committed < after
+            && self.proposed.back().is_some_and(|&(_, proposed)| after <= proposed);
+        is_in_flight && !self.holds_lease(now)
     }
 
     /// Rejects requests if this member is not serving or the log backlog is full.
@@ -327,8 +342,8 @@ impl Replicated {
 
     /// Returns whether a response that was computed before `now` may be sent once `after` is
     /// committed. If `after` is already committed, this member must hold the leader lease to rule
-    /// out a newer leader. If `after` is not committed yet, no lease is needed, because the commit
-    /// itself will confirm leadership.
+    /// out a newer leader. If `after` is not committed yet, no lease is needed. Either the commit
+    /// will confirm leadership, or [`handle_request`](Replicated::handle_request) has checked it.
     pub fn may_respond(&self, after: LogPosition, now: Duration) -> bool {
         self.committed < after || self.holds_lease(now)
     }
