@@ -130,15 +130,15 @@ impl Draft<'_> {
         // Validation ensures that no earlier operation has changed this key.
         let prev = self.etcd.keys.get(&put.key);
         let kept = || prev.ok_or(Rejection::KeyNotFound);
-        let value = match &put.value {
-            // A slice of the request would keep the whole request in memory.
-            Some(value) => Bytes::copy_from_slice(value),
-            None => kept()?.value.clone(),
-        };
         let lease = match put.lease {
             Some(0) => 0,
             Some(id) => self.etcd.lease(id, self.tenant).map(|_| id)?,
             None => kept()?.lease,
+        };
+        let value = match &put.value {
+            // A slice of the request would keep the whole request in memory.
+            Some(value) => Bytes::copy_from_slice(value),
+            None => kept()?.value.clone(),
         };
         let key = Bytes::copy_from_slice(&put.key);
         let kv = KeyValue::after_put(prev, self.etcd.revision + 1, &key, &value, lease);

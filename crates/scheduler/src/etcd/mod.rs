@@ -8,6 +8,7 @@
 //! | `state.rs` | The replicated state, which only log records change |
 //! | `lease.rs` | Lease requests, and the leader's deadlines |
 //! | `watch.rs` | The watchers of one stream, as cursors into the history |
+//! | `safe_point_view.rs` | The keys that show the txn safe point |
 //!
 //! # Invariants
 //!
@@ -157,7 +158,8 @@ impl Scheduler {
             self.etcd.is_stale = false;
             // The lost revisions are unknown. The time in microseconds is above all of them, even
             // if the same copy was restored before, because writes are slower than the clock.
-            let micros = self.oracle.time_ms(now).saturating_mul(1000);
+            // TSO time would not do, because each recovery moves it ahead by a different margin.
+            let micros = now.wall_ms.saturating_mul(1000);
             let micros = Revision::try_from(micros).unwrap_or(Revision::MAX);
             let revision = micros.min(limits::REVISION_MAX / 2).max(self.etcd.revision + 1);
             self.commit(Record::Etcd(Change::Skip { revision }));

@@ -214,7 +214,6 @@ impl Etcd {
     }
 
     /// Returns the keys that start with `prefix`, with their values.
-    #[allow(dead_code)]
     pub(crate) fn with_prefix<'a>(
         &'a self,
         prefix: &'a [u8],

@@ -4,6 +4,7 @@
 
 mod arbitrary;
 mod crash;
+mod etcd;
 mod golden;
 mod group;
 mod maintenance;

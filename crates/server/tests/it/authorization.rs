@@ -5,6 +5,7 @@
 
 mod cluster_state;
 mod data_api;
+mod etcd;
 mod extended_locks;
 mod rig;
 mod transactions;

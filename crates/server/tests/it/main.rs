@@ -11,6 +11,7 @@ mod connections;
 mod coprocessor;
 mod data_api;
 mod encrypted;
+mod etcd;
 mod forward;
 mod gc_state;
 mod ingest;

@@ -24,6 +24,9 @@ pub(super) const FORWARDED_BYTES_MAX: usize = 2 * RESPONSE_BYTES_MAX;
 /// How long a call waits for a leader. This is etcd's default request timeout.
 const LEADER_WAIT: Duration = Duration::from_secs(7);
 
+/// How long a new stream waits for a leader. An election takes up to two seconds.
+pub(super) const ELECTION_WAIT: Duration = Duration::from_secs(3);
+
 /// The pause between attempts. It ends early if the leader changes.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -201,9 +204,19 @@ impl EtcdService {
     ) -> BoxStream<R> {
         let (mut leadership, phase) = (self.pd.scheduler().leadership(), self.phase.clone());
         let leader = leadership.borrow().leader;
+        let replaced = async move {
+            let leader = match leader {
+                Some(_) => leader,
+                None => {
+                    let elected = leadership.wait_for(|now| now.leader.is_some());
+                    timeout(ELECTION_WAIT, elected).await.ok()?.ok()?.leader
+                }
+            };
+            leadership.wait_for(|now| now.leader != leader).await.ok().map(drop)
+        };
         let interrupted = async move {
             tokio::select! {
-                _ = leadership.wait_for(|now| leader.is_some() && now.leader != leader) => reconnect(),
+                _ = replaced => reconnect(),
                 () = until_draining(phase) => Status::unavailable(STOPPED),
             }
         };

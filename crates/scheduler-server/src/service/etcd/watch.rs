@@ -30,7 +30,7 @@ use super::{
     EtcdService, RpcResult,
     access::Sender,
     convert,
-    route::{FORWARDED_BYTES_MAX, Failure, Retry, reconnect},
+    route::{ELECTION_WAIT, FORWARDED_BYTES_MAX, Failure, Retry, reconnect},
 };
 use crate::members::DIAL_TIMEOUT;
 
@@ -39,9 +39,6 @@ const STREAMS_MAX: usize = 4096;
 
 /// The maximum number of watchers on all streams. A TiDB server has about twenty.
 const WATCHERS_MAX: usize = 16_384;
-
-/// How long a new stream waits for a leader. An election takes up to two seconds.
-const LEADER_WAIT: Duration = Duration::from_secs(3);
 
 /// The interval of progress notifications for idle watchers that asked for them. It is shorter than
 /// etcd's ten minutes, because the history is shorter too.
@@ -113,7 +110,7 @@ impl Watch for EtcdService {
             Ok(Source::Local)
         };
         let remote = |address| self.open_relay(&sender, address);
-        let source = self.at_leader(&sender, Retry::within(LEADER_WAIT), local, remote).await?;
+        let source = self.at_leader(&sender, Retry::within(ELECTION_WAIT), local, remote).await?;
         let responses = match source {
             Source::Local => Session::new(self.clone(), sender, requests).into_stream(),
             Source::Leader(responses, slot) => {

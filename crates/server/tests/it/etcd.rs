@@ -1,0 +1,127 @@
+//! Tests of the etcd API on a scheduler group. `tests/clients/etcd` tests the calls themselves with
+//! etcd's own client.
+
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use proto::{
+    etcdserverpb::{
+        LeaseKeepAliveRequest, PutRequest, RangeRequest, WatchCreateRequest, WatchRequest,
+        WatchResponse, kv_client::KvClient, lease_client::LeaseClient, watch_client::WatchClient,
+        watch_request::RequestUnion,
+    },
+    pdpb,
+};
+use server::Server;
+use tonic::{Code, Status, Streaming, transport::Channel};
+use types::ApiMode;
+
+use crate::{
+    common::{cluster, dial, header, pd},
+    members::start_three,
+    placement::bootstrap,
+};
+
+pub(crate) const SAFE_POINT: &str = "/tidb/store/gcworker/saved_safe_point";
+
+/// A shutdown that waits for open streams would take this long, and exceed the test's limit.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3600);
+const LIMIT: Duration = Duration::from_secs(120);
+
+async fn channel(server: &Server) -> Channel {
+    dial(server.ready().scheduler).await
+}
+
+pub(crate) async fn put(channel: &Channel, key: &str, value: &str) -> Result<i64, Status> {
+    let (key, value) = (key.to_owned().into(), value.to_owned().into());
+    let request = PutRequest { key, value, ..Default::default() };
+    Ok(KvClient::new(channel.clone()).put(request).await?.into_inner().header.unwrap().revision)
+}
+
+pub(crate) async fn get(channel: &Channel, key: &str, end: &str) -> Result<Vec<String>, Status> {
+    let (key, range_end) = (key.to_owned().into(), end.to_owned().into());
+    let request = RangeRequest { key, range_end, ..Default::default() };
+    let kvs = KvClient::new(channel.clone()).range(request).await?.into_inner().kvs;
+    Ok(kvs.iter().map(|kv| kv.value.escape_ascii().to_string()).collect())
+}
+
+/// Opens a stream with one watcher and closes the client's side. Returns the first response too.
+pub(crate) async fn watch(
+    channel: &Channel,
+    request: WatchCreateRequest,
+) -> (WatchResponse, Streaming<WatchResponse>) {
+    let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(request)) };
+    let opened = WatchClient::new(channel.clone()).watch(stream::iter([request])).await;
+    let mut responses = opened.unwrap().into_inner();
+    (responses.message().await.unwrap().unwrap(), responses)
+}
+
+pub(crate) fn one_key(key: &'static str) -> WatchCreateRequest {
+    WatchCreateRequest { key: key.into(), ..Default::default() }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn safe_point_key_works_on_followers_below_the_feature_level() {
+    let [leader, second, third] = start_three(19).await;
+    bootstrap(&leader).await;
+    let follower = channel(&third).await;
+    let rejected = put(&follower, "key", "1").await.unwrap_err();
+    assert_eq!(rejected.code(), Code::FailedPrecondition);
+    assert!(rejected.message().contains("tinykv level raise"), "{rejected}");
+
+    put(&follower, SAFE_POINT, "200").await.unwrap();
+    let update = pdpb::UpdateGcSafePointRequest { header: header(&leader), safe_point: 100 };
+    pd(&leader).await.update_gc_safe_point(update).await.unwrap();
+    assert_eq!(get(&follower, "/", "0").await.unwrap(), ["200"]);
+    while get(&follower, SAFE_POINT, "").await.unwrap() != ["200"] {}
+
+    // Without a leader, a member serves its copy of the GC safe point.
+    second.shutdown(SHUTDOWN_TIMEOUT).await;
+    put(&follower, SAFE_POINT, "201").await.unwrap();
+    leader.shutdown(SHUTDOWN_TIMEOUT).await;
+    while get(&follower, SAFE_POINT, "").await.unwrap() != ["100"] {}
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn streams_end_with_a_retryable_error_when_the_leader_leaves() {
+    let servers = start_three(6).await;
+    let mut endings = Vec::new();
+    for server in &servers {
+        let channel = channel(server).await;
+        let (created, mut events) = watch(&channel, one_key("key")).await;
+        assert!(created.created && !created.canceled);
+        let renewals = stream::iter([LeaseKeepAliveRequest { id: 7 }]).chain(stream::pending());
+        let renewed = LeaseClient::new(channel).lease_keep_alive(renewals).await;
+        let mut renewed = renewed.unwrap().into_inner();
+        assert_eq!(renewed.message().await.unwrap().unwrap().ttl, 0);
+        endings.push(async move {
+            [events.message().await.unwrap_err(), renewed.message().await.unwrap_err()]
+        });
+    }
+    let [leader, _second, _third] = servers;
+    tokio::time::timeout(LIMIT, leader.shutdown(SHUTDOWN_TIMEOUT)).await.unwrap();
+    for ending in endings {
+        for status in ending.await {
+            // etcd's client gives up its watchers after "no leader".
+            assert_eq!(status.code(), Code::Unavailable, "{status}");
+            assert_ne!(status.message(), "etcdserver: no leader");
+        }
+    }
+}
+
+#[tokio::test]
+async fn watchers_outlive_the_requests_but_not_the_server() {
+    let server = cluster(ApiMode::V2).await;
+    let channel = channel(&server).await;
+    let (rejected, _) =
+        watch(&channel, WatchCreateRequest { filters: vec![9], ..one_key("k") }).await;
+    assert_eq!((rejected.canceled, rejected.watch_id), (true, -1));
+    assert_eq!(rejected.cancel_reason, "watch filter 9 is not supported");
+
+    let (_, mut events) = watch(&channel, one_key("key")).await;
+    assert_eq!(put(&channel, "key", "1").await.unwrap(), 2);
+    let event = events.message().await.unwrap().unwrap().events.remove(0);
+    assert_eq!(event.kv.unwrap().mod_revision, 2);
+    tokio::time::timeout(LIMIT, server.shutdown(SHUTDOWN_TIMEOUT)).await.unwrap();
+    assert_eq!(events.message().await.unwrap_err().message(), "etcdserver: server stopped");
+}
