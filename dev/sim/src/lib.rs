@@ -15,6 +15,7 @@ pub mod bench_raft;
 pub mod checker;
 pub mod convergence;
 mod counts;
+pub mod etcd;
 pub mod hash;
 pub mod large;
 pub mod nemesis;

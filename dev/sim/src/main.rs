@@ -13,6 +13,7 @@ use comfy_table::{Table, presets};
 use sim::{
     bench_raft::{Kind, measure_idle},
     convergence::Clusters,
+    etcd::Etcd,
     raft::RaftGroup,
     store::Stores,
 };
@@ -38,6 +39,12 @@ enum Command {
     },
     /// Simulates a cluster with the real scheduler and modelled stores.
     Scheduler {
+        /// The command to run.
+        #[command(subcommand)]
+        command: cli::Command,
+    },
+    /// Simulates a scheduler group with clients of its etcd API.
+    Etcd {
         /// The command to run.
         #[command(subcommand)]
         command: cli::Command,
@@ -85,6 +92,7 @@ fn main() -> ExitCode {
         Command::Raft(command) => command.execute::<RaftGroup>(),
         Command::Store { command } => command.execute::<Stores>(),
         Command::Scheduler { command } => command.execute::<Clusters>(),
+        Command::Etcd { command } => command.execute::<Etcd>(),
         Command::BenchRaft { rounds, output } => bench_raft(rounds, output),
         Command::BenchSchedulers { stores, regions, output } => {
             bench_schedulers(stores, regions, output)

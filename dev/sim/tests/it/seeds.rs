@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 
 use sim::{
     convergence::Clusters,
+    etcd::Etcd,
     raft::RaftGroup,
     runner::{self, Seeds, Settings, Simulation},
     store::Stores,
@@ -96,4 +97,24 @@ fn scheduler_simulation_catches_all_mutants() {
     let results = runner::mutants::<Clusters>(&Clusters::MUTANTS.concat(), 1, 16, runner::cores());
     let missed: Vec<_> = results.iter().filter(|mutant| mutant.caught_by.is_none()).collect();
     assert!(missed.is_empty() && 15 <= results.len(), "{missed:#?}");
+}
+
+#[test]
+fn etcd_simulation_is_deterministic() {
+    assert_deterministic::<Etcd>(6);
+}
+
+#[test]
+fn etcd_simulation_has_no_violations() {
+    let seeds = Seeds { from: 1, count: 64, time_limit: None, failures_max: 1 };
+    let totals = runner::run::<Etcd>(seeds, Etcd::DEFAULT_SETTINGS, runner::cores());
+    assert!(totals.violations.is_empty(), "{:?}", totals.violations);
+    assert_eq!((totals.seeds, totals.missing()), (64, Vec::new()));
+}
+
+#[test]
+fn etcd_simulation_catches_all_mutants() {
+    let results = runner::mutants::<Etcd>(&Etcd::MUTANTS.concat(), 1, 64, runner::cores());
+    let missed: Vec<_> = results.iter().filter(|mutant| mutant.caught_by.is_none()).collect();
+    assert!(missed.is_empty() && 5 <= results.len(), "{missed:#?}");
 }
