@@ -6,18 +6,18 @@
 //!
 //! Before the bank test, each client runs its examples from the documentation (see
 //! [`crate::examples`]), and makes some transfers against a TLS cluster. This step also lints the
-//! Go programs, because it already needs Go.
+//! Go bank program and the Go benchmark.
 //!
 //! The clients are downloaded from the Go module proxy and from Maven Central. If Go or Maven is
 //! not installed, the client that needs it is skipped, and the CI summary reports the skip.
 
 use std::{fs, path::Path, time::Duration};
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 
 use crate::{
     clients::{encrypted, run_script},
-    examples,
+    examples, go_clients,
     programs::{self, BUILD_TIMEOUT, Engine},
     run::{Executed, cache, capture, in_parallel, stream, with_timeout},
 };
@@ -87,13 +87,7 @@ fn go(source: &Path, out_dir: &Path) -> anyhow::Result<Vec<String>> {
 /// Runs `gofmt` and `go vet` on the bank program and on the benchmark against etcd. Does not
 /// compile the etcd server, which is a separate module.
 fn lint_go(source: &Path) -> anyhow::Result<()> {
-    for module in ["go", "go-bench"] {
-        let dir = source.join(module);
-        let files = capture(with_timeout(BUILD_TIMEOUT, "gofmt").arg("-l").arg(&dir))?;
-        ensure!(files.is_empty(), "these files are not formatted with gofmt:\n{files}");
-        stream(with_timeout(BUILD_TIMEOUT, "go").current_dir(&dir).args(["vet", "."]))?;
-    }
-    Ok(())
+    ["go", "go-bench"].iter().try_for_each(|module| go_clients::lint(&source.join(module)))
 }
 
 fn java(source: &Path, out_dir: &Path) -> anyhow::Result<Vec<String>> {

@@ -15,6 +15,7 @@ use serde::Deserialize;
 use crate::{
     bank, browser, checks, clients, downstream,
     faults::{self, Scenario},
+    go_clients,
     package::smoke_test,
     programs::{self, BUILD_TIMEOUT, Engine, Harness},
     run::{Executed, now, stream, with_timeout},
@@ -86,6 +87,7 @@ const SUITES: &[Suite] = &[
     Suite::new("s3", 1, 1, |root, _| clients::s3(root)),
     Suite::new("juicefs", 1, 2, |root, _| clients::juicefs(root)),
     Suite::new("bank", 1, 2, |root, _| bank::run(root)),
+    Suite::new("go-clients", 1, 1, |root, _| go_clients::run(root)),
     Suite::new("kill", 200, 8, |root, share| store(root, Scenario::Kill, Engine::Default, share)),
     Suite::new("kill-rocksdb", 200, 8, |root, share| {
         store(root, Scenario::Kill, Engine::RocksDb, share)
@@ -112,6 +114,7 @@ const SUITES: &[Suite] = &[
     Suite::new("emptied-regions", 1, 5, |root, _| faults::emptied_regions(root)),
     Suite::new("gates", GATES.len() as u64, 60, gates),
     Suite::new("sim", 100_000, 36, |root, share| seeds(root, World::Group, share)),
+    Suite::new("sim-etcd", 10_000, 3, |root, share| seeds(root, World::Etcd, share)),
     Suite::new("sim-store", 20_000, 100, |root, share| seeds(root, World::Stores, share)),
 ];
 

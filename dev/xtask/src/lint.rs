@@ -12,6 +12,7 @@ use anyhow::ensure;
 use crate::{
     browser,
     clients::{PYTEST, venv},
+    go_clients,
     run::{Executed, cache, capture, stream, with_timeout},
 };
 
@@ -24,7 +25,13 @@ const TIMEOUT: Duration = Duration::from_secs(3 * 60);
 /// Runs all linters.
 pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
     let files = python(root)? + javascript(root)?;
-    Ok(Executed::new(files, "Python and JavaScript files without warnings"))
+    let skipped = go_clients::missing_go();
+    let modules = if skipped.is_none() { &go_clients::MODULES[..] } else { &[] };
+    for module in modules {
+        go_clients::lint(&root.join("tests/clients").join(module))?;
+    }
+    let description = "Python files, JavaScript files and Go modules without warnings";
+    Ok(Executed { skipped, ..Executed::new(files + modules.len() as u64, description) })
 }
 
 /// Runs ESLint on all JavaScript files, and TypeScript's checker on the dashboard's scripts.

@@ -20,6 +20,7 @@ mod cluster;
 mod downstream;
 mod examples;
 mod faults;
+mod go_clients;
 mod lint;
 mod package;
 mod programs;

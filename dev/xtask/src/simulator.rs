@@ -19,6 +19,8 @@ pub(crate) enum World {
     Group,
     /// A cluster of stores with regions and transactions.
     Stores,
+    /// A scheduler group with clients of its etcd API.
+    Etcd,
 }
 
 /// The range of seeds to run.
@@ -58,9 +60,11 @@ fn simulator(
     limit: Duration,
 ) -> anyhow::Result<Command> {
     let mut command = with_timeout(limit, programs::harness(root, harness)?.join("sim"));
-    if world == World::Stores {
-        command.arg("store");
-    }
+    command.args(match world {
+        World::Group => None,
+        World::Stores => Some("store"),
+        World::Etcd => Some("etcd"),
+    });
     Ok(command)
 }
 

@@ -5,7 +5,7 @@ use std::{path::Path, time::Duration};
 use crate::{
     bank, browser, checks, clients,
     faults::{self, Scenario},
-    lint,
+    go_clients, lint,
     package::smoke_test,
     programs::{Engine, Harness},
     run::Executed,
@@ -125,7 +125,7 @@ const SCHEDULER_FAULT_INTERVAL: Duration = Duration::from_secs(6);
 pub(crate) const STEPS: &[Step] = &[
     Step::always("tidy", "repository conventions", 1, tidy::run),
     Step::always("fmt", "cargo fmt --check", 1, checks::fmt),
-    Step::always("lint", "linters and type checkers for Python and JavaScript", 1, lint::run),
+    Step::always("lint", "linters and type checkers for Python, JavaScript and Go", 1, lint::run),
     Step::always("clippy", "cargo clippy, warnings are errors", 3, checks::clippy),
     Step::always(TEST, "cargo test --workspace", 12, checks::test),
     Step::always("doc", "cargo doc, warnings are errors", 1, checks::doc),
@@ -148,6 +148,7 @@ pub(crate) const STEPS: &[Step] = &[
     Step::always("s3", "backup and restore with a mock S3 server", 1, clients::s3),
     Step::always("juicefs", "JuiceFS while stores are killed", 2, clients::juicefs),
     Step::always("bank", "bank test with Go and Java clients while nodes are killed", 2, bank::run),
+    Step::always("go-clients", "etcd's Go client while schedulers are killed", 1, go_clients::run),
     Step::long("mutants", "Raft mutants that the simulator must catch", 5, GROUPS, |root| {
         simulator::mutants(root, World::Group, None)
     }),
