@@ -1,5 +1,8 @@
 //! Tests with the Go programs in `tests/clients` that the bank test does not cover.
 //!
+//! - `etcd` runs elections, leases and watches with etcd's client while schedulers are killed.
+//! - `pipelined` checks pipelined transactions and shared locks with client-go, on three stores.
+//!
 //! The programs' dependencies are downloaded from the Go module proxy. If Go is not installed, the
 //! step is skipped, and the CI summary reports the skip.
 
@@ -12,23 +15,37 @@ use anyhow::ensure;
 
 use crate::{
     clients::run_script,
+    cluster::Cluster,
     programs::{self, BUILD_TIMEOUT, Engine},
     run::{Executed, cache, capture, stream, with_timeout},
 };
 
 /// The Go modules in `tests/clients` that this step runs and the `lint` step checks.
-pub(crate) const MODULES: [&str; 1] = ["etcd"];
+pub(crate) const MODULES: [&str; 2] = ["etcd", "pipelined"];
 
 const VERSION_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The time limit for the `pipelined` program, which gives up by itself after ten minutes.
+const PIPELINED_TIMEOUT: Duration = Duration::from_secs(11 * 60);
 
 /// Runs the programs against the default release build.
 pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
     if let Some(reason) = missing_go() {
-        return Ok(Executed { skipped: Some(reason), ..Executed::new(0, "checks") });
+        return Ok(Executed { skipped: Some(reason), ..Executed::new(0, "programs") });
     }
     let binary = programs::build_tinykv(root, Engine::Default)?;
     let etcd = run_script(root, "etcd_failover.py", &binary, &[build(root, "etcd")?])?;
-    Ok(Executed::new(etcd, "checks with etcd's client while schedulers are killed"))
+    pipelined(root, &binary)?;
+    let description = format!("programs: {etcd} checks with etcd's client, and pipelined txns");
+    Ok(Executed::new(MODULES.len() as u64, description))
+}
+
+fn pipelined(root: &Path, binary: &Path) -> anyhow::Result<()> {
+    let program = build(root, "pipelined")?;
+    let cluster = Cluster::start(binary, &cache("clients")?.join("pipelined"), &["node.stores=3"])?;
+    stream(with_timeout(PIPELINED_TIMEOUT, program).arg(&cluster.scheduler))
+        .inspect_err(|_| println!("cluster log:\n{}", cluster.log()))?;
+    Ok(())
 }
 
 /// Returns the reason to skip Go programs, if Go is not installed.

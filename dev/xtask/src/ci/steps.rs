@@ -148,7 +148,7 @@ pub(crate) const STEPS: &[Step] = &[
     Step::always("s3", "backup and restore with a mock S3 server", 1, clients::s3),
     Step::always("juicefs", "JuiceFS while stores are killed", 2, clients::juicefs),
     Step::always("bank", "bank test with Go and Java clients while nodes are killed", 2, bank::run),
-    Step::always("go-clients", "etcd's Go client while schedulers are killed", 1, go_clients::run),
+    Step::always("go-clients", "etcd's client, and pipelined transactions", 1, go_clients::run),
     Step::long("mutants", "Raft mutants that the simulator must catch", 5, GROUPS, |root| {
         simulator::mutants(root, World::Group, None)
     }),
