@@ -10,7 +10,7 @@ use std::rc::Rc;
 use crate::Result;
 use crate::column::{Blobs, Column};
 use crate::context::Context;
-use crate::rows::{Decoded, Schema, put_record};
+use crate::rows::{Decoded, Record, Schema};
 
 /// Maximum number of rows per batch, chosen so that decoded columns fit in the CPU cache.
 pub(crate) const ROWS_MAX: usize = 1024;
@@ -113,9 +113,14 @@ impl Batch {
 
     /// Marks the columns at `indexes` for eager decoding. These columns are decoded as each record
     /// is pushed, so reading them does not require the encoded row.
-    pub(crate) fn decode_eagerly(&mut self, indexes: &[usize], capacity: usize) -> Result<()> {
+    pub(crate) fn decode_eagerly(
+        &mut self,
+        indexes: &[usize],
+        capacity: usize,
+        cx: &Context<'_>,
+    ) -> Result<()> {
         for &index in indexes {
-            self.columns.push(Decoded::new(&self.schema, index, capacity)?);
+            self.columns.push(Decoded::new(&self.schema, index, capacity, cx)?);
         }
         Ok(())
     }
@@ -123,20 +128,30 @@ impl Batch {
     /// Appends a record and decodes its eager columns. Also retains the encoded record if
     /// `keep_row` is set.
     #[inline]
-    pub(crate) fn push_record(&mut self, handle: i64, value: &[u8], keep_row: bool) -> Result<()> {
+    pub(crate) fn push_record(&mut self, record: Record<'_>, keep_row: bool) -> Result<()> {
         if !self.columns.is_empty() {
-            self.schema.decode_record(handle, value, &mut self.columns)?;
+            self.schema.decode_record(record, &mut self.columns)?;
         }
         if keep_row {
-            self.rows.push_with(|row| put_record(handle, value, row));
+            self.rows.push_with(|row| record.write(row));
         }
         self.len += 1;
         Ok(())
     }
 
     /// Appends a row. `write` must append the row's encoding to the buffer that it receives.
-    pub(crate) fn push_row(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
-        self.rows.push_with(write);
+    #[inline]
+    pub(crate) fn push_row(
+        &mut self,
+        write: impl FnOnce(&mut Vec<u8>) -> Result<()>,
+    ) -> Result<()> {
+        self.len += 1;
+        self.rows.push_with(write)
+    }
+
+    /// Appends a row that is already encoded.
+    pub(crate) fn push_encoded(&mut self, row: &[u8]) {
+        self.rows.push(row);
         self.len += 1;
     }
 
@@ -182,7 +197,7 @@ impl Batch {
             return Ok(());
         }
         let mut columns = missing
-            .map(|&index| Decoded::new(&self.schema, index, self.len))
+            .map(|&index| Decoded::new(&self.schema, index, self.len, cx))
             .collect::<Result<Vec<_>>>()?;
         let mut reported_bytes = 0;
         for position in self.positions().iter() {

@@ -1,7 +1,12 @@
 //! Columnar storage for decoded values.
 
-use crate::codec::{DecodeError, datum::Datum, row};
-use crate::value::Type;
+use mysql_types::{
+    Decimal, Duration, Fsp, Json, JsonBuf, Rounding, Time, TimeKind, TimeZone, Vector,
+};
+
+use crate::codec::{DecodeError, datum::Datum, row, value_error};
+use crate::expr::Item;
+use crate::value::{FieldType, Kind, Type};
 
 /// A list of byte strings stored in one contiguous buffer.
 #[derive(Debug, Default)]
@@ -17,9 +22,11 @@ impl Blobs {
 
     /// Appends a byte string. `write` must append the string's bytes to the buffer that it
     /// receives.
-    pub(crate) fn push_with(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
-        write(&mut self.data);
+    #[inline]
+    pub(crate) fn push_with<R>(&mut self, write: impl FnOnce(&mut Vec<u8>) -> R) -> R {
+        let result = write(&mut self.data);
         self.ends.push(self.data.len());
+        result
     }
 
     pub(crate) fn get(&self, at: usize) -> &[u8] {
@@ -36,6 +43,15 @@ impl Blobs {
         self.ends.clear();
     }
 
+    /// Removes all byte strings except the last.
+    pub(crate) fn keep_last(&mut self) {
+        if let [.., start, end] = self.ends[..] {
+            self.data.drain(..start);
+            self.ends.clear();
+            self.ends.push(end - start);
+        }
+    }
+
     /// Returns the total length of all byte strings.
     pub(crate) fn data_len(&self) -> usize {
         self.data.len()
@@ -50,7 +66,9 @@ impl Blobs {
 /// The decoded values of one column.
 #[derive(Debug)]
 pub(crate) struct Column {
-    ty: Type,
+    field_type: FieldType,
+    /// The zone in which expressions see a TIMESTAMP.
+    time_zone: TimeZone,
     values: Values,
     nulls: Vec<bool>,
 }
@@ -61,16 +79,29 @@ pub(crate) enum Values {
     Int(Vec<i64>),
     Real(Vec<f64>),
     Bytes(Blobs),
+    Decimal(Vec<Decimal>),
+    Time(Vec<Time>),
+    Duration(Vec<Duration>),
+    /// JSON documents, and their total size in bytes.
+    Json(Vec<Option<JsonBuf>>, usize),
+    /// Valid vectors in their stored form. The placeholder is empty.
+    Floats(Blobs),
 }
 
 impl Column {
-    pub(crate) fn new(ty: Type, capacity: usize) -> Column {
-        let values = match ty {
-            Type::Int | Type::Uint => Values::Int(Vec::with_capacity(capacity)),
-            Type::Real => Values::Real(Vec::with_capacity(capacity)),
-            Type::Bytes => Values::Bytes(Blobs::default()),
+    pub(crate) fn new(field_type: &FieldType, capacity: usize, time_zone: &TimeZone) -> Column {
+        let values = match field_type.ty.kind() {
+            Kind::Int => Values::Int(Vec::with_capacity(capacity)),
+            Kind::Real => Values::Real(Vec::with_capacity(capacity)),
+            Kind::Bytes => Values::Bytes(Blobs::default()),
+            Kind::Decimal => Values::Decimal(Vec::with_capacity(capacity)),
+            Kind::Time => Values::Time(Vec::with_capacity(capacity)),
+            Kind::Duration => Values::Duration(Vec::with_capacity(capacity)),
+            Kind::Json => Values::Json(Vec::with_capacity(capacity), 0),
+            Kind::Vector => Values::Floats(Blobs::default()),
         };
-        Column { ty, values, nulls: Vec::new() }
+        let (field_type, time_zone) = (field_type.clone(), time_zone.clone());
+        Column { field_type, time_zone, values, nulls: Vec::new() }
     }
 
     pub(crate) fn values(&self) -> &Values {
@@ -86,7 +117,11 @@ impl Column {
         match &self.values {
             Values::Int(values) => values.len(),
             Values::Real(values) => values.len(),
-            Values::Bytes(values) => values.len(),
+            Values::Bytes(values) | Values::Floats(values) => values.len(),
+            Values::Decimal(values) => values.len(),
+            Values::Time(values) => values.len(),
+            Values::Duration(values) => values.len(),
+            Values::Json(values, _) => values.len(),
         }
     }
 
@@ -94,19 +129,21 @@ impl Column {
     #[inline]
     pub(crate) fn push_raw(&mut self, raw: &[u8]) -> Result<(), DecodeError> {
         match &mut self.values {
-            Values::Int(values) if self.ty == Type::Uint => values.push(row::uint(raw)? as i64),
-            Values::Int(values) => values.push(row::int(raw)?),
+            Values::Int(values) if self.field_type.ty == Type::Int => values.push(row::int(raw)?),
+            Values::Int(values) => values.push(row::uint(raw)? as i64),
             Values::Real(values) => values.push(row::real(raw)?),
             Values::Bytes(values) => values.push(raw),
+            Values::Decimal(_) => self.push_other(Datum::Decimal(raw))?,
+            Values::Time(_) => self.push_other(Datum::Uint(row::uint(raw)?))?,
+            Values::Duration(_) => self.push_other(Datum::Int(row::int(raw)?))?,
+            Values::Json(..) => self.push_other(Datum::Json(raw))?,
+            Values::Floats(_) => self.push_other(Datum::Vector(raw))?,
         }
         Ok(())
     }
 
-    pub(crate) fn push_int(&mut self, value: i64) -> Result<(), DecodeError> {
-        self.push_datum(Datum::Int(value))
-    }
-
     /// Appends a datum. Fails if the datum does not match the column type.
+    #[inline]
     pub(crate) fn push_datum(&mut self, datum: Datum<'_>) -> Result<(), DecodeError> {
         match (&mut self.values, datum) {
             (Values::Int(values), Datum::Int(value)) => values.push(value),
@@ -114,6 +151,39 @@ impl Column {
             (Values::Real(values), Datum::Real(value)) => values.push(value),
             (Values::Bytes(values), Datum::Bytes(value)) => values.push(&value),
             (_, Datum::Null) => self.push_null(),
+            (_, datum) => self.push_other(datum)?,
+        }
+        Ok(())
+    }
+
+    /// Appends a datum of a type that needs more than a copy.
+    #[inline(never)]
+    fn push_other(&mut self, datum: Datum<'_>) -> Result<(), DecodeError> {
+        let scale = self.field_type.decimal;
+        match (&mut self.values, datum) {
+            (Values::Decimal(values), Datum::Decimal(mut stored)) => {
+                let mut value = Decimal::decode(&mut stored).map_err(value_error)?;
+                // Like TiDB, hide any digits beyond the scale of the column.
+                if 0 <= scale && scale < value.scale().into() {
+                    value = value.round(scale, Rounding::HalfUp).value();
+                }
+                values.push(value);
+            }
+            (Values::Time(values), Datum::Uint(packed)) => {
+                let time = local_time(packed, &self.field_type, &self.time_zone);
+                values.push(time.map_err(value_error)?);
+            }
+            (Values::Duration(values), Datum::Int(nanos)) => {
+                values.push(Duration::from_nanos(nanos, Fsp::new(scale)));
+            }
+            (Values::Json(values, bytes), Datum::Json(mut stored)) => {
+                *bytes += stored.len();
+                values.push(Some(Json::decode(&mut stored).map_err(value_error)?.to_buf()));
+            }
+            (Values::Floats(values), Datum::Vector(mut stored)) => {
+                let floats = Vector::decode(&mut stored).map_err(value_error)?;
+                values.push_with(|out| floats.encode(out));
+            }
             _ => return Err(DecodeError::Invalid("value: datum does not match the column type")),
         }
         Ok(())
@@ -131,22 +201,53 @@ impl Column {
         match &mut self.values {
             Values::Int(values) => values.resize(len, 0),
             Values::Real(values) => values.resize(len, 0.0),
-            Values::Bytes(values) => (values.len()..len).for_each(|_| values.push(&[])),
+            Values::Bytes(values) | Values::Floats(values) => {
+                (values.len()..len).for_each(|_| values.push(&[]));
+            }
+            Values::Decimal(values) => values.resize(len, Item::placeholder()),
+            Values::Time(values) => values.resize(len, Item::placeholder()),
+            Values::Duration(values) => values.resize(len, Item::placeholder()),
+            Values::Json(values, _) => values.resize(len, None),
         }
     }
 
-    /// Returns the total length of the byte strings, or 0 for a numeric column.
+    /// Returns the total size of the values in bytes, or 0 if the values have a fixed size.
+    #[inline]
     pub(crate) fn data_len(&self) -> usize {
-        if let Values::Bytes(values) = &self.values { values.data_len() } else { 0 }
+        match &self.values {
+            Values::Bytes(values) | Values::Floats(values) => values.data_len(),
+            Values::Json(_, bytes) => *bytes,
+            _ => 0,
+        }
     }
 
     /// Returns the memory usage in bytes.
     pub(crate) fn memory(&self) -> usize {
         let values = match &self.values {
-            Values::Int(values) => values.capacity() * size_of::<i64>(),
-            Values::Real(values) => values.capacity() * size_of::<f64>(),
-            Values::Bytes(values) => values.memory(),
+            Values::Int(values) => allocated_bytes(values),
+            Values::Real(values) => allocated_bytes(values),
+            Values::Bytes(values) | Values::Floats(values) => values.memory(),
+            Values::Decimal(values) => allocated_bytes(values),
+            Values::Time(values) => allocated_bytes(values),
+            Values::Duration(values) => allocated_bytes(values),
+            Values::Json(values, bytes) => allocated_bytes(values) + bytes,
         };
         values + self.nulls.capacity()
     }
+}
+
+/// Decodes a stored time. A TIMESTAMP is stored in UTC, and expressions see it in `time_zone`.
+pub(crate) fn local_time(
+    packed: u64,
+    field_type: &FieldType,
+    time_zone: &TimeZone,
+) -> mysql_types::Result<Time> {
+    let kind = field_type.sql_type.time_kind().unwrap_or(TimeKind::DateTime);
+    let time = Time::from_packed(packed, kind, Fsp::new(field_type.decimal))?;
+    if kind == TimeKind::Timestamp { time_zone.to_local(time) } else { Ok(time) }
+}
+
+/// Returns the size in bytes of a list's buffer.
+pub(crate) fn allocated_bytes<T>(values: &Vec<T>) -> usize {
+    values.capacity() * size_of::<T>()
 }

@@ -1,18 +1,73 @@
 //! Per-request evaluation context: memory accounting, SQL mode handling and warnings.
 
+use std::mem;
+
+use mysql_types::{Decimal, TimeZone};
 use proto::tipb;
 
 use crate::{Budget, Error, Result};
 
 /// The request options that affect evaluation.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug)]
 pub(crate) struct Settings {
+    pub(crate) dialect: Dialect,
     /// TiDB's statement flags: the statement type, and which errors to downgrade to warnings.
     pub(crate) flags: u64,
     /// MySQL's `sql_mode` bits.
     pub(crate) sql_mode: u64,
     /// The maximum number of warnings to include in the response.
     pub(crate) warnings: Option<u64>,
+    /// The time zone of the SQL session.
+    pub(crate) time_zone: TimeZone,
+    /// The number of digits that a decimal division adds to the scale of the dividend.
+    pub(crate) div_precision_increment: u8,
+}
+
+/// The SQL layer that sent a plan. A result must not depend on whether the SQL layer pushes a
+/// computation down, so the store follows the SQL layer wherever the two differ:
+///
+/// | Case | TinySQL | TiDB |
+/// |---|---|---|
+/// | truth of a float or string | rounded to an integer first | true unless zero |
+/// | division by zero fails | as `sql_mode` says | as the statement flags say |
+/// | sum of floats overflows | infinity | error |
+/// | signedness of integer arithmetic | follows the operands | follows the plan |
+///
+/// A plan is from TiDB if it names a time zone, or if its first executor has a field that TinySQL's
+/// version of the protocol lacks. TiDB always sends such a field.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Dialect {
+    TinySql,
+    Tidb,
+}
+
+impl Default for Settings {
+    fn default() -> Settings {
+        Settings {
+            dialect: Dialect::TinySql,
+            flags: 0,
+            sql_mode: 0,
+            warnings: None,
+            time_zone: TimeZone::UTC,
+            div_precision_increment: Decimal::DIV_PRECISION_INCREMENT_DEFAULT,
+        }
+    }
+}
+
+impl Settings {
+    /// Rejects statement flags that could change a result and are not implemented.
+    pub(crate) fn check_flags(&self) -> Result<()> {
+        if self.flags & !KNOWN_FLAGS != 0 {
+            return Err(Error::Unsupported(format!(
+                "statement flag {:#x}",
+                self.flags & !KNOWN_FLAGS
+            )));
+        }
+        if self.dialect == Dialect::Tidb && self.flags & PAD_CHAR_TO_FULL_LENGTH != 0 {
+            return Err(Error::Unsupported("statement flag PAD_CHAR_TO_FULL_LENGTH".into()));
+        }
+        Ok(())
+    }
 }
 
 /// The evaluation context of one request.
@@ -37,9 +92,13 @@ const WARNINGS_MAX: u64 = 65_535;
 
 const IGNORE_TRUNCATE: u64 = 1;
 const TRUNCATE_AS_WARNING: u64 = 1 << 1;
+const PAD_CHAR_TO_FULL_LENGTH: u64 = 1 << 2;
 const IN_INSERT: u64 = 1 << 3;
 const IN_UPDATE_OR_DELETE: u64 = 1 << 4;
 const DIVISION_BY_ZERO_AS_WARNING: u64 = 1 << 8;
+/// The other flags in this mask name the kind of statement, or control casts and the parsing of
+/// dates. They do not affect any supported function.
+const KNOWN_FLAGS: u64 = (1 << 12) - 1;
 
 const STRICT_TRANS_TABLES: u64 = 1 << 22;
 const STRICT_ALL_TABLES: u64 = 1 << 23;
@@ -47,7 +106,7 @@ const ERROR_FOR_DIVISION_BY_ZERO: u64 = 1 << 27;
 
 const OUT_OF_RANGE: i32 = 1690;
 const DIVISION_BY_ZERO: i32 = 1365;
-const TRUNCATED: i32 = 1292;
+pub(crate) const TRUNCATED: i32 = 1292;
 
 /// Returns MySQL's out-of-range error for the expression `expr`, whose result overflows type `ty`.
 pub(crate) fn out_of_range(ty: &str, expr: &str) -> Error {
@@ -65,6 +124,19 @@ impl<'a> Context<'a> {
             warnings: Vec::new(),
             warning_count: 0,
         }
+    }
+
+    pub(crate) fn dialect(&self) -> Dialect {
+        self.settings.dialect
+    }
+
+    pub(crate) fn time_zone(&self) -> &TimeZone {
+        &self.settings.time_zone
+    }
+
+    /// Returns the reading of the budget's clock.
+    pub(crate) fn now(&self) -> std::time::Duration {
+        self.budget.now()
     }
 
     /// Records a total memory usage of `bytes` and checks the budget.
@@ -93,9 +165,13 @@ impl<'a> Context<'a> {
     /// # Errors
     /// Returns MySQL error 1365 if a write statement in strict mode must fail on division by zero.
     pub(crate) fn divided_by_zero(&mut self) -> Result<()> {
-        let Settings { flags, sql_mode, .. } = self.settings;
+        let Settings { dialect, flags, sql_mode, .. } = self.settings;
         let error = || Error::Value { code: DIVISION_BY_ZERO, message: "Division by 0".into() };
-        if flags & (IN_INSERT | IN_UPDATE_OR_DELETE) != 0 {
+        if dialect == Dialect::Tidb {
+            if flags & DIVISION_BY_ZERO_AS_WARNING == 0 {
+                return Err(error());
+            }
+        } else if flags & (IN_INSERT | IN_UPDATE_OR_DELETE) != 0 {
             if sql_mode & ERROR_FOR_DIVISION_BY_ZERO == 0 {
                 return Ok(());
             }
@@ -153,10 +229,10 @@ impl<'a> Context<'a> {
         self.warning_count = total;
     }
 
-    /// Returns a response that contains only the warnings.
-    pub(crate) fn into_response(self) -> tipb::SelectResponse {
+    /// Moves the warnings into a response that contains nothing else.
+    pub(crate) fn take_warnings(&mut self) -> tipb::SelectResponse {
         tipb::SelectResponse {
-            warnings: self.warnings,
+            warnings: mem::take(&mut self.warnings),
             warning_count: (self.warning_count != 0).then_some(self.warning_count),
             ..Default::default()
         }

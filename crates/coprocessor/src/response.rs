@@ -1,7 +1,7 @@
 //! Incremental encoding of a `tipb::SelectResponse`.
 
 use prost::Message;
-use proto::tipb::{Chunk, SelectResponse};
+use proto::tipb::{Chunk, EncodeType, IntermediateOutput, SelectResponse};
 use types::Bytes;
 
 use crate::Result;
@@ -22,6 +22,9 @@ const CHUNK_BYTES: usize = 64 << 10;
 pub(crate) struct ResponseBuilder {
     /// The offsets of the output columns, in output order.
     offsets: Vec<usize>,
+    destination: Destination,
+    /// The number of rows added so far.
+    total_rows: u64,
     /// Concatenated encoded messages, each holding one full chunk.
     full: Vec<u8>,
     /// The encoded rows of the current chunk.
@@ -31,14 +34,24 @@ pub(crate) struct ResponseBuilder {
     ends: Vec<usize>,
 }
 
+/// The part of a response that receives the rows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Destination {
+    /// The result of the plan.
+    Result,
+    /// The only intermediate output.
+    Intermediate,
+}
+
 impl ResponseBuilder {
-    pub(crate) fn new(offsets: Vec<usize>) -> ResponseBuilder {
+    pub(crate) fn new(offsets: Vec<usize>, destination: Destination) -> ResponseBuilder {
         let (full, rows, ends) = (Vec::new(), Vec::new(), Vec::new());
-        ResponseBuilder { offsets, full, rows, row_count: 0, ends }
+        ResponseBuilder { offsets, destination, total_rows: 0, full, rows, row_count: 0, ends }
     }
 
     /// Appends the selected rows of a batch.
     pub(crate) fn add(&mut self, batch: &Batch, cx: &mut Context<'_>) -> Result<()> {
+        self.total_rows += batch.len() as u64;
         if self.offsets.is_empty() {
             return Ok(());
         }
@@ -58,9 +71,26 @@ impl ResponseBuilder {
         Ok(())
     }
 
-    /// Returns the encoded response with all rows and warnings.
-    pub(crate) fn finish(mut self, cx: Context<'_>) -> Vec<u8> {
-        let rest = SelectResponse { chunks: self.take_chunk(), ..cx.into_response() };
+    /// Returns the number of rows added so far.
+    pub(crate) fn rows(&self) -> u64 {
+        self.total_rows
+    }
+
+    /// Returns the size in bytes of the rows added so far.
+    pub(crate) fn bytes(&self) -> usize {
+        self.full.len() + self.rows.len()
+    }
+
+    /// Returns the encoded response with all rows, and with the other fields of `details`.
+    pub(crate) fn finish(mut self, details: SelectResponse) -> Vec<u8> {
+        let mut rest = SelectResponse { chunks: self.take_chunk(), ..details };
+        if self.destination == Destination::Intermediate {
+            let full = SelectResponse::decode(Bytes::from(std::mem::take(&mut self.full)));
+            let mut chunks = full.expect("encoded chunks must decode").chunks;
+            chunks.append(&mut rest.chunks);
+            let encode_type = Some(EncodeType::TypeDefault.into());
+            rest.intermediate_outputs = vec![IntermediateOutput { encode_type, chunks }];
+        }
         self.full.reserve_exact(rest.encoded_len());
         rest.encode(&mut self.full).expect("encoding into a Vec cannot fail");
         self.full

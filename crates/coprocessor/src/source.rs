@@ -1,8 +1,10 @@
 //! The interfaces through which a request reads data and checks its resource budget.
 
+use std::time::Duration;
+
 use types::{Bytes, KeyRange};
 
-use crate::Result;
+use crate::{Error, Result};
 
 /// The scan direction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -27,6 +29,12 @@ pub trait Source {
     /// Returns the value of `key`. Does not affect a scan in progress.
     fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>>;
 
+    /// Returns the commit timestamp of the visible version of a key that was just read. Does not
+    /// affect a scan in progress.
+    fn commit_ts(&mut self, _key: &[u8]) -> Result<u64> {
+        Err(Error::Unsupported("column _tidb_commit_ts".into()))
+    }
+
     /// Returns the API v2 keyspace prefix of the stored keys. The other methods omit this prefix.
     fn keyspace(&self) -> &[u8] {
         &[]
@@ -40,6 +48,11 @@ pub trait Budget {
     /// # Errors
     /// Returns an error such as [`Aborted`](crate::Error::Aborted) if the request must stop.
     fn check(&mut self, bytes: usize) -> Result<()>;
+
+    /// Reads a monotonic clock, for execution summaries. Without a clock, they report no time.
+    fn now(&self) -> Duration {
+        Duration::ZERO
+    }
 }
 
 /// A budget that never aborts a request.

@@ -1,49 +1,121 @@
 //! Evaluation types, and the mapping from MySQL column types to them.
 
-/// An evaluation type. Signed and unsigned integers are both stored as `i64`, and the type
-/// determines how the bits are interpreted.
+use std::rc::Rc;
+
+use mysql_types::FieldFlags;
+use mysql_types::collation::Collation;
+
+use crate::{Error, Result};
+
+pub(crate) use mysql_types::FieldType as SqlType;
+
+/// An evaluation type. It determines how a value is decoded, ordered and encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Type {
     /// A signed 64-bit integer.
     Int,
-    /// An unsigned 64-bit integer.
+    /// An unsigned 64-bit integer or a BIT value. The bits are stored in an `i64`.
     Uint,
     /// A double-precision float.
     Real,
-    /// A byte string. Strings are compared bytewise, regardless of their collation.
+    /// A text or binary string.
     Bytes,
+    Decimal,
+    /// A DATE, DATETIME or TIMESTAMP.
+    Time,
+    /// A TIME.
+    Duration,
+    Json,
+    /// A vector of single-precision floats.
+    Vector,
+    /// The position of an ENUM element, starting at 1. Position 0 is the invalid element.
+    Enum,
+    /// A bit mask of SET elements.
+    Set,
 }
 
-/// An evaluation type without signedness. Each function signature operates on one kind.
+/// The in-memory representation of a [`Type`]. Each function signature operates on one kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// Signed or unsigned integers.
+    /// Integers of either signedness, and the numbers of ENUM and SET values.
     Int,
-    /// Double-precision floats.
     Real,
-    /// Byte strings.
     Bytes,
+    Decimal,
+    Time,
+    Duration,
+    Json,
+    Vector,
+}
+
+/// The full type of a column or an expression.
+#[derive(Clone, Debug)]
+pub(crate) struct FieldType {
+    pub(crate) ty: Type,
+    pub(crate) sql_type: SqlType,
+    pub(crate) flags: FieldFlags,
+    /// The maximum length or precision, or -1 if it is unspecified.
+    pub(crate) flen: i32,
+    /// The number of fractional digits, or -1 if it is unspecified.
+    pub(crate) decimal: i32,
+    /// The collation ID, as the plan gives it.
+    pub(crate) collation_id: i32,
+    /// The names of the elements of an ENUM or SET.
+    pub(crate) elements: Option<Rc<[Box<[u8]>]>>,
 }
 
 impl Type {
-    /// Returns the evaluation type for a MySQL type code and column flags, or `None` if the type is
-    /// unsupported.
-    pub(crate) fn of_column(mysql: i32, flag: u32) -> Option<Type> {
-        Some(match mysql {
-            TINY | SHORT | LONG | LONG_LONG | INT24 | YEAR if !is_unsigned(flag) => Type::Int,
-            TINY | SHORT | LONG | LONG_LONG | INT24 | YEAR | BIT => Type::Uint,
-            FLOAT | DOUBLE => Type::Real,
-            VARCHAR | TINY_BLOB..=STRING => Type::Bytes,
+    /// Returns the evaluation type for a SQL type, or `None` if the type is unsupported.
+    pub(crate) fn of_column(sql_type: SqlType, flags: FieldFlags) -> Option<Type> {
+        Some(match sql_type {
+            _ if sql_type.is_integer() || sql_type == SqlType::Year => {
+                Kind::Int.with_signedness(flags.contains(FieldFlags::UNSIGNED))
+            }
+            _ if sql_type.is_float() => Type::Real,
+            _ if sql_type.is_string() => Type::Bytes,
+            _ if sql_type.time_kind().is_some() => Type::Time,
+            SqlType::Bit => Type::Uint,
+            SqlType::Decimal => Type::Decimal,
+            SqlType::Duration => Type::Duration,
+            SqlType::Json => Type::Json,
+            SqlType::Vector => Type::Vector,
+            SqlType::Enum => Type::Enum,
+            SqlType::Set => Type::Set,
             _ => return None,
         })
     }
 
-    /// Returns the type's kind, dropping signedness.
     pub(crate) fn kind(self) -> Kind {
         match self {
-            Type::Int | Type::Uint => Kind::Int,
+            Type::Int | Type::Uint | Type::Enum | Type::Set => Kind::Int,
             Type::Real => Kind::Real,
             Type::Bytes => Kind::Bytes,
+            Type::Decimal => Kind::Decimal,
+            Type::Time => Kind::Time,
+            Type::Duration => Kind::Duration,
+            Type::Json => Kind::Json,
+            Type::Vector => Kind::Vector,
+        }
+    }
+
+    /// Returns whether the type is of kind [`Kind::Int`] and its bits form an unsigned number.
+    pub(crate) fn is_unsigned(self) -> bool {
+        matches!(self, Type::Uint | Type::Enum | Type::Set)
+    }
+
+    /// Returns the widest SQL type that evaluates as this type.
+    pub(crate) fn sql_type(self) -> SqlType {
+        match self {
+            Type::Int | Type::Uint => SqlType::BigInt,
+            Type::Real => SqlType::Double,
+            Type::Bytes => SqlType::Varchar,
+            Type::Decimal => SqlType::Decimal,
+            Type::Time => SqlType::DateTime,
+            Type::Duration => SqlType::Duration,
+            Type::Json => SqlType::Json,
+            Type::Vector => SqlType::Vector,
+            Type::Enum => SqlType::Enum,
+            Type::Set => SqlType::Set,
         }
     }
 }
@@ -56,45 +128,62 @@ impl Kind {
             Kind::Int => Type::Int,
             Kind::Real => Type::Real,
             Kind::Bytes => Type::Bytes,
+            Kind::Decimal => Type::Decimal,
+            Kind::Time => Type::Time,
+            Kind::Duration => Type::Duration,
+            Kind::Json => Type::Json,
+            Kind::Vector => Type::Vector,
         }
     }
 }
 
-/// Returns whether MySQL's `UNSIGNED` flag is set.
-pub(crate) fn is_unsigned(flag: u32) -> bool {
-    const UNSIGNED: u32 = 32;
-    flag & UNSIGNED != 0
+impl FieldType {
+    /// Returns the field type of a value that has no declared type.
+    pub(crate) fn of(ty: Type) -> FieldType {
+        FieldType {
+            ty,
+            sql_type: ty.sql_type(),
+            flags: if ty == Type::Uint { FieldFlags::UNSIGNED } else { FieldFlags::default() },
+            flen: -1,
+            decimal: -1,
+            collation_id: 0,
+            elements: None,
+        }
+    }
+
+    /// Returns the collation that orders the values. Only strings have one other than binary.
+    ///
+    /// # Errors
+    /// Returns `Unsupported` with the name of a collation that is not implemented.
+    pub(crate) fn collation(&self) -> Result<Collation> {
+        if self.ty == Type::Bytes { collation(self.collation_id) } else { Ok(Collation::Binary) }
+    }
+
+    /// Returns whether a key holds these values unchanged. The key of a collated string holds its
+    /// sort key instead.
+    pub(crate) fn is_verbatim_in_keys(&self) -> bool {
+        matches!(self.collation(), Ok(Collation::Binary | Collation::Utf8Binary))
+    }
+
+    /// Returns whether TiDB stores restored data for a key column of this type. All bytewise
+    /// collations are supported, so any other collation loses information in its sort keys.
+    pub(crate) fn needs_restored_data(&self) -> bool {
+        let is_varchar = matches!(self.sql_type, SqlType::Varchar | SqlType::VarString);
+        self.collation().ok().is_none_or(|collation| collation.needs_restored_data(is_varchar))
+    }
+
+    /// Returns whether this is an ENUM, SET or BIT, whose values act as numbers and as strings.
+    pub(crate) fn is_hybrid(&self) -> bool {
+        matches!(self.ty, Type::Enum | Type::Set) || self.sql_type == SqlType::Bit
+    }
 }
 
-/// Returns the name of an unsupported MySQL type, for error messages.
-pub(crate) fn name(mysql: i32) -> String {
-    let name = match mysql {
-        0 | 246 => "DECIMAL",
-        7 => "TIMESTAMP",
-        10 | 14 => "DATE",
-        11 => "TIME",
-        12 => "DATETIME",
-        245 => "JSON",
-        247 => "ENUM",
-        248 => "SET",
-        255 => "GEOMETRY",
-        _ => return format!("type {mysql}"),
-    };
-    format!("type {name}")
+/// Returns the collation with the given ID, or `Unsupported` with its name.
+pub(crate) fn collation(id: i32) -> Result<Collation> {
+    Collation::from_id(id).map_err(|collation| Error::Unsupported(collation.to_string()))
 }
 
-// MySQL type codes.
-const TINY: i32 = 1;
-const SHORT: i32 = 2;
-const LONG: i32 = 3;
-const FLOAT: i32 = 4;
-const DOUBLE: i32 = 5;
-const LONG_LONG: i32 = 8;
-const INT24: i32 = 9;
-const YEAR: i32 = 13;
-const VARCHAR: i32 = 15;
-const BIT: i32 = 16;
-/// The first of the four BLOB/TEXT type codes (249 to 252). They are followed by VARBINARY (253)
-/// and CHAR (254), so all codes in `TINY_BLOB..=STRING` are byte strings.
-const TINY_BLOB: i32 = 249;
-const STRING: i32 = 254;
+/// Returns the name of the MySQL type with the given code, for error messages.
+pub(crate) fn name(code: i32) -> String {
+    SqlType::from_code(code).map_or_else(|| format!("type {code}"), |known| format!("type {known}"))
+}

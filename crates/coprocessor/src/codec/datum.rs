@@ -8,15 +8,22 @@
 //! | 3 | signed integer: 8 bytes, big-endian, sign bit flipped | keys |
 //! | 4 | unsigned integer: 8 bytes, big-endian | keys |
 //! | 5 | float: 8 bytes, memcomparable | everywhere |
+//! | 6 | decimal: precision, scale and memcomparable digits | everywhere |
+//! | 7 | duration: nanoseconds, encoded as for flag 3 | keys |
 //! | 8 | signed integer: zigzag varint | values, responses |
 //! | 9 | unsigned integer: varint | values, responses |
+//! | 10 | JSON: a type code and a binary document | values, responses |
+//! | 20 | vector: a count and the floats | values, responses |
 //!
 //! The key encodings are memcomparable, meaning that encoded bytes sort in the same order as the
-//! values. TiDB defines more flags, for types that TinySQL does not have.
+//! values. Dates and times, ENUM, SET and BIT are unsigned integers. Outside keys, a duration is a
+//! signed integer.
 
 use std::borrow::Cow;
 
-use super::DecodeError;
+use mysql_types::{Decimal, Json, Vector};
+
+use super::{DecodeError, value_error};
 
 const NULL: u8 = 0;
 const ORDERED_BYTES: u8 = 1;
@@ -24,8 +31,12 @@ const BYTES: u8 = 2;
 const ORDERED_INT: u8 = 3;
 const ORDERED_UINT: u8 = 4;
 const REAL: u8 = 5;
+const DECIMAL: u8 = 6;
+const DURATION: u8 = 7;
 const INT: u8 = 8;
 const UINT: u8 = 9;
+const JSON: u8 = 10;
+const VECTOR: u8 = 20;
 
 /// The encoded length of a memcomparable byte string with a single 8-byte group. A single group
 /// contains no markers between its bytes, so it can be decoded without copying.
@@ -48,6 +59,12 @@ pub enum Datum<'a> {
     Real(f64),
     /// A binary or text string.
     Bytes(Cow<'a, [u8]>),
+    /// The stored form of a [`Decimal`]. As for the next two variants, only its length is checked.
+    Decimal(&'a [u8]),
+    /// The stored form of a [`Json`] document.
+    Json(&'a [u8]),
+    /// The stored form of a [`Vector`].
+    Vector(&'a [u8]),
 }
 
 impl<'a> Datum<'a> {
@@ -62,10 +79,12 @@ impl<'a> Datum<'a> {
             UINT => Datum::Uint(take_varint(&mut rest)?),
             REAL => Datum::Real(real_of_ordered(take_u64(&mut rest)?)),
             BYTES => Datum::Bytes(Cow::Borrowed(take_bytes(&mut rest)?)),
-            ORDERED_INT => Datum::Int(int_of_ordered(take_u64(&mut rest)?)),
+            ORDERED_INT | DURATION => Datum::Int(int_of_ordered(take_u64(&mut rest)?)),
             ORDERED_UINT => Datum::Uint(take_u64(&mut rest)?),
             ORDERED_BYTES => Datum::Bytes(decode_memcomparable(take_memcomparable(&mut rest)?)?),
-            _ => return Err(UNKNOWN_FLAG),
+            DECIMAL => Datum::Decimal(take_stored(flag, &mut rest)?),
+            JSON => Datum::Json(take_stored(flag, &mut rest)?),
+            _ => Datum::Vector(take_stored(flag, &mut rest)?),
         };
         *input = rest;
         Ok(datum)
@@ -79,6 +98,9 @@ impl<'a> Datum<'a> {
             Datum::Uint(value) => write_uint(out, *value),
             Datum::Real(value) => write_real(out, *value),
             Datum::Bytes(value) => write_bytes(out, value),
+            Datum::Decimal(stored) => write_stored(out, DECIMAL, stored),
+            Datum::Json(stored) => write_stored(out, JSON, stored),
+            Datum::Vector(stored) => write_stored(out, VECTOR, stored),
         }
     }
 
@@ -91,7 +113,7 @@ impl<'a> Datum<'a> {
                 out.push(ORDERED_BYTES);
                 types::key::encode_into(value, out);
             }
-            Datum::Null | Datum::Real(_) => self.write_value(out),
+            _ => self.write_value(out),
         }
     }
 }
@@ -127,6 +149,24 @@ pub fn write_bytes(out: &mut Vec<u8>, value: &[u8]) {
     out.extend_from_slice(value);
 }
 
+/// Appends a decimal datum.
+pub fn write_decimal(out: &mut Vec<u8>, value: &Decimal) {
+    out.push(DECIMAL);
+    value.encode(out);
+}
+
+/// Appends a JSON datum.
+pub fn write_json(out: &mut Vec<u8>, value: Json<'_>) {
+    out.push(JSON);
+    value.encode(out);
+}
+
+/// Appends a vector datum.
+pub fn write_vector(out: &mut Vec<u8>, value: Vector<'_>) {
+    out.push(VECTOR);
+    value.encode(out);
+}
+
 /// Returns the encoded bytes of the next datum, including its flag, and advances `input` past it.
 /// On error, `input` is unchanged.
 #[inline]
@@ -136,17 +176,35 @@ pub fn take_encoded<'a>(input: &mut &'a [u8]) -> Result<&'a [u8], DecodeError> {
     match flag {
         NULL => {}
         INT | UINT => _ = take_varint(&mut rest)?,
-        REAL | ORDERED_INT | ORDERED_UINT => _ = take_u64(&mut rest)?,
+        REAL | ORDERED_INT | ORDERED_UINT | DURATION => _ = take_u64(&mut rest)?,
         BYTES => _ = take_bytes(&mut rest)?,
         ORDERED_BYTES => _ = take_memcomparable(&mut rest)?,
-        _ => return Err(UNKNOWN_FLAG),
+        _ => _ = take_stored(flag, &mut rest)?,
     }
     *input = rest;
     Ok(&all[..all.len() - rest.len()])
 }
 
-const UNKNOWN_FLAG: DecodeError =
-    DecodeError::Invalid("datum: unknown flag, expected 0 to 5, 8 or 9");
+/// Returns the stored form of a decimal, JSON document or vector. Fails for any other flag.
+#[inline(never)]
+fn take_stored<'a>(flag: u8, input: &mut &'a [u8]) -> Result<&'a [u8], DecodeError> {
+    let encoded_len = match flag {
+        DECIMAL => Decimal::encoded_len,
+        JSON => Json::encoded_len,
+        VECTOR => Vector::encoded_len,
+        _ => return Err(DecodeError::Invalid("datum: unknown flag, expected 0 to 10 or 20")),
+    };
+    let len = encoded_len(input).map_err(value_error)?;
+    let stored = input.split_off(..len).ok_or(DecodeError::Truncated)?;
+    // A corrupt JSON document can claim to be shorter than its own header.
+    encoded_len(stored).map_err(value_error)?;
+    Ok(stored)
+}
+
+fn write_stored(out: &mut Vec<u8>, flag: u8, stored: &[u8]) {
+    out.push(flag);
+    out.extend_from_slice(stored);
+}
 
 /// Maps a signed integer to an unsigned integer, preserving order.
 pub(super) fn ordered_int(value: i64) -> u64 {

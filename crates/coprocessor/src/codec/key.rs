@@ -42,6 +42,29 @@ pub fn record_handle(table: i64, key: &[u8]) -> Result<i64, DecodeError> {
     }
 }
 
+/// Decodes the integer handle from a record key of any table.
+#[inline]
+pub fn int_handle(key: &[u8]) -> Result<i64, DecodeError> {
+    let (_, handle) = split_record_key(key)?;
+    let handle = handle.try_into().map_err(|_| DecodeError::Invalid("integer handle"))?;
+    Ok(int_of_ordered(u64::from_be_bytes(handle)))
+}
+
+/// Splits a record key into its table ID and its encoded handle.
+#[inline]
+pub fn split_record_key(key: &[u8]) -> Result<(i64, &[u8]), DecodeError> {
+    split_table(key, RECORD).ok_or(DecodeError::Invalid("record key"))
+}
+
+/// Splits a key of the given index into its table ID and the encoded datums.
+#[inline]
+pub fn split_index_key(index: i64, key: &[u8]) -> Result<(i64, &[u8]), DecodeError> {
+    let split = split_table(key, INDEX).and_then(|(table, rest)| {
+        Some((table, rest.strip_prefix(&ordered_int(index).to_be_bytes())?))
+    });
+    split.ok_or(DecodeError::Invalid("index key for this index"))
+}
+
 /// Returns the encoded datums that follow the prefix of an index key. Fails if `key` does not
 /// belong to the given index.
 #[inline]
@@ -52,17 +75,16 @@ pub fn index_values(table: i64, index: i64, key: &[u8]) -> Result<&[u8], DecodeE
 
 /// Decodes the table ID from a record key or a record key prefix, such as the start key of a range.
 pub fn table_of(key: &[u8]) -> Result<i64, DecodeError> {
-    let not_records = DecodeError::Invalid("record key prefix");
-    let (start, _) = key.split_first_chunk().ok_or(not_records)?;
-    decode_table_id(start, RECORD).ok_or(not_records)
+    split_table(key, RECORD)
+        .map(|(table, _)| table)
+        .ok_or(DecodeError::Invalid("record key prefix"))
 }
 
 /// Decodes the table and index IDs from an index key or an index key prefix, such as the start key
 /// of a range.
 pub fn index_of(key: &[u8]) -> Result<(i64, i64), DecodeError> {
     let not_entries = DecodeError::Invalid("index key prefix");
-    let (start, rest) = key.split_first_chunk().ok_or(not_entries)?;
-    let table = decode_table_id(start, INDEX).ok_or(not_entries)?;
+    let (table, rest) = split_table(key, INDEX).ok_or(not_entries)?;
     let (index, _) = rest.split_first_chunk().ok_or(not_entries)?;
     Ok((table, int_of_ordered(u64::from_be_bytes(*index))))
 }
@@ -88,10 +110,10 @@ fn prefix(table: i64, separator: [u8; 2], id: i64) -> [u8; PREFIX_LEN] {
     prefix
 }
 
-/// Returns the table ID from a key prefix, or `None` if the prefix is malformed or does not end
-/// with `separator`.
-fn decode_table_id(key: &[u8; PREFIX_LEN - 8], separator: [u8; 2]) -> Option<i64> {
-    let (_, table) = key.split_first()?;
-    let table = int_of_ordered(u64::from_be_bytes(*table.first_chunk()?));
-    (*key == start(table, separator)).then_some(table)
+/// Returns the table ID of a key and the bytes after `separator`, or `None` if the key does not start
+/// with a table ID and `separator`.
+#[inline]
+fn split_table(key: &[u8], separator: [u8; 2]) -> Option<(i64, &[u8])> {
+    let (table, rest) = key.strip_prefix(&[TABLE])?.split_first_chunk()?;
+    Some((int_of_ordered(u64::from_be_bytes(*table)), rest.strip_prefix(&separator)?))
 }

@@ -10,22 +10,31 @@
 //!
 //! Values have no datum flag. Integers take 1, 2, 4 or 8 bytes, floats take 8 bytes as in a
 //! [`Datum`], and byte strings are stored verbatim. A column added after the row was written
-//! appears in neither ID list.
+//! appears in neither ID list. Dates and times, ENUM, SET and BIT are unsigned integers, and a duration
+//! is a signed one. Decimals, JSON documents and vectors have the same form as in a datum.
+//!
+//! If the checksum flag is set, a checksum follows the values. It is meant for change data capture,
+//! and this module does not verify it.
 //!
 //! Early TiDB versions wrote row format v1, a sequence of (column ID, value) datum pairs. This
 //! module reads v1 but does not write it.
 
 use std::collections::BTreeMap;
 
+use mysql_types::{Decimal, Json, Vector};
+
 use super::{
     DecodeError,
     datum::{Datum, ordered_real, real_of_ordered},
+    value_error,
 };
 
 /// The first byte of a v2 row. A v1 row starts with a datum flag instead.
 const VERSION: u8 = 128;
 /// The row flag that selects 4-byte IDs and end offsets.
 const LARGE: u8 = 1;
+/// The row flag that announces a checksum.
+const CHECKSUM: u8 = 2;
 
 /// The content of one column in a row.
 #[derive(Clone, Debug, PartialEq)]
@@ -223,6 +232,16 @@ fn find_v1_cell<'a>(mut pairs: &'a [u8], column_id: i64) -> Result<Cell<'a>, Dec
     Ok(Cell::Missing)
 }
 
+/// Returns whether a record value is in format v1, or in format v2 without unknown flags.
+#[inline]
+pub fn is_known_format(value: &[u8]) -> bool {
+    match value {
+        [VERSION, flags, ..] => flags & !(LARGE | CHECKSUM) == 0,
+        [first, ..] => *first <= VERSION,
+        [] => true,
+    }
+}
+
 /// Decodes a raw cell of a signed integer column.
 #[inline]
 pub fn int(raw: &[u8]) -> Result<i64, DecodeError> {
@@ -250,6 +269,30 @@ pub fn uint(raw: &[u8]) -> Result<u64, DecodeError> {
 pub fn real(raw: &[u8]) -> Result<f64, DecodeError> {
     let bytes = raw.try_into().map_err(|_| DecodeError::Invalid("float: expected 8 bytes"))?;
     Ok(real_of_ordered(u64::from_be_bytes(bytes)))
+}
+
+/// Returns a raw cell of a DECIMAL column as a datum.
+pub fn decimal(raw: &[u8]) -> Result<Datum<'_>, DecodeError> {
+    check_len(raw, Decimal::encoded_len(raw)).map(Datum::Decimal)
+}
+
+/// Returns a raw cell of a JSON column as a datum.
+pub fn json(raw: &[u8]) -> Result<Datum<'_>, DecodeError> {
+    check_len(raw, Json::encoded_len(raw)).map(Datum::Json)
+}
+
+/// Returns a raw cell of a VECTOR column as a datum.
+pub fn vector(raw: &[u8]) -> Result<Datum<'_>, DecodeError> {
+    check_len(raw, Vector::encoded_len(raw)).map(Datum::Vector)
+}
+
+/// Checks that a value fills its cell. Otherwise a client would misread the datums that follow it.
+fn check_len(raw: &[u8], len: mysql_types::Result<usize>) -> Result<&[u8], DecodeError> {
+    if len.map_err(value_error)? == raw.len() {
+        Ok(raw)
+    } else {
+        Err(DecodeError::Invalid("row: value is shorter than its cell"))
+    }
 }
 
 const INVALID_INT_LENGTH: DecodeError =

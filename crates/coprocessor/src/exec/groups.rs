@@ -4,7 +4,11 @@ use std::hash::Hasher;
 
 use rustc_hash::FxHasher;
 
+use super::key::KeyColumns;
+use crate::batch::Batch;
 use crate::column::Blobs;
+use crate::context::Context;
+use crate::expr::{RowError, Vector};
 
 /// An open-addressing hash table from encoded group keys to group IDs.
 ///
@@ -19,12 +23,61 @@ pub(crate) struct Groups {
     slots: Vec<u32>,
 }
 
+/// Maps each selected row of a batch to its group.
+#[derive(Debug)]
+pub(crate) enum RowGroups {
+    /// All rows belong to group 0.
+    One,
+    /// The group ID of each row.
+    Each(Vec<u32>),
+}
+
+impl RowGroups {
+    #[inline]
+    pub(super) fn group(&self, nth: usize) -> usize {
+        match self {
+            RowGroups::One => 0,
+            RowGroups::Each(groups) => groups[nth] as usize,
+        }
+    }
+}
+
 const FREE: u32 = u32::MAX;
 const MIN_SLOTS: usize = 16;
 
 impl Groups {
     pub(crate) fn len(&self) -> usize {
         self.hashes.len()
+    }
+
+    /// Returns the groups of the selected rows of a batch, whose key columns must be loaded.
+    pub(super) fn assign(
+        &mut self,
+        by: &KeyColumns<'_>,
+        batch: &Batch,
+        cx: &mut Context<'_>,
+    ) -> Result<RowGroups, RowError> {
+        let columns = by.run(batch, cx)?;
+        Ok(self.assign_evaluated(by, &columns, cx)?)
+    }
+
+    /// Like [`assign`](Groups::assign), but takes the values of the key columns.
+    pub(super) fn assign_evaluated(
+        &mut self,
+        by: &KeyColumns<'_>,
+        columns: &[Vector<'_>],
+        cx: &mut Context<'_>,
+    ) -> crate::Result<RowGroups> {
+        let Some(rows) = columns.first().map(Vector::len) else {
+            self.get_or_insert(&[]);
+            return Ok(RowGroups::One);
+        };
+        let (mut groups, mut key) = (Vec::with_capacity(rows), Vec::new());
+        for nth in 0..rows {
+            by.write_group_key(columns, nth, &mut key, cx)?;
+            groups.push(self.get_or_insert(&key));
+        }
+        Ok(RowGroups::Each(groups))
     }
 
     /// Returns the ID of the group with this key, assigning the next ID if the key is new.

@@ -6,10 +6,16 @@
 
 mod aggregate;
 mod groups;
+mod key;
 mod row_wise;
 mod scan;
 mod state;
 mod top_n;
+
+use std::num::NonZeroU64;
+use std::time::Duration;
+
+use proto::tipb::ExecutorExecutionSummary;
 
 use crate::batch::Batch;
 use crate::context::Context;
@@ -18,10 +24,15 @@ use crate::response::ResponseBuilder;
 use crate::{Error, Result, Source};
 
 pub(crate) use aggregate::{Aggregation, Call};
-pub(crate) use row_wise::{Limit, Projection, Selection};
+pub(crate) use key::{KeyColumns, Order};
+pub(crate) use row_wise::{Limit, PartitionLimit, Projection, Selection};
 pub(crate) use scan::{Scan, ScanNeeds};
-pub(crate) use state::Aggregate;
-pub(crate) use top_n::{Order, TopN};
+pub(crate) use state::{Aggregate, Function as AggregateFunction};
+pub(crate) use top_n::TopN;
+
+/// A page ends at this size even if it has fewer rows than requested. TiDB asks for up to 50,000
+/// rows, which would exceed the memory for responses if the rows are large.
+const PAGE_BYTES_MAX: usize = 8 << 20;
 
 /// An executor downstream of the scan.
 pub(crate) trait Executor {
@@ -45,6 +56,12 @@ pub(crate) trait Executor {
         Ok(())
     }
 
+    /// Returns the number of rows that [`drain`](Executor::drain) would output now, or `None` if the
+    /// executor never buffers rows.
+    fn buffered_rows(&self) -> Option<usize> {
+        None
+    }
+
     /// Returns the memory usage in bytes.
     fn memory(&self) -> usize {
         0
@@ -58,6 +75,16 @@ pub(crate) struct Chain<'p> {
     /// The number of stages at the start of the plan that have finished, because a later executor
     /// needs no more input. The scan counts as the first stage.
     finished_stages: usize,
+    /// The work of each stage. Empty unless the request asks for execution summaries.
+    work: Vec<Work>,
+}
+
+/// The work that one stage has done.
+#[derive(Clone, Copy, Debug, Default)]
+struct Work {
+    time: Duration,
+    rows: u64,
+    batches: u64,
 }
 
 impl<'p> Chain<'p> {
@@ -66,30 +93,104 @@ impl<'p> Chain<'p> {
         response: ResponseBuilder,
     ) -> Chain<'p> {
         let done = executors.iter().rposition(|executor| executor.is_done());
-        Chain { executors, response, finished_stages: done.map_or(0, |last| last + 1) }
+        let finished_stages = done.map_or(0, |last| last + 1);
+        Chain { executors, response, finished_stages, work: Vec::new() }
     }
 
-    /// Runs the plan to completion.
+    /// Makes the chain measure the work of each stage.
+    pub(crate) fn collect_summaries(&mut self) {
+        self.work = vec![Work::default(); 1 + self.executors.len()];
+    }
+
+    /// Returns a summary for each of the plan's executors, if they were collected. The executors
+    /// after the chain did not run.
+    pub(crate) fn summaries(&self, executors: usize) -> Vec<ExecutorExecutionSummary> {
+        if self.work.is_empty() {
+            return Vec::new();
+        }
+        // The protocol expects the time of an executor to include the time of its input.
+        let mut time = Duration::ZERO;
+        let summary = |stage: usize| {
+            let work = self.work.get(stage);
+            time = work.map_or(Duration::ZERO, |work| time + work.time);
+            ExecutorExecutionSummary {
+                time_processed_ns: Some(time.as_nanos() as u64),
+                num_produced_rows: Some(work.map_or(0, |work| work.rows)),
+                num_iterations: Some(work.map_or(0, |work| work.batches)),
+            }
+        };
+        (0..executors).map(summary).collect()
+    }
+
+    /// Runs the plan until it completes or its result has `page_rows` rows. Returns whether it
+    /// stopped because the page was full.
     pub(crate) fn run(
         &mut self,
-        mut scan: Scan<'_>,
+        scan: &mut Scan<'_>,
+        page_rows: Option<NonZeroU64>,
         source: &mut dyn Source,
         cx: &mut Context<'_>,
-    ) -> Result<()> {
-        let mut batch = scan.new_batch();
-        while self.finished_stages == 0 && scan.fill(&mut batch, source, cx)? {
+    ) -> Result<bool> {
+        let page_rows = page_rows.filter(|_| self.can_page()).map(NonZeroU64::get);
+        let (mut batch, mut scanned_rows, mut is_page_full) = (scan.new_batch(), 0, false);
+        while self.finished_stages == 0 {
+            // Read exactly the rest of the page while every row reaches the result. Otherwise read
+            // whole batches, because a filter may need many rows to find the last one.
+            let mut rows_max = usize::MAX;
+            if let Some(page_rows) = page_rows {
+                let rows = self.result_rows();
+                is_page_full = page_rows <= rows || PAGE_BYTES_MAX <= self.response.bytes();
+                if is_page_full {
+                    break;
+                } else if rows == scanned_rows {
+                    rows_max = usize::try_from(page_rows - rows).unwrap_or(usize::MAX);
+                }
+            }
+            let start = self.start_work(cx);
+            if !scan.fill(&mut batch, rows_max, source, cx)? {
+                break;
+            }
+            self.record_work(0, start, &batch, cx);
+            scanned_rows += batch.len() as u64;
             self.push_batch(&mut batch, 0, cx)?;
         }
         for producer in 0..self.executors.len() {
             while self.finished_stages <= producer + 1 {
+                let start = self.start_work(cx);
                 self.executors[producer].drain(&mut batch, cx)?;
                 if batch.is_empty() {
                     break;
                 }
+                self.record_work(producer + 1, start, &batch, cx);
                 self.push_batch(&mut batch, producer + 1, cx)?;
             }
         }
-        Ok(())
+        Ok(is_page_full)
+    }
+
+    /// Returns whether the client can merge the results of several pages. It cannot if another
+    /// executor would read the partial results of an aggregation or a top-n.
+    fn can_page(&self) -> bool {
+        self.executors.iter().rev().skip(1).all(|executor| executor.buffered_rows().is_none())
+    }
+
+    /// Returns the number of rows that the response would have if the scan stopped now.
+    fn result_rows(&self) -> u64 {
+        let buffered = self.executors.last().and_then(|executor| executor.buffered_rows());
+        self.response.rows() + buffered.unwrap_or(0) as u64
+    }
+
+    fn start_work(&self, cx: &Context<'_>) -> Duration {
+        if self.work.is_empty() { Duration::ZERO } else { cx.now() }
+    }
+
+    /// Records that a stage has produced `batch` since `start`.
+    fn record_work(&mut self, stage: usize, start: Duration, batch: &Batch, cx: &Context<'_>) {
+        if let Some(work) = self.work.get_mut(stage) {
+            work.time += cx.now().saturating_sub(start);
+            work.rows += batch.len() as u64;
+            work.batches += 1;
+        }
     }
 
     /// Pushes a batch through the executors, starting at index `first`.
@@ -100,10 +201,9 @@ impl<'p> Chain<'p> {
     fn push_batch(&mut self, batch: &mut Batch, first: usize, cx: &mut Context<'_>) -> Result<()> {
         let mut failure: Option<Error> = None;
         let mut next = first;
-        while let Some(executor) = self.executors.get_mut(next)
-            && !batch.is_empty()
-        {
-            let checkpoint = cx.warnings_checkpoint();
+        while next < self.executors.len() && !batch.is_empty() {
+            let (start, checkpoint) = (self.start_work(cx), cx.warnings_checkpoint());
+            let executor = &mut self.executors[next];
             if let Err(row_error) = executor.push(batch, cx) {
                 batch.truncate_at(row_error.position);
                 if !batch.is_empty() {
@@ -118,6 +218,7 @@ impl<'p> Chain<'p> {
                 self.finished_stages = self.finished_stages.max(next);
                 failure = None;
             }
+            self.record_work(next, start, batch, cx);
         }
         if let Some(failure) = failure {
             return Err(failure);

@@ -1,16 +1,16 @@
 //! Executors that do not buffer rows: selection, limit and projection.
 
-use std::borrow::Cow;
 use std::rc::Rc;
 
 use crate::Result;
 use crate::batch::Batch;
-use crate::codec::datum;
+use crate::column::allocated_bytes;
 use crate::context::Context;
 use crate::exec::Executor;
+use crate::exec::groups::Groups;
+use crate::exec::key::KeyColumns;
 use crate::expr::{Program, RowError, Vector};
 use crate::rows::Schema;
-use crate::value::Type;
 
 /// The selection executor (`WHERE`), which keeps the rows for which all conditions are true.
 #[derive(Debug)]
@@ -62,6 +62,48 @@ impl Executor for Limit {
     }
 }
 
+/// A limit that applies to each partition of the input. It keeps the order of the rows.
+#[derive(Debug)]
+pub(crate) struct PartitionLimit<'p> {
+    partition_by: KeyColumns<'p>,
+    limit: u64,
+    partitions: Groups,
+    /// The number of input rows in each partition so far.
+    counts: Vec<u64>,
+}
+
+impl<'p> PartitionLimit<'p> {
+    pub(crate) fn new(partition_by: KeyColumns<'p>, limit: u64) -> PartitionLimit<'p> {
+        PartitionLimit { partition_by, limit, partitions: Groups::default(), counts: Vec::new() }
+    }
+}
+
+impl Executor for PartitionLimit<'_> {
+    fn push(&mut self, batch: &mut Batch, cx: &mut Context<'_>) -> Result<(), RowError> {
+        self.partition_by.load(batch, cx)?;
+        let partitions = self.partitions.assign(&self.partition_by, batch, cx)?;
+        self.counts.resize(self.partitions.len(), 0);
+        let mut passed = Vec::new();
+        for (nth, position) in batch.positions().iter().enumerate() {
+            let count = &mut self.counts[partitions.group(nth)];
+            *count += 1;
+            if *count <= self.limit {
+                passed.push(position as u32);
+            }
+        }
+        batch.select(passed);
+        Ok(())
+    }
+
+    fn is_done(&self) -> bool {
+        self.limit == 0
+    }
+
+    fn memory(&self) -> usize {
+        self.partitions.memory() + allocated_bytes(&self.counts)
+    }
+}
+
 /// The projection executor, which replaces each row with a computed row that has one column per
 /// expression.
 #[derive(Debug)]
@@ -76,11 +118,9 @@ impl Executor for Projection<'_> {
             batch.load(expression.columns(), cx)?;
         }
         let columns = run_all(&self.expressions, batch, cx)?;
-        let (mut computed, mut row) = (Batch::new(&self.schema), Vec::new());
+        let mut computed = Batch::new(&self.schema);
         for nth in 0..batch.len() {
-            row.clear();
-            write_row(&columns, &self.expressions, nth, &mut row, cx)?;
-            computed.push_row(|out| out.extend_from_slice(&row));
+            computed.push_row(|row| write_row(&columns, &self.expressions, nth, row, cx))?;
         }
         drop(columns);
         *batch = computed;
@@ -96,8 +136,9 @@ pub(super) fn run_all<'a>(
 ) -> Result<Vec<Vector<'a>>, RowError> {
     let mut columns = Vec::with_capacity(expressions.len());
     for expression in expressions {
-        columns.push(expression.run(batch, cx)?);
-        cx.grow(batch.len() * size_of::<Cow<'_, [u8]>>())?;
+        let column = expression.run(batch, cx)?;
+        cx.grow(column.memory())?;
+        columns.push(column);
     }
     Ok(columns)
 }
@@ -112,15 +153,7 @@ pub(super) fn write_row(
 ) -> Result<()> {
     for (column, expression) in columns.iter().zip(expressions) {
         let before = row.len();
-        match column {
-            _ if column.is_null(nth) => datum::write_null(row),
-            Vector::Int(items) if expression.ty() == Type::Uint => {
-                datum::write_uint(row, items.values[nth] as u64);
-            }
-            Vector::Int(items) => datum::write_int(row, items.values[nth]),
-            Vector::Real(items) => datum::write_real(row, items.values[nth]),
-            Vector::Bytes(items) => datum::write_bytes(row, &items.values[nth]),
-        }
+        column.write_datum(nth, expression.ty(), row, cx)?;
         cx.grow(row.len() - before)?;
     }
     Ok(())

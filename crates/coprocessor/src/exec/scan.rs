@@ -2,17 +2,16 @@
 
 use std::rc::Rc;
 
-use types::KeyRange;
+use types::{Bytes, KeyRange};
 
 use crate::batch::{Batch, ROWS_MAX};
 use crate::codec::{
-    DecodeError,
     datum::{self, Datum},
     key,
 };
 use crate::context::Context;
-use crate::rows::{RowSource, Schema};
-use crate::{Direction, Error, Result, Source};
+use crate::rows::{Record, RowSource, Schema};
+use crate::{Direction, Result, Source};
 
 /// The number of rows in the first batch, kept small for point queries. Each later batch doubles in
 /// size, up to [`ROWS_MAX`].
@@ -25,10 +24,10 @@ pub(crate) struct ScanNeeds {
     pub(crate) eager_columns: Vec<usize>,
     /// Whether to retain the encoded rows for later executors or the response.
     pub(crate) rows: bool,
-    /// Whether the plan reads any column other than the handle.
-    pub(crate) cells: bool,
-    /// Whether the plan reads the handle.
-    pub(crate) handle: bool,
+    /// Whether the plan reads a column that may be stored in the value of a pair.
+    pub(crate) values: bool,
+    /// Whether the plan reads the commit timestamp.
+    pub(crate) commit_ts: bool,
     /// The maximum number of rows left to scan.
     pub(crate) limit: u64,
 }
@@ -41,10 +40,15 @@ pub(crate) struct Scan<'r> {
     direction: Direction,
     /// Whether point ranges can be read with a point get. True for tables and unique indexes.
     allows_point_get: bool,
-    /// The remaining ranges, in key order.
+    /// The ranges that the scan has not started, in key order.
     ranges: &'r [KeyRange],
-    /// Whether the source is in the middle of scanning a range.
-    is_in_range: bool,
+    /// The range that the source is in the middle of.
+    current: Option<&'r KeyRange>,
+    /// The key of the last row, if the last batch ended with a row of the current range. Otherwise
+    /// it is empty.
+    last_key: Vec<u8>,
+    /// The number of rows in each range that the scan has started, if the request asks for them.
+    range_counts: Option<Vec<i64>>,
     batch_rows: usize,
 }
 
@@ -56,51 +60,84 @@ impl<'r> Scan<'r> {
         allows_point_get: bool,
         needs: ScanNeeds,
     ) -> Scan<'r> {
-        let is_in_range = false;
-        let batch_rows = FIRST_BATCH;
-        Scan { schema, needs, direction, allows_point_get, ranges, is_in_range, batch_rows }
+        Scan {
+            schema,
+            needs,
+            direction,
+            allows_point_get,
+            ranges,
+            current: None,
+            last_key: Vec::new(),
+            range_counts: None,
+            batch_rows: FIRST_BATCH,
+        }
+    }
+
+    /// Makes the scan count the rows in each range.
+    pub(crate) fn count_ranges(&mut self) {
+        self.range_counts = Some(Vec::new());
+    }
+
+    /// Returns the number of rows that the scan has read from each range, in scan order. The list is
+    /// empty unless [`count_ranges`](Scan::count_ranges) was called.
+    pub(crate) fn into_range_counts(self) -> Vec<i64> {
+        let Some(mut counts) = self.range_counts else { return Vec::new() };
+        counts.resize(counts.len() + self.ranges.len(), 0);
+        counts
     }
 
     pub(crate) fn new_batch(&self) -> Batch {
         Batch::new(&self.schema)
     }
 
-    /// Fills `batch` with the next rows. The batch may be empty even if more rows follow. Returns
-    /// `false` once all ranges are exhausted.
+    /// Fills `batch` with at most `rows_max` rows. The batch may be empty even if more rows follow.
+    /// Returns `false` once all ranges are exhausted.
     pub(crate) fn fill(
         &mut self,
         batch: &mut Batch,
+        rows_max: usize,
         source: &mut dyn Source,
         cx: &mut Context<'_>,
     ) -> Result<bool> {
-        if self.ranges.is_empty() && !self.is_in_range {
+        if self.ranges.is_empty() && self.current.is_none() {
             return Ok(false);
         }
-        let limit = usize::try_from(self.needs.limit).unwrap_or(usize::MAX);
+        let limit = usize::try_from(self.needs.limit).unwrap_or(usize::MAX).min(rows_max);
         batch.reset(&self.schema);
-        batch.decode_eagerly(&self.needs.eager_columns, self.batch_rows.min(limit))?;
+        batch.decode_eagerly(&self.needs.eager_columns, self.batch_rows.min(limit), cx)?;
+        self.last_key.clear();
 
         // Each range counts as one step, like each row. This ensures that the budget is still
         // checked during a long run of empty ranges.
-        let mut steps = 0;
-        while steps < self.batch_rows && batch.len() < limit && !batch.is_full() {
+        let steps_max = self.batch_rows;
+        let has_room =
+            |steps, batch: &Batch| steps < steps_max && batch.len() < limit && !batch.is_full();
+        let (mut steps, mut may_continue) = (0, 0 < limit);
+        while may_continue {
             steps += 1;
-            if self.is_in_range {
-                match source.next()? {
-                    Some((key, value)) => push_pair(&self.schema, &self.needs, key, value, batch)?,
-                    None => self.is_in_range = false,
+            if self.current.is_none() {
+                if !self.start_range(batch, source, cx)? {
+                    break;
+                }
+            } else if let Some((key, value)) = source.next()? {
+                // The source reuses its buffers, so copy a pair that must outlive the next call.
+                let copy;
+                let record = if self.needs.commit_ts {
+                    copy = (key.to_vec(), value.to_vec());
+                    Record { key: &copy.0, value: &copy.1, commit_ts: source.commit_ts(&copy.0)? }
+                } else {
+                    Record::new(key, value)
+                };
+                self.push(record, batch, cx)?;
+                may_continue = has_room(steps, batch);
+                if !may_continue {
+                    self.last_key.extend_from_slice(record.key);
                 }
                 continue;
-            }
-            let Some(range) = self.next_range() else { break };
-            if self.allows_point_get && is_point_range(&self.schema, range) {
-                if let Some(value) = source.get(&range.start)? {
-                    push_pair(&self.schema, &self.needs, &range.start, &value, batch)?;
-                }
             } else {
-                source.seek(range, self.direction, !self.reads_values())?;
-                self.is_in_range = true;
+                self.current = None;
             }
+            may_continue = has_room(steps, batch);
         }
         self.needs.limit -= batch.len() as u64;
         self.batch_rows = (2 * self.batch_rows).min(ROWS_MAX);
@@ -109,98 +146,107 @@ impl<'r> Scan<'r> {
         Ok(true)
     }
 
-    fn next_range(&mut self) -> Option<&'r KeyRange> {
-        let (range, rest) = match self.direction {
-            Direction::Forward => self.ranges.split_first()?,
-            Direction::Reverse => self.ranges.split_last()?,
+    /// Returns the part of `all` ranges that the batches so far have covered, or `None` if they have
+    /// covered everything.
+    pub(crate) fn covered(&self, all: &[KeyRange]) -> Option<KeyRange> {
+        let has_last_key = !self.last_key.is_empty();
+        Some(match self.direction {
+            Direction::Forward => {
+                let end = if has_last_key {
+                    [&self.last_key[..], &[0]].concat().into()
+                } else {
+                    self.current.or(self.ranges.first())?.start.clone()
+                };
+                KeyRange { start: all.first()?.start.clone(), end }
+            }
+            Direction::Reverse => {
+                let start = if has_last_key {
+                    Bytes::copy_from_slice(&self.last_key)
+                } else {
+                    self.current.or(self.ranges.last())?.end.clone()
+                };
+                KeyRange { start, end: all.last()?.end.clone() }
+            }
+        })
+    }
+
+    /// Starts the next range, and reads it at once if it is a point range. Returns `false` if no
+    /// range is left.
+    fn start_range(
+        &mut self,
+        batch: &mut Batch,
+        source: &mut dyn Source,
+        cx: &mut Context<'_>,
+    ) -> Result<bool> {
+        let next = match self.direction {
+            Direction::Forward => self.ranges.split_first(),
+            Direction::Reverse => self.ranges.split_last(),
         };
+        let Some((range, rest)) = next else { return Ok(false) };
         self.ranges = rest;
-        Some(range)
+        if let Some(counts) = &mut self.range_counts {
+            counts.push(0);
+        }
+        if range.is_empty() {
+            return Ok(true);
+        }
+        if !self.allows_point_get || !is_point_range(&self.schema, range) {
+            source.seek(range, self.direction, !self.needs.values)?;
+            self.current = Some(range);
+        } else if let Some(value) = source.get(&range.start)? {
+            let commit_ts = if self.needs.commit_ts { source.commit_ts(&range.start)? } else { 0 };
+            self.push(Record { key: &range.start, value: &value, commit_ts }, batch, cx)?;
+        }
+        Ok(true)
     }
 
-    /// Returns whether the scan must read values as well as keys. A table scan needs values for all
-    /// columns except the handle. An index scan needs values only for the handle, which a unique
-    /// index entry stores in its value.
-    fn reads_values(&self) -> bool {
-        match self.schema.source {
-            RowSource::Record { .. } => self.needs.cells,
-            _ => self.needs.handle,
+    /// Appends a key-value pair to the batch, decoding and retaining only what the plan needs.
+    #[inline(always)]
+    fn push(&mut self, pair: Record<'_>, batch: &mut Batch, cx: &mut Context<'_>) -> Result<()> {
+        if let Some([.., count]) = self.range_counts.as_deref_mut() {
+            *count += 1;
+        }
+        let Scan { schema, needs, .. } = self;
+        if needs.eager_columns.is_empty() && !needs.rows {
+            batch.push_empty_row();
+            return Ok(());
+        }
+        match &schema.source {
+            RowSource::Record { .. } => batch.push_record(pair, needs.rows),
+            RowSource::Entry(layout) if needs.values => batch.push_row(|row| {
+                layout.write_entry(&schema.columns, (pair.key, pair.value), row, cx)
+            }),
+            RowSource::Entry(layout) => batch.push_row(|row| layout.write_key(pair.key, row)),
+            RowSource::Computed => unreachable!("scan source must be a table or an index"),
         }
     }
 }
 
-/// Appends a key-value pair to the batch, decoding and retaining only what the plan needs.
-#[inline]
-fn push_pair(
-    schema: &Schema,
-    needs: &ScanNeeds,
-    key: &[u8],
-    value: &[u8],
-    batch: &mut Batch,
-) -> Result<()> {
-    if needs.eager_columns.is_empty() && !needs.rows {
-        batch.push_empty_row();
-        return Ok(());
-    }
-    let corrupt = |error: DecodeError| Error::Corrupt { key: key.to_vec(), why: error.to_string() };
-    match schema.source {
-        RowSource::Record { table } => {
-            let handle = key::record_handle(table, key).map_err(corrupt)?;
-            batch.push_record(handle, value, needs.rows)
-        }
-        RowSource::Entry { table, index } => {
-            let values = key::index_values(table, index, key).map_err(corrupt)?;
-            let handle = if needs.handle {
-                handle_of_value(schema, values, value).map_err(corrupt)?
-            } else {
-                None
-            };
-            batch.push_row(|row| {
-                row.extend_from_slice(values);
-                if let Some(handle) = handle {
-                    datum::write_int(row, handle);
-                }
-            });
-            Ok(())
-        }
-        RowSource::Computed => unreachable!("scan source must be a table or an index"),
-    }
-}
-
-/// Returns the handle stored in the value of an index entry, or `None` if the handle is stored in
-/// the key.
-fn handle_of_value(
-    schema: &Schema,
-    mut values: &[u8],
-    value: &[u8],
-) -> Result<Option<i64>, DecodeError> {
-    for _ in 1..schema.columns.len() {
-        datum::take_encoded(&mut values)?;
-    }
-    if !values.is_empty() {
-        return Ok(None);
-    }
-    let handle = key::index_value_handle(value);
-    handle.map(Some).ok_or(DecodeError::Invalid("index entry: no handle in key or value"))
-}
-
-/// Returns whether `range` is a point range that can match at most one row.
+/// Returns whether `range` is a point range that can match only its start key.
 ///
 /// For a unique index, the start key must contain a non-NULL value for every indexed column,
 /// because uniqueness does not apply to NULLs.
 fn is_point_range(schema: &Schema, range: &KeyRange) -> bool {
+    /// TiDB pads a shorter clustered key to this length, but does not pad the bounds of a range.
+    const CLUSTERED_KEY_LEN_MIN: usize = 9;
+
     if !is_successor(&range.start, &range.end) {
         return false;
     }
     match schema.source {
-        RowSource::Record { table } => key::record_handle(table, &range.start).is_ok(),
-        RowSource::Entry { table, index } => {
-            let Ok(mut values) = key::index_values(table, index, &range.start) else {
+        RowSource::Record { key_columns: 0 } => key::int_handle(&range.start).is_ok(),
+        RowSource::Record { key_columns } => {
+            let Ok((_, mut datums)) = key::split_record_key(&range.start) else { return false };
+            CLUSTERED_KEY_LEN_MIN <= datums.len()
+                && (0..key_columns).all(|_| datum::take_encoded(&mut datums).is_ok())
+                && datums.is_empty()
+        }
+        RowSource::Entry(layout) => {
+            let Ok((_, mut values)) = key::split_index_key(layout.index, &range.start) else {
                 return false;
             };
-            let has_handle = schema.columns.last().is_some_and(|column| column.is_handle);
             let is_value = |_| Datum::read(&mut values).is_ok_and(|datum| datum != Datum::Null);
-            (usize::from(has_handle)..schema.columns.len()).all(is_value) && values.is_empty()
+            (0..layout.indexed).all(is_value) && values.is_empty()
         }
         RowSource::Computed => false,
     }

@@ -1,24 +1,30 @@
 //! Aggregate functions and their per-group state.
 
-use std::borrow::Cow;
-
+use mysql_types::Decimal;
+use mysql_types::collation::Collation;
 use proto::tipb::ExprType;
 
+use super::groups::RowGroups;
+use super::key::{Order, SortKey};
 use crate::Result;
 use crate::codec::datum;
-use crate::context::out_of_range;
-use crate::expr::{Items, Vector};
-use crate::value::{Kind, Type};
+use crate::column::allocated_bytes;
+use crate::context::{Context, Dialect, out_of_range};
+use crate::expr::{Items, Vector, widen};
+use crate::value::{self, FieldType, Kind, Type};
 
 /// The supported aggregate functions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Function {
+pub(crate) enum Function {
     Count,
     Sum,
     Avg,
     Min,
     Max,
     First,
+    BitAnd,
+    BitOr,
+    BitXor,
 }
 
 /// An aggregate function with its per-group state.
@@ -28,8 +34,9 @@ enum Function {
 #[derive(Debug)]
 pub(crate) struct Aggregate {
     function: Function,
-    /// The argument type.
-    ty: Type,
+    argument: FieldType,
+    /// The order of strings for MIN and MAX.
+    collation: Collation,
     counts: Vec<i64>,
     values: Values,
 }
@@ -39,62 +46,109 @@ pub(crate) struct Aggregate {
 enum Values {
     Int(Vec<Option<i64>>),
     Real(Vec<Option<f64>>),
-    Bytes { values: Vec<Option<Vec<u8>>>, string_bytes: usize },
+    /// Sums of integers that are returned as decimals. They cannot overflow, because a request
+    /// reads fewer than 2^63 rows.
+    WideSum(Vec<Option<i128>>),
+    DecimalSum(Vec<Option<Decimal>>),
+    /// The chosen values of MIN, MAX or FIRST for the other types, and their total size in bytes.
+    Chosen(Vec<Option<Chosen>>, usize),
 }
 
-/// Maps each row of a batch to its group.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum RowGroups<'a> {
-    /// All rows belong to group 0.
-    One,
-    /// The group ID of each row.
-    Each(&'a [u32]),
+#[derive(Debug, Default)]
+struct Chosen {
+    /// The position of the value in the order of MIN or MAX. The chosen value sorts first.
+    key: SortKey,
+    datum: Vec<u8>,
 }
 
-impl RowGroups<'_> {
-    #[inline]
-    fn group(&self, nth: usize) -> usize {
-        match self {
-            RowGroups::One => 0,
-            RowGroups::Each(groups) => groups[nth] as usize,
-        }
-    }
-}
-
-impl Aggregate {
-    /// Creates the aggregate function `tp` for arguments of type `ty`. Returns `None` if `tp` is
-    /// not a supported aggregate function.
-    pub(crate) fn new(tp: ExprType, ty: Type) -> Option<Aggregate> {
-        let function = match tp {
+impl Function {
+    /// Returns the aggregate function `tp`, or `None` if it is unsupported.
+    pub(crate) fn of(tp: ExprType) -> Option<Function> {
+        Some(match tp {
             ExprType::Count => Function::Count,
             ExprType::Sum => Function::Sum,
             ExprType::Avg => Function::Avg,
             ExprType::Min => Function::Min,
             ExprType::Max => Function::Max,
             ExprType::First => Function::First,
+            ExprType::AggBitAnd => Function::BitAnd,
+            ExprType::AggBitOr => Function::BitOr,
+            ExprType::AggBitXor => Function::BitXor,
             _ => return None,
-        };
-        let values = match ty.kind() {
-            Kind::Int => Values::Int(Vec::new()),
-            Kind::Real => Values::Real(Vec::new()),
-            Kind::Bytes => Values::Bytes { values: Vec::new(), string_bytes: 0 },
-        };
-        Some(Aggregate { function, ty, counts: Vec::new(), values })
+        })
     }
 
-    /// Returns whether this is COUNT, which accepts any number of arguments.
-    pub(crate) fn is_count(&self) -> bool {
-        self.function == Function::Count
+    /// Returns the kind to which an argument must be converted, given the declared result type.
+    ///
+    /// For example, TinySQL declares the SUM of integers as an integer, and TiDB as a decimal. Both
+    /// declare the SUM of strings as a float.
+    pub(crate) fn argument_kind(self, argument: Type, declared: Option<Type>) -> Kind {
+        match (self, argument) {
+            (Function::Sum | Function::Avg, Type::Int | Type::Uint | Type::Decimal)
+                if declared != Some(Type::Real) =>
+            {
+                argument.kind()
+            }
+            (Function::Sum | Function::Avg, _) => Kind::Real,
+            (Function::BitAnd | Function::BitOr | Function::BitXor, _) => Kind::Int,
+            _ => argument.kind(),
+        }
+    }
+
+    fn is_sum(self) -> bool {
+        matches!(self, Function::Sum | Function::Avg)
+    }
+
+    fn is_bitwise(self) -> bool {
+        matches!(self, Function::BitAnd | Function::BitOr | Function::BitXor)
+    }
+}
+
+impl Aggregate {
+    /// Creates an aggregate for arguments that have the [kind](Function::argument_kind) it needs.
+    ///
+    /// # Errors
+    /// Fails if MIN or MAX needs an unsupported collation.
+    pub(crate) fn new(
+        function: Function,
+        argument: FieldType,
+        declared: Option<Type>,
+    ) -> Result<Aggregate> {
+        // Unlike ORDER BY, MIN and MAX compare the names of ENUM and SET values.
+        let compares_text = matches!(function, Function::Min | Function::Max)
+            && matches!(argument.ty, Type::Bytes | Type::Enum | Type::Set);
+        let collation = if compares_text {
+            value::collation(argument.collation_id)?
+        } else {
+            Collation::Binary
+        };
+        let values = match argument.ty.kind() {
+            Kind::Int if function.is_sum() && declared == Some(Type::Decimal) => {
+                Values::WideSum(Vec::new())
+            }
+            Kind::Int if !compares_text => Values::Int(Vec::new()),
+            Kind::Real => Values::Real(Vec::new()),
+            Kind::Decimal if function.is_sum() => Values::DecimalSum(Vec::new()),
+            _ => Values::Chosen(Vec::new(), 0),
+        };
+        Ok(Aggregate { function, argument, collation, counts: Vec::new(), values })
     }
 
     /// Returns the types of the result columns.
-    pub(crate) fn result(&self) -> Vec<Type> {
-        let sum = self.ty.kind().with_signedness(false);
+    pub(crate) fn result(&self) -> Vec<FieldType> {
+        let count = FieldType::of(Type::Int);
+        let sum = FieldType::of(match self.values {
+            Values::WideSum(_) => Type::Decimal,
+            _ => self.argument.ty.kind().with_signedness(false),
+        });
         match self.function {
-            Function::Count => vec![Type::Int],
+            Function::Count => vec![count],
             Function::Sum => vec![sum],
-            Function::Avg => vec![Type::Int, sum],
-            Function::Min | Function::Max | Function::First => vec![self.ty],
+            Function::Avg => vec![count, sum],
+            Function::Min | Function::Max | Function::First => vec![self.argument.clone()],
+            Function::BitAnd | Function::BitOr | Function::BitXor => {
+                vec![FieldType::of(Type::Uint)]
+            }
         }
     }
 
@@ -103,66 +157,70 @@ impl Aggregate {
         &mut self,
         arguments: &[Vector<'_>],
         rows: usize,
-        row_groups: RowGroups<'_>,
+        row_groups: &RowGroups,
         groups: usize,
+        cx: &mut Context<'_>,
     ) -> Result<()> {
         if matches!(self.function, Function::Count | Function::Avg) {
             self.counts.resize(groups, 0);
             count(&mut self.counts, arguments, rows, row_groups);
         }
-        let ty = self.ty;
+        let (function, ty) = (self.function, self.argument.ty);
+        let rows = Rows { row_groups, groups };
         match (&mut self.values, arguments.first()) {
-            _ if self.function == Function::Count => {}
-            (Values::Int(values), Some(Vector::Int(items))) => match self.function {
-                Function::First => first(values, items, row_groups, |item| *item),
-                Function::Min if ty == Type::Uint => {
-                    fold(values, items, row_groups, groups, |low, item| {
-                        Ok(low.map_or(item, |low| (low as u64).min(item as u64) as i64))
-                    })?
-                }
-                Function::Max if ty == Type::Uint => {
-                    fold(values, items, row_groups, groups, |high, item| {
-                        Ok(high.map_or(item, |high| (high as u64).max(item as u64) as i64))
-                    })?
-                }
-                Function::Min => fold(values, items, row_groups, groups, |low, item| {
-                    Ok(low.map_or(item, |low| low.min(item)))
-                })?,
-                Function::Max => fold(values, items, row_groups, groups, |high, item| {
-                    Ok(high.map_or(item, |high| high.max(item)))
-                })?,
-                _ => fold(values, items, row_groups, groups, |sum, item| add(sum, item, ty))?,
-            },
-            (Values::Real(values), Some(Vector::Real(items))) => match self.function {
-                Function::First => first(values, items, row_groups, |item| *item),
-                Function::Min => fold(values, items, row_groups, groups, |low, item| {
-                    Ok(low.map_or(item, |low| low.min(item)))
-                })?,
-                Function::Max => fold(values, items, row_groups, groups, |high, item| {
-                    Ok(high.map_or(item, |high| high.max(item)))
-                })?,
-                _ => fold(values, items, row_groups, groups, |sum, item| {
-                    Ok(sum.unwrap_or(0.0) + item)
-                })?,
-            },
-            (Values::Bytes { values, string_bytes }, Some(Vector::Bytes(items))) => {
-                let before = values.len();
-                match self.function {
-                    Function::First => first(values, items, row_groups, |item| item.to_vec()),
-                    Function::Min => {
-                        keep_best(values, string_bytes, items, row_groups, groups, |new, old| {
-                            new < old
-                        })
-                    }
-                    _ => keep_best(values, string_bytes, items, row_groups, groups, |new, old| {
-                        old < new
-                    }),
-                }
-                if self.function == Function::First {
-                    *string_bytes += values[before..].iter().flatten().map(Vec::len).sum::<usize>();
-                }
+            _ if function == Function::Count => Ok(()),
+            (Values::Int(values), Some(Vector::Int(items))) => {
+                rows.ints(function, ty, values, items)
             }
+            (Values::Real(values), Some(Vector::Real(items))) => {
+                rows.reals(function, cx.dialect(), values, items)
+            }
+            (Values::WideSum(sums), Some(Vector::Int(items))) => {
+                rows.fold(sums, items, |sum, item| Ok(sum.unwrap_or(0) + widen(item, ty)))
+            }
+            (Values::DecimalSum(sums), Some(Vector::Decimal(items))) => {
+                rows.fold(sums, items, |sum, item| {
+                    let Some(sum) = sum else { return Ok(item) };
+                    let overflow = || out_of_range("DECIMAL", &format!("({sum} + {item})"));
+                    sum.checked_add(item).ok_or_else(overflow)
+                })
+            }
+            (Values::Chosen(..), Some(vector)) => self.choose(vector, rows, cx),
             _ => unreachable!("aggregate argument does not match the compiled type"),
+        }
+    }
+
+    /// Implements MIN, MAX and FIRST for [`Values::Chosen`].
+    fn choose(&mut self, vector: &Vector<'_>, rows: Rows<'_>, cx: &mut Context<'_>) -> Result<()> {
+        let Values::Chosen(values, bytes) = &mut self.values else {
+            unreachable!("aggregate must hold chosen values")
+        };
+        values.resize_with(rows.groups, || None);
+        let ty = self.argument.ty;
+        let names = matches!(ty, Type::Enum | Type::Set).then(|| vector.names(&self.argument, cx));
+        let names = names.transpose()?;
+        let order =
+            if self.function == Function::Max { Order::Descending } else { Order::Ascending };
+        let mut key = SortKey::default();
+        for nth in 0..vector.len() {
+            let slot = &mut values[rows.row_groups.group(nth)];
+            let is_better = if self.function == Function::First {
+                slot.is_none()
+            } else if vector.is_null(nth) {
+                false
+            } else {
+                key.clear();
+                key.push(names.as_ref().unwrap_or(vector), nth, ty, self.collation, order);
+                slot.as_ref().is_none_or(|chosen| key < chosen.key)
+            };
+            if is_better {
+                let chosen = slot.get_or_insert_default();
+                *bytes -= chosen.key.memory() + chosen.datum.len();
+                std::mem::swap(&mut chosen.key, &mut key);
+                chosen.datum.clear();
+                vector.write_datum(nth, ty, &mut chosen.datum, cx)?;
+                *bytes += chosen.key.memory() + chosen.datum.len();
+            }
         }
         Ok(())
     }
@@ -172,25 +230,27 @@ impl Aggregate {
         if matches!(self.function, Function::Count | Function::Avg) {
             datum::write_int(out, self.counts[group]);
         }
-        if self.function == Function::Count {
-            return;
-        }
-        let is_sum = matches!(self.function, Function::Sum | Function::Avg);
-        let is_unsigned = self.ty == Type::Uint && !is_sum;
-        match &self.values {
-            Values::Int(values) => match values[group] {
-                Some(value) if is_unsigned => datum::write_uint(out, value as u64),
-                Some(value) => datum::write_int(out, value),
-                None => datum::write_null(out),
-            },
-            Values::Real(values) => match values[group] {
-                Some(value) => datum::write_real(out, value),
-                None => datum::write_null(out),
-            },
-            Values::Bytes { values, .. } => match &values[group] {
-                Some(value) => datum::write_bytes(out, value),
-                None => datum::write_null(out),
-            },
+        let is_unsigned = self.argument.ty.is_unsigned() && !self.function.is_sum();
+        let written = match &self.values {
+            _ if self.function == Function::Count => return,
+            Values::Int(values) if self.function.is_bitwise() => {
+                // A group without values has the function's identity, not NULL.
+                let identity = if self.function == Function::BitAnd { !0 } else { 0 };
+                return datum::write_uint(out, values[group].unwrap_or(identity) as u64);
+            }
+            Values::Int(values) if is_unsigned => {
+                values[group].map(|value| datum::write_uint(out, value as u64))
+            }
+            Values::Int(values) => values[group].map(|value| datum::write_int(out, value)),
+            Values::Real(values) => values[group].map(|value| datum::write_real(out, value)),
+            Values::WideSum(sums) => sums[group].map(|sum| datum::write_decimal(out, &sum.into())),
+            Values::DecimalSum(sums) => sums[group].map(|sum| datum::write_decimal(out, &sum)),
+            Values::Chosen(values, _) => {
+                values[group].as_ref().map(|chosen| out.extend_from_slice(&chosen.datum))
+            }
+        };
+        if written.is_none() {
+            datum::write_null(out);
         }
     }
 
@@ -203,9 +263,12 @@ impl Aggregate {
         match &mut self.values {
             Values::Int(values) => keep_last(values),
             Values::Real(values) => keep_last(values),
-            Values::Bytes { values, string_bytes } => {
+            Values::WideSum(sums) => keep_last(sums),
+            Values::DecimalSum(sums) => keep_last(sums),
+            Values::Chosen(values, bytes) => {
                 keep_last(values);
-                *string_bytes = values.iter().flatten().map(Vec::len).sum();
+                *bytes =
+                    values.iter().flatten().map(|last| last.key.memory() + last.datum.len()).sum();
             }
         }
     }
@@ -213,18 +276,121 @@ impl Aggregate {
     /// Returns the memory usage in bytes.
     pub(crate) fn memory(&self) -> usize {
         let values = match &self.values {
-            Values::Int(values) => values.capacity() * size_of::<Option<i64>>(),
-            Values::Real(values) => values.capacity() * size_of::<Option<f64>>(),
-            Values::Bytes { values, string_bytes } => {
-                values.capacity() * size_of::<Option<Vec<u8>>>() + string_bytes
-            }
+            Values::Int(values) => allocated_bytes(values),
+            Values::Real(values) => allocated_bytes(values),
+            Values::WideSum(sums) => allocated_bytes(sums),
+            Values::DecimalSum(sums) => allocated_bytes(sums),
+            Values::Chosen(values, bytes) => allocated_bytes(values) + bytes,
         };
-        values + self.counts.capacity() * size_of::<i64>()
+        values + allocated_bytes(&self.counts)
+    }
+}
+
+/// The groups of the rows in a batch.
+#[derive(Clone, Copy)]
+struct Rows<'a> {
+    row_groups: &'a RowGroups,
+    /// The total number of groups so far.
+    groups: usize,
+}
+
+impl Rows<'_> {
+    fn ints(
+        self,
+        function: Function,
+        ty: Type,
+        values: &mut Vec<Option<i64>>,
+        items: &Items<'_, i64>,
+    ) -> Result<()> {
+        match function {
+            Function::First => self.first(values, items),
+            Function::Min if ty.is_unsigned() => {
+                self.reduce(values, items, |a, b| (a as u64).min(b as u64) as i64)
+            }
+            Function::Max if ty.is_unsigned() => {
+                self.reduce(values, items, |a, b| (a as u64).max(b as u64) as i64)
+            }
+            Function::Min => self.reduce(values, items, i64::min),
+            Function::Max => self.reduce(values, items, i64::max),
+            Function::BitAnd => self.reduce(values, items, |a, b| a & b),
+            Function::BitOr => self.reduce(values, items, |a, b| a | b),
+            Function::BitXor => self.reduce(values, items, |a, b| a ^ b),
+            _ => self.fold(values, items, |sum, item| add(sum, item, ty)),
+        }
+    }
+
+    fn reals(
+        self,
+        function: Function,
+        dialect: Dialect,
+        values: &mut Vec<Option<f64>>,
+        items: &Items<'_, f64>,
+    ) -> Result<()> {
+        match function {
+            Function::First => self.first(values, items),
+            Function::Min => self.reduce(values, items, f64::min),
+            Function::Max => self.reduce(values, items, f64::max),
+            _ if dialect == Dialect::TinySql => {
+                self.fold(values, items, |sum, item| Ok(sum.unwrap_or(0.0) + item))
+            }
+            _ => self.fold(values, items, |sum, item| {
+                let sum = sum.unwrap_or(0.0);
+                let overflow = || out_of_range("DOUBLE", &format!("({sum:e} + {item:e})"));
+                Some(sum + item).filter(|sum| sum.is_finite()).ok_or_else(overflow)
+            }),
+        }
+    }
+
+    /// Folds each non-NULL item into its group's accumulator. `f` receives `None` for the first item
+    /// of a group.
+    fn fold<T: Copy, A: Copy>(
+        self,
+        values: &mut Vec<Option<A>>,
+        items: &Items<'_, T>,
+        f: impl Fn(Option<A>, T) -> Result<A>,
+    ) -> Result<()> {
+        values.resize(self.groups, None);
+        if let RowGroups::One = self.row_groups {
+            let mut value = values[0];
+            for item in items.iter().flatten() {
+                value = Some(f(value, *item)?);
+            }
+            values[0] = value;
+            return Ok(());
+        }
+        for (nth, item) in items.iter().enumerate() {
+            if let Some(item) = item {
+                let value = &mut values[self.row_groups.group(nth)];
+                *value = Some(f(*value, *item)?);
+            }
+        }
+        Ok(())
+    }
+
+    /// Like [`fold`](Rows::fold), but starts each accumulator with the first item of its group.
+    fn reduce<T: Copy>(
+        self,
+        values: &mut Vec<Option<T>>,
+        items: &Items<'_, T>,
+        f: impl Fn(T, T) -> T,
+    ) -> Result<()> {
+        self.fold(values, items, |value, item| Ok(value.map_or(item, |value| f(value, item))))
+    }
+
+    /// Implements FIRST by initialising each new group with the value of its first row. Relies on
+    /// group IDs being assigned in order of first appearance.
+    fn first<T: Copy>(self, values: &mut Vec<Option<T>>, items: &Items<'_, T>) -> Result<()> {
+        for nth in 0..items.len() {
+            if self.row_groups.group(nth) == values.len() {
+                values.push(items.get(nth).copied());
+            }
+        }
+        Ok(())
     }
 }
 
 /// Counts, per group, the rows in which no argument is NULL.
-fn count(counts: &mut [i64], arguments: &[Vector<'_>], rows: usize, row_groups: RowGroups<'_>) {
+fn count(counts: &mut [i64], arguments: &[Vector<'_>], rows: usize, row_groups: &RowGroups) {
     let has_nulls = arguments.iter().any(|argument| !argument.nulls().is_empty());
     if let (RowGroups::One, false) = (row_groups, has_nulls) {
         counts[0] += rows as i64;
@@ -233,76 +399,6 @@ fn count(counts: &mut [i64], arguments: &[Vector<'_>], rows: usize, row_groups: 
     for nth in 0..rows {
         if !has_nulls || !arguments.iter().any(|argument| argument.is_null(nth)) {
             counts[row_groups.group(nth)] += 1;
-        }
-    }
-}
-
-/// Folds each non-NULL item into its group's accumulator. `f` receives `None` for the first item of
-/// a group.
-fn fold<T: Copy>(
-    values: &mut Vec<Option<T>>,
-    items: &Items<'_, T>,
-    row_groups: RowGroups<'_>,
-    groups: usize,
-    f: impl Fn(Option<T>, T) -> Result<T>,
-) -> Result<()> {
-    values.resize(groups, None);
-    if let RowGroups::One = row_groups {
-        let mut value = values[0];
-        for item in items.iter().flatten() {
-            value = Some(f(value, *item)?);
-        }
-        values[0] = value;
-        return Ok(());
-    }
-    for (nth, item) in items.iter().enumerate() {
-        if let Some(item) = item {
-            let value = &mut values[row_groups.group(nth)];
-            *value = Some(f(*value, *item)?);
-        }
-    }
-    Ok(())
-}
-
-/// Like [`fold`], but for MIN and MAX of strings. Replaces a group's value if `better(new, old)` is
-/// true.
-fn keep_best(
-    values: &mut Vec<Option<Vec<u8>>>,
-    string_bytes: &mut usize,
-    items: &Items<'_, Cow<'_, [u8]>>,
-    row_groups: RowGroups<'_>,
-    groups: usize,
-    better: impl Fn(&[u8], &[u8]) -> bool,
-) {
-    values.resize(groups, None);
-    for (nth, item) in items.iter().enumerate() {
-        let Some(item) = item else { continue };
-        match &mut values[row_groups.group(nth)] {
-            Some(old) if !better(item, old) => {}
-            Some(old) => {
-                *string_bytes = *string_bytes + item.len() - old.len();
-                old.clear();
-                old.extend_from_slice(item);
-            }
-            none => {
-                *string_bytes += item.len();
-                *none = Some(item.to_vec());
-            }
-        }
-    }
-}
-
-/// Implements FIRST by initialising each new group with the value of its first row. Relies on group
-/// IDs being assigned in order of first appearance.
-fn first<T: Clone, U>(
-    values: &mut Vec<Option<U>>,
-    items: &Items<'_, T>,
-    row_groups: RowGroups<'_>,
-    to_owned: impl Fn(&T) -> U,
-) {
-    for nth in 0..items.len() {
-        if row_groups.group(nth) == values.len() {
-            values.push(items.get(nth).map(&to_owned));
         }
     }
 }

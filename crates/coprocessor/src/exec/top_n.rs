@@ -1,89 +1,87 @@
-//! The TopN executor (`ORDER BY ... LIMIT n`).
+//! The TopN executor (`ORDER BY ... LIMIT n`), which can also keep the first rows of each partition.
 
-use std::borrow::Cow;
-use std::cmp::Ordering;
 use std::collections::BinaryHeap;
 use std::rc::Rc;
-use std::vec;
+use std::{iter, mem, vec};
 
 use crate::Result;
 use crate::batch::Batch;
-use crate::codec::datum::Datum;
 use crate::context::Context;
 use crate::exec::Executor;
-use crate::exec::row_wise::run_all;
-use crate::expr::{Program, RowError, Vector};
+use crate::exec::groups::Groups;
+use crate::exec::key::{KeyColumns, SortKey};
+use crate::expr::RowError;
 use crate::rows::Schema;
-use crate::value::Type;
 
-/// Keeps the first N rows in sort order. The sort is stable.
+/// Keeps the first N rows of each partition in sort order. The sort is stable. Partitions are output
+/// in order of first appearance, and their rows need not be adjacent in the input.
 #[derive(Debug)]
 pub(crate) struct TopN<'p> {
-    order_by: Vec<Program<'p>>,
-    orders: Vec<Order>,
+    order_by: KeyColumns<'p>,
+    partition_by: KeyColumns<'p>,
     schema: Rc<Schema>,
-    top: BoundedHeap,
+    partitions: Groups,
+    top: Heaps,
     /// The sorted output rows. Set once the input has ended.
-    sorted: Option<vec::IntoIter<Entry>>,
+    sorted: Option<iter::Flatten<vec::IntoIter<Vec<Entry>>>>,
 }
 
-/// A sort direction.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Order {
-    Ascending,
-    Descending,
-}
-
-#[derive(Debug)]
+/// A row. Entries are ordered by their sort key, and then by their arrival.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Entry {
-    /// The memcomparable sort key.
-    key: Vec<u8>,
+    key: SortKey,
     number: u64,
     row: Vec<u8>,
 }
 
-/// A bounded max-heap of rows. The top of the heap is the row that sorts last, which is the next
-/// row to be evicted.
-#[derive(Debug)]
-struct BoundedHeap {
+/// A bounded max-heap of rows for each partition. The top of a heap is the row that sorts last,
+/// which is the next row to be evicted.
+#[derive(Debug, Default)]
+struct Heaps {
     limit: usize,
-    heap: BinaryHeap<Entry>,
-    /// The total size in bytes of the keys and rows in the heap.
+    heaps: Vec<BinaryHeap<Entry>>,
+    /// The total number of rows in the heaps.
+    rows: usize,
+    /// The total size in bytes of the keys and rows in the heaps.
     entry_bytes: usize,
     /// The number of rows offered so far. Used as a sequence number to break ties.
     count: u64,
 }
 
 impl<'p> TopN<'p> {
-    /// Creates an executor that returns the first `limit` rows, sorted by the expressions in
-    /// `order_by`.
+    /// Creates an executor that returns the first `limit` rows of each partition. If `partition_by`
+    /// is empty, all rows form one partition.
     pub(crate) fn new(
-        order_by: Vec<(Program<'p>, Order)>,
+        order_by: KeyColumns<'p>,
+        partition_by: KeyColumns<'p>,
         limit: u64,
         schema: Rc<Schema>,
     ) -> TopN<'p> {
-        let (order_by, orders) = order_by.into_iter().unzip();
-        let limit = usize::try_from(limit).unwrap_or(usize::MAX);
-        let top = BoundedHeap { limit, heap: BinaryHeap::new(), entry_bytes: 0, count: 0 };
-        TopN { order_by, orders, schema, top, sorted: None }
+        let top = Heaps { limit: usize::try_from(limit).unwrap_or(usize::MAX), ..Heaps::default() };
+        TopN { order_by, partition_by, schema, partitions: Groups::default(), top, sorted: None }
     }
 }
 
-impl BoundedHeap {
-    /// Inserts a row if it sorts among the first `limit` rows seen so far. To avoid an allocation,
-    /// this may swap `key` with the key buffer of the evicted row.
+impl Heaps {
+    /// Inserts a row if it sorts among the first `limit` rows of its partition so far. To avoid an
+    /// allocation, this may swap `key` with the key of the evicted row.
     #[inline]
-    fn offer(&mut self, key: &mut Vec<u8>, row: &[u8]) {
+    fn offer(&mut self, partition: usize, key: &mut SortKey, row: &[u8]) {
         self.count += 1;
-        if self.heap.len() < self.limit {
-            self.entry_bytes += key.len() + row.len();
-            self.heap.push(Entry { key: key.clone(), number: self.count, row: row.to_vec() });
-        } else if let Some(mut last) = self.heap.peek_mut()
+        if partition == self.heaps.len() {
+            self.heaps.push(BinaryHeap::with_capacity(1));
+        }
+        let heap = &mut self.heaps[partition];
+        if heap.len() < self.limit {
+            self.rows += 1;
+            self.entry_bytes += key.memory() + row.len();
+            heap.push(Entry { key: key.clone(), number: self.count, row: row.to_vec() });
+        } else if let Some(mut last) = heap.peek_mut()
             && *key < last.key
         {
             self.entry_bytes =
-                self.entry_bytes + key.len() + row.len() - last.key.len() - last.row.len();
-            std::mem::swap(&mut last.key, key);
+                self.entry_bytes + key.memory() + row.len() - last.key.memory() - last.row.len();
+            mem::swap(&mut last.key, key);
             last.number = self.count;
             last.row.clear();
             last.row.extend_from_slice(row);
@@ -93,24 +91,14 @@ impl BoundedHeap {
 
 impl Executor for TopN<'_> {
     fn push(&mut self, batch: &mut Batch, cx: &mut Context<'_>) -> Result<(), RowError> {
-        for expression in &self.order_by {
-            batch.load(expression.columns(), cx)?;
-        }
-        let columns = run_all(&self.order_by, batch, cx)?;
-        let mut key = Vec::new();
+        self.order_by.load(batch, cx)?;
+        self.partition_by.load(batch, cx)?;
+        let columns = self.order_by.run(batch, cx)?;
+        let partitions = self.partitions.assign(&self.partition_by, batch, cx)?;
+        let mut key = SortKey::default();
         for (nth, position) in batch.positions().iter().enumerate() {
-            key.clear();
-            for ((column, expression), order) in
-                columns.iter().zip(&self.order_by).zip(&self.orders)
-            {
-                let start = key.len();
-                write_key(column, nth, expression.ty(), &mut key);
-                if *order == Order::Descending {
-                    key[start..].iter_mut().for_each(|byte| *byte = !*byte);
-                }
-                cx.grow(key.len() - start)?;
-            }
-            self.top.offer(&mut key, batch.row(position));
+            self.order_by.write_sort_key(&columns, nth, &mut key, cx)?;
+            self.top.offer(partitions.group(nth), &mut key, batch.row(position));
         }
         drop(columns);
         batch.truncate(0);
@@ -122,53 +110,28 @@ impl Executor for TopN<'_> {
     }
 
     fn drain(&mut self, batch: &mut Batch, _: &mut Context<'_>) -> Result<()> {
-        let heap = &mut self.top.heap;
-        let sorted =
-            self.sorted.get_or_insert_with(|| std::mem::take(heap).into_sorted_vec().into_iter());
+        let heaps = &mut self.top.heaps;
+        let sorted = self.sorted.get_or_insert_with(|| {
+            let sorted = mem::take(heaps).into_iter().map(BinaryHeap::into_sorted_vec);
+            sorted.collect::<Vec<_>>().into_iter().flatten()
+        });
         batch.reset(&self.schema);
         while !batch.is_full()
             && let Some(entry) = sorted.next()
         {
-            batch.push_row(|row| row.extend_from_slice(&entry.row));
+            batch.push_encoded(&entry.row);
         }
         Ok(())
     }
 
+    fn buffered_rows(&self) -> Option<usize> {
+        Some(self.top.rows)
+    }
+
     fn memory(&self) -> usize {
-        self.top.entry_bytes + self.top.heap.capacity() * size_of::<Entry>()
+        // A heap doubles its capacity when it grows.
+        let entries = 2 * self.top.rows * size_of::<Entry>();
+        let heaps = self.top.heaps.capacity() * size_of::<BinaryHeap<Entry>>();
+        self.top.entry_bytes + entries + heaps + self.partitions.memory()
     }
 }
-
-/// Appends the memcomparable encoding of a value. The encoding is prefix-free, so sort keys can be
-/// concatenated.
-#[inline]
-fn write_key(vector: &Vector<'_>, nth: usize, ty: Type, out: &mut Vec<u8>) {
-    let datum = match vector {
-        _ if vector.is_null(nth) => Datum::Null,
-        Vector::Int(items) if ty == Type::Uint => Datum::Uint(items.values[nth] as u64),
-        Vector::Int(items) => Datum::Int(items.values[nth]),
-        Vector::Real(items) => Datum::Real(items.values[nth]),
-        Vector::Bytes(items) => Datum::Bytes(Cow::Borrowed(&items.values[nth])),
-    };
-    datum.write_key(out);
-}
-
-impl Ord for Entry {
-    fn cmp(&self, other: &Entry) -> Ordering {
-        self.key.cmp(&other.key).then(self.number.cmp(&other.number))
-    }
-}
-
-impl PartialOrd for Entry {
-    fn partial_cmp(&self, other: &Entry) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl PartialEq for Entry {
-    fn eq(&self, other: &Entry) -> bool {
-        self.cmp(other).is_eq()
-    }
-}
-
-impl Eq for Entry {}

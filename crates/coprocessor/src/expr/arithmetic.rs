@@ -2,10 +2,10 @@
 
 use std::borrow::Cow;
 
-use super::RowError;
 use super::vector::Items;
+use super::{CallSite, RowError};
 use crate::Result;
-use crate::context::{Context, out_of_range};
+use crate::context::{Context, Dialect, out_of_range};
 use crate::value::Type;
 
 /// A binary arithmetic operator.
@@ -26,13 +26,24 @@ impl Operation {
     }
 }
 
-/// Applies an integer operation. The result is unsigned if either operand is unsigned.
+/// Applies an integer operation.
 pub(super) fn ints<'a>(
     operation: Operation,
     a: &Items<'a, i64>,
     b: &Items<'a, i64>,
-    types: [Type; 2],
+    site: &CallSite,
+    dialect: Dialect,
 ) -> Result<Items<'a, i64>, RowError> {
+    // The result is unsigned if either operand is. An ENUM counts as signed.
+    let mut types = site.types().map(|ty| if ty == Type::Enum { Type::Int } else { ty });
+    let mut is_unsigned = types != [Type::Int; 2];
+    match (dialect, operation) {
+        // In the SQL mode NO_UNSIGNED_SUBTRACTION, TiDB declares every difference as signed.
+        (Dialect::Tidb, Operation::Minus) => is_unsigned &= site.result.ty.is_unsigned(),
+        // TiDB reads both factors as unsigned if one of them is.
+        (Dialect::Tidb, Operation::Multiply) if is_unsigned => types = [Type::Uint; 2],
+        _ => {}
+    }
     if types == [Type::Int; 2] {
         let checked = match operation {
             Operation::Plus => checked(a, b, i64::checked_add),
@@ -52,12 +63,17 @@ pub(super) fn ints<'a>(
             Operation::Minus => a.checked_sub(b),
             Operation::Multiply => a.checked_mul(b),
         };
-        u64::try_from(exact?).ok().map(|value| value as i64)
+        if is_unsigned {
+            u64::try_from(exact?).ok().map(|value| value as i64)
+        } else {
+            i64::try_from(exact?).ok()
+        }
     };
     checked(a, b, compute).map_err(|nth| {
         let (a, b) = (widen(a.values[nth], a_type), widen(b.values[nth], b_type));
         let expr = format!("({a} {} {b})", operation.symbol());
-        RowError { position: nth, error: out_of_range("BIGINT UNSIGNED", &expr) }
+        let ty = if is_unsigned { "BIGINT UNSIGNED" } else { "BIGINT" };
+        RowError { position: nth, error: out_of_range(ty, &expr) }
     })
 }
 
@@ -108,8 +124,8 @@ pub(super) fn negate<'a>(a: &Items<'a, i64>, ty: Type) -> Result<Items<'a, i64>,
 
 /// Widens a signed or unsigned integer to `i128`, preserving its numeric value.
 #[inline]
-pub(super) fn widen(value: i64, ty: Type) -> i128 {
-    if ty == Type::Uint { i128::from(value as u64) } else { i128::from(value) }
+pub(crate) fn widen(value: i64, ty: Type) -> i128 {
+    if ty == Type::Int { i128::from(value) } else { i128::from(value as u64) }
 }
 
 fn finite(value: f64) -> Option<f64> {

@@ -3,51 +3,66 @@
 use std::borrow::Cow;
 use std::cmp::Ordering;
 
+use mysql_types::collation::Collation;
+
 use super::arithmetic::{either_null, widen};
 use super::function::Comparison;
-use super::vector::{Items, Vector};
+use super::vector::{Item, Items, Vector};
 use crate::value::Type;
 
+/// Compares two vectors of the same kind. `types` are their types, and `collation` orders strings.
+pub(super) fn vectors<'a>(
+    comparison: Comparison,
+    a: &Vector<'a>,
+    b: &Vector<'a>,
+    types: [Type; 2],
+    collation: Collation,
+) -> Items<'a, i64> {
+    use Vector::{Bytes, Decimal, Duration, Floats, Int, Json, Real, Time};
+
+    match (a, b) {
+        (Int(a), Int(b)) => ints(comparison, a, b, types),
+        // NaN only occurs in corrupt data. Treat it as equal to everything, so that the comparison
+        // always has a result.
+        (Real(a), Real(b)) => {
+            compare(comparison, a, b, |a, b| a.partial_cmp(b).unwrap_or(Ordering::Equal))
+        }
+        (Bytes(a), Bytes(b)) if collation == Collation::Binary => {
+            compare(comparison, a, b, Ord::cmp)
+        }
+        (Bytes(a), Bytes(b)) => compare(comparison, a, b, |a, b| collation.compare(a, b)),
+        (Decimal(a), Decimal(b)) => compare(comparison, a, b, Ord::cmp),
+        (Time(a), Time(b)) => compare(comparison, a, b, Ord::cmp),
+        (Duration(a), Duration(b)) => compare(comparison, a, b, Ord::cmp),
+        (Json(a), Json(b)) => compare(comparison, a, b, |a, b| a.sql_cmp(b)),
+        (Floats(a), Floats(b)) => compare(comparison, a, b, Ord::cmp),
+        _ => unreachable!("operands of a comparison must have the same kind"),
+    }
+}
+
 /// Compares integers by numeric value, even if their signedness differs.
-pub(super) fn ints<'a>(
+fn ints<'a>(
     comparison: Comparison,
     a: &Items<'a, i64>,
     b: &Items<'a, i64>,
     types: [Type; 2],
 ) -> Items<'a, i64> {
     match types {
+        [Type::Int, Type::Int] => compare(comparison, a, b, i64::cmp),
         [Type::Uint, Type::Uint] => compare(comparison, a, b, |a, b| (*a as u64).cmp(&(*b as u64))),
-        [a_type, b_type] if a_type != b_type => {
+        [a_type, b_type] => {
             compare(comparison, a, b, |a, b| widen(*a, a_type).cmp(&widen(*b, b_type)))
         }
-        _ => compare(comparison, a, b, i64::cmp),
     }
-}
-
-pub(super) fn reals<'a>(
-    comparison: Comparison,
-    a: &Items<'a, f64>,
-    b: &Items<'a, f64>,
-) -> Items<'a, i64> {
-    // NaN only occurs in corrupt data. Treat it as equal to everything, so that the comparison
-    // always has a result.
-    compare(comparison, a, b, |a, b| a.partial_cmp(b).unwrap_or(Ordering::Equal))
-}
-
-pub(super) fn bytes<'a>(
-    comparison: Comparison,
-    a: &Items<'a, Cow<'a, [u8]>>,
-    b: &Items<'a, Cow<'a, [u8]>>,
-) -> Items<'a, i64> {
-    compare(comparison, a, b, |a, b| a.cmp(b))
 }
 
 /// Evaluates `STRCMP`, which returns -1, 0 or 1.
 pub(super) fn strcmp<'a>(
     a: &Items<'a, Cow<'a, [u8]>>,
     b: &Items<'a, Cow<'a, [u8]>>,
+    collation: Collation,
 ) -> Items<'a, i64> {
-    pairs(a, b, |a, b| a.cmp(b) as i64)
+    pairs(a, b, |a, b| collation.compare(a, b) as i64)
 }
 
 fn compare<'a, T: Clone>(
@@ -119,7 +134,7 @@ pub(super) fn is_null<'a>(vector: &Vector<'_>) -> Items<'a, i64> {
 }
 
 /// Evaluates `IFNULL`: `a` unless it is NULL, otherwise `b`.
-pub(super) fn if_null<'a, T: Clone + Default>(a: Items<'a, T>, b: &Items<'a, T>) -> Items<'a, T> {
+pub(super) fn if_null<'a, T: Item>(a: Items<'a, T>, b: &Items<'a, T>) -> Items<'a, T> {
     if a.nulls.is_empty() {
         return a;
     }
@@ -127,7 +142,7 @@ pub(super) fn if_null<'a, T: Clone + Default>(a: Items<'a, T>, b: &Items<'a, T>)
 }
 
 /// Evaluates `IF(condition, a, b)`. A NULL condition is treated as false.
-pub(super) fn choose<'a, T: Clone + Default>(
+pub(super) fn choose<'a, T: Item>(
     condition: &Items<'a, i64>,
     a: &Items<'a, T>,
     b: &Items<'a, T>,

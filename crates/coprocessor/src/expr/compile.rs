@@ -3,26 +3,25 @@
 //! The compiler is not recursive. Calls with pending operands are kept on an explicit stack of
 //! bounded depth.
 
-use std::borrow::Cow;
-
+use mysql_types::collation::Collation;
 use proto::tipb::{ExprType, ScalarFuncSig};
 use types::limits::EXPRESSION_DEPTH_MAX;
 
-use super::convert::convert_exactly;
+use super::convert::{can_convert, convert_exactly};
 use super::function::{self, Function};
 use super::list::List;
 use super::vector::{Items, Vector};
-use super::{Program, Step};
-use crate::codec::row;
-use crate::context::Context;
-use crate::plan::wire::{Fields, Node, next_child};
-use crate::rows::{Schema, unsupported};
-use crate::value::{self, Kind, Type};
+use super::{CallSite, Program, Step, constant};
+use crate::context::{Context, Dialect};
+use crate::plan::node::{Declared, Node, next_child};
+use crate::plan::wire::Fields;
+use crate::rows::Schema;
+use crate::value::{self, FieldType, Kind, Type};
 use crate::{Error, Result};
 
 /// A compiled subexpression whose steps have been emitted.
 struct Operand {
-    ty: Type,
+    field_type: FieldType,
     /// Whether evaluating the operand can raise an error or a warning.
     can_fail: bool,
 }
@@ -32,13 +31,15 @@ struct Call<'p> {
     function: Function,
     kind: Kind,
     signature: ScalarFuncSig,
-    /// The flags of the result type declared in the plan.
-    type_flag: Option<u32>,
+    /// The result type declared in the plan.
+    declared: Declared,
+    /// The collation in which the function compares strings. Set by the first operand.
+    collation: Collation,
     children: Fields<'p>,
     /// The number of operands compiled so far.
     operands: usize,
-    /// The types of the first two operands.
-    types: [Type; 2],
+    /// The types of these operands, except for the members of `IN (...)`.
+    types: Vec<FieldType>,
     can_fail: bool,
     /// The index of the [`Step::Narrow`] that guards the current operand, if any.
     narrow_step: Option<usize>,
@@ -58,7 +59,11 @@ impl<'p> Program<'p> {
         let mut next = expression;
         let root = 'whole: loop {
             cx.grow(size_of::<Step<'_>>())?;
-            let node = Node::read(next)?;
+            let node = Node::read(next, cx)?;
+            if node.is_distinct || node.mode != 0 {
+                let what = "DISTINCT or an aggregate mode in a scalar expression";
+                return Err(Error::Unsupported(what.into()));
+            }
             let mut compiled = None;
             if node.tp == ExprType::ScalarFunc as i32 {
                 if calls.len() == EXPRESSION_DEPTH_MAX {
@@ -69,12 +74,12 @@ impl<'p> Program<'p> {
                 }
                 calls.push(Call::open(&node)?);
             } else {
-                let (step, ty) = leaf(&node, schema)?;
+                let (step, field_type) = leaf(&node, schema, cx)?;
                 if let Step::Column(index) = step {
                     columns.push(index);
                 }
                 steps.push(step);
-                compiled = Some(Operand { ty, can_fail: false });
+                compiled = Some(Operand { field_type, can_fail: false });
             }
             next = loop {
                 let Some(call) = calls.last_mut() else {
@@ -82,29 +87,84 @@ impl<'p> Program<'p> {
                         .expect("root operand must be compiled when the call stack is empty");
                 };
                 if let Some(operand) = compiled.take() {
-                    call.accept(operand, &mut steps);
+                    call.accept(operand, &mut steps, cx)?;
                 }
                 if let Some(child) = next_child(&mut call.children)? {
                     call.expect_operand(&mut steps);
                     break child;
                 }
                 if let Some(call) = calls.pop() {
-                    compiled = Some(call.close(&mut steps)?);
+                    compiled = Some(call.close(&mut steps, cx)?);
                 }
             };
         };
         columns.sort_unstable();
         columns.dedup();
-        Ok(Program { steps, ty: root.ty, columns })
+        cx.grow(size_of::<Program<'_>>())?;
+        Ok(Program { steps, field_type: root.field_type, columns })
     }
 
     /// Returns the program with its result converted to kind `to`.
-    pub(crate) fn converted(mut self, to: Kind) -> Program<'p> {
-        convert_last(&mut self.steps, self.ty, to);
-        if self.ty.kind() != to {
-            self.ty = to.with_signedness(false);
+    ///
+    /// # Errors
+    /// Returns `Unsupported` if there is no such implicit conversion.
+    pub(crate) fn converted(mut self, to: Kind, cx: &mut Context<'_>) -> Result<Program<'p>> {
+        let mut result = Operand { field_type: self.field_type, can_fail: false };
+        result.convert(to, &mut self.steps, cx)?;
+        Ok(Program { field_type: result.field_type, ..self })
+    }
+
+    /// Returns a program whose result is an integer with the truth value of this program's result.
+    pub(crate) fn into_condition(mut self, cx: &mut Context<'_>) -> Result<Program<'p>> {
+        let mut result = Operand { field_type: self.field_type, can_fail: false };
+        result.convert_to_truth(&mut self.steps, cx)?;
+        Ok(Program { field_type: result.field_type, ..self })
+    }
+}
+
+impl Operand {
+    /// Converts the operand, which must be the most recently emitted one, to kind `to`.
+    fn convert(&mut self, to: Kind, steps: &mut Vec<Step<'_>>, cx: &mut Context<'_>) -> Result<()> {
+        let from = &self.field_type;
+        if from.ty.kind() == to {
+            return Ok(());
         }
-        self
+        // If the last step is a constant, the whole operand is constant and can be converted now. A
+        // conversion that would raise a warning is deferred to run time, so that the warning is
+        // raised for each row.
+        if let Some(Step::Constant(constant)) = steps.last_mut()
+            && constant.is_null(0)
+        {
+            *constant = Vector::null(to);
+        } else if !can_convert(from.ty, to) {
+            let (from, to) = (from.sql_type, to.with_signedness(false).sql_type());
+            return Err(Error::Unsupported(format!("implicit conversion from {from} to {to}")));
+        } else if let Some(Step::Constant(constant)) = steps.last_mut()
+            && let Some(converted) = convert_exactly(constant, from, to)
+        {
+            *constant = converted;
+        } else {
+            cx.grow(size_of::<Step<'_>>() + size_of::<FieldType>())?;
+            steps.push(Step::Convert(Box::new(from.clone()), to));
+            self.can_fail |= matches!(from.ty, Type::Bytes | Type::Json);
+        }
+        let collation_id = from.collation_id;
+        self.field_type = FieldType { collation_id, ..FieldType::of(to.with_signedness(false)) };
+        Ok(())
+    }
+
+    /// Like [`convert`](Operand::convert), but converts the operand to its truth value.
+    fn convert_to_truth(&mut self, steps: &mut Vec<Step<'_>>, cx: &mut Context<'_>) -> Result<()> {
+        let ty = self.field_type.ty;
+        if ty.kind() == Kind::Int
+            || (cx.dialect() == Dialect::TinySql && can_convert(ty, Kind::Int))
+        {
+            return self.convert(Kind::Int, steps, cx);
+        }
+        steps.push(Step::Truth);
+        self.can_fail |= ty == Type::Bytes;
+        self.field_type = FieldType::of(Type::Int);
+        Ok(())
     }
 }
 
@@ -112,16 +172,21 @@ impl<'p> Call<'p> {
     fn open(node: &Node<'p>) -> Result<Call<'p>> {
         let signature = ScalarFuncSig::try_from(node.signature)
             .map_err(|_| Error::Unsupported(format!("function {}", node.signature)))?;
+        let name = signature.as_str_name();
         let (function, kind) = function::of_signature(signature)
-            .ok_or_else(|| Error::Unsupported(format!("function {}", signature.as_str_name())))?;
+            .ok_or_else(|| Error::Unsupported(format!("function {name}")))?;
+        if !node.value.is_empty() {
+            return Err(Error::Unsupported(format!("function {name} with field Expr.val")));
+        }
         Ok(Call {
             function,
             kind,
             signature,
-            type_flag: node.field_type.1,
+            declared: node.declared.clone(),
+            collation: Collation::Binary,
             children: node.children(),
             operands: 0,
-            types: [Type::Int; 2],
+            types: Vec::new(),
             can_fail: function.can_fail(),
             narrow_step: None,
             list: None,
@@ -141,11 +206,25 @@ impl<'p> Call<'p> {
     }
 
     /// Records an operand whose steps have just been emitted, converting it if necessary.
-    fn accept(&mut self, operand: Operand, steps: &mut Vec<Step<'p>>) {
-        let kind = self.function.operand(self.operands, self.kind);
-        let may_warn = convert_last(steps, operand.ty, kind);
-        let can_fail = operand.can_fail || may_warn;
-        let ty = if operand.ty.kind() == kind { operand.ty } else { kind.with_signedness(false) };
+    fn accept(
+        &mut self,
+        mut operand: Operand,
+        steps: &mut Vec<Step<'p>>,
+        cx: &mut Context<'_>,
+    ) -> Result<()> {
+        if self.function.is_condition(self.operands) {
+            operand.convert_to_truth(steps, cx)?;
+        } else {
+            operand.convert(self.kind, steps, cx)?;
+        }
+        let Operand { field_type, can_fail } = operand;
+        let ty = field_type.ty;
+        // TiDB declares the collation of a comparison in the type of its result.
+        if self.operands == 0 && self.kind == Kind::Bytes && self.function.is_collated() {
+            let id = self.declared.collation_id.unwrap_or(field_type.collation_id);
+            self.collation = value::collation(id)?;
+        }
+        let is_member = self.function == Function::In && 0 < self.operands;
 
         if let (Some((_, list)), Some(Step::Constant(_))) = (&mut self.list, steps.last()) {
             if let Some(Step::Constant(constant)) = steps.pop() {
@@ -158,8 +237,8 @@ impl<'p> Call<'p> {
                 Some(narrow_step) => steps[narrow_step] = Step::Noop,
                 None => {}
             }
-            if self.list.is_some() {
-                steps.push(Step::Match([self.types[0], ty]));
+            if is_member {
+                steps.push(Step::Match([self.types[0].ty, ty], self.collation));
                 // Put later constants in a new list, which is searched after this operand is
                 // evaluated. If they were searched first, a match would skip this operand and hide
                 // its error.
@@ -169,17 +248,19 @@ impl<'p> Call<'p> {
                 }
             }
         }
-        if let Some(slot) = self.types.get_mut(self.operands) {
-            *slot = ty;
+        if !is_member {
+            cx.grow(size_of::<FieldType>())?;
+            self.types.push(field_type);
         }
         self.operands += 1;
         self.can_fail |= can_fail;
+        Ok(())
     }
 
     /// Starts a new list for the next constants of `IN (...)`, and reserves a step for the lookup
     /// in that list.
     fn begin_list(&mut self, steps: &mut Vec<Step<'p>>) {
-        self.list = Some((steps.len(), List::new(self.types[0])));
+        self.list = List::new(self.types[0].ty, self.collation).map(|list| (steps.len(), list));
         steps.push(Step::Noop);
     }
 
@@ -190,93 +271,52 @@ impl<'p> Call<'p> {
     }
 
     /// Checks the operand count and emits the call.
-    fn close(mut self, steps: &mut Vec<Step<'p>>) -> Result<Operand> {
+    fn close(mut self, steps: &mut Vec<Step<'p>>, cx: &mut Context<'_>) -> Result<Operand> {
+        let name = self.signature.as_str_name();
         if !self.function.takes(self.operands) {
-            let name = self.signature.as_str_name();
             return Err(Error::Invalid(format!(
                 "wrong number of arguments for {name}: {}",
                 self.operands
             )));
         }
+        let implied = self.function.result(self.kind, &self.types);
+        // TiDB decodes a result by its declared type, so it would misread a value of another kind.
+        if let (Dialect::Tidb, Some(declared)) = (cx.dialect(), self.declared.ty())
+            && declared.kind() != implied.ty.kind()
+        {
+            let declared = declared.sql_type();
+            return Err(Error::Unsupported(format!("function {name} with result type {declared}")));
+        }
+        let result = self.declared.refine(implied);
         if self.function == Function::In {
             self.end_list(steps);
             steps.push(Step::Nip);
         } else {
-            steps.push(Step::Call(self.function, self.types));
+            cx.grow(size_of::<CallSite>())?;
+            let Call { function, types: operands, collation, .. } = self;
+            let site = CallSite { function, operands, result: result.clone(), collation };
+            steps.push(Step::Call(Box::new(site)));
         }
-        let result = self.function.result(self.kind, self.types);
-        let is_unsigned = self.type_flag.map_or(result == Type::Uint, value::is_unsigned);
-        Ok(Operand { ty: result.kind().with_signedness(is_unsigned), can_fail: self.can_fail })
+        Ok(Operand { field_type: result, can_fail: self.can_fail })
     }
-}
-
-/// Converts the most recently emitted operand to kind `to`. Returns whether the conversion can
-/// raise warnings.
-fn convert_last(steps: &mut Vec<Step<'_>>, from: Type, to: Kind) -> bool {
-    if from.kind() == to {
-        return false;
-    }
-    // If the last step is a constant, the whole operand is constant and can be converted now. A
-    // conversion that would raise a warning is deferred to run time, so that the warning is raised
-    // for each row.
-    if let Some(Step::Constant(constant)) = steps.last_mut()
-        && let Some(converted) = convert_exactly(constant, from, to)
-    {
-        *constant = converted;
-        return false;
-    }
-    steps.push(Step::Convert(from, to));
-    from == Type::Bytes
 }
 
 /// Compiles a column reference or a constant.
-fn leaf<'p>(node: &Node<'p>, schema: &Schema) -> Result<(Step<'p>, Type)> {
+fn leaf<'p>(node: &Node<'p>, schema: &Schema, cx: &Context<'_>) -> Result<(Step<'p>, FieldType)> {
     let tp = ExprType::try_from(node.tp)
         .map_err(|_| Error::Unsupported(format!("expression type {}", node.tp)))?;
-    let (step, ty) = match tp {
-        ExprType::ColumnRef => {
-            let offset = usize::try_from(ordered_int(node.value)?).ok();
-            let column = offset.and_then(|offset| Some((offset, schema.columns.get(offset)?)));
-            let (offset, column) =
-                column.ok_or_else(|| Error::Invalid("column reference is out of range".into()))?;
-            (Step::Column(offset), column.ty.map_err(unsupported)?)
-        }
-        ExprType::Null => {
-            let null = Items { values: Cow::Owned(vec![0]), nulls: Cow::Owned(vec![true]) };
-            (Step::Constant(Vector::Int(null)), Type::Int)
-        }
-        ExprType::Int64 => {
-            let value = ordered_int(node.value)?;
-            (Step::Constant(Vector::Int(Items::of(vec![value]))), Type::Int)
-        }
-        ExprType::Uint64 => {
-            let value = u64::from_be_bytes(number(node.value)?) as i64;
-            (Step::Constant(Vector::Int(Items::of(vec![value]))), Type::Uint)
-        }
-        ExprType::Float32 | ExprType::Float64 => {
-            let value = row::real(&number(node.value)?)
-                .map_err(|error| Error::Invalid(format!("cannot decode constant: {error}")))?;
-            (Step::Constant(Vector::Real(Items::of(vec![value]))), Type::Real)
-        }
-        ExprType::String | ExprType::Bytes => {
-            let value = Cow::Borrowed(node.value);
-            (Step::Constant(Vector::Bytes(Items::of(vec![value]))), Type::Bytes)
-        }
-        _ => {
-            let name = tp.as_str_name();
-            return Err(Error::Unsupported(format!("expression type {name}")));
-        }
+    let leaf = if tp == ExprType::ColumnRef {
+        let offset = usize::try_from(constant::ordered_int(node.value)?).ok();
+        let column = offset.and_then(|offset| Some((offset, schema.columns.get(offset)?)));
+        let (offset, column) =
+            column.ok_or_else(|| Error::Invalid("column reference is out of range".into()))?;
+        (Step::Column(offset), node.declared.refine(column.supported_type()?.clone()))
+    } else {
+        let (value, field_type) = constant::decode(tp, node, cx)?;
+        (Step::Constant(value), field_type)
     };
-    let is_unsigned = node.field_type.1.map_or(ty == Type::Uint, value::is_unsigned);
-    Ok((step, ty.kind().with_signedness(is_unsigned)))
-}
-
-fn number(value: &[u8]) -> Result<[u8; 8]> {
-    let invalid = |_| Error::Invalid("numeric value in expression is not 8 bytes long".into());
-    value.try_into().map_err(invalid)
-}
-
-/// Decodes a memcomparable signed integer (big-endian, sign bit flipped).
-fn ordered_int(value: &[u8]) -> Result<i64> {
-    Ok(i64::from_be_bytes(number(value)?) ^ i64::MIN)
+    if node.has_children {
+        return Err(Error::Invalid(format!("expression type {} has operands", tp.as_str_name())));
+    }
+    Ok(leaf)
 }

@@ -3,26 +3,41 @@
 //! A SQL layer that does not insert casts may pass an integer to a floating-point function, or a
 //! string where a number is expected. A string converts to its numeric prefix, and any trailing
 //! characters raise a truncation warning.
+//!
+//! TiDB inserts casts, with three exceptions. It uses ENUM, SET and BIT values as numbers and as
+//! strings, it sums values of any type, and it accepts any type as a condition.
 
 use std::borrow::Cow;
+
+use mysql_types::{Json, JsonValue, bit_bytes, enum_name, set_name};
 
 use super::RowError;
 use super::vector::{Items, Vector};
 use crate::context::Context;
-use crate::value::{Kind, Type};
+use crate::value::{FieldType, Kind, Type};
+use crate::{Error, Result};
 
-/// Converts the values to kind `to`.
+/// Returns whether values of type `from` have an implicit conversion to kind `to`.
+pub(super) fn can_convert(from: Type, to: Kind) -> bool {
+    let is_basic = |kind| matches!(kind, Kind::Int | Kind::Real | Kind::Bytes);
+    (is_basic(from.kind()) && is_basic(to)) || (to == Kind::Real && from != Type::Vector)
+}
+
+/// Converts the values to kind `to`. The conversion must [exist](can_convert).
 ///
 /// # Errors
-/// Fails if a string is not a valid number and the statement treats truncation as an error.
+/// Fails if a value is not a valid number and the statement treats truncation as an error.
 pub(super) fn convert<'a>(
     vector: Vector<'a>,
-    from: Type,
+    from: &FieldType,
     to: Kind,
     cx: &mut Context<'_>,
 ) -> Result<Vector<'a>, RowError> {
+    if to == Kind::Bytes && from.is_hybrid() {
+        return Ok(vector.names(from, cx)?);
+    }
     let mut result = Ok(());
-    let converted = convert_with(vector, from, to, &mut |nth, ty, text| {
+    let converted = convert_with(vector, from.ty, to, &mut |nth, ty, text| {
         if result.is_ok() {
             result = cx.truncated(ty, text).map_err(|error| RowError { position: nth, error });
         }
@@ -30,11 +45,72 @@ pub(super) fn convert<'a>(
     result.map(|()| converted)
 }
 
-/// Like [`convert`], but returns `None` if the conversion would raise a warning.
-pub(super) fn convert_exactly<'a>(vector: &Vector<'a>, from: Type, to: Kind) -> Option<Vector<'a>> {
+/// Like [`convert`], but returns `None` if the conversion could raise a warning or an error.
+pub(super) fn convert_exactly<'a>(
+    vector: &Vector<'a>,
+    from: &FieldType,
+    to: Kind,
+) -> Option<Vector<'a>> {
+    if to == Kind::Bytes && from.is_hybrid() {
+        return None;
+    }
     let mut is_exact = true;
-    let converted = convert_with(vector.clone(), from, to, &mut |_, _, _| is_exact = false);
+    let converted = convert_with(vector.clone(), from.ty, to, &mut |_, _, _| is_exact = false);
     is_exact.then_some(converted)
+}
+
+/// Returns whether each value is true in a condition of TiDB, which means that it is not zero.
+///
+/// # Errors
+/// Fails like [`convert`] for a string that is not a valid number.
+pub(super) fn truth<'a>(
+    vector: Vector<'a>,
+    cx: &mut Context<'_>,
+) -> Result<Items<'a, i64>, RowError> {
+    Ok(match vector {
+        Vector::Int(items) => items,
+        Vector::Real(items) => map(items, |value| (value != 0.0).into()),
+        Vector::Bytes(_) => {
+            truth(convert(vector, &FieldType::of(Type::Bytes), Kind::Real, cx)?, cx)?
+        }
+        Vector::Decimal(items) => map(items, |value| (!value.is_zero()).into()),
+        Vector::Time(items) => map(items, |value| (!value.is_zero()).into()),
+        Vector::Duration(items) => map(items, |value| (value.to_nanos() != 0).into()),
+        Vector::Floats(items) => map(items, |value| (!value.is_empty()).into()),
+        Vector::Json(items) => {
+            const ZERO: [u8; 9] = [9, 0, 0, 0, 0, 0, 0, 0, 0];
+            let zero = Json::decode(&mut &ZERO[..]).expect("JSON integer 0 must decode");
+            map(items, |value| value.sql_cmp(&zero).is_ne().into())
+        }
+    })
+}
+
+impl Vector<'_> {
+    /// Returns the string forms of the ENUM, SET or BIT values of type `field_type`.
+    ///
+    /// # Errors
+    /// Fails if the plan does not list the element of a value.
+    pub(crate) fn names<'b>(
+        &self,
+        field_type: &FieldType,
+        cx: &mut Context<'_>,
+    ) -> Result<Vector<'b>> {
+        let Vector::Int(numbers) = self else { unreachable!("hybrid values must be integers") };
+        let elements = field_type.elements.as_deref().unwrap_or_default();
+        let mut name = |number: &i64| -> Result<Cow<'b, [u8]>> {
+            let name = match field_type.ty {
+                Type::Enum => enum_name(elements, *number as u64).map(<[u8]>::to_vec),
+                Type::Set => set_name(elements, *number as u64),
+                _ => Ok(bit_bytes(*number as u64, field_type.flen)),
+            };
+            let name =
+                name.map_err(|error| Error::Invalid(format!("{error} for the plan's elements")))?;
+            cx.grow(name.len())?;
+            Ok(Cow::Owned(name))
+        };
+        let names = numbers.iter().map(|number| number.map(&mut name).transpose());
+        Ok(Vector::Bytes(Items::collect(names.collect::<Result<Vec<_>>>()?.into_iter())))
+    }
 }
 
 /// A callback for truncated conversions. Receives the row index, the name of the target type, and
@@ -48,11 +124,11 @@ fn convert_with<'a>(
     on_truncate: &mut OnTruncate<'_>,
 ) -> Vector<'a> {
     match (vector, to) {
-        (Vector::Int(ints), Kind::Real) if from == Type::Uint => {
+        (Vector::Int(ints), Kind::Real) if from.is_unsigned() => {
             Vector::Real(map(ints, |value| value as u64 as f64))
         }
         (Vector::Int(ints), Kind::Real) => Vector::Real(map(ints, |value| value as f64)),
-        (Vector::Int(ints), Kind::Bytes) if from == Type::Uint => {
+        (Vector::Int(ints), Kind::Bytes) if from.is_unsigned() => {
             Vector::Bytes(map(ints, |value| text((value as u64).to_string())))
         }
         (Vector::Int(ints), Kind::Bytes) => {
@@ -68,7 +144,45 @@ fn convert_with<'a>(
         (Vector::Bytes(strings), Kind::Real) => {
             Vector::Real(parse(strings, real_of_text, "DOUBLE", on_truncate))
         }
+        (Vector::Decimal(items), Kind::Real) => Vector::Real(map(items, |value| value.to_f64())),
+        (Vector::Time(items), Kind::Real) => Vector::Real(map(items, real_of_digits)),
+        (Vector::Duration(items), Kind::Real) => Vector::Real(map(items, real_of_digits)),
+        (Vector::Json(items), Kind::Real) => {
+            let real = |(nth, json): (usize, Option<&Json<'_>>)| {
+                Some(real_of_json(*json?, &mut |ty, text| on_truncate(nth, ty, text)))
+            };
+            Vector::Real(Items::collect(items.iter().enumerate().map(real)))
+        }
         (same, _) => same,
+    }
+}
+
+/// Returns the number that the digits of a time or duration spell, such as 123000 for `12:30:00`.
+fn real_of_digits(value: impl ToString) -> f64 {
+    let text = value.to_string();
+    let digits: String = text.chars().filter(|c| c.is_ascii_digit() || *c == '.').collect();
+    let size: f64 = digits.parse().unwrap_or(0.0);
+    if text.starts_with('-') { -size } else { size }
+}
+
+/// Converts a JSON scalar to a float. Any other document is truncated to 0.
+fn real_of_json(json: Json<'_>, on_truncate: &mut dyn FnMut(&str, &[u8])) -> f64 {
+    match json.value() {
+        JsonValue::Bool(value) => u8::from(value).into(),
+        JsonValue::Int(value) => value as f64,
+        JsonValue::Uint(value) => value as f64,
+        JsonValue::Double(value) => value,
+        JsonValue::String(text) => {
+            let (value, is_exact) = real_of_text(text);
+            if !is_exact {
+                on_truncate("DOUBLE", text);
+            }
+            value
+        }
+        _ => {
+            on_truncate("FLOAT", json.to_string().as_bytes());
+            0.0
+        }
     }
 }
 

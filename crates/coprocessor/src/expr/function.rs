@@ -1,8 +1,11 @@
 //! Maps `tipb::ScalarFuncSig` signatures to functions and operand kinds.
+//!
+//! TiDB cannot ask a store for its signatures. After a change to [`of_signature`], update the
+//! blacklist in `docs/clients/tidb-init.sql`. A test checks that the two agree.
 
 use proto::tipb::ScalarFuncSig;
 
-use crate::value::{Kind, Type};
+use crate::value::{FieldType, Kind, Type};
 
 /// A scalar function, independent of its operand kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -118,23 +121,32 @@ impl Function {
         }
     }
 
-    /// Returns the expected kind of the `nth` operand, for a signature of the given `kind`.
-    pub(crate) fn operand(self, nth: usize, kind: Kind) -> Kind {
-        if self == Function::If && nth == 0 { Kind::Int } else { kind }
-    }
-
-    /// Returns the result type, given the signature's `kind` and the types of the first two
-    /// operands.
-    pub(crate) fn result(self, kind: Kind, operands: [Type; 2]) -> Type {
+    /// Returns the result type that the signature's `kind` and the operands imply.
+    pub(crate) fn result(self, kind: Kind, operands: &[FieldType]) -> FieldType {
+        let like = |operand: &FieldType| FieldType {
+            collation_id: operand.collation_id,
+            ..FieldType::of(kind.with_signedness(operand.ty == Type::Uint))
+        };
         match self {
             Function::Plus | Function::Minus | Function::Multiply => {
-                kind.with_signedness(operands.contains(&Type::Uint))
+                let is_unsigned = operands.iter().any(|operand| operand.ty == Type::Uint);
+                FieldType::of(kind.with_signedness(is_unsigned))
             }
-            Function::Divide | Function::Negate => kind.with_signedness(false),
-            Function::IfNull => kind.with_signedness(operands[0] == Type::Uint),
-            Function::If => kind.with_signedness(operands[1] == Type::Uint),
-            _ => Type::Int,
+            Function::Divide | Function::Negate => FieldType::of(kind.with_signedness(false)),
+            Function::IfNull => like(&operands[0]),
+            Function::If => like(&operands[1]),
+            _ => FieldType::of(Type::Int),
         }
+    }
+
+    /// Returns whether a signature of kind [`Kind::Bytes`] compares its operands in a collation.
+    pub(crate) fn is_collated(self) -> bool {
+        matches!(self, Function::Compare(_) | Function::In | Function::Strcmp)
+    }
+
+    /// Returns whether only the truth value of the `nth` operand matters.
+    pub(crate) fn is_condition(self, nth: usize) -> bool {
+        matches!((self, nth), (Function::And | Function::Or, _) | (Function::If, 0))
     }
 
     /// Returns whether the function can raise an error or a warning.

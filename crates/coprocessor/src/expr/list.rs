@@ -3,6 +3,7 @@
 
 use std::borrow::Cow;
 
+use mysql_types::collation::Collation;
 use rustc_hash::FxHashSet;
 
 use super::arithmetic::widen;
@@ -27,17 +28,21 @@ enum Values<'p> {
     Int(FxHashSet<i64>),
     /// Floats, stored as their bit patterns.
     Real(FxHashSet<u64>),
-    Bytes(FxHashSet<Cow<'p, [u8]>>),
+    /// The sort keys of strings in a collation.
+    Bytes(FxHashSet<Cow<'p, [u8]>>, Collation),
 }
 
 impl<'p> List<'p> {
-    pub(super) fn new(probe: Type) -> List<'p> {
+    /// Creates an empty list, or returns `None` if the probe's kind has no hash set. The members are
+    /// then compared one by one.
+    pub(super) fn new(probe: Type, collation: Collation) -> Option<List<'p>> {
         let values = match probe.kind() {
             Kind::Int => Values::Int(FxHashSet::default()),
             Kind::Real => Values::Real(FxHashSet::default()),
-            Kind::Bytes => Values::Bytes(FxHashSet::default()),
+            Kind::Bytes => Values::Bytes(FxHashSet::default(), collation),
+            _ => return None,
         };
-        List { probe, values, has_null: false, has_any: false }
+        Some(List { probe, values, has_null: false, has_any: false })
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -60,9 +65,10 @@ impl<'p> List<'p> {
                 self.has_null |= items.iter().any(|item| item.is_none());
                 values.extend(items.iter().flatten().map(|item| bits(*item)));
             }
-            (Values::Bytes(values), Vector::Bytes(items)) => {
+            (Values::Bytes(values, collation), Vector::Bytes(items)) => {
                 self.has_null |= items.iter().any(|item| item.is_none());
-                values.extend(items.iter().flatten().cloned());
+                values
+                    .extend(items.iter().flatten().map(|text| sort_key(text.clone(), *collation)));
             }
             (_, other) => {
                 unreachable!("constant does not match the kind of the IN list: {other:?}")
@@ -80,9 +86,10 @@ impl<'p> List<'p> {
             (Values::Real(values), Vector::Real(probes)) => {
                 self.look_up(probes, |probe| values.contains(&bits(*probe)))
             }
-            (Values::Bytes(values), Vector::Bytes(probes)) => {
-                self.look_up(probes, |probe| values.contains(&**probe))
-            }
+            (Values::Bytes(values, collation), Vector::Bytes(probes)) => self
+                .look_up(probes, |probe| {
+                    values.contains(&*sort_key(Cow::Borrowed(probe), *collation))
+                }),
             (_, other) => unreachable!("probe does not match the kind of the IN list: {other:?}"),
         }
     }
@@ -101,7 +108,7 @@ impl<'p> List<'p> {
 /// Converts an integer of type `ty` to type `probe`. Returns `None` if the integer is out of range.
 fn as_probe(item: i64, ty: Type, probe: Type) -> Option<i64> {
     let item = widen(item, ty);
-    if probe == Type::Uint {
+    if probe.is_unsigned() {
         u64::try_from(item).ok().map(|item| item as i64)
     } else {
         i64::try_from(item).ok()
@@ -111,4 +118,13 @@ fn as_probe(item: i64, ty: Type, probe: Type) -> Option<i64> {
 /// Returns the bit pattern of a float, normalising -0.0 to 0.0.
 fn bits(value: f64) -> u64 {
     (value + 0.0).to_bits()
+}
+
+fn sort_key(text: Cow<'_, [u8]>, collation: Collation) -> Cow<'_, [u8]> {
+    if collation == Collation::Binary {
+        return text;
+    }
+    let mut key = Vec::with_capacity(text.len());
+    collation.write_sort_key(&text, &mut key);
+    Cow::Owned(key)
 }

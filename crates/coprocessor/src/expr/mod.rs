@@ -11,6 +11,7 @@
 mod arithmetic;
 mod compare;
 mod compile;
+mod constant;
 mod convert;
 mod function;
 mod list;
@@ -21,22 +22,26 @@ mod vector;
 use std::borrow::Cow;
 use std::mem;
 
+use mysql_types::collation::Collation;
+
 use crate::batch::Batch;
 use crate::context::Context;
-use crate::value::{Kind, Type};
+use crate::value::{FieldType, Kind, Type};
 use crate::{Error, Result};
 
 use arithmetic::Operation;
-use function::{Function, When};
+use function::{Comparison, Function, When};
 use list::List;
+use vector::for_items;
 
-pub(crate) use vector::{Items, Vector};
+pub(crate) use arithmetic::widen;
+pub(crate) use vector::{Item, Items, Vector};
 
 /// A compiled expression.
 #[derive(Debug)]
 pub(crate) struct Program<'p> {
     steps: Vec<Step<'p>>,
-    ty: Type,
+    field_type: FieldType,
     /// The offsets of the columns that the expression reads, ascending.
     columns: Vec<usize>,
 }
@@ -49,16 +54,17 @@ enum Step<'p> {
     /// vector.
     Constant(Vector<'p>),
     /// Converts the top of the stack from the given type to the given kind.
-    Convert(Type, Kind),
-    /// Pops the function's operands and pushes its result. The array holds the types of the first
-    /// two operands.
-    Call(Function, [Type; 2]),
+    Convert(Box<FieldType>, Kind),
+    /// Replaces the top of the stack with its truth value.
+    Truth,
+    /// Pops the function's operands and pushes its result.
+    Call(Box<CallSite>),
     /// Looks up a value in the constants of an `IN` list. The top of the stack holds the match
     /// result so far, and the value to look up is directly below the top.
     Find(List<'p>),
     /// Like `Find`, but compares the value with one computed list member. From the top, the stack
     /// holds the member, the match result so far, and the value to look up.
-    Match([Type; 2]),
+    Match([Type; 2], Collation),
     /// Removes the vector just below the top of the stack.
     Nip,
     /// Deactivates the rows in which the vector at the given stack depth does not meet the
@@ -68,6 +74,24 @@ enum Step<'p> {
     Restore,
     /// Does nothing. Replaces a `Narrow` or `Find` step that the compiler found to be unnecessary.
     Noop,
+}
+
+/// A function call, with the types that the function's implementation may need.
+#[derive(Debug)]
+struct CallSite {
+    function: Function,
+    /// The types of the operands, after any conversion.
+    operands: Vec<FieldType>,
+    result: FieldType,
+    /// The collation in which the function compares strings.
+    collation: Collation,
+}
+
+impl CallSite {
+    /// Returns the evaluation types of the first two operands.
+    fn types(&self) -> [Type; 2] {
+        [self.operands[0].ty, self.operands[1].ty]
+    }
 }
 
 /// An evaluation error for a specific row.
@@ -91,7 +115,12 @@ const STEPS_PER_CHECK: usize = 256;
 impl<'p> Program<'p> {
     /// Returns the result type.
     pub(crate) fn ty(&self) -> Type {
-        self.ty
+        self.field_type.ty
+    }
+
+    /// Returns the result type with all its details.
+    pub(crate) fn field_type(&self) -> &FieldType {
+        &self.field_type
     }
 
     /// Returns the columns that must be loaded before evaluation, in ascending order.
@@ -134,11 +163,15 @@ impl<'p> Program<'p> {
                 }
                 Step::Constant(constant) => stack.push(constant.repeat(positions.len())),
                 Step::Convert(from, to) => {
-                    let converted = convert::convert(stack.pop(), *from, *to, cx);
+                    let converted = convert::convert(stack.pop(), from, *to, cx);
                     stack.push(converted.map_err(to_batch_position)?);
                 }
-                Step::Call(function, types) => {
-                    let result = call(*function, *types, &mut stack, cx);
+                Step::Truth => {
+                    let truth = convert::truth(stack.pop(), cx).map_err(to_batch_position)?;
+                    stack.push(Vector::Int(truth));
+                }
+                Step::Call(site) => {
+                    let result = call(site, &mut stack, cx);
                     stack.push(result.map_err(to_batch_position)?);
                 }
                 Step::Find(list) => {
@@ -146,10 +179,16 @@ impl<'p> Program<'p> {
                     let is_in_list = list.find(stack.peek(0));
                     stack.push(Vector::Int(compare::or(&found, &is_in_list)));
                 }
-                Step::Match(types) => {
+                Step::Match(types, collation) => {
                     let member = stack.pop();
                     let found = stack.pop().into_ints();
-                    let is_member = equal(stack.peek(0), &member, *types);
+                    let is_member = compare::vectors(
+                        Comparison::Eq,
+                        stack.peek(0),
+                        &member,
+                        *types,
+                        *collation,
+                    );
                     stack.push(Vector::Int(compare::or(&found, &is_member)));
                 }
                 Step::Nip => {
@@ -213,57 +252,29 @@ impl When {
     }
 }
 
-impl<'p> Vector<'p> {
-    /// Repeats the value of a one-element vector `len` times.
-    fn repeat(&self, len: usize) -> Vector<'_> {
-        fn repeat<'a, T: Clone>(value: T, nulls: &[bool], len: usize) -> Items<'a, T> {
-            let nulls = if nulls.is_empty() { Vec::new() } else { vec![nulls[0]; len] };
-            Items { values: Cow::Owned(vec![value; len]), nulls: Cow::Owned(nulls) }
-        }
-        match self {
-            Vector::Int(items) => Vector::Int(repeat(items.values[0], &items.nulls, len)),
-            Vector::Real(items) => Vector::Real(repeat(items.values[0], &items.nulls, len)),
-            Vector::Bytes(items) => {
-                Vector::Bytes(repeat(Cow::Borrowed(&*items.values[0]), &items.nulls, len))
-            }
-        }
-    }
-}
-
-fn equal<'a>(a: &Vector<'a>, b: &Vector<'a>, types: [Type; 2]) -> Items<'a, i64> {
-    const EQ: function::Comparison = function::Comparison::Eq;
-    match (a, b) {
-        (Vector::Int(a), Vector::Int(b)) => compare::ints(EQ, a, b, types),
-        (Vector::Real(a), Vector::Real(b)) => compare::reals(EQ, a, b),
-        (Vector::Bytes(a), Vector::Bytes(b)) => compare::bytes(EQ, a, b),
-        _ => panic_on_wrong_operand(Function::In),
-    }
-}
-
 /// Pops the operands of `function` and evaluates the function. The position in a returned error is
 /// an index into the active rows, not into the batch.
 fn call<'a>(
-    function: Function,
-    types: [Type; 2],
+    site: &CallSite,
     stack: &mut Stack<'a>,
     cx: &mut Context<'_>,
 ) -> Result<Vector<'a>, RowError> {
     use Vector::{Bytes, Int, Real};
 
-    let last = stack.pop();
+    let (function, last) = (site.function, stack.pop());
     Ok(match function {
         Function::Not => match last {
             Int(a) => Int(compare::not(a)),
             Real(a) => Int(compare::not(a)),
-            Bytes(_) => panic_on_wrong_operand(function),
+            _ => panic_on_wrong_operand(function),
         },
         Function::Negate => match last {
-            Int(a) => Int(arithmetic::negate(&a, types[0])?),
+            Int(a) => Int(arithmetic::negate(&a, site.operands[0].ty)?),
             Real(a) => {
                 let values = a.values.iter().map(|value| -value).collect();
                 Real(Items { values: Cow::Owned(values), nulls: a.nulls })
             }
-            Bytes(_) => panic_on_wrong_operand(function),
+            _ => panic_on_wrong_operand(function),
         },
         Function::IsNull => Int(compare::is_null(&last)),
         Function::Length => {
@@ -274,39 +285,36 @@ fn call<'a>(
         Function::If => {
             let a = stack.pop();
             let condition = stack.pop().into_ints();
-            match (a, last) {
-                (Int(a), Int(b)) => Int(compare::choose(&condition, &a, &b)),
-                (Real(a), Real(b)) => Real(compare::choose(&condition, &a, &b)),
-                (Bytes(a), Bytes(b)) => Bytes(compare::choose(&condition, &a, &b)),
-                _ => panic_on_wrong_operand(function),
-            }
+            for_items!(a, last, a, b as wrap => wrap(compare::choose(&condition, &a, &b)))
+        }
+        Function::IfNull => {
+            for_items!(stack.pop(), last, a, b as wrap => wrap(compare::if_null(a, &b)))
+        }
+        Function::Compare(comparison) => {
+            Int(compare::vectors(comparison, &stack.pop(), &last, site.types(), site.collation))
         }
         _ => match (stack.pop(), last) {
-            (Int(a), Int(b)) => Int(match function {
-                Function::Compare(comparison) => compare::ints(comparison, &a, &b, types),
-                Function::Plus => arithmetic::ints(Operation::Plus, &a, &b, types)?,
-                Function::Minus => arithmetic::ints(Operation::Minus, &a, &b, types)?,
-                Function::Multiply => arithmetic::ints(Operation::Multiply, &a, &b, types)?,
-                Function::And => compare::and(&a, &b),
-                Function::Or => compare::or(&a, &b),
-                Function::IfNull => compare::if_null(a, &b),
-                _ => panic_on_wrong_operand(function),
-            }),
+            (Int(a), Int(b)) => {
+                let ints = |operation| arithmetic::ints(operation, &a, &b, site, cx.dialect());
+                Int(match function {
+                    Function::Plus => ints(Operation::Plus)?,
+                    Function::Minus => ints(Operation::Minus)?,
+                    Function::Multiply => ints(Operation::Multiply)?,
+                    Function::And => compare::and(&a, &b),
+                    Function::Or => compare::or(&a, &b),
+                    _ => panic_on_wrong_operand(function),
+                })
+            }
             (Real(a), Real(b)) => match function {
-                Function::Compare(comparison) => Int(compare::reals(comparison, &a, &b)),
                 Function::Plus => Real(arithmetic::reals(Operation::Plus, &a, &b)?),
                 Function::Minus => Real(arithmetic::reals(Operation::Minus, &a, &b)?),
                 Function::Multiply => Real(arithmetic::reals(Operation::Multiply, &a, &b)?),
                 Function::Divide => Real(arithmetic::divide(&a, &b, cx)?),
-                Function::IfNull => Real(compare::if_null(a, &b)),
                 _ => panic_on_wrong_operand(function),
             },
-            (Bytes(a), Bytes(b)) => match function {
-                Function::Compare(comparison) => Int(compare::bytes(comparison, &a, &b)),
-                Function::Strcmp => Int(compare::strcmp(&a, &b)),
-                Function::IfNull => Bytes(compare::if_null(a, &b)),
-                _ => panic_on_wrong_operand(function),
-            },
+            (Bytes(a), Bytes(b)) if function == Function::Strcmp => {
+                Int(compare::strcmp(&a, &b, site.collation))
+            }
             _ => panic_on_wrong_operand(function),
         },
     })

@@ -7,15 +7,17 @@ use prost::Message;
 use proto::tipb::{Expr, ExprType, FieldType, ScalarFuncSig as Sig};
 
 use super::*;
-use crate::Unlimited;
 use crate::codec::datum::{Datum, Datum::Null};
 use crate::context::Settings;
 use crate::rows::{RowSource, Schema};
+use crate::{Unlimited, value};
 
 const MAX: i64 = i64::MAX;
 const MIN: i64 = i64::MIN;
 /// The settings of a SELECT statement, in which truncation is a warning.
-const SELECT: Settings = Settings { flags: 2, sql_mode: 0, warnings: None };
+fn select() -> Settings {
+    Settings { flags: 2, ..Settings::default() }
+}
 
 fn leaf(tp: ExprType, val: impl AsRef<[u8]>) -> Expr {
     Expr { tp: Some(tp.into()), val: Some(val.as_ref().to_vec().into()), ..Expr::default() }
@@ -69,14 +71,15 @@ fn run(expression: &Expr, settings: Settings) -> (Result<Datum<'static>, i32>, i
         Ok(Vector::Int(items)) => Ok(Datum::Int(items.values[0])),
         Ok(Vector::Real(items)) => Ok(Datum::Real(items.values[0])),
         Ok(Vector::Bytes(items)) => Ok(Datum::Bytes(Cow::Owned(items.values[0].to_vec()))),
+        Ok(other) => panic!("unexpected result {other:?}"),
         Err(RowError { error: Error::Value { code, .. }, .. }) => Err(code),
         Err(row_error) => panic!("{row_error:?}"),
     };
-    (value, cx.into_response().warning_count.unwrap_or(0))
+    (value, cx.take_warnings().warning_count.unwrap_or(0))
 }
 
 fn value(expression: Expr) -> Result<Datum<'static>, i32> {
-    run(&expression, SELECT).0
+    run(&expression, select()).0
 }
 
 fn truth(is_true: bool) -> Result<Datum<'static>, i32> {
@@ -153,10 +156,16 @@ fn arithmetic_overflow_is_an_error() {
 #[test]
 fn overflow_error_quotes_the_expression() {
     let mut budget = Unlimited;
-    let mut cx = Context::new(&mut budget, SELECT);
+    let mut cx = Context::new(&mut budget, select());
     let ints = |values: &[i64]| Items::of(values.to_vec());
+    let site = CallSite {
+        function: Function::Minus,
+        operands: [Type::Uint, Type::Int].map(value::FieldType::of).into(),
+        result: value::FieldType::of(Type::Uint),
+        collation: Collation::Binary,
+    };
     let sums =
-        arithmetic::ints(Operation::Minus, &ints(&[3, 1]), &ints(&[2, 2]), [Type::Uint, Type::Int]);
+        arithmetic::ints(Operation::Minus, &ints(&[3, 1]), &ints(&[2, 2]), &site, cx.dialect());
     let row_error = sums.unwrap_err();
     assert_eq!(
         (row_error.position, row_error.error.to_string()),
@@ -170,9 +179,9 @@ fn overflow_error_quotes_the_expression() {
 #[test]
 fn division_by_zero_fails_only_strict_writes() {
     let divide = call(Sig::DivideReal, [int(1), real(-0.0)]);
-    assert_eq!(run(&divide, SELECT), (Ok(Null), 1));
+    assert_eq!(run(&divide, select()), (Ok(Null), 1));
     let null_dividend = call(Sig::DivideReal, [null(), int(0)]);
-    assert_eq!(run(&null_dividend, SELECT), (Ok(Null), 0));
+    assert_eq!(run(&null_dividend, select()), (Ok(Null), 0));
 
     let (in_insert, as_warning) = (8, 256);
     let (strict, mode) = (1 << 22, 1 << 27);
@@ -184,7 +193,7 @@ fn division_by_zero_fails_only_strict_writes() {
         (in_insert | as_warning, strict | mode, (Ok(Null), 1)),
         (0, strict | mode, (Ok(Null), 1)),
     ] {
-        let settings = Settings { flags, sql_mode, warnings: None };
+        let settings = Settings { flags, sql_mode, ..Settings::default() };
         assert_eq!(run(&divide, settings), outcome, "flags {flags}, mode {sql_mode}");
     }
 }
@@ -225,14 +234,14 @@ fn short_circuited_operand_neither_fails_nor_warns() {
         (call(Sig::IfNullReal, [real(0.5), warns()]), Ok(Datum::Real(0.5))),
         (call(Sig::InInt, [int(5), int(5), fails()]), truth(true)),
     ] {
-        assert_eq!(run(&expression, SELECT), (expected, 0), "{expression:?}");
+        assert_eq!(run(&expression, select()), (expected, 0), "{expression:?}");
     }
     assert_eq!(value(call(Sig::LogicalAnd, [null(), fails()])), Err(1690));
     assert_eq!(value(call(Sig::IfNullInt, [null(), fails()])), Err(1690));
     // List members before the match are still evaluated.
     assert_eq!(value(call(Sig::InInt, [int(5), fails(), int(5)])), Err(1690));
     let nested = call(Sig::LogicalOr, [int(0), call(Sig::LogicalAnd, [int(0), fails()])]);
-    assert_eq!(run(&nested, SELECT), (truth(false), 0));
+    assert_eq!(run(&nested, select()), (truth(false), 0));
 }
 
 #[test]
@@ -267,9 +276,9 @@ fn operands_are_converted_implicitly() {
     assert_eq!(value(call(Sig::Length, [uint(u64::MAX)])), Ok(Datum::Int(20)));
     assert_eq!(value(call(Sig::IfNullString, [null(), real(1e15)])), bytes("1e15"));
     let truncating = call(Sig::EqReal, [int(3), text("3 pieces")]);
-    assert_eq!(run(&truncating, SELECT), (truth(true), 1));
-    assert_eq!(run(&truncating, Settings { flags: 1, ..SELECT }), (truth(true), 0));
-    assert_eq!(run(&truncating, Settings { flags: 0, ..SELECT }), (Err(1292), 0));
+    assert_eq!(run(&truncating, select()), (truth(true), 1));
+    assert_eq!(run(&truncating, Settings { flags: 1, ..select() }), (truth(true), 0));
+    assert_eq!(run(&truncating, Settings { flags: 0, ..select() }), (Err(1292), 0));
 }
 
 #[test]
@@ -299,7 +308,7 @@ fn expression_depth_is_limited() {
         encoded
     };
     let mut budget = Unlimited;
-    let mut cx = Context::new(&mut budget, SELECT);
+    let mut cx = Context::new(&mut budget, select());
     let schema = Schema { source: RowSource::Computed, columns: Vec::new() };
     assert!(Program::compile(&encode(1000), &schema, &mut cx).is_ok());
     assert!(matches!(Program::compile(&encode(1001), &schema, &mut cx), Err(Error::Invalid(_))));

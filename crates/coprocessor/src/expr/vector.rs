@@ -2,8 +2,14 @@
 
 use std::borrow::Cow;
 
+use mysql_types::{Decimal, Duration, Fsp, Json, Time, TimeKind};
+
 use crate::batch::Positions;
+use crate::codec::datum;
 use crate::column::{Column, Values};
+use crate::context::{Context, TRUNCATED};
+use crate::value::{Kind, Type};
+use crate::{Error, Result};
 
 /// One value per active row, all of the same kind. Borrows from the source column where possible.
 #[derive(Clone, Debug)]
@@ -11,6 +17,13 @@ pub(crate) enum Vector<'a> {
     Int(Items<'a, i64>),
     Real(Items<'a, f64>),
     Bytes(Items<'a, Cow<'a, [u8]>>),
+    Decimal(Items<'a, Decimal>),
+    /// Dates and times. A TIMESTAMP is in the time zone of the request.
+    Time(Items<'a, Time>),
+    Duration(Items<'a, Duration>),
+    Json(Items<'a, Json<'a>>),
+    /// Values of the SQL type VECTOR.
+    Floats(Items<'a, mysql_types::Vector<'a>>),
 }
 
 /// A typed vector of nullable values.
@@ -23,27 +36,62 @@ pub(crate) struct Items<'a, T: Clone> {
     pub(crate) nulls: Cow<'a, [bool]>,
 }
 
-/// Evaluates `$body` on the items of a vector of any kind.
-macro_rules! for_items {
-    ($vector:expr, $items:ident => $body:expr) => {
-        match $vector {
-            Vector::Int($items) => $body,
-            Vector::Real($items) => $body,
-            Vector::Bytes($items) => $body,
-        }
+/// An element of a [`Vector`].
+pub(crate) trait Item: Clone {
+    /// Returns a valid value to store for a NULL or inactive row.
+    fn placeholder() -> Self;
+}
+
+macro_rules! items {
+    ($($ty:ty = $placeholder:expr;)*) => {
+        $(impl Item for $ty {
+            #[inline]
+            fn placeholder() -> Self {
+                $placeholder
+            }
+        })*
     };
 }
 
-/// Maps the items of a vector with `$body`, preserving the vector's kind.
-macro_rules! map_items {
-    ($vector:expr, $items:ident => $body:expr) => {
-        match $vector {
-            Vector::Int($items) => Vector::Int($body),
-            Vector::Real($items) => Vector::Real($body),
-            Vector::Bytes($items) => Vector::Bytes($body),
+items! {
+    i64 = 0;
+    f64 = 0.0;
+    Cow<'_, [u8]> = Cow::Borrowed(&[]);
+    Decimal = Decimal::ZERO;
+    Time = Time::zero(TimeKind::DateTime, Fsp::MIN);
+    Duration = Duration::default();
+    Json<'_> = Json::decode(&mut &[4, 0][..]).expect("JSON null must decode");
+    mysql_types::Vector<'_> = Self::decode(&mut &[0; 4][..]).expect("empty vector must decode");
+}
+
+/// Evaluates `$body` on the items of a vector of any kind. In `$body`, `$wrap` is the constructor of
+/// the vector's variant. The second form takes two vectors of the same kind.
+macro_rules! for_items {
+    ($vector:expr, $items:ident $(as $wrap:ident)? => $body:expr) => {
+        for_items!(@each $vector, [$items], [$($wrap)?], $body)
+    };
+    ($a:expr, $b:expr, $x:ident, $y:ident $(as $wrap:ident)? => $body:expr) => {
+        for_items!(@each ($a, $b), [$x, $y], [$($wrap)?], $body)
+    };
+    (@each $value:expr, $names:tt, $wrap:tt, $body:expr) => {
+        for_items!(@match $value, $names, $wrap, $body, Int Real Bytes Decimal Time Duration Json Floats)
+    };
+    (@match $value:expr, $names:tt, $wrap:tt, $body:expr, $($kind:ident)*) => {
+        match $value {
+            $(for_items!(@pattern $kind $names) => {
+                for_items!(@wrap $kind $wrap);
+                $body
+            })*
+            #[allow(unreachable_patterns, reason = "only a pair of vectors can mix kinds")]
+            _ => unreachable!("operands must have the same kind"),
         }
     };
+    (@pattern $kind:ident [$x:ident]) => { Vector::$kind($x) };
+    (@pattern $kind:ident [$x:ident, $y:ident]) => { (Vector::$kind($x), Vector::$kind($y)) };
+    (@wrap $kind:ident [$($wrap:ident)?]) => { $(let $wrap = Vector::$kind;)? };
 }
+
+pub(super) use for_items;
 
 impl<'a, T: Clone> Items<'a, T> {
     /// Creates a vector without NULLs.
@@ -71,7 +119,7 @@ impl<'a, T: Clone> Items<'a, T> {
     }
 }
 
-impl<'a, T: Clone + Default> Items<'a, T> {
+impl<'a, T: Item> Items<'a, T> {
     pub(crate) fn collect(items: impl Iterator<Item = Option<T>>) -> Items<'a, T> {
         let (mut values, mut nulls) = (Vec::with_capacity(items.size_hint().0), Vec::new());
         for item in items {
@@ -79,7 +127,7 @@ impl<'a, T: Clone + Default> Items<'a, T> {
                 nulls.resize(values.len(), false);
                 nulls.push(true);
             }
-            values.push(item.unwrap_or_default());
+            values.push(item.unwrap_or_else(T::placeholder));
         }
         Items { values: Cow::Owned(values), nulls: Cow::Owned(nulls) }
     }
@@ -87,7 +135,7 @@ impl<'a, T: Clone + Default> Items<'a, T> {
     /// Scatters the values to `positions` in a new vector of length `len`. The other entries are
     /// placeholders.
     fn scatter(self, positions: &[u32], len: usize) -> Items<'a, T> {
-        let mut values = vec![T::default(); len];
+        let mut values = vec![T::placeholder(); len];
         let mut nulls = Vec::new();
         for (at, (value, &position)) in self.values.iter().zip(positions).enumerate() {
             values[position as usize] = value.clone();
@@ -103,17 +151,90 @@ impl<'a, T: Clone + Default> Items<'a, T> {
 impl<'a> Vector<'a> {
     /// Gathers the values of a column at `positions`.
     pub(crate) fn of_column(column: &'a Column, positions: &Positions<'_>) -> Vector<'a> {
+        let nulls = column.nulls();
         match column.values() {
-            Values::Int(values) => Vector::Int(items(values, column.nulls(), positions)),
-            Values::Real(values) => Vector::Real(items(values, column.nulls(), positions)),
-            Values::Bytes(values) => Vector::Bytes(Items {
-                values: positions
-                    .iter()
-                    .map(|position| Cow::Borrowed(values.get(position)))
-                    .collect(),
-                nulls: nulls(column.nulls(), positions),
-            }),
+            Values::Int(values) => Vector::Int(items(values, nulls, positions)),
+            Values::Real(values) => Vector::Real(items(values, nulls, positions)),
+            Values::Decimal(values) => Vector::Decimal(items(values, nulls, positions)),
+            Values::Time(values) => Vector::Time(items(values, nulls, positions)),
+            Values::Duration(values) => Vector::Duration(items(values, nulls, positions)),
+            Values::Bytes(values) => {
+                Vector::Bytes(views(nulls, positions, |at| Some(Cow::Borrowed(values.get(at)))))
+            }
+            Values::Json(values, _) => {
+                Vector::Json(views(nulls, positions, |at| Some(values[at].as_ref()?.as_json())))
+            }
+            Values::Floats(values) => Vector::Floats(views(nulls, positions, |at| {
+                mysql_types::Vector::decode(&mut values.get(at)).ok()
+            })),
         }
+    }
+
+    /// Returns a vector with one NULL of the given kind.
+    pub(super) fn null(kind: Kind) -> Vector<'a> {
+        fn null<'a, T: Item>() -> Items<'a, T> {
+            Items::collect([None].into_iter())
+        }
+        match kind {
+            Kind::Int => Vector::Int(null()),
+            Kind::Real => Vector::Real(null()),
+            Kind::Bytes => Vector::Bytes(null()),
+            Kind::Decimal => Vector::Decimal(null()),
+            Kind::Time => Vector::Time(null()),
+            Kind::Duration => Vector::Duration(null()),
+            Kind::Json => Vector::Json(null()),
+            Kind::Vector => Vector::Floats(null()),
+        }
+    }
+
+    /// Repeats the value of a one-element vector `len` times.
+    pub(super) fn repeat(&self, len: usize) -> Vector<'_> {
+        fn repeat<'a, T: Clone>(value: T, nulls: &[bool], len: usize) -> Items<'a, T> {
+            let nulls = if nulls.is_empty() { Vec::new() } else { vec![nulls[0]; len] };
+            Items { values: Cow::Owned(vec![value; len]), nulls: Cow::Owned(nulls) }
+        }
+        let nulls = self.nulls();
+        match self {
+            Vector::Int(items) => Vector::Int(repeat(items.values[0], nulls, len)),
+            Vector::Real(items) => Vector::Real(repeat(items.values[0], nulls, len)),
+            Vector::Bytes(items) => {
+                Vector::Bytes(repeat(Cow::Borrowed(&*items.values[0]), nulls, len))
+            }
+            Vector::Decimal(items) => Vector::Decimal(repeat(items.values[0], nulls, len)),
+            Vector::Time(items) => Vector::Time(repeat(items.values[0], nulls, len)),
+            Vector::Duration(items) => Vector::Duration(repeat(items.values[0], nulls, len)),
+            Vector::Json(items) => Vector::Json(repeat(items.values[0], nulls, len)),
+            Vector::Floats(items) => Vector::Floats(repeat(items.values[0], nulls, len)),
+        }
+    }
+
+    /// Appends the value at index `at` to `out` as a datum. `ty` is the type of the values.
+    #[inline]
+    pub(crate) fn write_datum(
+        &self,
+        at: usize,
+        ty: Type,
+        out: &mut Vec<u8>,
+        cx: &Context<'_>,
+    ) -> Result<()> {
+        match self {
+            _ if self.is_null(at) => datum::write_null(out),
+            Vector::Int(items) if ty == Type::Int => datum::write_int(out, items.values[at]),
+            Vector::Int(items) => datum::write_uint(out, items.values[at] as u64),
+            Vector::Real(items) => datum::write_real(out, items.values[at]),
+            Vector::Bytes(items) => datum::write_bytes(out, &items.values[at]),
+            Vector::Decimal(items) => datum::write_decimal(out, &items.values[at]),
+            Vector::Time(items) => datum::write_uint(out, stored_time(items.values[at], cx)?),
+            Vector::Duration(items) => datum::write_int(out, items.values[at].to_nanos()),
+            Vector::Json(items) => datum::write_json(out, items.values[at]),
+            Vector::Floats(items) => datum::write_vector(out, items.values[at]),
+        }
+        Ok(())
+    }
+
+    /// Returns the size in bytes of the elements, without the data that they point to.
+    pub(crate) fn memory(&self) -> usize {
+        for_items!(self, items => size_of_val(&*items.values))
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -133,7 +254,7 @@ impl<'a> Vector<'a> {
     /// Scatters the values to `positions` in a new vector of length `len`. The other entries are
     /// placeholders.
     pub(crate) fn scatter(self, positions: &[u32], len: usize) -> Vector<'a> {
-        map_items!(self, items => items.scatter(positions, len))
+        for_items!(self, items as wrap => wrap(items.scatter(positions, len)))
     }
 
     /// Unwraps an integer vector. Panics on any other kind.
@@ -143,6 +264,26 @@ impl<'a> Vector<'a> {
             other => unreachable!("expected an integer vector, got {other:?}"),
         }
     }
+}
+
+/// Returns the stored form of a time, which is in UTC for a TIMESTAMP.
+fn stored_time(time: Time, cx: &Context<'_>) -> Result<u64> {
+    if time.kind() != TimeKind::Timestamp {
+        return Ok(time.to_packed());
+    }
+    let utc = cx.time_zone().to_utc(time);
+    utc.map(Time::to_packed)
+        .map_err(|error| Error::Value { code: TRUNCATED, message: error.to_string() })
+}
+
+/// Gathers values that borrow from a column. `view` may return `None` for a placeholder.
+fn views<'a, T: Item>(
+    null: &'a [bool],
+    positions: &Positions<'_>,
+    view: impl Fn(usize) -> Option<T>,
+) -> Items<'a, T> {
+    let values = positions.iter().map(|at| view(at).unwrap_or_else(T::placeholder)).collect();
+    Items { values, nulls: nulls(null, positions) }
 }
 
 fn items<'a, T: Copy>(

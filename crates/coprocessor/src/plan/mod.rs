@@ -1,25 +1,40 @@
 //! Parses and executes DAG requests.
 
 mod build;
+mod fields;
+pub(crate) mod node;
+mod request;
+mod scan;
 pub(crate) mod wire;
 
-pub(crate) use build::column;
+pub(crate) use node::column;
+
+use std::num::NonZeroU64;
 
 use prost::Message;
-use proto::tipb::{self, EncodeType};
+use proto::tipb;
 use types::{Bytes, KeyRange};
 
-use crate::context::{Context, Settings};
-use crate::response::ResponseBuilder;
+use crate::context::{Context, Dialect};
 use crate::{Budget, Error, Result, Source};
 
-use wire::{Field, Fields};
+use request::Request;
+
+/// The response to a DAG request that may stop early.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Page {
+    /// The encoded `tipb::SelectResponse`.
+    pub data: Vec<u8>,
+    /// The keys that the response covers, or `None` if it covers all of the request's ranges. The
+    /// client requests the next page with the rest of its ranges.
+    pub covered: Option<KeyRange>,
+}
 
 /// Executes an encoded `tipb::DAGRequest` over `ranges` and returns an encoded
 /// `tipb::SelectResponse`.
 ///
 /// The ranges must be in ascending order, even for a reverse scan. They must cover the records of
-/// one table or the entries of one index.
+/// one table or the entries of one index, in any of the table's partitions.
 ///
 /// A MySQL evaluation error, such as an overflowing sum, is returned as a response that has `error`
 /// set and no rows.
@@ -32,75 +47,55 @@ pub fn select(
     source: &mut dyn Source,
     budget: &mut dyn Budget,
 ) -> Result<Vec<u8>> {
+    select_page(plan, ranges, None, source, budget).map(|page| page.data)
+}
+
+/// Like [`select`], but stops scanning once the result has about `page_rows` rows.
+///
+/// A page is the complete result of the plan over the keys that it covers. An aggregation or a top-n
+/// therefore returns partial results, which the client merges as it does those of several regions.
+///
+/// # Errors
+/// Fails like [`select`].
+pub fn select_page(
+    plan: Bytes,
+    ranges: &[KeyRange],
+    page_rows: Option<NonZeroU64>,
+    source: &mut dyn Source,
+    budget: &mut dyn Budget,
+) -> Result<Page> {
     let request = Request::read(&plan)?;
-    if ranges.is_empty() || ranges.iter().any(KeyRange::is_empty) {
+    // TiDB sends an empty range for a condition such as `id > 1 AND id < 2`.
+    let rejects_empty = request.settings.dialect == Dialect::TinySql;
+    if ranges.is_empty() || (rejects_empty && ranges.iter().any(KeyRange::is_empty)) {
         return Err(Error::Invalid("key ranges are missing, or one of them is empty".into()));
     }
-    let mut cx = Context::new(budget, request.settings);
-    match compute(request, ranges, source, &mut cx) {
-        Ok(builder) => Ok(builder.finish(cx)),
+    let mut cx = Context::new(budget, request.settings.clone());
+    match compute(request, ranges, page_rows, source, &mut cx) {
         Err(Error::Value { code, message }) => {
             let error = tipb::Error { code: Some(code), msg: Some(message) };
-            let response = tipb::SelectResponse { error: Some(error), ..cx.into_response() };
-            Ok(response.encode_to_vec())
+            let response = tipb::SelectResponse { error: Some(error), ..cx.take_warnings() };
+            Ok(Page { data: response.encode_to_vec(), covered: None })
         }
-        Err(error) => Err(error),
+        result => result,
     }
 }
 
 fn compute(
     request: Request<'_>,
     ranges: &[KeyRange],
+    page_rows: Option<NonZeroU64>,
     source: &mut dyn Source,
     cx: &mut Context<'_>,
-) -> Result<ResponseBuilder> {
-    let (scan, mut chain) = build::build(request, ranges, cx)?;
-    chain.run(scan, source, cx)?;
-    Ok(chain.response)
-}
-
-/// A `tipb::DAGRequest` whose executors are still encoded.
-///
-/// Requests for execution summaries are ignored, since clients do not depend on them. The time zone
-/// is ignored because no supported type uses it.
-#[derive(Debug, Default)]
-struct Request<'p> {
-    executors: Vec<&'p [u8]>,
-    output_offsets: Vec<usize>,
-    settings: Settings,
-}
-
-impl<'p> Request<'p> {
-    fn read(plan: &'p [u8]) -> Result<Request<'p>> {
-        let mut request = Request::default();
-        let mut fields = Fields::of(plan);
-        while let Some((tag, field)) = fields.next()? {
-            match (tag, field) {
-                (2, executor) => request.executors.push(executor.bytes()?),
-                (4, flags) => request.settings.flags = flags.number()?,
-                (5, Field::Number(offset)) => request.output_offsets.push(offset as usize),
-                (5, Field::Bytes(packed)) => {
-                    request
-                        .output_offsets
-                        .extend(wire::numbers(packed)?.iter().map(|n| *n as usize));
-                }
-                (6, counts) if counts.flag()? => {
-                    return Err(Error::Unsupported("collect_range_counts".into()));
-                }
-                (7, warnings) => request.settings.warnings = Some(warnings.number()?),
-                (8, encoding) => check_encoding(encoding.int()?)?,
-                (9, mode) => request.settings.sql_mode = mode.number()?,
-                _ => {}
-            }
-        }
-        Ok(request)
-    }
-}
-
-fn check_encoding(encoding: i32) -> Result<()> {
-    match EncodeType::try_from(encoding) {
-        Ok(EncodeType::TypeDefault) => Ok(()),
-        Ok(other) => Err(Error::Unsupported(format!("encode type {}", other.as_str_name()))),
-        Err(_) => Err(Error::Unsupported(format!("encode type {encoding}"))),
-    }
+) -> Result<Page> {
+    let (mut scan, mut chain) = build::build(&request, ranges, cx)?;
+    let is_page_full = chain.run(&mut scan, page_rows, source, cx)?;
+    let covered = if is_page_full { scan.covered(ranges) } else { None };
+    let details = tipb::SelectResponse {
+        output_counts: scan.into_range_counts(),
+        execution_summaries: chain.summaries(request.executors.len()),
+        encode_type: request.prefers_chunks.then_some(tipb::EncodeType::TypeDefault.into()),
+        ..cx.take_warnings()
+    };
+    Ok(Page { data: chain.response.finish(details), covered })
 }

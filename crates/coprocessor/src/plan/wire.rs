@@ -74,6 +74,19 @@ impl<'p> Field<'p> {
         self.number().map(|number| number as i32)
     }
 
+    /// Calls `f` for each element of a repeated varint field, whether or not the field is packed.
+    pub(crate) fn each_number(self, mut f: impl FnMut(u64)) -> Result<()> {
+        match self {
+            Field::Number(number) => f(number),
+            Field::Bytes(mut packed) => {
+                while !packed.is_empty() {
+                    f(decode_varint(&mut packed).map_err(invalid)?);
+                }
+            }
+        }
+        Ok(())
+    }
+
     pub(crate) fn flag(self) -> Result<bool> {
         self.number().map(|number| number != 0)
     }
@@ -86,75 +99,6 @@ impl<'p> Field<'p> {
             )),
         }
     }
-}
-
-/// A `tipb::Expr` node whose children are still encoded.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Node<'p> {
-    /// The `tipb::ExprType` of the node.
-    pub(crate) tp: i32,
-    pub(crate) value: &'p [u8],
-    /// The `tipb::ScalarFuncSig` of a function call.
-    pub(crate) signature: i32,
-    /// The MySQL type code and flags of the result, if declared.
-    pub(crate) field_type: (Option<i32>, Option<u32>),
-    pub(crate) is_distinct: bool,
-    message: &'p [u8],
-}
-
-impl<'p> Node<'p> {
-    pub(crate) fn read(message: &'p [u8]) -> Result<Node<'p>> {
-        let mut node = Node { message, ..Node::default() };
-        let mut fields = Fields::of(message);
-        while let Some((tag, field)) = fields.next()? {
-            match tag {
-                1 => node.tp = field.int()?,
-                2 => node.value = field.bytes()?,
-                4 => node.signature = field.int()?,
-                5 => node.field_type = field_type(field.bytes()?)?,
-                7 => node.is_distinct = field.flag()?,
-                _ => {}
-            }
-        }
-        Ok(node)
-    }
-
-    /// Returns a cursor to pass to [`next_child`].
-    pub(crate) fn children(&self) -> Fields<'p> {
-        Fields::of(self.message)
-    }
-}
-
-/// Returns the next encoded child of an expression, skipping other fields.
-pub(crate) fn next_child<'p>(fields: &mut Fields<'p>) -> Result<Option<&'p [u8]>> {
-    while let Some((tag, field)) = fields.next()? {
-        if tag == 3 {
-            return field.bytes().map(Some);
-        }
-    }
-    Ok(None)
-}
-
-fn field_type(message: &[u8]) -> Result<(Option<i32>, Option<u32>)> {
-    let (mut tp, mut flag) = (None, None);
-    let mut fields = Fields::of(message);
-    while let Some((tag, field)) = fields.next()? {
-        match tag {
-            1 => tp = Some(field.int()?),
-            2 => flag = Some(field.number()? as u32),
-            _ => {}
-        }
-    }
-    Ok((tp, flag))
-}
-
-/// Decodes a packed repeated varint field.
-pub(super) fn numbers(mut packed: &[u8]) -> Result<Vec<u64>> {
-    let mut numbers = Vec::new();
-    while !packed.is_empty() {
-        numbers.push(decode_varint(&mut packed).map_err(invalid)?);
-    }
-    Ok(numbers)
 }
 
 fn invalid(error: prost::DecodeError) -> Error {

@@ -180,6 +180,7 @@ proptest! {
                 Datum::Uint(value) => writer.uint(id, *value),
                 Datum::Real(value) => writer.real(id, *value),
                 Datum::Bytes(value) => writer.bytes(id, value),
+                Datum::Decimal(raw) | Datum::Json(raw) | Datum::Vector(raw) => writer.bytes(id, raw),
             };
         }
         let value = writer.finish();

@@ -3,6 +3,7 @@
 
 mod analyze;
 mod arbitrary;
+mod blacklist;
 mod captured;
 mod checksum;
 mod codec;

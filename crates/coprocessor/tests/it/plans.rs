@@ -130,5 +130,6 @@ fn format_datum(datum: Datum<'_>) -> String {
         Datum::Uint(value) => format!("{value}u"),
         Datum::Real(value) => format!("{value:?}"),
         Datum::Bytes(value) => format!("'{}'", String::from_utf8_lossy(&value)),
+        other => format!("{other:?}"),
     }
 }

@@ -2,21 +2,28 @@
 //! request's resource limits and maps errors to the response. The `coprocessor` crate executes the
 //! plan.
 //!
-//! Responses never contain partial results. After a region error, a lock or any other error, the
-//! response contains only the error. An evaluation error that has a MySQL error code is returned
+//! A response covers all of the request's ranges, unless it names a smaller range because the client
+//! asked for paging. After a region error, a lock or any other error, the response contains only
+//! the error. An evaluation error that has a MySQL error code is returned
 //! inside the `SelectResponse`, so that the SQL statement fails with that code.
+//!
+//! These fields of a request are ignored, because they cannot change the rows of a response:
+//! the cache fields, `schema_ver`, tracing, the connection's ID and alias, the optional budgets
+//! `max_keys_read` and `paging_size_bytes`, and the hints for batched tasks.
 
-use std::{pin::pin, sync::Arc};
+use std::{num::NonZeroU64, pin::pin, sync::Arc, time::Duration};
 
-use coprocessor::{Budget, Direction, Source};
+use coprocessor::{Budget, Direction, Page, Source};
 use engine::Snapshot;
 use prost::Message as _;
 use proto::{
-    coprocessor::{Request, Response},
+    coprocessor::{Request, Response, StoreBatchTask, StoreBatchTaskResponse},
+    kvrpcpb::{Context, ExecDetailsV2, ScanDetailV2, TimeDetailV2},
     tipb,
 };
 use raftstore::traffic::{Query, Served};
 use rpc::convert::with_remedy;
+use runtime::Clock;
 use storage::{Error, ReadTarget, pick};
 use txn::{Cursor, CursorOptions, KeyError, Read};
 use types::{Bytes, Code, KeyRange, Region, key};
@@ -33,64 +40,178 @@ const SELECT: i64 = 103;
 const ANALYZE: i64 = 104;
 const CHECKSUM: i64 = 105;
 
-/// A function that executes one type of coprocessor request.
-type Compute =
-    fn(Bytes, &[KeyRange], &mut dyn Source, &mut dyn Budget) -> Result<Vec<u8>, coprocessor::Error>;
+/// The maximum number of batched tasks that one request executes. TiDB sends 4 by default.
+const TASKS_MAX: usize = 64;
+/// No further batched task starts once the responses have this many bytes. A task that waits for
+/// memory keeps the earlier responses in memory, so they must be small relative to the quota.
+const TASK_BYTES_MAX: usize = 1 << 20;
+
+/// The computation that a request applies to each of its regions.
+#[derive(Clone)]
+struct Job {
+    kind: Kind,
+    data: Bytes,
+    start_ts: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    /// A DAG request, with the size of a page in rows if the client asks for paging.
+    Select(Option<NonZeroU64>),
+    Analyze,
+    Checksum,
+}
+
+impl Job {
+    /// Returns the request's job, or the name of a feature that the request needs and the store lacks.
+    fn of(request: &Request) -> Result<Job, String> {
+        let kind = match request.tp {
+            SELECT => Kind::Select(NonZeroU64::new(request.paging_size)),
+            ANALYZE => Kind::Analyze,
+            CHECKSUM => Kind::Checksum,
+            other => return Err(format!("type {other}")),
+        };
+        if !request.versioned_ranges.is_empty()
+            || request.tasks.iter().any(|task| !task.versioned_ranges.is_empty())
+        {
+            return Err("field versioned_ranges".into());
+        }
+        if !request.table_shard_infos.is_empty() {
+            return Err("field table_shard_infos".into());
+        }
+        Ok(Job { kind, data: request.data.clone(), start_ts: request.start_ts })
+    }
+
+    fn run(
+        &self,
+        ranges: &[KeyRange],
+        source: &mut dyn Source,
+        budget: &mut dyn Budget,
+    ) -> coprocessor::Result<Page> {
+        let data = self.data.clone();
+        let data = match self.kind {
+            Kind::Select(rows) => {
+                return coprocessor::select_page(data, ranges, rows, source, budget);
+            }
+            Kind::Analyze => coprocessor::analyze(data, ranges, source, budget)?,
+            Kind::Checksum => coprocessor::checksum(data, ranges, source, budget)?,
+        };
+        Ok(Page { data, covered: None })
+    }
+}
 
 impl KvService {
-    /// Executes a coprocessor request on the rows of a region.
+    /// Executes a coprocessor request on the rows of a region, and then its batched tasks on other
+    /// regions of this store.
     pub(crate) async fn coprocessor(&self, request: Request) -> Response {
-        let compute = match request.tp {
-            SELECT => coprocessor::select,
-            ANALYZE => coprocessor::analyze,
-            CHECKSUM => coprocessor::checksum,
-            other => {
-                let message = format!("unsupported coprocessor request type {other}");
+        let job = match Job::of(&request) {
+            Ok(job) => job,
+            Err(feature) => {
+                let message = format!("unsupported coprocessor request {feature}");
                 return failed(with_remedy(&message, Code::Unsupported));
             }
         };
-        let ranges = request.ranges.into_iter();
-        let ranges = ranges.map(|range| KeyRange { start: range.start, end: range.end }).collect();
-        match check_ranges(ranges) {
-            Err(error) => Response::failed(&error),
-            Ok(ranges) => {
-                let computed =
-                    self.compute(request.context, request.start_ts, compute, request.data, ranges);
-                match self.await_split_reports(pin!(computed)).await {
-                    Ok(response) => response,
-                    Err(error) => Response::failed(&error),
-                }
-            }
+        let Request { context, ranges, tasks, .. } = request;
+        if tasks.is_empty() {
+            return self.run_job(context, job, ranges).await;
         }
+        Box::pin(self.run_batch(context.unwrap_or_default(), job, ranges, tasks)).await
+    }
+
+    /// Runs a job on the request's own ranges and on those of its tasks. The client resends each task
+    /// that gets no response.
+    async fn run_batch(
+        &self,
+        context: Context,
+        mut job: Job,
+        ranges: Vec<proto::coprocessor::KeyRange>,
+        tasks: Vec<StoreBatchTask>,
+    ) -> Response {
+        let mut response = self.run_job(Some(context.clone()), job.clone(), ranges).await;
+        if response.region_error.is_some() || !response.other_error.is_empty() {
+            return response;
+        }
+        // The response to a task cannot name the range of a page.
+        if let Kind::Select(page_rows) = &mut job.kind {
+            *page_rows = None;
+        }
+        let mut bytes = response.data.len();
+        for task in tasks.into_iter().take(TASKS_MAX) {
+            if TASK_BYTES_MAX <= bytes {
+                break;
+            }
+            let StoreBatchTask { region_id, region_epoch, peer, ranges, task_id, .. } = task;
+            let context = Context { region_id, region_epoch, peer, ..context.clone() };
+            let Response { data, region_error, locked, other_error, exec_details_v2, .. } =
+                self.run_job(Some(context), job.clone(), ranges).await;
+            bytes += data.len();
+            response.batch_responses.push(StoreBatchTaskResponse {
+                data,
+                region_error,
+                locked,
+                other_error,
+                task_id,
+                exec_details_v2,
+                data_merged_into_response: false,
+            });
+        }
+        response
+    }
+
+    async fn run_job(
+        &self,
+        context: Option<Context>,
+        job: Job,
+        ranges: Vec<proto::coprocessor::KeyRange>,
+    ) -> Response {
+        let computed = match check_ranges(ranges, job.kind) {
+            Ok(ranges) => self.await_split_reports(pin!(self.compute(context, job, ranges))).await,
+            Err(error) => Err(error),
+        };
+        computed.unwrap_or_else(|error| Response::failed(&error))
     }
 
     async fn compute(
         &self,
-        context: Option<proto::kvrpcpb::Context>,
-        start_ts: u64,
-        compute: Compute,
-        plan: Bytes,
+        context: Option<Context>,
+        job: Job,
         ranges: Vec<KeyRange>,
     ) -> Result<Response, Error> {
         let ranges = Arc::new(ranges);
         let (keyspace, ranges_to_read) = without_keyspace(&ranges)?;
-        let target = ReadTarget::Ranges(&ranges);
+        let (target, start_ts) = (ReadTarget::Ranges(&ranges), job.start_ts);
+        let wants_details = context
+            .as_ref()
+            .is_some_and(|context| context.record_scan_stat || context.record_time_stat);
+        let clock = Arc::clone(self.reads().clock());
         let read = move |budget: &ReadBudget<'_>,
                          read: &Read<'_>,
                          snapshot: &dyn Snapshot,
                          region: &Region| {
+            let start = wants_details.then(|| clock.monotonic());
             let (keys, keyspace) = (storage::user_range(region), keyspace.clone());
             let served = Served { query: Query::Coprocessor, keys: 0, bytes: 0 };
             let mut rows =
                 Rows { read, snapshot, region_range: keys, keyspace, cursor: None, served };
-            match compute(plan.clone(), &ranges_to_read, &mut rows, &mut RequestBudget(budget)) {
-                Ok(data) => {
-                    Ok(Ok((budget.take_reservation().resize_and_attach(data.into()), rows.served)))
+            match job.run(&ranges_to_read, &mut rows, &mut RequestBudget { budget, clock: &*clock })
+            {
+                Ok(Page { data, covered }) => {
+                    let response = Response {
+                        data: budget.take_reservation().resize_and_attach(data.into()),
+                        range: covered.map(|range| proto::coprocessor::KeyRange {
+                            start: rows.with_keyspace(&range.start),
+                            end: rows.with_keyspace(&range.end),
+                        }),
+                        exec_details_v2: start
+                            .map(|start| details(&rows.served, clock.monotonic() - start).into()),
+                        ..Response::default()
+                    };
+                    Ok((response, Some(rows.served)))
                 }
                 // Pass engine and lock errors to the storage layer. It handles them in the same way
                 // for all reads.
                 Err(coprocessor::Error::Read(error)) => Err(error),
-                Err(error) => Ok(Err(error_response(error))),
+                Err(error) => Ok((error_response(error), None)),
             }
         };
         let region_id = region_of(context.as_ref());
@@ -98,12 +219,14 @@ impl KvService {
         // the reserved memory to the response data.
         let (computed, _) = self.read_as_of(context, start_ts, target, read).await?;
         Ok(match computed {
-            Ok(Ok((data, served))) => {
-                let sample = |random| pick(&ranges, random).map(|range| (&range.start, &range.end));
-                self.storage().count_txn_read(region_id, served, sample);
-                Response { data, ..Response::default() }
+            Ok((response, served)) => {
+                if let Some(served) = served {
+                    let sample =
+                        |random| pick(&ranges, random).map(|range| (&range.start, &range.end));
+                    self.storage().count_txn_read(region_id, served, sample);
+                }
+                response
             }
-            Ok(Err(response)) => response,
             Err(KeyError::Locked(lock)) => {
                 Response { locked: Some(lock_to_proto(*lock).into()), ..Response::default() }
             }
@@ -112,15 +235,40 @@ impl KvService {
     }
 }
 
-/// Checks that no range in a request is empty.
-fn check_ranges(ranges: Vec<KeyRange>) -> Result<Vec<KeyRange>, Error> {
-    match ranges.iter().find(|range| range.end <= range.start) {
-        None => Ok(ranges),
-        Some(KeyRange { start, end }) => Err(Error::InvalidRequest(format!(
+/// Converts the ranges of a request, and checks that none is empty. A DAG request may have a range
+/// that ends at its start, because TiDB sends one for a condition that no key meets.
+fn check_ranges(
+    ranges: Vec<proto::coprocessor::KeyRange>,
+    kind: Kind,
+) -> Result<Vec<KeyRange>, Error> {
+    let check = |proto::coprocessor::KeyRange { start, end }| {
+        if start < end || (start == end && !end.is_empty() && matches!(kind, Kind::Select(_))) {
+            return Ok(KeyRange { start, end });
+        }
+        Err(Error::InvalidRequest(format!(
             "key range from {} to {} is empty",
-            key::display(start),
-            key::display(end)
-        ))),
+            key::display(&start),
+            key::display(&end)
+        )))
+    };
+    ranges.into_iter().map(check).collect()
+}
+
+/// Returns the statistics that TiDB shows in `EXPLAIN ANALYZE` and in its slow query log.
+fn details(served: &Served, time: Duration) -> ExecDetailsV2 {
+    let scan = ScanDetailV2 {
+        processed_versions: served.keys as u64,
+        processed_versions_size: served.bytes as u64,
+        // A cursor does not count the versions that it skips.
+        total_versions: served.keys as u64,
+        ..ScanDetailV2::default()
+    };
+    let time =
+        TimeDetailV2 { process_wall_time_ns: time.as_nanos() as u64, ..TimeDetailV2::default() };
+    ExecDetailsV2 {
+        scan_detail_v2: Some(scan),
+        time_detail_v2: Some(time),
+        ..ExecDetailsV2::default()
     }
 }
 
@@ -239,13 +387,25 @@ impl Source for Rows<'_> {
             Ok(None)
         }
     }
+
+    fn commit_ts(&mut self, key: &[u8]) -> coprocessor::Result<u64> {
+        let found = self.read.find(self.snapshot, &self.with_keyspace(key))?;
+        Ok(found.map_or(0, |(commit_ts, _)| commit_ts.0))
+    }
 }
 
 /// Enforces a request's time and memory budget on plan execution.
-struct RequestBudget<'a>(&'a ReadBudget<'a>);
+struct RequestBudget<'a> {
+    budget: &'a ReadBudget<'a>,
+    clock: &'a dyn Clock,
+}
 
 impl Budget for RequestBudget<'_> {
     fn check(&mut self, bytes: usize) -> coprocessor::Result<()> {
-        Ok(self.0.check(bytes).map_err(txn::Error::Engine)?)
+        Ok(self.budget.check(bytes).map_err(txn::Error::Engine)?)
+    }
+
+    fn now(&self) -> Duration {
+        self.clock.monotonic()
     }
 }

@@ -1,0 +1,217 @@
+//! Reads the outer messages of a plan: the DAG request and its list of executors.
+
+use mysql_types::{Decimal, TimeZone};
+use proto::tipb::{EncodeType, ExecType};
+
+use super::fields::{DAG_REQUEST, EXECUTOR, INDEX_LOOKUP, OUTPUT_CHANNEL};
+use super::wire::{Field, Fields};
+use crate::context::{Dialect, Settings};
+use crate::{Error, Result};
+
+/// A `tipb::DAGRequest` whose executors are still encoded.
+#[derive(Debug, Default)]
+pub(super) struct Request<'p> {
+    pub(super) executors: Vec<&'p [u8]>,
+    pub(super) output_offsets: Vec<usize>,
+    /// The encoded `tipb::IntermediateOutputChannel` messages.
+    channels: Vec<&'p [u8]>,
+    pub(super) settings: Settings,
+    pub(super) wants_range_counts: bool,
+    pub(super) wants_summaries: bool,
+    /// Whether the client prefers the chunk encoding. It decodes a response by the encoding that the
+    /// response names, so it also accepts the default encoding.
+    pub(super) prefers_chunks: bool,
+}
+
+/// A `tipb::Executor` whose type-specific message is still encoded.
+pub(super) struct Step<'p> {
+    pub(super) tp: ExecType,
+    pub(super) fields: Fields<'p>,
+    /// The position of the executor that reads this one's rows, unless it is the next one.
+    parent: Option<u64>,
+    /// Whether the message has a field that TinySQL's version of the protocol lacks.
+    is_from_tidb: bool,
+}
+
+/// The part of a plan that the store executes.
+pub(super) struct Pipeline<'a, 'p> {
+    /// The encoded executors. Each reads the rows of the one before it.
+    pub(super) executors: &'a [&'p [u8]],
+    pub(super) output_offsets: Vec<usize>,
+    /// Whether the rows are index entries whose table rows the client must look up.
+    pub(super) is_intermediate: bool,
+}
+
+impl<'p> Request<'p> {
+    pub(super) fn read(plan: &'p [u8]) -> Result<Request<'p>> {
+        let mut request = Request::default();
+        let (mut zone_name, mut zone_offset_s, mut forces_encoding) = (&b""[..], 0, false);
+        let mut fields = Fields::of(plan);
+        while let Some((tag, field)) = fields.next()? {
+            match tag {
+                2 => request.executors.push(field.bytes()?),
+                3 => zone_offset_s = field.number()? as i64,
+                4 => request.settings.flags = field.number()?,
+                5 => field.each_number(|offset| request.output_offsets.push(offset as usize))?,
+                6 => request.wants_range_counts = field.flag()?,
+                7 => request.settings.warnings = Some(field.number()?),
+                8 => request.prefers_chunks = is_chunk_encoding(field.int()?)?,
+                9 => request.settings.sql_mode = field.number()?,
+                11 => zone_name = field.bytes()?,
+                12 => request.wants_summaries = field.flag()?,
+                18 => forces_encoding = field.flag()?,
+                19 => request.settings.div_precision_increment = precision_increment(field)?,
+                20 => request.channels.push(field.bytes()?),
+                _ => DAG_REQUEST.check(tag, field)?,
+            }
+        }
+        if forces_encoding && request.prefers_chunks {
+            return Err(Error::Unsupported("encode type TypeChunk with force_encode_type".into()));
+        }
+        let Some(scan) = request.executors.first() else {
+            return Err(Error::Invalid("plan has no executors".into()));
+        };
+        if !zone_name.is_empty() || Step::read(scan)?.is_from_tidb {
+            request.settings.dialect = Dialect::Tidb;
+        }
+        request.settings.time_zone = time_zone(zone_name, zone_offset_s)?;
+        request.settings.check_flags()?;
+        Ok(request)
+    }
+
+    /// Returns the executors to run, and the columns to return.
+    ///
+    /// A plan with an `IndexLookUp` has a branch that scans an index, and a table scan that looks up
+    /// the rows. A store may leave any lookup to the client, by returning the index entry in an
+    /// intermediate output. The table rows are usually in other regions, so this store leaves all
+    /// lookups to the client, and runs only the index branch.
+    pub(super) fn pipeline(&self) -> Result<Pipeline<'_, 'p>> {
+        let channel = match self.channels[..] {
+            [] => {
+                let output_offsets = self.output_offsets.clone();
+                return Ok(Pipeline {
+                    executors: &self.executors,
+                    output_offsets,
+                    is_intermediate: false,
+                });
+            }
+            [channel] => channel,
+            _ => {
+                return Err(Error::Unsupported("more than one intermediate output channel".into()));
+            }
+        };
+        let (mut lookup, mut output_offsets) = (0, Vec::new());
+        let mut fields = Fields::of(channel);
+        while let Some((tag, field)) = fields.next()? {
+            match tag {
+                1 => lookup = field.number()?,
+                2 => field.each_number(|offset| output_offsets.push(offset as usize))?,
+                _ => OUTPUT_CHANNEL.check(tag, field)?,
+            }
+        }
+        let Some(message) = self.executors.get(lookup as usize) else {
+            return Err(Error::Invalid(format!("output channel names missing executor {lookup}")));
+        };
+        let Step { tp, mut fields, .. } = Step::read(message)?;
+        if tp != ExecType::TypeIndexLookUp {
+            let name = tp.as_str_name();
+            return Err(Error::Unsupported(format!("intermediate output of executor {name}")));
+        }
+        while let Some((tag, field)) = fields.next()? {
+            INDEX_LOOKUP.check(tag, field)?;
+        }
+        for (at, message) in self.executors[..lookup as usize].iter().enumerate() {
+            if Step::read(message)?.parent == Some(lookup) {
+                let executors = &self.executors[..=at];
+                return Ok(Pipeline { executors, output_offsets, is_intermediate: true });
+            }
+        }
+        Err(Error::Invalid("executor TypeIndexLookUp has no index branch".into()))
+    }
+}
+
+impl<'p> Pipeline<'_, 'p> {
+    /// Reads the executor at position `at`.
+    pub(super) fn step(&self, at: usize) -> Result<Step<'p>> {
+        let step = Step::read(self.executors[at])?;
+        let feeds_lookup = self.is_intermediate && at + 1 == self.executors.len();
+        if !feeds_lookup && step.parent.is_some_and(|parent| parent != at as u64 + 1) {
+            return Err(Error::Unsupported(
+                "field Executor.parent_idx without an IndexLookUp".into(),
+            ));
+        }
+        Ok(step)
+    }
+}
+
+impl<'p> Step<'p> {
+    fn read(message: &'p [u8]) -> Result<Step<'p>> {
+        let (mut tp, mut parent, mut is_from_tidb) = (0, None, false);
+        let (mut body, mut bodies, mut others) = (None, 0, Ok(()));
+        let mut fields = Fields::of(message);
+        while let Some((tag, field)) = fields.next()? {
+            match tag {
+                1 => tp = field.int()?,
+                2..=7 | 13 | 24 => (body, bodies) = (Some((tag, field.bytes()?)), bodies + 1),
+                25 => parent = Some(field.number()?),
+                _ => {
+                    others = others.and_then(|()| EXECUTOR.check(tag, field));
+                    is_from_tidb = true;
+                }
+            }
+        }
+        // Report an unsupported type first, because its message is among the other fields.
+        let tp =
+            ExecType::try_from(tp).map_err(|_| Error::Unsupported(format!("executor {tp}")))?;
+        let name = tp.as_str_name();
+        let body_tag = match tp {
+            ExecType::TypeTableScan => 2,
+            ExecType::TypeIndexScan => 3,
+            ExecType::TypeSelection => 4,
+            ExecType::TypeAggregation | ExecType::TypeStreamAgg => 5,
+            ExecType::TypeTopN => 6,
+            ExecType::TypeLimit => 7,
+            ExecType::TypeProjection => 13,
+            ExecType::TypeIndexLookUp => 24,
+            _ => return Err(Error::Unsupported(format!("executor {name}"))),
+        };
+        others?;
+        match body {
+            _ if 1 < bodies => {
+                Err(Error::Invalid(format!("executor {name} has {bodies} type-specific messages")))
+            }
+            Some((tag, body)) if tag == body_tag => {
+                Ok(Step { tp, fields: Fields::of(body), parent, is_from_tidb })
+            }
+            _ => {
+                Err(Error::Invalid(format!("executor {name} is missing its type-specific message")))
+            }
+        }
+    }
+}
+
+fn is_chunk_encoding(encoding: i32) -> Result<bool> {
+    match EncodeType::try_from(encoding) {
+        Ok(EncodeType::TypeDefault) => Ok(false),
+        Ok(EncodeType::TypeChunk) => Ok(true),
+        Ok(other) => Err(Error::Unsupported(format!("encode type {}", other.as_str_name()))),
+        Err(_) => Err(Error::Unsupported(format!("encode type {encoding}"))),
+    }
+}
+
+fn precision_increment(field: Field<'_>) -> Result<u8> {
+    let digits = field.number()?;
+    let valid = u8::try_from(digits).ok().filter(|digits| *digits <= Decimal::SCALE_MAX);
+    valid.ok_or_else(|| Error::Invalid(format!("div_precision_increment {digits} is out of range")))
+}
+
+fn time_zone(name: &[u8], offset_s: i64) -> Result<TimeZone> {
+    /// The longest name in the IANA database has 32 bytes.
+    const NAME_LEN_MAX: usize = 128;
+
+    let name = String::from_utf8_lossy(&name[..name.len().min(NAME_LEN_MAX)]);
+    TimeZone::from_request(&name, offset_s).map_err(|_| match &*name {
+        "" => Error::Unsupported(format!("time zone offset of {offset_s} seconds")),
+        name => Error::Unsupported(format!("time zone '{name}'")),
+    })
+}
