@@ -10,12 +10,11 @@ use crate::{
     codec::{datum, key},
     context::Context,
     plan::{self, wire::Fields},
-    rows::{self, RowSource, Schema},
+    rows::{ColumnInfo, Record, Schema},
 };
 
 /// Collects statistics for the requested columns of a table.
 pub(super) struct TableStatistics {
-    table: i64,
     schema: Schema,
     /// The offsets of all columns in the schema.
     offsets: Vec<usize>,
@@ -25,21 +24,18 @@ pub(super) struct TableStatistics {
     columns: Vec<Column>,
     depth: usize,
     rng: Rng,
-    row: Vec<u8>,
     cells: Vec<u8>,
-    ends: Vec<usize>,
 }
 
 impl TableStatistics {
-    /// Parses a `tipb::AnalyzeColumnsReq`. The table ID is decoded from `start`, the start key of
-    /// the first range.
+    /// Parses a `tipb::AnalyzeColumnsReq`. `start` is the start key of the first range.
     pub(super) fn new(
         request: &[u8],
         start: &[u8],
         rng: Rng,
         cx: &mut Context<'_>,
     ) -> Result<TableStatistics> {
-        let table = key::table_of(start).map_err(|_| {
+        key::table_of(start).map_err(|_| {
             Error::Invalid("start key of the first range is not a record key".into())
         })?;
         let (mut buckets, mut samples, mut hashes, mut depth, mut width) = (1, 0, 0, 0, 0);
@@ -51,29 +47,26 @@ impl TableStatistics {
                 2 => samples = size(field, 0, "sample_size")?,
                 3 => hashes = size(field, 0, "sketch_size")?,
                 4 => {
-                    infos.push(plan::column(field.bytes()?)?);
-                    cx.grow(size_of_val(&infos[0]) + size_of::<Column>())?;
+                    infos.push(plan::column(field.bytes()?, cx)?);
+                    cx.grow(size_of::<Column>())?;
                 }
                 5 => depth = size(field, 0, "cmsketch_depth")?,
                 6 => width = size(field, 0, "cmsketch_width")?,
                 _ => {}
             }
         }
-        let has_handle = infos.first().is_some_and(|first| first.is_handle);
+        let has_handle = infos.first().is_some_and(ColumnInfo::is_handle);
         let others = infos.len() - usize::from(has_handle);
         let column = |_| Ok(Column::new(samples, hashes, count_sketch(depth, width, cx)?));
         let columns = (0..others).map(column).collect::<Result<_>>()?;
         Ok(TableStatistics {
-            table,
             offsets: (0..infos.len()).collect(),
-            schema: Schema { source: RowSource::Record { table }, columns: infos },
+            schema: Schema::of_table(infos, &[], &[])?,
             handles: has_handle.then(|| Histogram::new(buckets)),
             columns,
             depth,
             rng,
-            row: Vec::new(),
             cells: Vec::new(),
-            ends: Vec::new(),
         })
     }
 }
@@ -82,11 +75,9 @@ impl Statistics for TableStatistics {
     const READS_VALUES: bool = true;
 
     fn insert(&mut self, key: &[u8], value: &[u8], cx: &mut Context<'_>) -> Result<()> {
-        let handle = key::record_handle(self.table, key).map_err(corrupt(key))?;
-        self.row.clear();
-        rows::put_record(handle, value, &mut self.row);
+        key::int_handle(key).map_err(corrupt(key))?;
         self.cells.clear();
-        self.schema.write(&self.row, &self.offsets, &mut self.ends, &mut self.cells, cx)?;
+        self.schema.write_record(Record::new(key, value), &self.offsets, &mut self.cells, cx)?;
 
         let mut cells = &self.cells[..];
         if let Some(handles) = &mut self.handles {
@@ -100,7 +91,7 @@ impl Statistics for TableStatistics {
     }
 
     fn memory(&self) -> usize {
-        let buffers = self.row.capacity() + self.cells.capacity();
+        let buffers = self.cells.capacity();
         let handles = self.handles.as_ref().map_or(0, Histogram::memory);
         buffers + handles + self.columns.iter().map(Column::memory).sum::<usize>()
     }

@@ -121,6 +121,11 @@ impl Reads {
         self.timeout
     }
 
+    /// Returns the clock that times the reads.
+    pub(crate) fn clock(&self) -> &Arc<dyn Clock> {
+        &self.clock
+    }
+
     /// Returns the memory quota that all responses share.
     pub(crate) fn memory(&self) -> &MemoryQuota {
         &self.memory
