@@ -95,8 +95,9 @@ pub(super) const SELECTION: OtherFields = OtherFields {
 
 pub(super) const PROJECTION: OtherFields = OtherFields {
     message: "Projection",
-    ignored: &[],
-    unsupported: &[(2, "rpn_exprs"), (3, "child")],
+    // TiDB repeats the preceding executor here.
+    ignored: &[(3, "child")],
+    unsupported: &[(2, "rpn_exprs")],
 };
 
 pub(super) const AGGREGATION: OtherFields = OtherFields {
