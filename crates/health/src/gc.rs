@@ -12,6 +12,9 @@ use crate::format::{self, escape};
 /// and cannot be removed.
 const GC_WORKER: &str = "gc_worker";
 
+/// The name prefixes of the barriers that also hold back the keyspaces with their own safe points.
+const GLOBAL_PREFIXES: [&str; 3] = ["tinykv-global/", "tinykv-backup-", "tinykv-client/"];
+
 /// The end of the year 9999, in Unix seconds. A barrier with a later expiry time never expires.
 const NEVER_AFTER_SECONDS: u64 = 253_402_300_799;
 
@@ -42,8 +45,30 @@ pub struct GcState {
     pub barriers: Vec<Barrier>,
     /// For each client with long transactions, the barrier of its oldest one. Oldest first.
     pub transactions: Vec<Barrier>,
+    /// Whether TiDB has data under the cluster's safe points. Automatic GC then does nothing.
+    pub used_by_tidb: bool,
+    /// The keyspaces that have their own safe points.
+    pub keyspaces: Vec<KeyspaceState>,
     #[serde(skip)]
     now_ms: u64,
+}
+
+/// The state of GC in a keyspace with its own safe points. The struct is serialized as JSON output,
+/// so fields may be added but not renamed or removed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct KeyspaceState {
+    /// The keyspace ID.
+    pub id: u64,
+    /// The name, or `None` if a rebuilt scheduler knows only the ID.
+    pub name: Option<String>,
+    /// The txn safe point.
+    pub txn_safe_point: u64,
+    /// The GC safe point.
+    pub gc_safe_point: u64,
+    /// The keyspace's own GC barriers, oldest first.
+    pub barriers: Vec<Barrier>,
+    /// For each TiDB server in the keyspace, the barrier of its oldest transaction. Oldest first.
+    pub transactions: Vec<Barrier>,
 }
 
 /// A GC barrier. The struct is serialized as JSON output, so fields may be added but not renamed or
@@ -105,10 +130,18 @@ impl GcState {
             held_by: None,
             barriers: parse_barriers(&response["service_gc_safe_points"], now_ms),
             transactions: parse_barriers(&response["transactions"], now_ms),
+            used_by_tidb: response["used_by_tidb"] == true,
+            keyspaces: parse_keyspaces(&response["keyspaces"], now_ms),
             now_ms,
         };
-        state.held_by = state.holder(1).map(|holder| holder.barrier().name.clone());
+        state.held_by = state.blocker().map(|holder| holder.barrier().name.clone());
         state
+    }
+
+    /// Returns the barriers of the cluster and of all keyspaces.
+    pub fn all_barriers(&self) -> Vec<Barrier> {
+        let of_keyspaces = self.keyspaces.iter().flat_map(|keyspace| &keyspace.barriers);
+        self.barriers.iter().chain(of_keyspaces).cloned().collect()
     }
 
     /// Returns `gc.life-time`, or `None` if automatic GC is off.
@@ -130,6 +163,30 @@ impl GcState {
         self.holder_below(TimeStamp::compose(self.now_ms.saturating_sub(age_ms), 0))
     }
 
+    /// Returns the barrier or transaction that currently holds the cluster's safe points back.
+    pub fn blocker(&self) -> Option<Holder<'_>> {
+        if self.life_time_ms.is_some() && !self.used_by_tidb {
+            return self.holder(1);
+        }
+        // Another collector's target is unknown, but the txn safe point stops exactly at a barrier.
+        let reached = self.holder_below(TimeStamp(self.txn_safe_point.saturating_add(1)));
+        reached.filter(|_| self.other_collector_seconds_ago.is_some())
+    }
+
+    /// Returns what keeps the safe point of the keyspace `name` below `target`, if anything does.
+    pub fn keyspace_holder_below(&self, name: &str, target: TimeStamp) -> Option<Holder<'_>> {
+        let keyspace = self.keyspaces.iter().find(|found| found.name.as_deref() == Some(name))?;
+        let is_global = |barrier: &&Barrier| {
+            GLOBAL_PREFIXES.iter().any(|prefix| barrier.name.starts_with(prefix))
+        };
+        let barriers = keyspace.barriers.iter().chain(self.barriers.iter().filter(is_global));
+        let transactions =
+            keyspace.transactions.iter().chain(self.transactions.iter().filter(is_global));
+        let holders = barriers.map(Holder::Barrier).chain(transactions.map(Holder::Transaction));
+        let oldest = holders.min_by_key(|holder| holder.barrier().safe_point);
+        oldest.filter(|holder| holder.barrier().safe_point < target.0)
+    }
+
     /// Returns the age of a timestamp.
     pub fn age_seconds(&self, safe_point: u64) -> u64 {
         self.now_ms.saturating_sub(TimeStamp(safe_point).physical_ms()) / 1000
@@ -137,7 +194,7 @@ impl GcState {
 
     /// Returns true if neither the scheduler nor any client advances the GC safe point.
     pub fn has_no_collector(&self) -> bool {
-        self.life_time_ms.is_none()
+        (self.life_time_ms.is_none() || self.used_by_tidb)
             && self.other_collector_seconds_ago.is_none()
             && ABANDONED_AFTER_SECONDS < self.age_seconds(self.gc_safe_point)
     }
@@ -150,7 +207,10 @@ impl GcState {
                 finding: "garbage collection is off, so old versions of transactional keys \
                           accumulate"
                     .to_owned(),
-                remedy: "set gc.life-time on the schedulers, for example to 24h",
+                remedy: match self.used_by_tidb {
+                    true => "keep a TiDB server running, with tidb_gc_enable on",
+                    false => "set gc.life-time on the schedulers, for example to 24h",
+                },
             });
         }
         let round = self.last_round.as_ref().filter(|round| round.skipped.is_none())?;
@@ -206,6 +266,20 @@ impl<'a> Holder<'a> {
         let Barrier { name, age_seconds, .. } = self.barrier();
         format!("{kind} {} ({} old)", escape(name.as_bytes()), format::age(*age_seconds))
     }
+}
+
+fn parse_keyspaces(list: &Value, now_ms: u64) -> Vec<KeyspaceState> {
+    let keyspace = |entry: &Value| {
+        Some(KeyspaceState {
+            id: entry["id"].as_u64()?,
+            name: entry["name"].as_str().map(str::to_owned),
+            txn_safe_point: entry["min_service_gc_safe_point"].as_u64()?,
+            gc_safe_point: entry["gc_safe_point"].as_u64()?,
+            barriers: parse_barriers(&entry["service_gc_safe_points"], now_ms),
+            transactions: parse_barriers(&entry["transactions"], now_ms),
+        })
+    };
+    list.as_array().into_iter().flatten().filter_map(keyspace).collect()
 }
 
 /// Parses a list of service safe points in the response to `GET gc/safepoint`.

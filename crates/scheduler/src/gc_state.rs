@@ -12,13 +12,16 @@
 //! expire them. A *client barrier* protects the open transactions of one tinykv client. The *other
 //! collector* entry records that a client such as TiDB runs its own GC.
 //!
-//! The open transactions of TiDB's servers act as barriers too (see `gc_state/tidb.rs`).
+//! The open transactions of TiDB's servers act as barriers too (see `gc_state/tidb.rs`). This
+//! file manages the cluster's safe points. A keyspace can have its own (`gc_state/keyspace.rs`).
 
 mod client_barrier;
+mod keyspace;
 mod tidb;
 
 use std::time::Duration;
 
+pub use keyspace::{BarrierScope, KeyspaceGc};
 use types::{Bytes, TimeStamp};
 
 use crate::{
@@ -37,6 +40,8 @@ const OTHER_COLLECTOR_TTL_SECONDS: i64 = 3600;
 /// The current safe points and GC barriers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GcState {
+    /// The keyspace that owns the safe points, or `None` for the cluster.
+    pub keyspace: Option<u32>,
     /// Transactions that started before this timestamp may no longer read.
     pub txn_safe_point: TimeStamp,
     /// MVCC versions that are not visible at or after this timestamp may be deleted.
@@ -89,7 +94,7 @@ impl Scheduler {
         let _ = self.update_service_safe_point(now, OTHER_COLLECTOR, ttl_seconds, TimeStamp::MAX);
     }
 
-    /// Returns both safe points and all barriers.
+    /// Returns the cluster's safe points, and the barriers of all scopes.
     ///
     /// # Errors
     /// Returns `NotBootstrapped` if the cluster is not bootstrapped.
@@ -97,6 +102,7 @@ impl Scheduler {
         self.cluster.check_bootstrapped()?;
         let now_seconds = self.ttl_clock_seconds(now);
         let value = GcState {
+            keyspace: None,
             txn_safe_point: self.safe_points.txn(now_seconds),
             gc_safe_point: self.safe_points.gc,
             barriers: self.safe_points.barriers(now_seconds).collect(),
@@ -117,11 +123,7 @@ impl Scheduler {
         self.cluster.check_bootstrapped()?;
         let now_seconds = self.expire_service_safe_points(now);
         let old = self.safe_points.txn(now_seconds);
-        if target < old {
-            return Err(Error::invalid(format!(
-                "cannot move the txn safe point back from {old} to {target}"
-            )));
-        }
+        check_txn_target(old, target)?;
         let blocker = self.raise_txn_safe_point(now_seconds, target);
         let value = SafePointAdvance { old, new: self.safe_points.txn(now_seconds), blocker };
         Ok(Response { value, after: self.depends_on.safe_points })
@@ -140,12 +142,7 @@ impl Scheduler {
         self.cluster.check_bootstrapped()?;
         let now_seconds = self.ttl_clock_seconds(now);
         let (old, txn) = (self.safe_points.gc, self.safe_points.txn(now_seconds));
-        if target < old || txn < target {
-            return Err(Error::invalid(format!(
-                "cannot advance the GC safe point to {target}: it must be between the current GC \
-                 safe point {old} and the txn safe point {txn}"
-            )));
-        }
+        check_gc_target(old, txn, target)?;
         if old < target {
             self.commit(Record::GcSafePoint(target));
         }
@@ -166,7 +163,7 @@ impl Scheduler {
     ) -> Result<Response<TimeStamp>> {
         self.cluster.check_bootstrapped()?;
         let now_seconds = self.ttl_clock_seconds(now);
-        let blocker = self.find_blocker(now_seconds, target);
+        let blocker = self.find_blocker(now_seconds, None, target);
         // A TiDB server may report a transaction that the txn safe point has already passed.
         let txn = self.safe_points.txn(now_seconds);
         let allowed = blocker.map_or(target, |blocker| blocker.safe_point.max(txn).min(target));
@@ -230,7 +227,7 @@ impl Scheduler {
         now_seconds: u64,
         target: TimeStamp,
     ) -> Option<ServiceSafePoint> {
-        let blocker = self.find_blocker(now_seconds, target);
+        let blocker = self.find_blocker(now_seconds, None, target);
         let allowed = blocker.as_ref().map_or(target, |barrier| barrier.safe_point);
         let safe_point = allowed.max(self.safe_points.txn(now_seconds));
         let service = Bytes::from_static(GC_WORKER);
@@ -241,9 +238,18 @@ impl Scheduler {
         blocker
     }
 
-    /// Returns the lowest barrier or open TiDB transaction, if it is below `target`.
-    fn find_blocker(&self, now_seconds: u64, target: TimeStamp) -> Option<ServiceSafePoint> {
-        let barriers = self.safe_points.barriers(now_seconds).chain(self.tidb_transactions());
+    /// Returns the lowest barrier or open TiDB transaction of a keyspace with its own safe points,
+    /// or of the cluster, if it is below `target`.
+    fn find_blocker(
+        &self,
+        now_seconds: u64,
+        keyspace: Option<u32>,
+        target: TimeStamp,
+    ) -> Option<ServiceSafePoint> {
+        let barriers = self.safe_points.barriers(now_seconds);
+        let barriers = barriers
+            .filter(|barrier| self.barrier_scope(&barrier.service).includes(keyspace))
+            .chain(self.tidb_transactions().remove(&keyspace).unwrap_or_default());
         barriers.min_by_key(|barrier| barrier.safe_point).filter(|low| low.safe_point < target)
     }
 
@@ -256,6 +262,25 @@ impl Scheduler {
         }
         now_seconds
     }
+}
+
+fn check_txn_target(old: TimeStamp, target: TimeStamp) -> Result<()> {
+    if target < old {
+        return Err(Error::invalid(format!(
+            "cannot move the txn safe point back from {old} to {target}"
+        )));
+    }
+    Ok(())
+}
+
+fn check_gc_target(old: TimeStamp, txn: TimeStamp, target: TimeStamp) -> Result<()> {
+    if target < old || txn < target {
+        return Err(Error::invalid(format!(
+            "cannot advance the GC safe point to {target}: it must be between the current GC safe \
+             point {old} and the txn safe point {txn}"
+        )));
+    }
+    Ok(())
 }
 
 /// Rejects the two reserved barrier IDs. `gc_worker` holds the txn safe point, and

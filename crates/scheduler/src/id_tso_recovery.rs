@@ -33,7 +33,8 @@
 //! that was unreachable is also applied after recovery has finished.
 //!
 //! The GC safe point and the key mode are also recovered from the stores, because neither garbage
-//! collection nor the choice of key mode can be undone.
+//! collection nor the choice of key mode can be undone. The safe points of keyspaces are recovered
+//! whenever a store polls them (see `gc_state/keyspace.rs`).
 
 use std::{collections::BTreeSet, time::Duration};
 

@@ -14,7 +14,7 @@ use types::{
     limits::{KEYSPACE_CONFIG_BYTES_MAX, KEYSPACES_MAX},
 };
 
-use crate::{Error, Now, Record, Response, Result, Scheduler};
+use crate::{Error, KeyspaceGc, Now, Record, Response, Result, Scheduler};
 
 /// The name of keyspace 0.
 const DEFAULT: &str = "DEFAULT";
@@ -29,9 +29,11 @@ const NAME_BYTES_MAX: usize = 20;
 const IGNORED_CONFIG_KEYS: [&str; 3] =
     ["tso_keyspace_group_id", "meta_service_group_id", "meta_service_group_addrs"];
 
-/// Config entries that would enable keyspace-level GC, which is not supported.
-const KEYSPACE_LEVEL_GC: [(&str, &str); 2] =
-    [("gc_management_type", "keyspace_level"), ("safe_point_version", "v2")];
+/// The config entry that gives a keyspace its own safe points (see `gc_state/keyspace.rs`).
+const KEYSPACE_LEVEL_GC: (&str, &str) = ("gc_management_type", "keyspace_level");
+
+/// The config entry with which clients select PD's deprecated RPCs for keyspace-level GC.
+const OLD_KEYSPACE_LEVEL_GC: (&str, &str) = ("safe_point_version", "v2");
 
 /// The metadata of a keyspace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -46,7 +48,7 @@ pub struct Keyspace {
     pub created_at: u64,
     /// The time of the last state change in Unix seconds.
     pub state_changed_at: u64,
-    /// Client-defined configuration. The scheduler stores it but does not interpret it.
+    /// Client-defined configuration. The scheduler interprets only `gc_management_type`.
     pub config: BTreeMap<String, String>,
 }
 
@@ -94,13 +96,14 @@ impl Keyspaces {
     }
 
     /// Returns the ID for a new keyspace. This is the highest ID in use plus one. If `ID_MAX` is
-    /// already taken, it is the lowest free ID.
-    fn next_id(&self) -> Option<u32> {
-        let last = self.by_id.last_key_value().map_or(0, |(id, _)| *id);
+    /// already taken, it is the lowest free ID. The IDs in `with_gc` are in use too.
+    fn next_id(&self, with_gc: &BTreeMap<u32, KeyspaceGc>) -> Option<u32> {
+        let last =
+            self.by_id.keys().next_back().max(with_gc.keys().next_back()).map_or(0, |id| *id);
         if last < ID_MAX {
             return Some(last + 1);
         }
-        (1..ID_MAX).find(|id| !self.by_id.contains_key(id))
+        (1..ID_MAX).find(|id| !self.by_id.contains_key(id) && !with_gc.contains_key(id))
     }
 }
 
@@ -141,8 +144,11 @@ impl Scheduler {
         {
             return Err(Error::KeyspaceExists);
         }
-        let id = id.or_else(|| known.next_id()).filter(|_| known.by_id.len() < KEYSPACES_MAX);
+        let id = id
+            .or_else(|| known.next_id(&self.safe_points.keyspaces))
+            .filter(|_| known.by_id.len() < KEYSPACES_MAX);
         let id = id.ok_or(Error::Exhausted { what: "keyspaces" })?;
+        self.start_keyspace_gc(id, has_entry(&config, KEYSPACE_LEVEL_GC))?;
         let seconds = now.wall_ms / 1000;
         self.commit(Record::KeyspacePut(Keyspace {
             id,
@@ -224,14 +230,16 @@ fn check_name(name: &str) -> Result<()> {
     Err(Error::invalid(format!("illegal keyspace name {truncated_name:?}, it {reason}")))
 }
 
+fn has_entry(config: &BTreeMap<String, String>, (name, value): (&str, &str)) -> bool {
+    config.get(name).is_some_and(|actual| actual == value)
+}
+
 fn check_config(config: &BTreeMap<String, String>) -> Result<()> {
-    let unsupported = KEYSPACE_LEVEL_GC
-        .iter()
-        .find(|(name, value)| config.get(*name).is_some_and(|actual| actual == value));
-    if let Some((name, value)) = unsupported {
-        return Err(Error::invalid(format!(
-            "keyspace-level GC is not supported: remove {name} = {value} from the keyspace config"
-        )));
+    if has_entry(config, OLD_KEYSPACE_LEVEL_GC) && !has_entry(config, KEYSPACE_LEVEL_GC) {
+        return Err(Error::invalid(
+            "safe_point_version = v2 is not supported: for keyspace-level GC, set \
+             gc_management_type = keyspace_level in the keyspace config",
+        ));
     }
     let bytes: usize = config.iter().map(|(name, value)| name.len() + value.len()).sum();
     if KEYSPACE_CONFIG_BYTES_MAX < bytes {
@@ -319,8 +327,9 @@ mod tests {
             let rejected = create(&mut scheduler, name, id);
             assert!(matches!(rejected, Err(Error::Invalid { .. })), "{name} {id:?} {rejected:?}");
         }
+        // Keyspace-level GC needs a higher feature level.
         let large = "v".repeat(KEYSPACE_CONFIG_BYTES_MAX);
-        for (name, value) in [KEYSPACE_LEVEL_GC[0], KEYSPACE_LEVEL_GC[1], ("k", &large[..])] {
+        for (name, value) in [KEYSPACE_LEVEL_GC, OLD_KEYSPACE_LEVEL_GC, ("k", &large[..])] {
             let config = BTreeMap::from([(name.to_owned(), value.to_owned())]);
             let rejected = scheduler.create_keyspace(NOW, "a", None, config);
             assert!(matches!(rejected, Err(Error::Invalid { .. })), "{name} {rejected:?}");

@@ -101,7 +101,7 @@ pub use config::{ChangeStyle, ScheduleConfig, SplitThresholds};
 pub use error::{Error, Result};
 pub use events::{Event, Events};
 pub use filter::FilterReason;
-pub use gc_state::{GcState, SafePointAdvance};
+pub use gc_state::{BarrierScope, GcState, KeyspaceGc, SafePointAdvance};
 pub use group::Member;
 pub use id_alloc::IdBatch;
 pub use id_tso_recovery::RecoveryOutcome;

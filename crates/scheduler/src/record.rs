@@ -12,7 +12,7 @@ use types::{
 };
 
 use crate::{
-    Keyspace, KeyspaceState, LabelRule, Member, MetadataChange,
+    Keyspace, KeyspaceGc, KeyspaceState, LabelRule, Member, MetadataChange,
     cluster::{ClusterConfig, Store},
     etcd,
     tso::Correction,
@@ -121,6 +121,13 @@ pub enum Record {
         /// The rule ID.
         id: String,
     },
+    /// Gives a keyspace its own safe points, or advances them.
+    KeyspaceGc {
+        /// The keyspace ID.
+        id: u32,
+        /// The new safe points.
+        state: KeyspaceGc,
+    },
 }
 
 impl Record {
@@ -187,6 +194,9 @@ impl Record {
             Record::LabelRuleRemoved { id } => {
                 out.u8(24).bytes(id.as_bytes());
             }
+            Record::KeyspaceGc { id, state: KeyspaceGc { inherited, txn, gc } } => {
+                out.u8(25).u32(*id).u64(inherited.0).u64(txn.0).u64(gc.0);
+            }
         }
     }
 
@@ -246,6 +256,14 @@ impl Record {
             22 => Record::Metadata(MetadataChange::decode(bytes)?),
             23 => Record::LabelRulePut(LabelRule::decode(bytes)?),
             24 => Record::LabelRuleRemoved { id: bytes.text()? },
+            25 => Record::KeyspaceGc {
+                id: bytes.u32()?,
+                state: KeyspaceGc {
+                    inherited: TimeStamp(bytes.u64()?),
+                    txn: TimeStamp(bytes.u64()?),
+                    gc: TimeStamp(bytes.u64()?),
+                },
+            },
             _ => return Err(DecodeError::NewerKind("a record")),
         })
     }
@@ -455,6 +473,17 @@ mod tests {
                  00000000",
             ),
             (Record::LabelRuleRemoved { id: "r".into() }, "18 00000001 'r'"),
+            (
+                Record::KeyspaceGc {
+                    id: 5,
+                    state: KeyspaceGc {
+                        inherited: TimeStamp(6),
+                        txn: TimeStamp(8),
+                        gc: TimeStamp(7),
+                    },
+                },
+                "19 00000005 0000000000000006 0000000000000008 0000000000000007",
+            ),
         ]
     }
 

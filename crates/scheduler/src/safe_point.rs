@@ -15,7 +15,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use types::{Bytes, TimeStamp};
 
-use crate::last_backup::LAST_BACKUP;
+use crate::{BarrierScope, KeyspaceGc, last_backup::LAST_BACKUP};
 
 /// The service ID of the GC worker, the client that advances the GC safe point.
 pub(crate) const GC_WORKER: &[u8] = b"gc_worker";
@@ -40,6 +40,8 @@ pub struct ServiceSafePoint {
 pub(crate) struct SafePoints {
     pub(crate) gc: TimeStamp,
     pub(crate) services: BTreeMap<Bytes, ServiceEntry>,
+    /// The safe points of the keyspaces that have their own, by keyspace ID.
+    pub(crate) keyspaces: BTreeMap<u32, KeyspaceGc>,
     /// The reference point for TTL expiry: a monotonic time and the corresponding Unix time in
     /// milliseconds. Set on first use after startup.
     pub(crate) ttl_origin: Option<(Duration, u64)>,
@@ -59,15 +61,35 @@ impl Default for SafePoints {
         SafePoints {
             gc: TimeStamp::ZERO,
             services: BTreeMap::from([(Bytes::from_static(GC_WORKER), gc_worker)]),
+            keyspaces: BTreeMap::new(),
             ttl_origin: None,
         }
     }
 }
 
 impl SafePoints {
-    /// Returns the minimum unexpired service safe point. Ties are broken by service ID.
-    pub(crate) fn lowest(&self, now_seconds: u64) -> ServiceSafePoint {
+    /// Returns the lowest safe point that `service` can still protect, with the entry that sets
+    /// this limit.
+    pub(crate) fn lowest_for(&self, service: &[u8], now_seconds: u64) -> ServiceSafePoint {
+        let (service_id, ttl_seconds) = (Bytes::from_static(GC_WORKER), i64::MAX);
+        let txn_entry =
+            |safe_point| ServiceSafePoint { service: service_id, safe_point, ttl_seconds };
+        let lowest = self.lowest(now_seconds);
+        match self.scope_of(service) {
+            BarrierScope::Keyspace(id) => txn_entry(self.keyspaces[&id].txn),
+            // A client's barrier is useful even if another client's keyspace is already past it.
+            BarrierScope::Global if !ServiceSafePoint::is_internal(service) => {
+                let highest = self.keyspaces.values().map(|own| own.txn).max();
+                highest.filter(|txn| lowest.safe_point < *txn).map_or(lowest, txn_entry)
+            }
+            BarrierScope::Global | BarrierScope::Cluster => lowest,
+        }
+    }
+
+    /// Returns the cluster's minimum unexpired service safe point. Ties are broken by service ID.
+    fn lowest(&self, now_seconds: u64) -> ServiceSafePoint {
         self.unexpired(now_seconds)
+            .filter(|entry| self.scope_of(&entry.service).includes(None))
             .min_by_key(|entry| entry.safe_point)
             .expect("the gc_worker service safe point should always exist")
     }
@@ -78,7 +100,7 @@ impl SafePoints {
         self.lowest(now_seconds).safe_point.max(self.gc)
     }
 
-    /// Returns the GC barriers, i.e. all unexpired service safe points except `gc_worker`.
+    /// Returns the barriers of all scopes, i.e. the unexpired entries except `gc_worker`.
     pub(crate) fn barriers(&self, now_seconds: u64) -> impl Iterator<Item = ServiceSafePoint> {
         self.unexpired(now_seconds).filter(|entry| entry.service != GC_WORKER)
     }

@@ -175,7 +175,8 @@ impl Scheduler {
         records.extend((id_end > 1).then_some(Record::IdWindow { end: id_end }));
         records.extend((tso_end > 0).then_some(Record::TsoWindow { end_ms: tso_end }));
         records.extend(self.oracle.correction().map(Record::ClockCorrected));
-        let SafePoints { gc, services, .. } = &self.safe_points;
+        let SafePoints { gc, services, keyspaces, .. } = &self.safe_points;
+        records.extend(keyspaces.iter().map(|(&id, &state)| Record::KeyspaceGc { id, state }));
         records.extend((*gc > TimeStamp::ZERO).then_some(Record::GcSafePoint(*gc)));
         records.extend(services.iter().map(|(service, entry)| Record::ServiceSafePointPut {
             service: service.clone(),
@@ -605,7 +606,8 @@ impl Scheduler {
     /// `gc_state.rs`).
     ///
     /// Returns the minimum service safe point after the update. If the minimum is above
-    /// `safe_point`, the update was ignored.
+    /// `safe_point`, the update was ignored. The minimum is taken in the service's
+    /// [`BarrierScope`](crate::BarrierScope).
     ///
     /// # Errors
     /// Returns `NotBootstrapped` before bootstrap, and `Busy` if there are too many service safe
@@ -634,6 +636,7 @@ impl Scheduler {
         }
         let now_seconds = self.expire_service_safe_points(now);
         let services = &self.safe_points.services;
+        let id = service;
         let service = Bytes::copy_from_slice(service);
         if service == crate::last_backup::LAST_BACKUP {
             if 0 < ttl {
@@ -645,7 +648,7 @@ impl Scheduler {
             }
         } else if service == GC_WORKER {
             self.raise_txn_safe_point(now_seconds, safe_point);
-        } else if self.safe_points.lowest(now_seconds).safe_point <= safe_point {
+        } else if self.safe_points.lowest_for(id, now_seconds).safe_point <= safe_point {
             if !services.contains_key(&service) && SERVICE_SAFE_POINTS_MAX <= services.len() {
                 return Err(Error::Busy { reason: "too many service safe points" });
             }
@@ -654,7 +657,7 @@ impl Scheduler {
             }
         }
         Ok(Response {
-            value: self.safe_points.lowest(now_seconds),
+            value: self.safe_points.lowest_for(id, now_seconds),
             after: self.depends_on.safe_points,
         })
     }
@@ -716,6 +719,7 @@ impl Scheduler {
             Record::IdWindow { end } => depends_on.ids.extend(*end, position),
             Record::TsoWindow { end_ms } => depends_on.timestamps.extend(*end_ms, position),
             Record::GcSafePoint(_)
+            | Record::KeyspaceGc { .. }
             | Record::ServiceSafePointPut { .. }
             | Record::ServiceSafePointRemoved { .. } => depends_on.safe_points = position,
             Record::Etcd(_) => depends_on.etcd = position,
@@ -801,6 +805,12 @@ impl Scheduler {
                 return Err("GC safe point did not advance".into());
             }
             Record::GcSafePoint(safe_point) => self.safe_points.gc = *safe_point,
+            Record::KeyspaceGc { id, state } => {
+                let old = self.safe_points.keyspaces.insert(*id, *state).unwrap_or_default();
+                if state.txn < old.txn.max(state.gc) || state.gc < old.gc {
+                    return Err(format!("the safe points of keyspace {id} are out of order"));
+                }
+            }
             Record::ServiceSafePointPut { service, safe_point, expires_at } => {
                 let entry = ServiceEntry { safe_point: *safe_point, expires_at: *expires_at };
                 self.safe_points.services.insert(service.clone(), entry);

@@ -6,17 +6,24 @@
 //! Invariant: a round advances the GC safe point only to a timestamp for which the same round has
 //! resolved all locks. Both safe points ignore a lower value. A round can therefore fail or be
 //! cancelled at any step, and can run concurrently with other rounds and other collectors.
+//!
+//! A round covers either one keyspace that has its own safe points, or all other keys.
 
 use std::time::Duration;
 
 use proto::{
     kvrpcpb::ScanLockRequest,
-    pdpb::{self, pd_client::PdClient},
+    pdpb::{self, keyspace_scope::Keyspace::KeyspaceId, pd_client::PdClient},
 };
 use tokio::time::{Instant, sleep, timeout};
-use types::{ApiMode, Bytes, Code, KeyMode, KeyRange, TimeStamp, key};
+use types::{
+    ApiMode, Bytes, Code, KeyMode, KeyRange, TimeStamp, key,
+    safe_points::{KEYSPACE_BARRIER_PREFIX, SafePoints},
+};
 
-use super::{Client, ClusterState, export::unreachable, scheduler::check, send_txn, wire};
+use super::{
+    Client, ClusterState, export::unreachable, keyspace::Scope, scheduler::check, send_txn, wire,
+};
 use crate::{
     Error, KeyLayout, Result,
     backoff::{Backoff, BackoffReason},
@@ -62,8 +69,9 @@ impl ClusterState {
 }
 
 impl Client {
-    /// Runs one GC round for all keyspaces, keeping the versions of the last `life_time`. Requires
-    /// the `admin` role if authorization is enabled.
+    /// Runs one GC round for the cluster, keeping the versions of the last `life_time`. Requires
+    /// the `admin` role if authorization is enabled. The round skips the keyspaces that have their
+    /// own safe points ([`Client::collect_keyspace_garbage`]).
     ///
     /// Returns `None`, and changes nothing, if the cluster has no transactional data
     /// ([`ClusterState::txn_ranges`]).
@@ -73,18 +81,12 @@ impl Client {
     /// is unavailable. The txn safe point may then have advanced, but no version is removed unless
     /// all older locks were resolved.
     pub async fn collect_garbage(&self, life_time: Duration) -> Result<Option<GcRound>> {
-        if life_time < LIFE_TIME_MIN {
-            let message =
-                format!("GC life time {life_time:?} is below the minimum of {LIFE_TIME_MIN:?}");
-            return Err(Error::refused(Code::InvalidRequest, message));
-        }
+        check_life_time(life_time)?;
         let ranges = self.cluster_state().await?.txn_ranges();
         if ranges.is_empty() {
             return Ok(None);
         }
-        let life_time_ms = u64::try_from(life_time.as_millis()).unwrap_or(u64::MAX);
-        let target_ms = self.timestamp().await?.physical_ms().saturating_sub(life_time_ms);
-        let target = TimeStamp::compose(target_ms, 0);
+        let target = self.gc_target(life_time).await?;
         // Another collector may have moved the txn safe point past the target. That collector is
         // responsible for the versions after the target.
         let allowed = self.advance_txn_safe_point(target).await?.min(target);
@@ -93,13 +95,122 @@ impl Client {
         let mut round =
             GcRound { old_safe_point, safe_point: old_safe_point, target, locks_resolved: 0 };
         if old_safe_point < allowed {
-            let client = self.with_full_keys();
-            for range in &ranges {
-                round.locks_resolved += client.resolve_old_locks(range, allowed).await?;
-            }
+            round.locks_resolved = self.resolve_locks_of(None, ranges, allowed).await?;
             round.safe_point = self.advance_gc_safe_point(allowed).await?;
         }
         Ok(Some(round))
+    }
+
+    /// Runs one GC round for this client's keyspace, keeping the versions of the last `life_time`.
+    /// Requires the `admin` role if authorization is enabled.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Client::collect_garbage`]. Also returns an error if the
+    /// keyspace was not created with `gc_management_type = keyspace_level`, or if a concurrent
+    /// round overtakes this one.
+    pub async fn collect_keyspace_garbage(&self, life_time: Duration) -> Result<GcRound> {
+        check_life_time(life_time)?;
+        let Some((id, state)) = self.keyspace_gc_state().await? else {
+            let message = "cannot run GC for the keyspace: it shares the cluster's safe points, \
+                           because it was not created with gc_management_type = keyspace_level";
+            return Err(Error::refused(Code::InvalidRequest, message));
+        };
+        let (scheduler, target) = (&self.inner.scheduler, self.gc_target(life_time).await?);
+        let request = pdpb::AdvanceTxnSafePointRequest {
+            header: None,
+            keyspace_scope: keyspace_scope(id),
+            target: target.0.max(state.txn_safe_point),
+        };
+        let allowed = scheduler.advance_txn_safe_point(request).await?.new_txn_safe_point;
+        let (allowed, old_safe_point) =
+            (TimeStamp(allowed).min(target), TimeStamp(state.gc_safe_point));
+        let mut round =
+            GcRound { old_safe_point, safe_point: old_safe_point, target, locks_resolved: 0 };
+        if old_safe_point < allowed {
+            let ranges = data_ranges(KeyMode::Txn);
+            round.locks_resolved = self.resolve_locks_of(Some(id), ranges, allowed).await?;
+            let (keyspace_scope, target) = (keyspace_scope(id), allowed.0);
+            let request = pdpb::AdvanceGcSafePointRequest { header: None, keyspace_scope, target };
+            scheduler.advance_gc_safe_point(request).await?;
+            round.safe_point = allowed;
+        }
+        Ok(round)
+    }
+
+    /// Returns the ID under which the scheduler stores this client's barrier `service`, and whether
+    /// the barrier belongs to a keyspace with its own safe points.
+    pub(super) async fn barrier_id(&self, service: &str) -> Result<(Bytes, bool)> {
+        Ok(match self.keyspace_gc_state().await? {
+            Some((id, _)) => (format!("{KEYSPACE_BARRIER_PREFIX}{id}/{service}").into(), true),
+            None => (Bytes::copy_from_slice(service.as_bytes()), false),
+        })
+    }
+
+    /// Returns the ID and the GC state of this client's keyspace, if it has its own safe points.
+    async fn keyspace_gc_state(&self) -> Result<Option<(u32, pdpb::GcState)>> {
+        // The keyspace `DEFAULT` always uses the cluster's safe points.
+        let Scope::Keyspace(id @ 1..) = self.scope() else { return Ok(None) };
+        let request = pdpb::GetGcStateRequest {
+            keyspace_scope: keyspace_scope(id),
+            exclude_gc_barriers: true,
+            ..Default::default()
+        };
+        let state = self.inner.scheduler.get_gc_state(request).await?.gc_state;
+        Ok(state.filter(|state| state.is_keyspace_level_gc).map(|state| (id, state)))
+    }
+
+    async fn gc_target(&self, life_time: Duration) -> Result<TimeStamp> {
+        let life_time_ms = u64::try_from(life_time.as_millis()).unwrap_or(u64::MAX);
+        let target_ms = self.timestamp().await?.physical_ms().saturating_sub(life_time_ms);
+        Ok(TimeStamp::compose(target_ms, 0))
+    }
+
+    /// Resolves the old locks in those parts of `ranges` that the safe point of `keyspace` applies
+    /// to, where `None` stands for the cluster. Transactions in the other parts may still be alive.
+    async fn resolve_locks_of(
+        &self,
+        keyspace: Option<u32>,
+        ranges: Vec<KeyRange>,
+        safe_point: TimeStamp,
+    ) -> Result<u64> {
+        let (client, all) = (self.with_full_keys(), self.keyspace_safe_points().await?);
+        let mut resolved = 0;
+        for mut rest in ranges {
+            loop {
+                let (part, owner) = all.first_part(&rest);
+                if owner == keyspace {
+                    resolved += client.resolve_old_locks(&part, safe_point).await?;
+                }
+                if part.end == rest.end {
+                    break;
+                }
+                rest.start = part.end;
+            }
+        }
+        Ok(resolved)
+    }
+
+    /// Returns the GC safe points of the keyspaces that have their own.
+    async fn keyspace_safe_points(&self) -> Result<SafePoints> {
+        if self.scope() == Scope::V1 {
+            return Ok(SafePoints::default());
+        }
+        let request = pdpb::GetAllKeyspacesGcStatesRequest {
+            exclude_gc_barriers: true,
+            ..Default::default()
+        };
+        let states = match self.inner.scheduler.get_all_keyspaces_gc_states(request).await {
+            Err(error) if error.code() == Code::Unsupported => Vec::new(),
+            response => response?.gc_states,
+        };
+        let keyspaces =
+            states.into_iter().filter_map(|state| match state.keyspace_scope?.keyspace? {
+                KeyspaceId(id) if state.is_keyspace_level_gc => {
+                    Some((id, TimeStamp(state.gc_safe_point)))
+                }
+                _ => None,
+            });
+        Ok(SafePoints { cluster: TimeStamp::ZERO, keyspaces: keyspaces.collect() })
     }
 
     fn gc_header(&self) -> Option<pdpb::RequestHeader> {
@@ -231,4 +342,17 @@ impl Client {
         }
         Ok((response.locks.into_iter().flat_map(send_txn::holders).collect(), location.range.end))
     }
+}
+
+fn check_life_time(life_time: Duration) -> Result<()> {
+    if life_time < LIFE_TIME_MIN {
+        let message =
+            format!("GC life time {life_time:?} is below the minimum of {LIFE_TIME_MIN:?}");
+        return Err(Error::refused(Code::InvalidRequest, message));
+    }
+    Ok(())
+}
+
+fn keyspace_scope(id: u32) -> Option<pdpb::KeyspaceScope> {
+    Some(pdpb::KeyspaceScope { keyspace: Some(KeyspaceId(id)) })
 }

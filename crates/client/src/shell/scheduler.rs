@@ -242,6 +242,10 @@ calls! {
     get_gc_safe_point(GetGcSafePointRequest) -> GetGcSafePointResponse: "Returns the GC safe point.";
     update_gc_safe_point(UpdateGcSafePointRequest) -> UpdateGcSafePointResponse: "Advances the GC safe point.";
     update_service_gc_safe_point(UpdateServiceGcSafePointRequest) -> UpdateServiceGcSafePointResponse: "Sets a service safe point, which holds back GC.";
+    get_gc_state(GetGcStateRequest) -> GetGcStateResponse: "Returns the GC state that applies to a keyspace or to the cluster.";
+    get_all_keyspaces_gc_states(GetAllKeyspacesGcStatesRequest) -> GetAllKeyspacesGcStatesResponse: "Returns the GC states of the cluster and of all keyspaces.";
+    advance_txn_safe_point(AdvanceTxnSafePointRequest) -> AdvanceTxnSafePointResponse: "Advances a txn safe point as far as the GC barriers allow.";
+    advance_gc_safe_point(AdvanceGcSafePointRequest) -> AdvanceGcSafePointResponse: "Advances a GC safe point, at most to its txn safe point.";
 }
 
 /// Defines methods for tinykv's own scheduler RPCs. Each method fills in the cluster ID. A
@@ -268,6 +272,7 @@ own_calls! {
     choose_api_mode(ChooseApiModeRequest) -> ChooseApiModeResponse: "Sets the API mode of an empty cluster, unless the mode is already set.";
     join(JoinRequest) -> JoinResponse: "Registers a store with the cluster.";
     stay(StayRequest) -> StayResponse: "Renews the registration of a store that has already joined.";
+    sync_safe_points(SyncSafePointsRequest) -> SyncSafePointsResponse: "Exchanges GC safe points between a store and the scheduler.";
     get_feature_levels(GetFeatureLevelsRequest) -> FeatureLevels: "Returns the cluster's feature level and the levels that stores support.";
     raise_feature_level(RaiseFeatureLevelRequest) -> FeatureLevels: "Raises the cluster's feature level.";
 }

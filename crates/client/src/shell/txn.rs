@@ -76,7 +76,8 @@ impl TxnClient {
 
     /// Sets the service safe point of `service` to the timestamp `at`, replacing the service's
     /// previous safe point. Until `ttl` expires, GC keeps the versions that a read at that
-    /// timestamp needs.
+    /// timestamp needs. If the client's keyspace has its own safe points, the service safe point
+    /// applies only to that keyspace. Otherwise it applies to all keyspaces without their own.
     ///
     /// Returns false if GC may already have removed some of these versions.
     ///
@@ -89,15 +90,19 @@ impl TxnClient {
         ttl: Duration,
     ) -> Result<bool> {
         let scheduler = &self.client.inner.scheduler;
+        let (service_id, is_of_keyspace) = self.client.barrier_id(service).await?;
         let min_safe_point = scheduler
             .update_service_gc_safe_point(pdpb::UpdateServiceGcSafePointRequest {
                 header: None,
-                service_id: Bytes::copy_from_slice(service.as_bytes()),
+                service_id,
                 ttl: i64::try_from(ttl.as_secs()).unwrap_or(i64::MAX),
                 safe_point: at.0,
             })
             .await?
             .min_safe_point;
+        if is_of_keyspace {
+            return Ok(min_safe_point <= at.0);
+        }
         // GC checks the service safe points before advancing the GC safe point. Read the GC safe
         // point only after registering the service safe point, so that no advance is missed.
         let safe_point = scheduler.get_gc_safe_point(pdpb::GetGcSafePointRequest::default());
@@ -134,7 +139,7 @@ impl TxnClient {
     /// Returns an error if the scheduler is unreachable. The service safe point then remains until
     /// its TTL expires.
     pub async fn remove_service_safe_point(&self, service: &str) -> Result<()> {
-        let service_id = Bytes::copy_from_slice(service.as_bytes());
+        let (service_id, _) = self.client.barrier_id(service).await?;
         let request = pdpb::UpdateServiceGcSafePointRequest { service_id, ..Default::default() };
         self.client.inner.scheduler.update_service_gc_safe_point(request).await.map(drop)
     }

@@ -6,7 +6,7 @@ use axum::{
     Extension,
     extract::{Path, State},
 };
-use scheduler::ServiceSafePoint;
+use scheduler::{GcState, ServiceSafePoint};
 use serde_json::{Value, json};
 
 use super::{ApiResult, call_core, success};
@@ -21,40 +21,71 @@ const GC_WORKER: &str = "gc_worker";
 /// Returns the GC safe point, the txn safe point and the service safe points. The txn safe point
 /// cannot advance past any service safe point.
 ///
-/// In addition to PD's fields, the response describes automatic GC and lists the open
-/// transactions of tinykv's clients and TiDB's servers.
+/// In addition to PD's fields, the response describes automatic GC, the open transactions of
+/// tinykv's clients and TiDB's servers, and the keyspaces that have their own safe points.
 pub(super) async fn safe_points(
     State(pd): State<PdService>,
     Extension(collector): Extension<Collector>,
 ) -> ApiResult {
-    let (state, is_used_by_tidb, tidb_transactions, now_s) = call_core(&pd, |scheduler, now| {
-        let (state, tidb) = (scheduler.gc_state(now)?, scheduler.is_used_by_tidb());
-        let transactions: Vec<_> = scheduler.tidb_transactions().collect();
-        let value = (state.value, tidb.value, transactions, now.wall_ms / 1000);
-        Ok(scheduler::Response { value, after: state.after.max(tidb.after) })
+    let (mut scopes, is_used_by_tidb, now_s) = call_core(&pd, |scheduler, now| {
+        let (states, tidb) = (scheduler.all_gc_states(now)?, scheduler.is_used_by_tidb());
+        let mut transactions = scheduler.tidb_transactions();
+        let scopes = states.value.into_iter().map(|state| Scope {
+            name: state
+                .keyspace
+                .and_then(|id| Some(scheduler.keyspace_by_id(id).ok()?.value.name.clone())),
+            tidb_transactions: transactions.remove(&state.keyspace).unwrap_or_default(),
+            state,
+        });
+        let value = (scopes.collect::<Vec<_>>(), tidb.value, now.wall_ms / 1000);
+        Ok(scheduler::Response { value, after: states.after.max(tidb.after) })
     })
     .await?;
-    let barrier = |barrier: &ServiceSafePoint| {
-        let expires = i64::try_from(now_s).unwrap_or(0).saturating_add(barrier.ttl_seconds);
-        service_json(&String::from_utf8_lossy(&barrier.service), expires, barrier.safe_point.0)
-    };
-    let listed = state.barriers.iter().filter(|barrier| {
-        !is_owner_record(barrier) && !ServiceSafePoint::is_internal(&barrier.service)
+    let cluster = scopes.remove(0);
+    let keyspaces = scopes.iter().map(|scope| {
+        let mut json = scope.to_json(now_s);
+        (json["id"], json["name"]) = (json!(scope.state.keyspace), json!(scope.name));
+        json
     });
-    let clients = state.barriers.iter().filter(|barrier| barrier.is_client_barrier());
-    let mut services: Vec<Value> = listed.map(barrier).collect();
-    services.push(service_json(GC_WORKER, i64::MAX, state.txn_safe_point.0));
-    Ok(axum::Json(json!({
-        "service_gc_safe_points": services,
-        "min_service_gc_safe_point": state.txn_safe_point.0,
-        "gc_safe_point": state.gc_safe_point.0,
-        "transactions": clients.chain(&tidb_transactions).map(barrier).collect::<Vec<_>>(),
-        "used_by_tidb": is_used_by_tidb,
-        "life_time_ms": collector.life_time().map(millis),
-        "round_interval_ms": collector.life_time().map(gc::interval).map(millis),
-        "last_round": collector.last_round().map(round_json),
-        "other_collector_seconds_ago": state.since_other_collector().map(|ago| ago.as_secs()),
-    })))
+    let mut json = cluster.to_json(now_s);
+    json["keyspaces"] = keyspaces.collect();
+    json["used_by_tidb"] = is_used_by_tidb.into();
+    json["life_time_ms"] = collector.life_time().map(millis).into();
+    json["round_interval_ms"] = collector.life_time().map(gc::interval).map(millis).into();
+    json["last_round"] = collector.last_round().map(round_json).into();
+    json["other_collector_seconds_ago"] =
+        cluster.state.since_other_collector().map(|ago| ago.as_secs()).into();
+    Ok(axum::Json(json))
+}
+
+/// The cluster, or a keyspace with its own safe points.
+struct Scope {
+    state: GcState,
+    /// The keyspace's name. A rebuilt scheduler may know only the ID.
+    name: Option<String>,
+    tidb_transactions: Vec<ServiceSafePoint>,
+}
+
+impl Scope {
+    fn to_json(&self, now_s: u64) -> Value {
+        let GcState { txn_safe_point, gc_safe_point, barriers, .. } = &self.state;
+        let barrier = |barrier: &ServiceSafePoint| {
+            let expires = i64::try_from(now_s).unwrap_or(0).saturating_add(barrier.ttl_seconds);
+            service_json(&String::from_utf8_lossy(&barrier.service), expires, barrier.safe_point.0)
+        };
+        let listed = barriers.iter().filter(|barrier| {
+            !is_owner_record(barrier) && !ServiceSafePoint::is_internal(&barrier.service)
+        });
+        let mut services: Vec<Value> = listed.map(barrier).collect();
+        services.push(service_json(GC_WORKER, i64::MAX, txn_safe_point.0));
+        let clients = barriers.iter().filter(|barrier| barrier.is_client_barrier());
+        json!({
+            "service_gc_safe_points": services,
+            "min_service_gc_safe_point": txn_safe_point.0,
+            "gc_safe_point": gc_safe_point.0,
+            "transactions": clients.chain(&self.tidb_transactions).map(barrier).collect::<Vec<_>>(),
+        })
+    }
 }
 
 /// Deletes a service safe point, so that it no longer blocks GC.

@@ -3,8 +3,11 @@
 //! A server without a keyspace uses the keys as they appear here. A server in a keyspace may prefix
 //! them with `/keyspaces/tidb/ID`.
 
+use std::collections::BTreeMap;
+
 use types::{Bytes, TimeStamp};
 
+use super::keyspace::split_keyspace;
 use crate::{Response, Scheduler, ServiceSafePoint};
 
 const KEYSPACE_PREFIX: &[u8] = b"/keyspaces/tidb/";
@@ -27,34 +30,43 @@ impl Scheduler {
     /// Returns whether TiDB has data under the cluster's safe points, even if no server is running.
     /// Only TiDB knows which versions of that data it still needs.
     pub fn is_used_by_tidb(&self) -> Response<bool> {
-        let value = SIGNS_OF_TIDB.iter().any(|prefix| self.tidb_keys(prefix).next().is_some());
+        let mut keys = SIGNS_OF_TIDB.iter().flat_map(|prefix| self.tidb_keys(prefix));
+        let value = keys.any(|(keyspace, ..)| keyspace.is_none());
         Response { value, after: self.depends_on.etcd }
     }
 
-    /// Returns a barrier for the oldest open transaction of each TiDB server.
+    /// Returns a barrier for the oldest open transaction of each TiDB server. The barriers are
+    /// grouped by keyspace. `None` holds those that apply to the cluster's safe points.
     ///
-    /// A value of zero means that the server has none. An unreadable value blocks GC, because the
-    /// server may have transactions of any age.
-    pub fn tidb_transactions(&self) -> impl Iterator<Item = ServiceSafePoint> {
-        self.tidb_keys(MIN_START_TS).filter_map(|(server, value)| {
+    /// A value of zero means that the server has no transaction. An unreadable value blocks GC,
+    /// because the server may have transactions of any age.
+    pub fn tidb_transactions(&self) -> BTreeMap<Option<u32>, Vec<ServiceSafePoint>> {
+        let mut barriers = BTreeMap::<_, Vec<_>>::new();
+        for (keyspace, server, value) in self.tidb_keys(MIN_START_TS) {
             let safe_point = match parse_decimal(value) {
-                Some(0) => return None,
+                Some(0) => continue,
                 parsed => TimeStamp(parsed.unwrap_or(0)),
             };
             let service = Bytes::from([ServiceSafePoint::TIDB_PREFIX.as_bytes(), server].concat());
-            Some(ServiceSafePoint { service, safe_point, ttl_seconds: i64::MAX })
-        })
+            let barrier = ServiceSafePoint { service, safe_point, ttl_seconds: i64::MAX };
+            barriers.entry(keyspace).or_default().push(barrier);
+        }
+        barriers
     }
 
-    /// Returns TiDB's keys that start with `prefix`, in all keyspaces. Strips the prefixes.
-    fn tidb_keys(&self, prefix: &'static [u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
-        let in_keyspaces = self.etcd.with_prefix(KEYSPACE_PREFIX).filter_map(|(key, value)| {
-            let key = &key[KEYSPACE_PREFIX.len()..];
-            let (_, key) = key.split_at(key.iter().position(|byte| *byte == b'/')?);
-            Some((key, value))
+    /// Returns TiDB's keys that start with `prefix`, in all keyspaces. An item holds the keyspace
+    /// if it has its own safe points, the rest of the key, and the value.
+    fn tidb_keys(
+        &self,
+        prefix: &'static [u8],
+    ) -> impl Iterator<Item = (Option<u32>, &[u8], &[u8])> {
+        let prefixed = self.etcd.with_prefix(KEYSPACE_PREFIX).filter_map(|(key, value)| {
+            let (id, key) = split_keyspace(&key[KEYSPACE_PREFIX.len()..])?;
+            Some((self.safe_points.own(Some(id)), key, value))
         });
-        let keys = self.etcd.with_prefix(prefix).chain(in_keyspaces);
-        keys.filter_map(move |(key, value)| Some((key.strip_prefix(prefix)?, value)))
+        let keys = self.etcd.with_prefix(prefix).map(|(key, value)| (None, key, value));
+        keys.chain(prefixed)
+            .filter_map(move |(id, key, value)| Some((id, key.strip_prefix(prefix)?, value)))
     }
 }
 

@@ -16,7 +16,7 @@ use goldenscript::{Context, Runner};
 use scheduler::{
     ClusterConfig, GcState, LogPosition, Now, Record, RegionInfo, Response, Result,
     SafePointAdvance, Scheduler, ServiceSafePoint, Store, StoreFilter, StoreInfo, StoreState,
-    StoreStats,
+    StoreStats, etcd,
 };
 use types::{
     ApiMode, ClusterId, KeyMode, KeyRange, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId,
@@ -133,10 +133,32 @@ enum Command {
     KeyMode(Option<String>),
     /// Prints or updates the GC safe point using the older API. Example: safe_point 100
     SafePoint(Option<u64>),
-    /// Advances the txn safe point. Example: txn_safe_point 100
-    TxnSafePoint(u64),
+    /// Advances the txn safe point. Example: txn_safe_point 100 keyspace=1
+    TxnSafePoint {
+        target: u64,
+        #[arg(key)]
+        keyspace: Option<u32>,
+    },
     /// Advances the GC safe point, which must not pass the txn safe point. Example: collect 100
-    Collect(u64),
+    Collect {
+        target: u64,
+        #[arg(key)]
+        keyspace: Option<u32>,
+    },
+    /// Raises the feature level. Example: level 5
+    Level(u32),
+    /// Creates a keyspace with its own safe points. Example: own_gc 1
+    OwnGc(u32),
+    /// Prints the GC safe points for a store, which may report one. Example: sync_store keyspace=1
+    /// at=100
+    SyncStore {
+        #[arg(key)]
+        keyspace: Option<u32>,
+        #[arg(key, optional)]
+        at: u64,
+    },
+    /// Writes a key of the etcd API. Example: etcd_put key value
+    EtcdPut { key: String, value: String },
     /// Sets a GC barrier, or removes it if `at=0`. Example: barrier backup ttl=10 at=100
     Barrier {
         name: String,
@@ -419,12 +441,43 @@ impl World {
                 let response = s.gc_safe_point();
                 self.format_response(response, |safe_point| format!("{safe_point}"))
             }
-            Command::TxnSafePoint(target) => {
-                let response = s.advance_txn_safe_point(now, TimeStamp(*target));
+            Command::Level(level) => {
+                scheduler::testing::set_level(s, types::FeatureLevel(*level));
+                String::new()
+            }
+            Command::OwnGc(id) => {
+                let config = [("gc_management_type".into(), "keyspace_level".into())].into();
+                let response = s.create_keyspace(now, &format!("k{id}"), Some(*id), config);
+                self.format_response(response, |_| "ok".into())
+            }
+            Command::SyncStore { keyspace, at } => {
+                let known = keyspace.iter().map(|id| (*id, TimeStamp(*at))).collect();
+                let response = s.sync_safe_points(&known);
+                self.format_response(response, |all| {
+                    let own =
+                        all.keyspaces.iter().map(|(id, ts)| format!(", keyspace {id} at {ts}"));
+                    format!("cluster at {}{}", all.cluster, own.collect::<String>())
+                })
+            }
+            Command::EtcdPut { key, value } => {
+                let (key, value) = (key.clone().into(), Some(value.clone().into()));
+                let put = etcd::Put { key, value, lease: Some(0), prev_kv: false };
+                let _ = s.etcd_txn(now, None, &etcd::Op::Put(put).into())?;
+                self.log.extend(s.take_outbox());
+                String::new()
+            }
+            Command::TxnSafePoint { target, keyspace } => {
+                let response = match *keyspace {
+                    Some(id) => s.advance_keyspace_txn_safe_point(now, id, TimeStamp(*target)),
+                    None => s.advance_txn_safe_point(now, TimeStamp(*target)),
+                };
                 self.format_response(response, |advanced| format_advance(&advanced))
             }
-            Command::Collect(target) => {
-                let response = s.advance_gc_safe_point(now, TimeStamp(*target));
+            Command::Collect { target, keyspace } => {
+                let response = match *keyspace {
+                    Some(id) => s.advance_keyspace_gc_safe_point(id, TimeStamp(*target)),
+                    None => s.advance_gc_safe_point(now, TimeStamp(*target)),
+                };
                 self.format_response(response, |advanced| format_advance(&advanced))
             }
             Command::Barrier { name, at: 0, .. } => {
@@ -441,7 +494,7 @@ impl World {
                 let response = s.gc_state(now);
                 self.format_response(
                     response,
-                    |GcState { txn_safe_point, gc_safe_point, barriers }| {
+                    |GcState { txn_safe_point, gc_safe_point, barriers, .. }| {
                         let barriers: Vec<_> = barriers.iter().map(format_barrier).collect();
                         let barriers = if barriers.is_empty() {
                             "none".to_owned()
@@ -657,6 +710,12 @@ fn format_record(record: &Record) -> String {
         Record::Metadata(change) => format!("{change:?}"),
         Record::LabelRulePut(rule) => format!("{rule:?}"),
         Record::LabelRuleRemoved { id } => format!("label rule {id} removed"),
+        Record::KeyspaceGc { id, state } => {
+            format!(
+                "keyspace {id}: txn {}, GC {}, inherited {}",
+                state.txn, state.gc, state.inherited
+            )
+        }
     }
 }
 

@@ -21,8 +21,8 @@ use std::{error::Error, fmt::Write as _, fs, path::Path, time::Duration};
 
 use goldenscript::{Context, Runner};
 use scheduler::{
-    Change, ChangeStyle, ClusterConfig, Direction, Instruction, RegionInfo, SplitThresholds, Store,
-    StoreFilter,
+    Change, ChangeStyle, ClusterConfig, Direction, Instruction, Label, LabelRule, LabelTtl,
+    RegionInfo, SplitThresholds, Store, StoreFilter,
     testing::{self, Decision},
 };
 use types::{FeatureLevel, KeyRange, Region, RegionEpoch, RegionId, StoreId};
@@ -104,6 +104,18 @@ enum Command {
     Hot,
     /// Raises the feature level. Example: level 5
     Level(u32),
+    /// Sets a region label rule. Example: label pause schedule deny keys=a-b index=1 ttl=10
+    Label {
+        id: String,
+        key: String,
+        value: String,
+        #[arg(key)]
+        keys: Option<String>,
+        #[arg(key, optional)]
+        index: i64,
+        #[arg(key)]
+        ttl: Option<u64>,
+    },
     /// Changes the merge settings, in MiB and seconds. Example: set_merge interval=0 split_size=2
     SetMerge {
         #[arg(key)]
@@ -389,6 +401,18 @@ impl Harness {
                 }
             }
             Command::Level(level) => testing::set_level(&mut self.scheduler, FeatureLevel(*level)),
+            Command::Label { id, key, value, keys, index, ttl } => {
+                let (start, end) =
+                    keys.as_deref().and_then(|keys| keys.split_once('-')).unwrap_or_default();
+                let ranges = vec![KeyRange::new(start.to_owned(), end.to_owned())];
+                let ttl = ttl.map(|seconds| LabelTtl { start: 0, seconds });
+                let labels = vec![Label { key: key.clone(), value: value.clone(), ttl }];
+                let rule = LabelRule { id: id.clone(), index: *index, labels, ranges };
+                let now = self.clock();
+                if let Err(error) = self.scheduler.patch_label_rules(now, vec![rule], [].into()) {
+                    writeln!(out, "refused: {error}")?;
+                }
+            }
             Command::SetMerge { size, interval, limit, split_size } => {
                 let mut config = self.scheduler.schedule_config().clone();
                 config.max_merge_region_size =

@@ -1,5 +1,7 @@
 //! Tests of the scheduler's port, as used by PD, TinyScheduler and etcd clients, and over HTTP.
 
+mod tidb;
+
 use std::time::Duration;
 
 use crate::common::{cluster, dial, header, pd};

@@ -2,7 +2,9 @@
 //! result.
 
 mod automatic;
+mod keyspaces;
 mod open_transactions;
+mod tidb;
 
 use std::time::Duration;
 

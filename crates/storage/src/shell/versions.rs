@@ -3,14 +3,23 @@
 //! Each step scans a bounded number of records and deletes the garbage with a regular transactional
 //! command. The command is evaluated under its keys' latches and carries the safe point. All
 //! replicas therefore delete the same versions and raise their safe point.
+//!
+//! A step never crosses the boundary of a keyspace that has its own safe point.
 
-use txn::{commands::Gc, gc::find_garbage};
+use engine::Snapshot;
+use raftstore::traffic::Query;
+use txn::{
+    Concurrency,
+    commands::{Command, Gc, Outcome},
+    gc::find_garbage,
+};
 use types::{
     ApiMode, ApiVersion, Bytes, KeyMode, KeyRange, Region, RegionError, RequestContext, TimeStamp,
+    safe_points::SafePoints,
 };
 
 use super::{Storage, user_range};
-use crate::{Error, Result, range_set::RangeSet};
+use crate::{Error, Result, TxnWrite, range_set::RangeSet};
 
 /// The limits of one GC step: the number of keys to collect, the number of records to scan, and the
 /// approximate number of changes per proposal.
@@ -18,25 +27,46 @@ const KEYS_PER_STEP: usize = 256;
 const RECORDS_PER_STEP: usize = 4096;
 const CHANGES_PER_PROPOSAL: usize = 2048;
 
-/// One GC pass over a store's regions at a given safe point.
+/// One GC pass over a store's regions at given safe points.
 #[derive(Clone, Debug)]
 pub struct GcPass {
-    safe_point: TimeStamp,
+    safe_points: SafePoints,
     /// The user key ranges that remain to be scanned. Each range is paired with the API version
     /// that its keys require.
     remaining: Vec<(ApiVersion, KeyRange)>,
     /// The ranges that this pass has already collected.
     scanned_ranges: RangeSet,
+    /// The safe points and the collected ranges of the previous pass. This pass skips such a range
+    /// if its safe point has not advanced.
+    previous: (SafePoints, RangeSet),
+}
+
+/// A GC command that makes every replica raise all safe points, not only that of its keys.
+struct GcWithSafePoints<'a>(Gc, &'a SafePoints);
+
+impl Storage {
+    /// Returns the highest GC safe points that this store has applied.
+    pub fn safe_points(&self) -> SafePoints {
+        self.inner().executor().safe_point.all().clone()
+    }
 }
 
 impl GcPass {
     /// Creates a pass that starts at the first key of `storage`.
-    pub fn new(storage: &Storage, safe_point: TimeStamp) -> GcPass {
+    pub fn new(storage: &Storage, safe_points: impl Into<SafePoints>) -> GcPass {
         GcPass {
-            safe_point,
+            safe_points: safe_points.into(),
             remaining: txn_key_ranges(storage),
             scanned_ranges: RangeSet::default(),
+            previous: Default::default(),
         }
+    }
+
+    /// Restarts the pass at higher safe points. Ranges whose safe point is unchanged are not
+    /// scanned again.
+    pub fn restart(&mut self, storage: &Storage, safe_points: SafePoints) {
+        let old = std::mem::replace(self, GcPass::new(storage, safe_points));
+        self.previous = (old.safe_points, old.scanned_ranges);
     }
 
     /// Queues the regions that this store now leads but that the pass has not scanned. This happens
@@ -56,9 +86,9 @@ impl GcPass {
         }
     }
 
-    /// Returns the safe point of this pass.
-    pub fn safe_point(&self) -> TimeStamp {
-        self.safe_point
+    /// Returns the safe points of this pass.
+    pub fn safe_points(&self) -> &SafePoints {
+        &self.safe_points
     }
 
     /// Returns whether the pass has no ranges left to scan.
@@ -81,8 +111,18 @@ impl GcPass {
             return Ok(0);
         };
         let ctx = context(storage, &region, *api_version);
-        let subrange = range.intersect(&user_range(&region));
-        let (removed, next) = match collect_page(storage, &ctx, &subrange, self.safe_point).await {
+        let (subrange, keyspace) =
+            self.safe_points.first_part(&range.intersect(&user_range(&region)));
+        let (safe_point, (old_safe_points, old_ranges)) =
+            (self.safe_points.of(keyspace), &self.previous);
+        let is_collected =
+            safe_point == old_safe_points.of(keyspace) && old_ranges.first_gap(&subrange).is_none();
+        let page = if is_collected || safe_point == TimeStamp::ZERO {
+            Ok((0, None))
+        } else {
+            collect_page(storage, &ctx, &subrange, safe_point, &self.safe_points).await
+        };
+        let (removed, next) = match page {
             Ok((removed, next)) => {
                 let next = next.unwrap_or(subrange.end);
                 self.scanned_ranges.add(KeyRange { start: subrange.start, end: next.clone() });
@@ -98,6 +138,34 @@ impl GcPass {
             next => range.start = next,
         }
         Ok(removed)
+    }
+}
+
+impl Command for GcWithSafePoints<'_> {
+    type Response = Vec<Bytes>;
+
+    fn keys(&self) -> Vec<Bytes> {
+        self.0.keys()
+    }
+
+    fn latest_ts(&self) -> Option<TimeStamp> {
+        self.0.latest_ts()
+    }
+
+    fn run(
+        &self,
+        snapshot: &dyn Snapshot,
+        concurrency: &Concurrency,
+    ) -> Result<Outcome<Vec<Bytes>>, txn::Error> {
+        self.0.run(snapshot, concurrency)
+    }
+}
+
+impl TxnWrite for GcWithSafePoints<'_> {
+    const QUERY: Option<Query> = Gc::QUERY;
+
+    fn gc_safe_points(&self) -> Option<SafePoints> {
+        Some(self.1.clone())
     }
 }
 
@@ -123,13 +191,14 @@ async fn collect_page(
     ctx: &RequestContext,
     subrange: &KeyRange,
     safe_point: TimeStamp,
+    all: &SafePoints,
 ) -> Result<(usize, Option<Bytes>)> {
     let scanned = storage.txn_inspect(ctx, |snapshot, _| {
         find_garbage(snapshot, subrange, safe_point, KEYS_PER_STEP, RECORDS_PER_STEP)
     });
     let (keys, next) = scanned.await?;
     let removed = keys.len();
-    collect(storage, ctx, keys, safe_point).await?;
+    collect(storage, ctx, keys, safe_point, all).await?;
     Ok((removed, next))
 }
 
@@ -139,9 +208,10 @@ async fn collect(
     ctx: &RequestContext,
     mut keys: Vec<Bytes>,
     safe_point: TimeStamp,
+    all: &SafePoints,
 ) -> Result<()> {
     while !keys.is_empty() {
-        let command = Gc { keys, safe_point, limit: CHANGES_PER_PROPOSAL };
+        let command = GcWithSafePoints(Gc { keys, safe_point, limit: CHANGES_PER_PROPOSAL }, all);
         keys = match storage.txn_write(ctx, command).await? {
             Ok(remaining_keys) => remaining_keys,
             Err(error) => return Err(Error::InvalidRequest(error.to_string())),

@@ -39,7 +39,9 @@ use tls::Security;
 use tonic::{Status, codegen::BoxStream};
 use types::{
     ApiMode, ClusterId, Code, FeatureLevel, KeyMode, PeerId, Region, RegionId, Seen, StoreId,
-    TimeStamp, timestamp::LOGICAL_BITS,
+    TimeStamp,
+    safe_points::{KeyspaceSafePoints, SafePoints},
+    timestamp::LOGICAL_BITS,
 };
 
 use crate::transport::Addresses;
@@ -461,6 +463,27 @@ impl SchedulerClient {
     pub(crate) async fn gc_safe_point(&self) -> Result<TimeStamp> {
         let request = pdpb::GetGcSafePointRequest { header: None };
         Ok(TimeStamp(call_pd!(self.get_gc_safe_point(request)).safe_point))
+    }
+
+    /// Reports the `known` safe points of keyspaces, and fetches all GC safe points.
+    pub(crate) async fn sync_safe_points(&self, known: &KeyspaceSafePoints) -> Result<SafePoints> {
+        let keyspaces = known.iter().map(|(id, ts)| (id, ts.0)).collect();
+        let mut request = internal::SyncSafePointsRequest { cluster_id: 0, keyspaces };
+        let response = match &self.leader_client()? {
+            SchedulerClient::Local(local) => {
+                request.cluster_id = local.cluster_id.0;
+                local.internal.sync_safe_points(request).await?
+            }
+            SchedulerClient::Remote(scheduler) => match scheduler.sync_safe_points(request).await {
+                // A scheduler without this RPC has no keyspace-level GC either.
+                Err(error) if error.code() == Code::Unsupported => {
+                    return Ok(self.gc_safe_point().await?.into());
+                }
+                response => response?,
+            },
+        };
+        let keyspaces = response.keyspaces.into_iter().map(|(id, ts)| (id, TimeStamp(ts)));
+        Ok(SafePoints { cluster: TimeStamp(response.cluster), keyspaces: keyspaces.collect() })
     }
 
     async fn request_key_mode_pin(&self, wanted: KeyMode) -> Result<KeyMode> {

@@ -1,11 +1,14 @@
-//! The MVCC GC worker. It polls the scheduler's GC safe point, and runs a pass over the store's
-//! regions whenever the safe point advances. Only one pass runs at a time.
+//! The MVCC GC worker. It polls the scheduler's GC safe points, and runs a pass over the store's
+//! regions whenever one of them advances. Only one pass runs at a time.
 
 use std::time::Duration;
 
 use rpc::{net::listen, process::Process, timer};
 use storage::{GcPass, Storage};
-use types::{ApiMode, TimeStamp};
+use types::{
+    ApiMode, TimeStamp,
+    safe_points::{KeySpan, SafePoints},
+};
 
 use crate::scheduler_client::{SchedulerClient, SchedulerError};
 
@@ -22,36 +25,32 @@ pub(crate) async fn run(
 ) {
     let mut tick = timer::ticks(interval);
     let mut pass: Option<GcPass> = None;
+    let mut safe_points = SafePoints::default();
     loop {
         tokio::select! {
             _ = tick.tick() => {}
             () = listen::until_draining(process.phase()) => return,
         }
-        let safe_point = match scheduler.gc_safe_point().await {
-            Ok(safe_point) => safe_point,
-            Err(error) => {
-                tracing::debug!(%error, code = %error.code, "failed to fetch GC safe point from scheduler");
-                continue;
-            }
-        };
+        if let Err(error) = fetch_safe_points(&storage, &scheduler, &mut safe_points).await {
+            tracing::debug!(%error, code = %error.code, "failed to fetch GC safe point from scheduler");
+            continue;
+        }
         // Learn the key mode even if there is nothing to collect. A store that only serves raw
         // reads needs the mode to choose the keys of load-based splits.
         if let Err(error) = learn_key_mode(&storage, &scheduler).await {
             tracing::debug!(%error, code = %error.code, "failed to fetch key mode from scheduler");
             continue;
         }
-        if safe_point == TimeStamp::ZERO {
+        if safe_points.highest(KeySpan::ALL) == TimeStamp::ZERO {
             continue;
         }
-        let pass = match &mut pass {
-            Some(pass) if safe_point <= pass.safe_point() => {
-                if pass.is_finished() {
-                    pass.queue_new_leaders(&storage);
-                }
-                pass
-            }
-            _ => pass.insert(GcPass::new(&storage, safe_point)),
-        };
+        let pass = pass.get_or_insert_with(|| GcPass::new(&storage, safe_points.clone()));
+        if *pass.safe_points() != safe_points {
+            pass.restart(&storage, safe_points.clone());
+        } else if pass.is_finished() {
+            pass.queue_new_leaders(&storage);
+        }
+        let safe_point = safe_points.cluster;
         let (mut keys, was_finished) = (0, pass.is_finished());
         while !pass.is_finished() {
             match pass.step(&storage).await {
@@ -70,6 +69,23 @@ pub(crate) async fn run(
             tracing::info!(%safe_point, keys, "MVCC GC finished");
         }
     }
+}
+
+/// Raises `known` to the scheduler's safe points.
+async fn fetch_safe_points(
+    storage: &Storage,
+    scheduler: &SchedulerClient,
+    known: &mut SafePoints,
+) -> Result<(), SchedulerError> {
+    // A scheduler that was restored or rebuilt may have lost keyspaces. They stay exempt from the
+    // cluster's safe point, and the scheduler recovers them from this request.
+    known.keyspaces.raise(&storage.safe_points().keyspaces);
+    let fetched = match storage.ident().api {
+        ApiMode::V2 => scheduler.sync_safe_points(&known.keyspaces).await?,
+        ApiMode::V1 | ApiMode::V1Ttl => scheduler.gc_safe_point().await?.into(),
+    };
+    known.raise(&fetched);
+    Ok(())
 }
 
 /// Fetches the cluster's key mode from the scheduler if this store does not know the mode yet. A

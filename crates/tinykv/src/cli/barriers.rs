@@ -62,9 +62,9 @@ pub(super) fn run(global: &Global, args: BarriersArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Fetches the GC barriers from the scheduler, oldest first.
+/// Fetches the GC barriers of the cluster and then of each keyspace, oldest first.
 async fn list(global: &Global, now_ms: u64) -> Result<Vec<Barrier>, CliError> {
-    Ok(gc::fetch(global, now_ms).await?.barriers)
+    Ok(gc::fetch(global, now_ms).await?.all_barriers())
 }
 
 /// Formats `barriers` for output. Returns an empty string if there are no barriers.

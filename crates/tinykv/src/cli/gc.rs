@@ -9,14 +9,17 @@ use std::{
 
 use clap::{Args, Subcommand};
 use client::{Client, GcRound, shell::gc::LIFE_TIME_MIN};
-use health::{format::age, gc::GcState};
+use health::{
+    format::age,
+    gc::{GcState, Holder},
+};
 use runtime::{Clock as _, real::RealClock};
 use serde_json::json;
 use types::{Code, TimeStamp};
 
 use super::{
     CliError, Format, Global,
-    data::{block_on, connect},
+    data::{ScopeArgs, block_on},
     output::{self, count},
 };
 
@@ -30,13 +33,17 @@ pub(super) use state::fetch;
          last hour\n  tinykv gc status           show the safe points and what holds them back\n\n\
          A round resolves old locks and advances the GC safe point. The stores then remove the old \
          versions in the background, and reads at older timestamps fail. GC barriers and open \
-         transactions of tinykv's own client hold the safe point back. A round requires the admin \
-         role."
+         transactions of TiDB and of tinykv's own client hold the safe point back. A keyspace with \
+         keyspace-level GC is collected only by a round with --keyspace. A round requires the \
+         admin role."
 )]
 pub(super) struct GcArgs {
     /// How long to keep old versions [default: the cluster's gc.life-time].
     #[arg(long, value_name = "DURATION", value_parser = parse_life_time)]
     life_time: Option<Duration>,
+    /// Collect this keyspace, which must have its own safe points [default: all other keys].
+    #[arg(long, value_name = "NAME")]
+    keyspace: Option<String>,
     #[command(subcommand)]
     action: Option<Action>,
 }
@@ -49,18 +56,21 @@ enum Action {
 
 /// Runs `tinykv gc`.
 pub(super) fn run(global: &Global, args: GcArgs) -> Result<(), CliError> {
-    if args.action.is_some() && args.life_time.is_some() {
-        return Err(CliError::usage("--life-time cannot be used with `tinykv gc status`")
+    let option =
+        args.life_time.map(|_| "--life-time").or(args.keyspace.as_ref().map(|_| "--keyspace"));
+    if let Some(option) = option.filter(|_| args.action.is_some()) {
+        return Err(CliError::usage(format!("{option} cannot be used with `tinykv gc status`"))
             .with_cause("The option applies only to a round.")
-            .with_remedy("omit --life-time"));
+            .with_remedy(format!("omit {option}")));
     }
     let text = block_on(async {
-        let client = connect(global).await?;
+        let scope = ScopeArgs { keyspace: args.keyspace.clone(), ..ScopeArgs::default() };
+        let client = scope.connect(global).await?;
         match args.action {
             Some(Action::Status) => {
                 Ok(state::show(&fetch_state(global, &client).await?, global.output))
             }
-            None => run_round(global, &client, args.life_time).await,
+            None => run_round(global, &client, args.life_time, args.keyspace.as_deref()).await,
         }
     })?;
     Ok(io::stdout().lock().write_all(text.as_bytes())?)
@@ -86,30 +96,51 @@ async fn run_round(
     global: &Global,
     client: &Client,
     life_time: Option<Duration>,
+    keyspace: Option<&str>,
 ) -> Result<String, CliError> {
     let life_time = match life_time {
         Some(life_time) => life_time,
-        None => fetch_state(global, client).await?.life_time().ok_or_else(|| {
-            CliError::new(Code::InvalidRequest, "cannot run GC: no life time is given")
-                .with_cause("The scheduler's gc.life-time is not set, and neither is --life-time.")
-                .with_remedy(
-                    "pass --life-time 24h to keep the versions of the last day, or set \
-                     gc.life-time on the schedulers",
-                )
-        })?,
+        None => default_life_time(&fetch_state(global, client).await?, keyspace)?,
     };
-    let round = client.collect_garbage(life_time).await?;
+    let round = match keyspace {
+        Some(_) => Some(client.collect_keyspace_garbage(life_time).await?),
+        None => client.collect_garbage(life_time).await?,
+    };
     let held_by = match round.filter(|round| round.safe_point < round.target) {
         Some(round) => {
             let state = fetch_state(global, client).await;
-            state
-                .inspect_err(|error| output::warn(global, &error.to_string()))
-                .ok()
-                .and_then(|state| Some(state.holder_below(round.target)?.describe()))
+            let state = state.inspect_err(|error| output::warn(global, &error.to_string())).ok();
+            let holder = state.as_ref().and_then(|state| match keyspace {
+                Some(name) => state.keyspace_holder_below(name, round.target),
+                None => state.holder_below(round.target),
+            });
+            holder.map(Holder::describe)
         }
         None => None,
     };
     Ok(show_round(round, life_time, held_by, global.output))
+}
+
+/// Returns `gc.life-time`, unless another collector manages the keys.
+fn default_life_time(state: &GcState, keyspace: Option<&str>) -> Result<Duration, CliError> {
+    const PASS: &str = "pass --life-time 24h to keep the versions of the last day";
+    let (cause, remedy) = match state.life_time() {
+        _ if keyspace.is_some() => {
+            ("gc.life-time does not apply to a keyspace with its own safe points.", PASS.to_owned())
+        }
+        _ if state.used_by_tidb => (
+            "TiDB uses this cluster, so gc.life-time does not apply.",
+            "let TiDB collect, or pass a --life-time of at least tidb_gc_life_time".to_owned(),
+        ),
+        Some(life_time) => return Ok(life_time),
+        None => (
+            "The scheduler's gc.life-time is not set, and neither is --life-time.",
+            format!("{PASS}, or set gc.life-time on the schedulers"),
+        ),
+    };
+    Err(CliError::new(Code::InvalidRequest, "cannot run GC: no life time is given")
+        .with_cause(cause)
+        .with_remedy(remedy))
 }
 
 fn show_round(

@@ -29,7 +29,7 @@ pub(super) const GC_WORKER: &[u8] = b"gc_worker";
 const OWNER_RECORD: &str = "tinykv-owner/";
 
 /// The ID prefix of the GC barriers that are created by backups.
-const BACKUP: &[u8] = b"tinykv-backup-";
+const BACKUP: &[u8] = ServiceSafePoint::BACKUP_PREFIX.as_bytes();
 
 /// The maximum age of the client barrier of a caller that may not set ordinary barriers. Such a
 /// caller can delay GC by this much, but cannot stop it.

@@ -1,9 +1,9 @@
 //! PD's GC RPCs, which manage the txn safe point, the GC safe point and GC barriers. These terms
 //! are defined in `scheduler/gc_state.rs`.
 //!
-//! GC state is cluster-wide, and is not kept per keyspace. A request that reads the state or sets a
-//! barrier applies to the whole cluster, even if the request names a keyspace. A request to advance
-//! the safe point of a single keyspace is rejected, as in PD.
+//! A request that names a keyspace applies to that keyspace if it has its own safe points. For any
+//! other keyspace, a request that reads the state or sets a barrier applies to the cluster, and a
+//! request to advance a safe point is rejected, as in PD. The older RPCs apply to the cluster.
 //!
 //! A safe point can never move backwards, so advancing it too far could not be undone. Callers
 //! therefore cannot advance a safe point past the current timestamp.
@@ -11,20 +11,25 @@
 //! The scheduler records when another collector, such as TiDB, tries to advance a safe point.
 //! Automatic GC pauses while such a collector is active.
 
+use std::collections::BTreeMap;
+
 use proto::pdpb::{self, keyspace_scope::Keyspace};
-use scheduler::{Error, GcState, Now, SafePointAdvance, Scheduler, ServiceSafePoint};
+use rpc::net::acceptor::Caller;
+use scheduler::{
+    BarrierScope, Error, GcState, Now, Response, SafePointAdvance, Scheduler, ServiceSafePoint,
+};
 use tonic::{Request, Status};
-use types::TimeStamp;
+use types::{TimeStamp, safe_points::KEYSPACE_ID_MAX};
 
 use super::{
     PdService,
     barriers::{BarrierChange, GC_WORKER, caller_of, is_owner_record},
+    status,
 };
 
 /// A special keyspace ID that stands for the whole cluster. It cannot collide with a real keyspace
 /// ID, because real IDs fit in three bytes.
 const NO_KEYSPACE: u32 = u32::MAX;
-const KEYSPACE_MAX: u32 = (1 << 24) - 1;
 
 impl PdService {
     pub(super) async fn on_get_gc_state(
@@ -32,11 +37,17 @@ impl PdService {
         request: pdpb::GetGcStateRequest,
     ) -> Result<pdpb::GetGcStateResponse, Status> {
         self.check_header(&request.header)?;
-        let found = self.scheduler.run(Scheduler::gc_state).await;
-        let (header, state) = self.split_result(found)?;
-        let global_gc_barriers = request.include_global_gc_barriers.then(Default::default);
-        let gc_state = state_to_proto(state, !request.exclude_gc_barriers);
-        Ok(pdpb::GetGcStateResponse { header, gc_state: Some(gc_state), global_gc_barriers })
+        let found = self.scheduler.run(|scheduler, now| {
+            let state = scheduler.gc_state_of(now, keyspace(&request.keyspace_scope))?;
+            let global = global_barriers(&state.value);
+            let value =
+                (state_to_proto(scheduler, state.value, request.exclude_gc_barriers), global);
+            Ok(Response { value, after: state.after })
+        });
+        let (header, (state, barriers)) = self.split_result(found.await)?;
+        let global_gc_barriers =
+            request.include_global_gc_barriers.then_some(pdpb::GlobalGcBarriersInfo { barriers });
+        Ok(pdpb::GetGcStateResponse { header, gc_state: Some(state), global_gc_barriers })
     }
 
     pub(super) async fn on_get_all_gc_states(
@@ -45,22 +56,28 @@ impl PdService {
     ) -> Result<pdpb::GetAllKeyspacesGcStatesResponse, Status> {
         self.check_header(&request.header)?;
         let found = self.scheduler.run(|scheduler, now| {
-            let (state, keyspaces) = (scheduler.gc_state(now)?, scheduler.all_keyspaces(0, 0));
-            let after = state.after.max(keyspaces.after);
-            Ok(scheduler::Response { value: (state.value, keyspaces.value), after })
+            let (states, keyspaces) =
+                (scheduler.all_gc_states(now)?, scheduler.all_keyspaces(0, 0));
+            let global = states.value.first().map(global_barriers).unwrap_or_default();
+            // As in PD, a keyspace without its own safe points has an empty state.
+            let mut by_keyspace: BTreeMap<_, _> = keyspaces
+                .value
+                .iter()
+                .map(|keyspace| {
+                    let keyspace_scope = scope(keyspace.id);
+                    (Some(keyspace.id), pdpb::GcState { keyspace_scope, ..Default::default() })
+                })
+                .collect();
+            by_keyspace.extend(states.value.into_iter().map(|state| {
+                (state.keyspace, state_to_proto(scheduler, state, request.exclude_gc_barriers))
+            }));
+            let value = (by_keyspace.into_values().collect(), global);
+            Ok(Response { value, after: states.after.max(keyspaces.after) })
         });
-        let (header, (state, keyspaces)) = self.split_result(found.await)?;
-        // GC state is cluster-wide, so report an empty state for each keyspace.
-        let empty = keyspaces.iter().map(|keyspace| pdpb::GcState {
-            keyspace_scope: scope(keyspace.id),
-            ..pdpb::GcState::default()
-        });
-        let state = state_to_proto(state, !request.exclude_gc_barriers);
-        Ok(pdpb::GetAllKeyspacesGcStatesResponse {
-            header,
-            gc_states: [state].into_iter().chain(empty).collect(),
-            global_gc_barriers: Vec::new(),
-        })
+        let (header, (gc_states, global)) = self.split_result(found.await)?;
+        let global_gc_barriers =
+            if request.exclude_global_gc_barriers { Vec::new() } else { global };
+        Ok(pdpb::GetAllKeyspacesGcStatesResponse { header, gc_states, global_gc_barriers })
     }
 
     pub(super) async fn on_advance_txn_safe_point(
@@ -70,9 +87,14 @@ impl PdService {
         self.check_header(&request.header)?;
         let target = TimeStamp(request.target);
         let (header, SafePointAdvance { old, new, blocker }) = self
-            .advance_safe_point(&request.keyspace_scope, target, move |scheduler, now| {
-                record_collector(scheduler, now, &request.header);
-                scheduler.advance_txn_safe_point(now, target)
+            .advance_safe_point(target, move |scheduler, now| {
+                match keyspace(&request.keyspace_scope) {
+                    Some(id) => scheduler.advance_keyspace_txn_safe_point(now, id, target),
+                    None => {
+                        record_collector(scheduler, now, &request.header);
+                        scheduler.advance_txn_safe_point(now, target)
+                    }
+                }
             })
             .await?;
         let blocker_description = blocker.map(|blocker| {
@@ -99,8 +121,11 @@ impl PdService {
         self.check_header(&request.header)?;
         let target = TimeStamp(request.target);
         let (header, SafePointAdvance { old, new, .. }) = self
-            .advance_safe_point(&request.keyspace_scope, target, move |scheduler, now| {
-                scheduler.advance_gc_safe_point(now, target)
+            .advance_safe_point(target, move |scheduler, now| {
+                match keyspace(&request.keyspace_scope) {
+                    Some(id) => scheduler.advance_keyspace_gc_safe_point(id, target),
+                    None => scheduler.advance_gc_safe_point(now, target),
+                }
             })
             .await?;
         let (old_gc_safe_point, new_gc_safe_point) = (old.0, new.0);
@@ -113,14 +138,13 @@ impl PdService {
     ) -> Result<pdpb::SetGcBarrierResponse, Status> {
         let (caller, request) = (caller_of(&request), request.into_inner());
         self.check_header(&request.header)?;
-        let (id, at) = (request.barrier_id.as_bytes(), TimeStamp(request.barrier_ts));
-        let change = BarrierChange { caller, id, ttl_seconds: request.ttl_seconds, at };
-        let put = self.change_barrier(change, |scheduler, now, ttl| {
-            let barrier = scheduler.put_gc_barrier(now, id, ttl, at)?;
-            Ok(scheduler::Response { value: Some(barrier.value), after: barrier.after })
-        });
-        let (header, barrier) = self.split_invalid_in_header(put.await?)?;
-        let new_barrier_info = barrier.map(barrier_to_proto);
+        let pdpb::SetGcBarrierRequest { barrier_id, barrier_ts, ttl_seconds, .. } = request;
+        let put = match self.barrier_id(&request.keyspace_scope, &barrier_id).await {
+            Ok(id) => self.put_barrier(caller, &id, ttl_seconds, barrier_ts).await?,
+            Err(error) => Err(error),
+        };
+        let (header, barrier) = self.split_invalid_in_header(put)?;
+        let new_barrier_info = barrier.map(|barrier| barrier_to_proto(barrier_id, &barrier));
         Ok(pdpb::SetGcBarrierResponse { header, new_barrier_info })
     }
 
@@ -130,14 +154,46 @@ impl PdService {
     ) -> Result<pdpb::DeleteGcBarrierResponse, Status> {
         let (caller, request) = (caller_of(&request), request.into_inner());
         self.check_header(&request.header)?;
-        let id = request.barrier_id.as_bytes();
-        let change = BarrierChange { caller, id, ttl_seconds: 0, at: TimeStamp::ZERO };
-        let removed = self
-            .change_barrier(change, |scheduler, now, _| scheduler.remove_gc_barrier(now, id))
-            .await?;
+        let removed = match self.barrier_id(&request.keyspace_scope, &request.barrier_id).await {
+            Ok(id) => self.remove_barrier(caller, &id).await?,
+            Err(error) => Err(error),
+        };
         let (header, removed) = self.split_invalid_in_header(removed)?;
-        let deleted_barrier_info = removed.map(barrier_to_proto);
+        let deleted_barrier_info =
+            removed.map(|barrier| barrier_to_proto(request.barrier_id, &barrier));
         Ok(pdpb::DeleteGcBarrierResponse { header, deleted_barrier_info })
+    }
+
+    pub(super) async fn on_set_global_gc_barrier(
+        &self,
+        request: Request<pdpb::SetGlobalGcBarrierRequest>,
+    ) -> Result<pdpb::SetGlobalGcBarrierResponse, Status> {
+        let (caller, request) = (caller_of(&request), request.into_inner());
+        self.check_header(&request.header)?;
+        let put = match global_barrier_id(&request.barrier_id) {
+            Ok(id) => {
+                self.put_barrier(caller, &id, request.ttl_seconds, request.barrier_ts).await?
+            }
+            Err(error) => Err(error),
+        };
+        let (header, barrier) = self.split_invalid_in_header(put)?;
+        let new_barrier_info = barrier.as_ref().and_then(global_barrier_to_proto);
+        Ok(pdpb::SetGlobalGcBarrierResponse { header, new_barrier_info })
+    }
+
+    pub(super) async fn on_delete_global_gc_barrier(
+        &self,
+        request: Request<pdpb::DeleteGlobalGcBarrierRequest>,
+    ) -> Result<pdpb::DeleteGlobalGcBarrierResponse, Status> {
+        let (caller, request) = (caller_of(&request), request.into_inner());
+        self.check_header(&request.header)?;
+        let removed = match global_barrier_id(&request.barrier_id) {
+            Ok(id) => self.remove_barrier(caller, &id).await?,
+            Err(error) => Err(error),
+        };
+        let (header, removed) = self.split_invalid_in_header(removed)?;
+        let deleted_barrier_info = removed.as_ref().and_then(global_barrier_to_proto);
+        Ok(pdpb::DeleteGlobalGcBarrierResponse { header, deleted_barrier_info })
     }
 
     pub(super) async fn on_update_gc_safe_point(
@@ -187,6 +243,20 @@ impl PdService {
         Ok(pdpb::UpdateServiceGcSafePointResponse { header, ..response.unwrap_or_default() })
     }
 
+    /// Advances a keyspace's txn safe point towards `target`. Ignores a target that is too low.
+    pub(crate) async fn raise_keyspace_txn_safe_point(
+        &self,
+        id: u32,
+        target: TimeStamp,
+    ) -> Result<(), Status> {
+        self.check_not_future(target).await.map_err(status)?;
+        let advanced = self.run(move |scheduler, now| {
+            let target = scheduler.keyspace_gc(id).value.map_or(target, |own| own.txn.max(target));
+            scheduler.advance_keyspace_txn_safe_point(now, id, target)
+        });
+        advanced.await.map(drop)
+    }
+
     /// Rejects a safe point that is later than every timestamp issued so far.
     async fn check_not_future(&self, target: TimeStamp) -> Result<(), Error> {
         let now = self.scheduler.tso(1).await?;
@@ -200,25 +270,47 @@ impl PdService {
         Err(Error::Invalid { detail })
     }
 
-    /// Advances a cluster-wide safe point. Rejects keyspace-scoped requests.
-    async fn advance_safe_point(
+    /// Returns the ID under which the barrier `name` of `scope` is stored.
+    async fn barrier_id(
         &self,
         scope: &Option<pdpb::KeyspaceScope>,
+        name: &str,
+    ) -> Result<String, Error> {
+        self.scheduler.run(|scheduler, _| scheduler.barrier_id(keyspace(scope), name)).await
+    }
+
+    async fn put_barrier(
+        &self,
+        caller: Option<Caller>,
+        id: &str,
+        ttl_seconds: i64,
+        barrier_ts: u64,
+    ) -> Result<Result<Option<ServiceSafePoint>, Error>, Status> {
+        let (id, at) = (id.as_bytes(), TimeStamp(barrier_ts));
+        let change = BarrierChange { caller, id, ttl_seconds, at };
+        let put =
+            self.change_barrier(change, |core, now, ttl| core.put_gc_barrier(now, id, ttl, at));
+        Ok(put.await?.map(Some))
+    }
+
+    async fn remove_barrier(
+        &self,
+        caller: Option<Caller>,
+        id: &str,
+    ) -> Result<Result<Option<ServiceSafePoint>, Error>, Status> {
+        let id = id.as_bytes();
+        let change = BarrierChange { caller, id, ttl_seconds: 0, at: TimeStamp::ZERO };
+        self.change_barrier(change, |scheduler, now, _| scheduler.remove_gc_barrier(now, id)).await
+    }
+
+    /// Calls `advance`, unless `target` is in the future.
+    async fn advance_safe_point(
+        &self,
         target: TimeStamp,
-        advance: impl FnOnce(
-            &mut Scheduler,
-            Now,
-        ) -> Result<scheduler::Response<SafePointAdvance>, Error>
+        advance: impl FnOnce(&mut Scheduler, Now) -> Result<Response<SafePointAdvance>, Error>
         + Send
         + 'static,
     ) -> Result<(Option<pdpb::ResponseHeader>, SafePointAdvance), Status> {
-        if let Some(id) = keyspace(scope) {
-            let reason = format!("keyspace {id} does not support keyspace-level GC");
-            return Ok((
-                self.error_header(pdpb::ErrorType::Unknown, reason),
-                SafePointAdvance::default(),
-            ));
-        }
         let advanced = async {
             self.check_not_future(target).await?;
             self.scheduler.run(advance).await
@@ -254,7 +346,7 @@ fn record_collector(scheduler: &mut Scheduler, now: Now, header: &Option<pdpb::R
 /// Returns the keyspace that a request is scoped to, or `None` for the whole cluster.
 fn keyspace(scope: &Option<pdpb::KeyspaceScope>) -> Option<u32> {
     match scope.as_ref()?.keyspace.as_ref()? {
-        Keyspace::KeyspaceId(id) => Some(*id).filter(|id| *id <= KEYSPACE_MAX),
+        Keyspace::KeyspaceId(id) => Some(*id).filter(|id| *id <= KEYSPACE_ID_MAX),
         Keyspace::KeyspaceIdentity(_) => Some(0),
     }
 }
@@ -263,26 +355,56 @@ fn scope(id: u32) -> Option<pdpb::KeyspaceScope> {
     Some(pdpb::KeyspaceScope { keyspace: Some(Keyspace::KeyspaceId(id)) })
 }
 
-fn state_to_proto(state: GcState, with_barriers: bool) -> pdpb::GcState {
-    let barriers = if with_barriers { state.barriers } else { Vec::new() };
+fn state_to_proto(scheduler: &Scheduler, state: GcState, omit_barriers: bool) -> pdpb::GcState {
+    let listed = state.barriers.iter().filter(|barrier| {
+        !omit_barriers
+            && !is_owner_record(barrier)
+            && !ServiceSafePoint::is_internal(&barrier.service)
+    });
+    let barriers = listed.filter_map(|barrier| {
+        let id = String::from_utf8_lossy(&barrier.service);
+        let name = match scheduler.barrier_scope(&barrier.service) {
+            // The stored ID has the form `PREFIX/KEYSPACE/NAME`.
+            BarrierScope::Keyspace(_) => id.splitn(3, '/').nth(2)?,
+            _ if state.keyspace.is_some() || id.starts_with(ServiceSafePoint::GLOBAL_PREFIX) => {
+                return None;
+            }
+            _ => &id,
+        };
+        Some(barrier_to_proto(name.to_owned(), barrier))
+    });
     pdpb::GcState {
-        keyspace_scope: scope(NO_KEYSPACE),
-        is_keyspace_level_gc: false,
+        keyspace_scope: scope(state.keyspace.unwrap_or(NO_KEYSPACE)),
+        is_keyspace_level_gc: state.keyspace.is_some(),
         txn_safe_point: state.txn_safe_point.0,
         gc_safe_point: state.gc_safe_point.0,
-        gc_barriers: barriers
-            .into_iter()
-            .filter(|barrier| !is_owner_record(barrier))
-            .filter(|barrier| !ServiceSafePoint::is_internal(&barrier.service))
-            .map(barrier_to_proto)
-            .collect(),
+        gc_barriers: barriers.collect(),
     }
 }
 
-fn barrier_to_proto(barrier: ServiceSafePoint) -> pdpb::GcBarrierInfo {
-    pdpb::GcBarrierInfo {
-        barrier_id: String::from_utf8_lossy(&barrier.service).into_owned(),
+fn barrier_to_proto(barrier_id: String, barrier: &ServiceSafePoint) -> pdpb::GcBarrierInfo {
+    let (barrier_ts, ttl_seconds) = (barrier.safe_point.0, barrier.ttl_seconds);
+    pdpb::GcBarrierInfo { barrier_id, barrier_ts, ttl_seconds }
+}
+
+/// Returns the ID under which the global barrier `name` is stored.
+fn global_barrier_id(name: &str) -> Result<String, Error> {
+    match name {
+        "" => Err(Error::Invalid { detail: "GC barrier id is empty".to_owned() }),
+        _ => Ok(format!("{}{name}", ServiceSafePoint::GLOBAL_PREFIX)),
+    }
+}
+
+fn global_barriers(state: &GcState) -> Vec<pdpb::GlobalGcBarrierInfo> {
+    state.barriers.iter().filter_map(global_barrier_to_proto).collect()
+}
+
+/// Returns `None` unless `barrier` was set with `SetGlobalGCBarrier`.
+fn global_barrier_to_proto(barrier: &ServiceSafePoint) -> Option<pdpb::GlobalGcBarrierInfo> {
+    let name = barrier.service.strip_prefix(ServiceSafePoint::GLOBAL_PREFIX.as_bytes())?;
+    Some(pdpb::GlobalGcBarrierInfo {
+        barrier_id: String::from_utf8_lossy(name).into_owned(),
         barrier_ts: barrier.safe_point.0,
         ttl_seconds: barrier.ttl_seconds,
-    }
+    })
 }

@@ -47,6 +47,8 @@ impl Pd for PdService {
         advance_gc_safe_point(AdvanceGcSafePointRequest) -> AdvanceGcSafePointResponse = on_advance_gc_safe_point(into_inner);
         set_gc_barrier(SetGcBarrierRequest) -> SetGcBarrierResponse = on_set_gc_barrier;
         delete_gc_barrier(DeleteGcBarrierRequest) -> DeleteGcBarrierResponse = on_delete_gc_barrier;
+        set_global_gc_barrier(SetGlobalGcBarrierRequest) -> SetGlobalGcBarrierResponse = on_set_global_gc_barrier;
+        delete_global_gc_barrier(DeleteGlobalGcBarrierRequest) -> DeleteGlobalGcBarrierResponse = on_delete_global_gc_barrier;
         update_service_gc_safe_point(UpdateServiceGcSafePointRequest) -> UpdateServiceGcSafePointResponse = on_update_service_gc_safe_point;
         get_external_timestamp(GetExternalTimestampRequest) -> GetExternalTimestampResponse = on_get_external_timestamp(into_inner);
         set_external_timestamp(SetExternalTimestampRequest) -> SetExternalTimestampResponse = on_set_external_timestamp(into_inner);

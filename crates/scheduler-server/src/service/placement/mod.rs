@@ -12,7 +12,7 @@ use proto::internal::{
 use rpc::convert;
 use scheduler::{Error, SchedulerHandle};
 use tonic::{Request, Response, Status};
-use types::{ApiMode, FeatureLevel, StoreId};
+use types::{ApiMode, FeatureLevel, StoreId, TimeStamp};
 
 use super::pd::{PdService, status};
 use crate::members::LocalMember;
@@ -136,6 +136,21 @@ impl Placement for PlacementService {
         request: Request<internal::HoldVersionsRequest>,
     ) -> Result<Response<internal::HoldVersionsResponse>, Status> {
         self.pd.on_hold_versions(request).await.map(Response::new)
+    }
+
+    async fn sync_safe_points(
+        &self,
+        request: Request<internal::SyncSafePointsRequest>,
+    ) -> Result<Response<internal::SyncSafePointsResponse>, Status> {
+        let request = request.into_inner();
+        self.pd.check_cluster(request.cluster_id)?;
+        let known = request.keyspaces.into_iter().map(|(id, ts)| (id, TimeStamp(ts))).collect();
+        let synced = self.scheduler.run(|scheduler, _| scheduler.sync_safe_points(&known));
+        let safe_points = synced.await.map_err(status)?;
+        Ok(Response::new(internal::SyncSafePointsResponse {
+            cluster: safe_points.cluster.0,
+            keyspaces: safe_points.keyspaces.iter().map(|(id, ts)| (id, ts.0)).collect(),
+        }))
     }
 
     async fn get_feature_levels(

@@ -255,7 +255,7 @@ impl Harness {
         assert!(position > LogPosition(0) && RegionId(0).is_none());
     }
 
-    fn clock(&self) -> Now {
+    pub(crate) fn clock(&self) -> Now {
         Now { monotonic: self.now, wall_ms: 1_000_000 + self.now.as_millis() as u64 }
     }
 }

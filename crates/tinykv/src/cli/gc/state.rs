@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use health::{
     format::age,
-    gc::{GcState, Holder, LastRound},
+    gc::{Barrier, GcState, Holder, KeyspaceState, LastRound},
 };
 
 use super::super::{
@@ -31,6 +31,7 @@ pub(super) fn show(state: &GcState, format: Format) -> String {
 
 fn to_text(state: &GcState) -> String {
     let life_time = match state.life_time_ms.zip(state.round_interval_ms) {
+        _ if state.used_by_tidb => "TiDB's tidb_gc_life_time; gc.life-time does not apply".into(),
         Some((life_time_ms, interval_ms)) => format!(
             "{}, with a round every {}",
             age(life_time_ms / 1000),
@@ -49,20 +50,41 @@ fn to_text(state: &GcState) -> String {
     ];
     if state.life_time_ms.is_some() {
         let last_round = state.last_round.as_ref().map(LastRound::describe);
-        let held_by = state.holder(1).map(Holder::describe);
         rows.push(("last round", last_round.unwrap_or("none yet under this leader".into())));
+    }
+    let held_by = state.blocker().map(Holder::describe);
+    if state.life_time_ms.is_some() || state.used_by_tidb || held_by.is_some() {
         rows.push(("held back by", held_by.unwrap_or("nothing".into())));
     }
     if let Some(seconds) = state.other_collector_seconds_ago {
         rows.push(("other collector", format!("active {} ago", age(seconds))));
     }
     let rows = rows.into_iter().map(|(name, value)| vec![name.to_owned(), value]);
-    table(&[("", Align::Left); 2], rows)
-        + &barriers::show(&state.barriers, Format::Table)
-        + &barriers::show_as("CLIENT WITH OPEN TRANSACTIONS", &state.transactions, Format::Table)
+    let mut text = table(&[("", Align::Left); 2], rows);
+    if !state.keyspaces.is_empty() {
+        let columns = ["KEYSPACE", "ID", "TXN SAFE POINT", "GC SAFE POINT"];
+        let rows = state.keyspaces.iter().map(|keyspace| {
+            let name = keyspace.name.clone().unwrap_or("-".into());
+            let (txn, gc) =
+                (safe_point(keyspace.txn_safe_point), safe_point(keyspace.gc_safe_point));
+            vec![name, keyspace.id.to_string(), txn, gc]
+        });
+        text += &table(&columns.map(|name| (name, Align::Left)), rows);
+    }
+    text + &barriers::show(&state.all_barriers(), Format::Table)
+        + &barriers::show_as(
+            "CLIENT WITH OPEN TRANSACTIONS",
+            &all_transactions(state),
+            Format::Table,
+        )
 }
 
-/// Formats one tab-separated name and value per line, and then one line per barrier.
+fn all_transactions(state: &GcState) -> Vec<Barrier> {
+    let of_keyspaces = state.keyspaces.iter().flat_map(|keyspace| &keyspace.transactions);
+    state.transactions.iter().chain(of_keyspaces).cloned().collect()
+}
+
+/// Formats one tab-separated name and value per line, and then one line per barrier and keyspace.
 fn to_plain(state: &GcState) -> String {
     let fields = [
         ("life_time_ms", state.life_time_ms.unwrap_or(0).to_string()),
@@ -72,10 +94,15 @@ fn to_plain(state: &GcState) -> String {
         ("held_by", escape(state.held_by.as_deref().unwrap_or_default().as_bytes())),
     ];
     let mut out: String = fields.map(|(name, value)| format!("{name}\t{value}\n")).concat();
-    for (kind, list) in [("barrier", &state.barriers), ("transaction", &state.transactions)] {
-        for line in barriers::show(list, Format::Plain).lines() {
+    for (kind, list) in
+        [("barrier", state.all_barriers()), ("transaction", all_transactions(state))]
+    {
+        for line in barriers::show(&list, Format::Plain).lines() {
             out += &format!("{kind}\t{line}\n");
         }
+    }
+    for KeyspaceState { id, txn_safe_point, gc_safe_point, .. } in &state.keyspaces {
+        out += &format!("keyspace\t{id}\t{txn_safe_point}\t{gc_safe_point}\n");
     }
     out
 }
@@ -109,6 +136,38 @@ mod tests {
         });
         response.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
         GcState::parse(&response, NOW)
+    }
+
+    #[test]
+    fn status_shows_tidb_and_keyspaces() {
+        let state = collecting(json!({
+            "life_time_ms": null,
+            "used_by_tidb": true,
+            "other_collector_seconds_ago": 30,
+            "transactions": barrier("tidb-server/a1", DAY),
+            "keyspaces": [{
+                "id": 7,
+                "name": "shop",
+                "min_service_gc_safe_point": ago(90),
+                "gc_safe_point": 0,
+                "service_gc_safe_points": barrier("tinykv-keyspace/7/cdc", 90),
+            }],
+        }));
+        insta::assert_snapshot!(show(&state, Format::Table), @r"
+        life time        TiDB's tidb_gc_life_time; gc.life-time does not apply
+        txn safe point   462346937958400000 (1d 0h ago)
+        GC safe point    462346937958400000 (1d 0h ago)
+        held back by     an open transaction or snapshot of tidb-server/a1 (1d 0h old)
+        other collector  active 30s ago
+        KEYSPACE  ID  TXN SAFE POINT                   GC SAFE POINT
+        shop      7   462369563607040000 (1m 30s ago)  0 (never advanced)
+        GC BARRIER             SAFE POINT          AGE     EXPIRES IN
+        tinykv-keyspace/7/cdc  462369563607040000  1m 30s  9s
+        CLIENT WITH OPEN TRANSACTIONS  SAFE POINT          AGE    EXPIRES IN
+        tidb-server/a1                 462346937958400000  1d 0h  9s
+        ");
+        let holder = state.keyspace_holder_below("shop", TimeStamp::MAX).unwrap();
+        assert_eq!(holder.barrier().name, "tinykv-keyspace/7/cdc");
     }
 
     #[test]

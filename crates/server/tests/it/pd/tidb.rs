@@ -1,0 +1,155 @@
+//! Tests of the scheduler's calls and routes that only TiDB uses.
+
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use proto::{
+    meta_storagepb::{WatchRequest, meta_storage_client::MetaStorageClient},
+    pdpb,
+    resource_manager::{
+        self as rm, resource_manager_client::ResourceManagerClient, token_bucket_request,
+    },
+};
+use serde_json::{Value, json};
+use server::{Server, config::EngineKind};
+use types::ApiMode;
+
+use crate::common::{cluster, cluster_with, dial, header, http, pd};
+
+async fn call(server: &Server, method: &str, path: &str, body: Value) -> (u16, Value) {
+    let path = format!("/pd/api/v1/{path}");
+    let (status, body) = http(server.ready().scheduler, method, &path, &body.to_string()).await;
+    (status, serde_json::from_str(&body).unwrap())
+}
+
+async fn get(server: &Server, path: &str) -> Value {
+    let (status, body) = call(server, "GET", path, Value::Null).await;
+    assert_eq!(status, 200, "{path}: {body}");
+    body
+}
+
+fn rule(id: &str, label: Value) -> Value {
+    let data = [json!({ "start_key": "7480aa", "end_key": "7480ab" })];
+    json!({ "id": id, "index": 2, "labels": [label], "rule_type": "key-range", "data": data })
+}
+
+#[tokio::test]
+async fn only_the_unlimited_resource_group_exists() {
+    let server = cluster(ApiMode::V1).await;
+    let channel = dial(server.ready().scheduler).await;
+    let mut client = ResourceManagerClient::new(channel.clone());
+    let named = |name: &str| rm::GetResourceGroupRequest {
+        resource_group_name: name.into(),
+        ..Default::default()
+    };
+    let group = client.get_resource_group(named("default")).await.unwrap().into_inner().group;
+    let group = group.unwrap();
+    let settings = group.r_u_settings.unwrap().r_u.unwrap().settings.unwrap();
+    assert_eq!((group.priority, settings.fill_rate, settings.burst_limit), (8, (1 << 31) - 1, -1));
+    assert!(client.get_resource_group(named("other")).await.is_err());
+    let group = Some(rm::ResourceGroup { name: "other".into(), ..group });
+    let error = client.add_resource_group(rm::PutResourceGroupRequest { group }).await.unwrap_err();
+    assert!(error.message().contains("cannot create resource group other"), "{error}");
+
+    let request_r_u = vec![rm::RequestUnitItem { r#type: 0, value: 12.5 }];
+    let items = token_bucket_request::RequestRu { request_r_u };
+    let requests = vec![rm::TokenBucketRequest {
+        resource_group_name: "default".into(),
+        request: Some(token_bucket_request::Request::RuItems(items)),
+        ..Default::default()
+    }];
+    let requests = stream::iter([rm::TokenBucketsRequest { requests, ..Default::default() }]);
+    let tokens = client.acquire_token_buckets(requests.chain(stream::pending())).await;
+    let mut tokens = tokens.unwrap().into_inner();
+    let granted = &tokens.message().await.unwrap().unwrap().responses[0].granted_r_u_tokens[0];
+    assert_eq!(granted.granted_tokens.unwrap().tokens, 12.5);
+
+    // An open stream would keep a shutdown without a deadline from finishing.
+    let watch = MetaStorageClient::new(channel).watch(WatchRequest::default()).await;
+    let mut watch = watch.unwrap().into_inner();
+    let ended = async move { (tokens.message().await.unwrap(), watch.message().await.unwrap()) };
+    drop(client);
+    assert_eq!(tokio::join!(ended, server.shutdown(Duration::from_secs(3600))).0, (None, None));
+}
+
+#[tokio::test]
+async fn metadata_and_label_rules_survive_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let start = || {
+        cluster_with(ApiMode::V1, |config| {
+            (config.node.data_dir, config.storage.engine) = (dir.path().into(), EngineKind::Fjall);
+        })
+    };
+    let server = start().await;
+    let mut client = pd(&server).await;
+    for (timestamp, error) in [(7, ""), (7, "larger than current"), (u64::MAX, "global ts")] {
+        let request = pdpb::SetExternalTimestampRequest { header: header(&server), timestamp };
+        let header = client.set_external_timestamp(request).await.unwrap().into_inner().header;
+        let message = header.unwrap().error.unwrap_or_default().message;
+        assert!(message.contains(error) && message.is_empty() == error.is_empty(), "{message}");
+    }
+    let item = pdpb::GlobalConfigItem { name: "a".into(), value: "1".into(), ..Default::default() };
+    let request = pdpb::StoreGlobalConfigRequest { changes: vec![item], config_path: "".into() };
+    client.store_global_config(request).await.unwrap();
+    let table = rule("schema/db/t", json!({ "key": "merge_option", "value": "deny" }));
+    let pause = rule("pause", json!({ "key": "schedule", "value": "deny", "ttl": "1h0m0s" }));
+    let dropped = rule("schema/db/u", json!({ "key": "k", "value": "v" }));
+    assert_eq!(call(&server, "POST", "config/region-label/rule", dropped).await.0, 200);
+    let patch = json!({ "sets": [table, pause], "deletes": ["schema/db/u", "unknown"] });
+    assert_eq!(call(&server, "PATCH", "config/region-label/rules", patch).await.0, 200);
+    let group = json!({ "id": "tiflash", "index": 120, "override": false });
+    assert_eq!(call(&server, "POST", "config/rule_group", group.clone()).await.0, 200);
+    drop(client);
+    server.shutdown(Duration::from_secs(10)).await;
+
+    let server = start().await;
+    let mut client = pd(&server).await;
+    let request = pdpb::GetExternalTimestampRequest { header: header(&server) };
+    assert_eq!(client.get_external_timestamp(request).await.unwrap().into_inner().timestamp, 7);
+    let names = vec!["a".into(), "b".into()];
+    let request = pdpb::LoadGlobalConfigRequest { names, config_path: "".into() };
+    let items = client.load_global_config(request).await.unwrap().into_inner().items;
+    assert_eq!((&items[0].payload[..], items[1].error.is_some()), (&b"1"[..], true));
+    let rules = get(&server, "config/region-label/rules").await;
+    assert_eq!((&rules[0]["labels"][0]["ttl"], &rules[1]), (&json!("1h0m0s"), &table));
+    let ids = json!(["schema/db/t", "schema/db/u"]);
+    assert_eq!(call(&server, "GET", "config/region-label/rules/ids", ids).await.1, json!([table]));
+    assert_eq!(get(&server, "config/region-label/rule/schema%2Fdb%2Ft").await, table);
+    assert_eq!(get(&server, "config/rule_group/tiflash").await, group);
+}
+
+#[tokio::test]
+async fn rules_that_would_have_no_effect_are_rejected() {
+    let server = cluster_with(ApiMode::V1, |config| config.replication.max_replicas = 1).await;
+    let voters = json!({ "group_id": "TiDB_DDL_9", "id": "table_rule_9_0", "role": "voter" });
+    let bundles = |rules| json!([{ "group_id": "TiDB_DDL_9", "rules": rules }]);
+    let operation =
+        |action, group| json!([{ "action": action, "group_id": group, "id": "default" }]);
+    for (path, body, status) in [
+        ("config/placement-rule?partial=true", bundles(Value::Null), 200),
+        ("config/placement-rule?partial=true", bundles(json!([voters])), 400),
+        ("config/placement-rule", json!([]), 400),
+        ("config/rules/batch", operation("del", "tiflash"), 200),
+        ("config/rules/batch", operation("del", "pd"), 400),
+        ("config/rules/batch", operation("add", "tiflash"), 400),
+        ("config/rule", voters, 400),
+        ("config/region-label/rule", rule("r", json!({ "key": "schedule", "value": "slow" })), 400),
+        (
+            "config/region-label/rule",
+            rule("r", json!({ "key": "k", "value": "v", "ttl": "x" })),
+            400,
+        ),
+        ("config/region-label/rule", json!({ "id": "r", "rule_type": "key-range" }), 400),
+    ] {
+        let response = call(&server, "POST", path, body.clone()).await;
+        assert_eq!(response.0, status, "{path} {body}: {}", response.1);
+    }
+    assert_eq!(get(&server, "config/region-label/rules").await, json!([]));
+    assert_eq!(get(&server, "config/rule/pd/default").await["count"], 1);
+
+    let replicated = "regions/replicated?startKey=7480&endKey=7481";
+    assert_eq!(get(&server, replicated).await, "REPLICATED");
+    let three = json!({ "max-replicas": 3 });
+    assert_eq!(call(&server, "POST", "config/replicate", three).await.0, 200);
+    assert_eq!(get(&server, replicated).await, "PENDING");
+}
