@@ -23,6 +23,7 @@ use runtime::fs::{File, Fs};
 use types::{
     Bytes, Cf, Region, RegionId, TimeStamp,
     codec::{self, DecodeError, RECORD_HEADER, Reader, Writer},
+    safe_points::KeyspaceSafePoints,
 };
 
 use crate::{
@@ -37,6 +38,8 @@ const VERSION: u8 = 1;
 const HEADER: u8 = 0;
 const CHUNK: u8 = 1;
 const END: u8 = 2;
+/// A header in which the safe points of keyspaces follow the region's safe point.
+const HEADER_WITH_KEYSPACES: u8 = 3;
 
 /// The target size of the keys and values in a chunk, in bytes.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -58,6 +61,11 @@ pub trait SnapshotSource: fmt::Debug + Send {
     /// Returns the GC safe point of the data. MVCC versions below it may be missing.
     fn safe_point(&self) -> TimeStamp {
         TimeStamp::ZERO
+    }
+
+    /// Returns the sender's GC safe points of the keyspaces that have their own.
+    fn keyspace_safe_points(&self) -> KeyspaceSafePoints {
+        KeyspaceSafePoints::default()
     }
 
     /// Returns the region's part in a pending merge.
@@ -179,9 +187,14 @@ impl Snapshots {
     ) -> Result<u64> {
         let mut output = Output::open_file(&*self.fs, path)?;
         let mut header = Writer::new();
-        header.u8(HEADER).u64(applied.index).u64(applied.term);
+        let keyspaces = state::keyspace_safe_points(snapshot)?;
+        let kind = if keyspaces.is_empty() { HEADER } else { HEADER_WITH_KEYSPACES };
+        header.u8(kind).u64(applied.index).u64(applied.term);
         put_region(&mut header, region);
         header.u64(state::safe_point(snapshot, region.id)?.0);
+        if kind == HEADER_WITH_KEYSPACES {
+            keyspaces.encode_into(&mut header);
+        }
         if let Some(merge) = MergeState::load(snapshot, region.id)? {
             merge.encode(&mut header);
         }
@@ -215,15 +228,20 @@ impl Snapshots {
         let header = input.record()?;
         let mut reader = Reader::new(&header);
         let parse = |reader: &mut Reader<'_>| {
-            if reader.u8()? != HEADER {
+            let kind = reader.u8()?;
+            if kind != HEADER && kind != HEADER_WITH_KEYSPACES {
                 return Err(DecodeError::Invalid("snapshot header"));
             }
             let applied = ApplyState { index: reader.u64()?, term: reader.u64()? };
             let (region, safe_point) = (get_region(reader)?, TimeStamp(reader.u64()?));
+            let keyspaces = match kind {
+                HEADER => KeyspaceSafePoints::default(),
+                _ => KeyspaceSafePoints::decode(reader)?,
+            };
             let merge = (0 < reader.remaining()).then(|| MergeState::decode(reader));
-            Ok((applied, region, safe_point, merge.transpose()?))
+            Ok((applied, region, safe_point, keyspaces, merge.transpose()?))
         };
-        let (applied, region, safe_point, merge) =
+        let (applied, region, safe_point, keyspaces, merge) =
             parse(&mut reader).map_err(|error| corrupt(&path, error))?;
         if (applied, &region) != (descriptor.applied, &descriptor.region) {
             return Err(corrupt(
@@ -233,7 +251,7 @@ impl Snapshots {
                 ),
             ));
         }
-        Ok(Box::new(FileSource { input, pairs: 0, last: None, safe_point, merge }))
+        Ok(Box::new(FileSource { input, pairs: 0, last: None, safe_point, keyspaces, merge }))
     }
 
     /// Reads the descriptor of a received snapshot from its file. Returns `None` if the file does
@@ -445,6 +463,7 @@ struct FileSource {
     /// The column family and key of the previous pair, used to verify the key order.
     last: Option<(Cf, Bytes)>,
     safe_point: TimeStamp,
+    keyspaces: KeyspaceSafePoints,
     merge: Option<MergeState>,
 }
 
@@ -455,6 +474,10 @@ impl SnapshotSource for FileSource {
 
     fn safe_point(&self) -> TimeStamp {
         self.safe_point
+    }
+
+    fn keyspace_safe_points(&self) -> KeyspaceSafePoints {
+        self.keyspaces.clone()
     }
 
     fn next(&mut self) -> Result<Option<Pairs>> {

@@ -14,6 +14,7 @@ use types::{
     Bytes, KeyRange, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId, TimeStamp,
     codec::{self, DecodeError, Reader, Writer},
     key,
+    safe_points::KeyspaceSafePoints,
 };
 
 /// The format version of all records in this module.
@@ -24,6 +25,8 @@ const REGION_STATE: u8 = 1;
 const APPLY_STATE: u8 = 2;
 const SAFE_POINT: u8 = 3;
 pub(crate) const MERGE_STATE: u8 = 4;
+/// A store-wide record. The kinds 0x10 to 0x13 belong to `storage`.
+const KEYSPACE_SAFE_POINTS: u8 = 0x14;
 
 /// The initial log index of a new Raft group. Because the index is above 0, a peer that is added
 /// later must start from a snapshot, and thereby learns the membership. The value 5 matches the
@@ -163,6 +166,24 @@ pub fn newest_safe_point(snapshot: &dyn Snapshot) -> Result<TimeStamp, engine::E
         valid = iter.next()?;
     }
     Ok(newest)
+}
+
+/// Writes the store's safe points of the keyspaces that have their own to `batch`.
+pub(crate) fn put_keyspace_safe_points(batch: &mut WriteBatch, safe_points: &KeyspaceSafePoints) {
+    let (key, mut payload) = (meta_key(RegionId(0), KEYSPACE_SAFE_POINTS), Writer::new());
+    safe_points.encode_into(&mut payload);
+    batch.put(ColumnFamily::Meta, key, record(&payload.finish()));
+}
+
+/// Reads the store's safe points of the keyspaces that have their own. The safe points of regions
+/// do not apply to these keyspaces.
+pub fn keyspace_safe_points(snapshot: &dyn Snapshot) -> Result<KeyspaceSafePoints, engine::Error> {
+    let found = read(snapshot, &meta_key(RegionId(0), KEYSPACE_SAFE_POINTS), |bytes| {
+        let mut reader = payload(bytes)?;
+        let safe_points = KeyspaceSafePoints::decode(&mut reader)?;
+        reader.finish().map(|()| safe_points)
+    })?;
+    Ok(found.unwrap_or_default())
 }
 
 fn decode_safe_point(bytes: &[u8]) -> Result<TimeStamp, DecodeError> {

@@ -90,4 +90,5 @@ dyn_service! {
     report_seen(ReportSeenRequest) -> ReportSeenResponse,
     join(JoinRequest) -> JoinResponse,
     stay(StayRequest) -> StayResponse,
+    sync_safe_points(SyncSafePointsRequest) -> SyncSafePointsResponse,
 }

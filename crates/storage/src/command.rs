@@ -5,7 +5,7 @@
 //! example, a compare-and-swap carries the proposer's time, so that all replicas agree on whether a
 //! value has expired.
 
-use types::{Bytes, Cf, Modify, Region, TimeStamp};
+use types::{Bytes, Cf, Modify, Region, safe_points::SafePoints};
 
 /// A write that is ready to be proposed. It is applied atomically.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,8 +17,8 @@ pub(crate) enum Command {
     /// Deletes MVCC versions that are not visible to any read at or above a GC safe point. Once
     /// this command is applied, the store rejects reads below the safe point.
     Gc {
-        /// The GC safe point.
-        safe_point: TimeStamp,
+        /// The GC safe points of the cluster and of all keyspaces that have their own.
+        safe_points: SafePoints,
         /// The deletions, applied in order.
         changes: Vec<Modify>,
     },

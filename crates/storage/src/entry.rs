@@ -8,6 +8,7 @@
 use types::{
     Bytes, Cf, KeyRange, Modify, TimeStamp,
     codec::{DecodeError, Reader, Writer},
+    safe_points::{KeyspaceSafePoints, SafePoints},
 };
 
 use crate::command::{Command, CompareAndSwap};
@@ -21,6 +22,7 @@ const CHANGES: u8 = 3;
 const COMPARE_AND_SWAP: u8 = 4;
 const REMOVE_EXPIRED: u8 = 5;
 const GC: u8 = 6;
+const GC_WITH_KEYSPACES: u8 = 7;
 
 const UNKNOWN_KIND: DecodeError = DecodeError::NewerKind("a command");
 
@@ -36,8 +38,13 @@ pub(crate) fn encode(command: &Command) -> Bytes {
                 put_change(&mut writer, change);
             }
         }
-        Command::Gc { safe_point, changes } => {
-            writer.u8(GC).u64(safe_point.0).u32(count(changes.len()));
+        Command::Gc { safe_points: SafePoints { cluster, keyspaces }, changes } => {
+            if keyspaces.is_empty() {
+                writer.u8(GC).u64(cluster.0);
+            } else {
+                keyspaces.encode_into(writer.u8(GC_WITH_KEYSPACES).u64(cluster.0));
+            }
+            writer.u32(count(changes.len()));
             for change in changes {
                 put_change(&mut writer, change);
             }
@@ -67,7 +74,13 @@ fn encoded_len(command: &Command) -> usize {
     1 + match command {
         Command::Change(change) => change_len(change),
         Command::Changes(changes) => 5 + changes.iter().map(change_len).sum::<usize>(),
-        Command::Gc { changes, .. } => 13 + changes.iter().map(change_len).sum::<usize>(),
+        Command::Gc { safe_points, changes } => {
+            let keyspaces = match safe_points.keyspaces.iter().len() {
+                0 => 0,
+                count => 4 + 12 * count,
+            };
+            13 + keyspaces + changes.iter().map(change_len).sum::<usize>()
+        }
         Command::CompareAndSwap(_) => 24 + command.size(),
         Command::RemoveExpired { keys, .. } => 13 + 5 * keys.len() + command.size(),
     }
@@ -88,7 +101,14 @@ pub(crate) fn decode(bytes: &Bytes) -> Result<Command, DecodeError> {
     let command = match reader.u8()? {
         CHANGES => Command::Changes(get_changes(bytes, &mut reader)?),
         GC => Command::Gc {
-            safe_point: TimeStamp(reader.u64()?),
+            safe_points: TimeStamp(reader.u64()?).into(),
+            changes: get_changes(bytes, &mut reader)?,
+        },
+        GC_WITH_KEYSPACES => Command::Gc {
+            safe_points: SafePoints {
+                cluster: TimeStamp(reader.u64()?),
+                keyspaces: KeyspaceSafePoints::decode(&mut reader)?,
+            },
             changes: get_changes(bytes, &mut reader)?,
         },
         COMPARE_AND_SWAP => Command::CompareAndSwap(CompareAndSwap {
@@ -214,7 +234,8 @@ mod tests {
         let expired = vec![(Cf::Default, bytes("k")), (Cf::Write, bytes("l"))];
         for command in [
             Command::Change(put.clone()),
-            Command::Gc { safe_point: TimeStamp(9), changes: vec![delete.clone()] },
+            Command::Gc { safe_points: TimeStamp(9).into(), changes: vec![delete.clone()] },
+            Command::Gc { safe_points: with_keyspace(), changes: vec![delete.clone()] },
             Command::Changes(vec![put, delete, range]),
             Command::Changes(Vec::new()),
             Command::CompareAndSwap(cas),
@@ -248,7 +269,14 @@ mod tests {
     fn gc_command_matches_golden_bytes() {
         let changes = vec![Modify::Delete { cf: Cf::Write, key: bytes("k") }];
         let golden = [1, 6, 0, 0, 0, 0, 0, 0, 0, 9, 0, 0, 0, 1, 1, 2, 0, 0, 0, 1, b'k'];
-        let gc = Command::Gc { safe_point: TimeStamp(9), changes };
+        let gc = Command::Gc { safe_points: TimeStamp(9).into(), changes: changes.clone() };
         assert_eq!(&encode(&gc)[..], golden);
+        let keyspaces = [0, 0, 0, 1, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0, 7];
+        let golden = [&[1, 7], &golden[2..10], &keyspaces, &golden[10..]].concat();
+        assert_eq!(encode(&Command::Gc { safe_points: with_keyspace(), changes }), golden);
+    }
+
+    fn with_keyspace() -> SafePoints {
+        SafePoints { cluster: TimeStamp(9), keyspaces: [(5, TimeStamp(7))].into_iter().collect() }
     }
 }

@@ -6,7 +6,7 @@
 
 use engine::Error;
 use raftstore::{StateMachine, apply::Changes};
-use types::{ApiMode, Bytes, Modify, TimeStamp};
+use types::{ApiMode, Bytes, Modify, TimeStamp, safe_points::KeyspaceSafePoints};
 
 use crate::{
     command::{Command, CommandResult, CompareAndSwap, Swapped},
@@ -36,6 +36,10 @@ impl StateMachine for CommandMachine {
         self.safe_point.raise(safe_point);
     }
 
+    fn raise_keyspaces(&mut self, raised: &KeyspaceSafePoints) -> Option<KeyspaceSafePoints> {
+        self.safe_point.raise_keyspaces(raised)
+    }
+
     fn apply(
         &mut self,
         command: &Bytes,
@@ -53,10 +57,13 @@ impl StateMachine for CommandMachine {
                 modifies.into_iter().for_each(|change| changes.push(change));
                 Ok(CommandResult::Done)
             }
-            Command::Gc { safe_point, changes: modifies } => {
-                // Raise the safe point before the deletions become visible to readers.
-                self.safe_point.raise(safe_point);
-                changes.raise_safe_point(safe_point);
+            Command::Gc { safe_points, changes: modifies } => {
+                // Raise the safe points before the deletions become visible to readers.
+                if let Some(raised) = self.safe_point.raise_keyspaces(&safe_points.keyspaces) {
+                    changes.put_keyspace_safe_points(&raised);
+                }
+                self.safe_point.raise(safe_points.cluster);
+                changes.raise_safe_point(safe_points.cluster);
                 modifies.into_iter().for_each(|change| changes.push(change));
                 Ok(CommandResult::Done)
             }

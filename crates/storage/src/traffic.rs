@@ -6,7 +6,7 @@
 
 use raftstore::traffic::{Query, Served};
 use txn::commands::{self, Command as TxnCommand};
-use types::{Bytes, Modify, RegionId, key};
+use types::{Bytes, Modify, RegionId, key, safe_points::SafePoints};
 
 use crate::{
     KvPair,
@@ -19,6 +19,11 @@ pub trait TxnWrite: TxnCommand {
     /// The kind of request that the command counts as. PD has no kind for status checks and lock
     /// resolution, so only their writes are counted.
     const QUERY: Option<Query>;
+
+    /// Returns the safe points that every replica must raise, if this is a GC command.
+    fn gc_safe_points(&self) -> Option<SafePoints> {
+        self.gc_safe_point().map(SafePoints::from)
+    }
 }
 
 macro_rules! txn_writes {

@@ -33,6 +33,7 @@ pub mod limits;
 pub mod marks;
 pub mod modify;
 pub mod region;
+pub mod safe_points;
 pub mod seen;
 pub mod standing;
 pub mod timestamp;

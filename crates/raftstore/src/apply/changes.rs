@@ -1,7 +1,7 @@
 //! The interface through which a command reads and modifies the engine while it is applied.
 
 use engine::{ColumnFamily, Engine, WriteBatch};
-use types::{Bytes, Cf, Modify, RegionId, TimeStamp};
+use types::{Bytes, Cf, Modify, RegionId, TimeStamp, safe_points::KeyspaceSafePoints};
 
 use crate::state::{self, ApplyState};
 
@@ -90,6 +90,12 @@ impl<'a> Changes<'a> {
             *self.safe_point = safe_point;
             state::put_safe_point(self.batch, self.region, safe_point);
         }
+    }
+
+    /// Replaces the store's safe points of keyspaces, in the same batch as the command's changes.
+    /// Snapshots of all regions carry these safe points.
+    pub fn put_keyspace_safe_points(&mut self, safe_points: &KeyspaceSafePoints) {
+        state::put_keyspace_safe_points(self.batch, safe_points);
     }
 
     /// Writes the pending batch of earlier commands to the engine, together with their apply state.

@@ -21,6 +21,7 @@ use raft::{ConfChange, Entry, EntryKind};
 use types::{
     Bytes, Cf, KeyRange, PeerId, Region, RegionId, TimeStamp, limits,
     marks::{mutant, sometimes},
+    safe_points::KeyspaceSafePoints,
 };
 
 use crate::{
@@ -62,6 +63,12 @@ pub trait StateMachine: Send {
     /// Called before a snapshot replaces a region's data. `safe_point` is the snapshot's GC safe
     /// point, below which versions may be missing ([`Changes::raise_safe_point`]).
     fn before_install(&mut self, _safe_point: TimeStamp) {}
+
+    /// Called before [`Self::before_install`] with the snapshot's safe points of keyspaces. If they
+    /// raise any of the store's, returns the store's new safe points, which the applier persists.
+    fn raise_keyspaces(&mut self, _: &KeyspaceSafePoints) -> Option<KeyspaceSafePoints> {
+        None
+    }
 }
 
 /// A unit of work for the applier. Tasks run in submission order.
@@ -415,6 +422,9 @@ impl<M: StateMachine> Applier<M> {
     ) -> Result<Applied<M::Response>> {
         let (region_id, region) = (region.id, Arc::new(region));
         let safe_point = source.safe_point();
+        if let Some(raised) = self.machine.raise_keyspaces(&source.keyspace_safe_points()) {
+            state::put_keyspace_safe_points(&mut self.batch, &raised);
+        }
         self.machine.before_install(safe_point);
         let merge = source.merge_state().filter(|_| !mutant!("snapshot_omits_merge_state"));
         let old = self.regions.remove(&region_id);

@@ -137,6 +137,9 @@ fn add_safe_points(transactions: &mut model::Transactions, gc: &GcState, now_ms:
     transactions.holders.extend(holders);
     transactions.holders.sort_by_key(|holder| holder.ts);
     transactions.collector = match (gc.life_time(), gc.other_collector_seconds_ago) {
+        _ if gc.used_by_tidb => {
+            "TiDB advances the safe points, as its variable `tidb_gc_life_time` allows.".to_owned()
+        }
         (Some(life_time), _) => format!(
             "The scheduler keeps the versions of the last {} (`gc.life-time`), and {}.",
             age(life_time.as_secs()),

@@ -3,8 +3,11 @@
 //! TiDB keeps the oldest timestamp at which transactions may read in an etcd key. client-go and
 //! TinySQL read this key every ten seconds, and stop serving reads if the lookup keeps failing. The
 //! key is not stored. It has no history, and its revisions and version are always 1.
+//!
+//! Each keyspace has such a key too. It shows the safe point that applies to the keyspace, and only
+//! a read of that single key finds it.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use types::{Bytes, TimeStamp};
 
@@ -13,20 +16,36 @@ use crate::{Now, Scheduler};
 
 const KEY: &str = "/tidb/store/gcworker/saved_safe_point";
 
+/// In the key of a keyspace, this prefix and the keyspace ID precede `KEY`.
+const KEYSPACE_PREFIX: &str = "/keyspaces/tidb/";
+
 /// A key whose value is the txn safe point, as a decimal number.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SafePointKey {}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SafePointKey {
+    /// The keyspace ID, or `None` for the cluster.
+    pub keyspace: Option<u32>,
+}
 
 impl SafePointKey {
     /// Returns the safe point key that `keys` names, if `keys` is a single key.
     pub fn selected_by(keys: &Keys) -> Option<SafePointKey> {
-        (keys.end.is_empty() && keys.start == KEY).then_some(SafePointKey {})
+        let prefix = keys.start.strip_suffix(KEY.as_bytes()).filter(|_| keys.end.is_empty())?;
+        let id = prefix.strip_prefix(KEYSPACE_PREFIX.as_bytes());
+        let keyspace = id.and_then(|id| std::str::from_utf8(id).ok()?.parse().ok());
+        Some(SafePointKey { keyspace }).filter(|found| found.key() == keys.start)
+    }
+
+    fn key(self) -> Bytes {
+        match self.keyspace {
+            Some(id) => format!("{KEYSPACE_PREFIX}{id}{KEY}").into(),
+            None => Bytes::from(KEY),
+        }
     }
 
     /// Returns the pair that shows `safe_point`. The key does not exist while the safe point is 0.
     pub fn view(self, safe_point: TimeStamp) -> Option<KeyValue> {
         (TimeStamp::ZERO < safe_point).then(|| KeyValue {
-            key: Bytes::from(KEY),
+            key: self.key(),
             value: safe_point.0.to_string().into(),
             create_revision: 1,
             mod_revision: 1,
@@ -47,11 +66,16 @@ impl Txn {
 impl Scheduler {
     /// Returns the safe point keys that `txn` may read.
     pub(super) fn safe_point_views(&mut self, now: Now, txn: &Txn) -> Vec<Arc<KeyValue>> {
-        if !txn.reads().iter().any(|keys| keys.contains(KEY.as_bytes())) {
-            return Vec::new();
-        }
-        let Ok(state) = self.gc_state(now) else { return Vec::new() };
-        self.depends_on.etcd = self.depends_on.etcd.max(state.after);
-        SafePointKey {}.view(state.value.txn_safe_point).map(Arc::new).into_iter().collect()
+        let selected = |keys: &Keys| match keys.contains(KEY.as_bytes()) {
+            true => Some(SafePointKey { keyspace: None }),
+            false => SafePointKey::selected_by(keys),
+        };
+        let keys: BTreeSet<SafePointKey> = txn.reads().into_iter().filter_map(selected).collect();
+        let view = |key: SafePointKey| {
+            let state = self.gc_state_of(now, key.keyspace).ok()?;
+            self.depends_on.etcd = self.depends_on.etcd.max(state.after);
+            key.view(state.value.txn_safe_point).map(Arc::new)
+        };
+        keys.into_iter().filter_map(view).collect()
     }
 }

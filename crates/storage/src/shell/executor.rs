@@ -26,7 +26,7 @@ use txn::{
 };
 use types::{
     Bytes, Cf, KeyMode, KeyRange, Modify, Region, RegionError, RegionId, RequestContext, TimeStamp,
-    key, limits, marks::mutant,
+    key, limits, marks::mutant, safe_points::KeySpan,
 };
 
 use super::{
@@ -74,7 +74,7 @@ pub(super) struct Executor {
     pub(super) ts_limit: TsLimit,
     /// An upper bound on the timestamps that the store saw before its last restart.
     pub(super) seen_before: TimeStamp,
-    safe_point: SafePoint,
+    pub(super) safe_point: SafePoint,
 }
 
 /// The guards of an evaluated command. They are held until its proposal completes.
@@ -187,12 +187,6 @@ impl Executor {
     /// key, so it cannot collide with the per-region permits, which are keyed by region ID.
     pub(super) async fn acquire_persist_permit(&self) -> Latched {
         self.permits.acquire(vec![Bytes::new()]).await
-    }
-
-    /// Checks a read at `version` against the GC safe point. Must be called after taking the
-    /// snapshot.
-    pub(super) fn check_read(&self, version: TimeStamp) -> Result<(), KeyError> {
-        self.safe_point.check_read(version)
     }
 
     /// Returns whether `max_ts` was synced in `term`, after the region got its current keys.
@@ -321,12 +315,12 @@ impl Storage {
         } else {
             None
         };
+        let span = KeySpan::of_keys(&keys);
         let latched_keys = if mutant!("txn_latches_are_not_held") { Vec::new() } else { keys };
         let latched = executor.latches.acquire(latched_keys).await;
         if let Some(ts) = command.raises_max_ts() {
             executor.concurrency.raise_max_ts(ts);
         }
-        let gc_safe_point = command.gc_safe_point();
         let mut attempts = 0;
         let (term, Outcome { changes, response }) = loop {
             attempts += 1;
@@ -352,7 +346,7 @@ impl Storage {
                 continue;
             }
             if let Some(start_ts) = command.start_ts_to_check()
-                && let Err(error) = executor.safe_point.check_start(start_ts)
+                && let Err(error) = executor.safe_point.check_start(span, start_ts)
             {
                 return Ok(Err(on_key_error(error)));
             }
@@ -384,10 +378,10 @@ impl Storage {
         };
         if !changes.is_empty() {
             let is_urgent = ctx.allowed_on_almost_full || !command.adds_data();
-            let command = match gc_safe_point {
+            let command = match command.gc_safe_points() {
                 None => Command::Changes(changes),
                 // Every replica raises its safe point when it applies this command.
-                Some(safe_point) => Command::Gc { safe_point, changes },
+                Some(safe_points) => Command::Gc { safe_points, changes },
             };
             inner.propose_evaluated(Routed::new(region, command, is_urgent), term, guards).await?;
         }

@@ -597,6 +597,8 @@ fn load_identity(engine: &dyn Engine, safe_point: &SafePoint) -> Result<(StoreId
     let Some(Identity { ident, key_mode, .. }) = identity::load(engine)? else {
         return Err(identity::missing_identity_error());
     };
-    safe_point.raise(raftstore::state::newest_safe_point(&*engine.snapshot()?)?);
+    let snapshot = engine.snapshot()?;
+    safe_point.raise_keyspaces(&raftstore::state::keyspace_safe_points(&*snapshot)?);
+    safe_point.raise(raftstore::state::newest_safe_point(&*snapshot)?);
     Ok((ident, KeyModeCell::from_persisted(key_mode)))
 }

@@ -9,6 +9,7 @@ use raftstore::{store::check_read, traffic::Served};
 use txn::{KeyError, Read};
 use types::{
     Bytes, KeyRange, Region, RegionError, RegionId, RequestContext, TimeStamp, key, marks::pause,
+    safe_points::KeySpan,
 };
 
 use super::{Storage, latched::Latched, replicated::to_engine_error};
@@ -23,6 +24,17 @@ pub enum ReadTarget<'a> {
     Range(&'a KeyRange),
     /// Several ranges of user keys, each clipped to the region.
     Ranges(&'a [KeyRange]),
+}
+
+impl ReadTarget<'_> {
+    /// Returns the keyspaces whose GC safe points apply to the read.
+    pub fn span(self) -> KeySpan {
+        match self {
+            ReadTarget::Keys(keys) => KeySpan::of_keys(keys),
+            ReadTarget::Range(range) => KeySpan::of_ranges(std::slice::from_ref(range)),
+            ReadTarget::Ranges(ranges) => KeySpan::of_ranges(ranges),
+        }
+    }
 }
 
 /// The maximum number of in-memory locks that a read waits for. If the read is then still blocked,
@@ -155,7 +167,8 @@ impl Storage {
         };
         match region_snapshot {
             Ok((region_snapshot, is_leased)) => {
-                Ok(self.checked_view(region_snapshot, is_stale_read, is_leased, at.version))
+                let (span, version) = (target.span(), at.version);
+                Ok(self.checked_view(region_snapshot, is_stale_read, is_leased, span, version))
             }
             Err(error) => Ok(Err(error)),
         }
@@ -172,10 +185,11 @@ impl Storage {
     pub fn txn_view_again(
         &self,
         ctx: &RequestContext,
+        span: KeySpan,
         version: TimeStamp,
     ) -> Result<Result<TxnView, KeyError>> {
         let region_snapshot = self.view()?.region(&ctx.for_leader())?;
-        Ok(self.checked_view(region_snapshot, false, true, version))
+        Ok(self.checked_view(region_snapshot, false, true, span, version))
     }
 
     /// Wraps a snapshot in a view, after checking `version` against the GC safe point.
@@ -184,9 +198,10 @@ impl Storage {
         region_snapshot: RegionSnapshot,
         is_stale_read: bool,
         is_leased: bool,
+        span: KeySpan,
         version: TimeStamp,
     ) -> Result<TxnView, KeyError> {
-        self.inner().executor().check_read(version)?;
+        self.inner().executor().safe_point.check_read(span, version)?;
         Ok(TxnView { storage: self.clone(), region_snapshot, is_stale_read, is_leased })
     }
 

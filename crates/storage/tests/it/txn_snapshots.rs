@@ -71,7 +71,8 @@ fn read_is_repeatable_on_a_newer_snapshot() {
     assert!(first.is_leased());
     versions.prewrite(30, "new");
     versions.commit(30, 31);
-    let later = storage.txn_view_again(&ctx, TimeStamp(20)).unwrap().unwrap();
+    let span = ReadTarget::Keys(&keys).span();
+    let later = storage.txn_view_again(&ctx, span, TimeStamp(20)).unwrap().unwrap();
     let value = |value| Ok(Some(bytes(value)));
     assert_eq!(
         (versions.read(&first, 20), versions.read(&later, 20)),
@@ -86,11 +87,11 @@ fn read_is_repeatable_on_a_newer_snapshot() {
     while !gc_pass.is_finished() {
         versions.store.release_and_wait(gc_pass.step(storage)).unwrap();
     }
-    let below_safe_point = storage.txn_view_again(&ctx, TimeStamp(20)).unwrap();
+    let below_safe_point = storage.txn_view_again(&ctx, span, TimeStamp(20)).unwrap();
     assert!(below_safe_point.is_err(), "a read below the GC safe point should fail");
     let other = RequestContext { region_id: RegionId(99), ..ctx };
     assert!(
-        storage.txn_view_again(&other, TimeStamp(40)).is_err(),
+        storage.txn_view_again(&other, span, TimeStamp(40)).is_err(),
         "a read of an unknown region should fail"
     );
 }

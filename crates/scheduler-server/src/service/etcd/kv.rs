@@ -151,10 +151,12 @@ impl EtcdService {
             } else {
                 member.state().etcd_revision()
             };
-            (member.state().gc_safe_point().ok(), revision)
+            let own = key.keyspace.and_then(|id| member.state().keyspace_gc(id).value);
+            let cluster = member.state().gc_safe_point().ok().map(|known| known.value);
+            (own.map(|own| own.gc).or(cluster), revision)
         });
         let (safe_point, revision) = known.map_err(status)?;
-        let view = key.view(safe_point.map_or(TimeStamp::ZERO, |known| known.value));
+        let view = key.view(safe_point.unwrap_or(TimeStamp::ZERO));
         let count = i64::from(view.is_some());
         let mut kvs: Vec<_> =
             view.iter().filter(|_| !range.count_only).map(convert::key_value).collect();
@@ -168,7 +170,7 @@ impl EtcdService {
     async fn put_safe_point(
         &self,
         sender: &Sender,
-        _key: SafePointKey,
+        key: SafePointKey,
         request: &PutRequest,
     ) -> Result<PutResponse, Failure> {
         if request.lease != 0 {
@@ -181,13 +183,17 @@ impl EtcdService {
         };
         let read = Txn::from(Op::Range(Range::new(Keys::one(request.key.clone()))));
         let mut before = self.run_range(sender, &read).await?;
-        let update = pdpb::UpdateServiceGcSafePointRequest {
-            header: self.pd.request_header(),
-            service_id: "gc_worker".into(),
-            ttl: i64::MAX,
-            safe_point,
-        };
-        self.pd.update_service_gc_safe_point(Request::new(update)).await?;
+        if let Some(id) = key.keyspace {
+            self.pd.raise_keyspace_txn_safe_point(id, TimeStamp(safe_point)).await?;
+        } else {
+            let update = pdpb::UpdateServiceGcSafePointRequest {
+                header: self.pd.request_header(),
+                service_id: "gc_worker".into(),
+                ttl: i64::MAX,
+                safe_point,
+            };
+            self.pd.update_service_gc_safe_point(Request::new(update)).await?;
+        }
         let prev_kv = before.kvs.pop().filter(|_| request.prev_kv);
         Ok(PutResponse { header: before.header, prev_kv })
     }

@@ -243,7 +243,7 @@ impl KvService {
         };
         let timeout = self.timeout_for(context.as_ref());
         let (context, read) = (Arc::new(context), Arc::new(read));
-        let mut use_read_index = false;
+        let (span, mut use_read_index) = (target.span(), false);
         loop {
             let read_options = convert_txn::read((*context).as_ref(), version);
             let view = match self.storage().txn_view(&route, target, &read_options).await? {
@@ -261,7 +261,7 @@ impl KvService {
                 let read_options = convert_txn::read((*context).as_ref(), version);
                 let view = match retained_view.take() {
                     Some(view) => view,
-                    None => match storage.txn_view_again(&route, read_options.version)? {
+                    None => match storage.txn_view_again(&route, span, read_options.version)? {
                         Ok(view) => view,
                         Err(error) => return Ok(Err(error)),
                     },
