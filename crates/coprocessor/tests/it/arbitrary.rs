@@ -7,13 +7,15 @@
 
 use coprocessor::codec::{
     datum::{self, Datum},
+    index::{IndexValue, Restored},
     key,
     row::{self, Cell, Row, RowWriter},
 };
 use fastrand::Rng;
 
-use crate::codec::{encode_key, encode_value};
+use crate::codec::{encode_key, encode_value, hex};
 
+mod recorded;
 mod requests;
 
 /// A decoder under test. It must not panic on any input.
@@ -35,6 +37,9 @@ fn codecs() -> Vec<Target> {
         Datum::Real(-1.5),
         text(b"short"),
         text(b"longer than two groups"),
+        Datum::Decimal(&[4, 2, 0x81, 50]),
+        Datum::Json(&[3, 1, 0, 0, 0, 13, 0, 0, 0, 4, 1, 0, 0, 0]),
+        Datum::Vector(&[1, 0, 0, 0, 0, 0, 0x80, 0x3f]),
     ];
     let values = datums.iter().fold(Vec::new(), |mut out, datum| {
         datum.write_value(&mut out);
@@ -67,6 +72,16 @@ fn codecs() -> Vec<Target> {
             seeds: vec![entry, key::record_key(1, 2)],
             read: Box::new(read_key),
         },
+        Target {
+            name: "index values",
+            seeds: [
+                "087e80000000000000078000010000000201006100000000000000ff",
+                "007d017f00090380000000000000017e800000000000000780000100000002010003",
+            ]
+            .map(hex)
+            .into(),
+            read: Box::new(read_index_value),
+        },
     ]
 }
 
@@ -96,6 +111,10 @@ fn read_row(value: &[u8]) {
         let hinted = row.cell_with_hint(id, &mut hint);
         if let Ok(Cell::Raw(raw)) = hinted {
             let _ = (row::int(raw), row::uint(raw), row::real(raw));
+            for datum in [row::decimal(raw), row::json(raw), row::vector(raw)].into_iter().flatten()
+            {
+                assert_eq!(Datum::read(&mut &encode_value(&datum)[..]), Ok(datum));
+            }
             assert!(raw.len() <= value.len());
         }
         // Skip NaN, which does not compare equal to itself.
@@ -110,6 +129,12 @@ fn read_key(bytes: &[u8]) {
     if let Ok(handle) = key::record_handle(1, bytes) {
         assert_eq!(key::record_key(1, handle), bytes);
     }
+    if let Ok(handle) = key::int_handle(bytes) {
+        assert_eq!(key::record_key(key::split_record_key(bytes).unwrap().0, handle), bytes);
+    }
+    if let Ok((table, values)) = key::split_index_key(2, bytes) {
+        assert_eq!([&key::index_key(table, 2, &[], None), values].concat(), bytes);
+    }
     if let Ok(values) = key::index_values(1, 2, bytes) {
         assert_eq!([&key::index_key(1, 2, &[], None), values].concat(), bytes);
         read_datums(values);
@@ -117,6 +142,15 @@ fn read_key(bytes: &[u8]) {
     if let Some(handle) = key::index_value_handle(bytes) {
         assert_eq!(handle.to_be_bytes(), bytes);
     }
+}
+
+fn read_index_value(bytes: &[u8]) {
+    let Ok(value) = IndexValue::parse(bytes) else { return };
+    let restored = value.restored.map(|(Restored::Full(row) | Restored::Compact(row))| row);
+    let parts = value.clustered_key.iter().chain(&restored).map(|part| part.len());
+    let numbers = value.int_handle.iter().chain(&value.partition).count();
+    assert!(parts.sum::<usize>() + 8 * numbers <= bytes.len(), "parts overlap");
+    restored.into_iter().for_each(read_row);
 }
 
 /// Returns a randomly mutated copy of one of the seeds.

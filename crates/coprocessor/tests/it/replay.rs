@@ -1,0 +1,111 @@
+//! Replays the requests that a real TiDB sent for the statements in `captured/tidb.sql`.
+//!
+//! The recorded responses are correct in this sense: TiDB computed the same result from them as it
+//! computes without any pushdown. `captured/record.py` describes the format of the recording, and how
+//! to record it again. Do so after a change to the SQL, or to the order or paging of results.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU64;
+use std::rc::Rc;
+
+use coprocessor::{Budget, Page, Unlimited};
+use prost::Message;
+use proto::tipb::{Chunk, DagRequest, ExecType, SelectResponse};
+use types::{Bytes, KeyRange};
+
+use crate::{codec::hex, stored::Pairs};
+
+const RECORDING: &str = include_str!("captured/tidb.txt");
+
+/// A recorded request and its response.
+#[derive(Clone)]
+pub(crate) struct Exchange {
+    statement: &'static str,
+    pub(crate) plan: Bytes,
+    ranges: Rc<[KeyRange]>,
+    page_rows: Option<NonZeroU64>,
+    /// The stored pairs in the request's ranges.
+    pub(crate) pairs: BTreeMap<Vec<u8>, Vec<u8>>,
+    response: Page,
+}
+
+impl Exchange {
+    pub(crate) fn run(&self, budget: &mut dyn Budget) -> coprocessor::Result<Page> {
+        let mut source = Pairs::default();
+        source.all.clone_from(&self.pairs);
+        coprocessor::select_page(
+            self.plan.clone(),
+            &self.ranges,
+            self.page_rows,
+            &mut source,
+            budget,
+        )
+    }
+}
+
+pub(crate) fn exchanges() -> Vec<Exchange> {
+    let range = |text: &str| {
+        let (start, end) = text.split_once('-').unwrap();
+        KeyRange::new(hex(start), hex(end))
+    };
+    let (mut all, mut pairs) = (Vec::new(), BTreeMap::new());
+    let (mut statement, mut plan, mut page_rows, mut ranges) = ("", Bytes::new(), None, Vec::new());
+    for line in RECORDING.lines() {
+        match line.split(' ').collect::<Vec<_>>()[..] {
+            ["#", ..] => statement = line,
+            ["put", key, value] => drop(pairs.insert(hex(key), hex(value))),
+            ["delete", key] => drop(pairs.remove(&hex(key))),
+            ["plan", data] => plan = hex(data).into(),
+            ["scan", rows, ref bounds @ ..] => {
+                page_rows = NonZeroU64::new(rows.parse().unwrap());
+                ranges = bounds.iter().copied().map(range).collect();
+            }
+            ["result", data, ref covered @ ..] => {
+                let mut pairs = pairs.clone();
+                pairs.retain(|key, _| ranges.iter().any(|range| range.contains(key)));
+                let response =
+                    Page { data: hex(data), covered: covered.first().copied().map(range) };
+                let (plan, ranges) = (plan.clone(), ranges[..].into());
+                all.push(Exchange { statement, plan, ranges, page_rows, pairs, response });
+            }
+            _ => panic!("unknown line {line}"),
+        }
+    }
+    all
+}
+
+/// Decodes a response without the parts that depend on timing or on the size of batches and chunks.
+fn essentials(page: &Page) -> (SelectResponse, Option<KeyRange>) {
+    let mut response = SelectResponse::decode(&page.data[..]).unwrap();
+    for summary in &mut response.execution_summaries {
+        assert!(summary.time_processed_ns.take().and(summary.num_iterations.take()).is_some());
+    }
+    let rows: Vec<u8> = response.chunks.iter().flat_map(Chunk::rows_data).copied().collect();
+    response.chunks = vec![Chunk { rows_data: Some(rows.into()) }];
+    (response, page.covered.clone())
+}
+
+#[test]
+fn recorded_tidb_requests_get_the_recorded_responses() {
+    for exchange in exchanges() {
+        let statement = exchange.statement;
+        let page =
+            exchange.run(&mut Unlimited).unwrap_or_else(|error| panic!("{statement}: {error}"));
+        assert_eq!(essentials(&page), essentials(&exchange.response), "{statement}");
+    }
+}
+
+/// A change to TiDB's optimiser or to the blacklist could leave a new recording without its subject.
+#[test]
+fn recording_has_every_executor_and_paging() {
+    let exchanges = exchanges();
+    let plans = exchanges.iter().map(|exchange| DagRequest::decode(exchange.plan.clone()).unwrap());
+    let executors: Vec<_> = plans.flat_map(|plan| plan.executors).collect();
+    let types: BTreeSet<ExecType> = executors.iter().map(|executor| executor.tp()).collect();
+    assert_eq!(types.len(), 9, "{types:?}");
+    assert!(executors.iter().flat_map(|one| &one.top_n).any(|top| !top.partition_by.is_empty()));
+    assert!(
+        executors.iter().flat_map(|one| &one.limit).any(|limit| !limit.partition_by.is_empty())
+    );
+    assert!(10 <= exchanges.iter().filter(|exchange| exchange.response.covered.is_some()).count());
+}
