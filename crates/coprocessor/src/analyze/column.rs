@@ -46,7 +46,7 @@ impl Column {
 
     pub(super) fn memory(&self) -> usize {
         let counts = self.counts.as_ref().map_or(0, CountSketch::memory);
-        self.distinct.memory() + counts + self.sample.memory()
+        size_of::<Column>() + self.distinct.memory() + counts + self.sample.memory()
     }
 
     pub(super) fn finish(self) -> tipb::SampleCollector {
@@ -55,7 +55,7 @@ impl Column {
             null_count: Some(self.nulls),
             count: Some(self.values),
             fm_sketch: Some(self.distinct.finish()),
-            cm_sketch: self.counts.map(CountSketch::finish),
+            cm_sketch: self.counts.map(|counts| counts.finish(Vec::new())),
             total_size: Some(self.bytes),
         }
     }

@@ -2,6 +2,8 @@
 
 use proto::tipb;
 
+use super::request::Version;
+
 /// An equi-depth histogram. All occurrences of a value fall into the same bucket.
 #[derive(Debug)]
 pub(super) struct Histogram {
@@ -22,6 +24,8 @@ struct Bucket {
     upper: Vec<u8>,
     /// The number of occurrences of the upper bound.
     repeats: i64,
+    /// The number of distinct values in this bucket.
+    distinct: i64,
 }
 
 impl Histogram {
@@ -48,9 +52,10 @@ impl Histogram {
             last.upper.clear();
             last.upper.extend_from_slice(value);
             (last.count, last.repeats) = (count, 1);
+            last.distinct += 1;
         } else {
             let (lower, upper) = (value.to_vec(), value.to_vec());
-            self.buckets.push(Bucket { count, lower, upper, repeats: 1 });
+            self.buckets.push(Bucket { count, lower, upper, repeats: 1, distinct: 1 });
         }
     }
 
@@ -68,7 +73,11 @@ impl Histogram {
         let mut buckets = std::mem::take(&mut self.buckets).into_iter();
         while let Some(first) = buckets.next() {
             self.buckets.push(match buckets.next() {
-                Some(second) => Bucket { lower: first.lower, ..second },
+                Some(second) => Bucket {
+                    lower: first.lower,
+                    distinct: first.distinct + second.distinct,
+                    ..second
+                },
                 None => first,
             });
         }
@@ -81,13 +90,13 @@ impl Histogram {
             + self.buckets.iter().map(bounds).sum::<usize>()
     }
 
-    pub(super) fn finish(self) -> tipb::Histogram {
+    pub(super) fn finish(self, version: Version) -> tipb::Histogram {
         let buckets = self.buckets.into_iter().map(|bucket| tipb::Bucket {
             count: Some(bucket.count),
             lower_bound: Some(bucket.lower.into()),
             upper_bound: Some(bucket.upper.into()),
             repeats: Some(bucket.repeats),
-            ndv: None,
+            ndv: (version == Version::Two).then_some(bucket.distinct),
         });
         tipb::Histogram { ndv: Some(self.distinct), buckets: buckets.collect() }
     }

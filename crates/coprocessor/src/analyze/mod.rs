@@ -1,9 +1,16 @@
 //! ANALYZE requests: index and column statistics for the SQL optimiser.
 //!
-//! | Target | Response |
+//! | Type | Response |
 //! |---|---|
-//! | index | a histogram and a count-min sketch |
-//! | columns | an FM sketch, a count-min sketch and a sample per column, and a histogram of the handle |
+//! | `TypeFullSampling` | a row sample; an FM sketch, NULL count and size per column and group |
+//! | `TypeIndex` | a histogram, a count-min sketch, an FM sketch and the most frequent entries |
+//! | `TypeCommonHandle` | as `TypeIndex`, for a clustered key |
+//! | `TypeColumn` | two sketches and a sample per column, and a histogram of the handle |
+//! | `TypeMixed` | the responses of `TypeColumn` and `TypeCommonHandle` |
+//!
+//! TiDB sends `TypeFullSampling` by default. It adds `TypeIndex` for indexes that a row sample
+//! cannot describe, such as those on prefixes or expressions. TinySQL and TiDB's statistics of
+//! version 1 use the other types.
 //!
 //! A response covers one region. The client merges the responses of all regions, so every store
 //! must compute statistics in the same way. Buckets, hashes and their order match the TinyKV
@@ -19,25 +26,35 @@ mod column;
 mod histogram;
 mod index;
 mod murmur;
+mod records;
+mod request;
+mod row_sample;
+mod sampling;
 mod sketch;
 mod table;
+mod top_n;
 
 use fastrand::Rng;
+use prost::Message;
 use proto::tipb::AnalyzeType;
 use types::{Bytes, KeyRange};
 
 use crate::{
     Budget, Direction, Error, Result, Source,
-    codec::DecodeError,
+    codec::{DecodeError, key},
     context::{Context, Settings},
-    plan::wire::{Field, Fields},
 };
 use index::IndexStatistics;
-use sketch::CountSketch;
-use table::TableStatistics;
+use request::Request;
+use sampling::FullSampling;
+use table::{MixedStatistics, TableStatistics};
+
+/// The estimated cost of processing one cell, excluding the count-min sketch. The unit is the cost
+/// of one counter update.
+const CELL_COST: usize = 10;
 
 /// Executes an encoded `tipb::AnalyzeReq` over `ranges`. Returns an encoded
-/// `tipb::AnalyzeIndexResp` or `tipb::AnalyzeColumnsResp`.
+/// `tipb::AnalyzeIndexResp`, `tipb::AnalyzeColumnsResp` or `tipb::AnalyzeMixedResp`.
 ///
 /// The ranges must be in ascending order and cover the records of one table or the entries of one
 /// index.
@@ -59,38 +76,50 @@ pub fn analyze(
         [first, ..] if !ranges.iter().any(KeyRange::is_empty) => &first.start,
         _ => return Err(Error::Invalid("key ranges are missing, or one of them is empty".into())),
     };
-    let (mut tp, mut index, mut columns) = (0, None, None);
-    let mut fields = Fields::of(&request);
-    while let Some((tag, field)) = fields.next()? {
-        match tag {
-            1 => tp = field.int()?,
-            5 => index = Some(field.bytes()?),
-            6 => columns = Some(field.bytes()?),
-            _ => {}
-        }
+    let (high, low) = murmur::hash(&[&request[..], start].concat());
+    let rng = Rng::with_seed(high ^ low);
+    let cx = &mut Context::new(budget, Settings::default());
+    let request = Request::parse(&request)?;
+    let table = || {
+        key::table_of(start)
+            .map_err(|_| Error::Invalid("start key of the first range is not a record key".into()))
+    };
+    if !matches!(request.tp, AnalyzeType::TypeIndex | AnalyzeType::TypeSampleIndex) {
+        table()?;
     }
-    let mut cx = Context::new(budget, Settings::default());
-    match (AnalyzeType::try_from(tp), index, columns) {
-        (Ok(AnalyzeType::TypeIndex), Some(index), _) => {
-            let statistics = IndexStatistics::new(index, start, &mut cx)?;
-            scan(statistics, ranges, source, &mut cx)
+    match request.tp {
+        AnalyzeType::TypeFullSampling => {
+            let statistics = FullSampling::new(request.column_options(cx)?, rng, cx)?;
+            scan(statistics, ranges, source, cx)
         }
-        (Ok(AnalyzeType::TypeColumn), _, Some(columns)) => {
-            let (high, low) = murmur::hash(&[&request[..], start].concat());
-            let rng = Rng::with_seed(high ^ low);
-            let statistics = TableStatistics::new(columns, start, rng, &mut cx)?;
-            scan(statistics, ranges, source, &mut cx)
+        AnalyzeType::TypeIndex => {
+            let statistics = IndexStatistics::of_index(&request.index_options()?, start, cx)?;
+            Ok(scan(statistics, ranges, source, cx)?.encode_to_vec())
         }
-        (Ok(AnalyzeType::TypeIndex | AnalyzeType::TypeColumn), ..) => Err(Error::Invalid(
-            "analyze request is missing the idx_req or col_req for its type".into(),
-        )),
-        (Ok(other), ..) => Err(Error::Unsupported(format!("analyze type {}", other.as_str_name()))),
-        (Err(_), ..) => Err(Error::Unsupported(format!("analyze type {tp}"))),
+        AnalyzeType::TypeCommonHandle => {
+            let options = request.index_options()?;
+            let statistics = IndexStatistics::of_clustered_key(&options, table()?, cx)?;
+            Ok(scan(statistics, ranges, source, cx)?.encode_to_vec())
+        }
+        AnalyzeType::TypeColumn => {
+            let statistics = TableStatistics::new(request.column_options(cx)?, rng, cx)?;
+            Ok(scan(statistics, ranges, source, cx)?.encode_to_vec())
+        }
+        AnalyzeType::TypeMixed => {
+            let key = IndexStatistics::of_clustered_key(&request.index_options()?, table()?, cx)?;
+            let columns = TableStatistics::new(request.column_options(cx)?, rng, cx)?;
+            Ok(scan(MixedStatistics { columns, key }, ranges, source, cx)?.encode_to_vec())
+        }
+        AnalyzeType::TypeSampleIndex => {
+            Err(Error::Unsupported("analyze type TypeSampleIndex".into()))
+        }
     }
 }
 
 /// A statistics collector that consumes key-value pairs in key order.
 trait Statistics {
+    type Response;
+
     /// Whether the collector needs values as well as keys.
     const READS_VALUES: bool;
 
@@ -103,8 +132,7 @@ trait Statistics {
     /// a row.
     fn counters(&self) -> usize;
 
-    /// Returns the encoded response.
-    fn finish(self) -> Vec<u8>;
+    fn finish(self) -> Self::Response;
 }
 
 fn scan<S: Statistics>(
@@ -112,7 +140,7 @@ fn scan<S: Statistics>(
     ranges: &[KeyRange],
     source: &mut dyn Source,
     cx: &mut Context<'_>,
-) -> Result<Vec<u8>> {
+) -> Result<S::Response> {
     /// The amount of work between budget checks, measured in bytes read plus counters updated.
     const WORK_PER_CHECK: usize = 1 << 20;
     /// The minimum work charged per key-value pair or range. It ensures that the budget is checked
@@ -143,27 +171,4 @@ fn scan<S: Statistics>(
 
 fn corrupt(key: &[u8]) -> impl Fn(DecodeError) -> Error {
     move |error| Error::Corrupt { key: key.to_vec(), why: error.to_string() }
-}
-
-/// Parses a size field and checks that the value is at least `min`. `name` is the field name for
-/// the error message.
-fn size(field: Field<'_>, min: usize, name: &str) -> Result<usize> {
-    let size = field.number()? as i64;
-    let valid = usize::try_from(size).ok().filter(|size| min <= *size);
-    valid.ok_or_else(|| Error::Invalid(format!("{name} must be at least {min}, got {size}")))
-}
-
-/// Allocates a count-min sketch. Returns `None` if `depth` or `width` is zero, because the request
-/// then does not ask for a sketch.
-fn count_sketch(depth: usize, width: usize, cx: &mut Context<'_>) -> Result<Option<CountSketch>> {
-    if depth == 0 || width == 0 {
-        return Ok(None);
-    }
-    let bytes = depth.saturating_mul(width).saturating_mul(size_of::<u32>());
-    if isize::MAX as usize <= bytes {
-        return Err(Error::Invalid("count-min sketch size exceeds the address space".into()));
-    }
-    // Check the budget before allocating, since a small request can specify a huge sketch.
-    cx.grow(bytes)?;
-    Ok(Some(CountSketch::new(depth, width)))
 }

@@ -4,8 +4,8 @@
 use proto::tipb;
 use rustc_hash::FxHashSet;
 
-use super::murmur;
-use crate::codec::datum;
+use super::{murmur, request::Dimensions};
+use crate::{Error, Result, codec::datum, context::Context};
 
 /// A Flajolet-Martin (FM) sketch, which estimates the number of distinct values. The sketch keeps a
 /// hash only if `hash & mask` is zero. Whenever the set of hashes grows too large, the mask is
@@ -24,12 +24,21 @@ impl DistinctSketch {
         DistinctSketch { max_size, mask: 0, hashes: FxHashSet::default(), buffer: Vec::new() }
     }
 
-    /// Adds an encoded datum. The datum is wrapped in a byte string datum before hashing, so that
-    /// the hashes match TinySQL's.
+    /// Adds an encoded datum.
     pub(super) fn insert(&mut self, value: &[u8]) {
+        let hash = self.hash(value);
+        self.insert_hash(hash);
+    }
+
+    /// Returns the hash of an encoded datum. The datum is wrapped in a byte string datum before
+    /// hashing, so that the hashes match TinySQL's.
+    pub(super) fn hash(&mut self, value: &[u8]) -> u64 {
         self.buffer.clear();
         datum::write_bytes(&mut self.buffer, value);
-        let (hash, _) = murmur::hash(&self.buffer);
+        murmur::hash(&self.buffer).0
+    }
+
+    pub(super) fn insert_hash(&mut self, hash: u64) {
         if hash & self.mask != 0 {
             return;
         }
@@ -60,27 +69,54 @@ pub(super) struct CountSketch {
 }
 
 impl CountSketch {
-    /// Creates a sketch with `depth` rows of `width` counters. Both dimensions must be non-zero.
-    pub(super) fn new(depth: usize, width: usize) -> CountSketch {
-        CountSketch { width, counters: vec![0; depth * width] }
+    /// Allocates a sketch within the budget. Returns `None` if the request asks for no sketch.
+    pub(super) fn allocate(size: Dimensions, cx: &mut Context<'_>) -> Result<Option<CountSketch>> {
+        if size.is_empty() {
+            return Ok(None);
+        }
+        let counters = size.depth.saturating_mul(size.width);
+        let bytes = counters.saturating_mul(size_of::<u32>());
+        if isize::MAX as usize <= bytes {
+            return Err(Error::Invalid("count-min sketch size exceeds the address space".into()));
+        }
+        // Check the budget before allocating, since a small request can specify a huge sketch.
+        cx.grow(bytes)?;
+        Ok(Some(CountSketch { width: size.width, counters: vec![0; counters] }))
     }
 
     pub(super) fn insert(&mut self, value: &[u8]) {
-        let (mut slot, step) = murmur::hash(value);
-        for row in self.counters.chunks_exact_mut(self.width) {
-            let counter = &mut row[(slot % self.width as u64) as usize];
-            *counter = counter.saturating_add(1);
-            slot = slot.wrapping_add(step);
-        }
+        self.update(value, |counter| counter.saturating_add(1));
+    }
+
+    pub(super) fn depth(&self) -> usize {
+        self.counters.len() / self.width
     }
 
     pub(super) fn memory(&self) -> usize {
         self.counters.capacity() * size_of::<u32>()
     }
 
-    pub(super) fn finish(self) -> tipb::CmSketch {
+    /// Returns the sketch. The values in `top_n` are listed with their exact counts, and removed
+    /// from the counters.
+    pub(super) fn finish(mut self, top_n: Vec<(Vec<u8>, u64)>) -> tipb::CmSketch {
+        let extract = |(value, count): (Vec<u8>, u64)| {
+            let counted = u32::try_from(count).unwrap_or(u32::MAX);
+            self.update(&value, |counter| counter.saturating_sub(counted));
+            tipb::CmSketchTopN { data: Some(value.into()), count: Some(count) }
+        };
+        let top_n = top_n.into_iter().map(extract).collect();
         let rows = self.counters.chunks_exact(self.width);
         let rows = rows.map(|row| tipb::CmSketchRow { counters: row.to_vec() }).collect();
-        tipb::CmSketch { rows, top_n: Vec::new(), default_value: Some(0) }
+        tipb::CmSketch { rows, top_n, default_value: Some(0) }
+    }
+
+    /// Applies `change` to the counter of `value` in each row.
+    fn update(&mut self, value: &[u8], change: impl Fn(u32) -> u32) {
+        let (mut slot, step) = murmur::hash(value);
+        for row in self.counters.chunks_exact_mut(self.width) {
+            let counter = &mut row[(slot % self.width as u64) as usize];
+            *counter = change(*counter);
+            slot = slot.wrapping_add(step);
+        }
     }
 }

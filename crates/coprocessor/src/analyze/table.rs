@@ -1,111 +1,121 @@
-//! Column statistics, computed from table records.
+//! Column statistics of version 1, computed from table records. Each column has its own sample.
 
 use fastrand::Rng;
-use prost::Message;
 use proto::tipb;
 
-use super::{Statistics, column::Column, corrupt, count_sketch, histogram::Histogram, size};
-use crate::{
-    Error, Result,
-    codec::{datum, key},
-    context::Context,
-    plan::{self, wire::Fields},
-    rows::{ColumnInfo, Record, Schema},
+use super::{
+    CELL_COST, Statistics,
+    column::Column,
+    histogram::Histogram,
+    index::IndexStatistics,
+    records::Records,
+    request::{ColumnOptions, Version, reject_if},
+    sketch::CountSketch,
 };
+use crate::{Result, context::Context};
 
 /// Collects statistics for the requested columns of a table.
 pub(super) struct TableStatistics {
-    schema: Schema,
-    /// The offsets of all columns in the schema.
-    offsets: Vec<usize>,
+    records: Records,
     /// The histogram of the first column, if that column is the handle.
     handles: Option<Histogram>,
     /// The collectors for all columns that `handles` does not cover.
     columns: Vec<Column>,
     depth: usize,
     rng: Rng,
-    cells: Vec<u8>,
+}
+
+/// Collects statistics for the columns and the clustered key of a table in one scan.
+pub(super) struct MixedStatistics {
+    pub(super) columns: TableStatistics,
+    pub(super) key: IndexStatistics,
 }
 
 impl TableStatistics {
-    /// Parses a `tipb::AnalyzeColumnsReq`. `start` is the start key of the first range.
     pub(super) fn new(
-        request: &[u8],
-        start: &[u8],
+        options: ColumnOptions,
         rng: Rng,
         cx: &mut Context<'_>,
     ) -> Result<TableStatistics> {
-        key::table_of(start).map_err(|_| {
-            Error::Invalid("start key of the first range is not a record key".into())
-        })?;
-        let (mut buckets, mut samples, mut hashes, mut depth, mut width) = (1, 0, 0, 0, 0);
-        let mut infos = Vec::new();
-        let mut fields = Fields::of(request);
-        while let Some((tag, field)) = fields.next()? {
-            match tag {
-                1 => buckets = size(field, 1, "bucket_size")?,
-                2 => samples = size(field, 0, "sample_size")?,
-                3 => hashes = size(field, 0, "sketch_size")?,
-                4 => {
-                    infos.push(plan::column(field.bytes()?, cx)?);
-                    cx.grow(size_of::<Column>())?;
-                }
-                5 => depth = size(field, 0, "cmsketch_depth")?,
-                6 => width = size(field, 0, "cmsketch_width")?,
-                _ => {}
-            }
-        }
-        let has_handle = infos.first().is_some_and(ColumnInfo::is_handle);
+        reject_if(options.version == Version::Two, "version 2 without TypeFullSampling")?;
+        reject_if(options.sample_rate != 0.0, "sample_rate without TypeFullSampling")?;
+        reject_if(!options.groups.is_empty(), "column_groups without TypeFullSampling")?;
+        let infos = &options.table.columns;
+        let has_handle = infos.first().is_some_and(|first| first.is_handle());
         let others = infos.len() - usize::from(has_handle);
-        let column = |_| Ok(Column::new(samples, hashes, count_sketch(depth, width, cx)?));
-        let columns = (0..others).map(column).collect::<Result<_>>()?;
+        cx.grow(others * size_of::<Column>())?;
+        let column = |_| {
+            let counts = CountSketch::allocate(options.counts, cx)?;
+            Ok(Column::new(options.samples, options.hashes, counts))
+        };
         Ok(TableStatistics {
-            offsets: (0..infos.len()).collect(),
-            schema: Schema::of_table(infos, &[], &[])?,
-            handles: has_handle.then(|| Histogram::new(buckets)),
-            columns,
-            depth,
+            columns: (0..others).map(column).collect::<Result<_>>()?,
+            records: Records::new(options.table)?,
+            handles: has_handle.then(|| Histogram::new(options.buckets)),
+            depth: options.counts.depth,
             rng,
-            cells: Vec::new(),
         })
     }
 }
 
 impl Statistics for TableStatistics {
+    type Response = tipb::AnalyzeColumnsResp;
+
     const READS_VALUES: bool = true;
 
     fn insert(&mut self, key: &[u8], value: &[u8], cx: &mut Context<'_>) -> Result<()> {
-        key::int_handle(key).map_err(corrupt(key))?;
-        self.cells.clear();
-        self.schema.write_record(Record::new(key, value), &self.offsets, &mut self.cells, cx)?;
-
-        let mut cells = &self.cells[..];
-        if let Some(handles) = &mut self.handles {
-            handles.insert(datum::take_encoded(&mut cells).map_err(corrupt(key))?);
+        self.records.read(key, value, cx)?;
+        let mut cells = self.records.cells();
+        if let Some(handles) = &mut self.handles
+            && let Some(handle) = cells.next()
+        {
+            handles.insert(handle.collated);
         }
-        for column in &mut self.columns {
-            let cell = datum::take_encoded(&mut cells).map_err(corrupt(key))?;
-            column.insert(cell, &mut self.rng);
+        for (column, cell) in self.columns.iter_mut().zip(cells) {
+            column.insert(cell.collated, &mut self.rng);
         }
         Ok(())
     }
 
     fn memory(&self) -> usize {
-        let buffers = self.cells.capacity();
-        let handles = self.handles.as_ref().map_or(0, Histogram::memory);
-        buffers + handles + self.columns.iter().map(Column::memory).sum::<usize>()
+        self.records.memory()
+            + self.handles.as_ref().map_or(0, Histogram::memory)
+            + self.columns.iter().map(Column::memory).sum::<usize>()
     }
 
     fn counters(&self) -> usize {
-        /// The estimated cost of processing one cell, excluding the count-min sketch. The unit is
-        /// the cost of one counter update.
-        const BASE_COST: usize = 10;
-        self.columns.len().saturating_mul(self.depth.saturating_add(BASE_COST))
+        self.columns.len().saturating_mul(self.depth.saturating_add(CELL_COST))
     }
 
-    fn finish(self) -> Vec<u8> {
-        let collectors = self.columns.into_iter().map(Column::finish).collect();
-        let pk_hist = self.handles.map(Histogram::finish);
-        tipb::AnalyzeColumnsResp { collectors, pk_hist, row_collector: None }.encode_to_vec()
+    fn finish(self) -> tipb::AnalyzeColumnsResp {
+        tipb::AnalyzeColumnsResp {
+            collectors: self.columns.into_iter().map(Column::finish).collect(),
+            pk_hist: self.handles.map(|handles| handles.finish(Version::One)),
+            row_collector: None,
+        }
+    }
+}
+
+impl Statistics for MixedStatistics {
+    type Response = tipb::AnalyzeMixedResp;
+
+    const READS_VALUES: bool = true;
+
+    fn insert(&mut self, key: &[u8], value: &[u8], cx: &mut Context<'_>) -> Result<()> {
+        self.key.insert(key, value, cx)?;
+        self.columns.insert(key, value, cx)
+    }
+
+    fn memory(&self) -> usize {
+        self.key.memory() + self.columns.memory()
+    }
+
+    fn counters(&self) -> usize {
+        self.key.counters().saturating_add(self.columns.counters())
+    }
+
+    fn finish(self) -> tipb::AnalyzeMixedResp {
+        let (columns_resp, index_resp) = (Some(self.columns.finish()), Some(self.key.finish()));
+        tipb::AnalyzeMixedResp { columns_resp, index_resp }
     }
 }

@@ -1,6 +1,8 @@
 //! Tests that ANALYZE results match TinySQL's own statistics, and that requests stay within their
 //! memory budget.
 
+mod tidb;
+
 use coprocessor::{
     Error, Result, Unlimited,
     codec::{datum::Datum, key, row::RowWriter},
@@ -257,9 +259,6 @@ fn invalid_requests_are_rejected() {
         let result = analyze(good.clone(), ranges, &mut pairs);
         assert!(matches!(result, Err(Error::Invalid(_))), "{result:?}");
     }
-    let mixed = AnalyzeReq { tp: Some(AnalyzeType::TypeMixed.into()), ..Default::default() };
-    let result = analyze(mixed.encode_to_vec().into(), &[entries()], &mut pairs);
-    assert_eq!(result.unwrap_err().to_string(), "analyze type TypeMixed is not supported");
     // The keys hold only three datums: two indexed columns and the handle.
     let result = analyze(index_request(index(1, 4, 1)), &[entries()], &mut pairs);
     assert!(matches!(result, Err(Error::Corrupt { .. })), "{result:?}");
