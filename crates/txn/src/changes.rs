@@ -1,6 +1,6 @@
 //! A write batch expressed in MVCC terms: locks, write records and values.
 
-use types::{Bytes, Cf, Modify, TimeStamp, marks::mutant};
+use types::{Bytes, Cf, Modify, TimeStamp};
 
 use crate::{layout::Key, lock::Lock, write::Write};
 
@@ -24,10 +24,7 @@ impl Changes {
     /// Releases `lock`, which the caller has loaded from `key`. The other holders of a shared lock
     /// keep their locks.
     pub fn release_lock(&mut self, key: &Key, lock: &Lock) {
-        self.replace_lock(
-            key,
-            lock.remainder().filter(|_| !mutant!("txn_release_drops_all_holders")),
-        );
+        self.replace_lock(key, lock.remainder());
     }
 
     /// Sets the lock record of `key`, or removes the record if `lock` is `None`.

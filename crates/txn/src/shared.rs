@@ -12,6 +12,7 @@
 use types::{
     Bytes, TimeStamp,
     codec::{DecodeError, Reader, Writer},
+    marks::mutant,
 };
 
 use crate::lock::{EXTENDED_VERSION, Lock, LockKind};
@@ -40,8 +41,13 @@ pub struct Sharing {
 }
 
 /// Returns true if the encoded lock record `bytes` holds a shared lock.
-pub fn is_shared_record(bytes: &[u8]) -> bool {
+pub(crate) fn is_shared_record(bytes: &[u8]) -> bool {
     bytes.starts_with(&HEADER)
+}
+
+/// Returns true if the encoded lock record `bytes` holds a shared lock that admits another holder.
+pub fn record_admits_holder(bytes: &[u8]) -> bool {
+    is_shared_record(bytes) && decode(bytes).is_ok_and(|lock| lock.admits_holder())
 }
 
 impl Lock {
@@ -93,7 +99,8 @@ impl Lock {
 
     /// Returns the record that remains when this holder releases its lock, if any.
     pub(crate) fn remainder(&self) -> Option<Lock> {
-        let sharing = self.sharing.as_ref()?;
+        let sharing =
+            self.sharing.as_ref().filter(|_| !mutant!("txn_release_drops_all_holders"))?;
         let (first, others) = sharing.others.split_first()?;
         let sharing = Sharing { others: others.to_vec(), is_closed: sharing.is_closed };
         Some(Lock { sharing: Some(Box::new(sharing)), ..first.clone() })

@@ -22,7 +22,7 @@ use txn::{
     Concurrency, KeyError, WaitFor,
     commands::{Outcome, PessimisticLock, PessimisticLockResponse},
     pipelined::CommitBounds,
-    shared::is_shared_record,
+    shared::record_admits_holder,
 };
 use types::{
     Bytes, Cf, KeyMode, KeyRange, Modify, Region, RegionError, RegionId, RequestContext, TimeStamp,
@@ -91,35 +91,39 @@ pub(super) struct CommandGuards {
 #[derive(Debug)]
 struct Unlocks {
     waits: WaitTable,
-    /// The keys that will be unlocked. One waiter per key is woken.
-    released: Vec<Bytes>,
-    /// The keys whose shared lock will change. All their waiters are woken, because shared requests
-    /// may now join the lock, and the other requests now wait for different holders.
-    shared: Vec<Bytes>,
+    /// The keys that another request can lock afterwards. One waiter per key is woken.
+    available: Vec<Bytes>,
+    /// The shared locks that a running transaction will leave. All their waiters are woken, because
+    /// their edges to that transaction could otherwise form a false deadlock.
+    left: Vec<Bytes>,
 }
 
 impl Unlocks {
-    /// Collects the keys from `changes`. Collects nothing if no request is waiting for a lock.
-    fn of(changes: &[Modify], waits: &WaitTable) -> Unlocks {
-        let (mut released, mut shared) = (Vec::new(), Vec::new());
+    /// Collects the keys from the `changes` of `command`. Collects nothing if no request is waiting
+    /// for a lock.
+    fn of(command: &impl TxnWrite, changes: &[Modify], waits: &WaitTable) -> Unlocks {
+        let (mut available, mut left) = (Vec::new(), Vec::new());
         for change in if waits.is_empty() { &[] } else { changes } {
             let (keys, key) = match change {
-                Modify::Delete { cf: Cf::Lock, key } => (&mut released, key),
-                Modify::Put { cf: Cf::Lock, key, value } if is_shared_record(value) => {
-                    (&mut shared, key)
+                Modify::Delete { cf: Cf::Lock, key } => (&mut available, key),
+                Modify::Put { cf: Cf::Lock, key, .. } if command.releases_early() => {
+                    (&mut left, key)
+                }
+                Modify::Put { cf: Cf::Lock, key, value } if record_admits_holder(value) => {
+                    (&mut available, key)
                 }
                 _ => continue,
             };
             keys.extend(key::decode_exact(key).map(Bytes::from));
         }
-        Unlocks { waits: waits.clone(), released, shared }
+        Unlocks { waits: waits.clone(), available, left }
     }
 }
 
 impl Drop for Unlocks {
     fn drop(&mut self) {
-        self.released.iter().for_each(|key| self.waits.wake_next(key));
-        self.shared.iter().for_each(|key| self.waits.wake_all(key));
+        self.available.iter().for_each(|key| self.waits.wake_next(key));
+        self.left.iter().for_each(|key| self.waits.wake_all(key));
     }
 }
 
@@ -369,7 +373,7 @@ impl Storage {
         };
         let keys = C::memory_lock_keys(&response).to_vec();
         let memory_locks = MemoryLockGuard { concurrency: Arc::clone(&executor.concurrency), keys };
-        let unlocks = Unlocks::of(&changes, &executor.waits);
+        let unlocks = Unlocks::of(command, &changes, &executor.waits);
         let guards = CommandGuards {
             _memory_locks: memory_locks,
             _latched: latched,

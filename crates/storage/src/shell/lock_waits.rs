@@ -1,5 +1,5 @@
 //! Wait queues for pessimistic lock requests that are blocked by another transaction. Releasing a
-//! lock wakes one waiter, and changing a shared lock wakes all waiters.
+//! lock wakes one waiter.
 
 use std::{
     collections::BTreeMap,

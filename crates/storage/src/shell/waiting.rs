@@ -7,8 +7,9 @@
 //! again.
 //!
 //! An exclusive request that waits for a shared lock first closes the lock to new holders. It has
-//! an edge to every holder in the wait-for graph. Every change to a shared lock wakes all its
-//! waiters, so that shared requests join together and the edges stay current.
+//! an edge to every holder in the wait-for graph. A shared request that joins a lock wakes the next
+//! waiter, so queued shared requests join one after another. A holder that commits while others
+//! remain wakes no waiter of a closed lock, because none of them could proceed.
 //!
 //! A wait also ends when the lock's TTL expires, because the store does not resolve expired locks
 //! itself. The waiting client must do that.
@@ -98,6 +99,8 @@ impl Storage {
         let mut timeout = env.sleep(timeout);
         // The key whose release last woke this request.
         let mut woken_key: Option<Bytes> = None;
+        // Whether the request has closed a shared lock since its last wait.
+        let mut has_closed = false;
         loop {
             let mut wait = match self.try_lock(context, &command, env.tag()).await {
                 Ok(LockAttempt::Waits(wait)) => wait,
@@ -112,11 +115,14 @@ impl Storage {
                 }
             };
             let locked = wait.first_lock().clone();
-            if must_close(&command, &wait.blocked) {
-                // The write wakes this request too, which then waits for the closed lock.
-                let close = CloseSharedLock { key: locked.key.clone() };
-                if let Err(error) = self.txn_write(context, close).await? {
-                    return Ok(Err(error));
+            has_closed = !has_closed && must_close(&command, &wait.blocked);
+            if has_closed {
+                drop(wait);
+                let close = CloseSharedLock { key: locked.key };
+                match self.txn_write(context, close).await? {
+                    // Try again, because the holders may have changed before the lock was closed.
+                    Ok(()) => continue,
+                    Err(error) => return Ok(Err(error)),
                 }
             }
             let wait_start = self.inner().replicated().clock.monotonic();
@@ -126,7 +132,7 @@ impl Storage {
                 let mut woken = pin!(wait.notified());
                 let mut expiry = env.expiry(&locked, self.client_time(command.for_update_ts));
                 poll_fn(|cx| {
-                    // Check the timeout first, because a busy shared lock wakes its waiters often.
+                    // Check the timeout first, because a busy shared lock can wake a waiter often.
                     if timeout.as_mut().poll(cx).is_ready() {
                         return Poll::Ready(WaitOutcome::TimedOut);
                     }

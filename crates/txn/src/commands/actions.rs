@@ -26,11 +26,12 @@ pub(super) fn check_commit_ts(start_ts: TimeStamp, commit_ts: TimeStamp) -> Resu
 pub(super) fn commit_lock(
     changes: &mut Changes,
     key: &Key,
-    lock: &Lock,
+    lock: Lock,
     commit_ts: TimeStamp,
 ) -> Result<()> {
+    let remainder = lock.remainder();
     record_commit(changes, key, lock, commit_ts)?;
-    changes.release_lock(key, lock);
+    changes.replace_lock(key, remainder);
     Ok(())
 }
 
@@ -41,7 +42,7 @@ pub(super) fn commit_lock(
 pub(super) fn record_commit(
     changes: &mut Changes,
     key: &Key,
-    lock: &Lock,
+    lock: Lock,
     commit_ts: TimeStamp,
 ) -> Result<()> {
     if commit_ts < lock.min_commit_ts && !mutant!("txn_commits_before_its_minimum") {
@@ -56,7 +57,7 @@ pub(super) fn record_commit(
     let skips_record = lock.kind == LockKind::Lock && mutant!("txn_lock_leaves_no_record");
     if let Some(kind) = lock.write_kind().filter(|_| !skips_record) {
         let write = Write {
-            short_value: lock.short_value.clone(),
+            short_value: lock.short_value,
             // This record overwrites the rollback record of any transaction that started at
             // `commit_ts`, so preserve that rollback as a flag.
             has_overlapped_rollback: lock.rollback_ts.contains(&commit_ts)

@@ -61,7 +61,7 @@ impl Command for Cleanup {
                     // transaction is therefore committed, and its client may already have reported
                     // success.
                     let commit_ts = lock.min_commit_ts;
-                    actions::commit_lock(&mut changes, &key, &lock, commit_ts)?;
+                    actions::commit_lock(&mut changes, &key, lock, commit_ts)?;
                     return Ok(Outcome::new(changes, Some(commit_ts)));
                 }
                 actions::rollback_lock(&mut changes, &mut reader, &key, &lock, true)?;

@@ -116,6 +116,12 @@ pub trait Command {
         false
     }
 
+    /// Returns true if the command releases locks of a transaction that may go on to wait for other
+    /// locks.
+    fn releases_early(&self) -> bool {
+        false
+    }
+
     /// Estimates the size of the command's changes in bytes, assuming that it succeeds on every
     /// key. The estimate uses only the request, so an oversized command can be rejected before it
     /// does any work. Returns zero for commands whose changes cannot be large.

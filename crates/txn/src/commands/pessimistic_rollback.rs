@@ -40,6 +40,10 @@ impl Command for PessimisticRollback {
         self.keys.clone()
     }
 
+    fn releases_early(&self) -> bool {
+        true
+    }
+
     fn run(&self, snapshot: &dyn Snapshot, _: &Concurrency) -> Result<Outcome<()>> {
         let reader = Reader::new(snapshot);
         let mut changes = Changes::new();

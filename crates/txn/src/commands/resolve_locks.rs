@@ -66,7 +66,7 @@ impl Command for ResolveLocks {
                     }
                     Some(&commit_ts) => {
                         actions::check_commit_ts(lock.start_ts, commit_ts)?;
-                        actions::record_commit(&mut changes, &key, &lock, commit_ts)?;
+                        actions::record_commit(&mut changes, &key, lock, commit_ts)?;
                     }
                 }
                 resolved += 1;

@@ -99,6 +99,20 @@ async fn writer_waits_for_every_holder_and_goes_before_later_readers() {
 }
 
 #[tokio::test]
+async fn queued_readers_all_join_without_a_retry() {
+    let server = cluster(ApiMode::V1).await;
+    let client = client(&server).await;
+    client.lock(10, "k").await;
+    let readers = [20, 30, 40]
+        .map(|ts| client.spawn_request(client.tagged(ts, "k", Op::SharedPessimisticLock)));
+    client.wait_for_edges(&[(20, 10), (30, 10), (40, 10)]).await;
+    client.rollback(10, "k").await;
+    for reader in readers {
+        assert_eq!(reader.await.unwrap().errors, []);
+    }
+}
+
+#[tokio::test]
 async fn deadlock_through_any_holder_reports_the_tags() {
     let server = cluster(ApiMode::V1).await;
     let client = client(&server).await;
