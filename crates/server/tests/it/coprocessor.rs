@@ -3,7 +3,7 @@
 
 use prost::Message as _;
 use proto::{
-    coprocessor::{KeyRange, Request, Response},
+    coprocessor::{KeyRange, Request, Response, StoreBatchTask},
     kvrpcpb::{self, Mutation, Op},
     tikvpb::{
         BatchCommandsRequest, batch_commands_request, batch_commands_request::request::Cmd,
@@ -193,6 +193,9 @@ async fn scans_table_in_keyspace() {
     let (some, points) = (vec![range(-9, 2), range(4, 9)], vec![range(3, 4), range(7, 8)]);
     assert_eq!(handles(&table.send(table.request(20, some)).await), [0, 1, 4]);
     assert_eq!(handles(&table.send(table.request(20, points)).await), [3]);
+    let page = table.send(Request { paging_size: 1, ..table.request(20, vec![range(3, 9)]) }).await;
+    let end = [&full_key(row(3))[..], &[0]].concat().into();
+    assert_eq!((handles(&page), page.range), (vec![3], Some(KeyRange { end, ..range(3, 9) })));
     let beyond = vec![
         range(0, 1),
         KeyRange { start: full_key(row(1)), end: b"x\0\0\x06".as_slice().into() },
@@ -256,6 +259,64 @@ async fn checks_region_epoch_and_clamps_ranges_to_region() {
 }
 
 #[tokio::test]
+async fn runs_batched_tasks_on_their_own_regions() {
+    let mut table = Table::with(0..6, |_| {}).await;
+    table.prewrite(15, 5..6, Op::Del).await;
+    let split = kvrpcpb::SplitRegionRequest {
+        context: Some(table.txn.context.clone()),
+        split_keys: vec![row(3)],
+        ..kvrpcpb::SplitRegionRequest::default()
+    };
+    let regions = table.txn.client.split_region(split).await.unwrap().into_inner().regions;
+    let task = |task_id, region: usize, range| StoreBatchTask {
+        region_id: regions[region].id,
+        region_epoch: regions[region].region_epoch,
+        peer: regions[region].peers.first().cloned(),
+        ranges: vec![range],
+        task_id,
+        ..StoreBatchTask::default()
+    };
+    let outdated =
+        StoreBatchTask { region_epoch: table.txn.context.region_epoch, ..task(3, 0, rows(0, 3)) };
+    let tasks = vec![task(1, 1, rows(0, 5)), task(2, 1, rows(5, 6)), outdated];
+    let stale =
+        table.send(Request { tasks: tasks.clone(), ..table.request(20, vec![rows(0, 2)]) }).await;
+    assert!(stale.region_error.is_some() && stale.batch_responses.is_empty(), "{stale:?}");
+
+    table.txn.context.region_epoch = regions[0].region_epoch;
+    let request = Request { tasks, paging_size: 1, ..table.request(20, vec![rows(0, 2)]) };
+    // The new region rejects reads until it has elected a leader.
+    let response = loop {
+        let response = table.send(request.clone()).await;
+        if response.batch_responses[..2].iter().all(|task| task.region_error.is_none()) {
+            break response;
+        }
+    };
+    assert_eq!(handles(&response), [0]);
+    let [found, locked, outdated] = &response.batch_responses[..] else { panic!("{response:?}") };
+    assert_eq!([found.task_id, locked.task_id, outdated.task_id], [1, 2, 3]);
+    assert_eq!(handles(&Response { data: found.data.clone(), ..Response::default() }), [3, 4]);
+    assert_eq!(locked.locked.as_ref().unwrap().key, row(5));
+    assert!(outdated.region_error.as_ref().unwrap().epoch_not_match.is_some());
+}
+
+#[tokio::test]
+async fn reports_scan_details_and_commit_timestamps() {
+    let mut table = Table::with(0..3, |_| {}).await;
+    table.txn.context.record_scan_stat = true;
+    let mut plan = DagRequest::decode(plan()).unwrap();
+    let commit_ts = ColumnInfo { column_id: Some(-5), pk_handle: None, ..handle() };
+    plan.executors[0].tbl_scan.as_mut().unwrap().columns = vec![commit_ts];
+    let request = table.request(20, vec![rows(0, 1), rows(1, 9)]);
+    let response = table.send(Request { data: plan.encode_to_vec().into(), ..request }).await;
+    let select = SelectResponse::decode(response.data).unwrap();
+    assert_eq!(select.chunks[0].rows_data(), [9, 11].repeat(3), "three unsigned datums");
+    let scan = response.exec_details_v2.unwrap().scan_detail_v2.unwrap();
+    // Only the point get reads a value, because the plan needs no cell.
+    assert_eq!((scan.processed_versions, scan.processed_versions_size), (3, 3 * 19 + 6));
+}
+
+#[tokio::test]
 async fn rejects_invalid_requests() {
     let mut table = Table::with(0..2, |_| {}).await;
     let no_end = KeyRange { start: row(1), end: Bytes::new() };
@@ -264,6 +325,10 @@ async fn rejects_invalid_requests() {
         assert!(rejected.other_error.contains("is empty"), "{rejected:?}");
         assert_eq!(rejected.data, Bytes::new());
     }
+    let versioned_ranges = vec![Default::default()];
+    let rejected =
+        table.send(Request { versioned_ranges, ..table.request(20, vec![rows(0, 1)]) }).await;
+    assert!(rejected.other_error.contains("versioned_ranges"), "{rejected:?}");
     let unknown = Request { tp: 106, ..table.request(20, vec![rows(0, 1)]) };
     let rejected = table.send(unknown.clone()).await;
     assert!(
