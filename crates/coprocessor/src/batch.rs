@@ -101,6 +101,7 @@ impl Batch {
     }
 
     /// Returns whether the batch has reached its row or byte limit.
+    #[inline]
     pub(crate) fn is_full(&self) -> bool {
         ROWS_MAX <= self.len || BYTES_MAX <= self.rows.data_len() + data_len(&self.columns)
     }
@@ -127,7 +128,7 @@ impl Batch {
 
     /// Appends a record and decodes its eager columns. Also retains the encoded record if
     /// `keep_row` is set.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn push_record(&mut self, record: Record<'_>, keep_row: bool) -> Result<()> {
         if !self.columns.is_empty() {
             self.schema.decode_record(record, &mut self.columns)?;
@@ -140,7 +141,7 @@ impl Batch {
     }
 
     /// Appends a row. `write` must append the row's encoding to the buffer that it receives.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn push_row(
         &mut self,
         write: impl FnOnce(&mut Vec<u8>) -> Result<()>,

@@ -22,7 +22,7 @@ impl Blobs {
 
     /// Appends a byte string. `write` must append the string's bytes to the buffer that it
     /// receives.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn push_with<R>(&mut self, write: impl FnOnce(&mut Vec<u8>) -> R) -> R {
         let result = write(&mut self.data);
         self.ends.push(self.data.len());
@@ -53,6 +53,7 @@ impl Blobs {
     }
 
     /// Returns the total length of all byte strings.
+    #[inline]
     pub(crate) fn data_len(&self) -> usize {
         self.data.len()
     }
@@ -126,20 +127,28 @@ impl Column {
     }
 
     /// Decodes and appends a raw cell in row format v2.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn push_raw(&mut self, raw: &[u8]) -> Result<(), DecodeError> {
         match &mut self.values {
             Values::Int(values) if self.field_type.ty == Type::Int => values.push(row::int(raw)?),
             Values::Int(values) => values.push(row::uint(raw)? as i64),
             Values::Real(values) => values.push(row::real(raw)?),
             Values::Bytes(values) => values.push(raw),
-            Values::Decimal(_) => self.push_other(Datum::Decimal(raw))?,
-            Values::Time(_) => self.push_other(Datum::Uint(row::uint(raw)?))?,
-            Values::Duration(_) => self.push_other(Datum::Int(row::int(raw)?))?,
-            Values::Json(..) => self.push_other(Datum::Json(raw))?,
-            Values::Floats(_) => self.push_other(Datum::Vector(raw))?,
+            _ => self.push_other_raw(raw)?,
         }
         Ok(())
+    }
+
+    /// Keeps the rarer types out of [`push_raw`](Column::push_raw), which a scan inlines.
+    #[inline(never)]
+    fn push_other_raw(&mut self, raw: &[u8]) -> Result<(), DecodeError> {
+        self.push_other(match self.values {
+            Values::Decimal(_) => Datum::Decimal(raw),
+            Values::Time(_) => Datum::Uint(row::uint(raw)?),
+            Values::Duration(_) => Datum::Int(row::int(raw)?),
+            Values::Json(..) => Datum::Json(raw),
+            _ => Datum::Vector(raw),
+        })
     }
 
     /// Appends a datum. Fails if the datum does not match the column type.

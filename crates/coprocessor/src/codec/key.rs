@@ -57,7 +57,7 @@ pub fn split_record_key(key: &[u8]) -> Result<(i64, &[u8]), DecodeError> {
 }
 
 /// Splits a key of the given index into its table ID and the encoded datums.
-#[inline]
+#[inline(always)]
 pub fn split_index_key(index: i64, key: &[u8]) -> Result<(i64, &[u8]), DecodeError> {
     let split = split_table(key, INDEX).and_then(|(table, rest)| {
         Some((table, rest.strip_prefix(&ordered_int(index).to_be_bytes())?))

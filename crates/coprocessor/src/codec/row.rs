@@ -62,7 +62,7 @@ enum Format<'a> {
 
 impl<'a> Row<'a> {
     /// Parses the header of a record value.
-    #[inline]
+    #[inline(always)]
     pub fn parse(value: &'a [u8]) -> Result<Row<'a>, DecodeError> {
         match value {
             [VERSION, rest @ ..] => RowV2::parse(rest).map(|row| Row(Format::V2(row))),
@@ -114,7 +114,7 @@ struct RowV2<'a> {
 }
 
 impl<'a> RowV2<'a> {
-    #[inline]
+    #[inline(always)]
     fn parse(bytes: &'a [u8]) -> Result<RowV2<'a>, DecodeError> {
         let (&[flags, v0, v1, n0, n1], rest) =
             bytes.split_first_chunk().ok_or(DecodeError::Truncated)?;
@@ -233,7 +233,7 @@ fn find_v1_cell<'a>(mut pairs: &'a [u8], column_id: i64) -> Result<Cell<'a>, Dec
 }
 
 /// Returns whether a record value is in format v1, or in format v2 without unknown flags.
-#[inline]
+#[inline(always)]
 pub fn is_known_format(value: &[u8]) -> bool {
     match value {
         [VERSION, flags, ..] => flags & !(LARGE | CHECKSUM) == 0,
@@ -243,7 +243,7 @@ pub fn is_known_format(value: &[u8]) -> bool {
 }
 
 /// Decodes a raw cell of a signed integer column.
-#[inline]
+#[inline(always)]
 pub fn int(raw: &[u8]) -> Result<i64, DecodeError> {
     Ok(match *raw {
         [a] => i64::from(a as i8),

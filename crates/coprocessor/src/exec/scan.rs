@@ -120,22 +120,22 @@ impl<'r> Scan<'r> {
                     break;
                 }
             } else if let Some((key, value)) = source.next()? {
-                // The source reuses its buffers, so copy a pair that must outlive the next call.
-                let copy;
-                let record = if self.needs.commit_ts {
-                    copy = (key.to_vec(), value.to_vec());
-                    Record { key: &copy.0, value: &copy.1, commit_ts: source.commit_ts(&copy.0)? }
+                if self.needs.commit_ts {
+                    // The source reuses its buffers, so copy the pair before the next call.
+                    let (key, value) = (key.to_vec(), value.to_vec());
+                    self.push_with_commit_ts(&key, &value, batch, source, cx)?;
+                    self.last_key = key;
                 } else {
-                    Record::new(key, value)
-                };
-                self.push(record, batch, cx)?;
-                may_continue = has_room(steps, batch);
-                if !may_continue {
-                    self.last_key.extend_from_slice(record.key);
+                    self.push(Record::new(key, value), batch, cx)?;
+                    if has_room(steps, batch) {
+                        continue;
+                    }
+                    self.last_key.extend_from_slice(key);
+                    break;
                 }
-                continue;
             } else {
                 self.current = None;
+                self.last_key.clear();
             }
             may_continue = has_room(steps, batch);
         }
@@ -194,10 +194,25 @@ impl<'r> Scan<'r> {
             source.seek(range, self.direction, !self.needs.values)?;
             self.current = Some(range);
         } else if let Some(value) = source.get(&range.start)? {
-            let commit_ts = if self.needs.commit_ts { source.commit_ts(&range.start)? } else { 0 };
-            self.push(Record { key: &range.start, value: &value, commit_ts }, batch, cx)?;
+            if self.needs.commit_ts {
+                self.push_with_commit_ts(&range.start, &value, batch, source, cx)?;
+            } else {
+                self.push(Record::new(&range.start, &value), batch, cx)?;
+            }
         }
         Ok(true)
+    }
+
+    #[cold]
+    fn push_with_commit_ts(
+        &mut self,
+        key: &[u8],
+        value: &[u8],
+        batch: &mut Batch,
+        source: &mut dyn Source,
+        cx: &mut Context<'_>,
+    ) -> Result<()> {
+        self.push(Record { key, value, commit_ts: source.commit_ts(key)? }, batch, cx)
     }
 
     /// Appends a key-value pair to the batch, decoding and retaining only what the plan needs.

@@ -1,5 +1,7 @@
 //! Aggregate functions and their per-group state.
 
+use std::borrow::Cow;
+
 use mysql_types::Decimal;
 use mysql_types::collation::Collation;
 use proto::tipb::ExprType;
@@ -7,7 +9,7 @@ use proto::tipb::ExprType;
 use super::groups::RowGroups;
 use super::key::{Order, SortKey};
 use crate::Result;
-use crate::codec::datum;
+use crate::codec::datum::{self, Datum};
 use crate::column::allocated_bytes;
 use crate::context::{Context, Dialect, out_of_range};
 use crate::expr::{Items, Vector, widen};
@@ -56,9 +58,21 @@ enum Values {
 
 #[derive(Debug, Default)]
 struct Chosen {
-    /// The position of the value in the order of MIN or MAX. The chosen value sorts first.
+    /// The position of the value in the order of MIN or MAX. The chosen value sorts first. Strings
+    /// have no key.
     key: SortKey,
     datum: Vec<u8>,
+}
+
+impl Chosen {
+    /// Returns the chosen string.
+    #[inline]
+    fn text(&self) -> Cow<'_, [u8]> {
+        match Datum::read(&mut &self.datum[..]) {
+            Ok(Datum::Bytes(text)) => text,
+            _ => unreachable!("chosen value must be a string"),
+        }
+    }
 }
 
 impl Function {
@@ -208,6 +222,12 @@ impl Aggregate {
                 slot.is_none()
             } else if vector.is_null(nth) {
                 false
+            } else if let Vector::Bytes(items) = vector {
+                // Comparing two strings is much faster than building a sort key.
+                slot.as_ref().is_none_or(|chosen| {
+                    let ordering = self.collation.compare(&items.values[nth], &chosen.text());
+                    if order == Order::Descending { ordering.is_gt() } else { ordering.is_lt() }
+                })
             } else {
                 key.clear();
                 key.push(names.as_ref().unwrap_or(vector), nth, ty, self.collation, order);

@@ -93,7 +93,7 @@ impl ColumnInfo {
 
 impl EntryLayout {
     /// Appends the indexed values of an entry to `out`, for a plan that needs no index values.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn write_key(&self, key: &[u8], out: &mut Vec<u8>) -> Result<()> {
         let split = key::split_index_key(self.index, key);
         let (_, datums) = split.map_err(|error| RowFailure::from(error).at(key))?;

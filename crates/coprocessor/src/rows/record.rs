@@ -37,14 +37,18 @@ impl<'a> Record<'a> {
     }
 
     /// Appends the record to `out` in the batch row encoding.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn write(&self, out: &mut Vec<u8>) {
-        let mut header = [0; Record::HEADER_LEN];
-        header[..8].copy_from_slice(&self.commit_ts.to_ne_bytes());
-        header[8..].copy_from_slice(&(self.key.len() as u32).to_ne_bytes());
-        out.reserve(header.len() + self.key.len() + self.value.len());
-        out.extend_from_slice(&header);
-        out.extend_from_slice(self.key);
+        /// The length of a key with an integer handle. A copy of a fixed length needs no call.
+        const INT_KEY_LEN: usize = 19;
+
+        out.reserve(Record::HEADER_LEN + self.key.len() + self.value.len());
+        out.extend_from_slice(&self.commit_ts.to_ne_bytes());
+        out.extend_from_slice(&(self.key.len() as u32).to_ne_bytes());
+        match <&[u8; INT_KEY_LEN]>::try_from(self.key) {
+            Ok(key) => out.extend_from_slice(key),
+            Err(_) => out.extend_from_slice(self.key),
+        }
         out.extend_from_slice(self.value);
     }
 
@@ -58,6 +62,7 @@ impl<'a> Record<'a> {
     }
 
     /// Returns the value of a column that is not a cell of the row.
+    #[inline(never)]
     fn key_datum(&self, origin: Origin) -> Result<Datum<'a>, DecodeError> {
         match origin {
             Origin::Key(position) | Origin::CellOrKey(position) => {
@@ -110,7 +115,7 @@ impl Schema {
     }
 
     /// Decodes a table record into `columns`, which must be sorted by schema offset.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn decode_record(&self, record: Record<'_>, columns: &mut [Decoded]) -> Result<()> {
         self.decode_cells(record, columns).map_err(|failure| failure.at(record.key))
     }
@@ -126,12 +131,15 @@ impl Schema {
         self.write_cells(record, offsets, out, cx).map_err(|failure| failure.at(record.key))
     }
 
-    #[inline]
+    #[inline(always)]
     fn decode_cells(&self, record: Record<'_>, columns: &mut [Decoded]) -> Result<(), RowFailure> {
         let mut row = None;
         for Decoded { index, column, hint } in columns {
             let info = &self.columns[*index];
-            if !info.origin.is_in_value() {
+            if info.is_handle() {
+                column.push_datum(Datum::Int(key::int_handle(record.key)?))?;
+                continue;
+            } else if !info.origin.is_in_value() {
                 column.push_datum(record.key_datum(info.origin)?)?;
                 continue;
             }
@@ -202,7 +210,7 @@ impl Origin {
 }
 
 /// Parses a row. A format that is newer than this crate is unsupported, not corrupt.
-#[inline]
+#[inline(always)]
 pub(super) fn parse_row(value: &[u8]) -> Result<Row<'_>, RowFailure> {
     if row::is_known_format(value) { Ok(Row::parse(value)?) } else { Err(unknown_format(value)) }
 }
@@ -214,7 +222,7 @@ fn unknown_format(value: &[u8]) -> RowFailure {
 }
 
 /// Appends a raw cell in row format v2 as a datum.
-#[inline]
+#[inline(always)]
 fn write_raw(ty: Type, raw: &[u8], out: &mut Vec<u8>) -> Result<(), DecodeError> {
     match ty {
         Type::Int | Type::Duration => datum::write_int(out, row::int(raw)?),
