@@ -1,10 +1,10 @@
 //! The coprocessor executes pushed-down SQL plans on the store, so that only the results cross the
 //! network.
 //!
-//! A SQL layer such as TiDB or TinySQL stores tables as key-value pairs (see [`codec`]). The SQL layer
-//! sends a DAG request with key ranges and a timestamp, and receives the result rows. The request's
-//! plan is a chain of executors that starts with a scan. The SQL layer can also request statistics
-//! with [`analyze()`], and checksums with [`checksum()`].
+//! A SQL layer such as TiDB or TinySQL stores tables as key-value pairs (see [`codec`]). The SQL
+//! layer sends a DAG request with key ranges and a timestamp, and receives the result rows. The
+//! request's plan is a chain of executors that starts with a scan. The SQL layer can also request
+//! statistics with [`analyze()`], and checksums with [`checksum()`].
 //!
 //! # Execution
 //!
@@ -13,15 +13,16 @@
 //! ```
 //!
 //! - [`Source`] reads key-value pairs from one snapshot and fails on a conflicting lock. A response
-//!   is complete for the keys that it covers (see [`select_page`]). A lock, an error or an expired deadline fails the whole request.
+//!   is complete for the keys that it covers (see [`select_page`]). A lock, an error or an expired
+//!   deadline fails the whole request.
 //! - Rows move in batches of increasing size. This keeps point queries cheap and amortises the
 //!   per-batch overhead of long scans.
 //! - Columns are decoded lazily. Expressions are compiled once into vectorised steps.
 //! - [`Budget`] is checked after each batch. The budget enforces the deadline, cancellation and the
 //!   memory limit.
 //!
-//! A plan that uses anything unsupported fails with [`Error::Unsupported`], which names the feature.
-//! This includes protobuf fields that the crate does not know.
+//! A plan that uses anything unsupported fails with [`Error::Unsupported`], which names the
+//! feature. This includes protobuf fields that the crate does not know.
 //!
 //! This crate has no access to the clock or the network. Its only I/O is the lookup of a named time
 //! zone.

@@ -94,8 +94,8 @@ impl<'a> IndexValue<'a> {
     }
 }
 
-/// Decodes the partition segment at the start of `input`, if there is one, and advances `input` past
-/// it.
+/// Decodes the partition segment at the start of `input`, if there is one, and advances `input`
+/// past it.
 #[inline]
 pub fn take_partition(input: &mut &[u8]) -> Result<Option<i64>, DecodeError> {
     let [PARTITION, rest @ ..] = *input else { return Ok(None) };

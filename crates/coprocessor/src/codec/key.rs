@@ -110,8 +110,8 @@ fn prefix(table: i64, separator: [u8; 2], id: i64) -> [u8; PREFIX_LEN] {
     prefix
 }
 
-/// Returns the table ID of a key and the bytes after `separator`, or `None` if the key does not start
-/// with a table ID and `separator`.
+/// Returns the table ID of a key and the bytes after `separator`, or `None` if the key does not
+/// start with a table ID and `separator`.
 #[inline]
 fn split_table(key: &[u8], separator: [u8; 2]) -> Option<(i64, &[u8])> {
     let (table, rest) = key.strip_prefix(&[TABLE])?.split_first_chunk()?;

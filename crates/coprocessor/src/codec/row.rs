@@ -10,8 +10,8 @@
 //!
 //! Values have no datum flag. Integers take 1, 2, 4 or 8 bytes, floats take 8 bytes as in a
 //! [`Datum`], and byte strings are stored verbatim. A column added after the row was written
-//! appears in neither ID list. Dates and times, ENUM, SET and BIT are unsigned integers, and a duration
-//! is a signed one. Decimals, JSON documents and vectors have the same form as in a datum.
+//! appears in neither ID list. Dates and times, ENUM, SET and BIT are unsigned integers, and a
+//! duration is a signed one. Decimals, JSON documents and vectors have the same form as in a datum.
 //!
 //! If the checksum flag is set, a checksum follows the values. It is meant for change data capture,
 //! and this module does not verify it.

@@ -56,8 +56,8 @@ pub(crate) trait Executor {
         Ok(())
     }
 
-    /// Returns the number of rows that [`drain`](Executor::drain) would output now, or `None` if the
-    /// executor never buffers rows.
+    /// Returns the number of rows that [`drain`](Executor::drain) would output now, or `None` if
+    /// the executor never buffers rows.
     fn buffered_rows(&self) -> Option<usize> {
         None
     }

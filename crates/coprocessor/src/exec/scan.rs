@@ -78,8 +78,8 @@ impl<'r> Scan<'r> {
         self.range_counts = Some(Vec::new());
     }
 
-    /// Returns the number of rows that the scan has read from each range, in scan order. The list is
-    /// empty unless [`count_ranges`](Scan::count_ranges) was called.
+    /// Returns the number of rows that the scan has read from each range, in scan order. The list
+    /// is empty unless [`count_ranges`](Scan::count_ranges) was called.
     pub(crate) fn into_range_counts(self) -> Vec<i64> {
         let Some(mut counts) = self.range_counts else { return Vec::new() };
         counts.resize(counts.len() + self.ranges.len(), 0);
@@ -146,8 +146,8 @@ impl<'r> Scan<'r> {
         Ok(true)
     }
 
-    /// Returns the part of `all` ranges that the batches so far have covered, or `None` if they have
-    /// covered everything.
+    /// Returns the part of `all` ranges that the batches so far have covered, or `None` if they
+    /// have covered everything.
     pub(crate) fn covered(&self, all: &[KeyRange]) -> Option<KeyRange> {
         let has_last_key = !self.last_key.is_empty();
         Some(match self.direction {

@@ -361,8 +361,8 @@ impl Rows<'_> {
         }
     }
 
-    /// Folds each non-NULL item into its group's accumulator. `f` receives `None` for the first item
-    /// of a group.
+    /// Folds each non-NULL item into its group's accumulator. `f` receives `None` for the first
+    /// item of a group.
     fn fold<T: Copy, A: Copy>(
         self,
         values: &mut Vec<Option<A>>,

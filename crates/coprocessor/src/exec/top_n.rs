@@ -1,4 +1,5 @@
-//! The TopN executor (`ORDER BY ... LIMIT n`), which can also keep the first rows of each partition.
+//! The TopN executor (`ORDER BY ... LIMIT n`), which can also keep the first rows of each
+//! partition.
 
 use std::collections::BinaryHeap;
 use std::rc::Rc;
@@ -13,8 +14,8 @@ use crate::exec::key::{KeyColumns, SortKey};
 use crate::expr::RowError;
 use crate::rows::Schema;
 
-/// Keeps the first N rows of each partition in sort order. The sort is stable. Partitions are output
-/// in order of first appearance, and their rows need not be adjacent in the input.
+/// Keeps the first N rows of each partition in sort order. The sort is stable. Partitions are
+/// output in order of first appearance, and their rows need not be adjacent in the input.
 #[derive(Debug)]
 pub(crate) struct TopN<'p> {
     order_by: KeyColumns<'p>,

@@ -33,8 +33,8 @@ enum Values<'p> {
 }
 
 impl<'p> List<'p> {
-    /// Creates an empty list, or returns `None` if the probe's kind has no hash set. The members are
-    /// then compared one by one.
+    /// Creates an empty list, or returns `None` if the probe's kind has no hash set. The members
+    /// are then compared one by one.
     pub(super) fn new(probe: Type, collation: Collation) -> Option<List<'p>> {
         let values = match probe.kind() {
             Kind::Int => Values::Int(FxHashSet::default()),

@@ -64,8 +64,8 @@ items! {
     mysql_types::Vector<'_> = Self::decode(&mut &[0; 4][..]).expect("empty vector must decode");
 }
 
-/// Evaluates `$body` on the items of a vector of any kind. In `$body`, `$wrap` is the constructor of
-/// the vector's variant. The second form takes two vectors of the same kind.
+/// Evaluates `$body` on the items of a vector of any kind. In `$body`, `$wrap` is the constructor
+/// of the vector's variant. The second form takes two vectors of the same kind.
 macro_rules! for_items {
     ($vector:expr, $items:ident $(as $wrap:ident)? => $body:expr) => {
         for_items!(@each $vector, [$items], [$($wrap)?], $body)

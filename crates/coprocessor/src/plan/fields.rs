@@ -1,8 +1,8 @@
 //! The protobuf fields that the plan reader does not interpret.
 //!
 //! Protobuf lets a reader skip fields that it does not know. A skipped field of a plan can change
-//! the meaning of a query, so each message lists the fields that are safe to ignore. Any other field
-//! fails the request.
+//! the meaning of a query, so each message lists the fields that are safe to ignore. Any other
+//! field fails the request.
 
 use super::wire::Field;
 use crate::{Error, Result};
@@ -12,8 +12,8 @@ pub(crate) struct OtherFields {
     message: &'static str,
     /// Fields that cannot affect the result.
     ignored: &'static [(u32, &'static str)],
-    /// Fields that request a missing feature. TiDB also sends numbers and flags that are zero, which
-    /// request nothing.
+    /// Fields that request a missing feature. TiDB also sends numbers and flags that are zero,
+    /// which request nothing.
     unsupported: &'static [(u32, &'static str)],
 }
 

@@ -52,8 +52,9 @@ pub fn select(
 
 /// Like [`select`], but stops scanning once the result has about `page_rows` rows.
 ///
-/// A page is the complete result of the plan over the keys that it covers. An aggregation or a top-n
-/// therefore returns partial results, which the client merges as it does those of several regions.
+/// A page is the complete result of the plan over the keys that it covers. An aggregation or a
+/// top-n therefore returns partial results, which the client merges as it does those of several
+/// regions.
 ///
 /// # Errors
 /// Fails like [`select`].

@@ -18,8 +18,8 @@ pub(super) struct Request<'p> {
     pub(super) settings: Settings,
     pub(super) wants_range_counts: bool,
     pub(super) wants_summaries: bool,
-    /// Whether the client prefers the chunk encoding. It decodes a response by the encoding that the
-    /// response names, so it also accepts the default encoding.
+    /// Whether the client prefers the chunk encoding. It decodes a response by the encoding that
+    /// the response names, so it also accepts the default encoding.
     pub(super) prefers_chunks: bool,
 }
 
@@ -81,8 +81,8 @@ impl<'p> Request<'p> {
 
     /// Returns the executors to run, and the columns to return.
     ///
-    /// A plan with an `IndexLookUp` has a branch that scans an index, and a table scan that looks up
-    /// the rows. A store may leave any lookup to the client, by returning the index entry in an
+    /// A plan with an `IndexLookUp` has a branch that scans an index, and a table scan that looks
+    /// up the rows. A store may leave any lookup to the client, by returning the index entry in an
     /// intermediate output. The table rows are usually in other regions, so this store leaves all
     /// lookups to the client, and runs only the index branch.
     pub(super) fn pipeline(&self) -> Result<Pipeline<'_, 'p>> {

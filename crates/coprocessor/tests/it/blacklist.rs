@@ -1,5 +1,5 @@
-//! Checks that the pushdown blacklist in `docs/clients/tidb-init.sql` lists exactly the functions that
-//! the coprocessor rejects.
+//! Checks that the pushdown blacklist in `docs/clients/tidb-init.sql` lists exactly the functions
+//! that the coprocessor rejects.
 
 use std::collections::BTreeSet;
 
@@ -43,8 +43,8 @@ const FUNCTIONS: &[(&str, &str)] = &[
 const TYPES: [&str; 8] =
     ["int", "real", "string", "decimal", "time", "duration", "json", "vectorfloat32"];
 
-/// Returns whether the coprocessor knows a signature. The call has no operands, so a known signature
-/// fails too, but not as unsupported.
+/// Returns whether the coprocessor knows a signature. The call has no operands, so a known
+/// signature fails too, but not as unsupported.
 fn is_supported(signature: ScalarFuncSig) -> bool {
     let selection = plan::selection(vec![plan::call(signature, Kind::Int, Vec::new())]);
     let request = plan::plan(vec![plan::table_scan(1, Vec::new(), false), selection], []);

@@ -1,8 +1,8 @@
 //! Replays the requests that a real TiDB sent for the statements in `captured/tidb.sql`.
 //!
 //! The recorded responses are correct in this sense: TiDB computed the same result from them as it
-//! computes without any pushdown. `captured/record.py` describes the format of the recording, and how
-//! to record it again. Do so after a change to the SQL, or to the order or paging of results.
+//! computes without any pushdown. `captured/record.py` describes the format of the recording, and
+//! how to record it again. Do so after a change to the SQL, or to the order or paging of results.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
@@ -95,7 +95,8 @@ fn recorded_tidb_requests_get_the_recorded_responses() {
     }
 }
 
-/// A change to TiDB's optimiser or to the blacklist could leave a new recording without its subject.
+/// A change to TiDB's optimiser or to the blacklist could leave a new recording without its
+/// subject.
 #[test]
 fn recording_has_every_executor_and_paging() {
     let exchanges = exchanges();

@@ -1,4 +1,5 @@
-//! Tests that an unsupported part of a plan, or an unknown format of stored data, is rejected by name.
+//! Tests that an unsupported part of a plan, or an unknown format of stored data, is rejected by
+//! name.
 
 use coprocessor::Error;
 use coprocessor::codec::{datum::Datum, key};

@@ -2,10 +2,10 @@
 //! request's resource limits and maps errors to the response. The `coprocessor` crate executes the
 //! plan.
 //!
-//! A response covers all of the request's ranges, unless it names a smaller range because the client
-//! asked for paging. After a region error, a lock or any other error, the response contains only
-//! the error. An evaluation error that has a MySQL error code is returned
-//! inside the `SelectResponse`, so that the SQL statement fails with that code.
+//! A response covers all of the request's ranges, unless it names a smaller range because the
+//! client asked for paging. After a region error, a lock or any other error, the response contains
+//! only the error. An evaluation error that has a MySQL error code is returned inside the
+//! `SelectResponse`, so that the SQL statement fails with that code.
 //!
 //! These fields of a request are ignored, because they cannot change the rows of a response:
 //! the cache fields, `schema_ver`, tracing, the connection's ID and alias, the optional budgets
@@ -63,7 +63,8 @@ enum Kind {
 }
 
 impl Job {
-    /// Returns the request's job, or the name of a feature that the request needs and the store lacks.
+    /// Returns the request's job, or the name of a feature that the request needs and the store
+    /// lacks.
     fn of(request: &Request) -> Result<Job, String> {
         let kind = match request.tp {
             SELECT => Kind::Select(NonZeroU64::new(request.paging_size)),
@@ -118,8 +119,8 @@ impl KvService {
         Box::pin(self.run_batch(context.unwrap_or_default(), job, ranges, tasks)).await
     }
 
-    /// Runs a job on the request's own ranges and on those of its tasks. The client resends each task
-    /// that gets no response.
+    /// Runs a job on the request's own ranges and on those of its tasks. The client resends each
+    /// task that gets no response.
     async fn run_batch(
         &self,
         context: Context,

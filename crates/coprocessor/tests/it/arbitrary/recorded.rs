@@ -1,5 +1,5 @@
-//! Damages the plans and the stored pairs of the requests that were recorded from TiDB. They reach the
-//! decoders of every column type, key and index layout.
+//! Damages the plans and the stored pairs of the requests that were recorded from TiDB. They reach
+//! the decoders of every column type, key and index layout.
 
 use coprocessor::Error;
 use fastrand::Rng;
@@ -51,8 +51,8 @@ fn damaged_pairs_give_rows_or_errors() {
 fn damaged_plans_give_rows_or_errors() {
     let (errors, succeeded) = run_damaged(|exchange, rng| {
         let mut plan = exchange.plan.to_vec();
-        // A changed length would usually make the whole message invalid, so most rounds only replace
-        // one byte. The replacements are type codes and small offsets.
+        // A changed length would usually make the whole message invalid, so most rounds only
+        // replace one byte. The replacements are type codes and small offsets.
         if rng.u8(..4) == 0 {
             plan = mutate(&[plan], rng);
         } else {
