@@ -83,5 +83,5 @@ fn python(root: &Path) -> anyhow::Result<u64> {
 /// Returns whether `file`, a path relative to the workspace root, is a test or belongs to one.
 fn is_test(file: &Path) -> bool {
     let name = file.file_name().unwrap_or_default().to_string_lossy();
-    file.starts_with("tests") || name.starts_with("test_")
+    file.iter().any(|part| part == "tests") || name.starts_with("test_")
 }
