@@ -212,8 +212,11 @@ mod tests {
 
     #[test]
     fn unknown_command_is_reported_as_newer_not_corrupt() {
-        for entry in [&[VERSION, GC + 1][..], &[VERSION + 1, 0], &[VERSION, CHANGES, 0, 0, 0, 1, 9]]
-        {
+        for entry in [
+            &[VERSION, GC_WITH_KEYSPACES + 1][..],
+            &[VERSION + 1, 0],
+            &[VERSION, CHANGES, 0, 0, 0, 1, 9],
+        ] {
             let error = decode(&Bytes::copy_from_slice(entry)).unwrap_err();
             assert!(error.is_newer(), "{entry:?}: {error}");
         }

@@ -190,6 +190,13 @@ const SERVICES: &str = "\
 /deadlock.Deadlock
   GetWaitForEntries
   >Detect>
+/resource_manager.ResourceManager
+  ListResourceGroups
+  GetResourceGroup
+  AddResourceGroup
+  ModifyResourceGroup
+  DeleteResourceGroup
+  >AcquireTokenBuckets>
 /tikvpb.Tikv
   KvGet
   KvBatchGet
