@@ -26,6 +26,11 @@ pub(super) fn remove_gc_barrier(section: &Section, site: &mut Site) {
     assert!(round.contains("GC safe point") || round.contains("nothing to collect"), "{round}");
     site.ok(&section.command("tinykv barriers remove").replace("NAME", name));
     assert_eq!(site.ok("tinykv barriers"), "");
+
+    site.ok(section.command("curl"));
+    let round = site.ok(section.command("tinykv gc --keyspace"));
+    assert!(round.contains("GC safe point") || round.contains("nothing to collect"), "{round}");
+    assert!(site.ok("tinykv gc status").contains("shop"));
 }
 
 #[test]
