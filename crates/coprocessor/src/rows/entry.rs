@@ -2,7 +2,7 @@
 //! the partition that holds the table row.
 //!
 //! The key of an entry holds the sort keys of collated strings. The original strings are restored
-//! from the entry's value (see [`index`](crate::codec::index)).
+//! from the entry's value (see [`index`]).
 
 use super::record::parse_row;
 use super::{
