@@ -53,6 +53,12 @@ pub trait Budget {
     fn now(&self) -> Duration {
         Duration::ZERO
     }
+
+    /// Reads the time since the Unix epoch, for functions such as SYSDATE. Without a clock, they
+    /// see the epoch.
+    fn wall_clock(&self) -> Duration {
+        Duration::ZERO
+    }
 }
 
 /// A budget that never aborts a request.

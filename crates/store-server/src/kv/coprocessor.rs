@@ -409,4 +409,8 @@ impl Budget for RequestBudget<'_> {
     fn now(&self) -> Duration {
         self.clock.monotonic()
     }
+
+    fn wall_clock(&self) -> Duration {
+        self.clock.wall()
+    }
 }
