@@ -18,8 +18,14 @@
 //!
 //! [`Json::decode`] validates the whole document, so no later access can fail.
 
+mod build;
+mod error;
+mod escape;
 mod order;
+mod parse;
 mod text;
+
+pub use error::JsonError;
 
 use crate::{Duration, Error, Fsp, Result, Time, TimeKind};
 
@@ -39,6 +45,9 @@ const DURATION: u8 = 0x11;
 const HEADER_BYTES: usize = 8;
 const KEY_ENTRY_BYTES: usize = 6;
 const VALUE_ENTRY_BYTES: usize = 5;
+
+/// The most containers that TiDB allows around a value when it parses or modifies a document.
+const ENCLOSURES_MAX: usize = 100;
 
 /// The most containers that may enclose one another, which bounds all recursion in this module.
 /// TiDB parses 100 levels. The rest is a margin for functions that wrap a document unchecked.
@@ -134,6 +143,11 @@ impl<'a> Json<'a> {
     /// Copies the value.
     pub fn to_buf(self) -> JsonBuf {
         JsonBuf { code: self.code, body: self.body.into() }
+    }
+
+    /// Returns the length of the stored form.
+    pub fn size(self) -> usize {
+        1 + self.body.len()
     }
 
     /// Returns the top level of the value.

@@ -6,6 +6,7 @@
 
 use std::cmp::Ordering;
 
+use super::build::write_varint;
 use super::{DOUBLE, Json, JsonValue};
 use crate::{FieldType, TimeKind};
 
@@ -29,6 +30,27 @@ enum Class {
 }
 
 impl Json<'_> {
+    /// Returns the name that JSON_TYPE gives the value.
+    pub fn type_name(self) -> &'static str {
+        let value = self.value();
+        match (class(value), value) {
+            (Class::Null, _) => "NULL",
+            (Class::Number, JsonValue::Int(_)) => "INTEGER",
+            (Class::Number, JsonValue::Uint(_)) => "UNSIGNED INTEGER",
+            (Class::Number, _) => "DOUBLE",
+            (Class::String, _) => "STRING",
+            (Class::Object, _) => "OBJECT",
+            (Class::Array, _) => "ARRAY",
+            (Class::Bool, _) => "BOOLEAN",
+            (Class::Date, _) => "DATE",
+            (Class::Duration, _) => "TIME",
+            (Class::DateTime, _) => "DATETIME",
+            (Class::Opaque, _) => "OPAQUE",
+            (Class::Bit, _) => "BIT",
+            (Class::Blob, _) => "BLOB",
+        }
+    }
+
     /// Compares as TiDB's `=` and `<` do. This is not a total order, so sort with `Ord` instead.
     pub fn sql_cmp(&self, other: &Json<'_>) -> Ordering {
         compare(*self, *other, |integer, float| match integer as f64 - float {
@@ -157,12 +179,4 @@ fn class(value: JsonValue<'_>) -> Class {
             _ => Class::Opaque,
         },
     }
-}
-
-fn write_varint(mut value: usize, output: &mut Vec<u8>) {
-    while 0x80 <= value {
-        output.push(value as u8 | 0x80);
-        value >>= 7;
-    }
-    output.push(value as u8);
 }
