@@ -36,7 +36,7 @@ pub use duration::Duration;
 pub use elements::{bit_bytes, enum_name, set_name};
 pub use error::{Error, Outcome, Result};
 pub use field_type::{FieldFlags, FieldType};
-pub use json::{Json, JsonArray, JsonBuf, JsonObject, JsonValue};
+pub use json::*;
 pub use time::{Fsp, Time, TimeKind, TimeParts};
 pub use time_zone::TimeZone;
 pub use vector::Vector;
