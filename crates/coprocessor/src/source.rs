@@ -59,6 +59,11 @@ pub trait Budget {
     fn wall_clock(&self) -> Duration {
         Duration::ZERO
     }
+
+    /// Returns a new random seed, for UUID. Without a source of entropy, every seed is 0.
+    fn random_seed(&mut self) -> u64 {
+        0
+    }
 }
 
 /// A budget that never aborts a request.

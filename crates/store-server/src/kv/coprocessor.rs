@@ -413,4 +413,8 @@ impl Budget for RequestBudget<'_> {
     fn wall_clock(&self) -> Duration {
         self.clock.wall()
     }
+
+    fn random_seed(&mut self) -> u64 {
+        runtime::Rng::from_entropy().u64()
+    }
 }
