@@ -1,5 +1,7 @@
 //! TIME, which is a signed span and not a time of day.
 
+mod convert;
+
 use std::cmp::Ordering;
 use std::fmt;
 use std::hash::{Hash, Hasher};

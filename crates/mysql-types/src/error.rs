@@ -22,6 +22,9 @@ pub enum Error {
         /// The value as text.
         value: String,
     },
+    /// A field in the text of a time is not a number. TiDB's casts give this its own error code.
+    #[error("incorrect datetime value: '{0}'")]
+    UnparsableTime(String),
     /// No time zone has this name or offset.
     #[error("unknown or incorrect time zone: '{0}'")]
     UnknownTimeZone(String),

@@ -4,11 +4,16 @@
 //! days, and dates such as February 31, so this module checks only the range of each field.
 //! [`TimeZone`](crate::TimeZone) converts a TIMESTAMP from and to UTC.
 
+mod number;
+pub(crate) mod parse;
+mod rules;
+
 use std::cmp::Ordering;
 use std::fmt;
 use std::hash::{Hash, Hasher};
 
-use crate::{Error, Result};
+pub use self::rules::DateRules;
+use crate::{Decimal, Error, Result};
 
 /// A date with an optional time of day.
 ///
@@ -176,6 +181,17 @@ impl Fsp {
         self.0
     }
 
+    /// Returns the microseconds that the last printed digit counts.
+    pub(crate) fn unit_micros(self) -> u32 {
+        10u32.pow((Self::MAX.0 - self.0).into())
+    }
+
+    /// Appends the leading digits of `microsecond` to a non-negative number, without rounding.
+    pub(crate) fn join(self, whole: i64, microsecond: u32) -> Decimal {
+        let fraction = i128::from(microsecond / self.unit_micros());
+        Decimal::from_small(i128::from(whole) * 10i128.pow(self.0.into()) + fraction, self.0)
+    }
+
     /// Prints the point and the leading digits of `microsecond`, without rounding.
     pub(crate) fn write_fraction(
         self,
@@ -185,7 +201,7 @@ impl Fsp {
         if self == Self::MIN {
             return Ok(());
         }
-        let fraction = microsecond / 10u32.pow((Self::MAX.0 - self.0).into());
+        let fraction = microsecond / self.unit_micros();
         write!(f, ".{fraction:0width$}", width = self.0.into())
     }
 }

@@ -5,6 +5,7 @@ use std::str::FromStr;
 
 use super::int::{Int, POWERS};
 use super::{DIGITS_MAX, Decimal, scale_max};
+use crate::time::parse::split_digits;
 use crate::{Error, Outcome, Result, float};
 
 impl Decimal {
@@ -132,10 +133,6 @@ fn split_sign(text: &[u8]) -> (i128, &[u8]) {
         [b'+', rest @ ..] => (1, rest),
         _ => (1, text),
     }
-}
-
-fn split_digits(text: &[u8]) -> (&[u8], &[u8]) {
-    text.split_at(text.iter().take_while(|byte| byte.is_ascii_digit()).count())
 }
 
 /// Returns the exponent, saturated, and the text after it. A missing exponent is 0.

@@ -116,7 +116,7 @@ impl Decimal {
     }
 
     #[inline]
-    const fn from_small(coefficient: i128, scale: u8) -> Self {
+    pub(crate) const fn from_small(coefficient: i128, scale: u8) -> Self {
         let magnitude = coefficient.unsigned_abs();
         Self {
             low: [magnitude as u64, (magnitude >> 64) as u64],
