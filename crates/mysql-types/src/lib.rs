@@ -37,6 +37,6 @@ pub use elements::{bit_bytes, enum_name, set_name};
 pub use error::{Error, Outcome, Result};
 pub use field_type::{FieldFlags, FieldType};
 pub use json::*;
-pub use time::{Fsp, Time, TimeKind, TimeParts};
+pub use time::{DateRules, Fsp, Time, TimeKind, TimeParts};
 pub use time_zone::TimeZone;
 pub use vector::Vector;
