@@ -70,6 +70,16 @@ impl Time {
         literal.finish(whole, has_seconds, fsp, rules)?.validate(kind, fsp, rules)
     }
 
+    /// Returns whether the text has the shape of a date without a time of day. DATE_ADD then
+    /// returns a date as well.
+    pub fn is_date_text(text: &[u8]) -> bool {
+        match split_fields(trim_space(text)).unwrap_or_default()[..] {
+            [digits] => matches!(digits.len(), 5 | 6 | 8),
+            [_, _, _] => true,
+            _ => false,
+        }
+    }
+
     /// Parses the text of a number. It differs from a string in that the integer part is read by
     /// [`Self::from_number`], and in that a date ignores its fraction.
     pub fn parse_number(
