@@ -8,7 +8,7 @@ use std::fmt::Display;
 use std::str::FromStr;
 
 /// Prints `value` without an exponent.
-pub(crate) fn positional<F: Display + FromStr + PartialEq>(value: F) -> String {
+pub fn positional<F: Display + FromStr + PartialEq>(value: F) -> String {
     let shortest = value.to_string();
     match fraction_digits(&shortest) {
         0 => shortest,
@@ -17,7 +17,7 @@ pub(crate) fn positional<F: Display + FromStr + PartialEq>(value: F) -> String {
 }
 
 /// Prints `value` with one integer digit and an exponent, such as `1.5e-20`.
-pub(crate) fn scientific(value: f64) -> String {
+pub fn scientific(value: f64) -> String {
     let shortest = format!("{value:e}");
     let digits = fraction_digits(&shortest);
     prefer(format!("{value:.digits$e}"), shortest, &value)

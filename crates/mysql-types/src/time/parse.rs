@@ -341,6 +341,9 @@ pub(crate) fn split_digits(text: &[u8]) -> (&[u8], &[u8]) {
 }
 
 pub(crate) fn trim_space(text: &[u8]) -> &[u8] {
+    if let Ok(text) = str::from_utf8(text) {
+        return text.trim().as_bytes();
+    }
     let text = skip_space(text);
     &text[..text.len() - text.iter().rev().take_while(|byte| is_space(byte)).count()]
 }

@@ -36,6 +36,7 @@ impl Time {
     pub fn with_kind(self, kind: TimeKind) -> Self {
         match kind {
             TimeKind::Date => Self { packed: self.packed >> 41 << 41, kind, fsp: Fsp::MIN },
+            _ if self.kind == TimeKind::Date => Self { kind, fsp: Fsp::MIN, ..self },
             _ => Self { kind, ..self },
         }
     }
