@@ -25,7 +25,7 @@ mod duration;
 mod elements;
 mod error;
 mod field_type;
-mod float;
+pub mod float;
 mod json;
 mod time;
 mod time_zone;
