@@ -1,5 +1,5 @@
-//! The collations `gbk_bin` and `gb18030_bin`. TiDB stores their text as UTF-8, and sorts it by its
-//! encoding in GBK or GB 18030-2022.
+//! The encodings GBK and GB 18030-2022, and their collations `gbk_bin` and `gb18030_bin`. TiDB
+//! stores their text as UTF-8, and sorts it by its encoding.
 //!
 //! The encoders of `encoding_rs` search linearly, and follow the web's variant of GB 18030. This
 //! module therefore inverts the decoder into a table on first use.
@@ -8,7 +8,7 @@ use std::{iter, ops::RangeInclusive, sync::LazyLock};
 
 use encoding_rs::GB18030;
 
-use super::weights::Weights;
+use super::{characters, weights::Weights};
 
 /// The number of four-byte codes that GB 18030 assigns to the Basic Multilingual Plane (BMP).
 const BMP_FOUR_BYTE_CODES: u32 = 39_420;
@@ -36,18 +36,58 @@ pub(super) fn gb18030(text: &[u8]) -> impl Iterator<Item = Weights> {
         Some(character) if is_displaced(character) => encode(character).and(&[0]),
         Some(character) => encode(character),
         None => {
-            let characters = sequence.utf8_chunks().flat_map(|chunk| {
-                let replaced = chunk.invalid().iter().map(|_| char::REPLACEMENT_CHARACTER);
-                chunk.valid().chars().chain(replaced)
-            });
-            characters.fold(Weights::default(), |all, next| all.and(encode(next).as_bytes()))
+            characters(sequence).fold(Weights::default(), |all, c| all.and(encode(c).as_bytes()))
         }
     })
 }
 
+/// Converts UTF-8 to GBK, or returns the first sequence that GBK lacks.
+pub(super) fn to_gbk(text: &[u8]) -> Result<Vec<u8>, &[u8]> {
+    let mut encoded = Vec::with_capacity(text.len());
+    for sequence in sequences(text) {
+        let character = decode(sequence).filter(|character| is_in_gbk(*character));
+        encoded.extend_from_slice(encode(character.ok_or(sequence)?).as_bytes());
+    }
+    Ok(encoded)
+}
+
+/// Converts UTF-8 to GB 18030. Each invalid byte becomes U+FFFD.
+pub(super) fn to_gb18030(text: &[u8]) -> Vec<u8> {
+    characters(text).flat_map(encode).collect()
+}
+
+/// Converts GBK to UTF-8, or returns `None` if the bytes are invalid.
+pub(super) fn from_gbk(bytes: &[u8]) -> Option<String> {
+    let decode = |code: &[u8]| match code {
+        // TiDB decodes these two codes, although it never produces them.
+        [0xa2, 0xe3] => Some('€'),
+        [0xa3, 0xa0] => Some('\u{3000}'),
+        _ => from_code(code).filter(|character| is_in_gbk(*character)),
+    };
+    codes(bytes).map(decode).collect()
+}
+
+/// Converts GB 18030 to UTF-8, or returns `None` if the bytes are invalid.
+pub(super) fn from_gb18030(bytes: &[u8]) -> Option<String> {
+    codes(bytes).map(from_code).collect()
+}
+
+/// Returns whether LIKE matches two characters in `gbk_chinese_ci`. The collation ignores the case
+/// of ASCII letters only. It also equates `~` with `Y`, a backslash with `[`, and every character
+/// that GBK lacks with `?`.
+pub(super) fn is_match_in_gbk_ci(a: char, b: char) -> bool {
+    let class = |character: char| match character {
+        '~' => 'Y',
+        '\\' => '[',
+        _ if is_in_gbk(character) => character.to_ascii_uppercase(),
+        _ => '?',
+    };
+    class(a) == class(b)
+}
+
 /// Splits `text` into UTF-8 sequences. As in TiDB, the first byte alone determines the length, even
 /// if the sequence is invalid.
-fn sequences(mut text: &[u8]) -> impl Iterator<Item = &[u8]> {
+pub(super) fn sequences(mut text: &[u8]) -> impl Iterator<Item = &[u8]> {
     iter::from_fn(move || {
         let len = match text.first()? {
             ..0x80 => 1,
@@ -57,6 +97,27 @@ fn sequences(mut text: &[u8]) -> impl Iterator<Item = &[u8]> {
         };
         text.split_off(..len.min(text.len()))
     })
+}
+
+/// Splits GB 18030 text into codes. The last one may be incomplete.
+fn codes(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
+    iter::from_fn(move || {
+        let len = match bytes {
+            [] => return None,
+            [..0x80, ..] => 1,
+            [_, b'0'..=b'9', ..] => 4,
+            _ => 2,
+        };
+        bytes.split_off(..len.min(bytes.len()))
+    })
+}
+
+/// Returns the character with a GB 18030 code.
+fn from_code(code: &[u8]) -> Option<char> {
+    let decoded = GB18030.decode_without_bom_handling_and_without_replacement(code)?;
+    // The web's variant decodes the codes of a few private-use characters differently.
+    let mut candidates = decoded.chars().chain(SWAPPED_RANGE).chain(['\u{e5e5}']);
+    candidates.find(|character| encode(*character).as_bytes() == code)
 }
 
 fn decode(sequence: &[u8]) -> Option<char> {

@@ -5,14 +5,22 @@
 //!
 //! Text is UTF-8 in every character set. Invalid text is not an error, and has TiDB's sort key too.
 
+mod case;
+mod charset;
 mod chinese;
+mod like;
 mod table;
+#[cfg(test)]
+mod tests;
 mod unicode;
 mod weights;
 
 use std::cmp::Ordering;
 
 use weights::Weights;
+
+pub use charset::Charset;
+pub use like::LikeRules;
 
 /// A collation. MySQL collations that differ only in their character set share a variant.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -142,6 +150,19 @@ impl Collation {
         let len = text.iter().rposition(|byte| *byte != b' ').map_or(0, |last| last + 1);
         &text[..len]
     }
+}
+
+/// Returns whether the collation with an ID of either sign ignores case, even if it is unsupported.
+pub fn is_case_insensitive(id: i32) -> bool {
+    matches!(id.unsigned_abs(), 28 | 33 | 45 | 192 | 224 | 248 | 255)
+}
+
+/// Decodes UTF-8 text as TiDB does. Each invalid byte counts as one character, U+FFFD.
+pub fn characters(text: &[u8]) -> impl Iterator<Item = char> {
+    text.utf8_chunks().flat_map(|chunk| {
+        let replaced = chunk.invalid().iter().map(|_| char::REPLACEMENT_CHARACTER);
+        chunk.valid().chars().chain(replaced)
+    })
 }
 
 impl UnsupportedCollation {

@@ -1,0 +1,48 @@
+//! What LIKE counts as one character in each collation, and which characters it equates.
+//!
+//! LIKE needs no order, so it also supports `gbk_chinese_ci`, which has no [`Collation`].
+
+use super::{Collation, UnsupportedCollation, chinese};
+
+/// The rules by which LIKE compares text with a pattern.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LikeRules {
+    /// Each byte is a character and matches only itself.
+    Bytes,
+    /// Each UTF-8 character matches only itself.
+    Exact,
+    /// Two UTF-8 characters match if they have the same weights in the collation.
+    Weights(Collation),
+    /// The rules of `gbk_chinese_ci`.
+    GbkChinese,
+}
+
+impl LikeRules {
+    /// Returns the rules for a collation ID in a coprocessor request.
+    ///
+    /// # Errors
+    /// Fails for an unsupported collation.
+    pub fn from_id(id: i32) -> Result<LikeRules, UnsupportedCollation> {
+        Ok(match id {
+            // In `gb18030_bin`, TiDB matches the bytes of the UTF-8 text.
+            -63 | -249 => LikeRules::Bytes,
+            -28 => LikeRules::GbkChinese,
+            _ => match Collation::from_id(id)? {
+                collation @ (Collation::General | Collation::Uca400 | Collation::Uca900) => {
+                    LikeRules::Weights(collation)
+                }
+                _ => LikeRules::Exact,
+            },
+        })
+    }
+
+    /// Returns whether two characters match.
+    #[inline]
+    pub fn is_match(self, a: char, b: char) -> bool {
+        match self {
+            LikeRules::Bytes | LikeRules::Exact => a == b,
+            LikeRules::Weights(collation) => collation.is_same_character(a, b),
+            LikeRules::GbkChinese => chinese::is_match_in_gbk_ci(a, b),
+        }
+    }
+}
