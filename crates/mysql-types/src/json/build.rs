@@ -103,6 +103,10 @@ impl From<Duration> for JsonBuf {
 }
 
 impl Builder {
+    pub(super) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
     /// Appends an array element.
     pub(super) fn push(&mut self, value: Json<'_>) {
         if value.code == LITERAL {

@@ -16,16 +16,27 @@
 //! four-byte offset and a two-byte length. A value entry is a type code and a four-byte offset, and
 //! a literal replaces the offset. Offsets count from the start of the container's body.
 //!
-//! [`Json::decode`] validates the whole document, so no later access can fail.
+//! [`Json::decode`] validates the whole document, so no later access can fail. Operations that
+//! can inflate a document or run long take a [`JsonBudget`].
 
+mod budget;
 mod build;
+mod combine;
+mod edit;
 mod error;
 mod escape;
 mod order;
 mod parse;
+mod path;
+mod search;
 mod text;
 
+use std::cmp::Ordering;
+
+pub use budget::JsonBudget;
+pub use edit::JsonWrite;
 pub use error::JsonError;
+pub use path::JsonPath;
 
 use crate::{Duration, Error, Fsp, Result, Time, TimeKind};
 
@@ -155,6 +166,38 @@ impl<'a> Json<'a> {
         self.read().expect(VALIDATED)
     }
 
+    /// Returns a bound on the space that the value takes in a container, without its key.
+    fn member_size(self) -> usize {
+        KEY_ENTRY_BYTES + VALUE_ENTRY_BYTES + self.body.len()
+    }
+
+    /// Returns the values in an array or an object.
+    fn members(self) -> Option<JsonArray<'a>> {
+        match self.value() {
+            JsonValue::Array(values) | JsonValue::Object(JsonObject { values }) => Some(values),
+            _ => None,
+        }
+    }
+
+    fn object(self) -> Option<JsonObject<'a>> {
+        self.members().filter(|_| self.code == OBJECT).map(|values| JsonObject { values })
+    }
+
+    /// Returns the elements of an array. Any other value acts as an array of itself.
+    fn elements(self) -> impl Iterator<Item = Json<'a>> {
+        let array = self.members().filter(|_| self.code == ARRAY);
+        array.into_iter().flat_map(|array| array.iter()).chain(array.is_none().then_some(self))
+    }
+
+    /// Returns whether more than `limit` containers enclose some value.
+    fn is_deeper_than(self, limit: usize) -> bool {
+        // Each enclosing container takes a header and an entry, so a small value needs no walk.
+        limit < self.body.len() / (HEADER_BYTES + VALUE_ENTRY_BYTES)
+            && self.members().is_some_and(|values| {
+                values.iter().any(|value| limit == 0 || value.is_deeper_than(limit - 1))
+            })
+    }
+
     fn delimit_document(input: &'a [u8]) -> Result<Self> {
         let (&code, rest) = input.split_first().ok_or_else(incomplete)?;
         Self::delimit(code, rest)
@@ -237,6 +280,19 @@ impl JsonBuf {
     pub fn as_json(&self) -> Json<'_> {
         Json { code: self.code, body: &self.body }
     }
+
+    fn within_tidb_depth(self) -> std::result::Result<Self, JsonError> {
+        self.within_depth(ENCLOSURES_MAX)
+    }
+
+    /// Keeps the results that TiDB does not check within the depth that [`Json::decode`] accepts.
+    fn within_format_depth(self) -> std::result::Result<Self, JsonError> {
+        self.within_depth(DEPTH_MAX - 1)
+    }
+
+    fn within_depth(self, limit: usize) -> std::result::Result<Self, JsonError> {
+        if self.as_json().is_deeper_than(limit) { Err(JsonError::TooDeep) } else { Ok(self) }
+    }
 }
 
 impl<'a> JsonArray<'a> {
@@ -297,6 +353,25 @@ impl<'a> JsonObject<'a> {
             .iter()
             .enumerate()
             .map(move |(index, value)| (object.read_key(index).expect(VALIDATED), value))
+    }
+
+    /// Returns the value of `key`, in logarithmic time.
+    pub fn get(&self, key: &[u8]) -> Option<Json<'a>> {
+        self.values.get(self.position(key).ok()?)
+    }
+
+    /// Returns the index of `key`, or else the index at which it would be inserted.
+    fn position(&self, key: &[u8]) -> std::result::Result<usize, usize> {
+        let (mut start, mut end) = (0, self.len());
+        while start < end {
+            let middle = start.midpoint(end);
+            match self.read_key(middle).expect(VALIDATED).cmp(key) {
+                Ordering::Less => start = middle + 1,
+                Ordering::Equal => return Ok(middle),
+                Ordering::Greater => end = middle,
+            }
+        }
+        Err(start)
     }
 
     fn read_key(&self, index: usize) -> Result<&'a [u8]> {
