@@ -4,6 +4,7 @@
 //! because a path can have any number of legs. Several `**` legs can reach one pair in exponentially
 //! many ways, so the search records the pairs that it has visited.
 
+use std::borrow::Borrow;
 use std::collections::HashSet;
 use std::ops::Range;
 
@@ -44,14 +45,14 @@ impl<'a> Json<'a> {
     /// array of all selected values.
     pub fn extract<B: JsonBudget>(
         self,
-        paths: &[&JsonPath],
+        paths: &[impl Borrow<JsonPath>],
         budget: &mut B,
     ) -> Result<Option<JsonBuf>, B::Error> {
-        let is_definite = matches!(paths, [path] if path.is_definite());
+        let is_definite = matches!(paths, [path] if path.borrow().is_definite());
         // The first match stays borrowed, because it is usually the only one.
         let (mut first, mut builder, mut bytes) = (None, Builder::default(), 0);
         for path in paths {
-            let mut search = Search::new(self, &path.legs);
+            let mut search = Search::new(self, &path.borrow().legs);
             while let Some(value) = search.next(budget)? {
                 bytes += value.member_size();
                 budget.reserve(3 * bytes + search.memory())?;

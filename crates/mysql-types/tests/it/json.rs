@@ -1,5 +1,8 @@
 //! The order, grouping key, text form and limits of binary JSON.
 
+mod functions;
+mod parse;
+
 use mysql_types::{Json, JsonValue};
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
