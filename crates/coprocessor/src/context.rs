@@ -1,5 +1,7 @@
 //! Per-request evaluation context: memory accounting, SQL mode handling and warnings.
+#![allow(dead_code, reason = "the function families are not complete yet")]
 
+use std::fmt::Display;
 use std::mem;
 
 use mysql_types::{Decimal, TimeZone};
@@ -21,6 +23,8 @@ pub(crate) struct Settings {
     pub(crate) time_zone: TimeZone,
     /// The number of digits that a decimal division adds to the scale of the dividend.
     pub(crate) div_precision_increment: u8,
+    /// The length in bytes of the longest string that a function may build.
+    pub(crate) max_allowed_packet: u64,
 }
 
 /// The SQL layer that sent a plan. A result must not depend on whether the SQL layer pushes a
@@ -50,6 +54,7 @@ impl Default for Settings {
             warnings: None,
             time_zone: TimeZone::UTC,
             div_precision_increment: Decimal::DIV_PRECISION_INCREMENT_DEFAULT,
+            max_allowed_packet: DEFAULT_MAX_ALLOWED_PACKET,
         }
     }
 }
@@ -77,36 +82,52 @@ pub(crate) struct Context<'a> {
     reported_bytes: usize,
     /// Bytes reported through `grow` since the last call to `report_memory`.
     added_bytes: usize,
+    /// Bytes allocated or processed since the last budget check.
+    unchecked_bytes: usize,
+    rng: Option<fastrand::Rng>,
     settings: Settings,
     warnings: Vec<tipb::Error>,
     warning_count: i64,
 }
 
-/// The budget is rechecked each time memory usage grows by this many bytes. The same check enforces
-/// the deadline, so a request that keeps producing data cannot overrun its deadline for long.
+/// The budget is rechecked each time a request has allocated or processed this many bytes. The same
+/// check enforces the deadline, so a request cannot overrun its deadline for long.
 const CHECK_INTERVAL_BYTES: usize = 1 << 20;
 /// The default limit on warnings in a response. Matches TiKV.
 const DEFAULT_MAX_WARNINGS: u64 = 64;
 /// The largest warning limit that MySQL allows.
 const WARNINGS_MAX: u64 = 65_535;
+/// A warning may quote an operand of any length. This limit keeps all warnings within 64 MiB.
+const WARNING_BYTES_MAX: usize = 1024;
 
-const IGNORE_TRUNCATE: u64 = 1;
-const TRUNCATE_AS_WARNING: u64 = 1 << 1;
+/// TiDB's default, which applies because TiDB does not send the session's value.
+const DEFAULT_MAX_ALLOWED_PACKET: u64 = 64 << 20;
+
+pub(crate) const IGNORE_TRUNCATE: u64 = 1;
+pub(crate) const TRUNCATE_AS_WARNING: u64 = 1 << 1;
 const PAD_CHAR_TO_FULL_LENGTH: u64 = 1 << 2;
-const IN_INSERT: u64 = 1 << 3;
-const IN_UPDATE_OR_DELETE: u64 = 1 << 4;
+pub(crate) const IN_INSERT: u64 = 1 << 3;
+pub(crate) const IN_UPDATE_OR_DELETE: u64 = 1 << 4;
+pub(crate) const IN_SELECT: u64 = 1 << 5;
+pub(crate) const IGNORE_ZERO_IN_DATE: u64 = 1 << 7;
 const DIVISION_BY_ZERO_AS_WARNING: u64 = 1 << 8;
-/// The other flags in this mask name the kind of statement, or control casts and the parsing of
-/// dates. They do not affect any supported function.
+/// The other flags in this mask name the kind of statement, or repeat [`TRUNCATE_AS_WARNING`] for
+/// overflows. They do not affect any function.
 const KNOWN_FLAGS: u64 = (1 << 12) - 1;
 
 const STRICT_TRANS_TABLES: u64 = 1 << 22;
 const STRICT_ALL_TABLES: u64 = 1 << 23;
 const ERROR_FOR_DIVISION_BY_ZERO: u64 = 1 << 27;
 
-const OUT_OF_RANGE: i32 = 1690;
+pub(crate) const OUT_OF_RANGE: i32 = 1690;
+const PACKET_OVERFLOW: i32 = 1301;
 const DIVISION_BY_ZERO: i32 = 1365;
 pub(crate) const TRUNCATED: i32 = 1292;
+
+/// Returns the MySQL error with the given code and message.
+pub(crate) fn sql_error(code: i32, message: impl Display) -> Error {
+    Error::Value { code, message: message.to_string() }
+}
 
 /// Returns MySQL's out-of-range error for the expression `expr`, whose result overflows type `ty`.
 pub(crate) fn out_of_range(ty: &str, expr: &str) -> Error {
@@ -120,6 +141,8 @@ impl<'a> Context<'a> {
             budget,
             reported_bytes: 0,
             added_bytes: 0,
+            unchecked_bytes: 0,
+            rng: None,
             settings,
             warnings: Vec::new(),
             warning_count: 0,
@@ -132,6 +155,34 @@ impl<'a> Context<'a> {
 
     pub(crate) fn time_zone(&self) -> &TimeZone {
         &self.settings.time_zone
+    }
+
+    /// Returns whether any of the statement flags in `flags` is set.
+    pub(crate) fn has_flag(&self, flags: u64) -> bool {
+        self.settings.flags & flags != 0
+    }
+
+    /// Returns MySQL's `sql_mode` bits. TiDB does not send them.
+    pub(crate) fn sql_mode(&self) -> u64 {
+        self.settings.sql_mode
+    }
+
+    pub(crate) fn div_precision_increment(&self) -> u8 {
+        self.settings.div_precision_increment
+    }
+
+    pub(crate) fn max_allowed_packet(&self) -> u64 {
+        self.settings.max_allowed_packet
+    }
+
+    /// Returns the request's random number generator.
+    pub(crate) fn rng(&mut self) -> &mut fastrand::Rng {
+        self.rng.get_or_insert_with(|| fastrand::Rng::with_seed(self.budget.random_seed()))
+    }
+
+    /// Returns the current time since the Unix epoch.
+    pub(crate) fn wall_clock(&self) -> std::time::Duration {
+        self.budget.wall_clock()
     }
 
     /// Returns the reading of the budget's clock.
@@ -148,20 +199,67 @@ impl<'a> Context<'a> {
     pub(crate) fn report_memory(&mut self, bytes: usize) -> Result<()> {
         self.reported_bytes = bytes;
         self.added_bytes = 0;
-        self.budget.check(bytes)
+        self.check()
     }
 
     /// Records that memory usage grew by `bytes`. Checks the budget every [`CHECK_INTERVAL_BYTES`].
     #[inline]
     pub(crate) fn grow(&mut self, bytes: usize) -> Result<()> {
-        let before = self.added_bytes / CHECK_INTERVAL_BYTES;
-        self.added_bytes += bytes;
-        if before == self.added_bytes / CHECK_INTERVAL_BYTES { Ok(()) } else { self.check() }
+        self.added_bytes = self.added_bytes.saturating_add(bytes);
+        self.work(bytes)
+    }
+
+    /// Records work that takes about as long as reading `bytes`, so that a slow function notices
+    /// the deadline. Checks the budget every [`CHECK_INTERVAL_BYTES`].
+    #[inline]
+    pub(crate) fn work(&mut self, bytes: usize) -> Result<()> {
+        self.unchecked_bytes = self.unchecked_bytes.saturating_add(bytes);
+        if self.unchecked_bytes < CHECK_INTERVAL_BYTES { Ok(()) } else { self.check() }
+    }
+
+    /// Checks that the budget allows an allocation of `bytes`, without recording it.
+    #[inline]
+    pub(crate) fn reserve(&mut self, bytes: usize) -> Result<()> {
+        let added_bytes = self.added_bytes;
+        let result = self.grow(bytes);
+        self.added_bytes = added_bytes;
+        result
+    }
+
+    /// Like [`reserve`](Context::reserve), for the string that the SQL function `name` is about to
+    /// build. Returns false if the string would exceed `max_allowed_packet`. The result of the
+    /// function is then NULL.
+    ///
+    /// # Errors
+    /// Returns MySQL error 1301 instead of false if the statement treats truncation as an error.
+    pub(crate) fn reserve_result(&mut self, name: &str, bytes: usize) -> Result<bool> {
+        let limit = self.max_allowed_packet();
+        if bytes as u64 <= limit {
+            return self.reserve(bytes).map(|()| true);
+        }
+        let message =
+            format!("Result of {name}() was larger than max_allowed_packet ({limit}) - truncated");
+        if !self.has_flag(IGNORE_TRUNCATE | TRUNCATE_AS_WARNING) {
+            return Err(sql_error(PACKET_OVERFLOW, message));
+        }
+        self.warn(PACKET_OVERFLOW, message);
+        Ok(false)
+    }
+
+    /// Returns the growth since the last call to `report_memory`.
+    pub(crate) fn added_bytes(&self) -> usize {
+        self.added_bytes
+    }
+
+    /// Corrects the growth since the last call to `report_memory`, after memory was freed.
+    pub(crate) fn set_added_bytes(&mut self, bytes: usize) {
+        self.added_bytes = bytes;
     }
 
     /// Checks the budget against the current memory usage.
     pub(crate) fn check(&mut self) -> Result<()> {
-        self.budget.check(self.reported_bytes + self.added_bytes)
+        self.unchecked_bytes = 0;
+        self.budget.check(self.reported_bytes.saturating_add(self.added_bytes))
     }
 
     /// Handles a division by zero according to the statement flags and SQL mode. On success, the
@@ -185,7 +283,7 @@ impl<'a> Context<'a> {
                 return Err(error());
             }
         }
-        self.warn(error);
+        self.warn(DIVISION_BY_ZERO, "Division by 0");
         Ok(())
     }
 
@@ -196,28 +294,35 @@ impl<'a> Context<'a> {
     /// warning.
     pub(crate) fn truncated(&mut self, ty: &str, text: &[u8]) -> Result<()> {
         const MAX_QUOTED_LEN: usize = 128;
-        let error = || {
-            let text = String::from_utf8_lossy(&text[..text.len().min(MAX_QUOTED_LEN)]);
-            let message = format!("Truncated incorrect {ty} value: '{text}'");
-            Error::Value { code: TRUNCATED, message }
-        };
-        let flags = self.settings.flags;
-        if flags & IGNORE_TRUNCATE != 0 {
-            return Ok(());
+        let text = String::from_utf8_lossy(&text[..text.len().min(MAX_QUOTED_LEN)]);
+        self.tolerate(sql_error(
+            TRUNCATED,
+            format_args!("Truncated incorrect {ty} value: '{text}'"),
+        ))
+    }
+
+    /// Handles a truncation, an overflow in a conversion, or an invalid time. The statement flags
+    /// decide whether the MySQL error is ignored, becomes a warning, or is returned. Any other kind
+    /// of error is always returned.
+    pub(crate) fn tolerate(&mut self, error: Error) -> Result<()> {
+        match error {
+            Error::Value { .. } if self.has_flag(IGNORE_TRUNCATE) => {}
+            Error::Value { code, message } if self.has_flag(TRUNCATE_AS_WARNING) => {
+                self.warn(code, message);
+            }
+            error => return Err(error),
         }
-        if flags & TRUNCATE_AS_WARNING == 0 {
-            return Err(error());
-        }
-        self.warn(error);
         Ok(())
     }
 
-    fn warn(&mut self, warning: impl FnOnce() -> Error) {
+    /// Raises a warning. A response counts all warnings, but lists only the first ones.
+    pub(crate) fn warn(&mut self, code: i32, message: impl Display) {
         self.warning_count += 1;
         let limit = self.settings.warnings.unwrap_or(DEFAULT_MAX_WARNINGS).min(WARNINGS_MAX);
-        if (self.warnings.len() as u64) < limit
-            && let Error::Value { code, message } = warning()
-        {
+        if (self.warnings.len() as u64) < limit {
+            let mut message = message.to_string();
+            message.truncate(message.floor_char_boundary(WARNING_BYTES_MAX));
+            message.shrink_to_fit();
             self.warnings.push(tipb::Error { code: Some(code), msg: Some(message) });
         }
     }

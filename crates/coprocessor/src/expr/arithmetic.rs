@@ -2,8 +2,9 @@
 
 use std::borrow::Cow;
 
+use super::RowError;
+use super::kernel::CallSite;
 use super::vector::Items;
-use super::{CallSite, RowError};
 use crate::Result;
 use crate::context::{Context, Dialect, out_of_range};
 use crate::value::Type;

@@ -2,13 +2,26 @@
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
+use std::mem;
 
 use mysql_types::collation::Collation;
 
 use super::arithmetic::{either_null, widen};
-use super::function::Comparison;
 use super::vector::{Item, Items, Vector};
 use crate::value::Type;
+
+/// A comparison operator.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Comparison {
+    Lt,
+    Le,
+    Gt,
+    Ge,
+    Eq,
+    Ne,
+    /// `<=>`, for which NULL is equal to NULL and to nothing else.
+    NullEq,
+}
 
 /// Compares two vectors of the same kind. `types` are their types, and `collation` orders strings.
 pub(super) fn vectors<'a>(
@@ -34,8 +47,8 @@ pub(super) fn vectors<'a>(
         (Decimal(a), Decimal(b)) => compare(comparison, a, b, Ord::cmp),
         (Time(a), Time(b)) => compare(comparison, a, b, Ord::cmp),
         (Duration(a), Duration(b)) => compare(comparison, a, b, Ord::cmp),
-        (Json(a), Json(b)) => compare(comparison, a, b, |a, b| a.sql_cmp(b)),
-        (Floats(a), Floats(b)) => compare(comparison, a, b, Ord::cmp),
+        (Json(a), Json(b)) => compare(comparison, a, b, |a, b| a.get().sql_cmp(&b.get())),
+        (Floats(a), Floats(b)) => compare(comparison, a, b, |a, b| a.get().cmp(&b.get())),
         _ => unreachable!("operands of a comparison must have the same kind"),
     }
 }
@@ -56,15 +69,6 @@ fn ints<'a>(
     }
 }
 
-/// Evaluates `STRCMP`, which returns -1, 0 or 1.
-pub(super) fn strcmp<'a>(
-    a: &Items<'a, Cow<'a, [u8]>>,
-    b: &Items<'a, Cow<'a, [u8]>>,
-    collation: Collation,
-) -> Items<'a, i64> {
-    pairs(a, b, |a, b| collation.compare(a, b) as i64)
-}
-
 fn compare<'a, T: Clone>(
     comparison: Comparison,
     a: &Items<'a, T>,
@@ -78,6 +82,13 @@ fn compare<'a, T: Clone>(
         Comparison::Ge => pairs(a, b, |a, b| order(a, b).is_ge().into()),
         Comparison::Eq => pairs(a, b, |a, b| order(a, b).is_eq().into()),
         Comparison::Ne => pairs(a, b, |a, b| order(a, b).is_ne().into()),
+        Comparison::NullEq => {
+            let is_equal = |pair| match pair {
+                (Some(a), Some(b)) => order(a, b).is_eq(),
+                (a, b) => a.is_none() && b.is_none(),
+            };
+            Items::of(a.iter().zip(b.iter()).map(|pair| is_equal(pair).into()).collect())
+        }
     }
 }
 
@@ -119,13 +130,6 @@ fn and_or<'a>(a: &Items<'a, i64>, b: &Items<'a, i64>, decisive: i64) -> Items<'a
     }))
 }
 
-/// Evaluates `NOT`: true for zero, and NULL for NULL.
-pub(super) fn not<'a, T: Clone + Default + PartialEq>(a: Items<'a, T>) -> Items<'a, i64> {
-    let zero = T::default();
-    let values = a.values.iter().map(|value| i64::from(*value == zero)).collect();
-    Items { values: Cow::Owned(values), nulls: a.nulls }
-}
-
 /// Evaluates `IS NULL`. The result is never NULL.
 pub(super) fn is_null<'a>(vector: &Vector<'_>) -> Items<'a, i64> {
     let mut values: Vec<i64> = vector.nulls().iter().map(|&is_null| is_null.into()).collect();
@@ -134,22 +138,43 @@ pub(super) fn is_null<'a>(vector: &Vector<'_>) -> Items<'a, i64> {
 }
 
 /// Evaluates `IFNULL`: `a` unless it is NULL, otherwise `b`.
-pub(super) fn if_null<'a, T: Item>(a: Items<'a, T>, b: &Items<'a, T>) -> Items<'a, T> {
-    if a.nulls.is_empty() {
-        return a;
-    }
-    Items::collect(a.iter().zip(b.iter()).map(|(a, b)| a.or(b).cloned()))
+pub(super) fn if_null<'a, T: Item>(a: Items<'a, T>, b: Items<'a, T>) -> Items<'a, T> {
+    let nulls = a.nulls.clone();
+    replace(a, b, nulls.iter().copied())
 }
 
-/// Evaluates `IF(condition, a, b)`. A NULL condition is treated as false.
-pub(super) fn choose<'a, T: Item>(
+/// Splits the rows that no condition of a `CASE` has matched yet. Returns the rows that remain
+/// unmatched, and the rows that `condition` matches. A NULL condition is treated as false.
+pub(super) fn branch<'a>(
+    unmatched: Items<'a, i64>,
     condition: &Items<'a, i64>,
-    a: &Items<'a, T>,
-    b: &Items<'a, T>,
-) -> Items<'a, T> {
-    let choose = |(nth, condition): (usize, Option<&i64>)| match condition {
-        None | Some(0) => b.get(nth).cloned(),
-        Some(_) => a.get(nth).cloned(),
+) -> (Items<'a, i64>, Items<'a, i64>) {
+    let mut unmatched = unmatched.values.into_owned();
+    let take = |(nth, unmatched): (usize, &mut i64)| {
+        let matched = *unmatched & i64::from(condition.values[nth] != 0 && !condition.is_null(nth));
+        *unmatched ^= matched;
+        matched
     };
-    Items::collect(condition.iter().enumerate().map(choose))
+    let matched = unmatched.iter_mut().enumerate().map(take).collect();
+    (Items::of(unmatched), Items::of(matched))
+}
+
+/// Returns `target` with the values of `source` in the rows for which `rows` yields true.
+pub(super) fn replace<'a, T: Item>(
+    mut target: Items<'a, T>,
+    mut source: Items<'a, T>,
+    rows: impl Iterator<Item = bool>,
+) -> Items<'a, T> {
+    for (nth, _) in rows.enumerate().filter(|(_, is_replaced)| *is_replaced) {
+        target.values.to_mut()[nth] = match &mut source.values {
+            Cow::Borrowed(values) => values[nth].clone(),
+            Cow::Owned(values) => mem::replace(&mut values[nth], T::placeholder()),
+        };
+        if source.is_null(nth) != target.is_null(nth) {
+            let nulls = target.nulls.to_mut();
+            nulls.resize(nulls.len().max(nth + 1), false);
+            nulls[nth] = source.is_null(nth);
+        }
+    }
+    target
 }

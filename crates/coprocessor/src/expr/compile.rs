@@ -3,15 +3,17 @@
 //! The compiler is not recursive. Calls with pending operands are kept on an explicit stack of
 //! bounded depth.
 
+use std::cell::OnceCell;
+
 use mysql_types::collation::Collation;
 use proto::tipb::{ExprType, ScalarFuncSig};
 use types::limits::EXPRESSION_DEPTH_MAX;
 
 use super::convert::{can_convert, convert_exactly};
-use super::function::{self, Function};
+use super::kernel::{CallSite, Form, Input, Kernel, Origin, When};
 use super::list::List;
 use super::vector::{Items, Vector};
-use super::{CallSite, Program, Step, constant};
+use super::{Program, Step, constant, functions};
 use crate::context::{Context, Dialect};
 use crate::plan::node::{Declared, Node, next_child};
 use crate::plan::wire::Fields;
@@ -28,18 +30,21 @@ struct Operand {
 
 /// A function call whose operands are still being compiled.
 struct Call<'p> {
-    function: Function,
-    kind: Kind,
+    kernel: Kernel,
     signature: ScalarFuncSig,
     /// The result type declared in the plan.
     declared: Declared,
     /// The collation in which the function compares strings. Set by the first operand.
     collation: Collation,
     children: Fields<'p>,
+    is_in_union: bool,
+    /// The number of operands in the plan.
+    arity: usize,
     /// The number of operands compiled so far.
     operands: usize,
     /// The types of these operands, except for the members of `IN (...)`.
     types: Vec<FieldType>,
+    origins: Vec<Origin>,
     can_fail: bool,
     /// The index of the [`Step::Narrow`] that guards the current operand, if any.
     narrow_step: Option<usize>,
@@ -173,36 +178,78 @@ impl<'p> Call<'p> {
         let signature = ScalarFuncSig::try_from(node.signature)
             .map_err(|_| Error::Unsupported(format!("function {}", node.signature)))?;
         let name = signature.as_str_name();
-        let (function, kind) = function::of_signature(signature)
+        let kernel = functions::lookup(signature)
             .ok_or_else(|| Error::Unsupported(format!("function {name}")))?;
-        if !node.value.is_empty() {
-            return Err(Error::Unsupported(format!("function {name} with field Expr.val")));
+        let is_in_union = match node.value {
+            [] => false,
+            // A cast carries a `tipb::InUnionMetadata`, whose only field is a boolean.
+            [8, is_in_union @ (0 | 1)] if name.starts_with("Cast") => *is_in_union == 1,
+            _ => return Err(Error::Unsupported(format!("function {name} with field Expr.val"))),
+        };
+        let (mut children, mut arity) = (node.children(), 0);
+        while next_child(&mut children)?.is_some() {
+            arity += 1;
+        }
+        if !kernel.shape.takes(arity) {
+            return Err(Error::Invalid(format!("wrong number of arguments for {name}: {arity}")));
         }
         Ok(Call {
-            function,
-            kind,
+            can_fail: kernel.can_fail,
+            kernel,
             signature,
             declared: node.declared.clone(),
             collation: Collation::Binary,
             children: node.children(),
+            is_in_union,
+            arity,
             operands: 0,
             types: Vec::new(),
-            can_fail: function.can_fail(),
+            origins: Vec::new(),
             narrow_step: None,
             list: None,
         })
     }
 
+    /// Returns the form in which the function takes the next operand.
+    fn input(&self) -> Input {
+        let is_condition = self.operands.is_multiple_of(2) && self.operands + 1 < self.arity;
+        match self.kernel.form {
+            Form::Case if is_condition => Input::Truth,
+            _ => self.kernel.shape.input(self.operands),
+        }
+    }
+
     /// Emits the steps that must precede the next operand.
     fn expect_operand(&mut self, steps: &mut Vec<Step<'p>>) {
-        if self.function == Function::In && self.operands == 1 {
-            steps.push(Step::Constant(Vector::Int(Items::of(vec![0]))));
-            self.begin_list(steps);
-        }
-        if let Some((depth, when)) = self.function.guard(self.operands) {
-            self.narrow_step = Some(steps.len());
-            steps.push(Step::Narrow(depth, when));
-        }
+        let int = |value| Step::Constant(Vector::Int(Items::of(vec![value])));
+        // In rows where the top of the stack fails the guard, the operand must not raise errors or
+        // warnings.
+        let guard = match (self.kernel.form, self.operands) {
+            (Form::Case, 0) => {
+                steps.extend([Step::Constant(Vector::null(self.kernel.result.kind())), int(1)]);
+                return;
+            }
+            (Form::Strict(_), _) | (_, 0) => return,
+            (Form::Guarded(_, when), _) => when,
+            (Form::Coalesce, _) => When::Null,
+            (Form::Case, nth) => {
+                // `ELSE` is a branch whose condition is true.
+                if nth.is_multiple_of(2) && nth + 1 == self.arity {
+                    steps.extend([int(1), Step::Branch]);
+                }
+                When::True
+            }
+            (Form::In, nth) => {
+                // The top of the stack records whether an earlier member matched.
+                if nth == 1 {
+                    steps.push(int(0));
+                    self.begin_list(steps);
+                }
+                When::NotTrue
+            }
+        };
+        self.narrow_step = Some(steps.len());
+        steps.push(Step::Narrow(guard));
     }
 
     /// Records an operand whose steps have just been emitted, converting it if necessary.
@@ -212,19 +259,25 @@ impl<'p> Call<'p> {
         steps: &mut Vec<Step<'p>>,
         cx: &mut Context<'_>,
     ) -> Result<()> {
-        if self.function.is_condition(self.operands) {
-            operand.convert_to_truth(steps, cx)?;
-        } else {
-            operand.convert(self.kind, steps, cx)?;
+        let is_constant = matches!(steps.last(), Some(Step::Constant(_)));
+        let origin = Origin { field_type: operand.field_type.clone(), is_constant };
+        let input = self.input();
+        match input {
+            Input::Of(kind) => operand.convert(kind, steps, cx)?,
+            Input::Truth => operand.convert_to_truth(steps, cx)?,
+            Input::Any => {}
         }
         let Operand { field_type, can_fail } = operand;
         let ty = field_type.ty;
         // TiDB declares the collation of a comparison in the type of its result.
-        if self.operands == 0 && self.kind == Kind::Bytes && self.function.is_collated() {
-            let id = self.declared.collation_id.unwrap_or(field_type.collation_id);
-            self.collation = value::collation(id)?;
+        if self.operands == 0 {
+            match value::collation(self.declared.collation_id.unwrap_or(field_type.collation_id)) {
+                Ok(collation) => self.collation = collation,
+                Err(error) if self.kernel.is_collated => return Err(error),
+                Err(_) => {}
+            }
         }
-        let is_member = self.function == Function::In && 0 < self.operands;
+        let is_member = matches!(self.kernel.form, Form::In) && 0 < self.operands;
 
         if let (Some((_, list)), Some(Step::Constant(_))) = (&mut self.list, steps.last()) {
             if let Some(Step::Constant(constant)) = steps.pop() {
@@ -248,9 +301,16 @@ impl<'p> Call<'p> {
                 }
             }
         }
+        match self.kernel.form {
+            Form::Coalesce if 0 < self.operands => steps.push(Step::IfNull),
+            Form::Case if input == Input::Truth => steps.push(Step::Branch),
+            Form::Case => steps.push(Step::Choose),
+            _ => {}
+        }
         if !is_member {
-            cx.grow(size_of::<FieldType>())?;
+            cx.grow(size_of::<FieldType>() + size_of::<Origin>() + 3 * size_of::<Step<'_>>())?;
             self.types.push(field_type);
+            self.origins.push(origin);
         }
         self.operands += 1;
         self.can_fail |= can_fail;
@@ -270,16 +330,13 @@ impl<'p> Call<'p> {
         }
     }
 
-    /// Checks the operand count and emits the call.
+    /// Checks the result type and emits the call.
     fn close(mut self, steps: &mut Vec<Step<'p>>, cx: &mut Context<'_>) -> Result<Operand> {
         let name = self.signature.as_str_name();
-        if !self.function.takes(self.operands) {
-            return Err(Error::Invalid(format!(
-                "wrong number of arguments for {name}: {}",
-                self.operands
-            )));
-        }
-        let implied = self.function.result(self.kind, &self.types);
+        let implied = match self.kernel.implied_type {
+            Some(implied_type) => implied_type(&self.types),
+            None => FieldType::of(self.kernel.result),
+        };
         // TiDB decodes a result by its declared type, so it would misread a value of another kind.
         if let (Dialect::Tidb, Some(declared)) = (cx.dialect(), self.declared.ty())
             && declared.kind() != implied.ty.kind()
@@ -288,14 +345,27 @@ impl<'p> Call<'p> {
             return Err(Error::Unsupported(format!("function {name} with result type {declared}")));
         }
         let result = self.declared.refine(implied);
-        if self.function == Function::In {
-            self.end_list(steps);
-            steps.push(Step::Nip);
-        } else {
-            cx.grow(size_of::<CallSite>())?;
-            let Call { function, types: operands, collation, .. } = self;
-            let site = CallSite { function, operands, result: result.clone(), collation };
-            steps.push(Step::Call(Box::new(site)));
+        match self.kernel.form {
+            Form::Strict(run) | Form::Guarded(run, _) => {
+                cx.grow(size_of::<CallSite>())?;
+                let site = CallSite {
+                    signature: self.signature,
+                    operands: self.types,
+                    origins: self.origins,
+                    result: result.clone(),
+                    collation: self.collation,
+                    is_in_union: self.is_in_union,
+                    state: OnceCell::new(),
+                };
+                self.kernel.check.map_or(Ok(()), |check| check(&site))?;
+                steps.push(Step::Call(run, Box::new(site)));
+            }
+            Form::In => {
+                self.end_list(steps);
+                steps.push(Step::Nip);
+            }
+            Form::Case => steps.push(Step::Pop),
+            Form::Coalesce => {}
         }
         Ok(Operand { field_type: result, can_fail: self.can_fail })
     }

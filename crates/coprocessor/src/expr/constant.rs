@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use mysql_types::{Decimal, Duration, Fsp, Json};
 use proto::tipb::ExprType;
 
-use super::vector::{Items, Vector};
+use super::vector::{FloatsItem, Items, JsonItem, Vector};
 use crate::codec::row;
 use crate::column::local_time;
 use crate::context::Context;
@@ -61,11 +61,11 @@ pub(super) fn decode<'p>(
         }
         ExprType::MysqlJson => {
             let json = whole(value, Json::decode)?;
-            (Vector::Json(Items::of(vec![json])), typed(Type::Json))
+            (Vector::Json(Items::of(vec![JsonItem::Borrowed(json)])), typed(Type::Json))
         }
         ExprType::TiDbVectorFloat32 => {
             let floats = whole(value, mysql_types::Vector::decode)?;
-            (Vector::Floats(Items::of(vec![floats])), typed(Type::Vector))
+            (Vector::Floats(Items::of(vec![FloatsItem::Borrowed(floats)])), typed(Type::Vector))
         }
         _ => return Err(Error::Unsupported(format!("expression type {}", tp.as_str_name()))),
     })

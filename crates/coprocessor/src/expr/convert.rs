@@ -12,7 +12,7 @@ use std::borrow::Cow;
 use mysql_types::{Json, JsonValue, bit_bytes, enum_name, set_name};
 
 use super::RowError;
-use super::vector::{Items, Vector};
+use super::vector::{Items, JsonItem, Vector};
 use crate::context::Context;
 use crate::value::{FieldType, Kind, Type};
 use crate::{Error, Result};
@@ -76,11 +76,11 @@ pub(super) fn truth<'a>(
         Vector::Decimal(items) => map(items, |value| (!value.is_zero()).into()),
         Vector::Time(items) => map(items, |value| (!value.is_zero()).into()),
         Vector::Duration(items) => map(items, |value| (value.to_nanos() != 0).into()),
-        Vector::Floats(items) => map(items, |value| (!value.is_empty()).into()),
+        Vector::Floats(items) => map(items, |value| (!value.get().is_empty()).into()),
         Vector::Json(items) => {
             const ZERO: [u8; 9] = [9, 0, 0, 0, 0, 0, 0, 0, 0];
             let zero = Json::decode(&mut &ZERO[..]).expect("JSON integer 0 must decode");
-            map(items, |value| value.sql_cmp(&zero).is_ne().into())
+            map(items, |value| value.get().sql_cmp(&zero).is_ne().into())
         }
     })
 }
@@ -148,8 +148,8 @@ fn convert_with<'a>(
         (Vector::Time(items), Kind::Real) => Vector::Real(map(items, real_of_digits)),
         (Vector::Duration(items), Kind::Real) => Vector::Real(map(items, real_of_digits)),
         (Vector::Json(items), Kind::Real) => {
-            let real = |(nth, json): (usize, Option<&Json<'_>>)| {
-                Some(real_of_json(*json?, &mut |ty, text| on_truncate(nth, ty, text)))
+            let real = |(nth, json): (usize, Option<&JsonItem<'_>>)| {
+                Some(real_of_json(json?.get(), &mut |ty, text| on_truncate(nth, ty, text)))
             };
             Vector::Real(Items::collect(items.iter().enumerate().map(real)))
         }
@@ -186,8 +186,8 @@ fn real_of_json(json: Json<'_>, on_truncate: &mut dyn FnMut(&str, &[u8])) -> f64
     }
 }
 
-fn map<'a, T: Copy, U: Clone>(items: Items<'a, T>, f: impl Fn(T) -> U) -> Items<'a, U> {
-    let values = items.values.iter().map(|&value| f(value)).collect();
+fn map<'a, T: Clone, U: Clone>(items: Items<'a, T>, f: impl Fn(T) -> U) -> Items<'a, U> {
+    let values = items.values.iter().cloned().map(f).collect();
     Items { values: Cow::Owned(values), nulls: items.nulls }
 }
 

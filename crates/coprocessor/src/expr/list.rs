@@ -4,6 +4,7 @@
 use std::borrow::Cow;
 
 use mysql_types::collation::Collation;
+use mysql_types::{Decimal, Duration, Time};
 use rustc_hash::FxHashSet;
 
 use super::arithmetic::widen;
@@ -30,6 +31,9 @@ enum Values<'p> {
     Real(FxHashSet<u64>),
     /// The sort keys of strings in a collation.
     Bytes(FxHashSet<Cow<'p, [u8]>>, Collation),
+    Decimal(FxHashSet<Decimal>),
+    Time(FxHashSet<Time>),
+    Duration(FxHashSet<Duration>),
 }
 
 impl<'p> List<'p> {
@@ -40,7 +44,10 @@ impl<'p> List<'p> {
             Kind::Int => Values::Int(FxHashSet::default()),
             Kind::Real => Values::Real(FxHashSet::default()),
             Kind::Bytes => Values::Bytes(FxHashSet::default(), collation),
-            _ => return None,
+            Kind::Decimal => Values::Decimal(FxHashSet::default()),
+            Kind::Time => Values::Time(FxHashSet::default()),
+            Kind::Duration => Values::Duration(FxHashSet::default()),
+            Kind::Json | Kind::Vector => return None,
         };
         Some(List { probe, values, has_null: false, has_any: false })
     }
@@ -52,23 +59,28 @@ impl<'p> List<'p> {
     /// Adds constants, which must have the same kind as the probe.
     pub(super) fn add(&mut self, constants: Vector<'p>, ty: Type) {
         self.has_any = true;
+        self.has_null |= constants.nulls().contains(&true);
         match (&mut self.values, constants) {
             (Values::Int(values), Vector::Int(items)) => {
                 for item in items.iter() {
-                    self.has_null |= item.is_none();
                     // Skip a constant that is out of range for the probe type, since it can never
                     // match.
                     values.extend(item.and_then(|item| as_probe(*item, ty, self.probe)));
                 }
             }
             (Values::Real(values), Vector::Real(items)) => {
-                self.has_null |= items.iter().any(|item| item.is_none());
                 values.extend(items.iter().flatten().map(|item| bits(*item)));
             }
             (Values::Bytes(values, collation), Vector::Bytes(items)) => {
-                self.has_null |= items.iter().any(|item| item.is_none());
                 values
                     .extend(items.iter().flatten().map(|text| sort_key(text.clone(), *collation)));
+            }
+            (Values::Decimal(values), Vector::Decimal(items)) => {
+                values.extend(items.iter().flatten())
+            }
+            (Values::Time(values), Vector::Time(items)) => values.extend(items.iter().flatten()),
+            (Values::Duration(values), Vector::Duration(items)) => {
+                values.extend(items.iter().flatten())
             }
             (_, other) => {
                 unreachable!("constant does not match the kind of the IN list: {other:?}")
@@ -90,6 +102,15 @@ impl<'p> List<'p> {
                 .look_up(probes, |probe| {
                     values.contains(&*sort_key(Cow::Borrowed(probe), *collation))
                 }),
+            (Values::Decimal(values), Vector::Decimal(probes)) => {
+                self.look_up(probes, |probe| values.contains(probe))
+            }
+            (Values::Time(values), Vector::Time(probes)) => {
+                self.look_up(probes, |probe| values.contains(probe))
+            }
+            (Values::Duration(values), Vector::Duration(probes)) => {
+                self.look_up(probes, |probe| values.contains(probe))
+            }
             (_, other) => unreachable!("probe does not match the kind of the IN list: {other:?}"),
         }
     }

@@ -1,8 +1,8 @@
 //! Vectorised expression evaluation.
 //!
 //! An expression is compiled once into a [`Program`], a list of steps over a stack of [`Vector`]s.
-//! Each vector holds one value per active row. [`function`] maps signatures to functions, which are
-//! implemented in [`arithmetic`], [`compare`], [`convert`] and [`list`].
+//! Each vector holds one value per active row. [`functions`] maps each signature to its
+//! [kernel](mod@kernel).
 //!
 //! SQL evaluation short-circuits, so `b <> 0 AND a / b > 2` never divides by zero. An operand that
 //! can fail is therefore evaluated only for the rows that need it (see [`Step::Narrow`]). Other
@@ -13,13 +13,14 @@ mod compare;
 mod compile;
 mod constant;
 mod convert;
-mod function;
+mod functions;
+#[allow(dead_code, unused_imports, reason = "the function families are not complete yet")]
+mod kernel;
 mod list;
 #[cfg(test)]
 mod tests;
 mod vector;
 
-use std::borrow::Cow;
 use std::mem;
 
 use mysql_types::collation::Collation;
@@ -29,8 +30,8 @@ use crate::context::Context;
 use crate::value::{FieldType, Kind, Type};
 use crate::{Error, Result};
 
-use arithmetic::Operation;
-use function::{Comparison, Function, When};
+use compare::Comparison;
+use kernel::{CallSite, Run, When};
 use list::List;
 use vector::for_items;
 
@@ -58,7 +59,18 @@ enum Step<'p> {
     /// Replaces the top of the stack with its truth value.
     Truth,
     /// Pops the function's operands and pushes its result.
-    Call(Box<CallSite>),
+    Call(Run, Box<CallSite>),
+    /// Replaces the top two vectors with the lower one, whose NULLs are filled from the upper one.
+    IfNull,
+    /// Applies a condition of a `CASE`. From the top, the stack holds the condition, flags for the
+    /// rows that no condition has matched, and the result so far. Replaces the condition with flags
+    /// for the rows that it is the first to match.
+    Branch,
+    /// Pops a value of a `CASE` and the flags from its [`Step::Branch`], and moves the value of each
+    /// flagged row into the result.
+    Choose,
+    /// Removes the top of the stack.
+    Pop,
     /// Looks up a value in the constants of an `IN` list. The top of the stack holds the match
     /// result so far, and the value to look up is directly below the top.
     Find(List<'p>),
@@ -67,31 +79,12 @@ enum Step<'p> {
     Match([Type; 2], Collation),
     /// Removes the vector just below the top of the stack.
     Nip,
-    /// Deactivates the rows in which the vector at the given stack depth does not meet the
-    /// condition.
-    Narrow(usize, When),
+    /// Deactivates the rows in which the top of the stack does not meet the condition.
+    Narrow(When),
     /// Restores the rows that were active before the matching [`Step::Narrow`].
     Restore,
     /// Does nothing. Replaces a `Narrow` or `Find` step that the compiler found to be unnecessary.
     Noop,
-}
-
-/// A function call, with the types that the function's implementation may need.
-#[derive(Debug)]
-struct CallSite {
-    function: Function,
-    /// The types of the operands, after any conversion.
-    operands: Vec<FieldType>,
-    result: FieldType,
-    /// The collation in which the function compares strings.
-    collation: Collation,
-}
-
-impl CallSite {
-    /// Returns the evaluation types of the first two operands.
-    fn types(&self) -> [Type; 2] {
-        [self.operands[0].ty, self.operands[1].ty]
-    }
 }
 
 /// An evaluation error for a specific row.
@@ -148,7 +141,8 @@ impl<'p> Program<'p> {
     ) -> Result<Vector<'a>, RowError> {
         let mut positions = batch.positions();
         let mut saved = Vec::new();
-        let mut stack = Stack(Vec::new());
+        let mut stack = Stack::default();
+        let base_bytes = cx.added_bytes();
         for (nth, step) in self.steps.iter().enumerate() {
             if nth % STEPS_PER_CHECK == STEPS_PER_CHECK - 1 {
                 cx.check()?;
@@ -157,11 +151,12 @@ impl<'p> Program<'p> {
                 position: positions.get(row_error.position),
                 ..row_error
             };
+            let bytes_before = stack.bytes;
             match step {
                 Step::Column(index) => {
-                    stack.push(Vector::of_column(batch.column(*index), &positions));
+                    stack.push_borrowed(Vector::of_column(batch.column(*index), &positions));
                 }
-                Step::Constant(constant) => stack.push(constant.repeat(positions.len())),
+                Step::Constant(constant) => stack.push_borrowed(constant.repeat(positions.len())),
                 Step::Convert(from, to) => {
                     let converted = convert::convert(stack.pop(), from, *to, cx);
                     stack.push(converted.map_err(to_batch_position)?);
@@ -170,25 +165,41 @@ impl<'p> Program<'p> {
                     let truth = convert::truth(stack.pop(), cx).map_err(to_batch_position)?;
                     stack.push(Vector::Int(truth));
                 }
-                Step::Call(site) => {
-                    let result = call(site, &mut stack, cx);
+                Step::Call(run, site) => {
+                    let operands = stack.pop_many(site.operands.len());
+                    let result = run(operands, positions.len(), site, cx);
                     stack.push(result.map_err(to_batch_position)?);
                 }
+                Step::IfNull => {
+                    let (b, a) = (stack.pop(), stack.pop());
+                    stack.push(for_items!(a, b, a, b as wrap => wrap(compare::if_null(a, b))));
+                }
+                Step::Branch => {
+                    let (condition, unmatched) = (stack.pop().into_ints(), stack.pop().into_ints());
+                    let (unmatched, matched) = compare::branch(unmatched, &condition);
+                    stack.push(Vector::Int(unmatched));
+                    stack.push(Vector::Int(matched));
+                }
+                Step::Choose => {
+                    let (value, matched) = (stack.pop(), stack.pop().into_ints());
+                    let (unmatched, result) = (stack.pop(), stack.pop());
+                    let rows = matched.values.iter().map(|matched| *matched != 0);
+                    stack.push(for_items!(result, value, result, value as wrap => {
+                        wrap(compare::replace(result, value, rows))
+                    }));
+                    stack.push(unmatched);
+                }
+                Step::Pop => drop(stack.pop()),
                 Step::Find(list) => {
                     let found = stack.pop().into_ints();
-                    let is_in_list = list.find(stack.peek(0));
+                    let is_in_list = list.find(stack.top());
                     stack.push(Vector::Int(compare::or(&found, &is_in_list)));
                 }
                 Step::Match(types, collation) => {
                     let member = stack.pop();
                     let found = stack.pop().into_ints();
-                    let is_member = compare::vectors(
-                        Comparison::Eq,
-                        stack.peek(0),
-                        &member,
-                        *types,
-                        *collation,
-                    );
+                    let is_member =
+                        compare::vectors(Comparison::Eq, stack.top(), &member, *types, *collation);
                     stack.push(Vector::Int(compare::or(&found, &is_member)));
                 }
                 Step::Nip => {
@@ -196,8 +207,8 @@ impl<'p> Program<'p> {
                     stack.pop();
                     stack.push(top);
                 }
-                Step::Narrow(depth, when) => {
-                    let indices = when.rows(stack.peek(*depth));
+                Step::Narrow(when) => {
+                    let indices = when.rows(stack.top());
                     let narrowed = positions.pick(&indices);
                     saved.push((mem::replace(&mut positions, narrowed), indices));
                 }
@@ -209,27 +220,57 @@ impl<'p> Program<'p> {
                 }
                 Step::Noop => {}
             }
+            // The step has freed its operands and its temporary data.
+            cx.set_added_bytes(base_bytes + stack.bytes);
+            cx.work(stack.bytes.saturating_sub(bytes_before))?;
         }
-        Ok(stack.pop())
+        let result = stack.pop();
+        // A caller that keeps the result charges for the elements, but not for the data they own.
+        cx.set_added_bytes(cx.added_bytes().saturating_sub(result.memory()));
+        Ok(result)
     }
 }
 
 /// The evaluation stack. Each vector has one value per row that was active when the vector was
 /// pushed. Vectors pushed before the current [`Step::Narrow`] can therefore be longer.
-struct Stack<'a>(Vec<Vector<'a>>);
+#[derive(Default)]
+struct Stack<'a> {
+    /// The vectors, each with its memory usage in bytes.
+    vectors: Vec<(Vector<'a>, usize)>,
+    /// The memory usage of all vectors.
+    bytes: usize,
+}
 
 impl<'a> Stack<'a> {
     fn push(&mut self, vector: Vector<'a>) {
-        self.0.push(vector);
+        self.push_sized(vector.memory() + vector.owned_bytes(), vector);
+    }
+
+    /// Pushes a vector whose elements own no data.
+    fn push_borrowed(&mut self, vector: Vector<'a>) {
+        self.push_sized(vector.memory(), vector);
+    }
+
+    fn push_sized(&mut self, bytes: usize, vector: Vector<'a>) {
+        self.bytes += bytes;
+        self.vectors.push((vector, bytes));
     }
 
     fn pop(&mut self) -> Vector<'a> {
-        self.0.pop().expect("expression stack underflow")
+        let (vector, bytes) = self.vectors.pop().expect("expression stack underflow");
+        self.bytes -= bytes;
+        vector
     }
 
-    /// Returns the vector `depth` entries below the top.
-    fn peek(&self, depth: usize) -> &Vector<'a> {
-        &self.0[self.0.len() - 1 - depth]
+    /// Pops `count` vectors, and returns them in the order in which they were pushed.
+    fn pop_many(&mut self, count: usize) -> Vec<Vector<'a>> {
+        let mut vectors: Vec<_> = (0..count).map(|_| self.pop()).collect();
+        vectors.reverse();
+        vectors
+    }
+
+    fn top(&self) -> &Vector<'a> {
+        &self.vectors.last().expect("expression stack underflow").0
     }
 
     fn scatter(&mut self, positions: &[u32], len: usize) {
@@ -250,78 +291,4 @@ impl When {
         };
         (0..vector.len()).filter(matches).map(|nth| nth as u32).collect()
     }
-}
-
-/// Pops the operands of `function` and evaluates the function. The position in a returned error is
-/// an index into the active rows, not into the batch.
-fn call<'a>(
-    site: &CallSite,
-    stack: &mut Stack<'a>,
-    cx: &mut Context<'_>,
-) -> Result<Vector<'a>, RowError> {
-    use Vector::{Bytes, Int, Real};
-
-    let (function, last) = (site.function, stack.pop());
-    Ok(match function {
-        Function::Not => match last {
-            Int(a) => Int(compare::not(a)),
-            Real(a) => Int(compare::not(a)),
-            _ => panic_on_wrong_operand(function),
-        },
-        Function::Negate => match last {
-            Int(a) => Int(arithmetic::negate(&a, site.operands[0].ty)?),
-            Real(a) => {
-                let values = a.values.iter().map(|value| -value).collect();
-                Real(Items { values: Cow::Owned(values), nulls: a.nulls })
-            }
-            _ => panic_on_wrong_operand(function),
-        },
-        Function::IsNull => Int(compare::is_null(&last)),
-        Function::Length => {
-            let Bytes(a) = last else { panic_on_wrong_operand(function) };
-            let values = a.values.iter().map(|text| text.len() as i64).collect();
-            Int(Items { values: Cow::Owned(values), nulls: a.nulls })
-        }
-        Function::If => {
-            let a = stack.pop();
-            let condition = stack.pop().into_ints();
-            for_items!(a, last, a, b as wrap => wrap(compare::choose(&condition, &a, &b)))
-        }
-        Function::IfNull => {
-            for_items!(stack.pop(), last, a, b as wrap => wrap(compare::if_null(a, &b)))
-        }
-        Function::Compare(comparison) => {
-            Int(compare::vectors(comparison, &stack.pop(), &last, site.types(), site.collation))
-        }
-        _ => match (stack.pop(), last) {
-            (Int(a), Int(b)) => {
-                let ints = |operation| arithmetic::ints(operation, &a, &b, site, cx.dialect());
-                Int(match function {
-                    Function::Plus => ints(Operation::Plus)?,
-                    Function::Minus => ints(Operation::Minus)?,
-                    Function::Multiply => ints(Operation::Multiply)?,
-                    Function::And => compare::and(&a, &b),
-                    Function::Or => compare::or(&a, &b),
-                    _ => panic_on_wrong_operand(function),
-                })
-            }
-            (Real(a), Real(b)) => match function {
-                Function::Plus => Real(arithmetic::reals(Operation::Plus, &a, &b)?),
-                Function::Minus => Real(arithmetic::reals(Operation::Minus, &a, &b)?),
-                Function::Multiply => Real(arithmetic::reals(Operation::Multiply, &a, &b)?),
-                Function::Divide => Real(arithmetic::divide(&a, &b, cx)?),
-                _ => panic_on_wrong_operand(function),
-            },
-            (Bytes(a), Bytes(b)) if function == Function::Strcmp => {
-                Int(compare::strcmp(&a, &b, site.collation))
-            }
-            _ => panic_on_wrong_operand(function),
-        },
-    })
-}
-
-/// Panics because `function` received an operand of the wrong kind. That would be a bug in
-/// [`Program::compile`], which converts every operand to the kind that the signature requires.
-fn panic_on_wrong_operand(function: Function) -> ! {
-    unreachable!("operand kind does not match the compiled signature of {function:?}")
 }

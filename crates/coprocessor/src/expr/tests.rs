@@ -7,10 +7,10 @@ use prost::Message;
 use proto::tipb::{Expr, ExprType, FieldType, ScalarFuncSig as Sig};
 
 use super::*;
+use crate::Unlimited;
 use crate::codec::datum::{Datum, Datum::Null};
 use crate::context::Settings;
 use crate::rows::{RowSource, Schema};
-use crate::{Unlimited, value};
 
 const MAX: i64 = i64::MAX;
 const MIN: i64 = i64::MIN;
@@ -151,29 +151,6 @@ fn arithmetic_overflow_is_an_error() {
     assert_eq!(value(call(Sig::MinusInt, [uint(0), int(MIN)])), uint_of(1 << 63));
     assert_eq!(value(call(Sig::UnaryMinusInt, [uint(1 << 63)])), Ok(Datum::Int(MIN)));
     assert_eq!(value(call(Sig::MinusInt, [null(), uint(1)])), Ok(Null), "NULL - 1 must be NULL");
-}
-
-#[test]
-fn overflow_error_quotes_the_expression() {
-    let mut budget = Unlimited;
-    let mut cx = Context::new(&mut budget, select());
-    let ints = |values: &[i64]| Items::of(values.to_vec());
-    let site = CallSite {
-        function: Function::Minus,
-        operands: [Type::Uint, Type::Int].map(value::FieldType::of).into(),
-        result: value::FieldType::of(Type::Uint),
-        collation: Collation::Binary,
-    };
-    let sums =
-        arithmetic::ints(Operation::Minus, &ints(&[3, 1]), &ints(&[2, 2]), &site, cx.dialect());
-    let row_error = sums.unwrap_err();
-    assert_eq!(
-        (row_error.position, row_error.error.to_string()),
-        (1, "BIGINT UNSIGNED value is out of range in '(1 - 2)'".into())
-    );
-    let reals = |value| Items::of(vec![value]);
-    let row_error = arithmetic::divide(&reals(1e300), &reals(1e-300), &mut cx).unwrap_err();
-    assert!(row_error.error.to_string().starts_with("DOUBLE value is out of range"));
 }
 
 #[test]

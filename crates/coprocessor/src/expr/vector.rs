@@ -1,8 +1,9 @@
 //! Vectors, which hold the intermediate results of expression evaluation.
 
 use std::borrow::Cow;
+use std::rc::Rc;
 
-use mysql_types::{Decimal, Duration, Fsp, Json, Time, TimeKind};
+use mysql_types::{Decimal, Duration, Fsp, Json, JsonBuf, Time, TimeKind};
 
 use crate::batch::Positions;
 use crate::codec::datum;
@@ -21,9 +22,24 @@ pub(crate) enum Vector<'a> {
     /// Dates and times. A TIMESTAMP is in the time zone of the request.
     Time(Items<'a, Time>),
     Duration(Items<'a, Duration>),
-    Json(Items<'a, Json<'a>>),
+    Json(Items<'a, JsonItem<'a>>),
     /// Values of the SQL type VECTOR.
-    Floats(Items<'a, mysql_types::Vector<'a>>),
+    Floats(Items<'a, FloatsItem<'a>>),
+}
+
+/// A JSON document that is borrowed from a column or a plan, or was computed.
+#[derive(Clone, Debug)]
+pub(crate) enum JsonItem<'a> {
+    Borrowed(Json<'a>),
+    Owned(Rc<JsonBuf>),
+}
+
+/// A VECTOR value that is borrowed from a column or a plan, or was computed.
+#[derive(Clone, Debug)]
+pub(crate) enum FloatsItem<'a> {
+    Borrowed(mysql_types::Vector<'a>),
+    /// The stored form of a valid vector.
+    Owned(Rc<[u8]>),
 }
 
 /// A typed vector of nullable values.
@@ -40,28 +56,79 @@ pub(crate) struct Items<'a, T: Clone> {
 pub(crate) trait Item: Clone {
     /// Returns a valid value to store for a NULL or inactive row.
     fn placeholder() -> Self;
+
+    /// Returns the size of the heap data that the value owns.
+    fn owned_bytes(&self) -> usize;
 }
 
 macro_rules! items {
-    ($($ty:ty = $placeholder:expr;)*) => {
+    ($($ty:ty = $placeholder:expr, $owned_bytes:expr;)*) => {
         $(impl Item for $ty {
             #[inline]
             fn placeholder() -> Self {
                 $placeholder
+            }
+
+            #[inline]
+            fn owned_bytes(&self) -> usize {
+                let owned_bytes: fn(&Self) -> usize = $owned_bytes;
+                owned_bytes(self)
             }
         })*
     };
 }
 
 items! {
-    i64 = 0;
-    f64 = 0.0;
-    Cow<'_, [u8]> = Cow::Borrowed(&[]);
-    Decimal = Decimal::ZERO;
-    Time = Time::zero(TimeKind::DateTime, Fsp::MIN);
-    Duration = Duration::default();
-    Json<'_> = Json::decode(&mut &[4, 0][..]).expect("JSON null must decode");
-    mysql_types::Vector<'_> = Self::decode(&mut &[0; 4][..]).expect("empty vector must decode");
+    i64 = 0, |_| 0;
+    f64 = 0.0, |_| 0;
+    Decimal = Decimal::ZERO, |_| 0;
+    Time = Time::zero(TimeKind::DateTime, Fsp::MIN), |_| 0;
+    Duration = Duration::default(), |_| 0;
+    Cow<'_, [u8]> = Cow::Borrowed(&[]), |text| match text {
+        Cow::Borrowed(_) => 0,
+        Cow::Owned(text) => text.capacity(),
+    };
+    JsonItem<'_> = JsonItem::Borrowed(
+        Json::decode(&mut &[4, 0][..]).expect("JSON null must decode")
+    ), |json| match json {
+        JsonItem::Borrowed(_) => 0,
+        JsonItem::Owned(json) => size_of::<JsonBuf>() + json.as_json().size(),
+    };
+    FloatsItem<'_> = FloatsItem::Borrowed(
+        mysql_types::Vector::decode(&mut &[0; 4][..]).expect("empty vector must decode")
+    ), |floats| match floats {
+        FloatsItem::Borrowed(_) => 0,
+        FloatsItem::Owned(stored) => stored.len(),
+    };
+}
+
+impl JsonItem<'_> {
+    pub(crate) fn owned(json: JsonBuf) -> Self {
+        JsonItem::Owned(Rc::new(json))
+    }
+
+    pub(crate) fn get(&self) -> Json<'_> {
+        match self {
+            JsonItem::Borrowed(json) => *json,
+            JsonItem::Owned(json) => json.as_json(),
+        }
+    }
+}
+
+impl FloatsItem<'_> {
+    /// Builds a vector. The elements must be finite.
+    pub(crate) fn owned(elements: impl ExactSizeIterator<Item = f32>) -> Self {
+        let len = (elements.len() as u32).to_le_bytes();
+        FloatsItem::Owned(len.into_iter().chain(elements.flat_map(f32::to_le_bytes)).collect())
+    }
+
+    pub(crate) fn get(&self) -> mysql_types::Vector<'_> {
+        match self {
+            FloatsItem::Borrowed(floats) => *floats,
+            FloatsItem::Owned(stored) => mysql_types::Vector::decode(&mut &stored[..])
+                .expect("elements of a computed vector must be finite"),
+        }
+    }
 }
 
 /// Evaluates `$body` on the items of a vector of any kind. In `$body`, `$wrap` is the constructor
@@ -161,11 +228,11 @@ impl<'a> Vector<'a> {
             Values::Bytes(values) => {
                 Vector::Bytes(views(nulls, positions, |at| Some(Cow::Borrowed(values.get(at)))))
             }
-            Values::Json(values, _) => {
-                Vector::Json(views(nulls, positions, |at| Some(values[at].as_ref()?.as_json())))
-            }
+            Values::Json(values, _) => Vector::Json(views(nulls, positions, |at| {
+                Some(JsonItem::Borrowed(values[at].as_ref()?.as_json()))
+            })),
             Values::Floats(values) => Vector::Floats(views(nulls, positions, |at| {
-                mysql_types::Vector::decode(&mut values.get(at)).ok()
+                mysql_types::Vector::decode(&mut values.get(at)).ok().map(FloatsItem::Borrowed)
             })),
         }
     }
@@ -203,8 +270,12 @@ impl<'a> Vector<'a> {
             Vector::Decimal(items) => Vector::Decimal(repeat(items.values[0], nulls, len)),
             Vector::Time(items) => Vector::Time(repeat(items.values[0], nulls, len)),
             Vector::Duration(items) => Vector::Duration(repeat(items.values[0], nulls, len)),
-            Vector::Json(items) => Vector::Json(repeat(items.values[0], nulls, len)),
-            Vector::Floats(items) => Vector::Floats(repeat(items.values[0], nulls, len)),
+            Vector::Json(items) => {
+                Vector::Json(repeat(JsonItem::Borrowed(items.values[0].get()), nulls, len))
+            }
+            Vector::Floats(items) => {
+                Vector::Floats(repeat(FloatsItem::Borrowed(items.values[0].get()), nulls, len))
+            }
         }
     }
 
@@ -226,8 +297,8 @@ impl<'a> Vector<'a> {
             Vector::Decimal(items) => datum::write_decimal(out, &items.values[at]),
             Vector::Time(items) => datum::write_uint(out, stored_time(items.values[at], cx)?),
             Vector::Duration(items) => datum::write_int(out, items.values[at].to_nanos()),
-            Vector::Json(items) => datum::write_json(out, items.values[at]),
-            Vector::Floats(items) => datum::write_vector(out, items.values[at]),
+            Vector::Json(items) => datum::write_json(out, items.values[at].get()),
+            Vector::Floats(items) => datum::write_vector(out, items.values[at].get()),
         }
         Ok(())
     }
@@ -235,6 +306,11 @@ impl<'a> Vector<'a> {
     /// Returns the size in bytes of the elements, without the data that they point to.
     pub(crate) fn memory(&self) -> usize {
         for_items!(self, items => size_of_val(&*items.values))
+    }
+
+    /// Returns the size in bytes of the heap data that the elements own.
+    pub(super) fn owned_bytes(&self) -> usize {
+        for_items!(self, items => items.values.iter().map(Item::owned_bytes).sum())
     }
 
     pub(crate) fn len(&self) -> usize {

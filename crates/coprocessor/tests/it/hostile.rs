@@ -185,7 +185,7 @@ fn invalid_plans_are_rejected_and_unsupported_features_named() {
     let conditions = |condition| plan(vec![scan(&table), selection(vec![condition])], [0]);
     for (plan, name) in [
         (plan(vec![scan(&table), executor(ExecType::TypeJoin)], [0]), "Join"),
-        (conditions(call(Sig::LtDecimal, Kind::Int, vec![int(1), int(2)])), "LTDecimal"),
+        (conditions(call(Sig::GetVar, Kind::Int, vec![int(1)])), "GetVar"),
         (conditions(call(Sig::Sleep, Kind::Int, vec![int(1)])), "Sleep"),
         (
             plan(
