@@ -138,10 +138,10 @@ impl<'p> KeyColumns<'p> {
                 }
                 Vector::Json(items) => {
                     key.push(NOT_NULL);
-                    items.values[nth].write_hash_key(key);
+                    items.values[nth].get().write_hash_key(key);
                 }
                 Vector::Time(items) => datum::write_uint(key, items.values[nth].to_packed()),
-                Vector::Floats(items) => write_floats(items.values[nth], key),
+                Vector::Floats(items) => write_floats(items.values[nth].get(), key),
                 _ => column.write_datum(nth, expression.ty(), key, cx)?,
             }
             cx.grow(key.len() - before)?;
@@ -181,9 +181,9 @@ impl SortKey {
             Vector::Bytes(items) => write_collated(&items.values[nth], collation, bytes),
             Vector::Time(items) => Datum::Uint(items.values[nth].to_packed()).write_key(bytes),
             Vector::Duration(items) => Datum::Int(items.values[nth].to_nanos()).write_key(bytes),
-            Vector::Floats(items) => write_floats(items.values[nth], bytes),
+            Vector::Floats(items) => write_floats(items.values[nth].get(), bytes),
             Vector::Decimal(items) => unencoded = Some(Value::Decimal(items.values[nth])),
-            Vector::Json(items) => unencoded = Some(Value::of_json(items.values[nth])),
+            Vector::Json(items) => unencoded = Some(Value::of_json(items.values[nth].get())),
         }
         let mut added = 0;
         if let Some(value) = unencoded {
