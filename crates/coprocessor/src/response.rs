@@ -1,4 +1,9 @@
 //! Incremental encoding of a `tipb::SelectResponse`.
+//!
+//! In the default encoding, a chunk of the response is a sequence of rows, and a row is a sequence
+//! of datums. The [chunk encoding](chunk) is built from the same datums, one row at a time.
+
+mod chunk;
 
 use prost::Message;
 use proto::tipb::{Chunk, EncodeType, IntermediateOutput, SelectResponse};
@@ -6,12 +11,20 @@ use types::Bytes;
 
 use crate::Result;
 use crate::batch::Batch;
+use crate::codec::datum::Datum;
 use crate::context::Context;
+use crate::rows::Schema;
+use crate::value::FieldType;
+
+use chunk::ColumnEncoder;
 
 /// Maximum number of rows per chunk. Clients accept chunks of any size.
 const CHUNK_ROWS: usize = 1024;
 /// A chunk is full once it reaches this many bytes, even if it has fewer than [`CHUNK_ROWS`] rows.
 const CHUNK_BYTES: usize = 64 << 10;
+/// Like [`CHUNK_BYTES`], for the chunk encoding. TiDB copies a chunk unless it has close to
+/// [`CHUNK_ROWS`] rows, so this limit admits that many rows of 1 KiB.
+const COLUMNS_BYTES: usize = 1 << 20;
 
 /// Builds an encoded response from batches of rows.
 ///
@@ -27,9 +40,13 @@ pub(crate) struct ResponseBuilder {
     total_rows: u64,
     /// Concatenated encoded messages, each holding one full chunk.
     full: Vec<u8>,
-    /// The encoded rows of the current chunk.
+    /// The rows of the current chunk as datums. With the chunk encoding, only the last row.
     rows: Vec<u8>,
+    /// The columns of the current chunk, if the response has the chunk encoding.
+    columns: Option<Vec<ColumnEncoder>>,
+    /// The number of rows in the current chunk, and their size in bytes.
     row_count: usize,
+    chunk_bytes: usize,
     /// Scratch buffer for the end offsets of a row's datums.
     ends: Vec<usize>,
 }
@@ -44,9 +61,37 @@ pub(crate) enum Destination {
 }
 
 impl ResponseBuilder {
+    /// Creates a builder for the default encoding.
     pub(crate) fn new(offsets: Vec<usize>, destination: Destination) -> ResponseBuilder {
-        let (full, rows, ends) = (Vec::new(), Vec::new(), Vec::new());
-        ResponseBuilder { offsets, destination, total_rows: 0, full, rows, row_count: 0, ends }
+        ResponseBuilder {
+            offsets,
+            destination,
+            total_rows: 0,
+            full: Vec::new(),
+            rows: Vec::new(),
+            columns: None,
+            row_count: 0,
+            chunk_bytes: 0,
+            ends: Vec::new(),
+        }
+    }
+
+    /// Switches to the chunk encoding if `type_of` knows the type with which the client reads each
+    /// output column.
+    pub(crate) fn try_chunk_encoding<'t>(
+        &mut self,
+        type_of: impl Fn(usize) -> Option<&'t FieldType>,
+        cx: &mut Context<'_>,
+    ) -> Result<()> {
+        cx.grow(self.offsets.len() * size_of::<ColumnEncoder>())?;
+        let column = |&offset: &usize| type_of(offset).cloned().map(ColumnEncoder::new);
+        self.columns = self.offsets.iter().map(column).collect();
+        Ok(())
+    }
+
+    /// Returns the encoding of the rows.
+    pub(crate) fn encoding(&self) -> EncodeType {
+        if self.columns.is_some() { EncodeType::TypeChunk } else { EncodeType::TypeDefault }
     }
 
     /// Appends the selected rows of a batch.
@@ -62,7 +107,15 @@ impl ResponseBuilder {
             self.rows.reserve(row.len());
             batch.schema().write(row, &self.offsets, ends, &mut self.rows, cx)?;
             self.row_count += 1;
-            if self.row_count == CHUNK_ROWS || CHUNK_BYTES <= self.rows.len() {
+            let bytes_max = if let Some(columns) = &mut self.columns {
+                self.chunk_bytes += transpose(&self.rows, columns, (batch.schema(), row), cx)?;
+                self.rows.clear();
+                COLUMNS_BYTES
+            } else {
+                self.chunk_bytes = self.rows.len();
+                CHUNK_BYTES
+            };
+            if self.row_count == CHUNK_ROWS || bytes_max <= self.chunk_bytes {
                 let chunk = SelectResponse { chunks: self.take_chunk(), ..Default::default() };
                 chunk.encode(&mut self.full).expect("encoding into a Vec cannot fail");
                 self.rows.reserve(CHUNK_BYTES);
@@ -78,7 +131,7 @@ impl ResponseBuilder {
 
     /// Returns the size in bytes of the rows added so far.
     pub(crate) fn bytes(&self) -> usize {
-        self.full.len() + self.rows.len()
+        self.full.len() + self.chunk_bytes
     }
 
     /// Returns the encoded response with all rows, and with the other fields of `details`.
@@ -88,7 +141,7 @@ impl ResponseBuilder {
             let full = SelectResponse::decode(Bytes::from(std::mem::take(&mut self.full)));
             let mut chunks = full.expect("encoded chunks must decode").chunks;
             chunks.append(&mut rest.chunks);
-            let encode_type = Some(EncodeType::TypeDefault.into());
+            let encode_type = Some(self.encoding().into());
             rest.intermediate_outputs = vec![IntermediateOutput { encode_type, chunks }];
         }
         self.full.reserve_exact(rest.encoded_len());
@@ -98,7 +151,8 @@ impl ResponseBuilder {
 
     /// Returns the memory usage in bytes.
     pub(crate) fn memory(&self) -> usize {
-        self.full.capacity() + self.rows.capacity()
+        let columns = self.columns.iter().flatten().map(ColumnEncoder::memory);
+        self.full.capacity() + self.rows.capacity() + columns.sum::<usize>()
     }
 
     /// Takes the buffered rows as one chunk. Returns an empty list if there are no buffered rows.
@@ -106,7 +160,30 @@ impl ResponseBuilder {
         if self.row_count == 0 {
             return Vec::new();
         }
-        self.row_count = 0;
-        vec![Chunk { rows_data: Some(Bytes::from(std::mem::take(&mut self.rows))) }]
+        (self.row_count, self.chunk_bytes) = (0, 0);
+        let mut data = std::mem::take(&mut self.rows);
+        if let Some(columns) = &mut self.columns {
+            data.reserve_exact(columns.iter().map(ColumnEncoder::encoded_len_max).sum());
+            columns.iter_mut().for_each(|column| column.drain_into(&mut data));
+        }
+        vec![Chunk { rows_data: Some(Bytes::from(data)) }]
     }
+}
+
+/// Appends each of the `datums` of an output row to its column, and returns the number of bytes
+/// added. An error names the key of the batch's `row`.
+fn transpose(
+    mut datums: &[u8],
+    columns: &mut [ColumnEncoder],
+    (schema, row): (&Schema, &[u8]),
+    cx: &mut Context<'_>,
+) -> Result<usize> {
+    let mut total_bytes = 0;
+    for column in columns {
+        let pushed = Datum::read(&mut datums).and_then(|datum| column.push(&datum, cx.time_zone()));
+        let bytes = pushed.map_err(|error| schema.corrupt_row(row, error))?;
+        cx.grow(bytes)?;
+        total_bytes += bytes;
+    }
+    Ok(total_bytes)
 }

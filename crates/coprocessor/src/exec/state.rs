@@ -148,22 +148,17 @@ impl Aggregate {
         Ok(Aggregate { function, argument, collation, counts: Vec::new(), values })
     }
 
-    /// Returns the types of the result columns.
-    pub(crate) fn result(&self) -> Vec<FieldType> {
-        let count = FieldType::of(Type::Int);
-        let sum = FieldType::of(match self.values {
-            Values::WideSum(_) => Type::Decimal,
-            _ => self.argument.ty.kind().with_signedness(false),
-        });
-        match self.function {
-            Function::Count => vec![count],
-            Function::Sum => vec![sum],
-            Function::Avg => vec![count, sum],
-            Function::Min | Function::Max | Function::First => vec![self.argument.clone()],
-            Function::BitAnd | Function::BitOr | Function::BitXor => {
-                vec![FieldType::of(Type::Uint)]
-            }
-        }
+    /// Returns the type of the result. For AVG, this is the type of the sum that follows the count.
+    pub(crate) fn value_type(&self) -> FieldType {
+        FieldType::of(match self.function {
+            Function::Min | Function::Max | Function::First => return self.argument.clone(),
+            Function::Count => Type::Int,
+            Function::Sum | Function::Avg => match self.values {
+                Values::WideSum(_) => Type::Decimal,
+                _ => self.argument.ty.kind().with_signedness(false),
+            },
+            Function::BitAnd | Function::BitOr | Function::BitXor => Type::Uint,
+        })
     }
 
     /// Updates the state with `rows` input rows. `groups` is the total number of groups so far.

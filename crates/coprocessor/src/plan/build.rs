@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use proto::tipb::{AggFunctionMode, ExecType, ExprType};
+use proto::tipb::{AggFunctionMode, EncodeType, ExecType, ExprType};
 use types::KeyRange;
 
 use super::fields::{AGGREGATION, BY_ITEM, LIMIT, PROJECTION, SELECTION, TOP_N};
@@ -39,7 +39,7 @@ pub(super) fn build<'p, 'r>(
             format!("output offset {offset} is out of range for rows with {width} columns");
         return Err(Error::Invalid(message));
     }
-    let needs = builder.reads.needs(&spec.schema, &pipeline.output_offsets);
+    let needs = std::mem::take(&mut builder.reads).needs(&spec.schema, &pipeline.output_offsets);
     let ScanSpec { schema, direction, allows_point_get } = spec;
     let mut scan = Scan::new(schema, ranges, direction, allows_point_get, needs);
     if request.wants_range_counts {
@@ -47,7 +47,17 @@ pub(super) fn build<'p, 'r>(
     }
     let destination =
         if pipeline.is_intermediate { Destination::Intermediate } else { Destination::Result };
-    let response = ResponseBuilder::new(pipeline.output_offsets, destination);
+    let mut response = ResponseBuilder::new(pipeline.output_offsets, destination);
+    if request.prefers_chunks && !request.has_foreign_layout {
+        response.try_chunk_encoding(|offset| builder.output_type(offset), cx)?;
+    }
+    if request.prefers_chunks
+        && request.forces_encoding
+        && response.encoding() != EncodeType::TypeChunk
+    {
+        let feature = "encode type TypeChunk for a big-endian client or an untyped column";
+        return Err(Error::Unsupported(feature.into()));
+    }
     let mut chain = Chain::new(builder.executors, response);
     if request.wants_summaries {
         chain.collect_summaries();
@@ -98,17 +108,41 @@ impl ColumnUsage {
     }
 }
 
+/// An output column of a projection or an aggregation.
+struct Output {
+    computed: FieldType,
+    declared: Option<FieldType>,
+}
+
+impl Output {
+    fn new(computed: FieldType, node: &Node<'_>, cx: &mut Context<'_>) -> Result<Output> {
+        cx.grow(size_of::<Output>())?;
+        Ok(Output { declared: node.declared.output_type(&computed), computed })
+    }
+}
+
 /// Builds the executors of a plan in order.
 struct Builder<'p> {
     /// The input schema of the next executor.
     schema: Rc<Schema>,
+    /// The declared type of each column of a computed schema (see [`Builder::output_type`]).
+    declared: Vec<Option<FieldType>>,
     executors: Vec<Box<dyn Executor + 'p>>,
     reads: ColumnUsage,
 }
 
 impl<'p> Builder<'p> {
     fn new(schema: Rc<Schema>) -> Builder<'p> {
-        Builder { schema, executors: Vec::new(), reads: ColumnUsage::default() }
+        let reads = ColumnUsage::default();
+        Builder { schema, declared: Vec::new(), executors: Vec::new(), reads }
+    }
+
+    /// Returns the type with which the client reads a column of the last executor, if it is known.
+    fn output_type(&self, offset: usize) -> Option<&FieldType> {
+        match self.schema.source {
+            RowSource::Computed => self.declared[offset].as_ref(),
+            _ => self.schema.columns[offset].field_type.as_ref().ok(),
+        }
     }
 
     fn add(&mut self, Step { tp, fields, .. }: Step<'p>, cx: &mut Context<'_>) -> Result<()> {
@@ -141,9 +175,23 @@ impl<'p> Builder<'p> {
         Ok(program)
     }
 
-    /// Switches to a schema of computed columns with the given types, and returns it.
-    fn set_computed_schema(&mut self, types: impl Iterator<Item = FieldType>) -> Rc<Schema> {
-        let columns = types.map(ColumnInfo::computed).collect();
+    /// Compiles an expression whose values are an output column of its executor.
+    fn output(
+        &mut self,
+        message: &'p [u8],
+        outputs: &mut Vec<Output>,
+        cx: &mut Context<'_>,
+    ) -> Result<Program<'p>> {
+        let program = self.expression(message, cx)?;
+        outputs.push(Output::new(program.field_type().clone(), &Node::read(message, cx)?, cx)?);
+        Ok(program)
+    }
+
+    /// Switches to a schema of computed columns, and returns it.
+    fn set_computed_schema(&mut self, outputs: Vec<Output>) -> Rc<Schema> {
+        let split = |output: Output| (ColumnInfo::computed(output.computed), output.declared);
+        let columns;
+        (columns, self.declared) = outputs.into_iter().map(split).unzip();
         self.schema = Rc::new(Schema { source: RowSource::Computed, columns });
         self.reads.is_replaced = true;
         self.schema.clone()
@@ -165,15 +213,14 @@ impl<'p> Builder<'p> {
         mut fields: Fields<'p>,
         cx: &mut Context<'_>,
     ) -> Result<Projection<'p>> {
-        let mut expressions = Vec::new();
+        let (mut expressions, mut outputs) = (Vec::new(), Vec::new());
         while let Some((tag, field)) = fields.next()? {
             match tag {
-                1 => expressions.push(self.expression(field.bytes()?, cx)?),
+                1 => expressions.push(self.output(field.bytes()?, &mut outputs, cx)?),
                 _ => PROJECTION.check(tag, field)?,
             }
         }
-        let schema = self.set_computed_schema(expressions.iter().map(Program::field_type).cloned());
-        Ok(Projection { expressions, schema })
+        Ok(Projection { expressions, schema: self.set_computed_schema(outputs) })
     }
 
     fn limit(
@@ -241,22 +288,27 @@ impl<'p> Builder<'p> {
         cx: &mut Context<'_>,
     ) -> Result<Aggregation<'p>> {
         let (mut calls, mut group_by) = (Vec::new(), KeyColumns::default());
+        let (mut results, mut groups) = (Vec::new(), Vec::new());
         while let Some((tag, field)) = fields.next()? {
             match tag {
-                1 => group_by.push(self.expression(field.bytes()?, cx)?, Order::Ascending)?,
-                2 => calls.push(self.call(field.bytes()?, cx)?),
+                1 => group_by
+                    .push(self.output(field.bytes()?, &mut groups, cx)?, Order::Ascending)?,
+                2 => calls.push(self.call(field.bytes()?, &mut results, cx)?),
                 3 => is_streamed |= field.flag()?,
                 _ => AGGREGATION.check(tag, field)?,
             }
         }
-        let results = calls.iter().flat_map(|call| call.aggregate.result());
-        let groups = group_by.expressions().iter().map(Program::field_type).cloned();
-        let schema = self.set_computed_schema(results.chain(groups));
-        Ok(Aggregation::new(calls, group_by, is_streamed, schema))
+        results.append(&mut groups);
+        Ok(Aggregation::new(calls, group_by, is_streamed, self.set_computed_schema(results)))
     }
 
-    /// Compiles an aggregate function call.
-    fn call(&mut self, message: &'p [u8], cx: &mut Context<'_>) -> Result<Call<'p>> {
+    /// Compiles an aggregate function call, and appends its result columns to `outputs`.
+    fn call(
+        &mut self,
+        message: &'p [u8],
+        outputs: &mut Vec<Output>,
+        cx: &mut Context<'_>,
+    ) -> Result<Call<'p>> {
         cx.grow(size_of::<Call<'_>>())?;
         let node = Node::read(message, cx)?;
         let (function, name) = aggregate_function(&node)?;
@@ -277,7 +329,14 @@ impl<'p> Builder<'p> {
                 arguments.len()
             )));
         }
-        Ok(Call { aggregate: Aggregate::new(function, argument, declared)?, arguments })
+        let aggregate = Aggregate::new(function, argument, declared)?;
+        if function == AggregateFunction::Avg {
+            // AVG returns a count and a sum, and the plan declares only the type of the sum.
+            let count = FieldType::of(Type::Int);
+            outputs.push(Output { declared: Some(count.clone()), computed: count });
+        }
+        outputs.push(Output::new(aggregate.value_type(), &node, cx)?);
+        Ok(Call { aggregate, arguments })
     }
 }
 

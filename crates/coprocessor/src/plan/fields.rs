@@ -24,13 +24,14 @@ pub(super) const DAG_REQUEST: OtherFields = OtherFields {
         (1, "start_ts_fallback"),
         // No supported function builds a longer string than its operands.
         (13, "max_allowed_packet"),
-        // Responses use the default encoding.
-        (14, "chunk_memory_layout"),
         // Only TiDB's own cluster tables check privileges.
         (16, "user"),
     ],
     unsupported: &[(15, "is_rpn_expr"), (17, "root_executor")],
 };
+
+pub(super) const MEMORY_LAYOUT: OtherFields =
+    OtherFields { message: "ChunkMemoryLayout", ignored: &[], unsupported: &[] };
 
 pub(super) const EXECUTOR: OtherFields = OtherFields {
     message: "Executor",

@@ -95,7 +95,7 @@ fn compute(
     let details = tipb::SelectResponse {
         output_counts: scan.into_range_counts(),
         execution_summaries: chain.summaries(request.executors.len()),
-        encode_type: request.prefers_chunks.then_some(tipb::EncodeType::TypeDefault.into()),
+        encode_type: request.prefers_chunks.then_some(chain.response.encoding().into()),
         ..cx.take_warnings()
     };
     Ok(Page { data: chain.response.finish(details), covered })

@@ -99,6 +99,19 @@ impl Declared {
         Type::of_column(self.sql_type?, self.flags.unwrap_or_default())
     }
 
+    /// Returns the type with which the client reads the node's values, which have the type
+    /// `computed`. Returns `None` if the declaration is missing or is of another kind.
+    pub(super) fn output_type(&self, computed: &FieldType) -> Option<FieldType> {
+        Some(FieldType {
+            ty: self.ty().filter(|ty| ty.kind() == computed.ty.kind())?,
+            sql_type: self.sql_type?,
+            flen: self.flen.unwrap_or(computed.flen),
+            decimal: self.decimal.unwrap_or(computed.decimal),
+            elements: self.elements.clone().or_else(|| computed.elements.clone()),
+            ..computed.clone()
+        })
+    }
+
     /// Returns the type of a node, given the type that its value or its operands imply. The
     /// declaration overrides the details of that type, but not its kind.
     pub(crate) fn refine(&self, implied: FieldType) -> FieldType {

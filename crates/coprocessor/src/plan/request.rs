@@ -3,7 +3,7 @@
 use mysql_types::{Decimal, TimeZone};
 use proto::tipb::{EncodeType, ExecType};
 
-use super::fields::{DAG_REQUEST, EXECUTOR, INDEX_LOOKUP, OUTPUT_CHANNEL};
+use super::fields::{DAG_REQUEST, EXECUTOR, INDEX_LOOKUP, MEMORY_LAYOUT, OUTPUT_CHANNEL};
 use super::wire::{Field, Fields};
 use crate::context::{Dialect, Settings};
 use crate::{Error, Result};
@@ -21,6 +21,10 @@ pub(super) struct Request<'p> {
     /// Whether the client prefers the chunk encoding. It decodes a response by the encoding that
     /// the response names, so it also accepts the default encoding.
     pub(super) prefers_chunks: bool,
+    /// Whether the client accepts only the encoding that it prefers.
+    pub(super) forces_encoding: bool,
+    /// Whether the client's chunks have another byte order than the store's.
+    pub(super) has_foreign_layout: bool,
 }
 
 /// A `tipb::Executor` whose type-specific message is still encoded.
@@ -45,7 +49,7 @@ pub(super) struct Pipeline<'a, 'p> {
 impl<'p> Request<'p> {
     pub(super) fn read(plan: &'p [u8]) -> Result<Request<'p>> {
         let mut request = Request::default();
-        let (mut zone_name, mut zone_offset_s, mut forces_encoding) = (&b""[..], 0, false);
+        let (mut zone_name, mut zone_offset_s) = (&b""[..], 0);
         let mut fields = Fields::of(plan);
         while let Some((tag, field)) = fields.next()? {
             match tag {
@@ -59,14 +63,12 @@ impl<'p> Request<'p> {
                 9 => request.settings.sql_mode = field.number()?,
                 11 => zone_name = field.bytes()?,
                 12 => request.wants_summaries = field.flag()?,
-                18 => forces_encoding = field.flag()?,
+                14 => request.has_foreign_layout = !is_little_endian(field.bytes()?)?,
+                18 => request.forces_encoding = field.flag()?,
                 19 => request.settings.div_precision_increment = precision_increment(field)?,
                 20 => request.channels.push(field.bytes()?),
                 _ => DAG_REQUEST.check(tag, field)?,
             }
-        }
-        if forces_encoding && request.prefers_chunks {
-            return Err(Error::Unsupported("encode type TypeChunk with force_encode_type".into()));
         }
         let Some(scan) = request.executors.first() else {
             return Err(Error::Invalid("plan has no executors".into()));
@@ -197,6 +199,18 @@ fn is_chunk_encoding(encoding: i32) -> Result<bool> {
         Ok(other) => Err(Error::Unsupported(format!("encode type {}", other.as_str_name()))),
         Err(_) => Err(Error::Unsupported(format!("encode type {encoding}"))),
     }
+}
+
+/// Reads a `tipb::ChunkMemoryLayout`.
+fn is_little_endian(layout: &[u8]) -> Result<bool> {
+    let (mut fields, mut endian) = (Fields::of(layout), 0);
+    while let Some((tag, field)) = fields.next()? {
+        match tag {
+            1 => endian = field.number()?,
+            _ => MEMORY_LAYOUT.check(tag, field)?,
+        }
+    }
+    Ok(endian == 0)
 }
 
 fn precision_increment(field: Field<'_>) -> Result<u8> {

@@ -239,6 +239,15 @@ impl Schema {
         Ok(())
     }
 
+    /// Returns the error for a row that has an invalid value.
+    #[cold]
+    pub(crate) fn corrupt_row(&self, row: &[u8], error: DecodeError) -> Error {
+        match self.source {
+            RowSource::Record { .. } => RowFailure::from(error).at(Record::read(row).key),
+            _ => self.datums_error(row, error.into()),
+        }
+    }
+
     /// Returns the error for a row of datums. The batch does not keep the keys of index entries, so
     /// the error has a key that is rebuilt from the datums.
     fn datums_error(&self, row: &[u8], failure: RowFailure) -> Error {

@@ -16,9 +16,13 @@ tidb.txt has one item per line, with binary data in hex:
     plan DAG_REQUEST      the plan of the following requests
     scan ROWS RANGE...    a request, with its paging size and its ranges as START-END
     result DATA [RANGE]   the SelectResponse, and the range that it covers
+
+TiDB receives its rows in the chunk encoding. The proxy repeats each request for the default
+encoding, and records that response. The tests compare both encodings with it.
 """
 
 import contextlib
+import importlib
 import socket
 import subprocess
 import sys
@@ -33,13 +37,16 @@ import pymysql
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[4]
-sys.path.append(str(ROOT / "proto"))
+sys.path += [str(ROOT / "proto"), str(ROOT / "dev/sql-diff")]
+catalog = importlib.import_module("catalog")
 coprocessor = grpc.protos("tikv/coprocessor.proto")
 kvrpcpb = grpc.protos("tikv/kvrpcpb.proto")
 tipb = grpc.protos("tipb/select.proto")
 
 SCHEDULER, STORE, PROXY, TIDB, REFERENCE = 2379, 20160, 20260, 4000, 4001
 DAG_REQUEST = 103
+# The field chunk_memory_layout of a big-endian client, which gets the default encoding.
+BIG_ENDIAN = bytes.fromhex("72020801")
 # The statement flag of TiDB's own background queries.
 INTERNAL = 1 << 11
 # The IDs of system tables count down from 2^48, so their keys sort after this one.
@@ -47,15 +54,13 @@ SYSTEM_TABLES = b"t\x80\x00\x80"
 # Without batching, each request is a call of its own. The cache would hide repeated requests.
 TIDB_CONFIG = "[tikv-client]\nmax-batch-size = 0\n[tikv-client.copr-cache]\ncapacity-mb = 0\n"
 # The built-in store has faults of its own: for example, it ignores partition_by. These statements
-# extend tidb-init.sql, so that the reference server computes everything itself.
+# make the reference server compute everything itself.
 NO_PUSHDOWN = """
 INSERT INTO mysql.expr_pushdown_blacklist (name, store_type) VALUES {};
 INSERT INTO mysql.opt_rule_blacklist VALUES ('topn_push_down'), ('derive_topn_from_window');
 ADMIN RELOAD EXPR_PUSHDOWN_BLACKLIST;
 ADMIN RELOAD OPT_RULE_BLACKLIST;
 """
-EVALUATED = """lt le gt ge eq ne in plus minus mul div unaryminus and or not isnull if ifnull length
-    strcmp count sum avg min max firstrow bit_and bit_or bit_xor"""
 # The reference server warns that it cannot follow a hint to push an aggregate down.
 INAPPLICABLE_HINT = "1815"
 
@@ -77,16 +82,22 @@ class Recorder(grpc.GenericRpcHandler):
             if details.method == "/tikvpb.Tikv/Coprocessor":
                 request = coprocessor.Request.FromString(data)
                 with self.lock:
-                    self.record(request, coprocessor.Response.FromString(response))
+                    self.record(request)
             return response
 
         return grpc.unary_unary_rpc_method_handler(forward)
 
-    def record(self, request, response):
-        if request.tp != DAG_REQUEST or not response.data:
+    def record(self, request):
+        if request.tp != DAG_REQUEST:
             return
         is_internal = tipb.DAGRequest.FromString(request.data).flags & INTERNAL
         if is_internal or request.ranges[0].start >= SYSTEM_TABLES:
+            return
+        repeated = coprocessor.Request.FromString(request.SerializeToString())
+        repeated.data += BIG_ENDIAN
+        data = self.store.unary_unary("/tikvpb.Tikv/Coprocessor")(repeated.SerializeToString())
+        response = coprocessor.Response.FromString(data)
+        if not response.data:
             return
         if self.statement:
             self.lines.append(f"# {self.statement}")
@@ -205,12 +216,9 @@ def main(tinykv, tidb):
 
         advertised = f"--config=server.advertise-addr=127.0.0.1:{PROXY}"
         stack.enter_context(running([tinykv, "dev", "--memory", advertised], STORE, directory))
-        script = ROOT / "docs/clients/tidb-init.sql"
-        rows = ", ".join(f"('{name}', 'tikv')" for name in EVALUATED.split())
-        (directory / "reference.sql").write_text(script.read_text() + NO_PUSHDOWN.format(rows))
-        start_tidb(
-            TIDB, "--store=tikv", f"--path=127.0.0.1:{SCHEDULER}", f"--initialize-sql-file={script}"
-        )
+        rows = ", ".join(f"('{name}', 'tikv')" for name in catalog.BLACKLIST)
+        (directory / "reference.sql").write_text(NO_PUSHDOWN.format(rows))
+        start_tidb(TIDB, "--store=tikv", f"--path=127.0.0.1:{SCHEDULER}")
         start_tidb(
             REFERENCE, "--store=unistore", "--path=unistore", "--initialize-sql-file=reference.sql"
         )
