@@ -1,0 +1,82 @@
+"""Expressions and queries, and their SQL text."""
+
+from __future__ import annotations
+
+import re
+from typing import Iterator, NamedTuple
+
+from domains import COLUMN_TYPES
+
+PLACEHOLDER = re.compile(r"\{(\w+)\}")
+
+# Row n has the ID n * ID_STEP, so one row is still a range. TiDB reads a point without pushdown.
+ID_STEP = 10
+
+_AGGREGATE = "SELECT /*+ AGG_TO_COP() */"
+SHAPES = {
+    # TiDB pushes few projections down, so this shape reads each value as a group of one row.
+    "value": _AGGREGATE + " n, MAX({expr}) FROM {rows} GROUP BY n",
+    "projection": "SELECT n, {expr} FROM {rows}",
+    "filter": "SELECT n FROM {rows} AND {expr}",
+    "aggregate": _AGGREGATE + " {option}({expr}) FROM {rows}",
+    "group": _AGGREGATE + " COUNT(*), MIN(n) FROM {rows} GROUP BY {expr}",
+    "top-n": "SELECT n FROM {rows} ORDER BY {expr} {option}, n LIMIT 2",
+    # Writes have other statement flags, which turn some warnings into errors.
+    "insert": "INSERT INTO sink SELECT n FROM {rows} AND {expr}",
+    "delete": "DELETE FROM {rows} AND {expr}",
+    "scan": "SELECT * FROM {rows}",
+}
+
+
+class Expr(NamedTuple):
+    """A function call, or a column or constant, which has no function."""
+
+    template: str
+    function: str = ""
+    arguments: tuple[Expr, ...] = ()
+
+    def sql(self) -> str:
+        if not self.function:
+            return self.template
+        arguments = iter(self.arguments)
+        return PLACEHOLDER.sub(lambda _: next(arguments).sql(), self.template)
+
+    def nodes(self) -> Iterator[Expr]:
+        yield self
+        for argument in self.arguments:
+            yield from argument.nodes()
+
+    def functions(self) -> set[str]:
+        return {node.function for node in self.nodes() if node.function}
+
+    def columns(self) -> set[str]:
+        return {node.template for node in self.nodes() if node.template in COLUMN_TYPES}
+
+
+class Settings(NamedTuple):
+    """The session variables that affect evaluation."""
+
+    time_zone: str = "'UTC'"
+    sql_mode: str = "DEFAULT"
+    div_precision_increment: str = "4"
+    default_week_format: str = "0"
+
+    def sql(self) -> str:
+        return "SET " + ", ".join(f"{name} = {value}" for name, value in self._asdict().items())
+
+
+class Query(NamedTuple):
+    shape: str
+    expr: Expr
+    rows: range
+    settings: Settings
+    # The aggregate function or the sort direction, if the shape has one.
+    option: str = ""
+
+    def sql(self) -> str:
+        low, high = self.rows[0] * ID_STEP, self.rows[-1] * ID_STEP + 1
+        rows = f"t WHERE id BETWEEN {low} AND {high}"
+        return SHAPES[self.shape].format(expr=self.expr.sql(), rows=rows, option=self.option)
+
+    def is_write(self) -> bool:
+        return not SHAPES[self.shape].startswith("SELECT")
