@@ -6,6 +6,7 @@ mod arbitrary;
 mod blacklist;
 mod captured;
 mod checksum;
+mod chunk;
 mod codec;
 mod hostile;
 mod oracle;

@@ -13,20 +13,21 @@ use prost::Message;
 use proto::tipb::{Chunk, DagRequest, ExecType, SelectResponse};
 use types::{Bytes, KeyRange};
 
-use crate::{codec::hex, stored::Pairs};
+use crate::{chunk::BIG_ENDIAN, codec::hex, stored::Pairs};
 
 const RECORDING: &str = include_str!("captured/tidb.txt");
 
 /// A recorded request and its response.
 #[derive(Clone)]
 pub(crate) struct Exchange {
-    statement: &'static str,
+    pub(crate) statement: &'static str,
     pub(crate) plan: Bytes,
     ranges: Rc<[KeyRange]>,
     page_rows: Option<NonZeroU64>,
     /// The stored pairs in the request's ranges.
     pub(crate) pairs: BTreeMap<Vec<u8>, Vec<u8>>,
-    response: Page,
+    /// The response in the default encoding.
+    pub(crate) response: Page,
 }
 
 impl Exchange {
@@ -85,9 +86,11 @@ fn essentials(page: &Page) -> (SelectResponse, Option<KeyRange>) {
     (response, page.covered.clone())
 }
 
+/// A big-endian client gets the default encoding. [`crate::chunk`] replays the unchanged requests.
 #[test]
 fn recorded_tidb_requests_get_the_recorded_responses() {
-    for exchange in exchanges() {
+    for mut exchange in exchanges() {
+        exchange.plan = [&exchange.plan, BIG_ENDIAN].concat().into();
         let statement = exchange.statement;
         let page =
             exchange.run(&mut Unlimited).unwrap_or_else(|error| panic!("{statement}: {error}"));
