@@ -8,6 +8,7 @@ mod captured;
 mod checksum;
 mod chunk;
 mod codec;
+mod functions;
 mod hostile;
 mod oracle;
 mod paging;
