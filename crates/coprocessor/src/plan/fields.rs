@@ -22,8 +22,6 @@ pub(super) const DAG_REQUEST: OtherFields = OtherFields {
     ignored: &[
         // The enclosing request has the timestamp.
         (1, "start_ts_fallback"),
-        // No supported function builds a longer string than its operands.
-        (13, "max_allowed_packet"),
         // Only TiDB's own cluster tables check privileges.
         (16, "user"),
     ],

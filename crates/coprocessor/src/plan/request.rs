@@ -63,6 +63,7 @@ impl<'p> Request<'p> {
                 9 => request.settings.sql_mode = field.number()?,
                 11 => zone_name = field.bytes()?,
                 12 => request.wants_summaries = field.flag()?,
+                13 => request.settings.max_allowed_packet = field.number()?,
                 14 => request.has_foreign_layout = !is_little_endian(field.bytes()?)?,
                 18 => request.forces_encoding = field.flag()?,
                 19 => request.settings.div_precision_increment = precision_increment(field)?,
