@@ -82,6 +82,8 @@ pub(crate) struct Context<'a> {
     reported_bytes: usize,
     /// Bytes reported through `grow` since the last call to `report_memory`.
     added_bytes: usize,
+    /// Bytes that functions keep until the request ends.
+    retained_bytes: usize,
     /// Bytes allocated or processed since the last budget check.
     unchecked_bytes: usize,
     rng: Option<fastrand::Rng>,
@@ -141,6 +143,7 @@ impl<'a> Context<'a> {
             budget,
             reported_bytes: 0,
             added_bytes: 0,
+            retained_bytes: 0,
             unchecked_bytes: 0,
             rng: None,
             settings,
@@ -209,6 +212,12 @@ impl<'a> Context<'a> {
         self.work(bytes)
     }
 
+    /// Records `bytes` that stay allocated until the request ends, such as a compiled pattern.
+    pub(crate) fn retain(&mut self, bytes: usize) -> Result<()> {
+        self.retained_bytes += bytes;
+        self.work(bytes)
+    }
+
     /// Records work that takes about as long as reading `bytes`, so that a slow function notices
     /// the deadline. Checks the budget every [`CHECK_INTERVAL_BYTES`].
     #[inline]
@@ -259,7 +268,8 @@ impl<'a> Context<'a> {
     /// Checks the budget against the current memory usage.
     pub(crate) fn check(&mut self) -> Result<()> {
         self.unchecked_bytes = 0;
-        self.budget.check(self.reported_bytes.saturating_add(self.added_bytes))
+        let lasting_bytes = self.reported_bytes + self.retained_bytes;
+        self.budget.check(lasting_bytes.saturating_add(self.added_bytes))
     }
 
     /// Handles a division by zero according to the statement flags and SQL mode. On success, the

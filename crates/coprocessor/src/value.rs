@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use mysql_types::FieldFlags;
-use mysql_types::collation::Collation;
+use mysql_types::collation::{Charset, Collation};
 
 use crate::{Error, Result};
 
@@ -60,6 +60,8 @@ pub(crate) struct FieldType {
     pub(crate) decimal: i32,
     /// The collation ID, as the plan gives it.
     pub(crate) collation_id: i32,
+    /// The character set, if the plan names it.
+    pub(crate) declared_charset: Option<Charset>,
     /// The names of the elements of an ENUM or SET.
     pub(crate) elements: Option<Rc<[Box<[u8]>]>>,
 }
@@ -147,6 +149,7 @@ impl FieldType {
             flen: -1,
             decimal: -1,
             collation_id: 0,
+            declared_charset: None,
             elements: None,
         }
     }
@@ -157,6 +160,12 @@ impl FieldType {
     /// Returns `Unsupported` with the name of a collation that is not implemented.
     pub(crate) fn collation(&self) -> Result<Collation> {
         if self.ty == Type::Bytes { collation(self.collation_id) } else { Ok(Collation::Binary) }
+    }
+
+    /// Returns the character set. The collation of a function's result does not always imply it,
+    /// because TiDB declares there the collation in which the function compares strings.
+    pub(crate) fn charset(&self) -> Charset {
+        self.declared_charset.unwrap_or_else(|| Charset::of_collation(self.collation_id))
     }
 
     /// Returns whether a key holds these values unchanged. The key of a collated string holds its

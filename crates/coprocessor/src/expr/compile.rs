@@ -99,7 +99,8 @@ impl<'p> Program<'p> {
                     break child;
                 }
                 if let Some(call) = calls.pop() {
-                    compiled = Some(call.close(&mut steps, cx)?);
+                    let parent = calls.last().map(|parent| parent.signature);
+                    compiled = Some(call.close(parent, &mut steps, cx)?);
                 }
             };
         };
@@ -331,7 +332,12 @@ impl<'p> Call<'p> {
     }
 
     /// Checks the result type and emits the call.
-    fn close(mut self, steps: &mut Vec<Step<'p>>, cx: &mut Context<'_>) -> Result<Operand> {
+    fn close(
+        mut self,
+        parent: Option<ScalarFuncSig>,
+        steps: &mut Vec<Step<'p>>,
+        cx: &mut Context<'_>,
+    ) -> Result<Operand> {
         let name = self.signature.as_str_name();
         let implied = match self.kernel.implied_type {
             Some(implied_type) => implied_type(&self.types),
@@ -350,6 +356,7 @@ impl<'p> Call<'p> {
                 cx.grow(size_of::<CallSite>())?;
                 let site = CallSite {
                     signature: self.signature,
+                    parent,
                     operands: self.types,
                     origins: self.origins,
                     result: result.clone(),

@@ -127,12 +127,8 @@ pub(super) const EXPR: OtherFields = OtherFields {
     unsupported: &[(6, "rpn_args_len"), (8, "order_by")],
 };
 
-pub(super) const FIELD_TYPE: OtherFields = OtherFields {
-    message: "FieldType",
-    // The collation implies the character set.
-    ignored: &[(6, "charset")],
-    unsupported: &[(8, "array")],
-};
+pub(super) const FIELD_TYPE: OtherFields =
+    OtherFields { message: "FieldType", ignored: &[], unsupported: &[(8, "array")] };
 
 impl OtherFields {
     /// Returns `Unsupported` with the name of the field, unless the field is safe to ignore.

@@ -3,6 +3,7 @@
 use std::rc::Rc;
 
 use mysql_types::FieldFlags;
+use mysql_types::collation::Charset;
 
 use super::fields::{COLUMN_INFO, EXPR, FIELD_TYPE};
 use super::wire::Fields;
@@ -37,6 +38,7 @@ pub(crate) struct Declared {
     flen: Option<i32>,
     decimal: Option<i32>,
     pub(crate) collation_id: Option<i32>,
+    charset: Option<Charset>,
     elements: Option<Rc<[Box<[u8]>]>>,
 }
 
@@ -86,6 +88,10 @@ impl Declared {
                 3 => declared.flen = Some(field.int()?),
                 4 => declared.decimal = Some(field.int()?),
                 5 => declared.collation_id = Some(field.int()?),
+                6 => {
+                    let name = Some(field.bytes()?).filter(|name| !name.is_empty());
+                    declared.charset = name.map(Charset::from_name);
+                }
                 7 => elements.push(element(field.bytes()?, cx)?),
                 _ => FIELD_TYPE.check(tag, field)?,
             }
@@ -133,6 +139,7 @@ impl Declared {
             flen: self.flen.unwrap_or(implied.flen),
             decimal: self.decimal.unwrap_or(implied.decimal),
             collation_id: self.collation_id.unwrap_or(implied.collation_id),
+            declared_charset: self.charset.or(implied.declared_charset),
             elements: implied.elements.or_else(|| self.elements.clone()),
         }
     }

@@ -14,6 +14,8 @@ use crate::value::{FieldType, Type};
 #[derive(Debug)]
 pub(crate) struct CallSite {
     pub(crate) signature: ScalarFuncSig,
+    /// The function that takes this call as an operand.
+    pub(crate) parent: Option<ScalarFuncSig>,
     /// The types of the operands, after any implicit conversion.
     pub(crate) operands: Vec<FieldType>,
     /// The operands as the plan gives them.
