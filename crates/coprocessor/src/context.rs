@@ -36,6 +36,7 @@ pub(crate) struct Settings {
 /// | division by zero fails | as `sql_mode` says | as the statement flags say |
 /// | sum of floats overflows | infinity | error |
 /// | signedness of integer arithmetic | follows the operands | follows the plan |
+/// | members of `IN` after a match | skipped | evaluated |
 ///
 /// A plan is from TiDB if it names a time zone, or if its first executor has a field that TinySQL's
 /// version of the protocol lacks. TiDB always sends such a field.

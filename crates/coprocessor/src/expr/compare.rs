@@ -43,13 +43,41 @@ pub(super) fn vectors<'a>(
         (Bytes(a), Bytes(b)) if collation == Collation::Binary => {
             compare(comparison, a, b, Ord::cmp)
         }
-        (Bytes(a), Bytes(b)) => compare(comparison, a, b, |a, b| collation.compare(a, b)),
+        (Bytes(a), Bytes(b)) => compare(comparison, a, b, |a, b| strings(collation, a, b)),
         (Decimal(a), Decimal(b)) => compare(comparison, a, b, Ord::cmp),
         (Time(a), Time(b)) => compare(comparison, a, b, Ord::cmp),
         (Duration(a), Duration(b)) => compare(comparison, a, b, Ord::cmp),
         (Json(a), Json(b)) => compare(comparison, a, b, |a, b| a.get().sql_cmp(&b.get())),
         (Floats(a), Floats(b)) => compare(comparison, a, b, |a, b| a.get().cmp(&b.get())),
         _ => unreachable!("operands of a comparison must have the same kind"),
+    }
+}
+
+/// Compares strings as TiDB's operators do.
+///
+/// This differs from the order of sort keys only for invalid UTF-8 in a case-insensitive collation.
+/// TiDB treats two strings as equal if its comparison reaches an invalid byte.
+#[inline]
+pub(super) fn strings(collation: Collation, a: &[u8], b: &[u8]) -> Ordering {
+    if !matches!(collation, Collation::General | Collation::Uca400 | Collation::Uca900) {
+        return collation.compare(a, b);
+    }
+    let [is_a_invalid, is_b_invalid] = [a, b].map(|text| str::from_utf8(text).is_err());
+    if !is_a_invalid && !is_b_invalid {
+        return collation.compare(a, b);
+    }
+    // A sort key ends at the first invalid byte.
+    let [a, b] = [a, b].map(|text| {
+        let mut key = Vec::new();
+        collation.write_sort_key(text, &mut key);
+        key
+    });
+    match a.cmp(&b) {
+        Ordering::Less if is_a_invalid && b.starts_with(&a) => Ordering::Equal,
+        Ordering::Greater if is_b_invalid && a.starts_with(&b) => Ordering::Equal,
+        // `general_ci` stops at the end of one string, before it decodes the other.
+        Ordering::Equal if collation == Collation::General => is_a_invalid.cmp(&is_b_invalid),
+        ordering => ordering,
     }
 }
 

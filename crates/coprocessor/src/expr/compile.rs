@@ -95,7 +95,7 @@ impl<'p> Program<'p> {
                     call.accept(operand, &mut steps, cx)?;
                 }
                 if let Some(child) = next_child(&mut call.children)? {
-                    call.expect_operand(&mut steps);
+                    call.expect_operand(&mut steps, cx.dialect());
                     break child;
                 }
                 if let Some(call) = calls.pop() {
@@ -221,7 +221,7 @@ impl<'p> Call<'p> {
     }
 
     /// Emits the steps that must precede the next operand.
-    fn expect_operand(&mut self, steps: &mut Vec<Step<'p>>) {
+    fn expect_operand(&mut self, steps: &mut Vec<Step<'p>>, dialect: Dialect) {
         let int = |value| Step::Constant(Vector::Int(Items::of(vec![value])));
         // In rows where the top of the stack fails the guard, the operand must not raise errors or
         // warnings.
@@ -232,7 +232,7 @@ impl<'p> Call<'p> {
             }
             (Form::Strict(_), _) | (_, 0) => return,
             (Form::Guarded(_, when), _) => when,
-            (Form::Coalesce, _) => When::Null,
+            (Form::Coalesce(_), _) => When::Null,
             (Form::Case, nth) => {
                 // `ELSE` is a branch whose condition is true.
                 if nth.is_multiple_of(2) && nth + 1 == self.arity {
@@ -245,6 +245,10 @@ impl<'p> Call<'p> {
                 if nth == 1 {
                     steps.push(int(0));
                     self.begin_list(steps);
+                }
+                // TiDB evaluates every member, even after a match.
+                if dialect == Dialect::Tidb {
+                    return;
                 }
                 When::NotTrue
             }
@@ -303,7 +307,7 @@ impl<'p> Call<'p> {
             }
         }
         match self.kernel.form {
-            Form::Coalesce if 0 < self.operands => steps.push(Step::IfNull),
+            Form::Coalesce(_) if 0 < self.operands => steps.push(Step::IfNull),
             Form::Case if input == Input::Truth => steps.push(Step::Branch),
             Form::Case => steps.push(Step::Choose),
             _ => {}
@@ -352,7 +356,10 @@ impl<'p> Call<'p> {
         }
         let result = self.declared.refine(implied);
         match self.kernel.form {
-            Form::Strict(run) | Form::Guarded(run, _) => {
+            Form::Strict(run) | Form::Guarded(run, _) | Form::Coalesce(Some(run)) => {
+                if let Form::Coalesce(_) = self.kernel.form {
+                    self.types = vec![result.clone()];
+                }
                 cx.grow(size_of::<CallSite>())?;
                 let site = CallSite {
                     signature: self.signature,
@@ -372,7 +379,7 @@ impl<'p> Call<'p> {
                 steps.push(Step::Nip);
             }
             Form::Case => steps.push(Step::Pop),
-            Form::Coalesce => {}
+            Form::Coalesce(None) => {}
         }
         Ok(Operand { field_type: result, can_fail: self.can_fail })
     }

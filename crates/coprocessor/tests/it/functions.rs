@@ -40,11 +40,11 @@ mod extremes;
 mod literal;
 mod request;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 
 use coprocessor::Error;
-use proto::tipb::ScalarFuncSig;
+use proto::tipb::{Chunk, ScalarFuncSig};
 
 use case::{Call, Case, Operand};
 
@@ -81,6 +81,39 @@ fn every_signature_has_cases_with_and_without_null() {
         }
     }
     assert!(missing.is_empty(), "{missing}");
+}
+
+/// Cases that differ only in their columns share a plan, so they can be the rows of one table.
+#[test]
+fn rows_of_a_batch_do_not_affect_each_other() {
+    let run = |request: &Vec<u8>, rows: &[Vec<u8>]| {
+        let response = request::send(request.clone(), rows, 16 << 20).ok()?;
+        let data: Vec<u8> = response.chunks.iter().flat_map(Chunk::rows_data).copied().collect();
+        response.error.is_none().then(|| (data, response.warning_count()))
+    };
+    let mut tables = BTreeMap::<_, (Vec<_>, Vec<u8>, i64)>::new();
+    for case in all_cases().iter().filter(|case| !is_random(&case.call)) {
+        let (request, row) = request::encode(case);
+        if let Some((data, warnings)) = run(&request, std::slice::from_ref(&row)) {
+            let table = tables.entry((case.call.signature, request)).or_default();
+            table.0.push(row);
+            table.1.extend(data);
+            table.2 += warnings;
+        }
+    }
+    tables.retain(|_, (rows, ..)| 1 < rows.len());
+    assert!(!tables.is_empty());
+    for ((signature, request), (rows, data, warnings)) in tables {
+        assert!(run(&request, &rows) == Some((data, warnings)), "{signature:?} differs in a batch");
+    }
+}
+
+fn is_random(call: &Call) -> bool {
+    ["Rand", "UUID"].iter().any(|prefix| call.signature.as_str_name().starts_with(prefix))
+        || call
+            .operands
+            .iter()
+            .any(|operand| matches!(operand, Operand::Call(call) if is_random(call)))
 }
 
 fn check_family(family: &str) {

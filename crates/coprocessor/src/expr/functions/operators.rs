@@ -2,11 +2,11 @@
 
 use std::borrow::Cow;
 
-use mysql_types::{Decimal, Json};
+use mysql_types::{Decimal, Duration, Fsp, Json, Time, TimeKind};
 use proto::tipb::ScalarFuncSig as Sig;
 
 use crate::expr::compare::{self, Comparison};
-use crate::expr::kernel::{Form, Input, Kernel, Run, Shape, When, kernel};
+use crate::expr::kernel::{CallSite, Form, Input, Kernel, Run, Shape, When, kernel};
 use crate::expr::{Items, Vector};
 use crate::value::{FieldType, Kind, Type};
 
@@ -116,8 +116,8 @@ pub(super) fn lookup(sig: Sig) -> Option<Kernel> {
         Sig::CoalesceReal => coalesce(Kind::Real),
         Sig::CoalesceString => coalesce(Kind::Bytes),
         Sig::CoalesceDecimal => coalesce(Kind::Decimal),
-        Sig::CoalesceTime => coalesce(Kind::Time),
-        Sig::CoalesceDuration => coalesce(Kind::Duration),
+        Sig::CoalesceTime => coalesce(Kind::Time).then(kernel!(as_result_time)),
+        Sig::CoalesceDuration => coalesce(Kind::Duration).then(kernel!(as_result_duration)),
         Sig::CoalesceJson => coalesce(Kind::Json),
         Sig::CoalesceVectorFloat32 => coalesce(Kind::Vector),
 
@@ -210,7 +210,32 @@ fn if_null(kind: Kind) -> Kernel {
 
 fn coalesce(kind: Kind) -> Kernel {
     let shape = Shape::of(&[Input::Of(kind)], &[Input::Of(kind)]);
-    Kernel::new(Form::Coalesce, shape, kind.with_signedness(false)).typed(|types| like(&types[0]))
+    Kernel::new(Form::Coalesce(None), shape, kind.with_signedness(false))
+        .typed(|types| like(&types[0]))
+}
+
+impl Kernel {
+    /// Makes `COALESCE` pass its result through `finish`, a function of one operand.
+    fn then(self, finish: Kernel) -> Kernel {
+        let Form::Strict(run) = finish.form else { unreachable!("row functions are strict") };
+        Kernel { form: Form::Coalesce(Some(run)), ..self }
+    }
+}
+
+/// Adapts a time to the result type of `COALESCE`, whose operands TiDB does not cast.
+fn as_result_time(site: &CallSite, mut time: Time) -> Time {
+    // A response holds a TIMESTAMP in UTC, but TiDB reads a DATETIME result as a local time.
+    if time.kind() == TimeKind::Timestamp && site.result.sql_type.time_kind() != Some(time.kind()) {
+        time = time.with_kind(TimeKind::DateTime);
+    }
+    if site.result.decimal < 0 { time } else { time.with_fsp(Fsp::new(site.result.decimal)) }
+}
+
+fn as_result_duration(site: &CallSite, duration: Duration) -> Duration {
+    match site.result.decimal {
+        ..0 => duration,
+        digits => Duration::from_nanos(duration.to_nanos(), Fsp::new(digits)),
+    }
 }
 
 /// The compiler takes every second operand as a condition, so the shape names only the values.

@@ -92,8 +92,8 @@ pub(super) enum Form {
     Guarded(Run, When),
     /// Searches the other operands for the first.
     In,
-    /// Returns the first operand that is not NULL.
-    Coalesce,
+    /// Returns the first operand that is not NULL, after passing it through the function, if any.
+    Coalesce(Option<Run>),
     /// Returns the operand after the first true condition, or else the unpaired last operand.
     Case,
 }

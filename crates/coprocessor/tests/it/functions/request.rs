@@ -59,7 +59,13 @@ pub(super) fn outcome(case: &Case) -> String {
 }
 
 /// Runs a case over `rows` equal rows, with a memory quota of `quota_bytes`.
-pub(super) fn run(case: &Case, rows: i64, quota_bytes: usize) -> Result<SelectResponse> {
+pub(super) fn run(case: &Case, rows: usize, quota_bytes: usize) -> Result<SelectResponse> {
+    let (request, row) = encode(case);
+    send(request, &vec![row; rows], quota_bytes)
+}
+
+/// Returns the encoded request of a case, and the row that holds its columns.
+pub(super) fn encode(case: &Case) -> (Vec<u8>, Vec<u8>) {
     let mut table = Table::default();
     let projection = plan::projection(vec![table.call(&case.call)]);
     let mut scan = plan::table_scan(1, table.columns, false);
@@ -70,9 +76,20 @@ pub(super) fn run(case: &Case, rows: i64, quota_bytes: usize) -> Result<SelectRe
         output_offsets: vec![0],
         ..case.options.clone()
     };
+    (request.encode_to_vec(), table.row)
+}
+
+/// Runs an encoded request over a table with the given rows.
+pub(super) fn send(
+    request: Vec<u8>,
+    rows: &[Vec<u8>],
+    quota_bytes: usize,
+) -> Result<SelectResponse> {
     let mut source = Pairs::default();
-    source.all.extend((0..rows).map(|handle| (key::record_key(1, handle), table.row.clone())));
-    let (request, mut budget) = (request.encode_to_vec().into(), Fixed(Quota(quota_bytes)));
+    source
+        .all
+        .extend((0..).zip(rows).map(|(handle, row)| (key::record_key(1, handle), row.clone())));
+    let (request, mut budget) = (request.into(), Fixed(Quota(quota_bytes)));
     let response = coprocessor::select(request, &[all_records(1)], &mut source, &mut budget)?;
     Ok(SelectResponse::decode(&response[..]).unwrap())
 }
