@@ -1,8 +1,8 @@
 //! Finds values in a document, by path or by content.
 //!
 //! A path search is a depth-first walk over pairs of a value and a leg. It keeps its own stack,
-//! because a path can have any number of legs. Several `**` legs can reach one pair in exponentially
-//! many ways, so the search records the pairs that it has visited.
+//! because a path can have any number of legs. Several `**` legs can reach one pair in
+//! exponentially many ways, so the search records the pairs that it has visited.
 
 use std::borrow::Borrow;
 use std::collections::HashSet;
