@@ -47,6 +47,40 @@ impl<'a> Vector<'a> {
     pub fn iter(&self) -> impl ExactSizeIterator<Item = f32> + use<'a> {
         self.elements.iter().map(|bytes| f32::from_le_bytes(*bytes))
     }
+
+    /// Returns the Euclidean length.
+    pub fn l2_norm(self) -> f64 {
+        self.iter().map(f64::from).fold(0.0, |sum, element| sum + element * element).sqrt()
+    }
+
+    /// Returns the Manhattan distance, or `None` if the dimensions differ.
+    pub fn l1_distance(self, other: Self) -> Option<f64> {
+        self.sum_pairs(other, |a, b| (a - b).abs())
+    }
+
+    /// Returns the Euclidean distance, or `None` if the dimensions differ.
+    pub fn l2_distance(self, other: Self) -> Option<f64> {
+        self.sum_pairs(other, |a, b| (a - b) * (a - b)).map(f64::sqrt)
+    }
+
+    /// Returns the inner product, or `None` if the dimensions differ.
+    pub fn inner_product(self, other: Self) -> Option<f64> {
+        self.sum_pairs(other, |a, b| a * b)
+    }
+
+    /// Returns 1 minus the cosine of the angle between the vectors, or `None` if the dimensions
+    /// differ. The distance to a vector of zeros is NaN.
+    pub fn cosine_distance(self, other: Self) -> Option<f64> {
+        let lengths = (self.inner_product(self)? * other.inner_product(other)?).sqrt();
+        Some(1.0 - (self.inner_product(other)? / lengths).clamp(-1.0, 1.0))
+    }
+
+    /// Sums `term` over the pairs of elements. Like TiDB, it adds in order and in single precision,
+    /// so the sum can be infinite or NaN.
+    fn sum_pairs(self, other: Self, term: impl Fn(f32, f32) -> f32) -> Option<f64> {
+        let pairs = (self.len() == other.len()).then(|| self.iter().zip(other.iter()))?;
+        Some(pairs.fold(0.0, |sum, (a, b)| sum + term(a, b)).into())
+    }
 }
 
 impl Ord for Vector<'_> {
