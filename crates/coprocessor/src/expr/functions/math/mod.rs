@@ -1,61 +1,49 @@
-//! Arithmetic and mathematical functions.
+//! Arithmetic, mathematical functions, hashes, UUIDs and vector functions.
+//!
+//! Where TiDB quotes the SQL text of an operand in an overflow error, these functions quote its
+//! value, because a plan has no column names.
 
+mod arithmetic;
+mod exponential;
+mod hash;
+mod radix;
+mod real;
+mod rounding;
+mod trigonometry;
+mod uuid;
+mod vector;
+
+use mysql_types::Outcome;
 use proto::tipb::ScalarFuncSig as Sig;
 
-use crate::expr::Vector;
-use crate::expr::arithmetic::{self, Operation};
-use crate::expr::kernel::{Input, Kernel, kernel};
-use crate::value::{FieldType, Kind, Type};
+use crate::Result;
+use crate::context::{out_of_range, sql_error};
+use crate::expr::kernel::Kernel;
 
-const INT: Input = Input::Of(Kind::Int);
-const REAL: Input = Input::Of(Kind::Real);
-
-macro_rules! ints {
-    ($operation:ident) => {
-        Kernel::vectorised(&[INT; 2], Type::Int, |operands, _, site, cx| {
-            let [Vector::Int(a), Vector::Int(b)] = &operands[..] else { unreachable!() };
-            arithmetic::ints(Operation::$operation, a, b, site, cx.dialect()).map(Vector::Int)
-        })
-        .fallible()
-        .typed(unsigned_if_any)
-    };
-}
-
-macro_rules! reals {
-    ($operation:ident) => {
-        Kernel::vectorised(&[REAL; 2], Type::Real, |operands, _, _, _| {
-            let [Vector::Real(a), Vector::Real(b)] = &operands[..] else { unreachable!() };
-            arithmetic::reals(Operation::$operation, a, b).map(Vector::Real)
-        })
-        .fallible()
-    };
-}
+const DATA_TRUNCATED: i32 = 1265;
 
 pub(super) fn lookup(sig: Sig) -> Option<Kernel> {
-    Some(match sig {
-        Sig::PlusInt => ints!(Plus),
-        Sig::MinusInt => ints!(Minus),
-        Sig::MultiplyInt | Sig::MultiplyIntUnsigned => ints!(Multiply),
-        Sig::PlusReal => reals!(Plus),
-        Sig::MinusReal => reals!(Minus),
-        Sig::MultiplyReal => reals!(Multiply),
-        Sig::DivideReal => Kernel::vectorised(&[REAL; 2], Type::Real, |operands, _, _, cx| {
-            let [Vector::Real(a), Vector::Real(b)] = &operands[..] else { unreachable!() };
-            arithmetic::divide(a, b, cx).map(Vector::Real)
-        })
-        .fallible(),
-        Sig::UnaryMinusInt => Kernel::vectorised(&[INT], Type::Int, |operands, _, site, _| {
-            let [Vector::Int(a)] = &operands[..] else { unreachable!() };
-            arithmetic::negate(a, site.operands[0].ty).map(Vector::Int)
-        })
-        .fallible(),
-        Sig::UnaryMinusReal => kernel!(|value: f64| -value),
-        _ => return None,
-    })
+    let families = [
+        arithmetic::lookup,
+        rounding::lookup,
+        real::lookup,
+        radix::lookup,
+        hash::lookup,
+        uuid::lookup,
+        vector::lookup,
+    ];
+    families.iter().find_map(|lookup| lookup(sig))
 }
 
-fn unsigned_if_any(operands: &[FieldType]) -> FieldType {
-    FieldType::of(
-        Kind::Int.with_signedness(operands.iter().any(|operand| operand.ty == Type::Uint)),
-    )
+/// Fails if the result of a decimal operation was altered, whatever the statement flags say. TiDB
+/// leaves the placeholders in both messages unfilled.
+#[inline]
+fn exact<T>(outcome: Outcome<T>) -> Result<T> {
+    match outcome {
+        Outcome::Exact(value) => Ok(value),
+        Outcome::Truncated(_) => {
+            Err(sql_error(DATA_TRUNCATED, "Data truncated for column '%s' at row %d"))
+        }
+        Outcome::Overflow(_) => Err(out_of_range("%s", "%s")),
+    }
 }
