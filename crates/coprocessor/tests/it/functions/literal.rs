@@ -36,7 +36,13 @@ pub(super) fn parse(field_type: &mut FieldType, bytes: &[u8]) -> Parsed<Vec<u8>>
             let value: Decimal = text.parse()?;
             field_type.flen.get_or_insert(value.precision().into());
             field_type.decimal.get_or_insert(value.scale().into());
-            datum::write_decimal(&mut out, &value);
+            // A row keeps the column's integer digits, which decide the size of a product.
+            let precision = field_type.flen() - field_type.decimal() + i32::from(value.scale());
+            let mut stored = Vec::new();
+            if value.encode_as(precision as u8, value.scale(), &mut stored).is_err() {
+                value.encode(&mut stored);
+            }
+            Datum::Decimal(&stored).write_value(&mut out);
         }
         (SqlType::Duration, _) => {
             field_type.decimal.get_or_insert(scale);
