@@ -1,0 +1,214 @@
+//! DATE_ADD and DATE_SUB.
+//!
+//! The 56 signatures differ in the kinds of the date, the interval and the result. One function
+//! evaluates them all. The arithmetic is on the calendar fields, so it ignores clock changes.
+
+use mysql_types::{DateRules, Duration, Fsp, Time, TimeKind, TimeParts};
+use proto::tipb::ScalarFuncSig as Sig;
+
+use super::calendar::{self, Date, MICROS_PER_DAY};
+use super::interval::{Interval, Unit};
+use super::{clock, incorrect, null};
+use crate::context::{Context, IGNORE_ZERO_IN_DATE, TRUNCATED, out_of_range, sql_error};
+use crate::expr::kernel::{CallSite, Input, Kernel, Shape, Value, kernel};
+use crate::value::Kind;
+use crate::{Error, Result};
+
+const UNKNOWN_ERROR: i32 = 1105;
+const FUNCTION_OVERFLOW: i32 = 1441;
+/// TiDB rejects an interval with more years, months or days than this.
+const COUNT_MAX: u64 = 3_650_000;
+
+/// The kinds of interval, in the order of the signatures in [`FORMS`].
+const AMOUNTS: [Kind; 4] = [Kind::Bytes, Kind::Int, Kind::Real, Kind::Decimal];
+
+/// The kinds of the date and of the result, with four signatures that add and four that subtract.
+#[rustfmt::skip]
+const FORMS: [(Kind, Kind, [Sig; 8]); 7] = {
+    use Sig::*;
+    [
+        (Kind::Bytes, Kind::Bytes, [
+            AddDateStringString, AddDateStringInt, AddDateStringReal, AddDateStringDecimal,
+            SubDateStringString, SubDateStringInt, SubDateStringReal, SubDateStringDecimal,
+        ]),
+        (Kind::Int, Kind::Bytes, [
+            AddDateIntString, AddDateIntInt, AddDateIntReal, AddDateIntDecimal,
+            SubDateIntString, SubDateIntInt, SubDateIntReal, SubDateIntDecimal,
+        ]),
+        (Kind::Real, Kind::Bytes, [
+            AddDateRealString, AddDateRealInt, AddDateRealReal, AddDateRealDecimal,
+            SubDateRealString, SubDateRealInt, SubDateRealReal, SubDateRealDecimal,
+        ]),
+        (Kind::Decimal, Kind::Bytes, [
+            AddDateDecimalString, AddDateDecimalInt, AddDateDecimalReal, AddDateDecimalDecimal,
+            SubDateDecimalString, SubDateDecimalInt, SubDateDecimalReal, SubDateDecimalDecimal,
+        ]),
+        (Kind::Time, Kind::Time, [
+            AddDateDatetimeString, AddDateDatetimeInt, AddDateDatetimeReal, AddDateDatetimeDecimal,
+            SubDateDatetimeString, SubDateDatetimeInt, SubDateDatetimeReal, SubDateDatetimeDecimal,
+        ]),
+        (Kind::Duration, Kind::Duration, [
+            AddDateDurationString, AddDateDurationInt, AddDateDurationReal, AddDateDurationDecimal,
+            SubDateDurationString, SubDateDurationInt, SubDateDurationReal, SubDateDurationDecimal,
+        ]),
+        (Kind::Duration, Kind::Time, [
+            AddDateDurationStringDatetime, AddDateDurationIntDatetime,
+            AddDateDurationRealDatetime, AddDateDurationDecimalDatetime,
+            SubDateDurationStringDatetime, SubDateDurationIntDatetime,
+            SubDateDurationRealDatetime, SubDateDurationDecimalDatetime,
+        ]),
+    ]
+};
+
+pub(super) fn lookup(sig: Sig) -> Option<Kernel> {
+    let (date, result, nth) = FORMS.iter().find_map(|(date, result, signatures)| {
+        Some((*date, *result, signatures.iter().position(|&other| other == sig)?))
+    })?;
+    let kernel = if nth < AMOUNTS.len() { returning::<1>(result) } else { returning::<-1>(result) };
+    let operands = [date, AMOUNTS[nth % AMOUNTS.len()], Kind::Bytes].map(Input::Of);
+    Some(Kernel { shape: Shape::of(&operands, &[]), ..kernel })
+}
+
+fn returning<const SIGN: i64>(result: Kind) -> Kernel {
+    match result {
+        Kind::Time => kernel!(add_to_time::<SIGN>),
+        Kind::Duration => kernel!(add_to_duration::<SIGN>),
+        _ => kernel!(add_to_text::<SIGN>),
+    }
+}
+
+/// A date that came from a string or a number returns as a string. It shows its fraction only if
+/// it has one.
+fn add_to_text<const SIGN: i64>(
+    cx: &mut Context<'_>,
+    site: &CallSite,
+    date: Option<Value<'_>>,
+    amount: Option<Value<'_>>,
+    unit: &[u8],
+) -> Result<Option<String>> {
+    Ok(add_to_time::<SIGN>(cx, site, date, amount, unit)?.map(|time| {
+        time.with_fsp(if time.parts().microsecond == 0 { Fsp::MIN } else { Fsp::MAX }).to_string()
+    }))
+}
+
+/// Each operand raises its warnings even if the other is NULL.
+fn add_to_time<const SIGN: i64>(
+    cx: &mut Context<'_>,
+    site: &CallSite,
+    date: Option<Value<'_>>,
+    amount: Option<Value<'_>>,
+    unit: &[u8],
+) -> Result<Option<Time>> {
+    let unit = Unit::named(unit)?;
+    let interval = read_interval(cx, site, amount, unit)?;
+    let time = date.map_or(Ok(None), |date| read_date(cx, date, unit))?;
+    let (Some(time), Some(mut interval)) = (time, interval) else { return Ok(None) };
+    interval.flaw.take().map_or(Ok(()), |flaw| cx.tolerate(flaw))?;
+    let parts = time.parts();
+    if !Date::of(parts).exists() {
+        let TimeParts { year, month, day, hour, minute, second, microsecond } = parts;
+        let fields = format!("{{{year} {month} {day} {hour} {minute} {second} {microsecond}}}");
+        return null(cx, incorrect("time", fields));
+    }
+    let Some(sum) = add(parts, &interval, SIGN) else { return null(cx, overflow("datetime")) };
+    let is_date = time.kind() == TimeKind::Date && !unit.has_clock();
+    let kind = if is_date { TimeKind::Date } else { TimeKind::DateTime };
+    Ok(Time::new(sum, kind, Fsp::MIN).ok().map(|sum| sum.with_fsp(Fsp::new(site.result.decimal))))
+}
+
+/// As in TiDB, only the interval has a limit. The sum can exceed the range of a TIME column.
+fn add_to_duration<const SIGN: i64>(
+    cx: &mut Context<'_>,
+    site: &CallSite,
+    duration: Option<Duration>,
+    amount: Option<Value<'_>>,
+    unit: &[u8],
+) -> Result<Option<Duration>> {
+    let interval = read_interval(cx, site, amount, Unit::named(unit)?)?;
+    let (Some(duration), Some(interval)) = (duration, interval) else { return Ok(None) };
+    let nanos = duration.to_nanos().checked_add(interval.total_nanos().wrapping_mul(SIGN));
+    match (nanos.filter(|_| !interval.exceeds_time), interval.flaw) {
+        (None, _) => null(cx, overflow("time")),
+        (_, Some(flaw)) => null(cx, flaw),
+        (Some(nanos), None) => Ok(Some(Duration::from_nanos(nanos, Fsp::new(site.result.decimal)))),
+    }
+}
+
+fn read_interval(
+    cx: &mut Context<'_>,
+    site: &CallSite,
+    amount: Option<Value<'_>>,
+    unit: Unit,
+) -> Result<Option<Interval>> {
+    amount.map(|amount| Interval::new(cx, amount, site.operands[1].decimal, unit)).transpose()
+}
+
+/// Converts the first operand. The result is a DATE if the operand has no time of day.
+fn read_date(cx: &mut Context<'_>, date: Value<'_>, unit: Unit) -> Result<Option<Time>> {
+    let rules = date_rules(cx);
+    let time = match date {
+        Value::Time(time) => Ok(time),
+        Value::Bytes(text) => return parse_date(cx, text, unit),
+        Value::Int(number) => Time::infer_from_i64(number as i64, rules),
+        // On x86, TiDB converts a float beyond the integers to the smallest integer.
+        Value::Real(number) if i64::MAX as f64 <= number => Time::infer_from_i64(i64::MIN, rules),
+        Value::Real(number) => Time::infer_from_f64(number, rules),
+        // TiDB leaves the placeholders of this message unfilled.
+        Value::Decimal(number) if number.to_i64().in_range().is_none() => {
+            return Err(out_of_range("%s", "%s"));
+        }
+        Value::Decimal(number) => Time::infer_from_decimal(number, rules),
+        // A TIME counts from the start of the current day.
+        Value::Duration(duration) => duration.to_time(clock::sysdate(cx, 0)?),
+        _ => unreachable!("compiler must convert a date to a number, a string or a time"),
+    };
+    time.map(Some).or_else(|error| reject(cx, error))
+}
+
+fn parse_date(cx: &mut Context<'_>, text: &[u8], unit: Unit) -> Result<Option<Time>> {
+    let is_date = !unit.has_clock() && Time::is_date_text(text);
+    let kind = if is_date { TimeKind::Date } else { TimeKind::DateTime };
+    let mut truncations = 0;
+    let time = Time::parse_with(text, kind, Fsp::MAX, date_rules(cx), &mut || truncations += 1);
+    let text = String::from_utf8_lossy(text);
+    for _ in 0..truncations {
+        cx.warn(TRUNCATED, format_args!("Truncated incorrect datetime value: '{text:.128}'"));
+    }
+    let has_zero = |TimeParts { year, month, day, .. }| year == 0 || month == 0 || day == 0;
+    match time {
+        // TiDB does not send the SQL mode, so this assumes `NO_ZERO_DATE`, which is the default.
+        Ok(time) if has_zero(time.parts()) => null(cx, incorrect("datetime", text)),
+        Ok(time) => Ok(Some(time)),
+        Err(error) => reject(cx, error),
+    }
+}
+
+fn date_rules<'a>(cx: &'a Context<'_>) -> DateRules<'a> {
+    let allows_zero_in_date = cx.has_flag(IGNORE_ZERO_IN_DATE);
+    DateRules { zone: cx.time_zone(), allows_zero_in_date, allows_invalid_dates: false }
+}
+
+fn reject(cx: &mut Context<'_>, error: mysql_types::Error) -> Result<Option<Time>> {
+    match error {
+        mysql_types::Error::Incorrect { type_name, value } => null(cx, incorrect(type_name, value)),
+        // A field that is not a number fails any statement.
+        other => Err(sql_error(UNKNOWN_ERROR, other)),
+    }
+}
+
+/// Returns `None` if the sum is outside the years 0 to 9999. In the year 0, the date becomes zero.
+fn add(time: TimeParts, interval: &Interval, sign: i64) -> Option<TimeParts> {
+    let &Interval { years, months, days, nanos, .. } = interval;
+    if [years, months, days].iter().any(|count| COUNT_MAX < count.unsigned_abs()) {
+        return None;
+    }
+    let date = Date::of(time).add_months(sign * (years * 12 + months));
+    let midnight = (date.to_days() + sign * days).checked_mul(MICROS_PER_DAY)?;
+    let micros = calendar::micros_of_day(time) + nanos.wrapping_mul(sign).div_euclid(1000);
+    let sum = calendar::from_micros(midnight.checked_add(micros)?)?;
+    Some(if sum.year == 0 { TimeParts { month: 0, day: 0, ..sum } } else { sum })
+}
+
+fn overflow(type_name: &str) -> Error {
+    sql_error(FUNCTION_OVERFLOW, format_args!("Datetime function: {type_name} field overflow"))
+}
