@@ -194,11 +194,6 @@ impl<'a> Context<'a> {
         self.budget.now()
     }
 
-    /// Returns a new random seed from the budget.
-    pub(crate) fn random_seed(&mut self) -> u64 {
-        self.budget.random_seed()
-    }
-
     /// Records a total memory usage of `bytes` and checks the budget.
     pub(crate) fn report_memory(&mut self, bytes: usize) -> Result<()> {
         self.reported_bytes = bytes;

@@ -38,7 +38,9 @@ pub(super) fn vectors<'a>(
         // NaN only occurs in corrupt data. Treat it as equal to everything, so that the comparison
         // always has a result.
         (Real(a), Real(b)) => {
-            compare(comparison, a, b, |a, b| a.partial_cmp(b).unwrap_or(Ordering::Equal))
+            // TiDB orders NaN before every number.
+            let by_nan = |a: &f64, b: &f64| b.is_nan().cmp(&a.is_nan());
+            compare(comparison, a, b, |a, b| a.partial_cmp(b).unwrap_or_else(|| by_nan(a, b)))
         }
         (Bytes(a), Bytes(b)) if collation == Collation::Binary => {
             compare(comparison, a, b, Ord::cmp)
