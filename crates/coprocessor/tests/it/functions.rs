@@ -37,6 +37,7 @@
 
 mod case;
 mod extremes;
+mod json_cost;
 mod literal;
 mod request;
 
