@@ -1,0 +1,84 @@
+//! Functions that depend on a character set: `UPPER`, `LOWER`, and the conversions that TiDB adds
+//! wherever text meets a binary string.
+
+use std::borrow::Cow;
+
+use mysql_types::collation::{Charset, characters};
+use proto::tipb::ScalarFuncSig as Sig;
+
+use crate::Result;
+use crate::context::{Context, sql_error};
+use crate::expr::kernel::CallSite;
+
+const INVALID_CHARACTER: i32 = 1300;
+const CANNOT_CONVERT: i32 = 3854;
+
+pub(super) fn upper(cx: &mut Context<'_>, site: &CallSite, text: &[u8]) -> Result<Vec<u8>> {
+    if text.is_ascii() {
+        return Ok(text.to_ascii_uppercase());
+    }
+    map_case(cx, site, text, Charset::to_upper)
+}
+
+pub(super) fn lower(cx: &mut Context<'_>, site: &CallSite, text: &[u8]) -> Result<Vec<u8>> {
+    if text.is_ascii() {
+        return Ok(text.to_ascii_lowercase());
+    }
+    map_case(cx, site, text, Charset::to_lower)
+}
+
+/// Encodes text in the character set of the operand.
+pub(super) fn to_binary<'a>(
+    cx: &mut Context<'_>,
+    site: &CallSite,
+    text: &'a [u8],
+) -> Result<Cow<'a, [u8]>> {
+    cx.reserve(text.len() * 4)?;
+    let charset = site.operands[0].charset();
+    charset.encode(text).map_err(|invalid| {
+        let hex: String = invalid.iter().map(|byte| format!("{byte:02X}")).collect();
+        sql_error(INVALID_CHARACTER, format_args!("Invalid {charset} character string: '{hex}'"))
+    })
+}
+
+/// Decodes bytes in the character set of the result. Invalid bytes are an error, except in a `CAST`.
+/// There they give NULL and a warning, as they do in TiDB's default, strict SQL mode.
+pub(super) fn from_binary<'a>(
+    cx: &mut Context<'_>,
+    site: &CallSite,
+    bytes: &'a [u8],
+) -> Result<Option<Cow<'a, [u8]>>> {
+    cx.reserve(bytes.len() * 2)?;
+    let charset = site.result.charset();
+    if let Some(text) = charset.decode(bytes) {
+        return Ok(Some(text));
+    }
+    let message = format!("Cannot convert string '{}' from binary to {charset}", excerpt(bytes));
+    if site.parent != Some(Sig::CastStringAsString) {
+        return Err(sql_error(CANNOT_CONVERT, message));
+    }
+    cx.warn(CANNOT_CONVERT, message);
+    Ok(None)
+}
+
+fn map_case(
+    cx: &mut Context<'_>,
+    site: &CallSite,
+    text: &[u8],
+    map: fn(Charset, char) -> char,
+) -> Result<Vec<u8>> {
+    cx.reserve(text.len() * char::REPLACEMENT_CHARACTER.len_utf8())?;
+    let charset = site.operands[0].charset();
+    Ok(characters(text).map(|character| map(charset, character)).collect::<String>().into_bytes())
+}
+
+/// Returns the first bytes of a string as MySQL quotes them in an error.
+fn excerpt(bytes: &[u8]) -> String {
+    const QUOTED_BYTES: usize = 6;
+    let quoted = bytes.iter().take(QUOTED_BYTES).map(|byte| match byte {
+        b' '..=b'~' => char::from(*byte).into(),
+        0x7f => String::new(),
+        _ => format!("\\x{byte:02X}"),
+    });
+    quoted.chain((QUOTED_BYTES < bytes.len()).then(|| "...".into())).collect()
+}
