@@ -40,6 +40,7 @@ mod extremes;
 mod json_cost;
 mod literal;
 mod request;
+mod string_cost;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
