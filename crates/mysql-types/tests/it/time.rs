@@ -1,5 +1,7 @@
 //! Times, durations and time zones.
 
+mod parse;
+
 use mysql_types::{Duration, Fsp, Time, TimeKind, TimeParts, TimeZone};
 use proptest::prelude::*;
 use proptest::sample::select;
