@@ -70,8 +70,13 @@ pub(super) fn truth<'a>(
     Ok(match vector {
         Vector::Int(items) => items,
         Vector::Real(items) => map(items, |value| (value != 0.0).into()),
-        Vector::Bytes(_) => {
-            truth(convert(vector, &FieldType::of(Type::Bytes), Kind::Real, cx)?, cx)?
+        Vector::Bytes(items) => {
+            let mut values = Vec::with_capacity(items.len());
+            for (position, text) in items.iter().enumerate() {
+                let value = text.map_or(Ok(0.0), |text| parse_real(cx, text));
+                values.push((value.map_err(|error| RowError { position, error })? != 0.0).into());
+            }
+            Items { values: Cow::Owned(values), nulls: items.nulls }
         }
         Vector::Decimal(items) => map(items, |value| (!value.is_zero()).into()),
         Vector::Time(items) => map(items, |value| (!value.is_zero()).into()),
@@ -83,6 +88,46 @@ pub(super) fn truth<'a>(
             map(items, |value| value.get().sql_cmp(&zero).is_ne().into())
         }
     })
+}
+
+/// Converts a string to a float as TiDB does. A number that is too large saturates.
+///
+/// # Errors
+/// Fails like [`convert`].
+pub(super) fn parse_real(cx: &mut Context<'_>, text: &[u8]) -> Result<f64> {
+    let value: f64 = float_prefix(cx, text)?.parse().unwrap_or(0.0);
+    if value.is_infinite() {
+        cx.truncated("DOUBLE", trim_space(text))?;
+    }
+    Ok(value.clamp(f64::MIN, f64::MAX))
+}
+
+/// Returns the number at the start of a string, and reports any other text as TiDB does.
+///
+/// # Errors
+/// Fails like [`convert`].
+pub(super) fn float_prefix<'t>(cx: &mut Context<'_>, text: &'t [u8]) -> Result<&'t str> {
+    let text = trim_space(text);
+    let (number, _) = leading_number(text);
+    // TiDB accepts a bare `e` at the end. It also ends the text at a zero byte.
+    let (is_valid, quoted) = match text.strip_prefix(number.as_bytes()) {
+        None if matches!(text, [0, ..] | [b'+' | b'-' | b'.', 0, ..]) => (false, &[][..]),
+        None => (false, text),
+        Some([] | [0, ..]) => (true, text),
+        Some([b'e' | b'E'] | [b'e' | b'E', 0, ..] | [b'e' | b'E', b'+' | b'-', 0, ..]) => {
+            (!number.contains(['e', 'E']), text)
+        }
+        Some(_) => (false, text),
+    };
+    if !is_valid {
+        cx.truncated("DOUBLE", quoted)?;
+    }
+    Ok(number)
+}
+
+/// Removes white space from both ends. Like TiDB, this includes Unicode's spaces.
+pub(super) fn trim_space(text: &[u8]) -> &[u8] {
+    str::from_utf8(text).map_or(text.trim_ascii(), |text| text.trim().as_bytes())
 }
 
 impl Vector<'_> {
@@ -145,8 +190,12 @@ fn convert_with<'a>(
             Vector::Real(parse(strings, real_of_text, "DOUBLE", on_truncate))
         }
         (Vector::Decimal(items), Kind::Real) => Vector::Real(map(items, |value| value.to_f64())),
-        (Vector::Time(items), Kind::Real) => Vector::Real(map(items, real_of_digits)),
-        (Vector::Duration(items), Kind::Real) => Vector::Real(map(items, real_of_digits)),
+        (Vector::Time(items), Kind::Real) => {
+            Vector::Real(map(items, |value| value.to_decimal().to_f64()))
+        }
+        (Vector::Duration(items), Kind::Real) => {
+            Vector::Real(map(items, |value| value.to_decimal().to_f64()))
+        }
         (Vector::Json(items), Kind::Real) => {
             let real = |(nth, json): (usize, Option<&JsonItem<'_>>)| {
                 Some(real_of_json(json?.get(), &mut |ty, text| on_truncate(nth, ty, text)))
@@ -155,14 +204,6 @@ fn convert_with<'a>(
         }
         (same, _) => same,
     }
-}
-
-/// Returns the number that the digits of a time or duration spell, such as 123000 for `12:30:00`.
-fn real_of_digits(value: impl ToString) -> f64 {
-    let text = value.to_string();
-    let digits: String = text.chars().filter(|c| c.is_ascii_digit() || *c == '.').collect();
-    let size: f64 = digits.parse().unwrap_or(0.0);
-    if text.starts_with('-') { -size } else { size }
 }
 
 /// Converts a JSON scalar to a float. Any other document is truncated to 0.

@@ -315,8 +315,7 @@ fn split_fields(mut text: &[u8]) -> Option<Vec<&[u8]>> {
             _ => byte.is_ascii_punctuation(),
         };
         text = &rest[rest.iter().take_while(is_separator).count()..];
-        // TiDB accepts any last byte here, and rejects it when it reads the field.
-        if 1 < text.len() && !text[0].is_ascii_digit() {
+        if text.len() == rest.len() {
             return None;
         }
         fields.push(digits);
