@@ -36,8 +36,8 @@ impl Duration {
         span.ok_or_else(|| Error::incorrect("time", String::from_utf8_lossy(text)))
     }
 
-    /// Reads `hhmmss`, or the time of day of `[YY]YYMMDDhhmmss`. Fails if the minutes or the seconds
-    /// exceed 59.
+    /// Reads `hhmmss`, or the time of day of `[YY]YYMMDDhhmmss`. Fails if the minutes or the
+    /// seconds exceed 59.
     pub fn from_number(number: i64, fsp: Fsp) -> Result<Outcome<Self>> {
         let zone = &TimeZone::UTC;
         let rules = DateRules { zone, allows_zero_in_date: false, allows_invalid_dates: false };

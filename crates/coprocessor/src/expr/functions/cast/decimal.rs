@@ -4,8 +4,8 @@ use mysql_types::{Decimal, Duration, Json, JsonValue, Outcome, Time};
 use proto::tipb::ScalarFuncSig as Sig;
 
 use super::{
-    as_declared, clamps_negatives, decimal_overflow, is_unsigned, overflowed, quoted,
-    with_result_sign,
+    DATA_TRUNCATED, as_declared, clamps_negatives, decimal_overflow, is_unsigned, overflowed,
+    quoted, with_result_sign,
 };
 use crate::Result;
 use crate::context::{Context, TRUNCATED, out_of_range, sql_error};
@@ -13,7 +13,6 @@ use crate::expr::convert::trim_space;
 use crate::expr::kernel::{CallSite, Kernel, kernel};
 use crate::value::FieldType;
 
-const DATA_TRUNCATED: i32 = 1265;
 const SCALE_EXCEEDS_PRECISION: i32 = 1427;
 
 pub(super) fn lookup(sig: Sig) -> Option<Kernel> {

@@ -11,6 +11,7 @@ mod real;
 mod string;
 mod temporal;
 
+use mysql_types::collation::Charset;
 use mysql_types::{Duration, FieldFlags, Fsp};
 use proto::tipb::ScalarFuncSig as Sig;
 
@@ -18,6 +19,8 @@ use crate::context::{Context, OUT_OF_RANGE, out_of_range, sql_error};
 use crate::expr::kernel::{CallSite, Kernel};
 use crate::value::FieldType;
 use crate::{Error, Result};
+
+const DATA_TRUNCATED: i32 = 1265;
 
 pub(super) fn lookup(sig: Sig) -> Option<Kernel> {
     [integer::lookup, real::lookup, decimal::lookup, string::lookup, temporal::lookup, json::lookup]
@@ -49,8 +52,7 @@ fn as_declared(site: &CallSite, value: Duration) -> Duration {
 }
 
 fn is_binary_string(field_type: &FieldType) -> bool {
-    const BINARY_COLLATION: u32 = 63;
-    field_type.sql_type.is_string() && field_type.collation_id.unsigned_abs() == BINARY_COLLATION
+    field_type.sql_type.is_string() && field_type.charset() == Charset::Binary
 }
 
 /// Returns TiDB's error for a number that does not fit the type `name`.

@@ -2,17 +2,15 @@
 
 use std::fmt::Write;
 
-use mysql_types::collation::Charset;
 use mysql_types::{Decimal, Duration, Json, Time, float};
 use proto::tipb::ScalarFuncSig as Sig;
 
-use super::{as_declared, is_binary_string};
+use super::{DATA_TRUNCATED, as_declared, is_binary_string};
 use crate::Result;
 use crate::context::{Context, sql_error};
 use crate::expr::kernel::{CallSite, Floats, Kernel, kernel};
 use crate::value::{FieldType, SqlType};
 
-const DATA_TRUNCATED: i32 = 1265;
 const INVALID_CHARACTER_STRING: i32 = 1300;
 const DATA_TOO_LONG: i32 = 1406;
 const CANNOT_CONVERT_STRING: i32 = 3854;
@@ -131,7 +129,7 @@ fn character_widths(text: &[u8]) -> impl Iterator<Item = usize> {
 }
 
 fn to_binary(cx: &mut Context<'_>, site: &CallSite, text: &[u8]) -> Result<Vec<u8>> {
-    let charset = Charset::of_collation(site.origins[0].field_type.collation_id);
+    let charset = site.origins[0].field_type.charset();
     cx.reserve(text.len().saturating_mul(4))?;
     charset.encode(text).map(Into::into).map_err(|invalid| {
         let hex: String = invalid.iter().map(|byte| format!("{byte:02X}")).collect();
@@ -143,7 +141,7 @@ fn to_binary(cx: &mut Context<'_>, site: &CallSite, text: &[u8]) -> Result<Vec<u
 /// Fails for invalid bytes. TiDB only warns below an explicit CAST, but does not mark such calls.
 fn from_binary(cx: &mut Context<'_>, site: &CallSite, bytes: &[u8]) -> Result<Vec<u8>> {
     const SHOWN_BYTES: usize = 6;
-    let charset = Charset::of_collation(site.result.collation_id);
+    let charset = site.result.charset();
     cx.reserve(bytes.len().saturating_mul(2))?;
     charset.decode(bytes).map(Into::into).ok_or_else(|| {
         let mut shown = String::new();
