@@ -35,7 +35,7 @@ fn encodings_of_all_characters_match_tidb_and_decode_again() {
     assert_eq!(hashes, ["9b8c617e9c058500", "fdd513f1ef3406d5"]);
 }
 
-/// Decodes all two-byte codes, the four-byte codes of the first plane, and their invalid neighbours.
+/// Decodes all two-byte codes, the four-byte codes of the first plane, and invalid neighbours.
 #[test]
 fn decodings_of_all_codes_match_tidb() {
     let mut codes: Vec<_> =

@@ -41,8 +41,8 @@ pub(super) fn to_binary<'a>(
     })
 }
 
-/// Decodes bytes in the character set of the result. Invalid bytes are an error, except in a `CAST`.
-/// There they give NULL and a warning, as they do in TiDB's default, strict SQL mode.
+/// Decodes bytes in the character set of the result. Invalid bytes are an error, except in a
+/// `CAST`. There they give NULL and a warning, as they do in TiDB's default, strict SQL mode.
 pub(super) fn from_binary<'a>(
     cx: &mut Context<'_>,
     site: &CallSite,
