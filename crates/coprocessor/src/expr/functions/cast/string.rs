@@ -1,6 +1,4 @@
-//! Casts to strings, and conversions between text and the bytes of its character set.
-
-use std::fmt::Write;
+//! Casts to strings.
 
 use mysql_types::{Decimal, Duration, Json, Time, float};
 use proto::tipb::ScalarFuncSig as Sig;
@@ -11,9 +9,7 @@ use crate::context::{Context, sql_error};
 use crate::expr::kernel::{CallSite, Floats, Kernel, kernel};
 use crate::value::{FieldType, SqlType};
 
-const INVALID_CHARACTER_STRING: i32 = 1300;
 const DATA_TOO_LONG: i32 = 1406;
-const CANNOT_CONVERT_STRING: i32 = 3854;
 
 /// A string, or NULL if its padding would exceed `max_allowed_packet`.
 type Padded = Result<Option<Vec<u8>>>;
@@ -28,8 +24,6 @@ pub(super) fn lookup(sig: Sig) -> Option<Kernel> {
         Sig::CastDurationAsString => kernel!(from_duration),
         Sig::CastJsonAsString => kernel!(from_json),
         Sig::CastVectorFloat32AsString => kernel!(from_vector),
-        Sig::ToBinary => kernel!(to_binary),
-        Sig::FromBinary => kernel!(from_binary),
         _ => return None,
     })
 }
@@ -125,36 +119,5 @@ fn truncate(cx: &mut Context<'_>, target: &FieldType, mut text: Vec<u8>) -> Resu
 fn character_widths(text: &[u8]) -> impl Iterator<Item = usize> {
     text.utf8_chunks().flat_map(|chunk| {
         chunk.valid().chars().map(char::len_utf8).chain(chunk.invalid().iter().map(|_| 1))
-    })
-}
-
-fn to_binary(cx: &mut Context<'_>, site: &CallSite, text: &[u8]) -> Result<Vec<u8>> {
-    let charset = site.origins[0].field_type.charset();
-    cx.reserve(text.len().saturating_mul(4))?;
-    charset.encode(text).map(Into::into).map_err(|invalid| {
-        let hex: String = invalid.iter().map(|byte| format!("{byte:02X}")).collect();
-        let message = format_args!("Invalid {charset} character string: '{hex}'");
-        sql_error(INVALID_CHARACTER_STRING, message)
-    })
-}
-
-/// Fails for invalid bytes. TiDB only warns below an explicit CAST, but does not mark such calls.
-fn from_binary(cx: &mut Context<'_>, site: &CallSite, bytes: &[u8]) -> Result<Vec<u8>> {
-    const SHOWN_BYTES: usize = 6;
-    let charset = site.result.charset();
-    cx.reserve(bytes.len().saturating_mul(2))?;
-    charset.decode(bytes).map(Into::into).ok_or_else(|| {
-        let mut shown = String::new();
-        for &byte in bytes.iter().take(SHOWN_BYTES) {
-            match byte {
-                b' '..=b'~' => shown.push(byte.into()),
-                0x7f => {}
-                _ => write!(shown, "\\x{byte:02X}").expect("a string accepts any text"),
-            }
-        }
-        let more = if SHOWN_BYTES < bytes.len() { "..." } else { "" };
-        let message =
-            format_args!("Cannot convert string '{shown}{more}' from binary to {charset}");
-        sql_error(CANNOT_CONVERT_STRING, message)
     })
 }
