@@ -3,13 +3,14 @@
 //! The 56 signatures differ in the kinds of the date, the interval and the result. One function
 //! evaluates them all. The arithmetic is on the calendar fields, so it ignores clock changes.
 
-use mysql_types::{DateRules, Duration, Fsp, Time, TimeKind, TimeParts};
+use mysql_types::{Duration, Fsp, Time, TimeKind, TimeParts};
 use proto::tipb::ScalarFuncSig as Sig;
 
 use super::calendar::{self, Date, MICROS_PER_DAY};
 use super::interval::{Interval, Unit};
-use super::{clock, incorrect, null};
-use crate::context::{Context, IGNORE_ZERO_IN_DATE, TRUNCATED, out_of_range, sql_error};
+use super::{incorrect, null};
+use crate::context::{Context, out_of_range, sql_error};
+use crate::expr::functions::cast::temporal::{on_today, rules, time_error, warn_of_truncations};
 use crate::expr::kernel::{CallSite, Input, Kernel, Shape, Value, kernel};
 use crate::value::Kind;
 use crate::{Error, Result};
@@ -145,7 +146,7 @@ fn read_interval(
 
 /// Converts the first operand. The result is a DATE if the operand has no time of day.
 fn read_date(cx: &mut Context<'_>, date: Value<'_>, unit: Unit) -> Result<Option<Time>> {
-    let rules = date_rules(cx);
+    let rules = rules(cx);
     let time = match date {
         Value::Time(time) => Ok(time),
         Value::Bytes(text) => return parse_date(cx, text, unit),
@@ -159,7 +160,7 @@ fn read_date(cx: &mut Context<'_>, date: Value<'_>, unit: Unit) -> Result<Option
         }
         Value::Decimal(number) => Time::infer_from_decimal(number, rules),
         // A TIME counts from the start of the current day.
-        Value::Duration(duration) => duration.to_time(clock::sysdate(cx, 0)?),
+        Value::Duration(duration) => on_today(cx, duration, TimeKind::DateTime),
         _ => unreachable!("compiler must convert a date to a number, a string or a time"),
     };
     time.map(Some).or_else(|error| reject(cx, error))
@@ -169,30 +170,24 @@ fn parse_date(cx: &mut Context<'_>, text: &[u8], unit: Unit) -> Result<Option<Ti
     let is_date = !unit.has_clock() && Time::is_date_text(text);
     let kind = if is_date { TimeKind::Date } else { TimeKind::DateTime };
     let mut truncations = 0;
-    let time = Time::parse_with(text, kind, Fsp::MAX, date_rules(cx), &mut || truncations += 1);
-    let text = String::from_utf8_lossy(text);
-    for _ in 0..truncations {
-        cx.warn(TRUNCATED, format_args!("Truncated incorrect datetime value: '{text:.128}'"));
-    }
+    let time = Time::parse_with(text, kind, Fsp::MAX, rules(cx), &mut || truncations += 1);
+    warn_of_truncations(cx, text, truncations);
     let has_zero = |TimeParts { year, month, day, .. }| year == 0 || month == 0 || day == 0;
     match time {
         // TiDB does not send the SQL mode, so this assumes `NO_ZERO_DATE`, which is the default.
-        Ok(time) if has_zero(time.parts()) => null(cx, incorrect("datetime", text)),
+        Ok(time) if has_zero(time.parts()) => {
+            null(cx, incorrect("datetime", String::from_utf8_lossy(text)))
+        }
         Ok(time) => Ok(Some(time)),
         Err(error) => reject(cx, error),
     }
 }
 
-fn date_rules<'a>(cx: &'a Context<'_>) -> DateRules<'a> {
-    let allows_zero_in_date = cx.has_flag(IGNORE_ZERO_IN_DATE);
-    DateRules { zone: cx.time_zone(), allows_zero_in_date, allows_invalid_dates: false }
-}
-
+/// Returns NULL for an invalid date. A field that is not a number fails any statement.
 fn reject(cx: &mut Context<'_>, error: mysql_types::Error) -> Result<Option<Time>> {
     match error {
-        mysql_types::Error::Incorrect { type_name, value } => null(cx, incorrect(type_name, value)),
-        // A field that is not a number fails any statement.
-        other => Err(sql_error(UNKNOWN_ERROR, other)),
+        mysql_types::Error::UnparsableTime { cause, .. } => Err(sql_error(UNKNOWN_ERROR, cause)),
+        error => null(cx, time_error(error)),
     }
 }
 
