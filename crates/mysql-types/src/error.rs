@@ -23,8 +23,13 @@ pub enum Error {
         value: String,
     },
     /// A field in the text of a time is not a number. TiDB's casts give this its own error code.
-    #[error("incorrect datetime value: '{0}'")]
-    UnparsableTime(String),
+    #[error("incorrect datetime value: '{text}'")]
+    UnparsableTime {
+        /// The text of the time.
+        text: String,
+        /// The message that TiDB shows outside casts.
+        cause: String,
+    },
     /// No time zone has this name or offset.
     #[error("unknown or incorrect time zone: '{0}'")]
     UnknownTimeZone(String),

@@ -28,7 +28,7 @@ pub(crate) fn value_error(error: mysql_types::Error) -> DecodeError {
     match error {
         mysql_types::Error::Corrupt { type_name, .. }
         | mysql_types::Error::Incorrect { type_name, .. } => DecodeError::Invalid(type_name),
-        mysql_types::Error::UnparsableTime(_) => DecodeError::Invalid("DATETIME"),
+        mysql_types::Error::UnparsableTime { .. } => DecodeError::Invalid("DATETIME"),
         mysql_types::Error::UnknownTimeZone(_) => DecodeError::Invalid("time zone"),
     }
 }

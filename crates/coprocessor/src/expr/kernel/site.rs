@@ -7,8 +7,10 @@ use std::rc::Rc;
 use mysql_types::collation::Collation;
 use proto::tipb::ScalarFuncSig;
 
-use crate::Result;
+use crate::context::TRUNCATED;
+use crate::expr::vector::Item;
 use crate::value::{FieldType, Type};
+use crate::{Error, Result};
 
 /// A function call in a plan. It lives as long as the request.
 #[derive(Debug)]
@@ -41,6 +43,24 @@ impl CallSite {
     /// Returns the evaluation types of the first two operands.
     pub(crate) fn types(&self) -> [Type; 2] {
         [self.operands[0].ty, self.operands[1].ty]
+    }
+
+    /// Returns the value that replaces an error of this call, or else the error. In TiDB, a few
+    /// time functions hide the MySQL errors of their operand, even in strict mode.
+    #[cold]
+    pub(super) fn recover<T: Item>(&self, error: Error) -> Result<Option<T>> {
+        use ScalarFuncSig::*;
+        let Error::Value { code, .. } = error else { return Err(error) };
+        match self.parent {
+            // The placeholder is the zero time, whose Unix time is 0.
+            Some(UnixTimestampInt) if code == TRUNCATED && self.result.ty == Type::Time => {
+                Ok(Some(T::placeholder()))
+            }
+            Some(Hour | Minute | Second | MicroSecond | UnixTimestampInt | UnixTimestampDec) => {
+                Ok(None)
+            }
+            _ => Err(error),
+        }
     }
 
     /// Returns whether the `nth` operand has the same value in every row. An omitted operand does.

@@ -9,7 +9,7 @@ mod integer;
 mod json;
 mod real;
 mod string;
-mod temporal;
+pub(super) mod temporal;
 
 use mysql_types::collation::Charset;
 use mysql_types::{Duration, FieldFlags, Fsp};

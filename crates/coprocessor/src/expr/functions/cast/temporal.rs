@@ -169,7 +169,7 @@ fn parse_duration(
     Ok(outcome.map(|outcome| outcome.map(|duration| duration.with_fsp(fsp(site)))))
 }
 
-fn warn_of_truncations(cx: &mut Context<'_>, text: &[u8], count: usize) {
+pub(crate) fn warn_of_truncations(cx: &mut Context<'_>, text: &[u8], count: usize) {
     for _ in 0..count {
         let text = String::from_utf8_lossy(&text[..text.len().min(512)]);
         cx.warn(TRUNCATED, format_args!("Truncated incorrect datetime value: '{text:.128}'"));
@@ -178,7 +178,7 @@ fn warn_of_truncations(cx: &mut Context<'_>, text: &[u8], count: usize) {
 
 /// Adds a duration to the last midnight in the session's zone. As in TiDB, even a DATE keeps the
 /// time of day, which affects comparisons.
-pub(super) fn on_today(
+pub(crate) fn on_today(
     cx: &Context<'_>,
     value: Duration,
     kind: TimeKind,
@@ -210,13 +210,13 @@ fn valid(cx: &mut Context<'_>, time: mysql_types::Result<Time>) -> Result<Option
     time.map(Some).or_else(|error| cx.tolerate(time_error(error)).map(|()| None))
 }
 
-pub(super) fn time_error(error: mysql_types::Error) -> Error {
+pub(crate) fn time_error(error: mysql_types::Error) -> Error {
     match error {
         mysql_types::Error::Incorrect { type_name, value } => {
             sql_error(TRUNCATED, format_args!("Incorrect {type_name} value: '{value}'"))
         }
-        mysql_types::Error::UnparsableTime(value) => {
-            sql_error(INCORRECT_DATETIME, format_args!("Incorrect datetime value: '{value}'"))
+        mysql_types::Error::UnparsableTime { text, .. } => {
+            sql_error(INCORRECT_DATETIME, format_args!("Incorrect datetime value: '{text}'"))
         }
         other => sql_error(TRUNCATED, other),
     }
@@ -226,7 +226,7 @@ fn unquote(json: Json<'_>) -> Result<std::borrow::Cow<'_, [u8]>> {
     json.unquote().map_err(|error| sql_error(error.code(), error))
 }
 
-fn rules<'c>(cx: &'c Context<'_>) -> DateRules<'c> {
+pub(crate) fn rules<'c>(cx: &'c Context<'_>) -> DateRules<'c> {
     DateRules {
         zone: cx.time_zone(),
         allows_zero_in_date: cx.has_flag(IGNORE_ZERO_IN_DATE),
