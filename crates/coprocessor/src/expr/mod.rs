@@ -156,7 +156,11 @@ impl<'p> Program<'p> {
                 Step::Column(index) => {
                     stack.push_borrowed(Vector::of_column(batch.column(*index), &positions));
                 }
-                Step::Constant(constant) => stack.push_borrowed(constant.repeat(positions.len())),
+                Step::Constant(constant) => {
+                    // A later step may read a long constant once for each row.
+                    cx.work(constant.first_data_len().saturating_mul(positions.len()))?;
+                    stack.push_borrowed(constant.repeat(positions.len()));
+                }
                 Step::Convert(from, to) => {
                     let converted = convert::convert(stack.pop(), from, *to, cx);
                     stack.push(converted.map_err(to_batch_position)?);

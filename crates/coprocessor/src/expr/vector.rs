@@ -308,6 +308,16 @@ impl<'a> Vector<'a> {
         for_items!(self, items => size_of_val(&*items.values))
     }
 
+    /// Returns the size in bytes of the first value, or 0 if values have a fixed size.
+    pub(super) fn first_data_len(&self) -> usize {
+        match self {
+            Vector::Bytes(items) => items.values[0].len(),
+            Vector::Json(items) => items.values[0].get().size(),
+            Vector::Floats(items) => items.values[0].get().len() * size_of::<f32>(),
+            _ => 0,
+        }
+    }
+
     /// Returns the size in bytes of the heap data that the elements own.
     pub(super) fn owned_bytes(&self) -> usize {
         for_items!(self, items => items.values.iter().map(Item::owned_bytes).sum())

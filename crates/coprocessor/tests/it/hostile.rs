@@ -81,6 +81,27 @@ fn plans_over_memory_budget_abort_early() {
 }
 
 #[test]
+fn expressions_are_charged_only_for_the_vectors_that_they_hold() {
+    let (table, rows) = table(2_000, 200);
+    let run = |condition: Expr| {
+        let plan = plan(vec![scan(&table), selection(vec![condition])], [0]);
+        let meter = Meter::new(4 * MIB);
+        let result = select(plan.encode_to_vec(), &[all_records(1)], &rows, &meter);
+        assert!(meter.peak_bytes.get() < 6 * MIB, "used {} bytes", meter.peak_bytes.get());
+        result.map(drop)
+    };
+    let text = || column_ref(&table, 1);
+    let many = |count| vec![text(); count];
+    let is_null = |operand| call(Sig::StringIsNull, Kind::Int, vec![operand]);
+
+    let wide = call(Sig::FieldString, Kind::Int, many(5_000));
+    assert!(matches!(run(wide), Err(Error::Aborted(_))), "a call holds all its operands");
+    run(is_null(call(Sig::CoalesceString, Kind::Text, many(500)))).unwrap();
+    let reversed = (0..40).fold(text(), |text, _| call(Sig::Reverse, Kind::Text, vec![text]));
+    run(is_null(reversed)).unwrap();
+}
+
+#[test]
 fn large_valid_plans_succeed() {
     let (table, rows) = table(3_000, 8);
     let run = |executors: Vec<Executor>, offsets: Vec<usize>| {
