@@ -1,5 +1,4 @@
 //! Per-request evaluation context: memory accounting, SQL mode handling and warnings.
-#![allow(dead_code, reason = "the function families are not complete yet")]
 
 use std::fmt::Display;
 use std::mem;
@@ -111,7 +110,6 @@ pub(crate) const TRUNCATE_AS_WARNING: u64 = 1 << 1;
 const PAD_CHAR_TO_FULL_LENGTH: u64 = 1 << 2;
 pub(crate) const IN_INSERT: u64 = 1 << 3;
 pub(crate) const IN_UPDATE_OR_DELETE: u64 = 1 << 4;
-pub(crate) const IN_SELECT: u64 = 1 << 5;
 pub(crate) const IGNORE_ZERO_IN_DATE: u64 = 1 << 7;
 const DIVISION_BY_ZERO_AS_WARNING: u64 = 1 << 8;
 /// The other flags in this mask name the kind of statement, or repeat [`TRUNCATE_AS_WARNING`] for

@@ -14,7 +14,6 @@ mod compile;
 mod constant;
 mod convert;
 mod functions;
-#[allow(dead_code, unused_imports, reason = "the function families are not complete yet")]
 mod kernel;
 mod list;
 #[cfg(test)]

@@ -20,8 +20,8 @@ pub(crate) enum Value<'v> {
     Decimal(Decimal),
     Time(Time),
     Duration(Duration),
-    Json(Json<'v>),
-    Floats(Floats<'v>),
+    /// A JSON document or a vector.
+    Other,
 }
 
 /// A trailing operand, or `None` if the call omits it. `Optional<Option<T>>` also accepts NULL.
@@ -224,8 +224,7 @@ impl<'v> Operand<'v> for Value<'v> {
             Slice::Decimal(values) => Value::Decimal(values[row]),
             Slice::Time(values) => Value::Time(values[row]),
             Slice::Duration(values) => Value::Duration(values[row]),
-            Slice::Json(values) => Value::Json(values[row].get()),
-            Slice::Floats(values) => Value::Floats(values[row].get()),
+            Slice::Json(_) | Slice::Floats(_) => Value::Other,
         })
     }
 }
