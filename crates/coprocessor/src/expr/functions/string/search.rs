@@ -1,9 +1,10 @@
 //! Comparisons and lookups in a list of operands: `STRCMP`, `FIELD` and `ELT`.
 
+use crate::expr::compare;
 use crate::expr::kernel::{CallSite, Operand, Rest};
 
 pub(super) fn strcmp(site: &CallSite, a: &[u8], b: &[u8]) -> i64 {
-    site.collation.compare(a, b) as i64
+    compare::strings(site.collation, a, b) as i64
 }
 
 /// Compares integers by their bits, whatever their signedness, as TiDB does.
@@ -16,7 +17,7 @@ pub(super) fn field_string<'v>(
     needle: Option<&[u8]>,
     list: Rest<'v, &'v [u8]>,
 ) -> i64 {
-    let compare = |a, b| site.collation.compare(a, b);
+    let compare = |a, b| compare::strings(site.collation, a, b);
     needle.map_or(0, |needle| position(&list, |member| compare(needle, member).is_eq()))
 }
 
