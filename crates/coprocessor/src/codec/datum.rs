@@ -142,6 +142,12 @@ pub fn write_real(out: &mut Vec<u8>, value: f64) {
     write_fixed(out, REAL, ordered_real(value));
 }
 
+/// Like [`write_real`], but keeps the sign of a zero. The datum is not suitable for a key.
+pub(crate) fn write_signed_real(out: &mut Vec<u8>, value: f64) {
+    let bits = value.to_bits();
+    write_fixed(out, REAL, if bits == SIGN { !bits } else { ordered_real(value) });
+}
+
 /// Appends a byte string datum in the value encoding.
 #[inline]
 pub fn write_bytes(out: &mut Vec<u8>, value: &[u8]) {

@@ -71,9 +71,9 @@ impl<'p> Aggregation<'p> {
     }
 
     /// Appends the output row of a group to the batch.
-    fn emit(&self, group: usize, batch: &mut Batch) -> Result<()> {
+    fn emit(&self, group: usize, batch: &mut Batch, cx: &Context<'_>) -> Result<()> {
         batch.push_row(|row| {
-            self.calls.iter().for_each(|call| call.aggregate.write(group, row));
+            self.calls.iter().for_each(|call| call.aggregate.write(group, cx.dialect(), row));
             row.extend_from_slice(match &self.group_values {
                 Some(values) => values.get(group),
                 None => self.groups.key(group),
@@ -99,7 +99,7 @@ impl Executor for Aggregation<'_> {
         }
         batch.reset(&self.schema);
         if self.is_streamed {
-            (0..self.groups.len() - 1).try_for_each(|group| self.emit(group, batch))?;
+            (0..self.groups.len() - 1).try_for_each(|group| self.emit(group, batch, cx))?;
             self.groups.keep_last();
             self.group_values.iter_mut().for_each(Blobs::keep_last);
             self.calls.iter_mut().for_each(|call| call.aggregate.keep_last());
@@ -107,10 +107,10 @@ impl Executor for Aggregation<'_> {
         Ok(())
     }
 
-    fn drain(&mut self, batch: &mut Batch, _: &mut Context<'_>) -> Result<()> {
+    fn drain(&mut self, batch: &mut Batch, cx: &mut Context<'_>) -> Result<()> {
         batch.reset(&self.schema);
         while self.next < self.groups.len() && !batch.is_full() {
-            self.emit(self.next, batch)?;
+            self.emit(self.next, batch, cx)?;
             self.next += 1;
         }
         Ok(())

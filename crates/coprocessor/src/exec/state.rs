@@ -241,7 +241,7 @@ impl Aggregate {
     }
 
     /// Appends the result of a group to `out` as datums.
-    pub(crate) fn write(&self, group: usize, out: &mut Vec<u8>) {
+    pub(crate) fn write(&self, group: usize, dialect: Dialect, out: &mut Vec<u8>) {
         if matches!(self.function, Function::Count | Function::Avg) {
             datum::write_int(out, self.counts[group]);
         }
@@ -257,6 +257,10 @@ impl Aggregate {
                 values[group].map(|value| datum::write_uint(out, value as u64))
             }
             Values::Int(values) => values[group].map(|value| datum::write_int(out, value)),
+            // TiDB prints a negative zero as `-0`.
+            Values::Real(values) if dialect == Dialect::Tidb => {
+                values[group].map(|value| datum::write_signed_real(out, value))
+            }
             Values::Real(values) => values[group].map(|value| datum::write_real(out, value)),
             Values::WideSum(sums) => sums[group].map(|sum| datum::write_decimal(out, &sum.into())),
             Values::DecimalSum(sums) => sums[group].map(|sum| datum::write_decimal(out, &sum)),
@@ -343,8 +347,9 @@ impl Rows<'_> {
     ) -> Result<()> {
         match function {
             Function::First => self.first(values, items),
-            Function::Min => self.reduce(values, items, f64::min),
-            Function::Max => self.reduce(values, items, f64::max),
+            // Of two zeros with different signs, the first is kept.
+            Function::Min => self.reduce(values, items, |a, b| if a == b { a } else { a.min(b) }),
+            Function::Max => self.reduce(values, items, |a, b| if a == b { a } else { a.max(b) }),
             _ if dialect == Dialect::TinySql => {
                 self.fold(values, items, |sum, item| Ok(sum.unwrap_or(0.0) + item))
             }

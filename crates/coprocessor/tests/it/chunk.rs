@@ -9,7 +9,8 @@ use coprocessor::codec::{key, row::RowWriter};
 use coprocessor::{Budget, Error, Page, Result, Unlimited};
 use prost::Message;
 use proto::tipb::{
-    Chunk, ColumnInfo, DagRequest, EncodeType, Expr, ExprType, FieldType, SelectResponse,
+    Chunk, ColumnInfo, DagRequest, EncodeType, Expr, ExprType, FieldType, ScalarFuncSig,
+    SelectResponse,
 };
 use types::KeyRange;
 
@@ -156,6 +157,18 @@ fn average_returns_a_count_and_a_sum() {
     let sum = format!("{:0<80}", "0100000007");
     let expected = format!("010000000000000002000000000000000100000000000000{sum}");
     assert_eq!(chunks.iter().map(Chunk::rows_data).collect::<Vec<_>>(), [hex(&expected)]);
+}
+
+#[test]
+fn extreme_keeps_the_sign_of_a_zero() {
+    let negated = plan::call(ScalarFuncSig::UnaryMinusReal, Kind::Real, vec![input(0)]);
+    let max = plan::aggregate(ExprType::Max, plan::field_type(Kind::Real), vec![negated]);
+    let mut plan = chunk_request(vec![column(1, 5)]);
+    plan.executors.push(plan::aggregation(vec![max], vec![], false));
+    for extra in [&[], BIG_ENDIAN] {
+        let response = response(&plan, extra, &[RowWriter::new().real(1, 0.0).finish()]);
+        assert_eq!(decode::rows(&plan, &response), [["-0"]]);
+    }
 }
 
 #[test]
