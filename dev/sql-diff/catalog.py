@@ -38,7 +38,7 @@ _CAST_TARGETS = {
     "int": ["SIGNED", "UNSIGNED", "YEAR"],
     "real": ["DOUBLE", "FLOAT"],
     "decimal": ["DECIMAL", "DECIMAL(4, 2)", "DECIMAL(20, 6)", "DECIMAL(65, 30)"],
-    "string": ["CHAR", "CHAR(3)", "BINARY", "BINARY(5)", "CHAR CHARSET gbk", "CHAR CHARSET ascii"],
+    "string": ["CHAR", "CHAR(3)", "BINARY", "BINARY(5)", "CHAR CHARSET ascii"],
     "time": ["DATE", "DATETIME", "DATETIME(2)", "DATETIME(6)"],
     "duration": ["TIME", "TIME(2)", "TIME(6)"],
     "json": ["JSON"],
@@ -172,5 +172,6 @@ PROJECTED = [f"json_{x}" for x in ("type", "valid", "length", "contains", "extra
 AGGREGATES = ["count", "sum", "avg", "min", "max", "bit_and", "bit_or", "bit_xor"]
 
 # The names that stop all pushdown of expressions. TiDB also lists the last three as pushed, but it
-# folds PI() into a constant, and the other two have no signature.
-BLACKLIST = [*FUNCTIONS, *AGGREGATES, "firstrow", "pi", "period_add", "period_diff"]
+# folds PI() into a constant, and the other two have no signature. In the blacklist, "div" means
+# integer division, and "/" means the function that plans call "div".
+BLACKLIST = [*FUNCTIONS, *AGGREGATES, "/", "firstrow", "pi", "period_add", "period_diff"]

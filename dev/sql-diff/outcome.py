@@ -10,9 +10,15 @@ from query import Query
 
 Row = Tuple[Optional[bytes], ...]
 
+_TRUNCATED = 1292
 _OUT_OF_RANGE = 1690
+# TiDB passes only these codes on from a store. It reports any other code as an unknown error.
+_STORE_CODES = {_TRUNCATED, 1365, _OUT_OF_RANGE}
+_UNKNOWN_ERROR = 1105
 # TiDB quotes the expression with its column names, which a plan does not contain.
 _QUOTED_EXPRESSION = re.compile(r" in '.*", re.DOTALL)
+# TiDB often quotes a value from a buffer that it has reused since, so the text is arbitrary.
+_QUOTED_VALUE = re.compile(r" value: '.*", re.DOTALL)
 
 
 class Message(NamedTuple):
@@ -22,9 +28,11 @@ class Message(NamedTuple):
     text: str
 
     def comparable(self) -> Message:
-        if self.code != _OUT_OF_RANGE:
-            return self
-        return Message(self.code, _QUOTED_EXPRESSION.sub("", self.text))
+        if self.code == _OUT_OF_RANGE:
+            return Message(self.code, _QUOTED_EXPRESSION.sub("", self.text))
+        if self.code == _TRUNCATED:
+            return Message(self.code, _QUOTED_VALUE.sub("", self.text))
+        return self if self.code in _STORE_CODES else Message(_UNKNOWN_ERROR, self.text)
 
 
 class Outcome(NamedTuple):
@@ -59,10 +67,10 @@ class Comparison(NamedTuple):
             # The query has no expected result.
             return None
         if pushed.error and reference.error:
-            if pushed.error.code != reference.error.code:
+            actual, expected = pushed.error.comparable(), reference.error.comparable()
+            if actual.code != expected.code:
                 return Kind.ERROR
-            is_same = pushed.error.comparable() == reference.error.comparable()
-            return None if is_same else Kind.ERROR_TEXT
+            return None if actual == expected else Kind.ERROR_TEXT
         if pushed.error or reference.error:
             return Kind.ERROR
         if pushed.rows != reference.rows:

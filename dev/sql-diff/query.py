@@ -18,7 +18,8 @@ SHAPES = {
     "value": _AGGREGATE + " n, MAX({expr}) FROM {rows} GROUP BY n",
     "projection": "SELECT n, {expr} FROM {rows}",
     "filter": "SELECT n FROM {rows} AND {expr}",
-    "aggregate": _AGGREGATE + " {option}({expr}) FROM {rows}",
+    # TiDB turns a lone MIN or MAX into a top-N query, which may return any of several equal values.
+    "aggregate": _AGGREGATE + " COUNT(*), {option}({expr}) FROM {rows}",
     "group": _AGGREGATE + " COUNT(*), MIN(n) FROM {rows} GROUP BY {expr}",
     "top-n": "SELECT n FROM {rows} ORDER BY {expr} {option}, n LIMIT 2",
     # Writes have other statement flags, which turn some warnings into errors.

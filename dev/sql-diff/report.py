@@ -21,6 +21,7 @@ class Report:
         self.queries = 0
         self.differences = 0
         self.panics = 0
+        self.mode_dependent = 0
         # For each function: the queries that call it, those that returned rows on both sides, and
         # the sampled plans that push it down.
         self._called: Counter[str] = Counter()
@@ -80,6 +81,7 @@ class Report:
         yield f"{self._plans[True]} of {sum(self._plans.values())} sampled plans push work down"
         missing = [name for name in FUNCTIONS if not self._pushed[name]]
         yield f"functions that no sampled plan pushes down: {', '.join(missing) or 'none'}"
+        yield f"queries whose result needs the session's SQL mode: {self.mode_dependent}"
         yield f"queries on which TiDB itself panics: {self.panics}"
         yield f"{self.summary()}, {sum(self._counts.values())} of them shrunk"
 
