@@ -3,7 +3,6 @@
 
 mod analyze;
 mod arbitrary;
-mod blacklist;
 mod captured;
 mod checksum;
 mod chunk;

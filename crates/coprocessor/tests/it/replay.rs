@@ -98,8 +98,7 @@ fn recorded_tidb_requests_get_the_recorded_responses() {
     }
 }
 
-/// A change to TiDB's optimiser or to the blacklist could leave a new recording without its
-/// subject.
+/// A change to TiDB's optimiser could leave a new recording without its subject.
 #[test]
 fn recording_has_every_executor_and_paging() {
     let exchanges = exchanges();
