@@ -33,7 +33,6 @@ pub(crate) struct Settings {
 /// |---|---|---|
 /// | truth of a float or string | rounded to an integer first | true unless zero |
 /// | division by zero fails | as `sql_mode` says | as the statement flags say |
-/// | sum of floats overflows | infinity | error |
 /// | signedness of integer arithmetic | follows the operands | follows the plan |
 /// | members of `IN` after a match | skipped | evaluated |
 ///
@@ -277,6 +276,12 @@ impl<'a> Context<'a> {
         if dialect == Dialect::Tidb {
             if flags & DIVISION_BY_ZERO_AS_WARNING == 0 {
                 return Err(error());
+            }
+            // A strict write tolerates the division only without `ERROR_FOR_DIVISION_BY_ZERO`.
+            if self.has_flag(IN_INSERT | IN_UPDATE_OR_DELETE)
+                && !self.has_flag(IGNORE_TRUNCATE | TRUNCATE_AS_WARNING)
+            {
+                return Ok(());
             }
         } else if flags & (IN_INSERT | IN_UPDATE_OR_DELETE) != 0 {
             if sql_mode & ERROR_FOR_DIVISION_BY_ZERO == 0 {

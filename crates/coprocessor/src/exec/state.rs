@@ -182,7 +182,7 @@ impl Aggregate {
                 rows.ints(function, ty, values, items)
             }
             (Values::Real(values), Some(Vector::Real(items))) => {
-                rows.reals(function, cx.dialect(), values, items)
+                rows.reals(function, values, items)
             }
             (Values::WideSum(sums), Some(Vector::Int(items))) => {
                 rows.fold(sums, items, |sum, item| Ok(sum.unwrap_or(0) + widen(item, ty)))
@@ -341,7 +341,6 @@ impl Rows<'_> {
     fn reals(
         self,
         function: Function,
-        dialect: Dialect,
         values: &mut Vec<Option<f64>>,
         items: &Items<'_, f64>,
     ) -> Result<()> {
@@ -350,14 +349,7 @@ impl Rows<'_> {
             // Of two zeros with different signs, the first is kept.
             Function::Min => self.reduce(values, items, |a, b| if a == b { a } else { a.min(b) }),
             Function::Max => self.reduce(values, items, |a, b| if a == b { a } else { a.max(b) }),
-            _ if dialect == Dialect::TinySql => {
-                self.fold(values, items, |sum, item| Ok(sum.unwrap_or(0.0) + item))
-            }
-            _ => self.fold(values, items, |sum, item| {
-                let sum = sum.unwrap_or(0.0);
-                let overflow = || out_of_range("DOUBLE", &format!("({sum:e} + {item:e})"));
-                Some(sum + item).filter(|sum| sum.is_finite()).ok_or_else(overflow)
-            }),
+            _ => self.fold(values, items, |sum, item| Ok(sum.unwrap_or(0.0) + item)),
         }
     }
 

@@ -149,16 +149,13 @@ fn partition_id_comes_from_the_key_or_the_value() {
 }
 
 #[test]
-fn sum_of_floats_fails_on_overflow() {
+fn sum_of_floats_overflows_to_infinity() {
     let sum = plan::aggregate(ExprType::Sum, plan::field_type(Kind::Real), vec![input(0)]);
     let scan = plan::table_scan(1, vec![column(1, DOUBLE)], false);
     let plan = request(vec![scan, plan::aggregation(vec![sum], vec![], false)], 1);
     let response = run(plan.encode_to_vec(), &records(&[1e308, 1e308].map(Datum::Real))).unwrap();
-    let error = SelectResponse::decode(&response[..]).unwrap().error.unwrap();
-    assert_eq!(
-        (error.code(), error.msg()),
-        (1690, "DOUBLE value is out of range in '(1e308 + 1e308)'")
-    );
+    let response = SelectResponse::decode(&response[..]).unwrap();
+    assert_eq!(datums(response.chunks[0].rows_data()), [Datum::Real(f64::INFINITY)]);
 }
 
 #[test]
