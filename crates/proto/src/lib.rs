@@ -17,8 +17,8 @@
 //!   is generated for methods that tinykv neither serves nor calls (see `build/unused.rs`).
 //!
 //! `schedulerpb.Scheduler` has no module, because it uses the [`pdpb`] messages and the server
-//! rewrites its paths. These messages are never persisted: logs and data files use tinykv's own
-//! formats.
+//! rewrites its paths. Logs and data files use tinykv's own formats, not these messages. The only
+//! exception is a resource group, which is a value in the etcd API that clients decode.
 
 #![forbid(unsafe_code)]
 #![allow(missing_docs, unreachable_pub, unused_qualifications, elided_lifetimes_in_paths)]
@@ -38,6 +38,7 @@ mod wire;
 pub use batch::{Batch, Part};
 pub use call::Caller;
 pub use codec::SizedCodec;
+pub use prost::Message;
 pub use request_quota::{Backlog, MemoryDemand, Permit, PermitFuture, RequestQuota, StreamPermits};
 pub use response_quota::ResponseQuota;
 pub use wire::{Rest, Streamed, Wire, frame, prefixed};

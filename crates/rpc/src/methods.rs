@@ -162,7 +162,8 @@ const OTHER_METHODS: &[(&str, Role, &str)] = &[
         Admin,
         "AddResourceGroup ModifyResourceGroup DeleteResourceGroup",
     ),
-    // The service also requires `write` for a Txn that writes, and `admin` for the safe point key.
+    // The service also requires `write` for a Txn that writes, and `admin` for the safe point key
+    // and the keys of resource groups.
     ("etcdserverpb.KV", Read, "Range Txn"),
     ("etcdserverpb.KV", Write, "Put DeleteRange"),
     ("etcdserverpb.KV", Admin, "Compact"),

@@ -3,7 +3,7 @@
 //! | module | responsibility |
 //! |---|---|
 //! | `node` | opens the scheduler's state, and starts and stops the other components |
-//! | `service` | gRPC services: PD, keyspaces, etcd and the internal APIs |
+//! | `service` | gRPC services: PD, keyspaces, etcd, resource groups and the internal APIs |
 //! | `http_api` | PD's HTTP API |
 //! | `gc` | automatic MVCC garbage collection |
 //! | `members` | Raft transport between scheduler members, and joining a group |

@@ -46,14 +46,12 @@ use crate::{
     recovery::{self, quorum_loss::QuorumRecovery},
     service::{
         etcd::EtcdService,
-        idle_streams::IdleStreams,
         keyspace::KeyspaceService,
-        meta_storage::MetaStorageService,
         mux::{SchedulerGate, SchedulerMux},
         pd::{Member, PdService},
         placement::PlacementService,
         regions_recovery::RegionsRecoveryService,
-        resource_manager::ResourceManagerService,
+        resource_groups::ResourceGroupService,
     },
 };
 
@@ -217,18 +215,18 @@ fn build_services(
     process: &Process,
     tasks: &mut JoinSet<()>,
 ) -> SchedulerMux {
-    let (scheduler, cluster_id) = (pd.scheduler(), pd.cluster_id());
+    let scheduler = pd.scheduler();
     let recovery = QuorumRecovery::new(scheduler.clone(), process);
     tasks.spawn(recovery.clone().run(process.clone()));
     let cluster = ClusterMetrics::new(scheduler.clone(), process.clock.monotonic());
     let probes = Probes::new(process, Metrics::new(vec![Box::new(cluster)]));
     let etcd = EtcdService::new(pd.clone(), process);
-    let idle_streams = || IdleStreams::new(process.phase());
+    let groups = ResourceGroupService::new(pd.clone(), etcd.clone(), process);
     SchedulerMux {
         pd: PdServer::new(pd.clone()).max_decoding_message_size(limits::MESSAGE_BYTES_MAX),
         keyspace: KeyspaceServer::new(KeyspaceService::new(pd.clone())),
-        meta_storage: MetaStorageServer::new(MetaStorageService(cluster_id, idle_streams())),
-        resource_manager: ResourceManagerServer::new(ResourceManagerService(idle_streams())),
+        meta_storage: MetaStorageServer::new(groups.clone()),
+        resource_manager: ResourceManagerServer::new(groups),
         etcd_kv: KvServer::new(etcd.clone()),
         etcd_lease: LeaseServer::new(etcd.clone()),
         etcd_watch: WatchServer::new(etcd.clone()),

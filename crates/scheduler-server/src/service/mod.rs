@@ -3,10 +3,9 @@
 pub(crate) mod etcd;
 pub(crate) mod idle_streams;
 pub(crate) mod keyspace;
-pub(crate) mod meta_storage;
 pub(crate) mod mux;
 pub(crate) mod pd;
 pub(crate) mod placement;
 pub(crate) mod regions_recovery;
-pub(crate) mod resource_manager;
+pub(crate) mod resource_groups;
 pub(crate) mod urls;

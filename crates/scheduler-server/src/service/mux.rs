@@ -39,9 +39,8 @@ use tonic::{Status, body::Body};
 use tower::Service;
 
 use super::{
-    etcd::EtcdService, keyspace::KeyspaceService, meta_storage::MetaStorageService, pd::PdService,
-    placement::PlacementService, regions_recovery::RegionsRecoveryService,
-    resource_manager::ResourceManagerService,
+    etcd::EtcdService, keyspace::KeyspaceService, pd::PdService, placement::PlacementService,
+    regions_recovery::RegionsRecoveryService, resource_groups::ResourceGroupService,
 };
 use crate::{
     console,
@@ -54,8 +53,8 @@ use crate::{
 pub(crate) struct SchedulerMux {
     pub(crate) pd: PdServer<PdService>,
     pub(crate) keyspace: KeyspaceServer<KeyspaceService>,
-    pub(crate) meta_storage: MetaStorageServer<MetaStorageService>,
-    pub(crate) resource_manager: ResourceManagerServer<ResourceManagerService>,
+    pub(crate) meta_storage: MetaStorageServer<ResourceGroupService>,
+    pub(crate) resource_manager: ResourceManagerServer<ResourceGroupService>,
     pub(crate) etcd_kv: KvServer<EtcdService>,
     pub(crate) etcd_lease: LeaseServer<EtcdService>,
     pub(crate) etcd_watch: WatchServer<EtcdService>,

@@ -1,7 +1,8 @@
 //! The sender of an etcd call, and the checks that depend on the content of the call.
 //!
 //! A caller's key prefix applies to etcd keys as they are, in every API mode. Every caller may read
-//! the safe point keys, because client-go cannot work without them.
+//! the safe point keys, because client-go cannot work without them. Only `admin` may write the
+//! keys of resource groups.
 
 use rpc::{
     auth::Role,
@@ -9,6 +10,8 @@ use rpc::{
 };
 use scheduler::etcd::{Keys, SafePointKey, Tenant, Txn};
 use tonic::{Request, Status, metadata::MetadataMap};
+
+use crate::service::resource_groups;
 
 /// The header that marks a call from another member. Such a call is not forwarded again.
 const FORWARDED: &str = "tinykv-etcd-forwarded";
@@ -19,7 +22,7 @@ const REQUIRE_LEADER: &str = "hasleader";
 /// The original sender of a call. Each check uses the current roles file, so a revocation also
 /// applies to open streams.
 #[derive(Clone, Debug)]
-pub(super) struct Sender {
+pub(crate) struct Sender {
     caller: Option<Caller>,
     pub(super) is_forwarded: bool,
     pub(super) requires_leader: bool,
@@ -27,7 +30,7 @@ pub(super) struct Sender {
 
 impl Sender {
     /// Splits a request into its sender and its message.
-    pub(super) fn of<Q>(request: Request<Q>) -> (Sender, Q) {
+    pub(crate) fn of<Q>(request: Request<Q>) -> (Sender, Q) {
         let (metadata, mut extensions, message) = request.into_parts();
         let sender = Sender {
             caller: extensions.remove(),
@@ -53,7 +56,7 @@ impl Sender {
         self.caller.as_ref().filter(|caller| caller.scope().is_some())?.name()
     }
 
-    pub(super) fn check_role(&self, role: Role) -> Result<(), Status> {
+    pub(crate) fn check_role(&self, role: Role) -> Result<(), Status> {
         self.caller.as_ref().map_or(Ok(()), |caller| caller.check(role))
     }
 
@@ -63,12 +66,16 @@ impl Sender {
         if !writes.is_empty() {
             self.check_role(Role::Write)?;
         }
+        let root = resource_groups::ROOT.as_bytes();
+        if writes.iter().any(|keys| keys.start.starts_with(root) || keys.contains(root)) {
+            self.check_role(Role::Admin)?;
+        }
         let reads =
             txn.reads().into_iter().filter(|keys| SafePointKey::selected_by(keys).is_none());
         reads.chain(&writes).try_for_each(|keys| self.check_keys(keys))
     }
 
-    pub(super) fn check_keys(&self, keys: &Keys) -> Result<(), Status> {
+    pub(crate) fn check_keys(&self, keys: &Keys) -> Result<(), Status> {
         let Some(caller) = &self.caller else { return Ok(()) };
         let Some(scope) = caller.scope().map(|scope| scope.for_user_keys()) else { return Ok(()) };
         let is_in_scope = match &keys.end[..] {

@@ -87,10 +87,7 @@ impl Kv for EtcdService {
 
     async fn txn(&self, request: Request<TxnRequest>) -> RpcResult<TxnResponse> {
         let (sender, request) = Sender::of(request);
-        let txn = convert::txn(&request)?;
-        let retry = if txn.writes().is_empty() { Retry::READ } else { Retry::WRITE };
-        let remote = |leader| async { client(leader).txn(sender.forward(request.clone())).await };
-        self.unary(&sender, retry, || self.run_txn(&sender, &txn), remote).await
+        self.txn_for(&sender, &request).await
     }
 
     async fn compact(&self, request: Request<CompactionRequest>) -> RpcResult<CompactionResponse> {
@@ -108,6 +105,18 @@ impl Kv for EtcdService {
 }
 
 impl EtcdService {
+    /// Runs a transaction on the leader, with the permissions of `sender`.
+    pub(crate) async fn txn_for(
+        &self,
+        sender: &Sender,
+        request: &TxnRequest,
+    ) -> RpcResult<TxnResponse> {
+        let txn = convert::txn(request)?;
+        let retry = if txn.writes().is_empty() { Retry::READ } else { Retry::WRITE };
+        let remote = |leader| async { client(leader).txn(sender.forward(request.clone())).await };
+        self.unary(sender, retry, || self.run_txn(sender, &txn), remote).await
+    }
+
     async fn run_txn(&self, sender: &Sender, txn: &Txn) -> Result<TxnResponse, Failure> {
         txn.validate().map_err(rejected)?;
         sender.check_txn(txn)?;

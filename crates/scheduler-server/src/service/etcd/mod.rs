@@ -19,6 +19,7 @@ use scheduler::etcd::Revision;
 use tonic::{Request, Response, Status};
 
 use super::{pd::PdService, urls};
+pub(super) use access::Sender;
 
 /// Implements etcd's services. Clones share state.
 #[derive(Clone, Debug)]

@@ -2,19 +2,12 @@
 
 use std::time::Duration;
 
-use futures_util::{StreamExt, stream};
-use proto::{
-    meta_storagepb::{WatchRequest, meta_storage_client::MetaStorageClient},
-    pdpb,
-    resource_manager::{
-        self as rm, resource_manager_client::ResourceManagerClient, token_bucket_request,
-    },
-};
+use proto::pdpb;
 use serde_json::{Value, json};
 use server::{Server, config::EngineKind};
 use types::ApiMode;
 
-use crate::common::{cluster, cluster_with, dial, header, http, pd};
+use crate::common::{cluster, cluster_with, header, http, pd};
 
 async fn call(server: &Server, method: &str, path: &str, body: Value) -> (u16, Value) {
     let path = format!("/pd/api/v1/{path}");
@@ -31,45 +24,6 @@ async fn get(server: &Server, path: &str) -> Value {
 fn rule(id: &str, label: Value) -> Value {
     let data = [json!({ "start_key": "7480aa", "end_key": "7480ab" })];
     json!({ "id": id, "index": 2, "labels": [label], "rule_type": "key-range", "data": data })
-}
-
-#[tokio::test]
-async fn only_the_unlimited_resource_group_exists() {
-    let server = cluster(ApiMode::V1).await;
-    let channel = dial(server.ready().scheduler).await;
-    let mut client = ResourceManagerClient::new(channel.clone());
-    let named = |name: &str| rm::GetResourceGroupRequest {
-        resource_group_name: name.into(),
-        ..Default::default()
-    };
-    let group = client.get_resource_group(named("default")).await.unwrap().into_inner().group;
-    let group = group.unwrap();
-    let settings = group.r_u_settings.unwrap().r_u.unwrap().settings.unwrap();
-    assert_eq!((group.priority, settings.fill_rate, settings.burst_limit), (8, (1 << 31) - 1, -1));
-    assert!(client.get_resource_group(named("other")).await.is_err());
-    let group = Some(rm::ResourceGroup { name: "other".into(), ..group });
-    let error = client.add_resource_group(rm::PutResourceGroupRequest { group }).await.unwrap_err();
-    assert!(error.message().contains("cannot create resource group other"), "{error}");
-
-    let request_r_u = vec![rm::RequestUnitItem { r#type: 0, value: 12.5 }];
-    let items = token_bucket_request::RequestRu { request_r_u };
-    let requests = vec![rm::TokenBucketRequest {
-        resource_group_name: "default".into(),
-        request: Some(token_bucket_request::Request::RuItems(items)),
-        ..Default::default()
-    }];
-    let requests = stream::iter([rm::TokenBucketsRequest { requests, ..Default::default() }]);
-    let tokens = client.acquire_token_buckets(requests.chain(stream::pending())).await;
-    let mut tokens = tokens.unwrap().into_inner();
-    let granted = &tokens.message().await.unwrap().unwrap().responses[0].granted_r_u_tokens[0];
-    assert_eq!(granted.granted_tokens.unwrap().tokens, 12.5);
-
-    // An open stream would keep a shutdown without a deadline from finishing.
-    let watch = MetaStorageClient::new(channel).watch(WatchRequest::default()).await;
-    let mut watch = watch.unwrap().into_inner();
-    let ended = async move { (tokens.message().await.unwrap(), watch.message().await.unwrap()) };
-    drop(client);
-    assert_eq!(tokio::join!(ended, server.shutdown(Duration::from_secs(3600))).0, (None, None));
 }
 
 #[tokio::test]
