@@ -154,8 +154,7 @@ fn sum_of_floats_overflows_to_infinity() {
     let scan = plan::table_scan(1, vec![column(1, DOUBLE)], false);
     let plan = request(vec![scan, plan::aggregation(vec![sum], vec![], false)], 1);
     let response = run(plan.encode_to_vec(), &records(&[1e308, 1e308].map(Datum::Real))).unwrap();
-    let response = SelectResponse::decode(&response[..]).unwrap();
-    assert_eq!(datums(response.chunks[0].rows_data()), [Datum::Real(f64::INFINITY)]);
+    assert_eq!(datums(&response), [Datum::Real(f64::INFINITY)]);
 }
 
 #[test]
