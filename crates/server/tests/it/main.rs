@@ -26,6 +26,7 @@ mod raw;
 mod reads;
 mod registration;
 mod resolved_ts;
+mod resource_groups;
 mod restored;
 mod sql;
 mod startup_order;

@@ -35,7 +35,7 @@ use crate::{
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Makes the leader resign, and moves the new leader to the front of `servers`.
-async fn resign(servers: &mut [Server; 3]) {
+pub(crate) async fn resign(servers: &mut [Server; 3]) {
     let old = url(&servers[0]);
     let path = "/pd/api/v1/leader/resign";
     assert_eq!(http(servers[0].ready().scheduler, "POST", path, "").await.0, 200);

@@ -1,4 +1,4 @@
-//! Tests of the roles and key prefixes in the etcd API.
+//! Tests of the roles and key prefixes in the etcd API, including the keys of resource groups.
 
 use client::{Security, dial::Dialer};
 use proto::etcdserverpb::{
@@ -13,6 +13,7 @@ use super::with_roles;
 use crate::{
     encrypted::{TIMEOUT, TestCa, config, today},
     etcd::{SAFE_POINT, get, one_key, put, watch},
+    resource_groups::{Groups, PREFIX, group},
 };
 
 fn is_denied<T>(result: Result<T, Status>) -> bool {
@@ -67,6 +68,20 @@ async fn roles_and_prefixes_apply_on_every_member() {
             assert_eq!(is_denied(kv.txn(comparing.clone()).await), !may_compare);
             assert_eq!(is_denied(kv.txn(deleting.clone()).await), !may_delete);
         }
+
+        // Only `admin` changes resource groups, and `MetaStorage` shows no other keys.
+        let [as_read, as_write, as_admin, as_one] = [&read, &write, &admin, &one].map(Groups::new);
+        as_admin.add(group("a", 1, 1)).await.unwrap();
+        assert!(is_denied(as_write.add(group("a", 2, 2)).await));
+        assert!(is_denied(as_write.delete("a").await));
+        assert!(is_denied(put(&write, &format!("{PREFIX}/a"), "").await));
+        let (key, range_end) = ("r".into(), "s".into());
+        let around = DeleteRangeRequest { key, range_end, ..Default::default() };
+        assert!(is_denied(KvClient::new(write).delete_range(around).await));
+        assert_eq!(as_read.list().await.unwrap(), ["a=1", "default"]);
+        assert!(is_denied(as_one.list().await) && is_denied(as_one.load(PREFIX).await));
+        assert!(is_denied(as_one.watch(0).await));
+        assert!(as_one.load("/two/").await.unwrap().1.is_empty());
 
         let (grant, revoke) = (LeaseGrantRequest { id: 7, ttl: 600 }, LeaseRevokeRequest { id: 7 });
         assert!(is_denied(LeaseClient::new(read).lease_grant(grant).await));

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use server::{Server, config::EngineKind};
 use types::ApiMode;
 
-use crate::common::{cluster, cluster_with, header, http, pd};
+use crate::common::{cluster_with, header, http, pd};
 
 async fn call(server: &Server, method: &str, path: &str, body: Value) -> (u16, Value) {
     let path = format!("/pd/api/v1/{path}");
