@@ -10,15 +10,15 @@ use proto::tipb::{ExprType, ScalarFuncSig};
 use types::limits::EXPRESSION_DEPTH_MAX;
 
 use super::convert::{can_convert, convert_exactly};
-use super::kernel::{CallSite, Form, Input, Kernel, Origin, When};
+use super::kernel::{CallSite, Form, Input, Kernel, Mode, Origin, When};
 use super::list::List;
+use super::operands::{self, in_plan_order};
 use super::vector::{Items, Vector};
 use super::{Program, Step, constant, functions};
 use crate::context::{Context, Dialect};
 use crate::plan::node::{Declared, Node, next_child};
-use crate::plan::wire::Fields;
 use crate::rows::Schema;
-use crate::value::{self, FieldType, Kind, Type};
+use crate::value::{self, FieldType, Kind, SqlType, Type};
 use crate::{Error, Result};
 
 /// A compiled subexpression whose steps have been emitted.
@@ -26,6 +26,7 @@ struct Operand {
     field_type: FieldType,
     /// Whether evaluating the operand can raise an error or a warning.
     can_fail: bool,
+    has_columns: bool,
 }
 
 /// A function call whose operands are still being compiled.
@@ -36,16 +37,23 @@ struct Call<'p> {
     declared: Declared,
     /// The collation in which the function compares strings. Set by the first operand.
     collation: Collation,
-    children: Fields<'p>,
+    mode: Mode,
+    children: Vec<&'p [u8]>,
+    /// The indices of the children in the order of evaluation.
+    order: Vec<usize>,
     is_in_union: bool,
-    /// The number of operands in the plan.
-    arity: usize,
     /// The number of operands compiled so far.
     operands: usize,
     /// The types of these operands, except for the members of `IN (...)`.
     types: Vec<FieldType>,
     origins: Vec<Origin>,
     can_fail: bool,
+    has_columns: bool,
+    has_null_constant: bool,
+    /// The number of operands, from the first one evaluated, at whose NULL TiDB stops evaluating.
+    null_stops: usize,
+    /// The index of the [`Step::Try`] that precedes the current operand, if any.
+    try_step: Option<usize>,
     /// The index of the [`Step::Narrow`] that guards the current operand, if any.
     narrow_step: Option<usize>,
     /// For `IN (...)`, the index of the step reserved for the lookup, and the constants collected
@@ -60,6 +68,7 @@ impl<'p> Program<'p> {
         schema: &Schema,
         cx: &mut Context<'_>,
     ) -> Result<Program<'p>> {
+        let mut mode = Mode::Vectorised;
         let (mut steps, mut columns, mut calls) = (Vec::new(), Vec::new(), Vec::<Call<'p>>::new());
         let mut next = expression;
         let root = 'whole: loop {
@@ -77,14 +86,25 @@ impl<'p> Program<'p> {
                     );
                     return Err(Error::Invalid(message));
                 }
-                calls.push(Call::open(&node)?);
+                let call =
+                    Call::open(&node, calls.last().map_or(mode, |c| c.operand_mode(cx)), cx)?;
+                // One function without a vectorised form changes the mode of the whole expression.
+                if operands::is_row_wise(call.signature)
+                    && (mode, cx.dialect()) == (Mode::Vectorised, Dialect::Tidb)
+                {
+                    (mode, next) = (Mode::RowWise, expression);
+                    (steps, calls) = (Vec::new(), Vec::new());
+                    continue;
+                }
+                calls.push(call);
             } else {
                 let (step, field_type) = leaf(&node, schema, cx)?;
                 if let Step::Column(index) = step {
                     columns.push(index);
                 }
+                let has_columns = matches!(step, Step::Column(_));
                 steps.push(step);
-                compiled = Some(Operand { field_type, can_fail: false });
+                compiled = Some(Operand { field_type, can_fail: false, has_columns });
             }
             next = loop {
                 let Some(call) = calls.last_mut() else {
@@ -94,7 +114,7 @@ impl<'p> Program<'p> {
                 if let Some(operand) = compiled.take() {
                     call.accept(operand, &mut steps, cx)?;
                 }
-                if let Some(child) = next_child(&mut call.children)? {
+                if let Some(child) = call.order.get(call.operands).map(|nth| call.children[*nth]) {
                     call.expect_operand(&mut steps, cx.dialect());
                     break child;
                 }
@@ -104,6 +124,12 @@ impl<'p> Program<'p> {
                 }
             };
         };
+        // TiDB computes with doubles, but keeps a FLOAT result in four bytes.
+        if (cx.dialect(), root.field_type.sql_type) == (Dialect::Tidb, SqlType::Float)
+            && 1 < steps.len()
+        {
+            steps.push(Step::RoundToFloat);
+        }
         columns.sort_unstable();
         columns.dedup();
         cx.grow(size_of::<Program<'_>>())?;
@@ -115,16 +141,23 @@ impl<'p> Program<'p> {
     /// # Errors
     /// Returns `Unsupported` if there is no such implicit conversion.
     pub(crate) fn converted(mut self, to: Kind, cx: &mut Context<'_>) -> Result<Program<'p>> {
-        let mut result = Operand { field_type: self.field_type, can_fail: false };
+        let mut result = self.result();
         result.convert(to, &mut self.steps, cx)?;
         Ok(Program { field_type: result.field_type, ..self })
     }
 
     /// Returns a program whose result is an integer with the truth value of this program's result.
     pub(crate) fn into_condition(mut self, cx: &mut Context<'_>) -> Result<Program<'p>> {
-        let mut result = Operand { field_type: self.field_type, can_fail: false };
+        // TiDB does not keep the value of a condition.
+        self.steps.pop_if(|step| matches!(step, Step::RoundToFloat));
+        let mut result = self.result();
         result.convert_to_truth(&mut self.steps, cx)?;
         Ok(Program { field_type: result.field_type, ..self })
+    }
+
+    fn result(&self) -> Operand {
+        let has_columns = !self.columns.is_empty();
+        Operand { field_type: self.field_type.clone(), can_fail: false, has_columns }
     }
 }
 
@@ -175,7 +208,7 @@ impl Operand {
 }
 
 impl<'p> Call<'p> {
-    fn open(node: &Node<'p>) -> Result<Call<'p>> {
+    fn open(node: &Node<'p>, mode: Mode, cx: &mut Context<'_>) -> Result<Call<'p>> {
         let signature = ScalarFuncSig::try_from(node.signature)
             .map_err(|_| Error::Unsupported(format!("function {}", node.signature)))?;
         let name = signature.as_str_name();
@@ -187,10 +220,12 @@ impl<'p> Call<'p> {
             [8, is_in_union @ (0 | 1)] if name.starts_with("Cast") => *is_in_union == 1,
             _ => return Err(Error::Unsupported(format!("function {name} with field Expr.val"))),
         };
-        let (mut children, mut arity) = (node.children(), 0);
-        while next_child(&mut children)?.is_some() {
-            arity += 1;
+        let (mut fields, mut children) = (node.children(), Vec::new());
+        while let Some(child) = next_child(&mut fields)? {
+            cx.grow(size_of::<(&[u8], usize)>())?;
+            children.push(child);
         }
+        let arity = children.len();
         if !kernel.shape.takes(arity) {
             return Err(Error::Invalid(format!("wrong number of arguments for {name}: {arity}")));
         }
@@ -200,12 +235,17 @@ impl<'p> Call<'p> {
             signature,
             declared: node.declared.clone(),
             collation: Collation::Binary,
-            children: node.children(),
+            mode,
+            children,
+            order: operands::order(signature, mode, arity),
             is_in_union,
-            arity,
             operands: 0,
             types: Vec::new(),
             origins: Vec::new(),
+            has_columns: false,
+            has_null_constant: false,
+            null_stops: 0,
+            try_step: None,
             narrow_step: None,
             list: None,
         })
@@ -213,32 +253,63 @@ impl<'p> Call<'p> {
 
     /// Returns the form in which the function takes the next operand.
     fn input(&self) -> Input {
-        let is_condition = self.operands.is_multiple_of(2) && self.operands + 1 < self.arity;
+        let is_condition =
+            self.operands.is_multiple_of(2) && self.operands + 1 < self.children.len();
         match self.kernel.form {
             Form::Case if is_condition => Input::Truth,
-            _ => self.kernel.shape.input(self.operands),
+            _ => self.kernel.shape.input(self.order[self.operands]),
+        }
+    }
+
+    /// Returns the mode in which TiDB evaluates the next operand.
+    fn operand_mode(&self, cx: &Context<'_>) -> Mode {
+        // IF and IFNULL are the forms of CASE and COALESCE that have no repeated operands.
+        let is_first = self.operands == 0 && self.kernel.shape.repeated.is_empty();
+        let short_circuits =
+            matches!(self.kernel.form, Form::Case | Form::Coalesce(_) | Form::Guarded(..));
+        match (self.mode, cx.dialect()) {
+            (Mode::Vectorised, Dialect::Tidb) if short_circuits && !is_first => Mode::Fallback,
+            (mode, _) => mode,
         }
     }
 
     /// Emits the steps that must precede the next operand.
     fn expect_operand(&mut self, steps: &mut Vec<Step<'p>>, dialect: Dialect) {
+        if let Some(when) = self.guard(steps, dialect) {
+            self.narrow_step = Some(steps.len());
+            steps.push(Step::Narrow(when));
+        }
+        if let Some(catch) = operands::catch(self.signature, self.mode, self.order[self.operands]) {
+            self.try_step = Some(steps.len());
+            steps.push(Step::Try(catch));
+        }
+    }
+
+    /// Returns the rows in which the next operand may raise errors or warnings, unless it may in
+    /// all. Emits the steps that this condition needs.
+    fn guard(&mut self, steps: &mut Vec<Step<'p>>, dialect: Dialect) -> Option<When> {
         let int = |value| Step::Constant(Vector::Int(Items::of(vec![value])));
-        // In rows where the top of the stack fails the guard, the operand must not raise errors or
-        // warnings.
-        let guard = match (self.kernel.form, self.operands) {
+        match (self.kernel.form, self.operands) {
             (Form::Case, 0) => {
                 steps.extend([Step::Constant(Vector::null(self.kernel.result.kind())), int(1)]);
-                return;
+                None
             }
-            (Form::Strict(_), _) | (_, 0) => return,
-            (Form::Guarded(_, when), _) => when,
-            (Form::Coalesce(_), _) => When::Null,
+            (_, 0) => None,
+            (Form::Strict(_), nth) => {
+                let is_lazy = self.mode != Mode::Vectorised
+                    || (self.has_null_constant && operands::is_regexp(self.signature));
+                (is_lazy && 0 < self.null_stops)
+                    .then_some(When::NotNull { operands: nth, leading: self.null_stops })
+            }
+            (Form::Guarded(_, when), _) => Some(when),
+            (Form::Indexed(_), nth) => Some(When::Selected(nth)),
+            (Form::Coalesce(_), _) => Some(When::Null),
             (Form::Case, nth) => {
                 // `ELSE` is a branch whose condition is true.
-                if nth.is_multiple_of(2) && nth + 1 == self.arity {
+                if nth.is_multiple_of(2) && nth + 1 == self.children.len() {
                     steps.extend([int(1), Step::Branch]);
                 }
-                When::True
+                Some(When::True)
             }
             (Form::In, nth) => {
                 // The top of the stack records whether an earlier member matched.
@@ -246,15 +317,13 @@ impl<'p> Call<'p> {
                     steps.push(int(0));
                     self.begin_list(steps);
                 }
-                // TiDB evaluates every member, even after a match.
-                if dialect == Dialect::Tidb {
-                    return;
+                match (dialect, self.mode) {
+                    (Dialect::TinySql, _) => Some(When::NotTrue),
+                    (Dialect::Tidb, Mode::Vectorised) => None,
+                    (Dialect::Tidb, _) => Some(When::Unmatched),
                 }
-                When::NotTrue
             }
-        };
-        self.narrow_step = Some(steps.len());
-        steps.push(Step::Narrow(guard));
+        }
     }
 
     /// Records an operand whose steps have just been emitted, converting it if necessary.
@@ -265,14 +334,21 @@ impl<'p> Call<'p> {
         cx: &mut Context<'_>,
     ) -> Result<()> {
         let is_constant = matches!(steps.last(), Some(Step::Constant(_)));
-        let origin = Origin { field_type: operand.field_type.clone(), is_constant };
+        self.has_null_constant |= matches!(steps.last(), Some(Step::Constant(c)) if c.is_null(0));
+        let has_columns = operand.has_columns;
+        let origin = Origin { field_type: operand.field_type.clone(), is_constant, has_columns };
         let input = self.input();
         match input {
             Input::Of(kind) => operand.convert(kind, steps, cx)?,
             Input::Truth => operand.convert_to_truth(steps, cx)?,
             Input::Any => {}
         }
-        let Operand { field_type, can_fail } = operand;
+        let Operand { field_type, can_fail, .. } = operand;
+        match self.try_step.take() {
+            Some(_) if can_fail => steps.push(Step::EndTry),
+            Some(try_step) => steps[try_step] = Step::Noop,
+            None => {}
+        }
         let ty = field_type.ty;
         // TiDB declares the collation of a comparison in the type of its result.
         if self.operands == 0 {
@@ -299,8 +375,8 @@ impl<'p> Call<'p> {
                 steps.push(Step::Match([self.types[0].ty, ty], self.collation));
                 // Put later constants in a new list, which is searched after this operand is
                 // evaluated. If they were searched first, a match would skip this operand and hide
-                // its error.
-                if can_fail {
+                // its error. TiDB does search all constants first.
+                if can_fail && cx.dialect() == Dialect::TinySql {
                     self.end_list(steps);
                     self.begin_list(steps);
                 }
@@ -313,11 +389,15 @@ impl<'p> Call<'p> {
             _ => {}
         }
         if !is_member {
-            cx.grow(size_of::<FieldType>() + size_of::<Origin>() + 3 * size_of::<Step<'_>>())?;
+            cx.grow(size_of::<FieldType>() + size_of::<Origin>() + 5 * size_of::<Step<'_>>())?;
             self.types.push(field_type);
             self.origins.push(origin);
         }
+        let nth = self.order[self.operands];
+        let stops = operands::stops_at_null(self.signature, nth, nth < self.kernel.shape.strict);
+        self.null_stops += usize::from(stops && self.null_stops == self.operands);
         self.operands += 1;
+        self.has_columns |= has_columns;
         self.can_fail |= can_fail;
         Ok(())
     }
@@ -343,6 +423,11 @@ impl<'p> Call<'p> {
         cx: &mut Context<'_>,
     ) -> Result<Operand> {
         let name = self.signature.as_str_name();
+        if !self.order.is_sorted() {
+            self.types = in_plan_order(self.types, &self.order);
+            self.origins = in_plan_order(self.origins, &self.order);
+            steps.push(Step::Reorder(std::mem::take(&mut self.order).into()));
+        }
         let implied = match self.kernel.implied_type {
             Some(implied_type) => implied_type(&self.types),
             None => FieldType::of(self.kernel.result),
@@ -356,7 +441,10 @@ impl<'p> Call<'p> {
         }
         let result = self.declared.refine(implied);
         match self.kernel.form {
-            Form::Strict(run) | Form::Guarded(run, _) | Form::Coalesce(Some(run)) => {
+            Form::Strict(run)
+            | Form::Guarded(run, _)
+            | Form::Indexed(run)
+            | Form::Coalesce(Some(run)) => {
                 if let Form::Coalesce(_) = self.kernel.form {
                     self.types = vec![result.clone()];
                 }
@@ -364,6 +452,7 @@ impl<'p> Call<'p> {
                 let site = CallSite {
                     signature: self.signature,
                     parent,
+                    mode: self.mode,
                     operands: self.types,
                     origins: self.origins,
                     result: result.clone(),
@@ -381,7 +470,7 @@ impl<'p> Call<'p> {
             Form::Case => steps.push(Step::Pop),
             Form::Coalesce(None) => {}
         }
-        Ok(Operand { field_type: result, can_fail: self.can_fail })
+        Ok(Operand { field_type: result, can_fail: self.can_fail, has_columns: self.has_columns })
     }
 }
 

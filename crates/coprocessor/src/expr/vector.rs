@@ -199,6 +199,14 @@ impl<'a, T: Item> Items<'a, T> {
         Items { values: Cow::Owned(values), nulls: Cow::Owned(nulls) }
     }
 
+    pub(super) fn push(&mut self, item: Option<&T>) {
+        if item.is_none() {
+            self.nulls.to_mut().resize(self.values.len(), false);
+            self.nulls.to_mut().push(true);
+        }
+        self.values.to_mut().push(item.cloned().unwrap_or_else(T::placeholder));
+    }
+
     /// Scatters the values to `positions` in a new vector of length `len`. The other entries are
     /// placeholders.
     fn scatter(self, positions: &[u32], len: usize) -> Items<'a, T> {

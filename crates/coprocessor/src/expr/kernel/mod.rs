@@ -50,7 +50,7 @@ pub(crate) use mysql_types::Vector as Floats;
 pub(crate) use operand::{Operand, Optional, Pairs, Rest, Value, borrow};
 pub(crate) use output::Output;
 pub(crate) use row::{apply, describe};
-pub(crate) use site::{CallSite, Origin};
+pub(crate) use site::{CallSite, Mode, Origin};
 
 /// Builds a [`Kernel`] from a function of one row, or from a closure with typed parameters that
 /// captures nothing.
@@ -90,6 +90,8 @@ pub(super) enum Form {
     Strict(Run),
     /// Like `Strict`, but evaluates the second operand only where the first meets the condition.
     Guarded(Run, When),
+    /// Like `Strict`, but evaluates only the operand whose number is the first operand.
+    Indexed(Run),
     /// Searches the other operands for the first.
     In,
     /// Returns the first operand that is not NULL, after passing it through the function, if any.
@@ -105,6 +107,15 @@ pub(super) enum When {
     NotTrue,
     NotFalse,
     Null,
+    /// The probe of `IN` is not NULL, and no member has matched it yet.
+    Unmatched,
+    /// The first operand of a call is the number of this operand.
+    Selected(usize),
+    /// Of the `operands` that a call has evaluated so far, the `leading` ones are not NULL.
+    NotNull {
+        operands: usize,
+        leading: usize,
+    },
 }
 
 /// The form in which a function takes an operand.
@@ -125,6 +136,8 @@ pub(crate) struct Shape {
     pub(super) fixed: Vec<Input>,
     /// The smallest number of operands.
     pub(super) required: usize,
+    /// The number of leading operands in which a NULL makes the result NULL.
+    pub(super) strict: usize,
     /// A group of operands that follows any number of times.
     pub(super) repeated: Vec<Input>,
 }
@@ -163,6 +176,12 @@ impl Kernel {
         Kernel { implied_type: Some(implied_type), ..self }
     }
 
+    /// Evaluates an operand only in the rows in which the first operand is its number.
+    pub(crate) fn indexed(self) -> Kernel {
+        let Form::Strict(run) = self.form else { unreachable!("row functions are strict") };
+        Kernel { form: Form::Indexed(run), ..self }
+    }
+
     /// Validates each call site when the plan is compiled.
     pub(crate) fn checked(self, check: fn(&CallSite) -> Result<()>) -> Kernel {
         Kernel { check: Some(check), ..self }
@@ -171,7 +190,7 @@ impl Kernel {
 
 impl Shape {
     pub(super) fn of(fixed: &[Input], repeated: &[Input]) -> Shape {
-        Shape { fixed: fixed.into(), required: fixed.len(), repeated: repeated.into() }
+        Shape { fixed: fixed.into(), required: fixed.len(), strict: 0, repeated: repeated.into() }
     }
 
     /// Returns whether the function accepts this number of operands.

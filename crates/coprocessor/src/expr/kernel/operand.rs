@@ -233,6 +233,7 @@ impl<'v, T: Operand<'v>> Parameter<'v> for T {
     type Bound = T::View;
 
     fn declare(shape: &mut Shape) {
+        shape.strict += usize::from(shape.strict == shape.fixed.len());
         shape.fixed.push(T::INPUT);
         shape.required = shape.fixed.len();
     }
@@ -251,7 +252,9 @@ impl<'v, T: Operand<'v>> Parameter<'v> for Option<T> {
     type Bound = T::View;
 
     fn declare(shape: &mut Shape) {
+        let strict = shape.strict;
         T::declare(shape);
+        shape.strict = strict;
     }
 
     fn bind(operands: &mut Operands<'v>) -> T::View {

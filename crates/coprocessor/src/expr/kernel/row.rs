@@ -45,9 +45,7 @@ pub(crate) fn apply<'a, 'v, M, F: RowFunction<'v, M>>(
         if has_long_values {
             cx.work(data_len(operands, row))?;
         }
-        let item = function.call(bound, row, cx).into_item();
-        let item = item.or_else(|error| site.recover(error)).map_err(at_row)?;
-        if let Some(item) = item {
+        if let Some(item) = function.call(bound, row, cx).into_item().map_err(at_row)? {
             if item.owned_bytes() != 0 {
                 cx.grow(item.owned_bytes())?;
             }

@@ -7,10 +7,8 @@ use std::rc::Rc;
 use mysql_types::collation::Collation;
 use proto::tipb::ScalarFuncSig;
 
-use crate::context::TRUNCATED;
-use crate::expr::vector::Item;
+use crate::Result;
 use crate::value::{FieldType, Type};
-use crate::{Error, Result};
 
 /// A function call in a plan. It lives as long as the request.
 #[derive(Debug)]
@@ -18,6 +16,7 @@ pub(crate) struct CallSite {
     pub(crate) signature: ScalarFuncSig,
     /// The function that takes this call as an operand.
     pub(crate) parent: Option<ScalarFuncSig>,
+    pub(crate) mode: Mode,
     /// The types of the operands, after any implicit conversion.
     pub(crate) operands: Vec<FieldType>,
     /// The operands as the plan gives them.
@@ -31,36 +30,32 @@ pub(crate) struct CallSite {
     pub(in crate::expr) state: OnceCell<Rc<dyn Any>>,
 }
 
+/// The way in which TiDB would evaluate a call. Most of its functions have a vectorised and a
+/// row-wise form, and some pairs differ in their warnings and errors.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Mode {
+    Vectorised,
+    /// Vectorised, but repeated row by row after any warning or error. Functions that short-circuit
+    /// evaluate their operands in this way.
+    Fallback,
+    /// Row by row, because some function in the expression has no vectorised form.
+    RowWise,
+}
+
 /// An operand before its implicit conversion.
 #[derive(Debug)]
 pub(crate) struct Origin {
     /// The original type, which tells for example whether a string came from an ENUM, SET or BIT.
     pub(crate) field_type: FieldType,
     pub(crate) is_constant: bool,
+    /// Whether the operand reads a column. TiDB does not fold a call of constants that fails.
+    pub(crate) has_columns: bool,
 }
 
 impl CallSite {
     /// Returns the evaluation types of the first two operands.
     pub(crate) fn types(&self) -> [Type; 2] {
         [self.operands[0].ty, self.operands[1].ty]
-    }
-
-    /// Returns the value that replaces an error of this call, or else the error. In TiDB, a few
-    /// time functions hide the MySQL errors of their operand, even in strict mode.
-    #[cold]
-    pub(super) fn recover<T: Item>(&self, error: Error) -> Result<Option<T>> {
-        use ScalarFuncSig::*;
-        let Error::Value { code, .. } = error else { return Err(error) };
-        match self.parent {
-            // The placeholder is the zero time, whose Unix time is 0.
-            Some(UnixTimestampInt) if code == TRUNCATED && self.result.ty == Type::Time => {
-                Ok(Some(T::placeholder()))
-            }
-            Some(Hour | Minute | Second | MicroSecond | UnixTimestampInt | UnixTimestampDec) => {
-                Ok(None)
-            }
-            _ => Err(error),
-        }
     }
 
     /// Returns whether the `nth` operand has the same value in every row. An omitted operand does.

@@ -32,7 +32,7 @@ pub(super) fn lookup(sig: Sig) -> Option<Kernel> {
         Sig::FieldInt => kernel!(search::field::<i64>).at_least(2),
         Sig::FieldReal => kernel!(search::field::<f64>).at_least(2),
         Sig::FieldString => kernel!(search::field_string).at_least(2).collated(),
-        Sig::Elt => kernel!(search::elt).at_least(2),
+        Sig::Elt => kernel!(search::elt).at_least(2).indexed(),
 
         Sig::LTrim => kernel!(slice::ltrim),
         Sig::RTrim => kernel!(slice::rtrim),

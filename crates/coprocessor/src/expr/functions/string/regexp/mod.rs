@@ -2,6 +2,9 @@
 //!
 //! TiDB pushes these functions down only for text, never for binary strings. A start position cuts
 //! off the text before it, so `^` matches at that position.
+//!
+//! An invalid operand can be an error even if another operand is NULL. The functions therefore take
+//! NULLs, and check their operands in TiDB's order.
 
 mod pattern;
 mod syntax;
@@ -14,67 +17,92 @@ use mysql_types::collation::is_case_insensitive;
 use regex::Matches;
 
 use super::{cache, char_count, repair};
-use crate::context::{Context, sql_error};
-use crate::expr::kernel::{CallSite, Optional};
+use crate::context::Context;
+use crate::expr::kernel::{CallSite, Mode, Optional};
+use crate::expr::operands::{REGEXP_ERROR, in_regexp_error, regexp_error};
 use crate::{Error, Result};
 
 use pattern::{Flags, Pattern};
 
-const REGEXP_ERROR: i32 = 1139;
 /// A replacement can refer to the whole match and to the first nine groups.
 const REFERENCES: usize = 10;
+
+type Text<'a> = Option<&'a [u8]>;
+type Number = Optional<Option<i64>>;
+/// A pattern whose error is not due yet. It is `None` if the match type is NULL.
+type Deferred = Result<Option<Rc<Pattern>>>;
+
+/// Unwraps an operand, or returns NULL from the function.
+macro_rules! not_null {
+    ($operand:expr) => {
+        match $operand {
+            Some(value) => value,
+            None => return Ok(None),
+        }
+    };
+}
 
 pub(super) fn like(
     cx: &mut Context<'_>,
     site: &CallSite,
-    text: &[u8],
-    pattern: &[u8],
-    match_type: Optional<&[u8]>,
-) -> Result<bool> {
-    let pattern = compile(cx, site, pattern, match_type, 0)?;
+    text: Text<'_>,
+    pattern: Text<'_>,
+    match_type: Optional<Text<'_>>,
+) -> Result<Option<bool>> {
+    let (text, pattern) = not_null!(begin(cx, site, text, pattern, &[], match_type, 0)?);
+    let pattern = not_null!(pattern?);
     let text = repair(cx, text)?;
     pattern.charge_search(cx, text.len())?;
-    Ok(pattern.regex.is_match(&text))
+    Ok(Some(pattern.regex.is_match(&text)))
 }
 
 #[allow(clippy::too_many_arguments, reason = "each SQL operand is a parameter")]
 pub(super) fn instr(
     cx: &mut Context<'_>,
     site: &CallSite,
-    text: &[u8],
-    pattern: &[u8],
-    position: Optional<i64>,
-    occurrence: Optional<i64>,
-    return_option: Optional<i64>,
-    match_type: Optional<&[u8]>,
-) -> Result<i64> {
-    let pattern = defer(site, compile(cx, site, pattern, match_type, 0))?;
-    // Unlike the other functions, this one rejects position 1 of an empty text.
-    if text.is_empty() {
-        return Err(out_of_bounds());
-    }
-    let (_, text) = split(text, position)?;
-    let return_option = return_option.0.unwrap_or(0);
+    text: Text<'_>,
+    pattern: Text<'_>,
+    position: Number,
+    occurrence: Number,
+    return_option: Number,
+    match_type: Optional<Text<'_>>,
+) -> Result<Option<i64>> {
+    let (position, occurrence, return_option) =
+        (or(position, 1), or(occurrence, 1), or(return_option, 0));
+    let nulls = [position, occurrence, return_option].map(|number| number.is_none());
+    let (text, pattern) = not_null!(begin(cx, site, text, pattern, &nulls, match_type, 0)?);
+    let position = not_null!(position);
+    // An empty text has no valid position in the vectorised form, and all in the row-wise form.
+    let text = match text {
+        [] if site.mode == Mode::Vectorised || position < 1 => return Err(out_of_bounds()),
+        [] => text,
+        _ => split(text, position)?.1,
+    };
+    let (occurrence, return_option) = (not_null!(occurrence), not_null!(return_option));
     if !matches!(return_option, 0 | 1) {
         return Err(error("Incorrect arguments to regexp_instr: return_option must be 1 or 0"));
     }
-    let Some(found) = find(cx, &*pattern?, text, occurrence)? else { return Ok(0) };
+    let pattern = not_null!(pattern?);
+    let Some(found) = find(cx, &pattern, text, occurrence)? else { return Ok(Some(0)) };
     let offset = if return_option == 0 { found.start } else { found.end };
-    Ok(position.0.unwrap_or(1) + char_count(&text[..offset]) as i64)
+    Ok(Some(position + char_count(&text[..offset]) as i64))
 }
 
 pub(super) fn substr<'a>(
     cx: &mut Context<'_>,
     site: &CallSite,
-    text: &'a [u8],
-    pattern: &[u8],
-    position: Optional<i64>,
-    occurrence: Optional<i64>,
-    match_type: Optional<&[u8]>,
+    text: Text<'a>,
+    pattern: Text<'_>,
+    position: Number,
+    occurrence: Number,
+    match_type: Optional<Text<'_>>,
 ) -> Result<Option<&'a [u8]>> {
-    let pattern = defer(site, compile(cx, site, pattern, match_type, 0))?;
-    let (_, text) = split(text, position)?;
-    Ok(find(cx, &*pattern?, text, occurrence)?.map(|found| &text[found]))
+    let (position, occurrence) = (or(position, 1), or(occurrence, 1));
+    let nulls = [position.is_none(), occurrence.is_none()];
+    let (text, pattern) = not_null!(begin(cx, site, text, pattern, &nulls, match_type, 0)?);
+    let (_, text) = split(text, not_null!(position))?;
+    let (occurrence, pattern) = (not_null!(occurrence), not_null!(pattern?));
+    Ok(find(cx, &pattern, text, occurrence)?.map(|found| &text[found]))
 }
 
 /// Replaces the given occurrence, or all of them for occurrence 0. TiDB does not limit the result,
@@ -83,22 +111,24 @@ pub(super) fn substr<'a>(
 pub(super) fn replace(
     cx: &mut Context<'_>,
     site: &CallSite,
-    text: &[u8],
-    pattern: &[u8],
-    replacement: &[u8],
-    position: Optional<i64>,
-    occurrence: Optional<i64>,
-    match_type: Optional<&[u8]>,
+    text: Text<'_>,
+    pattern: Text<'_>,
+    replacement: Text<'_>,
+    position: Number,
+    occurrence: Number,
+    match_type: Optional<Text<'_>>,
 ) -> Result<Option<Vec<u8>>> {
-    let references = pieces(replacement).map(|piece| match piece {
+    let references = pieces(replacement.unwrap_or_default()).map(|piece| match piece {
         Piece::Group(nth) => nth,
         Piece::Literal(_) => 0,
     });
     let captured = references.max().unwrap_or(0);
-    let pattern = defer(site, compile(cx, site, pattern, match_type, captured))?;
-    let (skipped, text) = split(text, position)?;
-    let pattern = pattern?;
-    let occurrence = occurrence.0.unwrap_or(0);
+    let (position, occurrence) = (or(position, 1), or(occurrence, 0));
+    let nulls = [replacement.is_none(), position.is_none(), occurrence.is_none()];
+    let (text, pattern) = not_null!(begin(cx, site, text, pattern, &nulls, match_type, captured)?);
+    let replacement = not_null!(replacement);
+    let (skipped, text) = split(text, not_null!(position))?;
+    let (occurrence, pattern) = (not_null!(occurrence), not_null!(pattern?));
     let subject = Subject::new(cx, text)?;
     let mut search = Search::new(&pattern, &subject.text);
 
@@ -119,7 +149,7 @@ pub(super) fn replace(
         let expansion = pieces(replacement).map(|piece| match piece {
             Piece::Literal(bytes) => Ok(bytes),
             Piece::Group(nth) if nth <= pattern.groups => Ok(&text[groups[nth].clone()]),
-            Piece::Group(_) => Err(unknown_group()),
+            Piece::Group(_) => Err(unknown_group(site)),
         });
         for part in [Ok(&text[copied..groups[0].start])].into_iter().chain(expansion) {
             if !append(cx, &mut out, part?)? {
@@ -219,32 +249,63 @@ fn pieces(mut replacement: &[u8]) -> impl Iterator<Item = Piece<'_>> {
     })
 }
 
+/// Makes the checks that precede those of the position, and returns the text and the pattern, or
+/// `None` if the result is NULL. `nulls` flags the operands between the pattern and the match type.
+fn begin<'a>(
+    cx: &mut Context<'_>,
+    site: &CallSite,
+    text: Text<'a>,
+    pattern: Text<'_>,
+    nulls: &[bool],
+    match_type: Optional<Text<'_>>,
+    captured: usize,
+) -> Result<Option<(&'a [u8], Deferred)>> {
+    let (pattern, match_type) = (not_null!(pattern), or(match_type, b""));
+    let mut compile =
+        || match_type.map(|flags| compile(cx, site, pattern, flags, captured)).transpose();
+    let is_constant = |nth: usize| site.origins.get(nth).is_none_or(|origin| !origin.has_columns);
+    let flags = [text.is_none(), false].into_iter().chain(nulls.iter().copied());
+    let mut null_operands = flags.enumerate().filter(|(_, is_null)| *is_null).peekable();
+    let has_null = null_operands.peek().is_some() || match_type.is_none();
+    // The vectorised form compiles a constant pattern first, unless a constant is NULL.
+    let is_early = is_constant(1)
+        && is_constant(2 + nulls.len())
+        && !null_operands.any(|(nth, _)| is_constant(nth));
+    let early = match (site.mode, is_early.then(&mut compile)) {
+        (Mode::Vectorised, Some(Err(error))) => return Err(error),
+        (Mode::Vectorised | Mode::Fallback, None | Some(Ok(_))) if has_null => return Ok(None),
+        (_, early) => early,
+    };
+    let text = not_null!(text);
+    if pattern.is_empty() && site.mode != Mode::Vectorised {
+        return Err(empty_pattern());
+    }
+    Ok(Some((text, early.unwrap_or_else(compile))))
+}
+
+fn or<T>(operand: Optional<Option<T>>, default: T) -> Option<T> {
+    operand.0.unwrap_or(Some(default))
+}
+
 fn compile(
     cx: &mut Context<'_>,
     site: &CallSite,
     pattern: &[u8],
-    match_type: Optional<&[u8]>,
+    match_type: &[u8],
     captured: usize,
 ) -> Result<Rc<Pattern>> {
     if pattern.is_empty() {
-        return Err(error("Empty pattern is invalid"));
+        return Err(empty_pattern());
     }
     // TiDB declares the call's collation in the result type, but only with its new collations.
     let declared = site.result.collation_id;
     let collation_id = if declared < 0 { declared } else { site.operands[0].collation_id };
-    let flags = Flags::parse(match_type.0.unwrap_or(b""), is_case_insensitive(collation_id))?;
+    let flags = Flags::parse(match_type, is_case_insensitive(collation_id))?;
     cache::compiled(cx, site, pattern, (flags, captured))
 }
 
-/// Fails at once for an invalid constant pattern. TiDB reports any other invalid pattern only after
-/// it has checked the remaining operands.
-fn defer(site: &CallSite, pattern: Result<Rc<Pattern>>) -> Result<Result<Rc<Pattern>>> {
-    if site.is_constant(1) { pattern.map(Ok) } else { Ok(pattern) }
-}
-
 /// Splits `text` before the character at `position`, which starts at 1.
-fn split(text: &[u8], position: Optional<i64>) -> Result<(&[u8], &[u8])> {
-    let position = position.0.unwrap_or(1);
+fn split(text: &[u8], position: i64) -> Result<(&[u8], &[u8])> {
     if position != 1 && !(1..=char_count(text) as i64).contains(&position) {
         return Err(out_of_bounds());
     }
@@ -259,10 +320,10 @@ fn find(
     cx: &mut Context<'_>,
     pattern: &Pattern,
     text: &[u8],
-    occurrence: Optional<i64>,
+    occurrence: i64,
 ) -> Result<Option<Range<usize>>> {
     let subject = Subject::new(cx, text)?;
-    let found = Search::new(pattern, &subject.text).nth(cx, occurrence.0.unwrap_or(1))?;
+    let found = Search::new(pattern, &subject.text).nth(cx, occurrence)?;
     Ok(found.map(|found| subject.original(found)))
 }
 
@@ -281,17 +342,23 @@ fn append(cx: &mut Context<'_>, out: &mut Vec<u8>, part: &[u8]) -> Result<bool> 
     Ok(true)
 }
 
-/// TiDB wraps this error twice.
-fn unknown_group() -> Error {
-    let inner = error("Substitution number is out of range");
-    sql_error(REGEXP_ERROR, format_args!("Got error '[expression:1139]{inner}' from regexp"))
+/// The vectorised form wraps this error twice.
+fn unknown_group(site: &CallSite) -> Error {
+    match error("Substitution number is out of range") {
+        inner if site.mode == Mode::Vectorised => in_regexp_error(REGEXP_ERROR, &inner.to_string()),
+        inner => inner,
+    }
+}
+
+fn empty_pattern() -> Error {
+    error("Empty pattern is invalid")
 }
 
 fn out_of_bounds() -> Error {
     error("Index out of bounds in regular expression search")
 }
 
-/// Returns MySQL's error for a regular expression. It quotes 64 characters of the cause.
+/// Returns an error that quotes 64 characters of its cause.
 fn error(cause: &str) -> Error {
-    sql_error(REGEXP_ERROR, format_args!("Got error '{cause:.64}' from regexp"))
+    regexp_error(format_args!("{cause:.64}"))
 }
