@@ -14,8 +14,8 @@ import time
 
 from catalog import FUNCTIONS
 from domains import COLUMN_TYPES
+from excuse import excuses
 from generate import Generator
-from outcome import Comparison
 from report import Report
 from shrink import shrink
 from tidb import Login, Server, ServerError, connect
@@ -73,42 +73,16 @@ def run_batch(
         report.add_plan(pushed)
 
     comparisons = server.compare(queries)
-    report.add_comparisons(comparisons)
-    found = without_row_order(server, [one for one in comparisons if one.difference()])
-    differences = without_sql_mode(server, found)
-    report.mode_dependent += len(found) - len(differences)
-    report.differences += len(differences)
+    differences = []
+    for one, found in zip(comparisons, excuses(comparisons, server.compare)):
+        report.add_comparison(one, found)
+        if found is None:
+            differences.append(one)
 
     differences.sort(key=lambda one: (report.familiarity(one), one.difference() or 0))
     minimal = shrink(differences[:shrink_max], server.compare)
     for one, plans in zip(minimal, server.explain([one.query for one in minimal])):
         report.add_minimal(one, plans, table)
-
-
-def without_row_order(server: Server, differences: list[Comparison]) -> list[Comparison]:
-    """Compares the rows one by one if both sides failed, because each may stop at another row."""
-    single_rows = [
-        one.query._replace(rows=range(n, n + 1))
-        for one in differences
-        if one.may_depend_on_row_order()
-        for n in one.query.rows
-    ]
-    confirmed = {one.query.expr: one for one in server.compare(single_rows) if one.difference()}
-    return [one for one in differences if not one.may_depend_on_row_order()] + [*confirmed.values()]
-
-
-def without_sql_mode(server: Server, differences: list[Comparison]) -> list[Comparison]:
-    """Drops a difference if the store gave the result that is correct in the default SQL mode.
-
-    TiDB does not send the session's mode, so no store can do better.
-    """
-    queries = [one.query for one in differences]
-    defaults = [q._replace(settings=q.settings._replace(sql_mode="DEFAULT")) for q in queries]
-    return [
-        default if default.difference() else one
-        for one, default in zip(differences, server.compare(defaults))
-        if default.difference() or default.pushed != one.pushed
-    ]
 
 
 def main() -> int:

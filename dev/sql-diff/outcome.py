@@ -4,21 +4,35 @@ from __future__ import annotations
 
 import enum
 import re
-from typing import NamedTuple, Optional, Tuple
+from typing import Iterable, NamedTuple, Optional, Sequence, Tuple
 
 from query import Query
 
 Row = Tuple[Optional[bytes], ...]
 
-_TRUNCATED = 1292
-_OUT_OF_RANGE = 1690
 # TiDB passes only these codes on from a store. It reports any other code as an unknown error.
-_STORE_CODES = {_TRUNCATED, 1365, _OUT_OF_RANGE}
+_STORE_CODES = {1292, 1365, 1690}
 _UNKNOWN_ERROR = 1105
-# TiDB quotes the expression with its column names, which a plan does not contain.
-_QUOTED_EXPRESSION = re.compile(r" in '.*", re.DOTALL)
-# TiDB often quotes a value from a buffer that it has reused since, so the text is arbitrary.
-_QUOTED_VALUE = re.compile(r" value: '.*", re.DOTALL)
+_QUOTED_EXPRESSION = re.compile(r"(.* out of range in ')(.*)", re.DOTALL)
+_COLUMN_NAME = re.compile(r"sql_diff|Column#")
+_QUOTED_VALUE = re.compile(r"(.* value: ')(.*)", re.DOTALL)
+
+
+class Excuse(enum.Enum):
+    """A reason why no store can avoid a difference."""
+
+    ERROR_CODE = "TiDB replaces the store's error code with 1105"
+    COLUMN_NAME = "a message quotes an expression, whose text is not in the plan"
+    REUSED_BUFFER = "a message quotes a value from a buffer that TiDB has overwritten"
+    GO_STRUCT = "a message shows the memory of a decimal in one evaluator only"
+    INVALID_TEXT = "a message quotes invalid UTF-8, which a response cannot hold"
+    REPEATED_WARNING = "TiDB repeats a warning as often as its plan evaluates the call"
+    PANIC = "TiDB itself panics"
+    SQL_MODE = "the result needs sql_mode, which is not in the plan"
+    WEEK_FORMAT = "the result needs default_week_format, which is not in the plan"
+    YEAR_SUM = "TiDB clamps a YEAR in its own sums, but not in a pushed plan"
+    EVALUATOR = "TiDB's vectorised and row-wise evaluation disagree"
+    OTHER_ROWS = "TiDB's outcome for a row depends on the other rows"
 
 
 class Message(NamedTuple):
@@ -27,23 +41,41 @@ class Message(NamedTuple):
     code: int
     text: str
 
-    def comparable(self) -> Message:
-        if self.code == _OUT_OF_RANGE:
-            return Message(self.code, _QUOTED_EXPRESSION.sub("", self.text))
-        if self.code == _TRUNCATED:
-            return Message(self.code, _QUOTED_VALUE.sub("", self.text))
-        return self if self.code in _STORE_CODES else Message(_UNKNOWN_ERROR, self.text)
+    def has_code_of(self, reference: Message) -> bool:
+        is_replaced = self.code == _UNKNOWN_ERROR and reference.code not in _STORE_CODES
+        return self.code == reference.code or is_replaced
+
+    def match(self, reference: Message) -> set[Excuse] | None:
+        """Returns the excuses that make a store's message equal to TiDB's, or None."""
+        if not self.has_code_of(reference):
+            return None
+        excuses = set() if self.code == reference.code else {Excuse.ERROR_CODE}
+        if self.text == reference.text:
+            return excuses
+        for pattern in (_QUOTED_EXPRESSION, _QUOTED_VALUE):
+            ours, theirs = pattern.match(self.text), pattern.match(reference.text)
+            if not ours or not theirs or ours[1] != theirs[1]:
+                continue
+            if pattern is _QUOTED_EXPRESSION:
+                return {*excuses, Excuse.COLUMN_NAME} if _COLUMN_NAME.search(theirs[2]) else None
+            if theirs[2].startswith("{%!s("):
+                return {*excuses, Excuse.GO_STRUCT}
+            if "\ufffd" in ours[2] + theirs[2]:
+                return {*excuses, Excuse.INVALID_TEXT}
+            if len(ours[2].encode()) == len(theirs[2].encode()):
+                return {*excuses, Excuse.REUSED_BUFFER}
+        return None
 
 
 class Outcome(NamedTuple):
     # The rows in sorted order, unless the query orders them. For a write, the number of rows.
     rows: tuple[Row, ...] = ()
-    # A set, because the number of times that TiDB evaluates an expression depends on the plan.
-    warnings: frozenset[Message] = frozenset()
+    # Sorted.
+    warnings: tuple[Message, ...] = ()
     error: Message | None = None
 
-    def is_panic(self) -> bool:
-        return self.error is not None and "runtime error" in self.error.text
+    def messages(self) -> Sequence[Message]:
+        return [self.error] if self.error else self.warnings
 
 
 class Kind(enum.IntEnum):
@@ -61,25 +93,46 @@ class Comparison(NamedTuple):
     pushed: Outcome
     reference: Outcome
 
+    def excuses(self) -> set[Excuse] | None:
+        """Returns the excuses that make the outcomes equal without further queries, or None."""
+        pushed, reference = self.pushed, self.reference
+        if reference.error and "runtime error" in reference.error.text:
+            return {Excuse.PANIC}
+        if bool(pushed.error) != bool(reference.error) or pushed.rows != reference.rows:
+            return None
+        ours, theirs = pushed.messages(), reference.messages()
+        excuses = union(
+            [_best(one.match(other) for other in theirs) for one in ours]
+            + [_best(one.match(other) for one in ours) for other in theirs]
+        )
+        if excuses is not None and len(ours) != len(theirs):
+            excuses.add(Excuse.REPEATED_WARNING)
+        return excuses
+
     def difference(self) -> Kind | None:
         pushed, reference = self.pushed, self.reference
-        if reference.is_panic():
-            # The query has no expected result.
+        if self.excuses() is not None:
             return None
-        if pushed.error and reference.error:
-            actual, expected = pushed.error.comparable(), reference.error.comparable()
-            if actual.code != expected.code:
-                return Kind.ERROR
-            return None if actual == expected else Kind.ERROR_TEXT
+        if pushed.error and reference.error and pushed.error.has_code_of(reference.error):
+            return Kind.ERROR_TEXT
         if pushed.error or reference.error:
             return Kind.ERROR
         if pushed.rows != reference.rows:
             return Kind.ROWS
-        ours, theirs = ({w.comparable() for w in side.warnings} for side in (pushed, reference))
-        if {warning.code for warning in ours} != {warning.code for warning in theirs}:
-            return Kind.WARNINGS
-        return None if ours == theirs else Kind.WARNING_TEXT
+        ours, theirs = ({w.code for w in side.warnings} for side in (pushed, reference))
+        return Kind.WARNING_TEXT if ours == theirs else Kind.WARNINGS
 
-    def may_depend_on_row_order(self) -> bool:
-        """Returns whether each side may have reported the error of another row."""
-        return bool(self.pushed.error and self.reference.error) and len(self.query.rows) > 1
+
+def union(parts: Iterable[set[Excuse] | None]) -> set[Excuse] | None:
+    """Returns the excuses of all parts, or None as soon as a part has none that suffice."""
+    excuses: set[Excuse] = set()
+    for part in parts:
+        if part is None:
+            return None
+        excuses |= part
+    return excuses
+
+
+def _best(matches: Iterable[set[Excuse] | None]) -> set[Excuse] | None:
+    found = [match for match in matches if match is not None]
+    return min(found, key=len) if found else None

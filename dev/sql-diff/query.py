@@ -23,8 +23,8 @@ SHAPES = {
     "group": _AGGREGATE + " COUNT(*), MIN(n) FROM {rows} GROUP BY {expr}",
     "top-n": "SELECT n FROM {rows} ORDER BY {expr} {option}, n LIMIT 2",
     # Writes have other statement flags, which turn some warnings into errors.
-    "insert": "INSERT INTO sink SELECT n FROM {rows} AND {expr}",
-    "delete": "DELETE FROM {rows} AND {expr}",
+    "insert": "INSERT {option} INTO sink SELECT n FROM {rows} AND {expr}",
+    "delete": "DELETE {option} FROM {rows} AND {expr}",
     "scan": "SELECT * FROM {rows}",
 }
 
@@ -61,6 +61,7 @@ class Settings(NamedTuple):
     sql_mode: str = "DEFAULT"
     div_precision_increment: str = "4"
     default_week_format: str = "0"
+    tidb_enable_vectorized_expression: str = "ON"
 
     def sql(self) -> str:
         return "SET " + ", ".join(f"{name} = {value}" for name, value in self._asdict().items())
@@ -71,13 +72,16 @@ class Query(NamedTuple):
     expr: Expr
     rows: range
     settings: Settings
-    # The aggregate function or the sort direction, if the shape has one.
+    # The aggregate function, the sort direction, or the modifier of a write.
     option: str = ""
 
     def sql(self) -> str:
         low, high = self.rows[0] * ID_STEP, self.rows[-1] * ID_STEP + 1
         rows = f"t WHERE id BETWEEN {low} AND {high}"
         return SHAPES[self.shape].format(expr=self.expr.sql(), rows=rows, option=self.option)
+
+    def with_settings(self, **changes: str) -> Query:
+        return self._replace(settings=self.settings._replace(**changes))
 
     def is_write(self) -> bool:
         return not SHAPES[self.shape].startswith("SELECT")

@@ -7,7 +7,7 @@ from typing import Iterable, Iterator, Sequence
 
 from catalog import FUNCTIONS
 from domains import COLUMN_TYPES
-from outcome import Comparison, Kind, Outcome, Row
+from outcome import Comparison, Excuse, Kind, Outcome, Row
 from query import Settings
 from tidb import Plan
 
@@ -20,8 +20,7 @@ class Report:
     def __init__(self) -> None:
         self.queries = 0
         self.differences = 0
-        self.panics = 0
-        self.mode_dependent = 0
+        self._excuses: Counter[Excuse] = Counter()
         # For each function: the queries that call it, those that returned rows on both sides, and
         # the sampled plans that push it down.
         self._called: Counter[str] = Counter()
@@ -32,14 +31,15 @@ class Report:
         self._counts: Counter[tuple[str, Kind]] = Counter()
         self._examples: dict[tuple[str, Kind], dict[object, str]] = {}
 
-    def add_comparisons(self, comparisons: Iterable[Comparison]) -> None:
-        for one in comparisons:
-            functions = one.query.expr.functions()
-            self.queries += 1
-            self.panics += one.reference.is_panic()
-            self._called.update(functions)
-            if not one.pushed.error and not one.reference.error:
-                self._succeeded.update(functions)
+    def add_comparison(self, one: Comparison, excuses: set[Excuse] | None) -> None:
+        """Records a query. `excuses` is None if the query shows a difference."""
+        functions = one.query.expr.functions()
+        self.queries += 1
+        self.differences += excuses is None
+        self._excuses.update(excuses or ())
+        self._called.update(functions)
+        if not one.pushed.error and not one.reference.error:
+            self._succeeded.update(functions)
 
     def add_plan(self, plan: Plan) -> None:
         self._plans[bool(plan.pushed)] += 1
@@ -81,8 +81,8 @@ class Report:
         yield f"{self._plans[True]} of {sum(self._plans.values())} sampled plans push work down"
         missing = [name for name in FUNCTIONS if not self._pushed[name]]
         yield f"functions that no sampled plan pushes down: {', '.join(missing) or 'none'}"
-        yield f"queries whose result needs the session's SQL mode: {self.mode_dependent}"
-        yield f"queries on which TiDB itself panics: {self.panics}"
+        yield "queries with a difference that no store can avoid:"
+        yield from (f"{self._excuses[excuse]:8}  {excuse.value}" for excuse in Excuse)
         yield f"{self.summary()}, {sum(self._counts.values())} of them shrunk"
 
 
@@ -100,14 +100,14 @@ def _describe(one: Comparison, plans: tuple[Plan, Plan], table: Sequence[Row]) -
 
 
 def _codes(outcome: Outcome) -> frozenset[int]:
-    return frozenset(one.code for one in ([outcome.error] if outcome.error else outcome.warnings))
+    return frozenset(one.code for one in outcome.messages())
 
 
 def _outcome(outcome: Outcome) -> str:
     if outcome.error:
         return f"error {outcome.error.code} {outcome.error.text!r}"
     rows = [f"({_values(row)})" for row in outcome.rows] or ["no rows"]
-    warnings = [f"warning {code} {text!r}" for code, text in sorted(outcome.warnings)]
+    warnings = [f"warning {code} {text!r}" for code, text in sorted(set(outcome.warnings))]
     return " ".join(rows + warnings)
 
 

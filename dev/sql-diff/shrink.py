@@ -5,32 +5,39 @@ Switching the blacklist is slow, so each round tries the candidates of all diffe
 
 from __future__ import annotations
 
-from typing import Callable, Iterator, Sequence
+import itertools
+from typing import Iterator, Sequence
 
 from domains import COLUMN_TYPES
+from excuse import Compare, excuses
 from outcome import Comparison
 from query import Expr, Query, Settings
 
 
-def shrink(
-    differences: Sequence[Comparison], compare: Callable[[Sequence[Query]], list[Comparison]]
-) -> list[Comparison]:
+def shrink(differences: Sequence[Comparison], compare: Compare) -> list[Comparison]:
     """Returns a minimal form of each difference. No step makes a difference less serious."""
     minimal: list[Comparison] = []
     while differences:
         candidates = [list(dict.fromkeys(_simpler_queries(one.query))) for one in differences]
         results = iter(compare([query for queries in candidates for query in queries]))
+        kept = [
+            [one for one in itertools.islice(results, len(queries)) if _is_as_serious(one, current)]
+            for current, queries in zip(differences, candidates)
+        ]
+        verdicts = iter(excuses([one for group in kept for one in group], compare))
         reduced = []
-        for current, queries in zip(differences, candidates):
-            tried = [next(results) for _ in queries]
-            limit = current.difference() or 0
-            kept = [one for one in tried if 0 < (one.difference() or 0) <= limit]
-            if kept:
-                reduced.append(kept[0])
+        for current, group in zip(differences, kept):
+            faults = [one for one in group if next(verdicts) is None]
+            if faults:
+                reduced.append(faults[0])
             else:
                 minimal.append(current)
         differences = reduced
     return minimal
+
+
+def _is_as_serious(candidate: Comparison, current: Comparison) -> bool:
+    return 0 < (candidate.difference() or 0) <= (current.difference() or 0)
 
 
 def _simpler_queries(query: Query) -> Iterator[Query]:
@@ -54,7 +61,7 @@ def _simpler_queries(query: Query) -> Iterator[Query]:
             yield query._replace(expr=expr)
     for name, default in Settings()._asdict().items():
         if getattr(query.settings, name) != default:
-            yield query._replace(settings=query.settings._replace(**{name: default}))
+            yield query.with_settings(**{name: default})
 
 
 def _without_one_call(expr: Expr) -> Iterator[Expr]:

@@ -17,6 +17,7 @@ from query import Query, Settings
 T = TypeVar("T")
 
 _BLACKLIST_TABLE = "mysql.expr_pushdown_blacklist"
+_RELOAD_BLACKLIST = "ADMIN RELOAD EXPR_PUSHDOWN_BLACKLIST"
 _INAPPLICABLE_HINT = 1815
 _CLIENT_ERRORS = range(2000, 3000)
 _TIMEOUT_S = 120
@@ -106,7 +107,7 @@ class Session:
         rows = tuple(self._cursor.fetchall()) if self._cursor.description else ((b"%d" % count,),)
         listed = self.execute("SHOW WARNINGS") if self._cursor.warning_count else []
         warnings = (Message(int(_text(code)), _text(text)) for _, code, text in listed)
-        return Outcome(rows, frozenset(w for w in warnings if w.code != _INAPPLICABLE_HINT))
+        return Outcome(rows, tuple(sorted(w for w in warnings if w.code != _INAPPLICABLE_HINT)))
 
 
 class Server:
@@ -138,9 +139,9 @@ class Server:
             finally:
                 self._idle.put(session)
 
-        def side(blacklist: Sequence[str], switch: str) -> list[T]:
-            # With every store type in a row, TiDB would also stop deriving key ranges.
-            _set_blacklist(self.admin, [f"('{name}', 'tikv', 'sql-diff')" for name in blacklist])
+        def side(store_type: str, switch: str) -> list[T]:
+            self.admin.execute(f"UPDATE {_BLACKLIST_TABLE} SET store_type = '{store_type}'")
+            self.admin.execute(_RELOAD_BLACKLIST)
             for session in self._sessions:
                 session.execute(
                     f"SET tidb_enable_chunk_rpc = {switch}, "
@@ -149,7 +150,8 @@ class Server:
             tasks = self._pool.map(task, range(0, len(queries), _QUERIES_PER_TASK))
             return [result for results in tasks for result in results]
 
-        return list(zip(side([], "ON"), side(BLACKLIST, "OFF"))) if queries else []
+        # With every store type in a row, TiDB would also stop deriving key ranges.
+        return list(zip(side("tiflash", "ON"), side("tikv", "OFF"))) if queries else []
 
 
 @contextlib.contextmanager
@@ -176,6 +178,7 @@ def connect(login: Login, connections: int) -> Iterator[Server]:
             session.execute(f"USE {database}")
         admin.execute("SET time_zone = 'UTC', sql_mode = 'ALLOW_INVALID_DATES'")
         admin.execute("CREATE TABLE sink (n INT)")
+        _set_blacklist(admin, [f"('{name}', 'tiflash', 'sql-diff')" for name in BLACKLIST])
         yield Server(admin, sessions, stack.enter_context(ThreadPoolExecutor(connections)))
 
 
@@ -186,8 +189,8 @@ def _set_blacklist(session: Session, rows: Sequence[str]) -> None:
         columns = "name, store_type, reason"
         session.execute(f"INSERT INTO {_BLACKLIST_TABLE} ({columns}) VALUES {', '.join(rows)}")
     session.execute("COMMIT")
-    session.execute("ADMIN RELOAD EXPR_PUSHDOWN_BLACKLIST")
+    session.execute(_RELOAD_BLACKLIST)
 
 
 def _text(value: bytes | None) -> str:
-    return (value or b"").decode(errors="backslashreplace")
+    return (value or b"").decode(errors="replace")
