@@ -1,6 +1,6 @@
-//! Generates the weight tables of the collations from Unicode's data files.
+//! Generates the weight tables of the collations from Unicode's data files and TiDB's results.
 //!
-//! `src/collation/tables/README.md` names the files, and describes the command and the layout.
+//! `src/collation/tables/README.md` names the files, and describes the commands and the layout.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,12 +22,24 @@ const WEIGHTS_MAX: usize = 8;
 
 fn main() -> Result<()> {
     let arguments: Vec<String> = env::args().skip(1).collect();
-    let [unicode_data, derived_age, allkeys_400, allkeys_900] = &arguments[..] else {
-        return Err("expected the paths of UnicodeData.txt, DerivedAge.txt, and the allkeys.txt \
-                    of UCA 4.0.0 and UCA 9.0.0"
-            .into());
-    };
-    let read = |path: &str| fs::read_to_string(path).map_err(|error| format!("{path}: {error}"));
+    match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+        ["unicode", unicode_data, derived_age, allkeys_400, allkeys_900] => {
+            write_unicode_tables(unicode_data, derived_age, allkeys_400, allkeys_900)
+        }
+        ["gbk", weights] => write("gbk-chinese.bin", &gbk_chinese(&read(weights)?)?),
+        _ => Err("expected `unicode UnicodeData.txt DerivedAge.txt allkeys-4.0.0.txt \
+                  allkeys-9.0.0.txt` or `gbk weights.txt`"
+            .into()),
+    }
+}
+
+/// Writes the tables of the Unicode collations, given the paths of their sources.
+fn write_unicode_tables(
+    unicode_data: &str,
+    derived_age: &str,
+    allkeys_400: &str,
+    allkeys_900: &str,
+) -> Result<()> {
     let general = general(&read(unicode_data)?, &read(derived_age)?)?;
 
     // `unicode_ci` covers only the Basic Multilingual Plane. It treats the one character with too
@@ -39,11 +51,18 @@ fn main() -> Result<()> {
     let mut uca_900 = primary_weights(&read(allkeys_900)?, "9.0.0")?;
     uca_900.retain(|code, _| *code <= 0x2_cea1);
 
+    write("general.bin", &general)?;
+    write("uca-4.0.0.bin", &uca_400)?;
+    write("uca-9.0.0.bin", &uca_900)
+}
+
+fn read(path: &str) -> Result<String> {
+    Ok(fs::read_to_string(path).map_err(|error| format!("{path}: {error}"))?)
+}
+
+fn write(name: &str, table: &Table) -> Result<()> {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/collation/tables");
-    fs::write(directory.join("general.bin"), encode(&general))?;
-    fs::write(directory.join("uca-4.0.0.bin"), encode(&uca_400))?;
-    fs::write(directory.join("uca-9.0.0.bin"), encode(&uca_900))?;
-    Ok(())
+    Ok(fs::write(directory.join(name), encode(table))?)
 }
 
 /// Returns the trimmed fields of each line of a Unicode data file, without comments.
@@ -126,6 +145,22 @@ fn general(unicode_data: &str, derived_age: &str) -> Result<Table> {
         let weight = capitals.get(&base).copied().unwrap_or(base);
         if weight != code {
             table.insert(code, vec![u16::try_from(weight)?]);
+        }
+    }
+    Ok(table)
+}
+
+/// Returns the two-byte weights in the output of `gbk_weights.sql`.
+fn gbk_chinese(output: &str) -> Result<Table> {
+    let mut records = records(output);
+    let mut table = Table::new();
+    for code in ('\0'..='\u{ffff}').map(u32::from) {
+        let weight = match records.next().as_deref() {
+            Some(&[listed, weight]) if hex(listed)? == code => u16::try_from(hex(weight)?)?,
+            _ => return Err(format!("expected the weight of U+{code:04X}").into()),
+        };
+        if 0xff < weight {
+            table.insert(code, vec![weight]);
         }
     }
     Ok(table)

@@ -3,8 +3,17 @@
 use mysql_types::collation::Collation::{self, *};
 use proptest::{collection::vec, prelude::*, sample::select, test_runner::RngSeed};
 
-const ALL: [Collation; 8] =
-    [Binary, PaddedBinary, Utf8Binary, General, Uca400, Uca900, GbkBinary, Gb18030Binary];
+const ALL: [Collation; 9] = [
+    Binary,
+    PaddedBinary,
+    Utf8Binary,
+    General,
+    Uca400,
+    Uca900,
+    GbkBinary,
+    GbkChinese,
+    Gb18030Binary,
+];
 
 fn sort_key(collation: Collation, text: &[u8]) -> Vec<u8> {
     let mut key = Vec::new();
@@ -26,6 +35,7 @@ fn ids_select_collations() {
         (&[-192, -224], Uca400),
         (&[-255], Uca900),
         (&[-87], GbkBinary),
+        (&[-28], GbkChinese),
         (&[-249], Gb18030Binary),
     ] {
         for id in ids {
@@ -33,7 +43,6 @@ fn ids_select_collations() {
         }
     }
     for (id, name) in [
-        (-28, "collation gbk_chinese_ci"),
         (-248, "collation gb18030_chinese_ci"),
         (-8, "collation with ID 8"),
         (i32::MIN, "collation with ID 2147483648"),
@@ -56,6 +65,10 @@ fn sort_keys_match_tidb() {
         (Uca900, "ß ", "1E711E710209"),
         (Uca900, "中한😀", "FB40CE2D3C073C733CD415FB"),
         (GbkBinary, "a中€😀 ", "61D6D03F3F"),
+        (GbkChinese, "a中€😀 ", "41D3213F3F"),
+        (GbkChinese, "啊吧中éÉ", "8454851FD32182C33F"),
+        (GbkChinese, "~y\\[\t ", "59595C5C09"),
+        (GbkChinese, " a\0", "204100"),
         (Gb18030Binary, "a中€😀 ", "61D6D0A2E39439FC36"),
         (Gb18030Binary, "\u{9fb4}\u{e81e}", "FE598235903700"),
     ] {
@@ -70,6 +83,7 @@ fn sort_keys_of_invalid_text_match_tidb() {
         (General, "0041"),
         (Uca400, "0E33"),
         (Uca900, "1C47"),
+        (GbkChinese, "41"),
         // TiDB does not store invalid text in these character sets. Their keys follow its source.
         (GbkBinary, "613F63"),
         (Gb18030Binary, "618431A4376263"),
@@ -83,7 +97,8 @@ fn sort_keys_of_invalid_text_match_tidb() {
 fn sort_keys_of_all_characters_match_tidb() {
     // TiDB cannot compute the weight of this ideograph in `0900_ai_ci`.
     const SKIPPED: char = '\u{2cea1}';
-    let hashes = [General, Uca400, Uca900, GbkBinary, Gb18030Binary].map(|collation| {
+    let collations = [General, Uca400, Uca900, GbkBinary, GbkChinese, Gb18030Binary];
+    let hashes = collations.map(|collation| {
         let (mut hash, mut key) = (0xcbf2_9ce4_8422_2325_u64, Vec::new());
         for character in ('\0'..=char::MAX).filter(|character| *character != SKIPPED) {
             key.clear();
@@ -102,6 +117,7 @@ fn sort_keys_of_all_characters_match_tidb() {
             "Uca400 5cd700209c1ddbb1",
             "Uca900 ab9cbf698079352b",
             "GbkBinary 1c8087095ca82a29",
+            "GbkChinese 53a4e70db3611577",
             "Gb18030Binary 0d3918b9cf92f9aa"
         ]
     );
@@ -115,7 +131,10 @@ fn like_equates_characters_by_weight() {
         ('a', 'b', &[]),
         ('a', 'Á', &[General, Uca400, Uca900]),
         ('s', 'ß', &[General]),
-        ('😀', '😁', &[General]),
+        ('😀', '😁', &[General, GbkChinese]),
+        ('a', 'A', &[General, Uca400, Uca900, GbkChinese]),
+        ('~', 'y', &[GbkChinese]),
+        ('中', '啊', &[]),
         ('a', 'ａ', &[Uca400, Uca900]),
     ] {
         for collation in ALL {
@@ -128,13 +147,15 @@ fn like_equates_characters_by_weight() {
 #[test]
 fn restored_data_is_needed_if_the_sort_key_loses_information() {
     let needing = |is_varchar| ALL.map(|collation| collation.needs_restored_data(is_varchar));
-    assert_eq!(needing(false), [false, false, false, true, true, true, true, true]);
-    assert_eq!(needing(true), [false, true, false, true, true, true, true, true]);
+    assert_eq!(needing(false), [false, false, false, true, true, true, true, true, true]);
+    assert_eq!(needing(true), [false, true, false, true, true, true, true, true, true]);
 }
 
 /// Generates text with expansions, ignorable characters, spaces and invalid bytes.
 fn text() -> impl Strategy<Value = Vec<u8>> {
-    let tricky = select(&["s", "S", "ß", "é", "è", " ", "\0", "\u{301}", "한", "ㅎ", "ﷺ", "?"][..]);
+    let tricky = select(
+        &["s", "S", "ß", "é", "è", " ", "\0", "\u{301}", "한", "ㅎ", "ﷺ", "?", "中", "啊"][..],
+    );
     let part = prop_oneof![
         6 => tricky.prop_map(Vec::from),
         1 => any::<char>().prop_map(|character| character.to_string().into_bytes()),

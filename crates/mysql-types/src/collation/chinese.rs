@@ -1,5 +1,5 @@
-//! The encodings GBK and GB 18030-2022, and their collations `gbk_bin` and `gb18030_bin`. TiDB
-//! stores their text as UTF-8, and sorts it by its encoding.
+//! The encodings GBK and GB 18030-2022, and their collations. TiDB stores their text as UTF-8.
+//! `gbk_bin` and `gb18030_bin` sort it by its encoding, and `gbk_chinese_ci` by a weight table.
 //!
 //! The encoders of `encoding_rs` search linearly, and follow the web's variant of GB 18030. This
 //! module therefore inverts the decoder into a table on first use.
@@ -8,7 +8,7 @@ use std::{iter, ops::RangeInclusive, sync::LazyLock};
 
 use encoding_rs::GB18030;
 
-use super::{characters, weights::Weights};
+use super::{characters, table::GBK_CHINESE, weights::Weights};
 
 /// The number of four-byte codes that GB 18030 assigns to the Basic Multilingual Plane (BMP).
 const BMP_FOUR_BYTE_CODES: u32 = 39_420;
@@ -27,6 +27,20 @@ pub(super) fn gbk(text: &[u8]) -> impl Iterator<Item = Weights> {
         Some(character) if is_in_gbk(character) => encode(character),
         _ => Weights::new(b"?"),
     })
+}
+
+/// Returns the weight of a character in `gbk_chinese_ci`. It is one byte for ASCII, and two bytes
+/// for the other characters of GBK. A character that GBK lacks sorts as a question mark.
+#[inline]
+pub(super) fn gbk_chinese(character: char) -> Weights {
+    match character {
+        // Three punctuation marks have the weights of other characters.
+        '[' => Weights::new(b"\\"),
+        ']' => Weights::new(b"["),
+        '~' => Weights::new(b"Y"),
+        '\0'..='\x7f' => Weights::new(&[character.to_ascii_uppercase() as u8]),
+        _ => Weights::new(GBK_CHINESE.get(character.into()).unwrap_or(b"?")),
+    }
 }
 
 /// Returns the `gb18030_bin` weights of `text`. Each invalid byte sorts as U+FFFD.
@@ -70,19 +84,6 @@ pub(super) fn from_gbk(bytes: &[u8]) -> Option<String> {
 /// Converts GB 18030 to UTF-8, or returns `None` if the bytes are invalid.
 pub(super) fn from_gb18030(bytes: &[u8]) -> Option<String> {
     codes(bytes).map(from_code).collect()
-}
-
-/// Returns whether LIKE matches two characters in `gbk_chinese_ci`. The collation ignores the case
-/// of ASCII letters only. It also equates `~` with `Y`, a backslash with `[`, and every character
-/// that GBK lacks with `?`.
-pub(super) fn is_match_in_gbk_ci(a: char, b: char) -> bool {
-    let class = |character: char| match character {
-        '~' => 'Y',
-        '\\' => '[',
-        _ if is_in_gbk(character) => character.to_ascii_uppercase(),
-        _ => '?',
-    };
-    class(a) == class(b)
 }
 
 /// Splits `text` into UTF-8 sequences. As in TiDB, the first byte alone determines the length, even

@@ -1,8 +1,6 @@
 //! What LIKE counts as one character in each collation, and which characters it equates.
-//!
-//! LIKE needs no order, so it also supports `gbk_chinese_ci`, which has no [`Collation`].
 
-use super::{Collation, UnsupportedCollation, chinese};
+use super::{Collation, UnsupportedCollation};
 
 /// The rules by which LIKE compares text with a pattern.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -13,8 +11,6 @@ pub enum LikeRules {
     Exact,
     /// Two UTF-8 characters match if they have the same weights in the collation.
     Weights(Collation),
-    /// The rules of `gbk_chinese_ci`.
-    GbkChinese,
 }
 
 impl LikeRules {
@@ -27,11 +23,11 @@ impl LikeRules {
             // Unlike MySQL, TiDB matches the bytes of the UTF-8 text in `gb18030_bin`. It does the
             // same for a column in `utf8mb4_0900_bin`.
             -63 | -249 | -309 => LikeRules::Bytes,
-            -28 => LikeRules::GbkChinese,
             _ => match Collation::from_id(id)? {
-                collation @ (Collation::General | Collation::Uca400 | Collation::Uca900) => {
-                    LikeRules::Weights(collation)
-                }
+                collation @ (Collation::General
+                | Collation::Uca400
+                | Collation::Uca900
+                | Collation::GbkChinese) => LikeRules::Weights(collation),
                 _ => LikeRules::Exact,
             },
         })
@@ -43,7 +39,6 @@ impl LikeRules {
         match self {
             LikeRules::Bytes | LikeRules::Exact => a == b,
             LikeRules::Weights(collation) => collation.is_same_character(a, b),
-            LikeRules::GbkChinese => chinese::is_match_in_gbk_ci(a, b),
         }
     }
 }

@@ -42,6 +42,8 @@ pub enum Collation {
     Uca900,
     /// `gbk_bin`, which compares the text's GBK encoding.
     GbkBinary,
+    /// `gbk_chinese_ci`, which sorts Han characters by pinyin and ignores ASCII case.
+    GbkChinese,
     /// `gb18030_bin`, which compares the text's GB 18030 encoding.
     Gb18030Binary,
 }
@@ -60,7 +62,7 @@ impl Collation {
     ///
     /// # Errors
     /// Fails for an unsupported collation. The error displays as a noun phrase, such as
-    /// `collation gbk_chinese_ci`.
+    /// `collation gb18030_chinese_ci`.
     pub fn from_id(id: i32) -> Result<Collation, UnsupportedCollation> {
         if 0 <= id {
             return Ok(Collation::Binary);
@@ -73,6 +75,7 @@ impl Collation {
             192 | 224 => Ok(Collation::Uca400),
             255 => Ok(Collation::Uca900),
             87 => Ok(Collation::GbkBinary),
+            28 => Ok(Collation::GbkChinese),
             249 => Ok(Collation::Gb18030Binary),
             id => Err(UnsupportedCollation { id }),
         }
@@ -88,6 +91,7 @@ impl Collation {
             Collation::Uca400 => unicode::compare(a, b, unicode::uca_400),
             Collation::Uca900 => unicode::compare(a, b, unicode::uca_900),
             Collation::GbkBinary => chinese::gbk(a).flatten().cmp(chinese::gbk(b).flatten()),
+            Collation::GbkChinese => unicode::compare(a, b, chinese::gbk_chinese),
             Collation::Gb18030Binary => {
                 chinese::gb18030(a).flatten().cmp(chinese::gb18030(b).flatten())
             }
@@ -106,6 +110,7 @@ impl Collation {
             Collation::Uca400 => unicode::write_sort_key(text, key, unicode::uca_400),
             Collation::Uca900 => unicode::write_sort_key(text, key, unicode::uca_900),
             Collation::GbkBinary => chinese::gbk(text).for_each(append),
+            Collation::GbkChinese => unicode::write_sort_key(text, key, chinese::gbk_chinese),
             Collation::Gb18030Binary => chinese::gb18030(text).for_each(append),
         }
     }
@@ -117,6 +122,7 @@ impl Collation {
                 Collation::General => unicode::general(a) == unicode::general(b),
                 Collation::Uca400 => unicode::is_match_in_uca_400(a, b),
                 Collation::Uca900 => unicode::uca_900(a) == unicode::uca_900(b),
+                Collation::GbkChinese => chinese::gbk_chinese(a) == chinese::gbk_chinese(b),
                 _ => false,
             }
     }
@@ -169,7 +175,6 @@ impl UnsupportedCollation {
     /// Returns the name of a collation that TiDB offers, and otherwise the ID.
     fn name(&self) -> String {
         match self.id {
-            28 => "gbk_chinese_ci".into(),
             248 => "gb18030_chinese_ci".into(),
             2048 => "utf8mb4_zh_pinyin_tidb_as_cs".into(),
             id => format!("with ID {id}"),
