@@ -61,7 +61,10 @@ pub(super) fn vectors<'a>(
 /// TiDB treats two strings as equal if its comparison reaches an invalid byte.
 #[inline]
 pub(super) fn strings(collation: Collation, a: &[u8], b: &[u8]) -> Ordering {
-    if !matches!(collation, Collation::General | Collation::Uca400 | Collation::Uca900) {
+    let has_one_weight_per_character =
+        matches!(collation, Collation::General | Collation::GbkChinese);
+    if !has_one_weight_per_character && !matches!(collation, Collation::Uca400 | Collation::Uca900)
+    {
         return collation.compare(a, b);
     }
     let [is_a_invalid, is_b_invalid] = [a, b].map(|text| str::from_utf8(text).is_err());
@@ -77,8 +80,8 @@ pub(super) fn strings(collation: Collation, a: &[u8], b: &[u8]) -> Ordering {
     match a.cmp(&b) {
         Ordering::Less if is_a_invalid && b.starts_with(&a) => Ordering::Equal,
         Ordering::Greater if is_b_invalid && a.starts_with(&b) => Ordering::Equal,
-        // `general_ci` stops at the end of one string, before it decodes the other.
-        Ordering::Equal if collation == Collation::General => is_a_invalid.cmp(&is_b_invalid),
+        // These collations stop at the end of one string, before they decode the other.
+        Ordering::Equal if has_one_weight_per_character => is_a_invalid.cmp(&is_b_invalid),
         ordering => ordering,
     }
 }

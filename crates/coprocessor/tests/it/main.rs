@@ -8,6 +8,7 @@ mod checksum;
 mod chunk;
 mod codec;
 mod functions;
+mod gbk;
 mod hostile;
 mod oracle;
 mod paging;
