@@ -76,8 +76,8 @@ impl Shares {
     }
 }
 
-/// Returns the part that the claim `own` gets if it competes with `claims`. All are fractions of the
-/// whole. If every claim can be met, the remainder is divided equally.
+/// Returns the part that the claim `own` gets if it competes with `claims`. All are fractions of
+/// the whole. If every claim can be met, the remainder is divided equally.
 fn fair_part(own: f64, mut claims: Vec<f64>) -> f64 {
     claims.push(own);
     claims.sort_by(f64::total_cmp);
