@@ -14,7 +14,7 @@ pub(crate) struct Settings {
     pub(crate) dialect: Dialect,
     /// TiDB's statement flags: the statement type, and which errors to downgrade to warnings.
     pub(crate) flags: u64,
-    /// MySQL's `sql_mode` bits.
+    /// MySQL's `sql_mode` bits, or 0 if the request has none.
     pub(crate) sql_mode: u64,
     /// The maximum number of warnings to include in the response.
     pub(crate) warnings: Option<u64>,
@@ -87,6 +87,7 @@ pub(crate) struct Context<'a> {
     unchecked_bytes: usize,
     rng: Option<fastrand::Rng>,
     settings: Settings,
+    keeps_time_types: bool,
     warnings: Vec<tipb::Error>,
     warning_count: i64,
 }
@@ -108,16 +109,19 @@ pub(crate) const IGNORE_TRUNCATE: u64 = 1;
 pub(crate) const TRUNCATE_AS_WARNING: u64 = 1 << 1;
 const PAD_CHAR_TO_FULL_LENGTH: u64 = 1 << 2;
 pub(crate) const IN_INSERT: u64 = 1 << 3;
-pub(crate) const IN_UPDATE_OR_DELETE: u64 = 1 << 4;
+const IN_UPDATE_OR_DELETE: u64 = 1 << 4;
 pub(crate) const IGNORE_ZERO_IN_DATE: u64 = 1 << 7;
 const DIVISION_BY_ZERO_AS_WARNING: u64 = 1 << 8;
 /// The other flags in this mask name the kind of statement, or repeat [`TRUNCATE_AS_WARNING`] for
 /// overflows. They do not affect any function.
 const KNOWN_FLAGS: u64 = (1 << 12) - 1;
 
-const STRICT_TRANS_TABLES: u64 = 1 << 22;
-const STRICT_ALL_TABLES: u64 = 1 << 23;
-const ERROR_FOR_DIVISION_BY_ZERO: u64 = 1 << 27;
+const STRICT_TRANS_TABLES: u64 = 1 << 21;
+const STRICT_ALL_TABLES: u64 = 1 << 22;
+pub(crate) const NO_ZERO_IN_DATE: u64 = 1 << 23;
+pub(crate) const NO_ZERO_DATE: u64 = 1 << 24;
+pub(crate) const ALLOW_INVALID_DATES: u64 = 1 << 25;
+const ERROR_FOR_DIVISION_BY_ZERO: u64 = 1 << 26;
 
 pub(crate) const OUT_OF_RANGE: i32 = 1690;
 const PACKET_OVERFLOW: i32 = 1301;
@@ -135,6 +139,12 @@ pub(crate) fn out_of_range(ty: &str, expr: &str) -> Error {
     Error::Value { code: OUT_OF_RANGE, message }
 }
 
+/// Returns MySQL's message for a text that is not a valid `ty`. It quotes at most 128 characters.
+pub(crate) fn truncation(ty: &str, text: &[u8]) -> String {
+    let text = String::from_utf8_lossy(&text[..text.len().min(128 * char::MAX.len_utf8())]);
+    format!("Truncated incorrect {ty} value: '{text:.128}'")
+}
+
 impl<'a> Context<'a> {
     pub(crate) fn new(budget: &'a mut dyn Budget, settings: Settings) -> Context<'a> {
         Context {
@@ -145,6 +155,7 @@ impl<'a> Context<'a> {
             unchecked_bytes: 0,
             rng: None,
             settings,
+            keeps_time_types: false,
             warnings: Vec::new(),
             warning_count: 0,
         }
@@ -163,9 +174,30 @@ impl<'a> Context<'a> {
         self.settings.flags & flags != 0
     }
 
-    /// Returns MySQL's `sql_mode` bits. TiDB does not send them.
-    pub(crate) fn sql_mode(&self) -> u64 {
-        self.settings.sql_mode
+    /// Returns whether the SQL mode has `mode`, which is one of the bits that concern dates.
+    ///
+    /// TiDB does not send the mode, so its default applies, which forbids zero dates. Only the
+    /// flags of a write can suggest another mode.
+    pub(crate) fn has_date_mode(&self, mode: u64) -> bool {
+        let is_write = self.has_flag(IN_INSERT | IN_UPDATE_OR_DELETE);
+        let modes = match self.settings.sql_mode {
+            0 if is_write && self.has_flag(IGNORE_ZERO_IN_DATE) => 0,
+            0 => NO_ZERO_DATE | NO_ZERO_IN_DATE,
+            sent => sent,
+        };
+        modes & mode != 0
+    }
+
+    /// Returns whether a computed time is passed on as an integer datum with its `Time::to_bits`.
+    ///
+    /// The kind and the precision of such a time can differ from its declared type, and TiDB prints
+    /// a time with its own. Only the chunk encoding can return them.
+    pub(crate) fn keeps_time_types(&self) -> bool {
+        self.keeps_time_types
+    }
+
+    pub(crate) fn keep_time_types(&mut self) {
+        self.keeps_time_types = true;
     }
 
     pub(crate) fn div_precision_increment(&self) -> u8 {
@@ -302,12 +334,7 @@ impl<'a> Context<'a> {
     /// Returns MySQL error 1292 unless the statement flags ignore truncation or downgrade it to a
     /// warning.
     pub(crate) fn truncated(&mut self, ty: &str, text: &[u8]) -> Result<()> {
-        const MAX_QUOTED_LEN: usize = 128;
-        let text = String::from_utf8_lossy(&text[..text.len().min(MAX_QUOTED_LEN)]);
-        self.tolerate(sql_error(
-            TRUNCATED,
-            format_args!("Truncated incorrect {ty} value: '{text}'"),
-        ))
+        self.tolerate(sql_error(TRUNCATED, truncation(ty, text)))
     }
 
     /// Handles a truncation, an overflow in a conversion, or an invalid time. The statement flags

@@ -159,7 +159,9 @@ impl FieldType {
     /// # Errors
     /// Returns `Unsupported` with the name of a collation that is not implemented.
     pub(crate) fn collation(&self) -> Result<Collation> {
-        if self.ty == Type::Bytes { collation(self.collation_id) } else { Ok(Collation::Binary) }
+        // TiDB declares the connection's collation even for a cast to BINARY.
+        let is_text = self.ty == Type::Bytes && self.declared_charset != Some(Charset::Binary);
+        if is_text { collation(self.collation_id) } else { Ok(Collation::Binary) }
     }
 
     /// Returns the character set. The collation of a function's result does not always imply it,

@@ -22,12 +22,12 @@ pub enum Error {
         /// The value as text.
         value: String,
     },
-    /// A field in the text of a time is not a number. TiDB's casts give this its own error code.
+    /// A field in the text of a time is not a number.
     #[error("incorrect datetime value: '{text}'")]
     UnparsableTime {
         /// The text of the time.
         text: String,
-        /// The message that TiDB shows outside casts.
+        /// The message of TiDB's number parser.
         cause: String,
     },
     /// No time zone has this name or offset.

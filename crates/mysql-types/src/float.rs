@@ -7,10 +7,12 @@
 use std::fmt::Display;
 use std::str::FromStr;
 
-/// Prints `value` without an exponent.
+/// Prints `value` without an exponent. The infinities are `+Inf` and `-Inf`.
 pub fn positional<F: Display + FromStr + PartialEq>(value: F) -> String {
     let shortest = value.to_string();
     match fraction_digits(&shortest) {
+        0 if shortest == "inf" => "+Inf".into(),
+        0 if shortest == "-inf" => "-Inf".into(),
         0 => shortest,
         digits => prefer(format!("{value:.digits$}"), shortest, &value),
     }

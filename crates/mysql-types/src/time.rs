@@ -15,6 +15,9 @@ use std::hash::{Hash, Hasher};
 pub use self::rules::DateRules;
 use crate::{Decimal, Error, Result};
 
+/// The precision that marks a DATE in [`Time::to_bits`].
+const DATE_PRECISION: u8 = 7;
+
 /// A date with an optional time of day.
 ///
 /// Equality, order and hash depend only on the calendar fields, so a DATE equals the DATETIME at
@@ -40,7 +43,7 @@ pub enum TimeKind {
 /// The calendar fields of a [`Time`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TimeParts {
-    /// 0 to 9999.
+    /// 0 to 9999 in a column. TiDB's expressions can yield up to [`Time::YEAR_MAX`].
     pub year: u16,
     /// 0 to 12.
     pub month: u8,
@@ -61,6 +64,9 @@ pub struct TimeParts {
 pub struct Fsp(u8);
 
 impl Time {
+    /// The largest year that TiDB's in-memory form holds. Rounding can carry into the year 10000.
+    pub const YEAR_MAX: u16 = (1 << 14) - 1;
+
     /// Builds a time. Fails if a field is out of range.
     pub fn new(parts: TimeParts, kind: TimeKind, fsp: Fsp) -> Result<Self> {
         if !parts.is_in_range() {
@@ -127,8 +133,33 @@ impl Time {
         self.packed == 0
     }
 
-    /// Decodes the layout that binary JSON uses. The year has 14 bits, the month 4 and the
-    /// microsecond 20. The lowest four bits are not part of the value.
+    /// Returns TiDB's in-memory form, which also holds the kind and the precision.
+    ///
+    /// From the top, it has the year in 14 bits, the month in 4, the day in 5, the hour in 5, the
+    /// minute in 6, the second in 6, the microsecond in 20, the precision in 3 and a bit that marks
+    /// a TIMESTAMP. A precision of 7 marks a DATE.
+    #[inline]
+    pub fn to_bits(self) -> u64 {
+        let TimeParts { year, month, microsecond, .. } = self.parts();
+        let precision = if self.kind == TimeKind::Date { DATE_PRECISION } else { self.fsp.0 };
+        u64::from(year) << 50
+            | u64::from(month) << 46
+            | u64::from(bits(self.packed, 24, 22)) << 24
+            | u64::from(microsecond) << 4
+            | u64::from(precision << 1 | u8::from(self.kind == TimeKind::Timestamp))
+    }
+
+    /// The inverse of [`Self::to_bits`]. Fails if a field is out of range.
+    pub fn from_bits(word: u64) -> Result<Self> {
+        let (kind, fsp) = match (bits(word, 1, 3) as u8, word & 1) {
+            (DATE_PRECISION, _) => (TimeKind::Date, Fsp::MIN),
+            (digits, 0) => (TimeKind::DateTime, Fsp(digits)),
+            (digits, _) => (TimeKind::Timestamp, Fsp(digits)),
+        };
+        Ok(Self { fsp, ..Self::from_bit_fields(word, kind)? })
+    }
+
+    /// Like [`Self::from_bits`], but ignores the lowest four bits, which binary JSON does not use.
     pub(crate) fn from_bit_fields(fields: u64, kind: TimeKind) -> Result<Self> {
         let parts = TimeParts {
             year: bits(fields, 50, 14) as u16,
@@ -154,7 +185,7 @@ impl TimeKind {
 impl TimeParts {
     #[inline]
     fn is_in_range(self) -> bool {
-        self.year <= 9999
+        self.year <= Time::YEAR_MAX
             && self.month <= 12
             && self.day <= 31
             && self.hour < 24

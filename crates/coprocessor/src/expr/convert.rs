@@ -12,8 +12,8 @@ use std::borrow::Cow;
 use mysql_types::{Json, JsonValue, bit_bytes, enum_name, set_name};
 
 use super::RowError;
-use super::vector::{Items, JsonItem, Vector};
-use crate::context::Context;
+use super::vector::{Items, Vector};
+use crate::context::{Context, Dialect};
 use crate::value::{FieldType, Kind, Type};
 use crate::{Error, Result};
 
@@ -36,6 +36,15 @@ pub(super) fn convert<'a>(
     if to == Kind::Bytes && from.is_hybrid() {
         return Ok(vector.names(from, cx)?);
     }
+    match (&vector, to) {
+        (Vector::Bytes(items), Kind::Real) if cx.dialect() == Dialect::Tidb => {
+            return Ok(Vector::Real(try_map(items, |text| cast_to_real(cx, text))?));
+        }
+        (Vector::Json(items), Kind::Real) => {
+            return Ok(Vector::Real(try_map(items, |json| json_to_real(cx, json.get()))?));
+        }
+        _ => {}
+    }
     let mut result = Ok(());
     let converted = convert_with(vector, from.ty, to, &mut |nth, ty, text| {
         if result.is_ok() {
@@ -51,7 +60,7 @@ pub(super) fn convert_exactly<'a>(
     from: &FieldType,
     to: Kind,
 ) -> Option<Vector<'a>> {
-    if to == Kind::Bytes && from.is_hybrid() {
+    if (to == Kind::Bytes && from.is_hybrid()) || from.ty == Type::Json {
         return None;
     }
     let mut is_exact = true;
@@ -70,14 +79,7 @@ pub(super) fn truth<'a>(
     Ok(match vector {
         Vector::Int(items) => items,
         Vector::Real(items) => map(items, |value| (value != 0.0).into()),
-        Vector::Bytes(items) => {
-            let mut values = Vec::with_capacity(items.len());
-            for (position, text) in items.iter().enumerate() {
-                let value = text.map_or(Ok(0.0), |text| parse_real(cx, text));
-                values.push((value.map_err(|error| RowError { position, error })? != 0.0).into());
-            }
-            Items { values: Cow::Owned(values), nulls: items.nulls }
-        }
+        Vector::Bytes(items) => try_map(&items, |text| Ok((parse_real(cx, text)? != 0.0).into()))?,
         Vector::Decimal(items) => map(items, |value| (!value.is_zero()).into()),
         Vector::Time(items) => map(items, |value| (!value.is_zero()).into()),
         Vector::Duration(items) => map(items, |value| (value.to_nanos() != 0).into()),
@@ -90,11 +92,44 @@ pub(super) fn truth<'a>(
     })
 }
 
-/// Converts a string to a float as TiDB does. A number that is too large saturates.
+/// Converts a string to a float as TiDB's casts do. An empty string is a valid zero.
 ///
 /// # Errors
 /// Fails like [`convert`].
-pub(super) fn parse_real(cx: &mut Context<'_>, text: &[u8]) -> Result<f64> {
+pub(super) fn cast_to_real(cx: &mut Context<'_>, text: &[u8]) -> Result<f64> {
+    if trim_space(text).is_empty() { Ok(0.0) } else { parse_real(cx, text) }
+}
+
+/// Converts a JSON scalar to a float. Any other document is truncated to 0.
+///
+/// # Errors
+/// Fails like [`convert`].
+pub(super) fn json_to_real(cx: &mut Context<'_>, json: Json<'_>) -> Result<f64> {
+    Ok(match json.value() {
+        JsonValue::Bool(value) => u8::from(value).into(),
+        JsonValue::Int(value) => value as f64,
+        JsonValue::Uint(value) => value as f64,
+        JsonValue::Double(value) => value,
+        JsonValue::String(text) => parse_real(cx, text)?,
+        _ => truncated_json(cx, "FLOAT", json).map(|()| 0.0)?,
+    })
+}
+
+/// Handles a document that has no value of type `ty`, like [`Context::truncated`].
+pub(super) fn truncated_json(cx: &mut Context<'_>, ty: &str, json: Json<'_>) -> Result<()> {
+    let text = print_json(cx, json)?;
+    cx.truncated(ty, &text)
+}
+
+/// Returns the text of a document, if the budget allows it.
+pub(super) fn print_json(cx: &mut Context<'_>, json: Json<'_>) -> Result<Vec<u8>> {
+    // The escape of a control character has six bytes.
+    cx.reserve(json.size().saturating_mul(6))?;
+    Ok(json.to_string().into_bytes())
+}
+
+/// Converts a string to a float as TiDB does. A number that is too large saturates.
+fn parse_real(cx: &mut Context<'_>, text: &[u8]) -> Result<f64> {
     let value: f64 = float_prefix(cx, text)?.parse().unwrap_or(0.0);
     if value.is_infinite() {
         cx.truncated("DOUBLE", trim_space(text))?;
@@ -196,35 +231,21 @@ fn convert_with<'a>(
         (Vector::Duration(items), Kind::Real) => {
             Vector::Real(map(items, |value| value.to_decimal().to_f64()))
         }
-        (Vector::Json(items), Kind::Real) => {
-            let real = |(nth, json): (usize, Option<&JsonItem<'_>>)| {
-                Some(real_of_json(json?.get(), &mut |ty, text| on_truncate(nth, ty, text)))
-            };
-            Vector::Real(Items::collect(items.iter().enumerate().map(real)))
-        }
         (same, _) => same,
     }
 }
 
-/// Converts a JSON scalar to a float. Any other document is truncated to 0.
-fn real_of_json(json: Json<'_>, on_truncate: &mut dyn FnMut(&str, &[u8])) -> f64 {
-    match json.value() {
-        JsonValue::Bool(value) => u8::from(value).into(),
-        JsonValue::Int(value) => value as f64,
-        JsonValue::Uint(value) => value as f64,
-        JsonValue::Double(value) => value,
-        JsonValue::String(text) => {
-            let (value, is_exact) = real_of_text(text);
-            if !is_exact {
-                on_truncate("DOUBLE", text);
-            }
-            value
-        }
-        _ => {
-            on_truncate("FLOAT", json.to_string().as_bytes());
-            0.0
-        }
+/// Converts each value that is not NULL, and attributes an error to its row.
+fn try_map<'a, T: Clone, U: Clone + Default>(
+    items: &Items<'a, T>,
+    mut f: impl FnMut(&T) -> Result<U>,
+) -> Result<Items<'a, U>, RowError> {
+    let mut values = Vec::with_capacity(items.len());
+    for (position, item) in items.iter().enumerate() {
+        let value = item.map_or(Ok(U::default()), &mut f);
+        values.push(value.map_err(|error| RowError { position, error })?);
     }
+    Ok(Items { values: Cow::Owned(values), nulls: items.nulls.clone() })
 }
 
 fn map<'a, T: Clone, U: Clone>(items: Items<'a, T>, f: impl Fn(T) -> U) -> Items<'a, U> {

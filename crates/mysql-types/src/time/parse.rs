@@ -238,13 +238,8 @@ impl<'a> Literal<'a> {
         }
         let in_calendar = |fields: Fields| fields.to_time(TimeKind::DateTime, fsp)?.add_micros(0);
         if micros == 1_000_000 {
-            fields = match in_calendar(fields)?.next_second(rules.zone) {
-                Ok(next) => next.into(),
-                Err(_) if whole == [9999, 12, 31, 23, 59, 59] => {
-                    Fields { whole: [10_000, 1, 1, 0, 0, 0], microsecond: 0 }
-                }
-                Err(_) => return Err(fields.incorrect()),
-            };
+            let next = in_calendar(fields)?.next_second(rules.zone);
+            fields = next.map_err(|_| fields.incorrect())?.into();
         }
         if let Some(zone) = self.zone {
             let offset_s = zone.offset_s().filter(|_| has_seconds);

@@ -48,7 +48,7 @@ impl Time {
 
     /// Rounds half up to `fsp`. A DATE, the zero time and a time of that precision do not change.
     ///
-    /// Fails if the carry leaves the year 9999, or leaves a day that is not in the calendar.
+    /// Fails if the carry leaves a day that is not in the calendar.
     pub fn round(self, fsp: Fsp, zone: &TimeZone) -> Result<Self> {
         if self.kind == TimeKind::Date || self.is_zero() || self.fsp == fsp {
             return Ok(self);
@@ -71,7 +71,15 @@ impl Time {
 
     /// Returns the local time one second later. Fails if the time does not exist in `zone`.
     pub(super) fn next_second(self, zone: &TimeZone) -> Result<Self> {
-        zone.to_local(zone.to_utc_strict(self)?.add_micros(1_000_000)?)
+        // The end of the year 9999 can be out of range in UTC. No zone changes its offset then.
+        match Fields::from(self).whole {
+            [9999, 12, 31, 23, 59, 59] => {
+                let whole = [10_000, 1, 1, 0, 0, 0];
+                Fields { whole, microsecond: 0 }.to_time(self.kind, self.fsp)
+            }
+            [9999, 12, ..] => self.add_micros(1_000_000),
+            _ => zone.to_local(zone.to_utc_strict(self)?.add_micros(1_000_000)?),
+        }
     }
 
     /// Adds to a calendar date. Fails for other dates, and outside the years 0 to 9999.

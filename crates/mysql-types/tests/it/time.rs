@@ -52,7 +52,7 @@ fn stored_form_keeps_dates_outside_the_calendar() {
 
 #[test]
 fn fields_out_of_range_are_rejected() {
-    for packed in [1_000_000, 60 << 24, 60 << 30, 24 << 36, (10_000 * 13) << 46, u64::MAX] {
+    for packed in [1_000_000, 60 << 24, 60 << 30, 24 << 36, (16_384 * 13) << 46, u64::MAX] {
         assert!(Time::from_packed(packed, TimeKind::DateTime, Fsp::MIN).is_err(), "{packed:x}");
     }
     for parts in

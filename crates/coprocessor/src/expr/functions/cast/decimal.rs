@@ -4,12 +4,12 @@ use mysql_types::{Decimal, Duration, Json, JsonValue, Outcome, Time};
 use proto::tipb::ScalarFuncSig as Sig;
 
 use super::{
-    DATA_TRUNCATED, as_declared, clamps_negatives, decimal_overflow, is_unsigned, overflowed,
-    quoted, with_result_sign,
+    DATA_TRUNCATED, as_declared, clamps_negatives, decimal_overflow, is_row_wise, is_unsigned,
+    overflowed, quoted, with_result_sign,
 };
 use crate::Result;
-use crate::context::{Context, TRUNCATED, out_of_range, sql_error};
-use crate::expr::convert::trim_space;
+use crate::context::{Context, TRUNCATED, out_of_range, sql_error, truncation};
+use crate::expr::convert::{trim_space, truncated_json};
 use crate::expr::kernel::{CallSite, Kernel, kernel};
 use crate::value::FieldType;
 
@@ -33,6 +33,9 @@ fn from_int(cx: &mut Context<'_>, site: &CallSite, value: i128) -> Result<Decima
 }
 
 fn from_real(cx: &mut Context<'_>, site: &CallSite, value: f64) -> Result<Decimal> {
+    if value.is_infinite() {
+        return Err(sql_error(TRUNCATED, truncation("DECIMAL", b"Inf")));
+    }
     // TiDB clamps this cast even if the result is signed.
     let result = exact_digits(if value < 0.0 && site.is_in_union { 0.0 } else { value });
     if let Outcome::Overflow(_) = result {
@@ -55,7 +58,12 @@ fn from_string(cx: &mut Context<'_>, site: &CallSite, text: &[u8]) -> Result<Dec
     if text.starts_with(b"-") && clamps_negatives(site) {
         return Ok(Decimal::ZERO);
     }
-    let value = parse(cx, text)?;
+    let value = match Decimal::parse(text) {
+        Ok(Outcome::Truncated(value)) if is_row_wise(site) => {
+            cx.truncated("DECIMAL", text).map(|()| value)?
+        }
+        parsed => accept_parsed(cx, text, parsed.ok())?,
+    };
     fit(cx, site, value)
 }
 
@@ -73,17 +81,18 @@ fn from_json(cx: &mut Context<'_>, site: &CallSite, json: Json<'_>) -> Result<De
         JsonValue::Int(value) => value.into(),
         JsonValue::Uint(value) => value.into(),
         JsonValue::Double(value) => accept(cx, exact_digits(value))?,
-        JsonValue::String(text) => parse(cx, text)?,
-        _ => {
-            cx.truncated("DECIMAL", json.to_string().as_bytes())?;
-            Decimal::ZERO
-        }
+        JsonValue::String(text) => accept_parsed(cx, text, Decimal::parse(text).ok())?,
+        _ => truncated_json(cx, "DECIMAL", json).map(|()| Decimal::ZERO)?,
     };
     fit(cx, site, value)
 }
 
-fn parse(cx: &mut Context<'_>, text: &[u8]) -> Result<Decimal> {
-    if let Ok(outcome) = Decimal::parse(text) {
+fn accept_parsed(
+    cx: &mut Context<'_>,
+    text: &[u8],
+    parsed: Option<Outcome<Decimal>>,
+) -> Result<Decimal> {
+    if let Some(outcome) = parsed {
         return accept(cx, outcome);
     }
     // TiDB quotes the text after the sign.

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::Result;
 use crate::context::{Context, IN_INSERT, out_of_range};
-use crate::expr::convert::{float_prefix, trim_space};
+use crate::expr::convert::{float_prefix, trim_space, truncated_json};
 use crate::expr::kernel::{CallSite, Kernel, kernel};
 use crate::value::SqlType;
 
@@ -106,13 +106,7 @@ fn from_string(cx: &mut Context<'_>, site: &CallSite, text: &[u8]) -> Result<i64
 }
 
 fn from_time(cx: &mut Context<'_>, value: Time) -> Result<i64> {
-    /// The second after the last time that a DATETIME holds.
-    const YEAR_10000: i64 = 100_000_101_000_000;
-    match value.round(Fsp::MIN, cx.time_zone()) {
-        Ok(rounded) => Ok(rounded.to_i64()),
-        Err(_) if temporal::is_in_last_second(value) => Ok(YEAR_10000),
-        Err(error) => Err(temporal::time_error(error)),
-    }
+    temporal::round(cx, value, Fsp::MIN).map(Time::to_i64)
 }
 
 fn from_duration(cx: &mut Context<'_>, site: &CallSite, value: Duration) -> Result<i64> {
@@ -139,10 +133,7 @@ fn from_json(cx: &mut Context<'_>, site: &CallSite, json: Json<'_>) -> Result<i6
         JsonValue::Uint(value) => value as i64,
         JsonValue::Double(value) => round(cx, site, value)?,
         JsonValue::String(text) => from_json_string(cx, text)?,
-        _ => {
-            cx.truncated("INTEGER", json.to_string().as_bytes())?;
-            0
-        }
+        _ => truncated_json(cx, "INTEGER", json).map(|()| 0)?,
     })
 }
 

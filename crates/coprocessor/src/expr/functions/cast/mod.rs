@@ -16,7 +16,7 @@ use mysql_types::{Duration, FieldFlags, Fsp};
 use proto::tipb::ScalarFuncSig as Sig;
 
 use crate::context::{Context, OUT_OF_RANGE, out_of_range, sql_error};
-use crate::expr::kernel::{CallSite, Kernel};
+use crate::expr::kernel::{CallSite, Kernel, Mode};
 use crate::value::FieldType;
 use crate::{Error, Result};
 
@@ -26,6 +26,11 @@ pub(super) fn lookup(sig: Sig) -> Option<Kernel> {
     [integer::lookup, real::lookup, decimal::lookup, string::lookup, temporal::lookup, json::lookup]
         .iter()
         .find_map(|lookup| lookup(sig))
+}
+
+/// Returns whether TiDB raises the warnings and errors of this call in its row-wise evaluator.
+pub(super) fn is_row_wise(site: &CallSite) -> bool {
+    site.mode != Mode::Vectorised
 }
 
 fn is_unsigned(site: &CallSite) -> bool {
@@ -62,7 +67,7 @@ fn overflow(value: impl std::fmt::Display, name: &str) -> Error {
 
 /// Prints a float as TiDB's errors do, with an exponent from one million on.
 fn quoted(value: f64) -> String {
-    if value == 0.0 || (1e-4..1e6).contains(&value.abs()) {
+    if value == 0.0 || !value.is_finite() || (1e-4..1e6).contains(&value.abs()) {
         return mysql_types::float::positional(value);
     }
     let text = mysql_types::float::scientific(value);

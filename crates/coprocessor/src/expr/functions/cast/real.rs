@@ -1,12 +1,12 @@
 //! Casts to floats. Only a cast from a string applies the length and the range of the result type.
 
-use mysql_types::{Decimal, Duration, Json, JsonValue, Time};
+use mysql_types::{Decimal, Duration, Time};
 use proto::tipb::ScalarFuncSig as Sig;
 
 use super::{as_declared, clamps_negatives, is_unsigned, overflow, quoted, with_result_sign};
 use crate::Result;
 use crate::context::{Context, out_of_range};
-use crate::expr::convert::{parse_real, trim_space};
+use crate::expr::convert::{cast_to_real, json_to_real};
 use crate::expr::kernel::{CallSite, Kernel, kernel};
 use crate::value::{FieldType, SqlType};
 
@@ -20,7 +20,7 @@ pub(super) fn lookup(sig: Sig) -> Option<Kernel> {
         Sig::CastStringAsReal => kernel!(from_string),
         Sig::CastTimeAsReal => kernel!(|value: Time| value.to_decimal().to_f64()),
         Sig::CastDurationAsReal => kernel!(from_duration),
-        Sig::CastJsonAsReal => kernel!(from_json),
+        Sig::CastJsonAsReal => kernel!(json_to_real),
         _ => return None,
     })
 }
@@ -39,8 +39,7 @@ fn from_real(site: &CallSite, value: f64) -> f64 {
 
 /// A value that does not fit the result type is an error in every statement.
 fn from_string(cx: &mut Context<'_>, site: &CallSite, text: &[u8]) -> Result<f64> {
-    let text = trim_space(text);
-    let mut value = if text.is_empty() { 0.0 } else { from_real(site, parse_real(cx, text)?) };
+    let mut value = from_real(site, cast_to_real(cx, text)?);
     let FieldType { sql_type, flen, decimal, .. } = site.result;
     let mut bound = f64::MAX;
     if 0 <= flen && 0 <= decimal {
@@ -69,18 +68,4 @@ fn power_of_ten(exponent: i32) -> f64 {
 
 fn from_duration(site: &CallSite, value: Duration) -> f64 {
     as_declared(site, value).to_decimal().to_f64()
-}
-
-fn from_json(cx: &mut Context<'_>, json: Json<'_>) -> Result<f64> {
-    Ok(match json.value() {
-        JsonValue::Bool(value) => u8::from(value).into(),
-        JsonValue::Int(value) => value as f64,
-        JsonValue::Uint(value) => value as f64,
-        JsonValue::Double(value) => value,
-        JsonValue::String(text) => parse_real(cx, text)?,
-        _ => {
-            cx.truncated("FLOAT", json.to_string().as_bytes())?;
-            0.0
-        }
-    })
 }

@@ -6,6 +6,7 @@ use proto::tipb::ScalarFuncSig as Sig;
 use super::{DATA_TRUNCATED, as_declared, is_binary_string};
 use crate::Result;
 use crate::context::{Context, sql_error};
+use crate::expr::convert::print_json;
 use crate::expr::kernel::{CallSite, Floats, Kernel, kernel};
 use crate::value::{FieldType, SqlType};
 
@@ -56,9 +57,8 @@ fn from_printed<T: ToString>(cx: &mut Context<'_>, site: &CallSite, value: T) ->
 }
 
 fn from_json(cx: &mut Context<'_>, site: &CallSite, json: Json<'_>) -> Result<Vec<u8>> {
-    // The escape of a control character has six bytes.
-    cx.reserve(json.size().saturating_mul(6))?;
-    truncate(cx, &site.result, json.to_string().into_bytes())
+    let text = print_json(cx, json)?;
+    truncate(cx, &site.result, text)
 }
 
 fn from_vector(cx: &mut Context<'_>, site: &CallSite, vector: Floats<'_>) -> Result<Vec<u8>> {

@@ -5,14 +5,18 @@ use mysql_types::{
 };
 use proto::tipb::ScalarFuncSig as Sig;
 
-use crate::context::{Context, IGNORE_ZERO_IN_DATE, TRUNCATED, out_of_range, sql_error};
+use super::is_row_wise;
+use crate::context::{
+    ALLOW_INVALID_DATES, Context, IGNORE_ZERO_IN_DATE, NO_ZERO_DATE, TRUNCATED, out_of_range,
+    sql_error, truncation,
+};
+use crate::expr::convert::truncated_json;
 use crate::expr::kernel::{CallSite, Kernel, kernel};
 use crate::value::SqlType;
 use crate::{Error, Result};
 
+const UNKNOWN_ERROR: i32 = 1105;
 const INCORRECT_DATETIME: i32 = 8034;
-const NO_ZERO_DATE: u64 = 1 << 24;
-const ALLOW_INVALID_DATES: u64 = 1 << 25;
 
 pub(super) fn lookup(sig: Sig) -> Option<Kernel> {
     Some(match sig {
@@ -43,8 +47,8 @@ fn int_as_time(cx: &mut Context<'_>, site: &CallSite, value: i64) -> Result<Opti
         let time = Time::from_number(value, kind(site), fsp(site), rules(cx));
         return valid(cx, time);
     }
-    // TiDB ignores the result type for a YEAR.
-    let parts = TimeParts { year: value.try_into().unwrap_or(u16::MAX), ..TimeParts::default() };
+    // TiDB ignores the result type for a YEAR. A cast to YEAR can yield any number.
+    let parts = TimeParts { year: value as u16 & Time::YEAR_MAX, ..TimeParts::default() };
     let kind = if value == 0 { TimeKind::Date } else { TimeKind::DateTime };
     valid(cx, Time::new(parts, kind, Fsp::MIN))
 }
@@ -63,12 +67,19 @@ fn decimal_as_time(cx: &mut Context<'_>, site: &CallSite, value: Decimal) -> Res
 }
 
 fn string_as_time(cx: &mut Context<'_>, site: &CallSite, text: &[u8]) -> Result<Option<Time>> {
-    match parse_time(cx, site, text)? {
-        Some(zero) if zero.is_zero() && cx.sql_mode() & NO_ZERO_DATE != 0 => {
+    match parse_time(cx, text, kind(site), fsp(site)) {
+        Ok(zero) if zero.is_zero() && cx.has_date_mode(NO_ZERO_DATE) => {
             let value = zero.to_string();
             valid(cx, Err(mysql_types::Error::Incorrect { type_name: "datetime", value }))
         }
-        time => Ok(time),
+        // Only the vectorised cast tolerates a delimited field that is not a number.
+        Err(mysql_types::Error::UnparsableTime { text, cause })
+            if cause.starts_with("strconv") && !is_row_wise(site) =>
+        {
+            let message = format_args!("Incorrect datetime value: '{text}'");
+            cx.tolerate(sql_error(INCORRECT_DATETIME, message)).map(|()| None)
+        }
+        time => valid(cx, time),
     }
 }
 
@@ -96,11 +107,11 @@ fn json_as_time(cx: &mut Context<'_>, site: &CallSite, json: Json<'_>) -> Result
             let time = on_today(cx, value, kind(site));
             valid(cx, time)?.map(|time| round(cx, time, fsp(site))).transpose()
         }
-        JsonValue::String(_) => parse_time(cx, site, &unquote(json)?),
-        _ => {
-            let name = kind(site).name().to_ascii_lowercase();
-            cx.truncated(&name, json.to_string().as_bytes()).map(|()| None)
+        JsonValue::String(_) => {
+            let time = parse_time(cx, &unquote(json)?, kind(site), fsp(site));
+            valid(cx, time)
         }
+        _ => truncated_json(cx, &kind(site).name().to_ascii_lowercase(), json).map(|()| None),
     }
 }
 
@@ -143,16 +154,25 @@ fn json_as_duration(
         JsonValue::Time(time) => time.to_duration(),
         JsonValue::Duration(duration) => duration,
         JsonValue::String(_) => string_as_duration(cx, site, &unquote(json)?)?.unwrap_or_default(),
-        _ => return cx.truncated("time", json.to_string().as_bytes()).map(|()| None),
+        _ => {
+            let name = if is_row_wise(site) { "TIME" } else { "time" };
+            return truncated_json(cx, name, json).map(|()| None);
+        }
     };
     Ok(Some(duration.with_fsp(fsp(site))))
 }
 
-fn parse_time(cx: &mut Context<'_>, site: &CallSite, text: &[u8]) -> Result<Option<Time>> {
+/// Parses a time, and warns of any text that the parser ignores.
+pub(crate) fn parse_time(
+    cx: &mut Context<'_>,
+    text: &[u8],
+    kind: TimeKind,
+    fsp: Fsp,
+) -> mysql_types::Result<Time> {
     let mut truncations = 0;
-    let time = Time::parse_with(text, kind(site), fsp(site), rules(cx), &mut || truncations += 1);
+    let time = Time::parse_with(text, kind, fsp, rules(cx), &mut || truncations += 1);
     warn_of_truncations(cx, text, truncations);
-    valid(cx, time)
+    time
 }
 
 fn parse_duration(
@@ -169,10 +189,9 @@ fn parse_duration(
     Ok(outcome.map(|outcome| outcome.map(|duration| duration.with_fsp(fsp(site)))))
 }
 
-pub(crate) fn warn_of_truncations(cx: &mut Context<'_>, text: &[u8], count: usize) {
+fn warn_of_truncations(cx: &mut Context<'_>, text: &[u8], count: usize) {
     for _ in 0..count {
-        let text = String::from_utf8_lossy(&text[..text.len().min(512)]);
-        cx.warn(TRUNCATED, format_args!("Truncated incorrect datetime value: '{text:.128}'"));
+        cx.warn(TRUNCATED, truncation("datetime", text));
     }
 }
 
@@ -190,34 +209,25 @@ pub(crate) fn on_today(
     Time::new(value.to_time(now)?.parts(), kind, value.fsp())?.validate(rules(cx))
 }
 
-/// Rounds to `fsp`. Where TiDB carries into the year 10000, the result is the last second of 9999.
-fn round(cx: &Context<'_>, time: Time, fsp: Fsp) -> Result<Time> {
-    match time.round(fsp, cx.time_zone()) {
-        Err(_) if is_in_last_second(time) => {
-            let microsecond = 1_000_000 - 10u32.pow(6 - u32::from(fsp.digits()));
-            Time::new(TimeParts { microsecond, ..time.parts() }, time.kind(), fsp)
-        }
-        rounded => rounded,
+pub(super) fn round(cx: &Context<'_>, time: Time, fsp: Fsp) -> Result<Time> {
+    time.round(fsp, cx.time_zone()).map_err(time_error)
+}
+
+/// Returns NULL for an invalid time. A field that is not a number fails any statement.
+pub(crate) fn valid(cx: &mut Context<'_>, time: mysql_types::Result<Time>) -> Result<Option<Time>> {
+    match time {
+        Ok(time) => Ok(Some(time)),
+        Err(error @ mysql_types::Error::UnparsableTime { .. }) => Err(time_error(error)),
+        Err(error) => cx.tolerate(time_error(error)).map(|()| None),
     }
-    .map_err(time_error)
 }
 
-pub(super) fn is_in_last_second(time: Time) -> bool {
-    time.to_i64() == 99_991_231_235_959
-}
-
-fn valid(cx: &mut Context<'_>, time: mysql_types::Result<Time>) -> Result<Option<Time>> {
-    time.map(Some).or_else(|error| cx.tolerate(time_error(error)).map(|()| None))
-}
-
-pub(crate) fn time_error(error: mysql_types::Error) -> Error {
+pub(super) fn time_error(error: mysql_types::Error) -> Error {
     match error {
         mysql_types::Error::Incorrect { type_name, value } => {
             sql_error(TRUNCATED, format_args!("Incorrect {type_name} value: '{value}'"))
         }
-        mysql_types::Error::UnparsableTime { text, .. } => {
-            sql_error(INCORRECT_DATETIME, format_args!("Incorrect datetime value: '{text}'"))
-        }
+        mysql_types::Error::UnparsableTime { cause, .. } => sql_error(UNKNOWN_ERROR, cause),
         other => sql_error(TRUNCATED, other),
     }
 }
@@ -230,7 +240,7 @@ pub(crate) fn rules<'c>(cx: &'c Context<'_>) -> DateRules<'c> {
     DateRules {
         zone: cx.time_zone(),
         allows_zero_in_date: cx.has_flag(IGNORE_ZERO_IN_DATE),
-        allows_invalid_dates: cx.sql_mode() & ALLOW_INVALID_DATES != 0,
+        allows_invalid_dates: cx.has_date_mode(ALLOW_INVALID_DATES),
     }
 }
 

@@ -7,15 +7,16 @@ use mysql_types::{Duration, Fsp, Time, TimeKind, TimeParts};
 use proto::tipb::ScalarFuncSig as Sig;
 
 use super::calendar::{self, Date, MICROS_PER_DAY};
+use super::date::{has_zero_in_date, reject};
 use super::interval::{Interval, Unit};
 use super::{incorrect, null};
-use crate::context::{Context, out_of_range, sql_error};
-use crate::expr::functions::cast::temporal::{on_today, rules, time_error, warn_of_truncations};
-use crate::expr::kernel::{CallSite, Input, Kernel, Shape, Value, kernel};
-use crate::value::Kind;
+use crate::context::{Context, NO_ZERO_DATE, out_of_range, sql_error};
+use crate::expr::functions::cast::is_row_wise;
+use crate::expr::functions::cast::temporal::{on_today, parse_time, rules, valid};
+use crate::expr::kernel::{CallSite, Input, Kernel, Mode, Shape, Value, kernel};
+use crate::value::{Kind, Type};
 use crate::{Error, Result};
 
-const UNKNOWN_ERROR: i32 = 1105;
 const FUNCTION_OVERFLOW: i32 = 1441;
 /// TiDB rejects an interval with more years, months or days than this.
 const COUNT_MAX: u64 = 3_650_000;
@@ -92,7 +93,6 @@ fn add_to_text<const SIGN: i64>(
     }))
 }
 
-/// Each operand raises its warnings even if the other is NULL.
 fn add_to_time<const SIGN: i64>(
     cx: &mut Context<'_>,
     site: &CallSite,
@@ -101,9 +101,9 @@ fn add_to_time<const SIGN: i64>(
     unit: &[u8],
 ) -> Result<Option<Time>> {
     let unit = Unit::named(unit)?;
-    let interval = read_interval(cx, site, amount, unit)?;
-    let time = date.map_or(Ok(None), |date| read_date(cx, date, unit))?;
-    let (Some(time), Some(mut interval)) = (time, interval) else { return Ok(None) };
+    let Some((time, mut interval)) = read_operands(cx, site, date, amount, unit)? else {
+        return Ok(None);
+    };
     interval.flaw.take().map_or(Ok(()), |flaw| cx.tolerate(flaw))?;
     let parts = time.parts();
     if !Date::of(parts).exists() {
@@ -112,9 +112,9 @@ fn add_to_time<const SIGN: i64>(
         return null(cx, incorrect("time", fields));
     }
     let Some(sum) = add(parts, &interval, SIGN) else { return null(cx, overflow("datetime")) };
-    let is_date = time.kind() == TimeKind::Date && !unit.has_clock();
-    let kind = if is_date { TimeKind::Date } else { TimeKind::DateTime };
-    Ok(Time::new(sum, kind, Fsp::MIN).ok().map(|sum| sum.with_fsp(Fsp::new(site.result.decimal))))
+    Ok(Time::new(sum, time.kind(), Fsp::MIN)
+        .ok()
+        .map(|sum| sum.with_fsp(Fsp::new(site.result.decimal))))
 }
 
 /// As in TiDB, only the interval has a limit. The sum can exceed the range of a TIME column.
@@ -125,6 +125,7 @@ fn add_to_duration<const SIGN: i64>(
     amount: Option<Value<'_>>,
     unit: &[u8],
 ) -> Result<Option<Duration>> {
+    let amount = amount.filter(|_| duration.is_some() || !is_row_wise(site));
     let interval = read_interval(cx, site, amount, Unit::named(unit)?)?;
     let (Some(duration), Some(interval)) = (duration, interval) else { return Ok(None) };
     let nanos = duration.to_nanos().checked_add(interval.total_nanos().wrapping_mul(SIGN));
@@ -132,6 +133,29 @@ fn add_to_duration<const SIGN: i64>(
         (None, _) => null(cx, overflow("time")),
         (_, Some(flaw)) => null(cx, flaw),
         (Some(nanos), None) => Ok(Some(Duration::from_nanos(nanos, Fsp::new(site.result.decimal)))),
+    }
+}
+
+/// TiDB's vectorised evaluator converts both operands, even if one is NULL. Its row-wise evaluator
+/// stops at an invalid date.
+fn read_operands(
+    cx: &mut Context<'_>,
+    site: &CallSite,
+    date: Option<Value<'_>>,
+    amount: Option<Value<'_>>,
+    unit: Unit,
+) -> Result<Option<(Time, Interval)>> {
+    if !is_row_wise(site) {
+        let interval = read_interval(cx, site, amount, unit)?;
+        return Ok(read_date(cx, date, unit)?.zip(interval));
+    }
+    // With a NULL interval, the vectorised attempt raises no warning and so is not repeated.
+    let is_checked =
+        site.result.ty == Type::Bytes && (amount.is_some() || site.mode == Mode::RowWise);
+    match read_date(cx, date, unit)? {
+        Some(time) if is_checked && has_zero_in_date(time) => reject(cx, time),
+        Some(time) => Ok(read_interval(cx, site, amount, unit)?.map(|interval| (time, interval))),
+        None => Ok(None),
     }
 }
 
@@ -144,8 +168,9 @@ fn read_interval(
     amount.map(|amount| Interval::new(cx, amount, site.operands[1].decimal, unit)).transpose()
 }
 
-/// Converts the first operand. The result is a DATE if the operand has no time of day.
-fn read_date(cx: &mut Context<'_>, date: Value<'_>, unit: Unit) -> Result<Option<Time>> {
+/// Converts the first operand. The result is a DATE if neither it nor the unit has a time of day.
+fn read_date(cx: &mut Context<'_>, date: Option<Value<'_>>, unit: Unit) -> Result<Option<Time>> {
+    let Some(date) = date else { return Ok(None) };
     let rules = rules(cx);
     let time = match date {
         Value::Time(time) => Ok(time),
@@ -163,31 +188,22 @@ fn read_date(cx: &mut Context<'_>, date: Value<'_>, unit: Unit) -> Result<Option
         Value::Duration(duration) => on_today(cx, duration, TimeKind::DateTime),
         _ => unreachable!("compiler must convert a date to a number, a string or a time"),
     };
-    time.map(Some).or_else(|error| reject(cx, error))
+    let is_date = |time: Time| time.kind() == TimeKind::Date && !unit.has_clock();
+    valid(
+        cx,
+        time.map(|time| if is_date(time) { time } else { time.with_kind(TimeKind::DateTime) }),
+    )
 }
 
 fn parse_date(cx: &mut Context<'_>, text: &[u8], unit: Unit) -> Result<Option<Time>> {
     let is_date = !unit.has_clock() && Time::is_date_text(text);
     let kind = if is_date { TimeKind::Date } else { TimeKind::DateTime };
-    let mut truncations = 0;
-    let time = Time::parse_with(text, kind, Fsp::MAX, rules(cx), &mut || truncations += 1);
-    warn_of_truncations(cx, text, truncations);
-    let has_zero = |TimeParts { year, month, day, .. }| year == 0 || month == 0 || day == 0;
-    match time {
-        // TiDB does not send the SQL mode, so this assumes `NO_ZERO_DATE`, which is the default.
-        Ok(time) if has_zero(time.parts()) => {
+    let has_zero = |time: Time| time.parts().year == 0 || has_zero_in_date(time);
+    match parse_time(cx, text, kind, Fsp::MAX) {
+        Ok(time) if has_zero(time) && cx.has_date_mode(NO_ZERO_DATE) => {
             null(cx, incorrect("datetime", String::from_utf8_lossy(text)))
         }
-        Ok(time) => Ok(Some(time)),
-        Err(error) => reject(cx, error),
-    }
-}
-
-/// Returns NULL for an invalid date. A field that is not a number fails any statement.
-fn reject(cx: &mut Context<'_>, error: mysql_types::Error) -> Result<Option<Time>> {
-    match error {
-        mysql_types::Error::UnparsableTime { cause, .. } => Err(sql_error(UNKNOWN_ERROR, cause)),
-        error => null(cx, time_error(error)),
+        time => valid(cx, time),
     }
 }
 
@@ -199,7 +215,9 @@ fn add(time: TimeParts, interval: &Interval, sign: i64) -> Option<TimeParts> {
     }
     let date = Date::of(time).add_months(sign * (years * 12 + months));
     let midnight = (date.to_days() + sign * days).checked_mul(MICROS_PER_DAY)?;
-    let micros = calendar::micros_of_day(time) + nanos.wrapping_mul(sign).div_euclid(1000);
+    // An interval that has wrapped around need not be a whole number of microseconds.
+    let rounded = nanos.wrapping_mul(sign).saturating_add(500).div_euclid(1000);
+    let micros = calendar::micros_of_day(time) + rounded;
     let sum = calendar::from_micros(midnight.checked_add(micros)?)?;
     Some(if sum.year == 0 { TimeParts { month: 0, day: 0, ..sum } } else { sum })
 }

@@ -93,10 +93,10 @@ impl Date {
         ((day - mode.first_day(year)).div_euclid(7) + 1, year)
     }
 
-    /// Returns midnight of this date, or `None` if the year is outside 0 to 9999.
-    pub(super) fn to_parts(self) -> Option<TimeParts> {
-        let year = u16::try_from(self.year).ok().filter(|&year| year <= 9999)?;
-        Some(TimeParts { year, month: self.month as u8, day: self.day as u8, ..Default::default() })
+    /// Returns midnight of this date, whose year must fit in a time.
+    pub(super) fn to_parts(self) -> TimeParts {
+        let Date { year, month, day } = self;
+        TimeParts { year: year as u16, month: month as u8, day: day as u8, ..Default::default() }
     }
 
     fn days_in_month(self) -> i64 {
@@ -132,7 +132,8 @@ pub(super) fn to_micros(parts: TimeParts) -> i64 {
 
 /// The inverse of [`to_micros`]. Returns `None` if the year is outside 0 to 9999.
 pub(super) fn from_micros(micros: i64) -> Option<TimeParts> {
-    let date = Date::from_days(micros.div_euclid(MICROS_PER_DAY)).to_parts()?;
+    let date = Date::from_days(micros.div_euclid(MICROS_PER_DAY));
+    let date = (0..=9999).contains(&date.year).then(|| date.to_parts())?;
     let micros = micros.rem_euclid(MICROS_PER_DAY);
     let seconds = micros / MICROS_PER_SECOND;
     Some(TimeParts {

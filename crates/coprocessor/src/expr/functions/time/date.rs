@@ -9,7 +9,7 @@ use super::calendar::{self, Date, MICROS_PER_DAY, WeekMode};
 use super::interval::{Field, Unit};
 use super::{format, incorrect, null};
 use crate::Result;
-use crate::context::{Context, IGNORE_ZERO_IN_DATE, IN_INSERT, IN_UPDATE_OR_DELETE, sql_error};
+use crate::context::{Context, NO_ZERO_DATE, NO_ZERO_IN_DATE, sql_error};
 
 const WRONG_ARGUMENTS: i32 = 1210;
 /// The day number of 0001-01-01.
@@ -18,14 +18,15 @@ const FIRST_DAY: i64 = 366;
 const END_DAY: i64 = 3_652_500;
 
 pub(super) fn date(cx: &mut Context<'_>, time: Time) -> Result<Option<Time>> {
-    if has_zero_in_date(time) && forbids_zero_dates(cx) {
+    let mode = if time.is_zero() { NO_ZERO_DATE } else { NO_ZERO_IN_DATE };
+    if has_zero_in_date(time) && cx.has_date_mode(mode) {
         return reject(cx, time);
     }
     Ok(Some(time.with_kind(TimeKind::Date)))
 }
 
 pub(super) fn month_name(cx: &mut Context<'_>, time: Time) -> Result<Option<&'static str>> {
-    if time.is_zero() && forbids_zero_dates(cx) {
+    if time.is_zero() && cx.has_date_mode(NO_ZERO_DATE) {
         return reject(cx, time);
     }
     Ok(format::month_name(time.parts().month))
@@ -90,12 +91,11 @@ pub(super) fn timestamp_diff(
     Ok(Some(months / if unit.last == Field::Year { 12 } else { unit.multiple }))
 }
 
-/// The first days of the year 10000 are NULL, as in MySQL and in TiDB's row-wise evaluation.
 pub(super) fn from_days(day_number: i64) -> Option<Time> {
     if !(FIRST_DAY..END_DAY).contains(&day_number) {
         return Some(Time::zero(TimeKind::Date, Fsp::MIN));
     }
-    Time::new(Date::from_days(day_number).to_parts()?, TimeKind::Date, Fsp::MIN).ok()
+    Time::new(Date::from_days(day_number).to_parts(), TimeKind::Date, Fsp::MIN).ok()
 }
 
 pub(super) fn make_date(year: i64, day_of_year: i64) -> Option<Time> {
@@ -103,7 +103,8 @@ pub(super) fn make_date(year: i64, day_of_year: i64) -> Option<Time> {
         return None;
     }
     let new_year = Date::new_year(full_year(year as u64) as i64).day_number();
-    from_days(new_year.checked_add(day_of_year - 1)?).filter(|date| !date.is_zero())
+    from_days(new_year.checked_add(day_of_year - 1)?)
+        .filter(|date| (1..=9999).contains(&date.parts().year))
 }
 
 /// A period is a number of the form `YYMM` or `YYYYMM`. As in TiDB, the sum wraps around.
@@ -140,18 +141,10 @@ fn complete(cx: &mut Context<'_>, time: Time) -> Result<Option<Date>> {
     if has_zero_in_date(time) { reject(cx, time) } else { Ok(Some(Date::of(time.parts()))) }
 }
 
-/// Returns whether the SQL mode is known to have `NO_ZERO_DATE` and `NO_ZERO_IN_DATE`.
-///
-/// TiDB does not send the mode, and only the flags of a write statement reveal it. For any other
-/// statement, a zero date in a table suggests that the mode allows it. TiKV assumes the same.
-fn forbids_zero_dates(cx: &Context<'_>) -> bool {
-    cx.has_flag(IN_INSERT | IN_UPDATE_OR_DELETE) && !cx.has_flag(IGNORE_ZERO_IN_DATE)
-}
-
-fn has_zero_in_date(time: Time) -> bool {
+pub(super) fn has_zero_in_date(time: Time) -> bool {
     time.parts().month == 0 || time.parts().day == 0
 }
 
-fn reject<T>(cx: &mut Context<'_>, time: Time) -> Result<Option<T>> {
+pub(super) fn reject<T>(cx: &mut Context<'_>, time: Time) -> Result<Option<T>> {
     null(cx, incorrect("datetime", time))
 }

@@ -6,7 +6,7 @@
 
 use std::num::IntErrorKind;
 
-use mysql_types::{Decimal, Duration, Outcome, Rounding};
+use mysql_types::{Decimal, Duration, Outcome, Rounding, float};
 
 use super::calendar::{MICROS_PER_DAY, MICROS_PER_SECOND};
 use super::incorrect;
@@ -150,7 +150,7 @@ impl Interval {
             },
             Value::Real(count) => of_number(match u8::try_from(scale) {
                 Ok(scale) => format!("{count:.*}", scale.into()),
-                Err(_) => count.to_string(),
+                Err(_) => float::positional(count),
             }),
             Value::Decimal(count) => Interval::of_decimal(cx, count, unit)?,
             Value::Bytes(text) => Interval::of_string(cx, text, unit)?,
