@@ -182,6 +182,10 @@ impl Column {
                 let time = local_time(packed, &self.field_type, &self.time_zone);
                 values.push(time.map_err(value_error)?);
             }
+            // See `Context::keeps_time_types`.
+            (Values::Time(values), Datum::Int(bits)) => {
+                values.push(Time::from_bits(bits as u64).map_err(value_error)?);
+            }
             (Values::Duration(values), Datum::Int(nanos)) => {
                 values.push(Duration::from_nanos(nanos, Fsp::new(scale)));
             }

@@ -86,6 +86,9 @@ impl ResponseBuilder {
         cx.grow(self.offsets.len() * size_of::<ColumnEncoder>())?;
         let column = |&offset: &usize| type_of(offset).cloned().map(ColumnEncoder::new);
         self.columns = self.offsets.iter().map(column).collect();
+        if self.columns.is_some() {
+            cx.keep_time_types();
+        }
         Ok(())
     }
 

@@ -131,10 +131,10 @@ impl Aggregate {
         // Unlike ORDER BY, MIN and MAX compare the names of ENUM and SET values.
         let compares_text = matches!(function, Function::Min | Function::Max)
             && matches!(argument.ty, Type::Bytes | Type::Enum | Type::Set);
-        let collation = if compares_text {
-            value::collation(argument.collation_id)?
-        } else {
-            Collation::Binary
+        let collation = match argument.ty {
+            _ if !compares_text => Collation::Binary,
+            Type::Bytes => argument.collation()?,
+            _ => value::collation(argument.collation_id)?,
         };
         let values = match argument.ty.kind() {
             Kind::Int if function.is_sum() && declared == Some(Type::Decimal) => {

@@ -52,6 +52,9 @@ pub(super) fn decode<'p>(
         ExprType::MysqlTime => {
             let field_type = typed(Type::Time);
             let time = local_time(uint(value)?, &field_type, cx.time_zone()).map_err(invalid)?;
+            // A plan lacks the precision of the value itself. In the default SQL mode, a zero time
+            // comes from a cast of a number, which gives it no fractional digits.
+            let time = if time.is_zero() { time.with_fsp(Fsp::MIN) } else { time };
             (Vector::Time(Items::of(vec![time])), field_type)
         }
         ExprType::MysqlDuration => {

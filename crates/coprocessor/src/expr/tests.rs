@@ -161,7 +161,7 @@ fn division_by_zero_fails_only_strict_writes() {
     assert_eq!(run(&null_dividend, select()), (Ok(Null), 0));
 
     let (in_insert, as_warning) = (8, 256);
-    let (strict, mode) = (1 << 22, 1 << 27);
+    let (strict, mode) = (1 << 21, 1 << 26);
     for (flags, sql_mode, outcome) in [
         (in_insert, 0, (Ok(Null), 0)),
         (in_insert, mode, (Ok(Null), 1)),

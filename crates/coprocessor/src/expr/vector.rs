@@ -303,6 +303,9 @@ impl<'a> Vector<'a> {
             Vector::Real(items) => datum::write_real(out, items.values[at]),
             Vector::Bytes(items) => datum::write_bytes(out, &items.values[at]),
             Vector::Decimal(items) => datum::write_decimal(out, &items.values[at]),
+            Vector::Time(items) if cx.keeps_time_types() => {
+                datum::write_int(out, items.values[at].to_bits() as i64);
+            }
             Vector::Time(items) => datum::write_uint(out, stored_time(items.values[at], cx)?),
             Vector::Duration(items) => datum::write_int(out, items.values[at].to_nanos()),
             Vector::Json(items) => datum::write_json(out, items.values[at].get()),

@@ -13,7 +13,7 @@
 //! Unlike a datum, a column does not describe its own type. The client reads it with the type that
 //! the plan declares, so the encoder must use that type too.
 
-use mysql_types::{TimeKind, TimeParts, TimeZone, bit_bytes, enum_name, set_name};
+use mysql_types::{Time, TimeZone, bit_bytes, enum_name, set_name};
 
 use crate::codec::{DecodeError, datum::Datum, value_error};
 use crate::column::{allocated_bytes, local_time};
@@ -49,7 +49,7 @@ enum Layout {
     Double,
     /// [`DECIMAL_BYTES`] bytes: see [`write_decimal`].
     Decimal,
-    /// 8 bytes: see [`time_bits`].
+    /// 8 bytes: see [`Time::to_bits`].
     Time,
     /// A string, or the stored form of a JSON document or a vector.
     Bytes,
@@ -143,7 +143,13 @@ impl ColumnEncoder {
                 write_decimal(stored, field_type.decimal, out)?;
             }
             (Layout::Time, _, Datum::Uint(packed)) => {
-                out.extend(time_bits(*packed, field_type, time_zone)?.to_le_bytes());
+                let time = local_time(*packed, field_type, time_zone).map_err(value_error)?;
+                out.extend(time.to_bits().to_le_bytes());
+            }
+            // See `Context::keeps_time_types`.
+            (Layout::Time, _, Datum::Int(bits)) => {
+                let time = Time::from_bits(*bits as u64).map_err(value_error)?;
+                out.extend(time.to_bits().to_le_bytes());
             }
             (_, Type::Bytes, Datum::Bytes(value)) => out.extend_from_slice(value),
             (_, Type::Json, Datum::Json(stored)) | (_, Type::Vector, Datum::Vector(stored)) => {
@@ -192,23 +198,6 @@ fn write_named(number: u64, field_type: &FieldType, out: &mut Vec<u8>) -> Result
         out.extend_from_slice(name);
     }
     Ok(())
-}
-
-/// Converts a stored time to bit fields. From the top, they are the year in 14 bits, the month in
-/// 4, the day in 5, the hour in 5, the minute in 6, the second in 6, the microsecond in 20, the
-/// precision in 3 and a bit that marks a TIMESTAMP. A precision of 7 marks a DATE.
-fn time_bits(
-    packed: u64,
-    field_type: &FieldType,
-    time_zone: &TimeZone,
-) -> Result<u64, DecodeError> {
-    let time = local_time(packed, field_type, time_zone).map_err(value_error)?;
-    let TimeParts { year, month, day, hour, minute, second, microsecond } = time.parts();
-    let fields = [(month, 4), (day, 5), (hour, 5), (minute, 6), (second, 6)].into_iter();
-    let seconds = fields.fold(u64::from(year), |high, (low, bits)| high << bits | u64::from(low));
-    let precision = if time.kind() == TimeKind::Date { 7 } else { time.fsp().digits() };
-    let tag = precision << 1 | u8::from(time.kind() == TimeKind::Timestamp);
-    Ok(seconds << 24 | u64::from(microsecond) << 4 | u64::from(tag))
 }
 
 /// Converts a stored decimal, whose header and length [`Datum::read`] has checked.

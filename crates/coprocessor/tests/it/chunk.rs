@@ -172,6 +172,21 @@ fn extreme_keeps_the_sign_of_a_zero() {
 }
 
 #[test]
+fn computed_time_keeps_its_own_precision() {
+    let datetime = FieldType { tp: Some(12), decimal: Some(6), ..FieldType::default() };
+    let cast = plan::call(ScalarFuncSig::CastIntAsTime, Kind::Int, vec![input(0)]);
+    let cast = Expr { field_type: Some(datetime.clone()), ..cast };
+    let mut plan = chunk_request(vec![column(1, BIGINT)]);
+    let max = plan::aggregate(ExprType::Max, datetime, vec![cast]);
+    plan.executors.push(plan::aggregation(vec![max], vec![], false));
+    // TiDB gives the zero time no fractional digits.
+    for (number, bits) in [(0, "0000000000000000"), (20_211_031, "0c00000000be961f")] {
+        let chunks = response(&plan, &[], &[RowWriter::new().int(1, number).finish()]).chunks;
+        assert_eq!(chunks[0].rows_data(), hex(&format!("0100000000000000{bits}")));
+    }
+}
+
+#[test]
 fn default_encoding_is_used_if_the_layout_is_unknown() {
     let grouped = |group: Expr| {
         let mut plan = chunk_request(vec![column(1, BIGINT)]);

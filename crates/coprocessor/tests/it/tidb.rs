@@ -158,6 +158,23 @@ fn sum_of_floats_overflows_to_infinity() {
 }
 
 #[test]
+fn cast_to_binary_ignores_the_declared_collation() {
+    let (charset, collate) = (Some("binary".into()), Some(-45));
+    let binary = FieldType { tp: Some(VARCHAR), charset, collate, ..FieldType::default() };
+    let cast = plan::call(ScalarFuncSig::CastStringAsString, Kind::Int, vec![input(0)]);
+    let cast = Expr { field_type: Some(binary.clone()), ..cast };
+    let [a, b] = ["a", "B"].map(|text| Datum::Bytes(text.as_bytes().into()));
+    let min = plan::aggregate(ExprType::Min, binary, vec![cast.clone()]);
+    for executor in
+        [plan::aggregation(vec![min], vec![], false), plan::top_n(vec![(cast, false)], 1)]
+    {
+        let plan = request(vec![plan::table_scan(1, vec![column(1, VARCHAR)], false), executor], 1);
+        let response = run(plan.encode_to_vec(), &records(&[a.clone(), b.clone()])).unwrap();
+        assert_eq!(datums(&response), std::slice::from_ref(&b));
+    }
+}
+
+#[test]
 fn each_sql_layer_gets_its_own_truth_of_a_fraction() {
     let scan = plan::table_scan(1, vec![column(-1, BIGINT), column(1, DOUBLE)], false);
     let both = plan::call(ScalarFuncSig::LogicalAnd, Kind::Int, vec![input(1), plan::int(1)]);

@@ -80,18 +80,7 @@ impl From<Time> for JsonBuf {
             TimeKind::DateTime => DATETIME,
             TimeKind::Timestamp => TIMESTAMP,
         };
-        let parts = time.parts();
-        let fields = [
-            (parts.month, 4),
-            (parts.day, 5),
-            (parts.hour, 5),
-            (parts.minute, 6),
-            (parts.second, 6),
-        ];
-        let seconds = fields
-            .into_iter()
-            .fold(u64::from(parts.year), |high, (field, bits)| high << bits | u64::from(field));
-        Self::word(code, seconds << 24 | u64::from(parts.microsecond) << 4)
+        Self::word(code, time.to_bits() & !0xf)
     }
 }
 
