@@ -119,8 +119,7 @@ impl<'p> Program<'p> {
                     break child;
                 }
                 if let Some(call) = calls.pop() {
-                    let parent = calls.last().map(|parent| parent.signature);
-                    compiled = Some(call.close(parent, &mut steps, cx)?);
+                    compiled = Some(call.close(&mut steps, cx)?);
                 }
             };
         };
@@ -416,12 +415,7 @@ impl<'p> Call<'p> {
     }
 
     /// Checks the result type and emits the call.
-    fn close(
-        mut self,
-        parent: Option<ScalarFuncSig>,
-        steps: &mut Vec<Step<'p>>,
-        cx: &mut Context<'_>,
-    ) -> Result<Operand> {
+    fn close(mut self, steps: &mut Vec<Step<'p>>, cx: &mut Context<'_>) -> Result<Operand> {
         let name = self.signature.as_str_name();
         if !self.order.is_sorted() {
             self.types = in_plan_order(self.types, &self.order);
@@ -451,7 +445,6 @@ impl<'p> Call<'p> {
                 cx.grow(size_of::<CallSite>())?;
                 let site = CallSite {
                     signature: self.signature,
-                    parent,
                     mode: self.mode,
                     operands: self.types,
                     origins: self.origins,

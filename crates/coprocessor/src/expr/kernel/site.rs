@@ -14,8 +14,6 @@ use crate::value::{FieldType, Type};
 #[derive(Debug)]
 pub(crate) struct CallSite {
     pub(crate) signature: ScalarFuncSig,
-    /// The function that takes this call as an operand.
-    pub(crate) parent: Option<ScalarFuncSig>,
     pub(crate) mode: Mode,
     /// The types of the operands, after any implicit conversion.
     pub(crate) operands: Vec<FieldType>,
