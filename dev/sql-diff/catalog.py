@@ -38,7 +38,7 @@ _CAST_TARGETS = {
     "int": ["SIGNED", "UNSIGNED", "YEAR"],
     "real": ["DOUBLE", "FLOAT"],
     "decimal": ["DECIMAL", "DECIMAL(4, 2)", "DECIMAL(20, 6)", "DECIMAL(65, 30)"],
-    "string": ["CHAR", "CHAR(3)", "BINARY", "BINARY(5)", "CHAR CHARSET ascii"],
+    "string": ["CHAR", "CHAR(3)", "BINARY", "BINARY(5)", "CHAR CHARSET ascii", "CHAR CHARSET gbk"],
     "time": ["DATE", "DATETIME", "DATETIME(2)", "DATETIME(6)"],
     "duration": ["TIME", "TIME(2)", "TIME(6)"],
     "json": ["JSON"],
@@ -82,6 +82,8 @@ FORMS = [
         for source in ("any", result)
     ),
     Form("to_binary", "string", "HEX({gbk})"),
+    *_operators("int", "{gbk}", lt="<", eq="="),
+    Form("like", "int", "({gbk} LIKE {gbk})"),
     Form("from_binary", "string", "CONCAT({gbk}, {binary})"),
     # Arithmetic and mathematics
     *_operators("number", "{number}", plus="+", minus="-", mul="*", div="/", mod="%"),

@@ -117,10 +117,14 @@ DOMAINS = {
         {"vb": "VARBINARY(24)", "bin4": "BINARY(4)", "bl": "BLOB"},
         [f"x'{value}'" for value in _BYTES],
     ),
-    # The stores do not support the default collations of these two character sets.
+    # The stores do not support gb18030_chinese_ci.
     "gbk": Domain(
-        {name: f"VARCHAR(24) COLLATE {name}_bin" for name in ("gbk", "gb18030")},
-        _strings("", "a", "A ", "中文", "一a二", "é", "12"),
+        {
+            "gbk": "VARCHAR(24) COLLATE gbk_bin",
+            "gbk_ci": "VARCHAR(24) COLLATE gbk_chinese_ci",
+            "gb18030": "VARCHAR(24) COLLATE gb18030_bin",
+        },
+        _strings("", "a", "A ", "中文", "一a二", "啊", "é", "É", "12"),
     ),
     "time": Domain(
         {

@@ -7,21 +7,24 @@ unless one of the other rules excuses it.
 from __future__ import annotations
 
 import contextlib
+import re
 from typing import Callable, Iterator, Sequence
 
-from outcome import Comparison, Excuse, Outcome, union
+from outcome import Comparison, Excuse, Message, Outcome, union
 from query import Expr, Query
 
 Compare = Callable[[Sequence[Query]], Sequence[Comparison]]
-# Yields groups of comparisons, each of which would prove the excuse.
-Rule = Callable[[Comparison, Compare], Iterator[Sequence[Comparison]]]
+# Groups of comparisons, each of which would prove an excuse.
+Proofs = Iterator[Sequence[Comparison]]
+Rule = Callable[[Comparison, Compare], Proofs]
 
+_HIDING_ERRORS = {"hour", "minute", "second", "microsecond", "unix_timestamp"}
 # These functions try their operands vectorised, and again row by row after a warning or an error in
 # any row, even in a row that does not need the operand. TiDB rewrites some uses of IN with OR.
-_FALLING_BACK = {
-    *("and", "or", "in", "istrue_with_null", "case", "if", "ifnull", "coalesce"),
-    *("hour", "minute", "second", "microsecond", "unix_timestamp"),
-}
+_FALLING_BACK = {"and", "or", "in", "istrue_with_null", "case", "if", "ifnull", "coalesce"}
+_CANNOT_CONVERT = 3854
+# The constants whose value as a DOUBLE is a negative zero.
+_NEGATIVE_ZERO = re.compile(r"^('?)-(?=0+(e0|'|:.*)$)")
 _DEFAULT_MODE = "STRICT_TRANS_TABLES,NO_ZERO_IN_DATE,NO_ZERO_DATE,ERROR_FOR_DIVISION_BY_ZERO"
 
 
@@ -68,45 +71,112 @@ def _judge(one: Comparison, rules: dict[Excuse, Rule], compare: Compare) -> set[
     return None
 
 
-def _sql_mode(one: Comparison, compare: Compare) -> Iterator[Sequence[Comparison]]:
+def _sql_mode(one: Comparison, compare: Compare) -> Proofs:
     """The store's outcome is right in another mode for which TiDB sends the same flags."""
     query, mode = one.query, one.query.settings.sql_mode.strip("'")
+    if mode in ("DEFAULT", "TRADITIONAL") or (query.is_write() and "STRICT" in mode):
+        return
+    assumed = "ERROR_FOR_DIVISION_BY_ZERO" if query.is_write() else _DEFAULT_MODE
     # This mode is visible in the types of the plan.
     kept = ",NO_UNSIGNED_SUBTRACTION" if "NO_UNSIGNED_SUBTRACTION" in mode else ""
-    default = query.with_settings(sql_mode=f"'{_DEFAULT_MODE}{kept}'")
-    if mode in ("DEFAULT", "TRADITIONAL") or (query.is_write() and "STRICT" in mode):
-        variants = []
-    elif query.is_write():
-        lenient = query.with_settings(sql_mode=f"'ERROR_FOR_DIVISION_BY_ZERO{kept}'")
-        variants = [lenient, default._replace(option="IGNORE")]
-    else:
-        variants = [default]
-    return _with_same_pushed_outcome(one, variants, compare)
+    yield from _if_pushed_alike(one, query.with_settings(sql_mode=f"'{assumed}{kept}'"), compare)
 
 
-def _week_format(one: Comparison, compare: Compare) -> Iterator[Sequence[Comparison]]:
+def _week_format(one: Comparison, compare: Compare) -> Proofs:
     """The store's outcome is right in the default format."""
     if "week" in one.query.expr.functions():
         variant = one.query.with_settings(default_week_format="0")
-        yield from _with_same_pushed_outcome(one, [variant], compare)
+        yield from _if_pushed_alike(one, variant, compare)
 
 
-def _year_sum(one: Comparison, compare: Compare) -> Iterator[Sequence[Comparison]]:
-    """The store's sum is right for the same values as plain integers."""
-    is_clamped = any(w.text.endswith("range in '(4, 0)'") for w in one.reference.warnings)
+def _cast_of_bytes(one: Comparison, compare: Compare) -> Proofs:
+    """The store's error is the warning that TiDB raises for a cast in the query."""
+    query, error = one.query, one.pushed.error
+    casts = [node for node in query.expr.nodes() if node.function == "cast"]
+    for cast in compare([query._replace(shape="value", expr=node) for node in casts]):
+        texts = [w.text for w in cast.reference.warnings if w.code == _CANNOT_CONVERT]
+        failure = cast.pushed.error.text if cast.pushed.error else None
+        is_hidden = query.expr.functions() & _HIDING_ERRORS
+        if failure in texts and (is_hidden or (error and str(failure) in error.text)):
+            yield []
+
+
+def _negative_zero(one: Comparison, compare: Compare) -> Proofs:
+    """The store's outcome is right for a positive zero."""
+
+    def positive(expr: Expr) -> Expr:
+        if expr.function:
+            return expr._replace(arguments=tuple(map(positive, expr.arguments)))
+        return Expr(_NEGATIVE_ZERO.sub(r"\1+", expr.template))
+
+    variant = one.query._replace(expr=positive(one.query.expr))
+    return _if_pushed_alike(one, variant, compare)
+
+
+def _clamped_sum(one: Comparison, compare: Compare) -> Proofs:
+    """The store's sum is right for the same values as BIGINTs."""
+    is_clamped = any(w.text.endswith(", 0)'") for w in one.reference.warnings)
     if one.query.option in ("SUM", "AVG") and is_clamped:
         variant = one.query._replace(expr=Expr("({int} + 0)", "plus", (one.query.expr,)))
-        yield from _with_same_pushed_outcome(one, [variant], compare)
+        yield from _if_pushed_alike(one, variant, compare)
 
 
-def _evaluator(one: Comparison, compare: Compare) -> Iterator[Sequence[Comparison]]:
-    """TiDB chooses its evaluator by the data, and the store agrees with the other one."""
-    if one.query.expr.functions() & _FALLING_BACK:
-        variant = one.query.with_settings(tidb_enable_vectorized_expression="OFF")
-        yield from _with_same_pushed_outcome(one, [variant], compare)
+def _condition_order(one: Comparison, compare: Compare) -> Proofs:
+    """The store is right if the query names its conditions in the order that one side used."""
+
+    def conditions(expr: Expr) -> list[Expr]:
+        is_split = expr.function == "and"
+        return [c for part in expr.arguments for c in conditions(part)] if is_split else [expr]
+
+    query = one.query
+    if query.expr.function != "and" or not (query.shape == "filter" or query.is_write()):
+        return
+    parts = conditions(query.expr)
+    template = "(" + " AND ".join("{any}" for _ in parts) + ")"
+    orders = [(parts[at], *parts[:at], *parts[at + 1 :]) for at in range(1, len(parts))]
+    for variant in compare([query._replace(expr=Expr(template, "and", o)) for o in orders]):
+        if variant.reference == one.reference or variant.pushed == one.pushed:
+            yield [variant]
 
 
-def _other_rows(one: Comparison, compare: Compare) -> Iterator[Sequence[Comparison]]:
+def _evaluator(one: Comparison, compare: Compare) -> Proofs:
+    """TiDB chooses its evaluator by the data, and the store agrees with the other one.
+
+    TiDB can also mix the two in one query. Each value or message in which the sides differ must then
+    come from a call on which the evaluators differ.
+    """
+    query, pushed, reference = one
+    if not query.expr.functions() & (_FALLING_BACK | _HIDING_ERRORS):
+        return
+    row_wise = query.with_settings(tidb_enable_vectorized_expression="OFF")
+    yield from _if_pushed_alike(one, row_wise, compare)
+
+    calls = [node for node in query.expr.nodes() if node.function]
+    shape = query.shape if query.is_write() else "value"
+    parts = [side._replace(expr=c, shape=shape) for c in calls for side in (query, row_wise)]
+    outcomes = [part.reference for part in compare(parts)]
+    pairs = list(zip(outcomes[::2], outcomes[1::2]))
+    disputed = [message for a, b in pairs for message in _unmatched(a.messages(), b.messages())]
+    are_rows_disputed = any(a.rows != b.rows for a, b in pairs)
+    if pushed.error or reference.error:
+        errors = [side.error for side in (pushed, reference) if side.error]
+        if any(_is_among(error, disputed) for error in errors):
+            yield []
+    elif (are_rows_disputed or pushed.rows == reference.rows) and all(
+        _is_among(warning, disputed) for warning in _unmatched(pushed.warnings, reference.warnings)
+    ):
+        yield []
+
+
+def _unmatched(a: Sequence[Message], b: Sequence[Message]) -> list[Message]:
+    return [one for one in a if not _is_among(one, b)] + [one for one in b if not _is_among(one, a)]
+
+
+def _is_among(one: Message, others: Sequence[Message]) -> bool:
+    return any(one.match(other) is not None or other.match(one) is not None for other in others)
+
+
+def _other_rows(one: Comparison, compare: Compare) -> Proofs:
     """The store is right for each single row, and its outcome follows from those of the rows."""
     query = one.query
     if len(query.rows) == 1 or not query.expr.function:
@@ -127,18 +197,21 @@ def _follows_from(one: Comparison, parts: Sequence[Outcome]) -> bool:
     return bool(one.reference.error) or pushed.rows == one.reference.rows
 
 
-def _with_same_pushed_outcome(
-    one: Comparison, variants: Sequence[Query], compare: Compare
-) -> Iterator[Sequence[Comparison]]:
-    for variant in compare([query for query in variants if query != one.query]):
-        if Comparison(one.query, one.pushed, variant.pushed).difference() is None:
+def _if_pushed_alike(one: Comparison, query: Query, compare: Compare) -> Proofs:
+    """Offers a variant as a proof, if the store's outcome for the variant is the same."""
+    if query != one.query:
+        [variant] = compare([query])
+        if Comparison(query, one.pushed, variant.pushed).difference() is None:
             yield [variant]
 
 
 _RULES: dict[Excuse, Rule] = {
     Excuse.SQL_MODE: _sql_mode,
     Excuse.WEEK_FORMAT: _week_format,
-    Excuse.YEAR_SUM: _year_sum,
+    Excuse.CAST_OF_BYTES: _cast_of_bytes,
+    Excuse.NEGATIVE_ZERO: _negative_zero,
+    Excuse.CLAMPED_SUM: _clamped_sum,
+    Excuse.CONDITION_ORDER: _condition_order,
     Excuse.OTHER_ROWS: _other_rows,
     Excuse.EVALUATOR: _evaluator,
 }

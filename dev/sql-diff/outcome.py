@@ -13,9 +13,9 @@ Row = Tuple[Optional[bytes], ...]
 # TiDB passes only these codes on from a store. It reports any other code as an unknown error.
 _STORE_CODES = {1292, 1365, 1690}
 _UNKNOWN_ERROR = 1105
-_QUOTED_EXPRESSION = re.compile(r"(.* out of range in ')(.*)", re.DOTALL)
-_COLUMN_NAME = re.compile(r"sql_diff|Column#")
-_QUOTED_VALUE = re.compile(r"(.* value: ')(.*)", re.DOTALL)
+_PANIC = re.compile("runtime error|Invalid byteSize")
+_QUOTATION = re.compile(r"(.*(?: value: | out of range in ))'(.*)", re.DOTALL)
+_COLUMN_NAME = re.compile(r"sql_diff_\w+\.t\.|Column#")
 
 
 class Excuse(enum.Enum):
@@ -30,7 +30,10 @@ class Excuse(enum.Enum):
     PANIC = "TiDB itself panics"
     SQL_MODE = "the result needs sql_mode, which is not in the plan"
     WEEK_FORMAT = "the result needs default_week_format, which is not in the plan"
-    YEAR_SUM = "TiDB clamps a YEAR in its own sums, but not in a pushed plan"
+    CAST_OF_BYTES = "TiDB expects a store to fail where its own cast warns of invalid bytes"
+    NEGATIVE_ZERO = "the plan encodes the constant -0 as 0"
+    CLAMPED_SUM = "TiDB clamps an integer to its declared width only in its own sums"
+    CONDITION_ORDER = "TiDB evaluates the pushed conditions of a filter first"
     EVALUATOR = "TiDB's vectorised and row-wise evaluation disagree"
     OTHER_ROWS = "TiDB's outcome for a row depends on the other rows"
 
@@ -52,18 +55,17 @@ class Message(NamedTuple):
         excuses = set() if self.code == reference.code else {Excuse.ERROR_CODE}
         if self.text == reference.text:
             return excuses
-        for pattern in (_QUOTED_EXPRESSION, _QUOTED_VALUE):
-            ours, theirs = pattern.match(self.text), pattern.match(reference.text)
-            if not ours or not theirs or ours[1] != theirs[1]:
-                continue
-            if pattern is _QUOTED_EXPRESSION:
-                return {*excuses, Excuse.COLUMN_NAME} if _COLUMN_NAME.search(theirs[2]) else None
-            if theirs[2].startswith("{%!s("):
-                return {*excuses, Excuse.GO_STRUCT}
-            if "\ufffd" in ours[2] + theirs[2]:
-                return {*excuses, Excuse.INVALID_TEXT}
-            if len(ours[2].encode()) == len(theirs[2].encode()):
-                return {*excuses, Excuse.REUSED_BUFFER}
+        ours, theirs = _QUOTATION.match(self.text), _QUOTATION.match(reference.text)
+        if not ours or not theirs or ours[1] != theirs[1]:
+            return None
+        if _COLUMN_NAME.search(theirs[2]):
+            return {*excuses, Excuse.COLUMN_NAME}
+        if theirs[2].startswith("{%!s("):
+            return {*excuses, Excuse.GO_STRUCT}
+        if "\ufffd" in ours[2] + theirs[2]:
+            return {*excuses, Excuse.INVALID_TEXT}
+        if theirs[1].endswith("value: ") and len(ours[2].encode()) == len(theirs[2].encode()):
+            return {*excuses, Excuse.REUSED_BUFFER}
         return None
 
 
@@ -96,7 +98,7 @@ class Comparison(NamedTuple):
     def excuses(self) -> set[Excuse] | None:
         """Returns the excuses that make the outcomes equal without further queries, or None."""
         pushed, reference = self.pushed, self.reference
-        if reference.error and "runtime error" in reference.error.text:
+        if reference.error and _PANIC.search(reference.error.text):
             return {Excuse.PANIC}
         if bool(pushed.error) != bool(reference.error) or pushed.rows != reference.rows:
             return None

@@ -23,8 +23,8 @@ SHAPES = {
     "group": _AGGREGATE + " COUNT(*), MIN(n) FROM {rows} GROUP BY {expr}",
     "top-n": "SELECT n FROM {rows} ORDER BY {expr} {option}, n LIMIT 2",
     # Writes have other statement flags, which turn some warnings into errors.
-    "insert": "INSERT {option} INTO sink SELECT n FROM {rows} AND {expr}",
-    "delete": "DELETE {option} FROM {rows} AND {expr}",
+    "insert": "INSERT INTO sink SELECT n FROM {rows} AND {expr}",
+    "delete": "DELETE FROM {rows} AND {expr}",
     "scan": "SELECT * FROM {rows}",
 }
 
@@ -72,7 +72,7 @@ class Query(NamedTuple):
     expr: Expr
     rows: range
     settings: Settings
-    # The aggregate function, the sort direction, or the modifier of a write.
+    # The aggregate function or the sort direction, if the shape has one.
     option: str = ""
 
     def sql(self) -> str:
