@@ -22,6 +22,10 @@ _HIDING_ERRORS = {"hour", "minute", "second", "microsecond", "unix_timestamp"}
 # These functions try their operands vectorised, and again row by row after a warning or an error in
 # any row, even in a row that does not need the operand. TiDB rewrites some uses of IN with OR.
 _FALLING_BACK = {"and", "or", "in", "istrue_with_null", "case", "if", "ifnull", "coalesce"}
+# These functions convert their interval before they evaluate the date, but only when vectorised.
+# They then evaluate a decimal interval again, row by row.
+_DATE_ARITHMETIC = {"date_add", "date_sub", "adddate", "subdate"}
+_ZERO_TIMES = {"'0000-00-00'", "'00:00:00'", "CAST('0000-00-00' AS DATETIME(6))"}
 _CANNOT_CONVERT = 3854
 # The constants whose value as a DOUBLE is a negative zero.
 _NEGATIVE_ZERO = re.compile(r"^('?)-(?=0+(e0|'|:.*)$)")
@@ -103,22 +107,36 @@ def _cast_of_bytes(one: Comparison, compare: Compare) -> Proofs:
 
 def _negative_zero(one: Comparison, compare: Compare) -> Proofs:
     """The store's outcome is right for a positive zero."""
-
-    def positive(expr: Expr) -> Expr:
-        if expr.function:
-            return expr._replace(arguments=tuple(map(positive, expr.arguments)))
-        return Expr(_NEGATIVE_ZERO.sub(r"\1+", expr.template))
-
-    variant = one.query._replace(expr=positive(one.query.expr))
+    variant = one.query.with_leaves(lambda sql: _NEGATIVE_ZERO.sub(r"\1+", sql))
     return _if_pushed_alike(one, variant, compare)
+
+
+def _zero_time(one: Comparison, compare: Compare) -> Proofs:
+    """The store's outcome is right for the only zero time that the default SQL mode allows."""
+    zero = "CAST(0 AS DATETIME(6))"
+    variant = one.query.with_leaves(lambda sql: zero if sql in _ZERO_TIMES else sql)
+    return _if_pushed_alike(one, variant, compare)
+
+
+def _hidden_error(one: Comparison, compare: Compare) -> Proofs:
+    """The operand of UNIX_TIMESTAMP fails on both sides, and TiDB returns 0 in place of NULL."""
+    query = one.query
+    for call in (node for node in query.expr.nodes() if node.function == "unix_timestamp"):
+        cast = Expr("CAST({any} AS DATETIME(6))", "cast", call.arguments)
+        is_null = Expr("({any} IS NULL)", "isnull", (call,))
+        operand, flag = compare([query._replace(expr=cast), query._replace(expr=is_null)])
+        if len(query.rows) == 1 and operand.reference.error and flag.difference():
+            yield [operand]
 
 
 def _clamped_sum(one: Comparison, compare: Compare) -> Proofs:
     """The store's sum is right for the same values as BIGINTs."""
     is_clamped = any(w.text.endswith(", 0)'") for w in one.reference.warnings)
     if one.query.option in ("SUM", "AVG") and is_clamped:
-        variant = one.query._replace(expr=Expr("({int} + 0)", "plus", (one.query.expr,)))
-        yield from _if_pushed_alike(one, variant, compare)
+        # The average of a YEAR also has another scale than that of an integer.
+        [total] = compare([one.query._replace(option="SUM")])
+        variant = total.query._replace(expr=Expr("({int} + 0)", "plus", (one.query.expr,)))
+        yield from _if_pushed_alike(total, variant, compare)
 
 
 def _condition_order(one: Comparison, compare: Compare) -> Proofs:
@@ -142,11 +160,11 @@ def _condition_order(one: Comparison, compare: Compare) -> Proofs:
 def _evaluator(one: Comparison, compare: Compare) -> Proofs:
     """TiDB chooses its evaluator by the data, and the store agrees with the other one.
 
-    TiDB can also mix the two in one query. Each value or message in which the sides differ must then
-    come from a call on which the evaluators differ.
+    TiDB can also mix the two in one query. Each value or message in which the sides differ must
+    then come from a call on which the evaluators differ.
     """
     query, pushed, reference = one
-    if not query.expr.functions() & (_FALLING_BACK | _HIDING_ERRORS):
+    if not query.expr.functions() & (_FALLING_BACK | _HIDING_ERRORS | _DATE_ARITHMETIC):
         return
     row_wise = query.with_settings(tidb_enable_vectorized_expression="OFF")
     yield from _if_pushed_alike(one, row_wise, compare)
@@ -203,6 +221,12 @@ def _if_pushed_alike(one: Comparison, query: Query, compare: Compare) -> Proofs:
         [variant] = compare([query])
         if Comparison(query, one.pushed, variant.pushed).difference() is None:
             yield [variant]
+        elif query.shape == "top-n":
+            # TiDB evaluates a sort key again, so only another shape shows the store's own outcome.
+            ours, theirs = compare([q._replace(shape="value") for q in (one.query, query)])
+            is_alike = Comparison(query, ours.pushed, theirs.pushed).difference() is None
+            if is_alike and ours.difference():
+                yield [variant, theirs]
 
 
 _RULES: dict[Excuse, Rule] = {
@@ -210,6 +234,8 @@ _RULES: dict[Excuse, Rule] = {
     Excuse.WEEK_FORMAT: _week_format,
     Excuse.CAST_OF_BYTES: _cast_of_bytes,
     Excuse.NEGATIVE_ZERO: _negative_zero,
+    Excuse.ZERO_TIME: _zero_time,
+    Excuse.HIDDEN_ERROR: _hidden_error,
     Excuse.CLAMPED_SUM: _clamped_sum,
     Excuse.CONDITION_ORDER: _condition_order,
     Excuse.OTHER_ROWS: _other_rows,

@@ -32,6 +32,8 @@ class Excuse(enum.Enum):
     WEEK_FORMAT = "the result needs default_week_format, which is not in the plan"
     CAST_OF_BYTES = "TiDB expects a store to fail where its own cast warns of invalid bytes"
     NEGATIVE_ZERO = "the plan encodes the constant -0 as 0"
+    ZERO_TIME = "the plan lacks the precision of a constant zero time"
+    HIDDEN_ERROR = "UNIX_TIMESTAMP hides an error, and returns the NULL flag that the error left"
     CLAMPED_SUM = "TiDB clamps an integer to its declared width only in its own sums"
     CONDITION_ORDER = "TiDB evaluates the pushed conditions of a filter first"
     EVALUATOR = "TiDB's vectorised and row-wise evaluation disagree"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from typing import Iterator, NamedTuple
+from typing import Callable, Iterator, NamedTuple
 
 from domains import COLUMN_TYPES
 
@@ -82,6 +82,16 @@ class Query(NamedTuple):
 
     def with_settings(self, **changes: str) -> Query:
         return self._replace(settings=self.settings._replace(**changes))
+
+    def with_leaves(self, replace: Callable[[str], str]) -> Query:
+        """Returns the query with the SQL text of each column and constant replaced."""
+
+        def rebuild(expr: Expr) -> Expr:
+            if expr.function:
+                return expr._replace(arguments=tuple(map(rebuild, expr.arguments)))
+            return Expr(replace(expr.template))
+
+        return self._replace(expr=rebuild(self.expr))
 
     def is_write(self) -> bool:
         return not SHAPES[self.shape].startswith("SELECT")
