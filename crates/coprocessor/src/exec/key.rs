@@ -12,7 +12,7 @@ use mysql_types::{Decimal, Json, JsonBuf};
 use crate::Result;
 use crate::batch::Batch;
 use crate::codec::datum::{self, Datum};
-use crate::context::Context;
+use crate::context::{Context, Dialect};
 use crate::expr::{Program, RowError, Vector};
 use crate::value::Type;
 
@@ -134,6 +134,10 @@ impl<'p> KeyColumns<'p> {
                 }
                 Vector::Decimal(items) => {
                     key.push(NOT_NULL);
+                    // TiDB's hash aggregation separates 1.0 from 1.00, and merges our groups.
+                    if cx.dialect() == Dialect::Tidb {
+                        key.push(items.values[nth].scale());
+                    }
                     items.values[nth].write_hash_key(key);
                 }
                 Vector::Json(items) => {

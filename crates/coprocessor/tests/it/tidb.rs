@@ -49,7 +49,7 @@ pub(crate) fn run(plan: Vec<u8>, pairs: &[(Vec<u8>, Vec<u8>)]) -> Result<Vec<u8>
     coprocessor::select(plan.into(), &[KeyRange::new("t", "u")], &mut source, &mut Unlimited)
 }
 
-/// Returns the integers and strings in an encoded response.
+/// Returns the numbers and strings in an encoded response.
 pub(crate) fn datums(response: &[u8]) -> Vec<Datum<'static>> {
     let response = SelectResponse::decode(response).unwrap();
     assert_eq!(response.error, None);
@@ -58,6 +58,7 @@ pub(crate) fn datums(response: &[u8]) -> Vec<Datum<'static>> {
         while !rest.is_empty() {
             datums.push(match Datum::read(&mut rest).unwrap() {
                 Datum::Int(value) => Datum::Int(value),
+                Datum::Real(value) => Datum::Real(value),
                 Datum::Bytes(value) => Datum::Bytes(value.into_owned().into()),
                 other => panic!("unexpected datum {other:?}"),
             });
@@ -146,6 +147,18 @@ fn partition_id_comes_from_the_key_or_the_value() {
     let scan = index_scan([1, -1, -2, -3].map(|id| column(id, BIGINT)).into());
     let rows = run(request(vec![scan], 4).encode_to_vec(), &pairs).unwrap();
     assert_eq!(datums(&rows), [1, 20, 4, 4, 2, 21, 5, 5, 3, 22, 6, 6].map(Datum::Int));
+}
+
+#[test]
+fn decimals_of_different_scales_form_separate_groups() {
+    const DECIMAL: i32 = 246;
+    let count = plan::aggregate(ExprType::Count, plan::field_type(Kind::Int), vec![input(0)]);
+    let scan = plan::table_scan(1, vec![column(1, DECIMAL)], false);
+    let plan = request(vec![scan, plan::aggregation(vec![count], vec![input(0)], false)], 1);
+    // 1.0, 1.00 and 1.0.
+    let values = [&[2, 1, 0x81, 0], &[3, 2, 0x81, 0], &[2, 1, 0x81, 0]].map(|d| Datum::Decimal(d));
+    let response = run(plan.encode_to_vec(), &records(&values)).unwrap();
+    assert_eq!(datums(&response), [2, 1].map(Datum::Int));
 }
 
 #[test]
