@@ -25,6 +25,13 @@ _FALLING_BACK = {"and", "or", "in", "istrue_with_null", "case", "if", "ifnull", 
 # These functions convert their interval before they evaluate the date, but only when vectorised.
 # They then evaluate a decimal interval again, row by row.
 _DATE_ARITHMETIC = {"date_add", "date_sub", "adddate", "subdate"}
+# Only the row-wise form of these functions skips operands after an invalid one or a match.
+_STOPPING_EARLY = {
+    *_DATE_ARITHMETIC,
+    *("json_set", "json_insert", "json_replace", "json_array_append", "json_extract"),
+    *("json_remove", "regexp_instr", "regexp_substr", "regexp_replace"),
+    *("field", "maketime", "week"),
+}
 _ZERO_TIMES = {"'0000-00-00'", "'00:00:00'", "CAST('0000-00-00' AS DATETIME(6))"}
 _CANNOT_CONVERT = 3854
 # The constants whose value as a DOUBLE is a negative zero.
@@ -73,6 +80,18 @@ def _judge(one: Comparison, rules: dict[Excuse, Rule], compare: Compare) -> set[
             if found is not None:
                 return found | {excuse}
     return None
+
+
+def _sort_key(one: Comparison, compare: Compare) -> Proofs:
+    """The values of a sort key differ too, for a reason that another rule proves.
+
+    TiDB evaluates the key again for the store's rows, so top-N hides the store's own outcome.
+    """
+    if one.query.shape == "top-n":
+        [values] = compare([one.query._replace(shape="value", option="")])
+        has_same_rows = one.pushed.rows == one.reference.rows
+        if values.difference() and (has_same_rows or values.pushed.rows != values.reference.rows):
+            yield [values]
 
 
 def _sql_mode(one: Comparison, compare: Compare) -> Proofs:
@@ -141,20 +160,24 @@ def _clamped_sum(one: Comparison, compare: Compare) -> Proofs:
 
 def _condition_order(one: Comparison, compare: Compare) -> Proofs:
     """The store is right if the query names its conditions in the order that one side used."""
-
-    def conditions(expr: Expr) -> list[Expr]:
-        is_split = expr.function == "and"
-        return [c for part in expr.arguments for c in conditions(part)] if is_split else [expr]
-
-    query = one.query
-    if query.expr.function != "and" or not (query.shape == "filter" or query.is_write()):
+    query, parts = one.query, _conditions(one.query.expr)
+    if len(parts) == 1 or not (query.shape == "filter" or query.is_write()):
         return
-    parts = conditions(query.expr)
     template = "(" + " AND ".join("{any}" for _ in parts) + ")"
-    orders = [(parts[at], *parts[:at], *parts[at + 1 :]) for at in range(1, len(parts))]
+    orders = [(parts[at], *parts[:at], *parts[at + 1 :]) for at in range(len(parts))]
     for variant in compare([query._replace(expr=Expr(template, "and", o)) for o in orders]):
         if variant.reference == one.reference or variant.pushed == one.pushed:
             yield [variant]
+
+
+def _conditions(expr: Expr) -> list[Expr]:
+    """Splits a filter into conditions, as TiDB does."""
+    if expr.function == "and":
+        return [condition for part in expr.arguments for condition in _conditions(part)]
+    if "NOT IN" in expr.template and expr.function == "in":
+        probe, *members = expr.arguments
+        return [Expr("({T} <> {T})", "ne", (probe, member)) for member in members]
+    return [expr]
 
 
 def _evaluator(one: Comparison, compare: Compare) -> Proofs:
@@ -184,6 +207,33 @@ def _evaluator(one: Comparison, compare: Compare) -> Proofs:
         _is_among(warning, disputed) for warning in _unmatched(pushed.warnings, reference.warnings)
     ):
         yield []
+
+
+def _skipped_operand(one: Comparison, compare: Compare) -> Proofs:
+    """TiDB evaluates row by row here, and the store has only the messages of an operand to add."""
+    query, pushed, reference = one
+    calls = [node for node in query.expr.nodes() if node.function in _STOPPING_EARLY]
+    operands = [operand for call in calls for operand in call.arguments[1:] if operand.function]
+    if not operands:
+        return
+    shape = query.shape if query.is_write() else "value"
+    row_wise, *parts = compare(
+        [query.with_settings(tidb_enable_vectorized_expression="OFF")]
+        + [query._replace(expr=operand, shape=shape) for operand in operands]
+    )
+    raised = [message for part in parts for message in part.reference.messages()]
+    added = [pushed.error] if pushed.error else _unmatched(pushed.warnings, reference.warnings)
+    is_row_wise = Comparison(query, reference, row_wise.reference).difference() is None
+    is_same_result = pushed.error or (pushed.rows == reference.rows and not reference.error)
+    if (
+        is_row_wise
+        and is_same_result
+        and all(
+            _is_among(message, raised) and not _is_among(message, reference.messages())
+            for message in added
+        )
+    ):
+        yield parts
 
 
 def _unmatched(a: Sequence[Message], b: Sequence[Message]) -> list[Message]:
@@ -221,15 +271,10 @@ def _if_pushed_alike(one: Comparison, query: Query, compare: Compare) -> Proofs:
         [variant] = compare([query])
         if Comparison(query, one.pushed, variant.pushed).difference() is None:
             yield [variant]
-        elif query.shape == "top-n":
-            # TiDB evaluates a sort key again, so only another shape shows the store's own outcome.
-            ours, theirs = compare([q._replace(shape="value") for q in (one.query, query)])
-            is_alike = Comparison(query, ours.pushed, theirs.pushed).difference() is None
-            if is_alike and ours.difference():
-                yield [variant, theirs]
 
 
 _RULES: dict[Excuse, Rule] = {
+    Excuse.SORT_KEY: _sort_key,
     Excuse.SQL_MODE: _sql_mode,
     Excuse.WEEK_FORMAT: _week_format,
     Excuse.CAST_OF_BYTES: _cast_of_bytes,
@@ -240,4 +285,5 @@ _RULES: dict[Excuse, Rule] = {
     Excuse.CONDITION_ORDER: _condition_order,
     Excuse.OTHER_ROWS: _other_rows,
     Excuse.EVALUATOR: _evaluator,
+    Excuse.SKIPPED_OPERAND: _skipped_operand,
 }

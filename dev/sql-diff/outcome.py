@@ -36,7 +36,9 @@ class Excuse(enum.Enum):
     HIDDEN_ERROR = "UNIX_TIMESTAMP hides an error, and returns the NULL flag that the error left"
     CLAMPED_SUM = "TiDB clamps an integer to its declared width only in its own sums"
     CONDITION_ORDER = "TiDB evaluates the pushed conditions of a filter first"
+    SORT_KEY = "TiDB sorts again by a key that has one of these differences"
     EVALUATOR = "TiDB's vectorised and row-wise evaluation disagree"
+    SKIPPED_OPERAND = "only TiDB's row-wise evaluation skips an operand after an invalid one"
     OTHER_ROWS = "TiDB's outcome for a row depends on the other rows"
 
 
