@@ -27,6 +27,7 @@ struct Operand {
     /// Whether evaluating the operand can raise an error or a warning.
     can_fail: bool,
     has_columns: bool,
+    is_quotient: bool,
 }
 
 /// A function call whose operands are still being compiled.
@@ -49,6 +50,7 @@ struct Call<'p> {
     origins: Vec<Origin>,
     can_fail: bool,
     has_columns: bool,
+    has_quotient: bool,
     has_null_constant: bool,
     /// The number of operands, from the first one evaluated, at whose NULL TiDB stops evaluating.
     null_stops: usize,
@@ -104,7 +106,8 @@ impl<'p> Program<'p> {
                 }
                 let has_columns = matches!(step, Step::Column(_));
                 steps.push(step);
-                compiled = Some(Operand { field_type, can_fail: false, has_columns });
+                compiled =
+                    Some(Operand { field_type, can_fail: false, has_columns, is_quotient: false });
             }
             next = loop {
                 let Some(call) = calls.last_mut() else {
@@ -156,7 +159,12 @@ impl<'p> Program<'p> {
 
     fn result(&self) -> Operand {
         let has_columns = !self.columns.is_empty();
-        Operand { field_type: self.field_type.clone(), can_fail: false, has_columns }
+        Operand {
+            field_type: self.field_type.clone(),
+            can_fail: false,
+            has_columns,
+            is_quotient: false,
+        }
     }
 }
 
@@ -242,6 +250,7 @@ impl<'p> Call<'p> {
             types: Vec::new(),
             origins: Vec::new(),
             has_columns: false,
+            has_quotient: false,
             has_null_constant: false,
             null_stops: 0,
             try_step: None,
@@ -334,8 +343,13 @@ impl<'p> Call<'p> {
     ) -> Result<()> {
         let is_constant = matches!(steps.last(), Some(Step::Constant(_)));
         self.has_null_constant |= matches!(steps.last(), Some(Step::Constant(c)) if c.is_null(0));
-        let has_columns = operand.has_columns;
-        let origin = Origin { field_type: operand.field_type.clone(), is_constant, has_columns };
+        let Operand { has_columns, is_quotient, .. } = operand;
+        let origin = Origin {
+            field_type: operand.field_type.clone(),
+            is_constant,
+            has_columns,
+            is_quotient,
+        };
         let input = self.input();
         match input {
             Input::Of(kind) => operand.convert(kind, steps, cx)?,
@@ -397,6 +411,7 @@ impl<'p> Call<'p> {
         self.null_stops += usize::from(stops && self.null_stops == self.operands);
         self.operands += 1;
         self.has_columns |= has_columns;
+        self.has_quotient |= is_quotient;
         self.can_fail |= can_fail;
         Ok(())
     }
@@ -463,7 +478,14 @@ impl<'p> Call<'p> {
             Form::Case => steps.push(Step::Pop),
             Form::Coalesce(None) => {}
         }
-        Ok(Operand { field_type: result, can_fail: self.can_fail, has_columns: self.has_columns })
+        let is_quotient = self.signature == ScalarFuncSig::DivideDecimal
+            || (self.has_quotient && self.signature != ScalarFuncSig::MultiplyDecimal);
+        Ok(Operand {
+            field_type: result,
+            can_fail: self.can_fail,
+            has_columns: self.has_columns,
+            is_quotient,
+        })
     }
 }
 

@@ -48,6 +48,8 @@ pub(crate) struct Origin {
     pub(crate) is_constant: bool,
     /// Whether the operand reads a column. TiDB does not fold a call of constants that fails.
     pub(crate) has_columns: bool,
+    /// Whether a decimal division may have set the operand's scale.
+    pub(crate) is_quotient: bool,
 }
 
 impl CallSite {
