@@ -1,6 +1,6 @@
 //! Casts to strings.
 
-use mysql_types::{Decimal, Duration, Json, Time, float};
+use mysql_types::{Decimal, Duration, Json, Rounding, Time, float};
 use proto::tipb::ScalarFuncSig as Sig;
 
 use super::{DATA_TRUNCATED, as_declared, is_binary_string};
@@ -19,7 +19,7 @@ pub(super) fn lookup(sig: Sig) -> Option<Kernel> {
     Some(match sig {
         Sig::CastIntAsString => kernel!(from_int),
         Sig::CastRealAsString => kernel!(from_real),
-        Sig::CastDecimalAsString => kernel!(from_printed::<Decimal>),
+        Sig::CastDecimalAsString => kernel!(from_decimal),
         Sig::CastStringAsString => kernel!(from_string),
         Sig::CastTimeAsString => kernel!(from_printed::<Time>),
         Sig::CastDurationAsString => kernel!(from_duration),
@@ -50,6 +50,15 @@ fn from_string(cx: &mut Context<'_>, site: &CallSite, text: &[u8]) -> Padded {
 
 fn from_duration(cx: &mut Context<'_>, site: &CallSite, value: Duration) -> Padded {
     from_printed(cx, site, as_declared(site, value))
+}
+
+/// A product computes with up to 36 fractional digits, but TiDB prints only 31 of them.
+fn from_decimal(cx: &mut Context<'_>, site: &CallSite, mut value: Decimal) -> Padded {
+    const PRODUCT_DIGITS_MAX: u8 = 31;
+    if PRODUCT_DIGITS_MAX < value.scale() && !site.origins[0].is_quotient {
+        value = value.round(PRODUCT_DIGITS_MAX.into(), Rounding::Truncate).value();
+    }
+    from_printed(cx, site, value)
 }
 
 fn from_printed<T: ToString>(cx: &mut Context<'_>, site: &CallSite, value: T) -> Padded {
