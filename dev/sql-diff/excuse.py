@@ -168,6 +168,12 @@ def _condition_order(one: Comparison, compare: Compare) -> Proofs:
     for variant in compare([query._replace(expr=Expr(template, "and", o)) for o in orders]):
         if variant.reference == one.reference or variant.pushed == one.pushed:
             yield [variant]
+    # The planner can also impose its own order. Each side then reports another condition's error.
+    if one.pushed.error and one.reference.error:
+        alone = compare([query._replace(expr=part) for part in parts])
+        errors = [part.reference.error for part in alone if part.reference.error]
+        if _is_among(one.pushed.error, errors) and _is_among(one.reference.error, errors):
+            yield alone
 
 
 def _conditions(expr: Expr) -> list[Expr]:
