@@ -51,9 +51,10 @@ fn with_result_sign(site: &CallSite, value: i128) -> i128 {
     }
 }
 
-/// Gives a duration the precision of the operand's type. TiDB's vectors do not store a precision.
+/// Gives a duration the precision of the operand's type, because TiDB's vectors store no precision.
+/// Its row-wise evaluator keeps that of the value.
 fn as_declared(site: &CallSite, value: Duration) -> Duration {
-    value.with_fsp(Fsp::new(site.operands[0].decimal))
+    if is_row_wise(site) { value } else { value.with_fsp(Fsp::new(site.operands[0].decimal)) }
 }
 
 fn is_binary_string(field_type: &FieldType) -> bool {

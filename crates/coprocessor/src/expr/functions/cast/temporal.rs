@@ -11,7 +11,7 @@ use crate::context::{
     sql_error, truncation,
 };
 use crate::expr::convert::truncated_json;
-use crate::expr::kernel::{CallSite, Kernel, kernel};
+use crate::expr::kernel::{CallSite, Kernel, Mode, kernel};
 use crate::value::SqlType;
 use crate::{Error, Result};
 
@@ -95,9 +95,9 @@ fn duration_as_time(
     site: &CallSite,
     value: Duration,
 ) -> Result<Option<Time>> {
-    // TiDB labels the operand with the precision of the result, so it does not round.
-    let time = on_today(cx, value.with_fsp(fsp(site)), kind(site));
-    valid(cx, time)
+    // The vectorised cast gives the operand the precision of the result, which prevents rounding.
+    let time = on_today(cx, as_result(site, value), kind(site));
+    valid(cx, time)?.map(|time| round(cx, time, fsp(site))).transpose()
 }
 
 fn json_as_time(cx: &mut Context<'_>, site: &CallSite, json: Json<'_>) -> Result<Option<Time>> {
@@ -117,7 +117,7 @@ fn json_as_time(cx: &mut Context<'_>, site: &CallSite, json: Json<'_>) -> Result
 
 fn int_as_duration(cx: &mut Context<'_>, site: &CallSite, value: i64) -> Result<Option<Duration>> {
     match Duration::from_number(value, fsp(site)) {
-        Ok(Outcome::Exact(duration)) => return Ok(Some(duration.with_fsp(fsp(site)))),
+        Ok(Outcome::Exact(duration)) => return Ok(Some(as_result(site, duration))),
         Ok(_) => cx.tolerate(out_of_range("Duration", &value.to_string()))?,
         Err(_) => cx.truncated("time", value.unsigned_abs().to_string().as_bytes())?,
     }
@@ -151,15 +151,20 @@ fn json_as_duration(
     json: Json<'_>,
 ) -> Result<Option<Duration>> {
     let duration = match json.value() {
-        JsonValue::Time(time) => time.to_duration(),
-        JsonValue::Duration(duration) => duration,
+        JsonValue::Time(time) => time.to_duration().with_fsp(fsp(site)),
+        JsonValue::Duration(duration) => as_result(site, duration),
         JsonValue::String(_) => string_as_duration(cx, site, &unquote(json)?)?.unwrap_or_default(),
         _ => {
             let name = if is_row_wise(site) { "TIME" } else { "time" };
             return truncated_json(cx, name, json).map(|()| None);
         }
     };
-    Ok(Some(duration.with_fsp(fsp(site))))
+    Ok(Some(duration))
+}
+
+/// Gives a duration the precision of the result type, as only TiDB's vectorised evaluator does.
+fn as_result(site: &CallSite, value: Duration) -> Duration {
+    if site.mode == Mode::RowWise { value } else { value.with_fsp(fsp(site)) }
 }
 
 /// Parses a time, and warns of any text that the parser ignores.

@@ -8,12 +8,13 @@ use proto::tipb::ScalarFuncSig as Sig;
 
 use super::calendar::{self, Date, MICROS_PER_DAY};
 use super::date::{has_zero_in_date, reject};
-use super::interval::{Interval, Unit};
+use super::interval::{Field, Interval, Unit};
 use super::{incorrect, null};
 use crate::context::{Context, NO_ZERO_DATE, out_of_range, sql_error};
+use crate::expr::Vector;
 use crate::expr::functions::cast::is_row_wise;
 use crate::expr::functions::cast::temporal::{on_today, parse_time, rules, valid};
-use crate::expr::kernel::{CallSite, Input, Kernel, Mode, Shape, Value, kernel};
+use crate::expr::kernel::{CallSite, Input, Kernel, Shape, Value, kernel};
 use crate::value::{Kind, Type};
 use crate::{Error, Result};
 
@@ -68,7 +69,22 @@ pub(super) fn lookup(sig: Sig) -> Option<Kernel> {
     })?;
     let kernel = if nth < AMOUNTS.len() { returning::<1>(result) } else { returning::<-1>(result) };
     let operands = [date, AMOUNTS[nth % AMOUNTS.len()], Kind::Bytes].map(Input::Of);
-    Some(Kernel { shape: Shape::of(&operands, &[]), ..kernel })
+    Some(Kernel { shape: Shape::of(&operands, &[]), ..kernel }.stopping(0, is_valid_date))
+}
+
+/// TiDB checks only a date that it converts from a string or a number.
+fn is_valid_date(cx: &mut Context<'_>, dates: &Vector<'_>, nth: usize) -> bool {
+    let date = match dates {
+        Vector::Int(items) => Value::Int(items.values[nth].into()),
+        Vector::Real(items) => Value::Real(items.values[nth]),
+        Vector::Decimal(items) => Value::Decimal(items.values[nth]),
+        Vector::Bytes(items) => Value::Bytes(&items.values[nth]),
+        _ => return true,
+    };
+    let (checkpoint, day) = (cx.warnings_checkpoint(), Unit::simple(Field::Day, 1));
+    let time = read_date(cx, Some(date), day);
+    cx.rollback_warnings(checkpoint);
+    matches!(time, Ok(Some(time)) if !has_zero_in_date(time))
 }
 
 fn returning<const SIGN: i64>(result: Kind) -> Kernel {
@@ -149,11 +165,8 @@ fn read_operands(
         let interval = read_interval(cx, site, amount, unit)?;
         return Ok(read_date(cx, date, unit)?.zip(interval));
     }
-    // With a NULL interval, the vectorised attempt raises no warning and so is not repeated.
-    let is_checked =
-        site.result.ty == Type::Bytes && (amount.is_some() || site.mode == Mode::RowWise);
     match read_date(cx, date, unit)? {
-        Some(time) if is_checked && has_zero_in_date(time) => reject(cx, time),
+        Some(time) if has_zero_in_date(time) && site.result.ty == Type::Bytes => reject(cx, time),
         Some(time) => Ok(read_interval(cx, site, amount, unit)?.map(|interval| (time, interval))),
         None => Ok(None),
     }

@@ -10,6 +10,7 @@ use super::interval::{Field, Unit};
 use super::{format, incorrect, null};
 use crate::Result;
 use crate::context::{Context, NO_ZERO_DATE, NO_ZERO_IN_DATE, sql_error};
+use crate::expr::kernel::{CallSite, Mode};
 
 const WRONG_ARGUMENTS: i32 = 1210;
 /// The day number of 0001-01-01.
@@ -40,8 +41,21 @@ pub(super) fn day_of_year(cx: &mut Context<'_>, time: Time) -> Result<Option<i64
     Ok(complete(cx, time)?.map(Date::day_of_year))
 }
 
-pub(super) fn week(cx: &mut Context<'_>, time: Time, mode: Option<i64>) -> Result<Option<i64>> {
-    if time.is_zero() {
+pub(super) fn week_in<const MODE: i64>(
+    cx: &mut Context<'_>,
+    site: &CallSite,
+    time: Time,
+) -> Result<Option<i64>> {
+    week(cx, site, time, Some(MODE))
+}
+
+pub(super) fn week(
+    cx: &mut Context<'_>,
+    site: &CallSite,
+    time: Time,
+    mode: Option<i64>,
+) -> Result<Option<i64>> {
+    if time.is_zero() || (has_zero_in_date(time) && site.mode == Mode::RowWise) {
         return reject(cx, time);
     }
     let week = |mode| Date::of(time.parts()).week(WeekMode(mode)).0;
@@ -64,7 +78,7 @@ pub(super) fn date_format(
 }
 
 pub(super) fn date_diff(cx: &mut Context<'_>, end: Time, start: Time) -> Result<Option<i64>> {
-    let dates = complete(cx, end)?.zip(complete(cx, start)?);
+    let dates = both_complete(cx, end, start)?;
     Ok(dates.map(|(end, start)| end.day_number() - start.day_number()))
 }
 
@@ -76,7 +90,7 @@ pub(super) fn timestamp_diff(
     end: Time,
 ) -> Result<Option<i64>> {
     let unit = Unit::named(unit)?;
-    let Some((first, last)) = complete(cx, start)?.zip(complete(cx, end)?) else { return Ok(None) };
+    let Some((first, last)) = both_complete(cx, start, end)? else { return Ok(None) };
     let [start, end] = [start, end].map(|time| calendar::micros_of_day(time.parts()));
     let micros = (last.day_number() - first.day_number()) * MICROS_PER_DAY + end - start;
     if let Some(unit_micros) = unit.last.micros() {
@@ -139,6 +153,12 @@ fn full_year(year: u64) -> u64 {
 /// Returns the date if it has a month and a day, and rejects it otherwise.
 fn complete(cx: &mut Context<'_>, time: Time) -> Result<Option<Date>> {
     if has_zero_in_date(time) { reject(cx, time) } else { Ok(Some(Date::of(time.parts()))) }
+}
+
+/// Like [`complete`], for two dates. As in TiDB, the error of the second takes precedence.
+fn both_complete(cx: &mut Context<'_>, a: Time, b: Time) -> Result<Option<(Date, Date)>> {
+    let (a, b) = (complete(cx, a), complete(cx, b)?);
+    Ok(a?.zip(b))
 }
 
 pub(super) fn has_zero_in_date(time: Time) -> bool {

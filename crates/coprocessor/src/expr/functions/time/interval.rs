@@ -92,9 +92,12 @@ impl Field {
 }
 
 impl Unit {
+    pub(super) fn simple(field: Field, multiple: i64) -> Unit {
+        Unit { first: field, last: field, multiple }
+    }
+
     /// Returns the unit with this name, or `Unsupported`.
     pub(super) fn named(name: &[u8]) -> Result<Unit> {
-        let simple = |field, multiple| Unit { first: field, last: field, multiple };
         let compound = || {
             let underscore = name.iter().position(|&byte| byte == b'_')?;
             let first = Field::named(&name[..underscore])?;
@@ -103,9 +106,9 @@ impl Unit {
             is_valid.then_some(Unit { first, last, multiple: 1 })
         };
         let unit = match name {
-            b"QUARTER" => Some(simple(Field::Month, 3)),
-            b"WEEK" => Some(simple(Field::Day, 7)),
-            _ => Field::named(name).map(|field| simple(field, 1)).or_else(compound),
+            b"QUARTER" => Some(Unit::simple(Field::Month, 3)),
+            b"WEEK" => Some(Unit::simple(Field::Day, 7)),
+            _ => Field::named(name).map(|field| Unit::simple(field, 1)).or_else(compound),
         };
         unit.ok_or_else(|| {
             let name = String::from_utf8_lossy(&name[..name.len().min(64)]);

@@ -16,6 +16,7 @@ use mysql_types::{DateRules, Duration, Fsp, Time, TimeZone};
 use proto::tipb::ScalarFuncSig as Sig;
 
 use crate::context::{Context, TRUNCATED, sql_error};
+use crate::expr::Vector;
 use crate::expr::kernel::{CallSite, Kernel, kernel};
 use crate::{Error, Result};
 
@@ -30,10 +31,12 @@ pub(super) fn lookup(sig: Sig) -> Option<Kernel> {
         Sig::DayOfMonth => kernel!(|time: Time| i64::from(time.parts().day)),
         Sig::DayOfWeek => kernel!(date::day_of_week),
         Sig::DayOfYear => kernel!(date::day_of_year),
-        Sig::WeekWithMode => kernel!(date::week),
+        Sig::WeekWithMode => kernel!(date::week).stopping(0, |_, times, nth| {
+            matches!(times, Vector::Time(times) if !times.values[nth].is_zero())
+        }),
         // TiDB does not send `default_week_format`, whose default is 0.
-        Sig::WeekWithoutMode => kernel!(|cx: &mut Context<'_>, t: Time| date::week(cx, t, Some(0))),
-        Sig::WeekOfYear => kernel!(|cx: &mut Context<'_>, t: Time| date::week(cx, t, Some(3))),
+        Sig::WeekWithoutMode => kernel!(date::week_in::<0>),
+        Sig::WeekOfYear => kernel!(date::week_in::<3>),
         Sig::DateFormatSig => kernel!(date::date_format),
         Sig::DateDiff => kernel!(date::date_diff),
         Sig::TimestampDiff => kernel!(date::timestamp_diff),
@@ -49,7 +52,9 @@ pub(super) fn lookup(sig: Sig) -> Option<Kernel> {
             kernel!(|span: Duration| (span.to_nanos() % NANOS_PER_SECOND).abs() / 1000)
         }
         Sig::TimeToSec => kernel!(seconds),
-        Sig::MakeTime => kernel!(make_time),
+        Sig::MakeTime => kernel!(make_time).stopping(1, |_, minutes, nth| {
+            matches!(minutes, Vector::Int(minutes) if (0..60).contains(&minutes.values[nth]))
+        }),
 
         Sig::FromUnixTime1Arg => kernel!(clock::from_unixtime),
         Sig::FromUnixTime2Arg => kernel!(clock::format_unixtime),
