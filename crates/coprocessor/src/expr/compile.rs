@@ -304,6 +304,12 @@ impl<'p> Call<'p> {
             }
             (_, 0) => None,
             (Form::Strict(_), nth) => {
+                if let Some((last, is_valid)) = self.kernel.stop
+                    && last + 1 == nth
+                    && self.mode != Mode::Vectorised
+                {
+                    return Some(When::Valid(nth, is_valid));
+                }
                 let is_lazy = self.mode != Mode::Vectorised
                     || (self.has_null_constant && operands::is_regexp(self.signature));
                 (is_lazy && 0 < self.null_stops)

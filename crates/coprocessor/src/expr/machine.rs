@@ -297,6 +297,10 @@ impl When {
                 let index = below_top(operand - 1);
                 select(len, |nth| int(index, nth) == Some(operand as i64))
             }
+            When::Valid(operands, is_valid) => {
+                let has_null = |nth| stack.top_many(operands).any(|vector| vector.is_null(nth));
+                select(len, |nth| !has_null(nth) && is_valid(cx, top, nth))
+            }
             When::NotNull { operands, leading } => {
                 let nulls = stack.top_many(operands).take(leading).map(Vector::nulls);
                 let nulls: Vec<_> = nulls.filter(|nulls| !nulls.is_empty()).collect();
@@ -310,7 +314,7 @@ impl When {
     }
 }
 
-fn select(len: usize, is_selected: impl Fn(usize) -> bool) -> Option<Vec<u32>> {
+fn select(len: usize, mut is_selected: impl FnMut(usize) -> bool) -> Option<Vec<u32>> {
     let indices: Vec<_> = (0..len).filter(|nth| is_selected(*nth)).map(|nth| nth as u32).collect();
     (indices.len() < len).then_some(indices)
 }

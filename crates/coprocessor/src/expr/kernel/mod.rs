@@ -70,6 +70,9 @@ pub(crate) use kernel;
 pub(crate) type Run =
     for<'a> fn(Vec<Vector<'a>>, usize, &CallSite, &mut Context<'_>) -> Result<Vector<'a>, RowError>;
 
+/// Returns whether the `nth` value of an operand is valid. It must not raise warnings.
+pub(crate) type IsValid = fn(&mut Context<'_>, &Vector<'_>, usize) -> bool;
+
 /// The implementation of a signature.
 #[derive(Clone, Debug)]
 pub(crate) struct Kernel {
@@ -81,6 +84,8 @@ pub(crate) struct Kernel {
     pub(super) is_collated: bool,
     pub(super) implied_type: Option<fn(&[FieldType]) -> FieldType>,
     pub(super) check: Option<fn(&CallSite) -> Result<()>>,
+    /// See [`Kernel::stopping`].
+    pub(super) stop: Option<(usize, IsValid)>,
 }
 
 /// The way in which a call evaluates its operands.
@@ -101,7 +106,7 @@ pub(super) enum Form {
 }
 
 /// A short-circuit condition on an earlier result.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug)]
 pub(super) enum When {
     True,
     NotTrue,
@@ -116,6 +121,8 @@ pub(super) enum When {
         operands: usize,
         leading: usize,
     },
+    /// The operands that a call has evaluated so far are not NULL, and the last one is valid.
+    Valid(usize, IsValid),
 }
 
 /// The form in which a function takes an operand.
@@ -149,8 +156,8 @@ impl Kernel {
     }
 
     pub(super) fn new(form: Form, shape: Shape, result: Type) -> Kernel {
-        let (implied_type, check) = (None, None);
-        Kernel { form, shape, result, can_fail: false, is_collated: false, implied_type, check }
+        let (can_fail, is_collated, implied_type, check, stop) = (false, false, None, None, None);
+        Kernel { form, shape, result, can_fail, is_collated, implied_type, check, stop }
     }
 
     /// Declares that a [vectorised](Kernel::vectorised) kernel can raise an error or a warning.
@@ -180,6 +187,12 @@ impl Kernel {
     pub(crate) fn indexed(self) -> Kernel {
         let Form::Strict(run) = self.form else { unreachable!("row functions are strict") };
         Kernel { form: Form::Indexed(run), ..self }
+    }
+
+    /// Declares that TiDB's row-wise form returns after an invalid `nth` operand. The function may
+    /// then receive NULL as the next operand.
+    pub(crate) fn stopping(self, nth: usize, is_valid: IsValid) -> Kernel {
+        Kernel { stop: Some((nth, is_valid)), ..self }
     }
 
     /// Validates each call site when the plan is compiled.
