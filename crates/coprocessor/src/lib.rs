@@ -46,5 +46,5 @@ mod value;
 pub use analyze::analyze;
 pub use checksum::checksum;
 pub use error::{Error, Result};
-pub use plan::{Page, select, select_page};
+pub use plan::{Page, lookup_range, select, select_page};
 pub use source::{Budget, Direction, Source, Unlimited};

@@ -35,6 +35,12 @@ pub trait Source {
         Err(Error::Unsupported("column _tidb_commit_ts".into()))
     }
 
+    /// Returns the part of the plan's [`lookup_range`](crate::lookup_range) that this source can
+    /// read. The client looks up all other rows.
+    fn lookup_range(&self) -> Option<KeyRange> {
+        None
+    }
+
     /// Returns the API v2 keyspace prefix of the stored keys. The other methods omit this prefix.
     fn keyspace(&self) -> &[u8] {
         &[]

@@ -7,6 +7,7 @@
 mod aggregate;
 mod groups;
 mod key;
+mod lookup;
 mod row_wise;
 mod scan;
 mod state;
@@ -25,6 +26,7 @@ use crate::{Error, Result, Source};
 
 pub(crate) use aggregate::{Aggregation, Call};
 pub(crate) use key::{KeyColumns, Order};
+pub(crate) use lookup::LocalHandles;
 pub(crate) use row_wise::{Limit, PartitionLimit, Projection, Selection};
 pub(crate) use scan::{Scan, ScanNeeds};
 pub(crate) use state::{Aggregate, Function as AggregateFunction};
@@ -102,24 +104,19 @@ impl<'p> Chain<'p> {
         self.work = vec![Work::default(); 1 + self.executors.len()];
     }
 
-    /// Returns a summary for each of the plan's executors, if they were collected. The executors
-    /// after the chain did not run.
-    pub(crate) fn summaries(&self, executors: usize) -> Vec<ExecutorExecutionSummary> {
-        if self.work.is_empty() {
-            return Vec::new();
-        }
+    /// Returns a summary of each stage, if they were collected.
+    pub(crate) fn summaries(&self) -> Vec<ExecutorExecutionSummary> {
         // The protocol expects the time of an executor to include the time of its input.
         let mut time = Duration::ZERO;
-        let summary = |stage: usize| {
-            let work = self.work.get(stage);
-            time = work.map_or(Duration::ZERO, |work| time + work.time);
+        let summary = |work: &Work| {
+            time += work.time;
             ExecutorExecutionSummary {
                 time_processed_ns: Some(time.as_nanos() as u64),
-                num_produced_rows: Some(work.map_or(0, |work| work.rows)),
-                num_iterations: Some(work.map_or(0, |work| work.batches)),
+                num_produced_rows: Some(work.rows),
+                num_iterations: Some(work.batches),
             }
         };
-        (0..executors).map(summary).collect()
+        self.work.iter().map(summary).collect()
     }
 
     /// Runs the plan until it completes or its result has `page_rows` rows. Returns whether it

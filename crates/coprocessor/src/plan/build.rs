@@ -1,5 +1,6 @@
 //! Builds runnable executors from the encoded executors of a DAG request.
 
+use std::ops::Range;
 use std::rc::Rc;
 
 use proto::tipb::{AggFunctionMode, EncodeType, ExecType, ExprType};
@@ -12,8 +13,8 @@ use super::scan::ScanSpec;
 use super::wire::Fields;
 use crate::context::Context;
 use crate::exec::{
-    Aggregate, AggregateFunction, Aggregation, Call, Chain, Executor, KeyColumns, Limit, Order,
-    PartitionLimit, Projection, Scan, ScanNeeds, Selection, TopN,
+    Aggregate, AggregateFunction, Aggregation, Call, Chain, Executor, KeyColumns, Limit,
+    LocalHandles, Order, PartitionLimit, Projection, Scan, ScanNeeds, Selection, TopN,
 };
 use crate::expr::Program;
 use crate::response::{Destination, ResponseBuilder};
@@ -21,17 +22,57 @@ use crate::rows::{ColumnInfo, Origin, RowSource, Schema};
 use crate::value::{FieldType, Type};
 use crate::{Error, Result};
 
+/// A scan and the executors that follow it, as positions in the plan.
+pub(super) struct Pipeline {
+    pub(super) scan: usize,
+    /// Each of these executors reads the rows of the one before it, and the first reads the scan.
+    pub(super) others: Range<usize>,
+    /// The plan's `IndexLookUp`, which is the parent of an executor that does not precede it.
+    pub(super) lookup: Option<usize>,
+    /// Runs last, if the pipeline is the index branch of a lookup.
+    pub(super) local_handles: Option<LocalHandles>,
+    pub(super) output_offsets: Vec<usize>,
+    pub(super) destination: Destination,
+}
+
+impl Pipeline {
+    /// Returns the pipeline with all executors of a plan.
+    pub(super) fn whole(request: &Request<'_>) -> Pipeline {
+        Pipeline {
+            scan: 0,
+            others: 1..request.executors.len(),
+            lookup: None,
+            local_handles: None,
+            output_offsets: request.output_offsets.clone(),
+            destination: Destination::Result,
+        }
+    }
+
+    fn step<'p>(&self, request: &Request<'p>, at: usize) -> Result<Step<'p>> {
+        let step = Step::read(request.executors[at])?;
+        let parent = step.parent.map_or(at + 1, |parent| parent as usize);
+        if parent != at + 1 && (self.lookup != Some(parent) || parent != at + 2) {
+            let feature = "field Executor.parent_idx without an IndexLookUp";
+            return Err(Error::Unsupported(feature.into()));
+        }
+        Ok(step)
+    }
+}
+
 /// Builds the scan over `ranges` and the chain of executors that follows it.
 pub(super) fn build<'p, 'r>(
     request: &Request<'p>,
+    pipeline: Pipeline,
     ranges: &'r [KeyRange],
     cx: &mut Context<'_>,
 ) -> Result<(Scan<'r>, Chain<'p>)> {
-    let pipeline = request.pipeline()?;
-    let spec = ScanSpec::read(pipeline.step(0)?, cx)?;
+    let spec = ScanSpec::read(pipeline.step(request, pipeline.scan)?, cx)?;
     let mut builder = Builder::new(spec.schema.clone());
-    for at in 1..pipeline.executors.len() {
-        builder.add(pipeline.step(at)?, cx)?;
+    for at in pipeline.others.clone() {
+        builder.add(pipeline.step(request, at)?, cx)?;
+    }
+    if let Some(local_handles) = pipeline.local_handles {
+        builder.add_local_handles(local_handles)?;
     }
     let width = builder.schema.columns.len();
     if let Some(offset) = pipeline.output_offsets.iter().find(|offset| width <= **offset) {
@@ -45,9 +86,7 @@ pub(super) fn build<'p, 'r>(
     if request.wants_range_counts {
         scan.count_ranges();
     }
-    let destination =
-        if pipeline.is_intermediate { Destination::Intermediate } else { Destination::Result };
-    let mut response = ResponseBuilder::new(pipeline.output_offsets, destination);
+    let mut response = ResponseBuilder::new(pipeline.output_offsets, pipeline.destination);
     if request.prefers_chunks && !request.has_foreign_layout {
         response.try_chunk_encoding(|offset| builder.output_type(offset), cx)?;
     }
@@ -161,6 +200,21 @@ impl<'p> Builder<'p> {
         };
         cx.grow(size_of_val(&executor) + size_of_val(&*executor))?;
         self.executors.push(executor);
+        Ok(())
+    }
+
+    fn add_local_handles(&mut self, executor: LocalHandles) -> Result<()> {
+        let offset = executor.offset;
+        let ty = self.schema.columns.get(offset).map(ColumnInfo::supported_type).transpose()?;
+        if !ty.is_some_and(|field_type| matches!(field_type.ty, Type::Int | Type::Uint)) {
+            let message = format!("index lookup has no integer handle at offset {offset}");
+            return Err(Error::Invalid(message));
+        }
+        if !self.reads.is_replaced {
+            self.reads.all.push(offset);
+            self.reads.rows = true;
+        }
+        self.executors.push(Box::new(executor));
         Ok(())
     }
 

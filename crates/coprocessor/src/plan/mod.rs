@@ -2,11 +2,13 @@
 
 mod build;
 mod fields;
+mod lookup;
 pub(crate) mod node;
 mod request;
 mod scan;
 pub(crate) mod wire;
 
+pub use lookup::lookup_range;
 pub(crate) use node::column;
 
 use std::num::NonZeroU64;
@@ -16,8 +18,10 @@ use proto::tipb;
 use types::{Bytes, KeyRange};
 
 use crate::context::{Context, Dialect};
+use crate::response::ResponseBuilder;
 use crate::{Budget, Error, Result, Source};
 
+use build::Pipeline;
 use request::Request;
 
 /// The response to a DAG request that may stop early.
@@ -89,14 +93,54 @@ fn compute(
     source: &mut dyn Source,
     cx: &mut Context<'_>,
 ) -> Result<Page> {
-    let (mut scan, mut chain) = build::build(&request, ranges, cx)?;
+    if !request.channels.is_empty() {
+        return lookup::compute(&request, ranges, page_rows, source, cx);
+    }
+    let output = run(&request, Pipeline::whole(&request), ranges, page_rows, source, cx)?;
+    Ok(output.into_page(&request, cx))
+}
+
+/// The result of a pipeline.
+struct Output {
+    response: ResponseBuilder,
+    /// The fields of the response other than rows and warnings.
+    details: tipb::SelectResponse,
+    covered: Option<KeyRange>,
+}
+
+fn run(
+    request: &Request<'_>,
+    pipeline: Pipeline,
+    ranges: &[KeyRange],
+    page_rows: Option<NonZeroU64>,
+    source: &mut dyn Source,
+    cx: &mut Context<'_>,
+) -> Result<Output> {
+    let (mut scan, mut chain) = build::build(request, pipeline, ranges, cx)?;
     let is_page_full = chain.run(&mut scan, page_rows, source, cx)?;
     let covered = if is_page_full { scan.covered(ranges) } else { None };
     let details = tipb::SelectResponse {
         output_counts: scan.into_range_counts(),
-        execution_summaries: chain.summaries(request.executors.len()),
+        execution_summaries: chain.summaries(),
         encode_type: request.prefers_chunks.then_some(chain.response.encoding().into()),
-        ..cx.take_warnings()
+        ..Default::default()
     };
-    Ok(Page { data: chain.response.finish(details), covered })
+    Ok(Output { response: chain.response, details, covered })
+}
+
+impl Output {
+    fn into_page(mut self, request: &Request<'_>, cx: &mut Context<'_>) -> Page {
+        if request.wants_summaries {
+            // The client expects a summary for each executor, even for one that did not run.
+            let idle = tipb::ExecutorExecutionSummary {
+                time_processed_ns: Some(0),
+                num_produced_rows: Some(0),
+                num_iterations: Some(0),
+            };
+            self.details.execution_summaries.resize(request.executors.len(), idle);
+        }
+        let tipb::SelectResponse { warnings, warning_count, .. } = cx.take_warnings();
+        let details = tipb::SelectResponse { warnings, warning_count, ..self.details };
+        Page { data: self.response.finish(details), covered: self.covered }
+    }
 }

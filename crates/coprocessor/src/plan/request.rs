@@ -3,10 +3,13 @@
 use mysql_types::{Decimal, TimeZone};
 use proto::tipb::{EncodeType, ExecType};
 
-use super::fields::{DAG_REQUEST, EXECUTOR, INDEX_LOOKUP, MEMORY_LAYOUT, OUTPUT_CHANNEL};
+use super::fields::{DAG_REQUEST, EXECUTOR, MEMORY_LAYOUT};
 use super::wire::{Field, Fields};
 use crate::context::{Dialect, Settings};
 use crate::{Error, Result};
+
+/// The tag of `DAGRequest.intermediate_output_channels`.
+pub(super) const OUTPUT_CHANNELS_TAG: u32 = 20;
 
 /// A `tipb::DAGRequest` whose executors are still encoded.
 #[derive(Debug, Default)]
@@ -14,7 +17,7 @@ pub(super) struct Request<'p> {
     pub(super) executors: Vec<&'p [u8]>,
     pub(super) output_offsets: Vec<usize>,
     /// The encoded `tipb::IntermediateOutputChannel` messages.
-    channels: Vec<&'p [u8]>,
+    pub(super) channels: Vec<&'p [u8]>,
     pub(super) settings: Settings,
     pub(super) wants_range_counts: bool,
     pub(super) wants_summaries: bool,
@@ -32,18 +35,9 @@ pub(super) struct Step<'p> {
     pub(super) tp: ExecType,
     pub(super) fields: Fields<'p>,
     /// The position of the executor that reads this one's rows, unless it is the next one.
-    parent: Option<u64>,
+    pub(super) parent: Option<u64>,
     /// Whether the message has a field that TinySQL's version of the protocol lacks.
     is_from_tidb: bool,
-}
-
-/// The part of a plan that the store executes.
-pub(super) struct Pipeline<'a, 'p> {
-    /// The encoded executors. Each reads the rows of the one before it.
-    pub(super) executors: &'a [&'p [u8]],
-    pub(super) output_offsets: Vec<usize>,
-    /// Whether the rows are index entries whose table rows the client must look up.
-    pub(super) is_intermediate: bool,
 }
 
 impl<'p> Request<'p> {
@@ -67,7 +61,7 @@ impl<'p> Request<'p> {
                 14 => request.has_foreign_layout = !is_little_endian(field.bytes()?)?,
                 18 => request.forces_encoding = field.flag()?,
                 19 => request.settings.div_precision_increment = precision_increment(field)?,
-                20 => request.channels.push(field.bytes()?),
+                OUTPUT_CHANNELS_TAG => request.channels.push(field.bytes()?),
                 _ => DAG_REQUEST.check(tag, field)?,
             }
         }
@@ -81,74 +75,10 @@ impl<'p> Request<'p> {
         request.settings.check_flags()?;
         Ok(request)
     }
-
-    /// Returns the executors to run, and the columns to return.
-    ///
-    /// A plan with an `IndexLookUp` has a branch that scans an index, and a table scan that looks
-    /// up the rows. A store may leave any lookup to the client, by returning the index entry in an
-    /// intermediate output. The table rows are usually in other regions, so this store leaves all
-    /// lookups to the client, and runs only the index branch.
-    pub(super) fn pipeline(&self) -> Result<Pipeline<'_, 'p>> {
-        let channel = match self.channels[..] {
-            [] => {
-                let output_offsets = self.output_offsets.clone();
-                return Ok(Pipeline {
-                    executors: &self.executors,
-                    output_offsets,
-                    is_intermediate: false,
-                });
-            }
-            [channel] => channel,
-            _ => {
-                return Err(Error::Unsupported("more than one intermediate output channel".into()));
-            }
-        };
-        let (mut lookup, mut output_offsets) = (0, Vec::new());
-        let mut fields = Fields::of(channel);
-        while let Some((tag, field)) = fields.next()? {
-            match tag {
-                1 => lookup = field.number()?,
-                2 => field.each_number(|offset| output_offsets.push(offset as usize))?,
-                _ => OUTPUT_CHANNEL.check(tag, field)?,
-            }
-        }
-        let Some(message) = self.executors.get(lookup as usize) else {
-            return Err(Error::Invalid(format!("output channel names missing executor {lookup}")));
-        };
-        let Step { tp, mut fields, .. } = Step::read(message)?;
-        if tp != ExecType::TypeIndexLookUp {
-            let name = tp.as_str_name();
-            return Err(Error::Unsupported(format!("intermediate output of executor {name}")));
-        }
-        while let Some((tag, field)) = fields.next()? {
-            INDEX_LOOKUP.check(tag, field)?;
-        }
-        for (at, message) in self.executors[..lookup as usize].iter().enumerate() {
-            if Step::read(message)?.parent == Some(lookup) {
-                let executors = &self.executors[..=at];
-                return Ok(Pipeline { executors, output_offsets, is_intermediate: true });
-            }
-        }
-        Err(Error::Invalid("executor TypeIndexLookUp has no index branch".into()))
-    }
-}
-
-impl<'p> Pipeline<'_, 'p> {
-    /// Reads the executor at position `at`.
-    pub(super) fn step(&self, at: usize) -> Result<Step<'p>> {
-        let step = Step::read(self.executors[at])?;
-        let feeds_lookup = self.is_intermediate && at + 1 == self.executors.len();
-        if !feeds_lookup && step.parent.is_some_and(|parent| parent != at as u64 + 1) {
-            return Err(Error::Unsupported(
-                "field Executor.parent_idx without an IndexLookUp".into(),
-            ));
-        }
-        Ok(step)
-    }
 }
 
 impl<'p> Step<'p> {
-    fn read(message: &'p [u8]) -> Result<Step<'p>> {
+    pub(super) fn read(message: &'p [u8]) -> Result<Step<'p>> {
         let (mut tp, mut parent, mut is_from_tidb) = (0, None, false);
         let (mut body, mut bodies, mut others) = (None, 0, Ok(()));
         let mut fields = Fields::of(message);

@@ -83,6 +83,11 @@ impl Job {
         Ok(Job { kind, data: request.data.clone(), start_ts: request.start_ts })
     }
 
+    fn lookup_range(&self, ranges: &[KeyRange]) -> Option<KeyRange> {
+        matches!(self.kind, Kind::Select(_))
+            .then(|| coprocessor::lookup_range(&self.data, ranges))?
+    }
+
     fn run(
         &self,
         ranges: &[KeyRange],
@@ -180,7 +185,11 @@ impl KvService {
     ) -> Result<Response, Error> {
         let ranges = Arc::new(ranges);
         let (keyspace, ranges_to_read) = without_keyspace(&ranges)?;
-        let (target, start_ts) = (ReadTarget::Ranges(&ranges), job.start_ts);
+        // The read must also wait for in-flight writes to the rows that an index lookup may read.
+        let lookup = job.lookup_range(&ranges_to_read).map(|range| prefixed(&keyspace, &range));
+        let with_lookup = lookup.clone().map(|lookup| [&ranges[..], &[lookup]].concat());
+        let target = ReadTarget::Ranges(with_lookup.as_deref().unwrap_or(&ranges));
+        let start_ts = job.start_ts;
         let wants_details = context
             .as_ref()
             .is_some_and(|context| context.record_scan_stat || context.record_time_stat);
@@ -192,8 +201,9 @@ impl KvService {
             let start = wants_details.then(|| clock.monotonic());
             let (keys, keyspace) = (storage::user_range(region), keyspace.clone());
             let served = Served { query: Query::Coprocessor, keys: 0, bytes: 0 };
+            let lookup = lookup.as_ref().map(|lookup| keys.intersect(lookup));
             let mut rows =
-                Rows { read, snapshot, region_range: keys, keyspace, cursor: None, served };
+                Rows { read, snapshot, region_range: keys, lookup, keyspace, cursor: None, served };
             match job.run(&ranges_to_read, &mut rows, &mut RequestBudget { budget, clock: &*clock })
             {
                 Ok(Page { data, covered }) => {
@@ -297,6 +307,11 @@ fn without_keyspace(ranges: &Arc<Vec<KeyRange>>) -> Result<(Bytes, Arc<Vec<KeyRa
     Ok((keyspace, Arc::new(ranges)))
 }
 
+/// Prepends a keyspace prefix to one of the plan's ranges.
+fn prefixed(keyspace: &[u8], range: &KeyRange) -> KeyRange {
+    KeyRange::new([keyspace, &range.start].concat(), [keyspace, &range.end].concat())
+}
+
 fn failed(other_error: String) -> Response {
     Response { other_error, ..Response::default() }
 }
@@ -324,6 +339,8 @@ struct Rows<'a> {
     snapshot: &'a dyn Snapshot,
     /// The region's range, in user keys.
     region_range: KeyRange,
+    /// The region's keys that an index lookup may read.
+    lookup: Option<KeyRange>,
     /// The keyspace prefix. Keys in the plan do not include this prefix.
     keyspace: Bytes,
     cursor: Option<Cursor<'a>>,
@@ -343,6 +360,13 @@ impl Source for Rows<'_> {
         &self.keyspace
     }
 
+    fn lookup_range(&self) -> Option<KeyRange> {
+        // A non-empty part of the lookup range has the keyspace prefix in both bounds.
+        let range = self.lookup.as_ref().filter(|range| !range.is_empty())?;
+        let prefix_len = self.keyspace.len();
+        Some(KeyRange::new(range.start.slice(prefix_len..), range.end.slice(prefix_len..)))
+    }
+
     fn seek(
         &mut self,
         range: &KeyRange,
@@ -354,10 +378,7 @@ impl Source for Rows<'_> {
         let range = if self.keyspace.is_empty() {
             self.region_range.intersect(range)
         } else {
-            self.region_range.intersect(&KeyRange::new(
-                self.with_keyspace(&range.start),
-                self.with_keyspace(&range.end),
-            ))
+            self.region_range.intersect(&prefixed(&self.keyspace, range))
         };
         self.cursor = Some(self.read.cursor(self.snapshot, &range, options)?);
         Ok(())

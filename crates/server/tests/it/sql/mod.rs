@@ -6,6 +6,7 @@ mod client;
 mod history;
 mod index;
 mod locks;
+mod lookup;
 mod snapshots;
 // These tests use only part of the oracle. The coprocessor's own tests use all of it.
 #[allow(dead_code, reason = "shared with the tests of another crate")]
