@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
-use types::{Code, typed::AddressError};
+use types::{Code, limits::REPLICAS_MAX, typed::AddressError};
 
 use super::{
     Address, ByteSize, Config, EngineKind, Machine, Origin, Problem, SyncMode,
@@ -21,10 +21,6 @@ const SCHEDULERS_MAX: usize = 7;
 
 /// The smallest memory limit at which the caches and memtables are large enough to be useful.
 const MEMORY_LIMIT_MIN: ByteSize = ByteSize::mib(32);
-
-/// The maximum number of replicas per region. This is far more than is practical, because every
-/// write waits for a majority of the replicas.
-const REPLICAS_MAX: usize = 64;
 
 /// A validation error or warning that has not been linked to the setting's origin yet.
 pub(crate) struct Finding {

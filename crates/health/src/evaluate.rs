@@ -99,9 +99,10 @@ impl Health {
         // would always be reported as under-replicated.
         let up = snapshot.stores.iter().map(|(store, _)| store);
         let up = up.filter(|store| store.state == StoreState::Up);
-        let replicas = snapshot.replicas.min(up.clone().count());
+        let up_stores = up.clone().count();
+        let replicas = snapshot.replicas.min(up_stores);
         let mut machines = Machines::of(up);
-        let (regions, counts) = count_regions(snapshot, replicas, &mut machines);
+        let (regions, counts) = count_regions(snapshot, up_stores, &mut machines);
 
         let mut problems: Vec<Finding> = store_problems(snapshot).collect();
         // A lost store cannot be decommissioned while a region needs that store for its quorum.
@@ -217,8 +218,12 @@ fn region_problems(
     }
     if regions.under_replicated > 0 {
         let under_replicated = count(regions.under_replicated, "region");
+        let shortfall = match snapshot.replica_overrides.0.is_empty() {
+            true => format!("fewer than {}", count(replicas, "live replica")),
+            false => "fewer live replicas than configured".to_owned(),
+        };
         problems.push(Finding::new(
-            format!("{under_replicated} with fewer than {}", count(replicas, "live replica")),
+            format!("{under_replicated} with {shortfall}"),
             "start the stores that are down, or wait for the scheduler to add replicas; `tinykv \
              operators` shows its progress",
         ));
@@ -267,7 +272,7 @@ fn learner_notes(snapshot: &ClusterSnapshot) -> impl Iterator<Item = String> {
 
 fn count_regions(
     snapshot: &ClusterSnapshot,
-    replicas: usize,
+    up_stores: usize,
     machines: &mut Machines,
 ) -> (RegionCounts, StoreCounts) {
     let available = snapshot.available_stores();
@@ -287,7 +292,8 @@ fn count_regions(
         regions.leaderless += usize::from(!has_leader(info, &available));
         regions.unavailable += usize::from(!is_available(info, &available));
         regions.read_only += usize::from(info.leader.is_some_and(|leader| full.contains(&leader)));
-        regions.under_replicated += usize::from(live < replicas);
+        let replicas = snapshot.replica_overrides.replicas(&info.region.range, snapshot.replicas);
+        regions.under_replicated += usize::from(live < replicas.min(up_stores));
         regions.on_one_machine += usize::from(machines.check_region(info));
         let (start, end) = (&info.region.range.start[..], &info.region.range.end[..]);
         regions.unknown_ranges += usize::from(previous_end.is_some_and(|known| known < start));

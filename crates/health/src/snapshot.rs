@@ -11,7 +11,9 @@ use client::{
 };
 use runtime::{Clock as _, real::RealClock};
 use serde_json::Value;
-use types::{ApiMode, Bytes, KeyRange, StoreId, TimeStamp, typed};
+use types::{
+    ApiMode, Bytes, KeyRange, ReplicaOverrides, ReplicaSegment, StoreId, TimeStamp, typed,
+};
 
 use crate::{
     certificates::Reports,
@@ -51,6 +53,8 @@ pub struct ClusterSnapshot {
     pub now_ms: u64,
     /// The configured number of replicas per region.
     pub replicas: usize,
+    /// The key ranges in which placement rules change that number.
+    pub replica_overrides: ReplicaOverrides,
     /// The feature levels, or `None` if the scheduler's version does not support feature levels.
     pub levels: Option<FeatureLevels>,
     /// The stores, each with the statistics from its last heartbeat.
@@ -116,10 +120,11 @@ impl ClusterSnapshot {
         });
         let reachable_stores =
             reachable_stores.map(|store| (format!("store {}", store.id), store.address.clone()));
-        let (plaintext_ports, tls, down_after, gc) = tokio::join!(
+        let (plaintext_ports, tls, down_after, replica_overrides, gc) = tokio::join!(
             client.plaintext_ports(&members, &infos),
             tls_reports(client, reachable_stores.chain(schedulers).collect()),
             max_store_down_time(&get),
+            replica_overrides(&get),
             get("gc/safepoint"),
         );
         let gc = gc.map(|response| GcState::parse(&response, now_ms));
@@ -144,6 +149,7 @@ impl ClusterSnapshot {
             tso_available: timestamp.is_some(),
             now_ms,
             replicas,
+            replica_overrides: replica_overrides.unwrap_or_default(),
             levels: client.feature_levels().await.ok(),
             stores,
             binaries: client.store_binary_versions().await?,
@@ -245,6 +251,19 @@ async fn has_txn_data(client: &Client, state: ClusterState, now: Option<TimeStam
 async fn max_store_down_time(get: impl AsyncFn(&str) -> Result<Value, String>) -> Option<Duration> {
     let settings = get("config/schedule").await.ok()?;
     typed::duration(settings["max-store-down-time"].as_str()?).ok()
+}
+
+/// Returns `None` if the request fails, for example because the scheduler's version has no rules.
+async fn replica_overrides(
+    get: impl AsyncFn(&str) -> Result<Value, String>,
+) -> Option<ReplicaOverrides> {
+    let segment = |segment: &Value| {
+        let start = typed::bytes::from_hex(segment["start_key"].as_str()?)?.into();
+        let ruled = usize::try_from(segment["count"].as_u64()?).ok()?;
+        Some(ReplicaSegment { start, ruled, adds_default: false })
+    };
+    let segments = get("config/rules/replicas").await.ok()?;
+    segments.as_array()?.iter().map(segment).collect::<Option<_>>().map(ReplicaOverrides)
 }
 
 /// Returns the reason why the store's decommission is blocked, or `None` if it is not blocked.

@@ -76,6 +76,7 @@ mod metadata;
 mod mutants;
 mod operator;
 mod placement;
+mod placement_rule;
 mod record;
 pub mod recovery;
 mod region_label;
@@ -108,12 +109,13 @@ pub use id_tso_recovery::RecoveryOutcome;
 pub use join::{JoinOutcome, JoinRequest, ProbeResult, Responder};
 pub use keyspace::Keyspace;
 pub use level::Levels;
-pub use metadata::{MetadataChange, RuleGroup};
+pub use metadata::MetadataChange;
 pub use mutants::{MUTANTS, MUTANTS_WITH_STORES};
 pub use operator::{
     Change, DispatchedStep, Instruction, OperatorInfo, PeerChange, PeerChangeKind, Status, Step,
 };
 pub use placement::ReplicationState;
+pub use placement_rule::{DEFAULT_RULE_GROUP, PlacementRule, RuleBundle, RuleGroup};
 pub use record::Record;
 pub use region_label::{Label, LabelRule, LabelTtl};
 pub use safe_point::ServiceSafePoint;

@@ -1,34 +1,24 @@
-//! Small values that the scheduler stores for clients and does not interpret: the external
-//! timestamp, the global configuration and the settings of placement rule groups.
+//! Small values that the scheduler stores for clients: the external timestamp, the global
+//! configuration and the [placement rules](crate::placement_rule).
 //!
 //! Writing any of them requires [`FeatureLevel::SCHEDULER_METADATA`]. Reading works at every level.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use types::{
     Bytes, FeatureLevel, TimeStamp,
     codec::{DecodeError, Reader, Writer},
 };
 
-use crate::{Error, Now, Record, Response, Result, Scheduler};
+use crate::{
+    Error, Now, PlacementRule, Record, Response, Result, RuleGroup, Scheduler,
+    placement_rule::{PlacementRules, decode_override},
+};
 
 /// The limits of the global configuration. TiDB stores a few short items. All items together fit
 /// in one gRPC response of the default size, 4 MiB.
 const CONFIG_ITEMS_MAX: usize = 4096;
 const CONFIG_BYTES_MAX: usize = 2 << 20;
-
-/// The limits of rule groups. TiDB configures one group, `tiflash`.
-const RULE_GROUPS_MAX: usize = 1024;
-const RULE_GROUP_ID_BYTES_MAX: usize = 256;
-
-/// The settings of a placement rule group. They order the group's rules relative to other groups.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct RuleGroup {
-    /// Groups apply in ascending order of their index.
-    pub index: i64,
-    /// Whether the group's rules disable those of earlier groups.
-    pub overrides: bool,
-}
 
 /// A change to the metadata.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,6 +44,13 @@ pub enum MetadataChange {
         /// The new settings.
         group: RuleGroup,
     },
+    /// Replaces the rules of a group.
+    RulesPut {
+        /// The group ID.
+        id: String,
+        /// The new rules, ordered by index and ID.
+        rules: Arc<[PlacementRule]>,
+    },
 }
 
 /// The stored metadata.
@@ -61,7 +58,7 @@ pub enum MetadataChange {
 pub(crate) struct Metadata {
     external_ts: TimeStamp,
     config: BTreeMap<String, Bytes>,
-    rule_groups: BTreeMap<String, RuleGroup>,
+    pub(crate) rules: PlacementRules,
 }
 
 impl Scheduler {
@@ -137,35 +134,6 @@ impl Scheduler {
         Ok(self.metadata_response(()))
     }
 
-    /// Returns the rule groups whose settings differ from the default, by ID.
-    pub fn rule_groups(&self) -> Response<BTreeMap<String, RuleGroup>> {
-        self.metadata_response(self.metadata.rule_groups.clone())
-    }
-
-    /// Sets the settings of a rule group.
-    ///
-    /// # Errors
-    /// Returns `NotBootstrapped` before bootstrap. Returns `Invalid` if the ID is empty or too
-    /// long, there are too many groups, or the feature level is too low.
-    pub fn put_rule_group(&mut self, id: String, group: RuleGroup) -> Result<Response<()>> {
-        if id.is_empty() || RULE_GROUP_ID_BYTES_MAX < id.len() {
-            return Err(Error::invalid(format!(
-                "invalid rule group id: must be 1 to {RULE_GROUP_ID_BYTES_MAX} bytes long"
-            )));
-        }
-        let groups = &self.metadata.rule_groups;
-        if groups.get(&id).copied().unwrap_or_default() != group {
-            self.check_metadata_level("configure a rule group")?;
-            if !groups.contains_key(&id) && RULE_GROUPS_MAX <= groups.len() {
-                return Err(Error::invalid(format!(
-                    "cannot configure rule group {id}: the limit is {RULE_GROUPS_MAX} groups"
-                )));
-            }
-            self.commit(Record::Metadata(MetadataChange::RuleGroupPut { id, group }));
-        }
-        Ok(self.metadata_response(()))
-    }
-
     /// Rejects `action` unless the cluster may write the records of
     /// [`FeatureLevel::SCHEDULER_METADATA`].
     pub(crate) fn check_metadata_level(&self, action: &str) -> Result<()> {
@@ -195,11 +163,11 @@ impl Metadata {
             MetadataChange::ConfigRemoved { key } => {
                 self.config.remove(&key);
             }
-            MetadataChange::RuleGroupPut { id, group } if group == RuleGroup::default() => {
-                self.rule_groups.remove(&id);
-            }
             MetadataChange::RuleGroupPut { id, group } => {
-                self.rule_groups.insert(id, group);
+                self.rules.update(&id, |bundle| bundle.group = group);
+            }
+            MetadataChange::RulesPut { id, rules } => {
+                self.rules.update(&id, |bundle| bundle.rules = rules);
             }
         }
     }
@@ -208,11 +176,10 @@ impl Metadata {
     pub(crate) fn snapshot(&self) -> impl Iterator<Item = MetadataChange> {
         let ts = Some(self.external_ts).filter(|ts| TimeStamp::ZERO < *ts);
         let config = self.config.clone().into_iter();
-        let groups = self.rule_groups.clone().into_iter();
         ts.map(MetadataChange::ExternalTs)
             .into_iter()
             .chain(config.map(|(key, value)| MetadataChange::ConfigPut { key, value }))
-            .chain(groups.map(|(id, group)| MetadataChange::RuleGroupPut { id, group }))
+            .chain(self.rules.snapshot())
     }
 }
 
@@ -228,6 +195,12 @@ impl MetadataChange {
                 let (index, overrides) = (group.index.cast_unsigned(), u8::from(group.overrides));
                 out.u8(4).bytes(id.as_bytes()).u64(index).u8(overrides)
             }
+            MetadataChange::RulesPut { id, rules } => {
+                let count = u32::try_from(rules.len()).expect("the rule count should be limited");
+                out.u8(5).bytes(id.as_bytes()).u32(count);
+                rules.iter().for_each(|rule| rule.encode_into(out));
+                out
+            }
         };
     }
 
@@ -238,12 +211,13 @@ impl MetadataChange {
             3 => MetadataChange::ConfigRemoved { key: bytes.text()? },
             4 => {
                 let (id, index) = (bytes.text()?, bytes.u64()?.cast_signed());
-                let overrides = match bytes.u8()? {
-                    0 => false,
-                    1 => true,
-                    _ => return Err(DecodeError::Invalid("override flag")),
-                };
+                let overrides = decode_override(bytes)?;
                 MetadataChange::RuleGroupPut { id, group: RuleGroup { index, overrides } }
+            }
+            5 => {
+                let id = bytes.text()?;
+                let rules = (0..bytes.u32()?).map(|_| PlacementRule::decode(bytes));
+                MetadataChange::RulesPut { id, rules: rules.collect::<Result<_, _>>()? }
             }
             _ => return Err(DecodeError::NewerKind("a record")),
         })

@@ -33,7 +33,7 @@ const MOVES_PER_TICK: usize = 4;
 /// Whether a region has the configured number of replicas, ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ReplicationState {
-    /// The region has exactly `max-replicas` peers, and all are voters.
+    /// The region has the desired number of peers, and all are voters.
     Replicated,
     /// A repair is running, or can start.
     InProgress,
@@ -163,7 +163,7 @@ impl Scheduler {
     /// Returns whether the region has the configured number of replicas, or is on its way there.
     pub fn replication_state(&self, info: &RegionInfo) -> ReplicationState {
         let peers = &info.region.peers;
-        if u32::try_from(peers.len()) == Ok(self.cluster.config.max_peer_count)
+        if peers.len() == self.desired_replicas(info)
             && peers.iter().all(|peer| peer.role == PeerRole::Voter)
         {
             return ReplicationState::Replicated;
@@ -251,7 +251,12 @@ impl Scheduler {
     }
 
     pub(crate) fn view(&self) -> ClusterView<'_> {
-        ClusterView::new(&self.cluster, &self.placement.operators, self.health())
+        ClusterView::new(
+            &self.cluster,
+            self.replica_overrides(),
+            &self.placement.operators,
+            self.health(),
+        )
     }
 
     /// Returns the operator step to send in a region's heartbeat response, together with a log

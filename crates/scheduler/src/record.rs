@@ -342,7 +342,7 @@ fn key_mode_from_byte(byte: u8) -> Result<KeyMode, DecodeError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Label, LabelTtl, RuleGroup, cluster::StoreState};
+    use crate::{Label, LabelTtl, PlacementRule, RuleGroup, cluster::StoreState};
 
     const PEER: Peer = Peer { id: PeerId(3), store_id: StoreId(1), role: PeerRole::Learner };
 
@@ -458,6 +458,21 @@ mod tests {
                     group: RuleGroup { index: -1, overrides: true },
                 }),
                 "16 04 00000001 'g' ffffffffffffffff 01",
+            ),
+            (
+                Record::Metadata(MetadataChange::RulesPut {
+                    id: "g".into(),
+                    rules: [PlacementRule {
+                        id: "r".into(),
+                        index: 2,
+                        overrides: true,
+                        range: KeyRange::new("a", ""),
+                        count: 5,
+                    }]
+                    .into(),
+                }),
+                "16 05 00000001 'g' 00000001 00000001 'r' 0000000000000002 01 00000001 'a' \
+                 00000000 00000005",
             ),
             (
                 Record::LabelRulePut(LabelRule {

@@ -88,7 +88,7 @@ impl Scheduler {
         }
         let (stores, leader) = choose_stores(&view, &region, &counts);
         let moves_peers = stores.iter().any(|&store| region.region.peer_on(store).is_none());
-        if moves_peers && stores.len() != view.max_replicas {
+        if moves_peers && stores.len() != view.desired_replicas(&region) {
             // Moving peers would hold up the repair.
             return Err(Error::Busy { reason: "the region has the wrong number of replicas" });
         }

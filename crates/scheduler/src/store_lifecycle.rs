@@ -46,14 +46,24 @@ impl Scheduler {
         let capacity = self
             .schedule_config()
             .replica_capacity(self.replacement_stores(id).map(|known| &known.store));
-        let replicas = self.cluster.config.max_peer_count;
+        let replicas = self.most_replicas_on(id);
         let regions = self.cluster.regions.store_counts(id).regions;
-        match regions == 0 || usize::try_from(replicas).is_ok_and(|required| required <= capacity) {
+        match regions == 0 || replicas <= capacity {
             true => Ok(()),
             false => {
+                let replicas = u32::try_from(replicas).unwrap_or(u32::MAX);
                 Err(Error::NotEnoughStores { id, regions, replicas, replica_capacity: capacity })
             }
         }
+    }
+
+    /// Returns the highest number of replicas that a region on store `id` should have.
+    fn most_replicas_on(&self, id: StoreId) -> usize {
+        if self.replica_overrides().0.is_empty() {
+            return self.cluster.config.max_peer_count as usize;
+        }
+        let held = self.cluster.regions.iter().filter(|info| info.region.peer_on(id).is_some());
+        held.map(|info| self.desired_replicas(info)).max().unwrap_or(0)
     }
 
     /// Returns a message that explains why decommissioning an offline store is blocked and how to
@@ -64,7 +74,9 @@ impl Scheduler {
             return None;
         }
         if let Err(error) = self.check_removal(id) {
-            return Some(format!("{error}; add a store or lower max-replicas"));
+            let is_ruled = self.cluster.config.max_peer_count as usize != self.most_replicas_on(id);
+            let place = if is_ruled { " in the placement rule" } else { "" };
+            return Some(format!("{error}; add a store or lower max-replicas{place}"));
         }
         if self.schedule_config().replica_schedule_limit == 0 {
             return Some(format!(
@@ -99,13 +111,14 @@ impl Scheduler {
         let with_space =
             self.replacement_stores(id).filter(|known| !known.stats.as_ref().is_some_and(is_low));
         let with_space: Vec<StoreId> = with_space.map(|known| known.store.id).collect();
-        let replicas = self.cluster.config.max_peer_count as usize;
-        if replicas <= with_space.len() {
+        if self.most_replicas_on(id) <= with_space.len() {
             return 0;
         }
-        let regions = self.cluster.regions.iter().map(|info| &info.region);
+        let regions = self.cluster.regions.iter();
         regions
-            .filter(|region| region.peer_on(id).is_some() && region.peers.len() <= replicas)
+            .filter(|info| info.region.peers.len() <= self.desired_replicas(info))
+            .map(|info| &info.region)
+            .filter(|region| region.peer_on(id).is_some())
             .filter(|region| with_space.iter().all(|store| region.peer_on(*store).is_some()))
             .count()
     }

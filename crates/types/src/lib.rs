@@ -33,6 +33,7 @@ pub mod limits;
 pub mod marks;
 pub mod modify;
 pub mod region;
+pub mod replicas;
 pub mod safe_points;
 pub mod seen;
 pub mod standing;
@@ -55,6 +56,7 @@ pub use keyspace::KeyspaceState;
 pub use level::{ClusterLevel, FeatureLevel};
 pub use modify::Modify;
 pub use region::{Peer, PeerRole, Region, RegionEpoch};
+pub use replicas::{ReplicaOverrides, ReplicaSegment};
 pub use seen::Seen;
 #[allow(deprecated, reason = "released name")]
 pub use standing::Standing;

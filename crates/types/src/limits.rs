@@ -286,6 +286,10 @@ pub const LOW_SPACE_BYTES: u64 = 8 << 30;
 /// How often the scheduler patrols regions for replicas that need repair or balancing.
 pub const PATROL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The maximum number of replicas per region. This is far more than is practical, because every
+/// write waits for a majority of the replicas.
+pub const REPLICAS_MAX: usize = 64;
+
 /// The minimum number of regions checked per patrol step.
 pub const PATROL_REGIONS: usize = 128;
 

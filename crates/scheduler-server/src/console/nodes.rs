@@ -23,7 +23,7 @@ use rpc::monitoring::health::node_security;
 use scheduler::{Scheduler, Store, StoreFilter, StoreState};
 use tonic::{Code, Response, Status, body::Body, transport::Channel};
 use tower::ServiceExt as _;
-use types::{FeatureLevel, StoreId};
+use types::{FeatureLevel, ReplicaOverrides, StoreId};
 
 use crate::{
     members::{DIAL_TIMEOUT, MESSAGE_BYTES_MAX},
@@ -56,6 +56,7 @@ pub(super) struct Topology {
     pub(super) stores: Vec<Store>,
     pub(super) state: ClusterState,
     pub(super) replicas: usize,
+    pub(super) replica_overrides: ReplicaOverrides,
     pub(super) level: FeatureLevel,
     /// The number of regions, or `None` if no store has bootstrapped the cluster.
     pub(super) regions: Option<u64>,
@@ -114,6 +115,7 @@ impl Nodes {
                 stores: stores.into_iter().flatten().map(|info| info.store).collect(),
                 state: cluster_state(scheduler),
                 replicas: config.unwrap_or(self.pd.initial_config()).max_peer_count as usize,
+                replica_overrides: scheduler.replica_overrides().clone(),
                 level: scheduler.level(),
                 regions: scheduler.region_count().ok().map(|count| count.value as u64),
             }

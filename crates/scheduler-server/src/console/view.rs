@@ -153,6 +153,7 @@ fn snapshot(facts: &Facts, regions: Vec<RegionInfo>) -> ClusterSnapshot {
         tso_available: report.is_none_or(|report| report.is_tso_available),
         now_ms: facts.now_ms,
         replicas: topology.replicas,
+        replica_overrides: topology.replica_overrides.clone(),
         levels: report.map(|report| levels(topology.level, report)),
         has_much_txn_data: has_txn_data
             && facts.gc.as_ref().is_ok_and(GcState::has_no_collector)

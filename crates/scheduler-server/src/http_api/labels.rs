@@ -18,7 +18,9 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use types::{KeyRange, typed};
 
-use super::{ApiError, ApiResult, call_core, parse_body, regions::from_hex, success};
+use super::{
+    ApiError, ApiResult, call_core, parse_body, placement_rules::hex, regions::from_hex, success,
+};
 use crate::service::pd::PdService;
 
 /// The only rule type.
@@ -157,7 +159,6 @@ impl LabelRequest {
 }
 
 fn rule_json(rule: &LabelRule) -> Value {
-    let hex = |key: &[u8]| key.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let range =
         |range: &KeyRange| json!({ "start_key": hex(&range.start), "end_key": hex(&range.end) });
     let label = |Label { key, value, ttl }: &Label| match *ttl {

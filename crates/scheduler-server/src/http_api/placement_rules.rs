@@ -1,9 +1,8 @@
 //! HTTP handlers for PD's placement rules, rule groups and bundles (a group with its rules).
 //!
-//! tinykv places all regions by the same replication settings, which appear here as the rule
-//! `pd/default`. A request to add a rule, or to remove that one, is rejected. Requests that leave
-//! the rules unchanged succeed: TiDB clears the rules of every dropped or truncated table, and
-//! configures a group for TiFlash even if there is no TiFlash.
+//! A rule can only set the number of voters in a key range. A rule that asks for more, such as a
+//! label constraint, is rejected. The replication settings appear as the rule `pd/default`, which
+//! these routes cannot change.
 
 use std::collections::BTreeMap;
 
@@ -13,14 +12,14 @@ use axum::{
     http::StatusCode,
     routing::{get, post},
 };
-use scheduler::{Response, RuleGroup};
+use scheduler::{DEFAULT_RULE_GROUP, PlacementRule, Response, RuleBundle, RuleGroup, Scheduler};
 use serde::Deserialize;
 use serde_json::{Value, json};
+use types::KeyRange;
 
-use super::{ApiError, ApiResult, call_core, parse_body, success};
+use super::{ApiError, ApiResult, call_core, parse_body, regions::from_hex, success};
 use crate::service::pd::PdService;
 
-const DEFAULT_GROUP: &str = "pd";
 const DEFAULT_RULE: &str = "default";
 
 pub(super) fn router() -> Router<PdService> {
@@ -28,6 +27,7 @@ pub(super) fn router() -> Router<PdService> {
         .route("/config/rules", get(all_rules).post(set_rules))
         .route("/config/rules/batch", post(change_rules))
         .route("/config/rules/group/{group}", get(rules_of_group))
+        .route("/config/rules/replicas", get(replica_counts))
         .route("/config/rule", post(set_rule))
         .route("/config/rule/{group}/{id}", get(rule).delete(remove_rule))
         .route("/config/rule_groups", get(all_groups))
@@ -37,20 +37,39 @@ pub(super) fn router() -> Router<PdService> {
         .route("/config/placement-rule/{group}", get(bundle).post(set_bundle).delete(clear_bundle))
 }
 
-/// The fields that identify a rule, and those of an operation in a batch.
+/// A rule, or an operation in a batch.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Rule {
     group_id: String,
     id: String,
+    index: i64,
+    r#override: bool,
+    start_key: String,
+    end_key: String,
+    role: String,
+    count: u32,
+    is_witness: bool,
+    label_constraints: Option<Vec<Constraint>>,
+    location_labels: Option<Vec<String>>,
+    isolation_level: String,
     action: String,
     delete_by_id_prefix: bool,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
+struct Constraint {
+    key: String,
+    op: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
 struct Bundle {
     group_id: String,
+    group_index: i64,
+    group_override: bool,
     rules: Option<Vec<Rule>>,
 }
 
@@ -62,130 +81,237 @@ struct Group {
     r#override: bool,
 }
 
+/// A change to the rules of one group.
+enum Edit {
+    Put(PlacementRule),
+    Remove { id: String, is_prefix: bool },
+}
+
 async fn all_rules(State(pd): State<PdService>) -> ApiResult {
-    Ok(Json(rules_json(&pd, DEFAULT_GROUP).await?.into()))
+    let listing = Listing::read(&pd, None).await?;
+    Ok(Json(listing.groups().flat_map(|id| listing.rules_json(id)).collect()))
 }
 
 async fn rules_of_group(State(pd): State<PdService>, Path(group): Path<String>) -> ApiResult {
-    Ok(Json(rules_json(&pd, &group).await?.into()))
+    Ok(Json(Listing::read(&pd, Some(&group)).await?.rules_json(&group).into()))
 }
 
 async fn rule(State(pd): State<PdService>, Path((group, id)): Path<(String, String)>) -> ApiResult {
-    let found = rules_json(&pd, &group).await?.into_iter().find(|rule| rule["id"] == id);
+    let rules = Listing::read(&pd, Some(&group)).await?.rules_json(&group);
     let missing = || ApiError(StatusCode::NOT_FOUND, format!("rule {group}/{id} not found"));
-    found.map(Json).ok_or_else(missing)
+    rules.into_iter().find(|rule| rule["id"] == id).map(Json).ok_or_else(missing)
 }
 
-async fn set_rule(body: String) -> ApiResult {
-    let rule: Rule = parse_body(&body)?;
-    Err(unsupported("set", &rule.group_id, &rule.id))
+/// Lists the keys at which the rules change the number of replicas. PD has no such route.
+async fn replica_counts(State(pd): State<PdService>) -> ApiResult {
+    let read = call_core(&pd, |scheduler, _| {
+        let default = scheduler.cluster_config()?;
+        let after = default.after.max(scheduler.rule_bundles().after);
+        Ok(Response { value: (scheduler.replica_overrides().clone(), default.value), after })
+    });
+    let (overrides, config) = read.await?;
+    let segments = overrides.0.iter().map(|segment| {
+        let count = segment.replicas(config.max_peer_count as usize);
+        json!({ "start_key": hex(&segment.start), "count": count })
+    });
+    Ok(Json(segments.collect()))
 }
 
-async fn set_rules(body: String) -> ApiResult {
-    match parse_list::<Rule>(&body)?.first() {
-        Some(rule) => Err(unsupported("set", &rule.group_id, &rule.id)),
-        None => success("Update rules successfully."),
-    }
+async fn set_rule(State(pd): State<PdService>, body: String) -> ApiResult {
+    edit_rules(&pd, vec![parse_body::<Rule>(&body)?.into_put()?]).await?;
+    success("Update rule successfully.")
 }
 
-async fn change_rules(body: String) -> ApiResult {
-    for Rule { group_id, id, action, delete_by_id_prefix } in parse_list(&body)? {
-        match action.as_str() {
-            "add" => return Err(unsupported("set", &group_id, &id)),
-            "del" if id == DEFAULT_RULE || delete_by_id_prefix && DEFAULT_RULE.starts_with(&id) => {
-                check_not_default_group(&group_id)?;
-            }
-            "del" => {}
-            _ => return Err(ApiError::bad_request(format!("unknown rule action {action:?}"))),
-        }
-    }
+async fn set_rules(State(pd): State<PdService>, body: String) -> ApiResult {
+    let edits = parse_list(&body)?.into_iter().map(Rule::into_put);
+    edit_rules(&pd, edits.collect::<Result<_, _>>()?).await?;
+    success("Update rules successfully.")
+}
+
+async fn change_rules(State(pd): State<PdService>, body: String) -> ApiResult {
+    let edits = parse_list(&body)?.into_iter().map(|rule: Rule| match rule.action.as_str() {
+        "add" => rule.into_put(),
+        "del" => removal(rule.group_id, rule.id, rule.delete_by_id_prefix),
+        action => Err(ApiError::bad_request(format!("unknown rule action {action:?}"))),
+    });
+    edit_rules(&pd, edits.collect::<Result<_, _>>()?).await?;
     success("Batch operations successfully.")
 }
 
-async fn remove_rule(Path((group, id)): Path<(String, String)>) -> ApiResult {
-    if id == DEFAULT_RULE {
-        check_not_default_group(&group)?;
-    }
+async fn remove_rule(
+    State(pd): State<PdService>,
+    Path((group, id)): Path<(String, String)>,
+) -> ApiResult {
+    edit_rules(&pd, vec![removal(group, id, false)?]).await?;
     success("Delete rule successfully.")
 }
 
 async fn all_groups(State(pd): State<PdService>) -> ApiResult {
-    Ok(Json(groups(&pd).await?.iter().map(|(id, group)| group_json(id, *group)).collect()))
+    let listing = Listing::read(&pd, None).await?;
+    Ok(Json(listing.groups().map(|id| listing.group_json(id)).collect()))
 }
 
 /// Returns a group's settings. Unlike in PD, a group that was never configured has the default
 /// settings, because TiDB logs a warning for status 404.
 async fn group(State(pd): State<PdService>, Path(id): Path<String>) -> ApiResult {
-    Ok(Json(group_json(&id, groups(&pd).await?.remove(&id).unwrap_or_default())))
+    Ok(Json(Listing::read(&pd, Some(&id)).await?.group_json(&id)))
 }
 
 async fn set_group(State(pd): State<PdService>, body: String) -> ApiResult {
     let Group { id, index, r#override: overrides } = parse_body(&body)?;
-    let group = RuleGroup { index, overrides };
-    call_core(&pd, move |scheduler, _| scheduler.put_rule_group(id, group)).await?;
+    put_group(&pd, id, RuleGroup { index, overrides }).await?;
     success("Update rule group successfully.")
 }
 
 async fn reset_group(State(pd): State<PdService>, Path(id): Path<String>) -> ApiResult {
-    call_core(&pd, move |scheduler, _| scheduler.put_rule_group(id, RuleGroup::default())).await?;
+    put_group(&pd, id, RuleGroup::default()).await?;
     success("Delete rule group successfully.")
 }
 
 async fn all_bundles(State(pd): State<PdService>) -> ApiResult {
-    let mut bundles = Vec::new();
-    for (id, group) in groups(&pd).await? {
-        bundles.push(bundle_json(&pd, &id, group).await?);
-    }
-    Ok(Json(bundles.into()))
+    let listing = Listing::read(&pd, None).await?;
+    Ok(Json(listing.groups().map(|id| listing.bundle_json(id)).collect()))
 }
 
 async fn bundle(State(pd): State<PdService>, Path(id): Path<String>) -> ApiResult {
-    let group = groups(&pd).await?.remove(&id).unwrap_or_default();
-    bundle_json(&pd, &id, group).await.map(Json)
+    Ok(Json(Listing::read(&pd, Some(&id)).await?.bundle_json(&id)))
 }
 
-/// Replaces the given bundles. Without the parameter `partial`, also removes all other bundles.
+/// Replaces the given bundles. Without the parameter `partial`, PD also removes all other bundles.
 async fn set_bundles(
+    State(pd): State<PdService>,
     Query(parameters): Query<BTreeMap<String, String>>,
     body: String,
 ) -> ApiResult {
-    parse_list::<Bundle>(&body)?.iter().try_for_each(Bundle::check_changes_nothing)?;
     if parameters.get("partial").is_none_or(|partial| partial == "false") {
-        check_not_default_group(DEFAULT_GROUP)?;
+        return Err(default_rule_is_fixed());
     }
+    put_bundles(&pd, parse_list(&body)?).await?;
     success("Update rules and groups successfully.")
 }
 
-async fn set_bundle(Path(group_id): Path<String>, body: String) -> ApiResult {
-    Bundle { group_id, ..parse_body(&body)? }.check_changes_nothing()?;
+async fn set_bundle(
+    State(pd): State<PdService>,
+    Path(group_id): Path<String>,
+    body: String,
+) -> ApiResult {
+    put_bundles(&pd, vec![Bundle { group_id, ..parse_body(&body)? }]).await?;
     success("Update group and rules successfully.")
 }
 
-async fn clear_bundle(Path(group): Path<String>) -> ApiResult {
-    check_not_default_group(&group)?;
+async fn clear_bundle(State(pd): State<PdService>, Path(group_id): Path<String>) -> ApiResult {
+    put_bundles(&pd, vec![Bundle { group_id, ..Bundle::default() }]).await?;
     success("Delete group and rules successfully.")
 }
 
-impl Bundle {
-    fn check_changes_nothing(&self) -> Result<(), ApiError> {
-        match self.rules.iter().flatten().next() {
-            Some(rule) => Err(unsupported("set", &self.group_id, &rule.id)),
-            None => check_not_default_group(&self.group_id),
+async fn put_bundles(pd: &PdService, requested: Vec<Bundle>) -> Result<(), ApiError> {
+    let mut bundles = BTreeMap::new();
+    for Bundle { group_id, group_index, group_override, rules } in requested {
+        if group_id == DEFAULT_RULE_GROUP {
+            return Err(default_rule_is_fixed());
+        }
+        let rules = rules.into_iter().flatten().map(|rule| rule.convert(&group_id));
+        let rules = rules.collect::<Result<_, _>>()?;
+        let group = RuleGroup { index: group_index, overrides: group_override };
+        bundles.insert(group_id, RuleBundle { group, rules });
+    }
+    call_core(pd, move |scheduler, _| scheduler.put_rule_bundles(bundles)).await
+}
+
+async fn put_group(pd: &PdService, id: String, group: RuleGroup) -> Result<(), ApiError> {
+    let put = call_core(pd, move |scheduler, _| {
+        let bundle = RuleBundle { group, ..stored_bundle(scheduler, &id) };
+        scheduler.put_rule_bundles([(id, bundle)].into())
+    });
+    put.await
+}
+
+/// Atomically applies edits, each with its group ID, in order.
+async fn edit_rules(pd: &PdService, edits: Vec<(String, Edit)>) -> Result<(), ApiError> {
+    let put = call_core(pd, move |scheduler, _| {
+        let mut edited: BTreeMap<String, BTreeMap<String, PlacementRule>> = BTreeMap::new();
+        for (group, edit) in edits {
+            let rules = edited.entry(group).or_insert_with_key(|group| {
+                let stored = stored_bundle(scheduler, group).rules;
+                stored.iter().map(|rule| (rule.id.clone(), rule.clone())).collect()
+            });
+            match edit {
+                Edit::Put(rule) => _ = rules.insert(rule.id.clone(), rule),
+                Edit::Remove { id, is_prefix: false } => _ = rules.remove(&id),
+                Edit::Remove { id: prefix, is_prefix: true } => {
+                    while let Some((id, _)) = rules.range(prefix.clone()..).next()
+                        && id.starts_with(&prefix)
+                    {
+                        rules.remove(&id.clone());
+                    }
+                }
+            }
+        }
+        let bundles = edited.into_iter().map(|(id, rules)| {
+            let group = stored_bundle(scheduler, &id).group;
+            (id, RuleBundle { group, rules: rules.into_values().collect() })
+        });
+        let bundles = bundles.collect();
+        scheduler.put_rule_bundles(bundles)
+    });
+    put.await
+}
+
+fn stored_bundle(scheduler: &Scheduler, id: &str) -> RuleBundle {
+    scheduler.rule_bundles().value.get(id).cloned().unwrap_or_default()
+}
+
+fn removal(group: String, id: String, is_prefix: bool) -> Result<(String, Edit), ApiError> {
+    let is_default = id == DEFAULT_RULE || is_prefix && DEFAULT_RULE.starts_with(&id);
+    if group == DEFAULT_RULE_GROUP && is_default {
+        return Err(default_rule_is_fixed());
+    }
+    Ok((group, Edit::Remove { id, is_prefix }))
+}
+
+fn default_rule_is_fixed() -> ApiError {
+    ApiError::bad_request(format!(
+        "cannot replace or remove placement rule {DEFAULT_RULE_GROUP}/{DEFAULT_RULE}; set \
+         replication.max-replicas instead, and replace other bundles with partial=true"
+    ))
+}
+
+impl Rule {
+    fn into_put(self) -> Result<(String, Edit), ApiError> {
+        let group = self.group_id.clone();
+        let rule = self.convert(&group)?;
+        Ok((group, Edit::Put(rule)))
+    }
+
+    fn convert(self, group: &str) -> Result<PlacementRule, ApiError> {
+        if let Some(feature) = self.unsupported_feature() {
+            return Err(ApiError::bad_request(format!(
+                "cannot set placement rule {group}/{}: tinykv does not support {feature}; set only \
+                 the number of voters, such as FOLLOWERS in a placement policy",
+                self.id
+            )));
+        }
+        let range = KeyRange { start: from_hex(&self.start_key)?, end: from_hex(&self.end_key)? };
+        let Rule { id, index, r#override: overrides, count, .. } = self;
+        Ok(PlacementRule { id, index, overrides, range, count })
+    }
+
+    fn unsupported_feature(&self) -> Option<&'static str> {
+        // Some versions of TiDB exclude TiFlash stores in every rule, which has no effect here.
+        let excludes_tiflash =
+            |Constraint { key, op }: &Constraint| key == "engine" && op == "notIn";
+        if !self.label_constraints.iter().flatten().all(excludes_tiflash) {
+            Some("label constraints")
+        } else if self.role != "voter" || self.is_witness {
+            Some("roles other than voter")
+        } else if self.location_labels.iter().flatten().next().is_some()
+            || !self.isolation_level.is_empty()
+        {
+            Some("location labels or an isolation level in a rule")
+        } else {
+            None
         }
     }
-}
-
-/// Rejects the removal of a group's rules if they include the default rule.
-fn check_not_default_group(group: &str) -> Result<(), ApiError> {
-    if group == DEFAULT_GROUP { Err(unsupported("remove", group, DEFAULT_RULE)) } else { Ok(()) }
-}
-
-fn unsupported(action: &str, group: &str, id: &str) -> ApiError {
-    ApiError::bad_request(format!(
-        "cannot {action} placement rule {group}/{id}: tinykv does not support placement rules or \
-         policies; set replication.max-replicas and replication.location-labels for the whole \
-         cluster instead"
-    ))
 }
 
 /// Parses a JSON list. Go encodes an empty list as `null`.
@@ -193,45 +319,77 @@ fn parse_list<T: serde::de::DeserializeOwned>(body: &str) -> Result<Vec<T>, ApiE
     Ok(parse_body::<Option<Vec<T>>>(body)?.unwrap_or_default())
 }
 
-/// Returns the configured groups and the default group.
-async fn groups(pd: &PdService) -> Result<BTreeMap<String, RuleGroup>, ApiError> {
-    let mut groups = call_core(pd, |scheduler, _| Ok(scheduler.rule_groups())).await?;
-    groups.entry(DEFAULT_GROUP.to_owned()).or_default();
-    Ok(groups)
+/// A copy of some bundles, from which a response is built outside the scheduler's lock.
+struct Listing {
+    bundles: BTreeMap<String, RuleBundle>,
+    default_rule: Value,
 }
 
-async fn rules_json(pd: &PdService, group: &str) -> Result<Vec<Value>, ApiError> {
-    if group != DEFAULT_GROUP {
-        return Ok(Vec::new());
-    }
-    let rules = call_core(pd, |scheduler, _| {
-        let (Response { value: cluster, after }, schedule) =
-            (scheduler.cluster_config()?, scheduler.schedule_config());
-        let rule = json!({
-            "group_id": DEFAULT_GROUP,
-            "id": DEFAULT_RULE,
-            "start_key": "",
-            "end_key": "",
-            "role": "voter",
-            "is_witness": false,
-            "count": cluster.max_peer_count,
-            "location_labels": schedule.location_labels,
-            "isolation_level": schedule.isolation_level.as_deref().unwrap_or_default(),
+impl Listing {
+    /// Reads the bundle of one group, or of all groups.
+    async fn read(pd: &PdService, group: Option<&str>) -> Result<Listing, ApiError> {
+        let group = group.map(str::to_owned);
+        let listing = call_core(pd, move |scheduler, _| {
+            let (config, stored) = (scheduler.cluster_config()?, scheduler.rule_bundles());
+            let mut bundles = group.is_none().then(|| stored.value.clone()).unwrap_or_default();
+            let id = group.unwrap_or_else(|| DEFAULT_RULE_GROUP.to_owned());
+            bundles.insert(id.clone(), stored_bundle(scheduler, &id));
+
+            let (id, count) = (DEFAULT_RULE.to_owned(), config.value.max_peer_count);
+            let rule = PlacementRule { id, count, ..PlacementRule::default() };
+            let mut default_rule = rule_json(DEFAULT_RULE_GROUP, &rule);
+            let schedule = scheduler.schedule_config();
+            default_rule["location_labels"] = json!(schedule.location_labels);
+            default_rule["isolation_level"] =
+                schedule.isolation_level.as_deref().unwrap_or_default().into();
+            let after = config.after.max(stored.after);
+            Ok(Response { value: Listing { bundles, default_rule }, after })
         });
-        Ok(Response { value: vec![rule], after })
-    });
-    rules.await
+        listing.await
+    }
+
+    fn groups(&self) -> impl Iterator<Item = &str> {
+        self.bundles.keys().map(String::as_str)
+    }
+
+    fn rules_json(&self, group: &str) -> Vec<Value> {
+        if group == DEFAULT_RULE_GROUP {
+            return vec![self.default_rule.clone()];
+        }
+        self.bundles[group].rules.iter().map(|rule| rule_json(group, rule)).collect()
+    }
+
+    fn group_json(&self, id: &str) -> Value {
+        let group = self.bundles[id].group;
+        json!({ "id": id, "index": group.index, "override": group.overrides })
+    }
+
+    fn bundle_json(&self, id: &str) -> Value {
+        let group = self.bundles[id].group;
+        json!({
+            "group_id": id,
+            "group_index": group.index,
+            "group_override": group.overrides,
+            "rules": self.rules_json(id),
+        })
+    }
 }
 
-fn group_json(id: &str, group: RuleGroup) -> Value {
-    json!({ "id": id, "index": group.index, "override": group.overrides })
+fn rule_json(group: &str, rule: &PlacementRule) -> Value {
+    json!({
+        "group_id": group,
+        "id": rule.id,
+        "index": rule.index,
+        "override": rule.overrides,
+        "start_key": hex(&rule.range.start),
+        "end_key": hex(&rule.range.end),
+        "role": "voter",
+        "is_witness": false,
+        "count": rule.count,
+    })
 }
 
-async fn bundle_json(pd: &PdService, id: &str, group: RuleGroup) -> Result<Value, ApiError> {
-    Ok(json!({
-        "group_id": id,
-        "group_index": group.index,
-        "group_override": group.overrides,
-        "rules": rules_json(pd, id).await?,
-    }))
+/// Encodes a key in lowercase hex, as PD does in rules.
+pub(super) fn hex(key: &[u8]) -> String {
+    key.iter().map(|byte| format!("{byte:02x}")).collect()
 }

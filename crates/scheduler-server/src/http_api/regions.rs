@@ -29,7 +29,7 @@ pub(super) type Listed = (Arc<RegionInfo>, Traffic);
 
 /// Lists all regions.
 pub(super) async fn all(State(pd): State<PdService>) -> ListResult {
-    regions_where(&pd, |_, _, _| true).await
+    regions_where(&pd, |_, _| true).await
 }
 
 /// Returns the number of regions.
@@ -57,27 +57,29 @@ pub(super) async fn from_key(State(pd): State<PdService>, RawQuery(query): RawQu
 
 /// Lists the regions that have a peer on the given store.
 pub(super) async fn by_store(State(pd): State<PdService>, Path(id): Path<u64>) -> ListResult {
-    regions_where(&pd, move |_, info, _| info.region.peer_on(StoreId(id)).is_some()).await
+    regions_where(&pd, move |_, info| info.region.peer_on(StoreId(id)).is_some()).await
 }
 
 /// Lists the regions that have the condition named by `check`, such as `miss-peer` (too few
 /// replicas). The names are PD's, except for `hot-region` and `one-machine`. The latter lists the
 /// regions that would lose quorum if a single machine failed.
 pub(super) async fn by_check(State(pd): State<PdService>, Path(check): Path<String>) -> ListResult {
-    let predicate: fn(&Scheduler, &RegionInfo, usize) -> bool = match check.as_str() {
-        "miss-peer" => |_, info, max_replicas| info.region.peers.len() < max_replicas,
-        "extra-peer" => |_, info, max_replicas| max_replicas < info.region.peers.len(),
-        "down-peer" => |_, info, _| !info.down_peers.is_empty(),
-        "pending-peer" => |_, info, _| !info.pending_peers.is_empty(),
-        "learner-peer" => {
-            |_, info, _| info.region.peers.iter().any(|peer| peer.role == PeerRole::Learner)
+    let predicate: fn(&Scheduler, &RegionInfo) -> bool = match check.as_str() {
+        "miss-peer" => |scheduler, info| info.region.peers.len() < scheduler.desired_replicas(info),
+        "extra-peer" => {
+            |scheduler, info| scheduler.desired_replicas(info) < info.region.peers.len()
         }
-        "empty-region" => |scheduler, info, _| is_empty(scheduler.level(), info),
-        "hot-region" => |scheduler, info, _| {
+        "down-peer" => |_, info| !info.down_peers.is_empty(),
+        "pending-peer" => |_, info| !info.pending_peers.is_empty(),
+        "learner-peer" => {
+            |_, info| info.region.peers.iter().any(|peer| peer.role == PeerRole::Learner)
+        }
+        "empty-region" => |scheduler, info| is_empty(scheduler.level(), info),
+        "hot-region" => |scheduler, info| {
             let traffic = scheduler.region_traffic(info.region.id);
             Direction::ALL.into_iter().any(|direction| traffic.is_hot(direction))
         },
-        "one-machine" => |scheduler, info, _| scheduler.has_single_point_of_failure(info),
+        "one-machine" => |scheduler, info| scheduler.has_single_point_of_failure(info),
         _ => return Err(ApiError::bad_request(format!("unknown region check {check}"))),
     };
     regions_where(&pd, predicate).await
@@ -146,16 +148,11 @@ async fn find(
     }
 }
 
-/// Lists the regions that match `predicate`. The predicate's last argument is the configured
-/// replica count.
+/// Lists the regions that match `predicate`.
 async fn regions_where(
     pd: &PdService,
-    predicate: impl Fn(&Scheduler, &RegionInfo, usize) -> bool + Copy + Send,
+    predicate: impl Fn(&Scheduler, &RegionInfo) -> bool + Copy + Send,
 ) -> ListResult {
-    let config = call_core(pd, |scheduler, _| scheduler.cluster_config()).await?;
-    let replicas = usize::try_from(config.max_peer_count).unwrap_or(usize::MAX);
-    let predicate =
-        move |scheduler: &Scheduler, info: &RegionInfo| predicate(scheduler, info, replicas);
     Ok(serialize_regions(&scan(pd, KeyRange::all(), usize::MAX, predicate).await?).await)
 }
 

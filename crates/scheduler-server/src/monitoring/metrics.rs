@@ -13,7 +13,7 @@ use scheduler::{
     LogPosition, Now, RegionInfo, Response, Scheduler, SchedulerHandle, StoreFilter, StoreInfo,
     StoreState,
 };
-use types::{KeyRange, Peer, PeerRole, StoreId, limits::REGION_WEIGHT_MIN};
+use types::{KeyRange, Peer, PeerRole, ReplicaOverrides, StoreId, limits::REGION_WEIGHT_MIN};
 
 use super::store_states::{Liveness, store_liveness};
 
@@ -54,6 +54,7 @@ struct RegionCounts {
 struct StoreSummary {
     /// The configured number of replicas per region.
     replicas: usize,
+    overrides: ReplicaOverrides,
     connected: BTreeSet<StoreId>,
     offline: BTreeSet<StoreId>,
 }
@@ -188,7 +189,8 @@ impl RegionCounts {
     }
 
     fn count(&mut self, info: &RegionInfo, stores: &StoreSummary) {
-        let &StoreSummary { replicas, ref connected, ref offline } = stores;
+        let StoreSummary { replicas, overrides, connected, offline } = stores;
+        let replicas = overrides.replicas(&info.region.range, *replicas);
         let is_down = |peer: &Peer| info.down_peers.iter().any(|(down, _)| down.id == peer.id);
         let (mut voters, mut live_voters) = (0, 0);
         for peer in info.region.peers.iter().filter(|peer| peer.role != PeerRole::Learner) {
@@ -228,12 +230,13 @@ impl Collector for ClusterMetrics {
         let result = self.query(|scheduler, now| {
             let stores = scheduler.all_stores(StoreFilter::All)?.value;
             let replicas = scheduler.cluster_config()?.value.max_peer_count;
-            Ok((stores, replicas, scheduler.schedule_config().clone(), now.monotonic))
+            let overrides = scheduler.replica_overrides().clone();
+            Ok((stores, replicas, overrides, scheduler.schedule_config().clone(), now.monotonic))
         });
         // The query fails if the cluster is not bootstrapped yet, or if this member is not the
         // active leader. Omit the cluster metrics in that case. If the scheduler itself has failed,
         // the `stop_on_failure` task reports the error.
-        let Some((stores, replicas, config, now)) = result else { return Ok(()) };
+        let Some((stores, replicas, overrides, config, now)) = result else { return Ok(()) };
         let liveness_by_store: Vec<(&StoreInfo, Liveness)> = stores
             .iter()
             .map(|info| (info, store_liveness(info, &config, self.started_at, now)))
@@ -247,7 +250,7 @@ impl Collector for ClusterMetrics {
         let in_state = |state| stores.iter().filter(move |info| info.store.state == state);
         let offline = in_state(StoreState::Offline).map(|info| info.store.id).collect();
         let replicas = usize::try_from(replicas).unwrap_or(usize::MAX);
-        let regions = self.count_regions(&StoreSummary { replicas, connected, offline });
+        let regions = self.count_regions(&StoreSummary { replicas, overrides, connected, offline });
 
         let count_in_service = |expected: Liveness| {
             liveness_by_store
@@ -305,6 +308,7 @@ mod tests {
         };
         let stores = StoreSummary {
             replicas: 3,
+            overrides: ReplicaOverrides::default(),
             connected: [1, 2, 3].map(StoreId).into(),
             offline: [StoreId(5)].into(),
         };

@@ -2,8 +2,8 @@
 //!
 //! The small region's peers move to the neighbour's stores, and the stores then join the two
 //! ranges. The checker avoids merges that a store or an administrator would undo. It leaves
-//! recently split regions, hot spots and ranges with a `deny` label alone, and stays below the
-//! stores' split thresholds.
+//! recently split regions, hot spots and ranges with a `deny` label alone. It also keeps the
+//! boundaries of placement rules, and stays below the stores' split thresholds.
 
 use std::time::Duration;
 
@@ -72,6 +72,7 @@ pub(crate) fn check(
         let is_cheaper_reversed =
             !moves.is_empty() && target.weight() < source.weight() && is_small(view, target);
         let is_candidate = !is_merge_barrier(api_mode, boundary)
+            && !view.overrides.is_boundary(boundary)
             && !is_cheaper_reversed
             && is_mergeable(view, target)
             && (stays_merged(view, source, target) || mutant!("merges_ignore_the_split_size"))

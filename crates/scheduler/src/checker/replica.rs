@@ -26,13 +26,14 @@ pub(super) fn check(view: &ClusterView<'_>, region: &RegionInfo) -> Option<(&'st
         let change = ("leave-joint-state", Change::LeaveJoint);
         return (!mutant!("joint_states_stay")).then_some(change);
     }
+    let desired = view.desired_replicas(region);
     let must_replace = |peer: &Peer| health.is_lost(region, peer) || health.is_offline(peer);
     let (voters, learners): (Vec<&Peer>, Vec<&Peer>) = region
         .region
         .peers
         .iter()
         .partition(|peer| peer.role == PeerRole::Voter || mutant!("learners_are_replicas"));
-    if view.max_replicas < voters.len() {
+    if desired < voters.len() {
         let store = select_voter_to_remove(view, region, &voters)?;
         return Some(("remove-extra-replica", Change::Remove { store }));
     }
@@ -45,18 +46,18 @@ pub(super) fn check(view: &ClusterView<'_>, region: &RegionInfo) -> Option<(&'st
         .filter(|learner| health.is_serving(learner.store_id) && !health.is_lost(region, learner))
         .collect();
     candidates.sort_by_key(|candidate| !health.is_healthy(region, candidate));
-    candidates.truncate(view.max_replicas - retained_voters);
+    candidates.truncate(desired - retained_voters);
     if let Some(extra) = learners.iter().find(|learner| !candidates.contains(learner)) {
         return Some(("remove-learner", Change::Remove { store: extra.store_id }));
     }
 
-    if voters.len() < view.max_replicas {
+    if voters.len() < desired {
         if let Some(candidate) =
             candidates.first().filter(|candidate| health.is_healthy(region, candidate))
         {
             return Some(("promote-learner", Change::Promote { store: candidate.store_id }));
         }
-        if view.max_replicas <= voters.len() + candidates.len() {
+        if desired <= voters.len() + candidates.len() {
             return None;
         }
         let store = view.best_target(region, None)?;

@@ -9,7 +9,7 @@
 
 use std::{cell::OnceCell, collections::BTreeMap, time::Duration};
 
-use types::{FeatureLevel, PeerRole, RegionId, StoreId, marks::mutant};
+use types::{FeatureLevel, PeerRole, RegionId, ReplicaOverrides, StoreId, marks::mutant};
 
 use super::{
     Cluster, Health, Heat, History, KnownStore, Liveness, Meters, RegionInfo, RegionTree,
@@ -23,8 +23,9 @@ pub(crate) struct ClusterView<'a> {
     pub(crate) health: Health<'a>,
     pub(crate) regions: &'a RegionTree,
     pub(crate) config: &'a ScheduleConfig,
-    /// The desired number of voters per region.
-    pub(crate) max_replicas: usize,
+    /// The desired number of voters of a region that no placement rule covers.
+    max_replicas: usize,
+    pub(crate) overrides: &'a ReplicaOverrides,
     pub(crate) level: FeatureLevel,
     /// When this scheduler started or became the leader.
     pub(crate) started_at: Duration,
@@ -55,6 +56,7 @@ pub(crate) struct Load {
 impl<'a> ClusterView<'a> {
     pub(crate) fn new(
         cluster: &'a Cluster,
+        overrides: &'a ReplicaOverrides,
         operators: &'a Operators,
         health: Health<'a>,
     ) -> ClusterView<'a> {
@@ -83,6 +85,7 @@ impl<'a> ClusterView<'a> {
             regions,
             config,
             max_replicas,
+            overrides,
             level: cluster.level,
             started_at: health.started_at,
             meters: &cluster.meters,
@@ -126,6 +129,11 @@ impl<'a> ClusterView<'a> {
         self.loads.keys().copied()
     }
 
+    /// Returns the number of voters that the region should have.
+    pub(crate) fn desired_replicas(&self, region: &RegionInfo) -> usize {
+        self.overrides.replicas(&region.region.range, self.max_replicas)
+    }
+
     /// Returns whether the region has a running operator.
     pub(crate) fn has_operator(&self, region: RegionId) -> bool {
         !mutant!("several_operators_for_a_region") && self.operators.get(region).is_some()
@@ -163,11 +171,11 @@ impl<'a> ClusterView<'a> {
     }
 
     /// Returns whether the region is stable enough to move its peer off store `source`. The region
-    /// must have exactly `max_replicas` peers, and all of them must be healthy voters. As an
+    /// must have the desired number of peers, and all of them must be healthy voters. As an
     /// exception, the peer on `source` may be pending.
     pub(crate) fn is_stable(&self, region: &RegionInfo, source: StoreId) -> bool {
         let peers = &region.region.peers;
-        peers.len() == self.max_replicas
+        peers.len() == self.desired_replicas(region)
             && peers.iter().all(|peer| peer.role == PeerRole::Voter)
             && peers.iter().all(|peer| {
                 self.health.is_healthy(region, peer)

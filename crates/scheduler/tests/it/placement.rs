@@ -22,7 +22,7 @@ use std::{error::Error, fmt::Write as _, fs, path::Path, time::Duration};
 use goldenscript::{Context, Runner};
 use scheduler::{
     Change, ChangeStyle, ClusterConfig, Direction, Instruction, Label, LabelRule, LabelTtl,
-    RegionInfo, SplitThresholds, Store, StoreFilter,
+    PlacementRule, RegionInfo, RuleBundle, RuleGroup, SplitThresholds, Store, StoreFilter,
     testing::{self, Decision},
 };
 use types::{FeatureLevel, KeyRange, Region, RegionEpoch, RegionId, StoreId};
@@ -115,6 +115,13 @@ enum Command {
         index: i64,
         #[arg(key)]
         ttl: Option<u64>,
+    },
+    /// Replaces a group with one overriding placement rule. Example: rule table 5 keys=a-b
+    Rule {
+        group: String,
+        count: u32,
+        #[arg(key, optional)]
+        keys: String,
     },
     /// Changes the merge settings, in MiB and seconds. Example: set_merge interval=0 split_size=2
     SetMerge {
@@ -410,6 +417,17 @@ impl Harness {
                 let rule = LabelRule { id: id.clone(), index: *index, labels, ranges };
                 let now = self.clock();
                 if let Err(error) = self.scheduler.patch_label_rules(now, vec![rule], [].into()) {
+                    writeln!(out, "refused: {error}")?;
+                }
+            }
+            Command::Rule { group: id, count, keys } => {
+                let (start, end) = keys.split_once('-').unwrap_or_default();
+                let range = KeyRange::new(start.to_owned(), end.to_owned());
+                let rule =
+                    PlacementRule { id: "r".into(), range, count: *count, ..Default::default() };
+                let group = RuleGroup { index: 1, overrides: true };
+                let bundles = [(id.clone(), RuleBundle { group, rules: [rule].into() })];
+                if let Err(error) = self.scheduler.put_rule_bundles(bundles.into()) {
                     writeln!(out, "refused: {error}")?;
                 }
             }

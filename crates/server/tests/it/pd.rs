@@ -1,5 +1,6 @@
 //! Tests of the scheduler's port, as used by PD, TinyScheduler and etcd clients, and over HTTP.
 
+mod placement_rules;
 mod tidb;
 
 use std::time::Duration;

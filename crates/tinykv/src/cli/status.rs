@@ -375,6 +375,7 @@ mod tests {
             tso_available: true,
             now_ms: NOW,
             replicas: 3,
+            replica_overrides: types::ReplicaOverrides::default(),
             levels: None,
             binaries: stores.iter().map(|(store, _)| (store.id, "tinykv-0.1.0".into())).collect(),
             stores,

@@ -9,13 +9,13 @@ use types::ApiMode;
 
 use crate::common::{cluster_with, header, http, pd};
 
-async fn call(server: &Server, method: &str, path: &str, body: Value) -> (u16, Value) {
+pub(super) async fn call(server: &Server, method: &str, path: &str, body: Value) -> (u16, Value) {
     let path = format!("/pd/api/v1/{path}");
     let (status, body) = http(server.ready().scheduler, method, &path, &body.to_string()).await;
     (status, serde_json::from_str(&body).unwrap())
 }
 
-async fn get(server: &Server, path: &str) -> Value {
+pub(super) async fn get(server: &Server, path: &str) -> Value {
     let (status, body) = call(server, "GET", path, Value::Null).await;
     assert_eq!(status, 200, "{path}: {body}");
     body

@@ -1,0 +1,66 @@
+//! Tests of placement rules through the HTTP API.
+
+use serde_json::{Value, json};
+use types::ApiMode;
+
+use super::tidb::{call, get};
+use crate::common::cluster_with;
+
+fn rule(group: &str, id: &str, count: u32) -> Value {
+    json!({
+        "group_id": group, "id": id, "index": 0, "override": false, "start_key": "61",
+        "end_key": "62", "role": "voter", "is_witness": false, "count": count,
+    })
+}
+
+#[tokio::test]
+async fn rules_change_the_replica_count_of_their_range() {
+    let server = cluster_with(ApiMode::V1, |config| config.replication.max_replicas = 1).await;
+    let post = async |path, body| assert_eq!(call(&server, "POST", path, body).await.0, 200);
+    let assert_count = async |count: u32| {
+        let expected = json!([{"start_key": "61", "count": count}, {"start_key": "62", "count": 1}]);
+        assert_eq!(get(&server, "config/rules/replicas").await, expected);
+    };
+    let bundle = json!({
+        "group_id": "t", "group_index": 40, "group_override": true, "rules": [rule("t", "a", 2)],
+    });
+    post("config/placement-rule?partial=true", json!([bundle])).await;
+    assert_eq!(get(&server, "config/placement-rule/t").await, bundle);
+    assert_count(2).await;
+    assert_eq!(get(&server, "regions/replicated?startKey=61&endKey=62").await, "PENDING");
+    assert_eq!(get(&server, "regions/check/miss-peer").await["count"], 1);
+
+    post("config/rule", rule("t", "ab", 3)).await;
+    assert_count(5).await;
+    post("config/rule_group", json!({ "id": "t", "index": 40 })).await;
+    assert_count(6).await;
+    assert_eq!(get(&server, "config/rules").await.as_array().unwrap().len(), 3);
+
+    let removal = json!({ "action": "del", "group_id": "t", "id": "a", "delete_by_id_prefix": true });
+    post("config/rules/batch", json!([removal])).await;
+    assert_eq!(get(&server, "config/rules/replicas").await, json!([]));
+    assert_eq!(get(&server, "regions/check/miss-peer").await["count"], 0);
+}
+
+#[tokio::test]
+async fn rules_that_cannot_be_followed_are_rejected_atomically() {
+    let server = cluster_with(ApiMode::V1, |_| {}).await;
+    for (field, value, reason) in [
+        ("role", json!("learner"), "roles other than voter"),
+        ("is_witness", json!(true), "roles other than voter"),
+        ("label_constraints", json!([{ "key": "zone", "op": "in" }]), "label constraints"),
+        ("location_labels", json!(["zone"]), "location labels"),
+        ("count", json!(0), "between 1 and 64"),
+        ("end_key", json!("60"), "is not above"),
+        ("end_key", json!("6"), "invalid hex key"),
+        ("group_id", json!("pd"), "reserved"),
+        ("id", json!(""), "1 to 256 bytes"),
+    ] {
+        let mut invalid = rule("u", "b", 3);
+        invalid[field] = value;
+        let rules = json!([rule("t", "a", 3), invalid]);
+        let (status, body) = call(&server, "POST", "config/rules", rules).await;
+        assert!(status == 400 && body.to_string().contains(reason), "{field}: {body}");
+    }
+    assert_eq!(get(&server, "config/rules/replicas").await, json!([]));
+}

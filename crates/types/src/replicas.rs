@@ -1,0 +1,55 @@
+//! The key ranges in which placement rules change the number of replicas.
+
+use std::sync::Arc;
+
+use crate::{Bytes, KeyRange};
+
+/// A range in which the number of replicas is constant.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReplicaSegment {
+    /// The first key, encoded like a region boundary. The segment ends where the next one starts.
+    pub start: Bytes,
+    /// The number of replicas that placement rules ask for.
+    pub ruled: usize,
+    /// Whether the cluster's `max-replicas` is added to that number.
+    pub adds_default: bool,
+}
+
+/// The effect of all placement rules, as segments in key order. Keys before the first segment have
+/// the cluster's `max-replicas`. Clones share the segments.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ReplicaOverrides(pub Arc<[ReplicaSegment]>);
+
+impl ReplicaSegment {
+    /// Returns the number of replicas in a cluster whose `max-replicas` is `default`.
+    pub fn replicas(&self, default: usize) -> usize {
+        self.ruled.saturating_add(if self.adds_default { default } else { 0 })
+    }
+}
+
+impl ReplicaOverrides {
+    /// Returns the number of replicas that a region needs. If the region spans several segments,
+    /// the highest number applies.
+    pub fn replicas(&self, range: &KeyRange, default: usize) -> usize {
+        let (before, after) = self.split_at(&range.start);
+        let first = before.last().map_or(default, |segment| segment.replicas(default));
+        let inside = after.iter().take_while(|segment| range.contains(&segment.start));
+        inside.map(|segment| segment.replicas(default)).fold(first, usize::max)
+    }
+
+    /// Returns the starts of the segments that begin inside `range`, after its first key.
+    pub fn boundaries(&self, range: &KeyRange) -> impl Iterator<Item = &Bytes> {
+        let starts = self.split_at(&range.start).1.iter().map(|segment| &segment.start);
+        starts.take_while(|start| range.contains(start))
+    }
+
+    /// Returns whether a segment starts at `key`.
+    pub fn is_boundary(&self, key: &[u8]) -> bool {
+        self.split_at(key).0.last().is_some_and(|segment| segment.start == key)
+    }
+
+    /// Returns the segments that start at or before `key`, and the others.
+    fn split_at(&self, key: &[u8]) -> (&[ReplicaSegment], &[ReplicaSegment]) {
+        self.0.split_at(self.0.partition_point(|segment| segment.start <= key))
+    }
+}
