@@ -1,21 +1,25 @@
 //! The TopN executor (`ORDER BY ... LIMIT n`), which can also keep the first rows of each
 //! partition.
 
+use std::cmp::Ordering;
 use std::collections::BinaryHeap;
 use std::rc::Rc;
 use std::{iter, mem, vec};
 
 use crate::Result;
 use crate::batch::Batch;
-use crate::context::Context;
+use crate::context::{Context, Dialect};
 use crate::exec::Executor;
 use crate::exec::groups::Groups;
 use crate::exec::key::{KeyColumns, SortKey};
 use crate::expr::RowError;
 use crate::rows::Schema;
 
-/// Keeps the first N rows of each partition in sort order. The sort is stable. Partitions are
-/// output in order of first appearance, and their rows need not be adjacent in the input.
+/// Keeps the first N rows of each partition in sort order. Partitions are output in order of first
+/// appearance, and their rows need not be adjacent in the input.
+///
+/// For TinySQL the sort is stable. For TiDB the heap orders equal rows, as it does in TiKV, because
+/// TiDB's tests depend on that order.
 #[derive(Debug)]
 pub(crate) struct TopN<'p> {
     order_by: KeyColumns<'p>,
@@ -27,13 +31,33 @@ pub(crate) struct TopN<'p> {
     sorted: Option<iter::Flatten<vec::IntoIter<Vec<Entry>>>>,
 }
 
-/// A row. Entries are ordered by their sort key, and then by their arrival.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+/// A row. Entries are ordered by their sort key, and then by their number.
+#[derive(Debug)]
 struct Entry {
     key: SortKey,
     number: u64,
     row: Vec<u8>,
 }
+
+impl Ord for Entry {
+    fn cmp(&self, other: &Entry) -> Ordering {
+        (&self.key, self.number).cmp(&(&other.key, other.number))
+    }
+}
+
+impl PartialOrd for Entry {
+    fn partial_cmp(&self, other: &Entry) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for Entry {
+    fn eq(&self, other: &Entry) -> bool {
+        self.cmp(other).is_eq()
+    }
+}
+
+impl Eq for Entry {}
 
 /// A bounded max-heap of rows for each partition. The top of a heap is the row that sorts last,
 /// which is the next row to be evicted.
@@ -45,7 +69,7 @@ struct Heaps {
     rows: usize,
     /// The total size in bytes of the keys and rows in the heaps.
     entry_bytes: usize,
-    /// The number of rows offered so far. Used as a sequence number to break ties.
+    /// The number of the next entry, which breaks ties. It stays 0 unless the sort is stable.
     count: u64,
 }
 
@@ -68,7 +92,6 @@ impl Heaps {
     /// allocation, this may swap `key` with the key of the evicted row.
     #[inline]
     fn offer(&mut self, partition: usize, key: &mut SortKey, row: &[u8]) {
-        self.count += 1;
         if partition == self.heaps.len() {
             self.heaps.push(BinaryHeap::with_capacity(1));
         }
@@ -97,7 +120,9 @@ impl Executor for TopN<'_> {
         let columns = self.order_by.run(batch, cx)?;
         let partitions = self.partitions.assign(&self.partition_by, batch, cx)?;
         let mut key = SortKey::default();
+        let is_stable = cx.dialect() == Dialect::TinySql;
         for (nth, position) in batch.positions().iter().enumerate() {
+            self.top.count += u64::from(is_stable);
             self.order_by.write_sort_key(&columns, nth, &mut key, cx)?;
             self.top.offer(partitions.group(nth), &mut key, batch.row(position));
         }
