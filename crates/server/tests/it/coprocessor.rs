@@ -316,6 +316,30 @@ async fn reports_scan_details_and_commit_timestamps() {
     assert_eq!((scan.processed_versions, scan.processed_versions_size), (3, 3 * 19 + 6));
 }
 
+/// TiDB charges a resource group by this size.
+#[tokio::test]
+async fn point_reads_report_their_size_for_a_resource_group() {
+    let Table { txn, .. } = &mut Table::with(0..3, |_| {}).await;
+    for (group, bytes) in [("", None), ("orders", Some(19 + 6))] {
+        let control = kvrpcpb::ResourceControlContext {
+            resource_group_name: group.into(),
+            ..Default::default()
+        };
+        txn.context.resource_control_context = Some(control.into());
+        let (context, version) = (Some(txn.context.clone()), 20);
+        let get = kvrpcpb::GetRequest { context: context.clone(), key: row(1), version, ..Default::default() };
+        let keys = vec![row(1)];
+        let batch = kvrpcpb::BatchGetRequest { context, keys, version, ..Default::default() };
+        for details in [
+            txn.client.kv_get(get).await.unwrap().into_inner().exec_details_v2,
+            txn.client.kv_batch_get(batch).await.unwrap().into_inner().exec_details_v2,
+        ] {
+            let scan = details.and_then(|details| details.scan_detail_v2);
+            assert_eq!(scan.map(|scan| scan.processed_versions_size), bytes);
+        }
+    }
+}
+
 #[tokio::test]
 async fn rejects_invalid_requests() {
     let mut table = Table::with(0..2, |_| {}).await;

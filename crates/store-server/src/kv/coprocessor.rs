@@ -18,7 +18,7 @@ use engine::Snapshot;
 use prost::Message as _;
 use proto::{
     coprocessor::{Request, Response, StoreBatchTask, StoreBatchTaskResponse},
-    kvrpcpb::{Context, ExecDetailsV2, ScanDetailV2, TimeDetailV2},
+    kvrpcpb::Context,
     tipb,
 };
 use raftstore::traffic::{Query, Served};
@@ -30,6 +30,7 @@ use types::{Bytes, Code, KeyRange, Region, key};
 
 use super::{
     KvService,
+    details::{details, wants_details},
     errors::ErrorResponse,
     reads::ReadBudget,
     txn::{convert_txn::lock_to_proto, region_of},
@@ -190,9 +191,7 @@ impl KvService {
         let with_lookup = lookup.clone().map(|lookup| [&ranges[..], &[lookup]].concat());
         let target = ReadTarget::Ranges(with_lookup.as_deref().unwrap_or(&ranges));
         let start_ts = job.start_ts;
-        let wants_details = context
-            .as_ref()
-            .is_some_and(|context| context.record_scan_stat || context.record_time_stat);
+        let wants_details = wants_details(context.as_ref());
         let clock = Arc::clone(self.reads().clock());
         let read = move |budget: &ReadBudget<'_>,
                          read: &Read<'_>,
@@ -263,24 +262,6 @@ fn check_ranges(
         )))
     };
     ranges.into_iter().map(check).collect()
-}
-
-/// Returns the statistics that TiDB shows in `EXPLAIN ANALYZE` and in its slow query log.
-fn details(served: &Served, time: Duration) -> ExecDetailsV2 {
-    let scan = ScanDetailV2 {
-        processed_versions: served.keys as u64,
-        processed_versions_size: served.bytes as u64,
-        // A cursor does not count the versions that it skips.
-        total_versions: served.keys as u64,
-        ..ScanDetailV2::default()
-    };
-    let time =
-        TimeDetailV2 { process_wall_time_ns: time.as_nanos() as u64, ..TimeDetailV2::default() };
-    ExecDetailsV2 {
-        scan_detail_v2: Some(scan),
-        time_detail_v2: Some(time),
-        ..ExecDetailsV2::default()
-    }
 }
 
 /// Strips the API v2 keyspace prefix that all ranges share, because plans are not aware of

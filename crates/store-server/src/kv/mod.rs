@@ -6,6 +6,7 @@
 //! writes.
 
 mod coprocessor;
+mod details;
 pub(crate) mod errors;
 pub(crate) mod feedback;
 pub(crate) mod latency;

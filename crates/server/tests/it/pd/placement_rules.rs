@@ -18,7 +18,8 @@ async fn rules_change_the_replica_count_of_their_range() {
     let server = cluster_with(ApiMode::V1, |config| config.replication.max_replicas = 1).await;
     let post = async |path, body| assert_eq!(call(&server, "POST", path, body).await.0, 200);
     let assert_count = async |count: u32| {
-        let expected = json!([{"start_key": "61", "count": count}, {"start_key": "62", "count": 1}]);
+        let expected =
+            json!([{"start_key": "61", "count": count}, {"start_key": "62", "count": 1}]);
         assert_eq!(get(&server, "config/rules/replicas").await, expected);
     };
     let bundle = json!({
@@ -36,7 +37,8 @@ async fn rules_change_the_replica_count_of_their_range() {
     assert_count(6).await;
     assert_eq!(get(&server, "config/rules").await.as_array().unwrap().len(), 3);
 
-    let removal = json!({ "action": "del", "group_id": "t", "id": "a", "delete_by_id_prefix": true });
+    let removal =
+        json!({ "action": "del", "group_id": "t", "id": "a", "delete_by_id_prefix": true });
     post("config/rules/batch", json!([removal])).await;
     assert_eq!(get(&server, "config/rules/replicas").await, json!([]));
     assert_eq!(get(&server, "regions/check/miss-peer").await["count"], 0);

@@ -17,7 +17,7 @@ pub(crate) mod peers;
 mod pipelined;
 mod status;
 
-use std::{collections::BTreeMap, pin::pin, sync::Arc};
+use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
 
 use engine::Snapshot;
 use proto::kvrpcpb::{
@@ -49,6 +49,7 @@ use types::{Bytes, FeatureLevel, KeyRange, Region, RegionId, RequestContext, Tim
 
 use super::{
     GET_STEPS, KvService, attach_reservation,
+    details::{details, wants_details},
     errors::{ErrorResponse, KeyErrorResponse},
     reads::{ReadBudget, offload_if_large},
     txn::{
@@ -124,17 +125,20 @@ impl KvService {
             },
             result => result,
         };
+        let mut response = GetResponse::default();
         if let Ok(Ok(found)) = &result {
             let bytes = key.len() + found.as_ref().map_or(0, |(_, value)| value.len());
             let served = Served { query: Query::Get, keys: 1, bytes };
+            response.exec_details_v2 = wants_details(request.context.as_ref())
+                .then(|| details(&served, Duration::ZERO).into());
             self.storage().count_txn_read(context.region_id, served, |_| Some((key, key)));
         }
         match result {
             Ok(Ok(Some((found_ts, value)))) => {
                 let commit_ts = if request.need_commit_ts { found_ts.0 } else { 0 };
-                GetResponse { value, commit_ts, ..GetResponse::default() }
+                GetResponse { value, commit_ts, ..response }
             }
-            Ok(Ok(None)) => GetResponse { not_found: true, ..GetResponse::default() },
+            Ok(Ok(None)) => GetResponse { not_found: true, ..response },
             Ok(Err(error)) => GetResponse::from_key_error(error),
             Err(error) => GetResponse::failed(&error),
         }
@@ -151,6 +155,7 @@ impl KvService {
                          snapshot: &dyn Snapshot,
                          _: &Region| { read.batch_get(snapshot, &keys_to_read) };
         let region_id = region_of(request.context.as_ref());
+        let wants_details = wants_details(request.context.as_ref());
         let result = self.read_as_of(request.context, request.version, target, read);
         match self.await_split_reports(pin!(result)).await {
             Ok((Ok(found), reservation)) => {
@@ -165,10 +170,12 @@ impl KvService {
                 let mut pairs: Vec<_> = found.into_iter().map(pair_of).collect();
                 let served =
                     Served { query: Query::Get, keys: keys.len(), bytes: size_of_pairs(&pairs) };
+                let exec_details_v2 =
+                    wants_details.then(|| details(&served, Duration::ZERO).into());
                 let sample = |random| pick(&keys, random).map(|key| (key, key));
                 self.storage().count_txn_read(region_id, served, sample);
                 attach_reservation(&mut pairs, reservation);
-                BatchGetResponse { pairs, ..BatchGetResponse::default() }
+                BatchGetResponse { pairs, exec_details_v2, ..BatchGetResponse::default() }
             }
             Ok((Err(error), _)) => BatchGetResponse::from_key_error(error),
             Err(error) => BatchGetResponse::failed(&error),
