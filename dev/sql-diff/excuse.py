@@ -168,11 +168,13 @@ def _condition_order(one: Comparison, compare: Compare) -> Proofs:
     for variant in compare([query._replace(expr=Expr(template, "and", o)) for o in orders]):
         if variant.reference == one.reference or variant.pushed == one.pushed:
             yield [variant]
-    # The planner can also impose its own order. Each side then reports another condition's error.
-    if one.pushed.error and one.reference.error:
+    # The planner can also impose its own order. A pushed condition then fails or drops the rows
+    # before TiDB reaches the condition that fails in the reference run.
+    pushed, error = one.pushed, one.reference.error
+    if error and (pushed.error or pushed.rows == (((b"0",),) if query.is_write() else ())):
         alone = compare([query._replace(expr=part) for part in parts])
         errors = [part.reference.error for part in alone if part.reference.error]
-        if _is_among(one.pushed.error, errors) and _is_among(one.reference.error, errors):
+        if _is_among(error, errors) and (not pushed.error or _is_among(pushed.error, errors)):
             yield alone
 
 
