@@ -134,6 +134,7 @@ impl Column {
             Values::Int(values) => values.push(row::uint(raw)? as i64),
             Values::Real(values) => values.push(row::real(raw)?),
             Values::Bytes(values) => values.push(raw),
+            Values::Decimal(values) => push_decimal(values, raw, self.field_type.decimal)?,
             _ => self.push_other_raw(raw)?,
         }
         Ok(())
@@ -143,7 +144,6 @@ impl Column {
     #[inline(never)]
     fn push_other_raw(&mut self, raw: &[u8]) -> Result<(), DecodeError> {
         self.push_other(match self.values {
-            Values::Decimal(_) => Datum::Decimal(raw),
             Values::Time(_) => Datum::Uint(row::uint(raw)?),
             Values::Duration(_) => Datum::Int(row::int(raw)?),
             Values::Json(..) => Datum::Json(raw),
@@ -170,13 +170,8 @@ impl Column {
     fn push_other(&mut self, datum: Datum<'_>) -> Result<(), DecodeError> {
         let scale = self.field_type.decimal;
         match (&mut self.values, datum) {
-            (Values::Decimal(values), Datum::Decimal(mut stored)) => {
-                let mut value = Decimal::decode(&mut stored).map_err(value_error)?;
-                // Like TiDB, hide any digits beyond the scale of the column.
-                if 0 <= scale && scale < value.scale().into() {
-                    value = value.round(scale, Rounding::HalfUp).value();
-                }
-                values.push(value);
+            (Values::Decimal(values), Datum::Decimal(stored)) => {
+                push_decimal(values, stored, scale)?
             }
             (Values::Time(values), Datum::Uint(packed)) => {
                 let time = local_time(packed, &self.field_type, &self.time_zone);
@@ -247,6 +242,22 @@ impl Column {
         };
         values + self.nulls.capacity()
     }
+}
+
+/// Decodes and appends a decimal. Like TiDB, it hides any digits beyond the column's `scale`.
+#[inline(never)]
+fn push_decimal(
+    values: &mut Vec<Decimal>,
+    mut stored: &[u8],
+    scale: i32,
+) -> Result<(), DecodeError> {
+    let value = Decimal::decode(&mut stored).map_err(value_error)?;
+    if 0 <= scale && scale < value.scale().into() {
+        values.push(value.round(scale, Rounding::HalfUp).value());
+    } else {
+        values.push(value);
+    }
+    Ok(())
 }
 
 /// Decodes a stored time. A TIMESTAMP is stored in UTC, and expressions see it in `time_zone`.

@@ -18,6 +18,11 @@ pub fn record_key(table: i64, handle: i64) -> Vec<u8> {
     prefix(table, RECORD, handle).to_vec()
 }
 
+/// Returns the record key of the row whose clustered key is the encoded `datums`.
+pub fn clustered_record_key(table: i64, datums: &[u8]) -> Vec<u8> {
+    [&start(table, RECORD)[..], datums].concat()
+}
+
 /// Returns the key of an index entry. Pass `handle` if the index is non-unique or a value is NULL,
 /// because the values alone then do not make the key unique.
 pub fn index_key(table: i64, index: i64, values: &[Datum<'_>], handle: Option<i64>) -> Vec<u8> {

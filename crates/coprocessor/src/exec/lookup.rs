@@ -6,8 +6,7 @@ use std::rc::Rc;
 use types::KeyRange;
 
 use crate::batch::Batch;
-use crate::codec::key;
-use crate::column::{Values, allocated_bytes};
+use crate::column::{Blobs, Values};
 use crate::context::Context;
 use crate::exec::Executor;
 use crate::expr::RowError;
@@ -15,30 +14,34 @@ use crate::expr::RowError;
 /// The maximum number of rows that one request looks up. The client looks up the others.
 const LOOKUPS_MAX: usize = 16 << 10;
 
-/// Takes the index entries whose rows the store can read, and collects their handles. The other
-/// entries pass through to the client.
-#[derive(Clone, Debug)]
-pub(crate) struct LocalHandles {
-    /// The offset of the integer handle in an entry.
-    pub(crate) offset: usize,
-    pub(crate) table: i64,
+/// The rows that the store looks up itself.
+#[derive(Debug)]
+pub(crate) struct LocalRows {
     /// The record keys that the store can read.
     pub(crate) readable: KeyRange,
-    pub(crate) handles: Rc<RefCell<Vec<i64>>>,
+    pub(crate) keys: RefCell<Blobs>,
 }
 
-impl Executor for LocalHandles {
+/// Takes the index entries whose rows the store can read, and collects their record keys. The other
+/// entries pass through to the client.
+#[derive(Debug)]
+pub(crate) struct TakeLocalRows {
+    /// The offset of the record key in an entry.
+    pub(crate) offset: usize,
+    pub(crate) rows: Rc<LocalRows>,
+}
+
+impl Executor for TakeLocalRows {
     fn push(&mut self, batch: &mut Batch, cx: &mut Context<'_>) -> Result<(), RowError> {
         batch.load(&[self.offset], cx)?;
-        let column = batch.column(self.offset);
-        let Values::Int(values) = column.values() else { return Ok(()) };
-        let (mut handles, mut remote) = (self.handles.borrow_mut(), Vec::new());
+        let Values::Bytes(keys) = batch.column(self.offset).values() else {
+            unreachable!("a record key must be a byte string")
+        };
+        let (mut local, mut remote) = (self.rows.keys.borrow_mut(), Vec::new());
         for position in batch.positions().iter() {
-            if handles.len() < LOOKUPS_MAX
-                && column.nulls().get(position) != Some(&true)
-                && self.readable.contains(&key::record_key(self.table, values[position]))
-            {
-                handles.push(values[position]);
+            let key = keys.get(position);
+            if local.len() < LOOKUPS_MAX && self.rows.readable.contains(key) {
+                local.push(key);
             } else {
                 remote.push(position as u32);
             }
@@ -48,6 +51,6 @@ impl Executor for LocalHandles {
     }
 
     fn memory(&self) -> usize {
-        allocated_bytes(&self.handles.borrow())
+        self.rows.keys.borrow().memory()
     }
 }

@@ -13,8 +13,8 @@ use super::scan::ScanSpec;
 use super::wire::Fields;
 use crate::context::Context;
 use crate::exec::{
-    Aggregate, AggregateFunction, Aggregation, Call, Chain, Executor, KeyColumns, Limit,
-    LocalHandles, Order, PartitionLimit, Projection, Scan, ScanNeeds, Selection, TopN,
+    Aggregate, AggregateFunction, Aggregation, Call, Chain, Executor, KeyColumns, Limit, LocalRows,
+    Order, PartitionLimit, Projection, Scan, ScanNeeds, Selection, TakeLocalRows, TopN,
 };
 use crate::expr::Program;
 use crate::response::{Destination, ResponseBuilder};
@@ -29,8 +29,8 @@ pub(super) struct Pipeline {
     pub(super) others: Range<usize>,
     /// The plan's `IndexLookUp`, which is the parent of an executor that does not precede it.
     pub(super) lookup: Option<usize>,
-    /// Runs last, if the pipeline is the index branch of a lookup.
-    pub(super) local_handles: Option<LocalHandles>,
+    /// Collects the rows to look up, if the pipeline is the index branch of a lookup.
+    pub(super) local_rows: Option<Rc<LocalRows>>,
     pub(super) output_offsets: Vec<usize>,
     pub(super) destination: Destination,
 }
@@ -42,7 +42,7 @@ impl Pipeline {
             scan: 0,
             others: 1..request.executors.len(),
             lookup: None,
-            local_handles: None,
+            local_rows: None,
             output_offsets: request.output_offsets.clone(),
             destination: Destination::Result,
         }
@@ -66,13 +66,18 @@ pub(super) fn build<'p, 'r>(
     ranges: &'r [KeyRange],
     cx: &mut Context<'_>,
 ) -> Result<(Scan<'r>, Chain<'p>)> {
-    let spec = ScanSpec::read(pipeline.step(request, pipeline.scan)?, cx)?;
+    let mut spec = ScanSpec::read(pipeline.step(request, pipeline.scan)?, cx)?;
+    let take_local_rows = pipeline.local_rows.clone().and_then(|rows| {
+        let offset = Rc::get_mut(&mut spec.schema)?.add_record_key()?;
+        Some(TakeLocalRows { offset, rows })
+    });
     let mut builder = Builder::new(spec.schema.clone());
     for at in pipeline.others.clone() {
         builder.add(pipeline.step(request, at)?, cx)?;
     }
-    if let Some(local_handles) = pipeline.local_handles {
-        builder.add_local_handles(local_handles)?;
+    if let Some(executor) = take_local_rows.filter(|_| !builder.reads.is_replaced) {
+        builder.reads.all.push(executor.offset);
+        builder.executors.push(Box::new(executor));
     }
     let width = builder.schema.columns.len();
     if let Some(offset) = pipeline.output_offsets.iter().find(|offset| width <= **offset) {
@@ -200,21 +205,6 @@ impl<'p> Builder<'p> {
         };
         cx.grow(size_of_val(&executor) + size_of_val(&*executor))?;
         self.executors.push(executor);
-        Ok(())
-    }
-
-    fn add_local_handles(&mut self, executor: LocalHandles) -> Result<()> {
-        let offset = executor.offset;
-        let ty = self.schema.columns.get(offset).map(ColumnInfo::supported_type).transpose()?;
-        if !ty.is_some_and(|field_type| matches!(field_type.ty, Type::Int | Type::Uint)) {
-            let message = format!("index lookup has no integer handle at offset {offset}");
-            return Err(Error::Invalid(message));
-        }
-        if !self.reads.is_replaced {
-            self.reads.all.push(offset);
-            self.reads.rows = true;
-        }
-        self.executors.push(Box::new(executor));
         Ok(())
     }
 

@@ -76,8 +76,12 @@ pub(super) const TABLE_SCAN: OtherFields = OtherFields {
 pub(super) const INDEX_SCAN: OtherFields =
     OtherFields { message: "IndexScan", ignored: &[], unsupported: &[(7, "fts_query_info")] };
 
-pub(super) const INDEX_LOOKUP: OtherFields =
-    OtherFields { message: "IndexLookUp", ignored: &[], unsupported: &[(3, "children")] };
+pub(super) const INDEX_LOOKUP: OtherFields = OtherFields {
+    message: "IndexLookUp",
+    // The store takes the handle from the stored entry.
+    ignored: &[(1, "index_handle_offsets")],
+    unsupported: &[(3, "children")],
+};
 
 pub(super) const OUTPUT_CHANNEL: OtherFields =
     OtherFields { message: "IntermediateOutputChannel", ignored: &[], unsupported: &[] };

@@ -2,8 +2,7 @@
 //!
 //! Such a plan lists the index branch, a table scan, the `IndexLookUp`, and the executors that read
 //! the rows. A store may leave any lookup to the client, by returning the entry in an intermediate
-//! output. This store looks up the rows that have an integer handle and are in the region of the
-//! index entries.
+//! output. This store looks up the rows that are in the region of the index entries.
 
 use std::num::NonZeroU64;
 use std::rc::Rc;
@@ -13,18 +12,13 @@ use types::KeyRange;
 
 use super::fields::{INDEX_LOOKUP, OUTPUT_CHANNEL};
 use super::request::{OUTPUT_CHANNELS_TAG, Request, Step};
-use super::scan::ScanSpec;
 use super::wire::Fields;
 use super::{Page, build::Pipeline, run};
 use crate::codec::key;
 use crate::context::Context;
-use crate::exec::LocalHandles;
+use crate::exec::LocalRows;
 use crate::response::Destination;
-use crate::rows::RowSource;
 use crate::{Error, Result, Source};
-
-/// The approximate memory of a range that [`point`] returns.
-const POINT_BYTES: usize = size_of::<KeyRange>() + 64;
 
 /// Returns the keys that an encoded plan may read in addition to its `ranges`. These are the
 /// records of the indexed table if the plan has an `IndexLookUp`. They sort after the `ranges`.
@@ -32,10 +26,13 @@ pub fn lookup_range(plan: &[u8], ranges: &[KeyRange]) -> Option<KeyRange> {
     let mut fields = Fields::of(plan);
     while fields.next().ok()??.0 != OUTPUT_CHANNELS_TAG {}
     let (table, _) = key::index_of(&ranges.first()?.start).ok()?;
-    let start = key::record_key(table, i64::MIN);
+    let start = key::clustered_record_key(table, &[]);
+    // Any record key sorts before the prefix with its last byte incremented.
+    let mut end = start.clone();
+    *end.last_mut()? += 1;
     let is_before_records = |range: &KeyRange| !range.end.is_empty() && range.end <= start;
     let is_one_table = ranges.iter().all(is_before_records);
-    is_one_table.then(|| KeyRange::new(start, point(table, i64::MAX).end))
+    is_one_table.then(|| KeyRange::new(start, end))
 }
 
 /// The parts of a plan with an `IndexLookUp`.
@@ -44,8 +41,6 @@ struct Lookup {
     at: usize,
     /// The columns of an entry that the client needs for its own lookups.
     entry_offsets: Vec<usize>,
-    /// The columns of an entry that form the handle.
-    handle_offsets: Vec<usize>,
     keeps_order: bool,
 }
 
@@ -71,10 +66,9 @@ impl Lookup {
             let name = tp.as_str_name();
             return Err(Error::Unsupported(format!("intermediate output of executor {name}")));
         }
-        let (mut handle_offsets, mut keeps_order) = (Vec::new(), false);
+        let mut keeps_order = false;
         while let Some((tag, field)) = fields.next()? {
             match tag {
-                1 => field.each_number(|offset| handle_offsets.push(offset as usize))?,
                 2 => keeps_order = field.flag()?,
                 _ => INDEX_LOOKUP.check(tag, field)?,
             }
@@ -86,7 +80,7 @@ impl Lookup {
             let message = "executor TypeIndexLookUp must follow an index branch and a table scan";
             return Err(Error::Invalid(message.into()));
         }
-        Ok(Lookup { at, entry_offsets, handle_offsets, keeps_order })
+        Ok(Lookup { at, entry_offsets, keeps_order })
     }
 }
 
@@ -98,22 +92,15 @@ pub(super) fn compute(
     source: &mut dyn Source,
     cx: &mut Context<'_>,
 ) -> Result<Page> {
-    let Lookup { at, entry_offsets, handle_offsets, keeps_order } = Lookup::read(request)?;
-    let table_scan = ScanSpec::read(Step::read(request.executors[at - 1])?, cx)?;
-    let has_int_handle = matches!(table_scan.schema.source, RowSource::Record { key_columns: 0 });
-    let may_look_up = has_int_handle && !keeps_order && page_rows.is_none();
-    let readable = source.lookup_range().filter(|_| may_look_up);
-    let local = match (readable, &handle_offsets[..], key::index_of(&ranges[0].start)) {
-        (Some(readable), &[offset], Ok((table, _))) => {
-            Some(LocalHandles { offset, table, readable, handles: Rc::default() })
-        }
-        _ => None,
-    };
+    let Lookup { at, entry_offsets, keeps_order } = Lookup::read(request)?;
+    let readable = source.lookup_range().filter(|_| !keeps_order && page_rows.is_none());
+    let local_rows =
+        readable.map(|readable| Rc::new(LocalRows { readable, keys: Default::default() }));
     let index = Pipeline {
         scan: 0,
         others: 1..at - 1,
         lookup: Some(at),
-        local_handles: local.clone(),
+        local_rows: local_rows.clone(),
         output_offsets: entry_offsets,
         destination: Destination::Intermediate,
     };
@@ -121,29 +108,28 @@ pub(super) fn compute(
     let summaries = &mut entries.details.execution_summaries;
     summaries.truncate(at - 1);
 
-    if let Some(LocalHandles { table, handles, .. }) = local
-        && let mut handles = handles.take()
-        && !handles.is_empty()
-    {
-        handles.sort_unstable();
-        cx.retain(entries.response.memory() + handles.len() * POINT_BYTES)?;
-        let points: Vec<KeyRange> = handles.iter().map(|&handle| point(table, handle)).collect();
-        let pipeline = Pipeline {
-            scan: at - 1,
-            others: at + 1..request.executors.len(),
-            lookup: Some(at),
-            ..Pipeline::whole(request)
-        };
-        let rows = run(request, pipeline, &points, None, source, cx)?;
-        append_summaries(summaries, &rows.details.execution_summaries);
-        entries.details.encode_type = rows.details.encode_type;
-        let rows = rows.response.finish(SelectResponse::default());
-        let mut page = entries.into_page(request, cx);
-        // Concatenated messages decode as one message.
-        page.data.extend_from_slice(&rows);
-        return Ok(page);
+    let keys = local_rows.map(|rows| rows.keys.take()).unwrap_or_default();
+    if keys.len() == 0 {
+        return Ok(entries.into_page(request, cx));
     }
-    Ok(entries.into_page(request, cx))
+    let point_bytes = 3 * keys.memory() + keys.len() * size_of::<KeyRange>();
+    cx.retain(entries.response.memory() + point_bytes)?;
+    let point = |key: &[u8]| KeyRange::new(key.to_vec(), [key, &[0]].concat());
+    let mut points: Vec<KeyRange> = (0..keys.len()).map(|nth| point(keys.get(nth))).collect();
+    points.sort_unstable_by(|left, right| left.start.cmp(&right.start));
+    let table = Pipeline {
+        scan: at - 1,
+        others: at + 1..request.executors.len(),
+        lookup: Some(at),
+        ..Pipeline::whole(request)
+    };
+    let rows = run(request, table, &points, None, source, cx)?;
+    append_summaries(summaries, &rows.details.execution_summaries);
+    entries.details.encode_type = rows.details.encode_type;
+    let mut page = entries.into_page(request, cx);
+    // Concatenated messages decode as one message.
+    page.data.extend(rows.response.finish(SelectResponse::default()));
+    Ok(page)
 }
 
 /// Appends the summaries of the table scan, the `IndexLookUp` and the later executors. The time of
@@ -158,11 +144,4 @@ fn append_summaries(
         time_processed_ns: Some(index_ns + summary.time_processed_ns()),
         ..*summary
     }));
-}
-
-/// Returns the range that contains only the record of `handle`.
-fn point(table: i64, handle: i64) -> KeyRange {
-    let key = key::record_key(table, handle);
-    let end = [&key[..], &[0]].concat();
-    KeyRange::new(key, end)
 }

@@ -17,7 +17,7 @@ use crate::codec::{
     row::{self, Cell, Row},
 };
 use crate::context::Context;
-use crate::value::FieldType;
+use crate::value::{FieldType, Type};
 use crate::{Error, Result};
 
 /// Describes how the columns of an index scan map to the parts of an entry.
@@ -30,6 +30,8 @@ pub(crate) struct EntryLayout {
     pub(crate) indexed: usize,
     /// The number of handle columns, which follow. The remaining columns hold the partition ID.
     handle: usize,
+    /// Whether a last column holds the key of the table row. No plan declares that column.
+    has_record_key: bool,
 }
 
 /// The restored data of one entry.
@@ -74,8 +76,20 @@ impl Schema {
                 _ => Origin::Cell,
             };
         }
-        let layout = EntryLayout { table, index, indexed, handle };
+        let layout = EntryLayout { table, index, indexed, handle, has_record_key: false };
         Ok(Schema { source: RowSource::Entry(layout), columns })
+    }
+
+    /// Appends a column with the record key that each entry points to, and returns its offset.
+    /// Returns `None` unless the rows are index entries with a handle.
+    pub(crate) fn add_record_key(&mut self) -> Option<usize> {
+        let RowSource::Entry(layout @ EntryLayout { handle: 1.., .. }) = &mut self.source else {
+            return None;
+        };
+        layout.has_record_key = true;
+        let column = ColumnInfo::computed(FieldType::of(Type::Bytes));
+        self.columns.push(ColumnInfo { origin: Origin::RecordKey, ..column });
+        Some(self.columns.len() - 1)
     }
 }
 
@@ -130,6 +144,7 @@ impl EntryLayout {
 
         write_key_columns(indexed, &mut rest, restorer.as_ref(), out, cx)?;
         let partition = index::take_partition(&mut rest)?.or(value.partition);
+        let (table, stored_handle) = (partition.unwrap_or(table), rest);
         match handle {
             [] => {}
             [column] if column.is_handle() => match value.int_handle {
@@ -144,11 +159,36 @@ impl EntryLayout {
                 write_key_columns(handle, &mut datums, restorer, out, cx)?;
             }
         }
-        for _ in table_ids {
-            datum::write_int(out, partition.unwrap_or(table));
+        for _ in usize::from(self.has_record_key)..table_ids.len() {
+            datum::write_int(out, table);
+        }
+        if self.has_record_key {
+            datum::write_bytes(out, &record_key(table, &handle[0], &value, stored_handle)?);
         }
         Ok(())
     }
+}
+
+/// Returns the key of the row that an entry points to. `in_key` is the handle at the end of the
+/// entry's key, which is empty for a unique entry.
+fn record_key(
+    table: i64,
+    handle: &ColumnInfo,
+    value: &IndexValue<'_>,
+    mut in_key: &[u8],
+) -> Result<Vec<u8>, DecodeError> {
+    if !handle.is_handle() {
+        return Ok(key::clustered_record_key(table, value.clustered_key.unwrap_or(in_key)));
+    }
+    let handle = match value.int_handle {
+        Some(handle) if in_key.is_empty() => handle,
+        _ => match Datum::read(&mut in_key)? {
+            Datum::Int(handle) => handle,
+            Datum::Uint(handle) => handle as i64,
+            _ => return Err(NO_HANDLE),
+        },
+    };
+    Ok(key::record_key(table, handle))
 }
 
 const NO_HANDLE: DecodeError = DecodeError::Invalid("index entry: no handle in key or value");

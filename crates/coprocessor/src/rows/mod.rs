@@ -79,6 +79,8 @@ pub(crate) enum Origin {
     TableId,
     /// The commit timestamp of the row's version.
     CommitTs,
+    /// The key of the row that an index entry points to.
+    RecordKey,
 }
 
 impl ColumnInfo {

@@ -75,7 +75,7 @@ impl<'a> Record<'a> {
             Origin::TableId => key::table_of(self.key).map(Datum::Int),
             Origin::CommitTs => Ok(Datum::Uint(self.commit_ts)),
             Origin::Handle => key::int_handle(self.key).map(Datum::Int),
-            Origin::Cell => Ok(Datum::Null),
+            Origin::Cell | Origin::RecordKey => Ok(Datum::Null),
         }
     }
 }

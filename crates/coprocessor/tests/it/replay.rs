@@ -98,6 +98,27 @@ fn recorded_tidb_requests_get_the_recorded_responses() {
     }
 }
 
+/// In the recording, TiDB looks up the rows with its next request. A store that holds the rows must
+/// return the same ones, for an integer handle and for a clustered key.
+#[test]
+fn local_lookup_returns_the_rows_that_tidb_looked_up() {
+    let mut lookups = 0;
+    for pair in exchanges().windows(2) {
+        let [index, table] = pair else { unreachable!() };
+        let Some(lookup) = coprocessor::lookup_range(&index.plan, &index.ranges) else { continue };
+        let mut source = Pairs::default();
+        source.all.extend(index.pairs.clone().into_iter().chain(table.pairs.clone()));
+        source.lookup = Some(lookup);
+        let plan = [&index.plan, BIG_ENDIAN].concat().into();
+        let page = coprocessor::select_page(plan, &index.ranges, None, &mut source, &mut Unlimited);
+        let (response, _) = essentials(&page.unwrap());
+        assert_eq!(response.chunks, essentials(&table.response).0.chunks, "{}", index.statement);
+        assert_eq!(response.intermediate_outputs[0].chunks, []);
+        lookups += 1;
+    }
+    assert_eq!(lookups, 2);
+}
+
 /// A change to TiDB's optimiser could leave a new recording without its subject.
 #[test]
 fn recording_has_every_executor_and_paging() {

@@ -9,6 +9,8 @@ use types::{Bytes, KeyRange};
 #[derive(Default)]
 pub(crate) struct Pairs {
     pub(crate) all: BTreeMap<Vec<u8>, Vec<u8>>,
+    /// The keys that an index lookup may read.
+    pub(crate) lookup: Option<KeyRange>,
     /// The unread pairs of the current range, in reverse scan order.
     range: Vec<(Vec<u8>, Vec<u8>)>,
     read: Option<(Vec<u8>, Vec<u8>)>,
@@ -28,6 +30,10 @@ impl Source for Pairs {
     fn next(&mut self) -> Result<Option<(&[u8], &[u8])>> {
         self.read = self.range.pop();
         Ok(self.read.as_ref().map(|(key, value)| (&key[..], &value[..])))
+    }
+
+    fn lookup_range(&self) -> Option<KeyRange> {
+        self.lookup.clone()
     }
 
     fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>> {

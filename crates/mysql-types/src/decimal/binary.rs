@@ -12,6 +12,8 @@ use crate::{Error, Result};
 const HEADER_BYTES: usize = 2;
 const SIGN_BIT: u8 = 0x80;
 
+/// The largest number of digits that always fits an `i64`, which is faster to multiply.
+const WORD_DIGITS_MAX: u32 = 18;
 /// The largest number of digits that always fits an `i128`.
 const SMALL_DIGITS_MAX: u32 = 38;
 
@@ -30,11 +32,16 @@ impl Decimal {
     }
 
     /// Decodes the decimal at the start of `input`, and advances `input` past it.
-    #[inline]
+    #[inline(always)]
     pub fn decode(input: &mut &[u8]) -> Result<Self> {
         let (layout, packed) = Layout::read(input)?;
         let sign = if packed[0] & SIGN_BIT == 0 { -1 } else { 1 };
-        let value = if layout.integer_digits + layout.scale <= SMALL_DIGITS_MAX {
+        let digits = layout.integer_digits + layout.scale;
+        let value = if digits <= WORD_DIGITS_MAX {
+            let magnitude = layout
+                .fold(packed, 0, |sum, base, group| sum * i64::from(base) + i64::from(group))?;
+            Self::from_small((sign as i64 * magnitude).into(), layout.scale as u8)
+        } else if digits <= SMALL_DIGITS_MAX {
             let magnitude = layout
                 .fold(packed, 0, |sum, base, group| sum * i128::from(base) + i128::from(group))?;
             Self::from_small(sign * magnitude, layout.scale as u8)

@@ -327,7 +327,12 @@ async fn point_reads_report_their_size_for_a_resource_group() {
         };
         txn.context.resource_control_context = Some(control.into());
         let (context, version) = (Some(txn.context.clone()), 20);
-        let get = kvrpcpb::GetRequest { context: context.clone(), key: row(1), version, ..Default::default() };
+        let get = kvrpcpb::GetRequest {
+            context: context.clone(),
+            key: row(1),
+            version,
+            ..Default::default()
+        };
         let keys = vec![row(1)];
         let batch = kvrpcpb::BatchGetRequest { context, keys, version, ..Default::default() };
         for details in [
