@@ -172,6 +172,9 @@ INSERT INTO tagged VALUES (1, '{"n": [1, 2], "s": ["a ", "B"]}', 5), (2, '{"n": 
 SELECT /*+ USE_INDEX_MERGE(tagged, numbers) */ id FROM tagged WHERE 2 MEMBER OF (j->'$.n')
 SELECT /*+ USE_INDEX_MERGE(tagged, names) */ id FROM tagged WHERE JSON_OVERLAPS(j->'$.s', '["a ", "b"]')
 SELECT id FROM tagged USE INDEX (large) WHERE n > 10
+-- The splits separate the rows from the indexes, so the store leaves the lookups to TiDB.
+SPLIT TABLE tagged BY (0)
+SPLIT TABLE clustered BY ('')
 SELECT /*+ INDEX_LOOKUP_PUSHDOWN(tagged, n) */ * FROM tagged WHERE n > 5 AND j IS NOT NULL
 SELECT /*+ INDEX_LOOKUP_PUSHDOWN(clustered, n) */ * FROM clustered WHERE n = 1 AND p <> 'p' LIMIT 5
 
