@@ -37,6 +37,11 @@ pub(super) fn is_row_wise(sig: Sig) -> bool {
             | JsonValidOthersSig
             | CastVectorFloat32AsString
             | CastVectorFloat32AsVectorFloat32
+            | UnaryNotJson
+            | IfVectorFloat32
+            | IfNullVectorFloat32
+            | CaseWhenVectorFloat32
+            | CoalesceVectorFloat32
             | VectorFloat32IsNull
             | LtVectorFloat32
             | LeVectorFloat32

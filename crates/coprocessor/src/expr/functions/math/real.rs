@@ -9,7 +9,7 @@ use super::exponential::{self, ln, log2, log10};
 use super::trigonometry::{acos, asin, atan, atan2, cos, sin, tan};
 use crate::Result;
 use crate::context::{Context, out_of_range};
-use crate::expr::kernel::{Kernel, kernel};
+use crate::expr::kernel::{CallSite, Kernel, Mode, kernel};
 
 const INVALID_LOGARITHM: i32 = 3020;
 
@@ -57,12 +57,12 @@ fn log(cx: &mut Context<'_>, base: f64, x: f64) -> Option<f64> {
     Some(ln(positive(cx, x)?) / ln(positive(cx, base)?))
 }
 
-/// If the tangent is too small to invert but is not zero, TiDB returns the operand.
-fn cot(x: f64) -> Result<f64> {
+/// If the tangent is too small to invert but is not zero, the vectorised form returns the operand.
+fn cot(site: &CallSite, x: f64) -> Result<f64> {
     match tan(x) {
-        0.0 => Err(out_of_range("DOUBLE", &format!("cot({x})"))),
         tangent if (1.0 / tangent).is_finite() => Ok(1.0 / tangent),
-        _ => Ok(x),
+        tangent if tangent != 0.0 && site.mode != Mode::RowWise => Ok(x),
+        _ => Err(out_of_range("DOUBLE", &format!("cot({x})"))),
     }
 }
 
