@@ -30,6 +30,10 @@ pub enum Error {
         /// The message of TiDB's number parser.
         cause: String,
     },
+    /// The text of a time has a zone suffix but no seconds. The message is TiDB's, which passes a
+    /// type name in place of a format string.
+    #[error("datetime%!(EXTRA string={0})")]
+    ZoneWithoutSeconds(String),
     /// No time zone has this name or offset.
     #[error("unknown or incorrect time zone: '{0}'")]
     UnknownTimeZone(String),

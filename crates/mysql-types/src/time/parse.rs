@@ -242,8 +242,10 @@ impl<'a> Literal<'a> {
             fields = next.map_err(|_| fields.incorrect())?.into();
         }
         if let Some(zone) = self.zone {
-            let offset_s = zone.offset_s().filter(|_| has_seconds);
-            let offset_s = offset_s.ok_or_else(|| self.incorrect("datetime"))?;
+            if !has_seconds {
+                return Err(Error::ZoneWithoutSeconds(self.quoted()));
+            }
+            let offset_s = zone.offset_s().ok_or_else(|| self.incorrect("datetime"))?;
             let utc = in_calendar(fields)?.add_micros(-offset_s * 1_000_000)?;
             fields = rules.zone.to_local(utc).map_err(|_| fields.incorrect())?.into();
         }
