@@ -29,6 +29,8 @@ pub(crate) fn value_error(error: mysql_types::Error) -> DecodeError {
         mysql_types::Error::Corrupt { type_name, .. }
         | mysql_types::Error::Incorrect { type_name, .. } => DecodeError::Invalid(type_name),
         mysql_types::Error::UnparsableTime { .. } => DecodeError::Invalid("DATETIME"),
-        mysql_types::Error::UnknownTimeZone(_) => DecodeError::Invalid("time zone"),
+        mysql_types::Error::UnknownTimeZone(_) | mysql_types::Error::ZoneWithoutSeconds(_) => {
+            DecodeError::Invalid("time zone")
+        }
     }
 }
