@@ -14,6 +14,7 @@ Row = Tuple[Optional[bytes], ...]
 _STORE_CODES = {1292, 1365, 1690}
 _UNKNOWN_ERROR = 1105
 _PANIC = re.compile("runtime error|Invalid byteSize")
+_REGEXP_FLAGS = re.compile(r"(?<=`\(\?)[ims]+")
 _QUOTATION = re.compile(r"(.*(?: value: | out of range in ))'(.*)", re.DOTALL)
 _COLUMN_NAME = re.compile(r"sql_diff_\w+\.t\.|Column#")
 
@@ -24,6 +25,7 @@ class Excuse(enum.Enum):
     ERROR_CODE = "TiDB replaces the store's error code with 1105"
     COLUMN_NAME = "a message quotes an expression, whose text is not in the plan"
     REUSED_BUFFER = "a message quotes a value from a buffer that TiDB has overwritten"
+    FLAG_ORDER = "a message quotes the flags of a regular expression in random order"
     GO_STRUCT = "a message shows the memory of a decimal in one evaluator only"
     INVALID_TEXT = "a message quotes invalid UTF-8, which a response cannot hold"
     REPEATED_WARNING = "TiDB repeats a warning as often as its plan evaluates the call"
@@ -59,6 +61,8 @@ class Message(NamedTuple):
         excuses = set() if self.code == reference.code else {Excuse.ERROR_CODE}
         if self.text == reference.text:
             return excuses
+        if _with_sorted_flags(self.text) == _with_sorted_flags(reference.text):
+            return {*excuses, Excuse.FLAG_ORDER}
         ours, theirs = _QUOTATION.match(self.text), _QUOTATION.match(reference.text)
         if not ours or not theirs or ours[1] != theirs[1]:
             return None
@@ -137,6 +141,10 @@ def union(parts: Iterable[set[Excuse] | None]) -> set[Excuse] | None:
             return None
         excuses |= part
     return excuses
+
+
+def _with_sorted_flags(text: str) -> str:
+    return _REGEXP_FLAGS.sub(lambda flags: "".join(sorted(flags[0])), text)
 
 
 def _best(matches: Iterable[set[Excuse] | None]) -> set[Excuse] | None:

@@ -138,7 +138,12 @@ pub(super) fn in_regexp_error(code: i32, message: &str) -> Error {
         3140..=3152 | 3157 | 3158 => "json",
         _ => "types",
     };
-    regexp_error(format_args!("[{package}:{code}]{message}"))
+    let cause = format!("[{package}:{code}]{message}");
+    match code {
+        // TiDB shortens only the errors that have no arguments. These two are long enough.
+        3149 | 3153 => regexp_error(format_args!("{cause:.64}")),
+        _ => regexp_error(cause),
+    }
 }
 
 /// Returns MySQL's error for a regular expression.
