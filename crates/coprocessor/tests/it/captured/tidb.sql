@@ -174,7 +174,7 @@ SELECT /*+ USE_INDEX_MERGE(tagged, names) */ id FROM tagged WHERE JSON_OVERLAPS(
 SELECT id FROM tagged USE INDEX (large) WHERE n > 10
 -- The splits separate the rows from the indexes, so the store leaves the lookups to TiDB.
 SPLIT TABLE tagged BY (0)
-SPLIT TABLE clustered BY ('')
+SPLIT TABLE clustered INDEX n BY (0)
 SELECT /*+ INDEX_LOOKUP_PUSHDOWN(tagged, n) */ * FROM tagged WHERE n > 5 AND j IS NOT NULL
 SELECT /*+ INDEX_LOOKUP_PUSHDOWN(clustered, n) */ * FROM clustered WHERE n = 1 AND p <> 'p' LIMIT 5
 
