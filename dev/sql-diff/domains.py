@@ -117,12 +117,12 @@ DOMAINS = {
         {"vb": "VARBINARY(24)", "bin4": "BINARY(4)", "bl": "BLOB"},
         [f"x'{value}'" for value in _BYTES],
     ),
-    # The stores do not support gb18030_chinese_ci.
     "gbk": Domain(
         {
             "gbk": "VARCHAR(24) COLLATE gbk_bin",
             "gbk_ci": "VARCHAR(24) COLLATE gbk_chinese_ci",
             "gb18030": "VARCHAR(24) COLLATE gb18030_bin",
+            "gb18030_ci": "VARCHAR(24) COLLATE gb18030_chinese_ci",
         },
         _strings("", "a", "A ", "中文", "一a二", "啊", "é", "É", "12"),
     ),

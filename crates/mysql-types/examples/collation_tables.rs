@@ -1,4 +1,4 @@
-//! Generates the weight tables of the collations from Unicode's data files and TiDB's results.
+//! Generates the weight tables of the collations from Unicode's data files and SQL results.
 //!
 //! `src/collation/tables/README.md` names the files, and describes the commands and the layout.
 
@@ -27,8 +27,9 @@ fn main() -> Result<()> {
             write_unicode_tables(unicode_data, derived_age, allkeys_400, allkeys_900)
         }
         ["gbk", weights] => write("gbk-chinese.bin", &gbk_chinese(&read(weights)?)?),
+        ["gb18030", weights] => write("gb18030-chinese.bin", &gb18030_chinese(&read(weights)?)?),
         _ => Err("expected `unicode UnicodeData.txt DerivedAge.txt allkeys-4.0.0.txt \
-                  allkeys-9.0.0.txt` or `gbk weights.txt`"
+                  allkeys-9.0.0.txt`, `gbk weights.txt` or `gb18030 weights.txt`"
             .into()),
     }
 }
@@ -164,6 +165,18 @@ fn gbk_chinese(output: &str) -> Result<Table> {
         }
     }
     Ok(table)
+}
+
+/// Returns the weights in the output of `gb18030_weights.sql`.
+fn gb18030_chinese(output: &str) -> Result<Table> {
+    let entry = |record: Vec<&str>| {
+        let [code, weight] = record[..] else {
+            return Err(format!("expected a code point and a weight, found {record:?}").into());
+        };
+        let weight = hex(weight)?;
+        Ok((hex(code)?, vec![(weight >> 16) as u16, weight as u16]))
+    };
+    records(output).map(entry).collect()
 }
 
 /// Returns the file for a table.

@@ -3,7 +3,7 @@
 use mysql_types::collation::Collation::{self, *};
 use proptest::{collection::vec, prelude::*, sample::select, test_runner::RngSeed};
 
-const ALL: [Collation; 9] = [
+const ALL: [Collation; 10] = [
     Binary,
     PaddedBinary,
     Utf8Binary,
@@ -13,6 +13,7 @@ const ALL: [Collation; 9] = [
     GbkBinary,
     GbkChinese,
     Gb18030Binary,
+    Gb18030Chinese,
 ];
 
 fn sort_key(collation: Collation, text: &[u8]) -> Vec<u8> {
@@ -37,13 +38,14 @@ fn ids_select_collations() {
         (&[-87], GbkBinary),
         (&[-28], GbkChinese),
         (&[-249], Gb18030Binary),
+        (&[-248], Gb18030Chinese),
     ] {
         for id in ids {
             assert_eq!(Collation::from_id(*id), Ok(collation), "ID {id}");
         }
     }
     for (id, name) in [
-        (-248, "collation gb18030_chinese_ci"),
+        (-2048, "collation with ID 2048"),
         (-8, "collation with ID 8"),
         (i32::MIN, "collation with ID 2147483648"),
     ] {
@@ -71,6 +73,9 @@ fn sort_keys_match_tidb() {
         (GbkChinese, " a\0", "204100"),
         (Gb18030Binary, "a中€😀 ", "61D6D0A2E39439FC36"),
         (Gb18030Binary, "\u{9fb4}\u{e81e}", "FE598235903700"),
+        (Gb18030Chinese, "a中€ı ", "41FFA09BC1A2E349"),
+        (Gb18030Chinese, "éÉ\u{80}\u{10ffff}", "FF000043FF000043FF000000FF12E247"),
+        (Gb18030Chinese, "\u{9fb4}\u{e81e}", "FF004A71FE59"),
     ] {
         assert_eq!(hex(&sort_key(collation, text.as_bytes())), expected, "{collation:?} {text:?}");
     }
@@ -84,6 +89,7 @@ fn sort_keys_of_invalid_text_match_tidb() {
         (Uca400, "0E33"),
         (Uca900, "1C47"),
         (GbkChinese, "41"),
+        (Gb18030Chinese, "41"),
         // TiDB does not store invalid text in these character sets. Their keys follow its source.
         (GbkBinary, "613F63"),
         (Gb18030Binary, "618431A4376263"),
@@ -97,7 +103,8 @@ fn sort_keys_of_invalid_text_match_tidb() {
 fn sort_keys_of_all_characters_match_tidb() {
     // TiDB cannot compute the weight of this ideograph in `0900_ai_ci`.
     const SKIPPED: char = '\u{2cea1}';
-    let collations = [General, Uca400, Uca900, GbkBinary, GbkChinese, Gb18030Binary];
+    let collations =
+        [General, Uca400, Uca900, GbkBinary, GbkChinese, Gb18030Binary, Gb18030Chinese];
     let hashes = collations.map(|collation| {
         let (mut hash, mut key) = (0xcbf2_9ce4_8422_2325_u64, Vec::new());
         for character in ('\0'..=char::MAX).filter(|character| *character != SKIPPED) {
@@ -118,7 +125,8 @@ fn sort_keys_of_all_characters_match_tidb() {
             "Uca900 ab9cbf698079352b",
             "GbkBinary 1c8087095ca82a29",
             "GbkChinese 53a4e70db3611577",
-            "Gb18030Binary 0d3918b9cf92f9aa"
+            "Gb18030Binary 0d3918b9cf92f9aa",
+            "Gb18030Chinese d765f99ce80ad802"
         ]
     );
     assert_eq!(hex(&sort_key(Uca900, SKIPPED.to_string().as_bytes())), "FB85CEA1");
@@ -132,7 +140,8 @@ fn like_equates_characters_by_weight() {
         ('a', 'Á', &[General, Uca400, Uca900]),
         ('s', 'ß', &[General]),
         ('😀', '😁', &[General, GbkChinese]),
-        ('a', 'A', &[General, Uca400, Uca900, GbkChinese]),
+        ('a', 'A', &[General, Uca400, Uca900, GbkChinese, Gb18030Chinese]),
+        ('é', 'É', &[General, Uca400, Uca900, Gb18030Chinese]),
         ('~', 'y', &[GbkChinese]),
         ('中', '啊', &[]),
         ('a', 'ａ', &[Uca400, Uca900]),
@@ -147,8 +156,8 @@ fn like_equates_characters_by_weight() {
 #[test]
 fn restored_data_is_needed_if_the_sort_key_loses_information() {
     let needing = |is_varchar| ALL.map(|collation| collation.needs_restored_data(is_varchar));
-    assert_eq!(needing(false), [false, false, false, true, true, true, true, true, true]);
-    assert_eq!(needing(true), [false, true, false, true, true, true, true, true, true]);
+    assert_eq!(needing(false), [false, false, false, true, true, true, true, true, true, true]);
+    assert_eq!(needing(true), [false, true, false, true, true, true, true, true, true, true]);
 }
 
 /// Generates text with expansions, ignorable characters, spaces and invalid bytes.

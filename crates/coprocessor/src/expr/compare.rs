@@ -62,7 +62,7 @@ pub(super) fn vectors<'a>(
 #[inline]
 pub(super) fn strings(collation: Collation, a: &[u8], b: &[u8]) -> Ordering {
     let has_one_weight_per_character =
-        matches!(collation, Collation::General | Collation::GbkChinese);
+        matches!(collation, Collation::General | Collation::GbkChinese | Collation::Gb18030Chinese);
     if !has_one_weight_per_character && !matches!(collation, Collation::Uca400 | Collation::Uca900)
     {
         return collation.compare(a, b);

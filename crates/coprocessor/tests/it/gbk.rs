@@ -1,5 +1,5 @@
-//! Tests that every executor and ANALYZE apply `gbk_chinese_ci`, and that `gb18030_chinese_ci` is
-//! rejected only where its weights are needed.
+//! Tests that every executor and ANALYZE apply the Chinese collations, and that an unknown collation
+//! is rejected only where its weights are needed.
 
 use coprocessor::codec::{datum::Datum, key, row::RowWriter};
 use coprocessor::{Error, Result, Unlimited};
@@ -17,6 +17,8 @@ use crate::tidb::{VARCHAR, column, datums, index_scan, input, request, run};
 
 const GBK_CHINESE: i32 = -28;
 const GB18030_CHINESE: i32 = -248;
+/// `latin1_swedish_ci`, which TiDB does not offer.
+const UNKNOWN: i32 = -8;
 
 /// The values of the table's only column, with their sort keys in `gbk_chinese_ci`.
 const ROWS: [(&str, &str); 5] =
@@ -60,7 +62,7 @@ fn aggregate(function: ExprType, group_by: &[usize]) -> Executor {
 
 fn assert_rejected<T: std::fmt::Debug>(result: Result<T>) {
     match result {
-        Err(Error::Unsupported(feature)) => assert_eq!(feature, "collation gb18030_chinese_ci"),
+        Err(Error::Unsupported(feature)) => assert_eq!(feature, "collation with ID 8"),
         other => panic!("expected a rejection, got {other:?}"),
     }
 }
@@ -73,14 +75,15 @@ fn sorting_and_grouping_need_weights() {
         (aggregate(ExprType::Count, &[0]), "1,2,1,1"),
     ] {
         assert_eq!(on_records(GBK_CHINESE, executor.clone()).unwrap(), expected);
-        assert_rejected(on_records(GB18030_CHINESE, executor));
+        assert_eq!(on_records(GB18030_CHINESE, executor.clone()).unwrap(), expected);
+        assert_rejected(on_records(UNKNOWN, executor));
     }
 }
 
 #[test]
 fn reading_and_counting_need_no_weights() {
     let is_null = plan::call(ScalarFuncSig::StringIsNull, Kind::Int, vec![input(0)]);
-    for collation in [GBK_CHINESE, GB18030_CHINESE] {
+    for collation in [GBK_CHINESE, UNKNOWN] {
         assert_eq!(select(b"_i", vec![index_scan(text(collation))]).unwrap(), "a ,A,啊,吧,中");
         for (executor, expected) in [
             (plan::limit(2), "中,a "),
@@ -109,7 +112,9 @@ fn analyze_counts_distinct_sort_keys() {
         pairs.all.extend(table());
         coprocessor::analyze(request.encode_to_vec().into(), &[records], &mut pairs, &mut Unlimited)
     };
-    let response = AnalyzeColumnsResp::decode(&analyze(GBK_CHINESE).unwrap()[..]).unwrap();
-    assert_eq!(response.row_collector.unwrap().fm_sketch[0].hashset.len(), 4);
-    assert_rejected(analyze(GB18030_CHINESE));
+    for collation in [GBK_CHINESE, GB18030_CHINESE] {
+        let response = AnalyzeColumnsResp::decode(&analyze(collation).unwrap()[..]).unwrap();
+        assert_eq!(response.row_collector.unwrap().fm_sketch[0].hashset.len(), 4);
+    }
+    assert_rejected(analyze(UNKNOWN));
 }

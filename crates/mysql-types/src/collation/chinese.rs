@@ -1,5 +1,6 @@
 //! The encodings GBK and GB 18030-2022, and their collations. TiDB stores their text as UTF-8.
-//! `gbk_bin` and `gb18030_bin` sort it by its encoding, and `gbk_chinese_ci` by a weight table.
+//! `gbk_bin` and `gb18030_bin` sort it by its encoding, and the `chinese_ci` collations by weight
+//! tables.
 //!
 //! The encoders of `encoding_rs` search linearly, and follow the web's variant of GB 18030. This
 //! module therefore inverts the decoder into a table on first use.
@@ -8,7 +9,11 @@ use std::{iter, ops::RangeInclusive, sync::LazyLock};
 
 use encoding_rs::GB18030;
 
-use super::{characters, table::GBK_CHINESE, weights::Weights};
+use super::{
+    characters,
+    table::{GB18030_CHINESE, GBK_CHINESE},
+    weights::Weights,
+};
 
 /// The number of four-byte codes that GB 18030 assigns to the Basic Multilingual Plane (BMP).
 const BMP_FOUR_BYTE_CODES: u32 = 39_420;
@@ -53,6 +58,24 @@ pub(super) fn gb18030(text: &[u8]) -> impl Iterator<Item = Weights> {
             characters(sequence).fold(Weights::default(), |all, c| all.and(encode(c).as_bytes()))
         }
     })
+}
+
+/// Returns the weight of a character in `gb18030_chinese_ci`. The table lists Han characters, which
+/// sort last, and lower-case letters. Other characters sort by their code, shorter codes first.
+#[inline]
+pub(super) fn gb18030_chinese(character: char) -> Weights {
+    if character.is_ascii() {
+        return Weights::new(&[character.to_ascii_uppercase() as u8]);
+    }
+    if let Some(listed) = GB18030_CHINESE.get(character.into()) {
+        // The table pads a one-byte weight with a zero byte.
+        return Weights::new(listed.strip_prefix(&[0]).unwrap_or(listed));
+    }
+    let code = encode(character);
+    match code.as_bytes().try_into() {
+        Ok(code) => Weights::new(&(0xff00_0000 + four_byte_index(code)).to_be_bytes()),
+        Err(_) => code,
+    }
 }
 
 /// Converts UTF-8 to GBK, or returns the first sequence that GBK lacks.
@@ -157,6 +180,12 @@ fn is_displaced(character: char) -> bool {
 fn four_byte_code(index: u32) -> u32 {
     let digits = [index / 12_600, index / 1_260 % 10, index / 10 % 126, index % 10];
     0x8130_8130 + u32::from_be_bytes(digits.map(|digit| digit as u8))
+}
+
+/// Returns the index of a four-byte code. This is the inverse of [`four_byte_code`].
+fn four_byte_index(code: [u8; 4]) -> u32 {
+    let [a, b, c, d] = (u32::from_be_bytes(code) - 0x8130_8130).to_be_bytes().map(u32::from);
+    a * 12_600 + b * 1_260 + c * 10 + d
 }
 
 fn invert_decoder() -> Vec<u32> {

@@ -27,7 +27,8 @@ impl LikeRules {
                 collation @ (Collation::General
                 | Collation::Uca400
                 | Collation::Uca900
-                | Collation::GbkChinese) => LikeRules::Weights(collation),
+                | Collation::GbkChinese
+                | Collation::Gb18030Chinese) => LikeRules::Weights(collation),
                 _ => LikeRules::Exact,
             },
         })

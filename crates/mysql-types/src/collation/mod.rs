@@ -46,11 +46,13 @@ pub enum Collation {
     GbkChinese,
     /// `gb18030_bin`, which compares the text's GB 18030 encoding.
     Gb18030Binary,
+    /// `gb18030_chinese_ci`, which sorts Han characters by pinyin and ignores case.
+    Gb18030Chinese,
 }
 
 /// The error for a collation that this crate does not implement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("collation {}", self.name())]
+#[error("collation with ID {id}")]
 pub struct UnsupportedCollation {
     /// MySQL's collation ID.
     id: u32,
@@ -62,7 +64,7 @@ impl Collation {
     ///
     /// # Errors
     /// Fails for an unsupported collation. The error displays as a noun phrase, such as
-    /// `collation gb18030_chinese_ci`.
+    /// `collation with ID 8`.
     pub fn from_id(id: i32) -> Result<Collation, UnsupportedCollation> {
         if 0 <= id {
             return Ok(Collation::Binary);
@@ -77,6 +79,7 @@ impl Collation {
             87 => Ok(Collation::GbkBinary),
             28 => Ok(Collation::GbkChinese),
             249 => Ok(Collation::Gb18030Binary),
+            248 => Ok(Collation::Gb18030Chinese),
             id => Err(UnsupportedCollation { id }),
         }
     }
@@ -95,6 +98,7 @@ impl Collation {
             Collation::Gb18030Binary => {
                 chinese::gb18030(a).flatten().cmp(chinese::gb18030(b).flatten())
             }
+            Collation::Gb18030Chinese => unicode::compare(a, b, chinese::gb18030_chinese),
         }
     }
 
@@ -112,6 +116,9 @@ impl Collation {
             Collation::GbkBinary => chinese::gbk(text).for_each(append),
             Collation::GbkChinese => unicode::write_sort_key(text, key, chinese::gbk_chinese),
             Collation::Gb18030Binary => chinese::gb18030(text).for_each(append),
+            Collation::Gb18030Chinese => {
+                unicode::write_sort_key(text, key, chinese::gb18030_chinese)
+            }
         }
     }
 
@@ -123,6 +130,9 @@ impl Collation {
                 Collation::Uca400 => unicode::is_match_in_uca_400(a, b),
                 Collation::Uca900 => unicode::uca_900(a) == unicode::uca_900(b),
                 Collation::GbkChinese => chinese::gbk_chinese(a) == chinese::gbk_chinese(b),
+                Collation::Gb18030Chinese => {
+                    chinese::gb18030_chinese(a) == chinese::gb18030_chinese(b)
+                }
                 _ => false,
             }
     }
@@ -158,7 +168,7 @@ impl Collation {
     }
 }
 
-/// Returns whether the collation with an ID of either sign ignores case, even if it is unsupported.
+/// Returns whether the collation with an ID of either sign ignores case.
 pub fn is_case_insensitive(id: i32) -> bool {
     matches!(id.unsigned_abs(), 28 | 33 | 45 | 192 | 224 | 248 | 255)
 }
@@ -169,15 +179,4 @@ pub fn characters(text: &[u8]) -> impl Iterator<Item = char> {
         let replaced = chunk.invalid().iter().map(|_| char::REPLACEMENT_CHARACTER);
         chunk.valid().chars().chain(replaced)
     })
-}
-
-impl UnsupportedCollation {
-    /// Returns the name of a collation that TiDB offers, and otherwise the ID.
-    fn name(&self) -> String {
-        match self.id {
-            248 => "gb18030_chinese_ci".into(),
-            2048 => "utf8mb4_zh_pinyin_tidb_as_cs".into(),
-            id => format!("with ID {id}"),
-        }
-    }
 }

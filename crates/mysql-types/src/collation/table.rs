@@ -8,6 +8,7 @@ const PAGE_LEN: usize = 128;
 #[derive(Clone, Copy)]
 pub(super) struct Table(&'static [u8]);
 
+pub(super) static GB18030_CHINESE: Table = Table(include_bytes!("tables/gb18030-chinese.bin"));
 pub(super) static GBK_CHINESE: Table = Table(include_bytes!("tables/gbk-chinese.bin"));
 pub(super) static GENERAL: Table = Table(include_bytes!("tables/general.bin"));
 pub(super) static UCA_400: Table = Table(include_bytes!("tables/uca-4.0.0.bin"));

@@ -3,8 +3,8 @@
 //! Two of them use the primary weights of the Unicode Collation Algorithm (UCA, Unicode Technical
 //! Standard 10). As in TiDB, they apply neither normalisation nor contractions.
 //!
-//! [`compare`] and [`write_sort_key`] take the weights as a function, and also serve
-//! `gbk_chinese_ci`.
+//! [`compare`] and [`write_sort_key`] take the weights as a function, and also serve the
+//! `chinese_ci` collations.
 
 use std::cmp::Ordering;
 

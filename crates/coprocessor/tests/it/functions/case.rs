@@ -40,7 +40,7 @@ pub(super) const STATEMENTS: [(&str, u64); 4] =
 const BINARY: i32 = -63;
 const UTF8MB4_BIN: i32 = -46;
 
-const COLLATIONS: [(&str, i32); 15] = [
+const COLLATIONS: [(&str, i32); 16] = [
     ("binary", 63),
     ("utf8mb4_bin", 46),
     ("utf8_bin", 83),
@@ -56,6 +56,7 @@ const COLLATIONS: [(&str, i32); 15] = [
     ("gbk_chinese_ci", 28),
     ("gb18030_bin", 249),
     ("gb18030_chinese_ci", 248),
+    ("latin1_swedish_ci", 8),
 ];
 
 const FLAGS: [(&str, FieldFlags); 7] = [
