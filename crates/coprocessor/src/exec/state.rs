@@ -109,7 +109,7 @@ impl Function {
         }
     }
 
-    fn is_sum(self) -> bool {
+    pub(crate) fn is_sum(self) -> bool {
         matches!(self, Function::Sum | Function::Avg)
     }
 

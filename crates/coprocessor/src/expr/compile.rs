@@ -43,6 +43,8 @@ struct Call<'p> {
     /// The indices of the children in the order of evaluation.
     order: Vec<usize>,
     is_in_union: bool,
+    /// Whether the call's string operands become numbers first. See [`Call::cast_branches`].
+    casts_branches: bool,
     /// The number of operands compiled so far.
     operands: usize,
     /// The types of these operands, except for the members of `IN (...)`.
@@ -70,6 +72,17 @@ impl<'p> Program<'p> {
         schema: &Schema,
         cx: &mut Context<'_>,
     ) -> Result<Program<'p>> {
+        Program::compile_for(expression, false, schema, cx)
+    }
+
+    /// Like [`compile`](Program::compile). `is_summed` tells whether the expression is the argument
+    /// of SUM or AVG.
+    pub(crate) fn compile_for(
+        expression: &'p [u8],
+        is_summed: bool,
+        schema: &Schema,
+        cx: &mut Context<'_>,
+    ) -> Result<Program<'p>> {
         let mut mode = Mode::Vectorised;
         let (mut steps, mut columns, mut calls) = (Vec::new(), Vec::new(), Vec::<Call<'p>>::new());
         let mut next = expression;
@@ -88,7 +101,7 @@ impl<'p> Program<'p> {
                     );
                     return Err(Error::Invalid(message));
                 }
-                let call =
+                let mut call =
                     Call::open(&node, calls.last().map_or(mode, |c| c.operand_mode(cx)), cx)?;
                 // One function without a vectorised form changes the mode of the whole expression.
                 if operands::is_row_wise(call.signature)
@@ -97,6 +110,12 @@ impl<'p> Program<'p> {
                     (mode, next) = (Mode::RowWise, expression);
                     (steps, calls) = (Vec::new(), Vec::new());
                     continue;
+                }
+                if calls
+                    .last()
+                    .map_or(is_summed && cx.dialect() == Dialect::Tidb, Call::casts_operand)
+                {
+                    call.cast_branches(cx)?;
                 }
                 calls.push(call);
             } else {
@@ -246,6 +265,7 @@ impl<'p> Call<'p> {
             children,
             order: operands::order(signature, mode, arity),
             is_in_union,
+            casts_branches: false,
             operands: 0,
             types: Vec::new(),
             origins: Vec::new(),
@@ -259,13 +279,31 @@ impl<'p> Call<'p> {
         })
     }
 
-    /// Returns the form in which the function takes the next operand.
-    fn input(&self) -> Input {
-        let is_condition =
-            self.operands.is_multiple_of(2) && self.operands + 1 < self.children.len();
+    /// Prepares a call whose result will be cast to a number. If IF, CASE or ELT has an ENUM or SET
+    /// branch, TiDB casts each branch instead, so that such a value counts as its number.
+    fn cast_branches(&mut self, cx: &mut Context<'_>) -> Result<()> {
+        use ScalarFuncSig::{CaseWhenString, Elt, IfString};
+        if matches!(self.signature, IfString | CaseWhenString | Elt) {
+            for (nth, child) in self.children.iter().enumerate() {
+                let ty = Node::read(child, cx)?.declared.ty();
+                self.casts_branches |= self.input(nth) == Input::Of(Kind::Bytes)
+                    && matches!(ty, Some(Type::Enum | Type::Set));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether the next operand is a branch that becomes a number.
+    fn casts_operand(&self) -> bool {
+        self.casts_branches && self.input(self.operands) == Input::Of(Kind::Bytes)
+    }
+
+    /// Returns the form in which the function takes the `nth` operand that it evaluates.
+    fn input(&self, nth: usize) -> Input {
+        let is_condition = nth.is_multiple_of(2) && nth + 1 < self.children.len();
         match self.kernel.form {
             Form::Case if is_condition => Input::Truth,
-            _ => self.kernel.shape.input(self.order[self.operands]),
+            _ => self.kernel.shape.input(self.order[nth]),
         }
     }
 
@@ -309,6 +347,9 @@ impl<'p> Call<'p> {
                     && self.mode != Mode::Vectorised
                 {
                     return Some(When::Valid(nth, is_valid));
+                }
+                if operands::stops_at_match(self.signature) && self.mode != Mode::Vectorised {
+                    return Some(When::NotFound(nth, self.collation));
                 }
                 let is_lazy = self.mode != Mode::Vectorised
                     || (self.has_null_constant && operands::is_regexp(self.signature));
@@ -356,7 +397,10 @@ impl<'p> Call<'p> {
             has_columns,
             is_quotient,
         };
-        let input = self.input();
+        if self.casts_operand() {
+            operand.convert(Kind::Real, steps, cx)?;
+        }
+        let input = self.input(self.operands);
         match input {
             Input::Of(kind) => operand.convert(kind, steps, cx)?,
             Input::Truth => operand.convert_to_truth(steps, cx)?,

@@ -10,6 +10,7 @@ use super::{RowError, Step, convert};
 use crate::Error;
 use crate::batch::{Batch, Positions};
 use crate::context::Context;
+use crate::value::Type;
 
 /// The number of steps between budget checks.
 const STEPS_PER_CHECK: usize = 256;
@@ -300,6 +301,20 @@ impl When {
             When::Valid(operands, is_valid) => {
                 let has_null = |nth| stack.top_many(operands).any(|vector| vector.is_null(nth));
                 select(len, |nth| !has_null(nth) && is_valid(cx, top, nth))
+            }
+            When::NotFound(operands, collation) => {
+                cx.work(operands * len)?;
+                let needle = below_top(operands - 1);
+                let mut is_open: Vec<_> = (0..len).map(|nth| !needle.is_null(nth)).collect();
+                for member in stack.top_many(operands - 1) {
+                    // FIELD ignores the signedness of integers.
+                    let types = [Type::Int; 2];
+                    let equal = compare::vectors(Comparison::Eq, needle, member, types, collation);
+                    for (is_open, equal) in is_open.iter_mut().zip(equal.iter()) {
+                        *is_open &= equal != Some(&1);
+                    }
+                }
+                select(len, |nth| is_open[nth])
             }
             When::NotNull { operands, leading } => {
                 let nulls = stack.top_many(operands).take(leading).map(Vector::nulls);

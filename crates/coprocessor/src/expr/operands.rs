@@ -15,6 +15,7 @@ use crate::{Error, Result};
 
 pub(super) const REGEXP_ERROR: i32 = 1139;
 const UNKNOWN_ERROR: i32 = 1105;
+const INVALID_JSON_TEXT: i32 = 3140;
 
 /// What a function does with a MySQL error from anywhere in an operand.
 #[derive(Clone, Copy, Debug)]
@@ -23,6 +24,8 @@ pub(super) enum Catch {
     AsNull(Kind),
     /// Takes the operand as the zero time if the error is a truncation, and otherwise as NULL.
     AsZeroTime,
+    /// Takes the operand as NULL, unless the error is about invalid JSON text.
+    AsNullJson,
     /// Quotes the error in an error about regular expressions.
     InRegexpError,
 }
@@ -86,12 +89,17 @@ pub(super) fn stops_at_null(sig: Sig, nth: usize, is_strict: bool) -> bool {
         ModIntUnsignedSigned | ModIntUnsignedUnsigned => false,
         PlusInt | MinusInt | MultiplyInt | MultiplyIntUnsigned | MinusReal | MultiplyReal => true,
         Concat | JsonExtractSig | JsonRemoveSig | JsonMergeSig => true,
-        FieldInt | FieldReal | FieldString | JsonObjectSig => nth == 0,
+        JsonObjectSig => nth == 0,
         JsonSetSig | JsonInsertSig | JsonReplaceSig | JsonArrayAppendSig => {
             nth == 0 || !nth.is_multiple_of(2)
         }
         _ => is_strict || is_regexp(sig),
     }
+}
+
+/// Returns whether the row-wise form of a function returns as soon as an operand equals the first.
+pub(super) fn stops_at_match(sig: Sig) -> bool {
+    matches!(sig, Sig::FieldInt | Sig::FieldReal | Sig::FieldString)
 }
 
 /// Returns whether a function takes a regular expression. Even the vectorised form of such a
@@ -109,6 +117,7 @@ pub(super) fn catch(sig: Sig, mode: Mode, nth: usize) -> Option<Catch> {
         }
         Sig::UnixTimestampDec => Some(Catch::AsNull(Kind::Time)),
         Sig::UnixTimestampInt => Some(Catch::AsZeroTime),
+        Sig::IfNullJson if nth == 0 && mode != Mode::Vectorised => Some(Catch::AsNullJson),
         Sig::RegexpSubstrSig if nth < 2 => None,
         _ => (is_regexp(sig) && mode == Mode::Vectorised).then_some(Catch::InRegexpError),
     }
@@ -124,6 +133,8 @@ impl Catch {
                 Ok(Vector::Time(Items::of(vec![Item::placeholder()])))
             }
             Catch::AsZeroTime => Ok(Vector::null(Kind::Time)),
+            Catch::AsNullJson if code == INVALID_JSON_TEXT => Err(sql_error(code, message)),
+            Catch::AsNullJson => Ok(Vector::null(Kind::Json)),
             Catch::InRegexpError => Err(in_regexp_error(code, message)),
         }
     }
@@ -139,10 +150,11 @@ pub(super) fn in_regexp_error(code: i32, message: &str) -> Error {
         _ => "types",
     };
     let cause = format!("[{package}:{code}]{message}");
-    match code {
-        // TiDB shortens only the errors that have no arguments. These two are long enough.
-        3149 | 3153 => regexp_error(format_args!("{cause:.64}")),
-        _ => regexp_error(cause),
+    // TiDB shortens only the errors that carry no stack trace.
+    if matches!(code, 3149 | 3153) || message.starts_with("Truncated incorrect") {
+        regexp_error(format_args!("{cause:.64}"))
+    } else {
+        regexp_error(cause)
     }
 }
 

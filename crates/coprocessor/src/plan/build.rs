@@ -210,13 +210,18 @@ impl<'p> Builder<'p> {
 
     fn expression(&mut self, message: &'p [u8], cx: &mut Context<'_>) -> Result<Program<'p>> {
         let program = Program::compile(message, &self.schema, cx)?;
+        Ok(self.track_reads(program))
+    }
+
+    /// Records the columns that a program reads, and returns the program.
+    fn track_reads(&mut self, program: Program<'p>) -> Program<'p> {
         if !self.reads.is_replaced {
             self.reads.all.extend_from_slice(program.columns());
             if self.executors.is_empty() {
                 self.reads.first.extend_from_slice(program.columns());
             }
         }
-        Ok(program)
+        program
     }
 
     /// Compiles an expression whose values are an output column of its executor.
@@ -359,7 +364,8 @@ impl<'p> Builder<'p> {
         let declared = node.declared.ty();
         let (mut arguments, mut children) = (Vec::new(), node.children());
         while let Some(child) = next_child(&mut children)? {
-            let argument = self.expression(child, cx)?;
+            let argument = Program::compile_for(child, function.is_sum(), &self.schema, cx)?;
+            let argument = self.track_reads(argument);
             let kind = function.argument_kind(argument.ty(), declared);
             arguments.push(argument.converted(kind, cx)?);
         }

@@ -15,12 +15,14 @@ use proto::tipb::{
 use types::KeyRange;
 
 use crate::codec::hex;
-use crate::oracle::{plan, value::Kind};
+use crate::oracle::plan;
+use crate::oracle::value::{Kind, Value};
 use crate::stored::Pairs;
 
 pub(crate) const BIGINT: i32 = 8;
 pub(crate) const VARCHAR: i32 = 15;
 const DOUBLE: i32 = 5;
+const ENUM: i32 = 247;
 
 pub(crate) fn column(id: i64, tp: i32) -> ColumnInfo {
     ColumnInfo { column_id: Some(id), tp: Some(tp), ..ColumnInfo::default() }
@@ -213,5 +215,37 @@ fn scan_passes_on_strings_of_an_unsupported_collation() {
     ] {
         let rows = run(request(vec![scan], 1).encode_to_vec(), &[pair]).unwrap();
         assert_eq!(datums(&rows), [Datum::Bytes(b"Ada"[..].into())]);
+    }
+}
+
+#[test]
+fn sum_takes_an_enum_branch_as_its_number() {
+    use ScalarFuncSig::{CaseWhenString, Elt, IfNullString, IfString};
+
+    let declared = FieldType { tp: Some(ENUM), ..FieldType::default() };
+    let (second, one) = (plan::column(0, declared), plan::int(1));
+    let seven = plan::constant(&Value::Text(b"7".into()), Kind::Text);
+    let call = |sig, operands: &[&Expr]| {
+        plan::call(sig, Kind::Text, operands.iter().copied().cloned().collect())
+    };
+    let inner = call(IfString, &[&one, &second, &seven]);
+    for (argument, expected) in [
+        (inner.clone(), 2.0),
+        (call(IfString, &[&one, &seven, &second]), 7.0),
+        (call(CaseWhenString, &[&plan::int(0), &seven, &second]), 2.0),
+        (call(Elt, &[&one, &second]), 2.0),
+        (call(IfString, &[&one, &inner, &second]), 2.0),
+        // TiDB does not look beyond a call without such a branch, or into other functions.
+        (call(IfString, &[&one, &inner, &seven]), 50.0),
+        (call(IfNullString, &[&second, &seven]), 50.0),
+    ] {
+        let elements = ColumnInfo { elems: vec!["a".into(), "50".into()], ..column(1, ENUM) };
+        let sum = plan::aggregate(ExprType::Sum, plan::field_type(Kind::Real), vec![argument]);
+        let executors = vec![
+            plan::table_scan(1, vec![elements], false),
+            plan::aggregation(vec![sum], vec![], false),
+        ];
+        let rows = run(request(executors, 1).encode_to_vec(), &records(&[Datum::Uint(2)]));
+        assert_eq!(datums(&rows.unwrap()), [Datum::Real(expected)]);
     }
 }

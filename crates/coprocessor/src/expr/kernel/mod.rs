@@ -41,6 +41,8 @@ mod output;
 mod row;
 mod site;
 
+use mysql_types::collation::Collation;
+
 use super::{RowError, Vector};
 use crate::Result;
 use crate::context::Context;
@@ -123,6 +125,9 @@ pub(super) enum When {
     },
     /// The operands that a call has evaluated so far are not NULL, and the last one is valid.
     Valid(usize, IsValid),
+    /// The first of the operands that a call has evaluated so far is not NULL, and equals none of
+    /// the others.
+    NotFound(usize, Collation),
 }
 
 /// The form in which a function takes an operand.
