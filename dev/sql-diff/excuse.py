@@ -25,12 +25,12 @@ _FALLING_BACK = {"and", "or", "in", "istrue_with_null", "case", "if", "ifnull", 
 # These functions convert their interval before they evaluate the date, but only when vectorised.
 # They then evaluate a decimal interval again, row by row.
 _DATE_ARITHMETIC = {"date_add", "date_sub", "adddate", "subdate"}
-# Only the row-wise form of these functions skips operands after an invalid one or a match.
+# Only the row-wise form of these functions skips operands after an invalid one.
 _STOPPING_EARLY = {
     *_DATE_ARITHMETIC,
     *("json_set", "json_insert", "json_replace", "json_array_append", "json_extract"),
     *("json_remove", "regexp_instr", "regexp_substr", "regexp_replace"),
-    *("field", "maketime", "week"),
+    *("maketime", "week"),
 }
 _ZERO_TIMES = {"'0000-00-00'", "'00:00:00'", "CAST('0000-00-00' AS DATETIME(6))"}
 _CANNOT_CONVERT = 3854
@@ -217,6 +217,27 @@ def _evaluator(one: Comparison, compare: Compare) -> Proofs:
         yield []
 
 
+def _unused_branch(one: Comparison, compare: Compare) -> Proofs:
+    """A branch that no row takes warns, so TiDB repeats the call row by row with another result.
+
+    The store's result stays the same if a column is NULL, and TiDB then agrees with it. Without
+    vectorised evaluation, TiDB returns its first result again.
+    """
+    query, _, reference = one
+    if not query.expr.functions() & _FALLING_BACK:
+        return
+    for column in sorted(query.expr.columns()):
+        variant = _with_null(query, column)
+        [row_wise] = compare([variant.with_settings(tidb_enable_vectorized_expression="OFF")])
+        if row_wise.reference == reference:
+            yield from _if_pushed_alike(one, variant, compare)
+
+
+def _with_null(query: Query, column: str) -> Query:
+    """Returns the query with a column replaced by a NULL of its type."""
+    return query.with_leaves(lambda sql: f"IF(n < 0, {sql}, NULL)" if sql == column else sql)
+
+
 def _skipped_operand(one: Comparison, compare: Compare) -> Proofs:
     """TiDB evaluates row by row here, and the store has only the messages of an operand to add."""
     query, pushed, reference = one
@@ -293,5 +314,6 @@ _RULES: dict[Excuse, Rule] = {
     Excuse.CONDITION_ORDER: _condition_order,
     Excuse.OTHER_ROWS: _other_rows,
     Excuse.EVALUATOR: _evaluator,
+    Excuse.UNUSED_BRANCH: _unused_branch,
     Excuse.SKIPPED_OPERAND: _skipped_operand,
 }

@@ -40,6 +40,7 @@ class Excuse(enum.Enum):
     CONDITION_ORDER = "TiDB evaluates the pushed conditions of a filter first"
     SORT_KEY = "TiDB sorts again by a key that has one of these differences"
     EVALUATOR = "TiDB's vectorised and row-wise evaluation disagree"
+    UNUSED_BRANCH = "TiDB's result depends on whether an unused branch would warn"
     SKIPPED_OPERAND = "only TiDB's row-wise evaluation skips an operand after an invalid one"
     OTHER_ROWS = "TiDB's outcome for a row depends on the other rows"
 
