@@ -408,7 +408,12 @@ impl<'p> Call<'p> {
         }
         let Operand { field_type, can_fail, .. } = operand;
         match self.try_step.take() {
-            Some(_) if can_fail => steps.push(Step::EndTry),
+            Some(try_step) if can_fail => {
+                if let [Step::Try(catch), .., Step::Call(_, site)] = &mut steps[try_step..] {
+                    *catch = catch.for_call(site.signature);
+                }
+                steps.push(Step::EndTry);
+            }
             Some(try_step) => steps[try_step] = Step::Noop,
             None => {}
         }

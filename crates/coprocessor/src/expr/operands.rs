@@ -28,6 +28,8 @@ pub(super) enum Catch {
     AsNullJson,
     /// Quotes the error in an error about regular expressions.
     InRegexpError,
+    /// Like `InRegexpError`, for an operand that casts JSON to an integer.
+    JsonCastInRegexpError,
 }
 
 /// Returns whether TiDB has only a row-wise form of a function.
@@ -124,6 +126,14 @@ pub(super) fn catch(sig: Sig, mode: Mode, nth: usize) -> Option<Catch> {
 }
 
 impl Catch {
+    /// Returns the handler for an operand that turned out to be a call of `sig`.
+    pub(super) fn for_call(self, sig: Sig) -> Catch {
+        match (self, sig) {
+            (Catch::InRegexpError, Sig::CastJsonAsInt) => Catch::JsonCastInRegexpError,
+            _ => self,
+        }
+    }
+
     /// Returns the value that replaces a failed operand in one row, or the error that replaces the
     /// operand's error.
     pub(super) fn handle<'a>(self, code: i32, message: &str) -> Result<Vector<'a>> {
@@ -135,7 +145,12 @@ impl Catch {
             Catch::AsZeroTime => Ok(Vector::null(Kind::Time)),
             Catch::AsNullJson if code == INVALID_JSON_TEXT => Err(sql_error(code, message)),
             Catch::AsNullJson => Ok(Vector::null(Kind::Json)),
-            Catch::InRegexpError => Err(in_regexp_error(code, message)),
+            Catch::JsonCastInRegexpError if message.starts_with("Truncated incorrect INTEGER") => {
+                Err(regexp_error(format_args!("{:.64}", format!("[types:{code}]{message}"))))
+            }
+            Catch::InRegexpError | Catch::JsonCastInRegexpError => {
+                Err(in_regexp_error(code, message))
+            }
         }
     }
 }
@@ -151,7 +166,11 @@ pub(super) fn in_regexp_error(code: i32, message: &str) -> Error {
     };
     let cause = format!("[{package}:{code}]{message}");
     // TiDB shortens only the errors that carry no stack trace.
-    if matches!(code, 3149 | 3153) || message.starts_with("Truncated incorrect") {
+    if matches!(code, 3149 | 3153)
+        || ["Truncated incorrect time ", "Truncated incorrect FLOAT "]
+            .iter()
+            .any(|start| message.starts_with(start))
+    {
         regexp_error(format_args!("{cause:.64}"))
     } else {
         regexp_error(cause)
