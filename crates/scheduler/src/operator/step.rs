@@ -240,10 +240,12 @@ impl Step {
                 }
             }
             Step::Split { .. } => Precondition::Met,
-            // The stores merge only if every replica takes part.
+            // The stores merge only if every replica takes part. A brief disconnection only delays
+            // the merge, because cancelling would waste the other region's peer moves.
             Step::Merge { .. } => {
-                if !peers.iter().all(|peer| health.is_serving(peer.store_id)) {
-                    Precondition::Failed("a replica's store is disconnected or being removed")
+                if peers.iter().any(|peer| health.is_lost(region, peer) || health.is_offline(peer))
+                {
+                    Precondition::Failed("a replica is down, or its store is being removed")
                 } else if peers.iter().all(|peer| health.is_healthy(region, peer)) {
                     Precondition::Met
                 } else {
