@@ -16,11 +16,13 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("leaders_are_removed", "a leader is removed without transferring leadership first"),
     ("learners_are_replicas", "a leftover learner is counted as a replica"),
     ("merge_operators_end_alone", "a region stays held after its merge has ended"),
+    ("merges_cross_placement_rules", "a merge undoes the split at a rule's bound"),
     ("merges_ignore_the_feature_level", "a store receives a merge that it may not support"),
     ("merges_ignore_the_split_size", "a merge produces a region that the stores split again"),
     ("operators_ignore_the_epoch", "an operator continues after an unrelated region epoch change"),
     ("overlapped_regions_stay", "an overlapped region stays in the region tree"),
     ("pending_peers_count", "a learner is promoted before it has caught up"),
+    ("placement_rules_are_ignored", "a ruled range keeps the cluster's replica count"),
     (
         "removals_ignore_health",
         "an over-replicated region loses a healthy peer instead of a down one",

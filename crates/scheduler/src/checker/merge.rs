@@ -72,7 +72,7 @@ pub(crate) fn check(
         let is_cheaper_reversed =
             !moves.is_empty() && target.weight() < source.weight() && is_small(view, target);
         let is_candidate = !is_merge_barrier(api_mode, boundary)
-            && !view.overrides.is_boundary(boundary)
+            && (!view.overrides.is_boundary(boundary) || mutant!("merges_cross_placement_rules"))
             && !is_cheaper_reversed
             && is_mergeable(view, target)
             && (stays_merged(view, source, target) || mutant!("merges_ignore_the_split_size"))

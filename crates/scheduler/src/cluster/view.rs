@@ -131,6 +131,9 @@ impl<'a> ClusterView<'a> {
 
     /// Returns the number of voters that the region should have.
     pub(crate) fn desired_replicas(&self, region: &RegionInfo) -> usize {
+        if mutant!("placement_rules_are_ignored") {
+            return self.max_replicas;
+        }
         self.overrides.replicas(&region.region.range, self.max_replicas)
     }
 

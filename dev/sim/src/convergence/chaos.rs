@@ -8,7 +8,7 @@ use std::time::Duration;
 use scheduler::{
     ClusterConfig, JoinRequest, ProbeResult, Responder, Response, Store, StoreFilter, StoreState,
 };
-use types::{FeatureLevel, Peer, PeerId, PeerRole, RegionId, StoreId};
+use types::{Bytes, FeatureLevel, Peer, PeerId, PeerRole, Region, RegionId, StoreId};
 
 use super::{
     cluster::{Cluster, Event, MAX_STORE_DOWN_TIME, MINUTE, SECOND},
@@ -59,7 +59,7 @@ impl Cluster {
         for machine in self.machines.values_mut() {
             machine.partitioned_until = self.now;
         }
-        while self.in_service().len() < self.max_replicas.max(3) {
+        while self.in_service().len() < self.most_replicas().max(3) {
             self.add_store();
         }
         count_by("regions", self.groups.len() as u64);
@@ -123,12 +123,14 @@ impl Cluster {
 
     pub(crate) fn ask_split_of(&mut self, id: RegionId) {
         let Some(group) = self.groups.get(&id) else { return };
-        let region = group.info.region.clone();
-        if REGIONS_MAX <= self.groups.len() {
-            return;
+        if self.groups.len() < REGIONS_MAX {
+            self.ask_split_at(group.info.region.clone(), None);
         }
+    }
+
+    pub(crate) fn ask_split_at(&mut self, region: Region, key: Option<Bytes>) {
         if let Ok(Response { value, after }) = self.call(|core, _| core.ask_split(&region)) {
-            self.defer(after, Event::Split(Box::new(region), value));
+            self.defer(after, Event::Split(Box::new(region), value, key));
         }
     }
 
@@ -192,7 +194,7 @@ impl Cluster {
 
     fn decommission(&mut self) {
         let in_service = self.in_service();
-        if in_service.len() <= self.max_replicas.max(3) {
+        if in_service.len() <= self.most_replicas().max(3) {
             return;
         }
         if let Some(id) = self.pick(&in_service) {

@@ -36,7 +36,7 @@ impl Cluster {
                     self.use_id(peer.id.0, usage);
                 }
             }
-            Event::Split(region, ids) => {
+            Event::Split(region, ids, _) => {
                 self.use_id(ids.region.0, format!("region {}", ids.region));
                 for (old, id) in region.peers.iter().zip(&ids.peers) {
                     let store = old.store_id;
@@ -83,11 +83,8 @@ impl Cluster {
             group.peers().iter().filter(|peer| peer.role != PeerRole::Learner).count()
         };
         if voters(&changed) < voters(group) && !group.is_joint() {
-            let former = self.former_replicas.iter().filter(|(_, until)| self.now < *until);
-            let min_replicas =
-                former.map(|(max, _)| *max).chain([self.max_replicas]).min().unwrap();
             assert!(
-                min_replicas < voters(group),
+                self.fewest_replicas(&group.info.region.range) < voters(group),
                 "step leaves too few voters: {step:?}, {group:?}"
             );
         }
@@ -281,10 +278,15 @@ impl Cluster {
             if region.peers.iter().any(|peer| peer.role != PeerRole::Voter) {
                 return Some(format!("region {} has non-voter peers: {group:?}", region.id));
             }
-            if region.peers.len() != self.max_replicas {
+            if self.rule_bounds().any(|key| region.range.contains(key) && region.range.start != key)
+            {
+                return Some(format!("region {} spans a bound of {:?}", region.id, self.rule));
+            }
+            let desired = self.desired_replicas(&region.range);
+            if region.peers.len() != desired {
                 return Some(format!(
-                    "region {} does not have {} replicas: {group:?}",
-                    region.id, self.max_replicas
+                    "region {} does not have {desired} replicas: {group:?}",
+                    region.id
                 ));
             }
             if let Some(peer) =

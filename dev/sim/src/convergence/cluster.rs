@@ -10,8 +10,8 @@ use std::{
 
 use runtime::Rng;
 use scheduler::{
-    ChangeStyle, ClusterConfig, DispatchedStep, Instruction, LogPosition, Now, Record, RegionInfo,
-    Response, ScheduleConfig, Scheduler, SplitIds, Store, StoreStats, testing,
+    ChangeStyle, ClusterConfig, DispatchedStep, Instruction, LogPosition, Now, PlacementRule,
+    Record, RegionInfo, Response, ScheduleConfig, Scheduler, SplitIds, Store, StoreStats, testing,
 };
 use types::{
     ApiMode, Bytes, ClusterId, KeyRange, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId,
@@ -32,6 +32,8 @@ pub(crate) const SECOND: Duration = Duration::from_secs(1);
 pub(crate) const MINUTE: Duration = Duration::from_secs(60);
 /// The time without heartbeats after which a store is considered down.
 pub(crate) const MAX_STORE_DOWN_TIME: Duration = Duration::from_secs(120);
+/// How long a running operator may still follow an earlier number of replicas.
+pub(crate) const OPERATOR_LIFETIME: Duration = Duration::from_secs(11 * 60);
 pub(crate) const MIB: u64 = 1 << 20;
 const CLUSTER: ClusterId = ClusterId(7);
 
@@ -79,7 +81,9 @@ pub(crate) enum Event {
     AskSplit(RegionId),
     CancelMerge(RegionId),
     Maintenance,
-    Split(Box<Region>, SplitIds),
+    ChangeRule,
+    /// Splits a region at a key, or else in the middle.
+    Split(Box<Region>, SplitIds, Option<Bytes>),
     SplitReport(Vec<Region>),
     Restart(StoreId),
     Crash,
@@ -99,6 +103,9 @@ pub(crate) struct Cluster {
     /// Earlier values of `max_replicas`, each with the time until which running operators may still
     /// use that value.
     pub(crate) former_replicas: Vec<(usize, Duration)>,
+    pub(super) rule: Option<PlacementRule>,
+    /// Earlier values of `rule`, with times as in `former_replicas`.
+    pub(super) former_rules: Vec<(Option<PlacementRule>, Duration)>,
     pub(crate) machines: BTreeMap<StoreId, Machine>,
     pub(crate) groups: BTreeMap<RegionId, Group>,
     /// All IDs in use, each with a description of what it identifies.
@@ -151,6 +158,8 @@ impl Cluster {
             now: Duration::ZERO,
             max_replicas: 3,
             former_replicas: Vec::new(),
+            rule: None,
+            former_rules: Vec::new(),
             machines: BTreeMap::new(),
             groups: BTreeMap::new(),
             used_ids: BTreeMap::new(),
@@ -294,7 +303,12 @@ impl Cluster {
                 let pause = self.random_seconds(20..150);
                 self.after(pause, Event::Maintenance);
             }
-            Event::Split(region, ids) => self.split(&region, &ids),
+            Event::ChangeRule => {
+                self.change_rule();
+                let pause = self.random_seconds(60..600);
+                self.after(pause, Event::ChangeRule);
+            }
+            Event::Split(region, ids, key) => self.split(&region, &ids, key),
             Event::SplitReport(regions) => {
                 let response = self.call(|core, _| core.report_batch_split(regions));
                 assert!(response.is_ok(), "split report was rejected: {response:?}");
@@ -378,7 +392,7 @@ impl Cluster {
     pub(crate) fn set_max_replicas(&mut self, max: usize) {
         let config = ClusterConfig { max_peer_count: max as u32 };
         let _ = self.call(|core, _| core.put_cluster_config(config)).unwrap();
-        self.former_replicas.push((self.max_replicas, self.now + 11 * MINUTE));
+        self.former_replicas.push((self.max_replicas, self.now + OPERATOR_LIFETIME));
         self.max_replicas = max;
     }
 
@@ -487,6 +501,11 @@ impl Cluster {
         if let Instruction::Merge { source } = &step.instruction {
             return self.merge(step.region, source);
         }
+        if let Instruction::Split { keys } = &step.instruction {
+            // The model splits at one key at a time. The scheduler asks again for the others.
+            count("splits at a rule's bound");
+            return self.ask_split_at(group.info.region.clone(), keys.first().cloned());
+        }
         if testing::execute(&mut changed.info, &step.instruction, false).is_err() {
             return;
         }
@@ -548,7 +567,7 @@ impl Cluster {
         self.send_region_heartbeat(region);
     }
 
-    fn split(&mut self, requested: &Region, ids: &SplitIds) {
+    fn split(&mut self, requested: &Region, ids: &SplitIds, key: Option<Bytes>) {
         let Some(group) = self.groups.get(&requested.id) else { return };
         let has_live_leader =
             group.info.leader.is_some_and(|l| self.machines[&l.store_id].is_alive());
@@ -556,7 +575,7 @@ impl Cluster {
         if group.info.region != *requested || !may_split {
             return;
         }
-        let Some(middle) = split_key(&requested.range) else { return };
+        let Some(middle) = key.or_else(|| split_key(&requested.range)) else { return };
         let now = self.now;
         let before = group.heartbeat(self.now, |store| self.machines[&store].died_at);
         let mut old = group.clone();
@@ -572,8 +591,8 @@ impl Cluster {
         } else {
             (&mut old.info.region, &mut new.region)
         };
-        left.range.end = middle.clone().into();
-        right.range.start = middle.into();
+        left.range.end = middle.clone();
+        right.range.start = middle;
         let regions = vec![left.clone(), right.clone()];
         for (peer, &id) in new.region.peers.iter_mut().zip(&ids.peers) {
             peer.id = id;
@@ -645,10 +664,10 @@ impl Cluster {
 }
 
 /// Returns a split key strictly inside `range`, if there is one.
-fn split_key(range: &KeyRange) -> Option<Vec<u8>> {
+fn split_key(range: &KeyRange) -> Option<Bytes> {
     let number =
         |key: &[u8], default: u32| <[u8; 4]>::try_from(key).map_or(default, u32::from_be_bytes);
     let (low, high) = (number(&range.start, 0), number(&range.end, u32::MAX));
     let middle = low + (high - low) / 2;
-    (low < middle && middle < high).then(|| middle.to_be_bytes().to_vec())
+    (low < middle && middle < high).then(|| middle.to_be_bytes().to_vec().into())
 }

@@ -103,6 +103,8 @@ impl Cluster {
         assert!(FeatureLevel::REGION_MERGE <= scheduler.level(), "merge below the feature level");
         let known = ids.map(|id| scheduler.get_region_by_id(id).unwrap().value.unwrap());
         assert!(self.fits(&known[0], &known[1]), "merge of large or unmeasured regions: {known:?}");
+        let boundary = &known[1].region.range.start;
+        assert!(self.rule_bounds().all(|key| key != boundary), "merge across a rule: {known:?}");
         for info in &known {
             let id = info.region.id;
             let group = self.groups.get(&id);
@@ -138,8 +140,10 @@ impl Cluster {
         let idle = || self.groups.values().filter(|group| group.rates == [0; 2]);
         idle().find_map(|left| {
             let end = &left.info.region.range.end;
-            let right =
-                idle().find(|right| !end.is_empty() && right.info.region.range.start == end)?;
+            if end.is_empty() || self.rule_bounds().any(|key| key == end) {
+                return None;
+            }
+            let right = idle().find(|right| right.info.region.range.start == end)?;
             let ids = (left.info.region.id, right.info.region.id);
             self.fits(&left.info, &right.info).then(|| format!("regions {ids:?} should be merged"))
         })

@@ -7,7 +7,8 @@
 //! twice, and never show any of the bugs in `scheduler::MUTANTS`.
 //!
 //! In half of the runs, regions also merge, get hot and are scattered. In the end, small regions
-//! must be merged and traffic must be balanced.
+//! must be merged and traffic must be balanced. Independently, in half of the runs a placement
+//! rule changes the number of replicas of a key range.
 //!
 //! Because regions are only modelled, an hour of virtual time takes less than a second. The `store`
 //! simulation tests the scheduler with real stores.
@@ -19,6 +20,7 @@ mod checks;
 mod cluster;
 mod group;
 mod merges;
+mod rules;
 mod traffic;
 
 use std::time::Duration;
@@ -81,6 +83,7 @@ pub struct Clusters {
     cluster: Cluster,
     /// Whether regions merge, get hot and are scattered in this run.
     has_maintenance: bool,
+    has_rules: bool,
     phase: Phase,
     deadline: Duration,
     /// The time by which the cluster must have converged.
@@ -93,7 +96,7 @@ impl Simulation for Clusters {
     const REQUIRED: &'static [Required] = &[Required {
         min_seeds: 16,
         probes: REQUIRED_PROBES,
-        counts: &["merges", "hot ranges", "regions scattered"],
+        counts: &["merges", "hot ranges", "regions scattered", "splits at a rule's bound"],
     }];
     const MUTANTS: &'static [&'static [Mutant]] = &[scheduler::MUTANTS];
 
@@ -112,6 +115,7 @@ impl Scenario for Clusters {
         Clusters {
             cluster: Cluster::new(root, &swarm, settings),
             has_maintenance: root.stream("maintenance").chance(0.5),
+            has_rules: root.stream("rules").chance(0.5),
             phase: Phase::Chaos,
             deadline: Duration::from_micros(settings.chaos),
             convergence_deadline: Duration::ZERO,
@@ -131,13 +135,20 @@ impl Scenario for Clusters {
         if self.has_maintenance {
             self.cluster.after(MINUTE, Event::Maintenance);
         }
+        if self.has_rules {
+            self.cluster.after(2 * MINUTE, Event::ChangeRule);
+        }
         Ok(())
     }
 
     fn act(&mut self, event: Event) -> Verdict {
         let is_chaos = matches!(
             event,
-            Event::Chaos | Event::Maintenance | Event::Crash | Event::StressReplicaRemoval
+            Event::Chaos
+                | Event::Maintenance
+                | Event::ChangeRule
+                | Event::Crash
+                | Event::StressReplicaRemoval
         );
         if is_chaos && self.phase != Phase::Chaos {
             return Ok(());

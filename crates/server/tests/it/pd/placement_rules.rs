@@ -1,5 +1,7 @@
 //! Tests of placement rules through the HTTP API.
 
+use std::time::Duration;
+
 use serde_json::{Value, json};
 use types::ApiMode;
 
@@ -28,7 +30,12 @@ async fn rules_change_the_replica_count_of_their_range() {
     post("config/placement-rule?partial=true", json!([bundle])).await;
     assert_eq!(get(&server, "config/placement-rule/t").await, bundle);
     assert_count(2).await;
-    assert_eq!(get(&server, "regions/replicated?startKey=61&endKey=62").await, "PENDING");
+    // The scheduler first splits the range off. The only store then cannot hold a second replica.
+    while get(&server, "regions").await["count"] != 3
+        || get(&server, "regions/replicated?startKey=61&endKey=62").await != "PENDING"
+    {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
     assert_eq!(get(&server, "regions/check/miss-peer").await["count"], 1);
 
     post("config/rule", rule("t", "ab", 3)).await;
