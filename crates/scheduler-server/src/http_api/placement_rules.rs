@@ -331,7 +331,7 @@ impl Listing {
         let group = group.map(str::to_owned);
         let listing = call_core(pd, move |scheduler, _| {
             let (config, stored) = (scheduler.cluster_config()?, scheduler.rule_bundles());
-            let mut bundles = group.is_none().then(|| stored.value.clone()).unwrap_or_default();
+            let mut bundles = if group.is_none() { stored.value.clone() } else { BTreeMap::new() };
             let id = group.unwrap_or_else(|| DEFAULT_RULE_GROUP.to_owned());
             bundles.insert(id.clone(), stored_bundle(scheduler, &id));
 
