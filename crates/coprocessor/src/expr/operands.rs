@@ -27,9 +27,10 @@ pub(super) enum Catch {
     /// Takes the operand as NULL, unless the error is about invalid JSON text.
     AsNullJson,
     /// Quotes the error in an error about regular expressions.
-    InRegexpError,
-    /// Like `InRegexpError`, for an operand that casts JSON to an integer.
-    JsonCastInRegexpError,
+    InRegexpError {
+        /// Whether the operand casts JSON to an integer.
+        casts_json: bool,
+    },
 }
 
 /// Returns whether TiDB has only a row-wise form of a function.
@@ -121,15 +122,18 @@ pub(super) fn catch(sig: Sig, mode: Mode, nth: usize) -> Option<Catch> {
         Sig::UnixTimestampInt => Some(Catch::AsZeroTime),
         Sig::IfNullJson if nth == 0 && mode != Mode::Vectorised => Some(Catch::AsNullJson),
         Sig::RegexpSubstrSig if nth < 2 => None,
-        _ => (is_regexp(sig) && mode == Mode::Vectorised).then_some(Catch::InRegexpError),
+        _ => (is_regexp(sig) && mode == Mode::Vectorised)
+            .then_some(Catch::InRegexpError { casts_json: false }),
     }
 }
 
 impl Catch {
     /// Returns the handler for an operand that turned out to be a call of `sig`.
     pub(super) fn for_call(self, sig: Sig) -> Catch {
-        match (self, sig) {
-            (Catch::InRegexpError, Sig::CastJsonAsInt) => Catch::JsonCastInRegexpError,
+        match self {
+            Catch::InRegexpError { .. } => {
+                Catch::InRegexpError { casts_json: sig == Sig::CastJsonAsInt }
+            }
             _ => self,
         }
     }
@@ -145,18 +149,13 @@ impl Catch {
             Catch::AsZeroTime => Ok(Vector::null(Kind::Time)),
             Catch::AsNullJson if code == INVALID_JSON_TEXT => Err(sql_error(code, message)),
             Catch::AsNullJson => Ok(Vector::null(Kind::Json)),
-            Catch::JsonCastInRegexpError if message.starts_with("Truncated incorrect INTEGER") => {
-                Err(regexp_error(format_args!("{:.64}", format!("[types:{code}]{message}"))))
-            }
-            Catch::InRegexpError | Catch::JsonCastInRegexpError => {
-                Err(in_regexp_error(code, message))
-            }
+            Catch::InRegexpError { casts_json } => Err(in_regexp_error(code, message, casts_json)),
         }
     }
 }
 
 /// Quotes another error. TiDB prints its code, and the name of the package that defines it.
-pub(super) fn in_regexp_error(code: i32, message: &str) -> Error {
+pub(super) fn in_regexp_error(code: i32, message: &str, casts_json: bool) -> Error {
     let package = match code {
         UNKNOWN_ERROR => return regexp_error(message),
         1300 => "parser",
@@ -166,14 +165,13 @@ pub(super) fn in_regexp_error(code: i32, message: &str) -> Error {
     };
     let cause = format!("[{package}:{code}]{message}");
     // TiDB shortens only the errors that carry no stack trace.
-    if matches!(code, 3149 | 3153)
-        || ["Truncated incorrect time ", "Truncated incorrect FLOAT "]
-            .iter()
-            .any(|start| message.starts_with(start))
-    {
-        regexp_error(format_args!("{cause:.64}"))
-    } else {
-        regexp_error(cause)
+    let truncated =
+        message.strip_prefix("Truncated incorrect ").and_then(|rest| rest.split(' ').next());
+    match (code, truncated, casts_json) {
+        (3149 | 3153, ..) | (_, Some("time" | "FLOAT"), _) | (_, Some("INTEGER"), true) => {
+            regexp_error(format_args!("{cause:.64}"))
+        }
+        _ => regexp_error(cause),
     }
 }
 

@@ -14,7 +14,7 @@ impl Cluster {
         self.raise_level();
         let bound = |eighths: u64| match eighths {
             0 | 8 => Bytes::new(),
-            // Ordinary splits halve a range, so they never use these keys.
+            // The offset keeps these keys apart from most keys at which a range is halved.
             _ => (((eighths as u32) << 29) + 1).to_be_bytes().to_vec().into(),
         };
         let start = self.rng.range(0..8);

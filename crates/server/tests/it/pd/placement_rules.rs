@@ -31,11 +31,14 @@ async fn rules_change_the_replica_count_of_their_range() {
     assert_eq!(get(&server, "config/placement-rule/t").await, bundle);
     assert_count(2).await;
     // The scheduler first splits the range off. The only store then cannot hold a second replica.
-    while get(&server, "regions").await["count"] != 3
-        || get(&server, "regions/replicated?startKey=61&endKey=62").await != "PENDING"
-    {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    let pending = async {
+        while get(&server, "regions").await["count"] != 3
+            || get(&server, "regions/replicated?startKey=61&endKey=62").await != "PENDING"
+        {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(120), pending).await.expect("range must be split off");
     assert_eq!(get(&server, "regions/check/miss-peer").await["count"], 1);
 
     post("config/rule", rule("t", "ab", 3)).await;

@@ -345,7 +345,9 @@ fn append(cx: &mut Context<'_>, out: &mut Vec<u8>, part: &[u8]) -> Result<bool> 
 /// The vectorised form wraps this error twice.
 fn unknown_group(site: &CallSite) -> Error {
     match error("Substitution number is out of range") {
-        inner if site.mode == Mode::Vectorised => in_regexp_error(REGEXP_ERROR, &inner.to_string()),
+        inner if site.mode == Mode::Vectorised => {
+            in_regexp_error(REGEXP_ERROR, &inner.to_string(), false)
+        }
         inner => inner,
     }
 }
