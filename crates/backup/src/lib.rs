@@ -22,7 +22,7 @@
 //!    manifest, and the next run resumes it.
 //! 2. Data read from backup storage is used only after its checksum and hash have been verified.
 //! 3. Transactional data is a snapshot at the backup timestamp. A service safe point protects the
-//!    snapshot from GC while it is read.
+//!    snapshot from GC while it is read. The snapshot omits data that was ingested later.
 //! 4. Raw data has no MVCC versions, so it is only consistent per region. The manifest records when
 //!    each region was read.
 #![forbid(unsafe_code)]

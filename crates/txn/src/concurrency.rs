@@ -9,6 +9,9 @@
 //! chooses a timestamp above `max_ts` and inserts its lock into the table in one atomic step.
 //! Therefore, either the chosen timestamp is above the read timestamp, or the reader sees the lock
 //! in the table or in the snapshot.
+//!
+//! An ingest chooses its ingest timestamp in the same way. It has thousands of keys, so it locks
+//! their range instead. Only reads that depend on the ingest timestamp check such locks.
 
 use std::{
     collections::BTreeMap,
@@ -21,7 +24,7 @@ use types::{Bytes, KeyRange, TimeStamp, marks::mutant};
 use crate::{
     error::KeyError,
     layout::Key,
-    lock::Lock,
+    lock::{Lock, LockKind},
     read::{LockVerdict, Read},
     resolved::not_committed_until,
 };
@@ -39,6 +42,17 @@ pub struct Concurrency {
 struct Shared {
     max_ts: TimeStamp,
     locks: BTreeMap<Bytes, (Key, Lock)>,
+    /// The ingests that are not yet applied, by their first encoded key.
+    ingests: BTreeMap<Bytes, PendingIngest>,
+}
+
+#[derive(Debug)]
+struct PendingIngest {
+    /// The user keys from the ingest's first key to its last.
+    range: KeyRange,
+    /// A timestamp that no transaction owns. A client may try to roll the reported lock back.
+    lock_ts: TimeStamp,
+    ingest_ts: TimeStamp,
 }
 
 impl Concurrency {
@@ -64,6 +78,8 @@ impl Concurrency {
     /// Checks whether `read` may read the user key `key`. Returns a [`KeyError`] if an in-memory
     /// lock blocks the read.
     pub fn check_key(&self, key: &Bytes, read: &Read<'_>) -> Result<(), KeyError> {
+        self.check_ingests(read, |ingested| ingested.contains(key))?;
+
         let shared = self.shared();
         if shared.locks.is_empty() {
             return Ok(());
@@ -83,6 +99,10 @@ impl Concurrency {
     /// Like [`check_range`](Concurrency::check_range), but for several ranges. Iterates over the
     /// locks rather than the ranges, because there may be thousands of ranges.
     pub fn check_ranges(&self, ranges: &[KeyRange], read: &Read<'_>) -> Result<(), KeyError> {
+        self.check_ingests(read, |ingested| {
+            ranges.iter().any(|range| !range.intersect(ingested).is_empty())
+        })?;
+
         if self.is_empty() {
             return Ok(());
         }
@@ -106,6 +126,26 @@ impl Concurrency {
         let shared = self.shared();
         let mut inside = shared.in_range(&bounding_range).filter(|(key, _)| is_inside(key.user()));
         inside.try_for_each(|(key, lock)| check_memory_lock(key, lock, read))
+    }
+
+    /// Returns a `Locked` error if `read` must see an ingest that is not yet applied. `is_read` says
+    /// whether the read accesses a range. The error names a key that the ingest has latched.
+    fn check_ingests(
+        &self,
+        read: &Read<'_>,
+        is_read: impl Fn(&KeyRange) -> bool,
+    ) -> Result<(), KeyError> {
+        if !read.ignores_later_ingests {
+            return Ok(());
+        }
+
+        for PendingIngest { range, lock_ts, ingest_ts } in self.shared().ingests.values() {
+            if *ingest_ts <= read.version && is_read(range) {
+                let lock = Lock::new(LockKind::Put, range.start.clone(), *lock_ts, 0);
+                return Err(KeyError::locked(lock.into_info(range.start.clone())));
+            }
+        }
+        Ok(())
     }
 
     /// Returns a `Locked` error for the first in-memory lock in the user key range `range` whose
@@ -151,12 +191,28 @@ impl Concurrency {
         Ok(lock)
     }
 
+    /// Locks the keys from `first` to the user key `last` for an ingest. Returns the ingest
+    /// timestamp, which is at least `min_ts` and above every earlier read. The caller must hold the
+    /// latch of `first`, and must later [`release`](Concurrency::release) that key.
+    pub(crate) fn publish_ingest(&self, first: &Key, last: &[u8], min_ts: TimeStamp) -> TimeStamp {
+        let range = KeyRange::new(first.user().clone(), [last, b"\0"].concat());
+
+        let mut shared = self.shared();
+        let ingest_ts = min_ts.max(TimeStamp(shared.max_ts.0 + 1));
+        if !mutant!("txn_ingest_is_not_published") {
+            let ingest = PendingIngest { range, lock_ts: min_ts, ingest_ts };
+            shared.ingests.insert(first.encoded().clone(), ingest);
+        }
+        ingest_ts
+    }
+
     /// Removes in-memory locks once their prewrite has been applied or has failed. `keys` comes
     /// from [`PrewriteResponse::memory_locks`](crate::commands::PrewriteResponse::memory_locks).
     pub fn release(&self, keys: &[Bytes]) {
         let mut shared = self.shared();
         for key in keys {
             shared.locks.remove(key);
+            shared.ingests.remove(key);
         }
     }
 

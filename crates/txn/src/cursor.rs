@@ -216,7 +216,7 @@ impl Cursor<'_> {
             return Ok(None);
         }
         let write = view(&*self.records)?;
-        if !write.is_change() {
+        if !self.read.sees(&write) {
             return Ok(None);
         }
         replace(&mut self.encoded, encoded);
@@ -238,7 +238,7 @@ impl Cursor<'_> {
     /// reverse scan visits a key's records oldest first, so the last visible put or delete
     /// determines the value. Returns whether the key exists, or `None` if the slow path is needed.
     fn read_fast_reverse(&mut self) -> Result<Option<bool>> {
-        if self.read.checks_for_newer() {
+        if self.read.checks_for_newer() || self.read.ignores_later_ingests {
             return Ok(None);
         }
         replace(&mut self.encoded, split_write_key(self.records.key())?.0);
@@ -345,7 +345,7 @@ impl Cursor<'_> {
         }
         let mut found = self.find_version(key)?;
         while let Some((commit_ts, write)) = self.record_of(key, found)? {
-            if write.is_change() {
+            if self.read.sees(&write) {
                 return Ok(Some(write));
             }
             found = match write.last_change {

@@ -7,7 +7,7 @@ use types::{Bytes, Cf, KeyRange, TimeStamp};
 use crate::{
     cursor::{is_at, replace, skip_versions, split_write_key},
     error::Result,
-    layout,
+    layout::{self, Key},
     reader::{current_record, load_value, user_key},
     write::{Write, WriteKind},
 };
@@ -81,6 +81,11 @@ impl DuplicateScan {
                 continue;
             }
             let key = user_key(Cf::Write, &encoded)?;
+            if let [newer, (_, older)] = &puts[..]
+                && is_ingested_again(snapshot, &key, newer, older)?
+            {
+                continue;
+            }
             for (commit_ts, write) in puts {
                 let value = match self.key_only {
                     true => Bytes::new(),
@@ -94,4 +99,24 @@ impl DuplicateScan {
         }
         Ok((found, None))
     }
+}
+
+/// Returns true if `older` was ingested beneath an existing transactional put of the same value.
+///
+/// This happens when TiDB resumes a job after a restore. The restore has written the finished part
+/// of the job's work in transactions, and the job ingests that part again at its old timestamp.
+fn is_ingested_again(
+    snapshot: &dyn Snapshot,
+    key: &Key,
+    (newer_commit_ts, newer): &(TimeStamp, Write),
+    older: &Write,
+) -> Result<bool> {
+    let arrived_later = older.ingest_ts().is_some_and(|ts| ts >= *newer_commit_ts);
+    if !arrived_later || newer.ingest_ts().is_some() {
+        return Ok(false);
+    }
+
+    let value =
+        |write: &Write| load_value(snapshot, key, write.short_value.clone(), write.start_ts);
+    Ok(value(newer)? == value(older)?)
 }

@@ -12,6 +12,7 @@ use crate::{
     layout::Key,
     lock::{Lock, LockKind},
     reader::Reader,
+    write::Write,
 };
 
 /// The isolation level of a read.
@@ -41,6 +42,9 @@ pub struct Read<'a> {
     /// The start timestamps of transactions that committed at or below `version`. The read treats
     /// their locks as committed data.
     pub committed: &'a [u64],
+    /// Whether to ignore the versions that were ingested after `version`, whatever their commit
+    /// timestamp. Such a read is repeatable beside [`Ingest`](crate::commands::Ingest).
+    pub ignores_later_ingests: bool,
 }
 
 /// How a read treats a lock that does not block it.
@@ -110,6 +114,15 @@ impl<'a> Read<'a> {
         Err(KeyError::locked(lock.info(key)))
     }
 
+    /// Returns true if `write` is a put or a delete that this read can see. The record must have
+    /// committed at or below the read timestamp.
+    pub(crate) fn sees<V>(&self, write: &Write<V>) -> bool {
+        let is_ignored = self.ignores_later_ingests
+            && write.ingest_ts().is_some_and(|ts| ts > self.version)
+            && !mutant!("txn_backup_reads_later_ingests");
+        write.is_change() && !is_ignored
+    }
+
     /// Returns true if a version newer than the read timestamp causes a write conflict.
     pub(crate) fn checks_for_newer(&self) -> bool {
         self.isolation == Isolation::ReadCommittedCheckTs && self.version != TimeStamp::MAX
@@ -175,6 +188,6 @@ impl<'a> Read<'a> {
         {
             return Err(self.conflict(key, write.start_ts, commit_ts).into());
         }
-        reader.find(key, self.version)
+        reader.find_for(key, self)
     }
 }

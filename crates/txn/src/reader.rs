@@ -8,6 +8,7 @@ use crate::{
     error::{Error, Result},
     layout::{self, Key},
     lock::Lock,
+    read::Read,
     write::{Write, WriteKind},
 };
 
@@ -152,10 +153,19 @@ impl<'a> Reader<'a> {
     /// Returns the version of `key` that a read at `ts` sees: the newest put or delete that
     /// committed at or before `ts`.
     pub fn change_at(&mut self, key: &Key, ts: TimeStamp) -> Result<Option<(TimeStamp, Write)>> {
+        self.change_for(key, &Read::at(ts))
+    }
+
+    /// Returns the put or delete of `key` that `read` sees.
+    pub(crate) fn change_for(
+        &mut self,
+        key: &Key,
+        read: &Read<'_>,
+    ) -> Result<Option<(TimeStamp, Write)>> {
         let records = self.records(key);
-        let mut found = records.seek(ts)?;
+        let mut found = records.seek(read.version)?;
         while let Some((commit_ts, write)) = found {
-            if write.is_change() {
+            if read.sees(&write) {
                 return Ok(Some((commit_ts, write)));
             }
             found = match write.last_change {
@@ -174,7 +184,16 @@ impl<'a> Reader<'a> {
 
     /// Like [`get`](Reader::get), but also returns the commit timestamp.
     pub fn find(&mut self, key: &Key, ts: TimeStamp) -> Result<Option<(TimeStamp, Bytes)>> {
-        let put = self.change_at(key, ts)?.filter(|(_, write)| write.kind == WriteKind::Put);
+        self.find_for(key, &Read::at(ts))
+    }
+
+    /// Returns the commit timestamp and the value of `key` that `read` sees, without checking locks.
+    pub(crate) fn find_for(
+        &mut self,
+        key: &Key,
+        read: &Read<'_>,
+    ) -> Result<Option<(TimeStamp, Bytes)>> {
+        let put = self.change_for(key, read)?.filter(|(_, write)| write.kind == WriteKind::Put);
         let Some((commit_ts, write)) = put else { return Ok(None) };
         if let Some(value) = write.short_value {
             return Ok(Some((commit_ts, value)));

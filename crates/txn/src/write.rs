@@ -4,6 +4,7 @@
 use types::{
     Bytes, TimeStamp,
     codec::{DecodeError, Reader, Writer},
+    timestamp::LOGICAL_BITS,
 };
 
 use crate::LastChange;
@@ -14,6 +15,10 @@ const VERSION: u8 = 1;
 /// The maximum length of a value that is stored inline in the lock and the write record. Longer
 /// values go into the `default` column family.
 pub const SHORT_VALUE_MAX: usize = u8::MAX as usize;
+
+/// The distance from a version's ingest timestamp to its [`Write::ingested_by`]: 10 seconds. It is
+/// part of the on-disk format.
+pub const INGEST_MARGIN: u64 = 10_000 << LOGICAL_BITS;
 
 const HAS_SHORT_VALUE: u8 = 1;
 const HAS_OVERLAPPED_ROLLBACK: u8 = 2;
@@ -57,9 +62,9 @@ pub struct Write<V = Bytes> {
     pub is_protected: bool,
     /// The key's latest put or delete before this record. Set only for `Lock` records.
     pub last_change: LastChange,
-    /// Set if the record was ingested. An ingested version appears later than its commit timestamp.
-    /// Only reads above this timestamp are certain to see the version, so an incremental backup
-    /// must read the key again if its base is not newer.
+    /// For an ingested version, its [ingest timestamp](Write::ingest_ts) plus [`INGEST_MARGIN`].
+    /// Release 0.1.0 could apply a version that much later than its ingest timestamp, so an
+    /// incremental backup reads the key again if its base is not newer than this value.
     pub ingested_by: Option<TimeStamp>,
 }
 
@@ -137,6 +142,12 @@ impl<V> Write<V> {
     /// Returns true if the record is a put or a delete.
     pub fn is_change(&self) -> bool {
         matches!(self.kind, WriteKind::Put | WriteKind::Delete)
+    }
+
+    /// Returns the timestamp at which an ingested version appeared. It is later than the version's
+    /// commit timestamp.
+    pub fn ingest_ts(&self) -> Option<TimeStamp> {
+        self.ingested_by.map(|ts| TimeStamp(ts.0.saturating_sub(INGEST_MARGIN)))
     }
 
     /// Returns true if this is a rollback record, or a commit record that carries an overlapped

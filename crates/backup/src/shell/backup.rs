@@ -88,7 +88,7 @@ async fn back_up_locked(
     progress: &Progress,
 ) -> Result<BackupSummary> {
     let stored_chunks = repository.chunks().await?;
-    let (state, client) = &whole_cluster(client).await?;
+    let (state, client) = &whole_cluster(&client.for_backup()).await?;
     let key_modes: &[KeyMode] = match (state.api_mode, state.key_mode) {
         (ApiMode::V1, Some(KeyMode::Raw)) | (ApiMode::V1Ttl, _) => &[KeyMode::Raw],
         // An empty cluster has no key mode yet. Treat it as transactional, which yields an empty

@@ -39,7 +39,8 @@ impl PairReader {
         Ok(PairReader(match key_set {
             KeySet::Txn => {
                 let read_ts = client.timestamp().await?;
-                Kind::Txn(Box::new(Scanner::new(Source::new(client, key_set, read_ts), range)))
+                let source = Source::new(&client.for_backup(), key_set, read_ts);
+                Kind::Txn(Box::new(Scanner::new(source, range)))
             }
             KeySet::Raw(cf) => Kind::Raw(Box::new(Raw {
                 client: client.clone(),

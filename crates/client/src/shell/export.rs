@@ -62,6 +62,13 @@ impl fmt::Debug for RawExport {
 }
 
 impl Client {
+    /// Returns a client whose transactional reads ignore the data that was ingested after their
+    /// timestamp. TiDB ingests at timestamps in the past, so other reads can see such data.
+    #[must_use]
+    pub fn for_backup(&self) -> Client {
+        Client { request_source: wire::BACKUP_SOURCE, ..self.clone() }
+    }
+
     /// Starts exporting `range`, up to the end of the region that contains `range.start`. The
     /// export reads all column families from one snapshot.
     ///
@@ -98,10 +105,11 @@ impl Client {
         let layout = self.txn_layout();
         let RegionPart { target, channel, request_range, mut range } =
             self.first_part(layout, range).await?;
-        let context = Some(wire::context(&target.context, layout));
+        let mut context = wire::context(&target.context, layout);
+        context.request_source = self.request_source.to_owned();
         let KeyRange { start: start_key, end: end_key } = request_range;
         let (since, until) = (since.0, until.0);
-        let request = WrittenRequest { context, start_key, end_key, since, until };
+        let request = WrittenRequest { context: Some(context), start_key, end_key, since, until };
         let mut store = TxnExportClient::new(channel).max_decoding_message_size(usize::MAX);
         let response = match store.written(request).await {
             Ok(response) => response.into_inner(),

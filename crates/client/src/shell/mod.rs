@@ -140,6 +140,8 @@ pub struct Client {
     /// The keys that this client addresses. `None` if the cluster's API mode was not set yet when
     /// the client connected. The default scope of the API mode then applies.
     scope: Option<Scope>,
+    /// The `request_source` in this client's requests to stores.
+    request_source: &'static str,
 }
 
 #[derive(Debug)]
@@ -207,7 +209,7 @@ impl Client {
             calls: AtomicU64::new(0),
             epoch: Instant::now(),
         };
-        Ok(Client { inner: Arc::new(inner), scope: api_mode.map(Scope::of) })
+        Ok(Client { inner: Arc::new(inner), scope: api_mode.map(Scope::of), request_source: "" })
     }
 
     /// Returns the cluster ID.
@@ -341,7 +343,9 @@ impl Client {
                         let (RoutingKey::At(key) | RoutingKey::Before(key)) = routing_key(&request);
                         target.context.api_version = self.scope().api_version(layout, &key);
                     }
-                    let sending = send::to_store(connection, &target, request, layout, ttls);
+                    let mut context = wire::context(&target.context, layout);
+                    context.request_source = self.request_source.to_owned();
+                    let sending = send::to_store(connection, &target, request, context, ttls);
                     match tokio::time::timeout(timeout, sending).await {
                         Ok(Ok(reply)) => Input::Reply(piece, reply),
                         Ok(Err(failure)) => Input::Failed(piece, failure),

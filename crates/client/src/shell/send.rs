@@ -8,7 +8,7 @@ use types::{Bytes, Code, KeyRange, RegionError, RequestContext};
 
 use super::{commands::Connection, dial, send_txn, wire};
 use crate::{
-    Checksum, Direction, KeyLayout, Request, Response, TimeToLive,
+    Checksum, Direction, Request, Response, TimeToLive,
     request::{Failure, Reply, StoreError, Target},
 };
 
@@ -20,11 +20,10 @@ pub(super) async fn to_store(
     connection: Connection,
     target: &Target,
     request: Request,
-    layout: KeyLayout,
+    context: pb::Context,
     ttls: Option<&Ttls>,
 ) -> Result<Reply, Failure> {
-    let context = Some(wire::context(&target.context, layout));
-    let result = exchange(&connection, context, request, &target.context, ttls).await;
+    let result = exchange(&connection, Some(context), request, &target.context, ttls).await;
     result.or_else(|status| classify_status(&status).map(Err))
 }
 

@@ -15,6 +15,10 @@ use types::{
 pub(super) use crate::error::split_code;
 use crate::{KeyLayout, Pair, request::StoreError};
 
+/// The `request_source` of a backup's reads. For such a read, a store ignores the versions that
+/// were ingested after the read timestamp.
+pub const BACKUP_SOURCE: &str = "tinykv_backup";
+
 /// Builds the protobuf context for a store request.
 pub fn context(context: &RequestContext, layout: KeyLayout) -> kvrpcpb::Context {
     kvrpcpb::Context {

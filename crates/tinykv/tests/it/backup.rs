@@ -42,11 +42,14 @@ pub(crate) fn local_repository(dir: &Path) -> Repository {
     Repository::new(Arc::new(LocalStorage::new(dir)))
 }
 
-async fn take_backup(client: &Client, repository: &Repository) -> Result<BackupSummary, Error> {
+pub(crate) async fn take_backup(
+    client: &Client,
+    repository: &Repository,
+) -> Result<BackupSummary, Error> {
     back_up(client, repository, &BackupOptions::default(), &Progress::default()).await
 }
 
-async fn restore_newest(
+pub(crate) async fn restore_newest(
     client: &Client,
     repository: &Repository,
     options: RestoreOptions,

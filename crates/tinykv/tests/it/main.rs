@@ -27,4 +27,5 @@ mod reference;
 #[expect(deprecated, reason = "released programs use the former names")]
 mod released;
 mod schedulers;
+mod tidb;
 mod transactions;

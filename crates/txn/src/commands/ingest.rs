@@ -6,7 +6,7 @@ use types::{Bytes, TimeStamp, key};
 use super::{Command, Outcome, highest_persisted_ts};
 use crate::{
     Concurrency, Key, KeyError, LastChange, Reader, SHORT_VALUE_MAX, Write, WriteKind,
-    changes::Changes, error::Result,
+    changes::Changes, error::Result, write::INGEST_MARGIN,
 };
 
 /// The approximate size of an ingested write record without its value.
@@ -17,14 +17,20 @@ const RECORD_BYTES: usize = 21;
 ///
 /// Ingest gives no isolation: it ignores locks and newer versions, and it changes the results of
 /// reads that were already served. Repeating the command has no further effect.
+///
+/// The values can be newer than the commit timestamp, because TiDB chooses that timestamp before it
+/// scans a table. Each version therefore also gets an *ingest timestamp*, which is chosen like the
+/// commit timestamp of a 1PC transaction. A backup ignores the versions that were ingested after its
+/// own timestamp ([`Read::ignores_later_ingests`](crate::Read::ignores_later_ingests)).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ingest {
     /// The user keys in strictly ascending order, with their values. `None` deletes the key.
     pub pairs: Vec<(Bytes, Option<Bytes>)>,
     /// The timestamp that the versions use as their start and commit timestamp.
     pub commit_ts: TimeStamp,
-    /// The value of [`Write::ingested_by`] for the new records.
-    pub ingested_by: TimeStamp,
+    /// A timestamp that the store fetched from the TSO after it received the pairs. The ingest
+    /// timestamp is at least this high.
+    pub received_ts: TimeStamp,
 }
 
 impl Ingest {
@@ -72,6 +78,44 @@ impl Ingest {
         Ok(None)
     }
 
+    /// Returns the write record for one pair, and adds the pair's other changes. Returns `None` if
+    /// the key needs no new record.
+    fn stage(
+        &self,
+        reader: &mut Reader<'_>,
+        key: &Key,
+        value: Option<&Bytes>,
+        changes: &mut Changes,
+    ) -> Result<Option<Write>> {
+        let existing = self.prepare(reader, key, changes)?;
+        if let Some(old) = &existing {
+            // Async commit can choose a commit timestamp that the TSO also allocates. The
+            // transaction needs its commit record, so it counts as the later write.
+            if old.start_ts != self.commit_ts {
+                return if old.is_change() { Ok(None) } else { Err(self.collision(key).into()) };
+            }
+
+            // A repeated ingest keeps the first ingest timestamp, on which a backup may rely.
+            if old.is_change() && reader.get(key, self.commit_ts)?.as_ref() == value {
+                return Ok(None);
+            }
+        }
+
+        let kind = if value.is_some() { WriteKind::Put } else { WriteKind::Delete };
+        let mut write = Write::new(kind, self.commit_ts);
+        write.has_overlapped_rollback = existing.as_ref().is_some_and(Write::has_rollback);
+
+        if let Some(value) = value.filter(|value| value.len() > SHORT_VALUE_MAX) {
+            changes.put_value(key, self.commit_ts, value.clone());
+        } else {
+            write.short_value = value.cloned();
+            if existing.is_some_and(|old| old.kind == WriteKind::Put && old.short_value.is_none()) {
+                changes.delete_value(key, self.commit_ts);
+            }
+        }
+        Ok(Some(write))
+    }
+
     /// Values are stored under their start timestamp, so ingest must not share a transaction's.
     fn collision(&self, key: &Key) -> KeyError {
         let (key, ts) = (key::display(key.user()), self.commit_ts);
@@ -83,7 +127,8 @@ impl Ingest {
 }
 
 impl Command for Ingest {
-    type Response = ();
+    /// The encoded key of the in-memory lock, if the command took one.
+    type Response = Option<Bytes>;
 
     fn keys(&self) -> Vec<Bytes> {
         self.pairs.iter().map(|(key, _)| key.clone()).collect()
@@ -91,6 +136,14 @@ impl Command for Ingest {
 
     fn latest_ts(&self) -> Option<TimeStamp> {
         highest_persisted_ts([self.commit_ts])
+    }
+
+    fn needs_max_ts(&self) -> bool {
+        true
+    }
+
+    fn memory_lock_keys(response: &Option<Bytes>) -> &[Bytes] {
+        response.as_slice()
     }
 
     fn adds_data(&self) -> bool {
@@ -104,44 +157,36 @@ impl Command for Ingest {
         self.pairs.iter().map(size).sum()
     }
 
-    fn run(&self, snapshot: &dyn Snapshot, _: &Concurrency) -> Result<Outcome<()>> {
+    fn run(
+        &self,
+        snapshot: &dyn Snapshot,
+        concurrency: &Concurrency,
+    ) -> Result<Outcome<Option<Bytes>>> {
         if !self.pairs.is_sorted_by(|(a, _), (b, _)| a < b) {
             let reason = "cannot ingest: the keys are not in strictly ascending order";
             return Err(KeyError::InvalidRequest(reason.to_owned()).into());
         }
-        let (mut reader, mut changes) = (Reader::new(snapshot), Changes::new());
+
+        let mut reader = Reader::new(snapshot);
+        let mut changes = Changes::new();
+        let mut records = Vec::new();
         for (key, value) in &self.pairs {
             let key = Key::new(key.clone());
-            let existing = self.prepare(&mut reader, &key, &mut changes)?;
-            // Async commit can choose a commit timestamp that the TSO also allocates. The
-            // transaction needs its commit record, so it counts as the later write.
-            if existing.as_ref().is_some_and(|old| old.start_ts != self.commit_ts) {
-                if existing.is_some_and(|old| old.is_change()) {
-                    continue;
-                }
-                return Err(self.collision(&key).into());
+            if let Some(write) = self.stage(&mut reader, &key, value.as_ref(), &mut changes)? {
+                records.push((key, write));
             }
-            let kind = if value.is_some() { WriteKind::Put } else { WriteKind::Delete };
-            let mut write = Write {
-                has_overlapped_rollback: existing.as_ref().is_some_and(Write::has_rollback),
-                ingested_by: Some(self.ingested_by),
-                ..Write::new(kind, self.commit_ts)
-            };
-            match value {
-                Some(value) if SHORT_VALUE_MAX < value.len() => {
-                    changes.put_value(&key, self.commit_ts, value.clone());
-                }
-                _ => {
-                    write.short_value.clone_from(value);
-                    let had_long_value =
-                        |old: Write| old.kind == WriteKind::Put && old.short_value.is_none();
-                    if existing.is_some_and(had_long_value) {
-                        changes.delete_value(&key, self.commit_ts);
-                    }
-                }
-            }
-            changes.put_write(&key, self.commit_ts, &write);
         }
-        Ok(Outcome::new(changes, ()))
+        let (Some((first, _)), Some((last, _))) = (records.first(), records.last()) else {
+            return Ok(Outcome::new(changes, None));
+        };
+
+        // Nothing may fail from here on, because only the response releases the lock.
+        let ingest_ts = concurrency.publish_ingest(first, last.user(), self.received_ts);
+        let lock_key = first.encoded().clone();
+        let ingested_by = Some(TimeStamp(ingest_ts.0.saturating_add(INGEST_MARGIN)));
+        for (key, write) in records {
+            changes.put_write(&key, self.commit_ts, &Write { ingested_by, ..write });
+        }
+        Ok(Outcome::new(changes, Some(lock_key)))
     }
 }

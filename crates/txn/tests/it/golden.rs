@@ -11,7 +11,7 @@
 //! | command | description |
 //! |---|---|
 //! | `given START COMMIT a=1 delete/b lock/c` | prewrites and commits a transaction, as test setup |
-//! | `get VERSION KEY`, `batch-get VERSION KEY…` | point reads, with options `isolation=rc\|rc-check-ts`, `resolved=START`, `committed=START` and (`get` only) `commit-ts` |
+//! | `get VERSION KEY`, `batch-get VERSION KEY…` | point reads, with options `isolation=rc\|rc-check-ts`, `resolved=START`, `committed=START`, `backup` and (`get` only) `commit-ts` |
 //! | `scan VERSION from=a to=b limit=9 reverse keys sample=2` | range read, with the same options |
 //! | `prewrite START a=1 insert/b=2 delete/c lock/d check-not-exists/e` | Prewrite, with options `primary=` (default: the first key), `ttl=`, `min-commit=`, `async`, `one-phase`, `max-commit=`, `retry`, `skip-check`, `exists=KEY`, `absent=KEY`, `assertions=fast` |
 //! | `prewrite … for-update=TS` | pessimistic Prewrite, which expects locks on all keys except `unlocked=KEY` and `unique=KEY`; `expect=KEY@TS` requires a specific `for_update_ts` |
@@ -27,6 +27,7 @@
 //! | `close-shared-lock KEY` | CloseSharedLock |
 //! | `pessimistic-rollback START FOR_UPDATE KEY…` | PessimisticRollback, for the whole region if no keys are given |
 //! | `scan-lock MAX_VERSION`, `gc SAFE_POINT limit=9`, `delete-keys` | ScanLock, GC and DeleteKeys over the range given by `from=` and `to=` |
+//! | `ingest COMMIT RECEIVED a=1 delete/b` | Ingest |
 //! | `records KEY`, `find-txn START` | MvccGetByKey and MvccGetByStartTs |
 //! | `max-ts` | prints the highest read timestamp so far |
 //! | `… later`, `arrive` | `later` runs a command but leaves its changes pending, as if in the Raft log; `arrive` applies them |
@@ -41,9 +42,9 @@ use txn::{
     Assertion, Error, Isolation, Key, Read, ScanOptions,
     commands::{
         AssertionLevel, BatchRollback, CheckSecondaryLocks, CheckTxnStatus, Cleanup,
-        CloseSharedLock, Command, Commit, DeleteKeys, Gc, LockMode, PessimisticAction,
-        PessimisticKey, PessimisticLock, PessimisticRollback, Prewrite, ResolveLocks, TxnHeartBeat,
-        WakeUpMode,
+        CloseSharedLock, Command, Commit, DeleteKeys, Gc, Ingest, LockMode, MutationOp,
+        PessimisticAction, PessimisticKey, PessimisticLock, PessimisticRollback, Prewrite,
+        ResolveLocks, TxnHeartBeat, WakeUpMode,
     },
     find_locks,
     gc::find_garbage,
@@ -211,6 +212,7 @@ impl Script {
                 let keys = find_keys(&*self.store.snapshot(), &range, 100)?;
                 self.run_command(&DeleteKeys { keys, limit }, format_unfinished)
             }
+            "ingest" => self.ingest(args),
             "records" => self.records(&args.key()?),
             "find-txn" => {
                 let snapshot = self.store.snapshot();
@@ -257,6 +259,17 @@ impl Script {
         Ok(format!("{response}\n{}", format::changes(&outcome.changes)?))
     }
 
+    fn ingest(&mut self, args: &mut Arguments<'_>) -> Fallible<String> {
+        let commit_ts = args.ts()?;
+        let received_ts = args.ts()?;
+        let pairs = args.mutations()?.into_iter().map(|mutation| {
+            (mutation.key, (mutation.op == MutationOp::Put).then_some(mutation.value))
+        });
+        self.run_command(&Ingest { pairs: pairs.collect(), commit_ts, received_ts }, |_| {
+            "ok".into()
+        })
+    }
+
     fn given(&mut self, args: &mut Arguments<'_>) -> Fallible<String> {
         let (start_ts, commit_ts) = (args.ts()?, args.ts()?);
         let mutations = args.mutations()?;
@@ -287,8 +300,15 @@ impl Script {
             sample_step: args.number("sample", 0)? as usize,
             ..ScanOptions::limit(args.number("limit", 100)? as usize)
         };
+        let ignores_later_ingests = args.flag("backup");
         let version = args.ts()?;
-        let read = Read { version, isolation, resolved: &resolved, committed: &committed };
+        let read = Read {
+            version,
+            isolation,
+            resolved: &resolved,
+            committed: &committed,
+            ignores_later_ingests,
+        };
         // Raise `max_ts`, then check the in-memory locks, then take the snapshot. This order
         // guarantees that a concurrent commit either gets a higher timestamp or blocks the read
         // with its lock.

@@ -6,15 +6,15 @@ use engine::ColumnFamily;
 use proptest::prelude::*;
 use txn::{
     DuplicateScan, KeyError, LastChange, Lock, LockKind, Write, WriteKind, commands::Ingest,
-    written,
+    write::INGEST_MARGIN, written,
 };
 use types::KeyRange;
 
 use crate::support::{Store, bytes, key_error, list, put_record, ts};
 
-fn ingest(commit_ts: u64, ingested_by: u64, pairs: &[(&str, Option<&str>)]) -> Ingest {
+fn ingest(commit_ts: u64, received_ts: u64, pairs: &[(&str, Option<&str>)]) -> Ingest {
     let pairs = pairs.iter().map(|(key, value)| (bytes(key), value.map(bytes))).collect();
-    Ingest { pairs, commit_ts: ts(commit_ts), ingested_by: ts(ingested_by) }
+    Ingest { pairs, commit_ts: ts(commit_ts), received_ts: ts(received_ts) }
 }
 
 /// Returns all duplicates as `key@commit_ts=value`, scanning two keys per page.
@@ -123,14 +123,28 @@ fn duplicates_are_puts_that_replace_a_put() {
 fn ingested_keys_are_listed_until_a_backup_has_seen_them() {
     let mut store = Store::new();
     store.run(&ingest(20, 40, &[("k", Some("v"))])).unwrap();
-    let changed =
-        |since| written(&*store.snapshot(), &KeyRange::all(), ts(since), ts(50), 9).unwrap().keys;
-    assert_eq!([changed(30), changed(40)], [list(["k"]), list(["k"])]);
-    assert!(changed(41).is_empty());
+    let changed = |since| {
+        written(&*store.snapshot(), &KeyRange::all(), ts(since), ts(u64::MAX), 9).unwrap().keys
+    };
+    assert_eq!([changed(30), changed(40 + INGEST_MARGIN)], [list(["k"]), list(["k"])]);
+    assert!(changed(41 + INGEST_MARGIN).is_empty());
 }
 
+#[test]
+fn job_that_resumes_after_a_restore_finds_only_real_duplicates() {
+    let mut store = Store::new();
+    for key in ["other row", "same row"] {
+        store.put_write(key, 31, &put_record(30, "1"));
+    }
+    store.run(&ingest(20, 40, &[("other row", Some("2")), ("same row", Some("1"))])).unwrap();
+    assert_eq!(duplicates(&store, 10, false), ["other row@31=1", "other row@20=2"]);
+}
+
+/// Exceeds the margin, so that a backup lists only the keys that were ingested since its base.
+const TICK: u64 = INGEST_MARGIN + 1;
+
 proptest! {
-    /// Each step takes one timestamp. It ingests a key at an earlier timestamp or takes a backup.
+    /// Each step takes one tick. It ingests a key at an earlier timestamp or takes a backup.
     /// Every incremental backup must equal a full backup.
     #[test]
     fn incremental_backups_equal_full_backups(
@@ -138,10 +152,11 @@ proptest! {
     ) {
         let mut store = Store::new();
         let (mut backup, mut backup_ts) = (BTreeMap::new(), 0);
-        for (now, step) in (20u64..).zip(steps) {
+        for (tick, step) in (20u64..).zip(steps) {
+            let now = tick * TICK;
             if let Some((key, age, is_put)) = step {
                 let (key, value) = (key.to_string(), now.to_string());
-                store.run(&ingest(now - age, now, &[(&key, is_put.then_some(&value))])).unwrap();
+                store.run(&ingest(now - age * TICK, now, &[(&key, is_put.then_some(&value))])).unwrap();
                 continue;
             }
             let changed = written(&*store.snapshot(), &KeyRange::all(), ts(backup_ts), ts(now), 9);

@@ -37,9 +37,6 @@ use crate::kv::{
 /// The length of an upload's UUID.
 const UUID_BYTES: usize = 16;
 
-/// How far [`txn::Write::ingested_by`] is ahead of the TSO when a chunk is proposed.
-const INGEST_MARGIN_MS: u64 = 10_000;
-
 /// The number of keys that `DuplicateDetect` scans on one snapshot.
 const DUPLICATE_SCAN_KEYS: usize = 16 << 10;
 
@@ -173,22 +170,18 @@ impl ImportService {
         context: &RequestContext,
         upload: &mut Upload,
     ) -> Result<(), Error> {
-        let mut now = self.timestamp().await?;
+        let received_ts = self.timestamp().await?;
         while let Some(chunk) = upload.next_chunk().await? {
             runtime::offload::enter_heavy().await;
-            let ingested_by = TimeStamp::compose(now.physical_ms() + INGEST_MARGIN_MS, 0);
             let pair = |pair: import::Pair| {
                 let is_put = pair.op() == Op::Put;
                 (pair.key, is_put.then_some(pair.value))
             };
             let pairs = chunk.pairs.into_iter().map(pair).collect();
-            let command = Ingest { pairs, commit_ts: TimeStamp(chunk.commit_ts), ingested_by };
+            let command = Ingest { pairs, commit_ts: TimeStamp(chunk.commit_ts), received_ts };
             let written = self.kv.storage().txn_write(context, command).await?;
             written.map_err(|error| Error::InvalidRequest(error.to_string()))?;
-            // The records claim that the chunk was applied by `ingested_by`. If the write took too
-            // long for that, repeat it with a later timestamp.
-            now = self.timestamp().await?;
-            upload.ingested += usize::from(now <= ingested_by);
+            upload.ingested += 1;
         }
         Ok(())
     }
