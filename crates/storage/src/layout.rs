@@ -71,6 +71,20 @@ impl Layout {
         }
     }
 
+    /// Like [`check_txn`](Layout::check_txn), for a command that only ends transactions. As in TiKV,
+    /// a V1 request may name the keys of keyspaces, because TiDB's GC resolves their locks too.
+    pub(crate) fn check_txn_end(self, request: ApiVersion, keys: &[Bytes]) -> Result<()> {
+        if (self.api, request) != (ApiMode::V2, ApiVersion::V1) {
+            return self.check_txn(request, keys);
+        }
+
+        for key in keys {
+            let version = if key.first() == Some(&TXN_PREFIX) { ApiVersion::V2 } else { request };
+            self.check_txn(version, std::slice::from_ref(key))?;
+        }
+        Ok(())
+    }
+
     /// Encodes a key for a lookup. API modes v1 and v1ttl allow the empty key, because clients read
     /// it to find the leader of the first region.
     pub(crate) fn stored(self, user_key: &[u8]) -> Result<Cow<'_, [u8]>> {

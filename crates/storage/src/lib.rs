@@ -42,6 +42,7 @@ mod shell;
 mod statistics;
 mod traffic;
 mod txn_only;
+mod txn_write;
 mod value;
 
 pub use command::Swapped;
@@ -61,4 +62,5 @@ pub use shell::{
     WaitFuture, run_to_completion, user_range,
 };
 pub use statistics::Statistics;
-pub use traffic::{TxnWrite, pick};
+pub use traffic::pick;
+pub use txn_write::{Purpose, TxnWrite};

@@ -67,11 +67,12 @@ impl SafePoint {
     }
 
     /// Checks that the transaction `start_ts` may lock the keys of `span`. Must be called after
-    /// taking the snapshot. Unlike a read timestamp, `start_ts` must be strictly above the safe
-    /// point, because GC may have deleted a rollback record at the safe point.
+    /// taking the snapshot. Below the safe point, GC may have removed the record that shows that the
+    /// transaction has ended. A long TiDB transaction starts exactly at the safe point.
     pub(crate) fn check_start(&self, span: KeySpan, start_ts: TimeStamp) -> Result<(), KeyError> {
         let safe_point = self.relevant_to(span, start_ts);
-        let is_old = safe_point != TimeStamp::ZERO && start_ts <= safe_point;
+        let is_old = start_ts < safe_point
+            || (start_ts == safe_point && mutant!("txn_rejects_start_at_safe_point"));
         if is_old && !mutant!("txn_begins_below_the_safe_point") {
             return Err(KeyError::BelowSafePoint { ts: start_ts, safe_point });
         }
@@ -97,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn safe_point_allows_equal_read_ts_but_not_start_ts() {
+    fn reads_and_transactions_may_start_at_the_safe_point() {
         let (safe_point, all) = (SafePoint::default(), KeySpan::ALL);
         assert_eq!(safe_point.check_read(all, TimeStamp::ZERO), Ok(()));
         assert_eq!(safe_point.check_start(all, TimeStamp::ZERO), Ok(()));
@@ -106,7 +107,7 @@ mod tests {
         assert!(safe_point.check_read(all, TimeStamp(9)).is_err());
         assert_eq!(safe_point.check_read(all, TimeStamp(10)), Ok(()));
         assert_eq!(safe_point.check_read(all, TimeStamp::MAX), Ok(()));
-        assert!(safe_point.check_start(all, TimeStamp(10)).is_err());
-        assert_eq!(safe_point.check_start(all, TimeStamp(11)), Ok(()));
+        assert!(safe_point.check_start(all, TimeStamp(9)).is_err());
+        assert_eq!(safe_point.check_start(all, TimeStamp(10)), Ok(()));
     }
 }

@@ -5,51 +5,13 @@
 //! or split regions for them.
 
 use raftstore::traffic::{Query, Served};
-use txn::commands::{self, Command as TxnCommand};
-use types::{Bytes, Modify, RegionId, key, safe_points::SafePoints};
+use types::{Bytes, Modify, RegionId, key};
 
 use crate::{
     KvPair,
     command::Command,
     raw::{Checks, Routed},
 };
-
-/// A transactional command that a [`Storage`](crate::Storage) can execute.
-pub trait TxnWrite: TxnCommand {
-    /// The kind of request that the command counts as. PD has no kind for status checks and lock
-    /// resolution, so only their writes are counted.
-    const QUERY: Option<Query>;
-
-    /// Returns the safe points that every replica must raise, if this is a GC command.
-    fn gc_safe_points(&self) -> Option<SafePoints> {
-        self.gc_safe_point().map(SafePoints::from)
-    }
-}
-
-macro_rules! txn_writes {
-    ($($command:ident => $query:expr,)*) => {
-        $(impl TxnWrite for commands::$command {
-            const QUERY: Option<Query> = $query;
-        })*
-    };
-}
-
-txn_writes! {
-    Prewrite => Some(Query::Prewrite),
-    PessimisticLock => Some(Query::PessimisticLock),
-    Commit => Some(Query::Commit),
-    BatchRollback => Some(Query::Rollback),
-    PessimisticRollback => Some(Query::Rollback),
-    DeleteKeys => Some(Query::DeleteRange),
-    Gc => Some(Query::Gc),
-    Ingest => None,
-    CheckSecondaryLocks => None,
-    CheckTxnStatus => None,
-    Cleanup => None,
-    CloseSharedLock => None,
-    ResolveLocks => None,
-    TxnHeartBeat => None,
-}
 
 impl Checks {
     /// Counts a raw read. `sample` returns the first and last user key that the read accessed.

@@ -292,7 +292,7 @@ pub enum KeyError {
     /// GC may have removed versions that the request needs. Sent to clients as an `abort` error,
     /// using the wording that TiKV clients recognise.
     #[error(
-        "GC life time is shorter than transaction duration: {ts} is not above the GC safe point \
+        "GC life time is shorter than transaction duration: {ts} is below the GC safe point \
          {safe_point}"
     )]
     BelowSafePoint {

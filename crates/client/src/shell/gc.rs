@@ -1,6 +1,6 @@
 //! One round of MVCC garbage collection (GC). The scheduler leader and `tinykv gc` both run it.
 //!
-//! A round advances the txn safe point, resolves every lock at or below that point, and then
+//! A round advances the txn safe point, resolves every lock below that point, and then
 //! advances the GC safe point. The stores remove the old versions afterwards.
 //!
 //! Invariant: a round advances the GC safe point only to a timestamp for which the same round has
@@ -246,7 +246,7 @@ impl Client {
         Ok(TimeStamp(response.new_safe_point))
     }
 
-    /// Resolves the locks in `range` whose transactions started at or before `safe_point`, one
+    /// Resolves the locks in `range` whose transactions started before `safe_point`, one
     /// region at a time. Returns the number of locks.
     ///
     /// The store rejects a scan with a stale region epoch. A successful scan therefore covers the
@@ -311,7 +311,8 @@ impl Client {
         let mut store = connection.map_err(|reason| unreachable(target, reason))?.unary();
         let request = ScanLockRequest {
             context: Some(wire::context(&target.context, KeyLayout::TxnV1)),
-            max_version: safe_point.0,
+            // The transaction that holds the safe point back has started exactly at it.
+            max_version: safe_point.0.saturating_sub(1),
             start_key: range.start.clone(),
             end_key: range.end.clone(),
             limit: LOCKS_PER_SCAN,

@@ -1,6 +1,6 @@
 //! Resolves the locks that garbage collection (GC) finds below its safe point.
 //!
-//! A transaction that started at or below the safe point may no longer run, so its locks count as
+//! A transaction that started below the safe point may no longer run, so its locks count as
 //! expired regardless of their TTL. The transaction is rolled back unless it has already committed.
 
 use std::time::Duration;

@@ -142,7 +142,7 @@ impl MockTxnStore {
             self.memory.raise_max_ts(ts);
         }
         if let Some(ts) = command.start_ts_to_check()
-            && ts <= self.safe_point
+            && ts < self.safe_point
         {
             return Err(self.below_safe_point(ts));
         }

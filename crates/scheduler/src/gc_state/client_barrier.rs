@@ -44,7 +44,7 @@ impl Scheduler {
             let after = self.update_service_safe_point(now, &id, 0, TimeStamp::ZERO)?.after;
             return Ok(Response { value: protectable_min, after });
         };
-        // A transaction can write only if its start timestamp is strictly above the safe point.
+        // A store of release 0.1.0 rejects a transaction that starts exactly at the safe point.
         let mut barrier_ts = TimeStamp(oldest_ts.0.saturating_sub(1)).max(protectable_min);
         let services = &self.safe_points.services;
         let prefix = ServiceSafePoint::CLIENT_PREFIX;

@@ -100,11 +100,12 @@ async fn gc_removes_old_versions_and_rejects_reads_below_safe_point() {
     assert!(pairs[0].error.as_ref().unwrap().abort.contains(TOO_OLD), "{pairs:?}");
     // A late prewrite of a rolled-back transaction is still rejected, even though GC has removed
     // its rollback record.
-    for start in [16, 25] {
+    for start in [16, 24] {
         let rejected = txn.prewrite(start, vec![mutation(Op::Put, "d", "late")]).await;
         assert!(rejected[0].abort.contains(TOO_OLD), "{rejected:?}");
     }
-    txn.put(26, 27, &["d"], "in time").await;
+    // A transaction may start exactly at the safe point, because TiDB stops GC at its start.
+    txn.put(25, 27, &["d"], "in time").await;
     assert_eq!(txn.get(27, "d").await.value, "in time");
 }
 

@@ -37,7 +37,8 @@ use super::{
     ts_limit::TsLimit,
 };
 use crate::{
-    Error, Result, TxnWrite, command::Command, pick, raw::Routed, regions, safe_point::SafePoint,
+    Error, Purpose, Result, TxnWrite, command::Command, pick, raw::Routed, regions,
+    safe_point::SafePoint,
 };
 
 /// A pending TSO request. Resolves to a timestamp or an error message.
@@ -296,7 +297,11 @@ impl Storage {
             return Err(RegionError::RaftEntryTooLarge { region, size }.into());
         }
         let keys = command.keys();
-        inner.checks().layout.check_txn(ctx.api_version, &keys)?;
+        if C::PURPOSE == Purpose::EndTxn {
+            inner.checks().layout.check_txn_end(ctx.api_version, &keys)?;
+        } else {
+            inner.checks().layout.check_txn(ctx.api_version, &keys)?;
+        }
         let region = inner.checks().regions.check(ctx)?;
         for key in &keys {
             regions::check_key(&region, &key::encode(key))?;

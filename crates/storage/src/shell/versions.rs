@@ -19,7 +19,7 @@ use types::{
 };
 
 use super::{Storage, user_range};
-use crate::{Error, Result, TxnWrite, range_set::RangeSet};
+use crate::{Error, Purpose, Result, TxnWrite, range_set::RangeSet};
 
 /// The limits of one GC step: the number of keys to collect, the number of records to scan, and the
 /// approximate number of changes per proposal.
@@ -162,6 +162,7 @@ impl Command for GcWithSafePoints<'_> {
 }
 
 impl TxnWrite for GcWithSafePoints<'_> {
+    const PURPOSE: Purpose = Gc::PURPOSE;
     const QUERY: Option<Query> = Gc::QUERY;
 
     fn gc_safe_points(&self) -> Option<SafePoints> {

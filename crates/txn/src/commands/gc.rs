@@ -9,7 +9,7 @@ use crate::{Concurrency, changes::Changes, error::Result, gc};
 /// Removes the versions of the given keys that are not visible to any read at or above the safe
 /// point. See [`crate::gc`].
 ///
-/// All locks with a start timestamp at or below the safe point must already be resolved in all
+/// All locks with a start timestamp below the safe point must already be resolved in all
 /// regions, because this command may remove the write records that are needed to resolve those
 /// locks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

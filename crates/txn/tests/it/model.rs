@@ -256,8 +256,8 @@ proptest! {
         let mut store = Store::new();
         let mut model = Model::run(&mut store, &keys, txns);
         let safe_point = u64::from(safe_point) % (model.now + 1);
-        // All locks at or below the safe point must be resolved before GC runs.
-        for (key, (start, ..)) in model.locks.extract_if(.., |_, (start, ..)| *start <= safe_point) {
+        // All locks below the safe point must be resolved before GC runs.
+        for (key, (start, ..)) in model.locks.extract_if(.., |_, (start, ..)| *start < safe_point) {
             store.run(&BatchRollback { keys: vec![key], start_ts: ts(start) }).unwrap();
         }
         let check_reads = |store: &Store| {
@@ -290,6 +290,7 @@ proptest! {
         for key in &keys {
             let records = records_of(store.snapshot().as_ref(), key).unwrap();
             let old = records.writes.iter().filter(|(at, _)| *at <= ts(safe_point));
+            let old = old.filter(|(at, write)| !(*at == ts(safe_point) && write.has_rollback()));
             let old: Vec<_> = old.map(|(_, write)| write.kind).collect();
             prop_assert!(old.is_empty() || old == [WriteKind::Put], "{:?} {:?}", key, old);
             for (start_ts, _) in records.values {

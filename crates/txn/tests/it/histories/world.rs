@@ -286,7 +286,7 @@ impl World {
             let keys = vec![keys[usize::from(flags) % keys.len()].clone()];
             let request =
                 Commit { keys, start_ts, commit_ts: ts(commit_ts), missing_is_success: false };
-            if self.safe_point < start_ts.0 {
+            if start_ts.0 >= self.safe_point {
                 self.run(&request).unwrap();
             }
             return;
@@ -486,7 +486,7 @@ impl World {
     /// Delivers one of the client's earlier requests again.
     fn resend(&mut self, actor: usize, flags: u8) {
         let client = &self.clients[actor];
-        if client.start_ts <= self.safe_point {
+        if client.start_ts < self.safe_point {
             // GC may have removed this transaction's records. A real store rejects such requests
             // with its safe point check.
             return;
@@ -515,10 +515,10 @@ impl World {
         }
     }
 
-    /// Advances the safe point, resolves all transactions at or below it, and runs GC.
+    /// Advances the safe point, resolves all transactions below it, and runs GC.
     fn collect_garbage(&mut self, flags: u8) {
         let safe_point = self.clock.saturating_sub(u64::from(flags % 16) + 4).max(self.safe_point);
-        self.resolve_all(safe_point);
+        self.resolve_all(safe_point.saturating_sub(1));
         self.safe_point = safe_point;
         let snapshot = self.store.snapshot();
         let safe_point_ts = ts(safe_point);
