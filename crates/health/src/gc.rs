@@ -22,6 +22,9 @@ const NEVER_AFTER_SECONDS: u64 = 253_402_300_799;
 /// allows for a daily job that keeps one day of versions.
 const ABANDONED_AFTER_SECONDS: u64 = 3 * 24 * 3600;
 
+/// With this many unfinished rounds, at least one has failed. A single one may still be running.
+const FAILING_ROUNDS_MIN: u64 = 2;
+
 /// The state of GC. The struct is serialized as JSON output, so fields may be added but not renamed
 /// or removed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -49,6 +52,8 @@ pub struct GcState {
     pub used_by_tidb: bool,
     /// The keyspaces that have their own safe points.
     pub keyspaces: Vec<KeyspaceState>,
+    /// The number of consecutive rounds that have advanced only the txn safe point.
+    pub unfinished_rounds: u64,
     #[serde(skip)]
     now_ms: u64,
 }
@@ -69,6 +74,8 @@ pub struct KeyspaceState {
     pub barriers: Vec<Barrier>,
     /// For each TiDB server in the keyspace, the barrier of its oldest transaction. Oldest first.
     pub transactions: Vec<Barrier>,
+    /// The number of consecutive rounds that have advanced only the txn safe point.
+    pub unfinished_rounds: u64,
 }
 
 /// A GC barrier. The struct is serialized as JSON output, so fields may be added but not renamed or
@@ -132,6 +139,7 @@ impl GcState {
             transactions: parse_barriers(&response["transactions"], now_ms),
             used_by_tidb: response["used_by_tidb"] == true,
             keyspaces: parse_keyspaces(&response["keyspaces"], now_ms),
+            unfinished_rounds: response["unfinished_rounds"].as_u64().unwrap_or(0),
             now_ms,
         };
         state.held_by = state.blocker().map(|holder| holder.barrier().name.clone());
@@ -199,9 +207,34 @@ impl GcState {
             && ABANDONED_AFTER_SECONDS < self.age_seconds(self.gc_safe_point)
     }
 
+    /// Describes the rounds that keep failing, of the cluster or else of a keyspace.
+    pub fn failing_rounds(&self) -> Option<String> {
+        if self.unfinished_rounds >= FAILING_ROUNDS_MIN {
+            return Some(format!("the last {} rounds have not finished", self.unfinished_rounds));
+        }
+
+        let is_failing =
+            |keyspace: &&KeyspaceState| keyspace.unfinished_rounds >= FAILING_ROUNDS_MIN;
+        let KeyspaceState { id, unfinished_rounds, .. } = self.keyspaces.iter().find(is_failing)?;
+        Some(format!("the last {unfinished_rounds} rounds of keyspace {id} have not finished"))
+    }
+
     /// Returns the reason why old versions accumulate, if they do. `has_much_txn_data` says whether
     /// the cluster has enough transactional data for a missing collector to matter.
     pub fn advice(&self, has_much_txn_data: bool) -> Option<Advice> {
+        if let Some(error) = self.last_round.as_ref().and_then(|round| round.error.as_ref()) {
+            return Some(Advice {
+                finding: format!("garbage collection is stuck: the last round failed: {error}"),
+                remedy: "fix the cause; the scheduler retries by itself",
+            });
+        }
+        if let Some(rounds) = self.failing_rounds() {
+            return Some(Advice {
+                finding: format!("garbage collection keeps failing: {rounds}"),
+                remedy: "see the collector's log for the cause; TiDB logs it as \"gc worker\"",
+            });
+        }
+
         if self.has_no_collector() {
             return has_much_txn_data.then(|| Advice {
                 finding: "garbage collection is off, so old versions of transactional keys \
@@ -213,13 +246,8 @@ impl GcState {
                 },
             });
         }
-        let round = self.last_round.as_ref().filter(|round| round.skipped.is_none())?;
-        if let Some(error) = &round.error {
-            return Some(Advice {
-                finding: format!("garbage collection is stuck: the last round failed: {error}"),
-                remedy: "fix the cause; the scheduler retries by itself",
-            });
-        }
+
+        self.last_round.as_ref().filter(|round| round.skipped.is_none())?;
         // A nightly backup routinely holds a life time of one day back by a little.
         let holder = self.holder(2)?;
         Some(Advice {
@@ -277,6 +305,7 @@ fn parse_keyspaces(list: &Value, now_ms: u64) -> Vec<KeyspaceState> {
             gc_safe_point: entry["gc_safe_point"].as_u64()?,
             barriers: parse_barriers(&entry["service_gc_safe_points"], now_ms),
             transactions: parse_barriers(&entry["transactions"], now_ms),
+            unfinished_rounds: entry["unfinished_rounds"].as_u64().unwrap_or(0),
         })
     };
     list.as_array().into_iter().flatten().filter_map(keyspace).collect()
@@ -350,6 +379,7 @@ mod tests {
             (json!({ "service_gc_safe_points": barrier("cdc", 3 * DAY) }), "GC barrier cdc (3d 0h"),
             (json!({ "transactions": barrier("app", 3 * DAY) }), "transaction or snapshot of app"),
             (json!({ "last_round": { "error": "store 4 is down" } }), "failed: store 4 is down"),
+            (json!({ "unfinished_rounds": 3, "used_by_tidb": true }), "last 3 rounds have not"),
         ];
         for (changes, expected) in stuck {
             let finding = finding(changes).unwrap();

@@ -94,6 +94,13 @@ impl Scheduler {
         let _ = self.update_service_safe_point(now, OTHER_COLLECTOR, ttl_seconds, TimeStamp::MAX);
     }
 
+    /// Returns the number of consecutive GC rounds that have advanced the txn safe point of
+    /// `keyspace`, or of the cluster, but not the GC safe point. The last one may still be running.
+    /// This is the only sign that the rounds of another collector fail.
+    pub fn unfinished_gc_rounds(&self, keyspace: Option<u32>) -> u64 {
+        self.safe_points.unfinished_rounds.get(&keyspace).copied().unwrap_or(0)
+    }
+
     /// Returns the cluster's safe points, and the barriers of all scopes.
     ///
     /// # Errors

@@ -45,6 +45,9 @@ pub(crate) struct SafePoints {
     /// The reference point for TTL expiry: a monotonic time and the corresponding Unix time in
     /// milliseconds. Set on first use after startup.
     pub(crate) ttl_origin: Option<(Duration, u64)>,
+    /// How often each txn safe point has advanced since its GC safe point last did. `None` stands
+    /// for the cluster. Every member counts this from the log, and a checkpoint omits it.
+    pub(crate) unfinished_rounds: BTreeMap<Option<u32>, u64>,
 }
 
 /// A stored service safe point.
@@ -63,11 +66,38 @@ impl Default for SafePoints {
             services: BTreeMap::from([(Bytes::from_static(GC_WORKER), gc_worker)]),
             keyspaces: BTreeMap::new(),
             ttl_origin: None,
+            unfinished_rounds: BTreeMap::new(),
         }
     }
 }
 
 impl SafePoints {
+    /// Sets the cluster's GC safe point, which finishes a GC round.
+    pub(crate) fn set_gc(&mut self, safe_point: TimeStamp) {
+        self.gc = safe_point;
+        self.unfinished_rounds.remove(&None);
+    }
+
+    /// Sets a service safe point. Raising that of the GC worker starts a GC round.
+    pub(crate) fn set_service(&mut self, service: &Bytes, entry: ServiceEntry) {
+        let old = self.services.insert(service.clone(), entry);
+        let has_advanced = old.is_some_and(|old| entry.safe_point > old.safe_point.max(self.gc));
+        if service == GC_WORKER && has_advanced {
+            *self.unfinished_rounds.entry(None).or_default() += 1;
+        }
+    }
+
+    /// Sets the safe points of a keyspace, and returns the previous ones.
+    pub(crate) fn set_keyspace(&mut self, id: u32, state: KeyspaceGc) -> KeyspaceGc {
+        let old = self.keyspaces.insert(id, state).unwrap_or_default();
+        if state.gc > old.gc {
+            self.unfinished_rounds.remove(&Some(id));
+        } else if state.txn > old.txn {
+            *self.unfinished_rounds.entry(Some(id)).or_default() += 1;
+        }
+        old
+    }
+
     /// Returns the lowest safe point that `service` can still protect, with the entry that sets
     /// this limit.
     pub(crate) fn lowest_for(&self, service: &[u8], now_seconds: u64) -> ServiceSafePoint {

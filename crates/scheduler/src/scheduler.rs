@@ -804,16 +804,16 @@ impl Scheduler {
             Record::GcSafePoint(safe_point) if *safe_point <= self.safe_points.gc => {
                 return Err("GC safe point did not advance".into());
             }
-            Record::GcSafePoint(safe_point) => self.safe_points.gc = *safe_point,
+            Record::GcSafePoint(safe_point) => self.safe_points.set_gc(*safe_point),
             Record::KeyspaceGc { id, state } => {
-                let old = self.safe_points.keyspaces.insert(*id, *state).unwrap_or_default();
+                let old = self.safe_points.set_keyspace(*id, *state);
                 if state.txn < old.txn.max(state.gc) || state.gc < old.gc {
                     return Err(format!("the safe points of keyspace {id} are out of order"));
                 }
             }
             Record::ServiceSafePointPut { service, safe_point, expires_at } => {
                 let entry = ServiceEntry { safe_point: *safe_point, expires_at: *expires_at };
-                self.safe_points.services.insert(service.clone(), entry);
+                self.safe_points.set_service(service, entry);
             }
             Record::ServiceSafePointRemoved { service } if service == GC_WORKER => {
                 return Err("the service safe point of gc_worker was removed".into());

@@ -35,6 +35,7 @@ pub(super) async fn safe_points(
                 .keyspace
                 .and_then(|id| Some(scheduler.keyspace_by_id(id).ok()?.value.name.clone())),
             tidb_transactions: transactions.remove(&state.keyspace).unwrap_or_default(),
+            unfinished_rounds: scheduler.unfinished_gc_rounds(state.keyspace),
             state,
         });
         let value = (scopes.collect::<Vec<_>>(), tidb.value, now.wall_ms / 1000);
@@ -64,6 +65,7 @@ struct Scope {
     /// The keyspace's name. A rebuilt scheduler may know only the ID.
     name: Option<String>,
     tidb_transactions: Vec<ServiceSafePoint>,
+    unfinished_rounds: u64,
 }
 
 impl Scope {
@@ -83,6 +85,7 @@ impl Scope {
             "service_gc_safe_points": services,
             "min_service_gc_safe_point": txn_safe_point.0,
             "gc_safe_point": gc_safe_point.0,
+            "unfinished_rounds": self.unfinished_rounds,
             "transactions": clients.chain(&self.tidb_transactions).map(barrier).collect::<Vec<_>>(),
         })
     }

@@ -2,6 +2,7 @@
 //! collection.
 #![cfg(all(feature = "cli", target_os = "linux"))]
 
+use proto::pdpb::{self, pd_client::PdClient};
 use serde_json::Value;
 
 use crate::processes::{EPHEMERAL_PORTS, Running, TINYKV, output};
@@ -43,4 +44,34 @@ fn status_advises_gc_until_a_round_has_run() {
     let safe_point = json("gc --life-time 1h -o json")["gc_safe_point"].as_u64().unwrap();
     assert_eq!(json("gc status -o json")["gc_safe_point"], safe_point);
     assert!(0 < safe_point && !is_advised("status"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn status_reports_the_failing_rounds_of_another_collector() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = tinykv::Cluster::builder().start().await.unwrap();
+    let endpoint = &cluster.endpoints()[0];
+    let run = |args: &[&str]| output(TINYKV, dir.path(), &[args, &["-e", endpoint]].concat()).1;
+    let channel = tonic::transport::Channel::from_shared(format!("http://{endpoint}")).unwrap();
+    let mut pd = PdClient::new(channel.connect_lazy());
+    let cluster_id = cluster.client().await.unwrap().cluster_id().0;
+    let header = Some(pdpb::RequestHeader { cluster_id, ..Default::default() });
+
+    for target in [10, 20] {
+        assert!(!run(&["status"]).contains("failing"));
+        let request = pdpb::AdvanceTxnSafePointRequest {
+            header: header.clone(),
+            target,
+            keyspace_scope: None,
+        };
+        pd.advance_txn_safe_point(request).await.unwrap();
+    }
+    for command in [&["status"][..], &["gc", "status"]] {
+        let text = run(command);
+        assert!(text.contains("the last 2 rounds have not finished"), "{text}");
+    }
+
+    let request = pdpb::AdvanceGcSafePointRequest { header, target: 20, keyspace_scope: None };
+    pd.advance_gc_safe_point(request).await.unwrap();
+    assert!(!run(&["status"]).contains("failing"));
 }

@@ -52,7 +52,8 @@ fn to_text(state: &GcState) -> String {
         let last_round = state.last_round.as_ref().map(LastRound::describe);
         rows.push(("last round", last_round.unwrap_or("none yet under this leader".into())));
     }
-    let held_by = state.blocker().map(Holder::describe);
+    let failures = state.failing_rounds().map(|rounds| format!("a failing collector: {rounds}"));
+    let held_by = failures.or_else(|| state.blocker().map(Holder::describe));
     if state.life_time_ms.is_some() || state.used_by_tidb || held_by.is_some() {
         rows.push(("held back by", held_by.unwrap_or("nothing".into())));
     }
