@@ -37,6 +37,8 @@ pub struct Meter {
     /// The size in bytes of the read's response so far.
     response_bytes: AtomicUsize,
     may_grow: Box<dyn Fn(usize) -> bool + Send + Sync>,
+    /// The number of write records that the read has visited.
+    versions: AtomicU64,
 }
 
 impl Meter {
@@ -52,7 +54,13 @@ impl Meter {
     ) -> Arc<Meter> {
         let (remaining, response_bytes, may_grow) =
             (AtomicU64::new(steps), AtomicUsize::new(0), Box::new(may_grow));
-        Arc::new(Meter { remaining, refill: None, response_bytes, may_grow })
+        Arc::new(Meter {
+            remaining,
+            refill: None,
+            response_bytes,
+            may_grow,
+            versions: AtomicU64::new(0),
+        })
     }
 
     /// Creates a meter for a long read that the caller can cancel. The read's work is budgeted in
@@ -65,12 +73,29 @@ impl Meter {
     ) -> Arc<Meter> {
         let (remaining, response_bytes, may_grow) =
             (AtomicU64::new(0), AtomicUsize::new(0), Box::new(may_grow));
-        Arc::new(Meter { remaining, refill: Some(Box::new(refill)), response_bytes, may_grow })
+        Arc::new(Meter {
+            remaining,
+            refill: Some(Box::new(refill)),
+            response_bytes,
+            may_grow,
+            versions: AtomicU64::new(0),
+        })
     }
 
     /// Wraps `snapshot` so that its reads are charged to this meter.
     pub fn wrap(self: &Arc<Meter>, snapshot: Arc<dyn Snapshot>) -> Arc<dyn Snapshot> {
         Arc::new(Metered { snapshot, meter: Arc::clone(self) })
+    }
+
+    /// Returns the number of MVCC versions that the read has visited, including those that it
+    /// stepped over. Versions that a seek jumps over cost nothing, and are not counted.
+    pub fn versions(&self) -> u64 {
+        self.versions.load(Ordering::Relaxed)
+    }
+
+    fn count_version(&self) {
+        // Only the thread that runs the read updates the counter.
+        self.versions.store(self.versions() + 1, Ordering::Relaxed);
     }
 
     fn spend(&self, steps: u64, bytes: usize) -> Result<()> {
@@ -105,8 +130,8 @@ impl Metered {
         Ok(value)
     }
 
-    fn wrap_iter(&self, iter: Box<dyn Iter>) -> Box<dyn Iter> {
-        Box::new(MeteredIter { iter, meter: Arc::clone(&self.meter) })
+    fn wrap_iter(&self, cf: ColumnFamily, iter: Box<dyn Iter>) -> Box<dyn Iter> {
+        Box::new(MeteredIter { iter, cf, meter: Arc::clone(&self.meter) })
     }
 }
 
@@ -117,6 +142,7 @@ impl Snapshot for Metered {
 
     fn newest(&self, key: &[u8]) -> Result<Option<(u64, Bytes)>> {
         let newest = self.snapshot.newest(key)?;
+        self.meter.count_version();
         self.meter.spend(GET_COST, newest.as_ref().map_or(0, |(_, value)| value.len()))?;
         Ok(newest)
     }
@@ -126,14 +152,17 @@ impl Snapshot for Metered {
     }
 
     fn iter(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
-        Ok(self.wrap_iter(match self.meter.refill {
-            None => self.snapshot.iter_bounded(cf, range)?,
-            Some(_) => self.snapshot.iter(cf, range)?,
-        }))
+        Ok(self.wrap_iter(
+            cf,
+            match self.meter.refill {
+                None => self.snapshot.iter_bounded(cf, range)?,
+                Some(_) => self.snapshot.iter(cf, range)?,
+            },
+        ))
     }
 
     fn scan(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
-        Ok(self.wrap_iter(self.snapshot.scan(cf, range)?))
+        Ok(self.wrap_iter(cf, self.snapshot.scan(cf, range)?))
     }
 
     fn add_response_bytes(&self, bytes: usize) -> Result<()> {
@@ -146,6 +175,7 @@ impl Snapshot for Metered {
 
 struct MeteredIter {
     iter: Box<dyn Iter>,
+    cf: ColumnFamily,
     meter: Arc<Meter>,
 }
 
@@ -153,6 +183,9 @@ impl MeteredIter {
     /// Charges the meter `steps` for a seek or step, plus the cost of reading the value that the
     /// iterator landed on.
     fn charge_move(&self, steps: u64, is_valid: bool) -> Result<bool> {
+        if is_valid && self.cf == ColumnFamily::Write {
+            self.meter.count_version();
+        }
         self.meter.spend(steps, if is_valid { self.iter.value().len() } else { 0 })?;
         Ok(is_valid)
     }

@@ -316,6 +316,31 @@ async fn reports_scan_details_and_commit_timestamps() {
     assert_eq!((scan.processed_versions, scan.processed_versions_size), (3, 3 * 19 + 6));
 }
 
+#[tokio::test]
+async fn scan_details_count_skipped_versions() {
+    let mut table = Table::with(0..1000, |_| {}).await;
+    let client = client::Client::connect(
+        [table.server.ready().scheduler.unwrap().to_string()],
+        Default::default(),
+    )
+    .await
+    .unwrap();
+    let mut deletion = client.txn().begin().await.unwrap();
+    for handle in 0..998 {
+        deletion.delete(row(handle)).await.unwrap();
+    }
+    deletion.commit().await.unwrap();
+    // The scan resolves any locks that the commit has left.
+    let now = client.timestamp().await.unwrap();
+    client.txn().snapshot(now).scan(types::KeyRange::all(), 10).await.unwrap();
+
+    table.txn.context.record_scan_stat = true;
+    let response = table.send(table.request(now.0, vec![rows(0, 1000)])).await;
+    assert_eq!(handles(&response), [998, 999]);
+    let scan = response.exec_details_v2.unwrap().scan_detail_v2.unwrap();
+    assert_eq!((scan.processed_versions, scan.total_versions), (2, 1000 + 998));
+}
+
 /// TiDB charges a resource group by this size.
 #[tokio::test]
 async fn point_reads_report_their_size_for_a_resource_group() {

@@ -212,8 +212,14 @@ impl KvService {
                             start: rows.with_keyspace(&range.start),
                             end: rows.with_keyspace(&range.end),
                         }),
-                        exec_details_v2: start
-                            .map(|start| details(&rows.served, clock.monotonic() - start).into()),
+                        exec_details_v2: start.map(|start| {
+                            details(
+                                &rows.served,
+                                budget.meter.versions(),
+                                clock.monotonic() - start,
+                            )
+                            .into()
+                        }),
                         ..Response::default()
                     };
                     Ok((response, Some(rows.served)))

@@ -16,13 +16,12 @@ pub(super) fn wants_details(context: Option<&Context>) -> bool {
     })
 }
 
-/// Returns the details of a read that took `time`.
-pub(super) fn details(served: &Served, time: Duration) -> ExecDetailsV2 {
+/// Returns the details of a read that visited `versions` MVCC versions and took `time`.
+pub(super) fn details(served: &Served, versions: u64, time: Duration) -> ExecDetailsV2 {
     let scan = ScanDetailV2 {
         processed_versions: served.keys as u64,
         processed_versions_size: served.bytes as u64,
-        // A cursor does not count the versions that it skips.
-        total_versions: served.keys as u64,
+        total_versions: versions.max(served.keys as u64),
         ..ScanDetailV2::default()
     };
     let time =

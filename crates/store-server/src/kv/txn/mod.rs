@@ -130,7 +130,7 @@ impl KvService {
             let bytes = key.len() + found.as_ref().map_or(0, |(_, value)| value.len());
             let served = Served { query: Query::Get, keys: 1, bytes };
             response.exec_details_v2 = wants_details(request.context.as_ref())
-                .then(|| details(&served, Duration::ZERO).into());
+                .then(|| details(&served, 1, Duration::ZERO).into());
             self.storage().count_txn_read(context.region_id, served, |_| Some((key, key)));
         }
         match result {
@@ -170,8 +170,8 @@ impl KvService {
                 let mut pairs: Vec<_> = found.into_iter().map(pair_of).collect();
                 let served =
                     Served { query: Query::Get, keys: keys.len(), bytes: size_of_pairs(&pairs) };
-                let exec_details_v2 =
-                    wants_details.then(|| details(&served, Duration::ZERO).into());
+                let exec_details_v2 = wants_details
+                    .then(|| details(&served, keys.len() as u64, Duration::ZERO).into());
                 let sample = |random| pick(&keys, random).map(|key| (key, key));
                 self.storage().count_txn_read(region_id, served, sample);
                 attach_reservation(&mut pairs, reservation);
