@@ -1,5 +1,6 @@
 //! Errors from backup, restore, verify and prune.
 
+use client::shell::policy::PolicyKind;
 use types::{Bytes, Code, codec::DecodeError, key::display};
 
 /// The result of a backup or restore operation.
@@ -55,6 +56,9 @@ pub enum Error {
     #[error("key {} exists in the cluster, but the backup lacks this key or has a different value for \
          it", display(.0))]
     Conflict(Bytes),
+    /// The cluster and the backup define the policy with this ID differently.
+    #[error("{0} {1:?} exists in the cluster, but the backup defines it differently")]
+    PolicyConflict(PolicyKind, String),
     /// The backup holds keys for which the cluster has no matching keyspace.
     #[error("{0}")]
     NoDestination(String),
@@ -82,7 +86,9 @@ impl Error {
             Error::Newer { .. } => Code::NewerFormat,
             Error::NotFound(_) => Code::BackupNotFound,
             Error::InUse(_) => Code::BackupInUse,
-            Error::Conflict(_) | Error::NoDestination(_) => Code::RestoreOccupied,
+            Error::Conflict(_) | Error::PolicyConflict(..) | Error::NoDestination(_) => {
+                Code::RestoreOccupied
+            }
             Error::SafePointExceeded => Code::BackupOutdated,
         }
     }

@@ -8,7 +8,10 @@
 //! manifest that contains only the newly completed sections. To resume, a later run merges the
 //! checkpoints and reads the remaining gaps.
 
-use client::{Keyspace, KeyspaceState, keyspace};
+use client::{
+    Keyspace, KeyspaceState, keyspace,
+    shell::policy::{Policies, PolicyKind},
+};
 use types::{
     ApiMode, Bytes, Cf, ClusterId, KeyMode, KeyRange, TimeStamp,
     codec::{self, DecodeError, Reader, Writer},
@@ -17,7 +20,10 @@ use types::{
 
 use crate::chunk::{Chunk, ChunkId};
 
-/// The key encoding of a backup. The discriminant is the manifest format version.
+/// The format of a manifest with policies. Other manifests keep a format that older releases read.
+const POLICIES_FORMAT: u8 = 3;
+
+/// The key encoding of a backup. The discriminant is the format of a manifest without policies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum KeyForm {
@@ -133,7 +139,7 @@ pub struct Section {
     pub chunks: Vec<Chunk>,
 }
 
-/// The list of sections and keyspaces in a backup.
+/// The list of sections, keyspaces and policies in a backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Manifest {
     /// The source cluster and backup timestamp.
@@ -142,12 +148,14 @@ pub struct Manifest {
     pub sections: Vec<Section>,
     /// The cluster's keyspaces, sorted by ID. Empty unless the keys are in [`KeyForm::Full`].
     pub keyspaces: Vec<Keyspace>,
+    /// The scheduler's resource groups, placement rules and label rules.
+    pub policies: Policies,
 }
 
 impl Manifest {
     /// Creates a manifest with no sections.
     pub fn new(header: Header) -> Manifest {
-        Manifest { header, sections: Vec::new(), keyspaces: Vec::new() }
+        Manifest { header, sections: Vec::new(), keyspaces: Vec::new(), policies: Policies::new() }
     }
 
     /// Adds completed sections, keeping the list sorted.
@@ -212,8 +220,17 @@ impl Manifest {
             out.u64(self.keyspaces.len() as u64);
             self.keyspaces.iter().for_each(|keyspace| put_keyspace(&mut out, keyspace));
         }
+
+        let format = if self.policies.is_empty() { keys as u8 } else { POLICIES_FORMAT };
+        if format == POLICIES_FORMAT {
+            out.u64(self.policies.len() as u64);
+            for ((kind, id), definition) in &self.policies {
+                out.u8(*kind as u8).bytes(id.as_bytes()).bytes(definition);
+            }
+        }
+
         let mut file = Vec::new();
-        codec::put_record(&mut file, keys as u8, &out.finish());
+        codec::put_record(&mut file, format, &out.finish());
         file
     }
 
@@ -223,22 +240,27 @@ impl Manifest {
     /// Returns an error if the file is corrupt or was written by a newer version.
     pub fn decode(file: &[u8]) -> Result<Manifest, DecodeError> {
         let (version, payload, record_len) = codec::get_record(file)?;
-        let keys = match version {
-            ..=1 => KeyForm::User,
-            2 => KeyForm::Full,
-            _ => return Err(DecodeError::Newer { found: version.into(), known: 2 }),
-        };
+        if version > POLICIES_FORMAT {
+            return Err(DecodeError::Newer {
+                found: version.into(),
+                known: POLICIES_FORMAT.into(),
+            });
+        }
         if record_len != file.len() {
             return Err(DecodeError::Invalid("manifest: trailing bytes"));
         }
+
         let mut reader = Reader::new(payload);
-        let header = Header {
-            cluster: ClusterId(reader.u64()?),
-            api: ApiMode::from_byte(reader.u8()?).ok_or(DecodeError::NewerKind("API mode"))?,
-            backup_ts: TimeStamp(reader.u64()?),
-            keys,
+        let cluster = ClusterId(reader.u64()?);
+        let api = ApiMode::from_byte(reader.u8()?).ok_or(DecodeError::NewerKind("API mode"))?;
+        let header = Header::new(cluster, api, TimeStamp(reader.u64()?));
+        let keys = match version {
+            ..=1 => KeyForm::User,
+            2 => KeyForm::Full,
+            _ => header.keys,
         };
-        let mut manifest = Manifest::new(header);
+
+        let mut manifest = Manifest::new(Header { keys, ..header });
         for _ in 0..reader.u64()? {
             manifest.sections.push(get_section(&mut reader)?);
         }
@@ -247,6 +269,14 @@ impl Manifest {
                 manifest.keyspaces.push(get_keyspace(&mut reader)?);
             }
         }
+        if version == POLICIES_FORMAT {
+            for _ in 0..reader.u64()? {
+                let kind =
+                    PolicyKind::from_byte(reader.u8()?).ok_or(DecodeError::NewerKind("policy"))?;
+                manifest.policies.insert((kind, reader.text()?), reader.owned()?);
+            }
+        }
+
         reader.finish()?;
         match manifest.is_in_order() {
             true => Ok(manifest),
@@ -396,6 +426,23 @@ mod tests {
         assert_eq!(Manifest::decode(&manifest.encode()), Ok(manifest.clone()));
         manifest.extend([section(KeySet::Txn, "c", "d")]);
         assert!(Manifest::decode(&manifest.encode()).is_err());
+    }
+
+    #[test]
+    fn policies_extend_the_older_formats() {
+        for (api, older_format) in [(ApiMode::V1, 1), (ApiMode::V2, 2)] {
+            let mut manifest = Manifest::new(Header::new(HEADER.cluster, api, HEADER.backup_ts));
+            let older = manifest.encode();
+            let (format, older, _) = codec::get_record(&older).unwrap();
+            assert_eq!(format, older_format);
+
+            manifest.policies.insert((PolicyKind::LabelRule, "a".to_owned()), "{}".into());
+            let file = manifest.encode();
+            let (format, payload, _) = codec::get_record(&file).unwrap();
+            assert_eq!(format, 3);
+            assert_eq!(payload, [older, b"\0\0\0\0\0\0\0\x01\x02\0\0\0\x01a\0\0\0\x02{}"].concat());
+            assert_eq!(Manifest::decode(&file), Ok(manifest));
+        }
     }
 
     #[test]

@@ -192,7 +192,8 @@ async fn resume_or_start(
             let number = |name: &str| name.rsplit_once('.')?.1.parse::<usize>().ok();
             let last = checkpoints.iter().filter_map(|checkpoint| number(&checkpoint.name)).max();
             let mut manifest = Manifest::new(header);
-            for checkpoint in checkpoints {
+            for mut checkpoint in checkpoints {
+                manifest.policies.append(&mut checkpoint.manifest.policies);
                 // Sections can share a chunk, and only one reader writes it. A crash can therefore
                 // leave a checkpoint that references a chunk which another reader had not finished
                 // writing.
@@ -214,7 +215,10 @@ async fn resume_or_start(
     if !safe_point.update(SAFE_POINT_TTL).await? {
         return Err(Error::SafePointExceeded);
     }
-    let manifest = Manifest::new(new);
+
+    // Policies have no versions, so read them as close to the backup timestamp as possible.
+    let policies = with_retries(async || client.policies().await).await?;
+    let manifest = Manifest { policies, ..Manifest::new(new) };
     repository.put_checkpoint(&manifest, 0).await?;
     Ok((InProgress { manifest, next_checkpoint: 1 }, safe_point))
 }

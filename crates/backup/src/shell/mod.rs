@@ -8,6 +8,7 @@ mod base;
 mod lease;
 mod objects;
 mod pairs;
+mod policies;
 mod presplit;
 mod prune;
 mod repository;

@@ -12,7 +12,7 @@ use runtime::{Clock as _, real::RealClock};
 use types::{ApiMode, Bytes, Code, KeyMode, KeyRange, key::display};
 
 use super::{
-    Progress, Repository, presplit,
+    Progress, Repository, policies, presplit,
     retry::with_retries,
     scan::{Scanner, Source},
     whole_cluster,
@@ -69,6 +69,8 @@ pub struct RestoreSummary {
     pub created_keyspaces: Vec<String>,
     /// The cluster's keyspaces that the restore skipped because they are not in the backup.
     pub skipped_keyspaces: Vec<String>,
+    /// The reason why the backup's policies were not restored, if they were not.
+    pub skipped_policies: Option<String>,
 }
 
 /// Restores a backup.
@@ -133,6 +135,7 @@ async fn restore_pinned(
         progress.add_steps(tasks.len());
         run.run_pass(&tasks, Pass::Check).await?;
     }
+    let skipped_policies = run.restore_policies(manifest, &tasks).await?;
     for keyspace in &plan.create {
         with_retries(async || client.create_keyspace(keyspace).await).await?;
     }
@@ -146,6 +149,7 @@ async fn restore_pinned(
         removed: run.removed.into_inner(),
         created_keyspaces: plan.create.iter().map(|keyspace| keyspace.name.clone()).collect(),
         skipped_keyspaces: plan.skipped.clone(),
+        skipped_policies,
     })
 }
 
@@ -211,6 +215,29 @@ impl Run<'_> {
                 Err(client::Error::refused(Code::KeyModeConflict, message).into())
             }
         }
+    }
+
+    /// Restores the backup's policies, or returns the reason for skipping them. Policies name key
+    /// ranges and keyspace IDs, so they fit only if all keys are restored unchanged.
+    async fn restore_policies(
+        &self,
+        manifest: &Manifest,
+        tasks: &[(Step, &Target)],
+    ) -> Result<Option<String>> {
+        if manifest.policies.is_empty() {
+            return Ok(None);
+        }
+        if self.options.keyspace.is_some() || self.options.target != Target::all() {
+            return Ok(Some("the restore selects a keyspace or a prefix".to_owned()));
+        }
+
+        let moved = tasks.iter().filter(|(_, target)| target.from != target.to);
+        let moved: Vec<&Step> = moved.map(|(step, _)| step).collect();
+        if self.first_key(moved).await?.is_some() {
+            return Ok(Some("the keys have other keyspace prefixes in this cluster".to_owned()));
+        }
+
+        policies::restore(self.client, &manifest.policies, self.options.on_conflict).await
     }
 
     /// Returns the first backup key in `steps`. The chunks must be read to find it, because a

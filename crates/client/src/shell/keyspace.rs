@@ -161,16 +161,13 @@ impl Client {
         let Keyspace { id, name, state, config } = keyspace;
         // PD has no RPC for creating a keyspace, so use its HTTP API.
         let body = json!({ "id": id, "name": name, "config": config }).to_string();
-        let response = self.post("/pd/api/v2/keyspaces/id", &body).await?;
+        let response = self.call_http("POST /pd/api/v2/keyspaces/id", &body).await?;
         // An earlier attempt may have created the keyspace even though its response was lost. If
         // the request fails, check whether the same keyspace already exists.
         let is_same = |found: &Keyspace| (found.id, &found.name) == (*id, name);
         let mut current_state = KeyspaceState::Enabled;
         if !response.is_success() {
-            let text = serde_json::from_str(&response.body).unwrap_or(response.body);
-            let (code, reason) = wire::split_code(text.trim());
-            let message = format!("cannot create keyspace {name}: {reason}");
-            let error = Error::Scheduler { code: code.unwrap_or(Code::InvalidRequest), message };
+            let error = http_error(&format!("create keyspace {name}"), response);
             current_state = self.keyspaces().await?.into_iter().find(is_same).ok_or(error)?.state;
         }
         let scheduler = &self.inner.scheduler;
@@ -190,14 +187,14 @@ impl Client {
         Ok(())
     }
 
-    /// Sends an HTTP POST request to the first scheduler member that responds. Followers forward
-    /// the request to the leader.
-    async fn post(&self, path: &str, body: &str) -> Result<http::Response> {
-        let (scheduler, request) = (&self.inner.scheduler, format!("POST {path}"));
+    /// Sends an HTTP request, such as `GET /path`, to the first scheduler member that responds.
+    /// Followers forward the request to the leader.
+    pub(super) async fn call_http(&self, request: &str, body: &str) -> Result<http::Response> {
+        let scheduler = &self.inner.scheduler;
         let (security, timeout) = (scheduler.security(), self.inner.call.timeout);
         let mut failures = Vec::new();
         for endpoint in scheduler.in_order() {
-            let reason = match http::send(security, &endpoint, &request, body, timeout).await {
+            let reason = match http::send(security, &endpoint, request, body, timeout).await {
                 Ok(response) if !matches!(response.status, 0 | 503) => return Ok(response),
                 Ok(response) => format!("HTTP status {}", response.status),
                 Err(error) => error.to_string(),
@@ -206,6 +203,14 @@ impl Client {
         }
         Err(Error::SchedulerUnreachable { failures })
     }
+}
+
+/// Converts the scheduler's response to a failed `action` into an error.
+pub(super) fn http_error(action: &str, response: http::Response) -> Error {
+    let text = serde_json::from_str(&response.body).unwrap_or(response.body);
+    let (code, reason) = wire::split_code(text.trim());
+    let message = format!("cannot {action}: {reason}");
+    Error::Scheduler { code: code.unwrap_or(Code::InvalidRequest), message }
 }
 
 fn keyspace(meta: keyspacepb::KeyspaceMeta) -> Result<Keyspace> {

@@ -9,6 +9,7 @@
 //! | `gc.rs` | one round of MVCC garbage collection |
 //! | `gc_barrier.rs` | protecting open transactions from garbage collection |
 //! | `keyspace.rs` | selecting, listing and creating keyspaces |
+//! | `policy.rs` | copying resource groups, placement rules and label rules |
 //! | `cluster.rs` | cluster metadata: scheduler members, stores and regions |
 //! | `scheduler.rs` | the scheduler's RPCs, member discovery and error conversion |
 //! | `routing.rs` | region lookups for callers that send their own requests |
@@ -39,6 +40,7 @@ mod gc_barrier;
 pub mod http;
 mod keyspace;
 mod liveness;
+pub mod policy;
 mod raw;
 mod routing;
 pub mod scheduler;

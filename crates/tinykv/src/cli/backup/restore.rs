@@ -98,11 +98,15 @@ pub(in crate::cli) fn run(global: &Global, args: RestoreArgs) -> Result<(), CliE
             &format!("keyspaces that are not in the backup were left unchanged: {names}"),
         );
     }
+    if let Some(reason) = &summary.skipped_policies {
+        let what = "the backup's resource groups, placement rules and label rules";
+        output::warn(global, &format!("did not restore {what}: {reason}"));
+    }
     let text = match global.output {
         Format::Json => {
             format!(
                 "{}\n",
-                json!({ "backup": name, "written": summary.written, "removed": summary.removed, "created_keyspaces": summary.created_keyspaces })
+                json!({ "backup": name, "written": summary.written, "removed": summary.removed, "created_keyspaces": summary.created_keyspaces, "skipped_policies": summary.skipped_policies })
             )
         }
         Format::Table | Format::Plain => match summary.removed {

@@ -1,14 +1,17 @@
 //! Tests backups of a cluster that TiDB uses.
 
-use std::path::Path;
+use std::{path::Path, time::Duration};
 
-use backup::{BackupType, Header, Manifest, Repository, RestoreOptions};
-use client::Client;
+use backup::{BackupType, Header, Manifest, OnConflict, Repository, RestoreOptions, Target};
+use client::{Client, shell::http};
 use proto::import_sstpb::{
     MultiIngestRequest, Pair, SstMeta, WriteBatch, WriteRequest,
     import_sst_client::ImportSstClient, write_request::Chunk,
 };
+use proto::resource_manager::{self as groups, resource_manager_client::ResourceManagerClient};
+use serde_json::{Value, json};
 use tinykv::{ApiMode, Cluster};
+use tonic::transport::Channel;
 use types::TimeStamp;
 
 use super::{contents, contents_at, leader_of, put};
@@ -76,4 +79,99 @@ async fn backup_holds_exactly_the_ingests_before_its_timestamp() {
     let summary = take_backup(&client, &repository).await.unwrap();
     assert!(matches!(summary.backup_type, BackupType::Incremental(_)));
     assert_eq!(restored_contents(&repository).await, "index-a=row1 index-c=row2 row1=a row2=c");
+}
+
+const HTTP_TIMEOUT: Duration = Duration::from_secs(60);
+
+fn resource_manager(cluster: &Cluster) -> ResourceManagerClient<Channel> {
+    let endpoint = Channel::from_shared(format!("http://{}", cluster.endpoints()[0])).unwrap();
+    ResourceManagerClient::new(endpoint.connect_lazy())
+}
+
+async fn post_config(cluster: &Cluster, route: &str, body: Value) {
+    let path = format!("/pd/api/v1/config/{route}");
+    let response =
+        http::post(&cluster.endpoints()[0], &path, &body.to_string(), HTTP_TIMEOUT).await.unwrap();
+    assert!(response.is_success(), "{response:?}");
+}
+
+async fn add_label_rule(cluster: &Cluster, id: &str, label: Value) {
+    let data = json!([{ "start_key": "", "end_key": "" }]);
+    let rule = json!({ "id": id, "rule_type": "key-range", "labels": [label], "data": data });
+    post_config(cluster, "region-label/rule", rule).await;
+}
+
+/// Defines a resource group, a placement rule and a label rule, which all depend on `number`.
+async fn add_policies(cluster: &Cluster, name: &str, number: u64) {
+    let settings = groups::TokenLimitSettings { fill_rate: number, ..Default::default() };
+    let bucket = groups::TokenBucket { settings: Some(settings), tokens: 0.0 };
+    let group = Some(groups::ResourceGroup {
+        name: name.to_owned(),
+        mode: groups::GroupMode::RuMode.into(),
+        r_u_settings: Some(groups::GroupRequestUnitSettings { r_u: Some(bucket) }),
+        ..Default::default()
+    });
+    resource_manager(cluster)
+        .add_resource_group(groups::PutResourceGroupRequest { group })
+        .await
+        .unwrap();
+
+    let rules = json!([{ "id": "voters", "role": "voter", "count": number }]);
+    let bundle = json!({ "group_index": 40, "group_override": true, "rules": rules });
+    post_config(cluster, &format!("placement-rule/{name}"), bundle).await;
+
+    add_label_rule(
+        cluster,
+        &format!("schema/{name}"),
+        json!({ "key": "k", "value": number.to_string() }),
+    )
+    .await;
+}
+
+/// Returns all policies as TiDB reads them.
+async fn list_policies(cluster: &Cluster) -> String {
+    let request = groups::ListResourceGroupsRequest::default();
+    let groups = resource_manager(cluster).list_resource_groups(request).await.unwrap();
+    let mut text = format!("{:?}", groups.into_inner());
+    for route in ["placement-rule", "region-label/rules"] {
+        let path = format!("/pd/api/v1/config/{route}");
+        text += &http::get(&cluster.endpoints()[0], &path, HTTP_TIMEOUT).await.unwrap().body;
+    }
+    text
+}
+
+#[tokio::test]
+async fn restore_recreates_resource_groups_and_rules() {
+    let (source, client) = start().await;
+    let dir = tempfile::tempdir().unwrap();
+    let repository = local_repository(dir.path());
+    put(&client, &[("row", "1")]).await;
+    add_policies(&source, "orders", 5).await;
+    let expected = list_policies(&source).await;
+    add_label_rule(&source, "job", json!({ "key": "schedule", "value": "deny", "ttl": "1h" }))
+        .await;
+    take_backup(&client, &repository).await.unwrap();
+
+    let (target, client) = start().await;
+    let restore = async |options| restore_newest(&client, &repository, options).await;
+    let prefix = Target { from: "row".into(), to: "row".into() };
+    let partial = restore(RestoreOptions { target: prefix, ..Default::default() }).await.unwrap();
+    assert!(partial.skipped_policies.is_some());
+    assert!(!list_policies(&target).await.contains("orders"));
+
+    for _ in 0..2 {
+        assert_eq!(restore(RestoreOptions::default()).await.unwrap().skipped_policies, None);
+        assert_eq!(list_policies(&target).await, expected);
+    }
+
+    add_policies(&target, "orders", 3).await;
+    add_policies(&target, "newer", 3).await;
+    let changed = list_policies(&target).await;
+    let error = restore(RestoreOptions::default()).await.unwrap_err();
+    assert!(error.to_string().contains("orders"), "{error}");
+    for (on_conflict, expected) in [(OnConflict::Keep, changed), (OnConflict::Overwrite, expected)]
+    {
+        restore(RestoreOptions { on_conflict, ..Default::default() }).await.unwrap();
+        assert_eq!(list_policies(&target).await, expected);
+    }
 }

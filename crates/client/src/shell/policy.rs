@@ -1,0 +1,185 @@
+//! Reads and writes *policies*: the resource groups, placement rules and label rules that TiDB keeps
+//! in the scheduler. A backup copies them in the forms that PD's API uses.
+
+use std::{collections::BTreeMap, fmt};
+
+use proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, kv_client::KvClient};
+use serde_json::{Value, json};
+use types::{Bytes, key::prefix_end};
+
+use super::{Client, keyspace::http_error};
+use crate::{Error, Result};
+
+const LABEL_RULES: &str = "/pd/api/v1/config/region-label/rules";
+const RULE_BUNDLES: &str = "/pd/api/v1/config/placement-rule";
+
+/// The etcd prefix of the resource groups of all keyspaces.
+const RESOURCE_GROUPS: &str = "resource_group/";
+
+/// The rule group that only shows the cluster's replication settings.
+const DEFAULT_RULE_GROUP: &str = "pd";
+
+/// The number of resource groups per request. A group has at most 1,000 bytes.
+const GROUPS_PER_PAGE: i64 = 512;
+
+/// The definitions of policies, by kind and ID.
+pub type Policies = BTreeMap<(PolicyKind, String), Bytes>;
+
+/// The kind of a policy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum PolicyKind {
+    /// A resource group. The ID is its etcd key below `resource_group/`, and the definition is the
+    /// key's value.
+    ResourceGroup = 0,
+    /// A group of placement rules, as a JSON bundle.
+    PlacementRules = 1,
+    /// A region label rule, as JSON.
+    LabelRule = 2,
+}
+
+impl PolicyKind {
+    /// Returns the kind with the discriminant `byte`, if there is one.
+    pub fn from_byte(byte: u8) -> Option<PolicyKind> {
+        let all = [PolicyKind::ResourceGroup, PolicyKind::PlacementRules, PolicyKind::LabelRule];
+        all.into_iter().find(|kind| *kind as u8 == byte)
+    }
+}
+
+impl fmt::Display for PolicyKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            PolicyKind::ResourceGroup => "resource group",
+            PolicyKind::PlacementRules => "placement rule group",
+            PolicyKind::LabelRule => "label rule",
+        })
+    }
+}
+
+impl Client {
+    /// Returns the cluster's policies. Labels with a TTL are omitted, because they belong to a
+    /// running job.
+    ///
+    /// # Errors
+    /// Returns an error if the scheduler is unreachable or rejects a request.
+    pub async fn policies(&self) -> Result<Policies> {
+        let mut policies = Policies::new();
+        // A scheduler without this route predates all kinds of policy.
+        let Some(label_rules) = self.get_list(LABEL_RULES).await? else { return Ok(policies) };
+        for mut rule in label_rules {
+            let Some(labels) = rule.get_mut("labels").and_then(Value::as_array_mut) else {
+                continue;
+            };
+            labels.retain(|label| label["ttl"].is_null());
+            if !labels.is_empty()
+                && let Some(id) = rule["id"].as_str()
+            {
+                policies.insert((PolicyKind::LabelRule, id.to_owned()), rule.to_string().into());
+            }
+        }
+
+        for bundle in self.get_list(RULE_BUNDLES).await?.unwrap_or_default() {
+            if let Some(id) = bundle["group_id"].as_str().filter(|id| *id != DEFAULT_RULE_GROUP) {
+                policies
+                    .insert((PolicyKind::PlacementRules, id.to_owned()), bundle.to_string().into());
+            }
+        }
+
+        self.add_resource_groups(&mut policies).await?;
+        Ok(policies)
+    }
+
+    /// Creates or replaces a policy, or removes it if `definition` is `None`. Requires the `admin`
+    /// role if authorization is enabled.
+    ///
+    /// # Errors
+    /// Returns an error if the scheduler is unreachable or rejects the change.
+    pub async fn set_policy(
+        &self,
+        kind: PolicyKind,
+        id: &str,
+        definition: Option<&Bytes>,
+    ) -> Result<()> {
+        let text = definition.map(|bytes| String::from_utf8_lossy(bytes));
+        let (request, body) = match kind {
+            PolicyKind::ResourceGroup => return self.set_resource_group(id, definition).await,
+            PolicyKind::PlacementRules => {
+                let body = match text {
+                    Some(bundle) => format!("[{bundle}]"),
+                    None => json!([{ "group_id": id }]).to_string(),
+                };
+                (format!("POST {RULE_BUNDLES}?partial=true"), body)
+            }
+            PolicyKind::LabelRule => {
+                let body = match text {
+                    Some(rule) => format!(r#"{{"sets":[{rule}]}}"#),
+                    None => json!({ "deletes": [id] }).to_string(),
+                };
+                (format!("PATCH {LABEL_RULES}"), body)
+            }
+        };
+
+        let response = self.call_http(&request, &body).await?;
+        if !response.is_success() {
+            return Err(http_error(&format!("change {kind} {id:?}"), response));
+        }
+        Ok(())
+    }
+
+    /// Fetches a JSON list. Returns `None` if the scheduler lacks the route.
+    async fn get_list(&self, path: &str) -> Result<Option<Vec<Value>>> {
+        let response = self.call_http(&format!("GET {path}"), "").await?;
+        if response.status == 404 {
+            return Ok(None);
+        }
+        if !response.is_success() {
+            return Err(http_error(&format!("read {path}"), response));
+        }
+
+        serde_json::from_str(&response.body).map_err(|error| Error::BadAnswer {
+            who: "the scheduler".to_owned(),
+            what: format!("{path} is not a JSON list: {error}"),
+        })
+    }
+
+    async fn add_resource_groups(&self, policies: &mut Policies) -> Result<()> {
+        let mut request = RangeRequest {
+            key: RESOURCE_GROUPS.into(),
+            range_end: prefix_end(RESOURCE_GROUPS.as_bytes()).into(),
+            limit: GROUPS_PER_PAGE,
+            ..RangeRequest::default()
+        };
+        loop {
+            let read = |channel| {
+                let request = request.clone();
+                async move { KvClient::new(channel).range(request).await }
+            };
+            let page = self.inner.scheduler.call_with_failover(read).await?;
+
+            for pair in page.kvs {
+                request.key = [&pair.key[..], b"\0"].concat().into();
+                let key = str::from_utf8(&pair.key).unwrap_or_default();
+                if let Some(id) = key.strip_prefix(RESOURCE_GROUPS) {
+                    policies.insert((PolicyKind::ResourceGroup, id.to_owned()), pair.value);
+                }
+            }
+            if !page.more {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn set_resource_group(&self, id: &str, definition: Option<&Bytes>) -> Result<()> {
+        let write = |channel| async move {
+            let key = Bytes::from(format!("{RESOURCE_GROUPS}{id}"));
+            let mut etcd = KvClient::new(channel);
+            if let Some(value) = definition.cloned() {
+                etcd.put(PutRequest { key, value, ..PutRequest::default() }).await?;
+            } else {
+                etcd.delete_range(DeleteRangeRequest { key, ..Default::default() }).await?;
+            }
+            Ok(tonic::Response::new(()))
+        };
+        self.inner.scheduler.call_with_failover(write).await
+    }
+}
