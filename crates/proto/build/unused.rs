@@ -38,8 +38,6 @@ const UNUSED: &[&str] = &[
     "tikvpb.Tikv/GetEstimateTiCICount",
     "tikvpb.Tikv/ReadIndex",
     "tikvpb.Tikv/CheckLeader",
-    "tikvpb.Tikv/KvPrepareFlashbackToVersion",
-    "tikvpb.Tikv/KvFlashbackToVersion",
     "tikvpb.Tikv/RegisterLockObserver",
     "tikvpb.Tikv/CheckLockObserver",
     "tikvpb.Tikv/RemoveLockObserver",

@@ -68,6 +68,8 @@ macro_rules! kv_methods {
             Write SplitRegion: split_region(SplitRegionRequest) -> SplitRegionResponse;
             Admin UnsafeDestroyRange: unsafe_destroy_range(UnsafeDestroyRangeRequest) -> UnsafeDestroyRangeResponse;
             Admin PhysicalScanLock: physical_scan_lock(PhysicalScanLockRequest) -> PhysicalScanLockResponse;
+            Admin KvPrepareFlashbackToVersion: kv_prepare_flashback_to_version(PrepareFlashbackToVersionRequest) -> PrepareFlashbackToVersionResponse, batch PrepareFlashbackToVersion;
+            Admin KvFlashbackToVersion: kv_flashback_to_version(FlashbackToVersionRequest) -> FlashbackToVersionResponse, batch FlashbackToVersion;
         }
     };
 }
@@ -96,7 +98,7 @@ macro_rules! declare {
                 // This version does not support these commands. A caller that has the role gets an
                 // error for the command alone, and the rest of its batch still runs.
                 Command::Import(_) => Some(Write),
-                Command::Gc(_) | Command::PrepareFlashbackToVersion(_) | Command::FlashbackToVersion(_) => Some(Admin),
+                Command::Gc(_) => Some(Admin),
                 Command::Empty(_) | Command::GetHealthFeedback(_) => None,
             }
         }

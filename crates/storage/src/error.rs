@@ -1,6 +1,8 @@
 //! Errors returned by the storage layer.
 
-use types::{ApiMode, ApiVersion, ClusterId, Code, ErrorClass, KeyMode, RegionError};
+use types::{
+    ApiMode, ApiVersion, ClusterId, Code, ErrorClass, KeyMode, RegionError, RegionId, TimeStamp,
+};
 
 /// The result of a storage operation.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -76,6 +78,17 @@ pub enum Error {
         /// The value size in bytes.
         size: usize,
     },
+    /// A flashback has locked the request's keys.
+    #[error("region {region} is locked by the flashback that started at {start_ts}")]
+    FlashbackInProgress {
+        /// The requested region.
+        region: RegionId,
+        /// The flashback's start timestamp. Reads below it are still served.
+        start_ts: TimeStamp,
+    },
+    /// The second phase of a flashback has arrived without the first.
+    #[error("region {0} is not prepared for the flashback")]
+    FlashbackNotPrepared(RegionId),
     /// A request field is missing or conflicts with another field.
     #[error("{0}")]
     InvalidRequest(String),
@@ -94,7 +107,9 @@ impl Error {
         match self {
             Error::Region(error) => error.class(),
             Error::KeyModeConflict { .. } => ErrorClass::Conflict,
-            Error::KeyModeUnavailable { .. } | Error::LeaseExpired => ErrorClass::BackOff,
+            Error::KeyModeUnavailable { .. }
+            | Error::FlashbackInProgress { .. }
+            | Error::LeaseExpired => ErrorClass::BackOff,
             Error::Engine(error) => error.class(),
             Error::ClusterMismatch { .. }
             | Error::ApiVersionMismatch { .. }
@@ -103,6 +118,7 @@ impl Error {
             | Error::UnknownColumnFamily(_)
             | Error::KeyTooLarge { .. }
             | Error::ValueTooLarge { .. }
+            | Error::FlashbackNotPrepared(_)
             | Error::InvalidRequest(_) => ErrorClass::Invalid,
         }
     }
@@ -120,8 +136,8 @@ impl Error {
             Error::UnknownColumnFamily(_) => Code::UnknownColumnFamily,
             Error::KeyTooLarge { .. } => Code::KeyTooLarge,
             Error::ValueTooLarge { .. } => Code::ValueTooLarge,
-            Error::InvalidRequest(_) => Code::InvalidRequest,
-            Error::LeaseExpired => Code::ServerIsBusy,
+            Error::FlashbackNotPrepared(_) | Error::InvalidRequest(_) => Code::InvalidRequest,
+            Error::FlashbackInProgress { .. } | Error::LeaseExpired => Code::ServerIsBusy,
             Error::Engine(error) => error.code(),
         }
     }

@@ -26,6 +26,7 @@ mod command;
 mod entry;
 mod error;
 mod expiry;
+mod fences;
 pub mod identity;
 mod inventory;
 mod key_mode;

@@ -4,13 +4,14 @@
 //! Conditional commands (compare-and-swap and removal of expired keys) are evaluated here, against
 //! the state at their log position.
 
-use engine::Error;
+use engine::{Engine, Error};
 use raftstore::{StateMachine, apply::Changes};
-use types::{ApiMode, Bytes, Modify, TimeStamp, safe_points::KeyspaceSafePoints};
+use types::{ApiMode, Bytes, KeyRange, Modify, Region, TimeStamp, safe_points::KeyspaceSafePoints};
 
 use crate::{
     command::{Command, CommandResult, CompareAndSwap, Swapped},
     entry,
+    fences::{FenceIndex, FenceTracker},
     safe_point::SafePoint,
     value,
 };
@@ -21,7 +22,8 @@ use crate::{
 pub(crate) struct CommandMachine {
     pub(crate) api: ApiMode,
     /// The store's GC safe point. Transactional requests are checked against it.
-    pub(crate) safe_point: SafePoint,
+    safe_point: SafePoint,
+    fences: FenceTracker,
 }
 
 impl StateMachine for CommandMachine {
@@ -40,6 +42,23 @@ impl StateMachine for CommandMachine {
         self.safe_point.raise_keyspaces(raised)
     }
 
+    fn on_split(
+        &mut self,
+        parent: &KeyRange,
+        regions: &[Region],
+        changes: &mut Changes<'_>,
+    ) -> Result<(), Error> {
+        self.fences.split(parent, regions, changes)
+    }
+
+    fn after_replace(&mut self, engine: &dyn Engine, range: &KeyRange) -> Result<(), Error> {
+        self.fences.reload(engine, range)
+    }
+
+    fn after_write(&mut self, engine: &dyn Engine) -> Result<(), Error> {
+        self.fences.prune(engine)
+    }
+
     fn apply(
         &mut self,
         command: &Bytes,
@@ -54,7 +73,10 @@ impl StateMachine for CommandMachine {
                 Ok(CommandResult::Done)
             }
             Command::Changes(modifies) => {
-                modifies.into_iter().for_each(|change| changes.push(change));
+                for change in modifies {
+                    self.fences.observe(&change);
+                    changes.push(change);
+                }
                 Ok(CommandResult::Done)
             }
             Command::Gc { safe_points, changes: modifies } => {
@@ -86,6 +108,10 @@ impl StateMachine for CommandMachine {
 }
 
 impl CommandMachine {
+    pub(crate) fn new(api: ApiMode, safe_point: SafePoint, fences: FenceIndex) -> CommandMachine {
+        CommandMachine { api, safe_point, fences: FenceTracker::new(fences) }
+    }
+
     fn compare_and_swap(
         &self,
         CompareAndSwap { cf, key, expected, new, now_ms }: CompareAndSwap,

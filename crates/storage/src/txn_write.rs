@@ -29,6 +29,10 @@ pub enum Purpose {
     EndTxn,
     /// Removes MVCC garbage.
     Gc,
+    /// Starts a flashback in a key range.
+    RaiseFence,
+    /// Does a flashback's work inside its fence.
+    Flashback,
 }
 
 macro_rules! txn_writes {
@@ -55,4 +59,7 @@ txn_writes! {
     Cleanup => EndTxn, None;
     ResolveLocks => EndTxn, None;
     Gc => Gc, Some(Query::Gc);
+    RaiseFence => RaiseFence, None;
+    RevertKeys => Flashback, None;
+    LiftFence => Flashback, None;
 }

@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use types::Bytes;
+use types::{Bytes, KeyRange};
 
 /// The latch table. The caller assigns command IDs, and must not reuse an ID until that command's
 /// latches are released.
@@ -72,6 +72,12 @@ impl Latches {
         }
         ready.sort_unstable();
         ready
+    }
+
+    /// Returns the keys in `range` whose latches are held.
+    pub fn held_in(&self, range: &KeyRange) -> Vec<Bytes> {
+        let keys = self.queues.range(range.start.clone()..).map(|(key, _)| key);
+        keys.take_while(|key| range.contains(key)).cloned().collect()
     }
 
     /// Returns the number of commands that hold or wait for latches.

@@ -70,6 +70,7 @@
 //! - [`reader`] does point lookups of records.
 //! - [`read`], [`cursor`] and [`scanner`] implement reads that check locks.
 //! - [`mvcc`] lists raw MVCC records.
+//! - [`flashback`] returns a key range to an earlier version.
 //! - [`resolved`] finds the locks that hold back the resolved timestamp.
 //! - [`commands`] implements each write command as a function of a snapshot. The caller holds the
 //!   [`Latches`] of the command's keys while the command runs.
@@ -87,6 +88,7 @@ pub mod deadlock;
 mod duplicates;
 mod error;
 mod find;
+pub mod flashback;
 pub mod gc;
 mod last_change;
 mod latches;

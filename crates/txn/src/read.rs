@@ -9,6 +9,7 @@ use types::{Bytes, TimeStamp, marks::mutant};
 
 use crate::{
     error::{ConflictReason, KeyError, Result},
+    flashback::Fence,
     layout::Key,
     lock::{Lock, LockKind},
     reader::Reader,
@@ -87,7 +88,8 @@ impl<'a> Read<'a> {
     /// Decides how this read treats `lock` on `key`. Returns [`KeyError::Locked`] or a write
     /// conflict if the lock blocks the read.
     pub(crate) fn check_lock(&self, key: &Key, lock: &Lock) -> Result<LockVerdict, KeyError> {
-        let changes_nothing = matches!(lock.kind, LockKind::Lock | LockKind::Pessimistic);
+        let changes_nothing = matches!(lock.kind, LockKind::Lock | LockKind::Pessimistic)
+            || Fence::from_lock(lock).is_some();
         if self.isolation == Isolation::ReadCommitted
             || mutant!("txn_passes_locks")
             || changes_nothing

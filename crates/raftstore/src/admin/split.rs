@@ -12,7 +12,7 @@ use types::{
 };
 
 use crate::{
-    apply::{AppliedRegion, Applier, Effect, Outcome, StateMachine, Task},
+    apply::{AppliedRegion, Applier, Changes, Effect, Outcome, StateMachine, Task},
     command::{AdminCommand, Payload, SplitChild},
     error::Result,
     events::Output,
@@ -71,6 +71,16 @@ impl<M: StateMachine> Applier<M> {
             return Ok(Outcome::Rejected(reason));
         }
         let regions = split_regions(&parent, children);
+        let mut changes = Changes::new(
+            &*self.engine,
+            &mut self.batch,
+            parent.id,
+            replica.applied,
+            &mut replica.safe_point,
+        );
+        self.machine.on_split(&parent.range, &regions, &mut changes)?;
+        changes.finish()?;
+
         let shared: Vec<Arc<Region>> = regions.iter().cloned().map(Arc::new).collect();
         replica.region = shared[0].clone();
         self.put_region(&shared[0]);

@@ -69,6 +69,28 @@ pub trait StateMachine: Send {
     fn raise_keyspaces(&mut self, _: &KeyspaceSafePoints) -> Option<KeyspaceSafePoints> {
         None
     }
+
+    /// Called when the region with the range `parent` splits into `regions`. Like a command, it may
+    /// add writes to `changes`, and must be deterministic.
+    fn on_split(
+        &mut self,
+        _parent: &KeyRange,
+        _regions: &[Region],
+        _changes: &mut Changes<'_>,
+    ) -> Result<(), engine::Error> {
+        Ok(())
+    }
+
+    /// Called when a snapshot has replaced the data in a range, before any request can read it. Also
+    /// called when the data of a destroyed peer has been deleted.
+    fn after_replace(&mut self, _: &dyn Engine, _: &KeyRange) -> Result<(), engine::Error> {
+        Ok(())
+    }
+
+    /// Called when the writes of all applied commands are in the engine.
+    fn after_write(&mut self, _: &dyn Engine) -> Result<(), engine::Error> {
+        Ok(())
+    }
 }
 
 /// A unit of work for the applier. Tasks run in submission order.
@@ -241,7 +263,7 @@ pub enum Effect {
 /// Runs apply tasks for all regions of a store.
 pub struct Applier<M> {
     pub(crate) engine: Arc<dyn Engine>,
-    machine: M,
+    pub(crate) machine: M,
     /// The values are boxed because each task removes its region from the map and reinserts it.
     pub(crate) regions: BTreeMap<RegionId, Box<AppliedRegion>>,
     pub(crate) batch: WriteBatch,
@@ -295,6 +317,7 @@ impl<M: StateMachine> Applier<M> {
             }
         }
         self.flush()?;
+        self.machine.after_write(&*self.engine)?;
         Ok(results)
     }
 
@@ -461,6 +484,7 @@ impl<M: StateMachine> Applier<M> {
             self.engine.load(cf.into(), &mut cf_pairs)?;
             next = end.unwrap_or(Ok(None))?;
         }
+        self.machine.after_replace(&*self.engine, &region.range)?;
         self.put_installed(&region, applied, safe_point);
         MergeState::save(&mut self.batch, region_id, merge.as_ref());
         self.flush()?;
@@ -506,6 +530,7 @@ impl<M: StateMachine> Applier<M> {
         self.flush()?;
         for range in ranges {
             self.clear(range)?;
+            self.machine.after_replace(&*self.engine, range)?;
         }
         // Deleting the apply state marks the cleanup as complete, so that a restart does not repeat
         // the cleanup.

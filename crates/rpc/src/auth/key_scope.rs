@@ -210,6 +210,9 @@ requests! {
     kvrpcpb::MvccGetByKeyRequest: |r, scope| scope.contains(&r.key);
     internal::RawExportRequest: |r, scope| scope.contains_range(&r.start_key, &r.end_key);
     internal::WrittenRequest: |r, scope| scope.contains_range(&r.start_key, &r.end_key);
+    // A flashback ends transactions whose primary keys can be anywhere.
+    kvrpcpb::PrepareFlashbackToVersionRequest: |_r, _scope| false;
+    kvrpcpb::FlashbackToVersionRequest: |_r, _scope| false;
     // These requests can return keys from anywhere in the key space.
     kvrpcpb::MvccGetByStartTsRequest: |_r, _scope| false;
     kvrpcpb::PhysicalScanLockRequest: |_r, _scope| false;
@@ -229,7 +232,7 @@ macro_rules! commands {
                 $($(Command::$command(request) => request.is_in(scope),)?)*
                 // These commands carry no keys.
                 Command::Empty(_) | Command::GetHealthFeedback(_) => true,
-                Command::Import(_) | Command::Gc(_) | Command::PrepareFlashbackToVersion(_) | Command::FlashbackToVersion(_) => false,
+                Command::Import(_) | Command::Gc(_) => false,
             }
         }
     };

@@ -121,6 +121,8 @@ redact_fields! {
     kvrpcpb::DeleteRangeResponse {}
     kvrpcpb::SplitRegionResponse {}
     kvrpcpb::UnsafeDestroyRangeResponse {}
+    kvrpcpb::PrepareFlashbackToVersionResponse {}
+    kvrpcpb::FlashbackToVersionResponse {}
     kvrpcpb::RawGetResponse {}
     kvrpcpb::RawBatchGetResponse {}
     kvrpcpb::RawPutResponse {}

@@ -139,8 +139,8 @@ async fn batch_returns_one_response_per_command() {
         panic!("{:?}", replies[&106])
     };
     assert!(
-        rejected.error.contains("[TK4109]"),
-        "a known but unsupported command should be rejected in its own response type"
+        rejected.error.contains("commit_ts 0 is not above start_ts 0"),
+        "an invalid command should be rejected in its own response type"
     );
     assert_eq!(client.raw_get(get(&context, "p")).await.unwrap().into_inner().value, "q");
 }

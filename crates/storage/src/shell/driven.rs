@@ -7,15 +7,16 @@ use std::{fmt, sync::Arc};
 use raft_log::RaftLog;
 use raftstore::{
     StateMachine,
-    apply::Changes,
     shell::{Commits, ManualDriver, StoreHandle, Views},
     store::{Input, Response, Token},
 };
 use txn::Concurrency;
-use types::{ApiMode, Bytes, KeyRange, RegionError, TimeStamp};
+use types::{ApiMode, KeyRange, RegionError, TimeStamp};
 
 use super::{proposal::Ticket, resolved::Transactions};
-use crate::{command::CommandResult, machine::CommandMachine, safe_point::SafePoint};
+use crate::{
+    command::CommandResult, fences::FenceIndex, machine::CommandMachine, safe_point::SafePoint,
+};
 
 /// The request side of an externally driven store. Pass it to
 /// [`Storage::driven`](super::Storage::driven).
@@ -23,6 +24,7 @@ pub struct Driven {
     pub(super) handle: StoreHandle<CommandResult, Ticket>,
     pub(super) log: RaftLog,
     pub(super) safe_point: SafePoint,
+    pub(super) fences: FenceIndex,
     pub(super) concurrency: Arc<Concurrency>,
 }
 
@@ -56,11 +58,12 @@ impl Driven {
     ) -> (Driven, Driver, EntryApplier) {
         let (handle, manual_driver) = ManualDriver::open(views, last_token);
         let safe_point = SafePoint::default();
-        let machine = CommandMachine { api, safe_point: safe_point.clone() };
+        let fences = FenceIndex::new(api);
+        let machine = CommandMachine::new(api, safe_point.clone(), fences.clone());
         let concurrency = Arc::new(Concurrency::new());
         let commits = Transactions(Arc::clone(&concurrency));
         (
-            Driven { handle, log, safe_point, concurrency },
+            Driven { handle, log, safe_point, fences, concurrency },
             Driver { manual_driver, commits },
             EntryApplier(machine),
         )
@@ -91,22 +94,8 @@ impl Driver {
 }
 
 impl EntryApplier {
-    /// Applies one entry's command to `changes`.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the engine fails or the entry is not a valid command.
-    pub fn apply(
-        &mut self,
-        command: &Bytes,
-        changes: &mut Changes<'_>,
-    ) -> Result<(), engine::Error> {
-        self.0.apply(command, changes).map(|_| ())
-    }
-
-    /// Raises the GC safe point before a Raft snapshot is installed. The snapshot may lack versions
-    /// below `safe_point`.
-    pub fn before_install(&mut self, safe_point: TimeStamp) {
-        self.0.before_install(safe_point);
+    /// Returns the state machine. The driver's own state machine must forward its calls there.
+    pub fn machine(&mut self) -> &mut impl StateMachine {
+        &mut self.0
     }
 }

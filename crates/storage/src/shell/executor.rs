@@ -30,15 +30,15 @@ use types::{
 };
 
 use super::{
-    Storage,
+    Storage, flashback,
     latched::{LatchTable, Latched},
     lock_waits::{LockWait, WaitTable},
     storage::LeaderSnapshot,
     ts_limit::TsLimit,
 };
 use crate::{
-    Error, Purpose, Result, TxnWrite, command::Command, pick, raw::Routed, regions,
-    safe_point::SafePoint,
+    Error, Purpose, Result, TxnWrite, command::Command, fences::FenceIndex, pick, raw::Routed,
+    regions, safe_point::SafePoint,
 };
 
 /// A pending TSO request. Resolves to a timestamp or an error message.
@@ -59,10 +59,10 @@ const ATTEMPTS_MAX: u32 = 3;
 const LARGE_COMMAND_BYTES: usize = 1 << 20;
 
 /// The state shared by all transactional commands on a store.
-#[derive(Default)]
 pub(super) struct Executor {
-    latches: LatchTable,
-    /// Per-region permits for large commands. A command acquires its permit before any key latches.
+    pub(super) latches: LatchTable,
+    /// Per-region permits for commands that run one at a time. A command acquires its permit before
+    /// any key latches.
     permits: LatchTable,
     waits: WaitTable,
     concurrency: Arc<Concurrency>,
@@ -76,6 +76,7 @@ pub(super) struct Executor {
     /// An upper bound on the timestamps that the store saw before its last restart.
     pub(super) seen_before: TimeStamp,
     pub(super) safe_point: SafePoint,
+    pub(super) fences: FenceIndex,
 }
 
 /// The guards of an evaluated command. They are held until its proposal completes.
@@ -164,6 +165,7 @@ impl Executor {
         concurrency: Arc<Concurrency>,
         timestamps: Option<Arc<dyn TimestampOracle>>,
         safe_point: SafePoint,
+        fences: FenceIndex,
         seen_before: TimeStamp,
     ) -> Executor {
         let ts_limit = TsLimit::new(seen_before);
@@ -173,7 +175,12 @@ impl Executor {
             safe_point,
             seen_before,
             ts_limit,
-            ..Executor::default()
+            fences,
+            latches: LatchTable::default(),
+            permits: LatchTable::default(),
+            waits: WaitTable::default(),
+            commit_bounds: CommitBounds::default(),
+            synced: Mutex::default(),
         }
     }
 
@@ -318,7 +325,9 @@ impl Storage {
             inner.checks().count_txn(region.id, served, sample);
         }
         let executor = inner.executor();
-        let permit = if LARGE_COMMAND_BYTES <= size {
+        let is_large = size >= LARGE_COMMAND_BYTES;
+        // GC and a new fence must see each other, although they latch different keys.
+        let permit = if is_large || matches!(C::PURPOSE, Purpose::Gc | Purpose::RaiseFence) {
             let region = Bytes::copy_from_slice(&region.id.0.to_be_bytes());
             Some(executor.permits.acquire(vec![region]).await)
         } else {
@@ -339,10 +348,11 @@ impl Storage {
             if command.needs_max_ts() {
                 self.sync_max_ts(&region).await?;
             }
-            if permit.is_some() {
+            if is_large {
                 // The task may have migrated back to the main runtime while it was waiting.
                 runtime::offload::enter_heavy().await;
             }
+            let fence_search = executor.fences.search();
             let Some(LeaderSnapshot { snapshot, term, has_lease }) =
                 inner.leader_snapshot(&region)?
             else {
@@ -359,7 +369,16 @@ impl Storage {
             {
                 return Ok(Err(on_key_error(error)));
             }
+            let fences = self.find_fences(&fence_search, &*snapshot, &region)?;
+            if !fences.is_empty() && !has_lease {
+                // Clients do not retry after a fence's error, so a deposed leader must not send it.
+                self.view_by_index(ctx).await?;
+            }
+            flashback::check_command(region.id, &fences, command)?;
             let result = command.run(&*snapshot, &executor.concurrency);
+            if let (Purpose::EndTxn, Ok(outcome)) = (C::PURPOSE, &result) {
+                flashback::check_fences_remain(region.id, &fences, &outcome.changes)?;
+            }
             let has_changes = matches!(&result, Ok(outcome) if !outcome.changes.is_empty());
             if !has_changes && !has_lease {
                 // Writes need no lease, because a proposal from a stale term is rejected. This

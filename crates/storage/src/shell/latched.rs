@@ -9,7 +9,7 @@ use std::{
 };
 
 use txn::Latches;
-use types::Bytes;
+use types::{Bytes, KeyRange};
 
 use super::wait_list::WaitList;
 
@@ -52,6 +52,12 @@ impl LatchTable {
             poll_fn(|cx| self.table().wait_list.poll(id, cx)).await;
         }
         latched
+    }
+
+    /// Waits for the commands that now hold or await a latch in `range`.
+    pub(super) async fn drain(&self, range: &KeyRange) {
+        let keys = self.table().latches.held_in(range);
+        self.acquire(keys).await;
     }
 
     fn table(&self) -> MutexGuard<'_, Table> {

@@ -2,6 +2,7 @@
 
 mod driven;
 mod executor;
+mod flashback;
 mod inspect;
 mod inventory;
 mod latched;

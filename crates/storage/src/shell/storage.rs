@@ -12,7 +12,7 @@ use std::{
 use engine::{Engine, Snapshot};
 use runtime::Clock;
 use txn::Concurrency;
-use types::{ApiMode, Bytes, KeyMode, Region, RegionId, RequestContext, TimeStamp};
+use types::{ApiMode, Bytes, KeyMode, KeyRange, Region, RegionId, RequestContext, TimeStamp};
 
 use super::{
     Driven, Proposal, View,
@@ -25,6 +25,7 @@ use crate::{
     Error, KeyModePinner, KvPair, Result, Statistics, StoreIdent, Swapped, Sweep,
     command::Command,
     expiry::{self, Cursor},
+    fences::FenceIndex,
     identity::{self, Identity},
     key_mode::KeyModeCell,
     layout::Layout,
@@ -102,11 +103,16 @@ impl Storage {
         let (safe_point, concurrency) = (SafePoint::default(), Arc::<Concurrency>::default());
         let (ident, key_mode) = load_identity(&*engine, &safe_point)?;
         let seen_before = seen::bound_before_start(&*engine)?;
-        let machine = CommandMachine { api: ident.api, safe_point: safe_point.clone() };
+        let fences = FenceIndex::new(ident.api);
+        load_fences(&*engine, &key_mode, &fences)?;
+
+        let machine = CommandMachine::new(ident.api, safe_point.clone(), fences.clone());
         let commits = Arc::new(Transactions(Arc::clone(&concurrency)));
         let key_mode = (key_mode, options.key_mode_pinner.is_some());
         let replicated = Replicated::start(machine, engine, clock, key_mode, commits, replication)?;
-        Ok(Storage::new(ident, replicated, options, (concurrency, seen_before), safe_point))
+        let executor =
+            Executor::new(concurrency, options.timestamps, safe_point, fences, seen_before);
+        Ok(Storage::new(ident, replicated, options.key_mode_pinner, executor))
     }
 
     /// Like [`open`](Storage::open), but starts no threads. The store's state machines are driven
@@ -125,25 +131,29 @@ impl Storage {
             (driven.safe_point.clone(), Arc::clone(&driven.concurrency));
         let (ident, key_mode) = load_identity(&*engine, &safe_point)?;
         let seen_before = seen::bound_before_start(&*engine)?;
+        let fences = driven.fences.clone();
+        load_fences(&*engine, &key_mode, &fences)?;
+
         let key_mode = (key_mode, options.key_mode_pinner.is_some());
         let replicated = Replicated::driven(engine, clock, key_mode, driven);
-        Ok(Storage::new(ident, replicated, options, (concurrency, seen_before), safe_point))
+        let executor =
+            Executor::new(concurrency, options.timestamps, safe_point, fences, seen_before);
+        Ok(Storage::new(ident, replicated, options.key_mode_pinner, executor))
     }
 
     fn new(
         ident: StoreIdent,
         replicated: Replicated,
-        options: StorageOptions,
-        (concurrency, seen_before): (Arc<Concurrency>, TimeStamp),
-        safe_point: SafePoint,
+        key_mode_pinner: Option<Arc<dyn KeyModePinner>>,
+        executor: Executor,
     ) -> Storage {
         let regions = Regions::new(&ident, Arc::clone(replicated.handle.views()));
         let inner = Inner {
             ident,
             checks: Checks { layout: Layout::new(ident.api), regions },
             replicated,
-            key_mode_pinner: options.key_mode_pinner,
-            executor: Executor::new(concurrency, options.timestamps, safe_point, seen_before),
+            key_mode_pinner,
+            executor,
             sweep: Mutex::new(None),
             next_expiry_ms: AtomicU64::new(u64::MAX),
         };
@@ -601,4 +611,12 @@ fn load_identity(engine: &dyn Engine, safe_point: &SafePoint) -> Result<(StoreId
     safe_point.raise_keyspaces(&raftstore::state::keyspace_safe_points(&*snapshot)?);
     safe_point.raise(raftstore::state::newest_safe_point(&*snapshot)?);
     Ok((ident, KeyModeCell::from_persisted(key_mode)))
+}
+
+/// Indexes the store's flashback fences. A raw store has none, and may have much data to scan.
+fn load_fences(engine: &dyn Engine, key_mode: &KeyModeCell, fences: &FenceIndex) -> Result<()> {
+    if key_mode.get() != Some(KeyMode::Raw) {
+        fences.load(&*engine.snapshot()?, &KeyRange::all())?;
+    }
+    Ok(())
 }

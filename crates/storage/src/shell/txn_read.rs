@@ -12,7 +12,7 @@ use types::{
     safe_points::KeySpan,
 };
 
-use super::{Storage, latched::Latched, replicated::to_engine_error};
+use super::{Storage, flashback, latched::Latched, replicated::to_engine_error};
 use crate::{Error, Result, regions};
 
 /// The keys that a transactional read accesses.
@@ -33,6 +33,16 @@ impl ReadTarget<'_> {
             ReadTarget::Keys(keys) => KeySpan::of_keys(keys),
             ReadTarget::Range(range) => KeySpan::of_ranges(std::slice::from_ref(range)),
             ReadTarget::Ranges(ranges) => KeySpan::of_ranges(ranges),
+        }
+    }
+
+    /// Returns true if the read accesses a user key in `range`.
+    pub(super) fn overlaps(self, range: &KeyRange) -> bool {
+        let overlaps = |read: &KeyRange| !read.intersect(range).is_empty();
+        match self {
+            ReadTarget::Keys(keys) => keys.iter().any(|key| range.contains(key)),
+            ReadTarget::Range(read) => overlaps(read),
+            ReadTarget::Ranges(reads) => reads.iter().any(overlaps),
         }
     }
 }
@@ -150,6 +160,8 @@ impl Storage {
             }
             ReadTarget::Range(_) | ReadTarget::Ranges(_) => inner.check_txn_read(ctx, &[])?,
         }
+
+        let fence_search = inner.executor().fences.search();
         let stale =
             if ctx.stale_read { Some(self.stale_snapshot(ctx, at.version).await?) } else { None };
         let is_stale_read = matches!(stale, Some(Ok(_)));
@@ -165,13 +177,15 @@ impl Storage {
             (None, Err(_)) if ctx.replica_read => self.current_snapshot(ctx, target, at).await?,
             (None, Err(error)) => return Err(error.into()),
         };
-        match region_snapshot {
-            Ok((region_snapshot, is_leased)) => {
-                let (span, version) = (target.span(), at.version);
-                Ok(self.checked_view(region_snapshot, is_stale_read, is_leased, span, version))
-            }
-            Err(error) => Ok(Err(error)),
-        }
+        let (region_snapshot, is_leased) = match region_snapshot {
+            Ok(found) => found,
+            Err(error) => return Ok(Err(error)),
+        };
+
+        let (snapshot, region) = &region_snapshot;
+        let fences = self.find_fences(&fence_search, &**snapshot, region)?;
+        flashback::check_read(region.id, &fences, target, at)?;
+        Ok(self.checked_view(region_snapshot, is_stale_read, is_leased, target.span(), at.version))
     }
 
     /// Takes a newer snapshot under the leader lease, for a read that has already called

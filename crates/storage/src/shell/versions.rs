@@ -130,7 +130,7 @@ impl GcPass {
             }
             // The region was split. The next step continues with the new regions.
             Err(Error::Region(RegionError::EpochNotMatch { .. })) => return Ok(0),
-            Err(Error::Region(_)) => (0, subrange.end),
+            Err(Error::Region(_) | Error::FlashbackInProgress { .. }) => (0, subrange.end),
             Err(error) => return Err(error),
         };
         match next {

@@ -110,6 +110,22 @@ pub(crate) fn to_wire(error: &Error) -> WireError {
                 ..errorpb::Error::default()
             }))
         }
+        Error::FlashbackInProgress { region, start_ts } => {
+            let details = errorpb::FlashbackInProgress {
+                region_id: region.0,
+                flashback_start_ts: start_ts.0,
+            };
+            WireError::Region(Box::new(errorpb::Error {
+                message: error.to_string(),
+                flashback_in_progress: Some(details),
+                ..errorpb::Error::default()
+            }))
+        }
+        Error::FlashbackNotPrepared(region) => WireError::Region(Box::new(errorpb::Error {
+            message: text(error),
+            flashback_not_prepared: Some(errorpb::FlashbackNotPrepared { region_id: region.0 }),
+            ..errorpb::Error::default()
+        })),
         other => WireError::Text(text(other)),
     }
 }
@@ -172,6 +188,8 @@ responses_with_text!(
     kvrpcpb::RawCoprocessorResponse,
     kvrpcpb::UnsafeDestroyRangeResponse,
     kvrpcpb::DeleteRangeResponse,
+    kvrpcpb::PrepareFlashbackToVersionResponse,
+    kvrpcpb::FlashbackToVersionResponse,
     kvrpcpb::GetLockWaitInfoResponse,
     kvrpcpb::MvccGetByKeyResponse,
     kvrpcpb::MvccGetByStartTsResponse,

@@ -122,8 +122,16 @@ impl RpcLatency {
                 | RawBatchDelete
                 | RawDeleteRange
                 | RawCompareAndSwap => &mut totals.writes,
-                KvScanLock | MvccGetByKey | MvccGetByStartTs | SplitRegion | UnsafeDestroyRange
-                | PhysicalScanLock | BroadcastTxnStatus | GetLockWaitInfo => continue,
+                KvScanLock
+                | MvccGetByKey
+                | MvccGetByStartTs
+                | SplitRegion
+                | UnsafeDestroyRange
+                | PhysicalScanLock
+                | BroadcastTxnStatus
+                | GetLockWaitInfo
+                | KvPrepareFlashbackToVersion
+                | KvFlashbackToVersion => continue,
             };
             for (sum, count) in sums.iter_mut().zip(self.histogram(method).buckets) {
                 *sum += count;

@@ -351,6 +351,13 @@ impl SchedulerClient {
         Ok(stores.into_iter().map(|store| (StoreId(store.id), store.address)).collect())
     }
 
+    /// Returns the name and version of each store's binary, except for removed stores.
+    pub(crate) async fn store_binaries(&self) -> Result<Vec<(StoreId, String)>> {
+        let request = pdpb::GetAllStoresRequest { header: None, exclude_tombstone_stores: true };
+        let stores = call_pd!(self.get_all_stores(request)).stores;
+        Ok(stores.into_iter().map(|store| (StoreId(store.id), store.git_hash)).collect())
+    }
+
     /// Returns the store that leads the first region, according to the scheduler.
     pub(crate) async fn first_region_leader(&self) -> Result<Option<StoreId>> {
         let request = pdpb::GetRegionRequest::default();

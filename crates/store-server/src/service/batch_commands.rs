@@ -51,7 +51,6 @@ use storage::{Error, View};
 use tonic::Status;
 use types::{RegionError, limits};
 
-use super::unsupported;
 use crate::kv::{KvService, errors::ErrorResponse, feedback};
 
 type Requests = BoxStream<'static, Result<Batch, Status>>;
@@ -354,10 +353,9 @@ impl BatchCommands {
                         let response = BatchCommandsEmptyResponse { test_id: request.test_id };
                         Started::Completed(Some(Reply::Empty(response)))
                     }
-                    Some(command) => Started::Completed(unsupported::reject(&command)),
                     // Send an empty response to an unknown command, so that the client does not
                     // wait forever.
-                    None => Started::Completed(None),
+                    Some(_) | None => Started::Completed(None),
                 }
             };
         }

@@ -18,4 +18,3 @@ pub(crate) mod status;
 pub(crate) mod tikv;
 pub(crate) mod tinykv;
 pub(crate) mod txn_export;
-mod unsupported;

@@ -26,6 +26,7 @@ outcomes! {
     RawDeleteRangeResponse, RawGetKeyTtlResponse, RawCasResponse, RawChecksumResponse,
     RawCoprocessorResponse, UnsafeDestroyRangeResponse, DeleteRangeResponse, MvccGetByKeyResponse,
     MvccGetByStartTsResponse, PhysicalScanLockResponse,
+    PrepareFlashbackToVersionResponse, FlashbackToVersionResponse,
     GetLockWaitInfoResponse => |this| !this.error.is_empty();
     GetResponse, CommitResponse, BatchRollbackResponse, CleanupResponse, CheckTxnStatusResponse,
     TxnHeartBeatResponse, CheckSecondaryLocksResponse, ResolveLockResponse,

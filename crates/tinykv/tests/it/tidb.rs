@@ -2,6 +2,7 @@
 #![cfg(feature = "cli")]
 
 mod backups;
+mod flashback;
 
 use client::{Client, wire};
 use proto::kvrpcpb::Context;

@@ -16,6 +16,7 @@ mod cleanup;
 mod close_shared_lock;
 mod commit;
 mod delete_keys;
+mod flashback;
 mod gc;
 mod heart_beat;
 mod ingest;
@@ -37,6 +38,7 @@ pub use self::{
     close_shared_lock::CloseSharedLock,
     commit::Commit,
     delete_keys::DeleteKeys,
+    flashback::{LiftFence, RaiseFence, RevertKeys},
     gc::Gc,
     heart_beat::TxnHeartBeat,
     ingest::Ingest,

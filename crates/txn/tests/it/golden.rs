@@ -28,6 +28,7 @@
 //! | `pessimistic-rollback START FOR_UPDATE KEY…` | PessimisticRollback, for the whole region if no keys are given |
 //! | `scan-lock MAX_VERSION`, `gc SAFE_POINT limit=9`, `delete-keys` | ScanLock, GC and DeleteKeys over the range given by `from=` and `to=` |
 //! | `ingest COMMIT RECEIVED a=1 delete/b` | Ingest |
+//! | `fence START VERSION`, `revert START VERSION COMMIT bytes=9`, `lift START VERSION COMMIT` | the steps of a flashback over the range given by `from=` and `to=` |
 //! | `records KEY`, `find-txn START` | MvccGetByKey and MvccGetByStartTs |
 //! | `max-ts` | prints the highest read timestamp so far |
 //! | `… later`, `arrive` | `later` runs a command but leaves its changes pending, as if in the Raft log; `arrive` applies them |
@@ -42,11 +43,12 @@ use txn::{
     Assertion, Error, Isolation, Key, Read, ScanOptions,
     commands::{
         AssertionLevel, BatchRollback, CheckSecondaryLocks, CheckTxnStatus, Cleanup,
-        CloseSharedLock, Command, Commit, DeleteKeys, Gc, Ingest, LockMode, MutationOp,
+        CloseSharedLock, Command, Commit, DeleteKeys, Gc, Ingest, LiftFence, LockMode, MutationOp,
         PessimisticAction, PessimisticKey, PessimisticLock, PessimisticRollback, Prewrite,
-        ResolveLocks, TxnHeartBeat, WakeUpMode,
+        RaiseFence, ResolveLocks, RevertKeys, TxnHeartBeat, WakeUpMode,
     },
     find_locks,
+    flashback::{Fence, Flashback},
     gc::find_garbage,
     mvcc::{find_keys, find_txn, records_of},
     pipelined::read_flushed,
@@ -213,6 +215,7 @@ impl Script {
                 self.run_command(&DeleteKeys { keys, limit }, format_unfinished)
             }
             "ingest" => self.ingest(args),
+            "fence" | "revert" | "lift" => self.flashback(name, args),
             "records" => self.records(&args.key()?),
             "find-txn" => {
                 let snapshot = self.store.snapshot();
@@ -268,6 +271,28 @@ impl Script {
         self.run_command(&Ingest { pairs: pairs.collect(), commit_ts, received_ts }, |_| {
             "ok".into()
         })
+    }
+
+    fn flashback(&mut self, step: &str, args: &mut Arguments<'_>) -> Fallible<String> {
+        let range = args.range();
+        let bytes_max = args.number("bytes", 10_000)? as usize;
+        let flashback = Flashback { start_ts: args.ts()?, version: args.ts()? };
+        let fence = Fence { flashback, range };
+        match step {
+            "fence" => self.run_command(&RaiseFence(fence), |()| "ok".into()),
+            "lift" => {
+                self.run_command(&LiftFence { fence, commit_ts: args.ts()? }, |()| "ok".into())
+            }
+            _ => {
+                let commit_ts = args.ts()?;
+                let snapshot = self.store.snapshot();
+                let (keys, _) = flashback.changed_keys(&*snapshot, &fence.range, commit_ts, 100)?;
+                self.run_command(
+                    &RevertKeys { flashback, keys, commit_ts, bytes_max },
+                    format_unfinished,
+                )
+            }
+        }
     }
 
     fn given(&mut self, args: &mut Arguments<'_>) -> Fallible<String> {

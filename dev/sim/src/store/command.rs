@@ -1,9 +1,10 @@
 //! The write commands of non-transactional clients, and the state machine that applies them.
 
+use engine::Engine;
 use raftstore::{StateMachine, apply::Changes};
 use storage::EntryApplier;
 use types::{
-    Bytes, Cf, Modify, TimeStamp,
+    Bytes, Cf, KeyRange, Modify, Region, TimeStamp,
     codec::{Reader, Writer},
 };
 
@@ -60,12 +61,33 @@ impl StateMachine for Kv {
     type Response = u64;
 
     fn before_install(&mut self, safe_point: TimeStamp) {
-        self.entries.before_install(safe_point);
+        self.entries.machine().before_install(safe_point);
+    }
+
+    fn on_split(
+        &mut self,
+        parent: &KeyRange,
+        regions: &[Region],
+        changes: &mut Changes<'_>,
+    ) -> Result<(), engine::Error> {
+        self.entries.machine().on_split(parent, regions, changes)
+    }
+
+    fn after_replace(
+        &mut self,
+        engine: &dyn Engine,
+        range: &KeyRange,
+    ) -> Result<(), engine::Error> {
+        self.entries.machine().after_replace(engine, range)
+    }
+
+    fn after_write(&mut self, engine: &dyn Engine) -> Result<(), engine::Error> {
+        self.entries.machine().after_write(engine)
     }
 
     fn apply(&mut self, command: &Bytes, changes: &mut Changes<'_>) -> Result<u64, engine::Error> {
         if command.first() == Some(&TXN) {
-            self.entries.apply(&command.slice(1..), changes)?;
+            self.entries.machine().apply(&command.slice(1..), changes)?;
             self.history.record(changes.pushed());
             return Ok(0);
         }

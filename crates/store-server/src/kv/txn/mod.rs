@@ -9,6 +9,7 @@
 //! Requests from read-only or prefix-limited callers are first verified by `kv/txn/guard.rs`.
 
 pub(crate) mod convert_txn;
+mod flashback;
 mod found_locks;
 pub(crate) mod guard;
 mod lock_waits;

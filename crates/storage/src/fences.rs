@@ -1,0 +1,224 @@
+//! An in-memory index of the store's flashback fences ([`txn::flashback`]).
+//!
+//! Every transactional request must know whether a fence covers its keys. A fence is stored at the
+//! first key of its range, so finding it in the engine takes a scan. The index lists the keys that
+//! may hold a fence, and the request reads those keys from its own snapshot. The index is almost
+//! always empty.
+//!
+//! Only the applier changes the index. It adds a key before the fence reaches the engine, and
+//! removes the key after the fence has left the engine.
+
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Arc, PoisonError, RwLock,
+        atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
+    },
+};
+
+use engine::{ColumnFamily, Engine, Result, Snapshot};
+use raftstore::apply::Changes;
+use txn::flashback::Fence;
+use types::{
+    ApiMode, Bytes, Cf, KeyRange, Modify, Region,
+    marks::{mutant, sometimes},
+};
+
+use crate::{layout::RAW_PREFIX, txn_only::TxnOnly, user_range};
+
+/// The stored keys that may hold a fence. Clones share the index.
+#[derive(Clone, Debug)]
+pub(crate) struct FenceIndex(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    api: ApiMode,
+    keys: RwLock<BTreeSet<Bytes>>,
+    /// Lets requests skip the lock.
+    is_empty: AtomicBool,
+    removals: AtomicU64,
+}
+
+/// A request's search for fences. It must start before the request takes its snapshot.
+pub(crate) struct FenceSearch<'a> {
+    index: &'a FenceIndex,
+    removals: u64,
+}
+
+/// Keeps the fences and their index in step with the applied entries.
+#[derive(Debug)]
+pub(crate) struct FenceTracker {
+    index: FenceIndex,
+    /// The indexed keys whose fences may have been removed since the last engine write.
+    doubtful: Vec<Bytes>,
+}
+
+impl FenceIndex {
+    pub(crate) fn new(api: ApiMode) -> FenceIndex {
+        FenceIndex(Arc::new(Shared {
+            api,
+            keys: RwLock::default(),
+            is_empty: AtomicBool::new(true),
+            removals: AtomicU64::new(0),
+        }))
+    }
+
+    /// Adds the fences that `snapshot` has in the stored key range `range`.
+    pub(crate) fn load(&self, snapshot: &dyn Snapshot, range: &KeyRange) -> Result<()> {
+        for key in self.scan(snapshot, range)? {
+            self.insert(key);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn search(&self) -> FenceSearch<'_> {
+        FenceSearch { index: self, removals: self.0.removals.load(SeqCst) }
+    }
+
+    /// Scans the locks in `range` for the keys of fences.
+    fn scan(&self, snapshot: &dyn Snapshot, range: &KeyRange) -> Result<Vec<Bytes>> {
+        let mut locks = match self.0.api {
+            ApiMode::V1 => snapshot.iter(ColumnFamily::Lock, range)?,
+            ApiMode::V2 => TxnOnly(snapshot).iter(ColumnFamily::Lock, range)?,
+            ApiMode::V1Ttl => return Ok(Vec::new()),
+        };
+
+        let mut keys = Vec::new();
+        locks.seek_to_first()?;
+        while locks.valid() {
+            keys.extend(self.decode(locks.key(), locks.value()).map(|fence| fence.stored_key()));
+            locks.next()?;
+        }
+        Ok(keys)
+    }
+
+    /// Returns the fence in a pair of the `lock` column family, which raw pairs can use too.
+    fn decode(&self, key: &[u8], record: &[u8]) -> Option<Fence> {
+        let is_raw = match self.0.api {
+            ApiMode::V1 => false,
+            ApiMode::V1Ttl => true,
+            ApiMode::V2 => key.first() == Some(&RAW_PREFIX),
+        };
+        Fence::decode(record).filter(|fence| !is_raw && fence.stored_key() == key)
+    }
+
+    fn read(&self, snapshot: &dyn Snapshot, key: &[u8]) -> Result<Option<Fence>> {
+        let record = snapshot.get(ColumnFamily::Lock, key)?;
+        Ok(record.and_then(|record| self.decode(key, &record)))
+    }
+
+    fn contains(&self, key: &[u8]) -> bool {
+        !self.0.is_empty.load(SeqCst)
+            && self.0.keys.read().unwrap_or_else(PoisonError::into_inner).contains(key)
+    }
+
+    fn keys_in(&self, range: &KeyRange) -> Vec<Bytes> {
+        if self.0.is_empty.load(SeqCst) {
+            return Vec::new();
+        }
+        let keys = self.0.keys.read().unwrap_or_else(PoisonError::into_inner);
+        keys.range(range.start.clone()..).take_while(|key| range.contains(key)).cloned().collect()
+    }
+
+    fn insert(&self, key: Bytes) {
+        self.0.keys.write().unwrap_or_else(PoisonError::into_inner).insert(key);
+        self.0.is_empty.store(false, SeqCst);
+    }
+
+    fn remove(&self, key: &[u8]) {
+        self.0.removals.fetch_add(1, SeqCst);
+        let mut keys = self.0.keys.write().unwrap_or_else(PoisonError::into_inner);
+        keys.remove(key);
+        self.0.is_empty.store(keys.is_empty(), SeqCst);
+    }
+}
+
+impl FenceSearch<'_> {
+    /// Returns the fences that `snapshot` has in `region`, in key order.
+    pub(crate) fn find(&self, snapshot: &dyn Snapshot, region: &Region) -> Result<Vec<Fence>> {
+        let mut keys = self.index.keys_in(&region.range);
+        if self.index.0.removals.load(SeqCst) != self.removals {
+            // The snapshot may hold a fence that has left the index since.
+            keys = self.index.scan(snapshot, &region.range)?;
+        }
+        keys.iter().filter_map(|key| self.index.read(snapshot, key).transpose()).collect()
+    }
+}
+
+impl FenceTracker {
+    pub(crate) fn new(index: FenceIndex) -> FenceTracker {
+        FenceTracker { index, doubtful: Vec::new() }
+    }
+
+    /// Observes a change before it reaches the engine.
+    pub(crate) fn observe(&mut self, change: &Modify) {
+        match change {
+            Modify::Put { cf: Cf::Lock, key, value } => {
+                if let Some(fence) = self.index.decode(key, value) {
+                    self.index.insert(fence.stored_key());
+                }
+            }
+            Modify::Delete { cf: Cf::Lock, key } if self.index.contains(key) => {
+                self.doubtful.push(key.clone());
+            }
+            _ => {}
+        }
+    }
+
+    /// Splits the fences of a region along with the region, because its parts can move to different
+    /// stores.
+    pub(crate) fn split(
+        &mut self,
+        parent: &KeyRange,
+        regions: &[Region],
+        changes: &mut Changes<'_>,
+    ) -> Result<()> {
+        if mutant!("txn_split_ignores_fences") {
+            return Ok(());
+        }
+
+        for key in self.index.keys_in(parent) {
+            let record = changes.get(Cf::Lock, &key)?;
+            let Some(fence) = record.and_then(|record| self.index.decode(&key, &record)) else {
+                continue;
+            };
+
+            for region in regions {
+                let part = Fence { range: fence.range.intersect(&user_range(region)), ..fence };
+                if part.range.is_empty() || part == fence {
+                    continue;
+                }
+                // Another lock means that the prepare phase is unfinished. The split makes that
+                // phase fail, and the client then prepares the new region.
+                let part_key = part.stored_key();
+                if part_key != key && changes.get(Cf::Lock, &part_key)?.is_some() {
+                    continue;
+                }
+
+                sometimes!("storage: split divides a flashback fence");
+                self.index.insert(part_key);
+                changes.push(part.to_put());
+            }
+        }
+        Ok(())
+    }
+
+    /// Updates the index after the data in `range` was replaced.
+    pub(crate) fn reload(&mut self, engine: &dyn Engine, range: &KeyRange) -> Result<()> {
+        if mutant!("txn_snapshot_hides_fences") {
+            return Ok(());
+        }
+        self.doubtful.extend(self.index.keys_in(range));
+        self.index.load(&*engine.snapshot()?, range)
+    }
+
+    /// Removes the keys of lifted fences. All applied changes must be in the engine.
+    pub(crate) fn prune(&mut self, engine: &dyn Engine) -> Result<()> {
+        for key in self.doubtful.drain(..) {
+            if self.index.read(&*engine.snapshot()?, &key)?.is_none() {
+                self.index.remove(&key);
+            }
+        }
+        Ok(())
+    }
+}
