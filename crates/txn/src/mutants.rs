@@ -39,4 +39,19 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ),
     ("txn_rollback_leaves_no_record", "a late prewrite succeeds after a rollback"),
     ("txn_writes_over_newer", "a prewrite ignores a write conflict and causes a lost update"),
+    // Long transactions, ingest and backups.
+    ("txn_backup_reads_later_ingests", "a backup holds data that was ingested after its timestamp"),
+    ("txn_gc_ignores_ingest_ts", "GC removes the version that a backup needs beneath an ingest"),
+    (
+        "txn_gc_removes_rollback_at_safe_point",
+        "a transaction at the safe point commits after its rollback",
+    ),
+    ("txn_ingest_is_not_published", "a backup misses an earlier ingest that is not yet applied"),
+    ("txn_rejects_start_at_safe_point", "the transaction that holds GC back cannot commit"),
+    // Flashback.
+    ("txn_fence_ignores_running_commands", "a lock appears in a range that is already prepared"),
+    ("txn_late_prepare_raises_fence", "a delayed request locks a range for good"),
+    ("txn_reads_pass_fences", "a read misses a flashback that commits below the read timestamp"),
+    ("txn_snapshot_hides_fences", "a replica ignores the fences in a snapshot"),
+    ("txn_split_ignores_fences", "a split leaves a part of a prepared range without a fence"),
 ];

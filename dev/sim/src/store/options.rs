@@ -9,7 +9,7 @@ use runtime::Rng;
 use scheduler::{ChangeStyle, ScheduleConfig};
 use types::StoreId;
 
-use super::txn::GcOptions;
+use super::txn::{GcOptions, JobMix};
 use crate::{
     rng::{Seed, index, log_uniform, pick},
     swarm::{SECOND, Swarm},
@@ -40,6 +40,8 @@ pub(super) struct Options {
     pub(super) txn_timeout: u64,
     /// The MVCC garbage collection settings. `None` disables GC.
     pub(super) gc: Option<GcOptions>,
+    /// The long-running jobs beside the transactional workloads.
+    pub(super) jobs: JobMix,
     /// The number of accounts in the bank workload.
     pub(super) accounts: usize,
     /// The mean think time between two operations of a client.
@@ -159,6 +161,16 @@ impl Options {
                 // still find the commit record.
                 lifetime_ms: 2 * txn_timeout / 1_000 + log_uniform(rng, 500.0, 10_000.0) as u64,
             }),
+            jobs: *pick(
+                &mut seed.stream("jobs"),
+                &[
+                    JobMix::None,
+                    JobMix::None,
+                    JobMix::IngestAndBackup,
+                    JobMix::IngestAndBackup,
+                    JobMix::Flashback,
+                ],
+            ),
             think_time: log_uniform(rng, 4_000.0, 150_000.0) as u64,
             client_timeout,
             stale_routes: zero_or_log_uniform(rng, 0.01, 0.3),

@@ -39,6 +39,7 @@ const COMMON_PROBES: &[&str] = &[
 
 /// Coverage probes that a batch of 100 seeds may miss.
 const RARE_PROBES: &[&str] = &[
+    "storage: split divides a flashback fence",
     "store: entry is rejected because its region is sealed",
     "store: peer destruction resumes after a crash",
     "store: peer of an absorbed region is destroyed",
@@ -92,7 +93,11 @@ const COUNTS: &[&str] = &[
     "schedulers_sent_away",
     "splits_applied",
     "sync_errors",
+    "txn_backups",
+    "txn_commits_at_safe_point",
     "txn_deadlocks",
+    "txn_flashbacks",
+    "txn_ingests",
     "txn_locks_resolved",
     "txn_looks_at_followers",
     "txn_looks_back",

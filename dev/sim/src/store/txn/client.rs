@@ -416,6 +416,7 @@ fn store_error(error: storage::Error) -> Result<StoreError, String> {
         storage::Error::Region(RegionError::Undetermined { reason }) => Err(reason),
         storage::Error::Region(error) => Ok(StoreError::Region(error)),
         storage::Error::Engine(error) => Ok(StoreError::NotNow(error.to_string())),
+        storage::Error::FlashbackInProgress { .. } => Ok(StoreError::NotNow(error.to_string())),
         other => Ok(StoreError::Refused { code: other.code(), message: other.to_string() }),
     }
 }

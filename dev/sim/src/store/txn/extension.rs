@@ -5,6 +5,7 @@
 
 use std::num::NonZeroU64;
 
+use txn::flashback::Flashback;
 use types::TimeStamp;
 
 /// Changes the meaning of some commands. All other commands keep their meaning.
@@ -23,4 +24,12 @@ pub(in crate::store) enum Extension {
     MinCommitTs(TimeStamp),
     /// A commit or rollback resolves all of the transaction's locks in the regions of its keys.
     WholeRegions,
+    /// A prewrite ingests its values at its start timestamp.
+    Ingest,
+    /// A read belongs to a backup.
+    Backup,
+    /// A scan prepares its range for this flashback, and reports the locks in the way.
+    PrepareFlashback(Flashback),
+    /// A scan finishes this flashback in its range, and commits it at the scan's timestamp.
+    FinishFlashback(Flashback),
 }

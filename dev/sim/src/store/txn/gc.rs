@@ -1,13 +1,16 @@
 //! Continuous MVCC garbage collection. One client advances the safe point, and each store removes
 //! obsolete versions from its regions.
 
-use std::rc::Rc;
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeSet,
+    rc::Rc,
+};
 
-use client::{Direction, txn::Command, txn::read};
 use storage::{GcPass, Storage};
-use types::{KeyRange, TimeStamp, timestamp::LOGICAL_BITS};
+use types::{TimeStamp, timestamp::LOGICAL_BITS};
 
-use super::{Effect, TxnPort, client::Client, port};
+use super::{Effect, TxnPort, client::Client, port, workload::scan_all};
 use crate::world::Time;
 
 /// GC settings.
@@ -23,6 +26,46 @@ pub(in crate::store) struct GcOptions {
     pub(in crate::store) lifetime_ms: u64,
 }
 
+/// The timestamps that the safe point must not pass, as the scheduler keeps them for TiDB's
+/// transactions and for backups.
+#[derive(Debug, Default)]
+pub(super) struct Barriers {
+    held: RefCell<BTreeSet<TimeStamp>>,
+    txn_safe_point: Cell<TimeStamp>,
+}
+
+/// Holds the safe point at or below a timestamp until it is dropped.
+pub(super) struct Barrier<'a>(&'a Barriers, TimeStamp);
+
+impl Barriers {
+    /// Sets a barrier at a timestamp that no other barrier has. Returns `None` if it is too late.
+    pub(super) fn hold(&self, ts: TimeStamp) -> Option<Barrier<'_>> {
+        if ts < self.txn_safe_point.get() {
+            return None;
+        }
+        self.held.borrow_mut().insert(ts);
+        Some(Barrier(self, ts))
+    }
+
+    /// Returns the highest safe point that a GC round has aimed for.
+    pub(super) fn txn_safe_point(&self) -> TimeStamp {
+        self.txn_safe_point.get()
+    }
+
+    /// Starts a GC round, and returns how close to `target` it may go.
+    fn advance(&self, target: TimeStamp) -> TimeStamp {
+        let allowed = self.held.borrow().first().map_or(target, |oldest| target.min(*oldest));
+        self.txn_safe_point.set(self.txn_safe_point.get().max(allowed));
+        allowed
+    }
+}
+
+impl Drop for Barrier<'_> {
+    fn drop(&mut self) {
+        self.0.held.borrow_mut().remove(&self.1);
+    }
+}
+
 /// Advances the safe point periodically.
 ///
 /// Once the safe point moves, GC may remove commit records below it. A secondary lock cannot be
@@ -30,19 +73,17 @@ pub(in crate::store) struct GcOptions {
 /// below the new safe point must be resolved first. A full scan at the new safe point resolves
 /// them. The scan waits for transactions that are committing. If the scan bypasses a lock, that
 /// lock's transaction will commit above the safe point.
-pub(super) async fn advance_safe_point(client: Rc<Client>, options: GcOptions) {
+pub(super) async fn advance_safe_point(
+    client: Rc<Client>,
+    options: GcOptions,
+    barriers: Rc<Barriers>,
+) {
     loop {
         client.sleep(options.interval).await;
         let now = client.timestamp_with_retry().await;
-        let safe_point = TimeStamp(now.0.saturating_sub(options.lifetime_ms << LOGICAL_BITS));
-        let full_scan = Command::Scan {
-            range: KeyRange::new("k", "l"),
-            limit: usize::MAX,
-            keys_only: true,
-            direction: Direction::Forward,
-            at: read::at(safe_point),
-        };
-        if client.read(full_scan).await.is_ok() {
+        let target = TimeStamp(now.0.saturating_sub(options.lifetime_ms << LOGICAL_BITS));
+        let safe_point = barriers.advance(target);
+        if client.read(scan_all(safe_point)).await.is_ok() {
             client.advance_safe_point(safe_point).await;
         }
     }

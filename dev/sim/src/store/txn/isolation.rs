@@ -19,6 +19,7 @@ use types::{Bytes, Cf, TimeStamp};
 
 use super::{
     history::{History, SharedHistory, Version},
+    jobs::JobLog,
     session::{LockedKey, Record, Recorder, TxnOutcome},
     workload::{Keys, bank, lists, number, write_skew},
 };
@@ -42,8 +43,9 @@ pub(super) fn check_all(
     {
         let checker = TxnChecker::new(&history, &recorder.records, safe_point);
         recorder.records.iter().try_for_each(|record| checker.check_txn(record))?;
-        checker.check_lost_updates()?;
+        checker.check_lost_updates(&recorder.jobs)?;
     }
+    recorder.jobs.check(&history)?;
     bank::check(&history, keys)?;
     read_all(&history, recorder, keys);
     recorder.lists.check()?;
@@ -253,8 +255,8 @@ impl<'a> TxnChecker<'a> {
     }
 
     /// Checks that no transaction overwrote a version that it had not seen. Only the holders of a
-    /// shared lock may overlap with each other.
-    fn check_lost_updates(&self) -> Verdict {
+    /// shared lock may overlap with each other, and a flashback overwrites on purpose.
+    fn check_lost_updates(&self, jobs: &JobLog) -> Verdict {
         for (key, versions) in &self.history.versions {
             let (mut last, mut last_exclusive) = (TimeStamp::ZERO, TimeStamp::ZERO);
             for (commit_ts, version) in versions {
@@ -263,7 +265,7 @@ impl<'a> TxnChecker<'a> {
                 let since = lock.map_or(start_ts, |lock| lock.for_update_ts);
                 let is_shared = lock.is_some_and(|lock| lock.is_shared);
                 let before = if is_shared { last_exclusive } else { last };
-                if since < before {
+                if since < before && !jobs.is_flashback(start_ts) {
                     let details = format!(
                         "{key:?}: transaction {start_ts} read at {since} and committed at \
                          {commit_ts}, overwriting the version committed at {before}"

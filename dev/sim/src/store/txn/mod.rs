@@ -13,6 +13,7 @@
 //! | `extension.rs` | Expresses flushes and shared locks, which `client::txn` does not send. |
 //! | `session.rs` | Provides the API of one transaction and records its reads and writes. |
 //! | `workload/` | Defines the workloads. |
+//! | `jobs.rs` | Runs and checks long transactions, ingests, backups and flashbacks. |
 //! | `gc.rs` | Advances the safe point and collects MVCC garbage. |
 //! | `history.rs` | Records every committed version. |
 //! | `isolation.rs` | Checks atomicity and snapshot isolation. |
@@ -22,6 +23,7 @@ mod extension;
 mod gc;
 mod history;
 mod isolation;
+mod jobs;
 pub(super) mod port;
 mod server;
 mod session;
@@ -42,6 +44,8 @@ use types::{Bytes, RequestContext, StoreId, TimeStamp};
 use self::{
     client::{Client, SpawnQueue},
     extension::Extension,
+    gc::Barriers,
+    jobs::Job,
     port::{Port, ScheduledCallback, Sender},
     session::{Recorder, TxnOutcome},
     tasks::Tasks,
@@ -49,6 +53,7 @@ use self::{
 pub(super) use self::{
     gc::{GcOptions, record_seen, run_gc},
     history::SharedHistory,
+    jobs::JobMix,
     server::{PinTxnMode, StoreTimestamps, resolve, serve},
 };
 use super::{
@@ -136,6 +141,7 @@ pub(super) struct Txns {
     clients: usize,
     /// The number of the client that advances the safe point.
     gc_client: usize,
+    barriers: Rc<Barriers>,
     outstanding_keys: Rc<RefCell<BTreeSet<Bytes>>>,
     futures: Tasks,
     /// The machine that hosts the first region's leader, and that machine's wait-for graph.
@@ -155,6 +161,7 @@ impl Txns {
             spawn_queue: SpawnQueue::default(),
             clients: 0,
             gc_client: 0,
+            barriers: Rc::default(),
             outstanding_keys: Rc::default(),
             futures: Tasks::default(),
             deadlock_detector: (None, Deadlocks::new()),
@@ -168,6 +175,18 @@ impl Txns {
             self.spawn_client(world);
         }
         self.spawn_gc_client(world);
+
+        for &kind in self.options.jobs.kinds() {
+            // TiDB persists its jobs, so a crash only makes it repeat requests.
+            let job = Job {
+                client: Rc::new(self.client(world).without_crashes()),
+                keys: Rc::clone(&self.keys),
+                recorder: Rc::clone(&self.recorder),
+                barriers: Rc::clone(&self.barriers),
+                gc: self.options.gc,
+            };
+            self.futures.spawn(self.clients, Box::pin(job.repeat(kind)));
+        }
     }
 
     /// Starts the client that advances the safe point, if GC is enabled.
@@ -175,13 +194,15 @@ impl Txns {
         let Some(options) = self.options.gc else { return };
         let client = Rc::new(self.client(world));
         self.gc_client = self.clients;
-        let body = Box::pin(gc::advance_safe_point(client, options));
+        let body = Box::pin(gc::advance_safe_point(client, options, Rc::clone(&self.barriers)));
         self.futures.spawn(self.clients, body);
     }
 
     /// Starts the liveness check after faults have ended. For every key, a transaction must lock
     /// the key, read it and release the lock.
     pub(super) fn require_progress(&mut self, world: &mut World) {
+        self.recorder.borrow_mut().jobs.is_closed = true;
+
         // Create a new set, so that tasks still running from an earlier check cannot affect this
         // check.
         self.outstanding_keys = Rc::new(RefCell::new(self.keys.all().into_iter().collect()));
@@ -199,6 +220,9 @@ impl Txns {
 
     /// Returns the keys for which the liveness check has not completed yet.
     pub(super) fn outstanding_keys(&self) -> Vec<Bytes> {
+        if self.recorder.borrow().jobs.has_running_flashback() {
+            return self.keys.all();
+        }
         self.outstanding_keys.borrow().iter().cloned().collect()
     }
 
@@ -212,7 +236,7 @@ impl Txns {
     fn spawn_client(&mut self, world: &mut World) {
         let client = Rc::new(self.client(world));
         let (keys, recorder) = (Rc::clone(&self.keys), Rc::clone(&self.recorder));
-        let body = Box::pin(workload::run(client, keys, recorder));
+        let body = Box::pin(workload::run(client, keys, recorder, self.options.jobs));
         self.futures.spawn(self.clients, body);
     }
 

@@ -6,7 +6,7 @@ use client::{
     Pair,
     txn::{
         Command, TxnResponse,
-        command::{LockKeys, ReadAt, Reply},
+        command::{LockKeys, Prewrite, ReadAt, Reply},
         direct,
     },
 };
@@ -16,7 +16,7 @@ use storage::{
     TimestampOracle, WaitFuture, user_range,
 };
 use txn::{KeyError, Lock, Read, WaitFor, commands, pipelined::read_flushed};
-use types::{Bytes, KeyMode, KeyRange, Region, RequestContext, TimeStamp};
+use types::{Bytes, KeyMode, KeyRange, Region, RegionError, RequestContext, TimeStamp};
 
 use super::{CallError, Effect, Extension, TxnCall, TxnPort, port};
 use crate::{counts::count, world::Time};
@@ -52,7 +52,12 @@ impl KeyModePinner for PinTxnMode {
 /// request is dropped at its current await point, like a gRPC handler whose connection closes.
 pub(in crate::store) async fn serve(storage: Storage, port: TxnPort, call: TxnCall) {
     let TxnCall { context, command, extension, reply, is_cancellable } = call;
-    let store = Store { storage: &storage, port: &port, context: &context };
+    let store = Store {
+        storage: &storage,
+        port: &port,
+        context: &context,
+        is_backup: extension == Extension::Backup,
+    };
     let response = match is_cancellable {
         true => port::either(store.execute_as(command, extension), reply.closed()).await,
         false => Ok(store.execute_as(command, extension).await),
@@ -75,6 +80,7 @@ struct Store<'a> {
     storage: &'a Storage,
     port: &'a TxnPort,
     context: &'a RequestContext,
+    is_backup: bool,
 }
 
 impl Store<'_> {
@@ -116,6 +122,32 @@ impl Store<'_> {
                 self.resolve_region(start_ts, TimeStamp::ZERO).await?,
                 empty_response,
             )),
+            (Extension::Ingest, Command::Prewrite(prewrite)) => self.ingest(prewrite).await,
+            (Extension::PrepareFlashback(flashback), Command::Scan { range, .. }) => {
+                let locks = self
+                    .storage
+                    .prepare_flashback(self.context, flashback, &range, &mut Bytes::new())
+                    .await?;
+                let errors =
+                    locks.into_iter().map(|lock| direct::key_error(KeyError::Locked(lock.into())));
+                Ok(TxnResponse {
+                    errors: errors.collect(),
+                    ..TxnResponse::ok(Reply::Pairs(Vec::new()))
+                })
+            }
+            (Extension::FinishFlashback(flashback), Command::Scan { range, at, .. }) => {
+                match self
+                    .storage
+                    .finish_flashback(self.context, flashback, &range, at.version)
+                    .await
+                {
+                    // TiDB skips a region that is not prepared.
+                    Ok(()) | Err(storage::Error::FlashbackNotPrepared(_)) => {
+                        Ok(TxnResponse::ok(Reply::Pairs(Vec::new())))
+                    }
+                    Err(error) => Err(error),
+                }
+            }
             (_, command) => self.execute(command).await,
         }
     }
@@ -181,6 +213,17 @@ impl Store<'_> {
         }
     }
 
+    async fn ingest(&self, prewrite: Prewrite) -> storage::Result<TxnResponse> {
+        let received_ts = StoreTimestamps(self.port.clone())
+            .timestamp()
+            .await
+            .map_err(|reason| RegionError::ServerIsBusy { reason, retry_after: Duration::ZERO })?;
+
+        let pairs = prewrite.mutations.into_iter().map(|put| (put.key, Some(put.value))).collect();
+        let ingest = commands::Ingest { pairs, commit_ts: prewrite.start_ts, received_ts };
+        self.write(ingest, |_| direct::prewritten(commands::PrewriteResponse::default())).await
+    }
+
     async fn lock(&self, lock: LockKeys, mode: commands::LockMode) -> storage::Result<TxnResponse> {
         let keys = lock.keys.clone();
         let command = commands::PessimisticLock { mode, ..direct::lock(lock) };
@@ -227,7 +270,11 @@ impl Store<'_> {
         read: impl FnOnce(&Read<'_>, &dyn Snapshot, &Region) -> txn::Result<TxnResponse>,
     ) -> storage::Result<TxnResponse> {
         let resolved = direct::resolved(at);
-        let read_options = Read { resolved: &resolved, ..Read::at(at.version) };
+        let read_options = Read {
+            resolved: &resolved,
+            ignores_later_ingests: self.is_backup,
+            ..Read::at(at.version)
+        };
         let read = self.storage.txn_read(self.context, target, &read_options, read);
         Ok(to_response(read.await?, |response| response))
     }

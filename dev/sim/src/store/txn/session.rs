@@ -18,6 +18,7 @@ use types::{Bytes, TimeStamp};
 use super::{
     client::Client,
     extension::Extension,
+    jobs::JobLog,
     port::{self, Sender},
 };
 
@@ -73,6 +74,8 @@ pub(super) struct Recorder {
     pub(super) lists: append::History,
     /// The history of each register.
     pub(super) registers: Vec<history::History>,
+    /// The results of TiDB's long-running jobs.
+    pub(super) jobs: JobLog,
     logical_clock: u64,
 }
 

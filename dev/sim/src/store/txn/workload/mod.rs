@@ -21,13 +21,14 @@ pub(super) mod write_skew;
 use std::{cell::RefCell, rc::Rc};
 
 use client::{
-    Result,
-    txn::{CommitMode, Locking},
+    Direction, Result,
+    txn::{Command, CommitMode, Locking, read},
 };
 use runtime::Rng;
-use types::{Bytes, TimeStamp};
+use types::{Bytes, KeyRange, TimeStamp};
 
 use super::{
+    JobMix,
     client::Client,
     session::{Recorder, Session},
 };
@@ -45,6 +46,8 @@ pub(super) struct Keys {
     pub(super) pairs: Vec<write_skew::Pair>,
     /// The rows that the references workload writes.
     rows: Vec<Bytes>,
+    /// The keys that are only written by ingest.
+    pub(super) index: Vec<Bytes>,
 }
 
 impl Keys {
@@ -65,7 +68,8 @@ impl Keys {
             people: [people[0].clone(), people[1].clone()],
             read_locking,
         });
-        Keys { accounts, lists, registers, pairs: pairs.collect(), rows }
+        let index = pick_keys(4, 'i');
+        Keys { accounts, lists, registers, pairs: pairs.collect(), rows, index }
     }
 
     /// Returns the keys of all workloads.
@@ -77,7 +81,12 @@ impl Keys {
 }
 
 /// Runs a client's workload loop forever.
-pub(super) async fn run(client: Rc<Client>, keys: Rc<Keys>, recorder: Rc<RefCell<Recorder>>) {
+pub(super) async fn run(
+    client: Rc<Client>,
+    keys: Rc<Keys>,
+    recorder: Rc<RefCell<Recorder>>,
+    jobs: JobMix,
+) {
     loop {
         client.think().await;
         let kind = client.rng().range(0..14);
@@ -85,6 +94,8 @@ pub(super) async fn run(client: Rc<Client>, keys: Rc<Keys>, recorder: Rc<RefCell
         let _ = match kind {
             0 => bank::read_all(&client, &keys, &recorder).await,
             1..4 => bank::transfer(&client, &keys, &recorder).await,
+            // The checkers of lists and registers do not expect a flashback to undo writes.
+            4..=8 if jobs == JobMix::Flashback => bank::transfer(&client, &keys, &recorder).await,
             4..7 => lists::random_txn(&client, &keys, &recorder).await,
             7 | 8 => registers::random_op(&client, &keys, &recorder).await,
             9 => {
@@ -148,8 +159,19 @@ async fn commit_or_rollback(txn: Session, result: Result<()>) -> Result<()> {
     }
 }
 
+/// Returns a scan of the keys of all workloads.
+pub(super) fn scan_all(ts: TimeStamp) -> Command {
+    Command::Scan {
+        range: KeyRange::new("k", "l"),
+        limit: usize::MAX,
+        keys_only: true,
+        direction: Direction::Forward,
+        at: read::at(ts),
+    }
+}
+
 /// Picks between 1 and `max` random keys, in random order.
-fn random_keys(client: &Client, keys: &[Bytes], max: usize) -> Vec<Bytes> {
+pub(super) fn random_keys(client: &Client, keys: &[Bytes], max: usize) -> Vec<Bytes> {
     let mut keys = keys.to_vec();
     let rng = &mut client.rng();
     shuffle(rng, &mut keys);
@@ -159,7 +181,7 @@ fn random_keys(client: &Client, keys: &[Bytes], max: usize) -> Vec<Bytes> {
 
 /// Encodes a number along with the writer's start timestamp, so that different transactions never
 /// write the same value.
-fn value(number: u64, start_ts: TimeStamp) -> Bytes {
+pub(super) fn value(number: u64, start_ts: TimeStamp) -> Bytes {
     let mut bytes = number.to_be_bytes().to_vec();
     bytes.extend(start_ts.0.to_be_bytes());
     bytes.into()
