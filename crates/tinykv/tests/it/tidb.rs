@@ -3,6 +3,7 @@
 
 mod backups;
 mod flashback;
+mod ingest;
 
 use client::{Client, wire};
 use proto::kvrpcpb::Context;

@@ -24,8 +24,8 @@ use storage::Error;
 use tonic::{Request, Response, Status, Streaming, codegen::BoxStream};
 use txn::{DuplicateScan, commands::Ingest};
 use types::{
-    ApiMode, ApiVersion, ClusterLevel, FeatureLevel, KeyRange, RegionError, RequestContext,
-    TimeStamp, limits::UPLOAD_TIMEOUT,
+    ApiMode, ApiVersion, ClusterLevel, FeatureLevel, KeyRange, RegionError, RegionId,
+    RequestContext, TimeStamp, limits::UPLOAD_TIMEOUT,
 };
 
 use self::uploads::{Upload, Uploads, busy, invalid};
@@ -113,19 +113,13 @@ impl ImportService {
         if meta.uuid.len() != UUID_BYTES {
             return Err(invalid(format!("the upload's UUID must have {UUID_BYTES} bytes")));
         }
-        let context = kvrpcpb::Context {
-            region_id: meta.region_id,
-            region_epoch: meta.region_epoch,
-            api_version: meta.api_version,
-            ..kvrpcpb::Context::default()
-        };
-        match self.check_leader(&convert::context(Some(&context))).await {
-            Err(Error::Region(
-                RegionError::NotLeader { .. } | RegionError::RegionNotFound { .. },
-            )) => Ok(None),
-            // After a split, the client may still ingest the upload with the new epoch.
-            _ => self.uploads.start().await.map(Some),
+
+        // The epoch does not matter. After a split, the client may ingest with the new one.
+        let view = self.kv.storage().raft().views().find(RegionId(meta.region_id));
+        if !view.is_some_and(|view| view.is_leader()) {
+            return Ok(None);
         }
+        self.uploads.start().await.map(Some)
     }
 
     async fn check_leader(&self, context: &RequestContext) -> Result<(), Error> {

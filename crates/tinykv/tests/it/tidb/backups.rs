@@ -4,41 +4,19 @@ use std::{path::Path, time::Duration};
 
 use backup::{BackupType, Header, Manifest, OnConflict, Repository, RestoreOptions, Target};
 use client::{Client, shell::http};
-use proto::import_sstpb::{
-    MultiIngestRequest, Pair, SstMeta, WriteBatch, WriteRequest,
-    import_sst_client::ImportSstClient, write_request::Chunk,
-};
 use proto::resource_manager::{self as groups, resource_manager_client::ResourceManagerClient};
 use serde_json::{Value, json};
 use tinykv::{ApiMode, Cluster};
 use tonic::transport::Channel;
 use types::TimeStamp;
 
-use super::{contents, contents_at, leader_of, put};
+use super::{contents, contents_at, ingest::ingest, put};
 use crate::backup::{local_repository, restore_newest, take_backup};
 
 async fn start() -> (Cluster, Client) {
     let cluster = Cluster::builder().start().await.unwrap();
     let client = cluster.client().await.unwrap();
     (cluster, client)
-}
-
-async fn ingest(cluster: &Cluster, commit_ts: TimeStamp, key: &'static str, value: &'static str) {
-    let (channel, context) = leader_of(cluster, key).await;
-    let mut store = ImportSstClient::new(channel);
-    let meta = SstMeta {
-        uuid: vec![7; 16].into(),
-        region_id: context.region_id,
-        region_epoch: context.region_epoch,
-        ..SstMeta::default()
-    };
-    let pairs = vec![Pair { key: key.into(), value: value.into(), op: 0 }];
-    let chunks = [Chunk::Meta(meta), Chunk::Batch(WriteBatch { commit_ts: commit_ts.0, pairs })];
-    let requests = chunks.map(|chunk| WriteRequest { chunk: Some(chunk), context: None });
-    let ssts = store.write(tokio_stream::iter(requests)).await.unwrap().into_inner().metas;
-
-    let request = MultiIngestRequest { context: Some(context), ssts };
-    assert_eq!(store.multi_ingest(request).await.unwrap().into_inner().error, None);
 }
 
 /// Leaves a backup in `dir` that has chosen its timestamp, but has read nothing yet.
