@@ -5,6 +5,10 @@
 //! long jobs is already running at that point, the job is requeued, and restarts from the beginning
 //! when a long job finishes. No job has to be suspended midway, and a restart wastes only one time
 //! slice.
+//!
+//! The priority is only moderately low, so that a busy process on the same CPU cannot starve the
+//! jobs. To keep the latency of other threads low anyway, a job lets the kernel preempt it whenever
+//! it calls [`Permit::may_continue`].
 
 use std::{
     collections::VecDeque,
@@ -12,7 +16,7 @@ use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     sync::{
         Arc, Condvar, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     thread::JoinHandle,
     time::Duration,
@@ -227,6 +231,7 @@ impl Shared {
                 shared: Arc::clone(self),
                 started: self.clock.monotonic(),
                 is_long: AtomicBool::new(is_long),
+                cpu_slices: AtomicU64::new(0),
             });
             let outcome = catch_unwind(AssertUnwindSafe(|| (job.work)(&permit)));
             let mut state = self.state();
@@ -287,20 +292,25 @@ pub struct Permit {
     shared: Arc<Shared>,
     started: Duration,
     is_long: AtomicBool,
+    /// The job's age when it last allowed preemption, in units of `task::LOW_PRIORITY_SLICE`.
+    cpu_slices: AtomicU64,
 }
 
 impl Permit {
     /// Returns true if the job may keep running. Returns false if the pool has stopped, or if the
-    /// job has used up its time slice and no more long jobs may run. Each call reads the clock,
-    /// unless the job has already been admitted as a long job.
+    /// job has used up its time slice and no more long jobs may run. Each call reads the clock.
     pub fn may_continue(&self) -> bool {
         let shared = &*self.shared;
         if shared.is_stopped() {
             return false;
         }
-        if self.is_long() || shared.clock.monotonic().saturating_sub(self.started) < TIME_SLICE {
+
+        let age = shared.clock.monotonic().saturating_sub(self.started);
+        self.allow_preemption(age);
+        if self.is_long() || age < TIME_SLICE {
             return true;
         }
+
         let mut state = shared.state();
         let has_slot = state.running_long < shared.long_max;
         if has_slot {
@@ -308,6 +318,16 @@ impl Permit {
             self.is_long.store(true, Ordering::Relaxed);
         }
         has_slot
+    }
+
+    /// Allows preemption at most once per CPU slice, because it takes a system call.
+    fn allow_preemption(&self, age: Duration) {
+        let slices = age.as_micros() / task::LOW_PRIORITY_SLICE.as_micros();
+        let slices = u64::try_from(slices).unwrap_or(u64::MAX);
+        if slices > self.cpu_slices.load(Ordering::Relaxed) {
+            self.cpu_slices.store(slices, Ordering::Relaxed);
+            task::allow_preemption();
+        }
     }
 
     fn is_long(&self) -> bool {
@@ -426,6 +446,46 @@ mod tests {
         stopping.unwrap().join().unwrap();
         assert!(starts.try_recv().is_err());
         assert_eq!(pool.run(|_: &Arc<Permit>| Outcome::Done), Err(Full));
+    }
+
+    /// Compares the CPU times of two threads on one CPU, so other load does not affect the result.
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn long_job_gets_a_share_of_a_busy_cpu() {
+        use rustix::{
+            process::getpriority_process,
+            thread::{CpuSet, sched_getcpu, sched_setaffinity},
+            time::{ClockId, clock_gettime},
+        };
+
+        const BUSY_TIME: Duration = Duration::from_millis(300);
+        let cpu_time = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap();
+
+        // The pool's threads inherit the affinity.
+        let mut cpus = CpuSet::new();
+        cpus.set(sched_getcpu());
+        sched_setaffinity(None, &cpus).unwrap();
+        let pool = Pool::start("pool", 2, 1, Arc::new(crate::real::RealClock::new())).unwrap();
+
+        let (started, starts) = channel();
+        let (finished, results) = channel();
+        let job = move |permit: &Arc<Permit>| {
+            started.send(getpriority_process(None).unwrap()).unwrap();
+            while permit.may_continue() {}
+            finished.send(cpu_time()).unwrap();
+            Outcome::Done
+        };
+        pool.run(job).unwrap();
+        let job_nice = starts.recv().unwrap();
+
+        let end = cpu_time() + BUSY_TIME;
+        while cpu_time() < end {}
+        pool.stop();
+
+        let job_time = results.recv().unwrap();
+        let share = job_time.div_duration_f64(job_time + BUSY_TIME);
+        assert!(share > 0.15, "the job got {share} of the CPU time");
+        assert_eq!(job_nice, (getpriority_process(None).unwrap() + 5).min(19));
     }
 
     #[test]

@@ -1,6 +1,10 @@
 //! Helpers for named threads. All threads must be spawned through this module.
 
-use std::{io, thread};
+use std::{io, thread, time::Duration};
+
+/// How long a low-priority thread may keep the CPU from a waiting thread. This is the shortest time
+/// slice that Linux grants.
+pub(crate) const LOW_PRIORITY_SLICE: Duration = Duration::from_micros(100);
 
 /// Spawns a thread called `name`, as shown by tools such as `top`. Linux truncates the name to 15
 /// bytes.
@@ -14,12 +18,59 @@ pub fn spawn<T: Send + 'static>(
     thread::Builder::new().name(name.to_owned()).spawn(body)
 }
 
-/// Permanently lowers the calling thread's scheduling priority to nice 19. Under CPU contention,
-/// the thread gets about 1/70 of the CPU time of a normal thread.
+/// Permanently lowers the calling thread's scheduling priority. Beside one busy thread of normal
+/// priority, the thread gets a quarter of the CPU time, in short slices.
+///
+/// This has an effect only on Linux. Other platforms would lower the priority of the whole process.
 pub fn lower_priority() {
-    // This is Linux-only. On other platforms, the call would lower the priority of the whole
-    // process.
-    #[cfg(any(target_os = "linux", target_os = "android"))]
-    // If this fails, the thread just keeps its normal priority.
-    let _ = rustix::process::setpriority_process(None, 19);
+    // If this fails, the thread keeps its normal priority or its normal time slice.
+    #[cfg(target_os = "linux")]
+    let _ = linux::lower_priority();
+}
+
+/// Lets the kernel switch to a waiting thread if the calling thread has used up its time slice.
+///
+/// Linux otherwise notices the end of a slice at its next timer tick, which can be 10 ms away.
+/// Reading the thread's CPU clock makes it check at once. `thread::yield_now` would also give up
+/// the rest of the slice, and with it part of the thread's share of the CPU.
+pub(crate) fn allow_preemption() {
+    #[cfg(target_os = "linux")]
+    let _ = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
+}
+
+#[cfg(target_os = "linux")]
+mod linux {
+    use std::io;
+
+    use rustix::process::{getpriority_process, setpriority_process};
+
+    use super::LOW_PRIORITY_SLICE;
+
+    /// Each step of the nice value divides a thread's weight by 1.25, so five steps leave a third.
+    /// The weight also applies against other processes, which would starve a much nicer thread.
+    const NICE_INCREMENT: i32 = 5;
+    const NICE_MAX: i32 = 19;
+
+    pub(super) fn lower_priority() -> io::Result<()> {
+        let nice = (getpriority_process(None)? + NICE_INCREMENT).min(NICE_MAX);
+        setpriority_process(None, nice)?;
+
+        // Kernels before 6.12 ignore the requested slice.
+        let attributes = libc::sched_attr {
+            size: 0, // Selects the first version of the structure, which is this one.
+            sched_policy: 0,
+            sched_flags: libc::SCHED_FLAG_KEEP_POLICY as u64,
+            sched_nice: nice,
+            sched_priority: 0,
+            sched_runtime: LOW_PRIORITY_SLICE.subsec_nanos().into(),
+            sched_deadline: 0,
+            sched_period: 0,
+        };
+
+        // SAFETY: `attributes` outlives the call, and the kernel only reads it.
+        if unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) } != 0 {
+            return Err(io::Error::last_os_error());
+        }
+        Ok(())
+    }
 }
