@@ -173,6 +173,7 @@ const OTHER_METHODS: &[(&str, Role, &str)] = &[
     ("etcdserverpb.Lease", Write, "LeaseGrant LeaseRevoke LeaseKeepAlive"),
     ("etcdserverpb.Watch", Read, "Watch"),
     ("etcdserverpb.Cluster", Read, "MemberList"),
+    ("etcdserverpb.Maintenance", Read, "Alarm Status"),
     ("grpc.health.v1.Health", Read, "Check Watch"),
     ("tinykv.internal.Placement", Read, "GetClusterState GetFeatureLevels HoldVersions"),
     ("tinykv.internal.Placement", Admin, "RaiseFeatureLevel"),
@@ -259,11 +260,7 @@ mod tests {
             }
         }
         assert!(served.len() > 100, "expected over 100 RPCs in the proto files");
-        // etcd's `Maintenance/Status` is compiled in for the load generator, but is not served.
-        let is_served = |path: &String| {
-            !unused.contains(&format!("\"{path}\"")) && path != "etcdserverpb.Maintenance/Status"
-        };
-        served.retain(is_served);
+        served.retain(|path| !unused.contains(&format!("\"{path}\"")));
         let path = |((service, method), _)| format!("{service}/{method}");
         let listed: BTreeSet<String> = methods().map(path).collect();
         assert_eq!(listed.len(), methods().count(), "a method is listed more than once");

@@ -11,7 +11,7 @@ use config::{ApiModeSource, Config, StartError, StopCause, restore_placement};
 use proto::{
     etcdserverpb::{
         cluster_server::ClusterServer, kv_server::KvServer, lease_server::LeaseServer,
-        watch_server::WatchServer,
+        maintenance_server::MaintenanceServer, watch_server::WatchServer,
     },
     health::health_server::HealthServer,
     internal::{
@@ -137,7 +137,7 @@ impl SchedulerNode {
         if addr.is_some() {
             let dashboard = console::start(config, &pd, &local_member, process, tasks);
             let web = dashboard.merge(data_api::router(config, &pd, process));
-            services.http = services.http.merge(web);
+            services.http = http_api::explain_unsupported(services.http.merge(web));
         }
         gate.open(services);
         tasks.spawn(stop_on_failure(scheduler.clone(), process.clone()));
@@ -230,7 +230,8 @@ fn build_services(
         etcd_kv: KvServer::new(etcd.clone()),
         etcd_lease: LeaseServer::new(etcd.clone()),
         etcd_watch: WatchServer::new(etcd.clone()),
-        etcd_cluster: ClusterServer::new(etcd),
+        etcd_cluster: ClusterServer::new(etcd.clone()),
+        etcd_maintenance: MaintenanceServer::new(etcd),
         placement: PlacementServer::new(placement.clone()),
         recovery: RegionsRecoveryServer::new(RegionsRecoveryService(recovery.clone())),
         members: MembersServer::new(MembersService::new(local_member.clone(), process.phase()))

@@ -388,6 +388,11 @@ impl Scheduler {
         Ok(self.cluster_response(stores.map(|known| self.store_info(known)).collect()))
     }
 
+    /// Returns the total weight of a store's regions in bytes, which the region balancer evens out.
+    pub fn store_weight(&self, store: StoreId) -> i64 {
+        self.cluster.regions.store_weight(store)
+    }
+
     /// Builds the `StoreInfo` for a store, with the last heartbeat time converted to TSO time. A
     /// client can then subtract that time from a fresh timestamp to get the heartbeat's age, even
     /// if the wall clock has jumped in between.

@@ -358,6 +358,7 @@ const SERVICES: &str = "\
 /etcdserverpb.Cluster
   MemberList
 /etcdserverpb.Maintenance
+  Alarm
   Status
 /grpc.health.v1.Health
   Check

@@ -5,4 +5,5 @@ pub mod acceptor;
 mod handlers;
 pub mod listen;
 pub mod mux;
+pub mod unsupported;
 pub mod web_guard;

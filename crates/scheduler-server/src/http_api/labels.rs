@@ -178,7 +178,7 @@ fn rule_json(rule: &LabelRule) -> Value {
 }
 
 /// Formats a duration as Go does, for example `1h0m30s`.
-fn format_duration(seconds: u64) -> String {
+pub(super) fn format_duration(seconds: u64) -> String {
     match (seconds / 3600, seconds / 60 % 60, seconds % 60) {
         (0, 0, seconds) => format!("{seconds}s"),
         (0, minutes, seconds) => format!("{minutes}m{seconds}s"),

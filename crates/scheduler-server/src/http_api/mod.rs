@@ -18,6 +18,7 @@ mod settings;
 mod stores;
 mod traffic;
 mod unsafe_recovery;
+mod unsupported;
 
 use axum::{
     Json, Router,
@@ -38,6 +39,7 @@ use tonic::{Request, Status};
 use types::catalogue::CATALOGUE;
 
 use crate::{recovery::quorum_loss::QuorumRecovery, service::pd::PdService};
+pub(crate) use unsupported::explain_unsupported;
 
 /// Builds the scheduler's HTTP router.
 pub(crate) fn router(probes: Probes, pd: PdService, recovery: QuorumRecovery) -> Router {
@@ -170,10 +172,13 @@ fn success(message: &str) -> ApiResult {
     Ok(Json(message.into()))
 }
 
-async fn status() -> Json<Value> {
-    Json(
-        json!({ "version": format!("v{TIKV_VERSION}"), "git_hash": "", "build_ts": "", "start_timestamp": 0 }),
-    )
+async fn status(State(pd): State<PdService>) -> Json<Value> {
+    Json(json!({
+        "version": format!("v{TIKV_VERSION}"),
+        "git_hash": "",
+        "build_ts": "",
+        "start_timestamp": pd.start_timestamp_s(),
+    }))
 }
 
 async fn cluster(State(pd): State<PdService>) -> ApiResult {

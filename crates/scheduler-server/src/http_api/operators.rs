@@ -1,11 +1,13 @@
 //! HTTP handlers that list, create and cancel operators.
 
+use std::collections::BTreeMap;
+
 use axum::{
     Json,
-    extract::{Path, State},
+    extract::{Path, Query, State},
 };
 use scheduler::{Change, OperatorInfo, Status};
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 use types::{Bytes, RegionId, StoreId, limits::SPLIT_REGIONS_MAX};
 
 use super::{ApiError, ApiResult, call_core, parse_object, regions::from_hex, success};
@@ -66,14 +68,25 @@ pub(super) async fn cancel(State(pd): State<PdService>, Path(region): Path<u64>)
     success("The pending operator is canceled.")
 }
 
-/// Lists the balancers, under the names that PD uses for them. The list is fixed. To disable a
-/// balancer, set its schedule limit to zero.
-pub(super) async fn schedulers() -> Json<Value> {
-    Json(json!([
-        "balance-hot-region-scheduler",
-        "balance-leader-scheduler",
-        "balance-region-scheduler"
-    ]))
+/// Lists the balancers, under the names that PD uses for them. The list is fixed. A balancer whose
+/// schedule limit is zero has `?status=paused`, and no balancer has `?status=disabled`.
+pub(super) async fn schedulers(
+    State(pd): State<PdService>,
+    Query(parameters): Query<BTreeMap<String, String>>,
+) -> ApiResult {
+    let config = pd.scheduler().inspect(|member| member.state().schedule_config().clone())?;
+    let mut balancers = vec![
+        ("balance-hot-region-scheduler", config.hot_region_schedule_limit),
+        ("balance-leader-scheduler", config.leader_schedule_limit),
+        ("balance-region-scheduler", config.region_schedule_limit),
+    ];
+
+    match parameters.get("status").map(String::as_str) {
+        Some("paused") => balancers.retain(|&(_, limit)| limit == 0),
+        Some("disabled") => balancers.clear(),
+        _ => {}
+    }
+    Ok(Json(balancers.into_iter().map(|(name, _)| name).collect()))
 }
 
 fn format_operator(info: &OperatorInfo) -> String {
@@ -144,6 +157,8 @@ fn split_keys(request: &Map<String, Value>) -> Result<Vec<Bytes>, ApiError> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     fn parse(request: Value) -> Result<(RegionId, Change), String> {

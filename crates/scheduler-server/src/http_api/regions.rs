@@ -80,7 +80,13 @@ pub(super) async fn by_check(State(pd): State<PdService>, Path(check): Path<Stri
             Direction::ALL.into_iter().any(|direction| traffic.is_hot(direction))
         },
         "one-machine" => |scheduler, info| scheduler.has_single_point_of_failure(info),
-        _ => return Err(ApiError::bad_request(format!("unknown region check {check}"))),
+        _ => {
+            return Err(ApiError::bad_request(rpc::net::unsupported::message(
+                &format!("region check {check}"),
+                "use miss-peer, extra-peer, down-peer, pending-peer, learner-peer, empty-region, \
+                 hot-region or one-machine, or `tinykv regions --store ID`",
+            )));
+        }
     };
     regions_where(&pd, predicate).await
 }

@@ -1,6 +1,6 @@
 //! HTTP handlers that show store status and decommission stores.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use axum::{
     Json,
@@ -10,7 +10,7 @@ use scheduler::{Now, ScheduleConfig, Scheduler, StoreFilter, StoreInfo, StoreSta
 use serde_json::{Value, json};
 use types::StoreId;
 
-use super::{ApiError, ApiResult, call_core, success};
+use super::{ApiError, ApiResult, call_core, labels::format_duration, success};
 use crate::service::pd::PdService;
 
 type Parameters = Query<Vec<(String, String)>>;
@@ -134,8 +134,12 @@ fn store_json(scheduler: &Scheduler, info: &StoreInfo, now: Now) -> Value {
             "available": bytes(stats.available),
             "used_size": bytes(stats.used),
             "leader_count": regions.leaders,
+            "leader_weight": 1,
+            "leader_score": regions.leaders,
             "leader_size": regions.leader_bytes >> 20,
             "region_count": regions.regions,
+            "region_weight": 1,
+            "region_score": scheduler.store_weight(store.id) as f64 / f64::from(1 << 20),
             "region_size": regions.region_bytes >> 20,
             "pending_peer_count": regions.pending,
             "sending_snap_count": stats.sending_snapshots,
@@ -144,10 +148,36 @@ fn store_json(scheduler: &Scheduler, info: &StoreInfo, now: Now) -> Value {
             "is_busy": stats.is_busy,
         },
     });
+    add_times(&mut object["status"], info);
     if let Some(blocker) = scheduler.decommission_blocker(store.id) {
         object["status"]["removal_obstacle"] = blocker.into();
     }
     object
+}
+
+/// Adds the times that are known to a store's `status`. As in PD, the uptime ends at the last
+/// heartbeat, so it stops growing when the store is down.
+fn add_times(status: &mut Value, info: &StoreInfo) {
+    let start_s = u64::try_from(info.store.start_timestamp).ok().filter(|&seconds| seconds > 0);
+    let heartbeat_s = info.last_heartbeat.map(|heartbeat| heartbeat.wall_ms / 1000);
+
+    if let Some(start_s) = start_s {
+        status["start_ts"] = format_time(start_s).into();
+    }
+    if let Some(heartbeat_s) = heartbeat_s {
+        status["last_heartbeat_ts"] = format_time(heartbeat_s).into();
+    }
+    if let Some((start_s, heartbeat_s)) = start_s.zip(heartbeat_s) {
+        status["uptime"] = format_duration(heartbeat_s.saturating_sub(start_s)).into();
+    }
+}
+
+/// Formats Unix seconds in RFC 3339, which ends with the year 9999.
+fn format_time(seconds: u64) -> String {
+    const SECONDS_MAX: u64 = 253_402_300_799;
+
+    let time = UNIX_EPOCH + Duration::from_secs(seconds.min(SECONDS_MAX));
+    humantime::format_rfc3339_seconds(time).to_string()
 }
 
 /// Returns PD's name for a store's state. A store in service is `Up`, `Disconnected` or `Down`,
@@ -186,6 +216,12 @@ mod tests {
         assert_eq!(bytes(0), "0B");
         assert_eq!(bytes(1536), "1.5000KiB");
         assert_eq!(bytes(80 << 30), "80.0000GiB");
+    }
+
+    #[test]
+    fn any_start_time_can_be_formatted() {
+        assert_eq!(format_time(86_401), "1970-01-02T00:00:01Z");
+        assert_eq!(format_time(u64::MAX), "9999-12-31T23:59:59Z");
     }
 
     #[test]

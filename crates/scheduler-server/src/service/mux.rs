@@ -13,7 +13,7 @@ use hyper::body::Incoming;
 use proto::{
     etcdserverpb::{
         cluster_server::ClusterServer, kv_server::KvServer, lease_server::LeaseServer,
-        watch_server::WatchServer,
+        maintenance_server::MaintenanceServer, watch_server::WatchServer,
     },
     health::health_server::HealthServer,
     internal::{
@@ -59,6 +59,7 @@ pub(crate) struct SchedulerMux {
     pub(crate) etcd_lease: LeaseServer<EtcdService>,
     pub(crate) etcd_watch: WatchServer<EtcdService>,
     pub(crate) etcd_cluster: ClusterServer<EtcdService>,
+    pub(crate) etcd_maintenance: MaintenanceServer<EtcdService>,
     pub(crate) placement: PlacementServer<PlacementService>,
     pub(crate) recovery: RegionsRecoveryServer<RegionsRecoveryService>,
     pub(crate) members: MembersServer<MembersService>,
@@ -80,6 +81,7 @@ impl SchedulerMux {
         "etcdserverpb.Lease",
         "etcdserverpb.Watch",
         "etcdserverpb.Cluster",
+        "etcdserverpb.Maintenance",
     ];
 
     fn route(&self, request: Request<Incoming>) -> ResponseFuture {
@@ -116,6 +118,7 @@ impl SchedulerMux {
             "etcdserverpb.Lease" => Either::Left(self.etcd_lease.clone().call(request)),
             "etcdserverpb.Watch" => Either::Left(self.etcd_watch.clone().call(request)),
             "etcdserverpb.Cluster" => Either::Left(self.etcd_cluster.clone().call(request)),
+            "etcdserverpb.Maintenance" => Either::Left(self.etcd_maintenance.clone().call(request)),
             "tinykv.internal.Placement" => Either::Left(self.placement.clone().call(request)),
             "tinykv.internal.RegionsRecovery" => Either::Left(self.recovery.clone().call(request)),
             "tinykv.internal.Members" => Either::Left(self.members.clone().call(request)),

@@ -70,6 +70,11 @@ impl Scheduler {
         self.etcd.revision
     }
 
+    /// Returns the size of the keys and values, as charged against [`limits::DATA_BYTES_MAX`].
+    pub fn etcd_data_bytes(&self) -> usize {
+        self.etcd.data_bytes
+    }
+
     /// Runs a transaction. A single read or write is a transaction with one operation.
     ///
     /// # Errors

@@ -418,6 +418,11 @@ impl Replicated {
         self.node.term()
     }
 
+    /// Returns the status of this member's Raft node.
+    pub fn raft_status(&self) -> raft::Status {
+        self.node.status()
+    }
+
     /// Returns a `NotLeader` error with a hint for the current leader, if known.
     pub fn not_leader(&self) -> Error {
         Error::NotLeader { leader: self.leader().filter(|&leader| leader != self.node.id()) }

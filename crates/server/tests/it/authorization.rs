@@ -104,6 +104,8 @@ async fn request(security: &Security, port: &str, request_line: &str, body: &str
             let route_exists =
                 status != 405 && (status != 404 || request_line.contains(UNKNOWN_ID));
             assert!(route_exists, "route {request_line} does not exist: {}", response.body);
+            let unsupported = format!("{request_line} is not supported");
+            assert!(!response.body.contains(&unsupported), "{}", response.body);
             Outcome::Served
         }
     }
@@ -274,6 +276,12 @@ async fn every_endpoint_requires_its_documented_role() {
             let is_store_service = STORE_SERVICES.contains(&&service[..]);
             let channel = if is_store_service { &mut to_store } else { &mut to_scheduler };
             for method in methods {
+                // A node closes a rejected plaintext connection after a second.
+                if access == Err(Outcome::Plaintext) {
+                    let port = if is_store_service { &store } else { &scheduler };
+                    *channel = Dialer::to(port, TIMEOUT, &security).unwrap().connect_lazy();
+                }
+
                 let path = format!("/{service}/{method}");
                 assert_eq!(call(channel, &path).await, expected(*needed), "{caller}: {path}");
             }

@@ -6,8 +6,10 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use proto::{
     etcdserverpb::{
-        LeaseKeepAliveRequest, PutRequest, RangeRequest, WatchCreateRequest, WatchRequest,
-        WatchResponse, kv_client::KvClient, lease_client::LeaseClient, watch_client::WatchClient,
+        AlarmRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest, StatusRequest,
+        StatusResponse, WatchCreateRequest, WatchRequest, WatchResponse,
+        alarm_request::AlarmAction, kv_client::KvClient, lease_client::LeaseClient,
+        maintenance_client::MaintenanceClient, watch_client::WatchClient,
         watch_request::RequestUnion,
     },
     pdpb,
@@ -18,7 +20,7 @@ use types::ApiMode;
 
 use crate::{
     common::{cluster, dial, header, pd},
-    members::start_three,
+    members::{members, start_three, url},
     placement::bootstrap,
 };
 
@@ -43,6 +45,13 @@ pub(crate) async fn get(channel: &Channel, key: &str, end: &str) -> Result<Vec<S
     let request = RangeRequest { key, range_end, ..Default::default() };
     let kvs = KvClient::new(channel.clone()).range(request).await?.into_inner().kvs;
     Ok(kvs.iter().map(|kv| kv.value.escape_ascii().to_string()).collect())
+}
+
+/// Returns a member's status, and asserts that the member has no alarms.
+pub(crate) async fn status(channel: &Channel) -> StatusResponse {
+    let mut client = MaintenanceClient::new(channel.clone());
+    assert_eq!(client.alarm(AlarmRequest::default()).await.unwrap().into_inner().alarms, []);
+    client.status(StatusRequest {}).await.unwrap().into_inner()
 }
 
 /// Opens a stream with one watcher and closes the client's side. Returns the first response too.
@@ -124,4 +133,62 @@ async fn watchers_outlive_the_requests_but_not_the_server() {
     assert_eq!(event.kv.unwrap().mod_revision, 2);
     tokio::time::timeout(LIMIT, server.shutdown(SHUTDOWN_TIMEOUT)).await.unwrap();
     assert_eq!(events.message().await.unwrap_err().message(), "etcdserver: server stopped");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_member_reports_its_own_status_even_without_a_leader() {
+    let servers = start_three(25).await;
+    for server in &servers {
+        let channel = channel(server).await;
+        // An election may happen between the two calls.
+        let agreed = tokio::time::timeout(LIMIT, async {
+            loop {
+                let status = status(&channel).await;
+                let known = members(server).await;
+                let leader = known.leader.map(|leader| leader.member_id);
+                if leader == Some(status.leader) && !status.is_learner {
+                    return (status, known.members);
+                }
+            }
+        });
+        let (status, members) = agreed.await.unwrap();
+
+        let member = members.iter().find(|member| member.client_urls == [url(server)]).unwrap();
+        assert_eq!(status.header.unwrap().member_id, member.member_id);
+        assert!(status.errors.is_empty() && status.raft_term > 0, "{status:?}");
+        assert!((1..=status.raft_index).contains(&status.raft_applied_index), "{status:?}");
+    }
+
+    let [leader, second, third] = servers;
+    second.shutdown(SHUTDOWN_TIMEOUT).await;
+    leader.shutdown(SHUTDOWN_TIMEOUT).await;
+
+    let survivor = channel(&third).await;
+    let leaderless = async { while status(&survivor).await.leader != 0 {} };
+    tokio::time::timeout(LIMIT, leaderless).await.unwrap();
+    assert_eq!(status(&survivor).await.errors, ["etcdserver: no leader"]);
+}
+
+#[tokio::test]
+async fn status_follows_writes_and_alarms_cannot_be_raised() {
+    let server = cluster(ApiMode::V1).await;
+    let channel = channel(&server).await;
+    let before = status(&channel).await;
+    assert!(before.db_size > 0, "etcdctl divides by the size");
+    assert_eq!(before.leader, before.header.unwrap().member_id);
+    assert!(!before.is_learner);
+
+    let revision = put(&channel, "key", "value").await.unwrap();
+    let after = status(&channel).await;
+    assert_eq!(after.header.unwrap().revision, revision);
+    assert_eq!(after.db_size_in_use, before.db_size_in_use + 8 + 128);
+    assert!(after.raft_index > before.raft_index);
+
+    for (action, code) in
+        [(AlarmAction::Activate.into(), Code::Unimplemented), (9, Code::InvalidArgument)]
+    {
+        let request = AlarmRequest { action, ..Default::default() };
+        let rejected = MaintenanceClient::new(channel.clone()).alarm(request).await.unwrap_err();
+        assert_eq!(rejected.code(), code);
+    }
 }

@@ -1,7 +1,9 @@
 //! Tests of the scheduler's port, as used by PD, TinyScheduler and etcd clients, and over HTTP.
 
+mod diagnostics;
 mod placement_rules;
 mod tidb;
+mod unsupported;
 
 use std::time::Duration;
 

@@ -43,6 +43,16 @@ impl Collector for StoreHealth {
             "Number of peers on this store that do not know their region's leader",
             [(Vec::new(), leaderless as f64)],
         )?;
+
+        // TiDB's CALIBRATE RESOURCE expects this metric without labels, not even `{}`.
+        gauge(
+            &mut encoder,
+            "tikv_server_cpu_cores_quota",
+            "Number of CPU cores that the process may use",
+            None,
+            config::Machine::processors() as f64,
+        )?;
+
         let engine_labels = |name: &str| vec![("db", "kv".to_owned()), ("type", name.to_owned())];
         let engine::Statistics { disk_bytes, stalls, .. } = self.engine.statistics();
         let average = stalls.total.as_micros() as f64 / stalls.count.max(1) as f64;

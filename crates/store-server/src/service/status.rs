@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use axum::{
     Json, Router,
-    http::StatusCode,
+    http::{Method, StatusCode, Uri},
     response::{IntoResponse, Response},
     routing::{get, post},
 };
@@ -14,6 +14,7 @@ use engine::Engine;
 use rpc::{
     TIKV_VERSION,
     monitoring::probes::{self, Probes},
+    net::unsupported,
 };
 use serde_json::json;
 use storage::Storage;
@@ -61,6 +62,28 @@ pub(crate) fn router(
         .route("/status", get(status))
         .route("/config", get(config))
         .route("/compact", post(compact))
+        .method_not_allowed_fallback(wrong_method)
+        .fallback(unknown_route)
+}
+
+async fn wrong_method(method: Method, uri: Uri) -> Response {
+    let alternative = if uri.path() == "/config" {
+        "change the setting in the store's configuration file or with --config, and restart the store"
+    } else {
+        unsupported::SEE_METHODS
+    };
+    unsupported::response(StatusCode::METHOD_NOT_ALLOWED, &method, uri.path(), alternative)
+}
+
+async fn unknown_route(method: Method, uri: Uri) -> Response {
+    let alternative = match uri.path().split('/').nth(1) {
+        Some("pd" | "api" | "dashboard") => "this is a store, so send the request to a scheduler",
+        Some("debug") => unsupported::USE_PROFILER,
+        Some("region") => "use `tinykv regions`",
+        Some("ready") => "use /readyz",
+        _ => unsupported::SEE_ROUTES,
+    };
+    unsupported::response(StatusCode::NOT_FOUND, &method, uri.path(), alternative)
 }
 
 /// Compacts all data in the engine and responds when the compaction has finished. The compaction

@@ -1,11 +1,12 @@
 //! etcd's `KV`, `Lease` and `Watch` services and `Cluster/MemberList`, which TiDB uses on PD's
 //! port. The state machine is `scheduler::etcd`. Any member accepts a call, and `route.rs` takes it
-//! to the leader.
+//! to the leader. Each member responds to the calls in `maintenance.rs` itself.
 
 mod access;
 mod convert;
 mod kv;
 mod lease;
+mod maintenance;
 mod route;
 mod watch;
 

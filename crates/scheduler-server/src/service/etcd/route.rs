@@ -41,7 +41,7 @@ const OUTCOME_UNKNOWN: &str =
     "etcdserver: request timed out, possibly due to previous leader failure";
 const TIMED_OUT: &str = "etcdserver: request timed out";
 /// The client gives up its watchers after this error, so only clients that ask for it get it.
-const NO_LEADER: &str = "etcdserver: no leader";
+pub(super) const NO_LEADER: &str = "etcdserver: no leader";
 const STOPPED: &str = "etcdserver: server stopped";
 
 /// How a call may be retried.

@@ -23,7 +23,10 @@ use heartbeats::Streams;
 use messages::{query_regions, region_response, timestamp_to_proto};
 use proto::pdpb;
 use rpc::{
-    net::listen::{self, Phase},
+    net::{
+        listen::{self, Phase},
+        unsupported,
+    },
     process::Process,
 };
 use scheduler::{ClusterConfig, Error, Now, RegionInfo, Scheduler, SchedulerHandle};
@@ -45,6 +48,8 @@ pub(crate) struct PdService {
     member: Member,
     /// The replica count that a new cluster is bootstrapped with.
     max_replicas: u32,
+    /// The time at which this member started, in seconds since the Unix epoch.
+    start_timestamp_s: u64,
     security: Security,
     phase: watch::Receiver<Phase>,
     streams: Streams,
@@ -78,6 +83,20 @@ fn error_type(error: &Error) -> pdpb::ErrorType {
     }
 }
 
+/// Rejects a request from BR, which also runs TiDB's BACKUP and RESTORE statements.
+///
+/// BR lists the stores before it changes anything. If it got further, it would set a GC barrier or
+/// create tables, fail at a service that stores lack, and keep those changes for its next attempt.
+fn reject_br(header: Option<&pdpb::RequestHeader>) -> Result<(), Status> {
+    if header.is_some_and(|header| header.caller_component == "br-pd-controller") {
+        return Err(Status::unimplemented(unsupported::message(
+            "BR (including BACKUP and RESTORE)",
+            "use `tinykv backup` and `tinykv restore`",
+        )));
+    }
+    Ok(())
+}
+
 impl PdService {
     pub(crate) fn new(
         scheduler: SchedulerHandle,
@@ -93,6 +112,7 @@ impl PdService {
             cluster_id,
             member,
             max_replicas,
+            start_timestamp_s: process.clock.wall().as_secs(),
             security,
             phase,
             streams,
@@ -116,6 +136,10 @@ impl PdService {
 
     pub(crate) fn member(&self) -> &Member {
         &self.member
+    }
+
+    pub(crate) fn start_timestamp_s(&self) -> u64 {
+        self.start_timestamp_s
     }
 
     /// Returns the TLS settings for connecting to stores and other members.

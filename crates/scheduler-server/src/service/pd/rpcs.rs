@@ -213,6 +213,8 @@ impl Pd for PdService {
     ) -> RpcResult<pdpb::GetAllStoresResponse> {
         let request = request.into_inner();
         self.check_header(&request.header)?;
+        super::reject_br(request.header.as_ref())?;
+
         let filter = if request.exclude_tombstone_stores {
             StoreFilter::ExceptTombstone
         } else {

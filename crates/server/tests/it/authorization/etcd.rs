@@ -12,7 +12,7 @@ use tonic::{Code, Status};
 use super::with_roles;
 use crate::{
     encrypted::{TIMEOUT, TestCa, config, today},
-    etcd::{SAFE_POINT, get, one_key, put, watch},
+    etcd::{SAFE_POINT, get, one_key, put, status, watch},
     resource_groups::{Groups, PREFIX, group},
 };
 
@@ -52,6 +52,13 @@ async fn roles_and_prefixes_apply_on_every_member() {
         }
         assert!(watch(&one, one_key("/two/key")).await.0.cancel_reason.contains("TK2013"));
         assert!(!watch(&two, one_key("/two/key")).await.0.canceled);
+
+        for caller in [&read, &one] {
+            assert_eq!(
+                status(caller).await.header.unwrap().cluster_id,
+                server.ready().cluster_id.0
+            );
+        }
 
         // The checks cover comparisons, nested transactions and the branch that does not run.
         let op = |request| vec![RequestOp { request: Some(request) }];

@@ -1,0 +1,101 @@
+//! Responses to unknown routes and wrong methods, with the alternative for each of PD's routes.
+//!
+//! The status matters as much as the message. TiDB's DDL takes 404 for success, and PD's client
+//! retries every error except 400, 403 and 404. An unknown route of PD therefore returns 404 to a
+//! read, and 400 to a change.
+
+use axum::{
+    Router,
+    http::{Method, StatusCode, Uri},
+    response::Response,
+    routing::any,
+};
+use rpc::net::unsupported::{self, SEE_METHODS, SEE_ROUTES, USE_PROFILER};
+
+/// Makes `router` explain the requests that it does not support. Add all routes before this call.
+pub(crate) fn explain_unsupported(router: Router) -> Router {
+    router
+        .method_not_allowed_fallback(wrong_method)
+        // Without this route, `records` would be parsed as a region ID.
+        .route("/pd/api/v1/operators/records", any(unknown_route))
+        .fallback(unknown_route)
+}
+
+async fn wrong_method(method: Method, uri: Uri) -> Response {
+    let alternative = alternative(&pd_route(&uri)).unwrap_or(SEE_METHODS);
+    unsupported::response(StatusCode::METHOD_NOT_ALLOWED, &method, uri.path(), alternative)
+}
+
+async fn unknown_route(method: Method, uri: Uri) -> Response {
+    let route = pd_route(&uri);
+    let status = match route[..] {
+        [] => StatusCode::NOT_FOUND,
+        // Affinity is only a hint, so TiDB may take this for success. An error would cancel
+        // TRUNCATE PARTITION in its last step, after the old partition has become inaccessible.
+        ["affinity-groups", ..] => {
+            if method == Method::POST && uri.query().is_none() {
+                tracing::warn!("ignoring a table's AFFINITY, which is not supported by tinykv");
+            }
+            StatusCode::NOT_FOUND
+        }
+        // This is also a hint that TiDB sends during DDL.
+        ["regions", "accelerate-schedule", ..] => StatusCode::NOT_FOUND,
+        // TiDB lists its distribution jobs here, and correctly takes 404 for an empty list.
+        ["scheduler-config", "balance-range-scheduler", "list"] => StatusCode::NOT_FOUND,
+        // pd-ctl would replace the message of a 404 with "scheduler not found".
+        ["scheduler-config", ..] => StatusCode::BAD_REQUEST,
+        _ if method.is_safe() => StatusCode::NOT_FOUND,
+        _ => StatusCode::BAD_REQUEST,
+    };
+
+    unsupported::response(status, &method, uri.path(), alternative(&route).unwrap_or(SEE_ROUTES))
+}
+
+/// Returns the path segments after `/pd/api/VERSION`, or none for any other path.
+fn pd_route(uri: &Uri) -> Vec<&str> {
+    let path = uri.path().strip_prefix("/pd/api/").unwrap_or_default();
+    path.split('/').skip(1).collect()
+}
+
+/// Returns what to do instead of calling one of PD's routes.
+fn alternative(route: &[&str]) -> Option<&'static str> {
+    Some(match route {
+        ["schedulers" | "scheduler-config" | "checker", ..] => {
+            "the balancers are built in: move or scatter regions with `tinykv operators`, or pause \
+             a balancer by setting its schedule limit to 0"
+        }
+        ["affinity-groups", ..] | ["regions", "scatter" | "split" | "accelerate-schedule", ..] => {
+            "place regions with `tinykv operators`"
+        }
+        ["operators", "records"] => "use `tinykv operators show` or the dashboard's events",
+
+        ["store", _, "label"] => "set node.labels in the store's configuration, and restart it",
+        ["store", _, "weight"] => "all stores have weight 1; move regions with `tinykv operators`",
+        ["store", _, "limit"] | ["stores", "limit", ..] => {
+            "set schedule.region-schedule-limit or schedule.replica-schedule-limit"
+        }
+        ["stores", "check" | "progress"] => "use `tinykv stores`",
+        ["labels", ..] => "GET /pd/api/v1/stores shows each store's labels",
+
+        ["hotspot", "regions", "history"]
+        | ["hotspot", "buckets"]
+        | ["regions", "readflow" | "writeflow" | "readquery" | "writequery" | "cpu"] => {
+            "use `tinykv regions --hot` or the dashboard's heatmap"
+        }
+        ["regions", "size" | "keys" | "confver" | "version" | "sibling" | "range-holes", ..] => {
+            "list the regions with `tinykv regions`"
+        }
+
+        ["members", "name", _] => "choose the leader with `tinykv scheduler transfer`",
+        ["ms", ..] => "there are no microservices; use `tinykv scheduler members`",
+        ["config", "cluster-version"] => {
+            "use `tinykv level` for the cluster's version, and `tinykv backup` instead of BR"
+        }
+        ["admin", "log"] => "set log.level in the scheduler's configuration, and restart it",
+        ["admin", "reset-ts" | "base-alloc-id" | "cluster", ..] => {
+            "use `tinykv restore` or `tinykv recover`"
+        }
+        ["debug", ..] => USE_PROFILER,
+        _ => return None,
+    })
+}
