@@ -181,6 +181,20 @@ async fn both_services_and_batches_read_a_snapshot() {
     assert_eq!(handles(&table.send(table.request(20, points)).await), [0, 1, 2, 3, 4]);
 }
 
+/// Stores do not track the data version of a region, so a cached response could become stale.
+#[tokio::test]
+async fn responses_are_not_marked_cacheable() {
+    let mut table = Table::with(0..3, |_| {}).await;
+    let mut request = Request { is_cache_enabled: true, ..table.request(20, vec![rows(0, 9)]) };
+
+    for _ in 0..2 {
+        let response = table.send(request.clone()).await;
+        assert_eq!(handles(&response), [0, 1, 2]);
+        assert!(!response.can_be_cached && !response.is_cache_hit);
+        request.cache_if_match_version = response.cache_last_version;
+    }
+}
+
 #[tokio::test]
 async fn scans_table_in_keyspace() {
     const KEYSPACE: &[u8] = b"x\0\0\x05";

@@ -107,3 +107,17 @@ async fn rules_that_would_have_no_effect_are_rejected() {
     assert_eq!(call(&server, "POST", "config/replicate", three).await.0, 200);
     assert_eq!(get(&server, replicated).await, "PENDING");
 }
+
+#[tokio::test]
+async fn flashback_can_suspend_and_restore_region_merges() {
+    const LIMIT: &str = "merge-schedule-limit";
+    let server = cluster_with(ApiMode::V1, |_| {}).await;
+    let saved = get(&server, "config/schedule").await;
+
+    assert_eq!(call(&server, "POST", "config/schedule", json!({ LIMIT: 0 })).await.0, 200);
+    assert_eq!(get(&server, "config/schedule").await[LIMIT], 0);
+
+    let restore = json!({ LIMIT: saved[LIMIT] });
+    assert_eq!(call(&server, "POST", "config/schedule", restore).await.0, 200);
+    assert_eq!(get(&server, "config/schedule").await, saved);
+}
