@@ -14,7 +14,8 @@ pub(crate) struct Settings {
     pub(crate) dialect: Dialect,
     /// TiDB's statement flags: the statement type, and which errors to downgrade to warnings.
     pub(crate) flags: u64,
-    /// MySQL's `sql_mode` bits, or 0 if the request has none.
+    /// MySQL's `sql_mode` bits, or 0 if the request has none. TiDB never sends them, so its plans
+    /// run in the empty mode, as they do in TiKV.
     pub(crate) sql_mode: u64,
     /// The maximum number of warnings to include in the response.
     pub(crate) warnings: Option<u64>,
@@ -32,7 +33,6 @@ pub(crate) struct Settings {
 /// | Case | TinySQL | TiDB |
 /// |---|---|---|
 /// | truth of a float or string | rounded to an integer first | true unless zero |
-/// | division by zero fails | as `sql_mode` says | as the statement flags say |
 /// | signedness of integer arithmetic | follows the operands | follows the plan |
 /// | members of `IN` after a match | skipped | evaluated |
 ///
@@ -110,6 +110,8 @@ pub(crate) const TRUNCATE_AS_WARNING: u64 = 1 << 1;
 const PAD_CHAR_TO_FULL_LENGTH: u64 = 1 << 2;
 pub(crate) const IN_INSERT: u64 = 1 << 3;
 const IN_UPDATE_OR_DELETE: u64 = 1 << 4;
+const IN_SELECT: u64 = 1 << 5;
+pub(crate) const STATEMENT_TYPES: u64 = IN_INSERT | IN_UPDATE_OR_DELETE | IN_SELECT;
 pub(crate) const IGNORE_ZERO_IN_DATE: u64 = 1 << 7;
 const DIVISION_BY_ZERO_AS_WARNING: u64 = 1 << 8;
 /// The other flags in this mask name the kind of statement, or repeat [`TRUNCATE_AS_WARNING`] for
@@ -174,18 +176,17 @@ impl<'a> Context<'a> {
         self.settings.flags & flags != 0
     }
 
-    /// Returns whether the SQL mode has `mode`, which is one of the bits that concern dates.
-    ///
-    /// TiDB does not send the mode, so its default applies, which forbids zero dates. Only the
-    /// flags of a write can suggest another mode.
-    pub(crate) fn has_date_mode(&self, mode: u64) -> bool {
-        let is_write = self.has_flag(IN_INSERT | IN_UPDATE_OR_DELETE);
-        let modes = match self.settings.sql_mode {
-            0 if is_write && self.has_flag(IGNORE_ZERO_IN_DATE) => 0,
-            0 => NO_ZERO_DATE | NO_ZERO_IN_DATE,
-            sent => sent,
-        };
-        modes & mode != 0
+    /// Returns whether any of the `sql_mode` bits in `modes` is set.
+    pub(crate) fn has_mode(&self, modes: u64) -> bool {
+        self.settings.sql_mode & modes != 0
+    }
+
+    fn is_write(&self) -> bool {
+        self.has_flag(IN_INSERT | IN_UPDATE_OR_DELETE)
+    }
+
+    fn is_strict_write(&self) -> bool {
+        self.is_write() && self.has_mode(STRICT_TRANS_TABLES | STRICT_ALL_TABLES)
     }
 
     /// Returns whether a computed time is passed on as an integer datum with its `Time::to_bits`.
@@ -303,29 +304,27 @@ impl<'a> Context<'a> {
     /// # Errors
     /// Returns MySQL error 1365 if a write statement in strict mode must fail on division by zero.
     pub(crate) fn divided_by_zero(&mut self) -> Result<()> {
-        let Settings { dialect, flags, sql_mode, .. } = self.settings;
-        let error = || Error::Value { code: DIVISION_BY_ZERO, message: "Division by 0".into() };
-        if dialect == Dialect::Tidb {
-            if flags & DIVISION_BY_ZERO_AS_WARNING == 0 {
-                return Err(error());
-            }
-            // A strict write tolerates the division only without `ERROR_FOR_DIVISION_BY_ZERO`.
-            if self.has_flag(IN_INSERT | IN_UPDATE_OR_DELETE)
-                && !self.has_flag(IGNORE_TRUNCATE | TRUNCATE_AS_WARNING)
-            {
-                return Ok(());
-            }
-        } else if flags & (IN_INSERT | IN_UPDATE_OR_DELETE) != 0 {
-            if sql_mode & ERROR_FOR_DIVISION_BY_ZERO == 0 {
-                return Ok(());
-            }
-            let is_strict = sql_mode & (STRICT_TRANS_TABLES | STRICT_ALL_TABLES) != 0;
-            if is_strict && flags & DIVISION_BY_ZERO_AS_WARNING == 0 {
-                return Err(error());
-            }
+        if self.is_write() && !self.has_mode(ERROR_FOR_DIVISION_BY_ZERO) {
+            return Ok(());
         }
+        if self.is_strict_write() && !self.has_flag(DIVISION_BY_ZERO_AS_WARNING) {
+            return Err(sql_error(DIVISION_BY_ZERO, "Division by 0"));
+        }
+
         self.warn(DIVISION_BY_ZERO, "Division by 0");
         Ok(())
+    }
+
+    /// Handles an invalid date or interval. The MySQL error becomes a warning, unless the request
+    /// is a write that sends a strict SQL mode.
+    pub(crate) fn invalid_time(&mut self, error: Error) -> Result<()> {
+        match error {
+            Error::Value { code, message } if !self.is_strict_write() => {
+                self.warn(code, message);
+                Ok(())
+            }
+            error => self.tolerate(error),
+        }
     }
 
     /// Handles a string that does not fully parse as a number of type `ty`.
@@ -337,9 +336,9 @@ impl<'a> Context<'a> {
         self.tolerate(sql_error(TRUNCATED, truncation(ty, text)))
     }
 
-    /// Handles a truncation, an overflow in a conversion, or an invalid time. The statement flags
-    /// decide whether the MySQL error is ignored, becomes a warning, or is returned. Any other kind
-    /// of error is always returned.
+    /// Handles a truncation, or an overflow in a conversion. The statement flags decide whether the
+    /// MySQL error is ignored, becomes a warning, or is returned. Any other kind of error is always
+    /// returned.
     pub(crate) fn tolerate(&mut self, error: Error) -> Result<()> {
         match error {
             Error::Value { .. } if self.has_flag(IGNORE_TRUNCATE) => {}

@@ -27,8 +27,6 @@ pub enum Error {
     UnparsableTime {
         /// The text of the time.
         text: String,
-        /// The message of TiDB's number parser.
-        cause: String,
     },
     /// The text of a time has a zone suffix but no seconds. The message is TiDB's, which passes a
     /// type name in place of a format string.

@@ -86,6 +86,20 @@ impl TimeZone {
         with_seconds(whole, change_s.ok_or_else(|| incorrect(local))?)
     }
 
+    /// Like [`Self::to_utc`], but a repeated time resolves to its first occurrence in every zone.
+    pub fn to_earliest_utc(&self, local: Time) -> Result<Time> {
+        if local.is_zero() {
+            return Ok(local);
+        }
+
+        match self.0.to_ambiguous_timestamp(to_civil(local)?).offset() {
+            tz::AmbiguousOffset::Fold { before, .. } => {
+                with_seconds(local, to_seconds(local)? - i64::from(before.seconds()))
+            }
+            _ => self.to_utc(local),
+        }
+    }
+
     /// Like [`Self::to_utc`], but also fails if a clock change skips the time. TiDB applies this
     /// check when it encodes a TIMESTAMP.
     pub fn to_utc_strict(&self, local: Time) -> Result<Time> {
@@ -120,6 +134,11 @@ fn to_instant(utc_s: i64) -> Timestamp {
 
 /// Returns the whole seconds from 1970-01-01 00:00:00 to `time` on a clock that never changes.
 fn to_seconds(time: Time) -> Result<i64> {
+    Ok(to_civil(time)?.duration_since(EPOCH).as_secs())
+}
+
+/// Drops the microseconds. Fails if the date is not in the calendar.
+fn to_civil(time: Time) -> Result<DateTime> {
     let TimeParts { year, month, day, hour, minute, second, .. } = time.parts();
     let civil = DateTime::new(
         year as i16,
@@ -130,7 +149,7 @@ fn to_seconds(time: Time) -> Result<i64> {
         second as i8,
         0,
     );
-    Ok(civil.map_err(|_| incorrect(time))?.duration_since(EPOCH).as_secs())
+    civil.map_err(|_| incorrect(time))
 }
 
 /// The inverse of [`to_seconds`]. The result keeps the type and the microseconds of `time`.

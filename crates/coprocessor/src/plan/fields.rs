@@ -88,8 +88,9 @@ pub(super) const OUTPUT_CHANNEL: OtherFields =
 
 pub(super) const SELECTION: OtherFields = OtherFields {
     message: "Selection",
-    ignored: &[],
-    unsupported: &[(2, "rpn_conditions"), (3, "child")],
+    // The backfill of a partial index repeats the preceding executor here.
+    ignored: &[(3, "child")],
+    unsupported: &[(2, "rpn_conditions")],
 };
 
 pub(super) const PROJECTION: OtherFields = OtherFields {

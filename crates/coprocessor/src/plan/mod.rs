@@ -1,5 +1,6 @@
 //! Parses and executes DAG requests.
 
+mod backfill;
 mod build;
 mod fields;
 mod lookup;
@@ -41,10 +42,10 @@ pub struct Page {
 /// one table or the entries of one index, in any of the table's partitions.
 ///
 /// A MySQL evaluation error, such as an overflowing sum, is returned as a response that has `error`
-/// set and no rows.
+/// set and no rows. So is a permanent error of an index backfill, which TiDB would otherwise retry.
 ///
 /// # Errors
-/// Returns an [`Error`] for any failure other than an evaluation error.
+/// Returns an [`Error`] for any other failure.
 pub fn select(
     plan: Bytes,
     ranges: &[KeyRange],
@@ -69,7 +70,18 @@ pub fn select_page(
     source: &mut dyn Source,
     budget: &mut dyn Budget,
 ) -> Result<Page> {
-    let request = Request::read(&plan)?;
+    execute(&plan, ranges, page_rows, source, budget)
+        .or_else(|error| backfill::fail_job(&plan, error))
+}
+
+fn execute(
+    plan: &[u8],
+    ranges: &[KeyRange],
+    page_rows: Option<NonZeroU64>,
+    source: &mut dyn Source,
+    budget: &mut dyn Budget,
+) -> Result<Page> {
+    let request = Request::read(plan)?;
     // TiDB sends an empty range for a condition such as `id > 1 AND id < 2`.
     let rejects_empty = request.settings.dialect == Dialect::TinySql;
     if ranges.is_empty() || (rejects_empty && ranges.iter().any(KeyRange::is_empty)) {

@@ -8,6 +8,10 @@ use super::wire::{Field, Fields};
 use crate::context::{Dialect, Settings};
 use crate::{Error, Result};
 
+/// The tag of `DAGRequest.flags`.
+pub(super) const FLAGS_TAG: u32 = 4;
+/// The tag of `DAGRequest.collect_execution_summaries`.
+pub(super) const SUMMARIES_TAG: u32 = 12;
 /// The tag of `DAGRequest.intermediate_output_channels`.
 pub(super) const OUTPUT_CHANNELS_TAG: u32 = 20;
 
@@ -49,14 +53,14 @@ impl<'p> Request<'p> {
             match tag {
                 2 => request.executors.push(field.bytes()?),
                 3 => zone_offset_s = field.number()? as i64,
-                4 => request.settings.flags = field.number()?,
+                FLAGS_TAG => request.settings.flags = field.number()?,
                 5 => field.each_number(|offset| request.output_offsets.push(offset as usize))?,
                 6 => request.wants_range_counts = field.flag()?,
                 7 => request.settings.warnings = Some(field.number()?),
                 8 => request.prefers_chunks = is_chunk_encoding(field.int()?)?,
                 9 => request.settings.sql_mode = field.number()?,
                 11 => zone_name = field.bytes()?,
-                12 => request.wants_summaries = field.flag()?,
+                SUMMARIES_TAG => request.wants_summaries = field.flag()?,
                 13 => request.settings.max_allowed_packet = field.number()?,
                 14 => request.has_foreign_layout = !is_little_endian(field.bytes()?)?,
                 18 => request.forces_encoding = field.flag()?,

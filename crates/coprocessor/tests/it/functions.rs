@@ -29,6 +29,7 @@
 //! | Option | Meaning |
 //! |---|---|
 //! | `flags=` | `select` (default), `insert` or `update` (strict), `ignore`, or a number |
+//! | `mode=` | The bits of `sql_mode`, which TiDB does not send |
 //! | `tz=` | A name such as `Europe/Berlin`, or an offset such as `+08:00` |
 //! | `div=` | `div_precision_increment` |
 //! | `packet=` | `max_allowed_packet` |
@@ -107,6 +108,23 @@ fn rows_of_a_batch_do_not_affect_each_other() {
     assert!(!tables.is_empty());
     for ((signature, request), (rows, data, warnings)) in tables {
         assert!(run(&request, &rows) == Some((data, warnings)), "{signature:?} differs in a batch");
+    }
+}
+
+/// A SELECT must find the rows that an UPDATE or a DELETE with the same filter changes.
+#[test]
+fn reads_and_non_strict_writes_compute_the_same_values() {
+    const SELECT: u64 = 482;
+    const NON_STRICT_DELETE: u64 = 466;
+
+    for mut case in all_cases() {
+        let [read, write] = [SELECT, NON_STRICT_DELETE].map(|flags| {
+            case.options.flags = Some(flags);
+            let (request, row) = request::encode(&case);
+            request::send(request, &[row], 16 << 20).ok().map(|response| response.chunks)
+        });
+
+        assert!(read == write, "{case:?}");
     }
 }
 

@@ -3,6 +3,7 @@
 
 mod analyze;
 mod arbitrary;
+mod backfill;
 mod captured;
 mod checksum;
 mod chunk;

@@ -70,7 +70,7 @@ pub(crate) fn datums(response: &[u8]) -> Vec<Datum<'static>> {
 }
 
 /// Returns records of table 1, with handles from 0 and the given values in column 1.
-fn records(values: &[Datum<'_>]) -> Vec<(Vec<u8>, Vec<u8>)> {
+pub(crate) fn records(values: &[Datum<'_>]) -> Vec<(Vec<u8>, Vec<u8>)> {
     let record = |(handle, value): (i64, &Datum<'_>)| {
         let mut row = vec![8, 2];
         value.write_value(&mut row);

@@ -20,9 +20,8 @@ impl LikeRules {
     /// Fails for an unsupported collation.
     pub fn from_id(id: i32) -> Result<LikeRules, UnsupportedCollation> {
         Ok(match id {
-            // Unlike MySQL, TiDB matches the bytes of the UTF-8 text in `gb18030_bin`. It does the
-            // same for a column in `utf8mb4_0900_bin`.
-            -63 | -249 | -309 => LikeRules::Bytes,
+            // Unlike MySQL, TiDB and TiKV match the bytes of the UTF-8 text in `gb18030_bin`.
+            -63 | -249 => LikeRules::Bytes,
             _ => match Collation::from_id(id)? {
                 collation @ (Collation::General
                 | Collation::Uca400

@@ -198,7 +198,7 @@ impl<'a> Literal<'a> {
         if is_truncated {
             on_truncation();
         } else if is_malformed && room.is_none() {
-            return Err(self.unparsable("expected integer".into()));
+            return Err(self.unparsable());
         }
         Ok((whole, 11 <= digits.len()))
     }
@@ -210,12 +210,7 @@ impl<'a> Literal<'a> {
         }
         let mut whole = [0; 6];
         for (field, digits) in whole.iter_mut().zip(&self.fields) {
-            *field = number(digits).ok_or_else(|| {
-                let is_number = !digits.is_empty() && digits.iter().all(u8::is_ascii_digit);
-                let fault = if is_number { "value out of range" } else { "invalid syntax" };
-                let digits = digits[..digits.len().min(128)].escape_ascii();
-                self.unparsable(format!("strconv.Atoi: parsing \"{digits}\": {fault}"))
-            })?;
+            *field = number(digits).ok_or_else(|| self.unparsable())?;
         }
         if self.fields[0].len() <= 2 && (whole != [0; 6] || !self.fraction.is_empty()) {
             whole[0] = full_year(whole[0]);
@@ -256,8 +251,8 @@ impl<'a> Literal<'a> {
         Error::incorrect(type_name, self.quoted())
     }
 
-    fn unparsable(&self, cause: String) -> Error {
-        Error::UnparsableTime { text: self.quoted(), cause }
+    fn unparsable(&self) -> Error {
+        Error::UnparsableTime { text: self.quoted() }
     }
 
     fn quoted(&self) -> String {

@@ -76,7 +76,6 @@ SELECT id FROM types WHERE u - 1 > 0
 SELECT id FROM types WHERE u + 1 > 0
 SELECT id FROM types WHERE id > 3 AND u * -1 > 0
 SELECT id FROM types WHERE 1e0 / r > 1
-UPDATE types SET i = 1 WHERE 1e0 / r > 1e301
 SET sql_mode = 'NO_UNSIGNED_SUBTRACTION'
 SELECT id FROM types WHERE id > 4 AND u - 8 < 0
 SET sql_mode = DEFAULT

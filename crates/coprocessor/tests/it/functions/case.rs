@@ -90,6 +90,7 @@ impl Case {
                     options.flags =
                         Some(find(&STATEMENTS, value).map_or_else(|| value.parse(), Ok)?);
                 }
+                "mode" => options.sql_mode = Some(value.parse()?),
                 "div" => options.div_precision_increment = Some(value.parse()?),
                 "packet" => options.max_allowed_packet = Some(value.parse()?),
                 "tz" if value.starts_with(['+', '-']) => {

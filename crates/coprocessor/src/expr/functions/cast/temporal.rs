@@ -7,15 +7,14 @@ use proto::tipb::ScalarFuncSig as Sig;
 
 use super::is_row_wise;
 use crate::context::{
-    ALLOW_INVALID_DATES, Context, IGNORE_ZERO_IN_DATE, NO_ZERO_DATE, TRUNCATED, out_of_range,
-    sql_error, truncation,
+    ALLOW_INVALID_DATES, Context, IGNORE_ZERO_IN_DATE, NO_ZERO_DATE, NO_ZERO_IN_DATE, TRUNCATED,
+    out_of_range, sql_error, truncation,
 };
 use crate::expr::convert::truncated_json;
 use crate::expr::kernel::{CallSite, Kernel, Mode, kernel};
 use crate::value::SqlType;
 use crate::{Error, Result};
 
-const UNKNOWN_ERROR: i32 = 1105;
 const INCORRECT_DATETIME: i32 = 8034;
 
 pub(super) fn lookup(sig: Sig) -> Option<Kernel> {
@@ -68,16 +67,9 @@ fn decimal_as_time(cx: &mut Context<'_>, site: &CallSite, value: Decimal) -> Res
 
 fn string_as_time(cx: &mut Context<'_>, site: &CallSite, text: &[u8]) -> Result<Option<Time>> {
     match parse_time(cx, text, kind(site), fsp(site)) {
-        Ok(zero) if zero.is_zero() && cx.has_date_mode(NO_ZERO_DATE) => {
+        Ok(zero) if zero.is_zero() && cx.has_mode(NO_ZERO_DATE) => {
             let value = zero.to_string();
             valid(cx, Err(mysql_types::Error::Incorrect { type_name: "datetime", value }))
-        }
-        // Only the vectorised cast tolerates a delimited field that is not a number.
-        Err(mysql_types::Error::UnparsableTime { text, cause })
-            if cause.starts_with("strconv") && !is_row_wise(site) =>
-        {
-            let message = format_args!("Incorrect datetime value: '{text}'");
-            cx.tolerate(sql_error(INCORRECT_DATETIME, message)).map(|()| None)
         }
         time => valid(cx, time),
     }
@@ -108,8 +100,11 @@ fn json_as_time(cx: &mut Context<'_>, site: &CallSite, json: Json<'_>) -> Result
             valid(cx, time)?.map(|time| round(cx, time, fsp(site))).transpose()
         }
         JsonValue::String(_) => {
-            let time = parse_time(cx, &unquote(json)?, kind(site), fsp(site));
-            valid(cx, time)
+            // TiKV treats an invalid JSON string as a truncation, which fails a strict write.
+            match parse_time(cx, &unquote(json)?, kind(site), fsp(site)) {
+                Ok(time) => Ok(Some(time)),
+                Err(error) => cx.tolerate(time_error(error)).map(|()| None),
+            }
         }
         _ => truncated_json(cx, &kind(site).name().to_ascii_lowercase(), json).map(|()| None),
     }
@@ -218,12 +213,11 @@ pub(super) fn round(cx: &Context<'_>, time: Time, fsp: Fsp) -> Result<Time> {
     time.round(fsp, cx.time_zone()).map_err(time_error)
 }
 
-/// Returns NULL for an invalid time. A field that is not a number fails any statement.
+/// Returns NULL for an invalid time.
 pub(crate) fn valid(cx: &mut Context<'_>, time: mysql_types::Result<Time>) -> Result<Option<Time>> {
     match time {
         Ok(time) => Ok(Some(time)),
-        Err(error @ mysql_types::Error::UnparsableTime { .. }) => Err(time_error(error)),
-        Err(error) => cx.tolerate(time_error(error)).map(|()| None),
+        Err(error) => cx.invalid_time(time_error(error)).map(|()| None),
     }
 }
 
@@ -232,7 +226,9 @@ pub(super) fn time_error(error: mysql_types::Error) -> Error {
         mysql_types::Error::Incorrect { type_name, value } => {
             sql_error(TRUNCATED, format_args!("Incorrect {type_name} value: '{value}'"))
         }
-        mysql_types::Error::UnparsableTime { cause, .. } => sql_error(UNKNOWN_ERROR, cause),
+        mysql_types::Error::UnparsableTime { text } => {
+            sql_error(INCORRECT_DATETIME, format_args!("Incorrect datetime value: '{text}'"))
+        }
         other => sql_error(TRUNCATED, other),
     }
 }
@@ -244,8 +240,8 @@ fn unquote(json: Json<'_>) -> Result<std::borrow::Cow<'_, [u8]>> {
 pub(crate) fn rules<'c>(cx: &'c Context<'_>) -> DateRules<'c> {
     DateRules {
         zone: cx.time_zone(),
-        allows_zero_in_date: cx.has_flag(IGNORE_ZERO_IN_DATE),
-        allows_invalid_dates: cx.has_date_mode(ALLOW_INVALID_DATES),
+        allows_zero_in_date: cx.has_flag(IGNORE_ZERO_IN_DATE) || !cx.has_mode(NO_ZERO_IN_DATE),
+        allows_invalid_dates: cx.has_mode(ALLOW_INVALID_DATES),
     }
 }
 

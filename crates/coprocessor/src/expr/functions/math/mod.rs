@@ -4,12 +4,10 @@
 //! value, because a plan has no column names.
 
 mod arithmetic;
-mod exponential;
 mod hash;
 mod radix;
 mod real;
 mod rounding;
-mod trigonometry;
 mod uuid;
 mod vector;
 

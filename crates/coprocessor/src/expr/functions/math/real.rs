@@ -1,15 +1,16 @@
 //! Powers, logarithms, trigonometry and RAND. An operand outside a function's domain yields NULL.
+//!
+//! Like TiKV, these functions use the standard library. TiDB has other algorithms, so its own
+//! results can differ in the last digits.
 
 use std::f64::consts::PI;
 
 use mysql_types::float::positional;
 use proto::tipb::ScalarFuncSig as Sig;
 
-use super::exponential::{self, ln, log2, log10};
-use super::trigonometry::{acos, asin, atan, atan2, cos, sin, tan};
 use crate::Result;
 use crate::context::{Context, out_of_range};
-use crate::expr::kernel::{CallSite, Kernel, Mode, kernel};
+use crate::expr::kernel::{Kernel, kernel};
 
 const INVALID_LOGARITHM: i32 = 3020;
 
@@ -18,52 +19,49 @@ pub(super) fn lookup(sig: Sig) -> Option<Kernel> {
         Sig::Sqrt => kernel!(|x: f64| if x < 0.0 { None } else { Some(x.sqrt()) }),
         Sig::Pow => kernel!(pow),
         Sig::Exp => kernel!(exp),
-        Sig::Log1Arg => kernel!(|cx: &mut Context<'_>, x: f64| positive(cx, x).map(ln)),
-        Sig::Log2 => kernel!(|cx: &mut Context<'_>, x: f64| positive(cx, x).map(log2)),
-        Sig::Log10 => kernel!(|cx: &mut Context<'_>, x: f64| positive(cx, x).map(log10)),
+        Sig::Log1Arg => kernel!(|cx: &mut Context<'_>, x: f64| positive(cx, x).map(f64::ln)),
+        Sig::Log2 => kernel!(|cx: &mut Context<'_>, x: f64| positive(cx, x).map(f64::log2)),
+        Sig::Log10 => kernel!(|cx: &mut Context<'_>, x: f64| positive(cx, x).map(f64::log10)),
         Sig::Log2Args => kernel!(log),
 
-        Sig::Sin => kernel!(sin),
-        Sig::Cos => kernel!(cos),
+        Sig::Sin => kernel!(f64::sin),
+        Sig::Cos => kernel!(f64::cos),
         Sig::Cot => kernel!(cot),
-        Sig::Asin => kernel!(|x: f64| if 1.0 < x.abs() { None } else { Some(asin(x)) }),
-        Sig::Acos => kernel!(|x: f64| if 1.0 < x.abs() { None } else { Some(acos(x)) }),
-        Sig::Atan1Arg => kernel!(atan),
-        Sig::Atan2Args => kernel!(atan2),
+        Sig::Asin => kernel!(|x: f64| if x.abs() > 1.0 { None } else { Some(x.asin()) }),
+        Sig::Acos => kernel!(|x: f64| if x.abs() > 1.0 { None } else { Some(x.acos()) }),
+        Sig::Atan1Arg => kernel!(f64::atan),
+        Sig::Atan2Args => kernel!(f64::atan2),
         Sig::Pi => kernel!(|| PI),
-        // TiDB multiplies first, and does not check for overflow. `f64::to_degrees` differs.
-        Sig::Degrees => kernel!(|x: f64| x * 180.0 / PI),
-        Sig::Radians => kernel!(|x: f64| x * (PI / 180.0)),
+        Sig::Degrees => kernel!(|x: f64| finite(x.to_degrees(), || format!("degrees({x})"))),
+        Sig::Radians => kernel!(f64::to_radians),
 
         Sig::RandWithSeedFirstGen => kernel!(rand),
         _ => return None,
     })
 }
 
-fn pow(base: f64, power: f64) -> Result<f64> {
-    finite(exponential::pow(base, power), || {
-        format!("pow({}, {})", positional(base), positional(power))
-    })
+fn pow(base: f64, power: f64) -> Result<Option<f64>> {
+    let result = base.powf(power);
+    if result.is_nan() {
+        return Ok(None);
+    }
+
+    finite(result, || format!("pow({}, {})", positional(base), positional(power))).map(Some)
 }
 
 fn exp(x: f64) -> Result<f64> {
-    finite(exponential::exp(x), || format!("exp({x})"))
+    finite(x.exp(), || format!("exp({x})"))
 }
 
 fn log(cx: &mut Context<'_>, base: f64, x: f64) -> Option<f64> {
     if base == 1.0 {
         return invalid_logarithm(cx);
     }
-    Some(ln(positive(cx, x)?) / ln(positive(cx, base)?))
+    Some(positive(cx, x)?.log(positive(cx, base)?))
 }
 
-/// If the tangent is too small to invert but is not zero, the vectorised form returns the operand.
-fn cot(site: &CallSite, x: f64) -> Result<f64> {
-    match tan(x) {
-        tangent if (1.0 / tangent).is_finite() => Ok(1.0 / tangent),
-        tangent if tangent != 0.0 && site.mode != Mode::RowWise => Ok(x),
-        _ => Err(out_of_range("DOUBLE", &format!("cot({x})"))),
-    }
+fn cot(x: f64) -> Result<f64> {
+    finite(1.0 / x.tan(), || format!("cot({x})"))
 }
 
 /// Returns the first number that MySQL's generator draws from `seed`. NULL counts as 0.

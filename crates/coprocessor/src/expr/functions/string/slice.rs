@@ -62,9 +62,7 @@ fn suffix(len: usize, count: i64) -> Range<usize> {
 fn span(len: usize, position: i64, count: Option<i64>) -> Range<usize> {
     let len = len as i64;
     let start = if position < 0 { len + position } else { position - 1 };
-    // In TiDB, an end that overflows selects nothing.
-    match count.map_or(Some(len), |count| start.checked_add(count)).map(|end| end.min(len)) {
-        Some(end) if 0 <= start && start < end => start as usize..end as usize,
-        _ => 0..0,
-    }
+    let end = count.map_or(len, |count| start.saturating_add(count).min(len));
+
+    if start >= 0 && start < end { start as usize..end as usize } else { 0..0 }
 }

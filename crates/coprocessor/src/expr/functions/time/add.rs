@@ -120,7 +120,7 @@ fn add_to_time<const SIGN: i64>(
     let Some((time, mut interval)) = read_operands(cx, site, date, amount, unit)? else {
         return Ok(None);
     };
-    interval.flaw.take().map_or(Ok(()), |flaw| cx.tolerate(flaw))?;
+    interval.flaw.take().map_or(Ok(()), |flaw| cx.invalid_time(flaw))?;
     let parts = time.parts();
     if !Date::of(parts).exists() {
         let TimeParts { year, month, day, hour, minute, second, microsecond } = parts;
@@ -213,7 +213,7 @@ fn parse_date(cx: &mut Context<'_>, text: &[u8], unit: Unit) -> Result<Option<Ti
     let kind = if is_date { TimeKind::Date } else { TimeKind::DateTime };
     let has_zero = |time: Time| time.parts().year == 0 || has_zero_in_date(time);
     match parse_time(cx, text, kind, Fsp::MAX) {
-        Ok(time) if has_zero(time) && cx.has_date_mode(NO_ZERO_DATE) => {
+        Ok(time) if has_zero(time) && cx.has_mode(NO_ZERO_DATE) => {
             null(cx, incorrect("datetime", String::from_utf8_lossy(text)))
         }
         time => valid(cx, time),

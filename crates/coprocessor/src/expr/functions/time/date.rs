@@ -1,7 +1,7 @@
 //! The functions that take dates apart, compare them and build them.
 //!
-//! A date can be zero, or have a zero month or day. Each function has its own rule for such dates,
-//! which follows TiDB.
+//! A date can be zero, or have a zero month or day. As in TiKV, a function that needs the
+//! calendar returns NULL for such a date in every SQL mode.
 
 use mysql_types::{Fsp, Time, TimeKind};
 
@@ -9,8 +9,7 @@ use super::calendar::{self, Date, MICROS_PER_DAY, WeekMode};
 use super::interval::{Field, Unit};
 use super::{format, incorrect, null};
 use crate::Result;
-use crate::context::{Context, NO_ZERO_DATE, NO_ZERO_IN_DATE, sql_error};
-use crate::expr::kernel::{CallSite, Mode};
+use crate::context::{Context, sql_error};
 
 const WRONG_ARGUMENTS: i32 = 1210;
 /// The day number of 0001-01-01.
@@ -19,15 +18,14 @@ const FIRST_DAY: i64 = 366;
 const END_DAY: i64 = 3_652_500;
 
 pub(super) fn date(cx: &mut Context<'_>, time: Time) -> Result<Option<Time>> {
-    let mode = if time.is_zero() { NO_ZERO_DATE } else { NO_ZERO_IN_DATE };
-    if has_zero_in_date(time) && cx.has_date_mode(mode) {
+    if has_zero_in_date(time) {
         return reject(cx, time);
     }
     Ok(Some(time.with_kind(TimeKind::Date)))
 }
 
 pub(super) fn month_name(cx: &mut Context<'_>, time: Time) -> Result<Option<&'static str>> {
-    if time.is_zero() && cx.has_date_mode(NO_ZERO_DATE) {
+    if has_zero_in_date(time) {
         return reject(cx, time);
     }
     Ok(format::month_name(time.parts().month))
@@ -41,25 +39,13 @@ pub(super) fn day_of_year(cx: &mut Context<'_>, time: Time) -> Result<Option<i64
     Ok(complete(cx, time)?.map(Date::day_of_year))
 }
 
-pub(super) fn week_in<const MODE: i64>(
-    cx: &mut Context<'_>,
-    site: &CallSite,
-    time: Time,
-) -> Result<Option<i64>> {
-    week(cx, site, time, Some(MODE))
+pub(super) fn week_in<const MODE: i64>(cx: &mut Context<'_>, time: Time) -> Result<Option<i64>> {
+    week(cx, time, Some(MODE))
 }
 
-pub(super) fn week(
-    cx: &mut Context<'_>,
-    site: &CallSite,
-    time: Time,
-    mode: Option<i64>,
-) -> Result<Option<i64>> {
-    if time.is_zero() || (has_zero_in_date(time) && site.mode == Mode::RowWise) {
-        return reject(cx, time);
-    }
-    let week = |mode| Date::of(time.parts()).week(WeekMode(mode)).0;
-    Ok(mode.map(|mode| if has_zero_in_date(time) { 0 } else { week(mode) }))
+pub(super) fn week(cx: &mut Context<'_>, time: Time, mode: Option<i64>) -> Result<Option<i64>> {
+    let Some(date) = complete(cx, time)? else { return Ok(None) };
+    Ok(mode.map(|mode| date.week(WeekMode(mode)).0))
 }
 
 pub(super) fn date_format(

@@ -1,7 +1,6 @@
 //! Date and time functions.
 //!
-//! An invalid date usually makes the result NULL. The statement flags decide whether it also raises
-//! a warning or fails the statement.
+//! An invalid date usually makes the result NULL and raises a warning.
 
 mod add;
 mod calendar;
@@ -79,12 +78,8 @@ fn make_time(site: &CallSite, hour: i128, minute: i64, second: f64) -> Result<Op
     if (838, 59, 59.0) < (hour.abs(), minute, second) {
         return Ok(Some(Duration::from_nanos(hour.signum() as i64 * Duration::NANOS_MAX, fsp)));
     }
-    // TiDB prints the fields and parses the text. That fails if the seconds have an exponent.
-    let text = match format!("{second:e}").split_once("e-") {
-        Some((digits, power)) if second < 1e-4 => format!("{digits}e-{power:0>2}"),
-        _ => second.to_string(),
-    };
-    let text = format!("{hour:02}:{minute:02}:{text}");
+
+    let text = format!("{hour:02}:{minute:02}:{second}");
     let zone = &TimeZone::UTC;
     let rules = DateRules { zone, allows_zero_in_date: false, allows_invalid_dates: false };
     let span = Duration::parse(text.as_bytes(), fsp, rules).ok().and_then(|span| span.exact());
@@ -94,7 +89,7 @@ fn make_time(site: &CallSite, hour: i128, minute: i64, second: f64) -> Result<Op
 
 /// Returns NULL if the statement tolerates `error`.
 fn null<T>(cx: &mut Context<'_>, error: Error) -> Result<Option<T>> {
-    cx.tolerate(error).map(|()| None)
+    cx.invalid_time(error).map(|()| None)
 }
 
 fn incorrect(type_name: &str, value: impl Display) -> Error {
