@@ -16,6 +16,7 @@ from catalog import FUNCTIONS
 from domains import COLUMN_TYPES
 from excuse import excuses
 from generate import Generator
+from query import SHAPES
 from report import Report
 from shrink import shrink
 from tidb import Login, Server, ServerError, connect
@@ -43,6 +44,13 @@ def parse_arguments() -> argparse.Namespace:
         default=FUNCTIONS,
         metavar="NAME",
         help="the outermost functions of the expressions, all by default",
+    )
+    parser.add_argument(
+        "--shapes",
+        nargs="+",
+        choices=list(SHAPES),
+        default=list(SHAPES),
+        help="the kinds of statement, all by default",
     )
     return parser.parse_args()
 
@@ -91,7 +99,8 @@ def main() -> int:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     host, port = arguments.address
     login = Login(host, port, arguments.user, os.environ.get("MYSQL_PWD", ""))
-    generator, report = Generator(arguments.seed, arguments.functions), Report()
+    generator = Generator(arguments.seed, arguments.functions, arguments.shapes)
+    report = Report()
     start, failure = time.monotonic(), None
     try:
         with connect(login, arguments.connections) as server:

@@ -1,4 +1,4 @@
-"""Finds out by further queries whether a store could have avoided a difference.
+"""Finds out by further queries whether a difference is acceptable.
 
 Each rule runs variants of the query that prove its excuse. The variants must show no difference,
 unless one of the other rules excuses it.
@@ -7,9 +7,11 @@ unless one of the other rules excuses it.
 from __future__ import annotations
 
 import contextlib
+import math
 import re
-from typing import Callable, Iterator, Sequence
+from typing import Callable, Container, Iterator, Sequence
 
+import models
 from outcome import Comparison, Excuse, Message, Outcome, union
 from query import Expr, Query
 
@@ -36,7 +38,12 @@ _ZERO_TIMES = {"'0000-00-00'", "'00:00:00'", "CAST('0000-00-00' AS DATETIME(6))"
 _CANNOT_CONVERT = 3854
 # The constants whose value as a DOUBLE is a negative zero.
 _NEGATIVE_ZERO = re.compile(r"^('?)-(?=0+(e0|'|:.*)$)")
-_DEFAULT_MODE = "STRICT_TRANS_TABLES,NO_ZERO_IN_DATE,NO_ZERO_DATE,ERROR_FOR_DIVISION_BY_ZERO"
+_INVALID_TIME = re.compile(
+    r"Incorrect (datetime|date|time) value|Datetime function: |%!s\(MISSING\)|datetime%!\(EXTRA"
+)
+_NUMBER_PARSER = re.compile(r"strconv\.Atoi|expected integer")
+_TINY_SECONDS = re.compile(r"incorrect time value: '.*:[\d.]+e-\d+'")
+_OUT_OF_RANGE = 1690
 
 
 class _NotRunError(Exception):
@@ -88,21 +95,131 @@ def _sort_key(one: Comparison, compare: Compare) -> Proofs:
     TiDB evaluates the key again for the store's rows, so top-N hides the store's own outcome.
     """
     if one.query.shape == "top-n":
-        [values] = compare([one.query._replace(shape="value", option="")])
+        [values] = compare([one.query.values_of(one.query.expr)])
         has_same_rows = one.pushed.rows == one.reference.rows
         if values.difference() and (has_same_rows or values.pushed.rows != values.reference.rows):
             yield [values]
 
 
+def _aggregated_values(one: Comparison, compare: Compare) -> Proofs:
+    """The inputs of an aggregate or a group differ too, for a reason that another rule proves."""
+    if one.query.shape in ("aggregate", "group"):
+        [values] = compare([one.query.values_of(one.query.expr)])
+        if values.pushed.rows != values.reference.rows:
+            yield [values]
+
+
 def _sql_mode(one: Comparison, compare: Compare) -> Proofs:
-    """The store's outcome is right in another mode for which TiDB sends the same flags."""
-    query, mode = one.query, one.query.settings.sql_mode.strip("'")
-    if mode in ("DEFAULT", "TRADITIONAL") or (query.is_write() and "STRICT" in mode):
+    """The store's outcome is right without the SQL modes that are not visible in the plan."""
+    variant = _with_visible_modes(one.query, is_strict=_is_strict(one.query))
+    return _if_pushed_alike(one, variant, compare)
+
+
+def _is_strict(query: Query) -> bool:
+    return bool(re.search("DEFAULT|TRADITIONAL|STRICT", query.settings.sql_mode))
+
+
+def _with_visible_modes(query: Query, is_strict: bool) -> Query:
+    """Strictness is visible in the flags of a plan, and NO_UNSIGNED_SUBTRACTION in its types."""
+    modes = ["STRICT_ALL_TABLES"] if is_strict else []
+    if "NO_UNSIGNED_SUBTRACTION" in query.settings.sql_mode:
+        modes.append("NO_UNSIGNED_SUBTRACTION")
+    return query.with_settings(sql_mode=f"'{','.join(modes)}'")
+
+
+def _update_as_delete(one: Comparison, compare: Compare) -> Proofs:
+    """The store's outcome for an UPDATE is right for a DELETE."""
+    if one.query.shape == "update":
+        yield from _if_pushed_alike(one, one.query._replace(shape="delete"), compare)
+
+
+def _invalid_time(one: Comparison, compare: Compare) -> Proofs:
+    """TiDB fails a strict write at an invalid time, and the store continues as in a lenient one."""
+    query, pushed, reference = one
+    is_hidden = query.expr.functions() & _HIDING_ERRORS
+    messages = [*reference.messages(), *(pushed.warnings if is_hidden else ())]
+    has_invalid_time = any(_INVALID_TIME.search(message.text) for message in messages)
+    if not (query.is_write() and _is_strict(query) and has_invalid_time):
         return
-    assumed = "ERROR_FOR_DIVISION_BY_ZERO" if query.is_write() else _DEFAULT_MODE
-    # This mode is visible in the types of the plan.
-    kept = ",NO_UNSIGNED_SUBTRACTION" if "NO_UNSIGNED_SUBTRACTION" in mode else ""
-    yield from _if_pushed_alike(one, query.with_settings(sql_mode=f"'{assumed}{kept}'"), compare)
+
+    variant = _with_visible_modes(query, is_strict=False)
+    yield from _if_pushed_alike(one, variant, compare)
+
+    # The statement can still fail later, for example at a truncated number.
+    [lenient] = compare([variant])
+    if pushed.error and _is_among(pushed.error, lenient.pushed.warnings):
+        yield [lenient]
+
+
+def _unparsable_time(one: Comparison, compare: Compare) -> Proofs:
+    """TiDB fails in its number parser. The store warns of the date, or accepts the seconds."""
+    query, pushed, reference = one
+    if len(query.rows) > 1 or not reference.error:
+        return
+
+    if _NUMBER_PARSER.search(reference.error.text):
+        [read] = compare([query.values_of(query.expr)])
+        if any(_INVALID_TIME.search(warning.text) for warning in read.pushed.warnings):
+            yield []
+    elif _TINY_SECONDS.search(reference.error.text) and not pushed.error:
+        yield []
+
+
+def _rewritten(rewrite: Callable[[Expr], Expr]) -> Rule:
+    """The store's outcome is right for a variant in which TiDB computes what TiKV does."""
+    return lambda one, compare: _if_pushed_alike(one, one.query.with_nodes(rewrite), compare)
+
+
+def _clock_change(one: Comparison, compare: Compare) -> Proofs:
+    """A call differs, and the store returns the first instant at which the clock reaches the time.
+
+    The clocks of the tested zones change by one hour.
+    """
+    for call in _differing_calls(one, {"unix_timestamp"}, compare):
+        instant = _number(call.pushed)
+        if not instant:
+            continue
+
+        time = "CAST({any} AS DATETIME(6))"
+        checks = [f"FROM_UNIXTIME({instant:f}) >= {time}"]
+        checks += [f"FROM_UNIXTIME({instant:f} - {step}) < {time}" for step in ("0.000001", 3600)]
+        is_first = Expr(" AND ".join(checks), "and", call.query.expr.arguments * len(checks))
+        [check] = compare([one.query.values_of(is_first)])
+        if _number(check.reference) == 1:
+            yield []
+
+
+def _math_library(one: Comparison, compare: Compare) -> Proofs:
+    """A call differs, and the store has the C library's result for operands that are right."""
+    for call in _differing_calls(one, models.MATH, compare):
+        expr = call.query.expr
+        doubles = [Expr("({any} * 1e0)", "mul", (operand,)) for operand in expr.arguments]
+        operands = compare([one.query.values_of(double) for double in doubles])
+        values = [value for x in operands if (value := _number(x.pushed)) is not None]
+
+        error = call.pushed.error
+        if len(values) < len(operands) or (error and error.code != _OUT_OF_RANGE):
+            continue
+        if models.is_math_result(
+            expr.function, values, math.inf if error else _number(call.pushed)
+        ):
+            yield operands
+
+
+def _differing_calls(one: Comparison, names: Container[str], compare: Compare) -> list[Comparison]:
+    """Returns the calls of the named functions whose values differ, for a query of one row."""
+    query = one.query
+    if len(query.rows) > 1:
+        return []
+
+    calls = compare([query.values_of(x) for x in query.expr.nodes() if x.function in names])
+    return [call for call in calls if call.pushed.rows != call.reference.rows]
+
+
+def _number(outcome: Outcome) -> float | None:
+    """Returns the value in the only row of a value query, or None for NULL or an error."""
+    value = outcome.rows[0][1] if outcome.rows else None
+    return None if value is None else float(value)
 
 
 def _week_format(one: Comparison, compare: Compare) -> Proofs:
@@ -171,7 +288,7 @@ def _condition_order(one: Comparison, compare: Compare) -> Proofs:
     # The planner can also impose its own order. A pushed condition then fails or drops the rows
     # before TiDB reaches the condition that fails in the reference run.
     pushed, error = one.pushed, one.reference.error
-    if error and (pushed.error or pushed.rows == (((b"0",),) if query.is_write() else ())):
+    if error and (pushed.error or pushed.rows == ()):
         alone = compare([query._replace(expr=part) for part in parts])
         errors = [part.reference.error for part in alone if part.reference.error]
         if _is_among(error, errors) and (not pushed.error or _is_among(pushed.error, errors)):
@@ -289,7 +406,7 @@ def _follows_from(one: Comparison, parts: Sequence[Outcome]) -> bool:
         return pushed.error in errors
     if set(pushed.warnings) != {warning for part in parts for warning in part.warnings}:
         return False
-    if one.query.shape in ("value", "projection", "filter"):
+    if one.query.shape in ("value", "projection", "filter") or one.query.is_write():
         return set(pushed.rows) == {row for part in parts for row in part.rows}
     return bool(one.reference.error) or pushed.rows == one.reference.rows
 
@@ -304,7 +421,14 @@ def _if_pushed_alike(one: Comparison, query: Query, compare: Compare) -> Proofs:
 
 _RULES: dict[Excuse, Rule] = {
     Excuse.SORT_KEY: _sort_key,
+    Excuse.MATH_LIBRARY: _math_library,
+    Excuse.CLOCK_CHANGE: _clock_change,
+    Excuse.UNPARSABLE_TIME: _unparsable_time,
+    Excuse.LIKE_CHARACTERS: _rewritten(models.match_characters),
     Excuse.SQL_MODE: _sql_mode,
+    Excuse.INVALID_TIME: _invalid_time,
+    Excuse.ZERO_IN_DATE: _rewritten(models.reject_zero_in_date),
+    Excuse.SUBSTRING_LENGTH: _rewritten(models.limit_substring_length),
     Excuse.WEEK_FORMAT: _week_format,
     Excuse.CAST_OF_BYTES: _cast_of_bytes,
     Excuse.NEGATIVE_ZERO: _negative_zero,
@@ -316,4 +440,6 @@ _RULES: dict[Excuse, Rule] = {
     Excuse.EVALUATOR: _evaluator,
     Excuse.UNUSED_BRANCH: _unused_branch,
     Excuse.SKIPPED_OPERAND: _skipped_operand,
+    Excuse.AGGREGATED_VALUES: _aggregated_values,
+    Excuse.UPDATE_AS_DELETE: _update_as_delete,
 }

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from typing import Sequence
 
-from catalog import AGGREGATES, FORMS, FUNCTIONS, PROJECTED, Form
+from catalog import AGGREGATES, FORMS, PROJECTED, Form
 from domains import COLUMN_ONLY, COLUMN_TYPES, DOMAINS, GENERAL, NUMBERS, TYPES
 from query import ID_STEP, PLACEHOLDER, Expr, Query, Settings
 
@@ -30,14 +30,15 @@ _SQL_MODES = [
     "'NO_ZERO_DATE,ERROR_FOR_DIVISION_BY_ZERO'",
 ]
 _SHAPE_WEIGHTS = {
-    "value": 550,
+    "value": 470,
     "filter": 150,
     "aggregate": 80,
     "group": 50,
     "top-n": 50,
     "projection": 40,
     "insert": 40,
-    "delete": 39,
+    "update": 60,
+    "delete": 59,
     "scan": 1,
 }
 # These functions have many signatures each.
@@ -45,9 +46,10 @@ _FUNCTION_WEIGHTS = {"cast": 25, "date_add": 4, "date_sub": 4, "in": 3, "case": 
 
 
 class Generator:
-    def __init__(self, seed: int, functions: Sequence[str] = FUNCTIONS) -> None:
+    def __init__(self, seed: int, functions: Sequence[str], shapes: Sequence[str]) -> None:
         """The outermost call of each expression is one of `functions`."""
         self._random = random.Random(seed)
+        self._shapes = {shape: _SHAPE_WEIGHTS[shape] for shape in shapes}
         self._roots = _by_function([form for form in FORMS if form.name in functions])
         self._projected = _by_function([form for form in FORMS if form.name in PROJECTED])
         self._returning = {
@@ -93,7 +95,7 @@ class Generator:
         return Settings(choice(_TIME_ZONES), choice(_SQL_MODES), choice("44409"), choice("00037"))
 
     def _query(self, settings: Settings) -> Query:
-        [shape] = self._random.choices(list(_SHAPE_WEIGHTS), list(_SHAPE_WEIGHTS.values()))
+        [shape] = self._random.choices(list(self._shapes), list(self._shapes.values()))
         if shape == "scan":
             return Query(shape, Expr("*"), range(TABLE_ROWS), settings)
         roots = self._projected if shape == "projection" else self._roots

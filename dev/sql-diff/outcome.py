@@ -20,7 +20,7 @@ _COLUMN_NAME = re.compile(r"sql_diff_\w+\.t\.|Column#")
 
 
 class Excuse(enum.Enum):
-    """A reason why no store can avoid a difference."""
+    """A reason to accept a difference: no store can avoid it, or TiKV has it too."""
 
     ERROR_CODE = "TiDB replaces the store's error code with 1105"
     COLUMN_NAME = "a message quotes an expression, whose text is not in the plan"
@@ -39,10 +39,19 @@ class Excuse(enum.Enum):
     CLAMPED_SUM = "TiDB clamps an integer to its declared width only in its own sums"
     CONDITION_ORDER = "TiDB evaluates the pushed conditions of a filter first"
     SORT_KEY = "TiDB sorts again by a key that has one of these differences"
+    AGGREGATED_VALUES = "the inputs of an aggregate or a group have one of these differences"
     EVALUATOR = "TiDB's vectorised and row-wise evaluation disagree"
     UNUSED_BRANCH = "TiDB's result depends on whether an unused branch would warn"
     SKIPPED_OPERAND = "only TiDB's row-wise evaluation skips an operand after an invalid one"
     OTHER_ROWS = "TiDB's outcome for a row depends on the other rows"
+    UPDATE_AS_DELETE = "the plan does not distinguish UPDATE from DELETE"
+    INVALID_TIME = "as in TiKV, an invalid time does not fail a strict write"
+    UNPARSABLE_TIME = "as in TiKV, a time that TiDB's number parser rejects does not fail"
+    ZERO_IN_DATE = "as in TiKV, DATE, MONTHNAME and WEEK reject a zero month or day"
+    CLOCK_CHANGE = "as in TiKV, UNIX_TIMESTAMP returns the first instant that reaches a local time"
+    LIKE_CHARACTERS = "as in TiKV, LIKE matches characters in utf8mb4_0900_bin"
+    SUBSTRING_LENGTH = "as in TiKV, the length of SUBSTRING does not overflow"
+    MATH_LIBRARY = "as in TiKV, a mathematical function has the result of the C library"
 
 
 class Message(NamedTuple):
@@ -79,7 +88,7 @@ class Message(NamedTuple):
 
 
 class Outcome(NamedTuple):
-    # The rows in sorted order, unless the query orders them. For a write, the number of rows.
+    # The rows in sorted order, unless the query orders them. For a write, the selected rows.
     rows: tuple[Row, ...] = ()
     # Sorted.
     warnings: tuple[Message, ...] = ()

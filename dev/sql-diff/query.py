@@ -24,8 +24,15 @@ SHAPES = {
     "top-n": "SELECT n FROM {rows} ORDER BY {expr} {option}, n LIMIT 2",
     # Writes have other statement flags, which turn some warnings into errors.
     "insert": "INSERT INTO sink SELECT n FROM {rows} AND {expr}",
+    "update": "UPDATE t SET n = NULL WHERE {ids} AND {expr}",
     "delete": "DELETE FROM {rows} AND {expr}",
     "scan": "SELECT * FROM {rows}",
+}
+# For each write, the query that lists the rows that it did not select.
+_UNCHANGED = {
+    "insert": "SELECT n FROM {rows} AND n NOT IN (SELECT n FROM sink)",
+    "update": "SELECT n FROM {rows} AND n IS NOT NULL",
+    "delete": "SELECT n FROM {rows}",
 }
 
 
@@ -76,20 +83,33 @@ class Query(NamedTuple):
     option: str = ""
 
     def sql(self) -> str:
-        low, high = self.rows[0] * ID_STEP, self.rows[-1] * ID_STEP + 1
-        rows = f"t WHERE id BETWEEN {low} AND {high}"
-        return SHAPES[self.shape].format(expr=self.expr.sql(), rows=rows, option=self.option)
+        return self._format(SHAPES[self.shape])
+
+    def unchanged_sql(self) -> str:
+        """Returns the query for the numbers of the rows that this write did not select."""
+        return self._format(_UNCHANGED[self.shape])
+
+    def _format(self, template: str) -> str:
+        ids = f"id BETWEEN {self.rows[0] * ID_STEP} AND {self.rows[-1] * ID_STEP + 1}"
+        rows = f"t WHERE {ids}"
+        return template.format(expr=self.expr.sql(), ids=ids, rows=rows, option=self.option)
+
+    def values_of(self, expr: Expr) -> Query:
+        """Returns the query for the value of an expression in each of the same rows."""
+        return self._replace(shape="value", option="", expr=expr)
 
     def with_settings(self, **changes: str) -> Query:
         return self._replace(settings=self.settings._replace(**changes))
 
     def with_leaves(self, replace: Callable[[str], str]) -> Query:
         """Returns the query with the SQL text of each column and constant replaced."""
+        return self.with_nodes(lambda node: node if node.function else Expr(replace(node.template)))
+
+    def with_nodes(self, replace: Callable[[Expr], Expr]) -> Query:
+        """Returns the query with each node replaced, from the leaves upwards."""
 
         def rebuild(expr: Expr) -> Expr:
-            if expr.function:
-                return expr._replace(arguments=tuple(map(rebuild, expr.arguments)))
-            return Expr(replace(expr.template))
+            return replace(expr._replace(arguments=tuple(map(rebuild, expr.arguments))))
 
         return self._replace(expr=rebuild(self.expr))
 

@@ -81,7 +81,7 @@ class Report:
         yield f"{self._plans[True]} of {sum(self._plans.values())} sampled plans push work down"
         missing = [name for name in FUNCTIONS if not self._pushed[name]]
         yield f"functions that no sampled plan pushes down: {', '.join(missing) or 'none'}"
-        yield "queries with a difference that no store can avoid:"
+        yield "queries with an accepted difference:"
         yield from (f"{self._excuses[excuse]:8}  {excuse.value}" for excuse in Excuse)
         yield f"{self.summary()}, {sum(self._counts.values())} of them shrunk"
 

@@ -84,6 +84,10 @@ class Session:
             return outcome._replace(rows=rows)
         self.execute("BEGIN OPTIMISTIC")
         outcome = self._attempt(query.sql(), query.settings)
+        if not outcome.error:
+            selected = {(b"%d" % n,) for n in query.rows}
+            selected.difference_update(self.execute(query.unchanged_sql()))
+            outcome = outcome._replace(rows=tuple(sorted(selected, key=repr)))
         self.execute("ROLLBACK")
         return outcome
 
@@ -99,12 +103,12 @@ class Session:
             self.execute(settings.sql())
             self._settings = settings
         try:
-            count = self._cursor.execute(statement)
+            self._cursor.execute(statement)
         except pymysql.MySQLError as error:
             if len(error.args) != 2 or error.args[0] in _CLIENT_ERRORS or not error.args[0]:
                 raise ServerError(f"lost the connection during {statement}: {error}") from error
             return Outcome(error=Message(*error.args))
-        rows = tuple(self._cursor.fetchall()) if self._cursor.description else ((b"%d" % count,),)
+        rows = tuple(self._cursor.fetchall())
         listed = self.execute("SHOW WARNINGS") if self._cursor.warning_count else []
         warnings = (Message(int(_text(code)), _text(text)) for _, code, text in listed)
         return Outcome(rows, tuple(sorted(w for w in warnings if w.code != _INAPPLICABLE_HINT)))
