@@ -49,7 +49,6 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("txn_ingest_is_not_published", "a backup misses an earlier ingest that is not yet applied"),
     ("txn_rejects_start_at_safe_point", "the transaction that holds GC back cannot commit"),
     // Flashback.
-    ("txn_fence_ignores_running_commands", "a lock appears in a range that is already prepared"),
     ("txn_late_prepare_raises_fence", "a delayed request locks a range for good"),
     ("txn_reads_pass_fences", "a read misses a flashback that commits below the read timestamp"),
     ("txn_snapshot_hides_fences", "a replica ignores the fences in a snapshot"),

@@ -26,7 +26,9 @@ use txn::{
 };
 use types::{
     Bytes, Cf, KeyMode, KeyRange, Modify, Region, RegionError, RegionId, RequestContext, TimeStamp,
-    key, limits, marks::mutant, safe_points::KeySpan,
+    key, limits,
+    marks::{mutant, pause},
+    safe_points::KeySpan,
 };
 
 use super::{
@@ -411,6 +413,7 @@ impl Storage {
                 // Every replica raises its safe point when it applies this command.
                 Some(safe_points) => Command::Gc { safe_points, changes },
             };
+            pause!("before a command is proposed");
             inner.propose_evaluated(Routed::new(region, command, is_urgent), term, guards).await?;
         }
         Ok(Ok(response))

@@ -8,6 +8,7 @@ mod crash;
 mod expiry;
 mod failing_disk;
 mod faults;
+mod flashback;
 mod golden;
 mod merge;
 mod model;

@@ -1,0 +1,77 @@
+//! Tests the race between a flashback's fence and a command that has already been evaluated.
+
+use std::{
+    pin::pin,
+    sync::Arc,
+    task::{Context, Poll, Waker},
+};
+
+use engine::MemoryEngine;
+use storage::StorageOptions;
+use txn::{
+    LockInfo,
+    commands::{Mutation, Prewrite},
+    flashback::Flashback,
+};
+use types::{
+    ApiMode, Bytes, KeyRange, TimeStamp,
+    marks::{set_buggify, set_mutant, take_paused},
+};
+
+use crate::support::{Store, bytes};
+
+const KEY: &str = "x\0\0\0k";
+
+/// More round trips through the Raft log than a command or a flashback's first phase needs.
+const ROUND_TRIPS: usize = 10;
+
+/// Prepares a flashback while a prewrite is suspended between its evaluation and its proposal.
+/// Returns the locks that the flashback reports.
+fn prepare_beside_prewrite() -> Vec<LockInfo> {
+    let store = Store::with(ApiMode::V2, Arc::new(MemoryEngine::new()), StorageOptions::default());
+    let ctx = store.context(KEY.as_bytes());
+    let mut task = Context::from_waker(Waker::noop());
+    let round_trip = || store.put("r\0\0\0", "v");
+
+    let command = Prewrite {
+        mutations: vec![Mutation { key: bytes(KEY), value: bytes("v"), ..Mutation::default() }],
+        primary: bytes(KEY),
+        start_ts: TimeStamp(20),
+        ..Prewrite::default()
+    };
+    let mut prewrite = pin!(store.storage.txn_write(&ctx, command));
+    set_buggify(Some(Box::new(|point| point == "before a command is proposed")));
+    let is_suspended = (0..ROUND_TRIPS).any(|_| {
+        round_trip();
+        prewrite.as_mut().poll(&mut task).is_pending() && !take_paused().is_empty()
+    });
+    set_buggify(None);
+    assert!(is_suspended);
+
+    let flashback = Flashback { version: TimeStamp(10), start_ts: TimeStamp(30) };
+    let range = KeyRange::new("x\0\0\0a", "x\0\0\0z");
+    let mut resolved_below = Bytes::new();
+    let mut prepare =
+        pin!(store.storage.prepare_flashback(&ctx, flashback, &range, &mut resolved_below));
+    for _ in 0..ROUND_TRIPS {
+        if let Poll::Ready(locks) = prepare.as_mut().poll(&mut task) {
+            return locks.unwrap();
+        }
+        round_trip();
+    }
+
+    store.release_and_wait(prewrite).unwrap().unwrap();
+    store.release_and_wait(prepare).unwrap()
+}
+
+#[test]
+fn prepare_reports_the_lock_of_a_running_command() {
+    let locks = prepare_beside_prewrite();
+    assert_eq!(locks.len(), 1);
+    assert_eq!(locks[0].key, KEY);
+
+    set_mutant(Some("txn_fence_ignores_running_commands"));
+    let locks = prepare_beside_prewrite();
+    set_mutant(None);
+    assert!(locks.is_empty(), "the scenario should detect the mutant");
+}
