@@ -5,9 +5,9 @@ use coprocessor::{Budget, Error, Result};
 use prost::Message;
 use prost::encoding::{bytes, message};
 use proto::tipb::{DagRequest, Executor, SelectResponse};
+use sql_oracle::plan;
 use types::KeyRange;
 
-use crate::oracle::plan;
 use crate::stored::Pairs;
 use crate::tidb::{BIGINT, column, datums, input, records, request, run};
 

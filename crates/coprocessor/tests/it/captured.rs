@@ -2,15 +2,13 @@
 
 use prost::Message;
 use proto::tipb::{ColumnInfo, DagRequest};
+use sql_oracle::{
+    eval::Failure,
+    table::{Column, Index, Row, Table, all_entries, all_records},
+};
 use types::KeyRange;
 
-use crate::{
-    oracle::{
-        eval::Failure,
-        table::{Column, Index, Row, Table, all_entries, all_records},
-    },
-    random::{Case, Generator},
-};
+use crate::random::{Case, Generator};
 
 const CAPTURED: &str = include_str!("captured/tinysql.txt");
 

@@ -12,10 +12,10 @@ use proto::tipb::{
     Chunk, ColumnInfo, DagRequest, EncodeType, Expr, ExprType, FieldType, ScalarFuncSig,
     SelectResponse,
 };
+use sql_oracle::{plan, value::Kind};
 use types::KeyRange;
 
 use crate::codec::hex;
-use crate::oracle::{plan, value::Kind};
 use crate::replay::exchanges;
 use crate::stored::{Pairs, Quota};
 use crate::tidb::{BIGINT, VARCHAR, column, input, request};

@@ -8,10 +8,10 @@ use proto::tipb::{
     AnalyzeColumnsReq, AnalyzeColumnsResp, AnalyzeReq, AnalyzeType, ColumnInfo, Executor, ExprType,
     FieldType, ScalarFuncSig,
 };
+use sql_oracle::{plan, value::Kind};
 use types::KeyRange;
 
 use crate::codec::hex;
-use crate::oracle::{plan, value::Kind};
 use crate::stored::Pairs;
 use crate::tidb::{VARCHAR, column, datums, index_scan, input, request, run};
 

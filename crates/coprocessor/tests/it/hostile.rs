@@ -5,17 +5,17 @@
 use coprocessor::Error;
 use prost::{Message, encoding::encode_varint};
 use proto::tipb::{DagRequest, ExecType, Executor, Expr, ExprType, ScalarFuncSig as Sig};
+use sql_oracle::{
+    plan::{
+        aggregate, aggregation, call, column, constant, count, infos, int, limit, plan, projection,
+        selection, table_scan, top_n,
+    },
+    table::{Column, Format, Row, Table, all_records},
+    value::{Kind, Value},
+};
 
 use crate::{
     captured::captured,
-    oracle::{
-        plan::{
-            aggregate, aggregation, call, column, constant, count, infos, int, limit, plan,
-            projection, selection, table_scan, top_n,
-        },
-        table::{Column, Format, Row, Table, all_records},
-        value::{Kind, Value},
-    },
     rows::{Meter, Pairs, pairs, select},
 };
 
@@ -109,10 +109,10 @@ fn large_valid_plans_succeed() {
         let meter = Meter::new(256 * MIB);
         let response = select(plan.encode_to_vec(), &[all_records(1)], &rows, &meter).unwrap();
         assert!(3 <= meter.checks.get(), "only {} budget checks in 3,000 rows", meter.checks.get());
-        crate::oracle::outcome::Outcome::read(&response, plan.output_offsets.len()).unwrap()
+        sql_oracle::outcome::Outcome::read(&response, plan.output_offsets.len()).unwrap()
     };
     let rows_of = |outcome| match outcome {
-        crate::oracle::outcome::Outcome::Rows(response) => response.rows,
+        sql_oracle::outcome::Outcome::Rows(response) => response.rows,
         other => panic!("{other:?}"),
     };
     let list = [vec![column_ref(&table, 0)], (2_990..52_990).map(int).collect()].concat();
@@ -127,10 +127,10 @@ fn large_valid_plans_succeed() {
     // Send 25,000 point ranges, the most that a client puts in one request.
     let plan = plan(vec![scan(&table)], [0]);
     let ranges: Vec<_> = (0..25_000)
-        .map(|handle| crate::oracle::table::point(crate::oracle::table::record_key(1, handle * 2)))
+        .map(|handle| sql_oracle::table::point(sql_oracle::table::record_key(1, handle * 2)))
         .collect();
     let response = select(plan.encode_to_vec(), &ranges, &rows, &Meter::new(256 * MIB)).unwrap();
-    let found = crate::oracle::outcome::Outcome::read(&response, 1).unwrap();
+    let found = sql_oracle::outcome::Outcome::read(&response, 1).unwrap();
     assert_eq!(rows_of(found).len(), 1_500);
 }
 

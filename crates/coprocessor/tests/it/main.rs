@@ -11,7 +11,6 @@ mod codec;
 mod functions;
 mod gbk;
 mod hostile;
-mod oracle;
 mod paging;
 mod plans;
 mod random;

@@ -8,9 +8,9 @@ use coprocessor::{Page, Unlimited};
 use fastrand::Rng;
 use prost::Message;
 use proto::tipb::{ColumnInfo, Executor, ExprType, ScalarFuncSig};
+use sql_oracle::{plan, table::all_records, value::Kind};
 use types::KeyRange;
 
-use crate::oracle::{plan, table::all_records, value::Kind};
 use crate::stored::Pairs;
 use crate::tidb::{BIGINT, VARCHAR, column, datums, request};
 

@@ -14,19 +14,17 @@ mod tables;
 use std::{collections::BTreeSet, env, panic};
 
 use proto::tipb::DagRequest;
+use sql_oracle::{
+    Expected,
+    eval::SIGNATURES,
+    expect,
+    table::{Row, Table},
+};
 use types::KeyRange;
 
 pub(crate) use generator::Generator;
 
-use crate::{
-    oracle::{
-        Expected,
-        eval::SIGNATURES,
-        expect,
-        table::{Row, Table},
-    },
-    rows::{Meter, outcome, pairs},
-};
+use crate::rows::{Meter, outcome, pairs};
 
 /// The default number of plans.
 const PLANS: u64 = 4_000;

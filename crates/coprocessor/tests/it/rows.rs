@@ -10,10 +10,9 @@ use std::{
 use coprocessor::{Budget, Direction, Error, Result, Source};
 use prost::Message;
 use proto::tipb::DagRequest;
+use sql_oracle::{outcome::Outcome, table::Entry};
 use txn::{KeyError, LockInfo, LockKind};
 use types::{Bytes, KeyRange, TimeStamp};
-
-use crate::oracle::{outcome::Outcome, table::Entry};
 
 /// Stored key-value pairs. A value of `None` marks a locked key.
 pub(crate) type Pairs = BTreeMap<Vec<u8>, Option<Vec<u8>>>;

@@ -12,11 +12,13 @@ use proto::tipb::{
     ByItem, Chunk, ColumnInfo, DagRequest, ExecType, Executor, Expr, ExprType, FieldType,
     IndexScan, ScalarFuncSig, SelectResponse,
 };
+use sql_oracle::{
+    plan,
+    value::{Kind, Value},
+};
 use types::KeyRange;
 
 use crate::codec::hex;
-use crate::oracle::plan;
-use crate::oracle::value::{Kind, Value};
 use crate::stored::Pairs;
 
 pub(crate) const BIGINT: i32 = 8;

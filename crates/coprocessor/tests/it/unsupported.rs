@@ -9,9 +9,9 @@ use proto::tipb::{
     AggFunctionMode, ColumnInfo, DagRequest, ExecType, Executor, Expr, ExprType, FieldType,
     ScalarFuncSig,
 };
+use sql_oracle::{plan, value::Kind};
 
 use crate::codec::hex;
-use crate::oracle::{plan, value::Kind};
 use crate::tidb::{BIGINT, VARCHAR, column, index_scan, input, request, run};
 
 const DECIMAL: i32 = 246;

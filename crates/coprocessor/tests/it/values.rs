@@ -2,22 +2,20 @@
 //! oracle detects injected errors.
 
 use proto::tipb::{Expr, ScalarFuncSig as Sig};
-
-use crate::{
-    oracle::{
-        Expected,
-        eval::{DIVISION_BY_ZERO, OUT_OF_RANGE, TRUNCATED},
-        expect,
-        outcome::{Outcome, ResultSet},
-        plan::{
-            self, aggregation, call, column, constant, count, infos, int, limit, projection,
-            selection, table_scan, top_n,
-        },
-        table::{Column, Format, Row, Table, all_records},
-        value::{Kind, UNSIGNED, Value},
+use sql_oracle::{
+    Expected,
+    eval::{DIVISION_BY_ZERO, OUT_OF_RANGE, TRUNCATED},
+    expect,
+    outcome::{Outcome, ResultSet},
+    plan::{
+        self, aggregation, call, column, constant, count, infos, int, limit, projection, selection,
+        table_scan, top_n,
     },
-    rows::{Meter, outcome, pairs},
+    table::{Column, Format, Row, Table, all_records},
+    value::{Kind, UNSIGNED, Value},
 };
+
+use crate::rows::{Meter, outcome, pairs};
 
 /// Builds a table with one row: -1, `u64::MAX`, 0.0, "12ab" and NULL.
 fn one_row() -> (Table, Row) {

@@ -9,10 +9,10 @@ use coprocessor::{Budget, Error, Result};
 use mysql_types::FieldType as SqlType;
 use prost::Message;
 use proto::tipb::{ColumnInfo, DagRequest, Expr, ExprType, FieldType, SelectResponse};
+use sql_oracle::{plan, table::all_records};
 
 use super::case::{Call, Case, Operand};
 use super::literal;
-use crate::oracle::{plan, table::all_records};
 use crate::stored::{Pairs, Quota};
 
 /// A memory quota with a fixed clock and a fixed seed.

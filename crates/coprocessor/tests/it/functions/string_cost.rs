@@ -4,10 +4,10 @@ use coprocessor::codec::key;
 use coprocessor::{Budget, Error, Result};
 use prost::Message;
 use proto::tipb::SelectResponse;
+use sql_oracle::table::all_records;
 
 use super::case::Case;
 use super::request;
-use crate::oracle::table::all_records;
 use crate::stored::Pairs;
 
 const MIB: usize = 1 << 20;

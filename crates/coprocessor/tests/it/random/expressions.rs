@@ -2,12 +2,12 @@
 //! types that TinySQL would give them.
 
 use proto::tipb::{Expr, FieldType, ScalarFuncSig as Sig};
-
-use super::generator::Generator;
-use crate::oracle::{
+use sql_oracle::{
     plan::{call, column, constant, kind_of},
     value::{BIT, Kind, Value},
 };
+
+use super::generator::Generator;
 
 /// The integer, float and string signatures of one function.
 type Overloads = [Sig; 3];

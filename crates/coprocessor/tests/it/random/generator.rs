@@ -1,8 +1,7 @@
 //! A seeded generator of random test data.
 
 use fastrand::Rng;
-
-use crate::oracle::value::{BIT, Kind, Value, YEAR};
+use sql_oracle::value::{BIT, Kind, Value, YEAR};
 
 pub(crate) struct Generator {
     pub(super) rng: Rng,

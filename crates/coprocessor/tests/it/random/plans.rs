@@ -1,10 +1,7 @@
 //! Generates random executor chains and key ranges.
 
 use proto::tipb::{ColumnInfo, Executor, Expr, ExprType, FieldType};
-use types::KeyRange;
-
-use super::{Case, generator::Generator};
-use crate::oracle::{
+use sql_oracle::{
     plan::{
         aggregate, aggregation, field_type, index_scan, infos, int, kind_of, limit, plan,
         projection, selection, table_scan, top_n,
@@ -12,6 +9,9 @@ use crate::oracle::{
     table::{Entry, Table, all_entries, all_records, point},
     value::{Kind, YEAR},
 };
+use types::KeyRange;
+
+use super::{Case, generator::Generator};
 
 impl Generator {
     pub(super) fn case(&mut self) -> Case {

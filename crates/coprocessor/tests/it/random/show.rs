@@ -3,12 +3,12 @@
 use std::fmt::Write;
 
 use proto::tipb::{ExecType, Executor, Expr, ExprType};
-
-use super::Case;
-use crate::oracle::{
+use sql_oracle::{
     eval::{Eval, SideEffects},
     plan::kind_of,
 };
+
+use super::Case;
 
 /// Formats a case: one line per executor, followed by the ranges, locks, table and rows.
 pub(super) fn case(case: &Case) -> String {

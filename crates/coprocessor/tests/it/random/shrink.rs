@@ -3,9 +3,9 @@
 use std::panic;
 
 use proto::tipb::{Executor, Expr};
+use sql_oracle::table::{all_entries, all_records};
 
 use super::Case;
-use crate::oracle::table::{all_entries, all_records};
 
 /// The maximum number of candidates to try.
 const TRIES: usize = 3_000;

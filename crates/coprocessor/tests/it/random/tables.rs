@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use super::generator::Generator;
-use crate::oracle::{
+
+use sql_oracle::{
     table::{Column, Format, Index, Row, Table},
     value::{BIT, Kind, UNSIGNED, Value, YEAR},
 };

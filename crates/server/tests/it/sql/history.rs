@@ -4,14 +4,12 @@
 use std::collections::BTreeMap;
 
 use proto::tipb::DagRequest;
-
-use super::{
-    oracle::{
-        expect,
-        table::{Row, Table},
-    },
-    request::Part,
+use sql_oracle::{
+    expect,
+    table::{Row, Table},
 };
+
+use super::request::Part;
 
 /// Commits and read results, each with its timestamp.
 #[derive(Default)]

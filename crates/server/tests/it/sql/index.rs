@@ -1,17 +1,14 @@
 //! Tests ADD INDEX, which backfills a new index while other sessions keep writing to the table.
 
+use sql_oracle::{
+    outcome::Outcome,
+    plan::{index_scan, infos, limit, plan, table_scan},
+    table::{Index, Row, Table, all_entries, all_records, record_key},
+    value::Value,
+};
 use types::{ApiMode, KeyRange};
 
-use super::{
-    Change, Changes, Sql, changes,
-    oracle::{
-        outcome::Outcome,
-        plan::{index_scan, infos, limit, plan, table_scan},
-        table::{Index, Row, Table, all_entries, all_records, record_key},
-        value::Value,
-    },
-    populate, row, select_checked,
-};
+use super::{Change, Changes, Sql, changes, populate, row, select_checked};
 use crate::common::cluster;
 
 const ROWS: i64 = 200;

@@ -1,18 +1,14 @@
 //! Tests of conflicting transactions. A plan must never skip a value because of a lock, whether the
 //! lock's transaction is live, committed or abandoned.
 
+use sql_oracle::{
+    plan::{aggregation, count as counted, index_scan, infos, plan, table_scan},
+    table::{Row, Table, all_entries, all_records, index_prefix, point, record_key},
+    value::{Kind, Value},
+};
 use types::{ApiMode, KeyRange};
 
-use super::{
-    Changes, Sql, changes, count,
-    oracle::{
-        plan::{aggregation, count as counted, index_scan, infos, plan, table_scan},
-        table::{Row, Table, all_entries, all_records, index_prefix, point, record_key},
-        value::{Kind, Value},
-    },
-    populate, row, row_by_id, select_checked,
-    txn::TTL,
-};
+use super::{Changes, Sql, changes, count, populate, row, row_by_id, select_checked, txn::TTL};
 use crate::common::cluster;
 
 /// Returns a copy of `row` with different values for `a` and `b`.

@@ -5,19 +5,15 @@ use prost::Message;
 use proto::tipb::{
     DagRequest, ExecType, Executor, IndexLookUp, IntermediateOutputChannel, SelectResponse,
 };
+use sql_oracle::{
+    outcome::Outcome,
+    plan::{index_scan, infos, limit, plan, table_scan},
+    table::{Table, all_entries, record_key},
+    value::Value,
+};
 use types::ApiMode;
 
-use super::{
-    Sql, changes,
-    oracle::{
-        outcome::Outcome,
-        plan::{index_scan, infos, limit, plan, table_scan},
-        table::{Table, all_entries, record_key},
-        value::Value,
-    },
-    populate, split,
-    txn::TTL,
-};
+use super::{Sql, changes, populate, split, txn::TTL};
 use crate::common::cluster;
 
 /// Returns a plan that scans the index `ia` backwards, and returns the IDs of up to `rows` rows.

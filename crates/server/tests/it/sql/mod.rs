@@ -1,18 +1,14 @@
 //! Emulates TinySQL to test the requests that a SQL layer sends, from startup through to statistics
 //! collection. Plans are built by hand. Results are checked against the oracle, a reference
-//! implementation from the coprocessor's tests.
+//! implementation in the crate `sql-oracle`.
 
 mod client;
 mod history;
 mod index;
 mod locks;
 mod lookup;
-mod snapshots;
-// These tests use only part of the oracle. The coprocessor's own tests use all of it.
-#[allow(dead_code, reason = "shared with the tests of another crate")]
-#[path = "../../../../coprocessor/tests/it/oracle/mod.rs"]
-mod oracle;
 mod request;
+mod snapshots;
 mod statements;
 mod txn;
 
@@ -22,11 +18,7 @@ use proto::{
     tipb::{DagRequest, Expr},
 };
 use server::Server;
-use types::{ApiMode, KeyRange};
-
-use crate::common::cluster;
-use client::{Sql, bootstrap_key};
-use oracle::{
+use sql_oracle::{
     eval::Failure,
     expect,
     outcome::Outcome,
@@ -34,6 +26,10 @@ use oracle::{
     table::{Column, Format, Index, Row, Table, all_records, point, record_key},
     value::{UNSIGNED, Value},
 };
+use types::{ApiMode, KeyRange};
+
+use crate::common::cluster;
+use client::{Sql, bootstrap_key};
 use txn::{Change, Changes};
 
 /// Returns the test table:

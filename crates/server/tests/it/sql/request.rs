@@ -7,12 +7,10 @@ use proto::{
     tinykvpb::tiny_kv_client::TinyKvClient,
     tipb::DagRequest,
 };
+use sql_oracle::outcome::Outcome;
 use types::KeyRange;
 
-use super::{
-    client::{Region, Sql},
-    oracle::outcome::Outcome,
-};
+use super::client::{Region, Sql};
 
 /// The coprocessor request type for DAG plans.
 const DAG: i64 = 103;

@@ -7,22 +7,16 @@ use std::sync::{
 };
 
 use proto::tipb::{DagRequest, ExprType};
+use sql_oracle::{
+    outcome::Outcome,
+    plan::{aggregate, aggregation, count, field_type, index_scan, infos, plan, table_scan, top_n},
+    table::{Row, Table, all_entries, all_records, record_key},
+    value::{Kind, Value},
+};
 use tokio::task::JoinSet;
 use types::{ApiMode, KeyRange};
 
-use super::{
-    Sql, changes, column_ref,
-    history::History,
-    oracle::{
-        outcome::Outcome,
-        plan::{
-            aggregate, aggregation, count, field_type, index_scan, infos, plan, table_scan, top_n,
-        },
-        table::{Row, Table, all_entries, all_records, record_key},
-        value::{Kind, Value},
-    },
-    populate, row_by_id, split,
-};
+use super::{Sql, changes, column_ref, history::History, populate, row_by_id, split};
 use crate::common::cluster_with;
 
 const ROWS: i64 = 120;
@@ -122,7 +116,7 @@ async fn aggregates_see_consistent_snapshot_during_writes_and_splits() {
     // Meanwhile, split regions in both the row range and the index range.
     for part in 1..10 {
         split(&mut sql, &record_key(table.id, 1_001 + part * ROWS / 10)).await;
-        let mut key = super::oracle::table::index_prefix(table.id, 1);
+        let mut key = sql_oracle::table::index_prefix(table.id, 1);
         Value::Int((part % 7).into()).write_key(Kind::Int, &mut key);
         split(&mut sql, &key).await;
     }

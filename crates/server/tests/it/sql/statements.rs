@@ -5,20 +5,17 @@ use proto::tipb::{
     AnalyzeColumnsReq, AnalyzeColumnsResp, AnalyzeIndexReq, AnalyzeIndexResp, AnalyzeReq,
     AnalyzeType, ExprType, ScalarFuncSig as Sig,
 };
+use sql_oracle::{
+    plan::{
+        aggregate, aggregation, call, count, field_type, index_scan, infos, int, limit, plan,
+        selection, table_scan, top_n,
+    },
+    table::{all_entries, all_records, index_prefix, point, record_key},
+    value::{Kind, Value},
+};
 use types::{ApiMode, KeyRange};
 
-use super::{
-    column_ref,
-    oracle::{
-        plan::{
-            aggregate, aggregation, call, count, field_type, index_scan, infos, int, limit, plan,
-            selection, table_scan, top_n,
-        },
-        table::{all_entries, all_records, index_prefix, point, record_key},
-        value::{Kind, Value},
-    },
-    populate, select_checked, split,
-};
+use super::{column_ref, populate, select_checked, split};
 use crate::common::cluster;
 
 #[tokio::test]

@@ -5,7 +5,7 @@ use std::cmp::Ordering;
 
 /// A SQL value. Integers hold their numeric value, regardless of the column's width and signedness.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Value {
+pub enum Value {
     Null,
     Int(i128),
     Real(f64),
@@ -14,7 +14,7 @@ pub(crate) enum Value {
 
 /// The type of a column's or expression's non-NULL values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub enum Kind {
     Int,
     Uint,
     Real,
@@ -22,16 +22,16 @@ pub(crate) enum Kind {
 }
 
 /// MySQL's `UNSIGNED` column flag.
-pub(crate) const UNSIGNED: u32 = 32;
+pub const UNSIGNED: u32 = 32;
 /// MySQL type code for YEAR.
-pub(crate) const YEAR: i32 = 13;
+pub const YEAR: i32 = 13;
 /// MySQL type code for BIT. TinySQL never pushes down expressions of this type.
-pub(crate) const BIT: i32 = 16;
+pub const BIT: i32 = 16;
 
 impl Kind {
     /// Returns the kind for a MySQL type code and flags, or `None` if TinySQL does not support the
     /// type.
-    pub(crate) fn of(tp: i32, flag: u32) -> Option<Kind> {
+    pub fn of(tp: i32, flag: u32) -> Option<Kind> {
         match tp {
             1 | 2 | 3 | 8 | 9 | YEAR if flag & UNSIGNED != 0 => Some(Kind::Uint),
             1 | 2 | 3 | 8 | 9 | YEAR => Some(Kind::Int),
@@ -43,7 +43,7 @@ impl Kind {
     }
 
     /// Returns whether `int` is in range for this kind.
-    pub(crate) fn can_hold(self, int: i128) -> bool {
+    pub fn can_hold(self, int: i128) -> bool {
         match self {
             Kind::Int => i64::try_from(int).is_ok(),
             Kind::Uint => u64::try_from(int).is_ok(),
@@ -53,12 +53,12 @@ impl Kind {
 }
 
 impl Value {
-    pub(crate) fn text(text: &str) -> Value {
+    pub fn text(text: &str) -> Value {
         Value::Text(text.as_bytes().to_vec())
     }
 
     /// Compares values as MySQL does, with NULL first and strings compared bytewise.
-    pub(crate) fn order(&self, other: &Value) -> Ordering {
+    pub fn order(&self, other: &Value) -> Ordering {
         match (self, other) {
             (Value::Int(a), Value::Int(b)) => a.cmp(b),
             (Value::Real(a), Value::Real(b)) => {
@@ -71,7 +71,7 @@ impl Value {
 
     /// Appends a canonical encoding. Two values have the same encoding if and only if they are
     /// equal.
-    pub(crate) fn identify(&self, out: &mut Vec<u8>) {
+    pub fn identify(&self, out: &mut Vec<u8>) {
         match self {
             Value::Null => out.push(0),
             Value::Int(int) => {
@@ -91,7 +91,7 @@ impl Value {
     }
 
     /// Appends the memcomparable encoding used in keys.
-    pub(crate) fn write_key(&self, kind: Kind, out: &mut Vec<u8>) {
+    pub fn write_key(&self, kind: Kind, out: &mut Vec<u8>) {
         match self {
             Value::Null => out.push(0),
             Value::Text(text) => {
@@ -122,7 +122,7 @@ impl Value {
     }
 
     /// Appends the compact encoding used in responses, default values and v1 rows.
-    pub(crate) fn write_value(&self, kind: Kind, out: &mut Vec<u8>) {
+    pub fn write_value(&self, kind: Kind, out: &mut Vec<u8>) {
         match self {
             Value::Text(text) => {
                 out.push(2);
@@ -142,7 +142,7 @@ impl Value {
     }
 
     /// Decodes one datum in either encoding and advances `bytes` past it.
-    pub(crate) fn read(bytes: &mut &[u8]) -> Result<Value, String> {
+    pub fn read(bytes: &mut &[u8]) -> Result<Value, String> {
         Ok(match take::<1>(bytes)?[0] {
             0 => Value::Null,
             1 => {
@@ -175,21 +175,21 @@ impl Value {
 }
 
 /// Returns the memcomparable encoding of a signed integer.
-pub(crate) fn flipped(int: i64) -> [u8; 8] {
+pub fn flipped(int: i64) -> [u8; 8] {
     (int ^ i64::MIN).to_be_bytes()
 }
 
 /// Maps a float to an integer with the same sort order. Positive and negative zero map to the same
 /// integer.
-pub(crate) fn comparable(real: f64) -> u64 {
+pub fn comparable(real: f64) -> u64 {
     if 0.0 <= real { real.to_bits() | 1 << 63 } else { !real.to_bits() }
 }
 
-pub(crate) fn from_comparable(bits: u64) -> f64 {
+pub fn from_comparable(bits: u64) -> f64 {
     f64::from_bits(if bits >> 63 == 1 { bits & !(1 << 63) } else { !bits })
 }
 
-pub(crate) fn write_varint(int: i64, out: &mut Vec<u8>) {
+pub fn write_varint(int: i64, out: &mut Vec<u8>) {
     write_uvarint((int << 1 ^ int >> 63) as u64, out);
 }
 

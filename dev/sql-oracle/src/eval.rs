@@ -14,7 +14,7 @@ use super::{
 
 /// The protocol names of all functions that TinySQL pushes down, plus three more that the
 /// coprocessor supports.
-pub(crate) const SIGNATURES: &str = "
+pub const SIGNATURES: &str = "
     LTInt LTReal LTString LEInt LEReal LEString GTInt GTReal GTString GEInt GEReal GEString
     EQInt EQReal EQString NEInt NEReal NEString PlusReal PlusInt MinusReal MinusInt MultiplyReal
     MultiplyInt MultiplyIntUnsigned DivideReal LogicalAnd LogicalOr UnaryNotInt UnaryNotReal
@@ -33,15 +33,15 @@ const COMPARISONS: [fn(Ordering) -> bool; 6] = [
 ];
 
 /// MySQL error code for a result that is out of range for its type.
-pub(crate) const OUT_OF_RANGE: i32 = 1690;
+pub const OUT_OF_RANGE: i32 = 1690;
 /// MySQL error code for division by zero.
-pub(crate) const DIVISION_BY_ZERO: i32 = 1365;
+pub const DIVISION_BY_ZERO: i32 = 1365;
 /// MySQL error code for a string that is not a valid number.
-pub(crate) const TRUNCATED: i32 = 1292;
+pub const TRUNCATED: i32 = 1292;
 
 /// The reason why the oracle cannot produce a result.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Failure {
+pub enum Failure {
     /// A MySQL error with this code.
     Value(i32),
     /// A key that the plan must read is locked.
@@ -54,22 +54,22 @@ pub(crate) enum Failure {
 
 /// The warnings and function coverage recorded during evaluation.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct SideEffects {
+pub struct SideEffects {
     /// The number of required warnings per error code.
-    pub(crate) warnings: BTreeMap<i32, usize>,
+    pub warnings: BTreeMap<i32, usize>,
     /// The number of additional, optional warnings per error code.
-    pub(crate) optional_warnings: BTreeMap<i32, usize>,
+    pub optional_warnings: BTreeMap<i32, usize>,
     /// The functions that were evaluated successfully, for coverage checks.
-    pub(crate) covered_functions: BTreeSet<Sig>,
+    pub covered_functions: BTreeSet<Sig>,
 }
 
 /// Evaluates expressions over rows whose column types are `kinds`.
-pub(crate) struct Eval<'a> {
-    pub(crate) kinds: &'a [Kind],
-    pub(crate) flags: u64,
-    pub(crate) side_effects: &'a mut SideEffects,
+pub struct Eval<'a> {
+    pub kinds: &'a [Kind],
+    pub flags: u64,
+    pub side_effects: &'a mut SideEffects,
     /// Whether an implementation may skip the expression being evaluated.
-    pub(crate) optional: bool,
+    pub optional: bool,
 }
 
 type Result<T> = std::result::Result<T, Failure>;
@@ -88,7 +88,7 @@ fn invalid(message: impl Into<String>) -> Failure {
 }
 
 /// Validates an expression's argument counts and column references, independently of any rows.
-pub(crate) fn check(expr: &Expr, kinds: &[Kind]) -> Result<()> {
+pub fn check(expr: &Expr, kinds: &[Kind]) -> Result<()> {
     let args = expr.children.len();
     let expected = match expr.sig() {
         Sig::Unspecified => {
@@ -120,16 +120,16 @@ fn column(expr: &Expr, kinds: &[Kind]) -> Result<usize> {
 }
 
 impl Eval<'_> {
-    pub(crate) fn values(&mut self, exprs: &[Expr], row: &[Value]) -> Result<Vec<Value>> {
+    pub fn values(&mut self, exprs: &[Expr], row: &[Value]) -> Result<Vec<Value>> {
         exprs.iter().map(|expr| self.value(expr, row)).collect()
     }
 
     /// Evaluates an expression and converts the result to a float.
-    pub(crate) fn real(&mut self, expr: &Expr, row: &[Value]) -> Result<Value> {
+    pub fn real(&mut self, expr: &Expr, row: &[Value]) -> Result<Value> {
         self.read(ArgType::Real, expr, row)
     }
 
-    pub(crate) fn value(&mut self, expr: &Expr, row: &[Value]) -> Result<Value> {
+    pub fn value(&mut self, expr: &Expr, row: &[Value]) -> Result<Value> {
         let val = expr.val();
         let eight = || {
             <[u8; 8]>::try_from(val).map_err(|_| invalid("numeric constant is not 8 bytes long"))
@@ -390,7 +390,7 @@ impl Eval<'_> {
     }
 
     /// Evaluates a filter condition for a row. Float conditions are rounded to an integer first.
-    pub(crate) fn passes(&mut self, condition: &Expr, row: &[Value]) -> Result<Option<bool>> {
+    pub fn passes(&mut self, condition: &Expr, row: &[Value]) -> Result<Option<bool>> {
         match kind_of(condition) {
             Some(Kind::Real) => Ok(match self.value(condition, row)? {
                 Value::Real(real) => Some(0.5 <= real.abs()),

@@ -7,35 +7,35 @@ use super::value::{Kind, Value, comparable, flipped, write_varint};
 
 /// A column definition, with a MySQL type code and flags.
 #[derive(Clone, Debug)]
-pub(crate) struct Column {
-    pub(crate) id: i64,
-    pub(crate) tp: i32,
-    pub(crate) flag: u32,
+pub struct Column {
+    pub id: i64,
+    pub tp: i32,
+    pub flag: u32,
     /// The value for rows written before the column was added.
-    pub(crate) default: Value,
+    pub default: Value,
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Index {
-    pub(crate) id: i64,
-    pub(crate) unique: bool,
+pub struct Index {
+    pub id: i64,
+    pub unique: bool,
     /// The offsets of the indexed columns in the table.
-    pub(crate) columns: Vec<usize>,
+    pub columns: Vec<usize>,
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Table {
-    pub(crate) id: i64,
-    pub(crate) columns: Vec<Column>,
+pub struct Table {
+    pub id: i64,
+    pub columns: Vec<Column>,
     /// The offset of the primary key column that serves as the handle. If `None`, rows have a
     /// hidden row ID.
-    pub(crate) handle: Option<usize>,
-    pub(crate) indexes: Vec<Index>,
+    pub handle: Option<usize>,
+    pub indexes: Vec<Index>,
 }
 
 /// The row encoding.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum Format {
+pub enum Format {
     /// Row format v2, with 4-byte IDs and offsets only when needed.
     V2,
     /// Row format v2, always with 4-byte IDs and offsets.
@@ -45,40 +45,40 @@ pub(crate) enum Format {
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Row {
-    pub(crate) handle: i64,
+pub struct Row {
+    pub handle: i64,
     /// The column values. `None` means that the row was written before the column was added.
-    pub(crate) values: Vec<Option<Value>>,
-    pub(crate) format: Format,
+    pub values: Vec<Option<Value>>,
+    pub format: Format,
 }
 
 /// An encoded key-value pair together with its decoded contents.
 #[derive(Clone, Debug)]
-pub(crate) struct Entry {
-    pub(crate) key: Vec<u8>,
-    pub(crate) value: Vec<u8>,
-    pub(crate) handle: i64,
+pub struct Entry {
+    pub key: Vec<u8>,
+    pub value: Vec<u8>,
+    pub handle: i64,
     /// The values by column ID. Omits columns added after the row was written.
-    pub(crate) columns: Vec<(i64, Value)>,
+    pub columns: Vec<(i64, Value)>,
 }
 
 impl Column {
     /// Creates a column without a default value.
-    pub(crate) fn new(id: i64, tp: i32, flag: u32) -> Column {
+    pub fn new(id: i64, tp: i32, flag: u32) -> Column {
         Column { id, tp, flag, default: Value::Null }
     }
 
-    pub(crate) fn kind(&self) -> Kind {
+    pub fn kind(&self) -> Kind {
         Kind::of(self.tp, self.flag).expect("column type must be supported by TinySQL")
     }
 
     /// Returns the field type for references to this column.
-    pub(crate) fn field_type(&self) -> FieldType {
+    pub fn field_type(&self) -> FieldType {
         FieldType { tp: Some(self.tp), flag: Some(self.flag), ..FieldType::default() }
     }
 
     /// Returns the `ColumnInfo` that describes this column in a scan.
-    pub(crate) fn info(&self, is_handle: bool) -> ColumnInfo {
+    pub fn info(&self, is_handle: bool) -> ColumnInfo {
         let mut default = Vec::new();
         if self.default != Value::Null {
             self.default.write_value(self.kind(), &mut default);
@@ -96,7 +96,7 @@ impl Column {
 
 impl Table {
     /// Returns the handle column: the primary key column or the hidden row ID.
-    pub(crate) fn handle_column(&self) -> Column {
+    pub fn handle_column(&self) -> Column {
         match self.handle {
             Some(at) => self.columns[at].clone(),
             None => Column::new(-1, 8, 2),
@@ -105,7 +105,7 @@ impl Table {
 
     /// Returns a row's value in a column. This is the handle for the handle column, and the default
     /// value for a column that was added after the row was written.
-    pub(crate) fn value(&self, row: &Row, column: usize) -> Value {
+    pub fn value(&self, row: &Row, column: usize) -> Value {
         let Column { default, .. } = &self.columns[column];
         if self.handle == Some(column) {
             return handle_value(row.handle, self.columns[column].kind());
@@ -114,7 +114,7 @@ impl Table {
     }
 
     /// Returns the records and index entries of `rows`, in key order.
-    pub(crate) fn entries(&self, rows: &[Row]) -> Vec<Entry> {
+    pub fn entries(&self, rows: &[Row]) -> Vec<Entry> {
         let records = rows.iter().map(|row| self.record(row));
         let of_index = |index| rows.iter().map(move |row| self.index_entry(index, row));
         let mut entries: Vec<Entry> =
@@ -124,7 +124,7 @@ impl Table {
     }
 
     /// Encodes the table record of a row.
-    pub(crate) fn record(&self, row: &Row) -> Entry {
+    pub fn record(&self, row: &Row) -> Entry {
         let mut cells = Vec::new();
         for (at, column) in self.columns.iter().enumerate() {
             if let Some(value) = row.values[at].clone().filter(|_| self.handle != Some(at)) {
@@ -140,7 +140,7 @@ impl Table {
     }
 
     /// Encodes a row's entry in `index`.
-    pub(crate) fn index_entry(&self, index: &Index, row: &Row) -> Entry {
+    pub fn index_entry(&self, index: &Index, row: &Row) -> Entry {
         let mut key = index_prefix(self.id, index.id);
         let mut columns = Vec::new();
         for &at in &index.columns {
@@ -159,37 +159,37 @@ impl Table {
 }
 
 /// Converts a handle to a value with the signedness of its column.
-pub(crate) fn handle_value(handle: i64, kind: Kind) -> Value {
+pub fn handle_value(handle: i64, kind: Kind) -> Value {
     Value::Int(if kind == Kind::Uint { i128::from(handle as u64) } else { handle.into() })
 }
 
 /// Returns the common prefix of a table's record keys.
-pub(crate) fn record_prefix(table: i64) -> Vec<u8> {
+pub fn record_prefix(table: i64) -> Vec<u8> {
     [b"t", &flipped(table)[..], b"_r"].concat()
 }
 
-pub(crate) fn record_key(table: i64, handle: i64) -> Vec<u8> {
+pub fn record_key(table: i64, handle: i64) -> Vec<u8> {
     [&record_prefix(table)[..], &flipped(handle)].concat()
 }
 
 /// Returns the common prefix of an index's keys.
-pub(crate) fn index_prefix(table: i64, index: i64) -> Vec<u8> {
+pub fn index_prefix(table: i64, index: i64) -> Vec<u8> {
     [b"t", &flipped(table)[..], b"_i", &flipped(index)].concat()
 }
 
 /// Returns the range that TinySQL uses for a full table scan.
-pub(crate) fn all_records(table: i64) -> KeyRange {
+pub fn all_records(table: i64) -> KeyRange {
     KeyRange::new(record_key(table, i64::MIN), [&record_key(table, i64::MAX)[..], b"\0"].concat())
 }
 
 /// Returns the range that TinySQL uses for a full index scan.
-pub(crate) fn all_entries(table: i64, index: i64) -> KeyRange {
+pub fn all_entries(table: i64, index: i64) -> KeyRange {
     let prefix = index_prefix(table, index);
     KeyRange::new([&prefix[..], b"\0"].concat(), [&prefix[..], b"\xfb"].concat())
 }
 
 /// Returns TinySQL's point range for `key`. The range covers all keys that start with `key`.
-pub(crate) fn point(key: Vec<u8>) -> KeyRange {
+pub fn point(key: Vec<u8>) -> KeyRange {
     let mut end = key.clone();
     for byte in end.iter_mut().rev() {
         *byte = byte.wrapping_add(1);

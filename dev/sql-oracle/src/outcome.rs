@@ -9,7 +9,7 @@ use super::{Cells, value::Value};
 
 /// The outcome of a request.
 #[derive(Debug)]
-pub(crate) enum Outcome {
+pub enum Outcome {
     Rows(ResultSet),
     /// A MySQL evaluation error.
     EvalError {
@@ -24,14 +24,14 @@ pub(crate) enum Outcome {
 
 /// The result rows, and the number of warnings per error code.
 #[derive(Debug)]
-pub(crate) struct ResultSet {
-    pub(crate) rows: Vec<Cells>,
-    pub(crate) warnings: BTreeMap<i32, usize>,
+pub struct ResultSet {
+    pub rows: Vec<Cells>,
+    pub warnings: BTreeMap<i32, usize>,
 }
 
 impl Outcome {
     /// Decodes a `SelectResponse` whose rows have `columns` columns.
-    pub(crate) fn read(response: &[u8], columns: usize) -> Result<Outcome, String> {
+    pub fn read(response: &[u8], columns: usize) -> Result<Outcome, String> {
         let response = SelectResponse::decode(response).map_err(|error| error.to_string())?;
         if let Some(error) = response.error {
             return match response.chunks.is_empty() {
@@ -66,7 +66,7 @@ impl Outcome {
     }
 
     /// Returns a short description for failure messages.
-    pub(crate) fn brief(&self) -> String {
+    pub fn brief(&self) -> String {
         match self {
             Outcome::Rows(result) => format!("{} rows", result.rows.len()),
             Outcome::EvalError { code, message } => format!("error {code}: {message}"),

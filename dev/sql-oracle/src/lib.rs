@@ -5,13 +5,15 @@
 //! actual outcome with the result. The expectation allows for every valid outcome. Tied rows may
 //! come in any order ([`Tie`]), and some warnings are optional ([`SideEffects`]). Behaviour that
 //! neither the specification nor the manual defines is [`Failure::Unspecified`].
+#![forbid(unsafe_code)]
+#![allow(missing_docs, clippy::unwrap_used, reason = "only tests use this crate")]
 
-pub(crate) mod eval;
+pub mod eval;
 mod group;
-pub(crate) mod outcome;
-pub(crate) mod plan;
-pub(crate) mod table;
-pub(crate) mod value;
+pub mod outcome;
+pub mod plan;
+pub mod table;
+pub mod value;
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -23,34 +25,34 @@ use plan::kind_of;
 use table::{Entry, handle_value};
 use value::{Kind, Value};
 
-pub(crate) type Cells = Vec<Value>;
+pub type Cells = Vec<Value>;
 
 /// A set of rows whose relative order is unspecified. The output must continue with `take` of these
 /// rows, but may choose any of them in any order.
 #[derive(Clone, Debug)]
-pub(crate) struct Tie {
+pub struct Tie {
     rows: Vec<Cells>,
     take: usize,
 }
 
 /// The expected outcome of a plan.
 #[derive(Clone, Debug)]
-pub(crate) struct Expected {
+pub struct Expected {
     kinds: Vec<Kind>,
     ties: Vec<Tie>,
     /// The reason why execution stops after the rows in `ties`, if any.
-    pub(crate) failure: Option<Failure>,
+    pub failure: Option<Failure>,
     /// Whether the requested ranges contain a lock.
     has_lock: bool,
     /// Whether a limit ends the plan early. If so, warnings are not checked, because their number
     /// depends on how many rows the implementation reads ahead.
     ends_early: bool,
-    pub(crate) side_effects: SideEffects,
+    pub side_effects: SideEffects,
 }
 
 /// Computes the expected outcome of `plan` over `ranges`. `entries` must be in key order, and
 /// `locked` lists the keys locked by other transactions.
-pub(crate) fn expect(
+pub fn expect(
     plan: &DagRequest,
     ranges: &[KeyRange],
     entries: &[Entry],
@@ -392,12 +394,12 @@ fn identity(values: &[Value]) -> Vec<u8> {
 
 impl Expected {
     /// Returns whether the outcome is implementation-defined.
-    pub(crate) fn is_unspecified(&self) -> bool {
+    pub fn is_unspecified(&self) -> bool {
         matches!(self.failure, Some(Failure::Unspecified(_)))
     }
 
     /// Checks an actual outcome against the expectation, and describes any mismatch.
-    pub(crate) fn check(&self, outcome: &outcome::Outcome) -> Result<(), String> {
+    pub fn check(&self, outcome: &outcome::Outcome) -> Result<(), String> {
         use outcome::Outcome;
         match (&self.failure, outcome) {
             (Some(Failure::Unspecified(_)), _) => Ok(()),

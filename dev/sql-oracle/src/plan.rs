@@ -11,10 +11,10 @@ use super::{
 };
 
 /// The statement flags of a SELECT, in which truncation is a warning rather than an error.
-pub(crate) const SELECT: u64 = 226;
+pub const SELECT: u64 = 226;
 
 /// Returns the field type of a computed value of the given kind.
-pub(crate) fn field_type(kind: Kind) -> FieldType {
+pub fn field_type(kind: Kind) -> FieldType {
     let (tp, flag) = match kind {
         Kind::Int => (8, 128),
         Kind::Uint => (8, 128 | UNSIGNED),
@@ -25,17 +25,17 @@ pub(crate) fn field_type(kind: Kind) -> FieldType {
 }
 
 /// Returns the kind of an expression's declared type.
-pub(crate) fn kind_of(expr: &Expr) -> Option<Kind> {
+pub fn kind_of(expr: &Expr) -> Option<Kind> {
     let field_type = expr.field_type.as_ref()?;
     Kind::of(field_type.tp(), field_type.flag())
 }
 
 /// Builds a reference to the input column at offset `at`.
-pub(crate) fn column(at: usize, field_type: FieldType) -> Expr {
+pub fn column(at: usize, field_type: FieldType) -> Expr {
     leaf(ExprType::ColumnRef, &flipped(at as i64), field_type)
 }
 
-pub(crate) fn constant(value: &Value, kind: Kind) -> Expr {
+pub fn constant(value: &Value, kind: Kind) -> Expr {
     let field_type = field_type(kind);
     match value {
         Value::Null => leaf(ExprType::Null, b"", field_type),
@@ -48,7 +48,7 @@ pub(crate) fn constant(value: &Value, kind: Kind) -> Expr {
     }
 }
 
-pub(crate) fn int(int: i64) -> Expr {
+pub fn int(int: i64) -> Expr {
     constant(&Value::Int(int.into()), Kind::Int)
 }
 
@@ -63,7 +63,7 @@ fn leaf(tp: ExprType, val: &[u8], field_type: FieldType) -> Expr {
 }
 
 /// Builds a scalar function call.
-pub(crate) fn call(sig: ScalarFuncSig, kind: Kind, children: Vec<Expr>) -> Expr {
+pub fn call(sig: ScalarFuncSig, kind: Kind, children: Vec<Expr>) -> Expr {
     Expr {
         tp: Some(ExprType::ScalarFunc.into()),
         children,
@@ -74,12 +74,12 @@ pub(crate) fn call(sig: ScalarFuncSig, kind: Kind, children: Vec<Expr>) -> Expr 
 }
 
 /// Builds an aggregate function call.
-pub(crate) fn aggregate(tp: ExprType, field_type: FieldType, children: Vec<Expr>) -> Expr {
+pub fn aggregate(tp: ExprType, field_type: FieldType, children: Vec<Expr>) -> Expr {
     Expr { tp: Some(tp.into()), children, field_type: Some(field_type), ..Expr::default() }
 }
 
 /// Builds `COUNT(1)`.
-pub(crate) fn count() -> Expr {
+pub fn count() -> Expr {
     aggregate(ExprType::Count, field_type(Kind::Int), vec![int(1)])
 }
 
@@ -87,14 +87,14 @@ fn executor(tp: ExecType) -> Executor {
     Executor { tp: Some(tp.into()), ..Executor::default() }
 }
 
-pub(crate) fn table_scan(table: i64, columns: Vec<ColumnInfo>, desc: bool) -> Executor {
+pub fn table_scan(table: i64, columns: Vec<ColumnInfo>, desc: bool) -> Executor {
     let scan =
         TableScan { table_id: Some(table), columns, desc: Some(desc), ..TableScan::default() };
     Executor { tbl_scan: Some(scan), ..executor(ExecType::TypeTableScan) }
 }
 
 /// Builds an index scan. If `with_handle` is set, the handle is the last column.
-pub(crate) fn index_scan(table: &Table, index: &Index, with_handle: bool, desc: bool) -> Executor {
+pub fn index_scan(table: &Table, index: &Index, with_handle: bool, desc: bool) -> Executor {
     let mut columns: Vec<_> =
         index.columns.iter().map(|&at| table.columns[at].info(false)).collect();
     if with_handle {
@@ -111,23 +111,23 @@ pub(crate) fn index_scan(table: &Table, index: &Index, with_handle: bool, desc: 
     Executor { idx_scan: Some(scan), ..executor(ExecType::TypeIndexScan) }
 }
 
-pub(crate) fn selection(conditions: Vec<Expr>) -> Executor {
+pub fn selection(conditions: Vec<Expr>) -> Executor {
     Executor { selection: Some(Selection { conditions }), ..executor(ExecType::TypeSelection) }
 }
 
-pub(crate) fn projection(exprs: Vec<Expr>) -> Executor {
+pub fn projection(exprs: Vec<Expr>) -> Executor {
     Executor { projection: Some(Projection { exprs }), ..executor(ExecType::TypeProjection) }
 }
 
 /// Builds an aggregation. If `streamed` is set, the rows of each group must be adjacent in the
 /// input.
-pub(crate) fn aggregation(agg_func: Vec<Expr>, group_by: Vec<Expr>, streamed: bool) -> Executor {
+pub fn aggregation(agg_func: Vec<Expr>, group_by: Vec<Expr>, streamed: bool) -> Executor {
     let tp = if streamed { ExecType::TypeStreamAgg } else { ExecType::TypeAggregation };
     let aggregation = Aggregation { group_by, agg_func, streamed: Some(streamed) };
     Executor { aggregation: Some(aggregation), ..executor(tp) }
 }
 
-pub(crate) fn top_n(order_by: Vec<(Expr, bool)>, limit: u64) -> Executor {
+pub fn top_n(order_by: Vec<(Expr, bool)>, limit: u64) -> Executor {
     let by = |(expr, desc)| ByItem { expr: Some(expr), desc: Some(desc) };
     let top_n = TopN {
         order_by: order_by.into_iter().map(by).collect(),
@@ -137,7 +137,7 @@ pub(crate) fn top_n(order_by: Vec<(Expr, bool)>, limit: u64) -> Executor {
     Executor { top_n: Some(top_n), ..executor(ExecType::TypeTopN) }
 }
 
-pub(crate) fn limit(limit: u64) -> Executor {
+pub fn limit(limit: u64) -> Executor {
     Executor {
         limit: Some(Limit { limit: Some(limit), ..Limit::default() }),
         ..executor(ExecType::TypeLimit)
@@ -145,10 +145,7 @@ pub(crate) fn limit(limit: u64) -> Executor {
 }
 
 /// Builds a DAG request that returns the columns at `offsets` from its last executor.
-pub(crate) fn plan(
-    executors: Vec<Executor>,
-    offsets: impl IntoIterator<Item = usize>,
-) -> DagRequest {
+pub fn plan(executors: Vec<Executor>, offsets: impl IntoIterator<Item = usize>) -> DagRequest {
     DagRequest {
         executors,
         flags: Some(SELECT),
@@ -160,7 +157,7 @@ pub(crate) fn plan(
 }
 
 /// Returns the `ColumnInfo` of every column, for a table scan.
-pub(crate) fn infos(table: &Table) -> Vec<ColumnInfo> {
+pub fn infos(table: &Table) -> Vec<ColumnInfo> {
     let info = |(at, column): (usize, &Column)| column.info(table.handle == Some(at));
     table.columns.iter().enumerate().map(info).collect()
 }
