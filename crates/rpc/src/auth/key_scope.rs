@@ -3,7 +3,7 @@
 //! Every TiKV request type implements [`InScope`] explicitly. There is no default implementation,
 //! so a new request type cannot skip the check. A request that names a transaction but no keys
 //! passes the check. The store then applies it only to the locks under the caller's prefix
-//! (`store-server/kv/txn/mod.rs`).
+//! (`store-server/kv/txn.rs`).
 
 use std::fmt;
 

@@ -5,7 +5,7 @@
 //! covers it. Short-lived gaps are normal, because the regions of a split or merge are reported by
 //! different stores in any order.
 //!
-//! The tree does not validate its input. Stale heartbeats are rejected in `cluster/mod.rs`.
+//! The tree does not validate its input. Stale heartbeats are rejected in `cluster.rs`.
 
 use std::{
     collections::{BTreeMap, HashMap},

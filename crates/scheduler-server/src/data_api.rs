@@ -49,7 +49,7 @@ use crate::service::pd::PdService;
 use admission::Admission;
 use cluster::Cluster;
 
-const OPENAPI: &str = include_str!("openapi.json");
+const OPENAPI: &str = include_str!("data_api/openapi.json");
 
 /// The state that all requests share.
 #[derive(Debug)]

@@ -1,4 +1,4 @@
-//! Handlers for transactional requests, with one async function per RPC as in `kv/mod.rs`.
+//! Handlers for transactional requests, with one async function per RPC as in `kv.rs`.
 //!
 //! The handlers convert requests to commands and results to responses. The command logic is in
 //! `txn::commands`, and the executor in `storage` runs the commands. A key error that applies to

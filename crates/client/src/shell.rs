@@ -2,7 +2,7 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | `mod.rs` | [`Client`], which connects to a cluster and drives calls |
+//! | `shell.rs` | [`Client`], which connects to a cluster and drives calls |
 //! | `raw.rs` | [`RawClient`], the raw key-value API |
 //! | `txn.rs` | [`TxnClient`], the transactional API |
 //! | `export.rs` | region exports for backups |
