@@ -138,7 +138,7 @@ impl Chunk {
 
     fn contents(&self, file: &[u8]) -> Result<Vec<u8>, DecodeError> {
         let (version, payload, record_len) = codec::get_record(file)?;
-        if VERSION < version {
+        if version > VERSION {
             return Err(DecodeError::Newer { found: version.into(), known: VERSION.into() });
         }
         if record_len != file.len() {

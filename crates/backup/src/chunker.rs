@@ -64,7 +64,7 @@ impl Chunker {
     /// Appends a pair. Returns the previous chunk if this pair starts a new one.
     pub(crate) fn push(&mut self, pair: &ExpiringPair) -> Option<PendingChunk> {
         let len = chunk::encoded_len(pair);
-        let is_full = self.max < self.contents.len() as u64 + len;
+        let is_full = self.contents.len() as u64 + len > self.max;
         let starts_new_chunk = self.pairs != 0 && (is_full || self.is_boundary(&pair.key, len));
         let completed = starts_new_chunk.then(|| self.take(pair.key.clone()));
         chunk::put_pair(&mut self.contents, pair);

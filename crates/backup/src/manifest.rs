@@ -346,7 +346,7 @@ fn put_keyspace(out: &mut Writer, keyspace: &Keyspace) {
 
 fn get_keyspace(reader: &mut Reader<'_>) -> Result<Keyspace, DecodeError> {
     let mut decoded = Keyspace::new(reader.u32()?, reader.text()?);
-    if keyspace::ID_MAX < decoded.id {
+    if decoded.id > keyspace::ID_MAX {
         return Err(DecodeError::Invalid("keyspace id"));
     }
     decoded.state =

@@ -58,7 +58,7 @@ impl Pages {
     pub(crate) fn reduce_limit(&mut self) -> bool {
         let previous_limit = self.limit;
         self.limit = (previous_limit / 8).max(1);
-        1 < previous_limit
+        previous_limit > 1
     }
 
     /// Returns the start key of the unread range, or `None` if the scan is complete.

@@ -69,7 +69,7 @@ pub fn as_configured(listen: &str, bound: SocketAddr) -> String {
 pub(crate) fn nth(addr: &str, nth: usize) -> String {
     let Ok(first) = addr.parse::<Address>() else { return addr.to_owned() };
     match u16::try_from(nth).ok().and_then(|nth| first.port.checked_add(nth)) {
-        Some(port) if first.port != 0 && 0 < nth => first.with_port(port).to_string(),
+        Some(port) if first.port != 0 && nth > 0 => first.with_port(port).to_string(),
         _ => addr.to_owned(),
     }
 }

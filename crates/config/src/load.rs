@@ -433,7 +433,7 @@ impl Layers {
     fn derive(&mut self) {
         let Config { node, scheduler, storage, coprocessor: regions, raftstore, .. } =
             &mut self.config;
-        let has_other_members = 1 < scheduler.initial_cluster.len() || !scheduler.join.is_empty();
+        let has_other_members = scheduler.initial_cluster.len() > 1 || !scheduler.join.is_empty();
         if has_other_members && !self.origins.contains_key("node.name") {
             // Discard the default name that was derived from the host name, because members on the
             // same machine would all have that name.
@@ -446,7 +446,7 @@ impl Layers {
         // The scheduler stops assigning leaders and replicas to a store that has sent no heartbeat
         // for twice this interval.
         const STORE_HEARTBEAT_INTERVAL_MAX: Duration = Duration::from_secs(10);
-        if STORE_HEARTBEAT_INTERVAL_MAX < raftstore.pd_store_heartbeat_tick_interval {
+        if raftstore.pd_store_heartbeat_tick_interval > STORE_HEARTBEAT_INTERVAL_MAX {
             raftstore.pd_store_heartbeat_tick_interval = STORE_HEARTBEAT_INTERVAL_MAX;
             let why = "capped so that the store is not considered disconnected";
             let origin = Origin::Detected(why.to_owned());

@@ -174,11 +174,11 @@ mod tests {
         }
         let dev = MemorySettings { limit: ByteSize::mib(512) };
         assert!(
-            ByteSize::mib(48) <= dev.row_cache(1),
+            dev.row_cache(1) >= ByteSize::mib(48),
             "row cache is too small for fast point reads"
         );
         let one_of_three = MemorySettings { limit: dev.limit.share(1, 3) };
-        assert!(ByteSize::mib(16) <= one_of_three.row_cache(3));
+        assert!(one_of_three.row_cache(3) >= ByteSize::mib(16));
         let small = MemorySettings { limit: ByteSize::mib(48) };
         assert_eq!((small.block_cache(1), small.responses()), (ByteSize(768 << 10), RESPONSES_MIN));
     }

@@ -57,10 +57,10 @@ impl Loaded {
                 }
             });
         }
-        if 1 < stores {
+        if stores > 1 {
             set("node.stores", &|config| config.node.stores = stores);
         }
-        if 1 < schedulers {
+        if schedulers > 1 {
             set("node.schedulers", &|config| config.node.schedulers = schedulers);
         }
         self.record_origins();

@@ -227,7 +227,7 @@ impl ScheduleSettings {
     /// # Errors
     /// Returns the name of the invalid setting and a clause that describes the problem.
     pub(super) fn check(&self) -> Result<(), (&'static str, &'static str)> {
-        if 0.0 < self.low_space_ratio && self.low_space_ratio <= 1.0 {
+        if self.low_space_ratio > 0.0 && self.low_space_ratio <= 1.0 {
             Ok(())
         } else {
             Err(("schedule.low-space-ratio", "must be greater than 0 and at most 1"))

@@ -180,7 +180,7 @@ fn replication(config: &Config, findings: &mut Vec<Finding>) {
     let raftstore = &config.raftstore;
     let (heartbeat, election) =
         (raftstore.raft_heartbeat_ticks, raftstore.raft_election_timeout_ticks);
-    if heartbeat == 0 || election <= heartbeat || 1000 < election {
+    if heartbeat == 0 || election <= heartbeat || election > 1000 {
         let message = format!(
             "must be greater than raft-heartbeat-ticks ({heartbeat}) and at most 1000, got \
              {election}; raft-heartbeat-ticks must be at least 1"
@@ -196,7 +196,7 @@ fn replication(config: &Config, findings: &mut Vec<Finding>) {
             regions.region_max_keys as u64,
         ),
     ] {
-        if split == 0 || max < split {
+        if split == 0 || split > max {
             findings.push(Finding::invalid(
                 setting,
                 "must be greater than 0 and must not exceed the corresponding region-max setting",

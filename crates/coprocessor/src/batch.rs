@@ -103,7 +103,7 @@ impl Batch {
     /// Returns whether the batch has reached its row or byte limit.
     #[inline]
     pub(crate) fn is_full(&self) -> bool {
-        ROWS_MAX <= self.len || BYTES_MAX <= self.rows.data_len() + data_len(&self.columns)
+        self.len >= ROWS_MAX || self.rows.data_len() + data_len(&self.columns) >= BYTES_MAX
     }
 
     /// Returns the memory usage in bytes.

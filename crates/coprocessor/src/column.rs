@@ -252,7 +252,7 @@ fn push_decimal(
     scale: i32,
 ) -> Result<(), DecodeError> {
     let value = Decimal::decode(&mut stored).map_err(value_error)?;
-    if 0 <= scale && scale < value.scale().into() {
+    if scale >= 0 && scale < value.scale().into() {
         values.push(value.round(scale, Rounding::HalfUp).value());
     } else {
         values.push(value);

@@ -136,7 +136,7 @@ impl<'p> Chain<'p> {
             let mut rows_max = usize::MAX;
             if let Some(page_rows) = page_rows {
                 let rows = self.result_rows();
-                is_page_full = page_rows <= rows || PAGE_BYTES_MAX <= self.response.bytes();
+                is_page_full = page_rows <= rows || self.response.bytes() >= PAGE_BYTES_MAX;
                 if is_page_full {
                     break;
                 } else if rows == scanned_rows {

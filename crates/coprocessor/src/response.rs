@@ -118,7 +118,7 @@ impl ResponseBuilder {
                 self.chunk_bytes = self.rows.len();
                 CHUNK_BYTES
             };
-            if self.row_count == CHUNK_ROWS || bytes_max <= self.chunk_bytes {
+            if self.row_count == CHUNK_ROWS || self.chunk_bytes >= bytes_max {
                 let chunk = SelectResponse { chunks: self.take_chunk(), ..Default::default() };
                 chunk.encode(&mut self.full).expect("encoding into a Vec cannot fail");
                 self.rows.reserve(CHUNK_BYTES);

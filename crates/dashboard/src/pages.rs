@@ -66,7 +66,7 @@ impl Frame {
 
     fn severity(&self) -> Severity {
         match self.summary.totals {
-            Some(totals) if 0 < totals.unavailable => Severity::Critical,
+            Some(totals) if totals.unavailable > 0 => Severity::Critical,
             Some(_) if self.summary.problems.is_empty() => Severity::Good,
             Some(_) => Severity::Warning,
             None => Severity::Critical,
@@ -77,7 +77,7 @@ impl Frame {
     fn health(&self) -> String {
         match (self.summary.totals, self.summary.problems.len()) {
             (None, _) => "Scheduler unavailable".to_owned(),
-            (Some(totals), _) if 0 < totals.unavailable => {
+            (Some(totals), _) if totals.unavailable > 0 => {
                 format!("{} unavailable", totals.unavailable.counted("region"))
             }
             (Some(_), 0) => "Cluster healthy".to_owned(),

@@ -29,7 +29,7 @@ pub(crate) trait Integer {
         let digits = self.value().to_string();
         let mut text = String::new();
         for (index, digit) in digits.chars().enumerate() {
-            if 0 < index && (digits.len() - index).is_multiple_of(3) {
+            if index > 0 && (digits.len() - index).is_multiple_of(3) {
                 text.push(',');
             }
             text.push(digit);
@@ -84,7 +84,7 @@ impl Measurement for Option<f64> {
     fn rate(&self) -> String {
         match *self {
             None => UNKNOWN.to_owned(),
-            Some(rate) if 0.0 < rate && rate < 10.0 => format!("{rate:.1}"),
+            Some(rate) if rate > 0.0 && rate < 10.0 => format!("{rate:.1}"),
             Some(rate) => (rate.round() as u64).grouped(),
         }
     }

@@ -739,7 +739,7 @@ mod tests {
             let (sim, fs) = sim();
             sim.fail_sync(failing);
             if create(&fs, STORE).is_ok() {
-                assert!(2 < failing);
+                assert!(failing > 2);
                 break;
             }
             // Restart without a power failure. The new process sees the failed attempt's writes

@@ -75,12 +75,12 @@ fn flush_journal(dir: &Path, options: &Options, space: (u64, u64)) -> Result<Man
     let (database, keyspaces) = open(dir, options).map_err(|error| convert_error(dir, error))?;
     let (unflushed, (capacity, available)) = (database.write_buffer_size(), space);
     let needed = unflushed + limits::DISK_LAST_RESERVE_BYTES / 2;
-    if 0 < unflushed && 0 < capacity && available < needed {
+    if unflushed > 0 && capacity > 0 && available < needed {
         return Err(Error::NoSpaceToMigrate { path: dir.to_owned(), needed, available });
     }
     let mut manifest = Manifest::default();
     for (cf, keyspace) in ColumnFamily::ALL.into_iter().zip(keyspaces) {
-        if 0 < unflushed {
+        if unflushed > 0 {
             tracing::info!(
                 dir = %dir.display(), cf = cf.name(), journal_bytes = unflushed,
                 "migrating storage engine: flushing column family {} of {}",

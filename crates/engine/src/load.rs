@@ -22,7 +22,7 @@ pub(crate) fn write<E: Engine + ?Sized>(
     let mut batch = WriteBatch::new();
     for (key, value) in pairs {
         batch.put(cf, key, value);
-        if limits::WRITE_BATCH_BYTES_MAX <= batch.bytes() {
+        if batch.bytes() >= limits::WRITE_BATCH_BYTES_MAX {
             engine.write(std::mem::take(&mut batch))?;
         }
     }

@@ -504,7 +504,7 @@ mod tests {
             seen[found.len()] += 1;
         }
         assert_eq!(seen[0], 0, "a crash lost synced data");
-        assert!(seen[1..].iter().all(|n| 20 < *n), "{seen:?}");
+        assert!(seen[1..].iter().all(|n| *n > 20), "{seen:?}");
     }
 
     #[test]

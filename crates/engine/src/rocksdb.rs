@@ -491,7 +491,7 @@ fn database_options(options: &Options) -> RocksOptions {
     out.set_max_total_wal_size(WAL_BYTES_MAX);
     out.set_max_open_files(OPEN_FILES_MAX);
     enable_incremental_sync(&mut out);
-    if 0 < options.sst_bytes_per_second {
+    if options.sst_bytes_per_second > 0 {
         let rate = i64::try_from(options.sst_bytes_per_second).unwrap_or(i64::MAX);
         // Do not use RocksDB's auto-tuned rate limiter. After a long idle period, it allows only a
         // twentieth of the configured rate.

@@ -338,7 +338,7 @@ impl Set {
             self.remove(i);
         }
         let Some(row) = row else { return };
-        while self.rows.len() == WAYS || SET_BYTES < self.bytes + row.bytes() {
+        while self.rows.len() == WAYS || self.bytes + row.bytes() > SET_BYTES {
             self.evict();
         }
         self.tags[self.rows.len()] = tag;
@@ -479,7 +479,7 @@ mod tests {
                 "the hot row was evicted at insert {i}"
             );
         }
-        assert!((200 << 10) < cache.bytes() && cache.bytes() <= 256 << 10, "{}", cache.bytes());
+        assert!(cache.bytes() > (200 << 10) && cache.bytes() <= 256 << 10, "{}", cache.bytes());
         cache.fill(CF, b"large", 1, Some(&[0; ROW_BYTES_MAX]));
         assert_eq!(cache.get(CF, b"large", 1), None);
         RowCache::new(0).fill(CF, b"k", 1, None);
@@ -596,7 +596,7 @@ mod tests {
                 }
             }
             assert!(
-                100 < hits,
+                hits > 100,
                 "seed {seed}: only {hits} cache hits, too few for a meaningful test"
             );
         }

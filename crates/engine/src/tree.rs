@@ -102,7 +102,7 @@ impl<V: Value> Tree<V> {
 
     /// Returns true if the root is shared with a clone of the tree.
     pub(crate) fn is_shared(&self) -> bool {
-        1 < Arc::strong_count(&self.root)
+        Arc::strong_count(&self.root) > 1
     }
 
     /// Sets `key` to `value`. A small new key is copied, so that it does not keep a larger buffer
@@ -251,7 +251,7 @@ impl<V: Value> Position<V> {
     /// Returns the position of the previous entry. `tree` must be the tree that this position came
     /// from.
     pub(crate) fn prev(&self, tree: &Tree<V>) -> Option<Position<V>> {
-        if 0 < self.index {
+        if self.index > 0 {
             return Some(Position { leaf: self.leaf.clone(), index: self.index - 1 });
         }
         tree.before(&self.entry().key)
@@ -373,7 +373,7 @@ fn remove<V: Value>(node: &mut Arc<Node<V>>, key: &[u8]) -> u64 {
             child.bytes -= removed;
             match child.node.len() {
                 0 => inner.remove(i),
-                1..MERGE_THRESHOLD if 1 < inner.children().len() => {
+                1..MERGE_THRESHOLD if inner.children().len() > 1 => {
                     merge(inner, i.saturating_sub(1))
                 }
                 _ => {}
@@ -386,7 +386,7 @@ fn remove<V: Value>(node: &mut Arc<Node<V>>, key: &[u8]) -> u64 {
 /// Merges children `i` and `i + 1` if they fit in one node.
 fn merge<V: Value>(inner: &mut Inner<V>, i: usize) {
     let children = inner.children();
-    if FANOUT < children[i].node.len() + children[i + 1].node.len() {
+    if children[i].node.len() + children[i + 1].node.len() > FANOUT {
         return;
     }
     let right = inner.remove_right(i);
@@ -457,7 +457,7 @@ mod tests {
 
     /// Checks the tree invariants for the subtree at `node` and returns its size in bytes.
     fn check(node: &Node<Bytes>, low: Option<&Bytes>, high: Option<&Bytes>, is_root: bool) -> u64 {
-        assert!(is_root || 0 < node.len(), "only the root may be empty");
+        assert!(is_root || node.len() > 0, "only the root may be empty");
         assert!(node.len() <= FANOUT);
         match node {
             Node::Leaf(leaf) => {

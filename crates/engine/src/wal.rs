@@ -202,7 +202,7 @@ mod tests {
         let (mut out, mut starts) = (Vec::new(), Vec::new());
         for (number, &bytes) in (1..).zip(batches) {
             let (mut remaining, mut is_first) = (bytes, true);
-            while is_first || 0 < remaining {
+            while is_first || remaining > 0 {
                 let available = BLOCK_BYTES - out.len() % BLOCK_BYTES;
                 if available < HEADER_BYTES {
                     out.resize(out.len() + available, 0);

@@ -173,7 +173,7 @@ struct Writer {
 impl Writer {
     /// Returns true if the unflushed writes are worth a flush before the buffer is full.
     fn wants_flush(&self) -> bool {
-        IDLE_FLUSH_BYTES_MIN <= self.unflushed || self.has_deletions
+        self.unflushed >= IDLE_FLUSH_BYTES_MIN || self.has_deletions
     }
 
     /// Returns the size of the keys and values not yet written to the backing engine.
@@ -288,7 +288,7 @@ impl Core {
             let mut writer = self.writer();
             if writer.is_closed {
                 return Ok(());
-            } else if self.limit <= writer.bytes {
+            } else if writer.bytes >= self.limit {
                 drop(writer);
                 self.free_drained(self.drain()?);
             } else if std::mem::take(&mut writer.is_base_outdated) {
@@ -407,7 +407,7 @@ impl Core {
     /// assumed to take up half of that capacity.
     fn is_full(&self, writer: &Writer) -> bool {
         let capacity = if writer.draining.is_some() { self.limit } else { 2 * self.limit };
-        capacity <= writer.bytes
+        writer.bytes >= capacity
     }
 
     /// Blocks until the write buffer has room for another write, and returns the writer lock. Any
@@ -439,7 +439,7 @@ impl Core {
         let (count, bytes) = (batch.len(), batch.bytes());
         let (generation, mut in_base_flags) = self.find_locks_in_base(&batch)?;
         let mut writer = self.wait_for_capacity()?;
-        if LARGE_BATCH_OPS < count || matches!(batch.ops(), [Op::DeleteRange(..)]) {
+        if count > LARGE_BATCH_OPS || matches!(batch.ops(), [Op::DeleteRange(..)]) {
             self.publish(&writer);
         }
         writer.number += 1;
@@ -474,11 +474,11 @@ impl Core {
         }
         self.last_written.store(number, Ordering::Release);
         let eager_publishes = self.eager_publishes.load(Ordering::Relaxed);
-        if 0 < eager_publishes {
+        if eager_publishes > 0 {
             self.eager_publishes.store(eager_publishes - 1, Ordering::Relaxed);
             self.publish(&writer);
         }
-        let needs_drainer = self.limit <= writer.bytes || (!wanted_flush && writer.wants_flush());
+        let needs_drainer = writer.bytes >= self.limit || (!wanted_flush && writer.wants_flush());
         drop(writer);
         if needs_drainer {
             self.shared.condvar.notify_all();
@@ -601,7 +601,7 @@ fn delete_each(view: &View, cf: ColumnFamily, range: &KeyRange) -> Result<Option
             Err(Error::Interrupted) => return Ok(None),
             Err(error) => return Err(error),
         }
-        if batch.len() == SMALL_RANGE_KEYS || SMALL_RANGE_BYTES < bytes {
+        if batch.len() == SMALL_RANGE_KEYS || bytes > SMALL_RANGE_BYTES {
             return Ok(None);
         }
         batch.delete(cf, Bytes::copy_from_slice(iter.key()));

@@ -96,7 +96,7 @@ impl Scenario {
     fn check(self) {
         let failed = (0..).step_by(self.step).take_while(|syncs| self.run(*syncs)).count();
         println!("injected {failed} fsync failures");
-        assert!(10 < failed, "only {failed} fsync failures were injected");
+        assert!(failed > 10, "only {failed} fsync failures were injected");
     }
 }
 

@@ -98,7 +98,7 @@ impl Reports {
                 let stops_nodes =
                     matches!(certificate.kind, Kind::Node | Kind::Intermediate | Kind::Ca);
                 warnings.push(Warning {
-                    is_critical: stops_nodes && Urgency::Imminent <= urgency,
+                    is_critical: stops_nodes && urgency >= Urgency::Imminent,
                     message: format!(
                         "{}, reported by {}",
                         certificate.describe(now),

@@ -277,7 +277,7 @@ fn count_regions(
 ) -> (RegionCounts, StoreCounts) {
     let available = snapshot.available_stores();
     let is_full = |stats: &StoreStats| {
-        DISK_RESERVE_BYTES <= stats.capacity && stats.available < DISK_RESERVE_BYTES
+        stats.capacity >= DISK_RESERVE_BYTES && stats.available < DISK_RESERVE_BYTES
     };
     let full =
         snapshot.stores.iter().filter(|(_, stats)| is_full(stats)).map(|(store, _)| store.id);
@@ -436,7 +436,7 @@ fn upgrade_notes(snapshot: &ClusterSnapshot) -> Vec<Finding> {
         stores_by_version.entry(version).or_default().push(store.id.to_string());
     }
     let mut notes = Vec::new();
-    if 1 < stores_by_version.len() {
+    if stores_by_version.len() > 1 {
         let groups = stores_by_version.iter().map(|(version, stores)| {
             format!(
                 "{version} on {} {}",

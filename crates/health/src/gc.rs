@@ -204,7 +204,7 @@ impl GcState {
     pub fn has_no_collector(&self) -> bool {
         (self.life_time_ms.is_none() || self.used_by_tidb)
             && self.other_collector_seconds_ago.is_none()
-            && ABANDONED_AFTER_SECONDS < self.age_seconds(self.gc_safe_point)
+            && self.age_seconds(self.gc_safe_point) > ABANDONED_AFTER_SECONDS
     }
 
     /// Describes the rounds that keep failing, of the cluster or else of a keyspace.

@@ -61,7 +61,7 @@ fn decode(boundary: &[u8]) -> Option<Vec<u8>> {
     let groups = significant.chunks(GROUP_BYTES).map(|group| group.split_at(GROUP_BYTES - 1));
     let full = groups.take_while(|(_, marker)| *marker == [FULL_GROUP_MARKER]);
     let decoded: Vec<u8> = full.flat_map(|(bytes, _)| bytes).copied().collect();
-    (SHOWN_BYTES_MAX < decoded.len()).then_some(decoded)
+    (decoded.len() > SHOWN_BYTES_MAX).then_some(decoded)
 }
 
 fn shorten(key: &[u8]) -> String {

@@ -47,7 +47,7 @@ impl Machines {
         let voters_on = |host: &String| hosts.iter().filter(|other| **other == host).count();
         let critical_host =
             hosts.iter().copied().find(|host| hosts.len() <= 2 * voters_on(host)).cloned();
-        let Some(host) = critical_host.filter(|_| 2 < hosts.len()) else {
+        let Some(host) = critical_host.filter(|_| hosts.len() > 2) else {
             return false;
         };
         *self.at_risk.entry(host).or_default() += 1;

@@ -138,7 +138,7 @@ impl ClusterSnapshot {
             stores.push((store, stats));
         }
         let has_much_txn_data = gc.as_ref().is_ok_and(GcState::has_no_collector)
-            && stores.iter().any(|(_, stats)| NEARLY_EMPTY_BYTES < stats.used)
+            && stores.iter().any(|(_, stats)| stats.used > NEARLY_EMPTY_BYTES)
             && has_txn_data(client, state, timestamp).await;
         Ok(ClusterSnapshot {
             cluster_id: client.cluster_id().0,
@@ -177,7 +177,7 @@ impl ClusterSnapshot {
 
     /// Returns whether the store's heartbeat is overdue.
     pub(crate) fn is_disconnected(&self, store: &StoreInfo) -> bool {
-        self.heartbeat_age_ms(store).is_some_and(|age| DISCONNECTED_AFTER_MS <= age)
+        self.heartbeat_age_ms(store).is_some_and(|age| age >= DISCONNECTED_AFTER_MS)
     }
 
     /// Returns the stores that are neither tombstones nor disconnected.

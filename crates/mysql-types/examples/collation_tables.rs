@@ -160,7 +160,7 @@ fn gbk_chinese(output: &str) -> Result<Table> {
             Some(&[listed, weight]) if hex(listed)? == code => u16::try_from(hex(weight)?)?,
             _ => return Err(format!("expected the weight of U+{code:04X}").into()),
         };
-        if 0xff < weight {
+        if weight > 0xff {
             table.insert(code, vec![weight]);
         }
     }

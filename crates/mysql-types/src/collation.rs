@@ -66,7 +66,7 @@ impl Collation {
     /// Fails for an unsupported collation. The error displays as a noun phrase, such as
     /// `collation with ID 8`.
     pub fn from_id(id: i32) -> Result<Collation, UnsupportedCollation> {
-        if 0 <= id {
+        if id >= 0 {
             return Ok(Collation::Binary);
         }
         match id.unsigned_abs() {

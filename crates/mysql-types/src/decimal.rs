@@ -170,7 +170,7 @@ impl Decimal {
     #[inline]
     fn small(&self) -> Option<i128> {
         let magnitude = (u128::from(self.low[1]) << 64 | u128::from(self.low[0])) as i128;
-        (self.high == [0; 5] && 0 <= magnitude)
+        (self.high == [0; 5] && magnitude >= 0)
             .then(|| if self.is_negative { -magnitude } else { magnitude })
     }
 

@@ -192,7 +192,7 @@ impl<'a> Json<'a> {
     /// Returns whether more than `limit` containers enclose some value.
     fn is_deeper_than(self, limit: usize) -> bool {
         // Each enclosing container takes a header and an entry, so a small value needs no walk.
-        limit < self.body.len() / (HEADER_BYTES + VALUE_ENTRY_BYTES)
+        self.body.len() / (HEADER_BYTES + VALUE_ENTRY_BYTES) > limit
             && self.members().is_some_and(|values| {
                 values.iter().any(|value| limit == 0 || value.is_deeper_than(limit - 1))
             })
@@ -257,7 +257,7 @@ impl<'a> Json<'a> {
             JsonValue::Object(object) => (object.values, Some(object)),
             _ => return Ok(()),
         };
-        if DEPTH_MAX <= depth {
+        if depth >= DEPTH_MAX {
             return Err(corrupt("the document is nested too deeply"));
         }
         // Members that shared bytes could make a small document exponentially large. The members

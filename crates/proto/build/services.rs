@@ -155,7 +155,7 @@ fn from_submodule(path: &str) -> String {
 fn snake_case(name: &str) -> String {
     let mut snake = String::new();
     for (at, letter) in name.char_indices() {
-        if letter.is_uppercase() && 0 < at {
+        if letter.is_uppercase() && at > 0 {
             snake.push('_');
         }
         snake.extend(letter.to_lowercase());

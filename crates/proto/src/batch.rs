@@ -80,7 +80,7 @@ impl Batch {
             }
             let fields = command_fields(request);
             weight += FIELDS_PER_COMMAND + fields;
-            if FIELDS_MAX <= weight {
+            if weight >= FIELDS_MAX {
                 break;
             }
             medium += medium_bytes(request.len(), fields);
@@ -104,13 +104,13 @@ impl Batch {
         while let Some(request) = take_field(&mut rest, REQUESTS)? {
             let fields = command_fields(&request);
             weight += FIELDS_PER_COMMAND + fields;
-            if FIELDS_MAX < weight && !part.requests.is_empty() {
+            if weight > FIELDS_MAX && !part.requests.is_empty() {
                 return Ok(Part::Commands(part));
             }
             // Drop commands without a request ID, since a response could not refer to them.
             let Some(id) = take_id(ids, more_ids)? else { break };
             self.commands.advance(self.commands.len() - rest.len());
-            if FIELDS_MAX < fields {
+            if fields > FIELDS_MAX {
                 let request = Box::new(empty_command(&request)?);
                 return Ok(Part::Rejected {
                     id,
@@ -154,7 +154,7 @@ fn take_field(message: &mut Bytes, number: u32) -> Result<Option<Bytes>, Status>
     let mut fields = Fields(message);
     let found = fields.find(|field| field.0 == number).map(|field| message.slice_ref(field.1));
     let remaining = fields.0.len();
-    if found.is_none() && 0 < remaining {
+    if found.is_none() && remaining > 0 {
         return Err(Status::internal("malformed field in BatchCommands request"));
     }
     message.advance(message.len() - remaining);

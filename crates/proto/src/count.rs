@@ -50,7 +50,7 @@ pub(crate) fn check(message: &[u8]) -> Result<usize, Status> {
         return Ok(0);
     }
     match fields(message) {
-        fields if FIELDS_MAX < fields => Err(Status::out_of_range(too_many_fields_message(fields))),
+        fields if fields > FIELDS_MAX => Err(Status::out_of_range(too_many_fields_message(fields))),
         fields => Ok(fields),
     }
 }

@@ -75,9 +75,9 @@ impl MemoryDemand {
     /// Returns the memory demand for decoding a message with `fields` fields, or `None` if no
     /// permit is needed. `medium` is the sum of [`medium_bytes`] over the requests in the message.
     pub(crate) fn to_decode(fields: usize, medium: usize) -> Option<MemoryDemand> {
-        match SMALL_FIELDS_MAX < fields {
+        match fields > SMALL_FIELDS_MAX {
             true => Some(MemoryDemand::Fields(fields)),
-            false => (0 < medium).then_some(MemoryDemand::Medium(medium)),
+            false => (medium > 0).then_some(MemoryDemand::Medium(medium)),
         }
     }
 }
@@ -86,7 +86,7 @@ impl MemoryDemand {
 /// estimate is at most [`CALL_BYTES`].
 pub(crate) fn medium_bytes(length: usize, fields: usize) -> usize {
     let bytes = fields * MemoryDemand::FIELD_BYTES + unreserved_bytes(length);
-    if CALL_BYTES < bytes { bytes } else { 0 }
+    if bytes > CALL_BYTES { bytes } else { 0 }
 }
 
 /// Returns how many bytes of a message are not covered by a receive permit: all bytes of a small
@@ -260,7 +260,7 @@ impl<B> Gate<B> {
         }
         let mut at = 0;
         while at < self.chunk.len() {
-            if 0 < self.remaining {
+            if self.remaining > 0 {
                 let part = self.remaining.min(self.chunk.len() - at);
                 (self.remaining, at) = (self.remaining - part, at + part);
                 if self.remaining == 0 {

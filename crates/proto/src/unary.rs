@@ -116,7 +116,7 @@ impl Message {
         // Discard any data after the first message.
         data.truncate(length - self.bytes.len());
         let (old_len, new_len) = (self.bytes.len(), self.bytes.len() + data.len());
-        if self.bytes.capacity() < new_len {
+        if new_len > self.bytes.capacity() {
             self.bytes.reserve(new_len.saturating_mul(GROWTH_FACTOR).min(length) - old_len);
         }
         self.bytes.put(data);
@@ -194,7 +194,7 @@ mod tests {
             let before = message.bytes.capacity();
             message.add(chunk.clone()).unwrap();
             steps += usize::from(before != message.bytes.capacity());
-            assert!(message.bytes.capacity() <= 2 * GROWTH_FACTOR * received);
+            assert!(2 * GROWTH_FACTOR * received >= message.bytes.capacity());
         }
         assert!(steps <= 5, "buffer grew {steps} times");
         assert_eq!(message.finish().unwrap().unwrap().len(), LENGTH);

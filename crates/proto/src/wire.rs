@@ -185,7 +185,7 @@ pub(crate) fn parts<T: Item, M: prost::Message>(
         while bytes < CHUNK_BYTES_MIN
             && let Some(mut item) = items.next()
         {
-            let large = item.large_field().filter(|(_, value)| CHUNK_BYTES_MIN <= value.len());
+            let large = item.large_field().filter(|(_, value)| value.len() >= CHUNK_BYTES_MIN);
             if let Some((value_number, value)) = large {
                 let value = std::mem::take(value);
                 let mut before = part(batch).encode_to_vec();
@@ -238,7 +238,7 @@ mod tests {
             let data = response.data.clone();
             let (first, mut rest) = response.clone().into_chunks();
             let second = rest.as_mut().and_then(Iterator::next).unwrap_or_default();
-            let is_large = CHUNK_BYTES_MIN <= len;
+            let is_large = len >= CHUNK_BYTES_MIN;
             assert_eq!(second.len(), if is_large { len } else { 0 });
             assert!(!is_large || second.as_ptr() == data.as_ptr());
             let message = [&first[..], &second].concat();
@@ -261,7 +261,7 @@ mod tests {
                 kvs: (0..count).map(pair).collect(),
             };
             let (first, rest) = response.clone().into_chunks();
-            assert_eq!(rest.is_some(), CHUNK_BYTES_MIN <= count as usize * len);
+            assert_eq!(rest.is_some(), count as usize * len >= CHUNK_BYTES_MIN);
             let (mut message, full_frame) = (first.to_vec(), response.frame());
             for chunk in rest.into_iter().flatten() {
                 let is_value = chunk.as_ptr() == value.as_ptr();

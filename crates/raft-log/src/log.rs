@@ -211,7 +211,7 @@ impl RaftLog {
     /// Returns whether any region has *old* entries, which are entries outside the newest `keep`
     /// segments. Compacting all old entries lets maintenance free their segments.
     pub fn has_old_entries(&self, keep: usize) -> bool {
-        self.shared.state().index.segments.old(keep).any(|segment| 0 < segment.live_entries)
+        self.shared.state().index.segments.old(keep).any(|segment| segment.live_entries > 0)
     }
 
     /// Returns the number of entries that a region has outside the newest `keep` segments.

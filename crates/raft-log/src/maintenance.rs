@@ -240,7 +240,7 @@ impl RaftLogWriter {
         ready.is_empty()
             && u64::from(self.shared.options.segment_bytes) / 2 <= busy_bytes
             && !is_disk_full
-            && 0 < self.shared.options.spares_max
+            && self.shared.options.spares_max > 0
             && self.open.as_ref().is_some_and(half_full)
     }
 

@@ -119,7 +119,7 @@ impl Pending {
     /// Checks that a batch of this size is within [`BATCH_BYTES_MAX`].
     pub(crate) fn check(size: Size) -> Result<()> {
         let bytes = size.segment_bytes();
-        if BATCH_BYTES_MAX < bytes {
+        if bytes > BATCH_BYTES_MAX {
             return Err(Error::TooLarge { what: "batch", bytes, limit: BATCH_BYTES_MAX });
         }
         Ok(())

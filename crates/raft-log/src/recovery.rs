@@ -50,7 +50,7 @@ pub(crate) fn open(
 
 fn check_options(options: &Options, dir: &Path) -> engine::Result<()> {
     let segment_bytes = options.segment_bytes;
-    if segment_bytes < SEGMENT_BYTES_MIN || BATCH_BYTES_MAX < u64::from(segment_bytes) {
+    if segment_bytes < SEGMENT_BYTES_MIN || u64::from(segment_bytes) > BATCH_BYTES_MAX {
         let detail = format!(
             "cannot hold a raft log with segments of {segment_bytes} bytes: choose a size from \
              {SEGMENT_BYTES_MIN} to {BATCH_BYTES_MAX}"

@@ -52,7 +52,7 @@ impl Replay {
     ) -> Result<(), String> {
         let mut offset = u64::from(group.offset) + FRAME_BYTES as u64;
         let mut reader = Reader::new(group.digest);
-        while 0 < reader.remaining() {
+        while reader.remaining() > 0 {
             let op = format::read_op(&mut reader).map_err(|error| error.to_string())?;
             self.apply_op(segment, &mut offset, op)?;
         }
@@ -151,7 +151,7 @@ impl PartialRegion {
             return Ok(());
         }
         let last = first + locations.len() as u64;
-        if HOLE_MAX < self.first.saturating_sub(first).max(last.saturating_sub(self.end())) {
+        if self.first.saturating_sub(first).max(last.saturating_sub(self.end())) > HOLE_MAX {
             return Err(format!("entry {first} is too far from the known entries"));
         }
         while first < self.first {

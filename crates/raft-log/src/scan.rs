@@ -43,7 +43,7 @@ impl Contents {
     pub(crate) fn groups(&self) -> impl Iterator<Item = Result<FooterGroup<'_>, DecodeError>> {
         let mut reader = Reader::new(&self.groups);
         std::iter::from_fn(move || {
-            (0 < reader.remaining()).then(|| format::read_footer_group(&mut reader))
+            (reader.remaining() > 0).then(|| format::read_footer_group(&mut reader))
         })
     }
 }
@@ -54,7 +54,7 @@ impl Contents {
 /// Fails on an I/O error, corruption or a newer format version.
 pub(crate) fn read(file: &SegmentFile, name: u64, next: Option<u64>) -> Result<Contents> {
     let len = file.len()?;
-    if u64::from(u32::MAX) < len {
+    if len > u64::from(u32::MAX) {
         return Err(
             file.corruption_error(0, format!("segment size of {len} bytes exceeds the maximum"))
         );
@@ -119,7 +119,7 @@ fn read_footer(file: &SegmentFile, len: u64, frame: &Frame) -> Result<Option<Con
 }
 
 fn check_version(file: &SegmentFile, frame: &Frame) -> Result<()> {
-    if VERSION < frame.version {
+    if frame.version > VERSION {
         return Err(Error::NewerFormat {
             path: file.path.clone(),
             found: u32::from(frame.version),

@@ -287,7 +287,7 @@ fn compact(index: &mut Index, group: &mut WriteGroup, region: u64, to: u64) {
 
 fn check_len(what: &'static str, bytes: usize, limit: u64) -> Result<()> {
     let bytes = bytes as u64;
-    if limit < bytes { Err(Error::TooLarge { what, bytes, limit }) } else { Ok(()) }
+    if bytes > limit { Err(Error::TooLarge { what, bytes, limit }) } else { Ok(()) }
 }
 
 fn entry_bytes(data: &Bytes) -> u64 {

@@ -182,7 +182,7 @@ impl RaftLogWriter {
     /// a spare, creates a file that grows on demand.
     fn rotate_segment(&mut self, group: &WriteGroup) -> engine::Result<()> {
         self.full.extend(self.open.take());
-        while FULL_SEGMENTS_MAX < self.full.len() {
+        while self.full.len() > FULL_SEGMENTS_MAX {
             self.seal_oldest_full()?;
         }
         let WriteGroup { segment: ordinal, segment_name: name, capacity, .. } = *group;

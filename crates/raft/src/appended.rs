@@ -20,7 +20,7 @@ impl AppendTimes {
     /// Records that entry `index` was appended in tick `now`.
     pub(crate) fn record(&mut self, index: u64, now: u64) {
         let (last, tick) = self.first_indexes[TICKS - 1];
-        if last == 0 || tick < now {
+        if last == 0 || now > tick {
             self.first_indexes.rotate_left(1);
             self.first_indexes[TICKS - 1] = (index, now);
         }
@@ -31,7 +31,7 @@ impl AppendTimes {
     /// that tick.
     pub(crate) fn append_tick(&self, index: u64) -> Option<u64> {
         let is_at_or_before =
-            |(first_indexes, _): &&(u64, u64)| 0 < *first_indexes && *first_indexes <= index;
+            |(first_indexes, _): &&(u64, u64)| *first_indexes > 0 && *first_indexes <= index;
         self.first_indexes.iter().rev().find(is_at_or_before).map(|(_, tick)| *tick)
     }
 }

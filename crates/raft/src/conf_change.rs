@@ -41,7 +41,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         self.check_change(change).map_err(ProposeError::ConfChangeInvalid)?;
         let data = change.encode();
         let (bytes, max) = (data.len(), self.config.max_entry_bytes);
-        if max < bytes {
+        if bytes > max {
             return Err(ProposeError::TooLarge { bytes, max });
         }
         let index = self.append_entry(EntryKind::ConfChange, data);

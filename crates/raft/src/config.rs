@@ -116,13 +116,13 @@ impl Config {
             if is_valid { Ok(()) } else { Err(Error::Config(rule)) }
         };
         rule(self.id != 0, "id must not be 0")?;
-        rule(0 < self.heartbeat_ticks, "heartbeat_ticks must be greater than 0")?;
+        rule(self.heartbeat_ticks > 0, "heartbeat_ticks must be greater than 0")?;
         rule(
             self.heartbeat_ticks < self.election_ticks,
             "heartbeat_ticks must be less than election_ticks",
         )?;
         rule(self.election_ticks <= 1 << 20, "election_ticks must be at most 1,048,576")?;
-        rule(0 < self.max_inflight_messages, "max_inflight_messages must be greater than 0")?;
+        rule(self.max_inflight_messages > 0, "max_inflight_messages must be greater than 0")?;
         rule(self.priority <= Config::PRIORITY_MAX, "priority must be at most PRIORITY_MAX")?;
         rule(
             self.priority == Config::PRIORITY_MAX || self.pre_vote,
@@ -133,7 +133,7 @@ impl Config {
             // The lease must be shorter than the election timeout. A follower's promise not to vote
             // starts mid-tick, so the promise may expire up to one tick early. See `read.rs`.
             rule(
-                0 < ticks && ticks < self.election_ticks,
+                ticks > 0 && ticks < self.election_ticks,
                 "lease ticks must be greater than 0 and less than election_ticks",
             )?;
             rule(drift_percent <= 1000, "drift_percent must be at most 1,000")?;

@@ -69,7 +69,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
     pub(crate) fn tick_election(&mut self) {
         self.election_elapsed = self.election_elapsed.saturating_add(1);
-        if self.election_timeout <= self.election_elapsed && self.is_promotable() {
+        if self.election_elapsed >= self.election_timeout && self.is_promotable() {
             self.election_elapsed = 0;
             self.start_campaign(Campaign::Timeout);
         }
@@ -104,7 +104,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         if matches!(self.role, Role::Leader(_)) || !self.is_promotable() {
             return;
         }
-        if NUMBER_MAX <= self.term || NUMBER_MAX / 2 <= self.log.last_index() {
+        if self.term >= NUMBER_MAX || self.log.last_index() >= NUMBER_MAX / 2 {
             return; // Terms or indexes are nearly exhausted. A correct group never gets here.
         }
         // A candidate votes for itself. That vote would break this node's promise not to vote, and
@@ -225,7 +225,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
         let index = self.log.committed().min(last_index);
         if let Ok(term) = self.log.term(index)
-            && 0 < term
+            && term > 0
         {
             self.send(to, MessageBody::Committed { index, term });
         }

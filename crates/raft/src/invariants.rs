@@ -73,7 +73,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
     #[cfg(any(debug_assertions, feature = "sim"))]
     fn check_role(&self) {
         let id = self.config.id;
-        assert!(self.vote == 0 || 0 < self.term, "vote must be unset in term 0");
+        assert!(self.vote == 0 || self.term > 0, "vote must be unset in term 0");
         match &self.role {
             Role::Follower => {
                 assert!(self.leader != id, "follower must not be its own leader");

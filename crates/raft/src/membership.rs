@@ -218,7 +218,7 @@ impl ConfChange {
     /// Returns whether this change enters a joint configuration.
     pub fn is_joint(&self) -> bool {
         match self.transition {
-            Transition::Auto => 1 < self.changes.len(),
+            Transition::Auto => self.changes.len() > 1,
             Transition::JointImplicit | Transition::JointExplicit => !self.changes.is_empty(),
         }
     }

@@ -199,7 +199,7 @@ impl Message {
         if self.from == self.to {
             return Err(Error::Malformed("sender and recipient are the same node"));
         }
-        if self.term == 0 || NUMBER_MAX < self.term {
+        if self.term == 0 || self.term > NUMBER_MAX {
             return Err(Error::Malformed("term is outside 1..=NUMBER_MAX"));
         }
         match &self.body {
@@ -227,7 +227,7 @@ impl Message {
             }
             MessageBody::Committed { index, term } => {
                 check_numbers(&[*index])?;
-                match 0 < *index && 0 < *term && *term <= self.term {
+                match *index > 0 && *term > 0 && *term <= self.term {
                     true => Ok(()),
                     false => Err(Error::Malformed(
                         "committed entry has index 0, term 0 or a term above the message term",

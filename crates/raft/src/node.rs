@@ -268,7 +268,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
             leader.transfer.is_some()
                 || leader.removed_at.is_some()
                 || self.log.held_removal().is_some()
-                || 0 < leader.reads.len()
+                || leader.reads.len() > 0
         });
         let is_electing = matches!(self.role, Role::PreCandidate(_) | Role::Candidate(_));
         has_pending_leader_work || is_electing || self.conf.is_joint() || self.leader == 0

@@ -162,7 +162,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
             if self.leader == 0 {
                 return Err(ReadError::NoLeader);
             }
-            if PENDING_READS_MAX <= self.forwarded_reads.len() {
+            if self.forwarded_reads.len() >= PENDING_READS_MAX {
                 return Err(ReadError::Busy);
             }
             let id = self.next_read_id;
@@ -193,7 +193,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
             self.respond_to_read(origin, Some(committed));
             return Ok(());
         }
-        if PENDING_READS_MAX <= leader.reads.len() {
+        if leader.reads.len() >= PENDING_READS_MAX {
             return Err(ReadError::Busy);
         }
         leader.reads.queued.push(origin);
@@ -299,7 +299,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let last = leader.reads.round;
         let confirmed = quorum::quorum_value(&self.conf, |member| match leader.get(member) {
             Some(_) if member == id => last,
-            Some(progress) if mutant!("stale_read_ack_counts") && 0 < progress.acked_round => last,
+            Some(progress) if mutant!("stale_read_ack_counts") && progress.acked_round > 0 => last,
             Some(progress) => progress.acked_round,
             None => 0,
         });
@@ -355,7 +355,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
     pub(crate) fn expire_forwarded_reads(&mut self) {
         let limit = u64::from(self.config.election_ticks);
         while let Some(request) = self.forwarded_reads.first()
-            && limit <= self.now - request.sent_at
+            && self.now - request.sent_at >= limit
         {
             self.reads_rejected.push(self.forwarded_reads.remove(0).context);
         }

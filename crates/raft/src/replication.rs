@@ -39,7 +39,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
                 Some(ProposeError::TooLarge { bytes, max })
             // Always accept a proposal if nothing is uncommitted. Otherwise an entry larger than
             // the limit could never be proposed.
-            } else if 0 < uncommitted
+            } else if uncommitted > 0
                 && self.config.max_uncommitted_bytes < uncommitted.saturating_add(data.len())
             {
                 sometimes!("raft: proposal rejected by uncommitted size limit");
@@ -332,7 +332,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         leader.quorum_elapsed += 1;
         for progress in &mut leader.progress {
             if let ProgressState::Snapshot { sent_at: since, .. } = progress.state
-                && 0 < snapshot_ticks
+                && snapshot_ticks > 0
                 && u64::from(snapshot_ticks) <= now - since
             {
                 sometimes!("raft: in-flight snapshot timed out");

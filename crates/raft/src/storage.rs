@@ -235,7 +235,7 @@ pub(crate) fn count_within<'a>(
     let (mut bytes, mut count) = (0usize, 0);
     for entry in entries {
         bytes = bytes.saturating_add(entry.cost());
-        if 0 < count && max_bytes < bytes {
+        if count > 0 && max_bytes < bytes {
             break;
         }
         count += 1;

@@ -341,7 +341,7 @@ impl Group {
             for &id in ids {
                 made_progress |= self.process(id);
             }
-            made_progress |= 0 < self.deliver(ids);
+            made_progress |= self.deliver(ids) > 0;
             if !made_progress {
                 return;
             }

@@ -384,7 +384,7 @@ impl<M: StateMachine> Applier<M> {
             if let Some(outcome) = outcome {
                 results.push(EntryResult { index, term, outcome });
             }
-            if limits::WRITE_BATCH_BYTES_MAX < self.batch.bytes() {
+            if self.batch.bytes() > limits::WRITE_BATCH_BYTES_MAX {
                 state::put_apply_state(&mut self.batch, region_id, replica.applied);
                 self.flush()?;
             }

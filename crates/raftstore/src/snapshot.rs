@@ -208,7 +208,7 @@ impl Snapshots {
                 chunk.push(iter.key(), iter.value());
                 total += 1;
                 valid = iter.next()?;
-                if !valid || CHUNK_BYTES <= chunk.bytes() {
+                if !valid || chunk.bytes() >= CHUNK_BYTES {
                     output.record(&chunk.finish())?;
                     chunk = Chunk::new(cf);
                 }
@@ -238,7 +238,7 @@ impl Snapshots {
                 HEADER => KeyspaceSafePoints::default(),
                 _ => KeyspaceSafePoints::decode(reader)?,
             };
-            let merge = (0 < reader.remaining()).then(|| MergeState::decode(reader));
+            let merge = (reader.remaining() > 0).then(|| MergeState::decode(reader));
             Ok((applied, region, safe_point, keyspaces, merge.transpose()?))
         };
         let (applied, region, safe_point, keyspaces, merge) =
@@ -431,7 +431,7 @@ impl Input {
         let mut frame = [0; 4];
         self.read(&mut frame)?;
         let len = u32::from_be_bytes(frame) as usize;
-        if RECORD_BYTES_MAX < len {
+        if len > RECORD_BYTES_MAX {
             return Err(corrupt(&self.path, DecodeError::Invalid("record length")));
         }
         // The length includes the version byte, which is the last byte of the record header.

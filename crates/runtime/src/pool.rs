@@ -144,7 +144,7 @@ impl Pool {
         let shared = &*self.0.shared;
         let queued_at = shared.clock.monotonic();
         let mut state = shared.state();
-        if shared.is_stopped() || shared.waiting_max <= state.new.len() {
+        if shared.is_stopped() || state.new.len() >= shared.waiting_max {
             state.statistics.rejected += 1;
             return Err(Full);
         }

@@ -120,7 +120,7 @@ impl Collector {
         loop {
             let due_at = Instant::now() + delay;
             sleep(delay).await;
-            if PAUSE_MIN < due_at.elapsed() {
+            if due_at.elapsed() > PAUSE_MIN {
                 delay = grace_period;
                 continue;
             }
@@ -148,7 +148,7 @@ impl Collector {
                 tracing::warn!(%error, %code, "GC round failed; retrying");
             }
             Outcome::Finished(GcRound { safe_point, locks_resolved, .. })
-                if previous_code.is_some() || 0 < *locks_resolved =>
+                if previous_code.is_some() || *locks_resolved > 0 =>
             {
                 tracing::info!(%safe_point, locks_resolved, "GC round finished");
             }

@@ -159,7 +159,7 @@ impl Scheduler {
     /// Does the work that a new leader must finish before its first etcd request.
     fn prepare_etcd(&mut self, now: Now) -> Result<()> {
         self.check_recovered()?;
-        if self.etcd.is_stale && FeatureLevel::SCHEDULER_METADATA <= self.level() {
+        if self.etcd.is_stale && self.level() >= FeatureLevel::SCHEDULER_METADATA {
             self.etcd.is_stale = false;
             // The lost revisions are unknown. The time in microseconds is above all of them, even
             // if the same copy was restored before, because writes are slower than the clock.

@@ -74,7 +74,7 @@ impl ClusterView<'_> {
         } else if self.config.max_pending_peer_count <= pending {
             Some(FilterReason::Pending)
         } else {
-            (self.config.store_add_limit <= self.load(store).adding).then_some(FilterReason::Limit)
+            (self.load(store).adding >= self.config.store_add_limit).then_some(FilterReason::Limit)
         }
     }
 
@@ -90,7 +90,7 @@ impl ClusterView<'_> {
         if known.stats.as_ref().is_some_and(|stats| stats.is_busy) {
             return Some(FilterReason::Busy);
         }
-        (self.config.store_remove_limit <= self.load(store).removing).then_some(FilterReason::Limit)
+        (self.load(store).removing >= self.config.store_remove_limit).then_some(FilterReason::Limit)
     }
 
     /// Returns the reason why `store` cannot receive a leader, if any.

@@ -334,7 +334,7 @@ impl Replicated {
         if !self.is_serving() {
             return Err(self.not_leader());
         }
-        if SCHEDULER_LOG_BYTES_WAITING_MAX <= self.batch.len() {
+        if self.batch.len() >= SCHEDULER_LOG_BYTES_WAITING_MAX {
             return Err(Error::Busy { reason: "too many log writes are waiting for the disk" });
         }
         Ok(())

@@ -115,7 +115,7 @@ impl Scheduler {
         // The safe point is itself an allocated timestamp.
         let timestamp = seen.timestamp.max(seen.safe_point);
         let seen = Seen { timestamp, timestamp_bound: seen.timestamp_bound.max(timestamp), ..seen };
-        if id_alloc::RECOVERED_ID_MAX < seen.id
+        if seen.id > id_alloc::RECOVERED_ID_MAX
             || !self.oracle.can_resume_after(seen.timestamp_bound)
         {
             return Err(Error::invalid(format!(

@@ -185,7 +185,7 @@ impl Scheduler {
         registration: Option<&RegistrationState>,
     ) -> Result<()> {
         if let Some(RegistrationState { level, .. }) = registration
-            && FeatureLevel::NEWEST < *level
+            && *level > FeatureLevel::NEWEST
         {
             return Err(Error::SchedulerTooOld { level: *level });
         }

@@ -242,7 +242,7 @@ fn check_config(config: &BTreeMap<String, String>) -> Result<()> {
         ));
     }
     let bytes: usize = config.iter().map(|(name, value)| name.len() + value.len()).sum();
-    if KEYSPACE_CONFIG_BYTES_MAX < bytes {
+    if bytes > KEYSPACE_CONFIG_BYTES_MAX {
         return Err(Error::invalid(format!(
             "keyspace config is too large: {bytes} bytes, the limit is {KEYSPACE_CONFIG_BYTES_MAX}"
         )));

@@ -46,7 +46,7 @@ impl Scheduler {
     /// support `level`, and `Invalid` if this scheduler does not support `level`.
     pub fn raise_level(&mut self, level: FeatureLevel) -> Result<Response<()>> {
         let stores = self.levels()?.value.stores;
-        if FeatureLevel::NEWEST < level {
+        if level > FeatureLevel::NEWEST {
             let newest = FeatureLevel::NEWEST;
             let detail = format!(
                 "cannot raise the feature level to {level}: this scheduler supports levels up to \

@@ -27,7 +27,7 @@ impl Scheduler {
     /// is therefore replaced on the next tick, without waiting for the patrol to come around.
     pub(crate) fn schedule_merges(&mut self) {
         let mut remaining = self.patrol_batch_size();
-        while 0 < remaining && self.has_capacity_for(Class::Merge) {
+        while remaining > 0 && self.has_capacity_for(Class::Merge) {
             let (mut plan, mut next) = (None, None);
             {
                 let view = self.view();

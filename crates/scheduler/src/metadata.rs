@@ -113,7 +113,7 @@ impl Scheduler {
         let (items, bytes) = kept.chain(added).fold((0, 0), |(items, bytes), (key, value)| {
             (items + 1, bytes + key.len() + value.len())
         });
-        if CONFIG_ITEMS_MAX < items || CONFIG_BYTES_MAX < bytes {
+        if items > CONFIG_ITEMS_MAX || bytes > CONFIG_BYTES_MAX {
             return Err(Error::invalid(format!(
                 "cannot store global configuration: it would have {items} items and {bytes} bytes, \
                  but the limits are {CONFIG_ITEMS_MAX} and {CONFIG_BYTES_MAX}; delete some items"
@@ -174,7 +174,7 @@ impl Metadata {
 
     /// Returns the changes that reproduce this state.
     pub(crate) fn snapshot(&self) -> impl Iterator<Item = MetadataChange> {
-        let ts = Some(self.external_ts).filter(|ts| TimeStamp::ZERO < *ts);
+        let ts = Some(self.external_ts).filter(|ts| *ts > TimeStamp::ZERO);
         let config = self.config.clone().into_iter();
         ts.map(MetadataChange::ExternalTs)
             .into_iter()

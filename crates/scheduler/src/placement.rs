@@ -306,7 +306,7 @@ impl Scheduler {
         self.patrol();
         self.schedule_merges();
         self.balance();
-        if self.placement.next_bury <= now {
+        if now >= self.placement.next_bury {
             self.placement.next_bury = now + BURY_INTERVAL;
             self.bury_empty_stores();
         }
@@ -316,7 +316,7 @@ impl Scheduler {
     fn prepare_timed_out(&self) -> bool {
         let now = self.placement.now;
         let since_start = now.saturating_sub(self.cluster.started_at.unwrap_or(now));
-        self.placement.config.prepare_timeout <= since_start
+        since_start >= self.placement.config.prepare_timeout
     }
 
     /// Returns whether scheduling can start. At least 80% of the regions must have sent a
@@ -390,15 +390,15 @@ impl Scheduler {
         if regions.reported() < regions.len() && !self.prepare_timed_out() {
             return;
         }
-        if self.placement.hot_backoff.next <= now {
+        if now >= self.placement.hot_backoff.next {
             let found_move = self.run_balancer(Class::Hot);
             self.placement.hot_backoff.record_attempt(now, found_move);
         }
-        if self.placement.leader_backoff.next <= now {
+        if now >= self.placement.leader_backoff.next {
             let found_move = self.run_balancer(Class::MoveLeaders);
             self.placement.leader_backoff.record_attempt(now, found_move);
         }
-        if self.placement.region_backoff.next <= now {
+        if now >= self.placement.region_backoff.next {
             let found_move = self.run_balancer(Class::MovePeers);
             self.placement.region_backoff.record_attempt(now, found_move);
         }

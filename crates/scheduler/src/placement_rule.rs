@@ -187,7 +187,7 @@ fn check_limits<'a>(bundles: impl Iterator<Item = (&'a String, &'a RuleBundle)>)
         items += rules.len().max(1);
         bytes += id.len() + rules.iter().map(PlacementRule::encoded_len).sum::<usize>();
     }
-    if ITEMS_MAX < items || BYTES_MAX < bytes {
+    if items > ITEMS_MAX || bytes > BYTES_MAX {
         return Err(Error::invalid(format!(
             "cannot change placement rules: there would be {items} rules and empty groups with \
              {bytes} bytes, but the limits are {ITEMS_MAX} and {BYTES_MAX}; delete some rules"
@@ -255,7 +255,7 @@ fn evaluate(ranked: &[Ranked<'_>], active: &BTreeSet<usize>) -> (usize, bool) {
         let Ranked { rule, group_start, group_overrides } = ranked[rank];
         ruled += rule.map_or(0, |rule| rule.count as usize);
         adds_default |= rule.is_none();
-        if REPLICAS_MAX <= ruled {
+        if ruled >= REPLICAS_MAX {
             return (REPLICAS_MAX, false);
         }
         end = if rule.is_some_and(|rule| rule.overrides) { group_start } else { rank };
@@ -311,7 +311,7 @@ mod tests {
             let covering = bundle.rules.iter().filter(|rule| rule.range.contains(key));
             let add = |sum, rule: &PlacementRule| rule.count + if rule.overrides { 0 } else { sum };
             let count = covering.fold(0, add) as usize;
-            count + if bundle.group.overrides && 0 < count { 0 } else { total }
+            count + if bundle.group.overrides && count > 0 { 0 } else { total }
         })
     }
 

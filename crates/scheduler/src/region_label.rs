@@ -158,7 +158,7 @@ impl Scheduler {
 fn check_limits<'a>(rules: impl Iterator<Item = &'a LabelRule>) -> Result<()> {
     let (count, bytes) =
         rules.fold((0, 0), |(count, bytes), rule| (count + 1, bytes + rule.encoded_len()));
-    if RULES_MAX < count || BYTES_MAX < bytes {
+    if count > RULES_MAX || bytes > BYTES_MAX {
         return Err(Error::invalid(format!(
             "cannot set a region label rule: there would be {count} rules with {bytes} bytes, but \
              the limits are {RULES_MAX} and {BYTES_MAX}; delete some rules"

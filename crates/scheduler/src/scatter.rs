@@ -43,12 +43,12 @@ impl Groups {
         let mut hasher = DefaultHasher::new();
         name.hash(&mut hasher);
         let key = hasher.finish();
-        if GROUPS_MAX <= self.0.len() && !self.0.contains_key(&key) {
+        if self.0.len() >= GROUPS_MAX && !self.0.contains_key(&key) {
             let oldest = self.0.iter().min_by_key(|(_, group)| group.used_at).map(|(key, _)| *key);
             self.0.retain(|key, _| Some(*key) != oldest);
         }
         let group = self.0.entry(key).or_default();
-        if GROUP_TTL <= now.saturating_sub(group.used_at) {
+        if now.saturating_sub(group.used_at) >= GROUP_TTL {
             *group = Group::default();
         }
         group.used_at = now;

@@ -157,7 +157,7 @@ impl Scheduler {
         let mut records =
             vec![Record::Created { cluster_id: self.cluster_id, api_mode: self.api_mode }];
         records.extend(bootstrapped.then_some(Record::Bootstrapped));
-        records.extend((FeatureLevel::FIRST < *level).then_some(Record::LevelRaised(*level)));
+        records.extend((*level > FeatureLevel::FIRST).then_some(Record::LevelRaised(*level)));
         records.extend((*config != ClusterConfig::default()).then_some(Record::ConfigPut(*config)));
         records.extend(key_mode.map(Record::KeyModePinned));
         records.extend(stores.values().map(|known| Record::StorePut(known.store.clone())));
@@ -245,7 +245,7 @@ impl Scheduler {
         if let Some(end_ms) = self.oracle.next_window(now) {
             self.commit(Record::TsoWindow { end_ms });
         }
-        if Correction::RECORDED_SINCE <= self.cluster.level
+        if self.cluster.level >= Correction::RECORDED_SINCE
             && let Some(correction) = self.oracle.next_correction(now)
         {
             self.commit(Record::ClockCorrected(correction));
@@ -627,7 +627,7 @@ impl Scheduler {
         safe_point: TimeStamp,
     ) -> Result<Response<ServiceSafePoint>> {
         self.cluster.check_bootstrapped()?;
-        if service.is_empty() || SERVICE_ID_BYTES_MAX < service.len() {
+        if service.is_empty() || service.len() > SERVICE_ID_BYTES_MAX {
             return Err(Error::invalid(format!(
                 "invalid service id: must be 1 to {SERVICE_ID_BYTES_MAX} bytes long"
             )));
@@ -644,7 +644,7 @@ impl Scheduler {
         let id = service;
         let service = Bytes::copy_from_slice(service);
         if service == crate::last_backup::LAST_BACKUP {
-            if 0 < ttl {
+            if ttl > 0 {
                 self.record_backup(now);
             }
         } else if ttl == 0 {
@@ -654,7 +654,7 @@ impl Scheduler {
         } else if service == GC_WORKER {
             self.raise_txn_safe_point(now_seconds, safe_point);
         } else if self.safe_points.lowest_for(id, now_seconds).safe_point <= safe_point {
-            if !services.contains_key(&service) && SERVICE_SAFE_POINTS_MAX <= services.len() {
+            if !services.contains_key(&service) && services.len() >= SERVICE_SAFE_POINTS_MAX {
                 return Err(Error::Busy { reason: "too many service safe points" });
             }
             if services.get(&service) != Some(&ServiceEntry { safe_point, expires_at }) {

@@ -104,7 +104,7 @@ impl Scheduler {
                     None => return Err(Error::invalid(not_encoded_message(key))),
                 },
             };
-            if max < size {
+            if size > max {
                 return Err(Error::KeyTooLarge { size, max });
             }
         }

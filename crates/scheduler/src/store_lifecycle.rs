@@ -85,7 +85,7 @@ impl Scheduler {
             ));
         }
         let stranded = self.regions_without_space(id);
-        (0 < stranded).then(|| {
+        (stranded > 0).then(|| {
             format!(
                 "cannot decommission store {id}: {stranded} region(s) cannot be moved, because \
                  every possible target store is low on space; free up disk space or add a store"

@@ -146,7 +146,7 @@ pub fn merge(left: &mut RegionInfo, right: &RegionInfo) -> Result<(), &'static s
     // Size 1 stands for an empty region.
     left.approximate_size = [left.approximate_size, right.approximate_size]
         .into_iter()
-        .filter(|&size| 1 < size)
+        .filter(|&size| size > 1)
         .sum::<u64>()
         .max(1);
     left.approximate_keys += right.approximate_keys;

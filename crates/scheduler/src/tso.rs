@@ -109,16 +109,16 @@ impl Oracle {
     /// Allocates `count` consecutive timestamps with the same physical time and returns the last
     /// one.
     pub(crate) fn allocate(&mut self, now: Now, count: u32) -> Result<TimeStamp, AllocError> {
-        if count == 0 || TSO_COUNT_MAX < count {
+        if count == 0 || count > TSO_COUNT_MAX {
             return Err(AllocError::Count);
         }
         let time_ms = self.advance_time(now);
         let (mut physical_ms, mut logical) = self.allocation_start(time_ms);
-        if LOGICAL_END <= logical + u64::from(count) {
+        if logical + u64::from(count) >= LOGICAL_END {
             physical_ms += 1;
             logical = 0;
         }
-        if PHYSICAL_END <= physical_ms.saturating_add(millis(TSO_WINDOW)) {
+        if physical_ms.saturating_add(millis(TSO_WINDOW)) >= PHYSICAL_END {
             return Err(AllocError::Exhausted);
         }
         if time_ms.saturating_add(millis(TSO_AHEAD_MAX)) < physical_ms {

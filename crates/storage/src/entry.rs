@@ -159,7 +159,7 @@ fn get_changes(bytes: &Bytes, reader: &mut Reader<'_>) -> Result<Vec<Modify>, De
 
 fn get_change(kind: u8, bytes: &Bytes, reader: &mut Reader<'_>) -> Result<Modify, DecodeError> {
     // Check the kind first, since an unknown kind may have different fields.
-    if DELETE_RANGE < kind {
+    if kind > DELETE_RANGE {
         return Err(UNKNOWN_KIND);
     }
     let cf = get_cf(reader)?;

@@ -65,7 +65,7 @@ pub(crate) fn find_expired(
         let mut iter = snapshot.iter(cf.into(), &range)?;
         let mut valid = iter.seek_to_first()?;
         while valid {
-            if batch.examined == keys_max || REMOVED_BYTES_MAX <= removed_bytes {
+            if batch.examined == keys_max || removed_bytes >= REMOVED_BYTES_MAX {
                 batch.next = Some(Cursor { cf, key: iter.key_bytes() });
                 return Ok(batch);
             }

@@ -185,7 +185,7 @@ pub fn txn_keyspace(user_key: &[u8]) -> &[u8] {
 }
 
 fn check_key_bytes(user_key: &[u8]) -> Result<()> {
-    if limits::KEY_BYTES_MAX < user_key.len() {
+    if user_key.len() > limits::KEY_BYTES_MAX {
         return Err(Error::KeyTooLarge { size: user_key.len() });
     }
     if user_key.is_empty() {
@@ -195,7 +195,7 @@ fn check_key_bytes(user_key: &[u8]) -> Result<()> {
 }
 
 fn check_bound(bound: &[u8]) -> Result<()> {
-    if limits::BOUND_BYTES_MAX < bound.len() {
+    if bound.len() > limits::BOUND_BYTES_MAX {
         Err(Error::KeyTooLarge { size: bound.len() })
     } else {
         Ok(())

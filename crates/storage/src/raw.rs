@@ -77,7 +77,7 @@ impl Checks {
     ) -> Result<Routed> {
         let cf = self.check_version_and_cf(ctx, cf)?;
         let n_pairs = pairs.len();
-        if 1 < ttls.len() && ttls.len() != n_pairs {
+        if ttls.len() > 1 && ttls.len() != n_pairs {
             return Err(Error::InvalidRequest(format!(
                 "request has {n_pairs} pairs but {} TTLs: expected no TTL, a single TTL, or one \
                  per pair",
@@ -211,7 +211,7 @@ impl Checks {
             }
         }
         let size = command.size();
-        if limits::ENTRY_BYTES_MAX < size {
+        if size > limits::ENTRY_BYTES_MAX {
             return Err(
                 RegionError::RaftEntryTooLarge { region: region.id, size: size as u64 }.into()
             );
@@ -237,7 +237,7 @@ pub(crate) fn check_ttl(api: ApiMode, ttl_s: u64) -> Result<()> {
 }
 
 pub(crate) fn check_value(value: &[u8]) -> Result<()> {
-    if limits::VALUE_BYTES_MAX < value.len() {
+    if value.len() > limits::VALUE_BYTES_MAX {
         Err(Error::ValueTooLarge { size: value.len() })
     } else {
         Ok(())

@@ -57,7 +57,7 @@ impl Snapshot for TxnOnly<'_> {
 /// Wraps `iter` so that it skips raw keys. If `range` cannot contain raw keys, returns `iter`
 /// unchanged to avoid the overhead.
 fn skip_raw_keys(iter: Box<dyn Iter>, range: &KeyRange) -> Box<dyn Iter> {
-    let overlaps = range.start < RAW_END && (range.end.is_empty() || RAW_START < range.end);
+    let overlaps = range.start < RAW_END && (range.end.is_empty() || range.end > RAW_START);
     if overlaps { Box::new(SkipRaw(iter)) } else { iter }
 }
 

@@ -65,7 +65,7 @@ impl Registration {
     /// Returns an error if writing to the engine fails. The state is unchanged in that case.
     pub fn begin_incarnation(&mut self, engine: &dyn Engine, number: u64) -> Result<(), Error> {
         let level = self.level.get();
-        if RegistrationState::SINCE <= level {
+        if level >= RegistrationState::SINCE {
             let mut state = RegistrationState { level, ..self.state.clone().unwrap_or_default() };
             state.propose(number);
             identity::save_registration_state(engine, &state)?;

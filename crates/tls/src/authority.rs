@@ -212,7 +212,7 @@ fn check_name(name: &str) -> Result<(), Error> {
         _ if name.ends_with("-key") => Err(Error::new(format!(
             "invalid certificate name \"{name}\": the suffix -key is reserved for key files"
         ))),
-        _ if NAME_MAX < name.len() => Err(Error::new(format!(
+        _ if name.len() > NAME_MAX => Err(Error::new(format!(
             "invalid certificate name \"{name}\": longer than {NAME_MAX} characters"
         ))),
         _ => Ok(()),

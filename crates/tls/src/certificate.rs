@@ -121,9 +121,9 @@ impl Certificate {
         };
         let (name, at, span) = (&self.name, date(self.not_after), self.not_after.abs_diff(now));
         let span = match span.as_secs() {
-            seconds if 2 * DAY <= seconds => format!("{} days", seconds / DAY),
-            seconds if 2 * HOUR <= seconds => format!("{} hours", seconds / HOUR),
-            seconds if 120 <= seconds => format!("{} minutes", seconds / 60),
+            seconds if seconds >= 2 * DAY => format!("{} days", seconds / DAY),
+            seconds if seconds >= 2 * HOUR => format!("{} hours", seconds / HOUR),
+            seconds if seconds >= 120 => format!("{} minutes", seconds / 60),
             seconds => format!("{seconds} s"),
         };
         match self.urgency(now) {

@@ -79,7 +79,7 @@ impl Configs {
         let now = Duration::from_secs(now.as_secs());
         let cas = self.expiries.iter().filter(|certificate| certificate.kind == Kind::Ca);
         defects
-            .extend(cas.filter(|ca| ca.not_after < now).map(|ca| Defect::CaExpired(ca.not_after)));
+            .extend(cas.filter(|ca| now > ca.not_after).map(|ca| Defect::CaExpired(ca.not_after)));
         if let (Some(node), Some(leaf)) = (node, self.chain.first()) {
             defects.extend(node.server_defects(leaf));
         }

@@ -42,11 +42,11 @@ fn take<'a>(der: &mut &'a [u8], tags: &[u8]) -> Option<&'a [u8]> {
     let (tag, rest) = der.split_first()?;
     let (&first, mut rest) = rest.split_first()?;
     let mut length = usize::from(first);
-    if 0x80 <= first {
+    if first >= 0x80 {
         // In DER's long length form, the low 7 bits give the number of length bytes. No real
         // subject needs more than two length bytes.
         let bytes = rest.split_off(..usize::from(first & 0x7f))?;
-        if 2 < bytes.len() || bytes.is_empty() {
+        if bytes.len() > 2 || bytes.is_empty() {
             return None;
         }
         length = bytes.iter().fold(0, |length, byte| length << 8 | usize::from(*byte));

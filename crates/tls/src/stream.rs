@@ -73,7 +73,7 @@ impl Encrypted {
     fn check_role(&mut self) -> io::Result<()> {
         let Some((node, next)) = &mut self.role_check else { return Ok(()) };
         let now = Instant::now();
-        if *next <= now {
+        if now >= *next {
             node.check_peer(peer_name(&self.stream).as_deref())
                 .map_err(|defect| rejected(&defect))?;
             *next = now + ROLE_CHECK_INTERVAL;

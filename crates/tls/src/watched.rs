@@ -73,7 +73,7 @@ impl<T: Send + Sync + 'static> Watched<T> {
         // If another thread is already polling, return the current value instead of waiting.
         if let Ok(mut watch) = self.watch.try_lock() {
             let now = Instant::now();
-            if watch.next_poll_at <= now {
+            if now >= watch.next_poll_at {
                 watch.next_poll_at = now + POLL_INTERVAL;
                 self.reload_if_changed(&mut watch);
             }

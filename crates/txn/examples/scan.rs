@@ -47,7 +47,7 @@ fn main() -> Result<(), Box<dyn Error>> {
                 Some(options) => scan(&*snapshot, *options)?,
             };
             assert_eq!(found, rows);
-            if 0 < round {
+            if round > 0 {
                 times.push(clock.monotonic() - started);
             }
         }

@@ -100,7 +100,7 @@ impl Deadlocks {
         let Some(waits) = self.waits.get_mut(&edge.start_ts) else { return };
         let Some(keys) = waits.get_mut(&edge.wait_for_ts) else { return };
         match keys.get_mut(&edge.key) {
-            Some(wait) if 1 < wait.count => wait.count -= 1,
+            Some(wait) if wait.count > 1 => wait.count -= 1,
             _ => self.edges -= usize::from(keys.remove(&edge.key).is_some()),
         }
         if keys.is_empty() {
@@ -299,6 +299,6 @@ mod tests {
                 }
             }
         }
-        assert!(1000 < rejected);
+        assert!(rejected > 1000);
     }
 }

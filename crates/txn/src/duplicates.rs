@@ -55,7 +55,7 @@ impl DuplicateScan {
         let (mut scanned, mut bytes) = (0, 0);
         while records.valid() {
             replace(&mut encoded, split_write_key(records.key())?.0);
-            if self.keys_max <= scanned || PAGE_BYTES <= bytes {
+            if scanned >= self.keys_max || bytes >= PAGE_BYTES {
                 return Ok((found, Some(user_key(Cf::Write, &encoded)?.user().clone())));
             }
             scanned += 1;

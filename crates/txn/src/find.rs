@@ -32,7 +32,7 @@ pub fn find_locks(
     let (mut scanned, mut bytes) = (0, 0);
     let mut valid = !range.is_empty() && locks.seek_to_first()?;
     while valid {
-        let is_full = limit <= found.len() || PAGE_BYTES_MAX <= bytes;
+        let is_full = found.len() >= limit || bytes >= PAGE_BYTES_MAX;
         if is_full || limit.saturating_mul(SCAN_LIMIT_FACTOR) <= scanned {
             return Ok((found, Some(decode_key(Cf::Lock, locks.key())?)));
         }

@@ -72,7 +72,7 @@ pub fn find_txn(
     let mut found = locks.seek_to_first()?;
     while found {
         let key = user_key(Cf::Lock, locks.key())?;
-        if scan_limit <= scanned {
+        if scanned >= scan_limit {
             stopped_at = Some(key.user().clone());
             break;
         }
@@ -93,7 +93,7 @@ pub fn find_txn(
         if last.as_ref().is_none_or(|last| last != encoded) {
             let key = user_key(Cf::Write, encoded)?;
             let is_beyond = stopped_at.as_ref().is_some_and(|stop| stop <= key.user());
-            if is_beyond || scan_limit <= scanned {
+            if is_beyond || scanned >= scan_limit {
                 return Ok((
                     None,
                     Some(stopped_at.filter(|_| is_beyond).unwrap_or(key.user().clone())),

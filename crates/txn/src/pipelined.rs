@@ -57,7 +57,7 @@ impl CommitBounds {
         let mut bounds = self.bounds();
         let bound = bounds.entry(start_ts).or_default();
         *bound = min_commit_ts.max(*bound);
-        if BOUNDS_MAX < bounds.len()
+        if bounds.len() > BOUNDS_MAX
             && let Some((&stalest, _)) = bounds.iter().min_by_key(|(_, bound)| **bound)
         {
             bounds.remove(&stalest);

@@ -86,7 +86,7 @@ impl KeyspaceSafePoints {
         let mut safe_points = BTreeMap::new();
         for _ in 0..bytes.u32()? {
             let id = bytes.u32()?;
-            if KEYSPACE_ID_MAX < id || safe_points.range(id..).next().is_some() {
+            if id > KEYSPACE_ID_MAX || safe_points.range(id..).next().is_some() {
                 return Err(DecodeError::Invalid("keyspace ID"));
             }
             safe_points.insert(id, TimeStamp(bytes.u64()?));

@@ -237,7 +237,7 @@ impl Cluster {
                 command.args(["--roles", "scheduler", "--scheduler-addr", &node.addr]);
                 command.args(["--advertise-scheduler-addr", &node.advertised]);
                 // Older versions support only one scheduler member and lack this option.
-                if 1 < launch.schedulers {
+                if launch.schedulers > 1 {
                     command.args(["--initial-cluster", &schedulers]);
                 }
             }

@@ -71,7 +71,7 @@ impl Stage {
             deleted.map_err(|failure| anyhow!("cannot delete the filler keys: {failure}"))?;
         }
         let (mut fewest, mut progress_at) = (before, Instant::now());
-        while REMAINING_MAX < fewest {
+        while fewest > REMAINING_MAX {
             sleep(POLL_INTERVAL).await;
             if count() < fewest {
                 (fewest, progress_at) = (count(), Instant::now());

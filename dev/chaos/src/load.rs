@@ -383,14 +383,14 @@ mod tests {
     #[tokio::test]
     async fn detects_dropped_puts() {
         let (_, _, verdict) = run_and_check(Fault::DropsPuts).await;
-        assert!(0 < verdict.nonlinearizable, "{verdict:?}");
-        assert!(0 < verdict.lost, "{verdict:?}");
+        assert!(verdict.nonlinearizable > 0, "{verdict:?}");
+        assert!(verdict.lost > 0, "{verdict:?}");
     }
 
     #[tokio::test]
     async fn detects_dropped_deletes() {
         let (_, _, verdict) = run_and_check(Fault::DropsDeletes).await;
-        assert!(0 < verdict.nonlinearizable, "{verdict:?}");
+        assert!(verdict.nonlinearizable > 0, "{verdict:?}");
     }
 
     #[tokio::test]
@@ -426,13 +426,13 @@ mod tests {
     #[tokio::test]
     async fn detects_stale_reads() {
         let (_, _, verdict) = run_and_check(Fault::ReadsStale).await;
-        assert!(0 < verdict.nonlinearizable, "{verdict:?}");
+        assert!(verdict.nonlinearizable > 0, "{verdict:?}");
     }
 
     #[tokio::test]
     async fn detects_unconditional_compare_and_swap() {
         let (_, _, verdict) = run_and_check(Fault::SwapsBlindly).await;
-        assert!(0 < verdict.nonlinearizable, "{verdict:?}");
+        assert!(verdict.nonlinearizable > 0, "{verdict:?}");
     }
 
     #[tokio::test]

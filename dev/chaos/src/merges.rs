@@ -146,7 +146,7 @@ impl Stage {
     pub(crate) async fn wait_for_merges(&self) -> anyhow::Result<()> {
         let merged = wait_for(async || {
             let counts = self.regions.merges();
-            Ok((0 < counts.raw_merges && 0 < counts.txn_merges).then_some(()))
+            Ok((counts.raw_merges > 0 && counts.txn_merges > 0).then_some(()))
         });
         merged.await.with_context(|| format!("too few merges: {:?}", self.regions.merges()))
     }
@@ -156,7 +156,7 @@ impl Stage {
     /// cluster's level already allows merges.
     pub(crate) async fn check_merges_are_disabled(&self) -> anyhow::Result<Option<Vec<Bytes>>> {
         let level = wait_for(async || self.client.feature_level().await.map(Some)).await?;
-        if FeatureLevel::REGION_MERGE <= level {
+        if level >= FeatureLevel::REGION_MERGE {
             return Ok(None);
         }
         // These keys sort after the workload's keys, so `reshape` leaves their regions alone.

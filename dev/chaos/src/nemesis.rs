@@ -341,9 +341,9 @@ mod tests {
         }
         let plan = plan(30, &[], &mut fastrand::Rng::with_seed(1));
         let count = |nemesis| plan.iter().filter(|planned| **planned == nemesis).count();
-        assert!(10 <= count(Nemesis::Pause) + count(Nemesis::PauseLeader));
+        assert!(count(Nemesis::Pause) + count(Nemesis::PauseLeader) >= 10);
         for nemesis in Nemesis::ALL {
-            assert!(0 < count(nemesis), "{nemesis:?}");
+            assert!(count(nemesis) > 0, "{nemesis:?}");
         }
         for nemesis in [Nemesis::SyncFailure, Nemesis::DiskFull] {
             assert_eq!(count(nemesis), 5);

@@ -182,7 +182,7 @@ impl Process {
     pub async fn wait_stopped(&self, limit: Duration) -> anyhow::Result<()> {
         let started = Instant::now();
         while !self.is_stopped()? {
-            if limit < started.elapsed() {
+            if started.elapsed() > limit {
                 bail!("the process did not stop within {limit:?} of SIGSTOP");
             }
             sleep(POLL).await;

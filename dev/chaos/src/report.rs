@@ -147,7 +147,7 @@ impl Report {
     /// scheduler leader faults.
     pub fn new(seed: u64, kills: u32, leader_faults: u32) -> Report {
         let nemeses: &[Nemesis] =
-            if 0 < leader_faults { &Nemesis::SCHEDULER_NEMESES } else { &Nemesis::ALL };
+            if leader_faults > 0 { &Nemesis::SCHEDULER_NEMESES } else { &Nemesis::ALL };
         Report {
             losses_requested: leader_faults,
             scenario: "cluster",
@@ -183,7 +183,7 @@ impl Report {
     /// Returns true if a one-store scenario was skipped because this machine cannot inject its
     /// faults.
     pub fn is_skipped(&self) -> bool {
-        0 < self.rounds_requested && !self.skipped.is_empty()
+        self.rounds_requested > 0 && !self.skipped.is_empty()
     }
 
     /// Records an executed nemesis.
@@ -218,8 +218,8 @@ impl Report {
     /// Returns true if regions have merged in every key space in which the run expects merges.
     fn has_expected_merges(&self) -> bool {
         let MergeCounts { raw_merges, txn_merges } = self.merges;
-        0 < self.rounds_requested
-            || (0 < raw_merges && (0 < txn_merges || 0 < self.emptied_regions))
+        self.rounds_requested > 0
+            || (raw_merges > 0 && (txn_merges > 0 || self.emptied_regions > 0))
     }
 
     /// Adds the results of the checkers and the monitor, and computes the unavailability
@@ -270,8 +270,8 @@ impl Report {
             && self.losses_requested <= self.losses
             && (self.allows_client_errors() || self.client_errors == 0)
             && self.has_expected_merges()
-            && 0 < self.counts.acknowledged_writes
-            && (0 < self.rounds_requested || 0 < self.txn_counts.transactions)
+            && self.counts.acknowledged_writes > 0
+            && (self.rounds_requested > 0 || self.txn_counts.transactions > 0)
             && self.lost == 0
             && self.linearizable
             && self.lost_commits == 0
@@ -290,7 +290,7 @@ impl Report {
             self.nemeses.iter().map(|(nemesis, count)| (*nemesis, *count)).chain([quiet_periods])
         {
             text += &format!("{nemesis}: {count}");
-            if 0 < count {
+            if count > 0 {
                 let gaps = self.gaps.get(nemesis).copied().unwrap_or_default();
                 text += &format!(
                     " (writes unavailable: p50 {} ms, p99 {} ms, max {} ms)",
@@ -339,13 +339,13 @@ impl Report {
         if let Some(kept_in) = &self.kept_in {
             text += &format!("logs and data are kept in {kept_in}\n");
         }
-        if 0 < self.losses_requested {
+        if self.losses_requested > 0 {
             text += &format!(
                 "scheduler leader faults: {}, TSO unavailable: p50 {} ms, p99 {} ms\n",
                 self.losses, self.pause_p50_ms, self.pause_p99_ms
             );
         }
-        if 0 < self.emptied_regions {
+        if self.emptied_regions > 0 {
             return text
                 + &format!(
                     "emptied regions: {}, merged after: {} ms, longest request: {} ms, failed \
@@ -359,7 +359,7 @@ impl Report {
                     self.other_violations
                 );
         }
-        if 0 < self.rounds_requested {
+        if self.rounds_requested > 0 {
             return text
                 + &format!(
                     "rounds: {}, startup: p50 {} ms, max {} ms, lost: {}, linearizable: {}, other \

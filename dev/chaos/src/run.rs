@@ -427,7 +427,7 @@ impl Run {
     ) -> anyhow::Result<()> {
         let mut next = stage.begin;
         for nemesis in &self.plan {
-            if self.options.limit.is_some_and(|limit| limit < stage.begin.elapsed()) {
+            if self.options.limit.is_some_and(|limit| stage.begin.elapsed() > limit) {
                 break;
             }
             self.report
@@ -490,7 +490,7 @@ impl Run {
                 // Retry, because the region may have just split, merged or elected a new leader.
                 Err(failure) => {
                     self.recorder.failed(invocation, &failure);
-                    if AVAILABILITY_TIMEOUT < begin.elapsed() {
+                    if begin.elapsed() > AVAILABILITY_TIMEOUT {
                         bail!("final replica read from {} failed: {failure}", store.node_id);
                     }
                 }

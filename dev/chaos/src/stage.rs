@@ -399,7 +399,7 @@ impl Stage {
         let begin = Instant::now();
         // Retry, because stores only report their supported level to the scheduler periodically.
         while let Err(error) = self.cluster.run_cli(&["level", "raise"]) {
-            if AVAILABILITY_TIMEOUT < begin.elapsed() {
+            if begin.elapsed() > AVAILABILITY_TIMEOUT {
                 return Err(error.context("cannot raise the feature level"));
             }
             sleep(self.random_delay(300, 600)).await;

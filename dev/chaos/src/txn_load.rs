@@ -175,7 +175,7 @@ async fn advance_safe_point<T: Txns>(
             Err(failure) => tally.record(Err(failure), &stopped),
         }
         let mut safe_point = None;
-        while let Some((_, ts)) = snapshots.pop_front_if(|(when, _)| GC_LIFETIME < when.elapsed()) {
+        while let Some((_, ts)) = snapshots.pop_front_if(|(when, _)| when.elapsed() > GC_LIFETIME) {
             safe_point = Some(ts);
         }
         if let Some(ts) = safe_point {
@@ -239,7 +239,7 @@ impl<T: Txns> Task<T> {
             }
         }
         let mut changes: Vec<(Key, i64)> = accounts.iter().map(|account| (*account, 1)).collect();
-        if 2 < count && self.rng.bool() {
+        if count > 2 && self.rng.bool() {
             changes[1].1 = 0;
         }
         changes[0].1 = -changes[1..].iter().map(|(_, by)| by).sum::<i64>();
@@ -357,7 +357,7 @@ mod tests {
         let load =
             TxnLoad::start(&[txns.clone(), txns.clone()], 4, &recorder, Profile::NO_DELAY, 7);
         let is_done = |counts: crate::txn_history::TxnCounts| {
-            3_000 < counts.transactions + counts.transactions_unknown && 500 < counts.snapshots
+            counts.transactions + counts.transactions_unknown > 3_000 && counts.snapshots > 500
         };
         while !is_done(recorder.counts()) {
             tokio::task::yield_now().await;
@@ -373,7 +373,7 @@ mod tests {
     async fn correct_transactions_pass() {
         let (recorder, result) = run_and_check(Fault::None).await;
         assert_eq!(result, CheckResult::default());
-        assert!(100 < recorder.counts().transactions_aborted, "{:?}", recorder.counts());
+        assert!(recorder.counts().transactions_aborted > 100, "{:?}", recorder.counts());
     }
 
     #[tokio::test]

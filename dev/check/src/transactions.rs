@@ -199,7 +199,7 @@ impl Transactions {
 
     /// Returns a one-line description of each transaction that sent writes.
     pub fn lines(&self) -> impl Iterator<Item = String> {
-        let sent = self.entries.iter().zip(1..).filter(|(entry, _)| 0 < entry.count);
+        let sent = self.entries.iter().zip(1..).filter(|(entry, _)| entry.count > 0);
         sent.map(|(entry, writer): (&Entry, Writer)| {
             let changes = self.describe_changes(entry.indexes());
             format!(
@@ -289,7 +289,7 @@ impl<'a> VersionOrders<'a> {
                 format!("transaction {writer} {state}: {}", self.history.describe_changes(indexes))
             };
             match entry.state {
-                State::Aborted if 0 < applied || was_read => {
+                State::Aborted if applied > 0 || was_read => {
                     let details = describe("was rolled back, but its writes are visible");
                     self.anomaly("rolled-back transactions never take effect", details);
                 }
@@ -299,7 +299,7 @@ impl<'a> VersionOrders<'a> {
                         describe(&format!("committed at {at}, but some of its writes are missing"));
                     self.lost.push(Violation::new("no committed transaction is lost", details));
                 }
-                State::Indeterminate if missing.is_some() && 0 < applied => {
+                State::Indeterminate if missing.is_some() && applied > 0 => {
                     let details = describe("was only partially applied");
                     self.anomaly("transactions are atomic", details);
                 }

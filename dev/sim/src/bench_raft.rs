@@ -172,7 +172,7 @@ fn run_slice(variant: &mut Variant, clock: &RealClock) -> f64 {
             variant.group.commit(variant.batch);
         }
         let elapsed = clock.monotonic().saturating_sub(started_at).as_secs_f64();
-        if SLICE_SECONDS <= elapsed {
+        if elapsed >= SLICE_SECONDS {
             let proposals = (variant.group.applied() - applied) as f64;
             variant.messages = (variant.group.messages() - messages) as f64 / proposals;
             return proposals / elapsed;

@@ -188,7 +188,7 @@ impl Scenario for Etcd {
         ];
         let core = Scheduler::recover(records, LogPosition(3)).expect("the records are consistent");
         let machines = self.world.len();
-        let members: Vec<u64> = (1..=machines as u64).filter(|_| 1 < machines).collect();
+        let members: Vec<u64> = (1..=machines as u64).filter(|_| machines > 1).collect();
         for machine in 0..machines {
             machine::bootstrap(self.world.disk(machine), &core, &members);
             self.boot(machine)?;

@@ -425,7 +425,7 @@ impl Nemesis {
             FaultKind::Wipe if !view.wipeable.contains(&machine) => return follow_up,
             FaultKind::CloneDisk if view.schedulers.contains(&machine) => return follow_up,
             FaultKind::LongOutage if view.schedulers == (machine..machine + 1) => return follow_up,
-            FaultKind::RollBackDisk if 1 < view.schedulers.len() => return follow_up,
+            FaultKind::RollBackDisk if view.schedulers.len() > 1 => return follow_up,
             // This fault is injected by `on_elected`.
             FaultKind::NewLeader => return follow_up,
             FaultKind::Crash => crash_and_restart(world, machine, duration),

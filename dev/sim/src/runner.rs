@@ -161,7 +161,7 @@ fn event_loop<P: Scenario>(scenario: &mut P, settings: Settings) -> Verdict {
         if settings.until.is_some_and(|until| until <= events) {
             return Ok(());
         }
-        if P::EVENTS_MAX < events {
+        if events > P::EVENTS_MAX {
             let details = format!("still running after {events} events{}", scenario.describe());
             return Err(Violation::new("run terminates", details));
         }
@@ -244,7 +244,7 @@ pub fn run<S: Simulation>(seeds: Seeds, settings: Settings, threads: usize) -> T
                 let offset = next.fetch_add(1, Ordering::Relaxed);
                 let should_stop = seeds.count <= offset
                     || seeds.time_limit.is_some_and(|time| time <= started_at)
-                    || seeds.failures_max <= failed.load(Ordering::Relaxed);
+                    || failed.load(Ordering::Relaxed) >= seeds.failures_max;
                 if should_stop {
                     return;
                 }

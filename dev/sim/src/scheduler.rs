@@ -388,7 +388,7 @@ where
     ) {
         if !self.is_durable(after) {
             self.deferred.push((after, respond));
-        } else if 1 < self.member.voters().len()
+        } else if self.member.voters().len() > 1
             && context.rng.chance(PAUSE_PROBABILITY)
             && !N::faults_ended(context.harness)
         {

@@ -393,7 +393,7 @@ impl Eval<'_> {
     pub fn passes(&mut self, condition: &Expr, row: &[Value]) -> Result<Option<bool>> {
         match kind_of(condition) {
             Some(Kind::Real) => Ok(match self.value(condition, row)? {
-                Value::Real(real) => Some(0.5 <= real.abs()),
+                Value::Real(real) => Some(real.abs() >= 0.5),
                 _ => None,
             }),
             _ => self.truth(condition, row),

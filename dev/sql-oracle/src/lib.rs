@@ -199,7 +199,7 @@ impl Expected {
             for row in tie.rows {
                 match change(&mut eval, row) {
                     Ok(row) => rows.extend(row),
-                    Err(_) if 1 < input_len => {
+                    Err(_) if input_len > 1 => {
                         return Err(Failure::Unspecified("error in a tied row"));
                     }
                     Err(failure) => {
@@ -259,7 +259,7 @@ impl Expected {
             tie.take = tie.take.min(remaining);
             remaining -= tie.take;
         }
-        self.ties.retain(|tie| 0 < tie.take);
+        self.ties.retain(|tie| tie.take > 0);
     }
 
     /// Takes all rows as the input of a blocking executor (TopN or aggregation). Also returns

@@ -228,7 +228,7 @@ fn encode_row_v2(cells: &[(i64, Kind, Value)], large: bool) -> Vec<u8> {
         }
         ends.push(data.len());
     }
-    let large = large || 65_535 < data.len() || cells.iter().any(|(id, ..)| 255 < *id);
+    let large = large || data.len() > 65_535 || cells.iter().any(|(id, ..)| *id > 255);
     let mut out = vec![128, u8::from(large)];
     out.extend((non_null.len() as u16).to_le_bytes());
     out.extend((null.len() as u16).to_le_bytes());

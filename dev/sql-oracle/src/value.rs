@@ -97,7 +97,7 @@ impl Value {
             Value::Text(text) => {
                 out.push(1);
                 let mut rest = &text[..];
-                while 8 <= rest.len() {
+                while rest.len() >= 8 {
                     out.extend(&rest[..8]);
                     out.push(255);
                     rest = &rest[8..];
@@ -182,7 +182,7 @@ pub fn flipped(int: i64) -> [u8; 8] {
 /// Maps a float to an integer with the same sort order. Positive and negative zero map to the same
 /// integer.
 pub fn comparable(real: f64) -> u64 {
-    if 0.0 <= real { real.to_bits() | 1 << 63 } else { !real.to_bits() }
+    if real >= 0.0 { real.to_bits() | 1 << 63 } else { !real.to_bits() }
 }
 
 pub fn from_comparable(bits: u64) -> f64 {
@@ -194,7 +194,7 @@ pub fn write_varint(int: i64, out: &mut Vec<u8>) {
 }
 
 fn write_uvarint(mut int: u64, out: &mut Vec<u8>) {
-    while 128 <= int {
+    while int >= 128 {
         out.push(int as u8 | 128);
         int >>= 7;
     }

@@ -63,12 +63,12 @@ const ITERATIONS: [(&str, u64); 11] = [
 pub(crate) fn test_scaled(root: &Path, times: u64) -> anyhow::Result<Executed> {
     let mut command = cargo(root, BUILD_TIMEOUT * u32::try_from(times)?);
     command.args(["test", "--workspace"]);
-    if 1 < times {
+    if times > 1 {
         command.envs(ITERATIONS.map(|(name, default)| (name, (default * times).to_string())));
         command.env("TXN_TROUBLE", "all");
     }
     let output = stream(&mut command)?;
-    let suffix = if 1 < times {
+    let suffix = if times > 1 {
         format!(", with {times} times the default iterations")
     } else {
         String::new()

@@ -100,7 +100,7 @@ struct Run<'a> {
 impl Run<'_> {
     /// Returns true if a step has failed and `--keep-going` is not set.
     fn should_stop(&self) -> bool {
-        0 < self.failed && !self.keep_going
+        self.failed > 0 && !self.keep_going
     }
 
     /// Runs `steps` in order.

@@ -223,7 +223,7 @@ impl Suite<'_> {
     fn run(&self, cluster: &Cluster, filter: &str, regions_min: u64) -> anyhow::Result<u64> {
         let mut command = self.command(SURREALDB_TARGET, RUN_TIMEOUT);
         command.env("PD_ADDRS", &cluster.scheduler);
-        if 0 < regions_min {
+        if regions_min > 0 {
             command.env("MULTI_REGION", "1");
         }
         // Every test wipes the cluster, so the tests must run serially.
@@ -382,7 +382,7 @@ fn python(root: &Path, binary: &Path, cache: &Path) -> anyhow::Result<u64> {
             stream(&mut command).inspect_err(|_| println!("cluster log:\n{}", cluster.log()))?;
         let passed = checks_passed(&output)
             .with_context(|| format!("{script} did not report the number of passed checks"))?;
-        ensure!(0 < passed, "{script} ran no checks");
+        ensure!(passed > 0, "{script} ran no checks");
         checks += passed;
     }
     Ok(checks)

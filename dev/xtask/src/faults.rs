@@ -192,7 +192,7 @@ pub(crate) fn upgrade(root: &Path, harness: Harness, kills: u64) -> anyhow::Resu
     let report: ClusterReport =
         chaos(root, Engine::Default, harness, "upgrade", &arguments, limit)?;
     let count = |name: &str| report.nemeses.get(name).copied().unwrap_or_default();
-    ensure!(0 < count("raise-level"), "the feature level was not raised");
+    ensure!(count("raise-level") > 0, "the feature level was not raised");
     let description = format!(
         "rolling upgrades and downgrades, {} kills, {} region merges, {} writes acknowledged, {} \
          lost, linearizable: {}, {} transactions committed, {} lost, {} anomalies",

@@ -121,7 +121,7 @@ pub(crate) fn seeds(
         report.virtual_hours
     );
     let missed = seeds.count.saturating_sub(report.seeds);
-    let skipped = (0 < missed).then(|| format!("{missed} seeds did not run before the time limit"));
+    let skipped = (missed > 0).then(|| format!("{missed} seeds did not run before the time limit"));
     Ok(Executed { skipped, ..Executed::new(report.seeds, description) })
 }
 

@@ -200,7 +200,7 @@ pub(super) async fn watch(store: &dyn ObjectStore, path: &Path) -> Result<WatchO
         if *e_tag != meta.e_tag {
             return Ok(WatchOutcome::LastRenewal);
         }
-        if LEASE <= since.elapsed() {
+        if since.elapsed() >= LEASE {
             return Ok(WatchOutcome::Abandoned(UpdateVersion {
                 e_tag: meta.e_tag,
                 version: meta.version,

@@ -69,7 +69,7 @@ impl ObjectStorage {
     {
         let written = retrying(limit, || async {
             let renewed = *self.renewed.lock().expect("mutex poisoned");
-            if renewed.is_none_or(|since| WRITE_WINDOW <= since.elapsed()) {
+            if renewed.is_none_or(|since| since.elapsed() >= WRITE_WINDOW) {
                 return Ok(false);
             }
             request().await.map(|_| true)

@@ -38,7 +38,7 @@ impl RetryBudget {
     /// Returns `error` if the error is not retryable or the budget is exhausted.
     pub(super) async fn wait(&mut self, error: client::Error) -> Result<()> {
         let is_permanent = matches!(error.kind(), Kind::Refused | Kind::Bug);
-        if is_permanent || RETRY_TIMEOUT <= self.started.elapsed() {
+        if is_permanent || self.started.elapsed() >= RETRY_TIMEOUT {
             return Err(error.into());
         }
         sleep(self.backoff.next(BackoffReason::Conflict)).await;

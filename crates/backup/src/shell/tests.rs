@@ -175,7 +175,7 @@ async fn backups_are_intact_after_power_loss() {
         }
     }
     assert!(
-        outcomes.iter().all(|&count| 0 < count),
+        outcomes.iter().all(|&count| count > 0),
         "each backup count from 0 to 2 should occur after some crash: {outcomes:?}"
     );
 }

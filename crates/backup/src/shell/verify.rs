@@ -50,7 +50,7 @@ pub async fn verify(
         match repository.with_pin(name, run.verify_backup(name)).await {
             Ok(()) => run.verified.backups += 1,
             // A concurrent prune has removed the backup, which is not corruption.
-            Err(Error::NotFound(_)) if 1 < backups.len() => {}
+            Err(Error::NotFound(_)) if backups.len() > 1 => {}
             Err(error) => return Err(error),
         }
     }

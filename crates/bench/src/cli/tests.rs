@@ -58,7 +58,7 @@ pub(super) async fn measure_until_nonempty(
         let (generator, plan) = (generator(workload, load, target), load.plan(load.warmup));
         let measurement = measure(target, generator, &plan, &Progress::hidden()).await.unwrap();
         let recording = &measurement.recording;
-        if 0 < recording.ops || 0 < recording.puts || load.rate.is_some() {
+        if recording.ops > 0 || recording.puts > 0 || load.rate.is_some() {
             return measurement;
         }
     }

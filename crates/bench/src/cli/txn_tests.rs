@@ -143,14 +143,14 @@ fn gets_are_measured_during_full_table_aggregates() {
         let rows = snapshot.scan(types::KeyRange::new(first, end), 1000).await.unwrap();
         assert_eq!(rows.len(), 500);
         let head = TablePart::Rows.header(load.value_size).len();
-        let is_negative = |row: &client::Pair| 0x80 <= row.value[head + CHECKSUM_BYTES - 1];
+        let is_negative = |row: &client::Pair| row.value[head + CHECKSUM_BYTES - 1] >= 0x80;
         let negative = rows.into_iter().filter(is_negative).count();
         assert_eq!(count(&target).await, Ok(negative as u64));
 
         let args = AggregatesArgs { rounds: 2, aggregates: 3, load };
         let report = measure_aggregates(&target, &args).await.unwrap();
         assert_eq!(report.rounds.len(), 2);
-        assert!(0.0 < report.aggregated_rows_per_s);
+        assert!(report.aggregated_rows_per_s > 0.0);
         assert!(report.rounds.iter().all(|round| round.disturbed.errors == 0));
     });
 }
@@ -214,7 +214,7 @@ fn timestamps_are_measured_on_separate_and_shared_streams() {
         report.steps.iter().map(|step| (step.clients, step.streams, step.together));
     let unbatched = (STREAMS * IN_FLIGHT_PER_STREAM, STREAMS, false);
     assert!(configurations.eq([(1, 1, true), (1, 1, true), (4, 4, true), (4, 1, true), unbatched]));
-    assert!(report.steps.iter().all(|step| 0.0 < step.per_second), "{report}");
+    assert!(report.steps.iter().all(|step| step.per_second > 0.0), "{report}");
 }
 
 #[test]

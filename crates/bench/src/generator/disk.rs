@@ -196,8 +196,8 @@ mod tests {
             std::env::temp_dir().join(format!("bench-disk-test-{}", std::process::id()));
         fs::create_dir_all(&directory).unwrap();
         let report = measure(&directory, Duration::from_millis(50)).unwrap();
-        assert!(0.0 < report.alone.per_second && 0.0 < report.beside.per_second, "{report:?}");
-        assert!(0.0 < report.mb_per_s && 0.0 < report.p99_ratio(), "{report:?}");
+        assert!(report.alone.per_second > 0.0 && report.beside.per_second > 0.0, "{report:?}");
+        assert!(report.mb_per_s > 0.0 && report.p99_ratio() > 0.0, "{report:?}");
         fs::remove_dir(&directory).expect("directory should be empty");
     }
 

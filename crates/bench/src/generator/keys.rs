@@ -248,7 +248,7 @@ impl Values {
         let offset = rng.usize(..POOL_BYTES);
         let payload = &self.pool[offset..offset + self.payload_bytes];
         let len = self.header.len() + CHECKSUM_BYTES + payload.len();
-        if self.arena.capacity() < len {
+        if len > self.arena.capacity() {
             // `reserve` reuses the current chunk if all values sliced from it have been dropped.
             self.arena.reserve(ARENA_BYTES.max(len));
         }

@@ -109,7 +109,7 @@ impl Pacer {
         release: &mut Vec<Instant>,
         shed: &mut Vec<Instant>,
     ) {
-        while release.len() < free_slots && self.schedule.next_due() <= now {
+        while release.len() < free_slots && now >= self.schedule.next_due() {
             release.push(self.schedule.next_due());
             self.schedule.advance();
         }
@@ -120,7 +120,7 @@ impl Pacer {
             Some(ahead) if ahead.index >= self.schedule.index => ahead,
             stale => stale.insert(self.schedule.clone()),
         };
-        while ahead.next_due() <= now {
+        while now >= ahead.next_due() {
             shed.push(ahead.next_due());
             ahead.advance();
         }

@@ -185,7 +185,7 @@ impl Recorder {
         if is_put && result.is_ok() {
             self.puts += 1;
         }
-        let inside = self.start <= now && now < self.end;
+        let inside = now >= self.start && now < self.end;
         if inside {
             self.advance(now);
         }

@@ -122,7 +122,7 @@ async fn settle_and_measure(pids: &[u32], pd: &Pd, length: Duration) -> Result<I
     let deadline = clock::now() + SETTLE_TIMEOUT;
     let mut leaders = pd.leader_counts().await?;
     while clock::now() < deadline {
-        let is_busy = SETTLED_CPU < cpu(sample_usage(pids, SAMPLE_INTERVAL).await, SAMPLE_INTERVAL);
+        let is_busy = cpu(sample_usage(pids, SAMPLE_INTERVAL).await, SAMPLE_INTERVAL) > SETTLED_CPU;
         let before = std::mem::replace(&mut leaders, pd.leader_counts().await?);
         if !is_busy && before == leaders {
             break;

@@ -113,7 +113,7 @@ async fn move_replica(pd: &Pd, region: u64) -> Result<Duration, Error> {
         if new.is_some_and(|new| !now.pending_peers.contains(new)) {
             return Ok(clock::now() - started);
         }
-        if MOVE_TIMEOUT < clock::now() - started {
+        if clock::now() - started > MOVE_TIMEOUT {
             let (program, seconds) = ("the new replica", MOVE_TIMEOUT.as_secs());
             return Err(Error::NotReady { program, seconds, reason: format!("{now:?}") });
         }

@@ -83,7 +83,7 @@ impl<'a> Failover<'a> {
                     if let Some(address) = remaining.pop_front() {
                         return Ok((address, self.attempt_timeout()));
                     }
-                    if self.scheduler.is_single_member() || LEADERLESS_MAX <= self.started.elapsed()
+                    if self.scheduler.is_single_member() || self.started.elapsed() >= LEADERLESS_MAX
                     {
                         let failures = std::mem::take(&mut self.failures);
                         return Err(Error::SchedulerUnreachable { failures });
@@ -139,7 +139,7 @@ impl<'a> Failover<'a> {
     pub(super) fn on_timeout(&mut self, endpoint: String, attempt_timeout: Duration) {
         // Do not mark a member unresponsive after one of the short timeouts used during an
         // election. The member may be healthy and waiting for a leader too.
-        if ELECTION_ATTEMPT_TIMEOUT < attempt_timeout {
+        if attempt_timeout > ELECTION_ATTEMPT_TIMEOUT {
             self.scheduler.record_timeout(&endpoint);
         }
         self.is_leaderless |= !self.scheduler.is_single_member();

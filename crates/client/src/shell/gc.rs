@@ -282,7 +282,7 @@ impl Client {
         loop {
             match self.try_scan_locks(region_key, range, safe_point).await {
                 Err(error) if error.is_retryable() => {
-                    if self.inner.call.timeout <= started.elapsed() {
+                    if started.elapsed() >= self.inner.call.timeout {
                         return Err(Error::Timeout {
                             operation: "lock scan".to_owned(),
                             after: self.inner.call.timeout,

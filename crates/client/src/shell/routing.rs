@@ -38,7 +38,7 @@ impl Client {
             let updated = inner.routes().on_route(Some(&query), reply);
             // Check the deadline even on success, in case the scheduler keeps returning routes that
             // do not resolve the key.
-            let is_expired = inner.call.timeout <= started.elapsed();
+            let is_expired = started.elapsed() >= inner.call.timeout;
             match updated {
                 Ok(()) if !is_expired => {}
                 Err(error) if !is_expired && error.is_retryable() => {

@@ -42,7 +42,7 @@ impl Machine for HeartBeat {
     fn step(&mut self, now: Duration, input: Input) -> Output<()> {
         let age = now.saturating_sub(self.started_at);
         match input {
-            _ if limits::CLIENT_TXN_LIFE < age => Output::Done(()),
+            _ if age > limits::CLIENT_TXN_LIFE => Output::Done(()),
             Input::Ran(Ok(response)) if !response.errors.is_empty() => Output::Done(()),
             Input::Timer => Output::Run {
                 command: Command::HeartBeat {

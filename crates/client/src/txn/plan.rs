@@ -42,7 +42,7 @@ pub(crate) fn prepare(command: Command, layout: KeyLayout) -> Result<Vec<Command
             let batches: Vec<_> =
                 raw::chunks(mutations, |mutation| mutation.key.len() + mutation.value.len())
                     .collect();
-            if 1 < batches.len() {
+            if batches.len() > 1 {
                 prewrite.mode = prewrite.mode.min(super::CommitMode::Async);
             }
             batches

@@ -196,28 +196,28 @@ fn inject_at_every_request(fault: &Fault, is_persistent: bool) -> usize {
 
 #[test]
 fn commit_is_atomic_under_client_crash() {
-    assert!(100 < inject_at_every_request(&Fault::Crash(false), false));
-    assert!(100 < inject_at_every_request(&Fault::Crash(true), false));
+    assert!(inject_at_every_request(&Fault::Crash(false), false) > 100);
+    assert!(inject_at_every_request(&Fault::Crash(true), false) > 100);
 }
 
 #[test]
 fn commit_survives_lost_request_or_response() {
-    assert!(100 < inject_at_every_request(&Fault::ResponseLost, false));
-    assert!(100 < inject_at_every_request(&Fault::RequestLost, false));
-    assert!(100 < inject_at_every_request(&Fault::Late, false));
+    assert!(inject_at_every_request(&Fault::ResponseLost, false) > 100);
+    assert!(inject_at_every_request(&Fault::RequestLost, false) > 100);
+    assert!(inject_at_every_request(&Fault::Late, false) > 100);
 }
 
 #[test]
 fn commit_survives_region_split() {
-    assert!(100 < inject_at_every_request(&Fault::Split("m"), false));
-    assert!(100 < inject_at_every_request(&Fault::Split("c"), false));
+    assert!(inject_at_every_request(&Fault::Split("m"), false) > 100);
+    assert!(inject_at_every_request(&Fault::Split("c"), false) > 100);
 }
 
 #[test]
 fn commit_result_is_accurate_under_store_outage() {
-    assert!(100 < inject_at_every_request(&Fault::ResponseLost, true));
-    assert!(100 < inject_at_every_request(&Fault::RequestLost, true));
-    assert!(100 < inject_at_every_request(&Fault::NotSent, true));
+    assert!(inject_at_every_request(&Fault::ResponseLost, true) > 100);
+    assert!(inject_at_every_request(&Fault::RequestLost, true) > 100);
+    assert!(inject_at_every_request(&Fault::NotSent, true) > 100);
 }
 
 #[test]
@@ -320,7 +320,7 @@ fn older_txn_aborts_immediately_on_newer_lock() {
         assert!(commit(&mut cluster, &second).is_none());
         cluster.is_crashed = false;
         let (started_at, locks) = (cluster.now, cluster.txn_store.locks().len());
-        assert!(0 < locks, "{mode:?}");
+        assert!(locks > 0, "{mode:?}");
         let error = commit(&mut cluster, &first).unwrap().unwrap_err();
         assert_eq!(error.kind(), Kind::Conflict, "{mode:?}: {error}");
         assert!(cluster.now - started_at < Duration::from_millis(100), "{mode:?}: {error}");

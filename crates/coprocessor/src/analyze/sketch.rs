@@ -76,7 +76,7 @@ impl CountSketch {
         }
         let counters = size.depth.saturating_mul(size.width);
         let bytes = counters.saturating_mul(size_of::<u32>());
-        if isize::MAX as usize <= bytes {
+        if bytes >= isize::MAX as usize {
             return Err(Error::Invalid("count-min sketch size exceeds the address space".into()));
         }
         // Check the budget before allocating, since a small request can specify a huge sketch.

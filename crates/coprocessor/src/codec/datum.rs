@@ -231,7 +231,7 @@ pub(super) fn ordered_real(value: f64) -> u64 {
 
 /// Inverts [`ordered_real`].
 pub(super) fn real_of_ordered(ordered: u64) -> f64 {
-    f64::from_bits(if SIGN <= ordered { ordered ^ SIGN } else { !ordered })
+    f64::from_bits(if ordered >= SIGN { ordered ^ SIGN } else { !ordered })
 }
 
 /// Applies zigzag encoding, which maps integers of small magnitude to small unsigned integers.
@@ -257,7 +257,7 @@ fn write_varint(out: &mut Vec<u8>, flag: u8, mut value: u64) {
     }
     let mut bytes = [flag; 1 + LONGEST_VARINT];
     let mut last = 1;
-    while 0x80 <= value {
+    while value >= 0x80 {
         bytes[last] = value as u8 | 0x80;
         value >>= 7;
         last += 1;
@@ -290,7 +290,7 @@ fn take_long_varint(input: &mut &[u8]) -> Result<u64, DecodeError> {
     for (at, &byte) in input.iter().enumerate().take(LONGEST_VARINT) {
         value |= u64::from(byte & 0x7f) << (7 * at);
         if byte < 0x80 {
-            if at == LONGEST_VARINT - 1 && 1 < byte {
+            if at == LONGEST_VARINT - 1 && byte > 1 {
                 break;
             }
             *input = &input[at + 1..];

@@ -361,8 +361,8 @@ impl RowWriter {
         let values = || self.cells.iter().filter_map(|(id, cell)| Some((*id, cell.as_ref()?)));
         let nulls = || self.cells.iter().filter(|(_, cell)| cell.is_none()).map(|(id, _)| *id);
         let data: Vec<u8> = values().flat_map(|(_, value)| value).copied().collect();
-        let is_large = self.cells.keys().any(|&id| u32::from(u8::MAX) < id)
-            || usize::from(u16::MAX) < data.len();
+        let is_large = self.cells.keys().any(|&id| id > u32::from(u8::MAX))
+            || data.len() > usize::from(u16::MAX);
 
         let mut row = vec![VERSION, if is_large { LARGE } else { 0 }];
         for count in [values().count(), nulls().count()] {

@@ -112,7 +112,7 @@ impl<'r> Scan<'r> {
         let steps_max = self.batch_rows;
         let has_room =
             |steps, batch: &Batch| steps < steps_max && batch.len() < limit && !batch.is_full();
-        let (mut steps, mut may_continue) = (0, 0 < limit);
+        let (mut steps, mut may_continue) = (0, limit > 0);
         while may_continue {
             steps += 1;
             if self.current.is_none() {
@@ -252,7 +252,7 @@ fn is_point_range(schema: &Schema, range: &KeyRange) -> bool {
         RowSource::Record { key_columns: 0 } => key::int_handle(&range.start).is_ok(),
         RowSource::Record { key_columns } => {
             let Ok((_, mut datums)) = key::split_record_key(&range.start) else { return false };
-            CLUSTERED_KEY_LEN_MIN <= datums.len()
+            datums.len() >= CLUSTERED_KEY_LEN_MIN
                 && (0..key_columns).all(|_| datum::take_encoded(&mut datums).is_ok())
                 && datums.is_empty()
         }

@@ -419,7 +419,7 @@ fn count(counts: &mut [i64], arguments: &[Vector<'_>], rows: usize, row_groups: 
 /// input.
 fn add(sum: Option<i64>, item: i64, ty: Type) -> Result<i64> {
     let sum = sum.unwrap_or(0);
-    let fits = ty != Type::Uint || 0 <= item;
+    let fits = ty != Type::Uint || item >= 0;
     sum.checked_add(item).filter(|_| fits).ok_or_else(|| {
         let item = if fits { item.to_string() } else { (item as u64).to_string() };
         out_of_range("BIGINT", &format!("({sum} + {item})"))

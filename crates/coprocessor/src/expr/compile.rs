@@ -147,7 +147,7 @@ impl<'p> Program<'p> {
         };
         // TiDB computes with doubles, but keeps a FLOAT result in four bytes.
         if (cx.dialect(), root.field_type.sql_type) == (Dialect::Tidb, SqlType::Float)
-            && 1 < steps.len()
+            && steps.len() > 1
         {
             steps.push(Step::RoundToFloat);
         }
@@ -353,7 +353,7 @@ impl<'p> Call<'p> {
                 }
                 let is_lazy = self.mode != Mode::Vectorised
                     || (self.has_null_constant && operands::is_regexp(self.signature));
-                (is_lazy && 0 < self.null_stops)
+                (is_lazy && self.null_stops > 0)
                     .then_some(When::NotNull { operands: nth, leading: self.null_stops })
             }
             (Form::Guarded(_, when), _) => Some(when),
@@ -426,7 +426,7 @@ impl<'p> Call<'p> {
                 Err(_) => {}
             }
         }
-        let is_member = matches!(self.kernel.form, Form::In) && 0 < self.operands;
+        let is_member = matches!(self.kernel.form, Form::In) && self.operands > 0;
 
         if let (Some((_, list)), Some(Step::Constant(_))) = (&mut self.list, steps.last()) {
             if let Some(Step::Constant(constant)) = steps.pop() {
@@ -451,7 +451,7 @@ impl<'p> Call<'p> {
             }
         }
         match self.kernel.form {
-            Form::Coalesce(_) if 0 < self.operands => steps.push(Step::IfNull),
+            Form::Coalesce(_) if self.operands > 0 => steps.push(Step::IfNull),
             Form::Case if input == Input::Truth => steps.push(Step::Branch),
             Form::Case => steps.push(Step::Choose),
             _ => {}

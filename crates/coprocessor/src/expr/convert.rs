@@ -296,7 +296,7 @@ fn int_of_text(text: &[u8]) -> (i64, bool) {
     // Parse as an integer, because going through `f64` would lose precision.
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     let digits = whole.trim_start_matches(['+', '-']);
-    let up = i128::from(fraction.as_bytes().first().is_some_and(|digit| b'5' <= *digit));
+    let up = i128::from(fraction.as_bytes().first().is_some_and(|digit| *digit >= b'5'));
     let size = if digits.is_empty() { Ok(0) } else { digits.parse::<i128>() };
     let size = size.unwrap_or(i64::MAX as i128 + 2) + up;
     let value = if number.starts_with('-') { -size } else { size };
@@ -327,7 +327,7 @@ fn leading_number(text: &[u8]) -> (&str, bool) {
     if let Some(b'e' | b'E') = text.get(end) {
         let exponent = end + 1 + sign(end + 1);
         let len = digits(exponent);
-        if 0 < len {
+        if len > 0 {
             end = exponent + len;
         }
     }

@@ -199,7 +199,7 @@ impl<'a> Machine<'a> {
         let steps = &steps[..scope_len(steps)];
         cx.work(size_of_val(steps))?;
         // Any other row may fail too. A machine for a single row does not recurse further.
-        if 1 < self.positions.len() {
+        if self.positions.len() > 1 {
             operand = operand.scatter(&[], 0);
             for nth in 0..self.positions.len() as u32 {
                 let row = Machine::new(self.batch, self.positions.pick(&[nth])).run(steps, cx)?;

@@ -114,7 +114,7 @@ impl<'p> Step<'p> {
         };
         others?;
         match body {
-            _ if 1 < bodies => {
+            _ if bodies > 1 => {
                 Err(Error::Invalid(format!("executor {name} has {bodies} type-specific messages")))
             }
             Some((tag, body)) if tag == body_tag => {

@@ -250,7 +250,7 @@ fn key_origin(position: usize, field_type: &FieldType) -> Origin {
 /// Rejects a table scan with duplicate column IDs. Duplicates would allow an output row to be
 /// arbitrarily larger than the stored row.
 fn check_ids(columns: &[ColumnInfo]) -> Result<()> {
-    let stored = || columns.iter().filter(|column| !column.is_handle() && 0 <= column.id);
+    let stored = || columns.iter().filter(|column| !column.is_handle() && column.id >= 0);
     let ids = || stored().map(|column| column.id);
     if ids().is_sorted_by(|a, b| a < b) {
         return Ok(());

@@ -301,5 +301,5 @@ fn memory_budget_is_checked_before_allocating() {
     assert!(matches!(result, Err(Error::Aborted(_))), "{result:?}");
     let response =
         coprocessor::analyze(columns_request(all), &[records(0)], &mut pairs, &mut Unlimited);
-    assert!(3_000_000 < response.unwrap().len());
+    assert!(response.unwrap().len() > 3_000_000);
 }

@@ -55,7 +55,7 @@ fn table_for(plan: &DagRequest) -> Table {
 #[test]
 fn captured_tinysql_plans_match_oracle() {
     let plans = captured();
-    assert!(20 < plans.len());
+    assert!(plans.len() > 20);
     let (total, mut succeeded) = (2 * plans.len(), 0);
     for (number, (range, bytes)) in plans.into_iter().enumerate() {
         let plan = DagRequest::decode(&bytes[..]).unwrap();

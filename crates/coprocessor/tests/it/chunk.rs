@@ -76,7 +76,7 @@ fn recorded_requests_get_the_recorded_rows_as_chunks() {
     }
     let expected = [1, 3, 4, 5, 7, 8, 10, 11, 12, 13, 15, 16, 225, 245, 246, 247, 248, 252, 254];
     assert!(type_codes.is_superset(&expected.into()), "{type_codes:?}");
-    assert!(0 < intermediate_rows);
+    assert!(intermediate_rows > 0);
 }
 
 #[test]

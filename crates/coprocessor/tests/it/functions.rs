@@ -104,7 +104,7 @@ fn rows_of_a_batch_do_not_affect_each_other() {
             table.2 += warnings;
         }
     }
-    tables.retain(|_, (rows, ..)| 1 < rows.len());
+    tables.retain(|_, (rows, ..)| rows.len() > 1);
     assert!(!tables.is_empty());
     for ((signature, request), (rows, data, warnings)) in tables {
         assert!(run(&request, &rows) == Some((data, warnings)), "{signature:?} differs in a batch");

@@ -108,7 +108,7 @@ fn large_valid_plans_succeed() {
         let plan = plan([vec![scan(&table)], executors].concat(), offsets);
         let meter = Meter::new(256 * MIB);
         let response = select(plan.encode_to_vec(), &[all_records(1)], &rows, &meter).unwrap();
-        assert!(3 <= meter.checks.get(), "only {} budget checks in 3,000 rows", meter.checks.get());
+        assert!(meter.checks.get() >= 3, "only {} budget checks in 3,000 rows", meter.checks.get());
         sql_oracle::outcome::Outcome::read(&response, plan.output_offsets.len()).unwrap()
     };
     let rows_of = |outcome| match outcome {

@@ -44,7 +44,7 @@ fn scripts() {
     let dir = std::fs::read_dir("tests/golden/plans").unwrap();
     let mut scripts: Vec<_> = dir.map(|entry| entry.unwrap().path()).collect();
     scripts.sort();
-    assert!(15 <= scripts.len(), "found only {} scripts", scripts.len());
+    assert!(scripts.len() >= 15, "found only {} scripts", scripts.len());
     for script in scripts {
         // Print the script name, so that it precedes any diff in the output.
         println!("{}", script.display());

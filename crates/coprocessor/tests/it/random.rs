@@ -88,7 +88,7 @@ fn random_plans_match_oracle() {
         succeeded += u64::from(expected.failure.is_none());
         seen.extend(expected.side_effects.covered_functions);
     }
-    if 1_000 <= plans {
+    if plans >= 1_000 {
         let names: BTreeSet<_> = seen.iter().map(|sig| sig.as_str_name()).collect();
         let missing: Vec<_> =
             SIGNATURES.split_whitespace().filter(|name| !names.contains(name)).collect();

@@ -131,5 +131,5 @@ fn recording_has_every_executor_and_paging() {
     assert!(
         executors.iter().flat_map(|one| &one.limit).any(|limit| !limit.partition_by.is_empty())
     );
-    assert!(10 <= exchanges.iter().filter(|exchange| exchange.response.covered.is_some()).count());
+    assert!(exchanges.iter().filter(|exchange| exchange.response.covered.is_some()).count() >= 10);
 }

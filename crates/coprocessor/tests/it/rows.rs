@@ -69,7 +69,7 @@ impl Budget for &Meter {
         self.checks.set(self.checks.get() + 1);
         self.peak_bytes.set(self.peak_bytes.get().max(bytes));
         self.since_check.set(0);
-        if self.bytes_max < bytes {
+        if bytes > self.bytes_max {
             self.is_aborted.set(true);
             return Err(Error::Aborted(format!("memory limit exceeded: {bytes} bytes")));
         }

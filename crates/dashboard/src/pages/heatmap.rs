@@ -70,7 +70,7 @@ fn busiest(heatmap: &Heatmap) -> Vec<BusyRange> {
             region: heatmap.regions.get(row).copied().unwrap_or(0),
             latest: rates.clone().next_back()?,
             mean: sum / heatmap.columns.len() as u64,
-            peak: rates.max().filter(|peak| 0 < *peak)?,
+            peak: rates.max().filter(|peak| *peak > 0)?,
         })
     };
     let mut ranges: Vec<BusyRange> = heatmap.starts.iter().enumerate().filter_map(range).collect();

@@ -107,7 +107,7 @@ impl<'a> Selection<'a> {
     fn parse(params: &'a Params, regions: usize) -> Selection<'a> {
         let number = |name| param(params, name).parse::<usize>().ok();
         // Merges may have shortened the list, so the window moves left to stay within it.
-        let count = number("count").filter(|count| 0 < *count).unwrap_or(regions).min(regions);
+        let count = number("count").filter(|count| *count > 0).unwrap_or(regions).min(regions);
         let from = number("from").unwrap_or(0).min(regions - count);
         Selection {
             search: param(params, "q"),

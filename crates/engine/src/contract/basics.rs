@@ -349,5 +349,5 @@ pub fn statistics_count_batches_and_syncs(subject: &dyn Subject) {
     assert_eq!(after.batches - before.batches, 2);
     assert_eq!(after.batch_bytes - before.batch_bytes, 14);
     assert_eq!(after.syncs - before.syncs, 3);
-    assert!(0 < after.memory_bytes + after.disk_bytes);
+    assert!(after.memory_bytes + after.disk_bytes > 0);
 }

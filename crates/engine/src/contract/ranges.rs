@@ -205,5 +205,5 @@ pub fn middle_key_splits_range_evenly(subject: &dyn Subject) {
     // Deleted data may skew the estimate, but the middle key must still be one of the live keys.
     engine.delete_range(ColumnFamily::Default, &KeyRange::new("key-000100", "")).unwrap();
     let middle = engine.middle_key(ColumnFamily::Default, &KeyRange::all()).unwrap().unwrap();
-    assert!(0.0 < number(&middle) && number(&middle) < 100.0, "{middle:?}");
+    assert!(number(&middle) > 0.0 && number(&middle) < 100.0, "{middle:?}");
 }

@@ -243,7 +243,7 @@ fn array<const N: usize>(reader: &mut impl Read) -> io::Result<[u8; N]> {
 fn hash_bytes(reader: &mut impl Read, len: u64, hash: &mut Xxh3) -> io::Result<()> {
     let mut chunk = [0; 4096];
     let mut remaining = len;
-    while 0 < remaining {
+    while remaining > 0 {
         let part = usize::try_from(remaining).unwrap_or(usize::MAX).min(chunk.len());
         reader.read_exact(&mut chunk[..part])?;
         hash.update(&chunk[..part]);

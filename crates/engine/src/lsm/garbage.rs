@@ -104,8 +104,8 @@ fn has_garbage(runs: &Runs, range: &KeyRange, load: Load) -> Result<bool> {
     let factor = if load == Load::Busy { 2 } else { 10 };
     let (all, upper) = (runs::size(runs.all(), range)?, runs::size(runs.upper(), range)?);
     // Many tombstones slow down scans, even if they hide little data.
-    let is_worthwhile = TOMBSTONES_MAX as u64 <= all.tombstones || all.bytes <= CHEAP_RANGE_BYTES;
-    if is_worthwhile && 0 < all.tombstones && all.values <= factor * all.tombstones {
+    let is_worthwhile = all.tombstones >= TOMBSTONES_MAX as u64 || all.bytes <= CHEAP_RANGE_BYTES;
+    if is_worthwhile && all.tombstones > 0 && all.values <= factor * all.tombstones {
         return Ok(true);
     }
     // Rule out most ranges without reading them: each upper entry hides at most one entry. Whole
@@ -116,7 +116,7 @@ fn has_garbage(runs: &Runs, range: &KeyRange, load: Load) -> Result<bool> {
             largest_entry = largest_entry.max(slice.table.summary()?.largest_entry);
         }
     }
-    let is_enough = |hidden: u64| 0 < hidden && all.bytes <= factor.saturating_mul(hidden);
+    let is_enough = |hidden: u64| hidden > 0 && all.bytes <= factor.saturating_mul(hidden);
     let hidden_max = upper.entries().saturating_mul(largest_entry).saturating_sub(upper.bytes);
     Ok(is_enough(hidden_max) && is_enough(hidden_bytes(runs, range)?.saturating_sub(upper.bytes)))
 }

@@ -198,7 +198,7 @@ impl Planner {
         let being_merged = self.tiers.iter().map(|job| runs.select(&job.runs).len() - 1);
         let count = runs.upper().len() - being_merged.sum::<usize>() - exempt.count();
         if upper_runs_max(self.cf, runs, now.load, &self.options) < count
-            && TIER_RUNS_MIN <= free.len()
+            && free.len() >= TIER_RUNS_MIN
             && let Some(job) = self.admit(best_job(free.len()), now)?
         {
             return Ok(Some(job));
@@ -256,7 +256,7 @@ impl Planner {
             self.sweep_from = range.end.clone();
             let gain = u128::from(runs::size(runs.upper(), &range)?.bytes);
             let cost = u128::from(bottom.size(&range)?.bytes);
-            if 0 < gain && cost * u128::from(upper) <= 2 * gain * u128::from(lower) {
+            if gain > 0 && cost * u128::from(upper) <= 2 * gain * u128::from(lower) {
                 return Ok(Job::all_runs(runs, &range));
             }
         }
@@ -308,7 +308,7 @@ impl Planner {
         Ok((0..sizes.len()).find_map(|start| {
             let count = count_fitting(sizes[start..].iter().copied(), self.options.sst_bytes);
             let slices = &bottom.slices[start..start + count];
-            (SMALL_SLICES_MIN <= count).then(|| Job::single_run(bottom, slices))?
+            (count >= SMALL_SLICES_MIN).then(|| Job::single_run(bottom, slices))?
         }))
     }
 }
@@ -395,7 +395,7 @@ mod tests {
             let (mut sizes, mut rewritten) = (Vec::new(), 0);
             for _ in 0..flushes {
                 sizes.extend([1]);
-                if 10 < sizes.len() {
+                if sizes.len() > 10 {
                     let window = best_window(&sizes);
                     let merged: u64 = sizes[window.clone()].iter().sum();
                     sizes.splice(window, [merged]);

@@ -145,7 +145,7 @@ impl Summary {
         };
         let (mut fields, mut samples) = (Reader::new(payload), Vec::new());
         let largest_entry = fields.u64()?;
-        while 0 < fields.remaining() {
+        while fields.remaining() > 0 {
             let key = Bytes::copy_from_slice(fields.bytes()?);
             let (bytes, values, tombstones) = (fields.u64()?, fields.u64()?, fields.u64()?);
             samples.push((key, Size { bytes, values, tombstones }));

@@ -188,7 +188,7 @@ impl Table {
 
     /// Returns true if [`summary`](Table::summary) would have to scan a large SST.
     pub(super) fn lacks_summary(&self) -> bool {
-        SUMMARY_FILE_BYTES_MIN <= self.file_bytes && self.stored_summary().is_none()
+        self.file_bytes >= SUMMARY_FILE_BYTES_MIN && self.stored_summary().is_none()
     }
 
     fn stored_summary(&self) -> Option<Arc<Summary>> {
@@ -217,7 +217,7 @@ impl Table {
     }
 
     pub(super) fn set_summary(&self, summary: Summary) -> Arc<Summary> {
-        if SUMMARY_FILE_BYTES_MIN <= self.file_bytes {
+        if self.file_bytes >= SUMMARY_FILE_BYTES_MIN {
             // The file is only a cache, so a failed write is harmless.
             let _ = fs::write(&self.summary_path, summary.encode());
         }

@@ -166,7 +166,7 @@ impl Fixture {
         let start = self.rng.range(0..2_000);
         let deleted = self.rng.chance(0.3).then(|| range(start..start + self.rng.range(1..400)));
         // Without compaction threads, a flush that stalls would never resume.
-        if 8 < self.runs().upper().len() {
+        if self.runs().upper().len() > 8 {
             self.settle(Load::Quiet);
         }
         self.flush(deleted, changes);
@@ -198,7 +198,7 @@ fn step_keeps_concurrent_changes() {
         for _ in 0..60 {
             fixture.settle(Load::Busy);
             (0..2).for_each(|_| fixture.flush_random());
-            if 5 < fixture.runs().upper().len() {
+            if fixture.runs().upper().len() > 5 {
                 fixture.settle(Load::Quiet);
             }
             let core = fixture.lsm.core.clone();
@@ -321,7 +321,7 @@ fn compaction_needs_no_more_than_headroom() {
         fixture.lsm.core.delete_replaced_files();
         steps += 1;
     }
-    assert!(5 < steps);
+    assert!(steps > 5);
 }
 
 #[test]
@@ -333,7 +333,7 @@ fn compactions_wait_for_space_without_blocking_flushes() {
     assert_eq!(fixture.runs().upper().len(), 29);
     assert!(matches!(fixture.lsm.compact(), Err(Error::DiskFull { .. })));
     fixture.lsm.core.compactor.reserve.store(0, Ordering::Relaxed);
-    while 10 < fixture.runs().upper().len() {
+    while fixture.runs().upper().len() > 10 {
         std::thread::yield_now();
     }
     fixture.check();

@@ -28,7 +28,7 @@ const DEEP_COMPACTION_BYTES: u64 = 13 * SST_BYTES;
 /// each level, starting with L0.
 pub(super) fn largest(levels: &[u64]) -> u64 {
     let Some((l0, below)) = levels.split_first() else { return 0 };
-    let mut non_empty = below.iter().copied().filter(|bytes| 0 < *bytes);
+    let mut non_empty = below.iter().copied().filter(|bytes| *bytes > 0);
     let base_level = non_empty.next().unwrap_or(0);
     let deeper = match non_empty.next() {
         None => 0,
@@ -42,7 +42,7 @@ pub(super) fn largest(levels: &[u64]) -> u64 {
 /// temporarily needs as much extra space as the input occupies.
 pub(super) fn check_disk_space(dir: &Path, bytes: u64) -> Result<()> {
     let (capacity, available) = disk_space(dir);
-    if 0 < capacity && available < bytes + limits::DISK_COMPACTION_RESERVE_BYTES {
+    if capacity > 0 && available < bytes + limits::DISK_COMPACTION_RESERVE_BYTES {
         return Err(Error::DiskFull { path: dir.to_owned() });
     }
     Ok(())

@@ -82,6 +82,6 @@ impl SpaceLimit {
     fn low_free_space(&self) -> Option<u64> {
         let (capacity, available) = disk_space(&self.dir);
         let enough = self.reserve.load(Ordering::Relaxed) + AMPLE_FREE_BYTES;
-        (0 < capacity && available < enough).then_some(available)
+        (capacity > 0 && available < enough).then_some(available)
     }
 }

@@ -71,7 +71,7 @@ impl LockKeys {
                 Some(_) => keys.insert(Bytes::copy_from_slice(key)),
                 None => keys.remove(key),
             };
-            if KEYS_MAX < keys.len() {
+            if keys.len() > KEYS_MAX {
                 return LockKeys(None);
             }
             cursor.next();
@@ -168,7 +168,7 @@ mod tests {
             let mut changes = Tree::default();
             for i in 0..count {
                 changes.insert(&key(10 * i + round), Change::Put(Bytes::from("lock")));
-                if 0 < round {
+                if round > 0 {
                     changes.insert(&key(10 * i + round - 1), Change::Removed);
                 }
             }

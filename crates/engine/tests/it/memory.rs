@@ -83,7 +83,7 @@ fn crash_keeps_prefix_with_all_synced_writes() {
                         panic!("seed {seed}: recovered state is not a prefix of the writes")
                     });
                     outcome_counts
-                        [if index == states.len() - 1 { 2 } else { usize::from(0 < index) }] += 1;
+                        [if index == states.len() - 1 { 2 } else { usize::from(index > 0) }] += 1;
                     assert_eq!(found.unsynced(), 0, "recovered data must be durable");
                     (engine, states) = (found, vec![state]);
                 }
@@ -99,7 +99,7 @@ fn crash_keeps_prefix_with_all_synced_writes() {
         assert_eq!(&contents(&engine), states.last().unwrap());
     }
     assert!(
-        outcome_counts.iter().all(|n| 200 < *n),
+        outcome_counts.iter().all(|n| *n > 200),
         "too few crashes kept none, some or all unsynced writes: {outcome_counts:?}"
     );
 }

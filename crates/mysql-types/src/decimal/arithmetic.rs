@@ -182,7 +182,7 @@ impl Mul for Decimal {
 
     fn mul(self, other: Self) -> Outcome<Self> {
         let integer_groups = groups(self.reserved_digits() + other.reserved_digits());
-        if GROUPS_MAX < integer_groups {
+        if integer_groups > GROUPS_MAX {
             let bound = Self::largest(DIGITS_MAX, 0);
             return Outcome::Overflow(if self.is_negative == other.is_negative {
                 bound
@@ -207,7 +207,7 @@ impl Mul for Decimal {
         let product = product.shift(scale as i32 - left - right, Rounding::Truncate);
         let result_scale = (self.result_scale + other.result_scale).min(Self::SCALE_MAX);
         Self::fit(product, scale)
-            .truncated_if(0 < excess)
+            .truncated_if(excess > 0)
             .map(|value| Self { result_scale, ..value })
     }
 }

@@ -120,7 +120,7 @@ impl Layout {
     fn group_digits(self) -> impl DoubleEndedIterator<Item = u32> {
         let full = self.integer_digits / GROUP_DIGITS + self.scale / GROUP_DIGITS;
         let partial =
-            |digits: u32| Some(digits % GROUP_DIGITS).filter(|&rest| 0 < rest).into_iter();
+            |digits: u32| Some(digits % GROUP_DIGITS).filter(|&rest| rest > 0).into_iter();
         partial(self.integer_digits)
             .chain((0..full).map(|_| GROUP_DIGITS))
             .chain(partial(self.scale))
@@ -136,7 +136,7 @@ impl Layout {
             0 => remaining.min(GROUP_DIGITS),
             partial => partial,
         };
-        while 0 < digits {
+        while digits > 0 {
             let len = packed_len(digits);
             let word = match packed[offset..] {
                 [a, b, c, d, ..] => [a, b, c, d],

@@ -114,7 +114,7 @@ impl fmt::Display for Decimal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let scale = usize::from(self.scale);
         let mut digits = format!("{:0width$}", self.coefficient().abs(), width = scale + 1);
-        if 0 < scale {
+        if scale > 0 {
             digits.insert(digits.len() - scale, '.');
         }
         f.pad_integral(!self.is_negative, "", &digits)

@@ -88,7 +88,7 @@ impl Int {
             return self;
         }
         let power = Self::power_of_ten(exponent.unsigned_abs());
-        if 0 < exponent {
+        if exponent > 0 {
             return self * power;
         }
         let is_negative = self.is_negative();

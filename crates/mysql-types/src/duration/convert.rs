@@ -41,13 +41,13 @@ impl Duration {
     pub fn from_number(number: i64, fsp: Fsp) -> Result<Outcome<Self>> {
         let zone = &TimeZone::UTC;
         let rules = DateRules { zone, allows_zero_in_date: false, allows_invalid_dates: false };
-        if 10_000_000_000 <= number
+        if number >= 10_000_000_000
             && let Ok(time) = Time::infer_from_i64(number, rules)
         {
             return Ok(Outcome::Exact(time.to_duration()));
         }
         let magnitude = number.unsigned_abs();
-        if NUMBER_MAX < magnitude {
+        if magnitude > NUMBER_MAX {
             return Ok(Outcome::Overflow(Self::from_nanos(number.signum() * Self::NANOS_MAX, fsp)));
         }
         from_clock(number.signum(), split_clock(magnitude), 0, fsp)
@@ -103,7 +103,7 @@ fn parse_span(text: &[u8], fsp: Fsp) -> Option<Outcome<Duration>> {
         .unwrap_or((split_clock(first), after));
     let rest = skip_space(rest);
     let (fraction, rest) = rest.strip_prefix(b".").map_or((&[][..], rest), split_digits);
-    if !rest.is_empty() && 12 <= text.len() {
+    if !rest.is_empty() && text.len() >= 12 {
         return None;
     }
     Some(from_clock(sign, clock, fsp.read_micros(fraction), fsp)?.truncated_if(!rest.is_empty()))
@@ -131,7 +131,7 @@ fn split_clock(number: u64) -> Clock {
 
 fn from_clock(sign: i64, clock: Clock, micros: u32, fsp: Fsp) -> Option<Outcome<Duration>> {
     let [hours, minutes, seconds] = clock;
-    if 60 <= minutes || 60 <= seconds {
+    if minutes >= 60 || seconds >= 60 {
         return None;
     }
     let seconds = hours.min(1000) * 3600 + minutes * 60 + seconds;

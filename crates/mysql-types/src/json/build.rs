@@ -149,7 +149,7 @@ impl Builder {
 }
 
 pub(super) fn write_varint(mut value: usize, output: &mut Vec<u8>) {
-    while 0x80 <= value {
+    while value >= 0x80 {
         output.push(value as u8 | 0x80);
         value >>= 7;
     }

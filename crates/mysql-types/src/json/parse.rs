@@ -63,7 +63,7 @@ impl Json<'_> {
 impl<'a> Lexer<'a> {
     /// Builds the next value of a well-formed text. Consumes the whole value even if it fails.
     fn value(&mut self, enclosures: usize) -> Result<JsonBuf, JsonError> {
-        if ENCLOSURES_MAX < enclosures {
+        if enclosures > ENCLOSURES_MAX {
             self.skip_value();
             return Err(JsonError::TooDeep);
         }

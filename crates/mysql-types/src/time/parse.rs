@@ -137,10 +137,10 @@ impl<'a> Literal<'a> {
             let last = text[..end].iter().rposition(|byte| !byte.is_ascii_punctuation());
             &text[..last.map_or(0, |last| last + 1)]
         };
-        let zone = ZoneSuffix::find(text).filter(|zone| 0 < zone.start);
+        let zone = ZoneSuffix::find(text).filter(|zone| zone.start > 0);
         let mut body = zone.map_or(text, |zone| before(zone.start));
         let (mut fraction, mut garbage) = (&[][..], &[][..]);
-        if let Some(point) = find_point(body).filter(|&point| 0 < point) {
+        if let Some(point) = find_point(body).filter(|&point| point > 0) {
             (fraction, garbage) = split_digits(&body[point + 1..]);
             body = before(point);
         }
@@ -200,12 +200,12 @@ impl<'a> Literal<'a> {
         } else if is_malformed && room.is_none() {
             return Err(self.unparsable());
         }
-        Ok((whole, 11 <= digits.len()))
+        Ok((whole, digits.len() >= 11))
     }
 
     /// Reads three or more fields. Also returns whether they reach the seconds.
     fn read_delimited(&self, on_truncation: &mut dyn FnMut()) -> Result<([u64; 6], bool)> {
-        if 6 < self.fields.len() {
+        if self.fields.len() > 6 {
             on_truncation();
         }
         let mut whole = [0; 6];
@@ -215,7 +215,7 @@ impl<'a> Literal<'a> {
         if self.fields[0].len() <= 2 && (whole != [0; 6] || !self.fraction.is_empty()) {
             whole[0] = full_year(whole[0]);
         }
-        Ok((whole, 6 <= self.fields.len()))
+        Ok((whole, self.fields.len() >= 6))
     }
 
     /// Applies the fraction and the zone.

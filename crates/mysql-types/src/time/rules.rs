@@ -93,7 +93,7 @@ impl Time {
                 time.checked_add(SignedDuration::from_micros(micros))
             })
             .ok()
-            .filter(|sum| 0 <= sum.year())
+            .filter(|sum| sum.year() >= 0)
             .ok_or_else(|| Fields::from(self).incorrect())?;
         let parts = TimeParts {
             year: sum.year() as u16,
@@ -139,7 +139,7 @@ impl Fields {
             4 | 6 | 9 | 11 => 30,
             _ => 31,
         };
-        if 12 < month || day_max < day {
+        if month > 12 || day > day_max {
             return Err(Error::incorrect("datetime", format!("{year}-{month}-{day}")));
         }
         match [(hour, 24), (minute, 60), (second, 60)].iter().find(|(field, end)| end <= field) {

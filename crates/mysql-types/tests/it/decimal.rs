@@ -71,7 +71,7 @@ fn sums_cross_the_limits_of_i128() {
     check(min.divide(-one, 0).unwrap(), Outcome::Exact("170141183460469231731687303715884105728"));
     assert_eq!(((max + one).value() - one).value(), max);
     assert_eq!(-min, (max + one).value());
-    assert!(min < -max && max < -min);
+    assert!(min < -max && -min > max);
 }
 
 #[test]

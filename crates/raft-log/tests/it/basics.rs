@@ -243,7 +243,7 @@ fn obsolete_segments_are_recycled() {
     }
     let statistics = log.statistics();
     assert!(statistics.segments <= 2, "{statistics:?}");
-    assert!(10 < statistics.spares_used, "{statistics:?}");
+    assert!(statistics.spares_used > 10, "{statistics:?}");
     assert!(
         statistics.zeroed_bytes <= 2048,
         "segments should be recycled, not preallocated: {statistics:?}"
@@ -273,7 +273,7 @@ fn segment_without_spare_preallocates_ahead_of_writes() {
         if lengths.last() != Some(&len()) {
             lengths.push(len());
         }
-        if 1 << 20 < log.statistics().written_bytes {
+        if log.statistics().written_bytes > 1 << 20 {
             break;
         }
     }
@@ -313,7 +313,7 @@ fn lagging_and_idle_regions_are_rewritten() {
     let before = Model::from_log(&log).unwrap();
     assert_eq!(text(&log, 1, 1, 4, usize::MAX), ["1:a", "2:b", "3:c"]);
     let statistics = log.statistics();
-    assert!(0 < statistics.rewritten_bytes && statistics.disk_bytes <= 8192 + 3 * 2048);
+    assert!(statistics.rewritten_bytes > 0 && statistics.disk_bytes <= 8192 + 3 * 2048);
     let first = fs.list(dir()).unwrap()[0].clone();
     assert!(
         !first.ends_with("00000000000000000001.log"),
@@ -369,7 +369,7 @@ fn log_matches_model_on_real_file_system() {
         assert_eq!(Model::from_log(&log).unwrap(), model);
         spares_used += log.statistics().spares_used;
     }
-    assert!(0 < spares_used);
+    assert!(spares_used > 0);
 }
 
 #[test]

@@ -152,7 +152,7 @@ fn torn_write_group_is_recovered_atomically() {
         check_torn_writes(&before, &files(&run.fs), &run.history, rng, &mut counts);
     }
     println!("torn writes in {seed} logs: {counts:?}");
-    assert!(target <= counts.states && 0 < counts.intact && 0 < counts.truncated);
+    assert!(target <= counts.states && counts.intact > 0 && counts.truncated > 0);
 }
 
 /// Simulates partial writes of the last write group in `after` on top of the disk state `before`,
@@ -257,7 +257,7 @@ fn corruption_is_detected_or_harmless() {
     let Counts { intact, rejected_by_recovery, rejected_by_read, last_group_lost, .. } = counts;
     assert!(target <= counts.states);
     // Every kind of outcome must have occurred.
-    assert!(0 < intact && 0 < rejected_by_recovery && 0 < rejected_by_read && 0 < last_group_lost);
+    assert!(intact > 0 && rejected_by_recovery > 0 && rejected_by_read > 0 && last_group_lost > 0);
 }
 
 /// Checks recovery after single bit flips. Flips every bit of the active segment's write groups,
@@ -399,7 +399,7 @@ fn log_survives_power_loss_at_every_operation() {
         rewritten_bytes += rewritten_by(&script);
     }
     println!("power loss in {seed} logs, {rewritten_bytes} bytes rewritten: {counts:?}");
-    assert!(target <= counts.states && 0 < rewritten_bytes);
+    assert!(target <= counts.states && rewritten_bytes > 0);
 }
 
 fn rewritten_by(script: &Script) -> u64 {

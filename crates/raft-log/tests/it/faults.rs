@@ -22,7 +22,7 @@ fn filled(fs: &SimFs) -> (RaftLog, RaftLogWriter) {
         writer.sync().unwrap();
         while writer.maintain(1 << 20).unwrap().more {}
     }
-    assert!(3 < log.statistics().segments);
+    assert!(log.statistics().segments > 3);
     (log, writer)
 }
 
@@ -163,7 +163,7 @@ fn full_disk_skips_spare_preallocation() {
         writer.sync().unwrap();
     }
     let used = fs.open(&segments(&fs)[0]).unwrap().len().unwrap();
-    assert!(1024 <= used);
+    assert!(used >= 1024);
     fs.set_capacity(Some(used + 500));
     assert!(writer.maintain(300).unwrap().more, "first chunk of the spare should fit");
     let Maintenance { more, .. } = writer.maintain(300).unwrap();
@@ -177,7 +177,7 @@ fn full_disk_skips_spare_preallocation() {
         writer.sync().unwrap();
         while writer.maintain(1 << 20).unwrap().more {}
     }
-    assert!(0 < log.statistics().spares_used, "preallocation should resume for the next segment");
+    assert!(log.statistics().spares_used > 0, "preallocation should resume for the next segment");
 }
 
 #[test]
@@ -258,7 +258,7 @@ fn missing_first_segment_is_detected_without_replay_errors() {
     }
     drop((log, writer));
     let segments = segments(&fs);
-    assert!(1 < segments.len());
+    assert!(segments.len() > 1);
     fs.remove(&segments[0]).unwrap();
     let error = open(&fs, &small()).unwrap_err().to_string();
     assert!(error.contains("are missing"), "{error}");

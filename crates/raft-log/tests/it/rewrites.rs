@@ -175,7 +175,7 @@ fn rewrite(point: IoPoint, ops: &[Op]) {
         let (log, ops, injected) = (log.clone(), ops.to_vec(), injected.clone());
         let hook = move || {
             // Skip the fsyncs of footers and spares that precede the rewrite.
-            if point == IoPoint::Read || 0 < log.statistics().rewritten_bytes {
+            if point == IoPoint::Read || log.statistics().rewritten_bytes > 0 {
                 log.append(batch(&ops)).unwrap();
                 injected.store(true, Ordering::Relaxed);
             }

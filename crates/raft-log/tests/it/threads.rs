@@ -75,7 +75,7 @@ fn reads_are_correct_while_segments_are_recycled() {
     let read: u64 = readers.into_iter().map(|reader| reader.join().unwrap()).sum();
     let statistics = log.statistics();
     println!("{read} entries read, {statistics:?}");
-    assert!(0 < statistics.rewritten_bytes && 0 < statistics.spares_used);
+    assert!(statistics.rewritten_bytes > 0 && statistics.spares_used > 0);
 }
 
 #[test]
@@ -116,7 +116,7 @@ fn concurrent_appends_during_rewrites_are_preserved() {
     writer.sync().unwrap();
     while writer.maintain(1000).unwrap().more {}
     assert_eq!(Model::from_log(&log).unwrap(), model);
-    assert!(0 < log.statistics().rewritten_bytes);
+    assert!(log.statistics().rewritten_bytes > 0);
     let (log, _writer) = open(&fs, &options).unwrap();
     assert_eq!(Model::from_log(&log).unwrap(), model);
 }

@@ -60,7 +60,7 @@ pub fn status(machine: &Machine) -> String {
     if status.persisted != status.last_index {
         line += &format!(" durable={}", status.persisted);
     }
-    if 1 < status.first_index {
+    if status.first_index > 1 {
         line += &format!(" first={}", status.first_index);
     }
     if status.transferee != 0 {

@@ -145,8 +145,8 @@ impl Driver {
                 commit: committed,
                 commit_term: self.node.log_term(committed).unwrap_or(d.into()),
             },
-            5 => MessageBody::VoteResponse { granted: 0 < a % 4 },
-            6 => MessageBody::PreVoteResponse { granted: 0 < a % 4 },
+            5 => MessageBody::VoteResponse { granted: a % 4 > 0 },
+            6 => MessageBody::PreVoteResponse { granted: a % 4 > 0 },
             7 => {
                 MessageBody::Heartbeat { commit: number(a, status.committed), round: number(b, 2) }
             }

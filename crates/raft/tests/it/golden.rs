@@ -47,7 +47,7 @@ fn scripts() {
         scripts.extend(std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()));
     }
     scripts.sort();
-    assert!(60 <= scripts.len(), "expected at least 60 scripts, found {}", scripts.len());
+    assert!(scripts.len() >= 60, "expected at least 60 scripts, found {}", scripts.len());
     for script in scripts {
         let text = std::fs::read_to_string(&script).unwrap();
         assert!(

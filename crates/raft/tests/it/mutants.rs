@@ -28,5 +28,5 @@ fn mutant_table_matches_source() {
         switches.into_iter().collect::<Vec<_>>(),
         "MUTANTS must list every switch once, in sorted order"
     );
-    assert!(15 <= table.len());
+    assert!(table.len() >= 15);
 }

@@ -201,7 +201,7 @@ mod project2aa {
                     expired += u32::from(!r.read_messages().is_empty());
                 }
             }
-            conflicts += u32::from(1 < expired);
+            conflicts += u32::from(expired > 1);
         }
         assert!(conflicts <= 300, "{conflicts} of 1000 rounds had simultaneous timeouts");
     }

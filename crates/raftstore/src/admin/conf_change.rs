@@ -64,7 +64,7 @@ impl Peer {
             };
             let is_voter =
                 self.find_member(member).is_some_and(|peer| peer.role != PeerRole::Learner);
-            if kind == ConfChangeKind::Remove && is_voter && 1 < changes.len() {
+            if kind == ConfChangeKind::Remove && is_voter && changes.len() > 1 {
                 let reason = format!(
                     "cannot remove voter {id} in a joint change: demote it to a learner first"
                 );

@@ -175,7 +175,7 @@ impl<A> Store<A> {
         }
         let bounds = self.cx.log.bounds(region.id.0);
         // After a crash, the child's log may already exist although the engine lost the split.
-        if bounds.is_some_and(|bounds| FIRST_INDEX <= bounds.base_index) {
+        if bounds.is_some_and(|bounds| bounds.base_index >= FIRST_INDEX) {
             sometimes!("store: split is replayed after a crash");
         }
         if bounds.is_none_or(|bounds| bounds.base_index < FIRST_INDEX)

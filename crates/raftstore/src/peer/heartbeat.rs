@@ -78,6 +78,6 @@ fn pending<'a>(config: &StoreConfig, peer: &'a Peer) -> impl Iterator<Item = Pee
 fn down<'a>(config: &StoreConfig, peer: &'a Peer) -> impl Iterator<Item = (PeerId, u64)> + 'a {
     let timeout = config.down_ticks;
     let unresponsive =
-        peer.node.peers().filter(move |member| timeout <= member.ticks_since_contact);
+        peer.node.peers().filter(move |member| member.ticks_since_contact >= timeout);
     unresponsive.map(|member| (PeerId(member.id), member.ticks_since_contact))
 }

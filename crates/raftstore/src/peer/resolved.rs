@@ -87,7 +87,7 @@ mod tests {
     fn lagging_peer_still_advances() {
         let mut progress = Progress::default();
         let steps = (2..100).map(|now| progress.record(10 * now, TimeStamp(now), 10 * now - 15));
-        assert!(10 < steps.flatten().count());
+        assert!(steps.flatten().count() > 10);
     }
 
     #[test]

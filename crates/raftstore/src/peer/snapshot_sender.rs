@@ -33,7 +33,7 @@ impl Peer {
         let should_start = is_requested
             && !sender.is_generating
             && !self.lifecycle.is_removed()
-            && sender.retry_at <= now;
+            && now >= sender.retry_at;
         sender.is_generating |= should_start;
         should_start
     }

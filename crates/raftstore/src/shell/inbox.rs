@@ -116,9 +116,9 @@ impl<A, W> Inbox<A, W> {
         let mut queue = self.queue();
         let reason = if queue.is_closed {
             "the store is stopping"
-        } else if limits::WRITES_WAITING_MAX <= queue.requests {
+        } else if queue.requests >= limits::WRITES_WAITING_MAX {
             "too many pending requests"
-        } else if 0 < queue.requests && self.capacity.request_bytes < queue.request_bytes + bytes {
+        } else if queue.requests > 0 && self.capacity.request_bytes < queue.request_bytes + bytes {
             "too many pending write bytes"
         } else {
             queue.requests += 1;
@@ -139,7 +139,7 @@ impl<A, W> Inbox<A, W> {
         for message in messages {
             let cost = MESSAGE_COST + message_data(&message);
             let is_full =
-                0 < queue.message_bytes && self.capacity.message_bytes < queue.message_bytes + cost;
+                queue.message_bytes > 0 && self.capacity.message_bytes < queue.message_bytes + cost;
             if queue.is_closed || is_full {
                 break;
             }
@@ -147,7 +147,7 @@ impl<A, W> Inbox<A, W> {
             queue.items.push_back(InboxItem::Message(Box::new(message)));
             accepted += 1;
         }
-        if 0 < accepted {
+        if accepted > 0 {
             self.notify(queue);
         }
         accepted

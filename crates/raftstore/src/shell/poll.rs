@@ -242,8 +242,8 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
                 return Ok(());
             }
             (self.state.must_sync, self.state.log_changed) = (false, true);
-            let is_heavy = INLINE_BYTES < std::mem::take(&mut self.state.log_bytes)
-                || INLINE_WAITERS < self.state.waiters.len();
+            let is_heavy = std::mem::take(&mut self.state.log_bytes) > INLINE_BYTES
+                || self.state.waiters.len() > INLINE_WAITERS;
             if self.state.log_busy || !is_inbox_empty || is_heavy {
                 self.state.log_busy = true;
                 self.log.request_sync();

@@ -45,14 +45,14 @@ impl Ticker {
         let is_late = self.next + self.tick <= now;
         let max_ticks = if is_late && self.was_late { 1 } else { CATCH_UP_TICKS_MAX };
         let mut ticks = 0;
-        while self.next <= now && ticks < max_ticks {
+        while now >= self.next && ticks < max_ticks {
             self.next += self.tick;
             ticks += 1;
         }
-        if 0 < ticks {
+        if ticks > 0 {
             self.was_late = is_late;
         }
-        let has_missed_ticks = self.next <= now;
+        let has_missed_ticks = now >= self.next;
         if has_missed_ticks {
             self.next = now + self.tick;
         }

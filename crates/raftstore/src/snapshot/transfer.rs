@@ -145,7 +145,7 @@ impl Receiving {
             .write_all_at(bytes, self.written)
             .map_err(|error| io_error(&self.temporary, error))?;
         self.written = end;
-        if SYNC_BYTES <= end - self.synced {
+        if end - self.synced >= SYNC_BYTES {
             self.file.sync().map_err(|error| io_error(&self.temporary, error))?;
             self.synced = end;
         }
@@ -293,7 +293,7 @@ mod tests {
             }
             assert!(files(&fs).iter().all(|path| *path == received(&snapshots)));
             if arrived {
-                assert!(4 < crash_after, "earlier iterations should have crashed mid-transfer");
+                assert!(crash_after > 4, "earlier iterations should have crashed mid-transfer");
                 return;
             }
         }

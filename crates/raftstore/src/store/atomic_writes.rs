@@ -76,7 +76,7 @@ impl<A> AtomicWrites<A> {
                 std::mem::swap(&mut write.result, result);
             }
             write.remaining -= 1;
-            if 0 < write.remaining {
+            if write.remaining > 0 {
                 return false;
             }
             let write = self.proposed.remove(token).expect("write should still be registered");
@@ -134,7 +134,7 @@ impl<A> Store<A> {
                 return Err(RegionError::DiskFull { store: config.store_id, region });
             }
             let (bytes, largest) = (part.bytes(), part.largest_entry_bytes());
-            if bytes_max < bytes || config.core.max_entry_bytes < largest {
+            if bytes > bytes_max || config.core.max_entry_bytes < largest {
                 return Err(RegionError::RaftEntryTooLarge { region, size: bytes as u64 });
             }
             is_ready &= peer.is_up_to_date()

@@ -155,7 +155,7 @@ impl Hibernator {
     /// wakes frequently keeps its buffers, because it would only reallocate them.
     fn shrink_hibernated<A>(&mut self, cx: &mut Context<A>) {
         let now = cx.ticks;
-        while let Some((_, region_id)) = self.shrink_checks.pop_front_if(|(due, _)| *due <= now) {
+        while let Some((_, region_id)) = self.shrink_checks.pop_front_if(|(due, _)| now >= *due) {
             let Some(peer) = cx.peers.get_mut(&region_id) else { continue };
             match peer.hibernation.check_shrink() {
                 Some(true) => {
@@ -213,7 +213,7 @@ impl Hibernator {
         let Some(peer) = cx.peers.get(&region_id) else { return };
         if peer.is_quiescent() {
             self.hibernate(cx, region_id);
-        } else if PENDING_TICKS_MAX <= peer.hibernation.idle_ticks() {
+        } else if peer.hibernation.idle_ticks() >= PENDING_TICKS_MAX {
             self.wake(cx, region_id);
         }
     }
@@ -232,7 +232,7 @@ impl Hibernator {
         let local_store = cx.config.store_id;
         let leaders = self.by_leader.keys().filter(|store| **store != local_store);
         let unreachable =
-            leaders.filter(|store| store_timeout <= self.ticks_since_contact(**store, now));
+            leaders.filter(|store| self.ticks_since_contact(**store, now) >= store_timeout);
         let unreachable: Vec<StoreId> = unreachable.copied().collect();
         if !unreachable.is_empty() {
             let mut woken = Vec::new();

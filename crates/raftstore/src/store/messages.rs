@@ -248,7 +248,7 @@ impl<A> Store<A> {
     fn buffer_early_vote(&mut self, message: &StoreMessage) {
         let MessageBody::Raft { message: raft, .. } = &message.body else { return };
         if matches!(raft.body, RaftBody::Vote { .. } | RaftBody::PreVote { .. }) {
-            if self.cx.config.early_votes_max <= self.early_votes.len() {
+            if self.early_votes.len() >= self.cx.config.early_votes_max {
                 self.early_votes.pop_front();
             }
             sometimes!("store: early vote request is buffered");
@@ -320,7 +320,7 @@ impl<A> Store<A> {
         let known_conf_ver = peer.region.epoch.conf_ver.max(peer.max_seen_conf_ver);
         let is_member = region.peers.iter().any(|member| member.id == peer.id);
         let is_collision = is_id_collision(&peer.region, &region.range.start);
-        let is_newer = 0 < known_conf_ver && known_conf_ver < region.epoch.conf_ver;
+        let is_newer = known_conf_ver > 0 && known_conf_ver < region.epoch.conf_ver;
         if !is_newer || is_member || is_collision || peer.lifecycle.installing().is_some() {
             return;
         }

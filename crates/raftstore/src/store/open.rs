@@ -241,7 +241,7 @@ impl<A> Store<A> {
             };
             return self.resume_install(descriptor);
         }
-        if bounds.is_some_and(|bounds| FIRST_INDEX <= base && bounds.last_index < applied.index) {
+        if bounds.is_some_and(|bounds| base >= FIRST_INDEX && bounds.last_index < applied.index) {
             let last = bounds.map_or(0, |bounds| bounds.last_index);
             return Err(Error::Gap { region: region_id, applied: applied.index, base: last });
         }

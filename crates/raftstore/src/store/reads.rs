@@ -51,7 +51,7 @@ impl FollowerReads {
         if !is_leader || mutant!("leader_is_not_told_of_reads") {
             return Some(message);
         }
-        if limits::HELD_READS_MAX <= self.pending.len() {
+        if self.pending.len() >= limits::HELD_READS_MAX {
             self.pending.pop_front();
         }
         self.last_number += 1;

@@ -110,7 +110,7 @@ impl RegionMap {
         absorbed: Option<RegionId>,
         limit: usize,
     ) -> bool {
-        if limit <= self.installing.len() + self.accepted.len() {
+        if self.installing.len() + self.accepted.len() >= limit {
             return false;
         }
         let mut incoming = self.installing.iter().chain(&self.accepted);

@@ -71,7 +71,7 @@ impl Cluster {
         self.now += 1;
         let now = self.now;
         let due: Vec<InFlight> =
-            self.network.extract_if(.., |in_flight| in_flight.due <= now).collect();
+            self.network.extract_if(.., |in_flight| now >= in_flight.due).collect();
         for in_flight in due {
             self.arrive(in_flight.message);
         }

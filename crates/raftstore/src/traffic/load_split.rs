@@ -91,10 +91,10 @@ impl LoadSplitter {
             let mut hot = hot.unwrap_or(Hot { incarnation, ..Hot::default() });
             hot.hot_s += elapsed_s;
             hot.stride = (traffic.requests() / elapsed_s / SAMPLES_PER_S).max(1);
-            let is_test = HOT_S - TEST_S < hot.hot_s;
+            let is_test = hot.hot_s > HOT_S - TEST_S;
             let samples = samples.into_iter().filter_map(|sample| boundaries(sample, encoding));
             if is_test { &mut hot.test_samples } else { &mut hot.samples }.extend(samples);
-            if HOT_S <= hot.hot_s {
+            if hot.hot_s >= HOT_S {
                 splits.extend(hot.split_key(&region, measure).map(|key| (region.clone(), key)));
                 hot = Hot { incarnation, stride: hot.stride, ..Hot::default() };
             }
@@ -137,7 +137,7 @@ impl Hot {
         let candidates = [median].into_iter().chain(next).map(|sample| &sample.first);
         let key = candidates.max_by_key(|key| measure.lighter_side(&self.samples, key))?;
         let tests = &self.test_samples;
-        let is_even = TEST_SAMPLES_MIN <= tests.len()
+        let is_even = tests.len() >= TEST_SAMPLES_MIN
             && measure.sum(tests.iter()) <= 4 * measure.lighter_side(tests, key);
         (is_even && region.range.start < key && region.range.contains(key)).then(|| key.clone())
     }

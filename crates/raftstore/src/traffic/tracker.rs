@@ -66,7 +66,7 @@ impl Tracker {
         let mut due: Vec<_> = (self.busy.iter())
             // The load of a waiting region keeps growing, so the region eventually gets its turn.
             .map(|(id, busy)| (load(&busy.totals).max(busy.reported_load), id))
-            .filter(|(load, id)| REPORT_INTERVAL_S <= *load && is_due(*id))
+            .filter(|(load, id)| *load >= REPORT_INTERVAL_S && is_due(*id))
             .map(|(load, id)| (Reverse(load), *id))
             .collect();
         due.sort_unstable();
@@ -87,7 +87,7 @@ impl Tracker {
         }
         let totals = self.busy.remove(&region_id).unwrap_or_default().totals;
         let load_per_s = load(&totals) / duration_s;
-        if 0 < load_per_s {
+        if load_per_s > 0 {
             // The region must report again even if it goes quiet.
             let reported_load = load_per_s * REPORT_INTERVAL_S;
             self.busy.insert(region_id, Busy { reported_load, ..Busy::default() });

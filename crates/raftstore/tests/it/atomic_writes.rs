@@ -111,7 +111,7 @@ fn write_is_atomic_across_splits_merges_and_crashes() {
         }
     }
     let counts = [written, rejected, survived, lost];
-    assert!(counts.iter().all(|count| 0 < *count), "an outcome was never reached: {counts:?}");
+    assert!(counts.iter().all(|count| *count > 0), "an outcome was never reached: {counts:?}");
 }
 
 #[test]

@@ -198,7 +198,7 @@ fn hibernated_follower_wakes_periodically() {
     wait_all_hibernated(&mut cluster);
     assert_eq!(cluster.nodes[&leader].store.raft_status(region.id).unwrap().term, term);
     assert!(
-        1200 + 20 < cluster.sent,
+        cluster.sent > 1200 + 20,
         "expected traffic besides pings, got {} messages",
         cluster.sent
     );

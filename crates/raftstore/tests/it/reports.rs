@@ -58,7 +58,7 @@ fn pending_and_down_peers_are_reported_immediately() {
     });
     assert_eq!(last_report(&cluster).region.peers.len(), 4);
     cluster.run_until(40, "the learner is reported as down", |cluster| {
-        last_report(cluster).down_peers.iter().any(|(peer, ticks)| *peer == learner && 30 <= *ticks)
+        last_report(cluster).down_peers.iter().any(|(peer, ticks)| *peer == learner && *ticks >= 30)
     });
     cluster.isolated.clear();
     cluster.run_until(50, "the learner catches up", |cluster| {
@@ -103,10 +103,10 @@ fn growing_region_splits_repeatedly() {
     converge(&mut cluster);
     let regions: Vec<_> =
         cluster.nodes[&StoreId(1)].store.regions().map(|region| region.range.clone()).collect();
-    assert!(5 <= regions.len() && regions.len() <= 8, "{regions:?}");
+    assert!(regions.len() >= 5 && regions.len() <= 8, "{regions:?}");
     let reported: u64 =
         cluster.reports.values().map(|report| report.region.range.start.len() as u64).sum();
-    assert!(0 < reported, "split children should send heartbeats");
+    assert!(reported > 0, "split children should send heartbeats");
     assert_eq!(cluster.reports.len(), regions.len());
     let children: usize = cluster.reported_splits.iter().map(|regions| regions.len() - 1).sum();
     assert_eq!(children, regions.len() - 1);

@@ -159,7 +159,7 @@ fn hibernated_regions_advance_resolved_ts_without_waking() {
     });
     assert!(cluster.nodes.values().all(|node| node.store.hibernated_count() == 51));
     assert!(cluster.nodes.values().all(|node| node.resolved.len() == 51));
-    assert!(cluster.nodes.values().all(|node| node.resolved.values().all(|ts| 45 < ts.0)));
+    assert!(cluster.nodes.values().all(|node| node.resolved.values().all(|ts| ts.0 > 45)));
     // Besides pings, each round costs at most three messages per pair of stores, regardless of the
     // number of regions. The bound is 2 rounds * 3 stores * 2 other stores * 3 messages.
     let round_messages = 2 * 3 * 2 * 3;
@@ -195,7 +195,7 @@ fn view_shows_snapshot_install_in_progress() {
     (0..60).for_each(|number| must_put(&mut cluster, &format!("b{number}"), "v"));
     cluster.run_until(100, "the log is compacted", |cluster| {
         let base = cluster.nodes[&leader].log.bounds(region.id.0).map(|bounds| bounds.base_index);
-        base.is_some_and(|base| 30 < base)
+        base.is_some_and(|base| base > 30)
     });
     cluster.isolated.clear();
     cluster.stalled.insert(lagging);

@@ -26,7 +26,7 @@ fn cluster_with_lagging_store(seed: u64, config: StoreConfig) -> (Cluster, Store
     cluster.run_until(100, "the logs are compacted", |cluster| {
         let bounds = |node: &raftstore::testing::Node| {
             let regions = node.store.regions().map(|region| region.id.0).collect::<Vec<_>>();
-            regions.iter().all(|region| 20 < node.log.bounds(*region).unwrap().base_index)
+            regions.iter().all(|region| node.log.bounds(*region).unwrap().base_index > 20)
         };
         cluster.nodes.iter().filter(|(id, _)| **id != lagging).all(|(_, node)| bounds(node))
     });
@@ -73,7 +73,7 @@ fn restart_removes_leftover_snapshot_files() {
         assert!(cluster.snapshot_files().iter().all(|(store, _)| *store != StoreId(id)));
     }
     converge(&mut cluster);
-    assert!(0 < cluster.nodes[&lagging].store.regions().count());
+    assert!(cluster.nodes[&lagging].store.regions().count() > 0);
 }
 
 #[test]
@@ -89,7 +89,7 @@ fn failed_snapshot_generation_is_retried() {
         let (leader, _) = cluster.leader_of(b"a").unwrap();
         applied(lagging) == applied(leader)
     });
-    assert!(20 <= ticks, "{ticks} ticks");
+    assert!(ticks >= 20, "{ticks} ticks");
     converge(&mut cluster);
 }
 

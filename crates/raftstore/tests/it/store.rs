@@ -558,7 +558,7 @@ fn snapshot_waits_until_range_change_is_durable() {
     cluster.start(third);
     cluster.engine_sync_paused.clear();
     converge(&mut cluster);
-    assert!(5 < base(&cluster), "the child should catch up by snapshot");
+    assert!(base(&cluster) > 5, "the child should catch up by snapshot");
 }
 
 /// Shrinks a two-peer group to one peer, and crashes both stores at varying points during the conf
@@ -610,7 +610,7 @@ fn log_is_compacted_by_size() {
         cluster.nodes.keys().all(|id| *id == lagging || bytes(cluster, *id) <= 21_000)
     });
     // The leader retains up to the byte limit for the isolated follower.
-    assert!(15_000 < bytes(&cluster, leader));
+    assert!(bytes(&cluster, leader) > 15_000);
     cluster.isolated.clear();
     converge(&mut cluster);
     // The log size is restored after a restart.
@@ -737,7 +737,7 @@ fn readded_peer_waits_for_unapplied_split() {
     }
     cluster.isolated.clear();
     let base = |cluster: &Cluster| cluster.nodes[&slow].log.bounds(region.id.0).unwrap().base_index;
-    cluster.run_until(200, "the follower receives a snapshot", |cluster| 40 < base(cluster));
+    cluster.run_until(200, "the follower receives a snapshot", |cluster| base(cluster) > 40);
 
     for (key, id) in [("a", 5001), ("z", 5002)] {
         let old = *cluster.leader_of(key.as_bytes()).unwrap().1.peer_on(slow).unwrap();

@@ -58,7 +58,7 @@ impl Shared {
     }
 
     fn prune_closed(&mut self) {
-        self.connections.retain(|connection| 0 < connection.strong_count());
+        self.connections.retain(|connection| connection.strong_count() > 0);
     }
 }
 
@@ -258,7 +258,7 @@ impl Reservation {
 
     fn release(&mut self) {
         let bytes = std::mem::take(&mut self.bytes);
-        if 0 < bytes {
+        if bytes > 0 {
             let mut shared = self.quota.shared();
             let granted = shared.budget.release(bytes);
             self.quota.grant(shared, granted);

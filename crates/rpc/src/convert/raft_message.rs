@@ -144,7 +144,7 @@ fn entry_from_wire(entry: wire::Entry) -> Result<Entry> {
     };
     // Reject an oversized entry here. Appending it to the Raft log would fail, and a failed append
     // stops the store.
-    if limits::ENTRY_BYTES_MAX < entry.data.len() {
+    if entry.data.len() > limits::ENTRY_BYTES_MAX {
         return Err(WireError::Invalid("Raft entry length"));
     }
     Ok(Entry { term: entry.term, index: entry.index, kind, data: entry.data })

@@ -94,7 +94,7 @@ mod tests {
         let mut last = Duration::ZERO;
         for _ in 0..10_000 {
             let now = clock.monotonic();
-            assert!(last <= now);
+            assert!(now >= last);
             last = now;
         }
     }

@@ -104,7 +104,7 @@ fn append(regions: &mut Vec<ReportedRegion>, page: RegionPage) -> Option<Bytes> 
     let overlaps =
         |old: &mut ReportedRegion| old.region.as_ref().is_none_or(|old| *start < old.end_key);
     while regions.pop_if(overlaps).is_some() {}
-    let is_full = BATCH_REGIONS <= page.regions.len();
+    let is_full = page.regions.len() >= BATCH_REGIONS;
     regions.extend(page.regions);
     let end = &regions.last()?.region.as_ref()?.end_key;
     (is_full && !end.is_empty()).then(|| end.clone())

@@ -60,7 +60,7 @@ impl Columns {
             self.by_time.insert(column.at_ms, (self.sequence, Arc::new(column)));
         }
         self.by_time.retain(|at_ms, _| now_ms.abs_diff(*at_ms) <= SPAN_MS);
-        if COLUMNS_MAX < self.by_time.len() {
+        if self.by_time.len() > COLUMNS_MAX {
             self.by_time.pop_first();
         }
     }
@@ -105,7 +105,7 @@ pub(super) fn column(at_ms: u64, active: &[(KeyRange, Traffic)]) -> HeatColumn {
     let weights: Vec<f64> = ranges.iter().map(weight).collect();
     let mut limit = ROWS_MAX;
     let mut firsts = group(&weights, limit);
-    while COLUMN_BYTES_MAX < size(firsts.iter().map(|first| &ranges[*first].0)) {
+    while size(firsts.iter().map(|first| &ranges[*first].0)) > COLUMN_BYTES_MAX {
         limit = limit * 3 / 4;
         firsts = group(&weights, limit);
     }
@@ -156,7 +156,7 @@ pub(super) fn render<'a>(
             }
         }
         // Round slow traffic up, so that one key every few seconds is still visible.
-        let round = |rate: f64| (rate.round() as u64).max(u64::from(0.1 <= rate));
+        let round = |rate: f64| (rate.round() as u64).max(u64::from(rate >= 0.1));
         rates.into_iter().map(round).collect()
     };
     Grid {
@@ -188,7 +188,7 @@ fn spans(column: &HeatColumn, metric: Metric, keys: &[Bytes]) -> Vec<Span> {
         let (first, end) = (slice(range), slice(range + 1));
         Span { first, end, rate_per_slice: f64::from(*rate) / (end - first) as f64 }
     };
-    rates.filter(|(_, rate)| 0.0 < **rate).map(span).collect()
+    rates.filter(|(_, rate)| **rate > 0.0).map(span).collect()
 }
 
 /// Divides consecutive items into at most `limit` groups, and returns the index of each group's
@@ -200,7 +200,7 @@ fn group(weights: &[f64], limit: usize) -> Vec<usize> {
         return (0..count).collect();
     }
     let threshold = 2.0 * weights.iter().sum::<f64>() / count as f64;
-    let mut hot: Vec<usize> = (0..count).filter(|item| threshold < weights[*item]).collect();
+    let mut hot: Vec<usize> = (0..count).filter(|item| weights[*item] > threshold).collect();
     hot.sort_by(|left, right| weights[*right].total_cmp(&weights[*left]));
     hot.truncate(limit / 4);
     let regular = limit - 2 * hot.len();

@@ -99,7 +99,7 @@ impl History {
         let local: Vec<u64> = self.samples.iter().map(|sample| sample.at_ms).collect();
         let is_missing = |sample: &TrafficSample| {
             let next = local.partition_point(|at_ms| at_ms + GAP_MS <= sample.at_ms);
-            local.get(next).is_none_or(|at_ms| GAP_MS <= at_ms.abs_diff(sample.at_ms))
+            local.get(next).is_none_or(|at_ms| at_ms.abs_diff(sample.at_ms) >= GAP_MS)
         };
         self.samples.extend(samples.into_iter().filter(is_missing));
         self.samples.make_contiguous().sort_by_key(|sample| sample.at_ms);
@@ -143,7 +143,7 @@ fn quantile_ms(buckets: &[u64], quantile: f64) -> Option<f64> {
     let mut rank = quantile * buckets.iter().map(|count| *count as f64).sum::<f64>();
     let (mut low, mut high) = (0.0, 0.001);
     for count in buckets.iter().map(|count| *count as f64) {
-        if 0.0 < count && rank <= count {
+        if count > 0.0 && rank <= count {
             return Some(low + (high - low) * rank / count);
         }
         (rank, low, high) = (rank - count, high, 2.0 * high);

@@ -200,7 +200,7 @@ impl Recorder {
             }
             self.add(at.max(since), describe::event(&event, &keys));
         }
-        if 0 < dropped {
+        if dropped > 0 {
             let omitted = count(usize::try_from(dropped).unwrap_or(usize::MAX), "more event");
             let message = format!("{omitted} in the same second not recorded");
             self.add_now(describe::new(Topic::Region, Severity::Neutral, message));

@@ -29,7 +29,7 @@ impl Timeline {
             self.sequence += 1;
             (self.sequence, event)
         });
-        if capacity < events.len() {
+        if events.len() > capacity {
             events.pop_first();
         }
     }

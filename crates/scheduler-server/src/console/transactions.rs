@@ -124,7 +124,7 @@ fn add_safe_points(transactions: &mut model::Transactions, gc: &GcState, now_ms:
             Holder::Barrier(_) => "GC barrier",
         };
         // Another collector's target is unknown, but the txn safe point stops exactly at a barrier.
-        let has_stopped_gc = 0 < *safe_point && *safe_point <= gc.txn_safe_point;
+        let has_stopped_gc = *safe_point > 0 && *safe_point <= gc.txn_safe_point;
         model::SafePointHolder {
             name: escape(name.as_bytes()),
             kind: kind.to_owned(),

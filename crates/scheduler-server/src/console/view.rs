@@ -157,7 +157,7 @@ fn snapshot(facts: &Facts, regions: Vec<RegionInfo>) -> ClusterSnapshot {
         levels: report.map(|report| levels(topology.level, report)),
         has_much_txn_data: has_txn_data
             && facts.gc.as_ref().is_ok_and(GcState::has_no_collector)
-            && stores.iter().any(|(_, stats)| NEARLY_EMPTY_BYTES < stats.used),
+            && stores.iter().any(|(_, stats)| stats.used > NEARLY_EMPTY_BYTES),
         stores,
         binaries: topology.stores.iter().map(|store| (store.id, store.git_hash.clone())).collect(),
         unreachable_stores,
@@ -312,7 +312,7 @@ fn nodes(facts: &Facts, snapshot: &ClusterSnapshot, health: &Health) -> model::N
             capacity_bytes: stats.capacity,
             memory_used_bytes: stats.memory_used,
             memory_total_bytes: stats.memory_total,
-            heartbeat_ms: Some(info.last_heartbeat_ms).filter(|at_ms| 0 < *at_ms),
+            heartbeat_ms: Some(info.last_heartbeat_ms).filter(|at_ms| *at_ms > 0),
             certificate: certificate(facts.store_security(info.id), facts.now_ms),
             ..model::Store::default()
         }

@@ -107,7 +107,7 @@ impl Ticket {
             };
             received += chunk.len();
             body = body.and_then(|mut body| {
-                if limit < received {
+                if received > limit {
                     return Err(too_large());
                 }
                 self.memory.grow((2 * received).saturating_sub(self.memory.bytes))?;
@@ -126,7 +126,7 @@ impl Reservation {
     /// Reserves `bytes` more, or fails immediately.
     pub(super) fn grow(&mut self, bytes: usize) -> Result<()> {
         let missing = self.missing(bytes);
-        if 0 < missing {
+        if missing > 0 {
             let more = Arc::clone(&self.quota).try_acquire_many_owned(missing);
             let more = more.map_err(|_| out_of_memory())?;
             match &mut self.permit {
@@ -142,7 +142,7 @@ impl Reservation {
     async fn wait_for(&mut self, bytes: usize, max_wait: Duration) -> Result<()> {
         self.clear();
         let missing = self.missing(bytes);
-        if 0 < missing {
+        if missing > 0 {
             let permit = timeout(max_wait, Arc::clone(&self.quota).acquire_many_owned(missing));
             self.permit = Some(permit.await.ok().and_then(Result::ok).ok_or_else(out_of_memory)?);
         }

@@ -25,7 +25,7 @@ impl Encoding {
 
     pub(super) fn value(self, text: String) -> Result<Bytes> {
         let value = self.decode("value", text)?;
-        if limits::VALUE_BYTES_MAX < value.len() {
+        if value.len() > limits::VALUE_BYTES_MAX {
             return Err(value_too_large());
         }
         Ok(value)
@@ -38,7 +38,7 @@ impl Encoding {
     /// Decodes a bound of a scan. `name` is its field.
     pub(super) fn bound(self, name: &str, text: String) -> Result<Bytes> {
         let bound = self.decode(name, text)?;
-        if limits::BOUND_BYTES_MAX < bound.len() {
+        if bound.len() > limits::BOUND_BYTES_MAX {
             return Err(error::too_large(Code::KeyTooLarge, name, limits::BOUND_BYTES_MAX));
         }
         Ok(bound)

@@ -116,7 +116,7 @@ async fn read_json<T>(
     let mut ticket = api.admission.admit()?;
     let body =
         ticket.read_body(request, context.timeout, limits::HTTP_BODY_BYTES_MAX, too_large).await?;
-    if HEAVY_BYTES <= body.len() {
+    if body.len() >= HEAVY_BYTES {
         offload::enter_heavy().await;
     }
     Ok((ticket, parse(&body)?))
@@ -193,7 +193,7 @@ async fn attempt(
         (Operation::Txn(txn), _) => Some(txn.response(txn.run(&target, &mut memory).await?)),
     };
     let Some(object) = object else { return Ok(StatusCode::NO_CONTENT.into_response()) };
-    if HEAVY_BYTES <= memory.bytes() {
+    if memory.bytes() >= HEAVY_BYTES {
         offload::enter_heavy().await;
     }
     let body = memory.into_body(format!("{}\n", Value::Object(object)).into());

@@ -70,7 +70,7 @@ impl<S: Sync> FromRequestParts<S> for Context {
         }
         let timeout = timeout_ms.map(Duration::from_millis);
         let timeout = timeout.unwrap_or(client::CallOptions::default().timeout);
-        if timeout.is_zero() || limits::HTTP_TIMEOUT_MAX < timeout {
+        if timeout.is_zero() || timeout > limits::HTTP_TIMEOUT_MAX {
             let max = limits::HTTP_TIMEOUT_MAX.as_millis();
             let detail = format!("invalid query: timeout_ms must be between 1 and {max}");
             return Err(error::invalid(detail));

@@ -42,7 +42,7 @@ impl Scan {
             let count = self.batch_size(pairs.len(), largest).min(self.limit + 1 - pairs.len());
             let batch = self.read(target, snapshot.as_ref(), last.as_ref(), count).await?;
             for Pair { key, value } in &batch {
-                if pairs.len() == self.limit || limits::HTTP_SCAN_BYTES <= bytes {
+                if pairs.len() == self.limit || bytes >= limits::HTTP_SCAN_BYTES {
                     break 'page true;
                 }
                 match memory.grow(self.encoding.memory(key) + self.encoding.memory(value)) {

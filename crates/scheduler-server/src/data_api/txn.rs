@@ -111,7 +111,7 @@ impl Txn {
                     };
                     let content = value.as_deref().unwrap_or_default();
                     bytes += content.len();
-                    if limits::HTTP_TXN_RESULT_BYTES_MAX < bytes {
+                    if bytes > limits::HTTP_TXN_RESULT_BYTES_MAX {
                         return Err(result_too_large());
                     }
                     memory.grow(self.encoding.memory(key) + self.encoding.memory(content))?;

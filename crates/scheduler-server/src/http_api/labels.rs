@@ -146,7 +146,7 @@ impl LabelRequest {
             return Ok(Label { key, value, ttl: None });
         }
         let ttl = typed::duration::duration(&ttl)?;
-        let seconds = ttl.as_secs().saturating_add(u64::from(0 < ttl.subsec_nanos()));
+        let seconds = ttl.as_secs().saturating_add(u64::from(ttl.subsec_nanos() > 0));
         let start = match start_at.as_str() {
             "" => 0,
             // The scheduler takes a start of zero to mean the current time.

@@ -170,7 +170,7 @@ pub(super) async fn scan(
     predicate: impl Fn(&Scheduler, &RegionInfo) -> bool + Copy + Send,
 ) -> Result<Vec<Listed>, ApiError> {
     let (mut found, mut remaining) = (Vec::new(), limit);
-    while 0 < remaining {
+    while remaining > 0 {
         let (part, count) = (range.clone(), remaining.min(SCAN_BATCH_SIZE));
         let part = call_core(pd, move |scheduler, _| {
             let scheduler::Response { value: part, after } =
@@ -201,7 +201,7 @@ async fn serialize_regions(regions: &[Listed]) -> SerializedJson {
     let mut body = format!("{{\"count\":{},\"regions\":[", regions.len()).into_bytes();
     for (at, part) in regions.chunks(SERIALIZE_BATCH_SIZE).enumerate() {
         for (nth, info) in part.iter().enumerate() {
-            if 0 < at + nth {
+            if at + nth > 0 {
                 body.push(b',');
             }
             write!(body, "{}", region_json(info)).expect("writing to a Vec should not fail");
@@ -301,7 +301,7 @@ mod tests {
         let region = Listed::default();
         let regions = vec![region; 10 * SERIALIZE_BATCH_SIZE + 1];
         let (_, body) = serialize_regions(&regions).await;
-        assert!(10 <= polls.load(Ordering::Relaxed));
+        assert!(polls.load(Ordering::Relaxed) >= 10);
         other.abort();
         let listed: Value = serde_json::from_slice(&body).unwrap();
         assert_eq!(listed["count"], regions.len());

@@ -58,7 +58,7 @@ async fn min_resolved_ts(
         let has_leaders = |info: &&StoreInfo| {
             info.store.id.0 == *id
                 && info.store.state != StoreState::Tombstone
-                && 0 < info.regions.leaders
+                && info.regions.leaders > 0
         };
         known.iter().find(has_leaders).map_or(NO_RESOLVED_TS, |info| info.resolved_ts.0)
     };

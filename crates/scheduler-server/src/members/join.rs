@@ -79,7 +79,7 @@ impl Members for JoiningService {
 /// # Errors
 /// Fails if `dir` cannot be read.
 pub(crate) fn must_join(config: &Config, fs: &dyn Fs, dir: &Path) -> Result<bool, StartError> {
-    let has_other_members = !config.scheduler.join.is_empty() || 1 < initial_members(config).len();
+    let has_other_members = !config.scheduler.join.is_empty() || initial_members(config).len() > 1;
     Ok(has_other_members && !scheduler::exists(fs, dir)?)
 }
 

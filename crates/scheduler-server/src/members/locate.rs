@@ -116,7 +116,7 @@ pub(super) async fn with_resolved(addresses: &[String]) -> Vec<String> {
     let lookups = addresses.iter().map(async |address| {
         let found = timeout(DIAL_TIMEOUT, tokio::net::lookup_host(address.as_str())).await;
         let found = found.into_iter().flatten().flatten();
-        Some(BTreeSet::from_iter(found)).filter(|found| 1 < found.len())
+        Some(BTreeSet::from_iter(found)).filter(|found| found.len() > 1)
     });
     let resolved = futures_util::future::join_all(lookups).await.into_iter().flatten().flatten();
     addresses.iter().cloned().chain(resolved.map(|addr| addr.to_string())).collect()

@@ -365,7 +365,7 @@ impl QuorumRecovery {
         let stage = Stage { time_ms: self.clock.wall_ms(), ..stage };
         tracing::warn!(actions = ?stage.actions, details = ?stage.details, "{}", stage.info);
         let mut stages = self.lock();
-        if STAGES_MAX <= stages.len() {
+        if stages.len() >= STAGES_MAX {
             stages.pop_front();
         }
         stages.push_back(stage);

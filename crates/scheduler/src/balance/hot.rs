@@ -93,7 +93,7 @@ fn candidates(view: &ClusterView<'_>, direction: Direction) -> Vec<(StoreId, Reg
         let sources = meter.stores(direction).iter();
         for &source in sources.filter(|&&source| is_worth_moving(view, heat, load(source), coldest))
         {
-            if DEGREE_MIN <= meter.degree(direction)
+            if meter.degree(direction) >= DEGREE_MIN
                 && !view.has_operator(id)
                 && !view.history.is_resting(id, view.health.now)
             {
@@ -101,7 +101,7 @@ fn candidates(view: &ClusterView<'_>, direction: Direction) -> Vec<(StoreId, Reg
             }
         }
     }
-    if CANDIDATES_MAX < candidates.len() {
+    if candidates.len() > CANDIDATES_MAX {
         candidates.select_nth_unstable(CANDIDATES_MAX);
         candidates.truncate(CANDIDATES_MAX);
     }
@@ -143,7 +143,7 @@ fn coldest_target(
 fn is_worth_moving(view: &ClusterView<'_>, heat: i64, source: i64, target: i64) -> bool {
     let gap = source - target;
     if mutant!("hot_balance_without_tolerance") {
-        return 0 < gap;
+        return gap > 0;
     }
     let gap_min = (2 * heat).max(source / NOISE_SHARE);
     // Once regions are moving, also close the gaps that are just below the threshold. Noise would

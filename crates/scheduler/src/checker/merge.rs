@@ -36,10 +36,10 @@ pub fn is_merge_barrier(api_mode: ApiMode, boundary: &[u8]) -> bool {
 pub(crate) fn is_enabled(view: &ClusterView<'_>) -> bool {
     // The history of splits is lost when the scheduler restarts or the leader changes.
     let since_start = view.health.now.saturating_sub(view.started_at);
-    (FeatureLevel::REGION_MERGE <= view.level || mutant!("merges_ignore_the_feature_level"))
-        && 0 < view.config.max_merge_region_size
-        && 0 < view.config.merge_schedule_limit
-        && view.config.split_merge_interval <= since_start
+    (view.level >= FeatureLevel::REGION_MERGE || mutant!("merges_ignore_the_feature_level"))
+        && view.config.max_merge_region_size > 0
+        && view.config.merge_schedule_limit > 0
+        && since_start >= view.config.split_merge_interval
 }
 
 /// Returns whether the region is known to be small enough to be merged into a neighbour.
@@ -85,7 +85,7 @@ pub(crate) fn check(
 }
 
 fn is_measured(region: &RegionInfo) -> bool {
-    0 < region.approximate_size || mutant!("unknown_sizes_are_empty")
+    region.approximate_size > 0 || mutant!("unknown_sizes_are_empty")
 }
 
 /// Returns whether the region may take part in a merge, in either role.

@@ -124,7 +124,7 @@ impl<'a> Health<'a> {
                     || region
                         .down_peers
                         .iter()
-                        .any(|(down, seconds)| down.id == peer.id && down_seconds_max <= *seconds)
+                        .any(|(down, seconds)| down.id == peer.id && *seconds >= down_seconds_max)
             }
         }
     }

@@ -77,11 +77,11 @@ impl History {
     /// Returns whether all balancers must leave the region alone.
     pub(crate) fn is_resting(&self, region: RegionId, now: Duration) -> bool {
         let start = self.hot_moves.get(&region).map(|first| *first + HOT_SETTLE);
-        start.is_some_and(|start| start <= now && now < start + HOT_REST)
+        start.is_some_and(|start| now >= start && now < start + HOT_REST)
     }
 
     pub(crate) fn on_tick(&mut self, config: &ScheduleConfig, now: Duration) {
-        if self.next_prune <= now {
+        if now >= self.next_prune {
             self.next_prune = now + PRUNE_INTERVAL;
             self.split_at.retain(|_, at| now.saturating_sub(*at) < config.split_merge_interval);
             self.hot_moves.retain(|_, first| now < *first + HOT_SETTLE + HOT_REST);
@@ -121,7 +121,7 @@ impl Cluster {
             }
             let leaves_gap = other.range.intersect(&region.range) != other.range;
             // Without merges, a stale range always overlaps the region that replaced it.
-            let may_merge = FeatureLevel::REGION_MERGE <= self.level;
+            let may_merge = self.level >= FeatureLevel::REGION_MERGE;
             if leaves_gap && may_merge && !mutant!("gaps_revive_merged_regions") {
                 let evicted = &mut self.history.evicted;
                 if evicted.len() == EVICTED_MAX {

@@ -87,7 +87,7 @@ impl Traffic {
 
     /// Returns whether a region with this traffic is hot in the given direction.
     pub fn is_hot(&self, direction: Direction) -> bool {
-        HOT <= self.heat().of(direction)
+        self.heat().of(direction) >= HOT
     }
 
     pub(crate) fn heat(&self) -> Heat {
@@ -192,7 +192,7 @@ impl Meter {
 
     /// Halves the rates if heartbeats are overdue. Returns whether the meter should be kept.
     fn decay(&mut self, now: Duration) -> bool {
-        if self.overdue_at <= now {
+        if now >= self.overdue_at {
             (self.traffic, self.measured) = (self.traffic.times(0.5), Duration::ZERO);
         }
         now < self.overdue_at + DECAY_TIME
@@ -217,7 +217,7 @@ pub(crate) struct RegionMeter {
 impl RegionMeter {
     /// Returns the number of consecutive measurements in which the region was hot.
     pub(crate) fn degree(&self, direction: Direction) -> u32 {
-        if HOT <= self.heat.of(direction) { self.degrees[direction as usize] } else { 0 }
+        if self.heat.of(direction) >= HOT { self.degrees[direction as usize] } else { 0 }
     }
 
     /// Returns the stores that carry the region's traffic in the given direction.
@@ -362,7 +362,7 @@ impl Meters {
         direction: Direction,
     ) -> impl Iterator<Item = (RegionId, &RegionMeter)> {
         let regions = self.regions.iter().map(|(id, region)| (*id, region));
-        regions.filter(move |(_, region)| HOT <= region.heat.of(direction))
+        regions.filter(move |(_, region)| region.heat.of(direction) >= HOT)
     }
 
     /// Changes a region's meter and keeps the totals consistent.

@@ -115,7 +115,7 @@ impl Draft<'_> {
             Sort::Ascending(target) => order(target, a, b),
             Sort::Descending(target) => order(target, b, a),
         });
-        let more = range.limit < kvs.len();
+        let more = kvs.len() > range.limit;
         kvs.truncate(range.limit);
         if range.keys_only {
             for kv in &mut kvs {
@@ -160,7 +160,7 @@ impl Draft<'_> {
             self.data_bytes -= kv.bytes();
             self.written.insert(kv.key.clone(), None);
         }
-        if 0 < deleted {
+        if deleted > 0 {
             self.mutations.push(Mutation::Delete(delete.keys.clone()));
         }
         let prev_kvs = if delete.prev_kv { kvs } else { Vec::new() };

@@ -80,13 +80,13 @@ impl Scheduler {
         ttl_seconds: i64,
     ) -> Result<Response<Reply<i64>>> {
         self.etcd_request(now, |scheduler| {
-            if TTL_SECONDS_MAX < ttl_seconds {
+            if ttl_seconds > TTL_SECONDS_MAX {
                 return Err(Rejection::TtlTooLarge);
             }
             if id == 0 || scheduler.etcd.leases.contains_key(&id) {
                 return Err(Rejection::LeaseExists);
             }
-            if LEASES_MAX <= scheduler.etcd.leases.len() {
+            if scheduler.etcd.leases.len() >= LEASES_MAX {
                 return Err(Rejection::TooManyLeases);
             }
             let (ttl_seconds, owner) = (ttl_seconds.max(TTL_SECONDS_MIN), tenant.map(Into::into));

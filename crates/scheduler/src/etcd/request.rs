@@ -257,7 +257,7 @@ impl Txn {
     pub fn validate(&self) -> Result<(), Rejection> {
         self.check_branch_sizes(BRANCH_OPS_MAX)?;
         let (ops, reads, writes) = (self.ops(), self.reads(), self.writes());
-        if TXN_OPS_MAX < ops.len() + self.all_compares().count() {
+        if ops.len() + self.all_compares().count() > TXN_OPS_MAX {
             return Err(Rejection::TooManyNestedOps);
         }
         let mut bytes = 0;
@@ -274,13 +274,13 @@ impl Txn {
         }
         for op in ops {
             if let Op::Put(Put { key, value, .. }) = op {
-                if KEY_BYTES_MAX < key.len() {
+                if key.len() > KEY_BYTES_MAX {
                     return Err(Rejection::KeyTooLarge { bytes: key.len() });
                 }
                 bytes += value.as_ref().map_or(0, Bytes::len);
             }
         }
-        if REQUEST_BYTES_MAX < bytes {
+        if bytes > REQUEST_BYTES_MAX {
             return Err(Rejection::RequestTooLarge);
         }
         if writes.iter().any(|keys| SafePointKey::selected_by(keys).is_some()) {

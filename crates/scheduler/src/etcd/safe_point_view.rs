@@ -44,7 +44,7 @@ impl SafePointKey {
 
     /// Returns the pair that shows `safe_point`. The key does not exist while the safe point is 0.
     pub fn view(self, safe_point: TimeStamp) -> Option<KeyValue> {
-        (TimeStamp::ZERO < safe_point).then(|| KeyValue {
+        (safe_point > TimeStamp::ZERO).then(|| KeyValue {
             key: self.key(),
             value: safe_point.0.to_string().into(),
             create_revision: 1,

@@ -241,7 +241,7 @@ impl Etcd {
             return None;
         }
         let dropped = self.history.iter().take_while(|event| {
-            let is_over = HISTORY_EVENTS_MAX / 8 * 7 < events || HISTORY_BYTES_MAX / 8 * 7 < bytes;
+            let is_over = events > HISTORY_EVENTS_MAX / 8 * 7 || bytes > HISTORY_BYTES_MAX / 8 * 7;
             (events, bytes) = (events - 1, bytes - event.bytes());
             is_over
         });

@@ -63,7 +63,7 @@ impl Changes {
         let (mut events, mut bytes, mut last) = (Vec::<Event>::new(), 0, revision);
         for event in etcd.events_from(first) {
             let previous = events.last().map(Event::revision);
-            if BATCH_BYTES <= bytes && previous != Some(event.revision()) {
+            if bytes >= BATCH_BYTES && previous != Some(event.revision()) {
                 last = event.revision() - 1;
                 break;
             }
@@ -90,7 +90,7 @@ impl Watchers {
         let Keys { start, end } = &watcher.keys;
         // The end of a range over one key is a byte longer than the key.
         let bytes = start.len().max(end.len().saturating_sub(1));
-        if KEY_BYTES_MAX < bytes {
+        if bytes > KEY_BYTES_MAX {
             return Err(Rejection::KeyTooLarge { bytes });
         }
         if !watcher.keys.contains(start) {
@@ -105,7 +105,7 @@ impl Watchers {
         if id.is_some_and(|id| self.watchers.contains_key(&id)) {
             return Err(Rejection::DuplicateWatchId);
         }
-        if STREAM_WATCHERS_MAX <= self.watchers.len() {
+        if self.watchers.len() >= STREAM_WATCHERS_MAX {
             return Err(Rejection::TooManyWatchers);
         }
         let id = id.unwrap_or_else(|| {

@@ -49,7 +49,7 @@ impl Scheduler {
         let services = &self.safe_points.services;
         let prefix = ServiceSafePoint::CLIENT_PREFIX;
         let count = || services.keys().filter(|id| id.starts_with(prefix.as_bytes())).count();
-        if !services.contains_key(&id[..]) && OWN_BARRIERS_MAX <= count() {
+        if !services.contains_key(&id[..]) && count() >= OWN_BARRIERS_MAX {
             // A shared barrier only moves backwards, so each period uses a new one.
             let period = now_seconds / Self::CLIENT_BARRIER_TTL_SECONDS;
             id = format!("{prefix}shared-{period}").into_bytes();

@@ -192,7 +192,7 @@ impl Scheduler {
     pub fn sync_safe_points(&mut self, known: &KeyspaceSafePoints) -> Result<Response<SafePoints>> {
         self.cluster.check_bootstrapped()?;
         // A restored scheduler may still be at a lower level. The store reports again later.
-        if FeatureLevel::SCHEDULER_METADATA <= self.level() {
+        if self.level() >= FeatureLevel::SCHEDULER_METADATA {
             for (id, gc) in known.iter().take(KEYSPACES_MAX) {
                 let old = self.safe_points.keyspaces.get(&id).copied();
                 if old.is_none_or(|old| old.applied() < gc) {
@@ -217,7 +217,7 @@ impl Scheduler {
             ))),
             (true, false) => {
                 self.check_metadata_level("enable keyspace-level GC")?;
-                if KEYSPACES_MAX <= keyspaces.len() {
+                if keyspaces.len() >= KEYSPACES_MAX {
                     return Err(Error::invalid(format!(
                         "cannot enable keyspace-level GC: the limit is {KEYSPACES_MAX} keyspaces"
                     )));

@@ -334,7 +334,7 @@ impl Replicated {
         let (last, ticks) = checkpoint.stall;
         let is_stuck = is_awaited && checkpoint.meta.is_none() && last == committed;
         checkpoint.stall = (committed, if is_stuck { ticks + 1 } else { 0 });
-        if SCHEDULER_ELECTION_TICKS <= checkpoint.stall.1 {
+        if checkpoint.stall.1 >= SCHEDULER_ELECTION_TICKS {
             sometimes!("group: the leader steps down to unblock a snapshot");
             self.needs_reload = true;
         }

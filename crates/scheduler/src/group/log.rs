@@ -29,7 +29,7 @@ impl Log {
             snapshot: None,
             snapshot_requested: Cell::new(false),
         };
-        if 0 < base.index {
+        if base.index > 0 {
             log.reset_to_snapshot(base);
         }
         log.entries.set_hard_state(hard_state);
@@ -79,7 +79,7 @@ impl Log {
             }
             (remaining, last) = (remaining - entry.cost(), entry.index);
         }
-        if 0 < last {
+        if last > 0 {
             self.entries.compact(last).expect("the compaction index should be in the log");
             self.bytes = remaining;
         }

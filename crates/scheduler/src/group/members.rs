@@ -320,7 +320,7 @@ impl Replicated {
     /// failures than three.
     fn should_promote(&self, learners: usize) -> bool {
         let makes_odd = self.node.conf().voters.len().is_multiple_of(2);
-        2 <= learners || (makes_odd && learners == 1)
+        learners >= 2 || (makes_odd && learners == 1)
     }
 
     fn learners(&self) -> impl Iterator<Item = PeerStatus> + '_ {
@@ -335,7 +335,7 @@ impl Replicated {
 
     fn is_unreachable(&self, id: u64) -> bool {
         let peer = self.node.peers().find(|peer| peer.id == id);
-        peer.is_none_or(|peer| u64::from(SCHEDULER_ELECTION_TICKS) <= peer.ticks_since_contact)
+        peer.is_none_or(|peer| peer.ticks_since_contact >= u64::from(SCHEDULER_ELECTION_TICKS))
     }
 
     /// Proposes a single-member conf change with an optional record in its context. Like the

@@ -105,7 +105,7 @@ mod tests {
             }
         }
         for window in started.windows(SCHEDULER_ELECTION_TICKS as usize) {
-            assert!(SCHEDULER_TICK * LEASE_TICKS <= window[window.len() - 1] - window[0]);
+            assert!(window[window.len() - 1] - window[0] >= SCHEDULER_TICK * LEASE_TICKS);
         }
         let mean = (started[started.len() - 1] - started[0]) / started.len() as u32;
         assert!(mean < SCHEDULER_TICK * 2, "mean tick interval is too long: {mean:?}");

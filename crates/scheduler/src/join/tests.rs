@@ -261,7 +261,7 @@ fn store_with_new_disk_replaces_old_store() {
             crate::testing::execute(&mut report, &step.instruction, false).unwrap();
         }
         let surviving = report.region.peers.iter().filter(|peer| peer.store_id != StoreId(3));
-        assert!(2 <= surviving.count(), "the region should keep its quorum throughout");
+        assert!(surviving.count() >= 2, "the region should keep its quorum throughout");
     }
     let mut stores: Vec<u64> = report.region.peers.iter().map(|peer| peer.store_id.0).collect();
     stores.sort_unstable();
@@ -308,5 +308,5 @@ fn swapping_addresses_decommissions_neither_store() {
     join(&mut scheduler, join_request(2, "a", None)).unwrap();
     join(&mut scheduler, join_request(1, "b", None)).unwrap();
     assert_eq!((state(&scheduler, 1), state(&scheduler, 2)), (StoreState::Up, StoreState::Up));
-    assert!(LogPosition(1) < scheduler.position());
+    assert!(scheduler.position() > LogPosition(1));
 }

@@ -226,7 +226,7 @@ impl Operators {
         self.finished.retain(|_, (_, end)| now.saturating_sub(*end) < OPERATOR_RECORD_TTL);
         self.dequeue(health.config, now);
         let is_due = |operator: &&Operator| {
-            operator.next_push <= now
+            now >= operator.next_push
                 || self.is_timed_out(operator, now)
                 || regions.get(operator.region).is_none()
         };
@@ -278,7 +278,7 @@ impl Operators {
     fn is_timed_out(&self, operator: &Operator, now: Duration) -> bool {
         let partner = operator.partner().and_then(|partner| self.running.get(&partner));
         let timeout = partner.map_or(Duration::ZERO, Operator::timeout).max(operator.timeout());
-        timeout < now.saturating_sub(operator.started)
+        now.saturating_sub(operator.started) > timeout
     }
 
     fn push(&mut self, step: DispatchedStep, after: LogPosition) {

@@ -264,8 +264,8 @@ mod tests {
         let mut scheduler = Scheduler::recover(records, position).unwrap();
         assert_eq!(scheduler.cluster_id(), ClusterId(7));
         assert!(scheduler.is_bootstrapped().value);
-        assert!(900 + limits::IDS_SKIPPED < scheduler.alloc_id(1).unwrap().value.first);
-        assert!(TimeStamp::compose(5_000_000, 3) < scheduler.tso(NOW, 1).unwrap().value);
+        assert!(scheduler.alloc_id(1).unwrap().value.first > 900 + limits::IDS_SKIPPED);
+        assert!(scheduler.tso(NOW, 1).unwrap().value > TimeStamp::compose(5_000_000, 3));
         assert_eq!(scheduler.gc_safe_point().unwrap().value, TimeStamp(77));
         assert_eq!(scheduler.key_mode().unwrap().value, Some(KeyMode::Txn));
         assert_eq!(scheduler.cluster_config().unwrap().value, config);

@@ -200,7 +200,7 @@ impl<'a> Planner<'a> {
             let alive =
                 voters.clone().filter(|peer| !self.lost_stores.contains(&peer.store_id)).count();
             let total = voters.count();
-            0 < total && 2 * alive <= total
+            total > 0 && 2 * alive <= total
         };
         let is_joint = peers
             .iter()

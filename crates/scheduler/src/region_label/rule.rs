@@ -60,7 +60,7 @@ impl Label {
 impl LabelRule {
     /// Validates a requested rule, starts its TTLs and drops its expired labels.
     pub(super) fn prepare(&mut self, now_seconds: u64) -> Result<()> {
-        if self.id.is_empty() || ID_BYTES_MAX < self.id.len() {
+        if self.id.is_empty() || self.id.len() > ID_BYTES_MAX {
             return Err(Error::invalid(format!(
                 "invalid region label rule: the id must be 1 to {ID_BYTES_MAX} bytes long"
             )));
@@ -94,7 +94,7 @@ impl LabelRule {
             }
         }
         for range in &self.ranges {
-            if BOUND_BYTES_MAX < range.start.len().max(range.end.len()) {
+            if range.start.len().max(range.end.len()) > BOUND_BYTES_MAX {
                 return Err(format!("a range bound is longer than {BOUND_BYTES_MAX} bytes"));
             }
             if range.is_empty() {

@@ -286,9 +286,9 @@ impl Replayed {
         self.hard_state = HardState { term, vote, commit };
         self.writes += 1;
         let (first, count) = (payload.u64()?, payload.u32()?);
-        if 0 < count {
+        if count > 0 {
             let next = self.entries.last().map_or(base, |last| last.index) + 1;
-            if first <= base || next < first || NUMBER_MAX < first {
+            if first <= base || next < first || first > NUMBER_MAX {
                 return Err(DecodeError::Invalid(
                     "entry index (not contiguous with the previous entry)",
                 ));

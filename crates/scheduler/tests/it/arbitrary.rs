@@ -30,7 +30,7 @@ fn random_requests_produce_only_valid_steps() {
     }
     println!("{counts:?}");
     for kind in ["reports", "steps", "admin operators", "ticks", "splits", "restarts"] {
-        assert!(counts.get(kind).is_some_and(|&count| 100 < count), "{kind}: {counts:?}");
+        assert!(counts.get(kind).is_some_and(|&count| count > 100), "{kind}: {counts:?}");
     }
 }
 

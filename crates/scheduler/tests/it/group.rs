@@ -402,5 +402,5 @@ fn golden_scripts() {
         goldenscript::run(&mut World::new(1), &path).unwrap();
         scripts += 1;
     }
-    assert!(10 <= scripts, "only {scripts} scripts were found");
+    assert!(scripts >= 10, "only {scripts} scripts were found");
 }

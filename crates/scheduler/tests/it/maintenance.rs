@@ -120,7 +120,7 @@ impl Cluster {
             self.scheduler.tick(now);
             let steps = self.scheduler.take_dispatched_steps().value;
             self.in_flight.extend(steps.into_iter().map(|step| (self.now + STEP_DELAY, step)));
-            while let Some((at, step)) = self.in_flight.pop_front_if(|(at, _)| *at <= self.now) {
+            while let Some((at, step)) = self.in_flight.pop_front_if(|(at, _)| self.now >= *at) {
                 self.execute(&step);
                 executed.push((at, step));
             }

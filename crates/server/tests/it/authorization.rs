@@ -182,7 +182,7 @@ fn all_routes() -> [Vec<(&'static str, String)>; 2] {
         }));
     }
     assert!(
-        40 < scheduler.len() && 6 < store.len(),
+        scheduler.len() > 40 && store.len() > 6,
         "too few routes were extracted from the source files"
     );
     [scheduler, store]
@@ -218,7 +218,7 @@ fn web_requests() -> Vec<(String, &'static str, usize)> {
 /// Returns a path for each route of the dashboard.
 fn dashboard_paths() -> Vec<String> {
     let routes = routes(include_str!("../../../dashboard/src/lib.rs"));
-    assert!(8 < routes.len() && routes.iter().all(|(method, _)| *method == "GET"), "{routes:?}");
+    assert!(routes.len() > 8 && routes.iter().all(|(method, _)| *method == "GET"), "{routes:?}");
     routes.into_iter().map(|(_, path)| path).collect()
 }
 

@@ -103,7 +103,7 @@ async fn stream_survives_exceeding_in_flight_limit() {
             assert!(responded_ids.insert(id) && put.error.is_empty());
         }
     }
-    assert!(0 < rejected && rejected < command_count as usize, "{rejected} of {command_count}");
+    assert!(rejected > 0 && rejected < command_count as usize, "{rejected} of {command_count}");
     sender.send(batch(command_count..command_count + 1)).unwrap();
     assert_eq!(responses.message().await.unwrap().unwrap().request_ids, [command_count]);
 }

@@ -177,7 +177,7 @@ async fn lock_wait_respects_timeout() {
         let locked = client.send(request).await.errors.remove(0).locked.unwrap();
         assert_eq!(locked.lock_version, 10);
         // Only a request that waited reports the time since the lock was last updated.
-        assert_eq!(0 < locked.duration_to_last_update_ms, wait_timeout == 5);
+        assert_eq!(locked.duration_to_last_update_ms > 0, wait_timeout == 5);
     }
     wait_for_waiters(&server, 0).await;
 }

@@ -152,7 +152,7 @@ async fn test_tso_follower_proxy() {
         rounds
     });
     let rounds = futures_util::future::join_all(workers).await;
-    assert!(rounds.iter().all(|rounds| 0 < *rounds), "{rounds:?}");
+    assert!(rounds.iter().all(|rounds| *rounds > 0), "{rounds:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

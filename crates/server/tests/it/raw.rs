@@ -163,7 +163,7 @@ async fn batch_may_exceed_single_request_size_limit() {
         requests: ["a", "b", "c", "d", "e"].map(|key| Request { cmd: Some(put(key)) }).into(),
         ..BatchCommandsRequest::default()
     };
-    assert!(types::limits::MESSAGE_BYTES_MAX < 5 * value.len());
+    assert!(5 * value.len() > types::limits::MESSAGE_BYTES_MAX);
     let mut responses =
         client.batch_commands(tokio_stream::iter([batch])).await.unwrap().into_inner();
     let mut completed = 0;

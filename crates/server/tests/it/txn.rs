@@ -354,6 +354,6 @@ async fn rejects_prewrite_exceeding_raft_entry_size() {
     };
     let response = txn.client.kv_prewrite(request).await.unwrap().into_inner();
     let rejected = response.region_error.unwrap().raft_entry_too_large.unwrap();
-    assert!(100_000 * (8 << 10) < rejected.entry_size, "{rejected:?}");
+    assert!(rejected.entry_size > 100_000 * (8 << 10), "{rejected:?}");
     txn.put(10, 20, &["a"], "1").await;
 }

@@ -197,7 +197,7 @@ async fn raw_scan_continues_past_longest_encoded_split_key() {
         ..SplitRegionRequest::default()
     };
     let response = tikv(&server).await.split_region(split).await.unwrap().into_inner();
-    assert!(limits::KEY_BYTES_MAX < response.regions[1].start_key.len());
+    assert!(response.regions[1].start_key.len() > limits::KEY_BYTES_MAX);
     let endpoints = [server.ready().scheduler.unwrap().to_string()];
     let raw = client::Client::connect(endpoints, client::Options::default()).await.unwrap().raw();
     for key in ["a", "z"] {

@@ -249,7 +249,7 @@ impl Storage {
     ) -> Result<LockAttempt> {
         let waits = &self.inner().executor().waits;
         let enqueue = |error: KeyError| {
-            if error.blocking_locks().is_empty() || limits::LOCK_WAITS_MAX <= waits.len() {
+            if error.blocking_locks().is_empty() || waits.len() >= limits::LOCK_WAITS_MAX {
                 return LockAttempt::Done(Err(error));
             }
             let now = self.inner().replicated().clock.monotonic();
@@ -301,7 +301,7 @@ impl Storage {
     ) -> Result<Result<C::Response, E>> {
         let inner = self.inner();
         let size = command.bytes();
-        if limits::ENTRY_BYTES_MAX < size {
+        if size > limits::ENTRY_BYTES_MAX {
             let (region, size) = (ctx.region_id, size as u64);
             return Err(RegionError::RaftEntryTooLarge { region, size }.into());
         }
@@ -344,7 +344,7 @@ impl Storage {
         let mut attempts = 0;
         let (term, Outcome { changes, response }) = loop {
             attempts += 1;
-            if ATTEMPTS_MAX < attempts {
+            if attempts > ATTEMPTS_MAX {
                 return Err(RegionError::NotLeader { region: region.id, leader: None }.into());
             }
             if command.needs_max_ts() {

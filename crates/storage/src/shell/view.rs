@@ -67,7 +67,7 @@ impl View {
         let layout = self.inner.checks().layout;
         let mut stored = Vec::with_capacity(PREFETCHED_MAX);
         stored.extend(keys.take(PREFETCHED_MAX).filter_map(|key| layout.stored(key).ok()));
-        if 1 < stored.len() {
+        if stored.len() > 1 {
             self.snapshot.prefetch(ColumnFamily::Default, &stored);
         }
     }

@@ -115,7 +115,7 @@ fn restart(store: &Store, engine: MemoryEngine, disk: SimFs) -> Store {
 #[test]
 fn acknowledged_writes_survive_power_loss_at_any_step() {
     let acknowledged: usize = (0..200).map(run_round).sum();
-    assert!(1000 < acknowledged, "only {acknowledged} commands were acknowledged");
+    assert!(acknowledged > 1000, "only {acknowledged} commands were acknowledged");
 }
 
 #[test]

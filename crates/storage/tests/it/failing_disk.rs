@@ -77,7 +77,7 @@ fn run_case(kind: Kind, successes: u64) -> bool {
 fn check_fsync_failures(kind: Kind) {
     let failed = (0..).step_by(STEP).take_while(|&syncs| run_case(kind, syncs)).count();
     println!("injected {failed} fsync failures with {kind}");
-    assert!(10 < failed, "expected more than 10 injected failures, got {failed}");
+    assert!(failed > 10, "expected more than 10 injected failures, got {failed}");
 }
 
 #[test]

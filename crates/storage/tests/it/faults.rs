@@ -154,7 +154,7 @@ fn apply_writes_bounded_engine_batches() {
     // A batch may exceed the limit by the size of its last write.
     let limit = limits::WRITE_BATCH_BYTES_MAX + 2 * VALUE_BYTES;
     assert!(
-        VALUE_BYTES < largest && largest < limit,
+        largest > VALUE_BYTES && largest < limit,
         "unexpected size of the largest batch: {largest} bytes"
     );
 }

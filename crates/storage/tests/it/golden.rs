@@ -44,7 +44,7 @@ fn scripts() {
     let mut scripts: Vec<_> =
         std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect();
     scripts.sort();
-    assert!(25 <= scripts.len(), "only {} scripts were found", scripts.len());
+    assert!(scripts.len() >= 25, "only {} scripts were found", scripts.len());
     for script in scripts {
         let text = std::fs::read_to_string(&script).unwrap();
         assert!(

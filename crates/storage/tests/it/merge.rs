@@ -82,7 +82,7 @@ fn wait_for_end_key(store: &Store, end: &[u8]) {
 /// source's leader had served.
 #[test]
 fn async_commit_after_merge_is_above_the_reads_of_the_source() {
-    assert!(READ_TS < first_commit_ts_after_merge());
+    assert!(first_commit_ts_after_merge() > READ_TS);
     set_mutant(Some("txn_max_ts_ignores_merges"));
     let commit_ts = first_commit_ts_after_merge();
     set_mutant(None);

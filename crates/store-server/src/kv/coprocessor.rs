@@ -144,7 +144,7 @@ impl KvService {
         }
         let mut bytes = response.data.len();
         for task in tasks.into_iter().take(TASKS_MAX) {
-            if TASK_BYTES_MAX <= bytes {
+            if bytes >= TASK_BYTES_MAX {
                 break;
             }
             let StoreBatchTask { region_id, region_epoch, peer, ranges, task_id, .. } = task;

@@ -86,7 +86,7 @@ impl Disk {
         let (total, slow) = (count_from(0), count_from(FIRST_SLOW_BUCKET));
         let (healthy, slowest) = SCORES;
         let score = match total {
-            0 if 0 < stats.waiting => slowest,
+            0 if stats.waiting > 0 => slowest,
             0 => healthy,
             total => healthy + (slowest - healthy) * slow / total,
         };
@@ -119,7 +119,7 @@ mod tests {
     fn slow_score_follows_fsync_latency() {
         assert_eq!(scores(&[&[], &[Some(2), Some(100)], &[]]), [1, 1, 1]);
         let (slow, stuck) = (scores(&[&[Some(900)][..]; 4]), scores(&[&[None][..]; 4]));
-        assert_eq!((&slow, slow[0] < 80, 80 < slow[2]), (&stuck, true, true), "{slow:?}");
+        assert_eq!((&slow, slow[0] < 80, slow[2] > 80), (&stuck, true, true), "{slow:?}");
         let mut seconds: Vec<&[Option<u64>]> = vec![&[Some(900)]; 9];
         seconds.extend([&[] as &[_]; 9]);
         assert_eq!(

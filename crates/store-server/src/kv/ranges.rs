@@ -95,7 +95,7 @@ impl KvService {
             let error = Error::InvalidRequest("cannot split a region at an empty key".to_owned());
             return SplitRegionResponse::failed(&error);
         }
-        if let Some(key) = keys.iter().find(|key| KEY_BYTES_MAX < key.len()) {
+        if let Some(key) = keys.iter().find(|key| key.len() > KEY_BYTES_MAX) {
             return SplitRegionResponse::failed(&Error::KeyTooLarge { size: key.len() });
         }
         let keys = match self.allows_unencoded_keys().await {
@@ -143,7 +143,7 @@ impl KvService {
         if keys.is_empty() {
             return Ok(vec![region]);
         }
-        if (SPLIT_REGIONS_MAX as usize) < keys.len() {
+        if keys.len() > (SPLIT_REGIONS_MAX as usize) {
             let reason =
                 format!("too many split keys: at most {SPLIT_REGIONS_MAX} are allowed per request");
             return Err(Error::InvalidRequest(reason));

@@ -290,7 +290,7 @@ async fn finish_read<T>(
 
 /// Moves the task to the large-request pool if `bytes` is at least [`LARGE_RESPONSE_BYTES`].
 pub(crate) async fn offload_if_large(bytes: usize) {
-    if LARGE_RESPONSE_BYTES <= bytes {
+    if bytes >= LARGE_RESPONSE_BYTES {
         runtime::offload::enter_heavy().await;
     }
 }

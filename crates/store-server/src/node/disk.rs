@@ -35,7 +35,7 @@ pub(crate) fn prepare_reserve(dir: &Path, available: u64) {
     let path = dir.join(RESERVE_FILE);
     if available < RESERVE_FILE_BYTES as u64 {
         let _ = std::fs::remove_file(path);
-    } else if limits::DISK_LAST_RESERVE_BYTES <= available && !path.exists() {
+    } else if available >= limits::DISK_LAST_RESERVE_BYTES && !path.exists() {
         let _ = std::fs::write(path, vec![0; RESERVE_FILE_BYTES]);
     }
 }

@@ -114,7 +114,7 @@ impl LeaderState {
 impl RateLimiter {
     fn record(&mut self, is_change: bool, now: Duration) -> LogDecision {
         let mut decision = LogDecision::default();
-        if PERIOD <= now.saturating_sub(self.period_start) {
+        if now.saturating_sub(self.period_start) >= PERIOD {
             decision.suppressed = self.count.saturating_sub(LOGGED_PER_PERIOD);
             (self.period_start, self.count) = (now, 0);
         }

@@ -72,7 +72,7 @@ impl OperatorRunner {
         S: Future<Output = Result<()>> + Send + 'static,
     {
         let mut splitting = self.inner.splitting();
-        if SPLITS_IN_FLIGHT_MAX <= splitting.len() || !splitting.insert(region) {
+        if splitting.len() >= SPLITS_IN_FLIGHT_MAX || !splitting.insert(region) {
             return;
         }
         drop(splitting);

@@ -238,7 +238,7 @@ impl BatchCommands {
     ) {
         let (now, mut gets) = (self.kv.latency().now(), 0);
         let view = self.view_for_gets(&batch);
-        if self.feedback_at <= now {
+        if now >= self.feedback_at {
             self.feedback_at = now + feedback::INTERVAL;
             self.ready.feedback = Some(self.kv.health());
         }
@@ -303,7 +303,7 @@ impl BatchCommands {
         permit: &Option<Arc<Permit>>,
         cx: &mut Context<'_>,
     ) {
-        let rejection = (limits::STREAM_COMMANDS_MAX <= self.pending.len()).then(too_many_commands);
+        let rejection = (self.pending.len() >= limits::STREAM_COMMANDS_MAX).then(too_many_commands);
         let started = self.start(id, command, permit, rejection);
         self.track(id, started, cx);
     }

@@ -164,7 +164,7 @@ fn add_lock(holders: &mut BTreeMap<u64, LockHolder>, key: &[u8], lock: &Lock) {
     holder.locks += 1;
     holder.ttl_ms = holder.ttl_ms.max(lock.ttl);
     holder.has_prewrite |= lock.kind != LockKind::Pessimistic;
-    if HOLDERS_MAX < holders.len() {
+    if holders.len() > HOLDERS_MAX {
         holders.pop_last();
     }
 }

@@ -117,7 +117,7 @@ impl Connection {
                 if is_rejection(status) {
                     self.is_stale = true;
                     self.backoff.set_to_max();
-                } else if limits::TRANSPORT_RETRY_MAX <= *lasted {
+                } else if *lasted >= limits::TRANSPORT_RETRY_MAX {
                     self.backoff.reset();
                     self.last_logged = None;
                 }
@@ -315,6 +315,6 @@ mod tests {
         backoff.reset();
         assert!(backoff.next() <= limits::TRANSPORT_RETRY_MIN);
         backoff.set_to_max();
-        assert!(limits::TRANSPORT_RETRY_MAX / 2 <= backoff.next());
+        assert!(backoff.next() >= limits::TRANSPORT_RETRY_MAX / 2);
     }
 }

@@ -56,7 +56,7 @@ pub(crate) struct Counters([AtomicU64; COUNTERS]);
 impl Counters {
     /// Adds `count` to a counter.
     pub(crate) fn add(&self, counter: Counter, count: u64) {
-        if 0 < count {
+        if count > 0 {
             self.0[counter as usize].fetch_add(count, Ordering::Relaxed);
         }
     }

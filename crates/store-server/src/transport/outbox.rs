@@ -89,7 +89,7 @@ impl Lane {
     /// Moves messages to `batch` until the batch is full. `bytes` tracks the size of the batch.
     fn fill(&mut self, batch: &mut Vec<StoreMessage>, bytes: &mut usize) {
         while let Some(next) = self.messages.front() {
-            if !batch.is_empty() && limits::TRANSPORT_BATCH_BYTES < *bytes + next.weight {
+            if !batch.is_empty() && *bytes + next.weight > limits::TRANSPORT_BATCH_BYTES {
                 return;
             }
             let Some(QueuedMessage { message, weight }) = self.messages.pop_front() else { return };
@@ -154,7 +154,7 @@ impl Outbox {
         }
         counters.add(Counter::DroppedFull, full);
         counters.add(Counter::DroppedDisconnected, disconnected);
-        if 0 < invalid {
+        if invalid > 0 {
             counters.add(Counter::DroppedInvalid, invalid);
             tracing::error!(store = %self.store, messages = invalid, "internal error: dropped Raft messages that cannot be sent");
         }

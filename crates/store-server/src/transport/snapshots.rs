@@ -292,7 +292,7 @@ pub(super) async fn receive(
         on_disk(move || {
             match disk::space(snapshots.dir()) {
                 // `capacity` is 0 if the disk space is unknown. Skip the check in that case.
-                (capacity, available) if 0 < capacity && available < expected.bytes => {
+                (capacity, available) if capacity > 0 && available < expected.bytes => {
                     Err(Status::resource_exhausted("not enough disk space for the snapshot"))
                 }
                 _ => snapshots.receive(&expected).map_err(|error| failed(&error)),

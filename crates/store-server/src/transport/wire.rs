@@ -132,7 +132,7 @@ pub(super) fn messages(mut payload: Bytes) -> Result<Vec<StoreMessage>> {
 /// because those are all released at about the same time.
 fn detach_entries(messages: &mut [StoreMessage], payload_bytes: usize) {
     let data: usize = entries(messages).map(|entry| entry.data.len()).sum();
-    let is_mostly_entries = ZERO_COPY_PAYLOAD_MIN <= payload_bytes && payload_bytes <= 2 * data;
+    let is_mostly_entries = payload_bytes >= ZERO_COPY_PAYLOAD_MIN && payload_bytes <= 2 * data;
     if !is_mostly_entries {
         for entry in entries(messages) {
             entry.data = Bytes::copy_from_slice(&entry.data);

@@ -32,7 +32,7 @@ pub(crate) async fn start(
 ) -> Result<(), StartError> {
     let (dir, engine, fs) = (Arc::clone(dir), Arc::clone(engine), process.fs.clone());
     let finalize = move || dir.finalize_upgrade(&*fs, &*engine);
-    if LEVEL <= level.get() {
+    if level.get() >= LEVEL {
         return blocking(finalize).await;
     }
     let (level, process) = (level.clone(), process.clone());

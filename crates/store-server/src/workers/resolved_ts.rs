@@ -51,7 +51,7 @@ impl Resolver {
         let this = self.clone();
         self.runtime.spawn(async move {
             let elapsed = this.scan(since).await;
-            if Duration::from_millis(1) < elapsed {
+            if elapsed > Duration::from_millis(1) {
                 tokio::time::sleep(elapsed * COOLDOWN_FACTOR).await;
             }
             this.is_busy.store(false, Ordering::Release);

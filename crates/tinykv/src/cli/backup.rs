@@ -151,7 +151,7 @@ fn create_backup(
     rate: Option<ByteSize>,
 ) -> Result<BackupSummary, CliError> {
     let repository = repository(dir)?;
-    let bytes_per_second = rate.map(ByteSize::bytes).filter(|&rate| 0 < rate);
+    let bytes_per_second = rate.map(ByteSize::bytes).filter(|&rate| rate > 0);
     let options = BackupOptions { bytes_per_second };
     block_on(async {
         let client = connect(global).await?;

@@ -217,7 +217,7 @@ fn check_free_space(data: &Path, capacity: u64, available: u64) -> Finding {
         output::bytes(capacity),
         data.display()
     );
-    match 0 < capacity && (available < DISK_WARN_BYTES || available < capacity / 20) {
+    match capacity > 0 && (available < DISK_WARN_BYTES || available < capacity / 20) {
         true => Finding::failed(
             "disk",
             summary,
@@ -229,7 +229,7 @@ fn check_free_space(data: &Path, capacity: u64, available: u64) -> Finding {
 
 fn check_fsync_latency(median: Duration) -> Finding {
     let summary = format!("median fsync latency is {}", output::duration(median));
-    match FSYNC_WARN < median {
+    match median > FSYNC_WARN {
         true => Finding::failed(
             "disk",
             summary,
@@ -317,7 +317,7 @@ fn check_certificates(tls: &Reports, now: Duration) -> Vec<Finding> {
 fn check_round_trip(median: Duration) -> Finding {
     let summary =
         format!("median round-trip time to the scheduler is {}", output::duration(median));
-    match ROUND_TRIP_WARN < median {
+    match median > ROUND_TRIP_WARN {
         true => Finding::failed(
             "network",
             summary,
@@ -336,7 +336,7 @@ fn check_clock_skew(local_ms: u64, scheduler_ms: u64) -> Finding {
         "the local clock and the cluster's timestamps differ by {}",
         output::duration(Duration::from_millis(skew_ms))
     );
-    match CLOCK_WARN_MS < skew_ms {
+    match skew_ms > CLOCK_WARN_MS {
         true => Finding::failed(
             "clock",
             summary,

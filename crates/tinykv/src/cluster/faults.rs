@@ -401,7 +401,7 @@ struct Requests {
 impl Requests {
     /// Returns whether the caller should send the request now.
     fn is_due(&mut self) -> bool {
-        let is_due = self.last_sent.is_none_or(|sent| REQUEST_INTERVAL <= sent.elapsed());
+        let is_due = self.last_sent.is_none_or(|sent| sent.elapsed() >= REQUEST_INTERVAL);
         if is_due {
             self.last_sent = Some(Instant::now());
         }

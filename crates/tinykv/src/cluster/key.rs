@@ -69,7 +69,7 @@ impl Key {
         };
         let request_key = layout.request_key(self.bytes.clone());
         let (size, max) = (request_key.len(), limits::KEY_BYTES_MAX);
-        if max < size {
+        if size > max {
             let message = format!("the key has {size} bytes, but the limit is {max} bytes");
             return Err(Error::new(Code::KeyTooLarge, message));
         }

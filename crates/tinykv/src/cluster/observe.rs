@@ -44,7 +44,7 @@ pub(super) struct Wait<'a> {
 impl Wait<'_> {
     /// Pauses before the next check. Fails with `reason` if the time is up.
     pub(super) async fn retry(&self, reason: String) -> Result<()> {
-        if self.timeout <= self.start.elapsed() {
+        if self.start.elapsed() >= self.timeout {
             return Err(self.timed_out(&reason));
         }
         sleep(POLL_INTERVAL).await;
@@ -276,5 +276,5 @@ async fn probe<T>(node: Node, response: impl Future<Output = Option<T>>) -> Chec
 }
 
 fn is_majority(votes: impl Iterator<Item = bool>) -> bool {
-    0 < votes.map(|vote| if vote { 1 } else { -1 }).sum::<i64>()
+    votes.map(|vote| if vote { 1 } else { -1 }).sum::<i64>() > 0
 }

@@ -123,7 +123,7 @@ impl Batch {
             CHANGE_OVERHEAD_BYTES + key.len() + change.value().map_or(0, Bytes::len)
         };
         let bytes = self.bytes + size(&change) - self.changes.get(&key).map_or(0, size);
-        if BATCH_BYTES_MAX < bytes {
+        if bytes > BATCH_BYTES_MAX {
             let message = format!(
                 "batch or transaction is too large: {bytes} bytes, the limit is {BATCH_BYTES_MAX}"
             );

@@ -69,7 +69,7 @@ impl History {
 
     pub(super) fn end_transaction(&mut self, round: u64) {
         match self.transactions.get_mut(&round) {
-            Some(count) if 1 < *count => *count -= 1,
+            Some(count) if *count > 1 => *count -= 1,
             _ => _ = self.transactions.remove(&round),
         }
     }
@@ -97,7 +97,7 @@ impl History {
     pub(super) fn trim(&mut self) {
         let needed = self.transactions.first_key_value().map_or(u64::MAX, |(round, _)| *round);
         while let Some((round, written)) =
-            self.writes.pop_front_if(|(round, _)| *round < needed || HISTORY_BYTES_MAX < self.bytes)
+            self.writes.pop_front_if(|(round, _)| *round < needed || self.bytes > HISTORY_BYTES_MAX)
         {
             self.bytes -= written.memory_bytes();
             self.first_round = round + 1;

@@ -145,7 +145,7 @@ impl Rounds {
         }
         let follows_transaction = written.find_in(&state.committed_keys).is_some();
         self.add_member(&mut state, storage, written)?;
-        while follows_transaction && 0 < state.committing {
+        while follows_transaction && state.committing > 0 {
             state = self.wait(state);
         }
         Ok(Permit { rounds: self, role: Role::Member })
@@ -267,7 +267,7 @@ impl Drop for Permit<'_> {
         } else {
             state.writing -= 1;
             state.committing -= usize::from(self.role == Role::Transaction);
-            state.is_full = 0 < state.writing;
+            state.is_full = state.writing > 0;
         }
         if state.writing == 0 {
             let frozen = rounds.frozen.write().unwrap_or_else(PoisonError::into_inner).take();
@@ -303,7 +303,7 @@ impl Priority {
         // Waiting callers must learn of the deadline.
         rounds.changed.notify_all();
         while state.priority.is_some_and(|(holder, _)| holder == ticket)
-            && (0 < state.writing || !state.standalone.is_empty())
+            && (state.writing > 0 || !state.standalone.is_empty())
         {
             state = rounds.wait(state);
         }

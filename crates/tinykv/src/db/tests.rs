@@ -40,7 +40,7 @@ impl Churn {
         self.regions = regions.len();
         let at = pick(rng, regions.len());
         let kind = match regions.get(at + 1) {
-            Some(source) if 3 < regions.len() && pick(rng, 3) == 0 => {
+            Some(source) if regions.len() > 3 && pick(rng, 3) == 0 => {
                 RequestKind::Merge { source: source.clone() }
             }
             _ => RequestKind::SplitHalf,
@@ -49,7 +49,7 @@ impl Churn {
     }
 
     fn is_enough(&self) -> bool {
-        4 <= self.splits && 2 <= self.merges
+        self.splits >= 4 && self.merges >= 2
     }
 }
 
@@ -74,7 +74,7 @@ impl Generator {
 
     fn change(&mut self) -> (Bytes, Option<Bytes>) {
         let value = self.rng.u64().to_be_bytes()[..pick(&mut self.rng, 9)].to_vec();
-        (self.key(), (0 < pick(&mut self.rng, 4)).then(|| value.into()))
+        (self.key(), (pick(&mut self.rng, 4) > 0).then(|| value.into()))
     }
 
     fn bounds(&mut self) -> Bounds {
@@ -153,7 +153,7 @@ fn step(db: &Db, model: &mut Model, random: &mut Generator) {
             let (bounds, prefix) = (random.bounds(), random.key());
             random.check(txn.range(bounds.clone()).unwrap(), &written, within(&bounds));
             random.check(txn.prefix(&prefix).unwrap(), &written, |key| key.starts_with(&prefix));
-            if 0 < pick(&mut random.rng, 4) {
+            if pick(&mut random.rng, 4) > 0 {
                 txn.commit().unwrap();
                 *model = written;
             }
@@ -200,7 +200,7 @@ fn database_matches_a_btree_map_while_regions_split_and_merge() {
         let mut readers = Vec::new();
         for number in 0.. {
             assert!(number < 20_000, "{} splits and {} merges", churn.splits, churn.merges);
-            if 200 <= number && churn.is_enough() {
+            if number >= 200 && churn.is_enough() {
                 break;
             }
             step(&db, &mut model, &mut random);
@@ -297,14 +297,14 @@ fn readers_never_see_a_part_of_a_write_while_regions_split_and_merge() {
         });
         let _stop = Stop(&is_done);
         let (mut churn, mut rng, mut next_step) = (Churn::default(), Rng::new(9), 0);
-        while is_running() && !(churn.is_enough() && 200 <= next_step) {
+        while is_running() && !(churn.is_enough() && next_step >= 200) {
             assert!(next_step < 50_000, "{} splits and {} merges", churn.splits, churn.merges);
             if next_step <= transfers.load(Ordering::Relaxed) {
                 next_step += 8;
                 churn.step(&db, &mut rng);
             }
             let pairs = db.range(.."range/").unwrap().map(Result::unwrap);
-            let (epochs, balances): (Vec<_>, Vec<_>) = pairs.partition(|(key, _)| 2 < key.len());
+            let (epochs, balances): (Vec<_>, Vec<_>) = pairs.partition(|(key, _)| key.len() > 2);
             assert_eq!(balances.into_iter().map(|(_, value)| number(value)).sum::<i64>(), 0);
             assert!(epochs.iter().all(|(_, epoch)| *epoch == epochs[0].1), "{epochs:?}");
             for _ in 0..50 {

@@ -163,7 +163,7 @@ pub(super) fn run_with_retries<T, E: From<Error>>(
 ) -> Result<T, E> {
     let mut attempt = 1;
     loop {
-        let priority = (OPTIMISTIC_ATTEMPTS < attempt).then(|| Priority::take(store));
+        let priority = (attempt > OPTIMISTIC_ATTEMPTS).then(|| Priority::take(store));
         let mut transaction = Transaction::begin(store, priority)?;
         let output = body(&mut transaction)?;
         match transaction.commit() {

@@ -153,7 +153,7 @@ async fn backup_preserves_transaction_atomicity() {
         snapshots.push(pairs);
     }
     snapshots.dedup();
-    assert!(1 < snapshots.len(), "the backups should differ, because transfers ran concurrently");
+    assert!(snapshots.len() > 1, "the backups should differ, because transfers ran concurrently");
 }
 
 #[tokio::test]
@@ -223,7 +223,7 @@ async fn raw_backup_is_consistent_within_region() {
     }
     writer.abort();
     values.dedup();
-    assert!(1 < values.len(), "the backups should differ, because writes ran concurrently");
+    assert!(values.len() > 1, "the backups should differ, because writes ran concurrently");
 }
 
 /// Local backup storage that calls a hook before each read and write. If the hook returns an error,
@@ -318,7 +318,7 @@ async fn interrupted_backup_is_invisible_until_resumed() {
         // the new value.
         put_all(&client, &numbered(1, &format!("later {interruptions}"))).await;
     };
-    assert!(2 < interruptions);
+    assert!(interruptions > 2);
     assert!(summary.resumed);
     assert_eq!(repository.names().await.unwrap(), std::slice::from_ref(&summary.name));
     let manifest = repository.manifest(&summary.name).await.unwrap();
@@ -339,7 +339,7 @@ async fn backups_share_chunks_and_prune_keeps_referenced_ones() {
     let dir = tempfile::tempdir().unwrap();
     let repository = local_repository(dir.path());
     let first = take_backup(&client, &repository).await.unwrap();
-    assert!(3 < first.chunks);
+    assert!(first.chunks > 3);
     assert_eq!(first.new_chunks, first.chunks);
     put_all(&client, &[("key/0003".to_owned(), "changed".to_owned())]).await;
     let second = take_backup(&client, &repository).await.unwrap();
@@ -349,7 +349,7 @@ async fn backups_share_chunks_and_prune_keeps_referenced_ones() {
     assert_eq!((unpruned.backups.len(), unpruned.remaining), (0, 2));
     let pruned = prune(&repository, Duration::ZERO, &[]).await.unwrap();
     assert_eq!((pruned.backups, pruned.remaining), (vec![first.name], 1));
-    assert!(0 < pruned.chunks);
+    assert!(pruned.chunks > 0);
     let verified = verify(&repository, &[second.name], &Progress::default()).await.unwrap();
     assert_eq!((verified.corrupt, verified.chunks), (vec![], second.chunks));
 }
@@ -398,7 +398,7 @@ async fn incremental_backup_reads_only_changes() {
     txn.commit().await.unwrap();
     let (second, bytes) = backup().await;
     assert_eq!(second.backup_type, BackupType::Incremental(first.name.clone()));
-    assert!(0 < bytes && bytes < all_bytes / 10, "{bytes} of {all_bytes} bytes were read");
+    assert!(bytes > 0 && bytes < all_bytes / 10, "{bytes} of {all_bytes} bytes were read");
     let mut previous_name = second.name.clone();
     let third = loop {
         let (third, bytes) = backup().await;

@@ -261,7 +261,7 @@ async fn round_trip(seed: u64) {
         }
     }
     source.split_at(&(0..rng.u64() % 6).map(|_| random_key(rng)).collect::<Vec<_>>()).await;
-    assert!(30 < written.len(), "seed {seed}: the store accepted only {} keys", written.len());
+    assert!(written.len() > 30, "seed {seed}: the store accepted only {} keys", written.len());
     assert_eq!(
         source.contents().await,
         written,

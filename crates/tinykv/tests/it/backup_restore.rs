@@ -162,7 +162,7 @@ async fn prune_keeps_backup_that_is_being_read() {
     let restored = restore(&client, &repository, &manifest, &options, &progress).await.unwrap();
     let verified = verify(&repository, old, &progress).await.unwrap();
     assert_eq!((restored.written, verified.chunks, verified.corrupt), (5, 1, vec![]));
-    assert!(2 <= prunes.load(Ordering::Relaxed));
+    assert!(prunes.load(Ordering::Relaxed) >= 2);
     assert_eq!(prune(&repository, Duration::ZERO, &[]).await.unwrap().backups, old);
 }
 

@@ -37,7 +37,7 @@ fn assert_passed(dir: TempDir, report: &Report) {
 async fn acknowledged_writes_survive_kills_under_load() {
     let (dir, report) = run(Scenario::Kill, 20, &[]).await;
     assert_passed(dir, &report);
-    assert!(0 < report.nemeses["kill-during-startup"] && 0 < report.nemeses["kill-under-load"]);
+    assert!(report.nemeses["kill-during-startup"] > 0 && report.nemeses["kill-under-load"] > 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -51,5 +51,5 @@ async fn paused_process_resumes_with_correct_responses() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn harness_detects_lost_writes() {
     let (_dir, report) = run(Scenario::Kill, 2, &["storage.engine=memory"]).await;
-    assert!(0 < report.lost && !report.passed(), "{}", report.to_text());
+    assert!(report.lost > 0 && !report.passed(), "{}", report.to_text());
 }

@@ -60,7 +60,7 @@ fn manual_transcripts_match_actual_output() {
     let (_process, scheduler) = dev(dir.path());
     let blocks = page.split("```console").skip(1).map(|rest| rest.split("```").next().unwrap());
     let exchanges: Vec<&str> = blocks.flat_map(|block| block.split("\n$ ").skip(1)).collect();
-    assert!(8 < exchanges.len(), "too few commands were found");
+    assert!(exchanges.len() > 8, "too few commands were found");
     for exchange in exchanges {
         // A command continues on indented lines.
         let mut lines = exchange.lines();

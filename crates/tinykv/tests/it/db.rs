@@ -191,7 +191,7 @@ fn batch_may_exceed_a_raft_entry_up_to_its_own_limit() -> Result<()> {
         batch.put(key, value.clone())?;
     }
     assert_eq!(code(batch.put("g", value.clone())), Code::BatchTooLarge);
-    assert!(ENTRY_BYTES_MAX < batch.len() * value.len());
+    assert!(batch.len() * value.len() > ENTRY_BYTES_MAX);
     batch.commit()?;
     db.close()?;
     let db = Db::open(&dir)?;
@@ -439,7 +439,7 @@ mod kill {
         });
         let pairs: Vec<_> = pairs.into_iter().map(|pair| (pair.key, pair.value)).collect();
         check(&pairs, acknowledged);
-        assert!(1 < regions, "the writes never spanned regions");
+        assert!(regions > 1, "the writes never spanned regions");
         server.stop();
     }
 }

@@ -91,7 +91,7 @@ async fn check_total_outage(builder: ClusterBuilder) -> Cluster {
             report.send_replace(number);
         }
     });
-    acknowledged.wait_for(|number| 20 <= *number).await.unwrap();
+    acknowledged.wait_for(|number| *number >= 20).await.unwrap();
     for node in cluster.nodes().into_iter().rev() {
         faults.crash(node).await.unwrap();
     }

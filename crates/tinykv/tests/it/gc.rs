@@ -28,7 +28,7 @@ fn status_advises_gc_until_a_round_has_run() {
     std::fs::write(dir.path().join("pairs"), lines.collect::<String>()).unwrap();
     assert_eq!(run("import --raw pairs").0, 0);
     assert!(
-        (0..1000).any(|_| Some(8 << 20) < json("status -o json")["stores"][0]["used"].as_u64())
+        (0..1000).any(|_| json("status -o json")["stores"][0]["used"].as_u64() > Some(8 << 20))
     );
     assert!(!is_advised("status"), "raw data has no old versions");
 
@@ -43,7 +43,7 @@ fn status_advises_gc_until_a_round_has_run() {
     );
     let safe_point = json("gc --life-time 1h -o json")["gc_safe_point"].as_u64().unwrap();
     assert_eq!(json("gc status -o json")["gc_safe_point"], safe_point);
-    assert!(0 < safe_point && !is_advised("status"));
+    assert!(safe_point > 0 && !is_advised("status"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -83,7 +83,7 @@ async fn check_transcripts(page: &str) {
     let (ready, _) = process.ready(Duration::from_secs(30)).await.unwrap();
 
     let exchanges = transcripts(&fs::read_to_string(format!("../../{page}")).unwrap());
-    assert!(3 < exchanges.len(), "{page} should contain more than three commands");
+    assert!(exchanges.len() > 3, "{page} should contain more than three commands");
     let bin_dir = binary.parent().unwrap().display().to_string();
     let path = format!("{bin_dir}:{}", std::env::var("PATH").unwrap_or_default());
     for exchange in exchanges {

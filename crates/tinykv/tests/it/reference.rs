@@ -118,7 +118,7 @@ fn cli_page_is_current() {
         let command = format!("tinykv {}", path.join(" "));
         // The workloads of `tinykv bench` share one long list of options. Print that list only
         // once.
-        if let Some(start) = text.find("\nOptions:\n").filter(|start| 1000 < text.len() - start) {
+        if let Some(start) = text.find("\nOptions:\n").filter(|start| text.len() - start > 1000) {
             let first =
                 first_with_options.entry(text[start..].to_owned()).or_insert(command.clone());
             if *first != command {

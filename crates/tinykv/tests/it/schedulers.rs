@@ -133,7 +133,7 @@ pub(crate) async fn run_counter(raw: RawClient, txns: TxnClient, progress: watch
             "timestamps should never go backwards"
         );
         latest = txn.start_ts();
-        if 1 < number {
+        if number > 1 {
             assert_eq!(txn.get("count").await.unwrap().unwrap(), before.as_bytes());
             assert_eq!(raw.get("count").await.unwrap().unwrap(), before.as_bytes());
         }
@@ -184,7 +184,7 @@ fn first_scheduler_can_fail_after_others_join() {
         let (progress, mut progress_rx) = watch::channel(0);
         let load = tokio::spawn(run_counter(client.raw(), client.txn(), progress));
         progress_rx
-            .wait_for(|&now| 0 < now)
+            .wait_for(|&now| now > 0)
             .await
             .expect("the load task should keep running without a failed request");
         for member in 1..MEMBERS {

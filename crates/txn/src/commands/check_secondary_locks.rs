@@ -65,7 +65,7 @@ impl Command for CheckSecondaryLocks {
                         }
                         bytes += info.size();
                         locks.push(info);
-                        if limits::MESSAGE_BYTES_MAX < bytes {
+                        if bytes > limits::MESSAGE_BYTES_MAX {
                             let message = "the locks on these keys exceed the response size limit: check \
                                  fewer keys per request";
                             return Err(KeyError::InvalidRequest(message.to_owned()).into());

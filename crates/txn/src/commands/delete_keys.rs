@@ -32,7 +32,7 @@ impl Command for DeleteKeys {
         let mut changes = Changes::new();
         let mut remaining = Vec::new();
         for key in distinct(&self.keys) {
-            if self.limit <= changes.len() {
+            if changes.len() >= self.limit {
                 remaining.push(key.user().clone());
                 continue;
             }
@@ -45,7 +45,7 @@ impl Command for DeleteKeys {
             // without a write record belong to a lock or are orphaned, and are deleted afterwards.
             let mut hit_limit = false;
             for (commit_ts, write) in records.writes.iter().rev() {
-                hit_limit = self.limit <= changes.len();
+                hit_limit = changes.len() >= self.limit;
                 if hit_limit {
                     break;
                 }

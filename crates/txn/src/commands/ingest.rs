@@ -36,7 +36,7 @@ pub struct Ingest {
 impl Ingest {
     /// Estimates how many bytes one pair adds to the command's changes.
     pub fn pair_bytes(key_len: usize, value_len: usize) -> usize {
-        let copies = if SHORT_VALUE_MAX < value_len { 2 } else { 1 };
+        let copies = if value_len > SHORT_VALUE_MAX { 2 } else { 1 };
         copies * (key::encoded_len(key_len) + VERSION_BYTES) + RECORD_BYTES + value_len
     }
 

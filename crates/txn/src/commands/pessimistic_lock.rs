@@ -164,7 +164,7 @@ impl Command for PessimisticLock {
         snapshot: &dyn Snapshot,
         _: &Concurrency,
     ) -> Result<Outcome<PessimisticLockResponse>> {
-        let problem = if self.wake_up_mode == WakeUpMode::ForceLock && 1 < self.keys.len() {
+        let problem = if self.wake_up_mode == WakeUpMode::ForceLock && self.keys.len() > 1 {
             "cannot lock more than one key per request in ForceLock mode"
         } else if self.lock_only_if_exists && !self.return_values {
             "cannot use lock_only_if_exists without return_values"
@@ -182,7 +182,7 @@ impl Command for PessimisticLock {
             let locked = self.lock(&mut changes, &mut reader, requested)?;
             bytes += locked.value.as_ref().map_or(0, Bytes::len);
             results.push(locked);
-            if 1 < results.len() && limits::COMMAND_RESPONSE_BYTES_MAX < bytes {
+            if results.len() > 1 && bytes > limits::COMMAND_RESPONSE_BYTES_MAX {
                 let message = "the values of these keys exceed the response size limit: lock fewer keys per \
                      request";
                 return Err(KeyError::InvalidRequest(message.to_owned()).into());

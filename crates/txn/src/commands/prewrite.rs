@@ -371,7 +371,7 @@ impl<'a> Attempt<'a> {
                 KeyError::Locked(_) | KeyError::SharedLocked { .. } => {
                     self.locked_bytes += error.size();
                     self.locked.push(error);
-                    if LOCKED_BYTES_MAX < self.locked_bytes {
+                    if self.locked_bytes > LOCKED_BYTES_MAX {
                         break;
                     }
                 }
@@ -728,7 +728,7 @@ impl<'a> Attempt<'a> {
 
     fn exceeds_max_commit_ts(&self, commit_ts: TimeStamp) -> bool {
         let max = self.request.max_commit_ts;
-        max != TimeStamp::ZERO && max < commit_ts
+        max != TimeStamp::ZERO && commit_ts > max
     }
 
     fn commit_ts_too_large(&self, min_commit_ts: TimeStamp) -> Error {

@@ -69,7 +69,7 @@ fn scripts() {
         }
     }
     scripts.sort();
-    assert!(100 <= scripts.len(), "expected at least 100 scripts, found {}", scripts.len());
+    assert!(scripts.len() >= 100, "expected at least 100 scripts, found {}", scripts.len());
     for script in scripts {
         run(&script);
     }

@@ -61,13 +61,13 @@ impl Graph {
         for (at, (_, node)) in ends.iter().enumerate() {
             self.edges.push(Vec::new());
             self.add(*node, first + at, Edge::Time);
-            if 0 < at {
+            if at > 0 {
                 self.add(first + at - 1, first + at, Edge::Time);
             }
         }
         for (node, (begin, _)) in times.iter().enumerate() {
             let before = ends.partition_point(|(end, _)| end < begin);
-            if 0 < before {
+            if before > 0 {
                 self.add(first + before - 1, node, Edge::Time);
             }
         }

@@ -25,7 +25,7 @@ fn history(txns: &[TestTxn]) -> History {
         let transaction = history.begin(*begin);
         reads.iter().for_each(|(key, list)| history.read(transaction, *key, list.to_vec()));
         appends.iter().for_each(|(key, element)| history.append(transaction, *key, *element));
-        if 0 < *end {
+        if *end > 0 {
             history.committed(transaction, *end);
         }
     }

@@ -215,7 +215,7 @@ impl Cluster {
 
     fn change_replicas(&mut self) {
         let max = [3, 3, 5, 5, 2][self.rng.range(0..5) as usize];
-        if max <= self.in_service().len() {
+        if self.in_service().len() >= max {
             count("changes of the number of replicas");
             self.set_max_replicas(max);
             self.make_durable();

@@ -223,7 +223,7 @@ impl Cluster {
             self.now - machine.missed_since(self.now).min(machine.last_heartbeat);
         let is_tombstone = self.store_state(removed.store_id) == Some(StoreState::Tombstone);
         assert!(
-            is_tombstone || MAX_STORE_DOWN_TIME <= time_without_heartbeat + SECOND,
+            is_tombstone || time_without_heartbeat + SECOND >= MAX_STORE_DOWN_TIME,
             "replica replaced after only {time_without_heartbeat:?} without heartbeats: \
              {operator:?}"
         );
@@ -243,7 +243,7 @@ impl Cluster {
                 let machine = &self.machines[&peer.store_id];
                 machine
                     .died_at
-                    .is_some_and(|died| GRACE_PERIOD < self.now - died.max(machine.last_heartbeat))
+                    .is_some_and(|died| self.now - died.max(machine.last_heartbeat) > GRACE_PERIOD)
             })
             .collect();
         let machine = &self.machines[&removed.store_id];

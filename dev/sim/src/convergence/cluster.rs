@@ -421,7 +421,7 @@ impl Cluster {
 
     fn send_store_heartbeat(&mut self, id: StoreId) {
         let machine = &self.machines[&id];
-        let is_connected = machine.is_alive() && machine.partitioned_until <= self.now;
+        let is_connected = machine.is_alive() && self.now >= machine.partitioned_until;
         if is_connected && !self.is_lost() {
             let is_on_store = |group: &&Group| group.info.region.peer_on(id).is_some();
             let stats = StoreStats {
@@ -442,7 +442,7 @@ impl Cluster {
         let group = &self.groups[&id];
         let Some(leader) = group.info.leader else { return };
         let machine = &self.machines[&leader.store_id];
-        let is_connected = machine.is_alive() && machine.partitioned_until <= self.now;
+        let is_connected = machine.is_alive() && self.now >= machine.partitioned_until;
         let mut report = group.heartbeat(self.now, |store| self.machines[&store].died_at);
         // Lost heartbeats make rates decay, so traffic settles only once they all arrive.
         let is_reliable = !self.has_faults && group.rates != [0; 2];

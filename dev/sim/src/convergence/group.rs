@@ -93,7 +93,7 @@ impl Group {
             self.peers().iter().filter(|peer| !self.has_data(peer.id)).copied().collect();
         let down = |peer: &Peer| {
             let seconds = (now - died_at(peer.store_id)?).as_secs();
-            (20 <= seconds).then_some((*peer, seconds))
+            (seconds >= 20).then_some((*peer, seconds))
         };
         report.down_peers = self.peers().iter().filter_map(down).collect();
         report

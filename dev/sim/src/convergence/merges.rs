@@ -100,7 +100,7 @@ impl Cluster {
 
     fn check_new_merge(&self, ids: [RegionId; 2]) {
         let scheduler = self.scheduler();
-        assert!(FeatureLevel::REGION_MERGE <= scheduler.level(), "merge below the feature level");
+        assert!(scheduler.level() >= FeatureLevel::REGION_MERGE, "merge below the feature level");
         let known = ids.map(|id| scheduler.get_region_by_id(id).unwrap().value.unwrap());
         assert!(self.fits(&known[0], &known[1]), "merge of large or unmeasured regions: {known:?}");
         let boundary = &known[1].region.range.start;
@@ -112,7 +112,7 @@ impl Cluster {
             {
                 // The scheduler's clock is that of its last tick.
                 let age = self.now - group.split_at + 2 * SECOND;
-                assert!(self.config.split_merge_interval <= age, "merge {age:?} after a split");
+                assert!(age >= self.config.split_merge_interval, "merge {age:?} after a split");
             }
             for direction in Direction::ALL {
                 let queries = |id| scheduler.region_traffic(id).rate(direction).queries;

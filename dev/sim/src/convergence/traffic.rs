@@ -31,7 +31,7 @@ impl Cluster {
         groups.sort_by_key(|group| group.info.region.range.start.clone());
         let mut remaining = self.rng.range(1..8);
         for group in groups {
-            let is_hot = start <= group.info.region.range.start && 0 < remaining;
+            let is_hot = start <= group.info.region.range.start && remaining > 0;
             remaining -= u64::from(is_hot);
             group.rates[direction] = if is_hot { self.rng.range(200..1400) } else { 0 };
         }
@@ -53,7 +53,7 @@ impl Cluster {
         let scheduler = self.scheduler();
         for direction in Direction::ALL {
             let rate = |id| scheduler.region_traffic(id).rate(direction).queries;
-            let mut moving = running.iter().filter(|operator| 0.0 < rate(operator.region));
+            let mut moving = running.iter().filter(|operator| rate(operator.region) > 0.0);
             let (Some(operator), None) = (moving.next(), moving.next()) else { continue };
             let is_new = earlier.iter().all(|old| old.steps != operator.steps);
             let (from, to) = match (direction, operator.desc, &operator.steps[..]) {
@@ -98,7 +98,7 @@ impl Cluster {
                 let groups = self.groups.values().filter(|group| carries(group, store));
                 groups.map(|group| group.rates[direction]).sum()
             };
-            for group in self.groups.values().filter(|group| HOT_RATE < group.rates[direction]) {
+            for group in self.groups.values().filter(|group| group.rates[direction] > HOT_RATE) {
                 let is_target = |store: &&StoreId| {
                     group.info.region.peer_on(**store).is_some() == (direction == READ)
                 };

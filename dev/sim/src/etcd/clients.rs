@@ -172,7 +172,7 @@ impl Session {
                     _ => {
                         let (lease, valid_until) = (*lease, *valid_until);
                         *slot = None;
-                        return ensure(valid_until <= now, "leases never expire early", || {
+                        return ensure(now >= valid_until, "leases never expire early", || {
                             format!("lease {lease} is gone at {now}, before {valid_until}")
                         });
                     }
@@ -306,7 +306,7 @@ fn increment(last: Option<&KeyValue>) -> Txn {
 }
 
 fn campaign(slot: &mut Option<Candidacy>, checker: &mut Checker, rng: &mut Rng) -> Request {
-    let Some(&Candidacy { lease, has_won, .. }) = slot.as_ref().filter(|c| 0 < c.valid_until)
+    let Some(&Candidacy { lease, has_won, .. }) = slot.as_ref().filter(|c| c.valid_until > 0)
     else {
         let lease = rng.range(1..1 << 32).cast_signed();
         *slot = Some(Candidacy { lease, valid_until: 0, has_won: false });

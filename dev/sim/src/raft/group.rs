@@ -433,7 +433,7 @@ impl RaftGroup {
         let machine = self.pick_target();
         // A client cannot connect to a machine that is down. Also skip a node with a large backlog,
         // because real clients wait for responses and would not overload a slow group.
-        if self.world.process(machine).is_none_or(|process| BACKLOG_MAX < process.backlog()) {
+        if self.world.process(machine).is_none_or(|process| process.backlog() > BACKLOG_MAX) {
             return;
         }
         let count = self.rng.range(1..=self.options.batch);

@@ -87,7 +87,7 @@ impl DiskLog {
         let bounds = self.log.bounds(GROUP).unwrap_or_default();
         let (index, term) = (bounds.base_index, bounds.base_term);
         let memory = &mut self.memory;
-        if 0 < index {
+        if index > 0 {
             // Apply a placeholder snapshot to set the log's base index and term. If the checkpoint
             // is at a later index, the placeholder is replaced below.
             let meta = SnapshotMeta { index, term, ..meta.clone() };

@@ -218,7 +218,7 @@ impl RaftNode {
     fn deliver_due_ticks(&mut self, now: u64) {
         let Some(mut next) = self.next_tick else { return };
         let mut delivered = 0;
-        while next <= now {
+        while now >= next {
             next += self.tick;
             delivered += 1;
             // Cap the number of ticks after a long pause. By then every timeout has expired, so
@@ -565,7 +565,7 @@ impl RaftNode {
             context.timer(self.snapshot_delay, Input::Timer(SNAPSHOT));
         }
         let is_durable = self.syncs.front().is_none_or(|(next, _)| self.checkpoint < *next);
-        if self.log_limit < applied_in_log && is_durable {
+        if applied_in_log > self.log_limit && is_durable {
             // Keep some entries, so that slightly lagging followers do not need a snapshot.
             let keep = index(context.rng, (self.log_limit / 2 + 1) as usize) as u64;
             let compact_to = applied - keep.min(applied_in_log);

@@ -516,7 +516,7 @@ impl Client {
     fn keep_stale_route(&mut self, route: Option<Route>) {
         if let Some(route) = route {
             self.stale_routes.push_back(route);
-            if STALE_ROUTES_MAX < self.stale_routes.len() {
+            if self.stale_routes.len() > STALE_ROUTES_MAX {
                 self.stale_routes.pop_front();
             }
         }

@@ -144,7 +144,7 @@ impl Harness {
 
     /// Returns true if the scheduler has more than one member.
     pub(super) fn has_scheduler_group(&self) -> bool {
-        1 < self.options.schedulers
+        self.options.schedulers > 1
     }
 
     /// Returns the machine of the current or most recent scheduler leader.

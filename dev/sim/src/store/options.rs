@@ -212,7 +212,7 @@ impl Options {
         options.store.log_idle_bytes = log_uniform(rng, 100.0, 100_000.0) as u64;
         let rng = &mut seed.stream("losses");
         options.persist_timestamp_interval = log_uniform(rng, 1e6, 10e6) as u64;
-        options.ends_with_quorum_loss = 1 < swarm.machines && rng.chance(0.25);
+        options.ends_with_quorum_loss = swarm.machines > 1 && rng.chance(0.25);
         let rng = &mut seed.stream("merges");
         if rng.chance(0.75) {
             options.merge_interval = log_uniform(rng, 0.1e6, 4e6) as u64;
@@ -224,12 +224,12 @@ impl Options {
         options.merge_fault_probability = *pick(rng, &[0.0, 0.3, 0.9]);
         options.store.merge_pause_ticks = *pick(rng, &[3, 10, 10, 40]);
         let rng = &mut seed.stream("replacements");
-        if 1 < options.schedulers && rng.chance(0.6) {
+        if options.schedulers > 1 && rng.chance(0.6) {
             options.replace_interval = log_uniform(rng, 1e6, 20e6) as u64;
         }
         let rng = &mut seed.stream("watchers");
         options.store.resolve_ticks = 0;
-        if 0 < options.txn_clients {
+        if options.txn_clients > 0 {
             // Vary the resolved-ts interval. Frequent updates keep each leader's max timestamp
             // high. A high max timestamp would hide bugs that let a transaction commit below the
             // timestamp of an earlier read.

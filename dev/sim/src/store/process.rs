@@ -397,7 +397,7 @@ impl StoreProcess {
                     let deleted = self.snapshots.delete_generated(region_id, applied);
                     deleted.or_violates("snapshot cleanup succeeds")?;
                 }
-                Output::Reply { token, result } if FIRST_TOKEN <= token => {
+                Output::Reply { token, result } if token >= FIRST_TOKEN => {
                     context.trace.note(token.0);
                     self.driver.respond(token, result.map(|_| ()));
                 }

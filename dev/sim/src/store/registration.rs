@@ -190,7 +190,7 @@ impl StoreProcess {
         let request: CoreRequest<Process> = Box::new(move |core, now| {
             // During the faults, the scheduler merges regions that the stores split again at once.
             // Stop those merges, so that the cluster can converge.
-            if faults_ended && 0 < core.schedule_config().merge_schedule_limit {
+            if faults_ended && core.schedule_config().merge_schedule_limit > 0 {
                 let config = core.schedule_config().clone();
                 core.set_schedule_config(scheduler::ScheduleConfig {
                     merge_schedule_limit: 0,

@@ -137,7 +137,7 @@ impl Scenario for Cluster {
         let rng = &mut root.stream("clocks of schedulers");
         for _ in 0..options.schedulers {
             let drift =
-                if 1 < options.schedulers { swarm.drift_percent as i32 * 10_000 } else { 0 };
+                if options.schedulers > 1 { swarm.drift_percent as i32 * 10_000 } else { 0 };
             world_options.clocks.push(MachineClock::new(0, *pick(rng, &[0, drift]), 0));
         }
         let world = World::new(root, world_options, Harness::new(root, &options, stores));
@@ -183,13 +183,13 @@ impl Scenario for Cluster {
         ] {
             self.reschedule(action);
         }
-        if 0 < self.options.merge_interval {
+        if self.options.merge_interval > 0 {
             self.reschedule(Action::Merge);
         }
-        if 0 < self.options.round_trip_interval {
+        if self.options.round_trip_interval > 0 {
             self.world.schedule(self.options.round_trip_interval, Action::RoundTrip);
         }
-        if 0 < self.options.replace_interval {
+        if self.options.replace_interval > 0 {
             self.reschedule(Action::ReplaceScheduler);
         }
         Ok(())

@@ -111,7 +111,7 @@ fn run(scenario: Scenario) {
     println!("{name}: {seeds} seeds, converged within {recovery_ticks} ticks, {:#?}", coverage.0);
     for event in COMMON_EVENTS.iter().chain(scenario.required_events) {
         assert!(
-            0 < coverage.count(event),
+            coverage.count(event) > 0,
             "required event never occurred in {seeds} seeds: {event}"
         );
     }

@@ -59,7 +59,7 @@ fn run_stops_after_given_event() {
     let full = RaftGroup::run(7, SHORT);
     let partial = RaftGroup::run(7, Settings { until: Some(500), ..SHORT });
     assert!(partial.counts["events"] < full.counts["events"] && partial.violation.is_none());
-    assert!(500 <= partial.counts["events"]);
+    assert!(partial.counts["events"] >= 500);
 }
 
 #[test]
@@ -96,7 +96,7 @@ fn scheduler_converges_under_faults() {
 fn scheduler_simulation_catches_all_mutants() {
     let results = runner::mutants::<Clusters>(&Clusters::MUTANTS.concat(), 1, 16, runner::cores());
     let missed: Vec<_> = results.iter().filter(|mutant| mutant.caught_by.is_none()).collect();
-    assert!(missed.is_empty() && 15 <= results.len(), "{missed:#?}");
+    assert!(missed.is_empty() && results.len() >= 15, "{missed:#?}");
 }
 
 #[test]
@@ -116,5 +116,5 @@ fn etcd_simulation_has_no_violations() {
 fn etcd_simulation_catches_all_mutants() {
     let results = runner::mutants::<Etcd>(&Etcd::MUTANTS.concat(), 1, 64, runner::cores());
     let missed: Vec<_> = results.iter().filter(|mutant| mutant.caught_by.is_none()).collect();
-    assert!(missed.is_empty() && 5 <= results.len(), "{missed:#?}");
+    assert!(missed.is_empty() && results.len() >= 5, "{missed:#?}");
 }

@@ -227,7 +227,7 @@ impl<'a> Sources<'a> {
             let mut here = self.defined.iter().filter(|(path, _)| is_at(path, dir));
             here.any(|(_, defined)| defined.contains(name))
         };
-        let is_from_crate = 1 < path.len() && self.is_crate(first);
+        let is_from_crate = path.len() > 1 && self.is_crate(first);
         if !scope.is_empty() && !is_from_crate {
             let found = scope.iter().any(|scope| is_defined(scope, last));
             let missing = || format!("{last} is not defined in {}", scope.join(" or "));

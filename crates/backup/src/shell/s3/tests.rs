@@ -189,7 +189,7 @@ async fn writer_tolerates_any_single_request_fault() {
     let healthy = Server::default();
     run_workload(&healthy.storage("s3://b/p")).await.unwrap();
     let requests = healthy.state().requests;
-    assert!(15 < requests, "{requests}");
+    assert!(requests > 15, "{requests}");
     for (number, fault) in (1..=requests).flat_map(|number| FAULTS.map(|fault| (number, fault))) {
         let (server, started) = (Server::default(), Instant::now());
         server.state().fault = Some((number, fault));

@@ -291,7 +291,7 @@ pub(super) async fn recover(
     let reason = routes.on_region_error(&route, error)?;
     // On the first attempt, retry a stale route immediately. On later attempts, back off to let the
     // scheduler catch up.
-    if reason != BackoffReason::Route || 1 < attempt {
+    if reason != BackoffReason::Route || attempt > 1 {
         tokio::time::sleep(backoff(attempt)).await;
     }
     routes.refresh(key, Some(&route)).await

@@ -338,7 +338,7 @@ impl TxnConnection {
                 }
             }
         }
-        if self.locking == Locking::Pessimistic && 1 < writes.len() {
+        if self.locking == Locking::Pessimistic && writes.len() > 1 {
             // Lock all keys in one batch. Otherwise each put would lock its key separately.
             txn.lock_keys(writes.iter().map(|(key, _)| self.user_key(key))).await?;
         }

@@ -44,7 +44,7 @@ fn damaged_pairs_give_rows_or_errors() {
         }
     });
     let corrupt = errors.iter().filter(|error| matches!(error, Error::Corrupt { .. })).count();
-    assert!(500 < corrupt && 500 < succeeded, "{corrupt} corrupt, {succeeded} succeeded");
+    assert!(corrupt > 500 && succeeded > 500, "{corrupt} corrupt, {succeeded} succeeded");
 }
 
 #[test]
@@ -62,7 +62,7 @@ fn damaged_plans_give_rows_or_errors() {
         exchange.plan = plan.into();
     });
     assert!(
-        500 < errors.len() && 500 < succeeded,
+        errors.len() > 500 && succeeded > 500,
         "{} failed, {succeeded} succeeded",
         errors.len()
     );

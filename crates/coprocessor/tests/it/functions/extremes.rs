@@ -56,7 +56,7 @@ fn no_signature_panics_or_exceeds_its_quota() {
             }
             let why = match catch_unwind(AssertUnwindSafe(|| request::run(&case, 2, QUOTA_BYTES))) {
                 Err(_) => "panics",
-                Ok(Ok(response)) if QUOTA_BYTES < response.encoded_len() => "exceeds its quota",
+                Ok(Ok(response)) if response.encoded_len() > QUOTA_BYTES => "exceeds its quota",
                 Ok(_) => return None,
             };
             Some(format!("{} {why} with {replaced:?}", signature.as_str_name()))

@@ -22,10 +22,10 @@ impl Budget for Limits {
     fn check(&mut self, bytes: usize) -> Result<()> {
         self.checks += 1;
         self.peak_bytes = self.peak_bytes.max(bytes);
-        if self.checks_max < self.checks {
+        if self.checks > self.checks_max {
             return Err(Error::Aborted("deadline".into()));
         }
-        if self.bytes_max < bytes { Err(Error::Aborted("quota".into())) } else { Ok(()) }
+        if bytes > self.bytes_max { Err(Error::Aborted("quota".into())) } else { Ok(()) }
     }
 }
 
@@ -78,5 +78,5 @@ fn constant_path_is_parsed_once() {
         run(&line, 100, usize::MAX, usize::MAX).1.checks
     };
     let [constant, column] = ["const text", "text"].map(checks);
-    assert!(constant < 20 && 100 <= column, "{constant} and {column} checks");
+    assert!(constant < 20 && column >= 100, "{constant} and {column} checks");
 }

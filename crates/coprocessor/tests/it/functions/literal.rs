@@ -139,7 +139,7 @@ pub(super) fn escape(bytes: &[u8]) -> String {
         }
         write!(text, "{}", chunk.invalid().escape_ascii()).unwrap();
     }
-    if SHOWN_BYTES_MAX < bytes.len() {
+    if bytes.len() > SHOWN_BYTES_MAX {
         write!(text, "... ({} bytes)", bytes.len()).unwrap();
     }
     text

@@ -19,7 +19,7 @@ pub(super) fn smallest(mut case: Case, mut mismatch: String) -> (Case, String) {
     'smaller: loop {
         for candidate in candidates(&case) {
             tries += 1;
-            if TRIES < tries {
+            if tries > TRIES {
                 break 'smaller;
             }
             if let (_, Err(candidate_mismatch)) = candidate.run() {
@@ -45,7 +45,7 @@ fn candidates(case: &Case) -> Vec<Case> {
     let len = case.rows.len();
     for part in [len / 2, len / 4, len / 16, 1] {
         for from in (0..len).step_by(part.max(1)).take(if part == 1 { 40 } else { 16 }) {
-            if 0 < part {
+            if part > 0 {
                 with(&|case| drop(case.rows.drain(from..(from + part).min(len))));
             }
         }
@@ -57,7 +57,7 @@ fn candidates(case: &Case) -> Vec<Case> {
             case.plan.output_offsets = vec![0];
         });
     }
-    if 1 < case.plan.output_offsets.len() {
+    if case.plan.output_offsets.len() > 1 {
         for at in 0..case.plan.output_offsets.len() {
             with(&|case| {
                 case.plan.output_offsets.remove(at);
@@ -75,7 +75,7 @@ fn candidates(case: &Case) -> Vec<Case> {
     if case.ranges[..] != [all.clone()] {
         with(&|case| case.ranges = vec![all.clone()]);
     }
-    if 1 < case.ranges.len() {
+    if case.ranges.len() > 1 {
         for at in 0..case.ranges.len().min(40) {
             with(&|case| drop(case.ranges.remove(at)));
         }
@@ -85,7 +85,7 @@ fn candidates(case: &Case) -> Vec<Case> {
             lists(&mut case.plan.executors[at].clone()).iter().map(|l| l.len()).enumerate()
         {
             for item in 0..len {
-                if 1 < len || list == 1 {
+                if len > 1 || list == 1 {
                     with(&|case| {
                         drop(lists(&mut case.plan.executors[at])[list].remove(item));
                     });

@@ -245,7 +245,7 @@ impl Run {
             (puts + client.puts, scans + client.scans)
         });
         assert_eq!(
-            0 < changes,
+            changes > 0,
             self.test.confchange,
             "unexpected number of conf changes: {changes}"
         );

@@ -128,7 +128,7 @@ impl ConfChanger {
             self.last_fault_at = now;
         }
         let Some(change) = &mut self.change else {
-            if self.next <= now && !is_stopping {
+            if now >= self.next && !is_stopping {
                 self.change = random_change(course);
             }
             return;

@@ -27,7 +27,7 @@ fn wide_snapshot_survives_a_power_loss_at_each_write() {
             pair.clear_filters();
             pair.until("the snapshot is installed", |pair| pair.is_merged(THIRD));
             if pair.nodes[&THIRD].engine.unsynced() < kept {
-                assert!(3 < kept, "an installation should take several writes");
+                assert!(kept > 3, "an installation should take several writes");
                 break;
             }
             pair.crash_keeping(THIRD, kept);

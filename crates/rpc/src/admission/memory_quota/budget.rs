@@ -49,10 +49,10 @@ impl Budget {
     /// Grows a reservation from `current` to `requested` bytes.
     pub(super) fn grow(&mut self, current: usize, requested: usize) -> Result<(), Denied> {
         let extra = requested.saturating_sub(current);
-        if self.max < requested {
+        if requested > self.max {
             return Err(Denied::TooLarge);
         }
-        if !self.waiting.is_empty() || self.max < self.reserved + extra {
+        if !self.waiting.is_empty() || self.reserved + extra > self.max {
             return Err(Denied::Exhausted);
         }
         self.reserved += extra;

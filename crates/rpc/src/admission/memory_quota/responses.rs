@@ -88,8 +88,8 @@ impl Connection {
     /// Closes the connection if it has unsent responses and the client has stopped reading.
     pub(super) fn close_if_stuck(&self) {
         let last_progress = Duration::from_millis(self.last_progress_ms.load(Ordering::Relaxed));
-        let is_stuck = STALL_TIMEOUT <= self.start.elapsed().saturating_sub(last_progress);
-        if is_stuck && 0 < self.unsent_bytes.load(Ordering::Relaxed) {
+        let is_stuck = self.start.elapsed().saturating_sub(last_progress) >= STALL_TIMEOUT;
+        if is_stuck && self.unsent_bytes.load(Ordering::Relaxed) > 0 {
             self.close.notify_one();
         }
     }

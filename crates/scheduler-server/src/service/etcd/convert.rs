@@ -63,11 +63,11 @@ pub(super) fn range(request: &pb::RangeRequest) -> Result<Range, Status> {
     // `serializable` permits a stale read. A linearizable read also satisfies it.
     Ok(Range {
         keys: Keys { start: request.key.clone(), end: request.range_end.clone() },
-        revision: Some(request.revision).filter(|&revision| 0 < revision),
+        revision: Some(request.revision).filter(|&revision| revision > 0),
         created: between(request.min_create_revision, request.max_create_revision),
         modified: between(request.min_mod_revision, request.max_mod_revision),
         sort,
-        limit: request.limit.try_into().ok().filter(|&limit| 0 < limit).unwrap_or(usize::MAX),
+        limit: request.limit.try_into().ok().filter(|&limit| limit > 0).unwrap_or(usize::MAX),
         keys_only: request.keys_only,
         count_only: request.count_only,
     })

@@ -260,7 +260,7 @@ impl PdService {
     /// Rejects a safe point that is later than every timestamp issued so far.
     async fn check_not_future(&self, target: TimeStamp) -> Result<(), Error> {
         let now = self.scheduler.tso(1).await?;
-        if target <= now {
+        if now >= target {
             return Ok(());
         }
         let detail = format!(

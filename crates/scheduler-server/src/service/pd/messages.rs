@@ -77,7 +77,7 @@ pub(super) fn covers_ranges(
     ranges: &[KeyRange],
     limit: usize,
 ) -> bool {
-    let is_truncated = 0 < limit && limit <= regions.len();
+    let is_truncated = limit > 0 && regions.len() >= limit;
     let mut regions = regions.iter().map(|info| &info.region.range).peekable();
     ranges.iter().all(|range| {
         let mut key = &range.start;

@@ -62,7 +62,7 @@ impl PdService {
         request: pdpb::LoadGlobalConfigRequest,
     ) -> Result<pdpb::LoadGlobalConfigResponse, Status> {
         let (path, names) = (config_path(&request.config_path)?.to_owned(), request.names);
-        if NAMES_MAX < names.len() {
+        if names.len() > NAMES_MAX {
             return Err(Status::invalid_argument(format!(
                 "cannot load {} configuration items by name: the limit is {NAMES_MAX}",
                 names.len()
@@ -97,7 +97,7 @@ fn config_path(path: &str) -> Result<&str, Status> {
 /// Rejects a request that would repeat a long path in so many keys that they exhaust memory.
 fn check_key_bytes(path: &str, keys: usize) -> Result<(), Status> {
     const BYTES_MAX: usize = 1 << 20;
-    if BYTES_MAX < path.len().saturating_mul(keys) {
+    if path.len().saturating_mul(keys) > BYTES_MAX {
         return Err(Status::invalid_argument(format!(
             "global config request is too large: {keys} items under a path of {} bytes",
             path.len()

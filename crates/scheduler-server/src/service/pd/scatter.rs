@@ -70,7 +70,7 @@ impl PdService {
             for id in std::mem::take(&mut pending) {
                 match self.scheduler.run(|scheduler, _| scheduler.scatter_region(id, group)).await {
                     Ok(()) => {}
-                    Err(Error::Busy { .. }) if 0 < retries => pending.push(id),
+                    Err(Error::Busy { .. }) if retries > 0 => pending.push(id),
                     Err(error @ (Error::Busy { .. } | Error::Invalid { .. })) => {
                         failed.push((id, error));
                     }

@@ -114,10 +114,10 @@ fn validate(group: &pb::ResourceGroup) -> Result<(), String> {
     if !(1..=NAME_BYTES_MAX).contains(&group.name.len()) {
         return Err(format!("the name must have 1 to {NAME_BYTES_MAX} bytes"));
     }
-    if GROUP_BYTES_MAX < group.encoded_len() {
+    if group.encoded_len() > GROUP_BYTES_MAX {
         return Err(format!("the settings exceed {GROUP_BYTES_MAX} bytes"));
     }
-    if PRIORITY_MAX < group.priority {
+    if group.priority > PRIORITY_MAX {
         return Err(format!("priority {} exceeds {PRIORITY_MAX}", group.priority));
     }
     let bucket = group.r_u_settings.and_then(|settings| settings.r_u).unwrap_or_default();

@@ -91,7 +91,7 @@ impl ResourceManager for ResourceGroupService {
         let counts = [Keys::one(key.clone()), Keys::with_prefix(ROOT.as_bytes())].map(count);
         if let [own, all] = &self.read_all(&sender, &counts).await?[..]
             && own.count == 0
-            && GROUPS_MAX <= all.count
+            && all.count >= GROUPS_MAX
         {
             let reason = format!("the limit of {GROUPS_MAX} groups is reached; drop unused groups");
             return Err(Status::resource_exhausted(failed(reason)));
@@ -216,6 +216,6 @@ fn bucket(settings: pb::TokenLimitSettings) -> Option<Bucket> {
     }
     let extra = if settings.burst_limit == MODERATED { MODERATED_RATE } else { 0.0 };
     let rate = settings.fill_rate as f64 + extra;
-    let capacity = if 0 < settings.burst_limit { settings.burst_limit as f64 } else { rate };
+    let capacity = if settings.burst_limit > 0 { settings.burst_limit as f64 } else { rate };
     Some(Bucket { rate, capacity })
 }

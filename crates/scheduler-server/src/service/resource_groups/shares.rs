@@ -58,7 +58,7 @@ impl Shares {
         client: u64,
         demand: f64,
     ) -> Bucket {
-        if self.next_sweep <= now {
+        if now >= self.next_sweep {
             self.next_sweep = now + EXPIRY;
             self.groups.retain(|_, clients| clients.values().any(|known| now < known.expires_at));
         }

@@ -160,7 +160,7 @@ fn pre_split_replica_keeps_range_unless_a_newer_region_survives() {
     let [forced] = &plan.force_leaders[..] else { panic!("{plan:?}") };
     assert_eq!(forced.region.range, KeyRange::all());
     assert!(
-        2 < forced.region.epoch.version,
+        forced.region.epoch.version > 2,
         "the epoch should supersede the scheduler's cached regions"
     );
     assert!(plan.empty.is_empty());

@@ -22,7 +22,7 @@ fn encode(records: &[Record]) -> Vec<u8> {
 
 fn decode(bytes: &[u8]) -> Option<Vec<Record>> {
     let (mut reader, mut records) = (Reader::new(bytes), Vec::new());
-    while 0 < reader.remaining() {
+    while reader.remaining() > 0 {
         records.push(Record::decode(&mut reader).ok()?);
     }
     Some(records)
@@ -143,5 +143,5 @@ fn damaged_records_cause_no_panic() {
         let reloaded = Scheduler::recover(recovered.snapshot(), recovered.position());
         assert_eq!(reloaded.map(|state| state.snapshot()), Ok(recovered.snapshot()), "seed {seed}");
     }
-    assert!(100 < accepted && 100 < rejected, "{accepted} accepted, {rejected} rejected");
+    assert!(accepted > 100 && rejected > 100, "{accepted} accepted, {rejected} rejected");
 }

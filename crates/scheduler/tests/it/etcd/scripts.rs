@@ -274,5 +274,5 @@ fn golden_scripts() {
         goldenscript::run(&mut world, script.unwrap().path()).unwrap();
         scripts += 1;
     }
-    assert!(8 <= scripts, "only {scripts} scripts were found");
+    assert!(scripts >= 8, "only {scripts} scripts were found");
 }

@@ -136,7 +136,7 @@ async fn gc_barrier_is_owned_by_its_creator() {
         // Another writer may renew the barrier, but can neither shorten its TTL nor become its
         // owner.
         update_service(&rig, "write", id, 1, at).await.unwrap();
-        assert!(60 < state(&rig).await.gc_barriers[0].ttl_seconds);
+        assert!(state(&rig).await.gc_barriers[0].ttl_seconds > 60);
         assert_denied(delete_barrier(&rig, "write", id).await);
         assert_eq!(barriers(&rig).await, [(id.to_owned(), at)]);
         let (_, listed) = rig.http("GET /pd/api/v1/gc/safepoint", "").await;

@@ -496,7 +496,7 @@ async fn restricted_future_read_does_not_delay_commits() {
     let request =
         PrewriteRequest { try_one_pc: true, ..prewrite(&key, &key, rig.now().await, LIVE) };
     let commit_ts = call!(rig, "write", &key, Prewrite(request)).one_pc_commit_ts;
-    assert!(0 < commit_ts && commit_ts <= rig.now().await);
+    assert!(commit_ts > 0 && commit_ts <= rig.now().await);
 }
 
 /// The deadlock detector runs on the store that leads `accounts/`. The other store therefore

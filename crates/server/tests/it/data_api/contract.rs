@@ -43,7 +43,7 @@ impl Response {
 
     /// Returns the status and the error code, such as `404 TK4001`.
     pub(super) fn error(&self) -> String {
-        assert!(400 <= self.status, "expected an error: {}", String::from_utf8_lossy(&self.body));
+        assert!(self.status >= 400, "expected an error: {}", String::from_utf8_lossy(&self.body));
         format!("{} {}", self.status, self.json()["code"].as_str().unwrap())
     }
 }
@@ -140,7 +140,7 @@ impl Api {
                 }
             }
         }
-        if 400 <= *status {
+        if *status >= 400 {
             assert_eq!(response.json()["status"], *status);
         } else if method == "POST" && !request.is_empty() {
             // The server must not accept a body that the document forbids.

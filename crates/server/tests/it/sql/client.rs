@@ -179,7 +179,7 @@ impl Sql {
         let response =
             responses.message().await.unwrap().expect("each TSO request should get a response");
         let last = response.timestamp.expect("TSO response should have a timestamp");
-        assert!(response.count == 3 && 2 <= last.logical, "{response:?}");
+        assert!(response.count == 3 && last.logical >= 2, "{response:?}");
         ((last.physical as u64) << 18) + last.logical as u64
     }
 

@@ -100,7 +100,7 @@ async fn aggregates_see_consistent_snapshot_during_writes_and_splits() {
             let mut sql = Sql::start(&server).await;
             let plans = plans(&table);
             let mut number = 0;
-            while 0 < writing.load(Ordering::Relaxed) || number < 2 * plans.len() {
+            while writing.load(Ordering::Relaxed) > 0 || number < 2 * plans.len() {
                 let (plan, range) = &plans[number % plans.len()];
                 let now = sql.now().await;
                 let parts = sql.select(now, plan, std::slice::from_ref(range)).await;
@@ -121,10 +121,10 @@ async fn aggregates_see_consistent_snapshot_during_writes_and_splits() {
         split(&mut sql, &key).await;
     }
     let region_errors: usize = sessions.join_all().await.into_iter().sum();
-    assert!(0 < region_errors, "the splits should cause at least one region error");
+    assert!(region_errors > 0, "the splits should cause at least one region error");
     let history =
         Arc::into_inner(history).expect("all sessions should have finished").into_inner().unwrap();
-    assert!(2 * 8 <= history.check(&table));
+    assert!(history.check(&table) >= 2 * 8);
 }
 
 /// Returns the row count and the sum, added up over all regions.

@@ -111,7 +111,7 @@ impl Sql {
                 break response;
             }
         };
-        if 0 < status.lock_ttl {
+        if status.lock_ttl > 0 {
             return back_off().await;
         }
         loop {

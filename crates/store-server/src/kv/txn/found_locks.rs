@@ -153,7 +153,7 @@ mod tests {
                 }
             };
             assert_eq!(found.len(), 3 * 16);
-            assert!(3 << 18 <= quota.reserved_bytes());
+            assert!(quota.reserved_bytes() >= 3 << 18);
         }
         assert_eq!(quota.reserved_bytes(), 0);
         let rejected =

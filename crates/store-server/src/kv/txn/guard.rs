@@ -85,7 +85,7 @@ impl GuardState {
         for key in keys {
             let hash = self.hasher.hash_one((scope, start_ts.0, key));
             let mut created = lock(&self.created);
-            if CREATED_LOCKS_MAX <= created.current.len() {
+            if created.current.len() >= CREATED_LOCKS_MAX {
                 created.previous = std::mem::take(&mut created.current);
             }
             created.current.insert(hash);
@@ -141,7 +141,7 @@ impl KvService {
             return Ok(());
         }
         match Box::pin(self.scheduler_time()).await {
-            Ok(limit) if limit < ts => Err(KeyError::InTheFuture { ts, limit }),
+            Ok(limit) if ts > limit => Err(KeyError::InTheFuture { ts, limit }),
             // Allow the read if the scheduler is unavailable. The storage layer still applies its
             // looser timestamp limit to all callers.
             Ok(_) | Err(_) => Ok(()),
@@ -426,7 +426,7 @@ impl KvService {
         context: &RequestContext,
         keys: &[Bytes],
     ) -> Result<Vec<Bytes>, Failure> {
-        if let Some(key) = keys.iter().find(|key| KEY_BYTES_MAX < key.len()) {
+        if let Some(key) = keys.iter().find(|key| key.len() > KEY_BYTES_MAX) {
             return Err(storage::Error::KeyTooLarge { size: key.len() }.into());
         }
         if let (Some(first), Some(last)) = (keys.iter().min(), keys.iter().max()) {

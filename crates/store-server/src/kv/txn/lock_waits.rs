@@ -40,7 +40,7 @@ impl KvService {
         let (mut response, mut bytes) = (GetLockWaitInfoResponse::default(), 0);
         for (edge, waited) in self.storage().timed_lock_waits(is_visible, limits::LOCK_WAITS_MAX) {
             bytes += edge.key.len() + edge.tag.len();
-            if LISTED_BYTES_MAX < bytes {
+            if bytes > LISTED_BYTES_MAX {
                 break;
             }
             let wait_time = waited.as_millis() as u64;

@@ -125,7 +125,7 @@ impl Upload {
             self.last_key = pair.key.clone();
             self.pending_bytes += Ingest::pair_bytes(pair.key.len(), pair.value.len());
             self.pending.pairs.push(pair);
-            if CHUNK_BYTES <= self.pending_bytes {
+            if self.pending_bytes >= CHUNK_BYTES {
                 self.flush().await?;
             }
         }
@@ -137,9 +137,9 @@ impl Upload {
             Err(invalid(format!("unknown operation {op}")))
         } else if key.is_empty() {
             Err(invalid("a key is empty"))
-        } else if KEY_BYTES_MAX < key.len() {
+        } else if key.len() > KEY_BYTES_MAX {
             Err(Error::KeyTooLarge { size: key.len() })
-        } else if VALUE_BYTES_MAX < value.len() {
+        } else if value.len() > VALUE_BYTES_MAX {
             Err(Error::ValueTooLarge { size: value.len() })
         } else if *key <= self.last_key {
             Err(invalid(format!("key {} is not in ascending order", types::key::display(key))))
@@ -159,7 +159,7 @@ impl Upload {
         self.last_key = Bytes::copy_from_slice(&self.last_key);
         let offset = self.chunks.last().map_or(0, |last| last.offset + last.len as u64);
         // Count every chunk as full, so that tiny chunks cannot grow the list without bound.
-        if UPLOAD_BYTES_MAX < (offset + data.len() as u64).max(self.chunks_bytes()) {
+        if (offset + data.len() as u64).max(self.chunks_bytes()) > UPLOAD_BYTES_MAX {
             let limit = UPLOAD_BYTES_MAX >> 20;
             return Err(invalid(format!("the upload exceeds {limit} MiB; send smaller uploads")));
         }

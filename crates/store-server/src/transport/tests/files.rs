@@ -174,7 +174,7 @@ async fn receiver_shutdown_fails_snapshot_and_removes_file() {
     let receiver = Node::start(OTHER, &addresses).await;
     let snap = sender.make_snapshot(1, OTHER, &content(2 * limits::SNAPSHOT_PART_BYTES));
     sender.send_snapshot(&snap);
-    receiver.wait_until(|receiver| 0 < receiver.count(Counter::SnapshotBytesReceived)).await;
+    receiver.wait_until(|receiver| receiver.count(Counter::SnapshotBytesReceived) > 0).await;
     receiver.transport.stop();
     let events = sender.wait_for_events(|events| !events.snapshots.is_empty()).await;
     assert_eq!(events.snapshots, [outcome(&snap, false)]);

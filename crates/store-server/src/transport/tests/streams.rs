@@ -103,7 +103,7 @@ async fn alive_notification_skips_reconnect_backoff() {
     let enough = sender.wait_until(|sender| {
         sender.transport.send(vec![heartbeat(1, OTHER)]);
         sender.transport.shared.notify_alive(OTHER);
-        200 <= addresses.lookups()
+        addresses.lookups() >= 200
     });
     enough.await;
 }
@@ -118,8 +118,8 @@ async fn address_is_resolved_again_only_after_dial_failure() {
     let mut wrong = heartbeat(2, OTHER);
     wrong.from.store_id = StoreId(9);
     sender.transport.send(vec![wrong]);
-    sender.wait_until(|sender| 0 < sender.count(Counter::Disconnects)).await;
-    let again = receiver.wait_for_events(|events| 1 < events.messages.len());
+    sender.wait_until(|sender| sender.count(Counter::Disconnects) > 0).await;
+    let again = receiver.wait_for_events(|events| events.messages.len() > 1);
     sender.send_until(|| heartbeat(1, OTHER), again).await;
     assert_eq!(addresses.lookups(), 1);
 }
@@ -172,7 +172,7 @@ async fn rejects_store_from_another_cluster() {
     let sender = Node::start(SENDER, &addresses).await;
     let receiver = Node::start_in(ClusterId(8), OTHER, &addresses, Options::default()).await;
     sender.transport.send(vec![heartbeat(1, OTHER)]);
-    sender.wait_until(|sender| 0 < sender.count(Counter::Disconnects)).await;
+    sender.wait_until(|sender| sender.count(Counter::Disconnects) > 0).await;
     assert_eq!(receiver.count(Counter::Rejected), 1);
     assert!(receiver.events().messages.is_empty());
 }

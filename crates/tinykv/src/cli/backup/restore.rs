@@ -128,7 +128,7 @@ pub(in crate::cli) fn run(global: &Global, args: RestoreArgs) -> Result<(), CliE
 fn choose(candidates: Candidates, cluster: Option<u64>) -> Result<Manifest, CliError> {
     let Candidates { newest, unreadable, .. } = candidates;
     let cluster = match cluster {
-        None if 1 < newest.len() => Some(ask_for_cluster(&newest)?),
+        None if newest.len() > 1 => Some(ask_for_cluster(&newest)?),
         cluster => cluster,
     };
     let chosen =

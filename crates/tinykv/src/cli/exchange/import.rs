@@ -255,9 +255,9 @@ impl Limits {
         let expires = pair.expire_at_ms.is_some();
         let (code, reason) = if pair.key.is_empty() && self.api != ApiMode::V2 {
             (Code::InvalidRequest, "key must not be empty".to_owned())
-        } else if key_max < pair.key.len() {
+        } else if pair.key.len() > key_max {
             (Code::KeyTooLarge, too_long("key", pair.key.len(), key_max))
-        } else if limits::VALUE_BYTES_MAX < pair.value.len() {
+        } else if pair.value.len() > limits::VALUE_BYTES_MAX {
             (Code::ValueTooLarge, too_long("value", pair.value.len(), limits::VALUE_BYTES_MAX))
         } else if expires && self.space == KeySet::Txn {
             (

@@ -97,7 +97,7 @@ impl<R: BufRead> Objects<R> {
             if last.is_some() || length == 0 {
                 return Ok(text);
             }
-            if RECORD_BYTES_MAX < text.len() {
+            if text.len() > RECORD_BYTES_MAX {
                 return Err(io::Error::other(
                     "the object exceeds the maximum record size; is a brace missing?",
                 ));

@@ -55,7 +55,7 @@ async fn unbalanced_cluster(api: ApiMode, stores: usize) -> (Cluster, Client) {
     let cluster = builder.start().await.unwrap();
     let client = cluster.client().await.unwrap();
     wait_until("all stores report", async || {
-        client.stores().await.unwrap().iter().all(|store| 0 < store.last_heartbeat_ms)
+        client.stores().await.unwrap().iter().all(|store| store.last_heartbeat_ms > 0)
     })
     .await;
     (cluster, client)

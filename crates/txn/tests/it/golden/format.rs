@@ -23,7 +23,7 @@ pub(crate) fn ts(ts: TimeStamp) -> String {
 
 /// Formats a key or value. Anything longer than 64 bytes is shown as `size/N`.
 pub(crate) fn text(bytes: &[u8]) -> String {
-    if 64 < bytes.len() { format!("size/{}", bytes.len()) } else { key::display(bytes) }
+    if bytes.len() > 64 { format!("size/{}", bytes.len()) } else { key::display(bytes) }
 }
 
 pub(crate) fn text_list(texts: &[Bytes]) -> String {

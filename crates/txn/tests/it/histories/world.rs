@@ -491,7 +491,7 @@ impl World {
             // with its safe point check.
             return;
         }
-        let pick = |len: usize| (0 < len).then(|| usize::from(flags >> 2) % len.max(1));
+        let pick = |len: usize| (len > 0).then(|| usize::from(flags >> 2) % len.max(1));
         match flags % 4 {
             0 | 1 => {
                 let Some(index) = pick(client.prewrites.len()) else { return };

@@ -217,7 +217,7 @@ impl World {
             if !costs_no_fault && state.fault_budget == 0 {
                 steps.truncate(before);
             }
-            if 0 < state.fault_budget {
+            if state.fault_budget > 0 {
                 self.fault_steps(&state.spend_faults(1), client_idx, &mut steps);
             }
         }

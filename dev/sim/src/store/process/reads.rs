@@ -90,7 +90,7 @@ impl StoreProcess {
         (region_id, version, term): (RegionId, u64, u64),
         context: &mut ProcessContext<'_>,
     ) -> StepResult {
-        if FIRST_TOKEN <= token {
+        if token >= FIRST_TOKEN {
             self.driver.grant_read(token, term);
             return Ok(());
         }

@@ -39,7 +39,7 @@ impl StoreProcess {
         let failed = Event::SnapshotSent { region_id, to: peer, arrived: false };
         let path = self.snapshots.generated_path(descriptor.region.id, descriptor.applied);
         let file = context.disk.files.fs().read(&path);
-        let is_over_limit = context.harness.options.snapshots_max < self.snapshots_in_flight;
+        let is_over_limit = self.snapshots_in_flight > context.harness.options.snapshots_max;
         let (Ok(Some(bytes)), Some(to), false) = (file, to, is_over_limit) else {
             return context.after(1, failed.into());
         };

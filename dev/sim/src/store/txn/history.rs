@@ -25,7 +25,7 @@ impl Version {
     /// Returns true if the value is too long to be inlined in the write record. Long values are
     /// stored in the default column family.
     pub(super) fn has_long_value(&self) -> bool {
-        self.value.as_ref().is_some_and(|value| txn::SHORT_VALUE_MAX < value.len())
+        self.value.as_ref().is_some_and(|value| value.len() > txn::SHORT_VALUE_MAX)
     }
 }
 

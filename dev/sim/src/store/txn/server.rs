@@ -311,7 +311,7 @@ async fn deadlock(port: &TxnPort, edges: Vec<WaitFor>) -> KeyError {
             self.0.emit(Effect::RemoveWaitEdge(self.1.clone()));
         }
     }
-    if 1 < edges.len() {
+    if edges.len() > 1 {
         count("txn_waits_for_several_holders");
     }
     let mut guards = Vec::new();

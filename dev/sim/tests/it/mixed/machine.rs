@@ -127,7 +127,7 @@ impl Machine {
     pub(crate) fn refresh_snapshot(&mut self) {
         let (conf, data) = (self.conf.clone(), number_to_bytes(self.state));
         if let Some(node) = &mut self.node
-            && 0 < self.applied
+            && self.applied > 0
         {
             // Ignore the error that is returned if the snapshot is already current.
             let _ = node.disk_mut().log.create_snapshot(self.applied, conf, data);

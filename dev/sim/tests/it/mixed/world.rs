@@ -304,7 +304,7 @@ impl World {
         machine.to_apply.extend(committed);
         let due = machine.writes.back().map_or(0, |write| write.due).max(now + delay);
         machine.queue_write(due, work);
-        if due <= now || (has_snapshot && kind == Kind::Theirs) {
+        if now >= due || (has_snapshot && kind == Kind::Theirs) {
             // raft-rs requires a snapshot to be applied before anything else happens.
             self.sync_all(id);
         } else {
@@ -326,7 +326,7 @@ impl World {
     fn sync_due_writes(&mut self, id: u64, incarnation: u64) {
         let now = self.now;
         while self.machine(id).incarnation == incarnation
-            && self.machine(id).writes.front().is_some_and(|write| write.due <= now)
+            && self.machine(id).writes.front().is_some_and(|write| now >= write.due)
         {
             self.sync_one(id);
         }

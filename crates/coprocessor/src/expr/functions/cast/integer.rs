@@ -97,7 +97,7 @@ fn from_string(cx: &mut Context<'_>, site: &CallSite, text: &[u8]) -> Result<i64
     if is_negative && is_unsigned(site) {
         let message = "Cast to unsigned converted negative integer to it's positive complement";
         cx.warn(NEGATIVE_AS_UNSIGNED, message);
-    } else if !is_negative && !is_unsigned(site) && (i64::MAX as u64) < magnitude {
+    } else if !is_negative && !is_unsigned(site) && magnitude > (i64::MAX as u64) {
         let message =
             "Cast to signed converted positive out-of-range integer to its negative complement";
         cx.warn(SIGNED_OVERFLOW, message);
@@ -126,7 +126,7 @@ fn from_json(cx: &mut Context<'_>, site: &CallSite, json: Json<'_>) -> Result<i6
             0
         }
         JsonValue::Int(value) => value,
-        JsonValue::Uint(value) if !is_unsigned(site) && (i64::MAX as u64) < value => {
+        JsonValue::Uint(value) if !is_unsigned(site) && value > (i64::MAX as u64) => {
             cx.tolerate(overflow(value, "bigint"))?;
             i64::MAX
         }
@@ -149,7 +149,7 @@ fn from_json_string(cx: &mut Context<'_>, text: &[u8]) -> Result<i64> {
     if let Outcome::Overflow(_) = result {
         // TiDB expands an exponent to at most 21 characters.
         let digits = value.to_string();
-        let error = if 21 < digits.len() && number.contains(['e', 'E']) {
+        let error = if digits.len() > 21 && number.contains(['e', 'E']) {
             out_of_range("BIGINT", &String::from_utf8_lossy(trim_space(text)))
         } else {
             out_of_range(name, &digits)

@@ -42,7 +42,7 @@ fn from_int(site: &CallSite, value: i64) -> JsonBuf {
 fn from_string(cx: &mut Context<'_>, site: &CallSite, text: &[u8]) -> Result<JsonBuf> {
     let source = &site.origins[0].field_type;
     if is_binary_string(source) {
-        let is_fixed = source.sql_type == SqlType::Char && 0 < source.flen;
+        let is_fixed = source.sql_type == SqlType::Char && source.flen > 0;
         let len = if is_fixed { source.flen as usize } else { text.len() };
         cx.reserve(len.saturating_mul(2))?;
         let mut bytes = text.to_vec();

@@ -42,7 +42,7 @@ fn from_string(cx: &mut Context<'_>, site: &CallSite, text: &[u8]) -> Result<f64
     let mut value = from_real(site, cast_to_real(cx, text)?);
     let FieldType { sql_type, flen, decimal, .. } = site.result;
     let mut bound = f64::MAX;
-    if 0 <= flen && 0 <= decimal {
+    if flen >= 0 && decimal >= 0 {
         let unit = power_of_ten(decimal);
         if (value * unit).is_finite() {
             value = (value * unit).round_ties_even() / unit;
@@ -55,7 +55,7 @@ fn from_string(cx: &mut Context<'_>, site: &CallSite, text: &[u8]) -> Result<f64
         Err(overflow(quoted(value.max(-bound)), name))
     } else if bound < value.abs() {
         Err(out_of_range("DOUBLE", ""))
-    } else if is_float && f64::from(f32::MAX) < value.abs() {
+    } else if is_float && value.abs() > f64::from(f32::MAX) {
         Err(overflow(quoted(value), name))
     } else {
         Ok(value)

@@ -55,7 +55,7 @@ fn from_duration(cx: &mut Context<'_>, site: &CallSite, value: Duration) -> Padd
 /// A product computes with up to 36 fractional digits, but TiDB prints only 31 of them.
 fn from_decimal(cx: &mut Context<'_>, site: &CallSite, mut value: Decimal) -> Padded {
     const PRODUCT_DIGITS_MAX: u8 = 31;
-    if PRODUCT_DIGITS_MAX < value.scale() && !site.origins[0].is_quotient {
+    if value.scale() > PRODUCT_DIGITS_MAX && !site.origins[0].is_quotient {
         value = value.round(PRODUCT_DIGITS_MAX.into(), Rounding::Truncate).value();
     }
     from_printed(cx, site, value)
@@ -91,7 +91,7 @@ fn fit(cx: &mut Context<'_>, site: &CallSite, text: Vec<u8>) -> Padded {
 
 /// Applies the length of a type. It counts bytes for binary strings and TEXT, and else characters.
 fn truncate(cx: &mut Context<'_>, target: &FieldType, mut text: Vec<u8>) -> Result<Vec<u8>> {
-    let Some(limit) = usize::try_from(target.flen).ok().filter(|&limit| limit < text.len()) else {
+    let Some(limit) = usize::try_from(target.flen).ok().filter(|&limit| text.len() > limit) else {
         return Ok(text);
     };
     let is_binary = is_binary_string(target);

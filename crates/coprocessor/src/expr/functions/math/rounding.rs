@@ -15,7 +15,7 @@ pub(super) fn lookup(sig: Sig) -> Option<Kernel> {
         Sig::AbsUInt => kernel!(|x: u64| x),
         Sig::AbsReal => kernel!(f64::abs),
         Sig::AbsDecimal => kernel!(decimal_abs),
-        Sig::Sign => kernel!(|x: f64| i64::from(0.0 < x) - i64::from(x < 0.0)),
+        Sig::Sign => kernel!(|x: f64| i64::from(x > 0.0) - i64::from(x < 0.0)),
 
         Sig::CeilIntToInt | Sig::FloorIntToInt | Sig::RoundInt => {
             kernel!(|x: i64| x).typed(|operands| {

@@ -36,7 +36,7 @@ pub(super) fn concat_ws<'v>(
 
 pub(super) fn space(cx: &mut Context<'_>, count: i64) -> Result<Option<Vec<u8>>> {
     let len = usize::try_from(count).unwrap_or(0);
-    if SPACES_MAX < len && len as u64 <= cx.max_allowed_packet() {
+    if len > SPACES_MAX && len as u64 <= cx.max_allowed_packet() {
         return Ok(None);
     }
     Ok(cx.reserve_result("space", len)?.then(|| vec![b' '; len]))
@@ -89,7 +89,7 @@ pub(super) fn hex(cx: &mut Context<'_>, bytes: &[u8]) -> Result<Vec<u8>> {
 fn join<'a>(parts: impl Iterator<Item = &'a [u8]>, separator: &[u8], len: usize) -> Vec<u8> {
     let mut joined = Vec::with_capacity(len);
     for (nth, part) in parts.enumerate() {
-        if 0 < nth {
+        if nth > 0 {
             joined.extend_from_slice(separator);
         }
         joined.extend_from_slice(part);

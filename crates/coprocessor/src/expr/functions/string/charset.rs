@@ -75,5 +75,5 @@ fn excerpt(bytes: &[u8]) -> String {
         0x7f => String::new(),
         _ => format!("\\x{byte:02X}"),
     });
-    quoted.chain((QUOTED_BYTES < bytes.len()).then(|| "...".into())).collect()
+    quoted.chain((bytes.len() > QUOTED_BYTES).then(|| "...".into())).collect()
 }

@@ -137,7 +137,7 @@ pub(super) fn replace(
     while let Some(found) = next {
         let mut groups = [const { 0..0 }; REFERENCES];
         groups[0] = subject.original(found.clone());
-        if 0 < captured
+        if captured > 0
             && let Some(captures) = pattern.regex.captures_at(&subject.text, found.start)
         {
             for (group, capture) in groups.iter_mut().zip(captures.iter()) {
@@ -178,7 +178,7 @@ impl<'a> Subject<'a> {
         let text = repair(cx, original)?;
         let count = (text.len() - original.len()) / Subject::GROWTH;
         let mut replacements = Vec::new();
-        if 0 < count {
+        if count > 0 {
             cx.reserve(text.len() + count * size_of::<usize>())?;
             replacements.reserve_exact(count);
             let mut offset = 0;
@@ -239,7 +239,7 @@ enum Piece<'a> {
 fn pieces(mut replacement: &[u8]) -> impl Iterator<Item = Piece<'_>> {
     std::iter::from_fn(move || {
         let literal_len = memchr::memchr(b'\\', replacement).unwrap_or(replacement.len());
-        if 0 < literal_len {
+        if literal_len > 0 {
             return replacement.split_off(..literal_len).map(Piece::Literal);
         }
         Some(match replacement.split_off(..2)? {

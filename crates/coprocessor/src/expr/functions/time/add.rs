@@ -190,7 +190,7 @@ fn read_date(cx: &mut Context<'_>, date: Option<Value<'_>>, unit: Unit) -> Resul
         Value::Bytes(text) => return parse_date(cx, text, unit),
         Value::Int(number) => Time::infer_from_i64(number as i64, rules),
         // On x86, TiDB converts a float beyond the integers to the smallest integer.
-        Value::Real(number) if i64::MAX as f64 <= number => Time::infer_from_i64(i64::MIN, rules),
+        Value::Real(number) if number >= i64::MAX as f64 => Time::infer_from_i64(i64::MIN, rules),
         Value::Real(number) => Time::infer_from_f64(number, rules),
         // TiDB leaves the placeholders of this message unfilled.
         Value::Decimal(number) if number.to_i64().in_range().is_none() => {
@@ -223,7 +223,7 @@ fn parse_date(cx: &mut Context<'_>, text: &[u8], unit: Unit) -> Result<Option<Ti
 /// Returns `None` if the sum is outside the years 0 to 9999. In the year 0, the date becomes zero.
 fn add(time: TimeParts, interval: &Interval, sign: i64) -> Option<TimeParts> {
     let &Interval { years, months, days, nanos, .. } = interval;
-    if [years, months, days].iter().any(|count| COUNT_MAX < count.unsigned_abs()) {
+    if [years, months, days].iter().any(|count| count.unsigned_abs() > COUNT_MAX) {
         return None;
     }
     let date = Date::of(time).add_months(sign * (years * 12 + months));

@@ -47,7 +47,7 @@ pub(super) fn unix_timestamp_decimal(cx: &mut Context<'_>, site: &CallSite, time
 
 /// Rounds to `fsp`. Returns `None` if `seconds` is out of range.
 fn to_local(cx: &Context<'_>, seconds: Decimal, fsp: Fsp) -> Option<Time> {
-    if seconds.is_negative() || UNIX_SECONDS_MAX < seconds.to_i64().value() {
+    if seconds.is_negative() || seconds.to_i64().value() > UNIX_SECONDS_MAX {
         return None;
     }
     let rounded = seconds.round(fsp.digits().into(), Rounding::HalfUp).value();

@@ -118,7 +118,7 @@ impl Unit {
 
     /// Returns whether the unit has a field that is shorter than a day.
     pub(super) fn has_clock(self) -> bool {
-        Field::Day < self.last
+        self.last > Field::Day
     }
 
     pub(super) fn is_compound(self) -> bool {
@@ -250,7 +250,7 @@ impl Interval {
         Interval {
             days: count / per_day,
             nanos: count % per_day * micros * 1000,
-            exceeds_time: count_max < count.wrapping_abs(),
+            exceeds_time: count.wrapping_abs() > count_max,
             ..Interval::default()
         }
     }
@@ -286,8 +286,8 @@ impl Interval {
         // For a compound unit, TiDB reports the flaw and does not check the length.
         interval.exceeds_time = interval.flaw.is_none()
             && (unit.first == Field::Year
-                || Duration::NANOS_MAX / 1000 / MICROS_PER_DAY < interval.days.wrapping_abs()
-                || Duration::NANOS_MAX < interval.total_nanos().wrapping_abs());
+                || interval.days.wrapping_abs() > Duration::NANOS_MAX / 1000 / MICROS_PER_DAY
+                || interval.total_nanos().wrapping_abs() > Duration::NANOS_MAX);
         interval
     }
 }

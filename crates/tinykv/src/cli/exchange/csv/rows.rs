@@ -244,7 +244,7 @@ impl<R> Scanner<R> {
 
 impl<R: Read> Read for Scanner<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if RECORD_BYTES_MAX < self.row_bytes {
+        if self.row_bytes > RECORD_BYTES_MAX {
             return Err(io::Error::other(
                 "the row exceeds the maximum record size; is a quote missing?",
             ));

@@ -71,7 +71,7 @@ impl Pattern {
     /// Rejects a search that could overrun the deadline for long.
     pub(super) fn charge_search(&self, cx: &mut Context<'_>, bytes: usize) -> Result<()> {
         let (items, steps) = (self.items, self.items.saturating_mul(bytes));
-        if SEARCH_STEPS_MAX < steps {
+        if steps > SEARCH_STEPS_MAX {
             let what = format!("matching {bytes} bytes with a regular expression of {items} items");
             return Err(Error::Unsupported(what));
         }
@@ -89,7 +89,7 @@ impl Compiled for Pattern {
             // The message has room for only a few characters.
             error(&syntax::message(problem, &String::from_utf8_lossy(&part[..part.len().min(256)])))
         };
-        if PATTERN_BYTES_MAX < pattern.len() {
+        if pattern.len() > PATTERN_BYTES_MAX {
             return Err(reject(TOO_LARGE, pattern));
         }
         let source = str::from_utf8(pattern)

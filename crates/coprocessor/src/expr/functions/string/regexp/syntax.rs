@@ -223,7 +223,7 @@ impl<'a> Translator<'a> {
             return Err(self.error("missing argument to repetition operator", start));
         };
         last.count = if max == Some(0) { 1 } else { last.count * count.max(1) };
-        if COUNT_MAX < last.count {
+        if last.count > COUNT_MAX {
             return Err(self.error(BAD_COUNT, start));
         }
         let added = last.items.saturating_mul(count.saturating_sub(1));
@@ -321,7 +321,7 @@ impl<'a> Translator<'a> {
         if last < first {
             return Err(self.error(BAD_RANGE, start));
         }
-        if WIDE_RANGE < last - first {
+        if last - first > WIDE_RANGE {
             self.count_wide_class()?;
         }
         // Text never contains surrogates, and the `regex` crate rejects them.
@@ -415,7 +415,7 @@ impl<'a> Translator<'a> {
         let mut code = self.next()?.to_digit(16)?;
         while !self.eat("}") {
             code = code * 16 + self.next()?.to_digit(16)?;
-            if u32::from(char::MAX) < code {
+            if code > u32::from(char::MAX) {
                 return None;
             }
         }
@@ -424,7 +424,7 @@ impl<'a> Translator<'a> {
 
     fn count_wide_class(&mut self) -> Parsed<()> {
         self.wide_classes += 1;
-        if WIDE_CLASSES_MAX < self.wide_classes {
+        if self.wide_classes > WIDE_CLASSES_MAX {
             Err(message(TOO_LARGE, self.whole))
         } else {
             Ok(())
