@@ -26,7 +26,8 @@ static TRANSFERS: AtomicU64 = AtomicU64::new(0);
 
 /// Transactions of both kinds read what the last one has written.
 async fn round(client: &TransactionClient, number: u64) -> Result<()> {
-    let (name, value) = ("name".to_owned(), number.to_string());
+    let name = "name".to_owned();
+let value = number.to_string();
     let mut first = client.begin_optimistic().await?;
     first.put(name.clone(), value.clone()).await?;
     first.commit().await?;

@@ -118,8 +118,8 @@ impl Chunk {
         let mut reader = Reader::new(&contents);
         let mut pairs: Vec<ExpiringPair> = Vec::new();
         while reader.remaining() != 0 {
-            let (key, value) =
-                (read_slice(&contents, &mut reader)?, read_slice(&contents, &mut reader)?);
+            let key = read_slice(&contents, &mut reader)?;
+            let value = read_slice(&contents, &mut reader)?;
             let expire_at_ms = Some(reader.u64()?).filter(|&at| at != 0);
             let is_in_order = match pairs.last() {
                 Some(last) => last.key < key,
@@ -145,7 +145,8 @@ impl Chunk {
             return Err(DecodeError::Invalid("chunk: trailing bytes"));
         }
         let (&compression, body) = payload.split_first().ok_or(DecodeError::Truncated)?;
-        let (compressed, bad_length) = (body.len() as u64, DecodeError::Invalid("chunk length"));
+        let compressed = body.len() as u64;
+        let bad_length = DecodeError::Invalid("chunk length");
         match compression {
             0 if compressed == self.bytes => Ok(body.to_vec()),
             // Check the claimed size first, because decompression allocates that much memory up

@@ -291,7 +291,8 @@ pub(crate) fn subtract<'a>(
     ranges: &[KeyRange],
     covered: impl IntoIterator<Item = &'a KeyRange>,
 ) -> Vec<KeyRange> {
-    let (mut gaps, mut gap_start) = (Vec::new(), Some(Bytes::new()));
+    let mut gaps = Vec::new();
+    let mut gap_start = Some(Bytes::new());
     for range in covered {
         if let Some(start) = gap_start.filter(|gap_start| *gap_start < range.start) {
             gaps.push(KeyRange { start, end: range.start.clone() });

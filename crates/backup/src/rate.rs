@@ -32,7 +32,8 @@ mod tests {
 
     #[test]
     fn limits_throughput_without_burst_credit() {
-        let (mut rate, s) = (RateLimiter::new(1000), Duration::from_secs);
+        let mut rate = RateLimiter::new(1000);
+        let s = Duration::from_secs;
         assert_eq!(rate.consume(s(5), 2000), s(2));
         assert_eq!(rate.consume(s(5), 1000), s(3), "concurrent readers should share the limit");
         assert_eq!(rate.consume(s(8), 1000), s(1));

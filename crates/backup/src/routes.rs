@@ -112,7 +112,8 @@ fn one_keyspace(
 }
 
 fn whole_cluster(manifest: &Manifest, cluster: &[Keyspace]) -> Result<Routes> {
-    let (mut plan, mut ids) = (Routes::default(), KeyspaceIds::new(manifest, cluster));
+    let mut plan = Routes::default();
+    let mut ids = KeyspaceIds::new(manifest, cluster);
     // The keyspace IDs that are remapped or skipped. Keys under all other IDs keep their prefix.
     let mut exceptions = BTreeSet::new();
     let mut destinations: BTreeMap<u32, &str> =
@@ -276,7 +277,8 @@ mod tests {
 
     #[test]
     fn v1_backup_restores_into_existing_keyspace() {
-        let (manifest, cluster) = (backup(ApiMode::V1, &[]), keyspaces(&[(9, "a")]));
+        let manifest = backup(ApiMode::V1, &[]);
+        let cluster = keyspaces(&[(9, "a")]);
         let plan = |name| plan(&manifest, &Target::all(), name, Some(&cluster));
         assert_eq!(destination(&plan(None).unwrap(), b"k"), to(b"x\0\0\0k"));
         assert_eq!(destination(&plan(Some("a")).unwrap(), b"k"), to(b"x\0\0\x09k"));
@@ -286,7 +288,8 @@ mod tests {
     #[test]
     fn partial_backup_restores_only_into_default_keyspace() {
         let header = Header { keys: KeyForm::User, ..backup(ApiMode::V2, &[]).header };
-        let (manifest, cluster) = (Manifest::new(header), keyspaces(&[(1, "a")]));
+        let manifest = Manifest::new(header);
+        let cluster = keyspaces(&[(1, "a")]);
         let plan = |name| plan(&manifest, &Target::all(), name, Some(&cluster));
         assert_eq!(destination(&plan(None).unwrap(), b"k"), to(b"x\0\0\0k"));
         assert!(matches!(plan(Some("a")), Err(Error::NotFound(_))));

@@ -289,7 +289,8 @@ impl RegionCache {
         let cached = self.starts.get(&region.id).and_then(|start| self.regions.get(start));
         let cached = cached.filter(|cached| !cached.is_invalidated);
         let is_stale = |cached: &Entry| {
-            let (cached, new) = (cached.region.epoch, region.epoch);
+            let cached = cached.region.epoch;
+            let new = region.epoch;
             new.conf_ver < cached.conf_ver || new.version < cached.version
         };
         if cached.is_some_and(is_stale) {
@@ -353,7 +354,8 @@ impl RegionCache {
         target: &Target,
         error: &RegionError,
     ) -> Option<(BackoffReason, Duration)> {
-        let (region, store) = (target.context.region_id, target.store);
+        let region = target.context.region_id;
+        let store = target.store;
         let reason = match error {
             RegionError::NotLeader { leader, .. } => {
                 self.on_not_leader(region, store, leader.as_ref())

@@ -107,7 +107,8 @@ mod tests {
 
     #[test]
     fn scheduler_advertises_host_name() {
-        let (mut config, bound) = (Config::default(), "10.0.0.5:4321".parse().unwrap());
+        let mut config = Config::default();
+        let bound = "10.0.0.5:4321".parse().unwrap();
         config.scheduler.addr = "pd-1.example:0".to_owned();
         assert_eq!(config.scheduler_address(0, bound), "pd-1.example:4321");
         config.scheduler.initial_cluster = vec!["10.0.0.5:4321".to_owned()];

@@ -44,8 +44,8 @@ mod tests {
     #[tokio::test]
     async fn store_advertises_configured_or_listen_address() {
         let mut config = Config::default();
-        let (bound, wildcard) =
-            ("127.0.0.1:7".parse().unwrap(), "0.0.0.0:7".parse::<SocketAddr>().unwrap());
+        let bound = "127.0.0.1:7".parse().unwrap();
+        let wildcard = "0.0.0.0:7".parse::<SocketAddr>().unwrap();
         assert_eq!(reachable_address(&config, bound).await, "127.0.0.1:7");
         config.server.addr = "store-1.example:0".to_owned();
         assert_eq!(reachable_address(&config, bound).await, "store-1.example:7");

@@ -208,7 +208,8 @@ impl Loaded {
 /// # Errors
 /// Returns a [`LoadError`] that lists all errors in all sources.
 pub fn load(sources: Sources) -> Result<Loaded, LoadError> {
-    let (machine, roles) = (sources.machine.clone(), sources.roles);
+    let machine = sources.machine.clone();
+    let roles = sources.roles;
     merge(sources, |_| true).finish(&machine, roles)
 }
 
@@ -481,8 +482,8 @@ impl Layers {
         if derive_from("coprocessor.region-max-keys", keys, LARGER) {
             regions.region_max_keys = regions.region_split_keys.saturating_mul(3) / 2;
         }
-        let (election, heartbeat) =
-            ("raftstore.raft-election-timeout-ticks", "raftstore.raft-heartbeat-ticks");
+        let election = "raftstore.raft-election-timeout-ticks";
+        let heartbeat = "raftstore.raft-heartbeat-ticks";
         if derive_from(election, heartbeat, "four times") {
             raftstore.raft_election_timeout_ticks =
                 raftstore.raft_heartbeat_ticks.saturating_mul(4);

@@ -178,8 +178,8 @@ fn intervals(config: &Config, findings: &mut Vec<Finding>) {
 
 fn replication(config: &Config, findings: &mut Vec<Finding>) {
     let raftstore = &config.raftstore;
-    let (heartbeat, election) =
-        (raftstore.raft_heartbeat_ticks, raftstore.raft_election_timeout_ticks);
+    let heartbeat = raftstore.raft_heartbeat_ticks;
+    let election = raftstore.raft_election_timeout_ticks;
     if heartbeat == 0 || election <= heartbeat || election > 1000 {
         let message = format!(
             "must be greater than raft-heartbeat-ticks ({heartbeat}) and at most 1000, got \

@@ -261,7 +261,8 @@ impl SettingValue for Duration {
 fn list_items(text: &str) -> Vec<String> {
     let mut items = Vec::new();
     for word in text.split(|c: char| c.is_whitespace() || ",;\"'".contains(c)) {
-        let (mut item, mut rest) = (String::new(), word);
+        let mut item = String::new();
+        let mut rest = word;
         while let Some(at) = rest.find(['[', ']']) {
             let host = ipv6_host(&rest[at..]);
             item.push_str(&rest[..at]);

@@ -63,7 +63,8 @@ impl Rows {
             pairs.push((key::index_key(TABLE, INDEX, &[Datum::Int(a)], Some(handle)), vec![b'0']));
         }
         pairs.sort();
-        let (mut data, mut keys) = (Vec::new(), Vec::new());
+        let mut data = Vec::new();
+        let mut keys = Vec::new();
         for (key, value) in pairs {
             keys.push((data.len(), data.len() + key.len()));
             data.extend_from_slice(&key);
@@ -151,7 +152,8 @@ fn int(value: i64) -> Expr {
 }
 
 fn call(signature: Sig, children: Vec<Expr>) -> Expr {
-    let (tp, sig) = (Some(ExprType::ScalarFunc.into()), Some(signature.into()));
+    let tp = Some(ExprType::ScalarFunc.into());
+    let sig = Some(signature.into());
     Expr { tp, sig, children, ..Expr::default() }
 }
 
@@ -202,7 +204,8 @@ fn fastest_run(
     times: u32,
 ) -> (Duration, usize) {
     let rounds = (0..ROUNDS).map(|_| {
-        let (start, mut len) = (cpu_time(), 0);
+        let start = cpu_time();
+        let mut len = 0;
         for _ in 0..times {
             let response = coprocessor::select(plan.clone(), ranges, rows, &mut Unlimited).unwrap();
             len = black_box(response).len();

@@ -44,7 +44,9 @@ pub fn checksum(
         work = 0;
         budget.check(0)
     };
-    let (mut checksum, mut pairs, mut bytes) = (0, 0, 0);
+    let mut checksum = 0;
+    let mut pairs = 0;
+    let mut bytes = 0;
     for range in ranges {
         source.seek(range, Direction::Forward, false)?;
         while let Some((key, value)) = source.next()? {
@@ -61,7 +63,9 @@ pub fn checksum(
         }
         charge(0)?;
     }
-    let (checksum, total_kvs, total_bytes) = (Some(checksum), Some(pairs), Some(bytes));
+    let checksum = Some(checksum);
+    let total_kvs = Some(pairs);
+    let total_bytes = Some(bytes);
     Ok(tipb::ChecksumResponse { checksum, total_kvs, total_bytes }.encode_to_vec())
 }
 

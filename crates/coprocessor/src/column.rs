@@ -101,7 +101,8 @@ impl Column {
             Kind::Json => Values::Json(Vec::with_capacity(capacity), 0),
             Kind::Vector => Values::Floats(Blobs::default()),
         };
-        let (field_type, time_zone) = (field_type.clone(), time_zone.clone());
+        let field_type = field_type.clone();
+        let time_zone = time_zone.clone();
         Column { field_type, time_zone, values, nulls: Vec::new() }
     }
 

@@ -129,7 +129,9 @@ impl<'p> Chain<'p> {
         cx: &mut Context<'_>,
     ) -> Result<bool> {
         let page_rows = page_rows.filter(|_| self.can_page()).map(NonZeroU64::get);
-        let (mut batch, mut scanned_rows, mut is_page_full) = (scan.new_batch(), 0, false);
+        let mut batch = scan.new_batch();
+        let mut scanned_rows = 0;
+        let mut is_page_full = false;
         while self.finished_stages == 0 {
             // Read exactly the rest of the page while every row reaches the result. Otherwise read
             // whole batches, because a filter may need many rows to find the last one.
@@ -199,7 +201,8 @@ impl<'p> Chain<'p> {
         let mut failure: Option<Error> = None;
         let mut next = first;
         while next < self.executors.len() && !batch.is_empty() {
-            let (start, checkpoint) = (self.start_work(cx), cx.warnings_checkpoint());
+            let start = self.start_work(cx);
+            let checkpoint = cx.warnings_checkpoint();
             let executor = &mut self.executors[next];
             if let Err(row_error) = executor.push(batch, cx) {
                 batch.truncate_at(row_error.position);

@@ -104,7 +104,8 @@ impl ResponseBuilder {
             return Ok(());
         }
         for position in batch.positions().iter() {
-            let (row, ends) = (batch.row(position), &mut self.ends);
+            let row = batch.row(position);
+            let ends = &mut self.ends;
             // A row's stored size is usually close to its output size, so reserving that much lets
             // a point query allocate only once.
             self.rows.reserve(row.len());

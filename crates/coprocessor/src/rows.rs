@@ -182,7 +182,8 @@ impl Schema {
             return self.decode_record(Record::read(row), columns);
         }
         let decode = || -> Result<(), DecodeError> {
-            let (mut rest, mut at) = (row, 0);
+            let mut rest = row;
+            let mut at = 0;
             for Decoded { index, column, .. } in columns {
                 while at < *index {
                     datum::take_encoded(&mut rest)?;

@@ -97,7 +97,8 @@ impl Source for Fixed {
     }
 
     async fn heatmap(&self, _: Metric) -> Result<Heatmap> {
-        let (starts, regions) = (vec![String::new(), text()], vec![1, 2]);
+        let starts = vec![String::new(), text()];
+        let regions = vec![1, 2];
         self.respond(Heatmap { starts, regions, times_ms: vec![1], columns: vec![vec![0, 9]] })
     }
 
@@ -118,12 +119,16 @@ impl Source for Fixed {
     }
 
     async fn events(&self) -> Vec<Event> {
-        let (topic, severity) = (Topic::Region, Severity::Neutral);
+        let topic = Topic::Region;
+        let severity = Severity::Neutral;
         vec![Event { at_ms: 0, topic, severity, message: text(), region: Some(2) }]
     }
 
     async fn settings(&self) -> Vec<Setting> {
-        let (name, value, origin, description) = (text(), text(), text(), text());
+        let name = text();
+        let value = text();
+        let origin = text();
+        let description = text();
         vec![Setting { name, value, origin, is_default: false, description }]
     }
 }

@@ -53,9 +53,11 @@ pub(crate) fn lay_out(waits: &[Wait]) -> Graph {
         layout.place(root, 0);
     }
     let edge = |wait: &Wait| {
-        let (waiter, holder) = (layout.nodes[&wait.waiter_ts], layout.nodes[&wait.holder_ts]);
+        let waiter = layout.nodes[&wait.waiter_ts];
+        let holder = layout.nodes[&wait.holder_ts];
         let (x, y) = (waiter.x, waiter.y + BOX_HEIGHT / 2);
-        let (to_x, to_y) = (holder.x + BOX_WIDTH + 2, holder.y + BOX_HEIGHT / 2);
+        let to_x = holder.x + BOX_WIDTH + 2;
+        let to_y = holder.y + BOX_HEIGHT / 2;
         let label = shorten(&wait.key, LABEL_CHARS_MAX);
         let path = format!("M{x} {y}H{}V{to_y}H{to_x}", to_x + 22);
         Edge { path, label, x: x - MARGIN, y: y - 6 }

@@ -56,7 +56,8 @@ impl WriteBatch {
         key: impl Into<Bytes>,
         value: impl Into<Bytes>,
     ) {
-        let (key, value) = (key.into(), value.into());
+        let key = key.into();
+        let value = value.into();
         self.bytes += key.len() + value.len();
         self.ops.push(Op::Put(cf.into(), key, value));
     }

@@ -402,8 +402,10 @@ fn decode(bytes: &[u8], path: &Path) -> Result<(u32, Identity)> {
 }
 
 fn decode_identity(fields: &mut Reader<'_>) -> Result<Identity, DecodeError> {
-    let (kind, engine) = (fields.u8()?, fields.u8()?);
-    let (cluster_id, id) = (ClusterId(fields.u64()?), fields.u64()?);
+    let kind = fields.u8()?;
+    let engine = fields.u8()?;
+    let cluster_id = ClusterId(fields.u64()?);
+    let id = fields.u64()?;
     let api_mode = ApiMode::from_byte(fields.u8()?).ok_or(DecodeError::Invalid("API mode"))?;
     let owner = match kind {
         1 => Owner::Store {

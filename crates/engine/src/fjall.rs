@@ -73,7 +73,8 @@ pub(crate) fn migrate(dir: &Path, options: &Options) -> Result<(Manifest, Manife
 /// disk's capacity and free space.
 fn flush_journal(dir: &Path, options: &Options, space: (u64, u64)) -> Result<Manifest> {
     let (database, keyspaces) = open(dir, options).map_err(|error| convert_error(dir, error))?;
-    let (unflushed, (capacity, available)) = (database.write_buffer_size(), space);
+    let unflushed = database.write_buffer_size();
+    let (capacity, available) = space;
     let needed = unflushed + limits::DISK_LAST_RESERVE_BYTES / 2;
     if unflushed > 0 && capacity > 0 && available < needed {
         return Err(Error::NoSpaceToMigrate { path: dir.to_owned(), needed, available });

@@ -37,7 +37,8 @@ pub(crate) fn write_or_ingest(
     pairs: &mut Pairs<'_>,
     ingest: impl FnOnce(&mut Pairs<'_>) -> Result<()>,
 ) -> Result<()> {
-    let (mut first_pairs, mut bytes) = (Vec::new(), 0);
+    let mut first_pairs = Vec::new();
+    let mut bytes = 0;
     while bytes < INGEST_BYTES_MIN {
         let Some((key, value)) = pairs.next() else {
             return write(engine, cf, &mut first_pairs.into_iter());

@@ -98,8 +98,10 @@ impl Core {
             self.compactor.set_load(Load::Busy);
         }
         self.wait_for_compactions()?;
-        let (deletion_seqno, seqno) = (self.files.next_number(), self.files.next_number());
-        let (mut ops, mut changes) = (batch.into_ops().into_iter().peekable(), Vec::new());
+        let deletion_seqno = self.files.next_number();
+        let seqno = self.files.next_number();
+        let mut ops = batch.into_ops().into_iter().peekable();
+        let mut changes = Vec::new();
         for cf in ColumnFamily::ALL {
             let mut deleted = Vec::new();
             let is_range = |op: &Op| op.cf() == cf && matches!(op, Op::DeleteRange(..));
@@ -118,7 +120,8 @@ impl Core {
         assert!(ops.next().is_none(), "a batch must be sorted by column family");
         self.commit(|version, conflicts| {
             for (cf, deleted, slices) in changes {
-                let (runs, conflicts) = (&mut version[cf as usize], &mut conflicts[cf as usize]);
+                let runs = &mut version[cf as usize];
+                let conflicts = &mut conflicts[cf as usize];
                 self.delete_ranges(cf, runs, &deleted, deletion_seqno)?;
                 conflicts.iter_mut().for_each(|ranges| ranges.extend_from_slice(&deleted));
                 self.add_tables(runs, conflicts, slices)?;
@@ -142,7 +145,8 @@ impl Core {
 
     /// Returns the sampled keys in `range`, sorted by key.
     fn samples(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Vec<Chunk>> {
-        let (version, mut samples) = (self.version(), Vec::new());
+        let version = self.version();
+        let mut samples = Vec::new();
         for slice in version[cf as usize].all().iter().flat_map(|run| run.slices_in(range)) {
             for chunk in slice.table.summary()?.chunks(&slice.range.intersect(range)) {
                 samples.push(Chunk { last: chunk.last.clone(), bytes: chunk.size.bytes });

@@ -170,7 +170,8 @@ impl MemoryEngine {
 
     fn publish(&self, writer: &Writer) {
         let Writer { trees, number, .. } = writer;
-        let (trees, number) = (trees.clone(), *number);
+        let trees = trees.clone();
+        let number = *number;
         self.published.store(Arc::new(MemorySnapshot {
             trees,
             number,

@@ -52,8 +52,9 @@ impl Meter {
         steps: u64,
         may_grow: impl Fn(usize) -> bool + Send + Sync + 'static,
     ) -> Arc<Meter> {
-        let (remaining, response_bytes, may_grow) =
-            (AtomicU64::new(steps), AtomicUsize::new(0), Box::new(may_grow));
+        let remaining = AtomicU64::new(steps);
+        let response_bytes = AtomicUsize::new(0);
+        let may_grow = Box::new(may_grow);
         Arc::new(Meter {
             remaining,
             refill: None,
@@ -71,8 +72,9 @@ impl Meter {
         refill: impl Fn() -> u64 + Send + Sync + 'static,
         may_grow: impl Fn(usize) -> bool + Send + Sync + 'static,
     ) -> Arc<Meter> {
-        let (remaining, response_bytes, may_grow) =
-            (AtomicU64::new(0), AtomicUsize::new(0), Box::new(may_grow));
+        let remaining = AtomicU64::new(0);
+        let response_bytes = AtomicUsize::new(0);
+        let may_grow = Box::new(may_grow);
         Arc::new(Meter {
             remaining,
             refill: Some(Box::new(refill)),
@@ -263,7 +265,8 @@ mod tests {
     /// Returns the number of pairs that a scan reads before it finishes or is interrupted.
     fn count_pairs(snapshot: &dyn Snapshot) -> usize {
         let mut iter = snapshot.iter(ColumnFamily::Default, &KeyRange::all()).unwrap();
-        let (mut moved, mut found) = (iter.seek_to_first(), 0);
+        let mut moved = iter.seek_to_first();
+        let mut found = 0;
         loop {
             match moved {
                 Ok(true) => found += 1,

@@ -603,7 +603,8 @@ mod tests {
     fn compaction_waits_for_space_without_blocking_writes() {
         let dir = tempfile::tempdir().unwrap();
         let l0_files = |engine: &RocksEngine| {
-            let (core, name) = (&engine.core, properties::num_files_at_level(0));
+            let core = &engine.core;
+            let name = properties::num_files_at_level(0);
             let found =
                 core.database.property_value_cf(core.cf_handle(ColumnFamily::Default), &name);
             found.unwrap().unwrap().parse::<u8>().unwrap()

@@ -371,7 +371,8 @@ impl Row {
     fn new(cf: ColumnFamily, key: &[u8], since: u64, value: Option<[&[u8]; 2]>) -> Option<Row> {
         let [version, rest] = value.unwrap_or_default();
         let data = concat_row([&[cf as u8], key, version, rest])?;
-        let (key_len, exists) = (key.len() as u16, value.is_some());
+        let key_len = key.len() as u16;
+        let exists = value.is_some();
         Some(Row { data, since, key_len, referenced_len: None, exists, used: false })
     }
 
@@ -561,7 +562,8 @@ mod tests {
                 let versions = history.get(&key)?;
                 versions.iter().rfind(|(since, _)| *since <= number)?.1.clone()
             };
-            let (mut number, mut hits) = (0, 0);
+            let mut number = 0;
+            let mut hits = 0;
             for _ in 0..3000 {
                 let key = rng.range(0..100) as u8;
                 match rng.range(0..10) {

@@ -146,7 +146,8 @@ impl<V: Value> Tree<V> {
 
     /// Returns the total size of the entries whose keys are less than `key`.
     pub(crate) fn bytes_before(&self, key: &[u8]) -> u64 {
-        let (mut node, mut sum) = (&self.root, 0);
+        let mut node = &self.root;
+        let mut sum = 0;
         loop {
             match &**node {
                 Node::Inner(inner) => {
@@ -468,7 +469,8 @@ mod tests {
                 node.bytes()
             }
             Node::Inner(inner) => {
-                let (children, separators) = (inner.children(), inner.separators());
+                let children = inner.children();
+                let separators = inner.separators();
                 assert_eq!(children.len(), separators.len() + 1);
                 let mut sum = 0;
                 for (i, child) in children.iter().enumerate() {
@@ -496,7 +498,8 @@ mod tests {
     fn matches_btree_map_and_clones_are_immutable() {
         for seed in 0..6 {
             let mut rng = Rng::new(seed);
-            let (mut tree, mut model) = (Tree::<Bytes>::default(), BTreeMap::new());
+            let mut tree = Tree::<Bytes>::default();
+            let mut model = BTreeMap::new();
             let mut copies = Vec::new();
             let key_count = [40, 400, 4000][seed as usize % 3];
             for step in 0..3000 {

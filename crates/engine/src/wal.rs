@@ -122,7 +122,8 @@ fn truncate(path: &Path, len: u64) -> io::Result<()> {
 fn scan(wal: &Path) -> io::Result<WalState> {
     let mut file = File::open(wal)?;
     let mut block = Vec::with_capacity(BLOCK_BYTES);
-    let (mut start, mut corrupt) = (0, None);
+    let mut start = 0;
+    let mut corrupt = None;
     loop {
         block.clear();
         (&mut file).take(BLOCK_BYTES as u64).read_to_end(&mut block)?;
@@ -199,9 +200,11 @@ mod tests {
     /// Encodes a WAL in RocksDB's format with batches of the given sizes. Returns the WAL and the
     /// offset of each batch.
     fn wal(batches: &[usize]) -> (Vec<u8>, Vec<usize>) {
-        let (mut out, mut starts) = (Vec::new(), Vec::new());
+        let mut out = Vec::new();
+        let mut starts = Vec::new();
         for (number, &bytes) in (1..).zip(batches) {
-            let (mut remaining, mut is_first) = (bytes, true);
+            let mut remaining = bytes;
+            let mut is_first = true;
             while is_first || remaining > 0 {
                 let available = BLOCK_BYTES - out.len() % BLOCK_BYTES;
                 if available < HEADER_BYTES {
@@ -311,7 +314,8 @@ mod tests {
         }
 
         let dir = tempfile::tempdir().unwrap();
-        let (older, newer) = (dir.path().join("999999.log"), dir.path().join("1000000.log"));
+        let older = dir.path().join("999999.log");
+        let newer = dir.path().join("1000000.log");
         let mut corrupt = bytes.clone();
         corrupt[bytes.len() - 10] ^= 1;
         fs::write(&older, &corrupt).unwrap();

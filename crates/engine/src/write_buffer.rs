@@ -436,7 +436,8 @@ impl Core {
         if batch.is_empty() {
             return Ok(());
         }
-        let (count, bytes) = (batch.len(), batch.bytes());
+        let count = batch.len();
+        let bytes = batch.bytes();
         let (generation, mut in_base_flags) = self.find_locks_in_base(&batch)?;
         let mut writer = self.wait_for_capacity()?;
         if count > LARGE_BATCH_OPS || matches!(batch.ops(), [Op::DeleteRange(..)]) {
@@ -563,7 +564,8 @@ impl Core {
 
     /// Takes a snapshot of all writes so far, publishes it to readers and returns it.
     fn publish(&self, writer: &Writer) -> Arc<View> {
-        let (layer, number) = (writer.newest.clone(), writer.number);
+        let layer = writer.newest.clone();
+        let number = writer.number;
         let view = Arc::new(View { layer, number, rows: self.rows.clone() });
         self.published.store(view.clone());
         view
@@ -592,7 +594,8 @@ fn holds_values(cf: ColumnFamily) -> bool {
 /// Returns a batch that deletes each key in `range`, or `None` if the range is not small.
 fn delete_each(view: &View, cf: ColumnFamily, range: &KeyRange) -> Result<Option<WriteBatch>> {
     let mut iter = view.iter_bounded(cf, range)?;
-    let (mut batch, mut bytes) = (WriteBatch::new(), 0);
+    let mut batch = WriteBatch::new();
+    let mut bytes = 0;
     let mut moved = iter.seek_to_first();
     loop {
         match moved {

@@ -140,9 +140,11 @@ fn ingest_and_delete(engine: &dyn Engine, durable: &mut u32) -> Result<()> {
 /// Checks that the bulk keys are in a state that `ingest_and_delete` went through, and that the
 /// numbered batches are in the same state. Then deletes the bulk keys.
 fn check_and_remove_bulk_keys(engine: &dyn Engine) {
-    let (snapshot, range) = (engine.snapshot().unwrap(), KeyRange::new("x", ""));
+    let snapshot = engine.snapshot().unwrap();
+    let range = KeyRange::new("x", "");
     let mut iter = snapshot.iter(ColumnFamily::Default, &range).unwrap();
-    let (mut count, mut is_valid) = (0, iter.seek_to_first().unwrap());
+    let mut count = 0;
+    let mut is_valid = iter.seek_to_first().unwrap();
     while is_valid {
         assert!(iter.key() == bulk_key(count) && iter.value() == bulk_value(count));
         (count, is_valid) = (count + 1, iter.next().unwrap());

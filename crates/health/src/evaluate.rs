@@ -162,7 +162,8 @@ fn scheduler_problems(snapshot: &ClusterSnapshot) -> Vec<Finding> {
     let has_leader = snapshot.members.iter().any(|member| member.is_leader);
     let restart = "start the scheduler, or check its log and the network";
     let unreachable = snapshot.members.iter().filter_map(|member| {
-        let (id, reason) = (member.id, snapshot.unreachable_members.get(&member.id)?);
+        let id = member.id;
+        let reason = snapshot.unreachable_members.get(&member.id)?;
         Some(Finding::new(
             format!("scheduler {id} is unreachable: {reason}"),
             // Removing a member needs a quorum.
@@ -295,7 +296,8 @@ fn count_regions(
         let replicas = snapshot.replica_overrides.replicas(&info.region.range, snapshot.replicas);
         regions.under_replicated += usize::from(live < replicas.min(up_stores));
         regions.on_one_machine += usize::from(machines.check_region(info));
-        let (start, end) = (&info.region.range.start[..], &info.region.range.end[..]);
+        let start = &info.region.range.start[..];
+        let end = &info.region.range.end[..];
         regions.unknown_ranges += usize::from(previous_end.is_some_and(|known| known < start));
         previous_end = Some(end).filter(|end| !end.is_empty());
         for peer in &info.region.peers {

@@ -128,7 +128,8 @@ impl ClusterSnapshot {
             get("gc/safepoint"),
         );
         let gc = gc.map(|response| GcState::parse(&response, now_ms));
-        let (mut stores, mut removal_blockers) = (Vec::new(), Vec::new());
+        let mut stores = Vec::new();
+        let mut removal_blockers = Vec::new();
         for store in infos {
             if store.state == StoreState::Offline {
                 removal_blockers

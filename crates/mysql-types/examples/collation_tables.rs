@@ -111,7 +111,8 @@ fn general(unicode_data: &str, derived_age: &str) -> Result<Table> {
             in_unicode_3.extend(hex(first)?..=hex(last)?.min(0xffff));
         }
     }
-    let (mut bases, mut capitals) = (BTreeMap::new(), BTreeMap::new());
+    let mut bases = BTreeMap::new();
+    let mut capitals = BTreeMap::new();
     for record in records(unicode_data) {
         let [code, _, category, _, _, decomposition, .., capital, _, _] = record[..] else {
             continue;

@@ -102,7 +102,8 @@ impl Decimal {
 
     /// Removes trailing fractional zeros. Equal values then have the same encoding.
     pub fn normalized(self) -> Self {
-        let (mut coefficient, mut scale) = (self.coefficient(), u32::from(self.scale));
+        let mut coefficient = self.coefficient();
+        let mut scale = u32::from(self.scale);
         for step in [GROUP_DIGITS, 1] {
             while step <= scale {
                 let (quotient, remainder) = coefficient.clone().div_rem(Int::power_of_ten(step));

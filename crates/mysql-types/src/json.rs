@@ -375,7 +375,8 @@ impl<'a> JsonObject<'a> {
     }
 
     fn read_key(&self, index: usize) -> Result<&'a [u8]> {
-        let (body, entry) = (self.values.body, HEADER_BYTES + index * KEY_ENTRY_BYTES);
+        let body = self.values.body;
+        let entry = HEADER_BYTES + index * KEY_ENTRY_BYTES;
         let len = u16::from_le_bytes(read_bytes(body, entry + 4)?);
         body.get(read_u32(body, entry)?..)
             .and_then(|rest| rest.get(..len.into()))

@@ -106,7 +106,8 @@ fn sort_keys_of_all_characters_match_tidb() {
     let collations =
         [General, Uca400, Uca900, GbkBinary, GbkChinese, Gb18030Binary, Gb18030Chinese];
     let hashes = collations.map(|collation| {
-        let (mut hash, mut key) = (0xcbf2_9ce4_8422_2325_u64, Vec::new());
+        let mut hash = 0xcbf2_9ce4_8422_2325_u64;
+        let mut key = Vec::new();
         for character in ('\0'..=char::MAX).filter(|character| *character != SKIPPED) {
             key.clear();
             collation.write_sort_key(character.encode_utf8(&mut [0; 4]).as_bytes(), &mut key);

@@ -73,7 +73,8 @@ impl Generator {
 }
 
 fn server(service: &Service, name: &str, out: &mut String) -> std::fmt::Result {
-    let (module, ident) = (snake_case(&service.name), &service.name);
+    let module = snake_case(&service.name);
+    let ident = &service.name;
     writeln!(out, "pub mod {module}_server {{")?;
     writeln!(out, "use crate::serve::*;")?;
     writeln!(out, "pub trait {ident}: Send + Sync + 'static {{")?;
@@ -119,14 +120,15 @@ fn server_types(method: &Method) -> (String, String) {
 }
 
 fn client(service: &Service, name: &str, out: &mut String) -> std::fmt::Result {
-    let (module, ident) = (snake_case(&service.name), &service.name);
+    let module = snake_case(&service.name);
+    let ident = &service.name;
     writeln!(out, "pub mod {module}_client {{")?;
     writeln!(out, "use crate::call::*;")?;
     writeln!(out, "client!({ident}Client);")?;
     writeln!(out, "impl<T: Transport> {ident}Client<T> {{")?;
     for method in &service.methods {
-        let (request, response) =
-            (from_submodule(&method.input_type), from_submodule(&method.output_type));
+        let request = from_submodule(&method.input_type);
+        let response = from_submodule(&method.output_type);
         let request_bound = if method.client_streaming {
             format!("IntoStreamingRequest<Message = {request}>")
         } else {

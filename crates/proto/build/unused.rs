@@ -48,7 +48,8 @@ const UNUSED: &[&str] = &[
 
 /// Removes the [`UNUSED`] methods from `files`, along with the messages that no other method uses.
 pub(crate) fn remove(files: &mut FileDescriptorSet) {
-    let (mut removed, mut kept) = (Vec::new(), Vec::new());
+    let mut removed = Vec::new();
+    let mut kept = Vec::new();
     let mut dependencies = Dependencies::default();
     for file in &mut files.file {
         let package = file.package().to_owned();

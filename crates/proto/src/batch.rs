@@ -73,7 +73,8 @@ impl Batch {
     /// part is small enough to decode without a permit.
     pub(crate) fn next_part_demand(&self) -> Option<MemoryDemand> {
         let is_single_part = self.commands.len() < SPLIT_BYTES_MIN;
-        let (mut weight, mut medium) = (0, 0);
+        let mut weight = 0;
+        let mut medium = 0;
         for (_, request) in Fields(&self.commands).filter(|field| field.0 == REQUESTS) {
             if is_single_part && request.len() < BYTES_MIN {
                 continue;
@@ -99,7 +100,8 @@ impl Batch {
             return BatchCommandsRequest::parse(message).map(Part::Commands);
         }
         let (ids, more_ids) = self.ids.get_or_insert_with(|| (Bytes::new(), self.commands.clone()));
-        let (mut part, mut weight) = (BatchCommandsRequest::default(), 0);
+        let mut part = BatchCommandsRequest::default();
+        let mut weight = 0;
         let mut rest = self.commands.clone();
         while let Some(request) = take_field(&mut rest, REQUESTS)? {
             let fields = command_fields(&request);

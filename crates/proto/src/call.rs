@@ -64,7 +64,8 @@ impl<T: Transport> Caller<T> {
     /// # Errors
     /// Returns the server's error status, or a status that describes the transport failure.
     pub async fn call(&mut self, path: &'static str, frame: Bytes) -> Result<Bytes, Status> {
-        let (metadata, extensions) = (MetadataMap::new(), tonic::Extensions::default());
+        let metadata = MetadataMap::new();
+        let extensions = tonic::Extensions::default();
         self.exchange(path, metadata, extensions, frame).await.map(|(_, response)| response)
     }
 

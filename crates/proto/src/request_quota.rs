@@ -442,7 +442,8 @@ mod tests {
 
     #[tokio::test]
     async fn large_message_is_not_read_without_permit() {
-        let (small, large) = (message(10), message(SMALL_BYTES_MAX + 1));
+        let small = message(10);
+        let large = message(SMALL_BYTES_MAX + 1);
         let input = [&small[..], &large, &small].concat();
         // Split the data into two chunks at various offsets.
         for split in [1, 12, 15, 17, 20, 21, 1000, input.len() - 3] {
@@ -451,7 +452,8 @@ mod tests {
             let request = http::Request::new(Chunks(chunks.into()));
             let request = quota.stream(request, 1 << 20);
             let permits = request.extensions().get::<StreamPermits>().unwrap().clone();
-            let (mut body, mut received) = (request.into_body(), Vec::new());
+            let mut body = request.into_body();
+            let mut received = Vec::new();
             while let Some(chunk) = next(&mut body) {
                 received.extend_from_slice(&chunk);
             }

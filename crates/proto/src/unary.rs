@@ -115,7 +115,8 @@ impl Message {
         };
         // Discard any data after the first message.
         data.truncate(length - self.bytes.len());
-        let (old_len, new_len) = (self.bytes.len(), self.bytes.len() + data.len());
+        let old_len = self.bytes.len();
+        let new_len = self.bytes.len() + data.len();
         if new_len > self.bytes.capacity() {
             self.bytes.reserve(new_len.saturating_mul(GROWTH_FACTOR).min(length) - old_len);
         }
@@ -189,7 +190,8 @@ mod tests {
         const LENGTH: usize = 16 << 20;
         let mut message = Message::new(LENGTH);
         message.add([&[0][..], &(LENGTH as u32).to_be_bytes()].concat().into()).unwrap();
-        let (chunk, mut steps) = (Bytes::from(vec![0; 16 << 10]), 0);
+        let chunk = Bytes::from(vec![0; 16 << 10]);
+        let mut steps = 0;
         for received in (1..).map(|chunks| chunks * chunk.len()).take(LENGTH / chunk.len()) {
             let before = message.bytes.capacity();
             message.add(chunk.clone()).unwrap();

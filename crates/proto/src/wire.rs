@@ -176,12 +176,14 @@ pub(crate) fn parts<T: Item, M: prost::Message>(
     items: Vec<T>,
     part: impl Fn(Vec<T>) -> M + Send + 'static,
 ) -> Box<dyn Iterator<Item = Bytes> + Send> {
-    let (mut items, mut next) = (items.into_iter(), None);
+    let mut items = items.into_iter();
+    let mut next = None;
     Box::new(std::iter::from_fn(move || {
         if next.is_some() {
             return next.take();
         }
-        let (mut batch, mut bytes) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut bytes = 0;
         while bytes < CHUNK_BYTES_MIN
             && let Some(mut item) = items.next()
         {
@@ -262,7 +264,8 @@ mod tests {
             };
             let (first, rest) = response.clone().into_chunks();
             assert_eq!(rest.is_some(), count as usize * len >= CHUNK_BYTES_MIN);
-            let (mut message, full_frame) = (first.to_vec(), response.frame());
+            let mut message = first.to_vec();
+            let full_frame = response.frame();
             for chunk in rest.into_iter().flatten() {
                 let is_value = chunk.as_ptr() == value.as_ptr();
                 assert!(is_value || chunk.len() <= 2 * CHUNK_BYTES_MIN);

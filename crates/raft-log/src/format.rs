@@ -282,7 +282,9 @@ pub(crate) fn read_op<'a>(reader: &mut Reader<'a>) -> Result<DigestOp<'a>, Decod
     let region = reader.u64()?;
     Ok(match kind {
         ENTRIES | REWRITTEN => {
-            let (first, term, count) = (reader.u64()?, reader.u64()?, reader.u32()?);
+            let first = reader.u64()?;
+            let term = reader.u64()?;
+            let count = reader.u32()?;
             let bytes = (count as usize).checked_mul(ENTRY_DIGEST_BYTES);
             let sizes = EntryDigests(reader.take(bytes.ok_or(DecodeError::Truncated)?)?);
             if kind == ENTRIES {

@@ -52,7 +52,8 @@ impl State {
 
 impl Region {
     pub(crate) fn new(base: Base) -> Region {
-        let (entries, cached) = (VecDeque::new(), VecDeque::new());
+        let entries = VecDeque::new();
+        let cached = VecDeque::new();
         Region { base, entries, bytes: 0, cached, state: None }
     }
 

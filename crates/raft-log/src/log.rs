@@ -230,7 +230,8 @@ impl RaftLog {
     /// one. Takes time linear in the number of entries up to that index.
     pub fn last_old_index(&self, region: u64, keep: usize) -> Option<u64> {
         let state = self.shared.state();
-        let (segments, region_log) = (&state.index.segments, state.index.regions.get(&region)?);
+        let segments = &state.index.segments;
+        let region_log = state.index.regions.get(&region)?;
         let last = segments.old_entries(region, keep).checked_sub(1)?;
         let newest = segments.start_of_newest(keep);
         // A binary search would not work, because a rewrite moves early entries to a late segment.

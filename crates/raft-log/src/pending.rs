@@ -205,7 +205,9 @@ mod tests {
 
     #[test]
     fn oversized_group_does_not_reuse_the_name_of_an_empty_segment() {
-        let (name, capacity, mut segments) = (7, 4096, Segments::default());
+        let name = 7;
+        let capacity = 4096;
+        let mut segments = Segments::default();
         let segment = segments.push(Segment::new(name, capacity));
         let tail = Tail { segment, name, capacity, offset: 0, footer: 0 };
         let mut pending = Pending::new(capacity, Some(tail), name);

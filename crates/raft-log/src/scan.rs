@@ -162,7 +162,8 @@ impl<'a> Scan<'a> {
             match self.group(contents.end, number)? {
                 ScanResult::Group(frame, digest) => {
                     put_footer_group(&mut contents.groups, frame.offset, &digest);
-                    let (offset, oldest) = (contents.end, frame.oldest);
+                    let offset = contents.end;
+                    let oldest = frame.oldest;
                     contents.last = Some(LastGroup { number, offset, oldest });
                     contents.end += FRAME_BYTES as u64 + frame.body_len();
                     number += 1;

@@ -369,7 +369,8 @@ mod tests {
     #[test]
     fn live_data_accounting_balances() {
         let mut segments = Segments::default();
-        let (one, two) = (segments.push(segment(1)), segments.push(segment(5)));
+        let one = segments.push(segment(1));
+        let two = segments.push(segment(5));
         segments.retain_entries(7, [one, one, two, two, two].map(location).into_iter());
         segments.retain_record(7, one, RECORD_COST);
         segments.retain_record(8, one, RECORD_COST);

@@ -189,7 +189,8 @@ impl State {
         let mut relocations = Vec::with_capacity(unchanged.len());
         let mut rest = unchanged.into_iter().peekable();
         while let Some(run) = next_run(&mut rest) {
-            let (first, term) = (run[0].index, run[0].location.term);
+            let first = run[0].index;
+            let term = run[0].location.term;
             let sizes = run
                 .iter()
                 .map(|entry| EntryDigest { len: entry.location.len, crc: entry.location.crc });
@@ -261,7 +262,8 @@ fn append(
     for run in entries.chunk_by(|a, b| a.term == b.term) {
         let start = (run[0].index - first) as usize;
         let sizes = digests[start..start + run.len()].iter().copied();
-        let (out, origin) = (&mut group.digest, Origin::New);
+        let out = &mut group.digest;
+        let origin = Origin::New;
         format::put_entries(out, origin, region, run[0].index, run[0].term, sizes);
     }
     let segment = group.segment;

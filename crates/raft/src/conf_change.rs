@@ -40,7 +40,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
         self.check_change(change).map_err(ProposeError::ConfChangeInvalid)?;
         let data = change.encode();
-        let (bytes, max) = (data.len(), self.config.max_entry_bytes);
+        let bytes = data.len();
+        let max = self.config.max_entry_bytes;
         if bytes > max {
             return Err(ProposeError::TooLarge { bytes, max });
         }
@@ -77,7 +78,9 @@ impl<S: Storage, R: Rng> Node<S, R> {
     }
 
     fn on_conf_changed(&mut self) {
-        let (id, last, committed) = (self.config.id, self.log.last_index(), self.log.committed());
+        let id = self.config.id;
+        let last = self.log.last_index();
+        let committed = self.log.committed();
         if self.conf.is_joint() {
             sometimes!("raft: joint configuration entered");
         }

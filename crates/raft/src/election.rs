@@ -148,7 +148,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// Returns the indexes of the last two unapplied conf changes in the log, as
     /// `(second to last, last)`.
     fn last_unapplied_conf_changes(&self) -> Result<(Option<u64>, Option<u64>), StorageError> {
-        let (mut previous, mut last) = (None, None);
+        let mut previous = None;
+        let mut last = None;
         let end = self.log.last_index() + 1;
         let mut next = self.log.applied() + 1;
         while next < end {
@@ -165,7 +166,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
     fn request_votes(&mut self, campaign: Campaign) {
         let Ok(last_term) = self.log.last_term() else { return };
-        let (last_index, commit) = (self.log.last_index(), self.log.committed());
+        let last_index = self.log.last_index();
+        let commit = self.log.committed();
         let Ok(commit_term) = self.log.term(commit) else { return };
         let is_pre_vote = matches!(self.role, Role::PreCandidate(_));
         let (term, body) = if is_pre_vote {
@@ -349,7 +351,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// Steps down if no quorum has been active since the last check, or if the local disk has
     /// stalled. Resets the activity flags for the next check.
     pub(crate) fn check_quorum(&mut self) {
-        let (now, id) = (self.now, self.config.id);
+        let now = self.now;
+        let id = self.config.id;
         let Role::Leader(leader) = &mut self.role else { return };
         let is_quorum_active = quorum::has_quorum(&self.conf, |member| {
             member == id || leader.get(member).is_some_and(|progress| progress.is_active)

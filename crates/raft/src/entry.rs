@@ -108,11 +108,15 @@ impl SnapshotMeta {
 
     /// Decodes the output of [`SnapshotMeta::encode_into`].
     pub fn decode(bytes: &mut Reader<'_>) -> Result<SnapshotMeta, DecodeError> {
-        let (index, term) = (bytes.u64()?, bytes.u64()?);
+        let index = bytes.u64()?;
+        let term = bytes.u64()?;
         let mut ids = || -> Result<Vec<u64>, DecodeError> {
             (0..bytes.u32()?).map(|_| bytes.u64()).collect()
         };
-        let (voters, voters_outgoing, learners, learners_next) = (ids()?, ids()?, ids()?, ids()?);
+        let voters = ids()?;
+        let voters_outgoing = ids()?;
+        let learners = ids()?;
+        let learners_next = ids()?;
         let auto_leave = bytes.u8()? != 0;
         let conf = ConfState { voters, voters_outgoing, learners, learners_next, auto_leave };
         Ok(SnapshotMeta { index, term, conf })

@@ -44,8 +44,12 @@ impl<S: Storage, R: Rng> Node<S, R> {
     #[cfg(any(debug_assertions, feature = "sim"))]
     fn check_log(&self) {
         let log = &self.log;
-        let (applied, delivered, committed) = (log.applied(), log.delivered(), log.committed());
-        let (persisted, submitted, last) = (log.persisted(), log.submitted(), log.last_index());
+        let applied = log.applied();
+        let delivered = log.delivered();
+        let committed = log.committed();
+        let persisted = log.persisted();
+        let submitted = log.submitted();
+        let last = log.last_index();
         assert!(applied <= delivered, "applied {applied} exceeds delivered {delivered}");
         assert!(delivered <= committed, "delivered {delivered} exceeds committed {committed}");
         assert!(committed <= last, "committed {committed} exceeds last index {last}");
@@ -107,7 +111,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
                     );
                 }
                 for progress in &leader.progress {
-                    let (matched, next) = (progress.matched, progress.next);
+                    let matched = progress.matched;
+                    let next = progress.next;
                     assert!(matched < next, "matched {matched} must be less than next {next}");
                     assert!(matched <= last, "matched {matched} exceeds last index {last}");
                     let is_snapshot = matches!(progress.state, ProgressState::Snapshot { .. });

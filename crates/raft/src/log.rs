@@ -402,7 +402,8 @@ impl<S: Storage> Log<S> {
 
     /// Replaces the entire log with `snapshot`.
     pub(crate) fn restore(&mut self, snapshot: Snapshot) {
-        let (index, term) = (snapshot.meta.index, snapshot.meta.term);
+        let index = snapshot.meta.index;
+        let term = snapshot.meta.term;
         debug_assert!(
             self.quorum_committed < index,
             "snapshot must be newer than the commit index"

@@ -268,7 +268,8 @@ impl Message {
                 "append index and log_term must be both zero or both non-zero",
             ));
         }
-        let (mut last_index, mut last_term) = (index, log_term);
+        let mut last_index = index;
+        let mut last_term = log_term;
         for entry in entries {
             if entry.index != last_index + 1 || entry.term == 0 || entry.term < last_term {
                 return Err(Error::Malformed(

@@ -160,7 +160,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         match self.role {
             Role::Leader(_) => self.schedule_appends(),
             Role::Follower if self.leader != 0 => {
-                let (index, commit) = (self.log.committed(), self.log.committed());
+                let index = self.log.committed();
+                let commit = self.log.committed();
                 let body = MessageBody::AppendResponse { index, commit, reject: None };
                 self.send(self.leader, body);
             }

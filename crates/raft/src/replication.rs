@@ -35,7 +35,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let start = self.log.last_index() + 1;
         for data in data {
             let rejection = if self.config.max_entry_bytes < data.len() {
-                let (bytes, max) = (data.len(), self.config.max_entry_bytes);
+                let bytes = data.len();
+                let max = self.config.max_entry_bytes;
                 Some(ProposeError::TooLarge { bytes, max })
             // Always accept a proposal if nothing is uncommitted. Otherwise an entry larger than
             // the limit could never be proposed.
@@ -77,7 +78,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// Updates the leader's state after it has appended proposals. `uncommitted` is the new total
     /// of uncommitted bytes.
     pub(crate) fn on_proposed(&mut self, uncommitted: usize) {
-        let (last, id) = (self.log.last_index(), self.config.id);
+        let last = self.log.last_index();
+        let id = self.config.id;
         let Role::Leader(leader) = &mut self.role else { return };
         leader.uncommitted_bytes = uncommitted;
         leader.must_send_appends = true;
@@ -100,7 +102,9 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
     /// Sends each follower the entries, commit index or snapshot that it needs.
     pub(crate) fn send_appends(&mut self) {
-        let (id, term, now) = (self.config.id, self.term, self.now);
+        let id = self.config.id;
+        let term = self.term;
+        let now = self.now;
         let Role::Leader(leader) = &mut self.role else { return };
         if !leader.must_send_appends {
             return;
@@ -110,7 +114,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         leader.commit_to_send = commit_to_send;
         let term_start_index = leader.term_start_index;
         let outbox = &mut self.messages;
-        let (log, config) = (&self.log, &self.config);
+        let log = &self.log;
+        let config = &self.config;
         for progress in leader.progress.iter_mut().filter(|progress| progress.id != id) {
             let to = progress.id;
             let mut send = |body| outbox.push(Message { from: id, to, term, body });
@@ -144,7 +149,9 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let Some(leader) = self.role.leader().filter(|leader| leader.must_send_appends) else {
             return false;
         };
-        let (id, log, config) = (self.config.id, &self.log, &self.config);
+        let id = self.config.id;
+        let log = &self.log;
+        let config = &self.config;
         let commit_to_send = leader.commit_to_send(log, config);
         let mut others = leader.progress.iter().filter(|progress| progress.id != id);
         others.any(|progress| should_send_append(progress, log, config, commit_to_send))
@@ -219,7 +226,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         commit: u64,
         reject: Option<RejectHint>,
     ) -> Result<(), Error> {
-        let (last, now) = (self.log.last_index(), self.now);
+        let last = self.log.last_index();
+        let now = self.now;
         let Role::Leader(leader) = &mut self.role else { return Ok(()) }; // No longer the leader.
         let Some(progress) = leader.get_mut(from) else {
             return Err(Error::UnknownPeer { from }); // The peer has since been removed.
@@ -326,7 +334,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
     }
 
     pub(crate) fn tick_leader(&mut self) {
-        let (now, snapshot_ticks) = (self.now, self.config.snapshot_ticks);
+        let now = self.now;
+        let snapshot_ticks = self.config.snapshot_ticks;
         let Role::Leader(leader) = &mut self.role else { return };
         leader.heartbeat_elapsed += 1;
         leader.quorum_elapsed += 1;
@@ -375,7 +384,9 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
     /// Starts a new heartbeat round.
     pub(crate) fn broadcast_heartbeat(&mut self) {
-        let (id, term, now) = (self.config.id, self.term, self.now);
+        let id = self.config.id;
+        let term = self.term;
+        let now = self.now;
         let committed = self.log.committed();
         // A removed leader is waiting for the followers to report that its removal is committed.
         // Probe them now, without waiting for their heartbeat responses.
@@ -418,7 +429,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
     }
 
     pub(crate) fn on_heartbeat_response(&mut self, from: u64, round: u64) -> Result<(), Error> {
-        let (last, now) = (self.log.last_index(), self.now);
+        let last = self.log.last_index();
+        let now = self.now;
         let Role::Leader(leader) = &mut self.role else { return Ok(()) }; // No longer the leader.
         if leader.reads.last_round() < round {
             return Err(Error::Malformed("heartbeat response for a round that has not started"));

@@ -216,7 +216,9 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// Sets the leader's own match index to its persisted index, so that the leader counts towards
     /// the quorum like a follower.
     pub(crate) fn update_own_progress(&mut self) {
-        let (last, id, now) = (self.log.last_index(), self.config.id, self.now);
+        let last = self.log.last_index();
+        let id = self.config.id;
+        let now = self.now;
         let durable = if mutant!("leader_counts_unsynced") { last } else { self.log.persisted() };
         let Some(own_progress) = self.role.leader_mut().and_then(|leader| leader.get_mut(id))
         else {

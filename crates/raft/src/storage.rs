@@ -232,7 +232,8 @@ pub(crate) fn count_within<'a>(
     entries: impl Iterator<Item = &'a Entry>,
     max_bytes: usize,
 ) -> usize {
-    let (mut bytes, mut count) = (0usize, 0);
+    let mut bytes = 0usize;
+    let mut count = 0;
     for entry in entries {
         bytes = bytes.saturating_add(entry.cost());
         if count > 0 && max_bytes < bytes {

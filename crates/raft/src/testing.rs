@@ -370,7 +370,8 @@ impl Group {
     /// Panics if nothing has been applied since the last snapshot.
     pub fn snapshot(&mut self, id: u64) {
         let machine = self.machine(id);
-        let (index, conf) = (machine.applied, machine.conf.clone());
+        let index = machine.applied;
+        let conf = machine.conf.clone();
         let mut data = machine.state.join(" ");
         data.push(' ');
         for storage in [

@@ -141,7 +141,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let last = self.log.last_index();
         let Some(leader) = self.role.leader() else { return };
         let (Some(transfer), Some(progress)) = (&leader.transfer, leader.get(peer)) else { return };
-        let (matched, has_acked) = (progress.matched, transfer.round <= progress.acked_round);
+        let matched = progress.matched;
+        let has_acked = transfer.round <= progress.acked_round;
         let is_transferee = match transfer.transferee {
             Some(transferee) => transferee == peer,
             None => {

@@ -178,7 +178,8 @@ impl<A> Applied<A> {
         state: ApplyState,
         effect: Effect,
     ) -> Self {
-        let (results, written) = (Vec::new(), Written::default());
+        let results = Vec::new();
+        let written = Written::default();
         Applied { region_id, peer_id, state, results, effects: vec![effect], written }
     }
 }
@@ -350,8 +351,10 @@ impl<M: StateMachine> Applier<M> {
         replica: &mut AppliedRegion,
         entries: Vec<Entry>,
     ) -> Result<Applied<M::Response>> {
-        let (region_id, peer_id) = (replica.region.id, replica.peer_id);
-        let (mut results, mut effects) = (Vec::new(), Vec::new());
+        let region_id = replica.region.id;
+        let peer_id = replica.peer_id;
+        let mut results = Vec::new();
+        let mut effects = Vec::new();
         let mut written = Written::default();
         if mutant!("applied_index_before_its_effects")
             && let Some(last) = entries.last()
@@ -361,7 +364,8 @@ impl<M: StateMachine> Applier<M> {
             self.flush()?;
         }
         for entry in entries {
-            let (index, term) = (entry.index, entry.term);
+            let index = entry.index;
+            let term = entry.term;
             if index <= replica.applied.index || replica.is_removed {
                 continue;
             }
@@ -419,8 +423,10 @@ impl<M: StateMachine> Applier<M> {
                 Ok(Some(Outcome::EpochNotMatch))
             }
             Payload::Write { command, .. } => {
-                let (applied, safe_point) = (replica.applied, &mut replica.safe_point);
-                let (engine, batch) = (&*self.engine, &mut self.batch);
+                let applied = replica.applied;
+                let safe_point = &mut replica.safe_point;
+                let engine = &*self.engine;
+                let batch = &mut self.batch;
                 let mut changes = Changes::new(engine, batch, region_id, applied, safe_point);
                 let response = self.machine.apply(&command, &mut changes)?;
                 *written += changes.finish()?;
@@ -443,7 +449,8 @@ impl<M: StateMachine> Applier<M> {
         applied: ApplyState,
         mut source: Box<dyn SnapshotSource>,
     ) -> Result<Applied<M::Response>> {
-        let (region_id, region) = (region.id, Arc::new(region));
+        let region_id = region.id;
+        let region = Arc::new(region);
         let safe_point = source.safe_point();
         if let Some(raised) = self.machine.raise_keyspaces(&source.keyspace_safe_points()) {
             state::put_keyspace_safe_points(&mut self.batch, &raised);
@@ -466,7 +473,8 @@ impl<M: StateMachine> Applier<M> {
         }
         let mut next = source.next()?;
         while let Some((cf, pairs)) = next {
-            let (mut pairs, mut end) = (pairs.into_iter(), None);
+            let mut pairs = pairs.into_iter();
+            let mut end = None;
             let mut cf_pairs = std::iter::from_fn(|| {
                 while end.is_none() {
                     if let Some(pair) = pairs.next() {

@@ -155,7 +155,8 @@ impl AdminCommand {
             SPLIT => {
                 let mut children = Vec::new();
                 for _ in 0..reader.u32()? {
-                    let (start, region_id) = (reader.owned()?, RegionId(reader.u64()?));
+                    let start = reader.owned()?;
+                    let region_id = RegionId(reader.u64()?);
                     let mut peer_ids = Vec::new();
                     for _ in 0..reader.u32()? {
                         peer_ids.push(PeerId(reader.u64()?));

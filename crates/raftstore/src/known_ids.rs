@@ -59,7 +59,8 @@ fn highest_of(region: &Region) -> u64 {
 /// Returns the highest ID in a region's unapplied log entries.
 fn highest_in_log(engine: &dyn Engine, log: &RaftLog, region: RegionId) -> Result<u64> {
     let applied = state::apply_state(&*engine.snapshot()?, region)?.unwrap_or_default().index;
-    let (mut highest, mut last_scanned) = (0, applied);
+    let mut highest = 0;
+    let mut last_scanned = applied;
     while let Some(bounds) = log.bounds(region.0) {
         // Entries before the start of the log are already applied or covered by a snapshot.
         last_scanned = last_scanned.max(bounds.base_index);
@@ -169,7 +170,8 @@ mod tests {
             region_id: RegionId(region),
             peer_ids: vec![PeerId(1), PeerId(peer)],
         };
-        let (epoch, children) = (RegionEpoch::FIRST, vec![child(30, 31), child(33, 32)]);
+        let epoch = RegionEpoch::FIRST;
+        let children = vec![child(30, 31), child(33, 32)];
         let command = AdminCommand::Split { children };
         let split = Payload::Admin { epoch, command }.encode();
         append(&log, 7, FIRST_INDEX + 1, EntryKind::Normal, split);

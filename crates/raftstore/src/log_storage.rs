@@ -54,8 +54,9 @@ impl LogStorage {
         // index, because a hard state update that only changes the commit index is never fsynced.
         hard_state.commit = hard_state.commit.max(applied);
         let initial = RefCell::new(Some(Box::new((hard_state, conf))));
-        let (snapshot, requested_index, is_used) =
-            (RefCell::default(), Cell::default(), Cell::default());
+        let snapshot = RefCell::default();
+        let requested_index = Cell::default();
+        let is_used = Cell::default();
         Ok(LogStorage { region, log, initial, snapshot, requested_index, is_used })
     }
 

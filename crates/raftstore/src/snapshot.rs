@@ -233,7 +233,8 @@ impl Snapshots {
                 return Err(DecodeError::Invalid("snapshot header"));
             }
             let applied = ApplyState { index: reader.u64()?, term: reader.u64()? };
-            let (region, safe_point) = (get_region(reader)?, TimeStamp(reader.u64()?));
+            let region = get_region(reader)?;
+            let safe_point = TimeStamp(reader.u64()?);
             let keyspaces = match kind {
                 HEADER => KeyspaceSafePoints::default(),
                 _ => KeyspaceSafePoints::decode(reader)?,
@@ -339,7 +340,9 @@ impl FileName {
             _ => return None,
         };
         let mut number = || parts.next()?.parse().ok();
-        let (region, term, index) = (RegionId(number()?), number()?, number()?);
+        let region = RegionId(number()?);
+        let term = number()?;
+        let index = number()?;
         Some(FileName { was_received, region, applied: ApplyState { index, term } })
     }
 }
@@ -439,7 +442,8 @@ impl Input {
         self.read(&mut bytes)?;
         let (_, payload, read) =
             codec::get_record(&bytes).map_err(|error| corrupt(&self.path, error))?;
-        let (start, len) = (payload.as_ptr() as usize - bytes.as_ptr() as usize, payload.len());
+        let start = payload.as_ptr() as usize - bytes.as_ptr() as usize;
+        let len = payload.len();
         self.offset += read as u64;
         Ok(Bytes::from(bytes).slice(start..start + len))
     }

@@ -166,7 +166,8 @@ fn measure(
 ) -> Result<SplitCheck> {
     let mut cursor = Cursor::new(&*engine.snapshot()?, range)?;
     let mut finder = SplitKeyFinder::new(range, limits, encoding);
-    let (mut has_estimated, mut next_snapshot_at) = (false, BYTES_PER_SNAPSHOT);
+    let mut has_estimated = false;
+    let mut next_snapshot_at = BYTES_PER_SNAPSHOT;
     while let Some((key, bytes)) = cursor.pair() {
         if next_snapshot_at <= finder.size && split_boundary(key, encoding) != finder.last {
             next_snapshot_at = finder.size + BYTES_PER_SNAPSHOT;
@@ -255,8 +256,10 @@ impl<'a> SplitKeyFinder<'a> {
         limits: &'a SplitLimits,
         encoding: KeyEncoding,
     ) -> SplitKeyFinder<'a> {
-        let (last, candidates) = (Vec::new(), Vec::new());
-        let (current, previous) = ((0, 0), (0, 0));
+        let last = Vec::new();
+        let candidates = Vec::new();
+        let current = (0, 0);
+        let previous = (0, 0);
         SplitKeyFinder {
             range,
             limits,
@@ -297,7 +300,8 @@ impl<'a> SplitKeyFinder<'a> {
         let SplitLimits { max_bytes, max_keys, .. } = *self.limits;
         let is_large = |size, keys| max_bytes <= size || max_keys <= keys;
         // Drop the last split key if the final two segments fit in one region.
-        let (current, previous) = (self.current, self.previous);
+        let current = self.current;
+        let previous = self.previous;
         if !is_large(current.0 + previous.0, current.1 + previous.1) {
             self.candidates.pop();
         }

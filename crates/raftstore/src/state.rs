@@ -170,7 +170,8 @@ pub fn newest_safe_point(snapshot: &dyn Snapshot) -> Result<TimeStamp, engine::E
 
 /// Writes the store's safe points of the keyspaces that have their own to `batch`.
 pub(crate) fn put_keyspace_safe_points(batch: &mut WriteBatch, safe_points: &KeyspaceSafePoints) {
-    let (key, mut payload) = (meta_key(RegionId(0), KEYSPACE_SAFE_POINTS), Writer::new());
+    let key = meta_key(RegionId(0), KEYSPACE_SAFE_POINTS);
+    let mut payload = Writer::new();
     safe_points.encode_into(&mut payload);
     batch.put(ColumnFamily::Meta, key, record(&payload.finish()));
 }

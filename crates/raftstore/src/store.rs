@@ -229,8 +229,8 @@ impl<A> Store<A> {
         let mut persisting = Vec::new();
         for &region_id in dirty {
             let Some(peer) = self.cx.peers.get_mut(&region_id) else { continue };
-            let (snapshots, max_sends) =
-                (&mut self.snapshots, self.cx.config.snapshots_sending_max);
+            let snapshots = &mut self.snapshots;
+            let max_sends = self.cx.config.snapshots_sending_max;
             let may_send = |to| snapshots.may_send(region_id, to, max_sends);
             if let Some(ready) = peer.take_ready(&mut batch, &mut self.cx.out, may_send)? {
                 must_sync |= ready.must_sync;
@@ -370,7 +370,8 @@ impl<A> Store<A> {
     }
 
     fn on_applied(&mut self, mut applied: Applied<A>) -> Result<()> {
-        let (region_id, effects) = (applied.region_id, std::mem::take(&mut applied.effects));
+        let region_id = applied.region_id;
+        let effects = std::mem::take(&mut applied.effects);
         for effect in &effects {
             self.merger.observe(region_id, effect, self.cx.ticks);
             if let Effect::Merged { region, source } = effect {
@@ -401,7 +402,8 @@ impl<A> Store<A> {
         let cx = &mut self.cx;
         let Some(peer) = cx.peers.get_mut(&region_id) else { return Ok(()) };
         peer.on_applied(applied, &mut cx.out);
-        let (is_leader, is_changed) = (peer.is_leader(), peer.region.epoch != epoch);
+        let is_leader = peer.is_leader();
+        let is_changed = peer.region.epoch != epoch;
         // A follower that only applied writes has nothing to publish.
         if is_leader || !effects.is_empty() || peer.node.has_ready() {
             cx.dirty.push(region_id);

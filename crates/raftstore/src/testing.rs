@@ -432,7 +432,9 @@ impl Cluster {
         if let Err(overlapping) = node.store.check_ranges() {
             panic!("store {id} has overlapping regions: {overlapping:?}");
         }
-        let (mut messages, mut split_requests, mut cleared) = (Vec::new(), Vec::new(), Vec::new());
+        let mut messages = Vec::new();
+        let mut split_requests = Vec::new();
+        let mut cleared = Vec::new();
         for output in outputs {
             match output {
                 Output::Send(message) => messages.push(*message),
@@ -719,7 +721,8 @@ impl ReadTarget {
     fn read_from(&self, snapshot: &dyn engine::Snapshot, region: Region) -> Outcome {
         match self {
             ReadTarget::Key(key) if !region.range.contains(key) => {
-                let (key, region) = (key.clone(), Box::new(region));
+                let key = key.clone();
+                let region = Box::new(region);
                 Outcome::Error(RegionError::KeyNotInRegion { key, region })
             }
             ReadTarget::Key(key) => {

@@ -121,7 +121,8 @@ pub fn operator_step_to_proto(step: DispatchedStep) -> pdpb::RegionHeartbeatResp
             response.change_peer_v2 = Some(pdpb::ChangePeerV2 { changes });
         }
         Instruction::TransferLeader { to } => {
-            let (peer, peers) = (Some(peer_to_proto(&to)), Vec::new());
+            let peer = Some(peer_to_proto(&to));
+            let peers = Vec::new();
             response.transfer_leader = Some(pdpb::TransferLeader { peer, peers });
         }
         Instruction::Split { keys } => {

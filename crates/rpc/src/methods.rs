@@ -235,7 +235,9 @@ mod tests {
 
     /// Returns the RPCs declared in the source of a `.proto` file.
     fn methods_in(source: &str) -> Vec<String> {
-        let (mut package, mut service, mut found) = ("", "", Vec::new());
+        let mut package = "";
+        let mut service = "";
+        let mut found = Vec::new();
         for line in source.lines().map(str::trim) {
             if let Some(rest) = line.strip_prefix("package ") {
                 package = rest.trim_end_matches(';');
@@ -294,7 +296,8 @@ mod tests {
         let manual =
             Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/authorization.md");
         let text = fs::read_to_string(&manual).unwrap();
-        let (begin, end) = ("| service | role | methods |\n|---|---|---|\n", "\n\n");
+        let begin = "| service | role | methods |\n|---|---|---|\n";
+        let end = "\n\n";
         let at =
             text.find(begin).expect("authorization.md should contain the role table") + begin.len();
         let length = text[at..].find(end).expect("a blank line should follow the role table") + 1;

@@ -72,7 +72,8 @@ mod tests {
     #[test]
     fn batch_defers_and_deduplicates_notifications() {
         let deferred = || DEFERRED.with_borrow(|deferred| deferred.as_ref().map(Vec::len));
-        let (one, other) = (Notifier::default(), Notifier::default());
+        let one = Notifier::default();
+        let other = Notifier::default();
         one.notify();
         assert_eq!(deferred(), None, "a notification outside a batch must not be deferred");
         batch(|| {
@@ -89,9 +90,11 @@ mod tests {
 
     #[test]
     fn waiter_wakes_when_batch_ends() {
-        let (count, notifier) = (Arc::new(Mutex::new(0)), Notifier::default());
+        let count = Arc::new(Mutex::new(0));
+        let notifier = Notifier::default();
         let waiter = {
-            let (count, notifier) = (Arc::clone(&count), notifier.clone());
+            let count = Arc::clone(&count);
+            let notifier = notifier.clone();
             crate::task::spawn("waiter", move || {
                 let mut count = count.lock().unwrap();
                 while *count < 3 {

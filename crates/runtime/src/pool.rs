@@ -163,7 +163,8 @@ impl Pool {
     pub fn statistics(&self) -> Statistics {
         let threads = self.0.shared.long_max + 1;
         let state = self.0.shared.state();
-        let (running, waiting) = (state.running, state.new.len() + state.long.len());
+        let running = state.running;
+        let waiting = state.new.len() + state.long.len();
         Statistics { threads, running, waiting, ..state.statistics }
     }
 
@@ -356,7 +357,8 @@ mod tests {
         started: Sender<&'static str>,
         name: &'static str,
     ) -> (Sender<()>, Receiver<bool>, impl FnMut(&Arc<Permit>) -> Outcome + Send + 'static) {
-        let ((step, steps), (result, results)) = (channel(), channel());
+        let (step, steps) = channel();
+        let (result, results) = channel();
         let work = move |permit: &Arc<Permit>| {
             started.send(name).unwrap();
             while steps.recv().is_ok() {

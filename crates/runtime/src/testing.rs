@@ -334,7 +334,8 @@ impl Disk {
         let mut entries = BTreeMap::new();
         for entry in fs::read_dir(handle)? {
             let entry = entry?;
-            let (inode, kind) = (entry.ino(), entry.file_type()?);
+            let inode = entry.ino();
+            let kind = entry.file_type()?;
             let found = if kind.is_dir() {
                 Ok(Entry::Dir(inode))
             } else if kind.is_symlink() {

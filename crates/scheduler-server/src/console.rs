@@ -87,7 +87,8 @@ fn collect(
     tasks: &mut JoinSet<()>,
 ) -> ClusterSource {
     pd.scheduler().record_events();
-    let (clock, recorder) = (Arc::clone(&process.clock), Recorder::new(Arc::clone(&process.clock)));
+    let clock = Arc::clone(&process.clock);
+    let recorder = Recorder::new(Arc::clone(&process.clock));
     let (view, view_worker) = cache::new();
     let (transactions, transactions_worker) = cache::new();
     let metrics = [Metric::ReadBytes, Metric::WrittenBytes, Metric::ReadKeys, Metric::WrittenKeys];
@@ -110,7 +111,11 @@ fn collect(
     let local = ConsoleService { pd: pd.clone(), recorder: Some(recorder.clone()) };
     let draining = listen::until_draining(process.phase());
     tasks.spawn(async move {
-        let (nodes, local, recorder, view, clock) = (&nodes, &local, &recorder, &*view, &*clock);
+        let nodes = &nodes;
+        let local = &local;
+        let recorder = &recorder;
+        let view = &*view;
+        let clock = &*clock;
         let mut heatmaps = Vec::new();
         for (metric, worker) in heatmap_workers {
             heatmaps.push(worker.run(move || compute_heatmap(recorder, view, metric)));

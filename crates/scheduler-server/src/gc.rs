@@ -131,7 +131,8 @@ impl Collector {
                 Outcome::Finished(_) | Outcome::Skipped(_) => interval(life_time),
             };
             self.log(&outcome);
-            let (finished_at, duration) = (Instant::now(), started_at.elapsed());
+            let finished_at = Instant::now();
+            let duration = started_at.elapsed();
             self.last_round.send_replace(Some(LastRound { finished_at, duration, outcome }));
         }
     }

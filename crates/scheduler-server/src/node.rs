@@ -128,7 +128,8 @@ impl SchedulerNode {
         let collector = Collector::new(config.gc.life_time);
         // A process without sockets serves no transactions.
         if let Some(addr) = addr {
-            let (scheduler, member) = (scheduler.clone(), local_member.clone());
+            let scheduler = scheduler.clone();
+            let member = local_member.clone();
             tasks.spawn(collector.clone().run(scheduler, member, addr, process.clone()));
         }
         let guard = Guard::new(config, &address);
@@ -286,7 +287,8 @@ async fn open_scheduler(
     options.recover_from_stores = !config.is_in_memory();
     let fs: Arc<dyn Fs> =
         if config.is_in_memory() { Arc::new(memory.clone()) } else { process.fs.clone() };
-    let (clock, data_dir) = (process.clock.clone(), config.node.data_dir.clone());
+    let clock = process.clock.clone();
+    let data_dir = config.node.data_dir.clone();
     let dir = match nth {
         0 => data_dir.join("scheduler"),
         _ => data_dir.join(format!("scheduler-{}", nth + 1)),
@@ -303,7 +305,8 @@ async fn open_scheduler(
         )
         .await?;
     }
-    let (files, scheduler_dir) = (fs.clone(), dir.clone());
+    let files = fs.clone();
+    let scheduler_dir = dir.clone();
     let opened = blocking(move || {
         if nth == 0
             && let Some(store) = recovery::find_orphan(&*files, &data_dir)?

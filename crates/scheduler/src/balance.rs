@@ -25,7 +25,8 @@ use crate::{
 const SAMPLE_SIZE: usize = 5;
 
 fn plan(region: &RegionInfo, desc: &'static str, change: Change) -> Plan {
-    let (cause, priority) = (Cause::Balance, Priority::Normal);
+    let cause = Cause::Balance;
+    let priority = Priority::Normal;
     Plan { region: region.region.id, desc, cause, priority, change }
 }
 

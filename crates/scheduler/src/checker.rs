@@ -25,7 +25,8 @@ pub(crate) fn check_schedulable(view: &ClusterView<'_>, region: &RegionInfo) -> 
     // than repairing replicas.
     let repair = leader::check(view, region).or_else(|| replica::check(view, region));
     let (desc, change) = repair.or_else(|| split_at_rules(view, region))?;
-    let (cause, priority) = (Cause::Replica, Priority::High);
+    let cause = Cause::Replica;
+    let priority = Priority::High;
     Some(Plan { region: region.region.id, desc, cause, priority, change })
 }
 

@@ -197,7 +197,8 @@ impl Cluster {
         if health.state(store.id) == Some(StoreState::Tombstone) {
             return Err(Error::StoreTombstone { id: store.id });
         }
-        let (mut changed, mut is_disk_restored) = (Vec::new(), false);
+        let mut changed = Vec::new();
+        let mut is_disk_restored = false;
         let others =
             self.stores.values().map(|known| &known.store).filter(|other| other.id != store.id);
         for other in others.filter(|other| other.state != StoreState::Tombstone) {

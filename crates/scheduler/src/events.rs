@@ -158,7 +158,8 @@ impl Scheduler {
     }
 
     fn store_events(&self, store: &Store) -> Vec<Event> {
-        let (id, address) = (store.id, store.address.clone());
+        let id = store.id;
+        let address = store.address.clone();
         let Some(known) = self.cluster.stores.get(&id).map(|known| &known.store) else {
             return vec![Event::StoreJoined(id, address)];
         };
@@ -169,7 +170,8 @@ impl Scheduler {
     }
 
     fn region_events(&mut self, region: &Region, leader: Option<Peer>) -> Vec<Event> {
-        let (mut events, range) = (Vec::new(), &region.range);
+        let mut events = Vec::new();
+        let range = &region.range;
         let known = self.cluster.regions.get(region.id).cloned();
         if known.as_ref().is_none_or(|known| known.region.range != *range) {
             let overlapping = self.cluster.regions.overlapping(range).map(|other| &other.region);

@@ -148,7 +148,8 @@ impl Scheduler {
     ) -> Result<Response<SafePointAdvance>> {
         self.cluster.check_bootstrapped()?;
         let now_seconds = self.ttl_clock_seconds(now);
-        let (old, txn) = (self.safe_points.gc, self.safe_points.txn(now_seconds));
+        let old = self.safe_points.gc;
+        let txn = self.safe_points.txn(now_seconds);
         check_gc_target(old, txn, target)?;
         if old < target {
             self.commit(Record::GcSafePoint(target));

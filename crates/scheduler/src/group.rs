@@ -181,7 +181,8 @@ impl Replicated {
         process_state: Option<ProcessState>,
     ) -> Result<Replicated> {
         let PersistedState { scheduler, group } = persisted;
-        let (id, is_standalone) = (settings.member.id, group.is_none());
+        let id = settings.member.id;
+        let is_standalone = group.is_none();
         let group = group.unwrap_or_else(|| GroupLog {
             base: SnapshotMeta {
                 index: STANDALONE.commit,

@@ -228,7 +228,8 @@ impl Scheduler {
         if was_behind {
             self.etcd.mark_stale();
         }
-        let (next_id, last_timestamp) = (self.ids.next(), self.oracle.last_timestamp());
+        let next_id = self.ids.next();
+        let last_timestamp = self.oracle.last_timestamp();
         self.id_tso_recovery.outcome =
             Some(RecoveryOutcome { was_behind, unreported, next_id, last_timestamp });
     }

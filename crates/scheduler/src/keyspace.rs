@@ -205,7 +205,8 @@ impl Scheduler {
             return Err(Error::invalid("cannot modify default keyspace's state"));
         }
         if !known.value.state.may_become(state) {
-            let (old, new) = (known.value.state.name(), state.name());
+            let old = known.value.state.name();
+            let new = state.name();
             return Err(Error::invalid(format!(
                 "cannot change keyspace state from {old} to {new}"
             )));

@@ -23,8 +23,8 @@ impl Scheduler {
     }
 
     pub(crate) fn record_backup(&mut self, now: Now) {
-        let (service, safe_point) =
-            (Bytes::from_static(LAST_BACKUP), TimeStamp::compose(now.wall_ms, 0));
+        let service = Bytes::from_static(LAST_BACKUP);
+        let safe_point = TimeStamp::compose(now.wall_ms, 0);
         self.commit(Record::ServiceSafePointPut { service, safe_point, expires_at: 0 });
     }
 }

@@ -28,7 +28,8 @@ impl Scheduler {
     pub(crate) fn schedule_merges(&mut self) {
         let mut remaining = self.patrol_batch_size();
         while remaining > 0 && self.has_capacity_for(Class::Merge) {
-            let (mut plan, mut next) = (None, None);
+            let mut plan = None;
+            let mut next = None;
             {
                 let view = self.view();
                 if !is_enabled(&view) {
@@ -60,7 +61,8 @@ impl Scheduler {
             let source = source.region.id;
             Err(Error::invalid(format!("cannot merge regions {source} and {target}: {reason}")))
         };
-        let (level, needed) = (self.cluster.level, FeatureLevel::REGION_MERGE);
+        let level = self.cluster.level;
+        let needed = FeatureLevel::REGION_MERGE;
         if level < needed {
             return reject(format!(
                 "region merge needs feature level {needed}, but the cluster is at level {level}; \
@@ -78,7 +80,8 @@ impl Scheduler {
         }
         let health = self.health();
         for info in [source, other] {
-            let (id, peers) = (info.region.id, &info.region.peers);
+            let id = info.region.id;
+            let peers = &info.region.peers;
             if info.leader.is_none() {
                 return reject(format!("region {id} has no leader"));
             }

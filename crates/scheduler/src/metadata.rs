@@ -76,7 +76,8 @@ impl Scheduler {
     /// level is too low.
     pub fn set_external_ts(&mut self, now: Now, ts: TimeStamp) -> Result<Response<()>> {
         self.check_metadata_level("set the external timestamp")?;
-        let (stored, current) = (self.metadata.external_ts, self.tso(now, 1)?.value);
+        let stored = self.metadata.external_ts;
+        let current = self.tso(now, 1)?.value;
         // Clients match on the first half of both messages.
         if current < ts {
             return Err(Error::invalid(format!(
@@ -138,7 +139,8 @@ impl Scheduler {
     /// [`FeatureLevel::SCHEDULER_METADATA`].
     pub(crate) fn check_metadata_level(&self, action: &str) -> Result<()> {
         self.cluster.check_bootstrapped()?;
-        let (level, needed) = (self.level(), FeatureLevel::SCHEDULER_METADATA);
+        let level = self.level();
+        let needed = FeatureLevel::SCHEDULER_METADATA;
         if level < needed {
             return Err(Error::invalid(format!(
                 "cannot {action}: feature level {needed} is required but the cluster is at level \
@@ -192,7 +194,8 @@ impl MetadataChange {
             }
             MetadataChange::ConfigRemoved { key } => out.u8(3).bytes(key.as_bytes()),
             MetadataChange::RuleGroupPut { id, group } => {
-                let (index, overrides) = (group.index.cast_unsigned(), u8::from(group.overrides));
+                let index = group.index.cast_unsigned();
+                let overrides = u8::from(group.overrides);
                 out.u8(4).bytes(id.as_bytes()).u64(index).u8(overrides)
             }
             MetadataChange::RulesPut { id, rules } => {
@@ -210,7 +213,8 @@ impl MetadataChange {
             2 => MetadataChange::ConfigPut { key: bytes.text()?, value: bytes.owned()? },
             3 => MetadataChange::ConfigRemoved { key: bytes.text()? },
             4 => {
-                let (id, index) = (bytes.text()?, bytes.u64()?.cast_signed());
+                let id = bytes.text()?;
+                let index = bytes.u64()?.cast_signed();
                 let overrides = decode_override(bytes)?;
                 MetadataChange::RuleGroupPut { id, group: RuleGroup { index, overrides } }
             }

@@ -259,7 +259,8 @@ impl Operator {
         let Draft { steps, depends_on } = draft;
         assert!(!steps.is_empty(), "an operator must have at least one step");
         let Plan { region, desc, cause, priority, .. } = *plan;
-        let (started, next_push) = (now, now);
+        let started = now;
+        let next_push = now;
         let is_queued = cause == Cause::Scatter && steps.iter().any(Step::changes_peers);
         Operator {
             region,

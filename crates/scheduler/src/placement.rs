@@ -208,7 +208,8 @@ impl Scheduler {
             Change::Relocate { .. } => "admin-move-region",
             Change::Merge { .. } => "admin-merge-region",
         };
-        let (cause, priority) = (Cause::Admin, Priority::High);
+        let cause = Cause::Admin;
+        let priority = Priority::High;
         let plan = Plan { region, desc, cause, priority, change };
         let is_busy = |region: &RegionId| !self.placement.operators.can_start(*region, priority);
         if let Some(region) = held.into_iter().find(is_busy) {
@@ -384,7 +385,8 @@ impl Scheduler {
     }
 
     fn balance(&mut self) {
-        let (now, regions) = (self.placement.now, &self.cluster.regions);
+        let now = self.placement.now;
+        let regions = &self.cluster.regions;
         // Wait until all regions have sent a heartbeat. A region's size is unknown before its first
         // heartbeat, so its stores would appear emptier than they are.
         if regions.reported() < regions.len() && !self.prepare_timed_out() {
@@ -437,7 +439,8 @@ impl Scheduler {
         if !self.placement.operators.can_start(plan.region, plan.priority) {
             return false;
         }
-        let (mut new_peer_id, mut depends_on) = (PeerId(0), LogPosition::default());
+        let mut new_peer_id = PeerId(0);
+        let mut depends_on = LogPosition::default();
         let new_peers = plan.new_peers(&region, &self.cluster.regions);
         if let Ok(count @ 1..) = u32::try_from(new_peers) {
             let Ok(Response { value, after }) = self.alloc_id(count) else { return false };

@@ -98,7 +98,8 @@ impl Scheduler {
         &mut self,
         bundles: BTreeMap<String, RuleBundle>,
     ) -> Result<Response<()>> {
-        let (stored, mut changed) = (&self.metadata.rules.bundles, BTreeMap::new());
+        let stored = &self.metadata.rules.bundles;
+        let mut changed = BTreeMap::new();
         for (id, mut bundle) in bundles {
             self.prepare_bundle(&id, &mut bundle)?;
             let old = stored.get(&id).cloned().unwrap_or_default();
@@ -182,7 +183,8 @@ impl PlacementRules {
 }
 
 fn check_limits<'a>(bundles: impl Iterator<Item = (&'a String, &'a RuleBundle)>) -> Result<()> {
-    let (mut items, mut bytes) = (0, 0);
+    let mut items = 0;
+    let mut bytes = 0;
     for (id, RuleBundle { rules, .. }) in bundles {
         items += rules.len().max(1);
         bytes += id.len() + rules.iter().map(PlacementRule::encoded_len).sum::<usize>();
@@ -213,10 +215,12 @@ fn flatten(bundles: &BTreeMap<String, RuleBundle>) -> ReplicaOverrides {
     let mut groups: Vec<_> = groups.into_iter().collect();
     groups.sort_by_key(|(id, bundle)| (bundle.group.index, *id));
 
-    let (mut ranked, mut active) = (Vec::new(), BTreeSet::new());
+    let mut ranked = Vec::new();
+    let mut active = BTreeSet::new();
     let mut edges: Vec<(&Bytes, usize)> = Vec::new();
     for (id, bundle) in groups {
-        let (group_start, group_overrides) = (ranked.len(), bundle.group.overrides);
+        let group_start = ranked.len();
+        let group_overrides = bundle.group.overrides;
         if id == DEFAULT_RULE_GROUP {
             active.insert(ranked.len());
             ranked.push(Ranked { rule: None, group_start, group_overrides });
@@ -230,7 +234,8 @@ fn flatten(bundles: &BTreeMap<String, RuleBundle>) -> ReplicaOverrides {
     }
     edges.sort_unstable();
 
-    let (mut segments, mut current) = (Vec::new(), (0, true));
+    let mut segments = Vec::new();
+    let mut current = (0, true);
     for same_key in edges.chunk_by(|left, right| left.0 == right.0) {
         for (_, rank) in same_key {
             if !active.remove(rank) {
@@ -249,8 +254,10 @@ fn flatten(bundles: &BTreeMap<String, RuleBundle>) -> ReplicaOverrides {
 /// Adds up the `active` rules that no other rule disables, from the last to the first. Returns
 /// their count, and whether `max-replicas` is among them.
 fn evaluate(ranked: &[Ranked<'_>], active: &BTreeSet<usize>) -> (usize, bool) {
-    let (mut ruled, mut adds_default) = (0, false);
-    let (mut first, mut end) = (0, ranked.len());
+    let mut ruled = 0;
+    let mut adds_default = false;
+    let mut first = 0;
+    let mut end = ranked.len();
     while let Some(&rank) = active.range(first..end).next_back() {
         let Ranked { rule, group_start, group_overrides } = ranked[rank];
         ruled += rule.map_or(0, |rule| rule.count as usize);
@@ -277,7 +284,8 @@ impl PlacementRule {
     }
 
     pub(crate) fn decode(bytes: &mut Reader<'_>) -> Result<PlacementRule, DecodeError> {
-        let (id, index) = (bytes.text()?, bytes.u64()?.cast_signed());
+        let id = bytes.text()?;
+        let index = bytes.u64()?.cast_signed();
         let overrides = decode_override(bytes)?;
         let range = KeyRange::new(bytes.owned()?, bytes.owned()?);
         Ok(PlacementRule { id, index, overrides, range, count: bytes.u32()? })

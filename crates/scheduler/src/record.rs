@@ -315,10 +315,12 @@ fn put_keyspace(out: &mut Writer, keyspace: &Keyspace) {
 }
 
 fn get_keyspace(bytes: &mut Reader<'_>) -> Result<Keyspace, DecodeError> {
-    let (id, name) = (bytes.u32()?, bytes.text()?);
+    let id = bytes.u32()?;
+    let name = bytes.text()?;
     let state = KeyspaceState::from_byte(bytes.u8()?);
     let state = state.ok_or(DecodeError::Invalid("keyspace state"))?;
-    let (created_at, state_changed_at) = (bytes.u64()?, bytes.u64()?);
+    let created_at = bytes.u64()?;
+    let state_changed_at = bytes.u64()?;
     let config = (0..bytes.u32()?).map(|_| Ok((bytes.text()?, bytes.text()?)));
     let config = config.collect::<Result<_, DecodeError>>()?;
     Ok(Keyspace { id, name, state, created_at, state_changed_at, config })

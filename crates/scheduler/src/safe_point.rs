@@ -101,7 +101,8 @@ impl SafePoints {
     /// Returns the lowest safe point that `service` can still protect, with the entry that sets
     /// this limit.
     pub(crate) fn lowest_for(&self, service: &[u8], now_seconds: u64) -> ServiceSafePoint {
-        let (service_id, ttl_seconds) = (Bytes::from_static(GC_WORKER), i64::MAX);
+        let service_id = Bytes::from_static(GC_WORKER);
+        let ttl_seconds = i64::MAX;
         let txn_entry =
             |safe_point| ServiceSafePoint { service: service_id, safe_point, ttl_seconds };
         let lowest = self.lowest(now_seconds);

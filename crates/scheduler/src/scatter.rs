@@ -94,7 +94,8 @@ impl Scheduler {
         }
         let stays = !moves_peers && leader.is_none_or(|leader| region.is_led_by(leader));
         let change = Change::Relocate { stores: stores.clone(), leader };
-        let (cause, priority) = (Cause::Scatter, Priority::Normal);
+        let cause = Cause::Scatter;
+        let priority = Priority::Normal;
         let plan = Plan { region: id, desc: "scatter-region", cause, priority, change };
         if !stays && !self.start_operator(&plan) {
             return Err(Error::Busy { reason: "the region cannot be moved yet" });

@@ -171,7 +171,8 @@ impl Scheduler {
                 .iter()
                 .map(|info| Record::RegionPut { region: info.region.clone(), leader: info.leader }),
         );
-        let (id_end, tso_end) = (self.ids.window_end(), self.oracle.window_end_ms());
+        let id_end = self.ids.window_end();
+        let tso_end = self.oracle.window_end_ms();
         records.extend((id_end > 1).then_some(Record::IdWindow { end: id_end }));
         records.extend((tso_end > 0).then_some(Record::TsoWindow { end_ms: tso_end }));
         records.extend(self.oracle.correction().map(Record::ClockCorrected));
@@ -719,7 +720,8 @@ impl Scheduler {
         self.position.0 += 1;
         self.apply(&record).expect("a validated request should produce a valid record");
         self.outbox.push(record);
-        let (position, depends_on) = (self.position, &mut self.depends_on);
+        let position = self.position;
+        let depends_on = &mut self.depends_on;
         match self.outbox.last().expect("a record was just pushed to the outbox") {
             Record::IdWindow { end } => depends_on.ids.extend(*end, position),
             Record::TsoWindow { end_ms } => depends_on.timestamps.extend(*end_ms, position),
@@ -775,7 +777,8 @@ impl Scheduler {
             }
             Record::RegionPut { region, leader } => {
                 self.cluster.observe_evictions(region);
-                let (region, leader) = (region.clone(), *leader);
+                let region = region.clone();
+                let leader = *leader;
                 let info = RegionInfo { region, leader, ..RegionInfo::default() };
                 self.cluster.regions.put(info, None);
             }

@@ -186,7 +186,8 @@ impl SchedulerHandle {
         mut options: Options,
     ) -> Result<SchedulerHandle> {
         let locked = LockedDir::lock(Arc::clone(&fs), dir)?;
-        let (dir_fs, mut was_interrupted) = (Arc::clone(&fs), false);
+        let dir_fs = Arc::clone(&fs);
+        let mut was_interrupted = false;
         let (data_dir, persisted, storage) = if locked.is_new()
             && Storage::is_initialized(&*fs, dir)?
         {
@@ -195,14 +196,16 @@ impl SchedulerHandle {
             // cluster.
             let (persisted, storage) = recover(fs, dir, options.log_bytes)?;
             if persisted.scheduler.api_mode() != options.api_mode && !options.adopts_api_mode {
-                let (cluster, request) = (persisted.scheduler.api_mode(), options.api_mode);
+                let cluster = persisted.scheduler.api_mode();
+                let request = options.api_mode;
                 return Err(Error::ApiModeMismatch { cluster, request });
             }
             if persisted.group.is_some() {
                 let detail = "contains the state of a scheduler group member but no FORMAT file with its \
                      member id: remove that member from the group, delete this directory, and \
                      join again";
-                let (path, detail) = (dir.to_owned(), detail.to_owned());
+                let path = dir.to_owned();
+                let detail = detail.to_owned();
                 return Err(engine::Error::Mismatch { path, detail }.into());
             }
             let identity = create::identity(&persisted.scheduler, options.member.id);
@@ -211,7 +214,8 @@ impl SchedulerHandle {
         } else if locked.is_new() {
             let cluster_id = generate_cluster_id(&*clock, &mut options.rng);
             let scheduler = Scheduler::new(cluster_id, options.api_mode);
-            let (member_id, log_bytes) = (options.member.id, options.log_bytes);
+            let member_id = options.member.id;
+            let log_bytes = options.log_bytes;
             let (data_dir, storage) =
                 create::init_directory(fs, locked, &scheduler, member_id, log_bytes)?;
             (data_dir, PersistedState { scheduler, group: None }, storage)
@@ -219,7 +223,8 @@ impl SchedulerHandle {
             let expected = Expected { role: Role::Scheduler, cluster_id: None, api_mode: None };
             let mut data_dir = locked.open(&expected)?;
             let (persisted, storage) = recover(fs, data_dir.path(), options.log_bytes)?;
-            let (identity, state) = (*data_dir.identity(), &persisted.scheduler);
+            let identity = *data_dir.identity();
+            let state = &persisted.scheduler;
             // The process may have stopped after the first store chose the API mode but before
             // FORMAT was updated.
             was_interrupted = identity.api_mode == ApiMode::V1 && state.api_mode() != ApiMode::V1;
@@ -257,7 +262,8 @@ impl SchedulerHandle {
         }
         let cluster_id = data_dir.identity().cluster_id;
         let directory = Arc::new(Directory { fs: dir_fs, data_dir: Mutex::new(data_dir) });
-        let (writer_shared, writer_directory) = (Arc::clone(&shared), Arc::clone(&directory));
+        let writer_shared = Arc::clone(&shared);
+        let writer_directory = Arc::clone(&directory);
         let log_writer = task::spawn("scheduler-log", move || {
             log_writer::run(&writer_shared, storage, &writer_directory)
         });
@@ -561,7 +567,8 @@ impl Shared {
     ) -> Result<Shared> {
         let now = Now { monotonic: clock.monotonic(), wall_ms: clock.wall_ms() };
         let member = Replicated::new(persisted, options.settings(member_id), now)?;
-        let (position, api_mode) = (member.committed(), member.state().api_mode());
+        let position = member.committed();
+        let api_mode = member.state().api_mode();
         let shared = Shared {
             clock,
             transport: Arc::clone(&options.transport),
@@ -586,7 +593,8 @@ impl Shared {
         &self,
         call: impl FnOnce(&mut Replicated, Now) -> Result<(Result<T>, LogPosition)>,
     ) -> Result<(Result<T>, Wait)> {
-        let (mut call, mut response) = (Some(call), None);
+        let mut call = Some(call);
+        let mut response = None;
         let wait = self.execute_dyn(&mut |member, now| {
             let call = call.take().expect("the closure should be called only once");
             let (found, after) = call(member, now)?;
@@ -657,8 +665,9 @@ impl Shared {
             // the mutex, so that it cannot fail a request that starts waiting after the reload.
             self.progress.fail(&member.not_leader());
         }
-        let (is_serving, leader, members) =
-            (member.is_serving(), member.leader(), member.state().members());
+        let is_serving = member.is_serving();
+        let leader = member.leader();
+        let members = member.state().members();
         // A member that has always been standalone has no member list.
         let has_leader_address = match members.is_empty() {
             true => is_serving,

@@ -151,8 +151,8 @@ impl Scheduler {
             parent.as_deref().map_or(0, statistic)
                 / u64::try_from(regions.len()).unwrap_or(u64::MAX)
         };
-        let (approximate_size, approximate_keys) =
-            (share(|info| info.approximate_size), share(|info| info.approximate_keys));
+        let approximate_size = share(|info| info.approximate_size);
+        let approximate_keys = share(|info| info.approximate_keys);
         let leader_store =
             parent.as_ref().and_then(|info| info.leader).map(|leader| leader.store_id);
         for region in regions {

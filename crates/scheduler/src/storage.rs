@@ -335,7 +335,8 @@ impl Storage {
     fn rotate(&mut self, checkpoint: &Checkpoint<'_>) -> Result<()> {
         self.check_poison()?;
         assert!(self.position <= checkpoint.position, "a snapshot must not be behind the log");
-        let (fs, sequence) = (Arc::clone(&self.fs), self.sequence + 1);
+        let fs = Arc::clone(&self.fs);
+        let sequence = self.sequence + 1;
         let created = Storage::create_log(fs, &self.dir, sequence, self.log_bytes, checkpoint);
         let old_path = self.log_path.clone();
         *self = self.poison_on_error(created)?;

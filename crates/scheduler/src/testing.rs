@@ -131,7 +131,8 @@ pub fn execute(
 /// # Errors
 /// Returns the reason why the stores would reject the merge. `left` is then unchanged.
 pub fn merge(left: &mut RegionInfo, right: &RegionInfo) -> Result<(), &'static str> {
-    let (end, peers) = (&left.region.range.end, &left.region.peers);
+    let end = &left.region.range.end;
+    let peers = &left.region.peers;
     if end.is_empty() || *end != right.region.range.start {
         return Err("the regions are not adjacent");
     }

@@ -258,7 +258,8 @@ impl Oracle {
             return self.extrapolate(clock).max(lower_bound);
         };
         let elapsed = now.monotonic.saturating_sub(last.monotonic);
-        let (earliest, latest) = (last.time + elapsed * 9 / 10, last.time + elapsed * 11 / 10);
+        let earliest = last.time + elapsed * 9 / 10;
+        let latest = last.time + elapsed * 11 / 10;
         if mutant!("timestamps_jump_with_the_clock") {
             return clock.max(last.time);
         }

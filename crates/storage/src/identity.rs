@@ -264,7 +264,8 @@ mod tests {
         let key = meta_key(STORE, REGISTRATION_STATE);
         assert_eq!(&key[..], [0, 0, 0, 0, 0, 0, 0, 0, 0x12]);
         let stored = engine.snapshot().unwrap().get(ColumnFamily::Meta, &key).unwrap().unwrap();
-        let (counter, number) = ([0, 0, 0, 0, 0, 0, 0], [0, 0, 0, 0, 0, 0, 0]);
+        let counter = [0, 0, 0, 0, 0, 0, 0];
+        let number = [0, 0, 0, 0, 0, 0, 0];
         let expected: Vec<u8> = [
             &[0, 0, 0, 2][..],
             &counter,

@@ -104,7 +104,8 @@ impl Checks {
     /// Divides the deletion of a range of stored keys into one command per region. Returns `None`
     /// if a key has no region.
     pub(crate) fn route_range_deletion(&self, range: &KeyRange) -> Option<Vec<Routed>> {
-        let (mut commands, mut rest) = (Vec::new(), range.clone());
+        let mut commands = Vec::new();
+        let mut rest = range.clone();
         loop {
             let region: Arc<Region> = self.regions.at(&rest.start)?;
             let range = region.range.intersect(&rest);

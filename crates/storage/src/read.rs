@@ -235,7 +235,8 @@ impl Reader<'_> {
         let range = self.stored_range(&range.start, &range.end, false)?;
         let region = self.checks.regions.check_read(ctx, self.access)?;
         let range = clip(&region, &range, false)?;
-        let (mut page, mut page_bytes) = (RawPage::default(), 0);
+        let mut page = RawPage::default();
+        let mut page_bytes = 0;
         if range.is_empty() {
             return Ok(page);
         }
@@ -271,7 +272,8 @@ impl Reader<'_> {
         let range = self.checks.layout.stored_range(&range.start, &range.end)?;
         let options =
             ScanOptions { cf: Cf::Default, limit: limits.pairs, key_only: false, reverse };
-        let (mut pairs, mut bytes) = (Vec::new(), 0);
+        let mut pairs = Vec::new();
+        let mut bytes = 0;
         self.for_each_pair(&range, options, |pair| {
             bytes += pair.key.len() + pair.value.len();
             pairs.push(pair);
@@ -301,7 +303,8 @@ impl Reader<'_> {
                 Ok(Continue(()))
             })?;
         }
-        let (keys, bytes) = (sum.total_kvs as usize, sum.total_bytes as usize);
+        let keys = sum.total_kvs as usize;
+        let bytes = sum.total_bytes as usize;
         self.checks.count_raw_read(region.id, Served { query: Query::Scan, keys, bytes }, |_| None);
         Ok(sum)
     }

@@ -138,7 +138,8 @@ impl Regions {
     /// a request, because a new cluster at the same address reuses the store and region IDs of the
     /// old cluster.
     pub(crate) fn check_cluster(&self, ctx: &RequestContext) -> Result<()> {
-        let (request, actual) = (ctx.cluster_id, self.cluster_id);
+        let request = ctx.cluster_id;
+        let actual = self.cluster_id;
         match request == actual || request == ClusterId::default() {
             true => Ok(()),
             false => Err(Error::ClusterMismatch { request, actual }),
@@ -192,7 +193,8 @@ pub(crate) fn check_key(region: &Region, stored_key: &[u8]) -> Result<()> {
 
 /// Returns the `KeyNotInRegion` error for a key or range bound outside `region`.
 pub(crate) fn key_not_in_region(region: &Region, stored_key: &[u8]) -> Error {
-    let (key, region) = (Bytes::copy_from_slice(stored_key), Box::new(region.clone()));
+    let key = Bytes::copy_from_slice(stored_key);
+    let region = Box::new(region.clone());
     RegionError::KeyNotInRegion { key, region }.into()
 }
 

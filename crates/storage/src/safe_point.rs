@@ -99,7 +99,8 @@ mod tests {
 
     #[test]
     fn reads_and_transactions_may_start_at_the_safe_point() {
-        let (safe_point, all) = (SafePoint::default(), KeySpan::ALL);
+        let safe_point = SafePoint::default();
+        let all = KeySpan::ALL;
         assert_eq!(safe_point.check_read(all, TimeStamp::ZERO), Ok(()));
         assert_eq!(safe_point.check_start(all, TimeStamp::ZERO), Ok(()));
         safe_point.raise(TimeStamp(10));

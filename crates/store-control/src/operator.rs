@@ -74,7 +74,8 @@ mod tests {
 
     #[test]
     fn operator_steps_become_requests() {
-        let (voter, learner) = (PeerRole::Voter, PeerRole::Learner);
+        let voter = PeerRole::Voter;
+        let learner = PeerRole::Learner;
         let peer = |id, role| Peer { id: PeerId(id), store_id: StoreId(id), role };
         let change = |kind, id, role| PeerChange { kind, peer: peer(id, role) };
         let promote = change(PeerChangeKind::Voter, 2, voter);

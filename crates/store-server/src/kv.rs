@@ -259,8 +259,8 @@ impl KvService {
 
     pub(crate) async fn raw_batch_get(&self, request: RawBatchGetRequest) -> RawBatchGetResponse {
         let context = context(request.context.as_ref());
-        let (timeout, steps) =
-            (self.timeout_for(request.context.as_ref()), GET_STEPS * request.keys.len());
+        let timeout = self.timeout_for(request.context.as_ref());
+        let steps = GET_STEPS * request.keys.len();
         let pairs = self.read(&context, timeout, steps, move |view| {
             view.raw_batch_get(&context, &request.cf, &request.keys)
         });
@@ -364,7 +364,8 @@ impl KvService {
         request: RawBatchScanRequest,
     ) -> RawBatchScanResponse {
         let context = context(request.context.as_ref());
-        let (timeout, steps) = (self.timeout_for(request.context.as_ref()), request.ranges.len());
+        let timeout = self.timeout_for(request.context.as_ref());
+        let steps = request.ranges.len();
         let scan = RawBatchScan {
             cf: request.cf,
             ranges: request.ranges.into_iter().map(key_range).collect(),
@@ -427,7 +428,8 @@ impl KvService {
             return RawChecksumResponse::failed(&Error::InvalidRequest(reason));
         }
         let context = context(request.context.as_ref());
-        let (timeout, steps) = (self.timeout_for(request.context.as_ref()), request.ranges.len());
+        let timeout = self.timeout_for(request.context.as_ref());
+        let steps = request.ranges.len();
         let ranges: Vec<KeyRange> = request.ranges.into_iter().map(key_range).collect();
         let sum = self
             .read(&context, timeout, steps, move |view| view.raw_checksum(&context, &ranges))
@@ -534,7 +536,8 @@ impl KvService {
     ) -> Result<(T, Reservation), Error> {
         let read = Arc::new(read);
         let read_with_retry = async {
-            let (first_read, storage) = (Arc::clone(&read), self.storage.clone());
+            let first_read = Arc::clone(&read);
+            let storage = self.storage.clone();
             // Take a new snapshot for each attempt. A snapshot held while waiting would keep all
             // concurrent writes in memory.
             let attempt = move |budget: &ReadBudget<'_>| {
@@ -561,7 +564,8 @@ impl KvService {
         steps: usize,
         read_fn: impl Fn(&dyn Snapshot, &Region) -> Result<T, ::txn::Error> + Send + Sync + 'static,
     ) -> Result<T, Error> {
-        let (storage, leader_context) = (self.storage.clone(), context.for_leader());
+        let storage = self.storage.clone();
+        let leader_context = context.for_leader();
         let read = move |view: &View| storage.txn_inspect_view(view, &leader_context, &read_fn);
         let (found, _) =
             self.read(&context.for_leader(), self.reads.timeout(), steps, read).await?;

@@ -96,7 +96,8 @@ impl StoreNode {
         let config = &adopt_api_mode(config, process, cluster.api);
         let start_timestamp_s = process.clock.wall().as_secs();
         let data = StoreData::open(config, nth, process, &scheduler, &cluster, memory).await?;
-        let (cluster_id, store_id) = (data.ident.cluster_id, data.ident.store_id);
+        let cluster_id = data.ident.cluster_id;
+        let store_id = data.ident.store_id;
         let meta = store_meta(config, store_id, addr, status_addr, start_timestamp_s).await;
 
         // Open the port before registering, because the scheduler calls the store back during
@@ -111,7 +112,8 @@ impl StoreNode {
                 .await?;
         let level = registrar.level();
         let options = transport::Options::for_memory(bytes(config.memory.messages()));
-        let (incarnation, addresses) = (registrar.incarnation(), Arc::new(scheduler.clone()));
+        let incarnation = registrar.incarnation();
+        let addresses = Arc::new(scheduler.clone());
         let (transport, transport_service) = StoreTransport::new(
             cluster_id,
             store_id,
@@ -121,7 +123,8 @@ impl StoreNode {
             options,
         );
 
-        let (engine, unreported) = (Arc::clone(&data.engine), Unreported::default());
+        let engine = Arc::clone(&data.engine);
+        let unreported = Unreported::default();
         let dir = data.dir.as_ref().map(|dir| dir.path().to_owned());
         let context = Context { config, process, scheduler, meta, engine, dir, unreported };
         let events = Arc::new(StoreEvents::new(&context));

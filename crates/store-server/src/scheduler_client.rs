@@ -179,7 +179,8 @@ impl SchedulerClient {
         if let Some(remote) = local.remote.get() {
             return Ok(SchedulerClient::Remote(Arc::clone(remote)));
         }
-        let (addresses, security) = ((local.addresses)(), local.security.clone());
+        let addresses = (local.addresses)();
+        let security = local.security.clone();
         // Pin the cluster ID. If a member has moved, a scheduler of another cluster may now be
         // listening at its old address.
         let remote = Scheduler::with_security(addresses, TIMEOUT, security)?;
@@ -196,7 +197,8 @@ impl SchedulerClient {
             }
             SchedulerClient::Remote(scheduler) => scheduler.get_cluster_state().await?,
         };
-        let (api, is_api_undecided) = (api_mode(state.api_mode)?, state.api_mode_undecided);
+        let api = api_mode(state.api_mode)?;
+        let is_api_undecided = state.api_mode_undecided;
         let key_mode = convert::key_mode(state.key_mode);
         let level = FeatureLevel::from_wire(state.feature_level);
         Ok(ClusterState {
@@ -330,7 +332,8 @@ impl SchedulerClient {
     }
 
     async fn get_region_by_id(&self, id: RegionId) -> Result<pdpb::GetRegionResponse> {
-        let (region_id, need_buckets) = (id.0, false);
+        let region_id = id.0;
+        let need_buckets = false;
         let request = pdpb::GetRegionByIdRequest { header: None, region_id, need_buckets };
         Ok(call_pd!(self.get_region_by_id(request)))
     }
@@ -430,7 +433,8 @@ impl SchedulerClient {
     /// # Errors
     /// Returns `Unsupported` if the scheduler is too old to implement this RPC.
     async fn report_resolved(&self, store: StoreId, ts: TimeStamp) -> Result<()> {
-        let (store_id, min_resolved_ts) = (store.0, ts.0);
+        let store_id = store.0;
+        let min_resolved_ts = ts.0;
         call_pd!(self.report_min_resolved_ts(pdpb::ReportMinResolvedTsRequest {
             header: None,
             store_id,

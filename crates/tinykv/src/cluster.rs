@@ -62,7 +62,8 @@ impl Cluster {
     ) -> Result<Cluster, StartError> {
         let runtime =
             crate::runtime(1).map_err(|error| StartError::new(error.code(), error.to_string()))?;
-        let (handle, settings) = (runtime.handle().clone(), config.clone());
+        let handle = runtime.handle().clone();
+        let settings = config.clone();
         let runtime = ControlRuntime(Some(Arc::new(runtime)));
         let nodes = handle
             .spawn(async move { IsolatedCluster::start(&settings, api_source).await })

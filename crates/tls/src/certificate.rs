@@ -119,7 +119,9 @@ impl Certificate {
             Kind::Ca | Kind::OtherCa => "CA",
             Kind::Client => "client",
         };
-        let (name, at, span) = (&self.name, date(self.not_after), self.not_after.abs_diff(now));
+        let name = &self.name;
+        let at = date(self.not_after);
+        let span = self.not_after.abs_diff(now);
         let span = match span.as_secs() {
             seconds if seconds >= 2 * DAY => format!("{} days", seconds / DAY),
             seconds if seconds >= 2 * HOUR => format!("{} hours", seconds / HOUR),

@@ -144,8 +144,8 @@ impl Files {
                 cas: Arc::clone(&cas),
             }));
         if self.cert.as_os_str().is_empty() && self.key.as_os_str().is_empty() {
-            let (client, expiries) =
-                (finish_client_config(builder.with_no_client_auth()), expiries(&[], &cas));
+            let client = finish_client_config(builder.with_no_client_auth());
+            let expiries = expiries(&[], &cas);
             return Ok(Configs { client, server: None, chain: Vec::new(), verifier, expiries });
         }
 
@@ -164,8 +164,8 @@ impl Files {
         // expiry again. Connections are long-lived, so full handshakes are rare.
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
-        let (client, expiries) =
-            (finish_client_config(client_config.map_err(unusable_pair)?), expiries(&chain, &cas));
+        let client = finish_client_config(client_config.map_err(unusable_pair)?);
+        let expiries = expiries(&chain, &cas);
         Ok(Configs { client, server: Some(Arc::new(server)), chain, verifier, expiries })
     }
 

@@ -71,7 +71,8 @@ mod tests {
 
     #[test]
     fn common_name_must_be_unique() {
-        let (name, unit) = (attribute(COMMON_NAME, "app"), attribute(&[0x55, 0x04, 0x0b], "u"));
+        let name = attribute(COMMON_NAME, "app");
+        let unit = attribute(&[0x55, 0x04, 0x0b], "u");
         assert_eq!(in_subject(&[&unit[..], &name].concat()).as_deref(), Some("app"));
         assert_eq!(in_subject(&unit), None);
         assert_eq!(in_subject(&[&name[..], &attribute(COMMON_NAME, "ops")].concat()), None);

@@ -99,7 +99,8 @@ impl Security {
     /// `None` if TLS is disabled.
     pub fn report(&self) -> Option<Report> {
         let configs = self.certificates.as_ref()?.current();
-        let (node, now) = (self.node.as_deref(), UnixTime::now());
+        let node = self.node.as_deref();
+        let now = UnixTime::now();
         let mut certificates = configs.expiries.clone();
         let local_certificate =
             certificates.iter_mut().find(|certificate| certificate.kind == Kind::Node);

@@ -55,7 +55,8 @@ impl<T: Send + Sync + 'static> Watched<T> {
         let current = ArcSwap::from_pointee(load()?);
         let watch =
             Watch { stamps, next_poll_at: Instant::now() + POLL_INTERVAL, last_error: None };
-        let (load, accept) = (Box::new(load), Box::new(|_: &T, _: &T| Ok(())));
+        let load = Box::new(load);
+        let accept = Box::new(|_: &T, _: &T| Ok(()));
         Ok(Watched { files, load, accept, current, watch: Mutex::new(watch) })
     }
 

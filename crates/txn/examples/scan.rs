@@ -65,7 +65,8 @@ fn main() -> Result<(), Box<dyn Error>> {
 /// Adds a committed row to `batch`.
 fn put(batch: &mut WriteBatch, row: u64, value: Bytes) {
     let key = Key::new([b"t\x80\0\0\0\0\0\0\x07_r", &row.to_be_bytes()[..]].concat());
-    let (start_ts, commit_ts) = (TimeStamp(10), TimeStamp(11));
+    let start_ts = TimeStamp(10);
+    let commit_ts = TimeStamp(11);
     let mut write = Write::new(WriteKind::Put, start_ts);
     match value.len() <= SHORT_VALUE_MAX {
         true => write.short_value = Some(value),
@@ -82,7 +83,8 @@ fn raw_scan(snapshot: &dyn Snapshot) -> Result<u64, engine::Error> {
 
 fn raw_scan_cf(snapshot: &dyn Snapshot, cf: ColumnFamily) -> Result<u64, engine::Error> {
     let mut iter = snapshot.iter(cf, &KeyRange::all())?;
-    let (mut valid, mut rows) = (iter.seek_to_first()?, 0);
+    let mut valid = iter.seek_to_first()?;
+    let mut rows = 0;
     while valid {
         black_box((iter.key(), iter.value()));
         rows += 1;

@@ -224,7 +224,8 @@ impl Cursor<'_> {
         if write.kind == WriteKind::Delete {
             return Ok(Some(false));
         }
-        let (start_ts, short) = (write.start_ts, write.short_value.map(<[u8]>::len));
+        let start_ts = write.start_ts;
+        let short = write.short_value.map(<[u8]>::len);
         self.decode_key()?;
         self.value = match short {
             _ if self.options.key_only => Value::InRecord(0),
@@ -276,7 +277,8 @@ impl Cursor<'_> {
     /// Reads the next key on the slow path, and moves the iterators past that key. Returns whether
     /// the key exists and, if so, makes it the current pair.
     fn read_slow(&mut self, next: Next) -> Result<bool> {
-        let (has_lock, has_records) = (next != Next::Records, next != Next::Lock);
+        let has_lock = next != Next::Records;
+        let has_records = next != Next::Lock;
         let (key, lock) = match self.locks.as_mut().filter(|_| has_lock) {
             Some(locks) => {
                 let key = user_key(Cf::Lock, locks.key())?;

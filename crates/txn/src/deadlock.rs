@@ -151,7 +151,8 @@ impl Deadlocks {
                 if !seen.insert(*next) {
                     continue;
                 }
-                let (key, tag) = (key.clone(), wait.tag.clone());
+                let key = key.clone();
+                let tag = wait.tag.clone();
                 reached.insert(*next, WaitFor { start_ts: txn, wait_for_ts: *next, key, tag });
                 if *next == to {
                     return Some(walk_back(&reached, to));
@@ -197,7 +198,8 @@ mod tests {
     use super::*;
 
     fn edge(start_ts: u64, wait_for_ts: u64, key: &'static str) -> WaitFor {
-        let (start_ts, wait_for_ts) = (TimeStamp(start_ts), TimeStamp(wait_for_ts));
+        let start_ts = TimeStamp(start_ts);
+        let wait_for_ts = TimeStamp(wait_for_ts);
         let tag = Bytes::from(format!("tag of {start_ts}"));
         WaitFor { start_ts, wait_for_ts, key: Bytes::from_static(key.as_bytes()), tag }
     }

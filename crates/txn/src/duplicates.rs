@@ -46,13 +46,15 @@ impl DuplicateScan {
     /// # Errors
     /// Returns an error if the engine fails or a record is corrupt.
     pub fn page(&self, snapshot: &dyn Snapshot) -> Result<(Vec<Duplicate>, Option<Bytes>)> {
-        let (mut found, mut encoded) = (Vec::new(), Vec::new());
+        let mut found = Vec::new();
+        let mut encoded = Vec::new();
         if self.range.is_empty() {
             return Ok((found, None));
         }
         let mut records = snapshot.scan(ColumnFamily::Write, &layout::stored_range(&self.range))?;
         records.seek_to_first()?;
-        let (mut scanned, mut bytes) = (0, 0);
+        let mut scanned = 0;
+        let mut bytes = 0;
         while records.valid() {
             replace(&mut encoded, split_write_key(records.key())?.0);
             if scanned >= self.keys_max || bytes >= PAGE_BYTES {

@@ -29,7 +29,8 @@ pub fn find_locks(
 ) -> Result<LocksPage> {
     let mut locks = snapshot.iter(ColumnFamily::Lock, &stored_range(range))?;
     let mut found = Vec::new();
-    let (mut scanned, mut bytes) = (0, 0);
+    let mut scanned = 0;
+    let mut bytes = 0;
     let mut valid = !range.is_empty() && locks.seek_to_first()?;
     while valid {
         let is_full = found.len() >= limit || bytes >= PAGE_BYTES_MAX;

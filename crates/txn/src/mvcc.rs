@@ -67,7 +67,8 @@ pub fn find_txn(
         return Ok((None, None));
     }
     let stored = stored_range(range);
-    let (mut scanned, mut stopped_at) = (0, None);
+    let mut scanned = 0;
+    let mut stopped_at = None;
     let mut locks = snapshot.iter(ColumnFamily::Lock, &stored)?;
     let mut found = locks.seek_to_first()?;
     while found {
@@ -116,7 +117,8 @@ pub fn find_txn(
 /// Returns, in order, the first `limit` user keys in `range` that have a record in any column
 /// family.
 pub fn find_keys(snapshot: &dyn Snapshot, range: &KeyRange, limit: usize) -> Result<Vec<Bytes>> {
-    let (mut keys, mut range) = (BTreeSet::<Bytes>::new(), range.clone());
+    let mut keys = BTreeSet::<Bytes>::new();
+    let mut range = range.clone();
     if range.is_empty() {
         return Ok(Vec::new());
     }

@@ -29,7 +29,8 @@ pub fn read_flushed(
     start_ts: TimeStamp,
     keys: &[Bytes],
 ) -> Result<Vec<KvPair>> {
-    let (reader, mut pairs) = (Reader::new(snapshot), Vec::new());
+    let reader = Reader::new(snapshot);
+    let mut pairs = Vec::new();
     for user_key in keys {
         let key = Key::new(user_key.clone());
         let Some(lock) = reader.load_lock(&key)? else { continue };

@@ -198,8 +198,8 @@ impl<'a> Reader<'a> {
         if let Some(value) = write.short_value {
             return Ok(Some((commit_ts, value)));
         }
-        let (version, value_version) =
-            (layout::version(commit_ts), layout::version(write.start_ts));
+        let version = layout::version(commit_ts);
+        let value_version = layout::version(write.start_ts);
         let value = self.snapshot.value_of(key.encoded(), version, value_version)?;
         let value = value.ok_or_else(|| value_missing(key.user(), write.start_ts))?;
         Ok(Some((commit_ts, value)))

@@ -144,7 +144,8 @@ pub(crate) fn encode(lock: &Lock, sharing: &Sharing) -> Bytes {
 pub(crate) fn decode(bytes: &[u8]) -> Result<Lock, DecodeError> {
     let mut from = Reader::new(bytes);
     from.take(HEADER.len())?;
-    let (flags, count) = (from.u8()?, usize::from(from.u16()?));
+    let flags = from.u8()?;
+    let count = usize::from(from.u16()?);
     if flags & !IS_CLOSED != 0 {
         return Err(DecodeError::Invalid("shared lock flags"));
     }

@@ -112,7 +112,8 @@ impl SafePoints {
     /// Returns the highest safe point that applies to any key of `span`.
     pub fn highest(&self, span: KeySpan) -> TimeStamp {
         let KeySpan { first, last } = span;
-        let (mut highest, mut count) = (TimeStamp::ZERO, 0);
+        let mut highest = TimeStamp::ZERO;
+        let mut count = 0;
         for (id, safe_point) in self.keyspaces.0.range(first.saturating_sub(FIRST_PREFIX)..) {
             if last < FIRST_PREFIX + id {
                 break;
@@ -131,7 +132,8 @@ impl SafePoints {
             return (range.clone(), None);
         };
         let bound = |prefix: u32| Bytes::copy_from_slice(&prefix.to_be_bytes());
-        let (start, end) = (bound(FIRST_PREFIX + id), bound(FIRST_PREFIX + id + 1));
+        let start = bound(FIRST_PREFIX + id);
+        let end = bound(FIRST_PREFIX + id + 1);
         let (end, keyspace) = if range.start < start { (start, None) } else { (end, Some(id)) };
         (range.intersect(&KeyRange { start: Bytes::new(), end }), keyspace)
     }
@@ -225,7 +227,8 @@ mod tests {
 
     #[test]
     fn parts_end_at_keyspace_boundaries() {
-        let (mut rest, mut parts) = (range(b"x", b"y"), Vec::new());
+        let mut rest = range(b"x", b"y");
+        let mut parts = Vec::new();
         while !rest.is_empty() {
             let (part, keyspace) = safe_points().first_part(&rest);
             rest.start = part.end.clone();

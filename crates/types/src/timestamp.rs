@@ -45,11 +45,14 @@ impl fmt::Display for TimeStamp {
 /// `2026-01-31T08:15:00Z`.
 pub fn utc(since_1970: Duration) -> String {
     let seconds = since_1970.as_secs();
-    let (hour, minute, second) = (seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
+    let hour = seconds / 3600 % 24;
+    let minute = seconds / 60 % 60;
+    let second = seconds % 60;
     // Count days from 0000-03-01, so that the leap day is the last day of a year. The calendar
     // repeats every 400 years (146,097 days).
     let days = seconds / 86_400 + 719_468;
-    let (period, day_of_period) = (days / 146_097, days % 146_097);
+    let period = days / 146_097;
+    let day_of_period = days % 146_097;
     let year_of_period = (day_of_period - day_of_period / 1460 + day_of_period / 36_524
         - day_of_period / 146_096)
         / 365;

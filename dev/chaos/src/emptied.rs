@@ -62,7 +62,8 @@ impl Stage {
 
     /// Deletes the filler keys, and waits until only a handful of their regions remain.
     pub(crate) async fn empty_regions(&self, regions: u32) -> anyhow::Result<String> {
-        let (first, last) = (region_key(RAW, &load::key(0)), region_key(RAW, &PROBE_KEY));
+        let first = region_key(RAW, &load::key(0));
+        let last = region_key(RAW, &PROBE_KEY);
         let count = || self.regions.neighbours(&first, &last).len() + 1;
         let before = count();
         ensure!(regions as usize <= before, "only {before} of {regions} full regions exist");
@@ -70,7 +71,8 @@ impl Stage {
             let deleted = self.client.delete_all(filler_keys(index, regions)).await;
             deleted.map_err(|failure| anyhow!("cannot delete the filler keys: {failure}"))?;
         }
-        let (mut fewest, mut progress_at) = (before, Instant::now());
+        let mut fewest = before;
+        let mut progress_at = Instant::now();
         while fewest > REMAINING_MAX {
             sleep(POLL_INTERVAL).await;
             if count() < fewest {

@@ -247,7 +247,8 @@ impl Recorder {
         let result = self.check(last);
         let mut records = self.records();
         records.result = result;
-        let (begin, end) = (self.next_time(&mut records), self.next_time(&mut records));
+        let begin = self.next_time(&mut records);
+        let end = self.next_time(&mut records);
         let state = State::Completed { end, observed: Observation::Nothing };
         for (key, ops) in &mut records.keys {
             let value = last.get(key).copied().flatten();

@@ -392,7 +392,8 @@ mod tests {
     #[test]
     fn partition_leaves_a_connected_majority() {
         let stores = [NodeId::Store(1), NodeId::Store(2), NodeId::Store(3)];
-        let (schedulers, mut rng) = ([NodeId::Scheduler(1)], fastrand::Rng::with_seed(1));
+        let schedulers = [NodeId::Scheduler(1)];
+        let mut rng = fastrand::Rng::with_seed(1);
         for _ in 0..100 {
             let Partition { name, links, is_slow } =
                 partition(NodeId::Store(2), &stores, &schedulers, &mut rng);

@@ -228,8 +228,10 @@ impl Stage {
     }
 
     pub(crate) fn start_one_store_load(&mut self) {
-        let (clients, seed) = ([self.client.clone()], self.rng.u64(..));
-        let (recorder, monitor) = (&self.recorder, &self.monitor);
+        let clients = [self.client.clone()];
+        let seed = self.rng.u64(..);
+        let recorder = &self.recorder;
+        let monitor = &self.monitor;
         self.load = Some(RawLoad::start(
             &clients,
             self.writers,

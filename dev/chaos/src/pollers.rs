@@ -76,7 +76,8 @@ impl Member {
             interval.tick().await;
             while in_flight.try_join_next().is_some() {}
             let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else { continue };
-            let (member, monitor) = (self.clone(), monitor.clone());
+            let member = self.clone();
+            let monitor = monitor.clone();
             in_flight.spawn(async move {
                 let _permit = permit;
                 // Most requests are rejected, because only one member is the leader.

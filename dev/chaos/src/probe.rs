@@ -67,8 +67,9 @@ impl Probe {
         F: Future<Output = CallResult<()>> + Send + 'static,
     {
         for client in clients {
-            let (client, successes, change) =
-                (client.clone(), Arc::clone(&self.successes), self.started.clone());
+            let client = client.clone();
+            let successes = Arc::clone(&self.successes);
+            let change = self.started.clone();
             let request = request.clone();
             self.tasks.spawn(async move {
                 loop {

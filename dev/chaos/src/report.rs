@@ -443,7 +443,8 @@ mod tests {
         assert_eq!((report.unavailable_p50_ms, report.unavailable_p99_ms), (900, 900));
 
         let violation = || vec![Violation::new("test property", "test violation")];
-        let (raw, txns) = (RawCheckResult::default, TxnCheckResult::default);
+        let raw = RawCheckResult::default;
+        let txns = TxnCheckResult::default;
         for (raw_result, txn_result, others) in [
             (RawCheckResult { lost: 1, ..raw() }, txns(), vec![]),
             (RawCheckResult { nonlinearizable: 1, ..raw() }, txns(), vec![]),
@@ -483,7 +484,8 @@ mod tests {
 
     #[test]
     fn emptied_regions_run_fails_on_client_errors() {
-        let (mut report, nemesis) = (Report::emptied_regions(1, 10), Nemesis::EmptyRegions(10));
+        let mut report = Report::emptied_regions(1, 10);
+        let nemesis = Nemesis::EmptyRegions(10);
         (report.counts.acknowledged_writes, report.txn_counts.transactions) = (1, 1);
         report.merges.raw_merges = 9;
         report.record_event(nemesis, event(nemesis, 10));

@@ -204,8 +204,10 @@ pub async fn run(options: Options, progress: impl Fn(&Event, usize)) -> Report {
         }
     };
     let monitor = Monitor::default();
-    let (recorder, txns) = (Recorder::new(monitor.clone()), TxnRecorder::new(monitor.clone()));
-    let (plan, last) = (Vec::new(), BTreeMap::new());
+    let recorder = Recorder::new(monitor.clone());
+    let txns = TxnRecorder::new(monitor.clone());
+    let plan = Vec::new();
+    let last = BTreeMap::new();
     let mut run = Run { options, plan, report, recorder, txns, monitor, last, last_txns: None };
     let begin = Instant::now();
     let outcome = run.execute(&progress).await;
@@ -356,7 +358,9 @@ impl Run {
             .context("cannot initialise the transactional keys")?;
 
         stage.begin = Instant::now();
-        let (seed, recorder, txns) = (stage.rng.u64(..), &self.recorder, &self.txns);
+        let seed = stage.rng.u64(..);
+        let recorder = &self.recorder;
+        let txns = &self.txns;
         let load = RawLoad::start(
             &clients,
             TASKS_PER_CLIENT,
@@ -411,7 +415,8 @@ impl Run {
         progress: &impl Fn(&Event, usize),
     ) -> anyhow::Result<()> {
         for keys in workload_keys() {
-            let (client, regions) = (stage.client.clone(), stage.regions.clone());
+            let client = stage.client.clone();
+            let regions = stage.regions.clone();
             let endpoints = stage.cluster.endpoints();
             background.spawn(reshape(client, endpoints, regions, keys, stage.rng.fork()));
         }

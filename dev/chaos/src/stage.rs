@@ -271,7 +271,8 @@ impl Stage {
 
     async fn partition(&mut self) -> anyhow::Result<String> {
         let center = if self.rng.bool() { self.leader().await? } else { self.any_store() };
-        let (stores, schedulers) = (self.cluster.stores(), self.cluster.schedulers());
+        let stores = self.cluster.stores();
+        let schedulers = self.cluster.schedulers();
         let partition = partition(center, &stores, &schedulers, &mut self.rng);
         let flow = if partition.is_slow {
             Flow::Slow(self.random_delay(SLOW_MS.start, SLOW_MS.end))

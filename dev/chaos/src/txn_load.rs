@@ -70,7 +70,9 @@ impl TxnLoad {
         let mut seeds = fastrand::Rng::with_seed(seed);
         for client in clients {
             for _ in 0..tasks_per_client {
-                let (txns, recorder, rng) = (client.clone(), recorder.clone(), seeds.fork());
+                let txns = client.clone();
+                let recorder = recorder.clone();
+                let rng = seeds.fork();
                 let task = Task { txns, recorder, profile, rng, stopped: stopped.clone() };
                 tasks.spawn(task.run());
             }

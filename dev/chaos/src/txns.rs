@@ -154,8 +154,10 @@ pub(crate) mod fake {
         type Txn = FakeTxn;
 
         async fn begin(&self, locking: Locking, _: CommitMode) -> CallResult<FakeTxn> {
-            let (txns, start_ts) = (self.clone(), self.tick());
-            let (writes, for_update_ts) = (BTreeMap::new(), BTreeMap::new());
+            let txns = self.clone();
+            let start_ts = self.tick();
+            let writes = BTreeMap::new();
+            let for_update_ts = BTreeMap::new();
             Ok(FakeTxn { txns, start_ts, locking, writes, for_update_ts })
         }
 

@@ -55,7 +55,8 @@ mod tests {
 
     #[test]
     fn torn_values_and_values_of_other_keys_are_corrupt() {
-        let (key, value) = (Bytes::from_static(b"k"), value_of(b"k", 1));
+        let key = Bytes::from_static(b"k");
+        let value = value_of(b"k", 1);
         assert_eq!((decode(&key, Some(&value)), decode(&key, None)), (Ok(Some(1)), Ok(None)));
         for bytes in [&value[..value.len() - 1], b"", &value_of(b"other", 1)] {
             assert!(matches!(decode(&key, Some(bytes)), Err(Violation::Corrupt { .. })));

@@ -52,7 +52,8 @@ pub async fn read_back(
     let mut gets = JoinSet::new();
     loop {
         for key in keys.by_ref().take(CONCURRENT_GETS - gets.len()) {
-            let (kv, invocation) = (kv.clone(), recorder.invoke(HARNESS_TASK, &key, Action::Read));
+            let kv = kv.clone();
+            let invocation = recorder.invoke(HARNESS_TASK, &key, Action::Read);
             gets.spawn(async move { (kv.get(key.clone()).await, key, invocation) });
         }
         let Some((found, key, invocation)) = gets.join_next().await.transpose()? else { break };
@@ -96,9 +97,11 @@ mod tests {
 
     #[tokio::test]
     async fn detects_unwritten_keys_and_values() {
-        let (kv, monitor) = (Fake::default(), Monitor::default());
+        let kv = Fake::default();
+        let monitor = Monitor::default();
         let recorder = Recorder::new(monitor.clone());
-        let (known, unknown) = (Bytes::from_static(b"chaos/a"), Bytes::from_static(b"chaos/b"));
+        let known = Bytes::from_static(b"chaos/a");
+        let unknown = Bytes::from_static(b"chaos/b");
         recorder.read(recorder.invoke(0, &known, Action::Read), None);
         for key in [known, unknown] {
             kv.put(key.clone(), Recorder::bytes(&key, 9)).await.unwrap();

@@ -166,7 +166,8 @@ fn compare_idle(
 
 fn run_slice(variant: &mut Variant, clock: &RealClock) -> f64 {
     let started_at = clock.monotonic();
-    let (messages, applied) = (variant.group.messages(), variant.group.applied());
+    let messages = variant.group.messages();
+    let applied = variant.group.applied();
     loop {
         for _ in 0..(256 / variant.batch).max(1) {
             variant.group.commit(variant.batch);
@@ -197,7 +198,8 @@ mod tests {
             Box::new(theirs::Theirs::new(true)),
         ];
         for mut group in groups {
-            let (messages, applied) = (group.messages(), group.applied());
+            let messages = group.messages();
+            let applied = group.applied();
             for _ in 0..100 {
                 group.commit(7);
             }

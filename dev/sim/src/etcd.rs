@@ -205,7 +205,8 @@ impl Scenario for Etcd {
         match action {
             Action::Fault(NemesisAction::Boot(machine)) => return self.boot(machine),
             Action::Fault(action) => {
-                let (leaders, schedulers) = (self.leaders(), 0..self.world.len());
+                let leaders = self.leaders();
+                let schedulers = 0..self.world.len();
                 let view = View { leaders, wipeable: Vec::new(), schedulers };
                 self.nemesis.act(&mut self.world, &view, action);
             }
@@ -236,7 +237,8 @@ impl Scenario for Etcd {
             self.world.schedule(delay, NemesisAction::Boot(machine).into());
         }
         for (call, answer) in std::mem::take(&mut self.world.harness.answers) {
-            let (session, now) = (&mut self.sessions[call.client], self.world.now());
+            let session = &mut self.sessions[call.client];
+            let now = self.world.now();
             if session.number == call.number {
                 session.receive(answer, now, &mut self.checker)?;
                 let next = Call { number: session.number, ..call };
@@ -298,8 +300,8 @@ impl Etcd {
         if self.world.process(machine).is_some() {
             return Ok(());
         }
-        let (member, rng) =
-            (machine::initial_member(machine as u64 + 1), self.world.fork_rng(machine));
+        let member = machine::initial_member(machine as u64 + 1);
+        let rng = self.world.fork_rng(machine);
         let settings = machine::settings(member, ScheduleConfig::default(), false, rng);
         let now = machine::now(self.world.monotonic(machine), self.world.wall(machine));
         match SchedulerProcess::open(self.world.disk(machine), settings, now) {

@@ -171,7 +171,8 @@ pub fn measure(stores: u64, regions: u64) -> FailoverResults {
     let idle = cpu_time().saturating_sub(cpu_start);
 
     let cpu_start = cpu_time();
-    let (old_leader, crashed_at) = (cluster.world.harness.leader_machine, cluster.world.now());
+    let old_leader = cluster.world.harness.leader_machine;
+    let crashed_at = cluster.world.now();
     cluster.world.crash(old_leader);
     for info in cluster.world.harness.regions.iter_mut().step_by(REPLICA_LOSS_STRIDE) {
         info.region.peers.pop();
@@ -191,7 +192,8 @@ pub fn measure(stores: u64, regions: u64) -> FailoverResults {
     let change = cpu_time().saturating_sub(cpu_start);
 
     let micros = |time: Duration| time.as_secs_f64() * 1e6 / regions as f64;
-    let (idle_micros, change_micros) = (micros(idle), micros(change));
+    let idle_micros = micros(idle);
+    let change_micros = micros(change);
     FailoverResults {
         stores,
         regions,
@@ -316,7 +318,8 @@ impl Cluster {
 
     fn report_store(&mut self, store: u64) {
         let store_id = StoreId(store + 1);
-        let (capacity, available) = (1 << 42, 1 << 41);
+        let capacity = 1 << 42;
+        let available = 1 << 41;
         let stats = StoreStats { store_id, capacity, available, ..StoreStats::default() };
         self.call(move |core, now| drop(core.store_heartbeat(now, stats)));
     }

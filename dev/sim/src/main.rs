@@ -120,7 +120,8 @@ fn bench_raft(rounds: usize, output: Output) -> bool {
 
 #[cfg(feature = "marks")]
 fn bench_schedulers(stores: u64, regions: u64, output: Output) -> bool {
-    let (stores, regions) = (stores.to_string(), regions.to_string());
+    let stores = stores.to_string();
+    let regions = regions.to_string();
     run_without_probes(&["bench-schedulers", "--stores", &stores, "--regions", &regions], output)
 }
 

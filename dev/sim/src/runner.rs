@@ -132,7 +132,8 @@ pub(crate) fn run_scenario<P: Scenario>(seed: u64, settings: Settings) -> Run {
     let mut counts = counts::take();
     counts.extend(scenario.counts());
     let world = scenario.world();
-    let (event, hash) = (world.trace.events(), world.trace.hash());
+    let event = world.trace.events();
+    let hash = world.trace.hash();
     counts.extend([
         ("events", event),
         ("virtual_microseconds", world.now()),
@@ -236,8 +237,10 @@ pub fn run<S: Simulation>(seeds: Seeds, settings: Settings, threads: usize) -> T
     let failed = Arc::new(AtomicU64::new(0));
     let totals = Arc::new(Mutex::new(Totals::new(seeds.from, S::REQUIRED)));
     let worker = |number: usize| {
-        let (clock, next) = (Arc::clone(&clock), Arc::clone(&next));
-        let (failed, totals) = (Arc::clone(&failed), Arc::clone(&totals));
+        let clock = Arc::clone(&clock);
+        let next = Arc::clone(&next);
+        let failed = Arc::clone(&failed);
+        let totals = Arc::clone(&totals);
         let body = move || {
             loop {
                 let started_at = clock.monotonic();

@@ -176,7 +176,8 @@ pub(crate) fn bootstrap(files: &Files, core: &Scheduler, members: &[u64]) {
     let fs = files.fs();
     let dir_created = fs.create_dir_all(data_dir()).and_then(|()| fs.sync_dir(Path::new("/")));
     dir_created.expect("creating a directory on an empty disk should succeed");
-    let (mut records, position) = (core.snapshot(), core.position());
+    let mut records = core.snapshot();
+    let position = core.position();
     records.extend(members.iter().map(|&id| Record::MemberPut(initial_member(id))));
     let created = Storage::create(Arc::new(fs.clone()), data_dir(), &records, position, LOG_BYTES);
     let mut storage = created.expect("creating a log on an empty disk should succeed");
@@ -247,7 +248,8 @@ where
         let (storage, persisted) = read_persisted_state(files)?;
         let id = settings.member.id;
         let member = Replicated::new(persisted, settings, now)?;
-        let (in_flight, deferred) = (None, Vec::new());
+        let in_flight = None;
+        let deferred = Vec::new();
         Ok(SchedulerProcess {
             id,
             member,

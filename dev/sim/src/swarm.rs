@@ -166,7 +166,8 @@ mod tests {
                 .iter()
                 .map(|clock| clock.monotonic(100 * SECOND) - clock.monotonic(0))
                 .collect();
-            let (slow, fast) = (elapsed.iter().min().unwrap(), elapsed.iter().max().unwrap());
+            let slow = elapsed.iter().min().unwrap();
+            let fast = elapsed.iter().max().unwrap();
             assert!(fast * 100 <= slow * u64::from(100 + swarm.drift_percent) + 100);
         }
     }

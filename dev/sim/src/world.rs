@@ -480,7 +480,8 @@ impl<N: Node> World<N> {
         let pid = self.pid(machine);
         let slot = &mut self.machines[machine];
         let process = slot.process.as_mut()?;
-        let (mut stop_requested, mut freeze_for) = (false, None);
+        let mut stop_requested = false;
+        let mut freeze_for = None;
         let mut context = Context {
             disk: &mut slot.disk,
             rng: &mut slot.rng,

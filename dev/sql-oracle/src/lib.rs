@@ -195,7 +195,8 @@ impl Expected {
         };
         let mut ties = Vec::new();
         for tie in std::mem::take(&mut self.ties) {
-            let (input_len, mut rows) = (tie.rows.len(), Vec::new());
+            let input_len = tie.rows.len();
+            let mut rows = Vec::new();
             for row in tie.rows {
                 match change(&mut eval, row) {
                     Ok(row) => rows.extend(row),
@@ -453,7 +454,8 @@ impl Expected {
         let required = &self.side_effects.warnings;
         for code in required.keys().chain(warnings.keys()) {
             let of = |warnings: &BTreeMap<i32, usize>| warnings.get(code).copied().unwrap_or(0);
-            let (min, found) = (of(required), of(warnings));
+            let min = of(required);
+            let found = of(warnings);
             let max = min + of(&self.side_effects.optional_warnings);
             if !self.ends_early && !(min..=max).contains(&found) {
                 return Err(format!(

@@ -55,7 +55,9 @@ const CLIENTS: [Client; 2] = [
 /// installed.
 pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
     let binary = programs::build_tinykv(root, Engine::Default)?;
-    let (mut programs, mut missing, mut examples) = (Vec::new(), Vec::new(), 0);
+    let mut programs = Vec::new();
+    let mut missing = Vec::new();
+    let mut examples = 0;
     for Client { name, tool: [tool, version], build, run_examples } in CLIENTS {
         if capture(with_timeout(VERSION_TIMEOUT, tool).arg(version)).is_err() {
             missing.push(format!("{name} needs {tool}, which is not installed"));

@@ -129,7 +129,9 @@ pub(crate) fn run(root: &Path, args: &CampaignArgs) -> anyhow::Result<()> {
         |suite: &&Suite| args.only.is_empty() || args.only.iter().any(|name| name == suite.name);
     let chosen: Vec<&Suite> = SUITES.iter().filter(is_chosen).collect();
     let mut table = "| suite | executed | minutes | result |\n|---|---|---|---|\n".to_owned();
-    let (begin, mut next, mut failed) = (now(), args.from, 0);
+    let begin = now();
+    let mut next = args.from;
+    let mut failed = 0;
     for (index, suite) in chosen.iter().enumerate() {
         println!("\n=== {}", suite.name);
         let started = now();
@@ -261,7 +263,8 @@ mod tests {
 
     #[test]
     fn suites_run_in_full_without_time_limit() {
-        let (kills, builds) = (suite(1000, 100), suite(1, 20));
+        let kills = suite(1000, 100);
+        let builds = suite(1, 20);
         let full = |amount| Budget { amount, minutes: None, from: 7 };
         assert_eq!(allocate_budget(&[&kills, &builds], None, 7), full(1000));
         assert_eq!(allocate_budget(&[&builds], None, 7), full(1));
@@ -269,7 +272,9 @@ mod tests {
 
     #[test]
     fn scalable_suites_share_remaining_time() {
-        let (builds, kills, seeds) = (suite(1, 20), suite(1000, 100), suite(50_000, 50));
+        let builds = suite(1, 20);
+        let kills = suite(1000, 100);
+        let seeds = suite(50_000, 50);
         let amount =
             |suites: &[&Suite], remaining| allocate_budget(suites, Some(remaining), 1).amount;
         assert_eq!(amount(&[&builds, &kills, &seeds], 50.0), 1);

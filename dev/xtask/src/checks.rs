@@ -80,7 +80,8 @@ pub(crate) fn test_scaled(root: &Path, times: u64) -> anyhow::Result<Executed> {
 pub(crate) fn rocksdb(root: &Path) -> anyhow::Result<Executed> {
     let contract = ["-p", "engine", "--features", "rocksdb,testing"].as_slice();
     let store = ["-p", "storage", "--features", "rocksdb", "--test", "it", "on_rocksdb"].as_slice();
-    let (mut passed, mut on_rocksdb) = (0, 0);
+    let mut passed = 0;
+    let mut on_rocksdb = 0;
     for tests in [contract, store] {
         let mut command = cargo(root, BUILD_TIMEOUT);
         command.args(["test", "--release"]).args(tests);

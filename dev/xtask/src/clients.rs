@@ -244,7 +244,8 @@ fn surrealdb_program(root: &Path, cache: &Path) -> anyhow::Result<Vec<OsString>>
     let source = crate_source(cache, SURREALDB.0, SURREALDB.1)?;
     fs::copy(root.join("tests/clients/surrealdb.rs"), source.join("tests/ours.rs"))?;
     add_test_target(&source, "ours")?;
-    let (manifest, target) = (source.join("Cargo.toml"), cache.join("target"));
+    let manifest = source.join("Cargo.toml");
+    let target = cache.join("target");
     let command = "cargo test --quiet --locked --test ours --features integration-tests \
                    --config profile.dev.debug=0 --manifest-path";
     let mut command: Vec<OsString> = command.split(' ').map(OsString::from).collect();

@@ -16,7 +16,8 @@ use crate::{
 pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
     let commit =
         capture(with_timeout(BUILD_TIMEOUT, "git").current_dir(root).args(["rev-parse", "HEAD"]))?;
-    let (url, commit) = (format!("file://{}", root.canonicalize()?.display()), commit.trim());
+    let url = format!("file://{}", root.canonicalize()?.display());
+    let commit = commit.trim();
     let project = cache("downstream")?;
     let _ = fs::remove_dir_all(project.join("src"));
     let _ = fs::remove_file(project.join("Cargo.lock"));

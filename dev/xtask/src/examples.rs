@@ -115,7 +115,9 @@ pub(crate) fn run(
 
 /// Extracts the examples from a Markdown page.
 fn parse(page: &str) -> Vec<Example<'_>> {
-    let (mut examples, mut previous, mut offset) = (Vec::new(), None, 0);
+    let mut examples = Vec::new();
+    let mut previous = None;
+    let mut offset = 0;
     for (index, part) in page.split("```").enumerate() {
         // The parts between code fences alternate between prose and code. The first line of a code
         // part names the block's language.

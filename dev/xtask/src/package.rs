@@ -245,7 +245,8 @@ mod tests {
     #[test]
     fn tarball_unpacks_at_root_without_replacing_directories() {
         let dir = tempfile::tempdir().unwrap();
-        let (tarball, root) = (dir.path().join("files.tar.gz"), dir.path().join("root"));
+        let tarball = dir.path().join("files.tar.gz");
+        let root = dir.path().join("root");
         fs::create_dir_all(root.join("elsewhere")).unwrap();
         symlink("elsewhere", root.join("usr")).unwrap();
         archive(&packaging().join("root"), &tarball, "0").unwrap();

@@ -105,7 +105,8 @@ pub(crate) fn seeds(
     let by_count = if harness == Harness::Release { 24 * TIMEOUT } else { TIMEOUT };
     let limit = minutes.map_or(by_count, |minutes| minutes + TIMEOUT);
     let mut command = simulator(root, world, harness, limit)?;
-    let (from, count) = (seeds.from.to_string(), seeds.count.to_string());
+    let from = seeds.from.to_string();
+    let count = seeds.count.to_string();
     command.args(["run", "--seeds", &count, "--from", &from, "-o", "json"]);
     if let Some(minutes) = seeds.minutes {
         command.args(["--minutes", &minutes.to_string()]);

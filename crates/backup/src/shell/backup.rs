@@ -172,7 +172,8 @@ async fn resume_or_start(
     api: ApiMode,
     stored_chunks: &BTreeSet<ChunkId>,
 ) -> Result<(InProgress, ServiceSafePoint)> {
-    let (now, cluster) = (client.timestamp().await?, client.cluster_id());
+    let now = client.timestamp().await?;
+    let cluster = client.cluster_id();
     let new = Header::new(cluster, api, now);
     let safe_point =
         |header: &Header| ServiceSafePoint::new(client.txn(), &header.name(), header.backup_ts);
@@ -269,7 +270,8 @@ impl Run<'_> {
 
     /// Returns the start keys of all regions as sorted user keys.
     async fn region_bounds(&self, layout: KeyLayout) -> Result<Vec<Bytes>> {
-        let (mut bounds, mut remaining) = (Vec::new(), KeyRange::all());
+        let mut bounds = Vec::new();
+        let mut remaining = KeyRange::all();
         loop {
             let regions = self.client.regions(remaining.clone(), REGION_BATCH).await?;
             let starts = regions.iter().map(|region| &region.region.range.start);
@@ -328,7 +330,8 @@ impl Run<'_> {
     /// Backs up the raw keys in `range` region by region. Each region is read from its own
     /// snapshot.
     async fn read_raw(&self, mut range: KeyRange) -> Result<Vec<Section>> {
-        let (mut sections, mut budget) = (Vec::new(), RetryBudget::new());
+        let mut sections = Vec::new();
+        let mut budget = RetryBudget::new();
         loop {
             match self.read_region(range.clone()).await {
                 Ok(read) => {
@@ -368,7 +371,8 @@ impl Run<'_> {
         }
         let mut sections = Vec::with_capacity(chunks.len());
         for (key_set, chunks) in chunks {
-            let (range, chunks) = (range.clone(), chunks.finish(self).await?);
+            let range = range.clone();
+            let chunks = chunks.finish(self).await?;
             sections.push(Section { key_set, range, read_at_ms, chunks });
         }
         self.checkpoint(&sections).await?;

@@ -138,8 +138,9 @@ impl Base {
             return Ok(false);
         }
         let mut unchanged = unchanged.into_iter().peekable();
-        let (snapshot, mut remaining, mut limit) =
-            (run.client.txn().snapshot(run.header.backup_ts), &keys[..], INITIAL_LIMIT);
+        let snapshot = run.client.txn().snapshot(run.header.backup_ts);
+        let mut remaining = &keys[..];
+        let mut limit = INITIAL_LIMIT;
         while !remaining.is_empty() {
             let (batch, rest) = remaining.split_at(limit.min(remaining.len()));
             sleep(chunks.wait).await;
@@ -175,8 +176,10 @@ async fn changed_keys(
     since: TimeStamp,
     max_keys: u64,
 ) -> Result<Option<(Vec<Bytes>, u64)>> {
-    let (mut keys, mut unchanged_count) = (Vec::new(), 0);
-    let (mut remaining, mut budget) = (range.clone(), RetryBudget::new());
+    let mut keys = Vec::new();
+    let mut unchanged_count = 0;
+    let mut remaining = range.clone();
+    let mut budget = RetryBudget::new();
     while keys.len() as u64 <= max_keys {
         match run.client.written_keys(remaining.clone(), since, run.header.backup_ts).await {
             Ok(part) => {

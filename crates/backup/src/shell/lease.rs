@@ -87,7 +87,8 @@ impl Lease {
     /// Acquires the lease. Takes the lease over if the current owner has not renewed it for
     /// [`LEASE`]. Returns `None` if a live owner holds the lease.
     pub(super) async fn acquire(&self) -> Result<Option<OwnedVersion>> {
-        let (mut mode, mut failures) = (PutMode::Create, 0);
+        let mut mode = PutMode::Create;
+        let mut failures = 0;
         loop {
             let error = match self.write(mode.clone()).await {
                 Ok(owned) => return Ok(Some(owned)),

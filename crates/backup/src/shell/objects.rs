@@ -104,7 +104,8 @@ impl Storage for ObjectStorage {
 
     fn put<'a>(&'a self, name: &'a str, bytes: Vec<u8>) -> BoxFuture<'a, Result<()>> {
         async move {
-            let (path, payload) = (self.path(name), PutPayload::from(bytes));
+            let path = self.path(name);
+            let payload = PutPayload::from(bytes);
             self.write(name, WRITE_TIMEOUT, || self.store.put(&path, payload.clone())).await
         }
         .boxed()
@@ -159,7 +160,8 @@ impl Storage for ObjectStorage {
     fn pin<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Pin>> {
         async move {
             let name = format!("{}{:016x}", pin_prefix(name), Rng::from_entropy().u64());
-            let (store, path) = (Arc::clone(&self.store), self.path(&name));
+            let store = Arc::clone(&self.store);
+            let path = self.path(&name);
             let lease = Lease::new(Arc::clone(&store), path.clone());
             let owned = lease.acquire().await.map_err(|error| self.storage_error(&name, error))?;
             let owned = owned.ok_or_else(|| Error::InUse(self.name.clone()))?;
@@ -272,7 +274,8 @@ mod tests {
         for name in ["backups/1", "backups/2", "backups/11"] {
             writer.put(name, b"manifest".to_vec()).await.unwrap();
         }
-        let (first, second) = (reader.pin("backups/1").await, reader.pin("backups/2").await);
+        let first = reader.pin("backups/1").await;
+        let second = reader.pin("backups/2").await;
         sleep(10 * LEASE).await;
         assert_eq!(writer.remove_unless_pinned("backups/1").await, Ok(false));
         assert_eq!(writer.remove_unless_pinned("backups/11").await, Ok(true));

@@ -52,7 +52,8 @@ pub(super) async fn spread(
     });
     let mut chunks: Vec<_> = chunks.collect();
     chunks.sort_by(|((a, ..), _), ((b, ..), _)| a.cmp(b));
-    let (now, mut starts) = (client.timestamp().await?, Vec::new());
+    let now = client.timestamp().await?;
+    let mut starts = Vec::new();
     for (start, key_set, range) in region_starts(chunks, stores) {
         // Leave ranges with data alone, because scattering them would copy that data.
         let page = Scanner::new(Source::new(client, key_set, now), range).next().await?;
@@ -73,7 +74,8 @@ pub(super) async fn spread(
 fn region_starts<T>(chunks: Vec<(T, u64)>, stores: u64) -> Vec<T> {
     let total = chunks.iter().map(|(_, bytes)| *bytes).fold(0, u64::saturating_add);
     let region_bytes = (total / (stores * REGIONS_PER_STORE)).clamp(TARGET_BYTES, REGION_BYTES_MAX);
-    let (mut starts, mut filled) = (Vec::new(), region_bytes);
+    let mut starts = Vec::new();
+    let mut filled = region_bytes;
     for (chunk, bytes) in chunks {
         // Start a new region if most of the chunk would not fit.
         if region_bytes <= filled.saturating_add(bytes / 2) {

@@ -52,7 +52,8 @@ async fn prune_locked(
     for name in repository.names().await? {
         backups.push(repository.manifest(&name).await?);
     }
-    let (mut resumable, mut abandoned) = (Vec::new(), Vec::new());
+    let mut resumable = Vec::new();
+    let mut abandoned = Vec::new();
     for checkpoint in repository.checkpoints(None).await? {
         match oldest_ms <= checkpoint.manifest.header.backup_ts.physical_ms() {
             true => resumable.push(checkpoint.manifest),

@@ -104,7 +104,8 @@ async fn restore_pinned(
     };
     let plan =
         routes::plan(manifest, &options.target, options.keyspace.as_deref(), keyspaces.as_deref())?;
-    let (written, removed) = (AtomicU64::new(0), AtomicU64::new(0));
+    let written = AtomicU64::new(0);
+    let removed = AtomicU64::new(0);
     let run = Run { client, repository, options, progress, written, removed };
     let steps = steps(manifest);
     for Blocked { key_mode, source, reason } in &plan.blocked {

@@ -44,7 +44,8 @@ pub(super) struct Page {
 
 impl Scanner {
     pub(super) fn new(source: Source, range: KeyRange) -> Scanner {
-        let (end, budget) = (range.end.clone(), RetryBudget::new());
+        let end = range.end.clone();
+        let budget = RetryBudget::new();
         Scanner { source, end, pages: Pages::new(range), budget }
     }
 

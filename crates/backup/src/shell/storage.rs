@@ -103,7 +103,8 @@ impl LocalStorage {
         name: &str,
         work: impl FnOnce(&dyn Fs, &Path) -> io::Result<T> + Send + 'static,
     ) -> BoxFuture<'static, Result<T>> {
-        let (fs, path) = (Arc::clone(&self.fs), self.root.join(name));
+        let fs = Arc::clone(&self.fs);
+        let path = self.root.join(name);
         async move {
             let display_path = path.display().to_string();
             let result = tokio::task::spawn_blocking(move || work(&*fs, &path)).await;

@@ -99,7 +99,8 @@ async fn format_1_matches_golden_files() {
     let ranges: Vec<(KeySet, KeyRange)> =
         manifest.sections.iter().map(|section| (section.key_set, section.range.clone())).collect();
     let raw = KeySet::Raw(Cf::Default);
-    let (first, second) = (KeyRange::new("", "m"), KeyRange::new("m", ""));
+    let first = KeyRange::new("", "m");
+    let second = KeyRange::new("m", "");
     assert_eq!(ranges, [(KeySet::Txn, KeyRange::all()), (raw, first), (raw, second)]);
     assert_eq!(manifest.defect(), None);
     let mut pairs = Vec::new();
@@ -154,7 +155,8 @@ fn repository_on(disk: &SimFs) -> Repository {
 
 #[tokio::test]
 async fn backups_are_intact_after_power_loss() {
-    let (mut rng, mut outcomes) = (Rng::new(1), [0; 3]);
+    let mut rng = Rng::new(1);
+    let mut outcomes = [0; 3];
     for operations in 0.. {
         let disk = SimFs::new();
         disk.cut_power_after(operations);

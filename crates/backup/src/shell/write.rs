@@ -67,7 +67,8 @@ pub(super) async fn write_missing(
     };
     let raw = &client.raw().with_cf(cf);
     let swaps = stream::iter(puts).map(async |pair| {
-        let (key, value) = (&pair.key, Some(&pair.value));
+        let key = &pair.key;
+        let value = Some(&pair.value);
         with_retries(async || {
             raw.compare_and_swap(key.clone(), None, value.cloned(), ttl(&pair)).await
         })

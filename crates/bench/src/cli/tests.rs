@@ -55,7 +55,8 @@ pub(super) async fn measure_until_nonempty(
     target: &dyn Target,
 ) -> Measurement {
     loop {
-        let (generator, plan) = (generator(workload, load, target), load.plan(load.warmup));
+        let generator = generator(workload, load, target);
+        let plan = load.plan(load.warmup);
         let measurement = measure(target, generator, &plan, &Progress::hidden()).await.unwrap();
         let recording = &measurement.recording;
         if recording.ops > 0 || recording.puts > 0 || load.rate.is_some() {
@@ -212,8 +213,8 @@ fn compare_measures_both_targets_each_round() {
     let runtime =
         Builder::new_current_thread().enable_all().build_local(LocalOptions::default()).unwrap();
     let rounds = runtime.block_on(async {
-        let (ours, theirs) =
-            (echo_target(workload, &load).await, echo_target(workload, &load).await);
+        let ours = echo_target(workload, &load).await;
+        let theirs = echo_target(workload, &load).await;
         let generate = |target: &dyn Target| generator(workload, &load, target);
         compare::run(&ours, &theirs, generate, load.plan(Duration::ZERO), 2).await.unwrap()
     });

@@ -138,7 +138,8 @@ fn gets_are_measured_during_full_table_aggregates() {
         let (_, load) = parse_workload("txn-read --clients 8 --keys 500 --seconds 0.1 --warmup 0");
         let target = open_gets(Workload::SqlPoint, &load, &cluster.endpoints).await.unwrap();
         let client = Client::connect(&cluster.endpoints, client::Options::default()).await.unwrap();
-        let (first, end) = (target.dataset().key(0), target.dataset().end().clone());
+        let first = target.dataset().key(0);
+        let end = target.dataset().end().clone();
         let snapshot = client.txn().snapshot(client.txn().timestamp().await.unwrap());
         let rows = snapshot.scan(types::KeyRange::new(first, end), 1000).await.unwrap();
         assert_eq!(rows.len(), 500);

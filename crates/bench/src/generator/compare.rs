@@ -206,10 +206,12 @@ impl fmt::Display for Comparison {
                 if round.noisy { "  noisy" } else { "" },
             )?;
         }
-        let (median, minimum) = (number(self.ratio_median), number(self.ratio_min));
+        let median = number(self.ratio_median);
+        let minimum = number(self.ratio_min);
         writeln!(f, "  throughput   median ratio {median}, minimum {minimum}")?;
         writeln!(f, "  CPU per op   median ratio {}", number(self.cpu_ratio_median))?;
-        let (p50, p99) = (number(self.p50_ratio_median), number(self.p99_ratio_median));
+        let p50 = number(self.p50_ratio_median);
+        let p99 = number(self.p99_ratio_median);
         writeln!(f, "  latency      median p50 ratio {p50}, median p99 ratio {p99}")?;
         let left_out = if self.noisy_left_out { ", excluded" } else { "" };
         let rounds = self.rounds.len();

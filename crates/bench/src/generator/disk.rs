@@ -115,13 +115,15 @@ fn measure(directory: &Path, length: Duration) -> io::Result<DiskReport> {
     log.sync_all()?;
     let alone = sync_for(&log, length, &Progress::new("idle disk"))?;
 
-    let (file, stop) = (unlinked_file(directory)?, AtomicBool::new(false));
+    let file = unlinked_file(directory)?;
+    let stop = AtomicBool::new(false);
     thread::scope(|scope| {
         let writer = scope.spawn(|| write_until(&file, &stop));
         let beside = sync_for(&log, length, &Progress::new("during large write"));
         stop.store(true, Ordering::Relaxed);
         let mb_per_s = writer.join().map_err(|_| io::Error::other("writer thread panicked"))??;
-        let (directory, seconds) = (directory.to_owned(), length.as_secs_f64());
+        let directory = directory.to_owned();
+        let seconds = length.as_secs_f64();
         Ok(DiskReport { folder: directory, seconds, alone, beside: beside?, mb_per_s })
     })
 }
@@ -138,7 +140,8 @@ fn unlinked_file(directory: &Path) -> io::Result<File> {
 
 /// Repeatedly writes a chunk to the log and fsyncs it, for `length`.
 fn sync_for(log: &File, length: Duration, progress: &Progress) -> io::Result<FsyncStats> {
-    let (mut latencies, mut offset): (Histogram<u64>, _) = (histogram(), 0);
+    let mut latencies: Histogram<u64> = histogram();
+    let mut offset = 0;
     let started = clock::now();
     while latencies.is_empty() || started.elapsed() < length {
         let before = clock::now();
@@ -161,7 +164,8 @@ fn write_until(file: &File, stop: &AtomicBool) -> io::Result<f64> {
     // Use random data, because some disks optimise writes of zeros.
     let mut chunk = vec![0; FILE_WRITE_BYTES];
     fastrand::Rng::with_seed(1).fill(&mut chunk);
-    let (started, mut written) = (clock::now(), 0);
+    let started = clock::now();
+    let mut written = 0;
     loop {
         file.write_all_at(&chunk, written % FILE_BYTES)?;
         file.sync_data()?;

@@ -52,7 +52,8 @@ impl Echo {
         let key = dataset.key(0);
         let value = Values::new(value_bytes, &mut rng).build(&key, &mut rng);
         // Copy into separate buffers. A slice would keep its whole arena chunk alive.
-        let (key, value) = (Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&value));
+        let key = Bytes::copy_from_slice(&key);
+        let value = Bytes::copy_from_slice(&value);
         Echo { pair: KvPair { key, value, ..Default::default() } }
     }
 

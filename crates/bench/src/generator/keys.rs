@@ -357,7 +357,8 @@ mod tests {
 
     #[test]
     fn inserted_keys_sort_last_and_may_be_absent() {
-        let (small, large) = (Dataset::new(b"x", 8, 16), Dataset::new(b"x", 1_001, 16));
+        let small = Dataset::new(b"x", 8, 16);
+        let large = Dataset::new(b"x", 1_001, 16);
         assert_eq!(small.key(1_000), large.key(1_000));
         assert!(small.key(1_000) < small.end());
         assert_eq!(small.verify_absent(&small.key(7)), Err(OpError::Missing));
@@ -383,7 +384,8 @@ mod tests {
         let dataset = Dataset::new(b"", 10, 256);
         let mut rng = fastrand::Rng::with_seed(3);
         let mut values = Values::new(256, &mut rng);
-        let (one, two) = (dataset.key(1), dataset.key(2));
+        let one = dataset.key(1);
+        let two = dataset.key(2);
         let value = values.build(&one, &mut rng);
         assert_eq!(value.len(), 256);
         dataset.verify(&one, &value).unwrap();
@@ -474,7 +476,8 @@ mod tests {
 
     #[test]
     fn latest_distribution_favours_newest_key() {
-        let (chooser, mut rng) = (KeyChooser::latest(100), fastrand::Rng::with_seed(9));
+        let chooser = KeyChooser::latest(100);
+        let mut rng = fastrand::Rng::with_seed(9);
         let mut counts = [0; 100];
         (0..10_000).for_each(|_| counts[chooser.index(&mut rng) as usize] += 1);
         assert_eq!(counts.iter().max(), Some(&counts[99]));

@@ -18,7 +18,8 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the total fsync count of all servers, or `None` if any server does not report a count.
 pub(crate) async fn syncs(servers: &Servers) -> Option<f64> {
-    let (mut sum, addresses) = (0.0, &servers.status);
+    let mut sum = 0.0;
+    let addresses = &servers.status;
     for address in addresses {
         let request = http::send(&servers.security, address, "GET /metrics", "", TIMEOUT);
         let text = request.await.ok()?.body;

@@ -42,13 +42,16 @@ pub(crate) async fn open(
         TargetName::Tinykv => Box::new(open_cluster(load, endpoints).await?),
         TargetName::Echo => {
             let reads = (workload == Workload::TxnRead).then(SnapshotReads::for_echo);
-            let (connections, batch) = (load.connections(), load.batch);
+            let connections = load.connections();
+            let batch = load.batch;
             Box::new(echo::open(dataset(), connections, batch, load.echo_workers, reads)?)
         }
         TargetName::Etcd => {
-            let (members, data_dir) = (usize::from(load.members), load.data_dir.as_deref());
+            let members = usize::from(load.members);
+            let data_dir = load.data_dir.as_deref();
             let reads = if load.stale_reads { Reads::Stale } else { Reads::Linearizable };
-            let (dataset, connections) = (Rc::new(dataset()), load.connections());
+            let dataset = Rc::new(dataset());
+            let connections = load.connections();
             Box::new(EtcdTarget::open(members, data_dir, dataset, connections, reads).await?)
         }
     };

@@ -323,7 +323,8 @@ mod tests {
     fn pacer_stall_is_charged_to_every_due_request() {
         let start = clock::now();
         let mut pacer = Pacer::new(Schedule::new(Arrivals::Constant, 1_000.0, 1, start));
-        let (mut release, mut shed) = (Vec::new(), Vec::new());
+        let mut release = Vec::new();
+        let mut shed = Vec::new();
         pacer.release(start, 100, &mut release, &mut shed);
         assert_eq!(release, [start]);
         release.clear();
@@ -337,7 +338,8 @@ mod tests {
     fn shed_requests_are_counted_once_and_keep_due_times() {
         let start = clock::now();
         let mut pacer = Pacer::new(Schedule::new(Arrivals::Poisson, 1_000.0, 1, start));
-        let (mut release, mut shed) = (Vec::new(), Vec::new());
+        let mut release = Vec::new();
+        let mut shed = Vec::new();
         pacer.release(start + ms(50), 2, &mut release, &mut shed);
         assert_eq!(release.len(), 2);
         let first = shed.clone();

@@ -28,7 +28,8 @@ impl ResourceUsage {
         before: Option<ResourceUsage>,
         after: Option<ResourceUsage>,
     ) -> Option<ResourceUsage> {
-        let (before, after) = (before?, after?);
+        let before = before?;
+        let after = after?;
         Some(ResourceUsage {
             cpu: after.cpu.saturating_sub(before.cpu),
             written_bytes: Option::zip(before.written_bytes, after.written_bytes)
@@ -126,7 +127,8 @@ impl MachineTicks {
         before: Option<MachineTicks>,
         after: Option<MachineTicks>,
     ) -> Option<f64> {
-        let (before, after) = (before?, after?);
+        let before = before?;
+        let after = after?;
         let total = after.total.checked_sub(before.total).filter(|total| *total > 0)?;
         Some(after.stolen.saturating_sub(before.stolen) as f64 / total as f64 * 100.0)
     }

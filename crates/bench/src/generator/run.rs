@@ -139,7 +139,8 @@ pub(crate) fn params(workload: Workload, load: &LoadArgs, target: &dyn Target) -
 /// Creates the operation generator for one measurement window.
 pub(crate) fn generator(workload: Workload, load: &LoadArgs, target: &dyn Target) -> Generator {
     let choice = load.key_chooser(workload);
-    let (reads, scans) = (load.read_percent, load.scan_limit);
+    let reads = load.read_percent;
+    let scans = load.scan_limit;
     Generator::new(workload, target.dataset(), choice, reads, scans, load.seed)
         .with_txns(&load.txns)
 }

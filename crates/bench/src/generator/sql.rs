@@ -73,7 +73,8 @@ impl TablePart {
             const VERSION: u8 = 128;
             const WIDE: u8 = 1;
             header.extend_from_slice(&[VERSION, WIDE]);
-            let (columns, nulls) = (2, 0);
+            let columns = 2;
+            let nulls = 0;
             header.put_u16_le(columns);
             header.put_u16_le(nulls);
             for number in [C.0 as u32, P.0 as u32, CHECKSUM_BYTES as u32, value_bytes as u32] {

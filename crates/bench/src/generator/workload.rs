@@ -361,7 +361,8 @@ impl Generator {
     }
 
     fn txn(&mut self) -> Txn {
-        let (count, first) = (self.dataset.count(), self.chooser.index(&mut self.rng));
+        let count = self.dataset.count();
+        let first = self.chooser.index(&mut self.rng);
         let mut indexes = vec![first];
         for number in 1..self.txn_keys as u64 {
             indexes.push(match self.stride {
@@ -466,7 +467,8 @@ mod tests {
         for txn in txns(Workload::TxnWrite, "").take(100) {
             assert_eq!((txn.reads.len(), txn.writes.len()), (0, 1));
         }
-        let (mut reads, mut writes) = (0, 0);
+        let mut reads = 0;
+        let mut writes = 0;
         for txn in txns(Workload::TxnMixed, "--keys-per-txn 5").take(1_000) {
             reads += txn.reads.len();
             writes += txn.writes.len();
@@ -499,7 +501,8 @@ mod tests {
         let dataset = Rc::new(Dataset::new(b"", 100, 32));
         let mut generator =
             Generator::new(Workload::YcsbD, dataset.clone(), KeyChooser::latest(100), 0, 10, 1);
-        let (mut inserted, mut read) = (BTreeSet::new(), 0);
+        let mut inserted = BTreeSet::new();
+        let mut read = 0;
         for _ in 0..20_000 {
             match generator.next_op() {
                 Op::Put { key, .. } => assert!(inserted.insert(key), "a key was inserted twice"),

@@ -75,7 +75,8 @@ pub(crate) async fn measure_aggregates(
         None => (capacity(target, Workload::TxnRead, &args.load).await? / 4.0).round(),
     };
     let load = LoadArgs { rate: Some(rate), ..args.load.clone() };
-    let (mut rounds, completed) = (Vec::new(), Cell::new(0));
+    let mut rounds = Vec::new();
+    let completed = Cell::new(0);
     for _ in 0..args.rounds {
         let aggregating = async {
             let end = clock::now() + load.warmup + load.seconds;

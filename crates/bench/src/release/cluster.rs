@@ -94,7 +94,8 @@ impl Cluster {
         let scheduler = Node::new(&directory, "scheduler", &listen_address, &roles, settings);
         let endpoint = listen_address.clone();
         let stores = (1..=stores).map(|number| {
-            let (listen_address, status) = (address(), address());
+            let listen_address = address();
+            let status = address();
             let roles =
                 ["--roles", "store", "-e", &endpoint, "--addr", &listen_address, "--status-addr"];
             let roles = [&roles[..], &[&status]].concat();
@@ -228,7 +229,8 @@ impl Node {
         roles: &[&str],
         settings: &[String],
     ) -> Node {
-        let (data, ready_file) = (directory.join(name), directory.join(format!("{name}.json")));
+        let data = directory.join(name);
+        let ready_file = directory.join(format!("{name}.json"));
         let mut arguments = vec!["start".to_owned()];
         arguments.extend(roles.iter().map(|word| (*word).to_owned()));
         arguments.extend(["--data".to_owned(), data.display().to_string()]);
@@ -266,7 +268,8 @@ impl Node {
                 return Err(Error::Program { program: PROGRAM, reason: reason() });
             }
             if deadline < clock::now() {
-                let (program, seconds) = (PROGRAM, READY_SECONDS);
+                let program = PROGRAM;
+                let seconds = READY_SECONDS;
                 return Err(Error::NotReady { program, seconds, reason: reason() });
             }
             tokio::time::sleep(READY_POLL_INTERVAL).await;

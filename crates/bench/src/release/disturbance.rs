@@ -90,7 +90,8 @@ impl<'a> Baseline<'a> {
     ) -> Result<(Disturbance, T), Error> {
         let Baseline { target, workload, load, rate, quiet } = self;
         let (disturbed, result) = tokio::join!(window(target, workload, &load, "disturbed"), event);
-        let (disturbed, result) = (disturbed?, result?);
+        let disturbed = disturbed?;
+        let result = result?;
         let params = RunParams::new(workload, target.name(), target.batch(), &load);
         Ok((Disturbance::new(params, rate, quiet, disturbed), result))
     }
@@ -170,8 +171,10 @@ impl fmt::Display for Disturbance {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{}", self.params)?;
         for (what, stats) in [("baseline", &self.quiet), ("disturbed", &self.disturbed)] {
-            let (p50, p99) = (stats.p50_us as f64 / 1e3, stats.p99_us as f64 / 1e3);
-            let (max, errors) = (stats.max_us as f64 / 1e3, stats.errors);
+            let p50 = stats.p50_us as f64 / 1e3;
+            let p99 = stats.p99_us as f64 / 1e3;
+            let max = stats.max_us as f64 / 1e3;
+            let errors = stats.errors;
             let shed = stats.shed;
             writeln!(
                 f,

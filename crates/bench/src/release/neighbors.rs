@@ -163,7 +163,8 @@ pub(crate) async fn measure_neighbors(
         tallies.entry(kind).or_default().add(tally);
     }
     let survived = (!pids.is_empty()).then(|| process::usage(&pids).is_some());
-    let (neighbors, peak_bytes) = (args.neighbors, process::peak_bytes(&pids));
+    let neighbors = args.neighbors;
+    let peak_bytes = process::peak_bytes(&pids);
     Ok(NeighborsReport { neighbors, growth, gets, puts, tallies, survived, peak_bytes })
 }
 
@@ -177,7 +178,8 @@ async fn measure_growth(
     let mut growth = Vec::new();
     for &kind in kinds {
         let tries = if kind == Kind::SplitRegion { 1 } else { SAMPLES };
-        let (mut tenth, mut at_max) = (Vec::new(), Vec::new());
+        let mut tenth = Vec::new();
+        let mut at_max = Vec::new();
         for _ in 0..tries {
             tenth.push(measure_request(neighbor, kind, Size::Tenth, pids).await?);
             at_max.push(measure_request(neighbor, kind, Size::Max, pids).await?);
@@ -220,7 +222,8 @@ async fn run_neighbors(
     length: Duration,
 ) -> Result<Tallies, Error> {
     let os_error = |source| Error::Os { what: "start the neighbors thread", source };
-    let (endpoints, kinds) = (endpoints.to_vec(), kinds.to_vec());
+    let endpoints = endpoints.to_vec();
+    let kinds = kinds.to_vec();
     let (sender, receiver) = oneshot::channel();
     let body = move || {
         // If the priority cannot be lowered, run at normal priority.

@@ -134,7 +134,8 @@ impl Pd {
             }
             if deadline < clock::now() {
                 let reason = format!("{unhealthy} regions are not fully replicated");
-                let (program, seconds) = ("the cluster", REPLICATED_SECONDS);
+                let program = "the cluster";
+                let seconds = REPLICATED_SECONDS;
                 return Err(Error::NotReady { program, seconds, reason });
             }
             tokio::time::sleep(POLL_INTERVAL).await;

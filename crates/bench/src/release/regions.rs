@@ -63,8 +63,8 @@ pub(crate) async fn run(args: RegionsArgs, endpoints: &[String], json: bool) -> 
         unless_signalled(target.split(regions)).await?;
         let count = target.routes().count();
         let progress = Progress::new(&format!("{count} regions"));
-        let (generator, plan) =
-            (round_robin_puts(&target, &args.load, max_regions), args.load.plan(args.load.warmup));
+        let generator = round_robin_puts(&target, &args.load, max_regions);
+        let plan = args.load.plan(args.load.warmup);
         let measurement = measure(&target, generator, &plan, &progress).await?;
         let stats = WindowStats::new(&measurement);
         steps.push(Step::new(count, stats, steps.first().map(|step| &step.stats)));

@@ -103,7 +103,8 @@ async fn move_replica(pd: &Pd, region: u64) -> Result<Duration, Error> {
         return Err(Error::Usage(message.to_owned()));
     };
     let started = clock::now();
-    let (from, name) = (from.store_id, "transfer-peer");
+    let from = from.store_id;
+    let name = "transfer-peer";
     let operator =
         json!({ "name": name, "region_id": region, "from_store_id": from, "to_store_id": to });
     pd.add_operator(&operator).await?;
@@ -114,7 +115,8 @@ async fn move_replica(pd: &Pd, region: u64) -> Result<Duration, Error> {
             return Ok(clock::now() - started);
         }
         if clock::now() - started > MOVE_TIMEOUT {
-            let (program, seconds) = ("the new replica", MOVE_TIMEOUT.as_secs());
+            let program = "the new replica";
+            let seconds = MOVE_TIMEOUT.as_secs();
             return Err(Error::NotReady { program, seconds, reason: format!("{now:?}") });
         }
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -223,7 +223,8 @@ impl fmt::Display for TimestampsReport {
         )?;
         write!(f, "       p50       p99")?;
         for Step { clients, streams, together, per_second, p50_us, p99_us } in &self.steps {
-            let (p50, p99) = (Micros(*p50_us).to_string(), Micros(*p99_us).to_string());
+            let p50 = Micros(*p50_us).to_string();
+            let p99 = Micros(*p99_us).to_string();
             write!(f, "\n  {clients:>7}  {streams:>7}  {per_second:>10.0} {p50:>9} {p99:>9}")?;
             if !together {
                 f.write_str("  unbatched")?;

@@ -147,14 +147,16 @@ impl MockCluster {
         let mut call = Call::new(request, self.layout, self.options, 7);
         let mut inputs =
             BinaryHeap::from([Arrival { at: self.now, number: 0, input: Input::Start }]);
-        let (mut outputs, mut number) = (Vec::new(), 0);
+        let mut outputs = Vec::new();
+        let mut number = 0;
         loop {
             self.in_flight_max = self.in_flight_max.max(inputs.len());
             let Arrival { at, input, .. } =
                 inputs.pop().expect("an unfinished call must have a pending input");
             self.now = self.now.max(at);
             if self.is_crashed {
-                let (who, what) = ("this client".to_owned(), "the client crashed".to_owned());
+                let who = "this client".to_owned();
+                let what = "the client crashed".to_owned();
                 return Err(Error::BadAnswer { who, what });
             }
             call.step(at, input, &mut self.cache, &mut outputs);

@@ -692,7 +692,8 @@ fn undecodable_region_boundary_returns_error() {
 /// compare-and-swap.
 #[test]
 fn random_operations_match_map_model() {
-    let (mut succeeded, mut undetermined_count) = (0, 0);
+    let mut succeeded = 0;
+    let mut undetermined_count = 0;
     for seed in 0..300 {
         let mut random = seed;
         let mut next = |n: u64| splitmix64(&mut random) % n;
@@ -729,8 +730,8 @@ fn random_operations_match_map_model() {
                 cluster.faults.push_back(fault);
             }
             let value = Bytes::from(format!("{seed}.{step}"));
-            let (start, end) =
-                (key(next(8)), if next(3) == 0 { Bytes::new() } else { key(next(8)) });
+            let start = key(next(8));
+            let end = if next(3) == 0 { Bytes::new() } else { key(next(8)) };
             let range = KeyRange { start, end };
             let direction = if next(2) == 0 { Direction::Forward } else { Direction::Reverse };
             let some_keys: Vec<Bytes> = (0..next(6)).map(|_| key(next(8))).collect();

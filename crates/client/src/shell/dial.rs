@@ -184,7 +184,8 @@ impl Dialer {
     + use<> {
         let Dialer { host_port, security, connect_timeout, liveness, .. } = self.clone();
         tower::service_fn(move |uri: Uri| {
-            let (host_port, security) = (host_port.clone(), security.clone());
+            let host_port = host_port.clone();
+            let security = security.clone();
             let liveness = liveness.clone();
             async move {
                 let connecting = async move {

@@ -108,7 +108,8 @@ impl Client {
         let mut context = wire::context(&target.context, layout);
         context.request_source = self.request_source.to_owned();
         let KeyRange { start: start_key, end: end_key } = request_range;
-        let (since, until) = (since.0, until.0);
+        let since = since.0;
+        let until = until.0;
         let request = WrittenRequest { context: Some(context), start_key, end_key, since, until };
         let mut store = TxnExportClient::new(channel).max_decoding_message_size(usize::MAX);
         let response = match store.written(request).await {
@@ -188,7 +189,8 @@ impl Client {
     pub(super) fn rpc_error(&self, target: &Target, status: &tonic::Status) -> Error {
         match send::classify_status(status) {
             Ok(StoreError::Refused { code: Code::Unsupported, .. }) => {
-                let (store, address) = (target.store, &target.address);
+                let store = target.store;
+                let address = &target.address;
                 let message =
                     format!("store {store} at {address} does not support this backup request");
                 Error::refused(Code::Unsupported, message)

@@ -52,7 +52,9 @@ pub(super) struct Failover<'a> {
 
 impl<'a> Failover<'a> {
     pub(super) fn new(scheduler: &'a Scheduler) -> Failover<'a> {
-        let (started, failures, other_clusters) = (Instant::now(), Vec::new(), Vec::new());
+        let started = Instant::now();
+        let failures = Vec::new();
+        let other_clusters = Vec::new();
         Failover {
             scheduler,
             started,

@@ -115,21 +115,23 @@ impl Client {
                            because it was not created with gc_management_type = keyspace_level";
             return Err(Error::refused(Code::InvalidRequest, message));
         };
-        let (scheduler, target) = (&self.inner.scheduler, self.gc_target(life_time).await?);
+        let scheduler = &self.inner.scheduler;
+        let target = self.gc_target(life_time).await?;
         let request = pdpb::AdvanceTxnSafePointRequest {
             header: None,
             keyspace_scope: keyspace_scope(id),
             target: target.0.max(state.txn_safe_point),
         };
         let allowed = scheduler.advance_txn_safe_point(request).await?.new_txn_safe_point;
-        let (allowed, old_safe_point) =
-            (TimeStamp(allowed).min(target), TimeStamp(state.gc_safe_point));
+        let allowed = TimeStamp(allowed).min(target);
+        let old_safe_point = TimeStamp(state.gc_safe_point);
         let mut round =
             GcRound { old_safe_point, safe_point: old_safe_point, target, locks_resolved: 0 };
         if old_safe_point < allowed {
             let ranges = data_ranges(KeyMode::Txn);
             round.locks_resolved = self.resolve_locks_of(Some(id), ranges, allowed).await?;
-            let (keyspace_scope, target) = (keyspace_scope(id), allowed.0);
+            let keyspace_scope = keyspace_scope(id);
+            let target = allowed.0;
             let request = pdpb::AdvanceGcSafePointRequest { header: None, keyspace_scope, target };
             scheduler.advance_gc_safe_point(request).await?;
             round.safe_point = allowed;
@@ -173,7 +175,8 @@ impl Client {
         ranges: Vec<KeyRange>,
         safe_point: TimeStamp,
     ) -> Result<u64> {
-        let (client, all) = (self.with_full_keys(), self.keyspace_safe_points().await?);
+        let client = self.with_full_keys();
+        let all = self.keyspace_safe_points().await?;
         let mut resolved = 0;
         for mut rest in ranges {
             loop {
@@ -255,7 +258,8 @@ impl Client {
         let encode =
             |bound: &Bytes| if bound.is_empty() { Bytes::new() } else { key::encode(bound) };
         let mut remaining = KeyRange { start: encode(&range.start), end: encode(&range.end) };
-        let (mut page, mut resolved) = (range.clone(), 0);
+        let mut page = range.clone();
+        let mut resolved = 0;
         loop {
             let (locks, region_end) = self.scan_locks(&remaining.start, &page, safe_point).await?;
             let resume_at = locks.get(LOCKS_PER_SCAN as usize - 1).map(|last| last.key.clone());
@@ -278,7 +282,8 @@ impl Client {
         range: &KeyRange,
         safe_point: TimeStamp,
     ) -> Result<(Vec<Lock>, Bytes)> {
-        let (started, mut backoff) = (Instant::now(), Backoff::new(self.next_seed()));
+        let started = Instant::now();
+        let mut backoff = Backoff::new(self.next_seed());
         loop {
             match self.try_scan_locks(region_key, range, safe_point).await {
                 Err(error) if error.is_retryable() => {

@@ -74,7 +74,8 @@ impl Drop for Protection {
 
 impl BarrierKeeper {
     pub(super) fn new(scheduler: Arc<Scheduler>) -> Arc<BarrierKeeper> {
-        let (client_id, epoch) = (random_seed(), Instant::now());
+        let client_id = random_seed();
+        let epoch = Instant::now();
         Arc::new(BarrierKeeper { scheduler, client_id, epoch, state: Mutex::default() })
     }
 

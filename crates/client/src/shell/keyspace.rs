@@ -89,7 +89,8 @@ impl Client {
         }
         let scheduler = &self.inner.scheduler;
         let loaded = scheduler.call_with_failover(|channel| {
-            let (header, name) = (scheduler.header(), name.to_owned());
+            let header = scheduler.header();
+            let name = name.to_owned();
             let request = keyspacepb::LoadKeyspaceRequest { header, name, ..Default::default() };
             async move { KeyspaceClient::new(channel).load_keyspace(request).await }
         });
@@ -191,7 +192,8 @@ impl Client {
     /// Followers forward the request to the leader.
     pub(super) async fn call_http(&self, request: &str, body: &str) -> Result<http::Response> {
         let scheduler = &self.inner.scheduler;
-        let (security, timeout) = (scheduler.security(), self.inner.call.timeout);
+        let security = scheduler.security();
+        let timeout = self.inner.call.timeout;
         let mut failures = Vec::new();
         for endpoint in scheduler.in_order() {
             let reason = match http::send(security, &endpoint, request, body, timeout).await {

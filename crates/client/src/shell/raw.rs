@@ -109,7 +109,8 @@ impl RawClient {
         value: impl Into<Bytes>,
         ttl: Option<Duration>,
     ) -> Result<()> {
-        let (key, value) = (key.into(), value.into());
+        let key = key.into();
+        let value = value.into();
         self.run_write(Request::Put { cf: self.cf, key, value, ttl_secs: ttl_secs(ttl) }).await
     }
 

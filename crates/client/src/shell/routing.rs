@@ -23,7 +23,8 @@ impl Client {
     pub async fn locate(&self, layout: KeyLayout, key: &Bytes) -> Result<Location> {
         let inner = &*self.inner;
         let api_version = self.scope().api_version(layout, key);
-        let (key, started) = (layout.region_key(key), Instant::now());
+        let key = layout.region_key(key);
+        let started = Instant::now();
         let mut backoff = Backoff::new(self.next_seed());
         loop {
             let query = match inner.routes().locate(&key) {
@@ -46,7 +47,8 @@ impl Client {
                 }
                 Err(error) => return Err(error),
                 Ok(()) => {
-                    let (operation, cause) = ("region lookup".to_owned(), None);
+                    let operation = "region lookup".to_owned();
+                    let cause = None;
                     return Err(Error::Timeout { operation, after: started.elapsed(), cause });
                 }
             }

@@ -311,7 +311,8 @@ impl Scheduler {
             }
         }
         let members = Mutex::new(members);
-        let (cluster_id, api_mode) = (OnceCell::new(), OnceLock::new());
+        let cluster_id = OnceCell::new();
+        let api_mode = OnceLock::new();
         Ok(Scheduler { cluster_id, api_mode, timeout, security, members })
     }
 
@@ -876,7 +877,8 @@ mod tests {
 
     #[test]
     fn member_list_refreshes_after_failover_and_periodically() {
-        let (mut members, start) = (Members::default(), Instant::now());
+        let mut members = Members::default();
+        let start = Instant::now();
         assert_eq!(members.record_response("a:1", start), Some(Duration::MAX));
         assert_eq!(members.record_response("a:1", start), None);
         assert_eq!(members.record_response("b:1", start), Some(Duration::MAX));

@@ -118,7 +118,8 @@ pub(super) async fn exchange(
                 .map(|errors| all_or_nothing(errors, Reply::Done))
         }
         Command::Lock(lock) => {
-            let (keys, wants_values) = (lock.keys.clone(), lock.wants_values);
+            let keys = lock.keys.clone();
+            let wants_values = lock.wants_values;
             let request = lock_to_proto(lock, context);
             let response = store.send(request).await?;
             check_region_error(response.region_error, request_context).and_then(|()| {
@@ -394,7 +395,8 @@ fn lock(info: pb::LockInfo) -> Lock {
 
 /// Separates the pairs of a read response from its per-key errors, such as locks.
 fn pairs(pairs: Vec<pb::KvPair>) -> Result<TxnResponse, StoreError> {
-    let (mut found, mut errors) = (Vec::new(), Vec::new());
+    let mut found = Vec::new();
+    let mut errors = Vec::new();
     for pair in pairs {
         match pair.error {
             None => found.push(Pair { key: pair.key, value: pair.value }),

@@ -91,7 +91,8 @@ async fn fetch(
 ) -> Result<TimeStamp> {
     let mut failover = Failover::new(scheduler);
     if let Some(open) = stream {
-        let (address, attempt_timeout) = (open.address.to_string(), failover.attempt_timeout());
+        let address = open.address.to_string();
+        let attempt_timeout = failover.attempt_timeout();
         match tokio::time::timeout(attempt_timeout, exchange(scheduler, open, count)).await {
             Ok(Ok(last)) => {
                 scheduler.record_response(&address).await;
@@ -183,7 +184,8 @@ fn last_timestamp(response: &pdpb::TsoResponse, count: u32) -> Result<TimeStamp,
     if response.count != count {
         return Err(format!("got {} timestamps, expected {count}", response.count));
     }
-    let (physical, logical) = (timestamp.physical, timestamp.logical);
+    let physical = timestamp.physical;
+    let logical = timestamp.logical;
     let (Ok(physical), Ok(logical)) = (u64::try_from(physical), u64::try_from(logical)) else {
         return Err(format!("negative timestamp {physical}.{logical}"));
     };

@@ -198,7 +198,8 @@ impl TxnClient {
     /// Runs a cleanup command, if any, in a background task.
     fn spawn_cleanup(&self, cleanup: Option<Command>) {
         let Some(command) = cleanup else { return };
-        let (client, options) = (self.client.clone(), self.options);
+        let client = self.client.clone();
+        let options = self.options;
         let task = tokio::spawn(async move {
             // If the cleanup fails, other clients resolve the locks when they encounter them.
             let _ = client.run(Request::Txn(command), options).await;
@@ -523,7 +524,8 @@ impl Transaction {
         let Some(plan) = self.core.lock_plan(keys, intent) else {
             return Ok(());
         };
-        let (timeout, seed) = (self.txns.options.timeout, self.txns.client.next_seed());
+        let timeout = self.txns.options.timeout;
+        let seed = self.txns.client.next_seed();
         let finished = self.txns.drive(Lock::new(plan.clone(), timeout, seed)).await;
         self.txns.spawn_cleanup(finished.then);
         self.core.on_locked(plan, finished.result?);
@@ -547,7 +549,8 @@ impl Transaction {
     /// Returns [`Error::Undetermined`] if the transaction may have committed. After any other
     /// error, the transaction has not committed and never will.
     pub async fn commit(mut self) -> Result<Option<TimeStamp>> {
-        let (timeout, seed) = (self.txns.options.timeout, self.txns.client.next_seed());
+        let timeout = self.txns.options.timeout;
+        let seed = self.txns.client.next_seed();
         let finished = self.txns.drive(Commit::new(self.core.commit_plan(), timeout, seed)).await;
         self.stop_heart_beat();
         self.txns.spawn_cleanup(finished.then);

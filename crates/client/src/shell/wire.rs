@@ -157,7 +157,8 @@ pub(super) fn region_error(error: errorpb::Error, context: &RequestContext) -> S
         let wait = busy.backoff_ms.max(u64::from(busy.estimated_wait_ms));
         RegionError::ServerIsBusy { reason: busy.reason, retry_after: Duration::from_millis(wait) }
     } else if let Some(stale) = error.data_is_not_ready {
-        let (peer, safe_ts) = (PeerId(stale.peer_id), TimeStamp(stale.safe_ts));
+        let peer = PeerId(stale.peer_id);
+        let safe_ts = TimeStamp(stale.safe_ts);
         RegionError::DataIsNotReady { region, peer, safe_ts }
     } else if let Some(large) = error.raft_entry_too_large {
         RegionError::RaftEntryTooLarge { region, size: large.entry_size }

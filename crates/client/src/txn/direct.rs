@@ -55,7 +55,8 @@ pub fn read_keys(
     snapshot: &dyn Snapshot,
     keys: &[Bytes],
 ) -> txn::Result<TxnResponse> {
-    let (mut pairs, mut errors) = (Vec::new(), Vec::new());
+    let mut pairs = Vec::new();
+    let mut errors = Vec::new();
     for (key, found) in read.batch_get(snapshot, keys)? {
         match found {
             Ok((_, value)) => pairs.push(Pair { key, value }),
@@ -82,7 +83,8 @@ pub fn scan(
         key_only: keys_only,
         ..ScanOptions::limit(limit)
     };
-    let (mut pairs, mut errors) = (Vec::new(), Vec::new());
+    let mut pairs = Vec::new();
+    let mut errors = Vec::new();
     for found in read.scan(snapshot, range, &options)? {
         match found {
             Ok(KvPair { key, value }) if errors.is_empty() => pairs.push(Pair { key, value }),

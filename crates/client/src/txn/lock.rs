@@ -168,7 +168,8 @@ impl Lock {
             Reply::Refused => {}
             _ => return Err(unexpected_reply(&response)),
         }
-        let (mut locks, mut conflict) = (Vec::new(), None);
+        let mut locks = Vec::new();
+        let mut conflict = None;
         for error in response.errors {
             match error {
                 KeyError::Locked(lock) => locks.push(*lock),
@@ -225,7 +226,8 @@ impl Machine for Lock {
 
     fn step(&mut self, now: Duration, input: Input) -> Output<Finished> {
         self.advance(now, input).unwrap_or_else(|error: Error| {
-            let (start_ts, for_update_ts) = (self.plan.start_ts, self.for_update_ts);
+            let start_ts = self.plan.start_ts;
+            let for_update_ts = self.for_update_ts;
             let mut keys = self.plan.keys.clone();
             keys.retain(|key| !self.plan.held.contains(key));
             // Without a `for_update_ts`, no lock request has been sent and there is nothing to

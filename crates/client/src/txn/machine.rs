@@ -115,7 +115,8 @@ pub(super) struct RetryBudget {
 
 impl RetryBudget {
     pub(super) fn new(operation: &'static str, timeout: Duration, seed: u64) -> RetryBudget {
-        let (started, backoff) = (Duration::ZERO, Backoff::new(seed));
+        let started = Duration::ZERO;
+        let backoff = Backoff::new(seed);
         RetryBudget { operation, timeout, started, backoff, first_error: None }
     }
 

@@ -185,7 +185,8 @@ pub(crate) fn absorb(
     layout: KeyLayout,
 ) -> Result<Option<Command>, String> {
     let errors = response.errors;
-    let (mut unfinished, mut next) = (None, None);
+    let mut unfinished = None;
+    let mut next = None;
     let reply = match (sent, response.reply) {
         (_, Reply::Refused) => {
             if errors.is_empty() {

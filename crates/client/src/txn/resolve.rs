@@ -118,7 +118,8 @@ impl Resolver {
             holder.keys.sort_unstable();
             holder.keys.dedup();
         }
-        let (state, resolved) = (State::FetchingTimestamp, Resolved::default());
+        let state = State::FetchingTimestamp;
+        let resolved = Resolved::default();
         Resolver { queue, caller_ts, now_ts: TimeStamp::ZERO, state, resolved, decision: None }
     }
 

@@ -291,10 +291,8 @@ fn commit_below_gc_safe_point_is_undetermined() {
 fn write_conflict_fails_and_leaves_no_locks() {
     for mode in MODES {
         let mut cluster = seeded_cluster(KeyLayout::TxnV1, &["m"]);
-        let (first, second) = (
-            txn_setting_all_keys(&mut cluster, mode, "first"),
-            txn_setting_all_keys(&mut cluster, mode, "second"),
-        );
+        let first = txn_setting_all_keys(&mut cluster, mode, "first");
+        let second = txn_setting_all_keys(&mut cluster, mode, "second");
         let at = must_commit(&mut cluster, &second);
         let error = commit(&mut cluster, &first).unwrap().unwrap_err();
         let key = "a".into();
@@ -310,16 +308,15 @@ fn write_conflict_fails_and_leaves_no_locks() {
 fn older_txn_aborts_immediately_on_newer_lock() {
     for mode in MODES {
         let mut cluster = seeded_cluster(KeyLayout::TxnV1, &["m"]);
-        let (first, second) = (
-            txn_setting_all_keys(&mut cluster, mode, "first"),
-            txn_setting_all_keys(&mut cluster, mode, "second"),
-        );
+        let first = txn_setting_all_keys(&mut cluster, mode, "first");
+        let second = txn_setting_all_keys(&mut cluster, mode, "second");
         // The second transaction's client crashes after prewriting one region. Once the first
         // transaction prewrites too, each transaction holds locks that the other needs.
         cluster.faults = [Fault::None, Fault::Crash(false)].into();
         assert!(commit(&mut cluster, &second).is_none());
         cluster.is_crashed = false;
-        let (started_at, locks) = (cluster.now, cluster.txn_store.locks().len());
+        let started_at = cluster.now;
+        let locks = cluster.txn_store.locks().len();
         assert!(locks > 0, "{mode:?}");
         let error = commit(&mut cluster, &first).unwrap().unwrap_err();
         assert_eq!(error.kind(), Kind::Conflict, "{mode:?}: {error}");

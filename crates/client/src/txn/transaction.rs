@@ -123,7 +123,8 @@ impl Transaction {
     /// Returns the buffered pairs for `keys`. If some keys are not buffered, also returns a command
     /// that reads them from the snapshot.
     pub fn batch_get(&self, keys: &[Bytes]) -> (Vec<Pair>, Option<Command>) {
-        let (mut known, mut unknown) = (Vec::new(), Vec::new());
+        let mut known = Vec::new();
+        let mut unknown = Vec::new();
         for key in keys {
             match self.buffered_value(key) {
                 Some(Some(value)) => known.push(Pair::new(key.clone(), value)),
@@ -334,7 +335,8 @@ impl Transaction {
             mutations.push(Mutation { op, key: key.clone(), value, is_locked });
         }
         for key in self.locked.keys().filter(|key| !self.buffer.contains_key(*key)) {
-            let (op, key) = (Op::Lock, key.clone());
+            let op = Op::Lock;
+            let key = key.clone();
             mutations.push(Mutation { op, key, value: Bytes::new(), is_locked: true });
         }
         mutations.sort_unstable_by(|a, b| a.key.cmp(&b.key));
@@ -360,7 +362,8 @@ impl Transaction {
     /// none.
     pub fn rollback(&self) -> Option<Command> {
         let keys: Vec<Bytes> = self.locked.keys().cloned().collect();
-        let (start_ts, for_update_ts) = (self.start_ts, TimeStamp::MAX);
+        let start_ts = self.start_ts;
+        let for_update_ts = TimeStamp::MAX;
         (!keys.is_empty()).then_some(Command::Unlock { keys, start_ts, for_update_ts })
     }
 }

@@ -399,7 +399,8 @@ impl Pd for Scheduler {
         &self,
         request: Request<tonic::Streaming<pdpb::TsoRequest>>,
     ) -> RpcResult<tonic::codegen::BoxStream<pdpb::TsoResponse>> {
-        let (world, requests) = (self.world.clone(), self.timestamp_requests.clone());
+        let world = self.world.clone();
+        let requests = self.timestamp_requests.clone();
         let (alive, mut broken) = tokio::sync::watch::channel(());
         world.lock().unwrap().streams.push(alive);
         let responses = request.into_inner().map(move |request| {

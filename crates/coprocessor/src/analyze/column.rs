@@ -24,7 +24,8 @@ pub(super) struct Column {
 
 impl Column {
     pub(super) fn new(sampled: usize, hashes: usize, counts: Option<CountSketch>) -> Column {
-        let (distinct, sample) = (DistinctSketch::new(hashes), Sample::new(sampled));
+        let distinct = DistinctSketch::new(hashes);
+        let sample = Sample::new(sampled);
         Column { nulls: 0, values: 0, bytes: 0, distinct, counts, sample }
     }
 

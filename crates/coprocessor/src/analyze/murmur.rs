@@ -6,7 +6,8 @@ const C2: u64 = 0x4cf5_ad43_2745_937f;
 
 /// Returns the two 64-bit halves of the hash of `bytes`.
 pub(super) fn hash(bytes: &[u8]) -> (u64, u64) {
-    let (mut h1, mut h2) = (0, 0);
+    let mut h1 = 0;
+    let mut h2 = 0;
     let (blocks, rest) = bytes.as_chunks::<16>();
     for block in blocks {
         let (k1, k2) = mix_block(block);
@@ -31,7 +32,8 @@ pub(super) fn hash(bytes: &[u8]) -> (u64, u64) {
 
 fn mix_block(block: &[u8; 16]) -> (u64, u64) {
     let both = u128::from_le_bytes(*block);
-    let (k1, k2) = (both as u64, (both >> 64) as u64);
+    let k1 = both as u64;
+    let k2 = (both >> 64) as u64;
     let k1 = k1.wrapping_mul(C1).rotate_left(31).wrapping_mul(C2);
     let k2 = k2.wrapping_mul(C2).rotate_left(33).wrapping_mul(C1);
     (k1, k2)

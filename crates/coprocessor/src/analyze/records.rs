@@ -52,7 +52,9 @@ pub(super) struct Cell<'r> {
 impl Records {
     /// Creates a reader. Fails if a column has an unsupported type or collation.
     pub(super) fn new(table: Table) -> Result<Records> {
-        let (mut columns, mut offsets, mut equalities) = (Vec::new(), Vec::new(), Vec::new());
+        let mut columns = Vec::new();
+        let mut offsets = Vec::new();
+        let mut equalities = Vec::new();
         let mut offset_by_id = FxHashMap::default();
         for column in table.columns {
             let field_type = column.supported_type()?;

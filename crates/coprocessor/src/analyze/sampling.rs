@@ -47,7 +47,8 @@ impl FullSampling {
     ) -> Result<FullSampling> {
         // TiDB also sends `bucket_size`, although it builds the histograms itself.
         reject_if(!options.counts.is_empty(), "count-min sketch with TypeFullSampling")?;
-        let (columns, groups) = (options.table.columns.len(), options.groups);
+        let columns = options.table.columns.len();
+        let groups = options.groups;
         cx.grow((columns + groups.len()) * size_of::<Totals>())?;
         let totals =
             || Totals { nulls: 0, bytes: 0, distinct: DistinctSketch::new(options.hashes) };

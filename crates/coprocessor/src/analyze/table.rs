@@ -115,7 +115,8 @@ impl Statistics for MixedStatistics {
     }
 
     fn finish(self) -> tipb::AnalyzeMixedResp {
-        let (columns_resp, index_resp) = (Some(self.columns.finish()), Some(self.key.finish()));
+        let columns_resp = Some(self.columns.finish());
+        let index_resp = Some(self.key.finish());
         tipb::AnalyzeMixedResp { columns_resp, index_resp }
     }
 }

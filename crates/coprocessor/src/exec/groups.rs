@@ -72,7 +72,8 @@ impl Groups {
             self.get_or_insert(&[]);
             return Ok(RowGroups::One);
         };
-        let (mut groups, mut key) = (Vec::with_capacity(rows), Vec::new());
+        let mut groups = Vec::with_capacity(rows);
+        let mut key = Vec::new();
         for nth in 0..rows {
             by.write_group_key(columns, nth, &mut key, cx)?;
             groups.push(self.get_or_insert(&key));

@@ -171,7 +171,9 @@ impl SortKey {
         collation: Collation,
         order: Order,
     ) -> usize {
-        let (start, bytes, mut unencoded) = (self.bytes.len(), &mut self.bytes, None);
+        let start = self.bytes.len();
+        let bytes = &mut self.bytes;
+        let mut unencoded = None;
         match vector {
             _ if vector.is_null(nth) => datum::write_null(bytes),
             Vector::Int(items) if ty.is_unsigned() => {

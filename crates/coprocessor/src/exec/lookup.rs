@@ -37,7 +37,8 @@ impl Executor for TakeLocalRows {
         let Values::Bytes(keys) = batch.column(self.offset).values() else {
             unreachable!("a record key must be a byte string")
         };
-        let (mut local, mut remote) = (self.rows.keys.borrow_mut(), Vec::new());
+        let mut local = self.rows.keys.borrow_mut();
+        let mut remote = Vec::new();
         for position in batch.positions().iter() {
             let key = keys.get(position);
             if local.len() < LOOKUPS_MAX && self.rows.readable.contains(key) {

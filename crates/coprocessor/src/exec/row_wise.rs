@@ -26,7 +26,8 @@ impl Executor for Selection<'_> {
             let truth = condition.run(batch, cx)?.into_ints();
             // Filter without branching: always write the position, and advance only if the row
             // passes. A branch would be unpredictable at around 50% selectivity.
-            let (mut passed, mut count) = (vec![0; truth.len()], 0);
+            let mut passed = vec![0; truth.len()];
+            let mut count = 0;
             for (nth, position) in batch.positions().iter().enumerate() {
                 passed[count] = position as u32;
                 count += usize::from(truth.values[nth] != 0 && !truth.is_null(nth));

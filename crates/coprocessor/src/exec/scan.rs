@@ -112,7 +112,8 @@ impl<'r> Scan<'r> {
         let steps_max = self.batch_rows;
         let has_room =
             |steps, batch: &Batch| steps < steps_max && batch.len() < limit && !batch.is_full();
-        let (mut steps, mut may_continue) = (0, limit > 0);
+        let mut steps = 0;
+        let mut may_continue = limit > 0;
         while may_continue {
             steps += 1;
             if self.current.is_none() {
@@ -122,7 +123,8 @@ impl<'r> Scan<'r> {
             } else if let Some((key, value)) = source.next()? {
                 if self.needs.commit_ts {
                     // The source reuses its buffers, so copy the pair before the next call.
-                    let (key, value) = (key.to_vec(), value.to_vec());
+                    let key = key.to_vec();
+                    let value = value.to_vec();
                     self.push_with_commit_ts(&key, &value, batch, source, cx)?;
                     self.last_key = key;
                 } else {

@@ -174,7 +174,8 @@ impl Aggregate {
             self.counts.resize(groups, 0);
             count(&mut self.counts, arguments, rows, row_groups);
         }
-        let (function, ty) = (self.function, self.argument.ty);
+        let function = self.function;
+        let ty = self.argument.ty;
         let rows = Rows { row_groups, groups };
         match (&mut self.values, arguments.first()) {
             _ if function == Function::Count => Ok(()),

@@ -84,7 +84,9 @@ impl<'p> Program<'p> {
         cx: &mut Context<'_>,
     ) -> Result<Program<'p>> {
         let mut mode = Mode::Vectorised;
-        let (mut steps, mut columns, mut calls) = (Vec::new(), Vec::new(), Vec::<Call<'p>>::new());
+        let mut steps = Vec::new();
+        let mut columns = Vec::new();
+        let mut calls = Vec::<Call<'p>>::new();
         let mut next = expression;
         let root = 'whole: loop {
             cx.grow(size_of::<Step<'_>>())?;
@@ -246,7 +248,8 @@ impl<'p> Call<'p> {
             [8, is_in_union @ (0 | 1)] if name.starts_with("Cast") => *is_in_union == 1,
             _ => return Err(Error::Unsupported(format!("function {name} with field Expr.val"))),
         };
-        let (mut fields, mut children) = (node.children(), Vec::new());
+        let mut fields = node.children();
+        let mut children = Vec::new();
         while let Some(child) = next_child(&mut fields)? {
             cx.grow(size_of::<(&[u8], usize)>())?;
             children.push(child);

@@ -19,7 +19,8 @@ pub(super) fn decode<'p>(
     node: &Node<'p>,
     cx: &Context<'_>,
 ) -> Result<(Vector<'p>, FieldType)> {
-    let (value, declared) = (node.value, &node.declared);
+    let value = node.value;
+    let declared = &node.declared;
     let typed = |ty| declared.refine(FieldType::of(ty));
     let int = |value: i64| Vector::Int(Items::of(vec![value]));
     let is_text = matches!(tp, ExprType::String | ExprType::Bytes);

@@ -161,7 +161,11 @@ impl Kernel {
     }
 
     pub(super) fn new(form: Form, shape: Shape, result: Type) -> Kernel {
-        let (can_fail, is_collated, implied_type, check, stop) = (false, false, None, None, None);
+        let can_fail = false;
+        let is_collated = false;
+        let implied_type = None;
+        let check = None;
+        let stop = None;
         Kernel { form, shape, result, can_fail, is_collated, implied_type, check, stop }
     }
 

@@ -113,18 +113,22 @@ impl<'a> Machine<'a> {
                 stack.push(result.map_err(to_batch_position)?);
             }
             Step::IfNull => {
-                let (b, a) = (stack.pop(), stack.pop());
+                let b = stack.pop();
+                let a = stack.pop();
                 stack.push(for_items!(a, b, a, b as wrap => wrap(compare::if_null(a, b))));
             }
             Step::Branch => {
-                let (condition, unmatched) = (stack.pop().into_ints(), stack.pop().into_ints());
+                let condition = stack.pop().into_ints();
+                let unmatched = stack.pop().into_ints();
                 let (unmatched, matched) = compare::branch(unmatched, &condition);
                 stack.push(Vector::Int(unmatched));
                 stack.push(Vector::Int(matched));
             }
             Step::Choose => {
-                let (value, matched) = (stack.pop(), stack.pop().into_ints());
-                let (unmatched, result) = (stack.pop(), stack.pop());
+                let value = stack.pop();
+                let matched = stack.pop().into_ints();
+                let unmatched = stack.pop();
+                let result = stack.pop();
                 let rows = matched.values.iter().map(|matched| *matched != 0);
                 stack.push(for_items!(result, value, result, value as wrap => {
                     wrap(compare::replace(result, value, rows))
@@ -162,7 +166,8 @@ impl<'a> Machine<'a> {
                 }
             }
             Step::Try(catch) => {
-                let (stack_len, saved_len) = (stack.vectors.len(), saved.len());
+                let stack_len = stack.vectors.len();
+                let saved_len = saved.len();
                 scopes.push(Scope { catch: *catch, start: at, stack_len, saved_len });
             }
             Step::EndTry => drop(scopes.pop()),
@@ -284,7 +289,8 @@ impl When {
     /// Returns the indices of the rows that meet the condition, or `None` if all rows do.
     fn rows(self, stack: &Stack<'_>, cx: &mut Context<'_>) -> crate::Result<Option<Vec<u32>>> {
         let below_top = |depth| stack.top_many(depth + 1).next().expect("count must be positive");
-        let (top, len) = (stack.top(), stack.top().len());
+        let top = stack.top();
+        let len = stack.top().len();
         Ok(match self {
             When::Null => select(len, |nth| top.is_null(nth)),
             When::True => select(len, |nth| int(top, nth).is_some_and(|truth| truth != 0)),

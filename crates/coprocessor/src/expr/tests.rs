@@ -160,8 +160,10 @@ fn division_by_zero_fails_only_strict_writes() {
     let null_dividend = call(Sig::DivideReal, [null(), int(0)]);
     assert_eq!(run(&null_dividend, select()), (Ok(Null), 0));
 
-    let (in_insert, as_warning) = (8, 256);
-    let (strict, mode) = (1 << 21, 1 << 26);
+    let in_insert = 8;
+    let as_warning = 256;
+    let strict = 1 << 21;
+    let mode = 1 << 26;
     for (flags, sql_mode, outcome) in [
         (in_insert, 0, (Ok(Null), 0)),
         (in_insert, mode, (Ok(Null), 1)),
@@ -177,7 +179,9 @@ fn division_by_zero_fails_only_strict_writes() {
 
 #[test]
 fn logic_is_three_valued() {
-    let (no, yes, unknown) = (|| int(0), || int(-3), null);
+    let no = || int(0);
+    let yes = || int(-3);
+    let unknown = null;
     let none = || Ok(Null);
     for (a, b, and, or) in [
         (yes(), yes(), truth(true), truth(true)),

@@ -188,7 +188,8 @@ impl<'a, T: Clone> Items<'a, T> {
 
 impl<'a, T: Item> Items<'a, T> {
     pub(crate) fn collect(items: impl Iterator<Item = Option<T>>) -> Items<'a, T> {
-        let (mut values, mut nulls) = (Vec::with_capacity(items.size_hint().0), Vec::new());
+        let mut values = Vec::with_capacity(items.size_hint().0);
+        let mut nulls = Vec::new();
         for item in items {
             if item.is_none() {
                 nulls.resize(values.len(), false);

@@ -262,7 +262,8 @@ impl<'p> Builder<'p> {
         mut fields: Fields<'p>,
         cx: &mut Context<'_>,
     ) -> Result<Projection<'p>> {
-        let (mut expressions, mut outputs) = (Vec::new(), Vec::new());
+        let mut expressions = Vec::new();
+        let mut outputs = Vec::new();
         while let Some((tag, field)) = fields.next()? {
             match tag {
                 1 => expressions.push(self.output(field.bytes()?, &mut outputs, cx)?),
@@ -277,7 +278,8 @@ impl<'p> Builder<'p> {
         mut fields: Fields<'p>,
         cx: &mut Context<'_>,
     ) -> Result<Box<dyn Executor + 'p>> {
-        let (mut limit, mut partition_by) = (0, KeyColumns::default());
+        let mut limit = 0;
+        let mut partition_by = KeyColumns::default();
         while let Some((tag, field)) = fields.next()? {
             match tag {
                 1 => limit = field.number()?,
@@ -295,7 +297,8 @@ impl<'p> Builder<'p> {
     }
 
     fn top_n(&mut self, mut fields: Fields<'p>, cx: &mut Context<'_>) -> Result<TopN<'p>> {
-        let (mut order_by, mut partition_by) = (KeyColumns::default(), KeyColumns::default());
+        let mut order_by = KeyColumns::default();
+        let mut partition_by = KeyColumns::default();
         let mut limit = 0;
         while let Some((tag, field)) = fields.next()? {
             match tag {
@@ -316,7 +319,8 @@ impl<'p> Builder<'p> {
         columns: &mut KeyColumns<'p>,
         cx: &mut Context<'_>,
     ) -> Result<()> {
-        let (mut expression, mut order) = (None, Order::Ascending);
+        let mut expression = None;
+        let mut order = Order::Ascending;
         let mut fields = Fields::of(item);
         while let Some((tag, field)) = fields.next()? {
             match tag {
@@ -336,8 +340,10 @@ impl<'p> Builder<'p> {
         mut is_streamed: bool,
         cx: &mut Context<'_>,
     ) -> Result<Aggregation<'p>> {
-        let (mut calls, mut group_by) = (Vec::new(), KeyColumns::default());
-        let (mut results, mut groups) = (Vec::new(), Vec::new());
+        let mut calls = Vec::new();
+        let mut group_by = KeyColumns::default();
+        let mut results = Vec::new();
+        let mut groups = Vec::new();
         while let Some((tag, field)) = fields.next()? {
             match tag {
                 1 => group_by
@@ -362,7 +368,8 @@ impl<'p> Builder<'p> {
         let node = Node::read(message, cx)?;
         let (function, name) = aggregate_function(&node)?;
         let declared = node.declared.ty();
-        let (mut arguments, mut children) = (Vec::new(), node.children());
+        let mut arguments = Vec::new();
+        let mut children = node.children();
         while let Some(child) = next_child(&mut children)? {
             let argument = Program::compile_for(child, function.is_sum(), &self.schema, cx)?;
             let argument = self.track_reads(argument);

@@ -49,7 +49,8 @@ impl Lookup {
         let [channel] = request.channels[..] else {
             return Err(Error::Unsupported("more than one intermediate output channel".into()));
         };
-        let (mut at, mut entry_offsets) = (0, Vec::new());
+        let mut at = 0;
+        let mut entry_offsets = Vec::new();
         let mut fields = Fields::of(channel);
         while let Some((tag, field)) = fields.next()? {
             match tag {

@@ -79,7 +79,8 @@ pub(crate) fn next_child<'p>(fields: &mut Fields<'p>) -> Result<Option<&'p [u8]>
 
 impl Declared {
     fn read(message: &[u8], cx: &mut Context<'_>) -> Result<Declared> {
-        let (mut declared, mut elements) = (Declared::default(), Vec::new());
+        let mut declared = Declared::default();
+        let mut elements = Vec::new();
         let mut fields = Fields::of(message);
         while let Some((tag, field)) = fields.next()? {
             match tag {
@@ -148,8 +149,12 @@ impl Declared {
 /// Parses a `tipb::ColumnInfo`.
 pub(crate) fn column(message: &[u8], cx: &mut Context<'_>) -> Result<ColumnInfo> {
     cx.grow(size_of::<ColumnInfo>())?;
-    let (mut id, mut code, mut is_handle, mut default) = (0, 0, false, None);
-    let (mut details, mut elements) = (FieldType::of(Type::Int), Vec::new());
+    let mut id = 0;
+    let mut code = 0;
+    let mut is_handle = false;
+    let mut default = None;
+    let mut details = FieldType::of(Type::Int);
+    let mut elements = Vec::new();
     let mut fields = Fields::of(message);
     while let Some((tag, field)) = fields.next()? {
         match tag {

@@ -47,7 +47,8 @@ pub(super) struct Step<'p> {
 impl<'p> Request<'p> {
     pub(super) fn read(plan: &'p [u8]) -> Result<Request<'p>> {
         let mut request = Request::default();
-        let (mut zone_name, mut zone_offset_s) = (&b""[..], 0);
+        let mut zone_name = &b""[..];
+        let mut zone_offset_s = 0;
         let mut fields = Fields::of(plan);
         while let Some((tag, field)) = fields.next()? {
             match tag {
@@ -83,8 +84,12 @@ impl<'p> Request<'p> {
 
 impl<'p> Step<'p> {
     pub(super) fn read(message: &'p [u8]) -> Result<Step<'p>> {
-        let (mut tp, mut parent, mut is_from_tidb) = (0, None, false);
-        let (mut body, mut bodies, mut others) = (None, 0, Ok(()));
+        let mut tp = 0;
+        let mut parent = None;
+        let mut is_from_tidb = false;
+        let mut body = None;
+        let mut bodies = 0;
+        let mut others = Ok(());
         let mut fields = Fields::of(message);
         while let Some((tag, field)) = fields.next()? {
             match tag {
@@ -138,7 +143,8 @@ fn is_chunk_encoding(encoding: i32) -> Result<bool> {
 
 /// Reads a `tipb::ChunkMemoryLayout`.
 fn is_little_endian(layout: &[u8]) -> Result<bool> {
-    let (mut fields, mut endian) = (Fields::of(layout), 0);
+    let mut fields = Fields::of(layout);
+    let mut endian = 0;
     while let Some((tag, field)) = fields.next()? {
         match tag {
             1 => endian = field.number()?,

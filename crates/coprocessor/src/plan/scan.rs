@@ -41,7 +41,9 @@ impl ScanSpec {
     }
 
     fn of_table(mut fields: Fields<'_>, cx: &mut Context<'_>) -> Result<ScanSpec> {
-        let (mut columns, mut key_ids, mut prefix_ids) = (Vec::new(), Vec::new(), Vec::new());
+        let mut columns = Vec::new();
+        let mut key_ids = Vec::new();
+        let mut prefix_ids = Vec::new();
         let mut is_reverse = false;
         while let Some((tag, field)) = fields.next()? {
             match tag {
@@ -59,8 +61,12 @@ impl ScanSpec {
     }
 
     fn of_index(mut fields: Fields<'_>, cx: &mut Context<'_>) -> Result<ScanSpec> {
-        let (mut table, mut index, mut columns, mut key_columns) = (0, 0, Vec::new(), 0);
-        let (mut is_reverse, mut is_unique) = (false, false);
+        let mut table = 0;
+        let mut index = 0;
+        let mut columns = Vec::new();
+        let mut key_columns = 0;
+        let mut is_reverse = false;
+        let mut is_unique = false;
         while let Some((tag, field)) = fields.next()? {
             match tag {
                 1 => table = field.number()? as i64,

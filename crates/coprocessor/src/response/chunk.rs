@@ -71,7 +71,9 @@ impl ColumnEncoder {
             Type::Bytes | Type::Json | Type::Vector => Layout::Bytes,
             Type::Enum | Type::Set => Layout::Named,
         };
-        let (bitmap, ends, values) = (Vec::new(), Vec::new(), Vec::new());
+        let bitmap = Vec::new();
+        let ends = Vec::new();
+        let values = Vec::new();
         ColumnEncoder { field_type, layout, rows: 0, nulls: 0, bitmap, ends, values }
     }
 
@@ -83,7 +85,8 @@ impl ColumnEncoder {
         datum: &Datum<'_>,
         time_zone: &TimeZone,
     ) -> Result<usize, DecodeError> {
-        let (before, width) = (self.len(), self.layout.width());
+        let before = self.len();
+        let width = self.layout.width();
         if self.rows.is_multiple_of(8) {
             self.bitmap.push(0);
         }
@@ -134,7 +137,8 @@ impl ColumnEncoder {
 
     #[inline]
     fn write_value(&mut self, datum: &Datum<'_>, time_zone: &TimeZone) -> Result<(), DecodeError> {
-        let (field_type, out) = (&self.field_type, &mut self.values);
+        let field_type = &self.field_type;
+        let out = &mut self.values;
         match (self.layout, field_type.ty, datum) {
             (Layout::Int, ..) => out.extend_from_slice(&number(datum)?.to_le_bytes()),
             (Layout::Float, _, Datum::Real(value)) => out.extend((*value as f32).to_le_bytes()),
@@ -225,7 +229,8 @@ fn write_decimal(stored: &[u8], shown: i32, out: &mut Vec<u8>) -> Result<(), Dec
     let end = out.len() + DECIMAL_BYTES;
     let shown = u8::try_from(shown).map_or(scale, |shown| shown.min(scale));
     out.extend([0, scale, shown, is_negative.into()]);
-    let (mut integer_digits, mut unread) = (0, precision - scale);
+    let mut integer_digits = 0;
+    let mut unread = precision - scale;
     while unread != 0 {
         let digits = (unread - 1) % WORD_DIGITS + 1;
         let word = read_group(digits)?;

@@ -144,7 +144,8 @@ impl EntryLayout {
 
         write_key_columns(indexed, &mut rest, restorer.as_ref(), out, cx)?;
         let partition = index::take_partition(&mut rest)?.or(value.partition);
-        let (table, stored_handle) = (partition.unwrap_or(table), rest);
+        let table = partition.unwrap_or(table);
+        let stored_handle = rest;
         match handle {
             [] => {}
             [column] if column.is_handle() => match value.int_handle {

@@ -170,7 +170,8 @@ impl Schema {
         out: &mut Vec<u8>,
         cx: &mut Context<'_>,
     ) -> Result<(), RowFailure> {
-        let (mut row, mut hint) = (None, 0);
+        let mut row = None;
+        let mut hint = 0;
         for &offset in offsets {
             let before = out.len();
             let info = &self.columns[offset];

@@ -29,7 +29,8 @@ const ROWS: i64 = 300;
 fn table() -> Pairs {
     let mut pairs = Pairs::default();
     for number in 0..ROWS {
-        let (handle, a) = (number * 3 - 100, number * number % 17 - 5);
+        let handle = number * 3 - 100;
+        let a = number * number % 17 - 5;
         let b = format!("name {}", number % 13);
         let u = if number % 2 == 0 { u64::MAX - number as u64 % 4 } else { number as u64 };
         let mut row = RowWriter::new();

@@ -29,7 +29,8 @@ pub(crate) fn captured() -> Vec<(KeyRange, Vec<u8>)> {
 
 /// Builds a table with the columns and index that the plan scans.
 fn table_for(plan: &DagRequest) -> Table {
-    let (table_scan, index_scan) = (&plan.executors[0].tbl_scan, &plan.executors[0].idx_scan);
+    let table_scan = &plan.executors[0].tbl_scan;
+    let index_scan = &plan.executors[0].idx_scan;
     let infos: &[ColumnInfo] = match (table_scan, index_scan) {
         (Some(scan), _) => &scan.columns,
         (None, scan) => &scan.as_ref().unwrap().columns,
@@ -56,7 +57,8 @@ fn table_for(plan: &DagRequest) -> Table {
 fn captured_tinysql_plans_match_oracle() {
     let plans = captured();
     assert!(plans.len() > 20);
-    let (total, mut succeeded) = (2 * plans.len(), 0);
+    let total = 2 * plans.len();
+    let mut succeeded = 0;
     for (number, (range, bytes)) in plans.into_iter().enumerate() {
         let plan = DagRequest::decode(&bytes[..]).unwrap();
         let table = table_for(&plan);

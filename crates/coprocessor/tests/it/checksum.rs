@@ -52,7 +52,8 @@ fn expected(pairs: &Pairs) -> Sums {
 }
 
 fn rewrite(old_prefix: &'static [u8], new_prefix: &'static [u8]) -> Vec<u8> {
-    let (old_prefix, new_prefix) = (Some(old_prefix.into()), Some(new_prefix.into()));
+    let old_prefix = Some(old_prefix.into());
+    let new_prefix = Some(new_prefix.into());
     let rule = Some(ChecksumRewriteRule { old_prefix, new_prefix });
     ChecksumRequest { scan_on: Some(1), algorithm: Some(0), rule, ..Default::default() }
         .encode_to_vec()

@@ -39,7 +39,8 @@ fn run(
 ) -> Result<Page> {
     let mut source = Pairs::default();
     source.all.extend((0..).map(|handle| key::record_key(1, handle)).zip(rows.to_vec()));
-    let (plan, ranges) = ([&plan.encode_to_vec(), extra].concat(), [KeyRange::new("t", "u")]);
+    let plan = [&plan.encode_to_vec(), extra].concat();
+    let ranges = [KeyRange::new("t", "u")];
     coprocessor::select_page(plan.into(), &ranges, NonZeroU64::new(page_rows), &mut source, budget)
 }
 
@@ -54,10 +55,13 @@ fn row(cell: &str) -> Vec<u8> {
 
 #[test]
 fn recorded_requests_get_the_recorded_rows_as_chunks() {
-    let (mut type_codes, mut intermediate_rows) = (BTreeSet::new(), 0);
+    let mut type_codes = BTreeSet::new();
+    let mut intermediate_rows = 0;
     for exchange in exchanges() {
-        let (statement, plan) = (exchange.statement, DagRequest::decode(exchange.plan.clone()));
-        let (plan, page) = (plan.unwrap(), exchange.run(&mut Unlimited).unwrap());
+        let statement = exchange.statement;
+        let plan = DagRequest::decode(exchange.plan.clone());
+        let plan = plan.unwrap();
+        let page = exchange.run(&mut Unlimited).unwrap();
         let [actual, recorded] =
             [&page, &exchange.response].map(|page| SelectResponse::decode(&page.data[..]).unwrap());
         assert_eq!(page.covered, exchange.response.covered, "{statement}");
@@ -139,7 +143,8 @@ fn large_results_are_split_into_chunks_and_pages() {
         (0..rows).map(row).collect()
     };
     for (rows, chunks) in [(table(0, 0), 0), (table(2500, 0), 3), (table(30, 100_000), 3)] {
-        let (actual, default) = (response(&plan, &[], &rows), response(&plan, BIG_ENDIAN, &rows));
+        let actual = response(&plan, &[], &rows);
+        let default = response(&plan, BIG_ENDIAN, &rows);
         assert_eq!((actual.encode_type(), actual.chunks.len()), (EncodeType::TypeChunk, chunks));
         assert!(decode::rows(&plan, &actual) == decode::rows(&plan, &default));
     }
@@ -206,7 +211,8 @@ fn default_encoding_is_used_if_the_layout_is_unknown() {
 #[test]
 fn long_names_count_towards_the_memory_quota() {
     let named = ColumnInfo { elems: vec!["n".repeat(100_000)], ..column(1, 247) };
-    let (plan, rows) = (chunk_request(vec![named]), vec![row("01"); 100]);
+    let plan = chunk_request(vec![named]);
+    let rows = vec![row("01"); 100];
     run((&plan, BIG_ENDIAN), &rows, 0, &mut Quota(4 << 20)).unwrap();
     assert!(matches!(run((&plan, &[]), &rows, 0, &mut Quota(4 << 20)), Err(Error::Aborted(_))));
 }

@@ -137,7 +137,8 @@ fn is_random(call: &Call) -> bool {
 }
 
 fn check_family(family: &str) {
-    let (mut updated, mut differences) = (String::new(), String::new());
+    let mut updated = String::new();
+    let mut differences = String::new();
     for line in read_family(family).lines() {
         let Some((case, input, expected)) = parse_line(line) else {
             writeln!(updated, "{line}").unwrap();

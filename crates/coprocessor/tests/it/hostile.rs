@@ -45,7 +45,8 @@ fn column_ref(table: &Table, at: usize) -> Expr {
 #[test]
 fn plans_over_memory_budget_abort_early() {
     let (table, rows) = table(5_000, 1_000);
-    let (id, text) = (|| column_ref(&table, 0), || column_ref(&table, 1));
+    let id = || column_ref(&table, 0);
+    let text = || column_ref(&table, 1);
     let with = |executors: Vec<Executor>| [vec![scan(&table)], executors].concat();
     let largest = || aggregate(ExprType::Max, table.columns[1].field_type(), vec![text()]);
     let plans = [

@@ -42,9 +42,11 @@ fn pages(
 ) -> Vec<Vec<Datum<'static>>> {
     let is_reverse = executors[0].tbl_scan.as_ref().unwrap().desc();
     let plan = request(executors, 1).encode_to_vec();
-    let (mut ranges, mut pages) = (ranges.to_vec(), Vec::new());
+    let mut ranges = ranges.to_vec();
+    let mut pages = Vec::new();
     while !ranges.is_empty() {
-        let (plan, rows) = (plan.clone().into(), NonZeroU64::new(rows));
+        let plan = plan.clone().into();
+        let rows = NonZeroU64::new(rows);
         let Page { data, covered } =
             coprocessor::select_page(plan, &ranges, rows, pairs, &mut Unlimited).unwrap();
         pages.push(datums(&data));
@@ -68,13 +70,15 @@ fn pages_return_each_row_once_and_in_order() {
         let mut rng = Rng::with_seed(seed);
         let mut pairs = table((0..200).filter(|_| rng.u8(..4) != 0));
         // The ranges include points, empty ranges and adjacent ranges.
-        let (mut ranges, mut end) = (Vec::new(), 0);
+        let mut ranges = Vec::new();
+        let mut end = 0;
         while end < 200 {
             let start = end + rng.i64(0..3);
             end = start + [0, 1, 1, 2, 9, 70][rng.usize(..6)];
             ranges.push(KeyRange::new(key::record_key(TABLE, start), key::record_key(TABLE, end)));
         }
-        let (mut executors, rows) = (vec![scan(rng.bool())], rng.u64(1..40));
+        let mut executors = vec![scan(rng.bool())];
+        let rows = rng.u64(1..40);
         let is_filtered = rng.bool();
         if is_filtered {
             let operands = vec![remainder(), plan::int(2)];
@@ -109,7 +113,8 @@ fn page_of_large_rows_ends_early() {
 
 #[test]
 fn only_results_that_the_client_can_merge_are_paged() {
-    let (mut pairs, all) = (table(0..100), [all_records(TABLE)]);
+    let mut pairs = table(0..100);
+    let all = [all_records(TABLE)];
     let mut lens = |executors: &[Executor]| -> Vec<usize> {
         let executors = [&[scan(false)], executors].concat();
         pages(executors, &all, 4, &mut pairs).iter().map(Vec::len).collect()

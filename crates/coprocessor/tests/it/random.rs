@@ -71,7 +71,8 @@ fn random_plans_match_oracle() {
     };
     let plans = seeds.end - seeds.start;
     let mut seen = BTreeSet::new();
-    let (mut unspecified, mut succeeded) = (0, 0);
+    let mut unspecified = 0;
+    let mut succeeded = 0;
     for seed in seeds {
         let case = Generator::new(seed).case();
         let (expected, verdict) = case.run();

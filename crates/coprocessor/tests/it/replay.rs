@@ -49,8 +49,12 @@ pub(crate) fn exchanges() -> Vec<Exchange> {
         let (start, end) = text.split_once('-').unwrap();
         KeyRange::new(hex(start), hex(end))
     };
-    let (mut all, mut pairs) = (Vec::new(), BTreeMap::new());
-    let (mut statement, mut plan, mut page_rows, mut ranges) = ("", Bytes::new(), None, Vec::new());
+    let mut all = Vec::new();
+    let mut pairs = BTreeMap::new();
+    let mut statement = "";
+    let mut plan = Bytes::new();
+    let mut page_rows = None;
+    let mut ranges = Vec::new();
     for line in RECORDING.lines() {
         match line.split(' ').collect::<Vec<_>>()[..] {
             ["#", ..] => statement = line,
@@ -66,7 +70,8 @@ pub(crate) fn exchanges() -> Vec<Exchange> {
                 pairs.retain(|key, _| ranges.iter().any(|range| range.contains(key)));
                 let response =
                     Page { data: hex(data), covered: covered.first().copied().map(range) };
-                let (plan, ranges) = (plan.clone(), ranges[..].into());
+                let plan = plan.clone();
+                let ranges = ranges[..].into();
                 all.push(Exchange { statement, plan, ranges, page_rows, pairs, response });
             }
             _ => panic!("unknown line {line}"),

@@ -125,7 +125,8 @@ fn summaries_and_range_counts_describe_the_work() {
 fn partitions_of_a_limit_need_not_be_adjacent() {
     let pairs = records(&[7, 8, 7, 7, 9, 8, 8].map(Datum::Int));
     let partition_by = vec![ByItem { expr: Some(input(0)), desc: None }];
-    let (mut limit, mut top_n) = (plan::limit(2), plan::top_n(vec![(input(1), true)], 2));
+    let mut limit = plan::limit(2);
+    let mut top_n = plan::top_n(vec![(input(1), true)], 2);
     limit.limit.as_mut().unwrap().partition_by.clone_from(&partition_by);
     top_n.top_n.as_mut().unwrap().partition_by = partition_by;
     for (executor, handles) in [(limit, [0, 1, 2, 4, 5]), (top_n, [3, 2, 6, 5, 4])] {
@@ -176,7 +177,8 @@ fn sum_of_floats_overflows_to_infinity() {
 
 #[test]
 fn cast_to_binary_ignores_the_declared_collation() {
-    let (charset, collate) = (Some("binary".into()), Some(-45));
+    let charset = Some("binary".into());
+    let collate = Some(-45);
     let binary = FieldType { tp: Some(VARCHAR), charset, collate, ..FieldType::default() };
     let cast = plan::call(ScalarFuncSig::CastStringAsString, Kind::Int, vec![input(0)]);
     let cast = Expr { field_type: Some(binary.clone()), ..cast };
@@ -225,7 +227,8 @@ fn sum_takes_an_enum_branch_as_its_number() {
     use ScalarFuncSig::{CaseWhenString, Elt, IfNullString, IfString};
 
     let declared = FieldType { tp: Some(ENUM), ..FieldType::default() };
-    let (second, one) = (plan::column(0, declared), plan::int(1));
+    let second = plan::column(0, declared);
+    let one = plan::int(1);
     let seven = plan::constant(&Value::Text(b"7".into()), Kind::Text);
     let call = |sig, operands: &[&Expr]| {
         plan::call(sig, Kind::Text, operands.iter().copied().cloned().collect())

@@ -248,7 +248,8 @@ pub fn concurrent_readers_see_atomic_batches(subject: &dyn Subject) {
     };
     write(&*engine, 0);
     let flusher = runtime::task::spawn("flusher", {
-        let (engine, stop) = (engine.clone(), stop.clone());
+        let engine = engine.clone();
+        let stop = stop.clone();
         move || {
             while !stop.load(Ordering::Relaxed) {
                 engine.flush().unwrap();
@@ -257,7 +258,8 @@ pub fn concurrent_readers_see_atomic_batches(subject: &dyn Subject) {
         }
     });
     let reader = runtime::task::spawn("reader", {
-        let (engine, stop) = (engine.clone(), stop.clone());
+        let engine = engine.clone();
+        let stop = stop.clone();
         move || {
             let mut last = [0; 8];
             while !stop.load(Ordering::Relaxed) {

@@ -127,7 +127,8 @@ pub fn approximate_size_is_within_tolerance(subject: &dyn Subject) {
         for (start, end, pairs) in
             [("", "", 6000.0), ("key-001500", "key-004500", 3000.0), ("key-003000", "", 3000.0)]
         {
-            let (found, actual) = (size(start, end), pairs * 1010.0);
+            let found = size(start, end);
+            let actual = pairs * 1010.0;
             let low = actual * (0.67 - unflushed_fraction);
             // Allow a fixed error in addition to the relative error. Engines locate the range
             // bounds within an SST only approximately, to within 256 KiB.

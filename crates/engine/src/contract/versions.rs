@@ -23,7 +23,8 @@ pub fn newest_version_resolves_to_its_value(subject: &dyn Subject) {
         let key = rng.range(0..8) as u8;
         match rng.range(0..10) {
             0..3 => {
-                let (version, value_version) = (u64::MAX - 2 * time, u64::MAX - 2 * time + 1);
+                let version = u64::MAX - 2 * time;
+                let value_version = u64::MAX - 2 * time + 1;
                 let mut value = vec![0; rng.range(0..3000) as usize];
                 rng.fill(&mut value);
                 put(&*engine, ColumnFamily::Default, &versioned(&[key], value_version), &value);

@@ -202,7 +202,8 @@ fn read_batch(reader: &mut BufReader<File>) -> io::Result<BatchState> {
         return Ok(BatchState::End);
     }
     let expected_items = u32::from_le_bytes([start[1], start[2], start[3], start[4]]);
-    let (mut items, mut hash) = (0, Xxh3::new());
+    let mut items = 0;
+    let mut hash = Xxh3::new();
     loop {
         match array(reader)? {
             [2] => {

@@ -46,7 +46,8 @@ fn verify_keyspace(keyspace: &Path) -> Result<()> {
     let Some((number, (checksum, [0]))) = fields else {
         return Err(corrupt(&current, "missing checksum or unknown checksum type"));
     };
-    let (number, checksum) = (u64::from_le_bytes(*number), u128::from_le_bytes(*checksum));
+    let number = u64::from_le_bytes(*number);
+    let checksum = u128::from_le_bytes(*checksum);
     let manifest = keyspace.join(format!("v{number}"));
     let Some(bytes) = read(&manifest)? else {
         return Err(corrupt(&current, "the referenced manifest does not exist"));

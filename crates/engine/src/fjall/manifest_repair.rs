@@ -92,7 +92,8 @@ fn is_single_bit_flip(manifest: &[u8], checksum: u128) -> bool {
     let mut manifest = manifest.to_owned();
     (xxh3_128(&manifest) ^ checksum).is_power_of_two()
         || (0..manifest.len() * 8).any(|bit| {
-            let (byte, mask) = (bit / 8, 1 << (bit % 8));
+            let byte = bit / 8;
+            let mask = 1 << (bit % 8);
             manifest[byte] ^= mask;
             let fits = xxh3_128(&manifest) == checksum;
             manifest[byte] ^= mask;
@@ -105,16 +106,19 @@ fn is_single_bit_flip(manifest: &[u8], checksum: u128) -> bool {
 fn tables(manifest: &[u8]) -> Result<Vec<u64>, DecodeError> {
     const MALFORMED: DecodeError = DecodeError::Invalid("manifest");
     let part = |start: u64, len: u64| {
-        let (start, len) = (usize::try_from(start).ok()?, usize::try_from(len).ok()?);
+        let start = usize::try_from(start).ok()?;
+        let len = usize::try_from(len).ok()?;
         manifest.get(start..start.checked_add(len)?)
     };
     let mut trailer = Reader::new(manifest.last_chunk::<TRAILER_BYTES>().ok_or(MALFORMED)?);
-    let (magic, checksum) = (trailer.take(TRAILER_MAGIC.len())?, trailer.take(16)?);
+    let magic = trailer.take(TRAILER_MAGIC.len())?;
+    let checksum = trailer.take(16)?;
     let toc = part(trailer.u64()?.swap_bytes(), trailer.u64()?.swap_bytes()).ok_or(MALFORMED)?;
     if magic != TRAILER_MAGIC || checksum != xxh3_128(toc).to_le_bytes() {
         return Err(MALFORMED);
     }
-    let (mut toc, mut section) = (Reader::new(toc), None);
+    let mut toc = Reader::new(toc);
+    let mut section = None;
     toc.take(4)?;
     for _ in 0..toc.u32()?.swap_bytes() {
         let found = part(toc.u64()?.swap_bytes(), toc.u64()?.swap_bytes());

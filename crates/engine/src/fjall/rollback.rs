@@ -95,7 +95,8 @@ impl Manifests {
                 continue;
             }
             let number = keyspace.current.first_chunk().ok_or(io::ErrorKind::InvalidData)?;
-            let (number, bytes) = (u64::from_le_bytes(*number), encode(cf)?);
+            let number = u64::from_le_bytes(*number);
+            let bytes = encode(cf)?;
             let dir = self.dir.join(KEYSPACES).join(&keyspace.name);
             write_file(&dir.join(format!("v{}", number + 1)), &bytes)?;
             sync(&dir)?;

@@ -20,7 +20,9 @@ fn open_new(dir: &Path) -> Result<Arc<dyn Engine>> {
 /// Hands one directory back and forth between the two releases, each of which writes to it.
 #[test]
 fn releases_can_take_turns_until_upgrade_is_finalized() {
-    let (dir, mut rng, mut model) = (tempfile::tempdir().unwrap(), Rng::new(1), Model::default());
+    let dir = tempfile::tempdir().unwrap();
+    let mut rng = Rng::new(1);
+    let mut model = Model::default();
     for turn in 0..12 {
         let engine = match turn % 2 {
             0 => Arc::new(OldRelease::open(dir.path()).unwrap()),
@@ -31,8 +33,8 @@ fn releases_can_take_turns_until_upgrade_is_finalized() {
         for _ in 0..60 {
             write_random_batch(&*engine, &mut model, &mut rng);
             if rng.chance(0.1) {
-                let (cf, range) =
-                    (ColumnFamily::ALL[rng.range(0..4) as usize], random_range(&mut rng));
+                let cf = ColumnFamily::ALL[rng.range(0..4) as usize];
+                let range = random_range(&mut rng);
                 engine.delete_range(cf, &range).unwrap();
                 model[cf as usize].retain(|key, _| !range.contains(key));
             }
@@ -95,7 +97,8 @@ fn migration_without_free_space_changes_nothing() {
 #[test]
 fn directory_copied_without_links_opens() {
     let dir = tempfile::tempdir().unwrap();
-    let (original, copy) = (dir.path().join("original"), dir.path().join("copy"));
+    let original = dir.path().join("original");
+    let copy = dir.path().join("copy");
     drop(OldRelease::open(&original).unwrap());
     write_numbered(&*open_new(&original).unwrap(), 0).unwrap();
     let mut command = std::process::Command::new("cp");

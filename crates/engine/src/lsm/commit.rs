@@ -244,7 +244,8 @@ impl Core {
 }
 
 fn open_runs(files: &Files, cf: ColumnFamily, manifest: &CfManifest) -> Result<Runs> {
-    let (mut tables, mut runs) = (HashMap::new(), Vec::new());
+    let mut tables = HashMap::new();
+    let mut runs = Vec::new();
     for run in &manifest.runs {
         let mut slices = Vec::new();
         for (record, range) in run {

@@ -114,7 +114,8 @@ impl Compactor {
     }
 
     pub(super) fn set_load(&self, load: Load) {
-        let (mut state, now) = (self.state(), self.clock.monotonic());
+        let mut state = self.state();
+        let now = self.clock.monotonic();
         let was_busy = now < state.busy_until;
         state.busy_until = if load == Load::Busy { now + QUIET_AFTER } else { now };
         drop(state);
@@ -191,8 +192,10 @@ impl Core {
         planner: &mut Planner,
         load: Load,
     ) -> Result<Step> {
-        let (version, has_slices) = (self.version(), self.has_slices.load(Ordering::Relaxed));
-        let (runs, spare_bytes) = (&version[cf as usize], self.spare_bytes());
+        let version = self.version();
+        let has_slices = self.has_slices.load(Ordering::Relaxed);
+        let runs = &version[cf as usize];
+        let spare_bytes = self.spare_bytes();
         let plan = planner.next(Conditions { runs, load, spare_bytes, has_slices })?;
         drop(version);
         let step = match plan {
@@ -320,8 +323,10 @@ impl Core {
         let mut merge = Merge::uncached(inputs, &range)?;
         // No older entry can exist below the bottom run, so its tombstones have nothing to hide.
         let keeps_tombstones = inputs[0].id != BOTTOM;
-        let (mut written, mut merged_to) = (0, range.end.clone());
-        let (mut is_full, mut check_space_at) = (false, SMALL_OUTPUT_BYTES);
+        let mut written = 0;
+        let mut merged_to = range.end.clone();
+        let mut is_full = false;
+        let mut check_space_at = SMALL_OUTPUT_BYTES;
         let entries = std::iter::from_fn(|| {
             while !is_full {
                 if self.compactor.is_closed() {

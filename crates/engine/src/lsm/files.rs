@@ -110,7 +110,8 @@ impl Files {
         drop(tables);
         if may_delete() {
             for table in unused.into_iter().filter_map(Arc::into_inner) {
-                let (file_bytes, index_bytes) = (table.file_bytes, table.index_bytes());
+                let file_bytes = table.file_bytes;
+                let index_bytes = table.index_bytes();
                 table.delete();
                 self.disk_bytes.fetch_sub(file_bytes, Ordering::Relaxed);
                 self.index_bytes.fetch_sub(index_bytes, Ordering::Relaxed);

@@ -67,10 +67,12 @@ impl GarbageFinder {
         if self.load.replace(load) != Some(load) {
             checked.clear();
         }
-        let (mut has_scanned, mut skipped) = (false, HashSet::new());
+        let mut has_scanned = false;
+        let mut skipped = HashSet::new();
         for run in runs.all() {
             for slice in run.slices.iter() {
-                let (table, id) = (&slice.table, slice.table.record.id);
+                let table = &slice.table;
+                let id = slice.table.record.id;
                 if run.id == BOTTOM && table.size().tombstones == 0 {
                     continue;
                 }
@@ -102,7 +104,8 @@ impl GarbageFinder {
 /// engine is quiet.
 fn has_garbage(runs: &Runs, range: &KeyRange, load: Load) -> Result<bool> {
     let factor = if load == Load::Busy { 2 } else { 10 };
-    let (all, upper) = (runs::size(runs.all(), range)?, runs::size(runs.upper(), range)?);
+    let all = runs::size(runs.all(), range)?;
+    let upper = runs::size(runs.upper(), range)?;
     // Many tombstones slow down scans, even if they hide little data.
     let is_worthwhile = all.tombstones >= TOMBSTONES_MAX as u64 || all.bytes <= CHEAP_RANGE_BYTES;
     if is_worthwhile && all.tombstones > 0 && all.values <= factor * all.tombstones {
@@ -132,7 +135,8 @@ fn hidden_bytes(runs: &Runs, range: &KeyRange) -> Result<u64> {
             samples.extend(chunks.map(|chunk| (age, chunk.last.clone(), chunk.size.entries())));
         }
     }
-    let (mut hidden, mut probed) = (0_u128, 0_u128);
+    let mut hidden = 0_u128;
+    let mut probed = 0_u128;
     for (age, key, entries) in samples.iter().step_by(samples.len().div_ceil(PROBES_MAX).max(1)) {
         let older = runs::newest_entry(&runs.all()[..*age], key)?;
         let bytes = older.map_or(0, |older: Entry| key.len() + older.value.len());

@@ -41,7 +41,8 @@ pub(crate) struct CfManifest {
 impl Manifest {
     /// Reads the manifest in `dir`. Returns `None` if there is none.
     pub(super) fn read(dir: &Path) -> Result<Option<Manifest>> {
-        let (fs, path) = (RealFs::new(), dir.join(FILE));
+        let fs = RealFs::new();
+        let path = dir.join(FILE);
         // The last process may have renamed the manifest without making the rename durable. The
         // engine is about to delete the SSTs that only the previous manifest lists.
         let bytes = fs.sync_dir(dir).and_then(|()| fs.read(&path));
@@ -106,7 +107,8 @@ impl Manifest {
         let (RECORD_VERSION, payload, _) = codec::get_record(record)? else {
             return Err(DecodeError::NewerKind("a manifest"));
         };
-        let (mut fields, mut manifest) = (Reader::new(payload), Manifest::default());
+        let mut fields = Reader::new(payload);
+        let mut manifest = Manifest::default();
         for cf in &mut manifest.0 {
             cf.table_dir = fields.text()?;
             for _ in 0..fields.u64()? {

@@ -91,7 +91,8 @@ impl Merge {
     /// Moves the first head to its sorted position.
     fn sort_first(&mut self) {
         for index in 1..self.heads.len() {
-            let ((a, a_run), (b, b_run)) = (&self.heads[index - 1], &self.heads[index]);
+            let (a, a_run) = &self.heads[index - 1];
+            let (b, b_run) = &self.heads[index];
             let by_key = match self.direction {
                 Direction::Forward => a.key.user_key[..].cmp(&b.key.user_key),
                 Direction::Backward => b.key.user_key[..].cmp(&a.key.user_key),

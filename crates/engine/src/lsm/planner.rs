@@ -74,7 +74,8 @@ impl Job {
     }
 
     fn single_run(run: &Run, slices: &[Slice]) -> Option<Job> {
-        let (start, end) = (slices.first()?.range.start.clone(), slices.last()?.range.end.clone());
+        let start = slices.first()?.range.start.clone();
+        let end = slices.last()?.range.end.clone();
         Some(Job { runs: run.id..=run.id, range: KeyRange::new(start, end) })
     }
 
@@ -179,7 +180,8 @@ impl Planner {
     }
 
     fn plan_tier(&mut self, now: Conditions<'_>) -> Result<Option<Job>> {
-        let (runs, all) = (now.runs, KeyRange::all());
+        let runs = now.runs;
+        let all = KeyRange::all();
         let newest_taken = self.tiers.last().map_or(BOTTOM, |job| *job.runs.end());
         let free = runs.select(&(newest_taken + 1..=u64::MAX));
         let free = &free[free.len().saturating_sub(TIER_RUNS_MAX)..];
@@ -246,8 +248,10 @@ impl Planner {
     /// space, so it reaches each partition when that partition has the most upper data. It skips
     /// partitions that have less than half of the average share of upper data.
     fn plan_sweep(&mut self, Conditions { runs, load, .. }: Conditions<'_>) -> Result<Option<Job>> {
-        let (bottom, all) = (runs.bottom(), KeyRange::all());
-        let (lower, upper) = (bottom.size(&all)?.bytes, runs::size(runs.upper(), &all)?.bytes);
+        let bottom = runs.bottom();
+        let all = KeyRange::all();
+        let lower = bottom.size(&all)?.bytes;
+        let upper = runs::size(runs.upper(), &all)?.bytes;
         if upper <= (lower / SWEEP_RATIO).max(self.slack(load)) {
             return Ok(None);
         }
@@ -272,7 +276,8 @@ impl Planner {
             total: u64,
             unused: u64,
         }
-        let (all, mut remnants) = (KeyRange::all(), BTreeMap::new());
+        let all = KeyRange::all();
+        let mut remnants = BTreeMap::new();
         for run in runs.all() {
             for slice in run.slices.iter().filter(|slice| !slice.is_whole()) {
                 let total = slice.table.summary()?.total().bytes;
@@ -392,7 +397,8 @@ mod tests {
     #[test]
     fn tier_rewrites_grow_logarithmically() {
         for (flushes, amplification_max) in [(30, 1), (1_000, 4), (10_000, 7)] {
-            let (mut sizes, mut rewritten) = (Vec::new(), 0);
+            let mut sizes = Vec::new();
+            let mut rewritten = 0;
             for _ in 0..flushes {
                 sizes.extend([1]);
                 if sizes.len() > 10 {

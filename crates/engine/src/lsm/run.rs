@@ -82,8 +82,9 @@ impl Run {
         if start == end && slices.is_empty() {
             return;
         }
-        let (before, old, after) =
-            (&self.slices[..start], &self.slices[start..end], &self.slices[end..]);
+        let before = &self.slices[..start];
+        let old = &self.slices[start..end];
+        let after = &self.slices[end..];
         let head = old.first().filter(|first| first.range.start < range.start);
         let head = head.and_then(|first| first.clip(&KeyRange::new("", range.start.clone())));
         let tail = old.last().filter(|_| !range.end.is_empty());
@@ -99,7 +100,8 @@ impl Run {
 pub(super) fn subtract(range: &KeyRange, mut holes: Vec<KeyRange>) -> Vec<KeyRange> {
     holes.retain(|hole| !hole.intersect(range).is_empty());
     holes.sort_by(|a, b| a.start.cmp(&b.start));
-    let (mut parts, mut start) = (Vec::new(), range.start.clone());
+    let mut parts = Vec::new();
+    let mut start = range.start.clone();
     for hole in holes.iter().map(|hole| hole.intersect(range)) {
         if start < hole.start {
             parts.push(KeyRange::new(start.clone(), hole.start));

@@ -95,7 +95,8 @@ impl Runs {
         bytes_min: u64,
         may_split: bool,
     ) -> Result<Vec<KeyRange>> {
-        let (mut upper, mut filled) = (Vec::new(), Vec::new());
+        let mut upper = Vec::new();
+        let mut filled = Vec::new();
         for slice in slices {
             let gaps = if slice.table.size().bytes < bytes_min {
                 Vec::new()
@@ -122,7 +123,9 @@ impl Runs {
     /// The search costs one seek per `bytes_min` bytes of the slice.
     fn find_gaps(&self, slice: &Slice, bytes_min: u64) -> Result<Vec<KeyRange>> {
         let KeyRange { start: first, end } = &slice.range;
-        let (mut gaps, mut from, mut bytes) = (Vec::new(), first.clone(), 0);
+        let mut gaps = Vec::new();
+        let mut from = first.clone();
+        let mut bytes = 0;
         for chunk in slice.table.summary()?.chunks(&slice.range) {
             if *chunk.last < from {
                 continue;
@@ -131,8 +134,8 @@ impl Runs {
             if bytes < bytes_min {
                 continue;
             }
-            let (before, after) =
-                (KeyRange::new(first.clone(), from.clone()), KeyRange::new(from, end.clone()));
+            let before = KeyRange::new(first.clone(), from.clone());
+            let after = KeyRange::new(from, end.clone());
             (from, bytes) = (successor(chunk.last), 0);
             let next = first_key(&self.runs, &after, Direction::Forward)?.unwrap_or(after.end);
             if from <= next {

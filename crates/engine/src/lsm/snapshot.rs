@@ -22,7 +22,8 @@ pub(super) struct LsmSnapshot {
 impl LsmSnapshot {
     fn open(&self, cf: ColumnFamily, range: &KeyRange, skip_max: usize) -> Result<Box<dyn Iter>> {
         self.core.poison.check()?;
-        let (snapshot, range) = (self.clone(), range.clone());
+        let snapshot = self.clone();
+        let range = range.clone();
         Ok(Box::new(LsmIter { snapshot, cf, range, skip_max, merge: None }))
     }
 }
@@ -64,7 +65,8 @@ impl LsmIter {
     fn open(&mut self, range: &KeyRange, direction: Direction) -> Result<bool> {
         self.merge = None;
         let LsmSnapshot { version, core } = &self.snapshot;
-        let (runs, range) = (version[self.cf as usize].all(), self.range.intersect(range));
+        let runs = version[self.cf as usize].all();
+        let range = self.range.intersect(range);
         self.merge = Some(core.checked(|| Merge::new(runs, &range, direction))?);
         self.skip_tombstones()
     }

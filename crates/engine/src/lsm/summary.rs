@@ -143,11 +143,14 @@ impl Summary {
         let (RECORD_VERSION, payload, _) = codec::get_record(record)? else {
             return Err(DecodeError::NewerKind("an SST summary"));
         };
-        let (mut fields, mut samples) = (Reader::new(payload), Vec::new());
+        let mut fields = Reader::new(payload);
+        let mut samples = Vec::new();
         let largest_entry = fields.u64()?;
         while fields.remaining() > 0 {
             let key = Bytes::copy_from_slice(fields.bytes()?);
-            let (bytes, values, tombstones) = (fields.u64()?, fields.u64()?, fields.u64()?);
+            let bytes = fields.u64()?;
+            let values = fields.u64()?;
+            let tombstones = fields.u64()?;
             samples.push((key, Size { bytes, values, tombstones }));
         }
         Ok(Summary { samples, largest_entry })

@@ -90,8 +90,10 @@ impl Table {
     ) -> Result<Table> {
         let file_bytes = guard(&path, || Ok(fs::metadata(&path)?.len()))?;
         let reader = guard(&path, || {
-            let (checksum, base) = (Checksum::from_raw(record.checksum), record.seqno_base);
-            let (blocks, files) = (caches.blocks.clone(), Some(caches.descriptors.clone()));
+            let checksum = Checksum::from_raw(record.checksum);
+            let base = record.seqno_base;
+            let blocks = caches.blocks.clone();
+            let files = Some(caches.descriptors.clone());
             let path = path.clone();
             lsm_tree::Table::recover(path, checksum, base, cf as u64, blocks, files, true, true)
         })?;
@@ -120,8 +122,8 @@ impl Table {
 
     /// Returns the size of all entries, without reading the summary.
     pub(super) fn size(&self) -> Size {
-        let (entries, tombstones) =
-            (self.reader.metadata.item_count, self.reader.tombstone_count());
+        let entries = self.reader.metadata.item_count;
+        let tombstones = self.reader.tombstone_count();
         Size { bytes: self.record.bytes, values: entries - tombstones, tombstones }
     }
 
@@ -171,8 +173,10 @@ impl Table {
     }
 
     fn uncached_reader(&self) -> Result<lsm_tree::Table> {
-        let (path, checksum) = (self.path().to_owned(), self.reader.checksum());
-        let (base, cache) = (self.record.seqno_base, self.caches.bypass.clone());
+        let path = self.path().to_owned();
+        let checksum = self.reader.checksum();
+        let base = self.record.seqno_base;
+        let cache = self.caches.bypass.clone();
         guard(self.path(), || {
             lsm_tree::Table::recover(path, checksum, base, 0, cache, None, false, true)
         })

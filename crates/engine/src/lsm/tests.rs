@@ -259,7 +259,8 @@ fn random_overwrites_have_bounded_write_and_space_amplification() {
 #[test]
 fn range_deletion_writes_nothing_and_frees_ssts_after_snapshots() {
     let mut fixture = Fixture::loaded(3_000);
-    let (written, full) = (fixture.written_bytes(), fixture.disk_bytes());
+    let written = fixture.written_bytes();
+    let full = fixture.disk_bytes();
     let before = fixture.lsm.snapshot().unwrap();
     fixture.flush(Some(range(10..2_990)), BTreeMap::new());
     assert_eq!(fixture.written_bytes(), written);
@@ -441,7 +442,8 @@ fn index_memory_is_bounded() {
         fixture.check();
         used
     };
-    let (unlimited, limited) = (index_bytes(u64::MAX), index_bytes(0));
+    let unlimited = index_bytes(u64::MAX);
+    let limited = index_bytes(0);
     assert!(limited < unlimited / 10, "{limited} of {unlimited}");
 }
 
@@ -450,7 +452,8 @@ fn lost_summaries_are_rebuilt_and_orphans_are_deleted() {
     let mut fixture = Fixture::new(&Options { sst_bytes: 1 << 20, ..options() });
     fixture.put(0..1_000);
     let size = |fixture: &Fixture| fixture.lsm.approximate_size(CF, &range(100..600)).unwrap();
-    let (before, summaries) = (size(&fixture), files(&fixture.dir.path().join("summaries")));
+    let before = size(&fixture);
+    let summaries = files(&fixture.dir.path().join("summaries"));
     let intact = fs::read(&summaries[0]).unwrap();
     fs::write(&summaries[0], &intact[..100]).unwrap();
     let orphan = fixture.dir.path().join("tables/default/999");

@@ -34,7 +34,8 @@ pub(super) fn write_tables(
     entries: impl Iterator<Item = Result<Entry>>,
     file_bytes: u64,
 ) -> Result<Vec<Slice>> {
-    let (mut entries, mut slices) = (entries.peekable(), Vec::<Slice>::new());
+    let mut entries = entries.peekable();
+    let mut slices = Vec::<Slice>::new();
     while entries.peek().is_some() {
         let id = files.next_number();
         let path = files.path(cf, id);
@@ -67,7 +68,8 @@ fn write_table(
         writer = writer.use_partitioned_index().use_partitioned_filter();
     }
     let file = File::open(path).map_err(|error| failed(error.into()))?;
-    let (mut sampler, mut last_key) = (Sampler::default(), Vec::new());
+    let mut sampler = Sampler::default();
+    let mut last_key = Vec::new();
     let mut writeback_at = WRITEBACK_BYTES;
     for entry in entries {
         let mut entry = entry?;
@@ -89,7 +91,8 @@ fn write_table(
         }
     }
     let (_, checksum) = writer.finish().map_err(failed)?.expect("an SST must have an entry");
-    let (checksum, bytes) = (checksum.into_u128(), sampler.total().bytes);
+    let checksum = checksum.into_u128();
+    let bytes = sampler.total().bytes;
     let table = files.open(cf, TableRecord { id, checksum, seqno_base: 0, bytes })?;
     table.set_summary(sampler.finish(&last_key));
     Ok(Slice::whole(table))

@@ -157,7 +157,8 @@ mod tests {
     fn find_matches_binary_search_on_vec() {
         for seed in 0..300 {
             let mut rng = Rng::new(seed);
-            let (mut list, mut model) = (Sorted::<Bytes>::default(), Vec::<Bytes>::new());
+            let mut list = Sorted::<Bytes>::default();
+            let mut model = Vec::<Bytes>::new();
             for _ in 0..100 {
                 let key = key(&mut rng);
                 let expected = model.binary_search(&key);

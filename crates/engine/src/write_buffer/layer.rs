@@ -77,7 +77,8 @@ impl Layer {
         }
         let changes = Cursor::new(changes, range);
         let base = Window::new(Arc::clone(base), open, cf, range);
-        let (direction, lookahead) = (Direction::Forward, 1);
+        let direction = Direction::Forward;
+        let lookahead = 1;
         Ok(Box::new(LayerIter {
             changes,
             base,

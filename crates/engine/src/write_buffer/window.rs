@@ -39,7 +39,8 @@ impl Window {
         cf: ColumnFamily,
         range: &KeyRange,
     ) -> Window {
-        let (range, direction) = (range.clone(), Direction::Forward);
+        let range = range.clone();
+        let direction = Direction::Forward;
         Window { base, open, cf, range, direction, iter: None, remaining: None }
     }
 

@@ -40,7 +40,8 @@ fn change(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
 /// Writes `count` numbered batches, then simulates a process kill by copying the running engine's
 /// directory. Returns the path of the copy.
 fn killed_after(count: u32, flush: bool, dir: &Path, open: &disk::Open) -> PathBuf {
-    let (live, copy) = (dir.join("live"), dir.join("copy"));
+    let live = dir.join("live");
+    let copy = dir.join("copy");
     let engine = open(&live).unwrap();
     (0..count).for_each(|number| write_numbered(&*engine, number).unwrap());
     if flush {

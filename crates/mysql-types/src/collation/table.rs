@@ -19,12 +19,14 @@ impl Table {
     /// ignorable character is listed with no weights.
     #[inline]
     pub(super) fn get(self, code: u32) -> Option<&'static [u8]> {
-        let (page, slot) = (code as usize / PAGE_LEN, code as usize % PAGE_LEN);
+        let page = code as usize / PAGE_LEN;
+        let slot = code as usize % PAGE_LEN;
         if self.word(0)? <= page {
             return None;
         }
         let entry = self.word(self.word(1 + page)? + slot)?;
-        let (offset, len) = (entry >> 8, entry & 0xff);
+        let offset = entry >> 8;
+        let len = entry & 0xff;
         Some(&self.0[offset..offset + len])
     }
 

@@ -106,7 +106,8 @@ fn valid_prefix(text: &[u8]) -> &str {
 
 /// Returns the two weights that the UCA derives for an unlisted code point.
 fn implicit(base: u32, code: u32) -> Weights {
-    let (high, low) = (base + (code >> 15), code & 0x7fff | 0x8000);
+    let high = base + (code >> 15);
+    let low = code & 0x7fff | 0x8000;
     Weights::new(&(high << 16 | low).to_be_bytes())
 }
 
@@ -116,7 +117,8 @@ fn hangul(index: u32) -> Weights {
     /// The number of trailing consonants, including the absent one.
     const TRAILING: u32 = 28;
     let jamo = |code| UCA_900.get(code).expect("the table lists all jamo");
-    let (open, trailing) = (index / TRAILING, index % TRAILING);
+    let open = index / TRAILING;
+    let trailing = index % TRAILING;
     let weights = Weights::new(jamo(0x1100 + open / VOWELS)).and(jamo(0x1161 + open % VOWELS));
     if trailing == 0 { weights } else { weights.and(jamo(0x11a7 + trailing)) }
 }

@@ -113,7 +113,8 @@ impl Decimal {
         // A larger shift in either direction moves every digit out of range.
         let limit = 2 * DIGITS_MAX as i32 + 1;
         let exponent = exponent.clamp(-limit, limit);
-        let (coefficient, scale) = (self.coefficient(), i32::from(self.scale) - exponent);
+        let coefficient = self.coefficient();
+        let scale = i32::from(self.scale) - exponent;
         let integer_digits = (coefficient.digits() as i32 - scale).max(0) as u32;
         let target = scale.clamp(0, scale_max(integer_digits).unwrap_or(0) as i32);
         let rounded = coefficient.clone().shift(target - scale, Rounding::HalfUp);
@@ -190,7 +191,8 @@ impl Mul for Decimal {
                 -bound
             });
         }
-        let (left_groups, right_groups) = (groups(self.scale.into()), groups(other.scale.into()));
+        let left_groups = groups(self.scale.into());
+        let right_groups = groups(other.scale.into());
         let excess = (integer_groups + left_groups + right_groups).saturating_sub(GROUPS_MAX);
 
         // Each operand loses half of the excess groups. The longer fraction loses the odd group.
@@ -199,7 +201,8 @@ impl Mul for Decimal {
             let kept_groups = groups(value.scale.into()) as i32 - loss as i32;
             (kept_groups * GROUP_DIGITS as i32).min(value.scale.into())
         };
-        let (left, right) = (kept_scale(&self, left_loss), kept_scale(&other, excess - left_loss));
+        let left = kept_scale(&self, left_loss);
+        let right = kept_scale(&other, excess - left_loss);
         let product = self.coefficient_at(left) * other.coefficient_at(right);
 
         let space = (GROUPS_MAX - integer_groups) * GROUP_DIGITS;

@@ -131,7 +131,8 @@ impl Layout {
     fn fold<T>(self, packed: &[u8], mut sum: T, append: impl Fn(T, u32, u32) -> T) -> Result<T> {
         let negation = if packed[0] & SIGN_BIT == 0 { u32::MAX } else { 0 };
         let mut mask = negation ^ u32::from(SIGN_BIT) << 24;
-        let (mut offset, mut remaining) = (0, self.integer_digits + self.scale);
+        let mut offset = 0;
+        let mut remaining = self.integer_digits + self.scale;
         let mut digits = match self.integer_digits % GROUP_DIGITS {
             0 => remaining.min(GROUP_DIGITS),
             partial => partial,
@@ -162,7 +163,8 @@ impl Layout {
         let start = output.len();
         output.resize(start + self.packed_len(), 0);
         let negation = if coefficient.is_negative() { u32::MAX } else { 0 };
-        let (mut rest, mut end) = (coefficient.abs(), output.len());
+        let mut rest = coefficient.abs();
+        let mut end = output.len();
         for digits in self.group_digits().rev() {
             let group;
             (rest, group) = rest.div_rem(Int::power_of_ten(digits));

@@ -29,7 +29,8 @@ impl Duration {
         let trimmed = trim_space(text);
         let mut span = parse_span(trimmed, fsp);
         if span.and_then(Outcome::exact).is_none() && starts_with_date(trimmed) {
-            let (kind, digits) = (TimeKind::DateTime, Fsp::of_text(trimmed));
+            let kind = TimeKind::DateTime;
+            let digits = Fsp::of_text(trimmed);
             let time = Time::parse_with(trimmed, kind, digits, rules, on_truncation);
             span = time.ok().map(|time| Outcome::Exact(time.to_duration().round(fsp)));
         }

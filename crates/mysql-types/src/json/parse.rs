@@ -79,7 +79,8 @@ impl<'a> Lexer<'a> {
     }
 
     fn array(&mut self, enclosures: usize) -> Result<JsonBuf, JsonError> {
-        let (mut builder, mut failure) = (Builder::default(), None);
+        let mut builder = Builder::default();
+        let mut failure = None;
         while !self.accept_symbol(b']') {
             match self.value(enclosures) {
                 Ok(element) => builder.push(element.as_json()),
@@ -153,7 +154,8 @@ impl<'a> Lexer<'a> {
     }
 
     fn string(&mut self) -> Option<&'a [u8]> {
-        let (text, mut len) = (&self.rest[1..], 0);
+        let text = &self.rest[1..];
+        let mut len = 0;
         loop {
             len += match &text[len..] {
                 [b'"', rest @ ..] => {

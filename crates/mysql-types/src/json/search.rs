@@ -50,7 +50,9 @@ impl<'a> Json<'a> {
     ) -> Result<Option<JsonBuf>, B::Error> {
         let is_definite = matches!(paths, [path] if path.borrow().is_definite());
         // The first match stays borrowed, because it is usually the only one.
-        let (mut first, mut builder, mut bytes) = (None, Builder::default(), 0);
+        let mut first = None;
+        let mut builder = Builder::default();
+        let mut bytes = 0;
         for path in paths {
             let mut search = Search::new(self, &path.borrow().legs);
             while let Some(value) = search.next(budget)? {

@@ -139,7 +139,8 @@ impl<'a> Literal<'a> {
         };
         let zone = ZoneSuffix::find(text).filter(|zone| zone.start > 0);
         let mut body = zone.map_or(text, |zone| before(zone.start));
-        let (mut fraction, mut garbage) = (&[][..], &[][..]);
+        let mut fraction = &[][..];
+        let mut garbage = &[][..];
         if let Some(point) = find_point(body).filter(|&point| point > 0) {
             (fraction, garbage) = split_digits(&body[point + 1..]);
             body = before(point);
@@ -275,7 +276,8 @@ impl<'a> ZoneSuffix<'a> {
             [_, _, b':', _, _] => (&offset[..2], &offset[3..]),
             _ => return None,
         };
-        let (is_negative, is_ambiguous) = (*sign == b'-', offset.len() != 4);
+        let is_negative = *sign == b'-';
+        let is_ambiguous = offset.len() != 4;
         let is_numeric = hours.iter().chain(minutes).all(u8::is_ascii_digit);
         is_numeric.then_some(Self { start, is_negative, hours, minutes, is_ambiguous })
     }

@@ -53,7 +53,8 @@ impl Time {
         if self.kind == TimeKind::Date || self.is_zero() || self.fsp == fsp {
             return Ok(self);
         }
-        let (parts, unit) = (self.parts(), fsp.unit_micros());
+        let parts = self.parts();
+        let unit = fsp.unit_micros();
         let microsecond = (parts.microsecond + unit / 2) / unit * unit;
         let time = TimeParts { microsecond: microsecond % 1_000_000, ..parts };
         let time = Self::new(time, self.kind, fsp)?;
@@ -62,7 +63,9 @@ impl Time {
         }
         time.next_second(zone).or_else(|_| {
             let seconds = time.second_of_day() + 1;
-            let (hour, minute, second) = (seconds / 3600, seconds / 60 % 60, seconds % 60);
+            let hour = seconds / 3600;
+            let minute = seconds / 60 % 60;
+            let second = seconds % 60;
             let (hour, minute, second) = (hour as u8, minute as u8, second as u8);
             Self::new(TimeParts { hour, minute, second, ..time.parts() }, self.kind, fsp)
                 .map_err(|_| Error::incorrect("time", self))
@@ -151,7 +154,8 @@ impl Fields {
     /// Checks only the range of each field. The fields must be representable.
     pub(super) fn to_time(self, kind: TimeKind, fsp: Fsp) -> Result<Time> {
         let [_, month, day, hour, minute, second] = self.whole.map(|field| field as u8);
-        let (year, microsecond) = (self.whole[0] as u16, self.microsecond);
+        let year = self.whole[0] as u16;
+        let microsecond = self.microsecond;
         Time::new(TimeParts { year, month, day, hour, minute, second, microsecond }, kind, fsp)
             .map_err(|_| self.incorrect())
     }

@@ -65,7 +65,9 @@ fn zero_has_no_sign() {
 
 #[test]
 fn sums_cross_the_limits_of_i128() {
-    let (one, max, min) = (Decimal::from(1i64), Decimal::from(i128::MAX), Decimal::from(i128::MIN));
+    let one = Decimal::from(1i64);
+    let max = Decimal::from(i128::MAX);
+    let min = Decimal::from(i128::MIN);
     check(max + one, Outcome::Exact("170141183460469231731687303715884105728"));
     check(min - one, Outcome::Exact("-170141183460469231731687303715884105729"));
     check(min.divide(-one, 0).unwrap(), Outcome::Exact("170141183460469231731687303715884105728"));
@@ -76,7 +78,8 @@ fn sums_cross_the_limits_of_i128() {
 
 #[test]
 fn overflow_begins_beyond_81_digits() {
-    let (one, max) = (decimal("1"), decimal(&nines(81)));
+    let one = decimal("1");
+    let max = decimal(&nines(81));
     check(decimal(&nines(65)) + one, Outcome::Exact(&format!("1{}", "0".repeat(65))));
     check(max + one, Outcome::Overflow(&nines(81)));
     check(-max - one, Outcome::Overflow(&format!("-{}", nines(81))));

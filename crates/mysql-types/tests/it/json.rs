@@ -45,7 +45,8 @@ fn object(keys: &[&str], values: &[Vec<u8>]) -> Vec<u8> {
 
 fn container(code: u8, keys: &[&str], values: &[Vec<u8>]) -> Vec<u8> {
     let start = 8 + 6 * keys.len() + 5 * values.len();
-    let (mut entries, mut data) = (Vec::new(), Vec::<u8>::new());
+    let mut entries = Vec::new();
+    let mut data = Vec::<u8>::new();
     for key in keys {
         entries.extend(((start + data.len()) as u32).to_le_bytes());
         entries.extend((key.len() as u16).to_le_bytes());
@@ -145,7 +146,9 @@ fn values_sort_by_class_and_then_by_value() {
     let values = ascending();
     for (left_rank, left) in values.iter().enumerate() {
         for (right_rank, right) in values.iter().enumerate() {
-            let (left, right, expected) = (json(left), json(right), left_rank.cmp(&right_rank));
+            let left = json(left);
+            let right = json(right);
+            let expected = left_rank.cmp(&right_rank);
             assert_eq!(
                 (left.cmp(&right), left.sql_cmp(&right)),
                 (expected, expected),

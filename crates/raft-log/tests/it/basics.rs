@@ -43,7 +43,8 @@ fn pending_batches_share_one_write_and_fsync() {
         batch.append(region, entries(1, 1, &["x", "y"]));
         log.append(batch).unwrap();
     }
-    let (operations, syncs) = (fs.operations(), fs.syncs());
+    let operations = fs.operations();
+    let syncs = fs.syncs();
     assert_eq!(writer.sync().unwrap(), Ticket(100));
     assert_eq!((fs.operations() - operations, fs.syncs() - syncs), (2, 1));
 }
@@ -354,7 +355,8 @@ fn log_matches_model_on_real_file_system() {
         let fs = Arc::new(RealFs::new());
         RaftLog::open(fs, &dir.path().join("raft"), &small()).unwrap()
     };
-    let (mut rng, mut model) = (Rng::new(3), Model::default());
+    let mut rng = Rng::new(3);
+    let mut model = Model::default();
     let mut spares_used = 0;
     for _ in 0..4 {
         let (log, mut writer) = open();

@@ -355,7 +355,8 @@ impl Script {
     /// Runs the steps until power is lost. Returns the number of attempted appends and the number
     /// of durable appends.
     fn perform(&self, fs: &SimFs) -> (usize, usize) {
-        let (mut appended, mut durable) = (0, 0);
+        let mut appended = 0;
+        let mut durable = 0;
         let Ok((log, mut writer)) = open(fs, &tiny()) else { return (appended, durable) };
         for step in &self.steps {
             let result = match step {
@@ -379,7 +380,8 @@ impl Script {
 fn log_survives_power_loss_at_every_operation() {
     let target = states(5);
     let mut counts = Counts::default();
-    let (mut seed, mut rewritten_bytes) = (0, 0);
+    let mut seed = 0;
+    let mut rewritten_bytes = 0;
     while counts.states < target {
         seed += 1;
         let rng = &mut Rng::new(seed);

@@ -172,7 +172,9 @@ fn rewrite(point: IoPoint, ops: &[Op]) {
     let mut model = Model::from_log(&log).unwrap();
     let injected = Arc::new(AtomicBool::new(false));
     while !injected.load(Ordering::Relaxed) {
-        let (log, ops, injected) = (log.clone(), ops.to_vec(), injected.clone());
+        let log = log.clone();
+        let ops = ops.to_vec();
+        let injected = injected.clone();
         let hook = move || {
             // Skip the fsyncs of footers and spares that precede the rewrite.
             if point == IoPoint::Read || log.statistics().rewritten_bytes > 0 {

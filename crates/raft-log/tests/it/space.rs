@@ -133,7 +133,9 @@ fn restart_does_not_preallocate() {
 #[test]
 fn disk_bytes_match_the_files() {
     for seed in 0..20 {
-        let (fs, mut rng, mut model) = (SimFs::new(), Rng::new(seed), Model::default());
+        let fs = SimFs::new();
+        let mut rng = Rng::new(seed);
+        let mut model = Model::default();
         let options = Options { grow_bytes: 256 * (seed % 2) as u32, ..small() };
         let (mut log, mut writer) = open(&fs, &options).unwrap();
         for _ in 0..300 {

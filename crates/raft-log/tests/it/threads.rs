@@ -52,7 +52,8 @@ fn reads_are_correct_while_segments_are_recycled() {
     let done = Arc::new(AtomicBool::new(false));
     let readers: Vec<_> = (0..READERS)
         .map(|seed| {
-            let (log, done) = (log.clone(), done.clone());
+            let log = log.clone();
+            let done = done.clone();
             task::spawn("reader", move || read_at_random(&log, &done, seed)).unwrap()
         })
         .collect();
@@ -86,9 +87,12 @@ fn concurrent_appends_during_rewrites_are_preserved() {
     let done = Arc::new(AtomicBool::new(false));
     let writer_iterations = Arc::new(AtomicU64::new(0));
     let appender = {
-        let (log, done, writer_iterations) = (log.clone(), done.clone(), writer_iterations.clone());
+        let log = log.clone();
+        let done = done.clone();
+        let writer_iterations = writer_iterations.clone();
         task::spawn("appender", move || {
-            let (mut rng, mut model) = (Rng::new(1), Model::default());
+            let mut rng = Rng::new(1);
+            let mut model = Model::default();
             // Keep appending until at least one rewrite has run concurrently.
             let mut appends = 0;
             while appends < 4000 || (appends < 400_000 && log.statistics().rewritten_bytes == 0) {

@@ -303,7 +303,8 @@ impl CourseNode {
     /// # Panics
     /// Panics if the storage read fails.
     pub fn log(&self) -> Vec<Entry> {
-        let (first, last) = (self.node.log.first_index(), self.node.log.last_index());
+        let first = self.node.log.first_index();
+        let last = self.node.log.last_index();
         match first <= last {
             true => self
                 .node

@@ -87,7 +87,8 @@ impl Driver {
         let mut storage = MemStorage::new([]);
         storage.set_conf_state(conf.clone());
         let node = Node::new(config.clone(), storage, SeededRng::new(settings.into())).unwrap();
-        let (to_apply, to_persist) = (Vec::new(), Vec::new());
+        let to_apply = Vec::new();
+        let to_persist = Vec::new();
         let mut driver = Driver { node, config, conf, applied: 0, to_apply, to_persist };
         if settings & 64 == 0 {
             driver.elect();
@@ -337,7 +338,8 @@ impl Driver {
         if self.to_persist.iter().any(|(_, snapshot)| snapshot.is_some()) {
             return;
         }
-        let (applied, conf) = (self.applied, self.conf.clone());
+        let applied = self.applied;
+        let conf = self.conf.clone();
         let storage = self.node.storage_mut();
         if storage.first_index() <= applied {
             let _ = storage.create_snapshot(applied, conf, Default::default());

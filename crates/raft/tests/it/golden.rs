@@ -117,8 +117,8 @@ impl Script {
                 return Err(format!("unknown group option {word}").into());
             }
         }
-        let (pre_vote, check_quorum) =
-            (positional.contains(&"prevote"), positional.contains(&"quorum"));
+        let pre_vote = positional.contains(&"prevote");
+        let check_quorum = positional.contains(&"quorum");
         let lazy_commit = positional.contains(&"lazy");
         let read_mode = match arguments.value_of("lease") {
             Some(ticks) => ReadMode::Lease {

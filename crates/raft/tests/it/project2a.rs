@@ -505,7 +505,8 @@ mod project2ab {
 
     #[test]
     fn test_follower_commit_entry_2ab() {
-        let (one, two): (&'static [u8], &'static [u8]) = (b"some data", b"some data2");
+        let one: &'static [u8] = b"some data";
+        let two: &'static [u8] = b"some data2";
         let cases = [
             (vec![data(1, 1, one)], 1),
             (vec![data(1, 1, one), data(1, 2, two)], 2),

@@ -104,7 +104,8 @@ fn test_slow_node_restore_2c() {
     }
     let leader = network.node(1);
     leader.next_entries();
-    let (applied, conf) = (leader.node.status().applied, leader.node.conf().clone());
+    let applied = leader.node.status().applied;
+    let conf = leader.node.conf().clone();
     leader.node.storage_mut().create_snapshot(applied, conf, Bytes::new()).unwrap();
     leader.node.storage_mut().compact(applied).unwrap();
     network.recover();

@@ -128,7 +128,8 @@ fn test_leader_transfer_after_snapshot_3a() {
     propose(&mut network);
     let leader = network.node(1);
     leader.next_entries();
-    let (applied, conf) = (leader.node.status().applied, leader.node.conf().clone());
+    let applied = leader.node.status().applied;
+    let conf = leader.node.conf().clone();
     leader.node.storage_mut().create_snapshot(applied, conf, "".into()).unwrap();
     leader.node.storage_mut().compact(applied).unwrap();
     network.recover();

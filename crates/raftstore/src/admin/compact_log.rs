@@ -25,7 +25,8 @@ use crate::{
 pub(crate) fn propose_if_due(config: &StoreConfig, log: &RaftLog, peer: &mut Peer) {
     let region = peer.region_id().0;
     let Some(bounds) = log.bounds(region) else { return };
-    let (applied, bytes) = (peer.applied.index, log.bytes(region));
+    let applied = peer.applied.index;
+    let bytes = log.bytes(region);
     let is_long =
         bounds.base_index.max(peer.proposed_admin.compact_index) + config.log_gc_entries <= applied;
     let is_large = config.log_gc_bytes < bytes;

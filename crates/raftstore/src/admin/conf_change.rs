@@ -41,7 +41,8 @@ impl Peer {
         self.check_leader_and_epoch(epoch)?;
         let mut singles = Vec::new();
         for (role, member) in changes {
-            let (id, store) = (member.id, member.store_id);
+            let id = member.id;
+            let store = member.store_id;
             let kind = match role {
                 Some(PeerRole::Learner) => ConfChangeKind::AddLearner,
                 Some(_) if self.can_be_voter(member, timeout, &is_reachable) => {

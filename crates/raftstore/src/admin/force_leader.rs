@@ -208,7 +208,8 @@ impl<M: StateMachine> Applier<M> {
         region: Region,
     ) -> Result<Applied<M::Response>> {
         self.clear(&region.range)?;
-        let (region, applied) = (Arc::new(region), ApplyState::FIRST);
+        let region = Arc::new(region);
+        let applied = ApplyState::FIRST;
         self.put_region(&region);
         state::put_apply_state(&mut self.batch, region.id, applied);
         let replica = AppliedRegion::new(region.clone(), peer_id, applied, TimeStamp::ZERO);
@@ -231,7 +232,8 @@ fn log_tail(
     applied: u64,
 ) -> Result<Vec<Vec<Entry>>> {
     let last = log.bounds(region.0).map_or(applied, |bounds| bounds.last_index);
-    let (mut chunks, mut last_read) = (Vec::new(), applied);
+    let mut chunks = Vec::new();
+    let mut last_read = applied;
     while last_read < last {
         let mut chunk = Vec::new();
         for entry in log.entries(region.0, last_read + 1, last + 1, CHUNK_BYTES)? {

@@ -101,7 +101,8 @@ impl Peer {
             return Err(self.invalid(reason).into());
         }
         if !is_source_current {
-            let (id, epoch) = (source.id, source.epoch);
+            let id = source.id;
+            let epoch = source.epoch;
             let reason = format!("cannot merge: this store has no region {id} at epoch {epoch}");
             return Err(self.busy(&reason).into());
         }
@@ -115,7 +116,8 @@ impl Peer {
         step: MergeCommand,
     ) -> Result<(u64, u64), raft::ProposeError> {
         let is_seal = matches!(step, MergeCommand::Seal(_));
-        let (epoch, command) = (self.region.epoch, AdminCommand::Merge(step));
+        let epoch = self.region.epoch;
+        let command = AdminCommand::Merge(step);
         let (index, term) = self.node.propose(Payload::Admin { epoch, command }.encode())?;
         if is_seal {
             self.proposed_admin.seal_index = index;

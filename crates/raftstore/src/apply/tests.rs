@@ -138,7 +138,8 @@ fn snapshot_install_restores_and_reports_safe_point() {
     let installed = machine.clone();
     let mut receiver = Applier::new(Arc::new(engine.clone()), machine);
     let source = snapshots.source(&generated).unwrap();
-    let (region, applied) = (generated.region, generated.applied);
+    let region = generated.region;
+    let applied = generated.applied;
     receiver.apply(vec![Task::Install { peer_id: LOCAL_PEER, region, applied, source }]).unwrap();
     assert_eq!(safe_point(&engine, 1), 20);
     assert_eq!(*installed.0.lock().unwrap(), [TimeStamp(20)]);

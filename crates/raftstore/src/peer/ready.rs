@@ -105,7 +105,8 @@ impl Peer {
             }
         }
         if !committed.is_empty() {
-            let (region_id, peer_id) = (region, self.id);
+            let region_id = region;
+            let peer_id = self.id;
             out.push(Output::Apply(Task::Entries { region_id, peer_id, entries: committed }));
         }
         self.on_read_states(reads, rejected_reads, out);
@@ -229,7 +230,9 @@ impl Peer {
 
     /// Builds an output that sends `body` from this peer to the peer `to`.
     pub(crate) fn message_to<A>(&self, to: Member, body: message::MessageBody) -> Output<A> {
-        let (region_id, from, epoch) = (self.region_id(), self.member(), self.region.epoch);
+        let region_id = self.region_id();
+        let from = self.member();
+        let epoch = self.region.epoch;
         Output::Send(Box::new(StoreMessage { region_id, from, to, epoch, body }))
     }
 }

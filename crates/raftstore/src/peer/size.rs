@@ -168,7 +168,8 @@ impl ApproximateSize {
     /// Records a measurement. Returns whether the size has changed enough to be reported at once.
     pub(crate) fn record(&mut self, check: &SplitCheck) -> bool {
         self.is_within_limits = check.split_keys.is_empty();
-        let (bytes, keys) = (self.bytes, self.keys);
+        let bytes = self.bytes;
+        let keys = self.keys;
         let was_small = self.is_known() && bytes <= SMALL_BYTES_MAX;
         // A small region keeps its size until the scan. If the region took the estimate, its size
         // would alternate between two values under an overwrite load.

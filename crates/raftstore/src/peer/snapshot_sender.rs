@@ -53,7 +53,8 @@ impl Peer {
             self.delete_snapshot_file(generated.map(|generated| generated.applied), out);
             return false;
         };
-        let (current_epoch, epoch) = (self.region.epoch, generated.region.epoch);
+        let current_epoch = self.region.epoch;
+        let epoch = generated.region.epoch;
         let is_usable = current_epoch.conf_ver <= epoch.conf_ver
             && current_epoch.version <= epoch.version
             && self.is_leader();

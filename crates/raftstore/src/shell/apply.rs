@@ -87,7 +87,9 @@ impl<M: StateMachine> ApplyWorker<M> {
         snapshots: Snapshots,
         clock: Arc<dyn Clock>,
     ) -> ApplyWorker<M> {
-        let (queue, condvar, durations) = (Mutex::default(), Condvar::new(), Arc::default());
+        let queue = Mutex::default();
+        let condvar = Condvar::new();
+        let durations = Arc::default();
         ApplyWorker { applier: Mutex::new(applier), snapshots, queue, condvar, clock, durations }
     }
 

@@ -260,7 +260,8 @@ mod tests {
                 term: None,
                 is_urgent: false,
             };
-            let (region_id, epoch) = (RegionId(1), RegionEpoch::FIRST);
+            let region_id = RegionId(1);
+            let epoch = RegionEpoch::FIRST;
             inbox.request(PendingRequest { region_id, epoch, kind, waiter: None }).is_ok()
         };
         assert_eq!([put(60), put(40), put(1)], [true, true, false]);

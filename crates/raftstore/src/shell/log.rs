@@ -55,7 +55,8 @@ impl std::fmt::Debug for LogWriter {
 
 impl LogWriter {
     pub(super) fn new(log: RaftLog, writer: RaftLogWriter, clock: Arc<dyn Clock>) -> LogWriter {
-        let (requests, condvar) = (Mutex::default(), Condvar::new());
+        let requests = Mutex::default();
+        let condvar = Condvar::new();
         let stats = Arc::default();
         LogWriter { log, writer: Mutex::new(writer), clock, stats, requests, condvar }
     }
@@ -68,7 +69,8 @@ impl LogWriter {
     /// Fsyncs the log on the calling thread. The caller must ensure that the writer is free.
     pub(super) fn sync(&self) -> raft_log::Result<Ticket> {
         let mut writer = self.writer();
-        let (appended, start) = (self.log.statistics().entries, self.clock.monotonic());
+        let appended = self.log.statistics().entries;
+        let start = self.clock.monotonic();
         let ticket = writer.sync()?;
         let elapsed = self.clock.monotonic().saturating_sub(start);
         let mut stats = self.stats.lock().unwrap_or_else(PoisonError::into_inner);

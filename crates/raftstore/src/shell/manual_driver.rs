@@ -24,7 +24,8 @@ impl<A: Send + 'static, W: Waiter<A>> ManualDriver<A, W> {
     /// gets the token after `last`.
     pub fn open(views: Arc<Views>, last: Token) -> (StoreHandle<A, W>, ManualDriver<A, W>) {
         let inbox = Arc::new(Inbox::new(Capacity::default()));
-        let (syncs, applies) = (Arc::default(), Arc::default());
+        let syncs = Arc::default();
+        let applies = Arc::default();
         let handle = StoreHandle { inbox: Arc::clone(&inbox), views, syncs, applies };
         (handle, ManualDriver { inbox, waiters: Waiters::after(last) })
     }

@@ -176,16 +176,19 @@ impl<A: fmt::Debug + Send + 'static, W: Waiter<A>> StoreShell<A, W> {
             Ok::<(), Error>(())
         };
         for (name, rx) in [("raft-jobs", jobs_rx), ("raft-sync", syncs_rx)] {
-            let (engine, snapshots) = (Arc::clone(&engine), snapshots.clone());
+            let engine = Arc::clone(&engine);
+            let snapshots = snapshots.clone();
             let key_encoding = Arc::clone(&key_encoding);
             let context = JobContext { engine, snapshots, limits, key_encoding };
             let inbox = Arc::clone(&handle.inbox);
             let run = move || jobs::run(&rx, &context, &inbox);
             spawn(name, Box::new(guarded(&handle, run)))?;
         }
-        let (inbox, writer) = (Arc::clone(&handle.inbox), Arc::clone(&log));
+        let inbox = Arc::clone(&handle.inbox);
+        let writer = Arc::clone(&log);
         spawn("raft-log", Box::new(guarded(&handle, move || writer.run(&inbox))))?;
-        let (inbox, worker) = (Arc::clone(&handle.inbox), Arc::clone(&apply));
+        let inbox = Arc::clone(&handle.inbox);
+        let worker = Arc::clone(&apply);
         spawn("raft-apply", Box::new(guarded(&handle, move || worker.run(&inbox))))?;
         spawn("raft-poll", Box::new(guarded(&handle, move || poll.run())))?;
         Ok(StoreShell { handle, threads })

@@ -157,7 +157,8 @@ impl Counters {
             && first.len().max(last.len()) <= key::encoded_len(limits::KEY_BYTES_MAX)
         {
             // Copy the keys, because they may share the buffer of a large request.
-            let (first, last) = (Bytes::copy_from_slice(&first), Bytes::copy_from_slice(&last));
+            let first = Bytes::copy_from_slice(&first);
+            let last = Bytes::copy_from_slice(&last);
             samples.push(Sample { first, last, bytes: bytes as u64 });
         }
     }
@@ -181,9 +182,11 @@ impl Monitor {
         key_encoding: KeyEncodingFn,
         limits: LoadLimits,
     ) -> Monitor {
-        let (read_at_s, read_at_wall_s) = (clock.monotonic().as_secs(), clock.wall().as_secs());
+        let read_at_s = clock.monotonic().as_secs();
+        let read_at_wall_s = clock.wall().as_secs();
         lock(&views.traffic.total).end_s = read_at_wall_s;
-        let (tracker, splitter) = (Tracker::new(read_at_s), LoadSplitter::new(limits));
+        let tracker = Tracker::new(read_at_s);
+        let splitter = LoadSplitter::new(limits);
         let carried = Traffic::default();
         Monitor {
             views,
@@ -202,10 +205,12 @@ impl Monitor {
         let elapsed_s = now_s.checked_sub(self.read_at_s).filter(|elapsed_s| *elapsed_s != 0)?;
         (self.read_at_s, self.read_at_wall_s) = (now_s, self.clock.wall().as_secs());
         let active = mem::take(&mut *lock(&self.views.traffic.active));
-        let (mut totals, mut readings) = (mem::take(&mut self.carried), Vec::new());
+        let mut totals = mem::take(&mut self.carried);
+        let mut readings = Vec::new();
         for (region_id, counters) in &active {
             counters.is_active.store(false, Ordering::SeqCst);
-            let (traffic, samples) = (counters.drain(), mem::take(&mut *lock(&counters.samples)));
+            let traffic = counters.drain();
+            let samples = mem::take(&mut *lock(&counters.samples));
             totals += traffic;
             if let Some(view) = self.views.find(*region_id)
                 && let Some(term) = view.leader_term

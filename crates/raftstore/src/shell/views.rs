@@ -232,7 +232,8 @@ impl Views {
         let stamp = AtomicU64::new(self.next_stamp());
         let resolved_ts = AtomicU64::new(view.resolved_ts.0);
         let entry = Arc::new(ViewEntry { view, stamp, expires_at, resolved_ts });
-        let (mut start_changed, mut was_leader) = (true, false);
+        let mut start_changed = true;
+        let mut was_leader = false;
         if let Some((slot, _)) = self.read().by_id.get(&region.id) {
             let previous = slot.load();
             // Revoke the old view's lease. A reader may still hold the old view, but it checks the

@@ -135,7 +135,8 @@ fn scan_counts_keys_that_an_estimate_misses() {
     let key = |number: u32| format!("k{number:05}").into_bytes();
     let len = |number| if number < 20 { 64 << 10 } else { 1 };
     let engine = engine((0..5000).map(|number| (ColumnFamily::Default, key(number), len(number))));
-    let (all, limits) = (KeyRange::all(), SplitLimits::default());
+    let all = KeyRange::all();
+    let limits = SplitLimits::default();
     let estimated = check(&engine, &all, &limits, KeyEncoding::Raw).unwrap();
     assert!(estimated.is_estimate && estimated.keys < 100, "{estimated:?}");
     let scanned = scan(&engine, &all, &limits, KeyEncoding::Raw).unwrap();

@@ -133,7 +133,8 @@ impl<A> Store<A> {
             if self.disk_space < space {
                 return Err(RegionError::DiskFull { store: config.store_id, region });
             }
-            let (bytes, largest) = (part.bytes(), part.largest_entry_bytes());
+            let bytes = part.bytes();
+            let largest = part.largest_entry_bytes();
             if bytes > bytes_max || config.core.max_entry_bytes < largest {
                 return Err(RegionError::RaftEntryTooLarge { region, size: bytes as u64 });
             }

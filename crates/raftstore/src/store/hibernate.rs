@@ -174,7 +174,8 @@ impl Hibernator {
         let mut notices = BTreeMap::<StoreId, Vec<HibernateNotice>>::new();
         for region_id in idle {
             let Some(peer) = cx.peers.get(&region_id) else { continue };
-            let (term, index) = (peer.node.term(), peer.node.last_index());
+            let term = peer.node.term();
+            let index = peer.node.last_index();
             for to in peer.region.peers.iter().filter(|member| member.id != peer.id) {
                 let notice = HibernateNotice { region_id, from: peer.id, to: to.id, term, index };
                 notices.entry(to.store_id).or_default().push(notice);
@@ -258,10 +259,12 @@ impl Hibernator {
     /// Wakes hibernated followers whose leader has not been confirmed recently (`resolved.rs`). The
     /// scan is incremental, and visits each region once per recheck period.
     fn wake_unconfirmed<A>(&mut self, cx: &mut Context<A>, regions: &RegionMap) {
-        let (period, local_store) = (cx.config.hibernate_recheck_ticks.max(1), cx.config.store_id);
+        let period = cx.config.hibernate_recheck_ticks.max(1);
+        let local_store = cx.config.store_id;
         let batch_size = cx.peers.len().div_ceil(usize::try_from(period).unwrap_or(usize::MAX));
         let after = self.scan_cursor.take();
-        let (mut last, mut due) = (None, Vec::new());
+        let mut last = None;
+        let mut due = Vec::new();
         for (start, region_id) in regions.after(after.as_deref()).take(batch_size) {
             last = Some(start.clone());
             let Some(peer) = cx.peers.get(&region_id) else { continue };
@@ -279,8 +282,8 @@ impl Hibernator {
 /// Returns the number of idle ticks after which a region hibernates, given the number of awake
 /// regions. 0 means never.
 pub(super) fn idle_timeout(config: &StoreConfig, awake: usize) -> u32 {
-    let (max_ticks, awake) =
-        (u64::from(config.hibernate_ticks), (awake as u64).max(AWAKE_THRESHOLD));
+    let max_ticks = u64::from(config.hibernate_ticks);
+    let awake = (awake as u64).max(AWAKE_THRESHOLD);
     let timeout = max_ticks * AWAKE_THRESHOLD.pow(2) / awake.pow(2);
     // If the timeout is at most one heartbeat interval, staying awake would only add a heartbeat
     // exchange. Hibernate after one tick instead.

@@ -65,7 +65,8 @@ impl<A> Store<A> {
     /// Stops a peer and deletes its data.
     pub(super) fn destroy(&mut self, region_id: RegionId) {
         let Some(peer) = self.stop_peer(region_id) else { return };
-        let (local_peer, is_initialized) = (peer.member(), peer.lifecycle.is_initialized());
+        let local_peer = peer.member();
+        let is_initialized = peer.lifecycle.is_initialized();
         if let Some(snapshot) = peer.lifecycle.installing() {
             // The applier may be installing the snapshot. The applier may also still have an
             // earlier split to apply, and that split creates regions in the peer's old range.

@@ -132,7 +132,8 @@ impl LogGc {
     }
 
     fn update_lagging<A>(&mut self, cx: &Context<A>, hibernator: &Hibernator) {
-        let (config, now) = (&cx.config, cx.ticks);
+        let config = &cx.config;
+        let now = cx.ticks;
         self.lagging.extend(hibernator.unreachable_partners(config, now).map(|store| (store, now)));
         // A store that has caught up with this store's leaders may still lag behind other leaders,
         // so an observation outlasts the next check.

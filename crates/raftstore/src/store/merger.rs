@@ -98,7 +98,8 @@ impl Merger {
             return;
         };
         if self.state(region_id) != Some(&state) {
-            let (proposed_term, has_source_moved_on) = (0, false);
+            let proposed_term = 0;
+            let has_source_moved_on = false;
             let pending = Pending { state, since: now, proposed_term, has_source_moved_on };
             self.pending.insert(region_id, pending);
         }

@@ -155,8 +155,8 @@ impl<A> Store<A> {
     /// Steps a peer's Raft node, and wakes the peer unless the message needs no action.
     fn step_peer(&mut self, region_id: RegionId, raft: Message) -> Result<()> {
         let Some(peer) = self.cx.peers.get_mut(&region_id) else { return Ok(()) };
-        let (idle_ticks, is_hibernated) =
-            (peer.hibernation.idle_ticks(), peer.hibernation.is_hibernated());
+        let idle_ticks = peer.hibernation.idle_ticks();
+        let is_hibernated = peer.hibernation.is_hibernated();
         let is_heartbeat =
             matches!(raft.body, RaftBody::Heartbeat { .. } | RaftBody::HeartbeatResponse { .. });
         // A heartbeat response can arrive after the leader has hibernated, and must not wake the
@@ -412,7 +412,8 @@ fn removal_notice<A>(message: &StoreMessage, region: &Region) -> Option<Output<A
         && region.peers.iter().all(|peer| peer.id != message.from.id);
     is_removed.then(|| {
         let StoreMessage { region_id, from, to, .. } = *message;
-        let (epoch, body) = (region.epoch, MessageBody::PeerRemoved { region: region.clone() });
+        let epoch = region.epoch;
+        let body = MessageBody::PeerRemoved { region: region.clone() };
         Output::Send(Box::new(StoreMessage { region_id, from: to, to: from, epoch, body }))
     })
 }

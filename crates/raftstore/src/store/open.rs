@@ -52,7 +52,8 @@ pub fn bootstrap(engine: &dyn Engine, regions: &[Region]) -> Result<()> {
 /// Tombstones the source of each merge whose target was installing a snapshot from after the merge.
 /// The target resumes the installation, and [`Store::sweep`] deletes the source's other keys.
 fn remove_absorbed_sources(engine: &dyn Engine, log: &RaftLog, files: &Snapshots) -> Result<()> {
-    let (snapshot, mut batch) = (engine.snapshot()?, WriteBatch::new());
+    let snapshot = engine.snapshot()?;
+    let mut batch = WriteBatch::new();
     let live_region = |id| {
         let found = state::region_state(&*snapshot, id)?;
         Ok::<_, Error>(found.filter(|it| it.state == PeerState::Normal).map(|it| it.region))
@@ -216,7 +217,8 @@ impl<A> Store<A> {
         applied: ApplyState,
         snapshots: &Snapshots,
     ) -> Result<()> {
-        let (region_id, region) = (region.id, Arc::new(region));
+        let region_id = region.id;
+        let region = Arc::new(region);
         let Some(local_peer) = region.peer_on(self.cx.config.store_id).copied() else {
             // Every region state except a tombstone must include this store's peer.
             return Err(Error::Raft {

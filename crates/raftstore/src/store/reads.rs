@@ -71,7 +71,9 @@ impl FollowerReads {
         self.pending.retain(|pending| cx.ticks < pending.arrived_at + timeout);
         for pending in &self.pending {
             let Some(peer) = cx.peers.get(&pending.message.region_id) else { continue };
-            let (number, range, ts) = (pending.number, peer.region.range.clone(), pending.ts);
+            let number = pending.number;
+            let range = peer.region.range.clone();
+            let ts = pending.ts;
             cx.out.push(Output::CheckReadTs { number, range, ts });
         }
     }

@@ -91,7 +91,8 @@ impl Resolver {
         self.rounds += 1;
         let with_hibernated = self.rounds.is_multiple_of(HIBERNATED_ROUND_INTERVAL);
         let local_store = cx.config.store_id;
-        let (mut regions, mut claims) = (Vec::new(), BTreeMap::<StoreId, Vec<_>>::new());
+        let mut regions = Vec::new();
+        let mut claims = BTreeMap::<StoreId, Vec<_>>::new();
         for region_id in led_regions {
             let Some(peer) = cx.peers.get(&region_id) else { continue };
             let is_included = with_hibernated || !peer.hibernation.is_hibernated();
@@ -170,7 +171,8 @@ impl Resolver {
     fn finish_round<A>(&mut self, cx: &mut Context<A>) {
         let Some(round) = self.current_round.take() else { return };
         let local_store = cx.config.store_id;
-        let (mut resolved, mut except) = (Vec::new(), Vec::new());
+        let mut resolved = Vec::new();
+        let mut except = Vec::new();
         for &(region, conf_ver) in &round.regions {
             let region_id = region.region_id;
             let peer = cx.peers.get(&region_id).filter(|peer| {

@@ -103,7 +103,8 @@ mod tests {
 
     #[test]
     fn scans_stay_within_the_budget() {
-        let (mut queue, mut scanned) = (ScanQueue::default(), 0);
+        let mut queue = ScanQueue::default();
+        let mut scanned = 0;
         (1..=10_000).for_each(|id| queue.push(RegionId(id), Urgency::High, 96 * MIB));
         for _ in 0..1500 {
             queue.tick(MIB);

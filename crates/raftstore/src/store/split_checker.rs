@@ -101,7 +101,8 @@ impl SplitChecker {
         {
             self.checking += 1;
             let region = &cx.peers[&region_id].region;
-            let (epoch, range) = (region.epoch, region.range.clone());
+            let epoch = region.epoch;
+            let range = region.range.clone();
             let has_limits = cx.config.split_check_ticks != 0;
             cx.out.push(Output::CheckSplit(SplitJob { region_id, epoch, range, kind, has_limits }));
         }

@@ -26,7 +26,8 @@ impl<A> Store<A> {
     pub fn statuses(&self) -> impl Iterator<Item = String> {
         self.in_order().map(|peer| {
             let status = peer.node.status();
-            let (region, members) = (&peer.region, &peer.region.peers);
+            let region = &peer.region;
+            let members = &peer.region.peers;
             let members: Vec<String> = members
                 .iter()
                 .map(|member| format!("{}@{}{:?}", member.id, member.store_id, member.role))

@@ -75,6 +75,7 @@ fn decode(command: &Bytes) -> Vec<Modify> {
 
 /// Returns a put for the default column family.
 pub fn put(key: &str, value: &str) -> Modify {
-    let (key, value) = (Bytes::copy_from_slice(key.as_bytes()), value.as_bytes());
+    let key = Bytes::copy_from_slice(key.as_bytes());
+    let value = value.as_bytes();
     Modify::Put { cf: Cf::Default, key, value: Bytes::copy_from_slice(value) }
 }

@@ -108,7 +108,8 @@ impl Cluster {
         {
             let descriptor = Descriptor::decode(&snapshot.data).unwrap();
             let arrived = !is_lost && self.copy_snapshot(from, to, &descriptor);
-            let (region_id, peer) = (message.region_id, message.to.id);
+            let region_id = message.region_id;
+            let peer = message.to.id;
             if arrived && self.slow_snapshots.contains(&region_id) {
                 self.late_snapshots.push(message);
                 return;
@@ -146,7 +147,8 @@ impl Cluster {
         let (Some(sender), Some(receiver)) = (self.nodes.get(&from), self.nodes.get(&to)) else {
             return false;
         };
-        let (region, applied) = (descriptor.region.id, descriptor.applied);
+        let region = descriptor.region.id;
+        let applied = descriptor.applied;
         let Some(bytes) =
             sender.fs.read(&sender.snapshots.generated_path(region, applied)).unwrap()
         else {

@@ -83,7 +83,8 @@ impl LoadSplitter {
     ) -> Vec<(Arc<Region>, Bytes)> {
         let mut store = Traffic::default();
         readings.iter().for_each(|reading| store += reading.traffic);
-        let (mut previous, mut splits) = (mem::take(&mut self.hot), Vec::new());
+        let mut previous = mem::take(&mut self.hot);
+        let mut splits = Vec::new();
         for Reading { region, term, traffic, samples } in readings {
             let Some(measure) = self.exceeded(&traffic, &store, elapsed_s) else { continue };
             let incarnation = (term, region.epoch.version);

@@ -127,7 +127,8 @@ mod tests {
 
     /// Runs one region for a minute. Returns each early heartbeat's time, bytes and interval.
     fn early_heartbeats(bytes_at: impl Fn(u64) -> u64) -> Vec<(u64, u64, u64)> {
-        let (mut tracker, mut heartbeats) = (Tracker::new(0), Vec::new());
+        let mut tracker = Tracker::new(0);
+        let mut heartbeats = Vec::new();
         assert_eq!(tracker.take(ID, 5), None);
         for now_s in 1..60 {
             for id in tracker.advance(now_s, &[reading(1, 5, bytes_at(now_s))]) {

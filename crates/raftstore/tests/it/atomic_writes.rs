@@ -32,7 +32,8 @@ fn write_all(cluster: &mut Cluster, value: &str) -> Token {
     for key in KEYS {
         let region = region_of(cluster, key).unwrap();
         if parts.last().is_none_or(|part| part.region_id != region.id) {
-            let (region_id, version) = (region.id, region.epoch.version);
+            let region_id = region.id;
+            let version = region.epoch.version;
             parts.push(RegionWrite { region_id, version, commands: Vec::new() });
         }
         parts.last_mut().unwrap().commands.push(command(&[put(key, value)]));
@@ -68,11 +69,15 @@ fn change_regions(cluster: &mut Cluster) {
 
 #[test]
 fn write_is_atomic_across_splits_merges_and_crashes() {
-    let (mut written, mut rejected, mut survived, mut lost) = (0, 0, 0, 0);
+    let mut written = 0;
+    let mut rejected = 0;
+    let mut survived = 0;
+    let mut lost = 0;
     for seed in 0..40 {
         let mut cluster = two_regions(seed);
         for number in 1..=20 {
-            let (before, value) = (common_value(&cluster, seed), number.to_string());
+            let before = common_value(&cluster, seed);
+            let value = number.to_string();
             let run_briefly = |cluster: &mut Cluster| {
                 (0..cluster.rng().range(0..12u64)).for_each(|_| cluster.random_step());
             };

@@ -166,7 +166,8 @@ impl Course {
 
     /// Puts a key/value pair into the column family `cf`.
     pub(crate) fn must_put_cf(&mut self, cf: Cf, key: &str, value: &str) {
-        let (key, value) = (bytes(key), bytes(value));
+        let key = bytes(key);
+        let value = bytes(value);
         self.must_run(Request::Change(Modify::Put { cf, key, value }));
     }
 
@@ -202,7 +203,8 @@ impl Course {
     /// Partitions the network by dropping all messages between the two groups of stores.
     pub(crate) fn partition(&mut self, one: &[u64], other: &[u64]) {
         let side = |stores: &[u64]| stores.iter().copied().map(StoreId).collect::<BTreeSet<_>>();
-        let (one, other) = (side(one), side(other));
+        let one = side(one);
+        let other = side(other);
         self.cluster.add_filter(move |message, _| {
             let (from, to) = (message.from.store_id, message.to.store_id);
             one.contains(&from) && other.contains(&to) || other.contains(&from) && one.contains(&to)
@@ -237,7 +239,8 @@ impl Course {
 
     /// Transfers a region's leadership to `peer`, and waits for the transfer to complete.
     pub(crate) fn must_transfer_leader(&mut self, region_id: u64, peer: u64) {
-        let (region_id, to) = (RegionId(region_id), PeerId(peer));
+        let region_id = RegionId(region_id);
+        let to = PeerId(peer);
         let kind = RequestKind::TransferLeader { to };
         self.request_until(
             region_id,

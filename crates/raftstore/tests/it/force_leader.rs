@@ -83,8 +83,8 @@ fn lost_majority(seed: u64) -> Cluster {
     }
     cluster.stalled.clear();
     let survivor = &cluster.nodes[&SURVIVOR].store;
-    let (region_count, log) =
-        (survivor.regions().count(), survivor.raft_status(RegionId(1)).unwrap());
+    let region_count = survivor.regions().count();
+    let log = survivor.raft_status(RegionId(1)).unwrap();
     assert!(region_count == 1 && log.applied + 30 < log.last_index, "{}", cluster.describe());
     cluster
 }

@@ -89,7 +89,8 @@ fn assert_no_snapshots(cluster: &Cluster) {
 #[test]
 fn truncation_follows_engine_flush_without_sync() {
     let mut cluster = start(1, StoreConfig { log_gc_ticks: 1000, ..local_config() });
-    let (initial, syncs) = (base(&cluster, STORE), engine_syncs(&cluster));
+    let initial = base(&cluster, STORE);
+    let syncs = engine_syncs(&cluster);
     load(&mut cluster, "a", 4);
     assert_eq!(base(&cluster, STORE), initial, "the applied entries are not durable yet");
     flush(&cluster);
@@ -106,7 +107,8 @@ fn overdue_truncations_share_one_engine_sync() {
     let mut cluster = start(1, local_config());
     split(&mut cluster, &["m".to_owned()]);
     ticks(&mut cluster, 5);
-    let (initial, syncs) = (base(&cluster, STORE), engine_syncs(&cluster));
+    let initial = base(&cluster, STORE);
+    let syncs = engine_syncs(&cluster);
     must_put(&mut cluster, "z", &"v".repeat(10_000));
     load(&mut cluster, "a", 2);
     cluster.engine_sync_paused.insert(STORE);
@@ -136,7 +138,8 @@ fn repeated_compact_log_commands_run_in_turn() {
         cluster.run_until(60, "CompactLog is applied", |cluster| before < applied(cluster));
         before - 1
     };
-    let (initial, syncs) = (base(&cluster, STORE), engine_syncs(&cluster));
+    let initial = base(&cluster, STORE);
+    let syncs = engine_syncs(&cluster);
     let first = compact(&mut cluster);
     assert_eq!(base(&cluster, STORE), initial);
     flush(&cluster);
@@ -160,7 +163,8 @@ fn busy_store_leaves_newest_two_segments_alone() {
 fn busy_follower_truncates_only_a_large_log() {
     let mut cluster = start(3, local_config());
     move_leader(&mut cluster, "a", STORE);
-    let (follower, initial) = (StoreId(2), base(&cluster, STORE));
+    let follower = StoreId(2);
+    let initial = base(&cluster, STORE);
     // Reads keep the region awake.
     let read = |cluster: &mut Cluster| (0..30).for_each(|_| drop(must_get(cluster, "a")));
     load(&mut cluster, "a", 3);
@@ -275,9 +279,11 @@ fn steady_load_recycles_segments() {
         let mut cluster =
             Cluster::with_log_options(1, 1, 1, local_config(), log_options(SEGMENT_BYTES));
         let keys: Vec<String> = (1..30).map(|number| format!("k{number:02}")).collect();
-        let (regions, value) = (split(&mut cluster, &keys), "v".repeat(1000));
+        let regions = split(&mut cluster, &keys);
+        let value = "v".repeat(1000);
         ticks(&mut cluster, 5);
-        let (syncs, mut warm) = (engine_syncs(&cluster), Statistics::default());
+        let syncs = engine_syncs(&cluster);
+        let mut warm = Statistics::default();
         for tick in 0..750 {
             for region in &regions {
                 let key = format!("{}x", String::from_utf8_lossy(&region.range.start));

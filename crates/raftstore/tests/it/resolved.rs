@@ -147,7 +147,8 @@ fn hibernated_regions_advance_resolved_ts_without_waking() {
         };
         cluster.nodes.values().all(is_hibernated)
     });
-    let (before, stores) = (cluster.sent, cluster.nodes.keys().copied().collect::<Vec<_>>());
+    let before = cluster.sent;
+    let stores = cluster.nodes.keys().copied().collect::<Vec<_>>();
     let mut ts = 0;
     // Run ten `CheckLeader` rounds on each store. Two of the rounds include hibernated regions.
     cluster.run_until(100, "100 ticks have passed", |cluster| {

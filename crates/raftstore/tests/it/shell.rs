@@ -85,7 +85,8 @@ impl Transport for Link {
     }
 
     fn send_snapshot(&self, message: Box<StoreMessage>, descriptor: Descriptor, file: PathBuf) {
-        let (region_id, to) = (message.region_id, message.to.id);
+        let region_id = message.region_id;
+        let to = message.to.id;
         let target = self.network.inbox(message.to.store_id);
         let bytes = self.fs.read(&file).unwrap();
         let arrived = match (target, bytes) {
@@ -294,7 +295,8 @@ fn writes_survive_repeated_leader_loss() {
         let (leader, _) = cluster.leader(b"k");
         cluster.stop(leader);
         for n in 0..20 {
-            let (key, value) = (format!("k{n}"), Some(Bytes::from(format!("{round}"))));
+            let key = format!("k{n}");
+            let value = Some(Bytes::from(format!("{round}")));
             assert_eq!(cluster.get_by_read_index(&key), value, "round {round}");
             assert_eq!(cluster.get_by_lease(&key), value, "round {round}");
         }
@@ -367,7 +369,8 @@ fn read_is_rejected_if_snapshot_has_later_term() {
     cluster.put("a", "1");
     let (leader, view) = cluster.leader(b"a");
     let snapshot = cluster.nodes[&leader].engine.snapshot().unwrap();
-    let (id, version) = (view.region.id, view.region.epoch.version);
+    let id = view.region.id;
+    let version = view.region.epoch.version;
     let term = raftstore::state::apply_state(&*snapshot, id).unwrap().unwrap().term;
     assert!(check_read(&*snapshot, id, version, term).is_ok());
     let error = check_read(&*snapshot, id, version, term - 1).unwrap_err().unwrap();

@@ -178,7 +178,8 @@ fn conf_change_older_than_snapshot_is_ignored() {
         |cluster: &Cluster, id: StoreId| cluster.nodes[&id].store.raft_status(region.id).unwrap();
     let mut others =
         region.peers.iter().filter(|peer| ![leader, StoreId(4)].contains(&peer.store_id));
-    let (lagging_store, demoted) = (others.next().unwrap().store_id, *others.next().unwrap());
+    let lagging_store = others.next().unwrap().store_id;
+    let demoted = *others.next().unwrap();
 
     // Enter a joint configuration. Isolate one store after it has committed the conf change but
     // before it has applied the change. That store then misses the entry that leaves the joint

@@ -660,7 +660,8 @@ fn low_disk_space_rejects_non_urgent_writes() {
     let cases = [(DiskSpace::Low, true), (DiskSpace::Low, false), (DiskSpace::None, true)];
     for (space, is_urgent) in cases {
         set_space(&mut cluster, leader, space);
-        let (key, command) = (types::Bytes::from_static(b"b"), command(&[]));
+        let key = types::Bytes::from_static(b"b");
+        let command = command(&[]);
         let kind = RequestKind::Write {
             term: Some(term),
             is_urgent,

@@ -74,7 +74,8 @@ pub struct Reservation {
 impl MemoryQuota {
     /// Creates a quota of the given size in bytes.
     pub fn new(bytes_max: usize) -> MemoryQuota {
-        let (budget, waiting) = (Budget::new(bytes_max), BTreeMap::new());
+        let budget = Budget::new(bytes_max);
+        let waiting = BTreeMap::new();
         MemoryQuota(Arc::new(Mutex::new(Shared { budget, waiting, connections: Vec::new() })))
     }
 
@@ -364,10 +365,8 @@ mod tests {
     #[test]
     fn large_responses_are_charged_until_dropped() {
         let quota = MemoryQuota::new(100 * KIB);
-        let (first, second) = (
-            SharedReservation::new(quota.empty_reservation()),
-            SharedReservation::new(quota.empty_reservation()),
-        );
+        let first = SharedReservation::new(quota.empty_reservation());
+        let second = SharedReservation::new(quota.empty_reservation());
         assert!(first.grow(SMALL_RESPONSE_BYTES) && quota.reserved_bytes() == 0);
         assert!(first.grow(60 * KIB) && second.grow(20 * KIB));
         assert!(!second.grow(50 * KIB));

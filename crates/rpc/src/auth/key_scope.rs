@@ -324,7 +324,8 @@ mod tests {
     #[test]
     fn region_boundary_is_matched_in_stored_encoding() {
         let scope = make_scope("customers/", ApiMode::V1);
-        let (plain, encoded) = (b"customers/1", key::encode(b"customers/1"));
+        let plain = b"customers/1";
+        let encoded = key::encode(b"customers/1");
         let contains =
             |mode| (scope.contains_stored(plain, mode), scope.contains_stored(&encoded, mode));
         assert_eq!(contains(Some(KeyMode::Raw)), (true, false));

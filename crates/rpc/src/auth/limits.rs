@@ -18,7 +18,8 @@ pub struct Limits {
 impl Limits {
     /// Returns the caller's current limits, or `None` if the caller may write every key.
     pub fn of(caller: &Caller) -> Option<Limits> {
-        let (scope, may_write) = (caller.scope(), caller.has_role(Role::Write));
+        let scope = caller.scope();
+        let may_write = caller.has_role(Role::Write);
         (scope.is_some() || !may_write).then(|| Limits { caller: caller.clone(), scope, may_write })
     }
 

@@ -20,7 +20,8 @@ const REPEAT_URGENT: Duration = Duration::from_secs(3600);
 /// Reloads changed certificates and logs warnings until the future is dropped. Returns immediately
 /// if TLS is disabled.
 pub async fn monitor(security: Security) {
-    let (clock, mut logged) = (RealClock::new(), RecentWarnings::default());
+    let clock = RealClock::new();
+    let mut logged = RecentWarnings::default();
     while let Some(report) = security.report() {
         for (urgency, warning) in logged.due(&report, clock.wall()) {
             match urgency {

@@ -181,7 +181,8 @@ mod tests {
     #[test]
     fn reopens_renamed_file_on_request() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, moved) = (dir.path().join("log"), dir.path().join("log.1"));
+        let path = dir.path().join("log");
+        let moved = dir.path().join("log.1");
         let mut log = LogFile::open(&path, 0, 0).unwrap();
         log.write_all(b"a").unwrap();
         fs::rename(&path, &moved).unwrap();

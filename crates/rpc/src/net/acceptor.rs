@@ -135,8 +135,10 @@ impl Acceptor {
         };
         let kind = match (stream.is_tls(), security.allows_plaintext()) {
             (true, _) => {
-                let (name, authorizer) = (stream.peer_name(), authorizer.clone());
-                let (rejections, security) = (Arc::clone(&self.rejections), security.clone());
+                let name = stream.peer_name();
+                let authorizer = authorizer.clone();
+                let rejections = Arc::clone(&self.rejections);
+                let security = security.clone();
                 ConnectionKind::Tls(Caller(Arc::new(CallerInfo {
                     name,
                     from,
@@ -183,7 +185,8 @@ impl Caller {
     #[cfg(feature = "testing")]
     pub fn anonymous() -> Caller {
         let from = SocketAddr::from(([127, 0, 0, 1], 1));
-        let (rejections, security) = (Arc::default(), Security::default());
+        let rejections = Arc::default();
+        let security = Security::default();
         Caller(Arc::new(CallerInfo { name: None, from, authorizer: None, rejections, security }))
     }
 

@@ -178,7 +178,8 @@ struct Head<'a> {
 
 impl<'a> Head<'a> {
     fn of<B>(request: &'a http::Request<B>) -> Head<'a> {
-        let (method, uri) = (request.method(), request.uri());
+        let method = request.method();
+        let uri = request.uri();
         Head { method, uri, headers: request.headers(), extensions: request.extensions() }
     }
 

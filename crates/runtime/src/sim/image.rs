@@ -127,7 +127,8 @@ impl Image {
 
     /// Flips one bit in the current, durable and unsynced copies of the data.
     pub(super) fn flip_bit(&mut self, bit: usize) {
-        let (byte, mask) = (bit / 8, 1_u8 << (bit % 8));
+        let byte = bit / 8;
+        let mask = 1_u8 << (bit % 8);
         let in_sector = byte % SECTOR;
         let versions = self.sectors.get_mut(&(byte / SECTOR)).into_iter().flatten();
         let copies = versions.filter_map(|version| version.value.get_mut(in_sector));
@@ -153,7 +154,8 @@ impl Image {
                 CrashMode::AllOld => old.to_vec(),
                 CrashMode::AllNew => versions.last().map_or(old, |version| &version.value).to_vec(),
                 CrashMode::Mixed => {
-                    let (front, back) = (pick(rng), pick(rng));
+                    let front = pick(rng);
+                    let back = pick(rng);
                     tear(front, back, rng)
                 }
             };

@@ -92,7 +92,8 @@ fn set_len_truncates_and_zero_extends(fs: &dyn Fs, dir: &Path) {
 
 fn handles_share_file_contents(fs: &dyn Fs, dir: &Path) {
     let path = dir.join("file");
-    let (one, other) = (fs.open(&path).unwrap(), fs.open(&path).unwrap());
+    let one = fs.open(&path).unwrap();
+    let other = fs.open(&path).unwrap();
     one.write_all_at(b"x", 0).unwrap();
     assert_eq!(other.len().unwrap(), 1);
 }

@@ -53,7 +53,8 @@ impl<T> Entry<T> {
 
 /// Creates an empty cache and its worker.
 pub(super) fn new<T>() -> (Cache<T>, Worker<T>) {
-    let ((sender, receiver), demand) = (watch::channel(None), Arc::<Notify>::default());
+    let (sender, receiver) = watch::channel(None);
+    let demand = Arc::<Notify>::default();
     (Cache { entry: receiver, demand: Arc::clone(&demand) }, Worker { entry: sender, demand })
 }
 
@@ -92,7 +93,8 @@ impl<T> Worker<T> {
                 continue;
             }
             if let Some((value, cost)) = compute().await {
-                let (value, fresh_for) = (Arc::new(value), FRESH_MIN.max(cost * FRESH_PER_COST));
+                let value = Arc::new(value);
+                let fresh_for = FRESH_MIN.max(cost * FRESH_PER_COST);
                 let entry = Entry { value, computed_at: Instant::now(), fresh_for };
                 self.entry.send_replace(Some(entry));
             }
@@ -111,7 +113,8 @@ mod tests {
 
     /// Returns a cache whose nth computation takes `delay` and returns n.
     fn counting(delay: Duration) -> (Cache<u32>, Arc<AtomicU32>) {
-        let ((cache, worker), runs) = (new(), Arc::<AtomicU32>::default());
+        let (cache, worker) = new();
+        let runs = Arc::<AtomicU32>::default();
         let counter = Arc::clone(&runs);
         tokio::spawn(worker.run(move || {
             let nth = counter.fetch_add(1, Relaxed) + 1;

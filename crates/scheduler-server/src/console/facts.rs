@@ -43,7 +43,8 @@ pub(super) async fn gather(
     local: &ConsoleService,
     now_ms: u64,
 ) -> Option<(Facts, Duration)> {
-    let (topology, keys) = (nodes.topology()?, nodes.key_format()?);
+    let topology = nodes.topology()?;
+    let keys = nodes.key_format()?;
     let from_leader = async {
         let Some(leader) = &topology.leader else {
             return Err(Failure::Failed("no leader".to_owned()));
@@ -80,7 +81,9 @@ async fn regions(
     local: &ConsoleService,
     remote: Option<&Member>,
 ) -> Called<(Vec<ReportedRegion>, Duration)> {
-    let (mut regions, mut start_key, started_at) = (Vec::new(), Bytes::new(), Instant::now());
+    let mut regions = Vec::new();
+    let mut start_key = Bytes::new();
+    let started_at = Instant::now();
     loop {
         let page = call(async {
             let Some(member) = remote else {

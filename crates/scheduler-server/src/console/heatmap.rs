@@ -185,7 +185,8 @@ fn spans(column: &HeatColumn, metric: Metric, keys: &[Bytes]) -> Vec<Span> {
     };
     let rates = column.rates.iter().skip(offset).step_by(METRICS).enumerate();
     let span = |(range, rate): (usize, &f32)| {
-        let (first, end) = (slice(range), slice(range + 1));
+        let first = slice(range);
+        let end = slice(range + 1);
         Span { first, end, rate_per_slice: f64::from(*rate) / (end - first) as f64 }
     };
     rates.filter(|(_, rate)| **rate > 0.0).map(span).collect()
@@ -271,7 +272,8 @@ mod tests {
     fn an_hour_of_long_keys_fits_in_8_mib() {
         let key = |nth: usize| format!("{nth:04}").repeat(1000);
         let active: Vec<_> = (0..1000).map(|nth| writes(key(nth), key(nth + 1), 1.0)).collect();
-        let (mut columns, full) = (Columns::default(), column(0, &active));
+        let mut columns = Columns::default();
+        let full = column(0, &active);
         for at_ms in (0..2 * SPAN_MS).step_by(10_000) {
             columns.insert(HeatColumn { at_ms, ..full.clone() }, at_ms);
         }
@@ -283,7 +285,9 @@ mod tests {
 
     #[test]
     fn copying_between_members_ends_and_skips_malformed_columns() {
-        let (mut source, mut target, mut sequence) = (Columns::default(), Columns::default(), 0);
+        let mut source = Columns::default();
+        let mut target = Columns::default();
+        let mut sequence = 0;
         for at_ms in [3, 1, 2, 1] {
             source.insert(column(at_ms, &[]), 3);
         }

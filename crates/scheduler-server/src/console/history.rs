@@ -57,7 +57,8 @@ impl History {
         self.loads.clear();
         let is_outage = !probes.is_empty() && probes.values().all(Option::is_none);
         let mut sample = TrafficSample { at_ms, regions, ..TrafficSample::default() };
-        let (mut reads, mut writes) = (Vec::new(), Vec::new());
+        let mut reads = Vec::new();
+        let mut writes = Vec::new();
         for (store, probe) in probes.iter_mut().filter_map(|(id, probe)| Some((*id, probe.take()?)))
         {
             let known = self.probes.entry(store).or_default();

@@ -140,7 +140,8 @@ impl Nodes {
         request: ProbeRequest,
     ) -> BTreeMap<StoreId, Called<StoreProbe>> {
         let probe = |store: &Store| {
-            let (id, client) = (store.id, self.store(store));
+            let id = store.id;
+            let client = self.store(store);
             let request = ProbeRequest { cluster_id: self.cluster_id(), node_id: id.0, ..request };
             async move { (id, call(async { client?.probe(request).await }).await) }
         };
@@ -154,7 +155,8 @@ impl Nodes {
         topology: &Topology,
     ) -> BTreeMap<u64, Called<NodeSecurity>> {
         let probes = topology.members.iter().map(async |member| {
-            let (cluster_id, node_id) = (self.cluster_id(), member.id);
+            let cluster_id = self.cluster_id();
+            let node_id = member.id;
             let request = ProbeRequest { cluster_id, node_id, is_detailed: true };
             match self.is_local(member) {
                 true => (node_id, Ok(node_security(self.pd.security(), &request))),

@@ -85,7 +85,8 @@ impl Recorder {
 
     /// Returns the records after `cursor`, for another member.
     pub(super) fn sync(&self, cursor: SyncCursor) -> SyncResponse {
-        let (records, start_nonce) = (self.records(), self.start_nonce);
+        let records = self.records();
+        let start_nonce = self.start_nonce;
         let (mut cursor, samples) = match cursor.start_nonce == start_nonce {
             true => (cursor, Vec::new()),
             false => (
@@ -115,7 +116,8 @@ impl Recorder {
             sleep(delays.next().unwrap_or(SAMPLE_INTERVAL).saturating_sub(probe_time)).await;
             let Some(topology) = nodes.topology() else { return };
             nodes.close_unused(&topology);
-            let (at_ms, start) = (self.clock.wall_ms(), self.clock.monotonic());
+            let at_ms = self.clock.wall_ms();
+            let start = self.clock.monotonic();
             let probes = nodes.probe_stores(&topology, ProbeRequest::default()).await;
             let probes = probes.into_iter().filter(|(_, probe)| *probe != Err(Failure::TooOld));
             let probes = probes.map(|(store, probe)| (store, probe.ok())).collect();
@@ -129,7 +131,8 @@ impl Recorder {
         sleep(FIRST_COLUMN_DELAY).await;
         loop {
             if scheduler.check_leader().is_ok() {
-                let (mut active, mut first) = (Vec::new(), RegionId(0));
+                let mut active = Vec::new();
+                let mut first = RegionId(0);
                 while let Ok(batch) =
                     scheduler.inspect(|member| member.state().active_regions(first, BATCH_REGIONS))
                     && let Some((last, _)) = batch.last()
@@ -160,10 +163,12 @@ impl Recorder {
     /// Collects the core's events, and watches the leadership and the stores' liveness.
     async fn collect_events(&self, nodes: &Nodes) {
         let scheduler = nodes.pd.scheduler();
-        let (id, mut leadership) = (scheduler.member_id(), scheduler.leadership());
+        let id = scheduler.member_id();
+        let mut leadership = scheduler.leadership();
         // The watcher exists while this member is the leader.
         let mut watcher: Option<StoreWatcher> = None;
-        let (mut previous, mut leaderless) = (self.clock.monotonic(), 0);
+        let mut previous = self.clock.monotonic();
+        let mut leaderless = 0;
         loop {
             let current = *leadership.borrow_and_update();
             if current.is_serving && watcher.is_none() {
@@ -259,7 +264,8 @@ impl Recorder {
     /// Adds another member's records, and returns the cursor for the next request.
     fn merge(&self, response: SyncResponse) -> SyncCursor {
         let SyncResponse { cursor, events, columns, samples } = response;
-        let (mut records, now_ms) = (self.records(), self.clock.wall_ms());
+        let mut records = self.records();
+        let now_ms = self.clock.wall_ms();
         events.into_iter().for_each(|event| records.timeline.insert(event));
         columns.into_iter().for_each(|column| records.columns.insert(column, now_ms));
         records.history.backfill(samples);

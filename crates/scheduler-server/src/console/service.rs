@@ -62,7 +62,8 @@ impl Console for ConsoleService {
         &self,
         request: Request<ProbeRequest>,
     ) -> Result<Response<NodeSecurity>, Status> {
-        let (request, id) = (request.get_ref(), self.pd.member().id);
+        let request = request.get_ref();
+        let id = self.pd.member().id;
         self.pd.check_cluster(request.cluster_id)?;
         if request.node_id != id {
             return Err(Status::failed_precondition(format!(
@@ -107,7 +108,8 @@ fn report(scheduler: &Scheduler, now: Now) -> LeaderReport {
     let age_ms = |since: Duration| millis(now.monotonic.saturating_sub(since));
     let levels = scheduler.levels().map(|levels| levels.value.stores).unwrap_or_default();
     let store = |info: StoreInfo| {
-        let (id, stats) = (info.store.id, info.stats.unwrap_or_default());
+        let id = info.store.id;
+        let stats = info.stats.unwrap_or_default();
         let level = levels.iter().find(|(store, ..)| *store == id);
         ReportedStore {
             id: id.0,

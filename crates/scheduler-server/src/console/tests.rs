@@ -26,10 +26,12 @@ impl Fixture {
     async fn new(api_mode: ApiMode) -> Fixture {
         let paused = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = paused.local_addr().unwrap().to_string();
-        let (process, mut config) = (Process::new(Access::default()), Config::default());
+        let process = Process::new(Access::default());
+        let mut config = Config::default();
         config.scheduler.addr.clone_from(&address);
         let options = scheduler::Options::new(api_mode, Rng::new(1));
-        let (fs, clock) = (Arc::new(SimFs::new()), Arc::clone(&process.clock));
+        let fs = Arc::new(SimFs::new());
+        let clock = Arc::clone(&process.clock);
         let handle = SchedulerHandle::open(fs, clock, Path::new("/s"), options).unwrap();
         let store = Store { id: StoreId(1), address: address.clone(), ..Store::default() };
         handle.run(|scheduler, _| scheduler.bootstrap(store, Vec::new(), api_mode)).await.unwrap();

@@ -81,7 +81,8 @@ mod tests {
         for at_ms in 0..1500 {
             members[at_ms as usize % 2].insert(event(at_ms, Topic::Region));
         }
-        let (mut cursors, mut copied) = ([0, 0], 0);
+        let mut cursors = [0, 0];
+        let mut copied = 0;
         for round in 0..20 {
             let events = members[round % 2].after(&mut cursors[round % 2], 400);
             copied = events.len();

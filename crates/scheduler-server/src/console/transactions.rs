@@ -25,7 +25,8 @@ const BACKUP_PREFIX: &str = "tinykv-backup-";
 
 /// Asks all stores and the scheduler leader. Returns `None` if the scheduler has failed.
 pub(super) async fn gather(nodes: &Nodes, now_ms: u64) -> Option<model::Transactions> {
-    let (topology, keys) = (nodes.topology()?, nodes.key_format()?);
+    let topology = nodes.topology()?;
+    let keys = nodes.key_format()?;
     let mut scans = Vec::new();
     // In a raw cluster, the lock column family may hold user data.
     if !topology.state.txn_ranges().is_empty() {

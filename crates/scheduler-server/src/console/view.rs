@@ -67,7 +67,8 @@ impl View {
         };
         let nodes = nodes(&facts, &snapshot, &health);
         let (problems, notes) = findings(&facts, &snapshot, health);
-        let (operators, totals) = (operators(&facts), facts.has_leader().then_some(totals));
+        let operators = operators(&facts);
+        let totals = facts.has_leader().then_some(totals);
         let format_key = Box::new(move |key: &[u8]| facts.keys.boundary(key));
         let regions = Arc::new(model::Regions { regions, stores, format_key });
         View { problems, notes, totals, nodes, regions, operators }
@@ -225,7 +226,8 @@ fn security(facts: &Facts) -> (Vec<String>, Reports) {
         let name = format!("scheduler {}", member.id);
         (name, &member.client_address, facts.member_security(member.id))
     });
-    let (mut plaintext_ports, mut reports) = (Vec::new(), Reports::default());
+    let mut plaintext_ports = Vec::new();
+    let mut reports = Reports::default();
     for (name, address, security) in stores.chain(members) {
         let is_remote = address.parse::<Address>().is_ok_and(|address| !address.is_loopback());
         if is_remote && security.is_some_and(|security| security.accepts_plaintext) {

@@ -262,7 +262,8 @@ mod tests {
         let others = Arc::clone(&admission.memory);
         let others = others.acquire_many_owned(limits::HTTP_MEMORY_BYTES_MAX as u32).await;
         let upload = async || {
-            let (mut ticket, request) = (admission.admit()?, Request::new(vec![0; 1 << 20].into()));
+            let mut ticket = admission.admit()?;
+            let request = Request::new(vec![0; 1 << 20].into());
             ticket.read_body(request, limits::HTTP_TIMEOUT_MAX, 1 << 20, value_too_large).await
         };
         assert_eq!(status(upload().await), 503);

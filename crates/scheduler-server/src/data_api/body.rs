@@ -64,7 +64,8 @@ pub(super) fn cas(body: &[u8]) -> Result<Cas> {
 pub(super) fn txn(body: &[u8]) -> Result<Txn> {
     let TxnBody { compare, success, failure, encoding } = parse(body)?;
     let comparison = |Object(ComparisonBody { key, op, value })| {
-        let (key, value) = (encoding.key(key)?, encoding.optional_value(value)?);
+        let key = encoding.key(key)?;
+        let value = encoding.optional_value(value)?;
         Ok(Comparison { key, relation: op, value })
     };
     let op = |Object(op)| match op {

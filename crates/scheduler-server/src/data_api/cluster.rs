@@ -101,7 +101,8 @@ impl Cluster {
         deadline: Instant,
         attempt: impl Fn(Target) -> F,
     ) -> Result<T> {
-        let (mut conflict_pause, mut first_error) = (CONFLICT_PAUSE_MIN, None);
+        let mut conflict_pause = CONFLICT_PAUSE_MIN;
+        let mut first_error = None;
         loop {
             let may_guess_mode = context.mode.is_none() && self.state.get().is_none();
             let result = match until(deadline, self.target(context, deadline)).await {

@@ -252,7 +252,8 @@ async fn read_value(
     target: &Target,
     mut memory: Reservation,
 ) -> Result<Response, Failure> {
-    let (raw, txns) = (target.raw(), target.txn());
+    let raw = target.raw();
+    let txns = target.txn();
     let read = async {
         match (target.key_mode, target.api_mode) {
             (KeyMode::Txn, _) => {
@@ -299,7 +300,8 @@ async fn compare_and_swap(
             (has_swapped, previous)
         }
         KeyMode::Txn => {
-            let (key, relation) = (|| key.clone(), Relation::Equal);
+            let key = || key.clone();
+            let relation = Relation::Equal;
             let txn = Txn {
                 compare: vec![Comparison { key: key(), relation, value: expected.clone() }],
                 success: vec![value.clone().map_or(Op::Delete(key()), |new| Op::Put(key(), new))],

@@ -75,7 +75,9 @@ mod tests {
 
     #[test]
     fn only_common_keys_wait_and_no_latch_outlives_its_users() {
-        let (latches, a, b) = (Latches::default(), Bytes::from("a"), Bytes::from("b"));
+        let latches = Latches::default();
+        let a = Bytes::from("a");
+        let b = Bytes::from("b");
         let try_acquire = |keyspace, keys| latches.acquire(keyspace, keys).now_or_never();
         let held = try_acquire(None, vec![&a, &a]).unwrap();
         assert!(try_acquire(None, vec![&b, &a]).is_none());

@@ -35,8 +35,10 @@ impl Scan {
                 Some(target.txn().snapshot(target.read(target.txn().timestamp()).await?))
             }
         };
-        let (mut pairs, mut last) = (Vec::new(), self.after.clone());
-        let (mut bytes, mut largest) = (0, 1);
+        let mut pairs = Vec::new();
+        let mut last = self.after.clone();
+        let mut bytes = 0;
+        let mut largest = 1;
         let has_more = 'page: loop {
             // One extra pair shows whether there is another page.
             let count = self.batch_size(pairs.len(), largest).min(self.limit + 1 - pairs.len());

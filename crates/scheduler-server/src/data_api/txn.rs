@@ -98,7 +98,9 @@ impl Txn {
                 break;
             }
         }
-        let (mut writes, mut values, mut bytes) = (BTreeMap::new(), Vec::new(), 0);
+        let mut writes = BTreeMap::new();
+        let mut values = Vec::new();
+        let mut bytes = 0;
         for op in self.branch(has_succeeded) {
             match op {
                 Op::Put(key, value) => drop(writes.insert(key, Some(value))),

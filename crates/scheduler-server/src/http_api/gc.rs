@@ -28,7 +28,8 @@ pub(super) async fn safe_points(
     Extension(collector): Extension<Collector>,
 ) -> ApiResult {
     let (mut scopes, is_used_by_tidb, now_s) = call_core(&pd, |scheduler, now| {
-        let (states, tidb) = (scheduler.all_gc_states(now)?, scheduler.is_used_by_tidb());
+        let states = scheduler.all_gc_states(now)?;
+        let tidb = scheduler.is_used_by_tidb();
         let mut transactions = scheduler.tidb_transactions();
         let scopes = states.value.into_iter().map(|state| Scope {
             name: state

@@ -164,7 +164,8 @@ fn rule_json(rule: &LabelRule) -> Value {
     let label = |Label { key, value, ttl }: &Label| match *ttl {
         None => json!({ "key": key, "value": value }),
         Some(LabelTtl { start, seconds }) => {
-            let (ttl, start_at) = (format_duration(seconds), format_date(start));
+            let ttl = format_duration(seconds);
+            let start_at = format_date(start);
             json!({ "key": key, "value": value, "ttl": ttl, "start_at": start_at })
         }
     };
@@ -192,7 +193,8 @@ fn format_date(seconds: u64) -> String {
     let text = text.to_string();
     let number = |at: usize| text[at..at + 2].parse::<usize>().unwrap_or(1);
     let weekday = WEEKDAYS_FROM_EPOCH[(seconds / 86_400 % 7) as usize];
-    let (month, day) = (MONTHS[number(5) - 1], number(8));
+    let month = MONTHS[number(5) - 1];
+    let day = number(8);
     format!("{weekday} {month} {day:2} {} UTC {}", &text[11..19], &text[..4])
 }
 

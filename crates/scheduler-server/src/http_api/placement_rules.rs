@@ -330,12 +330,14 @@ impl Listing {
     async fn read(pd: &PdService, group: Option<&str>) -> Result<Listing, ApiError> {
         let group = group.map(str::to_owned);
         let listing = call_core(pd, move |scheduler, _| {
-            let (config, stored) = (scheduler.cluster_config()?, scheduler.rule_bundles());
+            let config = scheduler.cluster_config()?;
+            let stored = scheduler.rule_bundles();
             let mut bundles = if group.is_none() { stored.value.clone() } else { BTreeMap::new() };
             let id = group.unwrap_or_else(|| DEFAULT_RULE_GROUP.to_owned());
             bundles.insert(id.clone(), stored_bundle(scheduler, &id));
 
-            let (id, count) = (DEFAULT_RULE.to_owned(), config.value.max_peer_count);
+            let id = DEFAULT_RULE.to_owned();
+            let count = config.value.max_peer_count;
             let rule = PlacementRule { id, count, ..PlacementRule::default() };
             let mut default_rule = rule_json(DEFAULT_RULE_GROUP, &rule);
             let schedule = scheduler.schedule_config();

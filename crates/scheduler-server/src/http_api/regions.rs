@@ -169,9 +169,11 @@ pub(super) async fn scan(
     limit: usize,
     predicate: impl Fn(&Scheduler, &RegionInfo) -> bool + Copy + Send,
 ) -> Result<Vec<Listed>, ApiError> {
-    let (mut found, mut remaining) = (Vec::new(), limit);
+    let mut found = Vec::new();
+    let mut remaining = limit;
     while remaining > 0 {
-        let (part, count) = (range.clone(), remaining.min(SCAN_BATCH_SIZE));
+        let part = range.clone();
+        let count = remaining.min(SCAN_BATCH_SIZE);
         let part = call_core(pd, move |scheduler, _| {
             let scheduler::Response { value: part, after } =
                 scheduler.scan_regions(&part, count)?;

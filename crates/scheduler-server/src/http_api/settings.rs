@@ -39,7 +39,8 @@ pub(super) async fn change_any(
              later";
         return Err(ApiError::bad_request(reason));
     }
-    let (mut schedule, mut replication) = (Map::new(), Map::new());
+    let mut schedule = Map::new();
+    let mut replication = Map::new();
     for (name, value) in parse_object(&body)? {
         let (section, key) = name.split_once('.').unwrap_or(("", &name));
         let to = match section {

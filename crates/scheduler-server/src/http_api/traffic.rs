@@ -59,7 +59,8 @@ pub(super) async fn region_stats(
     let regions = scan(&pd, range, usize::MAX, |_, _| true).await?;
     let level = call_core(&pd, |scheduler, _| scheduler.levels()).await?.cluster;
     let mut total = Sums::default();
-    let (mut as_peer, mut as_leader) = (BTreeMap::new(), BTreeMap::new());
+    let mut as_peer = BTreeMap::new();
+    let mut as_leader = BTreeMap::new();
     for (info, traffic) in &regions {
         let add = |sums: &mut Sums| {
             sums.count += 1;
@@ -139,7 +140,8 @@ async fn hot_regions(
     });
     let mut hot = hot.await?;
     hot.sort_by(|a, b| b.rate.bytes.total_cmp(&a.rate.bytes));
-    let (mut as_peer, mut as_leader) = (Map::new(), Map::new());
+    let mut as_peer = Map::new();
+    let mut as_leader = Map::new();
     for (store, traffic) in stores {
         let on_store = hot.iter().filter_map(|hot| Some((hot, *hot.info.region.peer_on(store)?)));
         let leaders: Vec<_> = on_store.clone().filter(|(hot, peer)| is_leader(hot, peer)).collect();

@@ -72,8 +72,8 @@ pub(crate) fn sync_to_authorizer(
     local_member: &LocalMember,
     process: &Process,
 ) -> impl Future<Output = ()> + use<> {
-    let (mut modes, source) =
-        (local_member.scheduler.subscribe_api_mode(), local_member.api_source);
+    let mut modes = local_member.scheduler.subscribe_api_mode();
+    let source = local_member.api_source;
     let authorizer = process.access.authorizer.clone();
     let apply = move |mode| authorizer.iter().for_each(|authorizer| authorizer.set_api(mode));
     apply(*modes.borrow_and_update());

@@ -38,7 +38,8 @@ pub(crate) async fn claim_address(
         path: path.to_owned(),
         source: Arc::new(source),
     };
-    let (reader, address_file) = (Arc::clone(&fs), path.clone());
+    let reader = Arc::clone(&fs);
+    let address_file = path.clone();
     let last_address = blocking(move || {
         reader.read(&address_file).map_err(|error| io_error("read", &address_file, error))
     });

@@ -141,7 +141,8 @@ async fn find_cluster(
         let others: Vec<&String> = initial.iter().filter(|other| *other != own_address).collect();
         let probes =
             others.iter().map(|other| async move { (*other, introduce(other, security).await) });
-        let (mut members, mut uninitialized) = (Vec::new(), 1);
+        let mut members = Vec::new();
+        let mut uninitialized = 1;
         for (other, response) in join_all(probes).await {
             match response {
                 Some(response) if response.cluster_id != 0 => members.push(other.clone()),
@@ -197,7 +198,9 @@ async fn join(
     } else {
         config.node.name.clone()
     };
-    let (mut last_logged, mut member_known_retries, mut api_mode) = (None, 0, config.storage.api);
+    let mut last_logged = None;
+    let mut member_known_retries = 0;
+    let mut api_mode = config.storage.api;
     loop {
         // Resolve the host names again on every attempt, because DNS records may have changed.
         let known = with_resolved(known).await;

@@ -106,7 +106,8 @@ impl MembersService {
             .message
             .ok_or_else(|| Status::invalid_argument("first snapshot chunk has no Raft message"))?;
         let (mut message, _) = raft_message::raft_from_wire(message).map_err(invalid)?;
-        let (mut data, mut crc32c) = (Vec::new(), 0);
+        let mut data = Vec::new();
+        let mut crc32c = 0;
         loop {
             let part = parts.next().await.ok_or_else(incomplete)??;
             crc32c = crc32c::crc32c_append(crc32c, &part.data);
@@ -181,7 +182,8 @@ impl Members for MembersService {
         let TakeInRequest { cluster_id, name, address, api_mode } = request.into_inner();
         self.check_cluster(cluster_id)?;
         let scheduler = &self.local_member.scheduler;
-        let (requested, mut mode) = (convert::api_mode(api_mode), scheduler.api_mode());
+        let requested = convert::api_mode(api_mode);
+        let mut mode = scheduler.api_mode();
         // If the joining member asks for a different API mode, try to make that the cluster's mode.
         // This succeeds only in a new cluster whose mode has not been chosen yet.
         if let Some(requested) = requested.filter(|requested| *requested != mode) {

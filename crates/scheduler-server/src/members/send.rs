@@ -97,7 +97,8 @@ impl Streams {
         }
         let to = others[self.hellos_sent % others.len()];
         self.hellos_sent += 1;
-        let (local_member, process) = (self.local_member.clone(), self.process.clone());
+        let local_member = self.local_member.clone();
+        let process = self.process.clone();
         self.tasks.spawn(async move {
             let hello = MemberBatch { hello: Some(local_member.hello(to)), messages: Vec::new() };
             let request =
@@ -112,7 +113,8 @@ impl Streams {
         self.has_sent = true;
         let to = message.to;
         if let MessageBody::Snapshot(_) = message.body {
-            let (local_member, process) = (self.local_member.clone(), self.process.clone());
+            let local_member = self.local_member.clone();
+            let process = self.process.clone();
             self.tasks.spawn(async move {
                 let sent =
                     tokio::time::timeout(SNAPSHOT_TIMEOUT, send_snapshot(&local_member, message))
@@ -129,7 +131,8 @@ impl Streams {
         let is_open = self.handles.get(&to).is_some_and(|handle| !handle.task.is_finished());
         if !is_open {
             let (messages, queued) = mpsc::channel(QUEUE_CAPACITY);
-            let (local_member, process) = (self.local_member.clone(), self.process.clone());
+            let local_member = self.local_member.clone();
+            let process = self.process.clone();
             let task = self.tasks.spawn(async move {
                 let end_status = stream_messages(&local_member, to, queued).await;
                 handle_send_error(&local_member, &process, to, &end_status);
@@ -208,7 +211,8 @@ fn snapshot_chunks(
             return None;
         }
         let data = rest.split_to(rest.len().min(SNAPSHOT_CHUNK_BYTES));
-        let (crc32c, is_last) = (crc32c::crc32c_append(crc32c, &data), rest.is_empty());
+        let crc32c = crc32c::crc32c_append(crc32c, &data);
+        let is_last = rest.is_empty();
         let part = StatePart { data, crc32c, is_last, ..StatePart::default() };
         Some((part, (rest, crc32c, is_last)))
     });

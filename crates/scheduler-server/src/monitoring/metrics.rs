@@ -192,7 +192,8 @@ impl RegionCounts {
         let StoreSummary { replicas, overrides, connected, offline } = stores;
         let replicas = overrides.replicas(&info.region.range, *replicas);
         let is_down = |peer: &Peer| info.down_peers.iter().any(|(down, _)| down.id == peer.id);
-        let (mut voters, mut live_voters) = (0, 0);
+        let mut voters = 0;
+        let mut live_voters = 0;
         for peer in info.region.peers.iter().filter(|peer| peer.role != PeerRole::Learner) {
             voters += 1;
             live_voters += usize::from(connected.contains(&peer.store_id) && !is_down(peer));

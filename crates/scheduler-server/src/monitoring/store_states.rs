@@ -60,7 +60,8 @@ impl StoreWatcher {
         let started_at = *self.started_at.get_or_insert(now);
         let mut events = Vec::new();
         for info in stores {
-            let (id, state) = (info.store.id, info.store.state);
+            let id = info.store.id;
+            let state = info.store.state;
             let liveness = store_liveness(info, config, started_at, now);
             let before = self.stores.insert(id, (state, liveness));
             let Some((old_state, old_liveness)) = before else {
@@ -145,7 +146,9 @@ pub(crate) async fn run(scheduler: SchedulerHandle, process: Process) {
 }
 
 fn log(info: &StoreInfo, event: StoreEvent) {
-    let (store, address, regions) = (info.store.id.0, &info.store.address, info.regions.regions);
+    let store = info.store.id.0;
+    let address = &info.store.address;
+    let regions = info.regions.regions;
     match event {
         StoreEvent::Joined => tracing::info!(store, address, "store joined the cluster"),
         StoreEvent::Disconnected => tracing::warn!(store, address, regions, "store disconnected"),
@@ -182,7 +185,8 @@ mod tests {
     #[test]
     fn reports_each_change_once() {
         use StoreState::{Offline, Tombstone, Up};
-        let (mut watcher, config) = (StoreWatcher::default(), ScheduleConfig::default());
+        let mut watcher = StoreWatcher::default();
+        let config = ScheduleConfig::default();
         let mut poll = |now, stores: &[StoreInfo]| {
             let news = watcher.poll(stores, &config, Duration::from_secs(now));
             news.into_iter().map(|(id, news)| (id.0, news)).collect::<Vec<_>>()

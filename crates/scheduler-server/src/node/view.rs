@@ -93,7 +93,8 @@ impl SchedulerNode {
         region: &Region,
         region_key: Bytes,
     ) -> impl Future<Output = Result<()>> + use<> {
-        let (id, change) = (region.id, Change::Split { keys: vec![region_key] });
+        let id = region.id;
+        let change = Change::Split { keys: vec![region_key] };
         self.scheduler.submit(move |scheduler, _| scheduler.add_operator(id, change))
     }
 

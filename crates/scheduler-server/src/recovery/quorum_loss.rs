@@ -107,7 +107,8 @@ struct Inner {
 
 impl QuorumRecovery {
     pub(crate) fn new(scheduler: SchedulerHandle, process: &Process) -> QuorumRecovery {
-        let (clock, security) = (process.clock.clone(), process.access.security.clone());
+        let clock = process.clock.clone();
+        let security = process.access.security.clone();
         QuorumRecovery { scheduler, clock, security, inner: Arc::default() }
     }
 
@@ -278,7 +279,8 @@ impl QuorumRecovery {
             .await?;
         let cluster = self.scheduler.cluster_id();
         let requests = stores.into_iter().map(|info| async move {
-            let (id, address) = (info.store.id, info.store.address);
+            let id = info.store.id;
+            let address = info.store.address;
             let response = fetch_inventory(&address, Some(cluster), TIMEOUT, &self.security).await;
             // Check the store ID in the response, because a different store may now be listening at
             // this address.
@@ -292,7 +294,8 @@ impl QuorumRecovery {
             (id, response)
         });
         let mut responses = stream::iter(requests).buffer_unordered(INVENTORY_CONCURRENCY);
-        let (mut inventories, mut assessment) = (Vec::new(), Assessment::default());
+        let mut inventories = Vec::new();
+        let mut assessment = Assessment::default();
         while let Some((id, response)) = responses.next().await {
             match response {
                 Ok(_) if lost_stores.contains(&id) => assessment.alive.push(id),

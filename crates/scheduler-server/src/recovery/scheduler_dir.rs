@@ -19,7 +19,8 @@ use super::store_dirs;
 /// Fails on an I/O error, or if the directory already holds a scheduler. An existing scheduler is
 /// left untouched.
 pub fn write_scheduler(data: &Path, rebuilt: Rebuilt, replicas: usize) -> Result<(), StartError> {
-    let (fs, clock): (Arc<dyn Fs>, _) = (Arc::new(RealFs::new()), RealClock::new());
+    let fs: Arc<dyn Fs> = Arc::new(RealFs::new());
+    let clock = RealClock::new();
     let now = Now { monotonic: clock.monotonic(), wall_ms: clock.wall_ms() };
     let max_peer_count = u32::try_from(replicas).unwrap_or(u32::MAX);
     let scheduler = rebuilt.into_scheduler(now, ClusterConfig { max_peer_count });

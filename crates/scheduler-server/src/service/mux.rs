@@ -148,7 +148,8 @@ impl SchedulerGate {
     /// Creates a closed gate. Until the gate is opened, `joining` handles calls from other
     /// scheduler members.
     pub(crate) fn new(joining: JoiningService) -> SchedulerGate {
-        let (joining, services) = (MembersServer::new(joining), SetOnce::new());
+        let joining = MembersServer::new(joining);
+        let services = SetOnce::new();
         SchedulerGate(Arc::new(SchedulerServices { joining, services }))
     }
 

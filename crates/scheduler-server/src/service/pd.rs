@@ -105,7 +105,8 @@ impl PdService {
         max_replicas: u32,
         process: &Process,
     ) -> PdService {
-        let (security, phase) = (process.access.security.clone(), process.phase());
+        let security = process.access.security.clone();
+        let phase = process.phase();
         let (streams, leader_channel) = Default::default();
         PdService {
             scheduler,

@@ -110,7 +110,8 @@ impl Placement for PlacementService {
     ) -> Result<Response<ReportSeenResponse>, Status> {
         let request = request.into_inner();
         self.pd.check_cluster(request.cluster_id)?;
-        let (store, seen) = (StoreId(request.store_id), convert::seen(&request));
+        let store = StoreId(request.store_id);
+        let seen = convert::seen(&request);
         let result =
             self.scheduler.run(move |scheduler, now| scheduler.report_seen(now, store, seen)).await;
         result.map_err(status)?;

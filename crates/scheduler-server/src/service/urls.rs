@@ -67,7 +67,8 @@ mod tests {
     fn tls_callers_get_https_urls() {
         let member = Member { client_urls: vec!["http://h:1".to_owned()], ..Member::default() };
         let plain = GetMembersResponse { leader: Some(member), ..GetMembersResponse::default() };
-        let (mut extensions, mut response) = (Extensions::new(), plain.clone());
+        let mut extensions = Extensions::new();
+        let mut response = plain.clone();
         rewrite_members(&extensions, &mut response);
         assert_eq!(response, plain);
         extensions.insert(Caller::anonymous());

@@ -31,7 +31,8 @@ pub(crate) fn balance(view: &ClusterView<'_>, rng: &mut Rng) -> Option<Plan> {
         view.stores().filter(|&store| view.filter_leader_target(store).is_none()).collect();
     sources.sort_by_key(|&store| Reverse(view.load(store).leaders));
     targets.sort_by_key(|&store| view.load(store).leaders);
-    let (&first_source, &first_target) = (sources.first()?, targets.first()?);
+    let &first_source = sources.first()?;
+    let &first_target = targets.first()?;
     if view.load(first_source).leaders - view.load(first_target).leaders < min_difference(view) {
         return None;
     }

@@ -80,7 +80,9 @@ pub(crate) fn check(
         is_candidate.then_some((target.weight(), moves.len(), target.region.id))
     });
     let (_, _, target) = candidates.min()?;
-    let (cause, priority, change) = (Cause::Merge, Priority::Normal, Change::Merge { target });
+    let cause = Cause::Merge;
+    let priority = Priority::Normal;
+    let change = Change::Merge { target };
     Some(Plan { region: source.region.id, desc: "merge-region", cause, priority, change })
 }
 
@@ -108,7 +110,8 @@ fn is_mergeable(view: &ClusterView<'_>, region: &RegionInfo) -> bool {
 
 fn is_hot_spot(view: &ClusterView<'_>, region: &RegionInfo) -> bool {
     let traffic = view.meters.traffic(region.region.id);
-    let (heat, total) = (traffic.heat(), view.meters.cluster_heat());
+    let heat = traffic.heat();
+    let total = view.meters.cluster_heat();
     Direction::ALL.into_iter().any(|direction| {
         traffic.is_hot(direction) && total.of(direction) <= HOT_SPOT_SHARE * heat.of(direction)
     })

@@ -140,7 +140,8 @@ impl<'a> Health<'a> {
         region: &RegionInfo,
         voters: impl IntoIterator<Item = &'p Peer>,
     ) -> bool {
-        let (mut total, mut healthy) = (0, 0);
+        let mut total = 0;
+        let mut healthy = 0;
         for voter in voters {
             total += 1;
             healthy += usize::from(self.is_healthy(region, voter));

@@ -95,7 +95,8 @@ impl Cluster {
     /// `region` into the region tree.
     pub(crate) fn observe_split(&mut self, region: &Region, now: Duration) {
         let was_split = self.regions.get(region.id).is_none_or(|known| {
-            let (old, new) = (&known.region.range, &region.range);
+            let old = &known.region.range;
+            let new = &region.range;
             let has_grown = old.start == new.start && !old.end.is_empty() && new.contains(&old.end);
             // If the new end is not a known boundary, the merged region has already split again.
             let ends_at_boundary = || {

@@ -92,7 +92,8 @@ impl Scheduler {
     /// Returns whether the region would lose its quorum if a single host failed. If location labels
     /// are configured, the smallest labelled failure domain takes the place of the host.
     pub fn has_single_point_of_failure(&self, region: &RegionInfo) -> bool {
-        let (health, config) = (self.health(), self.schedule_config());
+        let health = self.health();
+        let config = self.schedule_config();
         let voters = region.region.peers.iter().filter(|peer| peer.role != PeerRole::Learner);
         let stores: Vec<&Store> = health.stores_except(voters, StoreId(0)).collect();
         stores.iter().any(|store| {

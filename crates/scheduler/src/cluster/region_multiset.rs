@@ -64,7 +64,8 @@ mod tests {
     #[test]
     fn multiset_matches_reference_model() {
         let mut rng = Rng::new(1);
-        let (mut multiset, mut model) = (RegionMultiset::default(), BTreeMap::new());
+        let mut multiset = RegionMultiset::default();
+        let mut model = BTreeMap::new();
         for _ in 0..2000 {
             let id = RegionId(rng.range(0..20));
             let count = model.entry(id).or_insert(0);

@@ -364,7 +364,8 @@ impl RegionTree {
 
     fn update_sizes(&mut self, cached: &CachedRegion, change: Change) {
         let CachedRegion { info, reported_at } = cached;
-        let (bytes, weight) = (info.approximate_size, info.weight());
+        let bytes = info.approximate_size;
+        let weight = info.weight();
         let reported = u64::from(reported_at.is_some());
         match change {
             Change::Add => self.reported += usize::from(reported_at.is_some()),

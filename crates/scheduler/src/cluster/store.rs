@@ -95,9 +95,12 @@ impl Store {
         let state =
             StoreState::from_byte(bytes.u8()?).ok_or(DecodeError::Invalid("store state"))?;
         let start_timestamp = bytes.u64()?.cast_signed();
-        let (address, version, git_hash) = (bytes.text()?, bytes.text()?, bytes.text()?);
-        let (peer_address, status_address, deploy_path) =
-            (bytes.text()?, bytes.text()?, bytes.text()?);
+        let address = bytes.text()?;
+        let version = bytes.text()?;
+        let git_hash = bytes.text()?;
+        let peer_address = bytes.text()?;
+        let status_address = bytes.text()?;
+        let deploy_path = bytes.text()?;
         let labels = (0..bytes.u32()?)
             .map(|_| Ok((bytes.text()?, bytes.text()?)))
             .collect::<Result<_, _>>()?;

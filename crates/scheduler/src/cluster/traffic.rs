@@ -92,7 +92,8 @@ impl Traffic {
 
     pub(crate) fn heat(&self) -> Heat {
         let heat = |direction: Direction| {
-            let (rate, hot) = (self.rate(direction), direction.hot_rate());
+            let rate = self.rate(direction);
+            let hot = direction.hot_rate();
             let ratio =
                 (rate.bytes / hot.bytes).max(rate.keys / hot.keys).max(rate.queries / hot.queries);
             (ratio * HOT as f64).min(HEAT_MAX) as i64
@@ -172,8 +173,8 @@ impl Meter {
         // Tolerate one lost heartbeat, but not an absurd interval.
         let expected = interval.clamp(Duration::from_secs(10), Duration::from_secs(60));
         self.overdue_at = now + 2 * expected + Duration::from_secs(2);
-        let (counts, interval) =
-            (self.pending.0.plus(counts), self.pending.1.saturating_add(interval));
+        let counts = self.pending.0.plus(counts);
+        let interval = self.pending.1.saturating_add(interval);
         if interval < SAMPLE_MIN {
             self.pending = (counts, interval);
             return false;
@@ -239,7 +240,8 @@ struct Totals {
 impl Totals {
     /// Adds a region's heat if `sign` is 1, and subtracts it if `sign` is -1.
     fn add(&mut self, region: &RegionMeter, sign: i64) {
-        let (read, write) = (sign * region.heat.read, sign * region.heat.write);
+        let read = sign * region.heat.read;
+        let write = sign * region.heat.write;
         self.cluster.read += read;
         self.cluster.write += write;
         if let Some(leader) = region.leader {

@@ -64,7 +64,8 @@ impl<'a> ClusterView<'a> {
         let current_load = |(&id, known): (&StoreId, &KnownStore)| {
             let regions = &cluster.regions;
             let leaders = i64::try_from(regions.store_counts(id).leaders).unwrap_or(i64::MAX);
-            let (weight, heat) = (regions.store_weight(id), cluster.meters.store_heat(id));
+            let weight = regions.store_weight(id);
+            let heat = cluster.meters.store_heat(id);
             let load = Load { weight, leaders, heat, ..Load::default() };
             (known.store.state != StoreState::Tombstone).then_some((id, load))
         };
@@ -78,7 +79,8 @@ impl<'a> ClusterView<'a> {
                 operator.add_influence(region, cluster.meters.heat(operator.region), &mut loads);
             }
         }
-        let (config, regions) = (health.config, &cluster.regions);
+        let config = health.config;
+        let regions = &cluster.regions;
         let targets = OnceCell::new();
         ClusterView {
             health,

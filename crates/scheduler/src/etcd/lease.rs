@@ -89,7 +89,8 @@ impl Scheduler {
             if scheduler.etcd.leases.len() >= LEASES_MAX {
                 return Err(Rejection::TooManyLeases);
             }
-            let (ttl_seconds, owner) = (ttl_seconds.max(TTL_SECONDS_MIN), tenant.map(Into::into));
+            let ttl_seconds = ttl_seconds.max(TTL_SECONDS_MIN);
+            let owner = tenant.map(Into::into);
             scheduler.commit_etcd(Change::Grant { id, ttl_seconds, owner })?;
             scheduler.etcd.deadlines.renew(id, ttl_seconds, now.monotonic);
             Ok(ttl_seconds)

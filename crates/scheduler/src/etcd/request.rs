@@ -256,7 +256,9 @@ impl Txn {
     /// Returns the first problem that it finds.
     pub fn validate(&self) -> Result<(), Rejection> {
         self.check_branch_sizes(BRANCH_OPS_MAX)?;
-        let (ops, reads, writes) = (self.ops(), self.reads(), self.writes());
+        let ops = self.ops();
+        let reads = self.reads();
+        let writes = self.writes();
         if ops.len() + self.all_compares().count() > TXN_OPS_MAX {
             return Err(Rejection::TooManyNestedOps);
         }

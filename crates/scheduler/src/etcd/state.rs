@@ -236,7 +236,8 @@ impl Etcd {
     /// Returns the revision to compact to, if the history exceeds a limit. The compaction frees an
     /// eighth more than necessary, so that few writes need a second record.
     pub(super) fn compaction_due(&self) -> Option<Revision> {
-        let (mut events, mut bytes) = (self.history.len(), self.history_bytes);
+        let mut events = self.history.len();
+        let mut bytes = self.history_bytes;
         if events <= HISTORY_EVENTS_MAX && bytes <= HISTORY_BYTES_MAX {
             return None;
         }

@@ -59,8 +59,11 @@ pub struct Watchers {
 
 impl Changes {
     pub(super) fn read(etcd: &Etcd, first: Revision) -> Changes {
-        let (revision, compacted) = (etcd.revision, etcd.compacted);
-        let (mut events, mut bytes, mut last) = (Vec::<Event>::new(), 0, revision);
+        let revision = etcd.revision;
+        let compacted = etcd.compacted;
+        let mut events = Vec::<Event>::new();
+        let mut bytes = 0;
+        let mut last = revision;
         for event in etcd.events_from(first) {
             let previous = events.last().map(Event::revision);
             if bytes >= BATCH_BYTES && previous != Some(event.revision()) {

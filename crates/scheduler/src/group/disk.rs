@@ -346,7 +346,9 @@ impl Replicated {
         if let Some(checkpoint) = &mut self.checkpoint
             && checkpoint.index == entry.index
         {
-            let (index, term, conf) = (entry.index, entry.term, self.node.conf().clone());
+            let index = entry.index;
+            let term = entry.term;
+            let conf = self.node.conf().clone();
             checkpoint.meta = Some(SnapshotMeta { index, term, conf });
         }
         let retained_bytes = if self.is_standalone { 0 } else { SCHEDULER_LOG_BYTES_KEPT };

@@ -72,7 +72,8 @@ impl Log {
         if self.bytes <= retained_bytes {
             return;
         }
-        let (mut remaining, mut last) = (self.bytes, 0);
+        let mut remaining = self.bytes;
+        let mut last = 0;
         for entry in self.entries.log().take_while(|entry| entry.index <= index) {
             if remaining <= retained_bytes {
                 break;

@@ -65,7 +65,8 @@ impl Replicated {
             inconsistent(format!("member {} cannot install a snapshot: {error}", self.node.id()))
         })?;
         if state.cluster_id() != self.cluster_id() {
-            let (expected, found) = (self.cluster_id(), state.cluster_id());
+            let expected = self.cluster_id();
+            let found = state.cluster_id();
             return Err(Error::ClusterMismatch { expected, found });
         }
         (self.scheduler, self.committed) = (state, position);

@@ -239,8 +239,10 @@ fn store_with_new_disk_replaces_old_store() {
     };
     let heartbeat_and_tick = |scheduler: &mut Scheduler, now: Now, stores: &[u64]| {
         for &id in stores {
-            let (store_id, region_count) = (StoreId(id), u32::from(id < 3));
-            let (capacity, available) = (1 << 40, 1 << 40);
+            let store_id = StoreId(id);
+            let region_count = u32::from(id < 3);
+            let capacity = 1 << 40;
+            let available = 1 << 40;
             let stats =
                 StoreStats { store_id, region_count, capacity, available, ..StoreStats::default() };
             let _ = scheduler.store_heartbeat(now, stats).unwrap();

@@ -230,8 +230,8 @@ fn replace(
     }
     if mutant!("the_old_goes_before_the_new_comes") {
         let index = steps.iter().position(|step| matches!(step, Step::RemovePeer { .. }))?;
-        let (remove, transfer) =
-            (steps.remove(index), next_leader.filter(|_| is_leader).map(transfer));
+        let remove = steps.remove(index);
+        let transfer = next_leader.filter(|_| is_leader).map(transfer);
         steps = transfer.into_iter().chain([remove, Step::AddLearner { peer: promote }]).collect();
         steps.push(Step::PromoteLearner { peer: promote });
     }

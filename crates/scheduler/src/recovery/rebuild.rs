@@ -214,8 +214,8 @@ mod tests {
     #[test]
     fn rebuild_picks_newest_regions_and_lists_missing_stores() {
         let old = region(2, ("", ""), (3, 1), &[1, 2, 3]);
-        let (left, right) =
-            (region(2, ("", "m"), (3, 2), &[1, 2, 3]), region(50, ("m", ""), (5, 2), &[1, 2, 4]));
+        let left = region(2, ("", "m"), (3, 2), &[1, 2, 3]);
+        let right = region(50, ("m", ""), (5, 2), &[1, 2, 4]);
         let rebuilt = rebuild(&[
             survivor(2, std::slice::from_ref(&old)),
             survivor(1, &[left.clone(), right.clone()]),
@@ -260,7 +260,8 @@ mod tests {
         let rebuilt = rebuild(&[one]).unwrap();
         let config = ClusterConfig { max_peer_count: 5 };
         let scheduler = rebuilt.into_scheduler(NOW, config);
-        let (records, position) = (scheduler.snapshot(), scheduler.position());
+        let records = scheduler.snapshot();
+        let position = scheduler.position();
         let mut scheduler = Scheduler::recover(records, position).unwrap();
         assert_eq!(scheduler.cluster_id(), ClusterId(7));
         assert!(scheduler.is_bootstrapped().value);

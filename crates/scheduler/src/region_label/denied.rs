@@ -26,7 +26,8 @@ impl DeniedRanges {
             }
         }
         edges.sort_unstable();
-        let (mut active, mut switches) = (BTreeSet::new(), Vec::new());
+        let mut active = BTreeSet::new();
+        let mut switches = Vec::new();
         for same_key in edges.chunk_by(|left, right| left.0 == right.0) {
             for (_, claim) in same_key {
                 if !active.remove(claim) {

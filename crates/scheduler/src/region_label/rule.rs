@@ -128,7 +128,8 @@ impl LabelRule {
     }
 
     pub(crate) fn decode(bytes: &mut Reader<'_>) -> Result<LabelRule, DecodeError> {
-        let (id, index) = (bytes.text()?, bytes.u64()?.cast_signed());
+        let id = bytes.text()?;
+        let index = bytes.u64()?.cast_signed();
         let labels = (0..bytes.u32()?).map(|_| decode_label(bytes)).collect::<Result<_, _>>()?;
         let ranges = (0..bytes.u32()?).map(|_| Ok(KeyRange::new(bytes.owned()?, bytes.owned()?)));
         Ok(LabelRule { id, index, labels, ranges: ranges.collect::<Result<_, DecodeError>>()? })
@@ -136,7 +137,8 @@ impl LabelRule {
 }
 
 fn decode_label(bytes: &mut Reader<'_>) -> Result<Label, DecodeError> {
-    let (key, value) = (bytes.text()?, bytes.text()?);
+    let key = bytes.text()?;
+    let value = bytes.text()?;
     let ttl = match bytes.u8()? {
         0 => None,
         1 => Some(LabelTtl { start: bytes.u64()?, seconds: bytes.u64()? }),

@@ -27,7 +27,8 @@ pub fn exists(fs: &dyn Fs, dir: &Path) -> Result<bool> {
 /// returns `Storage` if the directory already contains a scheduler's data. That data is left
 /// untouched.
 pub fn create(fs: Arc<dyn Fs>, dir: &Path, scheduler: &Scheduler) -> Result<()> {
-    let (locked, member_id) = (LockedDir::lock(Arc::clone(&fs), dir)?, Options::MEMBER_ID);
+    let locked = LockedDir::lock(Arc::clone(&fs), dir)?;
+    let member_id = Options::MEMBER_ID;
     if locked.is_new() && !Storage::is_initialized(&*fs, dir)? {
         return init_directory(fs, locked, scheduler, member_id, SCHEDULER_LOG_BYTES).map(drop);
     }
@@ -89,7 +90,8 @@ pub(super) fn init_directory(
     member_id: u64,
     log_bytes: u64,
 ) -> Result<(DataDir, Storage)> {
-    let (records, position) = (scheduler.snapshot(), scheduler.position());
+    let records = scheduler.snapshot();
+    let position = scheduler.position();
     let storage = Storage::create(fs, locked.path(), &records, position, log_bytes)?;
     let data_dir = locked.create(identity(scheduler, member_id))?;
     Ok((data_dir, storage))
@@ -97,6 +99,7 @@ pub(super) fn init_directory(
 
 /// Returns the identity to store in the directory's `FORMAT` file.
 pub(super) fn identity(scheduler: &Scheduler, member_id: u64) -> Identity {
-    let (cluster_id, api_mode) = (scheduler.cluster_id(), scheduler.api_mode());
+    let cluster_id = scheduler.cluster_id();
+    let api_mode = scheduler.api_mode();
     Identity { cluster_id, api_mode, owner: Owner::Scheduler { id: member_id } }
 }

@@ -340,7 +340,8 @@ fn chosen_api_mode_is_persisted_despite_interruption() {
     let env = TestEnv::new();
     let adopting = || Options { adopts_api_mode: true, ..options() };
     let handle = env.open_with(adopting()).unwrap();
-    let (dir, format) = (Path::new("/data/scheduler"), Path::new("/data/scheduler/FORMAT"));
+    let dir = Path::new("/data/scheduler");
+    let format = Path::new("/data/scheduler/FORMAT");
     let before = env.fs.read(format).unwrap().unwrap();
     for requested in [ApiMode::V2, ApiMode::V1, ApiMode::V1Ttl] {
         assert_eq!(

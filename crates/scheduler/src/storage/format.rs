@@ -170,7 +170,8 @@ fn put_state(out: &mut Writer, records: &[Record], position: LogPosition) {
 }
 
 fn get_state(bytes: &mut Reader<'_>) -> Result<(Vec<Record>, LogPosition), DecodeError> {
-    let (position, count) = (LogPosition(bytes.u64()?), bytes.u64()?);
+    let position = LogPosition(bytes.u64()?);
+    let count = bytes.u64()?;
     let records = (0..count).map(|_| get_record(bytes)).collect::<Result<_, _>>()?;
     Ok((records, position))
 }
@@ -255,7 +256,8 @@ impl Replayed {
     ) -> Result<usize, DecodeError> {
         let (version, payload, read) = codec::get_record(bytes)?;
         let file_format = snapshot.file_format();
-        let (known, mut payload) = (file_format as u8, Reader::new(payload));
+        let known = file_format as u8;
+        let mut payload = Reader::new(payload);
         if version != known {
             return Err(DecodeError::Newer { found: version.into(), known: known.into() });
         }
@@ -282,10 +284,13 @@ impl Replayed {
     }
 
     fn replay_write(&mut self, payload: &mut Reader<'_>, base: u64) -> Result<(), DecodeError> {
-        let (term, vote, commit) = (payload.u64()?, payload.u64()?, payload.u64()?);
+        let term = payload.u64()?;
+        let vote = payload.u64()?;
+        let commit = payload.u64()?;
         self.hard_state = HardState { term, vote, commit };
         self.writes += 1;
-        let (first, count) = (payload.u64()?, payload.u32()?);
+        let first = payload.u64()?;
+        let count = payload.u32()?;
         if count > 0 {
             let next = self.entries.last().map_or(base, |last| last.index) + 1;
             if first <= base || next < first || first > NUMBER_MAX {

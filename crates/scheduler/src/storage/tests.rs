@@ -361,7 +361,8 @@ mod group {
         let mut storage = open(&fs).unwrap().storage;
         let conf = ConfState { learners: vec![8], ..ConfState::of_voters([1]) };
         let meta = SnapshotMeta { index: 5, term: 2, conf };
-        let (records, raft_state) = ([vec![CREATED], records([9])].concat(), write(2, vec![]));
+        let records = [vec![CREATED], records([9])].concat();
+        let raft_state = write(2, vec![]);
         storage.put_group_snapshot(&meta, &records, LogPosition(7), &raft_state).unwrap();
         (sim, fs, storage)
     }
@@ -446,7 +447,8 @@ mod group {
             let (sim, fs, _) = three_batches();
             let mut storage = open(&fs).unwrap().storage;
             sim.cut_power_after(operations);
-            let (meta, raft_state) = (SnapshotMeta::default(), Write::default());
+            let meta = SnapshotMeta::default();
+            let raft_state = Write::default();
             let succeeded =
                 storage.put_group_snapshot(&meta, &[CREATED], LogPosition(5), &raft_state).is_ok();
             for _ in 0..20 {

@@ -77,7 +77,8 @@ impl World {
                 steps.iter().for_each(|step| self.check(step));
             }
             14..=15 => {
-                let (region, change) = (RegionId(self.rng.range(0..8)), self.change());
+                let region = RegionId(self.rng.range(0..8));
+                let change = self.change();
                 count(
                     "admin operators",
                     usize::from(self.scheduler.add_operator(region, change).is_ok()),
@@ -106,7 +107,8 @@ impl World {
                 let _ = self.scheduler.report_batch_split(halves);
             }
             _ => {
-                let (records, position) = (self.scheduler.snapshot(), self.scheduler.position());
+                let records = self.scheduler.snapshot();
+                let position = self.scheduler.position();
                 if self.rng.chance(0.1) {
                     self.scheduler = Scheduler::recover(records, position).unwrap();
                     count("restarts", 1);

@@ -120,7 +120,8 @@ impl Member {
         disk.create_dir_all(dir()).unwrap();
         disk.sync_dir(Path::new("/")).unwrap();
         let scheduler = Scheduler::new(ClusterId(7), ApiMode::V1);
-        let (records, position) = (scheduler.snapshot(), scheduler.position());
+        let records = scheduler.snapshot();
+        let position = scheduler.position();
         let storage =
             Storage::create(Arc::new(disk.clone()), dir(), &records, position, log_bytes).unwrap();
         let now = Now { monotonic: Duration::ZERO, wall_ms: 1_000_000 };
@@ -204,7 +205,8 @@ impl Member {
             let Response { value, after } = response;
             Some((after, Box::new(move |observed| observe(value, observed))))
         }
-        let (now, scheduler) = (self.now, &mut self.scheduler);
+        let now = self.now;
+        let scheduler = &mut self.scheduler;
         self.write_counter += 1;
         let write_counter = self.write_counter;
         match rng.range(0..12) {

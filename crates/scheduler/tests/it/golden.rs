@@ -460,7 +460,8 @@ impl World {
                 })
             }
             Command::EtcdPut { key, value } => {
-                let (key, value) = (key.clone().into(), Some(value.clone().into()));
+                let key = key.clone().into();
+                let value = Some(value.clone().into());
                 let put = etcd::Put { key, value, lease: Some(0), prev_kv: false };
                 let _ = s.etcd_txn(now, None, &etcd::Op::Put(put).into())?;
                 self.log.extend(s.take_outbox());
@@ -569,7 +570,8 @@ impl std::str::FromStr for Peers {
     fn from_str(text: &str) -> Result<Peers, String> {
         let peer = |text: &str| -> Option<Peer> {
             let (id, store) = text.split_once('@')?;
-            let (id, store_id) = (PeerId(id.parse().ok()?), StoreId(store.parse().ok()?));
+            let id = PeerId(id.parse().ok()?);
+            let store_id = StoreId(store.parse().ok()?);
             Some(Peer { id, store_id, role: PeerRole::Voter })
         };
         let items = text.split('/').filter(|text| !text.is_empty());

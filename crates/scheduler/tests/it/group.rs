@@ -351,7 +351,8 @@ impl Runner for World {
             Command::Add(member) => self.add(member - 1),
             Command::Renew { member, machine } => self.add_machine(member - 1, *machine),
             Command::Remove { member, other } => {
-                let (now, id) = (self.machines[member - 1].now(self.time), self.ids[other - 1]);
+                let now = self.machines[member - 1].now(self.time);
+                let id = self.ids[other - 1];
                 let removed = self.core(member - 1).map(|core| core.remove_member(now, id));
                 if let Some(Err(error)) = removed {
                     writeln!(self.out, "{member}: refused: {error}")?;
@@ -359,7 +360,8 @@ impl Runner for World {
                 self.run_until_idle();
             }
             Command::Transfer { member, to } => {
-                let (now, id) = (self.machines[member - 1].now(self.time), self.ids[to - 1]);
+                let now = self.machines[member - 1].now(self.time);
+                let id = self.ids[to - 1];
                 let result = self.core(member - 1).map(|core| core.transfer_leader(now, Some(id)));
                 if let Some(Err(error)) = result {
                     writeln!(self.out, "{member}: refused: {error}")?;

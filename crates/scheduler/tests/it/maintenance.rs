@@ -37,7 +37,8 @@ fn hot_ranges_spread_and_then_stop_moving() {
         // The first regions all start out on the same three stores, with the same leader.
         let hot = 2 + seed % 5;
         let mut cluster = Cluster::new(seed, 30, 50 << 20, |n| if n <= 2 * hot { 0 } else { n });
-        let (reads, writes) = (1..=hot, hot + 1..=2 * hot);
+        let reads = 1..=hot;
+        let writes = hot + 1..=2 * hot;
         cluster.rates.extend(reads.clone().map(|id| (RegionId(id), [2000, 0])));
         cluster.rates.extend(writes.clone().map(|id| (RegionId(id), [0, 2000])));
         cluster.run(2 * 60);
@@ -85,7 +86,8 @@ impl Cluster {
                 store_id: StoreId(1 + (first + nth) % STORES),
                 role: PeerRole::Voter,
             };
-            let (id, peers) = (RegionId(n), (0..3).map(peer).collect());
+            let id = RegionId(n);
+            let peers = (0..3).map(peer).collect();
             let range = KeyRange::new(key(n - 1), key(n));
             let region = Region { id, range, epoch: RegionEpoch::FIRST, peers };
             (
@@ -105,7 +107,8 @@ impl Cluster {
 
     /// Runs the cluster, and returns the steps that were executed.
     fn run(&mut self, seconds: u64) -> Vec<(Duration, DispatchedStep)> {
-        let (end, mut executed) = (self.now + Duration::from_secs(seconds), Vec::new());
+        let end = self.now + Duration::from_secs(seconds);
+        let mut executed = Vec::new();
         while self.now < end {
             let now = Now { monotonic: self.now, wall_ms: 1_000_000 + self.now.as_millis() as u64 };
             if self.now.as_millis().is_multiple_of(10_000) {

@@ -143,7 +143,8 @@ impl Pair {
             () => {
                 self.model.bootstrapped = true;
                 self.model.stores.push(store);
-                let (region, leader) = (regions[0].clone(), Some(regions[0].peers[0]));
+                let region = regions[0].clone();
+                let leader = Some(regions[0].peers[0]);
                 self.model.regions.push(RegionInfo { region, leader, ..RegionInfo::default() });
                 Ok(String::new())
             }
@@ -333,7 +334,8 @@ impl Pair {
         // Heartbeat statistics are lost on restart. Only the region metadata and leader are
         // persisted.
         for info in &mut self.model.regions {
-            let (region, leader) = (info.region.clone(), info.leader);
+            let region = info.region.clone();
+            let leader = info.leader;
             *info = RegionInfo { region, leader, ..RegionInfo::default() };
         }
         // A restart skips the rest of the TSO window.
@@ -345,7 +347,8 @@ impl Pair {
 
     /// Compares the results of all read requests with the model.
     fn compare(&mut self) {
-        let (scheduler, model) = (&self.scheduler, &self.model);
+        let scheduler = &self.scheduler;
+        let model = &self.model;
         assert_eq!(scheduler.is_bootstrapped().value, model.bootstrapped);
         if !model.bootstrapped {
             assert!(matches!(scheduler.get_region(b""), Err(Error::NotBootstrapped)));

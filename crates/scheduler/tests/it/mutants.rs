@@ -7,7 +7,8 @@ use std::{collections::BTreeSet, fs, path::PathBuf};
 /// in the source.
 #[test]
 fn mutant_tables_match_source() {
-    let (mut in_source, mut dirs) = (BTreeSet::new(), vec![PathBuf::from("src")]);
+    let mut in_source = BTreeSet::new();
+    let mut dirs = vec![PathBuf::from("src")];
     while let Some(dir) = dirs.pop() {
         for entry in fs::read_dir(dir).unwrap() {
             let path = entry.unwrap().path();

@@ -398,7 +398,8 @@ impl Harness {
             Command::Hot => {
                 for direction in Direction::ALL {
                     for hot in self.scheduler.hot_regions(direction) {
-                        let (id, rate) = (hot.info.region.id, hot.rate.queries);
+                        let id = hot.info.region.id;
+                        let rate = hot.rate.queries;
                         writeln!(
                             out,
                             "region {id}: {direction:?} {rate:.0}/s, degree {}",
@@ -546,7 +547,8 @@ impl Harness {
             }
             Command::ListStores => {
                 for info in self.scheduler.all_stores(StoreFilter::All)?.value {
-                    let (store, load_override) = (&info.store, info.regions);
+                    let store = &info.store;
+                    let load_override = info.regions;
                     writeln!(
                         out,
                         "store {} {}: {} regions, leads {}",

@@ -227,7 +227,8 @@ fn test_region_change_approximate_size_3c() {
 
 /// Returns a cluster that has received heartbeats for three regions with three peers each.
 fn cluster_with_three_regions() -> (Scheduler, Vec<RegionInfo>) {
-    let (mut scheduler, mut regions) = (cluster(3), regions(3, 3));
+    let mut scheduler = cluster(3);
+    let mut regions = regions(3, 3);
     for region in &mut regions {
         region.approximate_size = 10 * MIB;
         heartbeat(&mut scheduler, region);
@@ -319,7 +320,8 @@ fn test_heartbeat_split_3c() {
 
     // In the next split the parent reports first. The new region is missing from the cache until it
     // sends its own heartbeat.
-    let (middle, right) = (region(3, "m", "q", 1), region(1, "q", "", 3));
+    let middle = region(3, "m", "q", 1);
+    let right = region(1, "q", "", 3);
     heartbeat(&mut scheduler, &right);
     assert_eq!(by_key(&scheduler, "z"), Some(right));
     assert_eq!(by_key(&scheduler, "a"), Some(left));
@@ -374,7 +376,8 @@ fn heartbeat_all(scheduler: &mut Scheduler, regions: &[RegionInfo]) {
 #[test]
 fn test_region_split_and_merge_3c() {
     const LEVELS: usize = 7;
-    let (mut scheduler, mut next_id) = (cluster(1), 1);
+    let mut scheduler = cluster(1);
+    let mut next_id = 1;
     let region = Region {
         id: RegionId(1),
         range: KeyRange::all(),

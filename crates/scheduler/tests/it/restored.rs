@@ -35,7 +35,8 @@ fn restarted(stores: u64) -> (Scheduler, Now) {
     for id in 2..=stores {
         let _ = scheduler.put_store(store(id)).unwrap();
     }
-    let (records, position) = (scheduler.snapshot(), scheduler.position());
+    let records = scheduler.snapshot();
+    let position = scheduler.position();
     let mut scheduler = Scheduler::recover(records, position).unwrap();
     let now = Now { monotonic: SECOND, wall_ms: 100 * HOUR_MS };
     scheduler.start_id_tso_recovery(now);
@@ -161,7 +162,8 @@ fn backup_restored_within_its_window_repeats_no_timestamp() {
     let (mut scheduler, now) = restarted(1);
     send_seen(&mut scheduler, now, 1, Seen::default());
     let _ = scheduler.tso(now, 1).unwrap();
-    let (copy, position) = (scheduler.snapshot(), scheduler.position());
+    let copy = scheduler.snapshot();
+    let position = scheduler.position();
     let start_copy = |timestamp_bound| {
         let mut scheduler = Scheduler::recover(copy.clone(), position).unwrap();
         scheduler.start_id_tso_recovery(now);

@@ -99,7 +99,8 @@ pub(crate) async fn stop(servers: Vec<Server>) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn any_number_of_schedulers_can_change_address() {
-    let (network, mut cluster) = (TestNetwork::new(2401), None);
+    let network = TestNetwork::new(2401);
+    let mut cluster = None;
     for hosts in [[1, 2, 3], [1, 2, 13], [21, 22, 13], [31, 32, 33]] {
         let servers = network.start_listed(&hosts, SCHEDULER).await;
         let id = wait_until_converged(&servers).await;
@@ -110,7 +111,8 @@ async fn any_number_of_schedulers_can_change_address() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn joined_members_rediscover_each_other_via_join_address() {
-    let (network, mut cluster) = (TestNetwork::new(2402), None);
+    let network = TestNetwork::new(2402);
+    let mut cluster = None;
     for hosts in [[1, 2, 3], [11, 12, 13]] {
         let join = |node, config: &mut Config| {
             config.scheduler.join =
@@ -203,7 +205,8 @@ async fn last_remaining_scheduler_can_change_address() {
 #[tokio::test(flavor = "multi_thread")]
 async fn unresolvable_name_does_not_block_startup() {
     // A name with an empty label fails to resolve without a DNS query being sent.
-    let (network, unknown) = (TestNetwork::new(2406), "not..there:2379".to_owned());
+    let network = TestNetwork::new(2406);
+    let unknown = "not..there:2379".to_owned();
     let list = [network.addresses(&[1, 2]), vec![unknown.clone()]].concat();
     let listed = |_, config: &mut Config| config.scheduler.initial_cluster = list.clone();
     let schedulers = network.start(&[1, 2], SCHEDULER, listed).await;

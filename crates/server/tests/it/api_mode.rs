@@ -108,7 +108,8 @@ async fn chosen_mode_reaches_all_schedulers_and_early_client() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mode_configured_on_any_scheduler_takes_precedence() {
-    let (v1, v2) = (Some(ApiMode::V1), Some(ApiMode::V2));
+    let v1 = Some(ApiMode::V1);
+    let v2 = Some(ApiMode::V2);
     let cases: [(u16, &[_], _); 3] =
         [(2415, &[v1], v1), (2416, &[None, None, v1], v1), (2417, &[None, v2, None], v2)];
     let checks = cases.map(async |(port, modes, expected)| {

@@ -224,7 +224,8 @@ fn dashboard_paths() -> Vec<String> {
 
 #[tokio::test]
 async fn every_endpoint_requires_its_documented_role() {
-    let (trusted_ca, foreign_ca) = (TestCa::new(), TestCa::new());
+    let trusted_ca = TestCa::new();
+    let foreign_ca = TestCa::new();
     let server = with_roles(&trusted_ca, "", |config| config.http.data_api = true).await;
     let ca = trusted_ca.dir().join("ca.pem");
     let foreign =
@@ -254,9 +255,10 @@ async fn every_endpoint_requires_its_documented_role() {
     }
 
     let ready = server.ready();
-    let (scheduler, store) =
-        (ready.scheduler.unwrap().to_string(), ready.store().unwrap().to_string());
-    let (table, status) = (documented_roles(), ready.status().unwrap().to_string());
+    let scheduler = ready.scheduler.unwrap().to_string();
+    let store = ready.store().unwrap().to_string();
+    let table = documented_roles();
+    let status = ready.status().unwrap().to_string();
     let needed_over_http = |method: &str| {
         let has = |(service, methods, _): &&Row| {
             service == "HTTP" && methods.iter().any(|known| known == method)
@@ -341,8 +343,8 @@ async fn client_is_limited_to_its_role_and_prefix() {
         Client::with_security([server.ready().scheduler.unwrap().to_string()], options, security)
             .await
     };
-    let (writer, reader) =
-        (client("write", None).await.unwrap(), client("read", None).await.unwrap());
+    let writer = client("write", None).await.unwrap();
+    let reader = client("read", None).await.unwrap();
     assert_reads_and_writes(&writer, "other/1").await;
     assert_reads_and_writes(&writer, "orders/1").await;
     assert!(reader.raw().get("orders/1").await.unwrap().is_some());
@@ -400,7 +402,8 @@ async fn resolve_lock_without_keys_stays_within_callers_prefix() {
     let from = KeyRange { start: key::encode(keys[0]), end: Bytes::new() };
     let Region { id, epoch, peers, .. } = client.regions(from, 1).await.unwrap().remove(0).region;
     let RegionEpoch { conf_ver, version } = epoch;
-    let (peer_id, store_id) = (peers[0].id.0, peers[0].store_id.0);
+    let peer_id = peers[0].id.0;
+    let store_id = peers[0].store_id.0;
     let context = Some(Context {
         api_version: ApiVersion::V2.into(),
         region_id: id.0,
@@ -413,7 +416,8 @@ async fn resolve_lock_without_keys_stays_within_callers_prefix() {
             Dialer::to(&server.ready().store_addresses[0], TIMEOUT, &security(name)).unwrap();
         TikvClient::new(endpoint.connect().await.unwrap())
     };
-    let (mut unrestricted, mut orders) = (store("write").await, store("orders").await);
+    let mut unrestricted = store("write").await;
+    let mut orders = store("orders").await;
     let mutation = |key: &[u8]| Mutation { key: key.to_vec().into(), ..Mutation::default() };
     let prewrite = PrewriteRequest {
         context: context.clone(),
@@ -460,7 +464,8 @@ async fn forwarded_call_is_authorized_as_original_sender() {
         let mut responses = store.batch_commands(request).await?.into_inner();
         Ok::<_, Status>(responses.message().await?.is_some())
     };
-    let (orders, other) = (&b"r\0\0\0orders/1"[..], &b"r\0\0\0other/1"[..]);
+    let orders = &b"r\0\0\0orders/1"[..];
+    let other = &b"r\0\0\0other/1"[..];
     assert!(put("write", other, None).await.unwrap());
     assert!(put("orders", orders, None).await.unwrap());
     for (denied, why) in [

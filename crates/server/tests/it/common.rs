@@ -23,7 +23,8 @@ pub(crate) async fn cluster_with(api: ApiMode, change: impl FnOnce(&mut Config))
     change(&mut config);
     let server =
         Server::start(config, Roles::ALL).await.expect("server should start on ephemeral ports");
-    let (mut pd, mut tikv) = (pd(&server).await, tikv(&server).await);
+    let mut pd = pd(&server).await;
+    let mut tikv = tikv(&server).await;
     while !is_serving(&server, &mut pd, &mut tikv).await {}
     server
 }

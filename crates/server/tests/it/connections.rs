@@ -93,7 +93,8 @@ async fn stream_survives_exceeding_in_flight_limit() {
     sender.send(batch(0..command_count)).unwrap();
     let mut client = tikv(&server).await;
     let mut responses = client.batch_commands(requests).await.unwrap().into_inner();
-    let (mut responded_ids, mut rejected) = (BTreeSet::new(), 0);
+    let mut responded_ids = BTreeSet::new();
+    let mut rejected = 0;
     while (responded_ids.len() as u64) < command_count {
         let response = responses.message().await.unwrap().unwrap();
         for (id, reply) in response.request_ids.into_iter().zip(response.responses) {
@@ -161,7 +162,8 @@ async fn store_reports_health_feedback() {
         [batch(1, Cmd::Empty(Default::default())), batch(2, Cmd::GetHealthFeedback(request))];
     let mut responses =
         client.batch_commands(tokio_stream::iter(requests)).await.unwrap().into_inner();
-    let (mut piggybacked, mut requested_feedback) = (None, None);
+    let mut piggybacked = None;
+    let mut requested_feedback = None;
     while let Some(response) = responses.message().await.unwrap() {
         piggybacked = response.health_feedback.or(piggybacked);
         for reply in response.responses {
@@ -209,8 +211,9 @@ async fn large_request_waits_for_quota_without_blocking_small_ones() {
     is_read.await.unwrap();
 
     let quota_released = Arc::new(AtomicBool::new(false));
-    let (released, mut client, large) =
-        (Arc::clone(&quota_released), tikv(&server).await, put(LARGE));
+    let released = Arc::clone(&quota_released);
+    let mut client = tikv(&server).await;
+    let large = put(LARGE);
     let waiter = tokio::spawn(async move {
         let response = client.raw_put(large).await.unwrap().into_inner();
         assert!(
@@ -230,7 +233,8 @@ async fn large_request_waits_for_quota_without_blocking_small_ones() {
 
     // Concurrent requests on one connection queue for the quota without deadlocking.
     let puts = (0..32).map(|_| {
-        let (mut client, put) = (client.clone(), put(1 << 20));
+        let mut client = client.clone();
+        let put = put(1 << 20);
         async move { client.raw_put(put).await.unwrap().into_inner().region_error }
     });
     for error in futures_util::future::join_all(puts).await.into_iter().flatten() {

@@ -204,7 +204,8 @@ async fn scans_table_in_keyspace() {
     let mut table = Table::populate(Table { server, txn, keyspace: KEYSPACE }, 0..5).await;
     let full_key = |key: Bytes| Bytes::from([KEYSPACE, &key[..]].concat());
     let range = |from, to| KeyRange { start: full_key(row(from)), end: full_key(row(to)) };
-    let (some, points) = (vec![range(-9, 2), range(4, 9)], vec![range(3, 4), range(7, 8)]);
+    let some = vec![range(-9, 2), range(4, 9)];
+    let points = vec![range(3, 4), range(7, 8)];
     assert_eq!(handles(&table.send(table.request(20, some)).await), [0, 1, 4]);
     assert_eq!(handles(&table.send(table.request(20, points)).await), [3]);
     let page = table.send(Request { paging_size: 1, ..table.request(20, vec![range(3, 9)]) }).await;
@@ -365,7 +366,8 @@ async fn point_reads_report_their_size_for_a_resource_group() {
             ..Default::default()
         };
         txn.context.resource_control_context = Some(control.into());
-        let (context, version) = (Some(txn.context.clone()), 20);
+        let context = Some(txn.context.clone());
+        let version = 20;
         let get = kvrpcpb::GetRequest {
             context: context.clone(),
             key: row(1),
@@ -428,7 +430,8 @@ async fn request_stops_on_deadline_or_client_disconnect() {
     let timed_out = table.send(with_deadline).await;
     assert!(timed_out.other_error.contains("took longer than 50ms"), "{timed_out:?}");
 
-    let (mut client, request) = (table.txn.client.clone(), table.endless_request());
+    let mut client = table.txn.client.clone();
+    let request = table.endless_request();
     let task = tokio::spawn(async move { client.coprocessor(request).await });
     let running = "tikv_unified_read_pool_running_tasks";
     while metric(&table.server, running).await == 0.0 {}

@@ -179,7 +179,8 @@ async fn keys_and_values_are_binary_safe() {
     let cas = json!({"key": "/wA=", "expected": null, "value": "gA==", "encoding": "base64"});
     api.post("cas", cas).await;
     api.put("%C3%A9", "").await;
-    let (text, binary) = (json!({}), json!({"encoding": "base64"}));
+    let text = json!({});
+    let binary = json!({"encoding": "base64"});
     assert_eq!(
         api.post("scan", text).await["pairs"],
         json!([{"key": "é", "value": ""}, {"key_base64": "/wA=", "value_base64": "gA=="}])
@@ -312,7 +313,8 @@ async fn concurrent_cas_loses_no_update() {
     for mode in ["raw", "txn"] {
         let count = async |worker: usize| {
             let api = &apis[worker % 2];
-            let (mut expected, mut done) = (Value::Null, 0);
+            let mut expected = Value::Null;
+            let mut done = 0;
             while done < INCREMENTS {
                 let next = expected.as_str().map_or(0, |text| text.parse::<usize>().unwrap()) + 1;
                 let cas = json!({"key": "n", "expected": expected, "value": next.to_string()});
@@ -334,7 +336,8 @@ async fn concurrent_transactions_are_atomic_across_regions() {
     split(&server, "m").await;
     let count = async |worker: usize| {
         let api = &apis[worker % 2];
-        let (mut known, mut done) = (0, 0);
+        let mut known = 0;
+        let mut done = 0;
         while done < INCREMENTS {
             let txn = json!({
                 "compare": [{"key": "a", "value": known.to_string()}],
@@ -394,7 +397,8 @@ async fn followers_serve_the_api_across_a_failover() {
     let leader = schedulers.remove(leader);
 
     // One follower connects its client before the failover, and the other only afterwards.
-    let (early, late) = (Api::of(&schedulers[0]), Api::of(&schedulers[1]));
+    let early = Api::of(&schedulers[0]);
+    let late = Api::of(&schedulers[1]);
     early.put("a", "1").await;
     assert_eq!(Api::of(&leader).get("a").await.unwrap(), "1");
     let form = "Origin: http://other.example\r\n";
@@ -425,7 +429,8 @@ async fn unknown_host_reaches_only_the_released_routes() {
 async fn web_pages_reach_no_route_of_any_member_or_store() {
     // The helper sends `Host: test`, as a page would after DNS rebinding.
     let (server, _) = start_two(ApiMode::V1).await;
-    let (ready, origin) = (server.ready(), "Origin: http://other.example\r\n");
+    let ready = server.ready();
+    let origin = "Origin: http://other.example\r\n";
     for scheduler in ready.schedulers.iter().copied().map(Some) {
         let stores = |headers| http_with(scheduler, "GET", "/pd/api/v1/stores", headers, "");
         assert_eq!((stores("").await.0, stores("Accept-Language: en\r\n").await.0), (200, 403));

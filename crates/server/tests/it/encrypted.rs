@@ -128,7 +128,8 @@ async fn tls_cluster_serves_clients_with_valid_certificates() {
     // Both ports serve HTTPS, and a TLS client gets https:// member URLs.
     let ready = server.ready();
     let get = async |address: Option<SocketAddr>, path: &str| {
-        let (address, request_line) = (address.unwrap().to_string(), format!("GET {path}"));
+        let address = address.unwrap().to_string();
+        let request_line = format!("GET {path}");
         send(client.security(), &address, &request_line, "", TIMEOUT).await.unwrap()
     };
     assert!(get(ready.status(), "/metrics").await.is_success());
@@ -141,7 +142,8 @@ async fn tls_cluster_serves_clients_with_valid_certificates() {
 
 #[tokio::test]
 async fn rejects_clients_without_valid_certificate() {
-    let (trusted_ca, foreign_ca) = (TestCa::new(), TestCa::new());
+    let trusted_ca = TestCa::new();
+    let foreign_ca = TestCa::new();
     let mut config = config();
     trusted_ca.enable_tls(&mut config);
     let server = Server::start(config, Roles::ALL).await.unwrap();
@@ -204,7 +206,8 @@ async fn tls_migration_supports_plaintext_nodes_and_clients() {
     let old = Server::start(second, only_store).await.unwrap();
 
     let files = authority.issue("app", Purpose::Client, today());
-    let (tls_client, plain) = (connect(&server, Some(files)).await, connect(&server, None).await);
+    let tls_client = connect(&server, Some(files)).await;
+    let plain = connect(&server, None).await;
     let plain = plain.unwrap();
     wait_for_replicas(&plain, 2).await;
     assert_reads_and_writes(&plain, "a").await;
@@ -221,12 +224,13 @@ async fn tls_migration_supports_plaintext_nodes_and_clients() {
 
 #[tokio::test]
 async fn rotates_certificates_and_ca_without_restart() {
-    let (old, new) = (TestCa::new(), TestCa::new());
+    let old = TestCa::new();
+    let new = TestCa::new();
     let mut first = config();
     old.enable_tls(&mut first);
     let server = Server::start(first, Roles::ALL).await.unwrap();
-    let (before, after) =
-        (old.issue("app", Purpose::Client, today()), new.issue("app", Purpose::Client, today()));
+    let before = old.issue("app", Purpose::Client, today());
+    let after = new.issue("app", Purpose::Client, today());
     let open = connect(&server, Some(before.clone())).await.unwrap();
     assert_reads_and_writes(&open, "a").await;
     let is_accepted = async |files: &CertificateFiles| {
@@ -239,7 +243,8 @@ async fn rotates_certificates_and_ca_without_restart() {
     // old CA. Wait for each step to take effect before the next.
     let read = |authority: &TestCa, file| std::fs::read(authority.dir().join(file)).unwrap();
     let put = |file, bytes: Vec<u8>| {
-        let (path, temporary) = (old.dir().join(file), old.dir().join("new"));
+        let path = old.dir().join(file);
+        let temporary = old.dir().join("new");
         std::fs::write(&temporary, bytes).unwrap();
         std::fs::rename(temporary, path).unwrap();
     };
@@ -355,7 +360,8 @@ async fn last_backup_time_survives_leader_change() {
     let server = Server::start(config, Roles::ALL).await.unwrap();
     let files = authority.issue("app", Purpose::Client, today());
     let client = connect(&server, Some(files)).await.unwrap();
-    let (security, ports) = (server.security(), server.ready().schedulers);
+    let security = server.security();
+    let ports = server.ready().schedulers;
     // Returns the leader's address and its last-backup metric.
     let leader = async || loop {
         for &port in &ports {

@@ -35,13 +35,15 @@ async fn channel(server: &Server) -> Channel {
 }
 
 pub(crate) async fn put(channel: &Channel, key: &str, value: &str) -> Result<i64, Status> {
-    let (key, value) = (key.to_owned().into(), value.to_owned().into());
+    let key = key.to_owned().into();
+    let value = value.to_owned().into();
     let request = PutRequest { key, value, ..Default::default() };
     Ok(KvClient::new(channel.clone()).put(request).await?.into_inner().header.unwrap().revision)
 }
 
 pub(crate) async fn get(channel: &Channel, key: &str, end: &str) -> Result<Vec<String>, Status> {
-    let (key, range_end) = (key.to_owned().into(), end.to_owned().into());
+    let key = key.to_owned().into();
+    let range_end = end.to_owned().into();
     let request = RangeRequest { key, range_end, ..Default::default() };
     let kvs = KvClient::new(channel.clone()).range(request).await?.into_inner().kvs;
     Ok(kvs.iter().map(|kv| kv.value.escape_ascii().to_string()).collect())

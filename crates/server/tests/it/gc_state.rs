@@ -16,13 +16,15 @@ fn cluster_scope() -> Option<pdpb::KeyspaceScope> {
 }
 
 async fn advance_txn(server: &Server, target: u64) -> pdpb::AdvanceTxnSafePointResponse {
-    let (header, keyspace_scope) = (header(server), cluster_scope());
+    let header = header(server);
+    let keyspace_scope = cluster_scope();
     let request = pdpb::AdvanceTxnSafePointRequest { header, keyspace_scope, target };
     pd(server).await.advance_txn_safe_point(request).await.unwrap().into_inner()
 }
 
 async fn advance_gc(server: &Server, target: u64) -> pdpb::AdvanceGcSafePointResponse {
-    let (header, keyspace_scope) = (header(server), cluster_scope());
+    let header = header(server);
+    let keyspace_scope = cluster_scope();
     let request = pdpb::AdvanceGcSafePointRequest { header, keyspace_scope, target };
     pd(server).await.advance_gc_safe_point(request).await.unwrap().into_inner()
 }

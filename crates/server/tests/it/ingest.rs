@@ -76,7 +76,8 @@ impl<'a> Importer<'a> {
     }
 
     async fn get(&self, number: u32, version: u64) -> Bytes {
-        let (context, key) = (self.versioned_context(), self.key(number));
+        let context = self.versioned_context();
+        let key = self.key(number);
         let request = GetRequest { context, key, version, ..GetRequest::default() };
         let response = tikv(self.server).await.kv_get(request).await.unwrap().into_inner();
         assert_eq!((response.region_error, response.error), (None, None));
@@ -99,7 +100,8 @@ async fn ingested_pairs_are_read_backed_up_and_checked_for_duplicates() {
         let server = cluster(mode).await;
         let mut importer = Importer::new(&server, api, prefix).await;
         assert_eq!(importer.ingest(Vec::new()).await, None, "the probe should succeed");
-        let (first, second) = (importer.timestamp().await, importer.timestamp().await);
+        let first = importer.timestamp().await;
+        let second = importer.timestamp().await;
         let backup_ts = importer.timestamp().await;
         let long = "v".repeat(1000);
         let metas = importer.write(importer.batch(first, 0..2000, &long)).await;
@@ -111,7 +113,8 @@ async fn ingested_pairs_are_read_backed_up_and_checked_for_duplicates() {
         assert_eq!(importer.get(1999, first).await, long);
         assert_eq!(importer.get(1999, second).await, "second");
 
-        let (start_key, end_key) = (importer.key(1998), importer.key(u32::MAX));
+        let start_key = importer.key(1998);
+        let end_key = importer.key(u32::MAX);
         let request = DuplicateDetectRequest {
             context: Some(importer.context.clone()),
             start_key: start_key.clone(),
@@ -124,7 +127,8 @@ async fn ingested_pairs_are_read_backed_up_and_checked_for_duplicates() {
         assert_eq!(found, [(importer.key(1999), second), (importer.key(1999), first)]);
         assert_eq!(pages.message().await.unwrap(), None);
 
-        let (context, until) = (importer.versioned_context(), importer.timestamp().await);
+        let context = importer.versioned_context();
+        let until = importer.timestamp().await;
         let request = WrittenRequest { context, start_key, end_key, since: backup_ts, until };
         let mut export = TxnExportClient::new(dial(server.ready().store()).await);
         let changed = export.written(request).await.unwrap().into_inner().keys;
@@ -158,7 +162,8 @@ async fn invalid_uploads_are_rejected() {
     assert!(importer.ingest(future).await.unwrap().message.contains("write the pairs again"));
 
     let metas = importer.write(batch).await;
-    let (context, split_keys) = (Some(importer.context.clone()), vec![importer.key(1)]);
+    let context = Some(importer.context.clone());
+    let split_keys = vec![importer.key(1)];
     let split = SplitRegionRequest { context, split_keys, ..SplitRegionRequest::default() };
     let split = tikv(&server).await.split_region(split).await.unwrap().into_inner();
     assert_eq!(split.region_error, None);

@@ -277,7 +277,8 @@ async fn all_clients_make_progress_on_contended_key() {
     let now = move || ticks.fetch_add(1, std::sync::atomic::Ordering::SeqCst);
     let mut tasks = tokio::task::JoinSet::new();
     for _ in 0..CLIENTS {
-        let (client, now) = (client.clone(), now.clone());
+        let client = client.clone();
+        let now = now.clone();
         tasks.spawn(async move {
             let start_ts = now();
             loop {

@@ -163,7 +163,9 @@ async fn initial_members_form_one_cluster_and_survive_restart() {
     let dir = tempfile::tempdir().unwrap();
     let addresses: Vec<String> = (1..=3).map(|host| address(3, host)).collect();
     let start_member = |addr: &String, data: &Path| {
-        let (addr, data, all) = (addr.clone(), data.to_owned(), addresses.clone());
+        let addr = addr.clone();
+        let data = data.to_owned();
+        let all = addresses.clone();
         async move {
             let change = |config: &mut Config| {
                 (config.node.data_dir, config.scheduler.initial_cluster) = (data, all);

@@ -139,7 +139,8 @@ async fn test_tso_follower_proxy() {
     let servers = &start_three(9).await;
     let leader = &url(&servers[0]);
     let workers = (0..8).map(|worker| async move {
-        let (mut latest, mut rounds) = (TimeStamp::default(), 0);
+        let mut latest = TimeStamp::default();
+        let mut rounds = 0;
         for _ in 0..20 {
             // On a slow machine, leadership may have moved to another member.
             let Ok(proxied) = fetch_ts(&servers[1 + worker % 2], Some(leader)).await else {

@@ -321,7 +321,8 @@ async fn exports_all_metrics_used_by_alerts() {
     use crate::encrypted::{TIMEOUT, TestCa, config};
 
     // Only a node with TLS has certificate metrics.
-    let (test_ca, mut config) = (TestCa::new(), config());
+    let test_ca = TestCa::new();
+    let mut config = config();
     test_ca.enable_tls(&mut config);
     config.storage.api = ApiMode::V1;
     let server = Server::start(config, server::Roles::ALL).await.unwrap();
@@ -388,7 +389,8 @@ async fn region_heartbeats_are_handled_individually() {
         .await
         .unwrap()
         .into_inner();
-    let (region, leader) = (found.region.expect("the cluster should have a region"), found.leader);
+    let region = found.region.expect("the cluster should have a region");
+    let leader = found.leader;
     let heartbeat = |region: Option<proto::metapb::Region>, leader, approximate_size| {
         pdpb::RegionHeartbeatRequest {
             header: header(&server),

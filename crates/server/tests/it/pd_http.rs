@@ -51,7 +51,8 @@ async fn region_and_store_json_matches_pd() {
     let region = get(&server, &format!("/pd/api/v1/region/key/{key}?format=hex")).await;
     assert_eq!(region, all["regions"][1]);
     // A key in a URL may contain arbitrary bytes.
-    let (percent, hex) = ("%72%ff+%2B", "72FF202B");
+    let percent = "%72%ff+%2B";
+    let hex = "72FF202B";
     for (path, as_hex) in
         [("region/key/", "?format=hex"), ("regions/key?limit=1&key=", "&format=hex")]
     {

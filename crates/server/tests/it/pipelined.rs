@@ -116,7 +116,8 @@ async fn readers_see_all_or_nothing_across_a_split() {
     while client.split_regions(&[key::encode(b"row00500")]).await.unwrap() < 100 {}
     assert_eq!(count_visible(&client).await, 0);
 
-    let (mut left, mut right) = (Txn::at(&server, b"a").await, Txn::at(&server, b"z").await);
+    let mut left = Txn::at(&server, b"a").await;
+    let mut right = Txn::at(&server, b"z").await;
     let commit_ts = client.timestamp().await.unwrap().0;
     assert_eq!(left.commit(start_ts, commit_ts, &[PRIMARY]).await.error, None);
     resolve_region(&mut right, start_ts, commit_ts).await;
@@ -128,7 +129,8 @@ async fn readers_see_all_or_nothing_across_a_split() {
 #[tokio::test]
 async fn gc_rolls_back_an_abandoned_transaction() {
     let server = cluster(ApiMode::V1).await;
-    let (client, mut txn) = (connect(&server).await, Txn::at(&server, b"a").await);
+    let client = connect(&server).await;
+    let mut txn = Txn::at(&server, b"a").await;
     let start_ts = 10;
     flush_rows(&mut txn, start_ts, 1_500).await;
     client.collect_garbage(Duration::from_secs(3600)).await.unwrap();
@@ -142,7 +144,8 @@ async fn resolved_ts_follows_the_announced_min_commit_ts() {
     let interval = Duration::from_millis(10);
     let server =
         cluster_with(ApiMode::V1, |config| config.resolved_ts.advance_ts_interval = interval).await;
-    let (client, mut txn) = (connect(&server).await, Txn::at(&server, b"a").await);
+    let client = connect(&server).await;
+    let mut txn = Txn::at(&server, b"a").await;
     let mut store = txn.client.clone();
     let mut wait_for_resolved_ts = async |at_least: u64| loop {
         let response = store.get_store_safe_ts(StoreSafeTsRequest::default()).await.unwrap();

@@ -65,7 +65,8 @@ async fn store_heartbeat(
     pd: &mut PdClient<Channel>,
     store_id: u64,
 ) -> Result<metapb::NodeState, pdpb::ErrorType> {
-    let (capacity, available) = (1 << 40, 1 << 40);
+    let capacity = 1 << 40;
+    let available = 1 << 40;
     let stats = pdpb::StoreStats { store_id, capacity, available, ..Default::default() };
     let request = pdpb::StoreHeartbeatRequest {
         header: header(server),
@@ -172,8 +173,8 @@ async fn under_replicated_region_adds_learner_then_promotes_it() {
 async fn newer_heartbeat_stream_replaces_older() {
     let server = scheduler(|_| {}).await;
     bootstrap_three_stores(&server).await;
-    let (mut older, mut newer) =
-        (HeartbeatStream::open(&server).await, HeartbeatStream::open(&server).await);
+    let mut older = HeartbeatStream::open(&server).await;
+    let mut newer = HeartbeatStream::open(&server).await;
     let region = region(&[peer(11, 1)]);
     older.report(&region, &[]);
     assert_eq!(older.next_change().await.0, ConfChangeType::AddLearnerNode);

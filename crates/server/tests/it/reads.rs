@@ -119,7 +119,8 @@ async fn responses_share_memory_quota_and_oversized_ones_are_rejected() {
     }
     // Together, these responses are more than twenty times as large as the memory quota.
     let tasks = (0..32).map(|_| {
-        let (mut client, context) = (txn.client.clone(), Some(txn.context.clone()));
+        let mut client = txn.client.clone();
+        let context = Some(txn.context.clone());
         tokio::spawn(async move {
             let scan = ScanRequest {
                 context: context.clone(),

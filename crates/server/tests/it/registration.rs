@@ -42,7 +42,8 @@ async fn stop(server: Server) {
 fn copy(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).unwrap();
     for entry in std::fs::read_dir(from).unwrap() {
-        let (from, to) = (entry.as_ref().unwrap().path(), to.join(entry.unwrap().file_name()));
+        let from = entry.as_ref().unwrap().path();
+        let to = to.join(entry.unwrap().file_name());
         if from.is_dir() {
             copy(&from, &to);
         } else {
@@ -61,7 +62,8 @@ async fn get(scheduler: &Server, path: &str) -> Value {
 async fn rejects_copied_data_dir_whether_or_not_original_runs() {
     let scheduler = scheduler(|_| {}).await;
     let dir = tempfile::tempdir().unwrap();
-    let (original, copied) = (dir.path().join("original"), dir.path().join("copied"));
+    let original = dir.path().join("original");
+    let copied = dir.path().join("copied");
     stop(store(&scheduler, &original, |_| {}).await.unwrap()).await;
     copy(&original, &copied);
 
@@ -145,7 +147,8 @@ async fn feature_level_can_be_read_and_raised_over_http() {
 async fn first_of_two_identical_data_dirs_wins() {
     let scheduler = scheduler(|_| {}).await;
     let dir = tempfile::tempdir().unwrap();
-    let (original, copied) = (dir.path().join("original"), dir.path().join("copied"));
+    let original = dir.path().join("original");
+    let copied = dir.path().join("copied");
     let fast_heartbeats = |config: &mut Config| {
         config.raftstore.pd_store_heartbeat_tick_interval = Duration::from_millis(10);
     };
@@ -166,7 +169,8 @@ async fn first_of_two_identical_data_dirs_wins() {
 #[tokio::test]
 async fn stores_reregister_with_restored_scheduler() {
     let dir = tempfile::tempdir().unwrap();
-    let (newer, older) = (dir.path().join("newer"), dir.path().join("older"));
+    let newer = dir.path().join("newer");
+    let older = dir.path().join("older");
     let on = |addr: String, dir: &Path| {
         let dir = dir.to_owned();
         scheduler(move |config| {

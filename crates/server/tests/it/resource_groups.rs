@@ -82,13 +82,15 @@ impl Groups {
     }
 
     pub(crate) async fn delete(&self, name: &str) -> Result<(), Status> {
-        let (resource_group_name, keyspace_id) = (name.to_owned(), self.keyspace_id);
+        let resource_group_name = name.to_owned();
+        let keyspace_id = self.keyspace_id;
         let request = rm::DeleteResourceGroupRequest { resource_group_name, keyspace_id };
         self.manager().delete_resource_group(request).await.map(drop)
     }
 
     async fn get(&self, name: &str) -> Result<rm::ResourceGroup, Status> {
-        let (resource_group_name, keyspace_id) = (name.to_owned(), self.keyspace_id);
+        let resource_group_name = name.to_owned();
+        let keyspace_id = self.keyspace_id;
         let request =
             rm::GetResourceGroupRequest { resource_group_name, keyspace_id, with_ru_stats: false };
         Ok(self.manager().get_resource_group(request).await?.into_inner().group.unwrap())
@@ -142,7 +144,8 @@ impl Groups {
         &self,
         start_revision: i64,
     ) -> Result<Streaming<WatchResponse>, Status> {
-        let (key, range_end) = (PREFIX.into(), types::key::prefix_end(PREFIX.as_bytes()).into());
+        let key = PREFIX.into();
+        let range_end = types::key::prefix_end(PREFIX.as_bytes()).into();
         let request = WatchRequest { key, range_end, start_revision, prev_kv: true, header: None };
         Ok(MetaStorageClient::new(self.channel.clone()).watch(request).await?.into_inner())
     }
@@ -318,14 +321,15 @@ async fn only_the_default_group_works_below_the_feature_level() {
 #[tokio::test(flavor = "multi_thread")]
 async fn groups_survive_a_leader_change() {
     let first = cluster(ApiMode::V1).await;
-    let (second, third) =
-        (start_scheduler(Some(&first)).await, start_scheduler(Some(&first)).await);
+    let second = start_scheduler(Some(&first)).await;
+    let third = start_scheduler(Some(&first)).await;
     let client = Scheduler::new([url(&first)], Duration::from_secs(60)).unwrap();
     while !client.describe_members().await.unwrap().learners.is_empty() {}
     let mut servers = [first, second, third];
     resign(&mut servers).await;
 
-    let (leader, follower) = (Groups::of(&servers[0]).await, Groups::of(&servers[1]).await);
+    let leader = Groups::of(&servers[0]).await;
+    let follower = Groups::of(&servers[1]).await;
     follower.add(group("a", 100, 100)).await.unwrap();
     let (revision, loaded) = follower.load(PREFIX).await.unwrap();
     assert_eq!(loaded, ["a=100"]);

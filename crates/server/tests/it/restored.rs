@@ -52,7 +52,8 @@ fn copy(from: &Path, to: &Path) {
 async fn splits_after_restore_do_not_reuse_ids() {
     const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
     let dir = tempfile::tempdir().unwrap();
-    let (data, backup) = (dir.path().join("data"), dir.path().join("yesterday"));
+    let data = dir.path().join("data");
+    let backup = dir.path().join("yesterday");
     let first = scheduler(&data, "127.77.0.1:0").await;
     let addr = first.ready().scheduler.unwrap().to_string();
     let mut config = Config::default();

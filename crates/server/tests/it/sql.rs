@@ -74,7 +74,8 @@ fn changes(table: &Table, old: Option<&Row>, new: Option<&Row>) -> Changes {
 
 /// Starts a session and inserts the rows with the given IDs, 100 per transaction.
 async fn populate(server: &Server, ids: std::ops::RangeInclusive<i64>) -> (Sql, Table, Vec<Row>) {
-    let (mut sql, table) = (Sql::start(server).await, table());
+    let mut sql = Sql::start(server).await;
+    let table = table();
     let rows: Vec<_> = ids.map(row).collect();
     for rows in rows.chunks(100) {
         let start = sql.now().await;

@@ -47,7 +47,8 @@ async fn http_get(addr: SocketAddr, path: &str) -> std::io::Result<String> {
 
 #[tokio::test]
 async fn store_waits_for_scheduler_and_reports_not_ready() {
-    let (endpoint, status) = (free_address().await, free_address().await);
+    let endpoint = free_address().await;
+    let status = free_address().await;
     let mut config = in_memory(&endpoint.to_string());
     config.server.status_addr = status.to_string();
     let starting = tokio::spawn(Server::start(config.clone(), STORE));

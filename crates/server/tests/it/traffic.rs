@@ -117,7 +117,8 @@ async fn mvcc_gc_shrinks_the_reported_size() {
 async fn store_counts_each_request_once() {
     let (server, client) = start(ApiMode::V2, |_| {}).await;
     let views = server.storage().unwrap().raft().views();
-    let (raw, txns) = (client.raw(), client.txn());
+    let raw = client.raw();
+    let txns = client.txn();
     raw.batch_put((0..4).map(|number| Pair::new(name(number), "value")), None).await.unwrap();
     raw.get(name(0)).await.unwrap();
     raw.batch_get([name(1), name(2)]).await.unwrap();
@@ -150,7 +151,8 @@ async fn heartbeats_carry_the_traffic() {
         config.raftstore.pd_store_heartbeat_tick_interval = Duration::from_secs(1);
     })
     .await;
-    let (raw, mut pd) = (client.raw(), pd(&server).await);
+    let raw = client.raw();
+    let mut pd = pd(&server).await;
     let store_id = server.storage().unwrap().ident().store_id.0;
     let fields = ["read_keys", "read_bytes", "written_keys", "written_bytes"];
     let (region, store) = until("reported traffic", async || {
@@ -179,7 +181,8 @@ async fn split_key_under_load(api: ApiMode, is_txn: bool) -> Vec<u8> {
         client.raw().put(name(0), "v").await.unwrap();
     }
     let storage = server.storage().unwrap();
-    let (before, mut number) = (storage.regions(), 0);
+    let before = storage.regions();
+    let mut number = 0;
     until("a load-based split", async || {
         number = (number + 37) % 100;
         match is_txn {

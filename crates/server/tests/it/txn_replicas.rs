@@ -216,7 +216,8 @@ async fn replica_read_pushes_commit_ts_past_read_ts() {
     let mut txn = Txn::at(&server, b"a").await;
     let leader = txn.context.clone();
     for replica in &mut replicas {
-        let (start, read_at) = (now(&server).await, now(&server).await);
+        let start = now(&server).await;
+        let read_at = now(&server).await;
         let got = replica.get(replica.read_context(&leader, false), "a", read_at).await;
         assert_eq!((got.region_error, got.error), (None, None));
         let request = PrewriteRequest {
@@ -285,7 +286,8 @@ async fn gc_revisits_region_after_regaining_leadership() {
     for start in [10, 20, 30] {
         txn.put(start, start + 1, &["a"], "1").await;
     }
-    let (region, local_store) = (txn.context.region_id, txn.context.peer.unwrap().store_id);
+    let region = txn.context.region_id;
+    let local_store = txn.context.peer.unwrap().store_id;
     let other = replicas.iter().map(|replica| replica.peer.store_id).find(|id| *id != local_store);
     transfer(&server, region, other.unwrap()).await;
     let storage = server.storage().unwrap();

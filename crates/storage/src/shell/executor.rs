@@ -106,7 +106,8 @@ impl Unlocks {
     /// Collects the keys from the `changes` of `command`. Collects nothing if no request is waiting
     /// for a lock.
     fn of(command: &impl TxnWrite, changes: &[Modify], waits: &WaitTable) -> Unlocks {
-        let (mut available, mut left) = (Vec::new(), Vec::new());
+        let mut available = Vec::new();
+        let mut left = Vec::new();
         for change in if waits.is_empty() { &[] } else { changes } {
             let (keys, key) = match change {
                 Modify::Delete { cf: Cf::Lock, key } => (&mut available, key),
@@ -302,7 +303,8 @@ impl Storage {
         let inner = self.inner();
         let size = command.bytes();
         if size > limits::ENTRY_BYTES_MAX {
-            let (region, size) = (ctx.region_id, size as u64);
+            let region = ctx.region_id;
+            let size = size as u64;
             return Err(RegionError::RaftEntryTooLarge { region, size }.into());
         }
         let keys = command.keys();

@@ -43,7 +43,8 @@ impl Storage {
     ///
     /// Returns the same errors as a raw write, except for routing errors.
     pub async fn local_write(&self, changes: BTreeMap<Bytes, RawChange>) -> Result<()> {
-        let (inner, now_ms) = (self.inner(), self.inner().now_ms());
+        let inner = self.inner();
+        let now_ms = self.inner().now_ms();
         let mut stored = Vec::with_capacity(changes.len());
         for (key, change) in changes {
             if let RawChange::Put { ttl_s, .. } = change {
@@ -76,7 +77,8 @@ impl Storage {
         expected: Option<Bytes>,
         new: Option<Bytes>,
     ) -> Result<Swapped> {
-        let (checks, now_ms) = (self.inner().checks(), self.inner().now_ms());
+        let checks = self.inner().checks();
+        let now_ms = self.inner().now_ms();
         let swap = checks.stored_swap(Cf::Default, key, (expected, new), 0, now_ms)?;
         self.write_atomically(|| {
             let region = checks.regions.at(&swap.key)?;
@@ -114,7 +116,8 @@ impl Storage {
         for routed in commands {
             self.inner().checks().count_raw_write(&routed);
             self.inner().replicated().count_command();
-            let (region_id, version) = (routed.region.id, routed.region.epoch.version);
+            let region_id = routed.region.id;
+            let version = routed.region.epoch.version;
             let command = entry::encode(&routed.command);
             match parts.last_mut() {
                 Some(last) if (last.region_id, last.version) == (region_id, version) => {

@@ -91,8 +91,8 @@ impl WaitTable {
         now: Duration,
     ) -> LockWait {
         let locks = blocked.blocking_locks();
-        let (key, holders) =
-            (locks[0].key.clone(), locks.iter().map(|lock| lock.start_ts).collect());
+        let key = locks[0].key.clone();
+        let holders = locks.iter().map(|lock| lock.start_ts).collect();
         let mut table = self.table();
         table.last_id += 1;
         let id = table.last_id;

@@ -222,8 +222,10 @@ impl Replicated {
         driven: Driven,
     ) -> Replicated {
         let Driven { handle, log, .. } = driven;
-        let (handle, shell) = (RaftHandle(handle), Mutex::new(None));
-        let (key_mode, commands) = (Arc::new(key_mode), AtomicU64::new(0));
+        let handle = RaftHandle(handle);
+        let shell = Mutex::new(None);
+        let key_mode = Arc::new(key_mode);
+        let commands = AtomicU64::new(0);
         Replicated { engine, handle, shell, clock, key_mode, log, has_pinner, commands }
     }
 
@@ -341,7 +343,8 @@ impl Replicated {
     ///
     /// Returns an error if the thread cannot be spawned.
     pub(super) fn destroy(&self, range: KeyRange) -> io::Result<Arc<Slot>> {
-        let (engine, handle) = (Arc::clone(&self.engine), self.handle.clone());
+        let engine = Arc::clone(&self.engine);
+        let handle = self.handle.clone();
         let (slot, ticket) = Slot::new();
         runtime::task::spawn("destroy-range", move || {
             let mut cfs = Cf::ALL.into_iter().filter(|_| !range.is_empty());

@@ -14,7 +14,8 @@ impl Storage {
     ///
     /// Returns an error if the engine or Raft log is unreadable or corrupt.
     pub fn seen(&self) -> Result<Seen> {
-        let (replicated, executor) = (self.inner().replicated(), self.inner().executor());
+        let replicated = self.inner().replicated();
+        let executor = self.inner().executor();
         let on_disk = seen::seen_on_disk(replicated.engine(), replicated.log())?;
         let latest = executor.ts_limit.latest().max(executor.concurrency().max_ts());
         Ok(Seen {

@@ -100,7 +100,8 @@ impl Storage {
         replication: Replication,
         options: StorageOptions,
     ) -> Result<Storage> {
-        let (safe_point, concurrency) = (SafePoint::default(), Arc::<Concurrency>::default());
+        let safe_point = SafePoint::default();
+        let concurrency = Arc::<Concurrency>::default();
         let (ident, key_mode) = load_identity(&*engine, &safe_point)?;
         let seen_before = seen::bound_before_start(&*engine)?;
         let fences = FenceIndex::new(ident.api);
@@ -127,8 +128,8 @@ impl Storage {
         driven: Driven,
         options: StorageOptions,
     ) -> Result<Storage> {
-        let (safe_point, concurrency) =
-            (driven.safe_point.clone(), Arc::clone(&driven.concurrency));
+        let safe_point = driven.safe_point.clone();
+        let concurrency = Arc::clone(&driven.concurrency);
         let (ident, key_mode) = load_identity(&*engine, &safe_point)?;
         let seen_before = seen::bound_before_start(&*engine)?;
         let fences = driven.fences.clone();

@@ -171,7 +171,8 @@ impl Storage {
             // timestamp is too low for a stale read.
             (_, Ok(())) => self.current_snapshot(&ctx.for_leader(), target, at).await?,
             (Some(Err(safe_ts)), Err(_)) => {
-                let (region, peer) = (ctx.region_id, ctx.peer_id);
+                let region = ctx.region_id;
+                let peer = ctx.peer_id;
                 return Err(RegionError::DataIsNotReady { region, peer, safe_ts }.into());
             }
             (None, Err(_)) if ctx.replica_read => self.current_snapshot(ctx, target, at).await?,

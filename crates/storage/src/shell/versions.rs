@@ -113,8 +113,8 @@ impl GcPass {
         let ctx = context(storage, &region, *api_version);
         let (subrange, keyspace) =
             self.safe_points.first_part(&range.intersect(&user_range(&region)));
-        let (safe_point, (old_safe_points, old_ranges)) =
-            (self.safe_points.of(keyspace), &self.previous);
+        let safe_point = self.safe_points.of(keyspace);
+        let (old_safe_points, old_ranges) = &self.previous;
         let is_collected =
             safe_point == old_safe_points.of(keyspace) && old_ranges.first_gap(&subrange).is_none();
         let page = if is_collected || safe_point == TimeStamp::ZERO {

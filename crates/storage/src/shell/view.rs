@@ -161,7 +161,8 @@ impl View {
 
     /// Runs a read. A fatal engine error stops the store, as it would for a write.
     fn read<T>(&self, read: impl FnOnce(Reader<'_>) -> Result<T>) -> Result<T> {
-        let (checks, access) = (self.inner.checks(), &self.access);
+        let checks = self.inner.checks();
+        let access = &self.access;
         let reader = Reader { checks, access, snapshot: &*self.snapshot, now_ms: self.now_ms };
         read(reader).inspect_err(|error| {
             if let Error::Engine(error) = error {

@@ -81,7 +81,8 @@ fn run_round(seed: u64) -> usize {
 
     // The expected state after each command.
     let mut states = vec![State::new()];
-    let (mut acknowledged, mut has_lost_power) = (0, false);
+    let mut acknowledged = 0;
+    let mut has_lost_power = false;
     while !has_lost_power {
         let writes: Vec<Write> = (0..rng.range(1..8))
             .map(|_| {
@@ -130,7 +131,8 @@ fn concurrent_acknowledged_writes_survive_crash() {
     let mut rng = Rng::new(3);
     let images = std::thread::scope(|scope| {
         for (writer, acknowledged) in acknowledged.iter().enumerate() {
-            let (store, stop) = (&store, &stop);
+            let store = &store;
+            let stop = &stop;
             scope.spawn(move || {
                 let key = bytes(&format!("writer {writer}"));
                 let ctx = store.context(&key);
@@ -166,8 +168,9 @@ fn concurrent_acknowledged_writes_survive_crash() {
     for (engine, disk, before, seen) in images {
         let found = restart(&store, engine, disk);
         for writer in 0..WRITERS {
-            let (before, seen, recovered) =
-                (before[writer], seen[writer], stored_number(&found, writer));
+            let before = before[writer];
+            let seen = seen[writer];
+            let recovered = stored_number(&found, writer);
             assert!(
                 before <= recovered,
                 "writer {writer}: value {before} was acknowledged, but value {recovered} was \

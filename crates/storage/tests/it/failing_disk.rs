@@ -21,7 +21,8 @@ const WRITES: u32 = 20;
 fn write(store: &Store, acknowledged: u32) -> u32 {
     let context = store.context(b"");
     for number in acknowledged..acknowledged + WRITES {
-        let (key, value) = (bytes(&format!("{number:04}")), bytes(&number.to_string()));
+        let key = bytes(&format!("{number:04}"));
+        let value = bytes(&number.to_string());
         if store.storage.raw_put(&context, "", key, value, 0).wait().is_err()
             || (number % 8 == 7 && store.engine.flush().is_err())
         {

@@ -76,7 +76,8 @@ impl FaultyStore {
     fn restart(&self) -> Store {
         self.store.storage.shutdown();
         let mut rng = Rng::new(1);
-        let (engine, disk) = (self.engine.memory.crash(&mut rng), self.store.disk.crash(&mut rng));
+        let engine = self.engine.memory.crash(&mut rng);
+        let disk = self.store.disk.crash(&mut rng);
         let clock = self.store.clock.clone();
         Store::open(Arc::new(engine), disk, clock, StorageOptions::default())
     }
@@ -122,7 +123,8 @@ fn writes_queued_during_fsync_share_the_next_one() {
     const WRITES: u64 = 500;
     let faulty = FaultyStore::new(ApiMode::V1);
     faulty.store.put("a", "1");
-    let (syncs, before) = (faulty.store.disk.syncs(), faulty.store.storage.statistics());
+    let syncs = faulty.store.disk.syncs();
+    let before = faulty.store.storage.statistics();
 
     let first = faulty.propose_and_hold("first", "x");
     let queued: Vec<_> = (0..WRITES).map(|n| faulty.propose(&format!("key {n}"), "x")).collect();
@@ -320,7 +322,8 @@ impl Wake for Counter {
 #[test]
 fn batched_results_wake_latest_waker_once() {
     let faulty = FaultyStore::new(ApiMode::V1);
-    let (old, new) = (Arc::new(Counter::default()), Arc::new(Counter::default()));
+    let old = Arc::new(Counter::default());
+    let new = Arc::new(Counter::default());
     let first = faulty.propose_and_hold("first", "x");
     let mut proposals: Vec<_> = (0..10).map(|_| faulty.propose("a", "1")).collect();
     for proposal in &mut proposals {
@@ -440,8 +443,10 @@ fn key_mode_is_persisted_before_first_write() {
 #[test]
 fn almost_full_disk_allows_deletes_and_pending_transactions() {
     let store = Store::new(ApiMode::V2);
-    let (raw, key) = ("r\0\0\0k", bytes("x\0\0\0k"));
-    let (raw_ctx, ctx) = (store.context(raw.as_bytes()), store.context(&key));
+    let raw = "r\0\0\0k";
+    let key = bytes("x\0\0\0k");
+    let raw_ctx = store.context(raw.as_bytes());
+    let ctx = store.context(&key);
     let allowed = |ctx: RequestContext| RequestContext { allowed_on_almost_full: true, ..ctx };
 
     let is_full = |error: Error| matches!(error, Error::Region(RegionError::DiskFull { .. }));
@@ -500,7 +505,9 @@ fn large_txn_writes_are_serialized_without_blocking_small_ones() {
     let prewrite = |key: &str, value_bytes: usize| {
         let mutation =
             Mutation { key: bytes(key), value: vec![7; value_bytes].into(), ..Mutation::default() };
-        let (start_ts, lock_ttl, primary) = (TimeStamp(10), 1000, bytes(key));
+        let start_ts = TimeStamp(10);
+        let lock_ttl = 1000;
+        let primary = bytes(key);
         Prewrite { mutations: vec![mutation], primary, start_ts, lock_ttl, ..Prewrite::default() }
     };
     let proposed = || store.storage.statistics().commands;

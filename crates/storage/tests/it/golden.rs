@@ -172,7 +172,9 @@ impl Script {
         let old = self.store.take().ok_or("open a store first")?;
         old.storage.shutdown();
         self.views.clear();
-        let (engine, disk, clock) = (old.engine.clone(), old.disk.clone(), old.clock.clone());
+        let engine = old.engine.clone();
+        let disk = old.disk.clone();
+        let clock = old.clock.clone();
         self.store = Some(Store::open(engine, disk, clock, self.options()));
         Ok(String::new())
     }

@@ -56,7 +56,8 @@ fn first_commit_ts_after_merge() -> TimeStamp {
     let parent = store.storage.region_at(&start).unwrap();
     let child = SplitChild { start, region_id: RegionId(100), peer_ids: vec![PeerId(101)] };
     let regions = store.storage.split(&parent, vec![child]).wait().unwrap();
-    let (target, source) = (&regions[0], regions[1].clone());
+    let target = &regions[0];
+    let source = regions[1].clone();
     wait_for_end_key(&store, &target.range.end);
     assert_eq!(async_prewrite(&store, LEFT_KEY, 90), TimeStamp(101));
 

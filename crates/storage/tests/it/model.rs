@@ -152,7 +152,9 @@ impl World {
         let ttl = |ttl_s: u64| if self.store.api.has_ttl() { ttl_s } else { 0 };
         match action {
             Action::Put { key, value, ttl_s } => {
-                let (key, value, ttl_s) = (self.key(key), value_bytes(value), ttl(ttl_s));
+                let key = self.key(key);
+                let value = value_bytes(value);
+                let ttl_s = ttl(ttl_s);
                 self.model.put(key.clone(), value.clone(), now_ms, ttl_s);
                 self.pending_writes.push(storage.raw_put(&ctx, "", key, value, ttl_s));
             }
@@ -190,8 +192,10 @@ impl World {
                 storage.unsafe_destroy_range(start, end).wait().unwrap();
             }
             Action::CompareAndSwap { key, expected, new, ttl_s } => {
-                let (key, expected, new, ttl_s) =
-                    (self.key(key), expected.map(value_bytes), new.map(value_bytes), ttl(ttl_s));
+                let key = self.key(key);
+                let expected = expected.map(value_bytes);
+                let new = new.map(value_bytes);
+                let ttl_s = ttl(ttl_s);
                 let previous = self.model.get(&key, now_ms);
                 let succeeded = previous == expected;
                 match &new {
@@ -219,8 +223,8 @@ impl World {
             }
             Action::Scan { start, len, limit, reverse } => {
                 self.commit();
-                let (lower, upper) =
-                    (self.key(start), self.key(start.saturating_add(len).min(KEYS)));
+                let lower = self.key(start);
+                let upper = self.key(start.saturating_add(len).min(KEYS));
                 let mut expected = self.model.pairs(&lower, &upper, now_ms);
                 let (start, end) = if reverse { (upper, lower) } else { (lower, upper) };
                 if reverse {

@@ -95,7 +95,8 @@ impl Store {
             identity::bootstrap(&*engine, &ident, &initial_regions(ApiMode::V1))?;
         }
         let clock = Arc::new(SimClock::new(Duration::from_secs(START_TIME_S)));
-        let (fs, options) = (Arc::new(RealFs::new()), StorageOptions::default());
+        let fs = Arc::new(RealFs::new());
+        let options = StorageOptions::default();
         Store::open_in(dir, fs, engine, SimFs::new(), clock, options)
     }
 
@@ -222,7 +223,8 @@ fn initial_regions(api: ApiMode) -> Vec<Region> {
 
 /// Wraps a startup error as an engine I/O error, since tests do not care which component failed.
 fn startup_error(error: impl std::fmt::Display) -> Error {
-    let (operation, path) = ("start", PathBuf::new());
+    let operation = "start";
+    let path = PathBuf::new();
     let source = Arc::new(std::io::Error::other(error.to_string()));
     Error::Engine(engine::Error::Io { operation, path, source })
 }

@@ -28,9 +28,11 @@ struct Versions {
 
 impl Versions {
     fn prewrite(&self, start_ts: u64, value: &str) {
-        let (key, value) = (self.key.clone(), bytes(value));
+        let key = self.key.clone();
+        let value = bytes(value);
         let mutations = vec![Mutation { key, value, ..Mutation::default() }];
-        let (start_ts, primary) = (TimeStamp(start_ts), self.key.clone());
+        let start_ts = TimeStamp(start_ts);
+        let primary = self.key.clone();
         let prewrite =
             Prewrite { mutations, primary, start_ts, lock_ttl: 1000, ..Prewrite::default() };
         self.store
@@ -40,7 +42,8 @@ impl Versions {
     }
 
     fn commit(&self, start_ts: u64, commit_ts: u64) {
-        let (keys, start_ts) = (vec![self.key.clone()], TimeStamp(start_ts));
+        let keys = vec![self.key.clone()];
+        let start_ts = TimeStamp(start_ts);
         let commit =
             Commit { keys, start_ts, commit_ts: TimeStamp(commit_ts), ..Commit::default() };
         self.store
@@ -58,13 +61,15 @@ impl Versions {
 #[test]
 fn read_is_repeatable_on_a_newer_snapshot() {
     let store = Store::new(ApiMode::V2);
-    let (key, ctx) = (bytes("x\0\0\0k"), store.context(b"x\0\0\0k"));
+    let key = bytes("x\0\0\0k");
+    let ctx = store.context(b"x\0\0\0k");
     let versions = Versions { store, key, ctx };
     let storage = &versions.store.storage;
     versions.prewrite(10, "old");
     versions.commit(10, 11);
 
-    let (at, keys) = (Read::at(TimeStamp(20)), [versions.key.clone()]);
+    let at = Read::at(TimeStamp(20));
+    let keys = [versions.key.clone()];
     let view =
         versions.store.release_and_wait(storage.txn_view(&ctx, ReadTarget::Keys(&keys), &at));
     let first = view.unwrap().unwrap();
@@ -108,7 +113,8 @@ impl TimestampOracle for FakeTso {
 
 #[test]
 fn read_timestamp_after_clock_jump_survives_crash() {
-    let (engine, tso) = (MemoryEngine::with_journal(), Arc::<FakeTso>::default());
+    let engine = MemoryEngine::with_journal();
+    let tso = Arc::<FakeTso>::default();
     let options = || StorageOptions { timestamps: Some(tso.clone()), ..Default::default() };
     let store = Store::with(ApiMode::V2, Arc::new(engine.clone()), options());
     store.storage.persist_seen(TimeStamp::compose(1_000_000, 0)).unwrap();
@@ -118,7 +124,8 @@ fn read_timestamp_after_clock_jump_survives_crash() {
         .release_and_wait(store.storage.txn_raise_max_ts(&KeyRange::all(), ahead))
         .unwrap()
         .unwrap();
-    let (disk, clock) = (store.disk.clone(), store.clock.clone());
+    let disk = store.disk.clone();
+    let clock = store.clock.clone();
     let crashed = engine.crash(&mut Rng::new(1));
     drop(store);
     let after = Store::open(Arc::new(crashed), disk, clock, options());

@@ -198,7 +198,8 @@ impl KvService {
                          snapshot: &dyn Snapshot,
                          region: &Region| {
             let start = wants_details.then(|| clock.monotonic());
-            let (keys, keyspace) = (storage::user_range(region), keyspace.clone());
+            let keys = storage::user_range(region);
+            let keyspace = keyspace.clone();
             let served = Served { query: Query::Coprocessor, keys: 0, bytes: 0 };
             let lookup = lookup.as_ref().map(|lookup| keys.intersect(lookup));
             let mut rows =

@@ -66,7 +66,9 @@ pub(crate) fn region_error(error: &RegionError) -> Box<errorpb::Error> {
             });
         }
         RegionError::DataIsNotReady { region, peer, safe_ts } => {
-            let (region_id, peer_id, safe_ts) = (region.0, peer.0, safe_ts.0);
+            let region_id = region.0;
+            let peer_id = peer.0;
+            let safe_ts = safe_ts.0;
             out.data_is_not_ready = Some(errorpb::DataIsNotReady { region_id, peer_id, safe_ts });
         }
         RegionError::RaftEntryTooLarge { region, size } => {
@@ -99,7 +101,8 @@ pub(crate) fn to_wire(error: &Error) -> WireError {
         // Nothing was written, and the scheduler outage is temporary. Return a region error,
         // because clients retry only region errors automatically.
         Error::KeyModeUnavailable { .. } => {
-            let (reason, retry_after) = (text(error), limits::RETRY_STOPPED_AFTER);
+            let reason = text(error);
+            let retry_after = limits::RETRY_STOPPED_AFTER;
             WireError::Region(region_error(&RegionError::ServerIsBusy { reason, retry_after }))
         }
         Error::Engine(engine::Error::DiskFull { path }) => {

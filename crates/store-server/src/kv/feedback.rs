@@ -83,7 +83,8 @@ impl Disk {
             let counts = self.syncs.buckets[from..].iter().zip(&before.buckets[from..]);
             counts.map(|(now, before)| now.saturating_sub(*before)).sum::<u64>()
         };
-        let (total, slow) = (count_from(0), count_from(FIRST_SLOW_BUCKET));
+        let total = count_from(0);
+        let slow = count_from(FIRST_SLOW_BUCKET);
         let (healthy, slowest) = SCORES;
         let score = match total {
             0 if stats.waiting > 0 => slowest,
@@ -118,7 +119,8 @@ mod tests {
     #[test]
     fn slow_score_follows_fsync_latency() {
         assert_eq!(scores(&[&[], &[Some(2), Some(100)], &[]]), [1, 1, 1]);
-        let (slow, stuck) = (scores(&[&[Some(900)][..]; 4]), scores(&[&[None][..]; 4]));
+        let slow = scores(&[&[Some(900)][..]; 4]);
+        let stuck = scores(&[&[None][..]; 4]);
         assert_eq!((&slow, slow[0] < 80, slow[2] > 80), (&stuck, true, true), "{slow:?}");
         let mut seconds: Vec<&[Option<u64>]> = vec![&[Some(900)]; 9];
         seconds.extend([&[] as &[_]; 9]);

@@ -220,7 +220,8 @@ impl Reads {
         // The pool keeps a weak reference to this token. If this future is dropped, the pool sees
         // that the token is gone and treats the request as cancelled.
         let client_alive = Arc::new(());
-        let (client, clock) = (Arc::downgrade(&client_alive), Arc::clone(&self.clock));
+        let client = Arc::downgrade(&client_alive);
+        let clock = Arc::clone(&self.clock);
         let reservation = reservation.clone();
         let work = move |permit: &Arc<Permit>| {
             let Some((mut read, result_tx)) = pending.take() else { return Outcome::Done };

@@ -150,7 +150,8 @@ impl KvService {
             clear_committed_locks(&mut request.context);
         }
         let keys = Arc::new(request.keys);
-        let (target, keys_to_read) = (ReadTarget::Keys(&keys), Arc::clone(&keys));
+        let target = ReadTarget::Keys(&keys);
+        let keys_to_read = Arc::clone(&keys);
         let read = move |_: &ReadBudget<'_>,
                          read: &Read<'_>,
                          snapshot: &dyn Snapshot,
@@ -196,7 +197,8 @@ impl KvService {
             key_only: request.key_only,
             sample_step: request.sample_step as usize,
         };
-        let (target, range_to_read) = (ReadTarget::Range(&range), range.clone());
+        let target = ReadTarget::Range(&range);
+        let range_to_read = range.clone();
         let read =
             move |_: &ReadBudget<'_>, read: &Read<'_>, snapshot: &dyn Snapshot, region: &Region| {
                 let range = range_to_read.intersect(&storage::user_range(region));
@@ -214,7 +216,8 @@ impl KvService {
                 let served =
                     Served { query: Query::Scan, keys: pairs.len(), bytes: size_of_pairs(&pairs) };
                 self.storage().count_txn_read(region_id, served, |_| {
-                    let (one, other) = (&pairs.first()?.key, &pairs.last()?.key);
+                    let one = &pairs.first()?.key;
+                    let other = &pairs.last()?.key;
                     Some((one.min(other), one.max(other)))
                 });
                 attach_reservation(&mut pairs, reservation);
@@ -250,8 +253,10 @@ impl KvService {
             ReadTarget::Ranges(ranges) => GET_STEPS * ranges.len(),
         };
         let timeout = self.timeout_for(context.as_ref());
-        let (context, read) = (Arc::new(context), Arc::new(read));
-        let (span, mut use_read_index) = (target.span(), false);
+        let context = Arc::new(context);
+        let read = Arc::new(read);
+        let span = target.span();
+        let mut use_read_index = false;
         loop {
             let read_options = convert_txn::read((*context).as_ref(), version);
             let view = match self.storage().txn_view(&route, target, &read_options).await? {
@@ -263,7 +268,8 @@ impl KvService {
             // the leader lease later. A snapshot held while waiting would keep all concurrent
             // writes in memory. A view that required a ReadIndex cannot be retaken, so it is kept.
             let mut retained_view = Some(view).filter(|_| keep_view || steps <= STEPS_INLINE);
-            let (context, read) = (Arc::clone(&context), Arc::clone(&read));
+            let context = Arc::clone(&context);
+            let read = Arc::clone(&read);
             let storage = self.storage().clone();
             let attempt = move |budget: &ReadBudget<'_>| {
                 let read_options = convert_txn::read((*context).as_ref(), version);
@@ -338,7 +344,9 @@ impl KvService {
             missing_is_success: on_missing == OnMissing::Succeed,
         };
         if let Some(limits) = self.limits() {
-            let (keys, start_ts, commit_ts) = (&command.keys, command.start_ts, command.commit_ts);
+            let keys = &command.keys;
+            let start_ts = command.start_ts;
+            let commit_ts = command.commit_ts;
             let admitted =
                 self.admit_commit_or_rollback(limits, &context, keys, start_ts, commit_ts);
             if let Err(failure) = Box::pin(admitted).await {
@@ -504,7 +512,8 @@ impl KvService {
     ) -> PessimisticLockResponse {
         let context = context(request.context.as_ref());
         let is_forced = request.wake_up_mode() == PessimisticLockWakeUpMode::WakeUpModeForceLock;
-        let (with_values, with_existence) = (request.return_values, request.check_existence);
+        let with_values = request.return_values;
+        let with_existence = request.check_existence;
         let form = SharedLockForm::for_request(request.context.as_ref());
         let command = PessimisticLock {
             mode: lock_mode(&request.mutations, self.level()),
@@ -629,7 +638,8 @@ impl KvService {
         filter: impl Fn(&Lock) -> bool + Send + Sync + 'static,
         command: impl Fn(Vec<Bytes>) -> C,
     ) -> A {
-        let (mut from, filter) = (KeyRange::all(), Arc::new(filter));
+        let mut from = KeyRange::all();
+        let filter = Arc::new(filter);
         let mut batch_size = RESOLVE_BATCH_LOCKS;
         loop {
             let page_filter = Arc::clone(&filter);
@@ -673,7 +683,8 @@ impl KvService {
             Err(error) => return ScanLockResponse::failed(&error),
         }
         let timeout = self.timeout_for(request.context.as_ref());
-        let (context, form) = (&context, SharedLockForm::for_request(request.context.as_ref()));
+        let context = &context;
+        let form = SharedLockForm::for_request(request.context.as_ref());
         let scan_page = |rest: KeyRange, remaining: usize| {
             let remaining = remaining.min(SCAN_BATCH_LOCKS);
             self.scan_locks(context, rest, remaining, move |lock| lock.start_ts <= version)
@@ -835,7 +846,8 @@ mod tests {
                 |op: &Op| proto::kvrpcpb::Mutation { op: (*op).into(), ..Default::default() };
             lock_mode(&ops.iter().map(mutation).collect::<Vec<_>>(), level)
         };
-        let (shared, level) = (Op::SharedPessimisticLock, FeatureLevel::EXTENDED_LOCKS);
+        let shared = Op::SharedPessimisticLock;
+        let level = FeatureLevel::EXTENDED_LOCKS;
         assert_eq!(mode(&[shared, shared], level), LockMode::Shared);
         assert_eq!(mode(&[shared, Op::PessimisticLock], level), LockMode::Exclusive);
         assert_eq!(mode(&[shared], FeatureLevel(4)), LockMode::Exclusive);

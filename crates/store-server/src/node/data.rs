@@ -121,7 +121,8 @@ pub(crate) async fn agree_on_api_mode(
 ) -> Result<ClusterState, StartError> {
     let mut cluster = scheduler.cluster_state().await?;
     if !config.is_in_memory() {
-        let (fs, path) = (process.fs.clone(), store_dir(config, nth));
+        let fs = process.fs.clone();
+        let path = store_dir(config, nth);
         let found = blocking(move || {
             Ok::<_, StartError>(data_dir::read_identity(&*fs, &path).ok().flatten())
         });
@@ -208,7 +209,8 @@ async fn open_engine(
         return Ok((engine, ident, None));
     }
     // Opening the engine can take seconds, because it may have to replay a WAL.
-    let (fs, engine_path) = (process.fs.clone(), path.join("engine"));
+    let fs = process.fs.clone();
+    let engine_path = path.join("engine");
     let (locked, engine) = blocking(move || {
         let locked = LockedDir::lock(fs, &path)?;
         if !locked.is_new() {
@@ -222,7 +224,8 @@ async fn open_engine(
         let owner = Owner::Store { id: ident.store_id, engine: kind };
         // Write the FORMAT file last, because it marks the directory as fully initialized.
         let identity = Identity { cluster_id: ident.cluster_id, api_mode: ident.api, owner };
-        let (fs, created) = (process.fs.clone(), Arc::clone(&engine));
+        let fs = process.fs.clone();
+        let created = Arc::clone(&engine);
         let dir = blocking(move || {
             let dir = locked.create(identity)?;
             disk::prepare_reserve(dir.path(), disk::space(dir.path()).1);

@@ -79,7 +79,8 @@ impl Events for StoreEvents {
         let Some(receivers) = self.receivers.get() else { return };
         // If too many lookups are in flight, skip this one. The raftstore will ask again.
         let Ok(permit) = Arc::clone(&self.lookups).try_acquire_owned() else { return };
-        let (scheduler, raft) = (self.scheduler.clone(), receivers.raft.clone());
+        let scheduler = self.scheduler.clone();
+        let raft = receivers.raft.clone();
         self.runtime.spawn(async move {
             match scheduler.region_or_successor(region, start_key).await {
                 Ok(Some(found)) => raft.region_fetched(found),
@@ -154,7 +155,8 @@ impl StoreEvents {
         });
         let is_stopping = Arc::<AtomicBool>::default();
         let reporting = reporting(context, storage, &operators, &is_stopping);
-        let (interval, reregister) = (reporting.store_interval, Arc::clone(&reporting.reregister));
+        let interval = reporting.store_interval;
+        let reregister = Arc::clone(&reporting.reregister);
         let heartbeats = Heartbeats::start(scheduler.clone(), reporting, process, tasks);
         let thresholds = config.split_thresholds();
         tasks.spawn(registrar.keep_renewing(interval, thresholds, reregister, process.clone()));

@@ -124,7 +124,8 @@ mod tests {
     #[test]
     fn delay_applies_to_file_and_directory_fsyncs() {
         let disk = SimFs::new();
-        let (dir, path) = (Path::new("/d"), Path::new("/d/f"));
+        let dir = Path::new("/d");
+        let path = Path::new("/d/f");
         disk.create_dir_all(dir).unwrap();
         let clock = RealClock::new();
         for (policy, delay) in [

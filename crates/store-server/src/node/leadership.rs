@@ -61,7 +61,9 @@ impl Leadership {
 
     /// Handles a report from a region that this store leads.
     pub(crate) fn on_report(&self, report: &RegionReport) {
-        let (store, region, term) = (self.store, report.region.id, report.term);
+        let store = self.store;
+        let region = report.region.id;
+        let term = report.term;
         let decision = self.update(|state, now| state.gain(region, term, now));
         if decision.suppressed > 0 {
             tracing::info!(
@@ -152,7 +154,8 @@ mod tests {
 
     #[test]
     fn logs_loss_only_after_a_gain() {
-        let (mut state, now) = (LeaderState::default(), Duration::from_secs(10));
+        let mut state = LeaderState::default();
+        let now = Duration::from_secs(10);
         assert!(state.gain(RegionId(1), 6, now).should_log);
         assert!(state.lose(RegionId(1), now).should_log);
         assert!(!state.lose(RegionId(1), now).should_log);

@@ -176,8 +176,9 @@ fn encode_engine(e: &mut DescriptorEncoder<'_>, engine: &dyn Engine) -> fmt::Res
         engine.batch_bytes,
     )?;
     counter(e, "tinykv_engine_syncs", "Explicit syncs of the engine", engine.syncs)?;
-    let (disk, memory, cache) =
-        (engine.disk_bytes as f64, engine.memory_bytes as f64, engine.cache_bytes as f64);
+    let disk = engine.disk_bytes as f64;
+    let memory = engine.memory_bytes as f64;
+    let cache = engine.cache_bytes as f64;
     gauge(e, "tinykv_engine_disk_bytes", "Size of the engine's files, in bytes", None, disk)?;
     gauge(
         e,

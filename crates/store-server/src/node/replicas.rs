@@ -39,7 +39,8 @@ impl StoreNode {
     /// Resolves when this store's replica of `region` has applied all entries that were committed
     /// before the call. Fails if the store has no such replica or the region has no leader.
     pub fn catch_up(&self, region: &Region) -> impl Future<Output = storage::Result<()>> + use<> {
-        let (storage, ident) = (self.storage.clone(), self.storage.ident());
+        let storage = self.storage.clone();
+        let ident = self.storage.ident();
         let context = RequestContext {
             cluster_id: ident.cluster_id,
             store_id: ident.store_id,

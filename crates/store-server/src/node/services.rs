@@ -65,7 +65,8 @@ pub(super) fn grpc(
         if config.compat.tinykv_commit_missing { OnMissing::Succeed } else { OnMissing::Fail };
     let memory = reads.memory().clone();
     let response_quota = ResponseQuota::new(move |chunk| memory.charge(chunk));
-    let (requests, backlog) = (config.memory.requests(), config.memory.backlog());
+    let requests = config.memory.requests();
+    let backlog = config.memory.backlog();
     let requests = request_quota(bytes(requests), bytes(backlog), reads.memory().clone());
     let security = process.access.security.clone();
     // The monitor reports the memory of the whole process, but `config` has this store's share.

@@ -247,7 +247,8 @@ impl Reporter {
 
     async fn open(&self) -> Result<BoxStream<pdpb::RegionHeartbeatResponse>> {
         self.handshake().await?;
-        let (queue, reporting) = (Arc::clone(&self.queue), Arc::clone(&self.reporting));
+        let queue = Arc::clone(&self.queue);
+        let reporting = Arc::clone(&self.reporting);
         let reports = move || {
             let stream = queue.start_stream();
             let hello = stream::iter([stream_hello(reporting.store.id)]);
@@ -361,8 +362,8 @@ impl Reporter {
         }
         // Reset `last_reported` for each stream, because a new scheduler leader starts without
         // resolved timestamps.
-        let (mut last_reported, mut ticks) =
-            (TimeStamp::ZERO, timer::ticks(reporting.resolve_interval));
+        let mut last_reported = TimeStamp::ZERO;
+        let mut ticks = timer::ticks(reporting.resolve_interval);
         loop {
             ticks.tick().await;
             let ts = (reporting.resolved_ts)();
@@ -554,7 +555,8 @@ mod tests {
     fn superseded_stream_takes_no_reports() {
         let heartbeats = Heartbeats::default();
         let queue = &heartbeats.queue;
-        let (older, newer) = (queue.start_stream(), queue.start_stream());
+        let older = queue.start_stream();
+        let newer = queue.start_stream();
         heartbeats.send(report(1, 5));
         assert!(matches!(queue.take(older), Dequeued::Superseded));
         assert_eq!(take(queue, newer), Some((1, 5)));

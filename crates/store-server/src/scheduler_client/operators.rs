@@ -41,7 +41,8 @@ impl OperatorRunner {
     /// Creates a runner. Must be called on the Tokio runtime that should run the scheduler
     /// requests.
     pub(crate) fn new(scheduler: SchedulerClient, admin: Admin) -> OperatorRunner {
-        let (runtime, splitting) = (Handle::current(), Mutex::default());
+        let runtime = Handle::current();
+        let splitting = Mutex::default();
         OperatorRunner { inner: Arc::new(Inner { scheduler, admin, runtime, splitting }) }
     }
 

@@ -175,7 +175,8 @@ impl Registrar {
 
     /// Registers the store using PD's RPCs.
     async fn join_with_pd_rpcs(&self, first_regions: &[Region]) -> Result<(), StartError> {
-        let (scheduler, store) = (&self.scheduler, &self.store);
+        let scheduler = &self.scheduler;
+        let store = &self.store;
         let is_first = !scheduler.is_bootstrapped().await?
             && scheduler.bootstrap(store, first_regions).await?;
         if !is_first && !first_regions.is_empty() {
@@ -221,8 +222,9 @@ impl Registrar {
 
     /// Starts a new incarnation. Runs on the blocking pool because it needs an fsync.
     async fn begin_incarnation(&mut self) -> Result<(), StartError> {
-        let (mut state, engine, number) =
-            (self.state.clone(), Arc::clone(&self.engine), self.rng.u64());
+        let mut state = self.state.clone();
+        let engine = Arc::clone(&self.engine);
+        let number = self.rng.u64();
         self.state =
             blocking(move || state.begin_incarnation(&*engine, number).map(|()| state)).await?;
         Ok(())

@@ -32,7 +32,8 @@ struct TestScheduler {
 
 impl TestScheduler {
     async fn start(config: Config) -> TestScheduler {
-        let (process, mut tasks) = (Process::new(Access::default()), JoinSet::new());
+        let process = Process::new(Access::default());
+        let mut tasks = JoinSet::new();
         let node = SchedulerNode::start(&Arc::new(config), 0, &process, &mut tasks).await.unwrap();
         TestScheduler { node, process, tasks }
     }
@@ -101,7 +102,8 @@ async fn send_other_store_heartbeats(client: &SchedulerClient) {
 }
 
 fn store_report(id: u64) -> StoreReport {
-    let (capacity, available) = (1 << 40, 1 << 40);
+    let capacity = 1 << 40;
+    let available = 1 << 40;
     StoreReport { store_id: StoreId(id), capacity, available, ..StoreReport::default() }
 }
 
@@ -130,7 +132,8 @@ impl Reporter {
             resend: Box::new(move || on_resend.send(()).unwrap()),
             on_step: Box::new(move |step| drop(on_step.send(step))),
         };
-        let (process, mut tasks) = (Process::new(Access::default()), JoinSet::new());
+        let process = Process::new(Access::default());
+        let mut tasks = JoinSet::new();
         let heartbeats = Heartbeats::start(client, reporting, &process, &mut tasks);
         Reporter { heartbeats, steps, resends, process, _tasks: tasks }
     }

@@ -99,7 +99,8 @@ mod tests {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
         let _entered = runtime.enter();
         let unreported = Unreported::default();
-        let (split_region, unrelated) = ([region(1)], [region(3)]);
+        let split_region = [region(1)];
+        let unrelated = [region(3)];
         assert!(
             unreported.wait(&split_region).now_or_never().is_some(),
             "should not wait without a pending split"

@@ -57,7 +57,8 @@ pub struct Waiting {
 impl Waiting {
     /// Starts the wait at the current time.
     pub fn start(clock: Arc<dyn Clock>) -> Waiting {
-        let (start, backoff) = (clock.monotonic(), BACKOFF.0);
+        let start = clock.monotonic();
+        let backoff = BACKOFF.0;
         Waiting { clock, start, backoff, reminders: Reminders { next: REMINDERS.0 } }
     }
 
@@ -88,7 +89,8 @@ impl Waiting {
         loop {
             let waited = self.clock.monotonic().saturating_sub(self.start);
             if self.reminders.is_due(waited) {
-                let (waited, code) = (waited.as_secs(), error.code());
+                let waited = waited.as_secs();
+                let code = error.code();
                 tracing::warn!(waited_s = waited, %code, "waiting for the scheduler: {error}");
             }
             tokio::time::sleep(self.backoff).await;
@@ -109,7 +111,8 @@ impl Waiting {
 
 /// Serves health probes on the stores' status ports until the returned tasks are dropped.
 async fn serve_probes(config: &Config, access: &Access, error: &StartError) -> JoinSet<()> {
-    let (mut tasks, process) = (JoinSet::new(), Process::new(access.clone()));
+    let mut tasks = JoinSet::new();
+    let process = Process::new(access.clone());
     for nth in 0..config.node.stores {
         let addr = config.of_store(nth).server.status_addr;
         // Ignore bind errors here. Startup itself reports a port that is in use.

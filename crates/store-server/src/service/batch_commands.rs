@@ -236,7 +236,8 @@ impl BatchCommands {
         permit: &Option<Arc<Permit>>,
         cx: &mut Context<'_>,
     ) {
-        let (now, mut gets) = (self.kv.latency().now(), 0);
+        let now = self.kv.latency().now();
+        let mut gets = 0;
         let view = self.view_for_gets(&batch);
         if now >= self.feedback_at {
             self.feedback_at = now + feedback::INTERVAL;

@@ -42,7 +42,8 @@ impl Deadlock for DeadlockService {
         &self,
         request: Request<Streaming<DeadlockRequest>>,
     ) -> Result<Response<BoxStream<DeadlockResponse>>, Status> {
-        let (detector, mut session) = (self.detector.clone(), self.detector.session());
+        let detector = self.detector.clone();
+        let mut session = self.detector.session();
         let responses = request.into_inner().filter_map(move |request| {
             let reply = match request {
                 Err(status) => Some(Err(status)),

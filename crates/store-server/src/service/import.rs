@@ -57,7 +57,8 @@ impl ImportService {
     }
 
     fn check_level(&self) -> Result<(), Error> {
-        let (level, required) = (self.level.get(), FeatureLevel::INGEST);
+        let level = self.level.get();
+        let required = FeatureLevel::INGEST;
         if level < required {
             return Err(invalid(format!(
                 "the cluster is at feature level {level} and ingest needs level {required}; \

@@ -51,7 +51,8 @@ pub(crate) struct MonitorService {
 
 impl MonitorService {
     pub(crate) fn new(kv: KvService, security: Security, memory_limit_bytes: u64) -> Self {
-        let (start_nonce, started_at) = (Rng::from_entropy().u64(), kv.latency().now());
+        let start_nonce = Rng::from_entropy().u64();
+        let started_at = kv.latency().now();
         MonitorService { kv, security, memory_limit_bytes, start_nonce, started_at }
     }
 
@@ -78,14 +79,16 @@ impl StoreMonitor for MonitorService {
     async fn probe(&self, request: Request<ProbeRequest>) -> Result<Response<StoreProbe>, Status> {
         let ProbeRequest { cluster_id, node_id, is_detailed } = *request.get_ref();
         self.check_cluster(cluster_id)?;
-        let (storage, latency) = (self.kv.storage(), self.kv.latency());
+        let storage = self.kv.storage();
+        let latency = self.kv.latency();
         let ident = *storage.ident();
         if ident.store_id.0 != node_id {
             let message = format!("store {} now uses this address", ident.store_id);
             return Err(Status::failed_precondition(message));
         }
         let has_txn_data = is_detailed && ident.api == ApiMode::V2 && self.has_txn_data().await;
-        let (totals, uptime) = (latency.totals(), latency.now().saturating_sub(self.started_at));
+        let totals = latency.totals();
+        let uptime = latency.now().saturating_sub(self.started_at);
         Ok(Response::new(StoreProbe {
             start_nonce: self.start_nonce,
             uptime_ms: u64::try_from(uptime.as_millis()).unwrap_or(u64::MAX),
@@ -134,7 +137,8 @@ fn inspect<T>(
 /// other regions are skipped, because their leaders report them.
 fn scan_locks(storage: &Storage, budget: &ReadBudget<'_>) -> Result<StoreTransactions, Error> {
     let views = storage.raft().views();
-    let (mut holders, mut scanned_locks) = (BTreeMap::new(), 0);
+    let mut holders = BTreeMap::new();
+    let mut scanned_locks = 0;
     let mut next = Some(Bytes::new());
     while let Some(start) = next.take_if(|_| scanned_locks < SCANNED_LOCKS_MAX) {
         budget.check(0)?;

@@ -96,7 +96,8 @@ struct Gate {
 impl StoreGate {
     /// Creates a closed gate that serves only `presence`.
     pub(crate) fn new(presence: PresenceService) -> StoreGate {
-        let (presence, services) = (PresenceServer::new(presence), SetOnce::new());
+        let presence = PresenceServer::new(presence);
+        let services = SetOnce::new();
         StoreGate(Arc::new(Gate { presence, services }))
     }
 

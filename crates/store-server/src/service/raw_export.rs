@@ -68,7 +68,9 @@ struct Export {
 impl Export {
     async fn next(&mut self) -> Option<RawExportPart> {
         let (cf, range) = self.remaining.pop_front()?;
-        let (view, context, scan_range) = (self.view.clone(), self.context, range.clone());
+        let view = self.view.clone();
+        let context = self.context;
+        let scan_range = range.clone();
         let timeout = self.reads.timeout();
         let read = self.reads.run(usize::MAX, timeout, move |budget| {
             view.metered(budget.meter).raw_page(&context, cf, &scan_range, PART_BYTES)

@@ -56,7 +56,8 @@ impl RecoveryService {
                 "recovery request is missing the region or its epoch",
             ));
         };
-        let (region, epoch) = (convert::region(region), convert::epoch(&epoch));
+        let region = convert::region(region);
+        let epoch = convert::epoch(&epoch);
         tracing::warn!(region = region.id.0, %epoch, after = %region.epoch, "starting unsafe recovery of region without quorum");
         let result = self.storage.recover_region(region.id, epoch, kind(region)).await;
         match result {

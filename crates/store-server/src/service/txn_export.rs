@@ -30,7 +30,8 @@ impl TxnExport for TxnExportService {
         let kv = self.0.for_caller(&request);
         let WrittenRequest { context, start_key, end_key, since, until } = request.into_inner();
         let range = KeyRange { start: start_key, end: end_key };
-        let (target, requested) = (ReadTarget::Range(&range), range.clone());
+        let target = ReadTarget::Range(&range);
+        let requested = range.clone();
         let read = move |_: &ReadBudget<'_>,
                          _: &Read<'_>,
                          snapshot: &dyn Snapshot,
@@ -51,7 +52,8 @@ impl TxnExport for TxnExportService {
             // An in-flight prewrite holds an in-memory lock in the range. Such locks are
             // short-lived, so ask the client to retry.
             Ok((Err(error), _)) => {
-                let (reason, retry_after) = (error.to_string(), limits::RETRY_READS_AFTER);
+                let reason = error.to_string();
+                let retry_after = limits::RETRY_READS_AFTER;
                 WrittenResponse::failed(&RegionError::ServerIsBusy { reason, retry_after }.into())
             }
             Err(error) => WrittenResponse::failed(&error),

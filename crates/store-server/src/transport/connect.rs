@@ -84,7 +84,8 @@ impl Connection {
 
     /// Sends messages until the transport stops.
     pub(super) async fn run(mut self) {
-        let (shared, outbox) = (self.shared.clone(), self.outbox.clone());
+        let shared = self.shared.clone();
+        let outbox = self.outbox.clone();
         let stopped = pin!(shared.stopped());
         select(stopped, pin!(self.send_loop())).await;
         outbox.close(&shared.counters);

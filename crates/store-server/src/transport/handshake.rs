@@ -93,7 +93,8 @@ impl Shared {
         };
         let StreamHello { version, cluster_id, from_store, to_store, incarnation } = hello;
         let problem = if !wire::VERSIONS.contains(&version) {
-            let (oldest, newest) = (wire::VERSIONS.start(), wire::VERSIONS.end());
+            let oldest = wire::VERSIONS.start();
+            let newest = wire::VERSIONS.end();
             format!(
                 "unsupported transport version {version}: this store supports versions {oldest} \
                  to {newest}"
@@ -157,7 +158,8 @@ mod tests {
         let remotes = RemoteStores::default();
         let first = remotes.register(StoreId(1), 5);
         first.check().unwrap();
-        let (again, other) = (remotes.register(StoreId(1), 5), remotes.register(StoreId(2), 1));
+        let again = remotes.register(StoreId(1), 5);
+        let other = remotes.register(StoreId(2), 1);
         let later = remotes.register(StoreId(1), 6);
         for (remote, is_accepted) in [(first, false), (again, false), (other, true), (later, true)]
         {

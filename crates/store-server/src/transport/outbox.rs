@@ -109,7 +109,8 @@ impl State {
 
 impl Outbox {
     pub(super) fn new(store: StoreId, bytes_max: usize) -> Outbox {
-        let (unreachable, alive) = (Notify::new(), Notify::new());
+        let unreachable = Notify::new();
+        let alive = Notify::new();
         Outbox { store, bytes_max, state: Mutex::default(), unreachable, alive }
     }
 
@@ -125,9 +126,12 @@ impl Outbox {
     /// Queues `messages`. Drops a message if it is invalid, its lane is full or the outbox is
     /// closed. Never blocks.
     pub(super) fn push(&self, messages: impl Iterator<Item = StoreMessage>, counters: &Counters) {
-        let (mut disconnected, mut full, mut invalid) = (0, 0, 0);
+        let mut disconnected = 0;
+        let mut full = 0;
+        let mut invalid = 0;
         let mut state = self.state();
-        let (was_empty, had_no_unreachable) = (state.is_empty(), state.unreachable.is_empty());
+        let was_empty = state.is_empty();
+        let had_no_unreachable = state.unreachable.is_empty();
         for message in messages {
             let weight = wire::weight(&message);
             if !can_be_sent(&message, weight) {

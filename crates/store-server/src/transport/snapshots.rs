@@ -111,7 +111,8 @@ pub(super) async fn send(
     file: PathBuf,
 ) {
     let Some(running) = shared.wait_until_running().await else { return };
-    let (region, to) = (message.region_id, message.to);
+    let region = message.region_id;
+    let to = message.to;
     let inbox = running.inbox.clone();
     let mut outcome = Outcome { inbox, region, to: to.id, arrived: false };
     let sent = tokio::select! {
@@ -146,11 +147,13 @@ async fn send_one(
     let permit = permit.await.map_err(|_| "timed out in the snapshot send queue")?;
     let _permit = permit.map_err(|error| error.to_string())?;
     drop(waiting);
-    let (snapshots, path) = (running.snapshots.clone(), file.to_owned());
+    let snapshots = running.snapshots.clone();
+    let path = file.to_owned();
     let opened = blocking(move || snapshots.send(&path)).await?;
     let sending = opened.map_err(|error| error.to_string())?;
     if sending.bytes() != descriptor.bytes {
-        let (found, expected) = (sending.bytes(), descriptor.bytes);
+        let found = sending.bytes();
+        let expected = descriptor.bytes;
         return Err(format!("snapshot file has {found} bytes, expected {expected}"));
     }
     let min_bytes_per_second = match shared.options.snapshot_bytes_per_second {
@@ -228,7 +231,8 @@ impl Progress {
 
     async fn data(&mut self) -> Option<SnapshotData> {
         self.throttle().await;
-        let (sending, offset) = (self.sending.clone(), self.offset);
+        let sending = self.sending.clone();
+        let offset = self.offset;
         let read = blocking(move || sending.read(offset, limits::SNAPSHOT_PART_BYTES)).await;
         let data = match read.and_then(|read| read.map_err(|error| error.to_string())) {
             Ok(data) => data,

@@ -57,7 +57,8 @@ impl DeadlockDetector {
         scheduler: SchedulerClient,
         clock: Arc<dyn Clock>,
     ) -> DeadlockDetector {
-        let (graph, channel) = (Mutex::default(), Mutex::default());
+        let graph = Mutex::default();
+        let channel = Mutex::default();
         let inner = Inner { storage, scheduler, clock, graph, channel };
         DeadlockDetector { inner: Arc::new(inner) }
     }

@@ -30,12 +30,15 @@ pub(crate) async fn start(
     process: &Process,
     tasks: &mut JoinSet<()>,
 ) -> Result<(), StartError> {
-    let (dir, engine, fs) = (Arc::clone(dir), Arc::clone(engine), process.fs.clone());
+    let dir = Arc::clone(dir);
+    let engine = Arc::clone(engine);
+    let fs = process.fs.clone();
     let finalize = move || dir.finalize_upgrade(&*fs, &*engine);
     if level.get() >= LEVEL {
         return blocking(finalize).await;
     }
-    let (level, process) = (level.clone(), process.clone());
+    let level = level.clone();
+    let process = process.clone();
     tasks.spawn(async move {
         let mut tick = timer::ticks(POLL_INTERVAL);
         while level.get() < LEVEL {

@@ -18,7 +18,8 @@ const REST_FACTOR: u32 = 50;
 /// Scans for expired keys and deletes them in batches. A sweep starts every `interval`, or earlier
 /// once a key is known to have expired. Runs until the process drains.
 pub(crate) async fn run(storage: Storage, interval: Duration, process: Process) {
-    let (mut tick, mut check) = (timer::ticks(interval), timer::ticks(CHECK_INTERVAL));
+    let mut tick = timer::ticks(interval);
+    let mut check = timer::ticks(CHECK_INTERVAL);
     let mut rest_until = Duration::ZERO;
     loop {
         tokio::select! {

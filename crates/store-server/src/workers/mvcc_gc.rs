@@ -51,7 +51,8 @@ pub(crate) async fn run(
             pass.queue_new_leaders(&storage);
         }
         let safe_point = safe_points.cluster;
-        let (mut keys, was_finished) = (0, pass.is_finished());
+        let mut keys = 0;
+        let was_finished = pass.is_finished();
         while !pass.is_finished() {
             match pass.step(&storage).await {
                 Ok(count) => keys += count,

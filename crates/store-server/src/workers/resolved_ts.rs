@@ -37,7 +37,8 @@ impl Resolver {
         scheduler: SchedulerClient,
         clock: Arc<dyn Clock>,
     ) -> Resolver {
-        let (runtime, is_busy) = (Handle::current(), Arc::default());
+        let runtime = Handle::current();
+        let is_busy = Arc::default();
         Resolver { storage, scheduler, runtime, clock, is_busy }
     }
 
@@ -65,7 +66,8 @@ impl Resolver {
             tracing::debug!(%error, code = %error.code, "failed to fetch key mode from scheduler");
         }
         let Some(ts) = self.storage.ts_to_resolve().await else { return Duration::ZERO };
-        let (storage, start) = (self.storage.clone(), self.clock.monotonic());
+        let storage = self.storage.clone();
+        let start = self.clock.monotonic();
         match tokio::task::spawn_blocking(move || storage.resolve(since, ts)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {

@@ -96,7 +96,8 @@ async fn run_workload(args: CompetitionArgs) -> Result<Report, CliError> {
     for number in 0..args.clients {
         clients.spawn(run_client(client.raw(), number, Arc::clone(&shared)));
     }
-    let (mut gets, mut puts) = (0, Vec::new());
+    let mut gets = 0;
+    let mut puts = Vec::new();
     while let Some(stats) = clients.join_next().await {
         let stats = stats.map_err(|error| CliError::new(types::Code::Bug, error.to_string()))??;
         gets += stats.gets;

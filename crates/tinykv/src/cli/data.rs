@@ -274,7 +274,8 @@ fn delete_keys(
     if !yes {
         let key_count = block_on(async {
             let client = scope.connect(global).await?;
-            let (page, direction) = (limits::CLIENT_SCAN_PAGE, Direction::Forward);
+            let page = limits::CLIENT_SCAN_PAGE;
+            let direction = Direction::Forward;
             Ok(match scope.mode(&client).await? {
                 KeyMode::Raw => {
                     let raw = client.raw().with_cf(scope.cf);

@@ -242,7 +242,8 @@ fn check_fsync_latency(median: Duration) -> Finding {
 
 /// Measures the latency of `SAMPLES` small writes to a temporary file, each followed by an fsync.
 fn measure_fsync_latencies(dir: &Path) -> io::Result<Vec<Duration>> {
-    let (clock, mut file) = (RealClock::new(), tempfile::tempfile_in(dir)?);
+    let clock = RealClock::new();
+    let mut file = tempfile::tempfile_in(dir)?;
     let mut latencies = Vec::new();
     for _ in 0..SAMPLES {
         let start = clock.monotonic();
@@ -261,7 +262,8 @@ fn median(mut latencies: Vec<Duration>) -> Duration {
 /// Runs the cluster checks. Overwrites `tls` with the certificate reports of this command and of
 /// all reachable nodes.
 async fn probe_cluster(global: &Global, tls: &mut Reports) -> Result<Vec<Finding>, CliError> {
-    let (client, clock) = (connect(global).await?, RealClock::new());
+    let client = connect(global).await?;
+    let clock = RealClock::new();
     let mut snapshot = status::snapshot(global, &client).await?;
     // Move the TLS reports out of `snapshot`. Certificate problems get their own findings, and
     // should not also be listed as cluster problems.
@@ -355,7 +357,9 @@ mod tests {
         let machine = |gib| Machine { memory: Some(ByteSize::gib(gib)), ..Machine::default() };
         let mut config = Config::default();
         config.memory.limit = ByteSize::gib(4);
-        let (disk, gib, ms) = (Path::new("d"), 1 << 30, Duration::from_millis);
+        let disk = Path::new("d");
+        let gib = 1 << 30;
+        let ms = Duration::from_millis;
         for (good, bad) in [
             (check_open_files(Some(65_536)), check_open_files(Some(1024))),
             (check_memory(&config, &machine(8)), check_memory(&config, &machine(5))),

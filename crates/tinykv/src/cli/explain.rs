@@ -205,7 +205,8 @@ mod tests {
         }
         let mut tinykv = crate::cli::Cli::command();
         tinykv.build();
-        let (all_flags, sample) = (flags(&tinykv), server::config::sample());
+        let all_flags = flags(&tinykv);
+        let sample = server::config::sample();
         let is_name = |c: char| c.is_ascii_lowercase() || c == '-' || c == '.';
         for Entry { code, remedy, .. } in CATALOGUE {
             for quoted in remedy.split('`').filter_map(|part| part.strip_prefix("tinykv ")) {

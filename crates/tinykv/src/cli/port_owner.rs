@@ -56,7 +56,9 @@ fn listening_inodes(table: &str, addr: SocketAddr) -> Vec<String> {
         .skip(1)
         .filter_map(|line| {
             let fields: Vec<&str> = line.split_ascii_whitespace().collect();
-            let (local, state, inode) = (fields.get(1)?, fields.get(3)?, fields.get(9)?);
+            let local = fields.get(1)?;
+            let state = fields.get(3)?;
+            let inode = fields.get(9)?;
             let local = parse_address(local)?;
             let same_host = local.ip() == addr.ip()
                 || local.ip().is_unspecified()

@@ -312,7 +312,8 @@ fn announce(launch: &Launch, ready: Ready, elapsed: Duration) -> Result<(), CliE
     let Addresses { stores, status, .. } = &addresses;
     let scheduler = addresses.scheduler.as_deref().unwrap_or_default();
     let elapsed = output::duration(elapsed);
-    let (cluster_id, dashboard) = (ready.cluster_id.0, addresses.dashboard.as_deref());
+    let cluster_id = ready.cluster_id.0;
+    let dashboard = addresses.dashboard.as_deref();
     tracing::info!(cluster_id, scheduler, ?stores, ?status, dashboard, elapsed, "ready");
     Ok(())
 }

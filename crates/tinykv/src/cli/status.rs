@@ -198,8 +198,8 @@ impl Status {
                 style.warning(&format!("all keys available · {problems}"))
             }
             (problems, unavailable) => {
-                let (regions, problems) =
-                    (count(unavailable, "region"), count(problems, "problem"));
+                let regions = count(unavailable, "region");
+                let problems = count(problems, "problem");
                 style.error(&format!("{regions} unavailable")) + " · " + &problems
             }
         };

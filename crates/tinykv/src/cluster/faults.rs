@@ -149,7 +149,8 @@ impl Faults {
     /// waits for replication.
     pub async fn recover(&self) -> Result<()> {
         self.run(|faults| async move {
-            let (topology, wait) = (&faults.topology, faults.wait("recover the cluster"));
+            let topology = &faults.topology;
+            let wait = faults.wait("recover the cluster");
             topology.heal();
             // The schedulers come first, so that the stores can register.
             for node in topology.nodes() {
@@ -214,7 +215,8 @@ impl Faults {
             let action = format!("move the scheduler leader to {scheduler}");
             faults.check_transferee(scheduler, topology.schedulers(), "a scheduler", &action)?;
             let wait = faults.wait_to_inject(action).await?;
-            let (id, mut requests) = (topology.get(scheduler)?.identity().id, Requests::default());
+            let id = topology.get(scheduler)?.identity().id;
+            let mut requests = Requests::default();
             loop {
                 let leader = wait.until(|| topology.scheduler_leader()).await?;
                 if leader == scheduler {
@@ -240,7 +242,8 @@ impl Faults {
     pub async fn split(&self, key: impl Into<Key>) -> Result<()> {
         let key = key.into();
         self.run(move |faults| async move {
-            let (topology, wait) = (&faults.topology, faults.wait(format!("split at key {key}")));
+            let topology = &faults.topology;
+            let wait = faults.wait(format!("split at key {key}"));
             if key.is_empty() {
                 return Err(wait.invalid("the key is empty"));
             }
@@ -362,7 +365,8 @@ impl Faults {
         kind: &str,
         action: &str,
     ) -> Result<()> {
-        let (state, wait) = (self.topology.get(node)?.state(), self.wait(action));
+        let state = self.topology.get(node)?.state();
+        let wait = self.wait(action);
         if !eligible.any(|other| other == node) {
             return Err(wait.invalid(&format!("{node} is not {kind}")));
         }

@@ -57,7 +57,8 @@ impl Key {
         };
         let mode = self.mode.or(held).unwrap_or(KeyMode::Raw);
         if let Some(held) = held.filter(|held| *held != mode) {
-            let (mode, held) = (mode.name(), held.name());
+            let mode = mode.name();
+            let held = held.name();
             let message =
                 format!("cannot use the {mode} key {self}: the cluster holds {held} data");
             return Err(Error::new(Code::KeyModeConflict, message));
@@ -68,7 +69,8 @@ impl Key {
             (_, KeyMode::Txn) => KeyLayout::TxnV1,
         };
         let request_key = layout.request_key(self.bytes.clone());
-        let (size, max) = (request_key.len(), limits::KEY_BYTES_MAX);
+        let size = request_key.len();
+        let max = limits::KEY_BYTES_MAX;
         if size > max {
             let message = format!("the key has {size} bytes, but the limit is {max} bytes");
             return Err(Error::new(Code::KeyTooLarge, message));
@@ -102,7 +104,8 @@ mod tests {
     #[test]
     fn encoding_follows_the_api_mode_and_the_data() {
         let encoded = |key: Key, api, pinned| key.region_key(api, pinned, 7).map_err(|e| e.code());
-        let (raw, txn) = (Some(KeyMode::Raw), Some(KeyMode::Txn));
+        let raw = Some(KeyMode::Raw);
+        let txn = Some(KeyMode::Txn);
         assert_eq!(encoded("k".into(), ApiMode::V1, None), Ok("k".into()));
         assert_eq!(encoded("k".into(), ApiMode::V1, txn), Ok(encode(b"k")));
         assert_eq!(encoded(Key::txn("k"), ApiMode::V1, None), Ok(encode(b"k")));

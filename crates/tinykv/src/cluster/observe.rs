@@ -76,7 +76,8 @@ impl Wait<'_> {
     }
 
     fn timed_out(&self, reason: &str) -> Error {
-        let (Wait { action, timeout, .. }, faults) = (self, self.topology.describe_faults());
+        let Wait { action, timeout, .. } = self;
+        let faults = self.topology.describe_faults();
         Error::new(Code::Timeout, format!("cannot {action} within {timeout:?}: {reason}{faults}"))
     }
 }
@@ -159,7 +160,8 @@ impl Topology {
     /// knows the region's current range.
     pub(super) async fn route_is_current(&self, key: &Bytes) -> Check<()> {
         let (region, leader) = self.region_leader(key).await?;
-        let (scheduler, key) = (self.scheduler_leader().await?, key.clone());
+        let scheduler = self.scheduler_leader().await?;
+        let key = key.clone();
         match self.ask_scheduler(scheduler, move |it| ready(it.route(&key))).await? {
             Some((known, Some(store)))
                 if known.range == region.range && self.store_by_id(store) == Some(leader) =>
@@ -219,7 +221,8 @@ impl Topology {
     }
 
     async fn keyspace_id(&self, name: &str) -> Check<Option<u32>> {
-        let (scheduler, name) = (self.scheduler_leader().await?, name.to_owned());
+        let scheduler = self.scheduler_leader().await?;
+        let name = name.to_owned();
         self.ask_scheduler(scheduler, move |it| ready(it.keyspace_id(&name))).await
     }
 

@@ -55,7 +55,8 @@ impl Topology {
 
     pub(super) fn info(&self, node: Node) -> Result<NodeInfo> {
         let found = self.get(node)?;
-        let (identity, state) = (found.identity(), node_state(found.state())?);
+        let identity = found.identity();
+        let state = node_state(found.state())?;
         Ok(NodeInfo { id: identity.id, address: identity.address.clone(), state })
     }
 

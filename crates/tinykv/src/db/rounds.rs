@@ -125,7 +125,8 @@ impl Rounds {
     /// Registers a transaction. Returns its view, and the first round that the view lacks.
     pub(super) fn begin_transaction(&self, storage: &Storage) -> Result<(View, u64)> {
         let mut state = self.state();
-        let (view, round) = (self.view(storage)?, state.round);
+        let view = self.view(storage)?;
+        let round = state.round;
         state.history.begin_transaction(round);
         Ok((view, round))
     }

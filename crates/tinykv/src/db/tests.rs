@@ -140,7 +140,8 @@ fn step(db: &Db, model: &mut Model, random: &mut Generator) {
             batch.commit().unwrap();
         }
         7..10 => {
-            let (mut txn, mut written) = (db.begin().unwrap(), model.clone());
+            let mut txn = db.begin().unwrap();
+            let mut written = model.clone();
             for _ in 0..pick(&mut random.rng, 40) {
                 let (key, value) = random.change();
                 assert_eq!(txn.get(&key).unwrap().as_ref(), written.get(&key));
@@ -150,7 +151,8 @@ fn step(db: &Db, model: &mut Model, random: &mut Generator) {
                 }
                 apply(&mut written, (key, value));
             }
-            let (bounds, prefix) = (random.bounds(), random.key());
+            let bounds = random.bounds();
+            let prefix = random.key();
             random.check(txn.range(bounds.clone()).unwrap(), &written, within(&bounds));
             random.check(txn.prefix(&prefix).unwrap(), &written, |key| key.starts_with(&prefix));
             if pick(&mut random.rng, 4) > 0 {
@@ -174,7 +176,9 @@ fn step(db: &Db, model: &mut Model, random: &mut Generator) {
             }
         }
         12 => {
-            let (start, end, limit) = (random.key(), random.key(), pick(&mut random.rng, 50));
+            let start = random.key();
+            let end = random.key();
+            let limit = pick(&mut random.rng, 50);
             let expected = model.clone().into_iter().filter(|(key, _)| start <= key && *key < end);
             let expected: Vec<_> = expected.take(limit).collect();
             assert_eq!(db.scan(start, end, limit).unwrap(), expected);
@@ -195,7 +199,9 @@ fn step(db: &Db, model: &mut Model, random: &mut Generator) {
 fn database_matches_a_btree_map_while_regions_split_and_merge() {
     for (seed, api) in [(1, ApiMode::V1), (2, ApiMode::V1Ttl), (3, ApiMode::V2)] {
         let dir = TempDir::new().unwrap();
-        let (db, mut model, mut churn) = (open(&dir, api), Model::new(), Churn::default());
+        let db = open(&dir, api);
+        let mut model = Model::new();
+        let mut churn = Churn::default();
         let mut random = Generator { rng: Rng::new(seed), api };
         let mut readers = Vec::new();
         for number in 0.. {
@@ -225,7 +231,8 @@ fn database_matches_a_btree_map_while_regions_split_and_merge() {
 #[test]
 fn directory_can_be_reopened_while_background_work_was_in_flight() {
     let dir = TempDir::new().unwrap();
-    let (mut churn, mut rng) = (Churn::default(), Rng::new(1));
+    let mut churn = Churn::default();
+    let mut rng = Rng::new(1);
     for number in 0..10 {
         let db = open(&dir, ApiMode::V1);
         for key in 0..10 {
@@ -252,7 +259,8 @@ fn readers_never_see_a_part_of_a_write_while_regions_split_and_merge() {
         batch.commit().unwrap();
     };
     set_epoch(0);
-    let (is_done, transfers) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let is_done = AtomicBool::new(false);
+    let transfers = AtomicUsize::new(0);
     let is_running = || !is_done.load(Ordering::Relaxed);
 
     /// Stops the other threads even if the test panics.
@@ -265,9 +273,12 @@ fn readers_never_see_a_part_of_a_write_while_regions_split_and_merge() {
 
     thread::scope(|scope| {
         for seed in 0..3 {
-            let (db, transfers, is_done) = (&db, &transfers, &is_done);
+            let db = &db;
+            let transfers = &transfers;
+            let is_done = &is_done;
             scope.spawn(move || {
-                let (_stop, mut rng) = (Stop(is_done), Rng::new(seed));
+                let _stop = Stop(is_done);
+                let mut rng = Rng::new(seed);
                 while is_running() {
                     let keys = [(); 2].map(|()| account(pick(&mut rng, ACCOUNTS)));
                     db.transaction(|txn| {
@@ -296,7 +307,9 @@ fn readers_never_see_a_part_of_a_write_while_regions_split_and_merge() {
             }
         });
         let _stop = Stop(&is_done);
-        let (mut churn, mut rng, mut next_step) = (Churn::default(), Rng::new(9), 0);
+        let mut churn = Churn::default();
+        let mut rng = Rng::new(9);
+        let mut next_step = 0;
         while is_running() && !(churn.is_enough() && next_step >= 200) {
             assert!(next_step < 50_000, "{} splits and {} merges", churn.splits, churn.merges);
             if next_step <= transfers.load(Ordering::Relaxed) {

@@ -60,7 +60,8 @@ impl ReadSet {
 impl Transaction {
     pub(super) fn begin(store: &Arc<Store>, priority: Option<Priority>) -> Result<Transaction> {
         let (snapshot, round) = store.begin()?;
-        let (reads, writes) = (ReadSet::default(), Batch::new(Arc::clone(store)));
+        let reads = ReadSet::default();
+        let writes = Batch::new(Arc::clone(store));
         Ok(Transaction { snapshot, round, reads, writes, priority })
     }
 

@@ -106,7 +106,8 @@ async fn backup_preserves_transaction_atomicity() {
             // Each task transfers money between its own accounts. The two accounts of a transfer
             // are in different regions.
             for round in 0usize.. {
-                let (from, to) = (worker + 4 * (round % 5), worker + 20 + 4 * (round % 5));
+                let from = worker + 4 * (round % 5);
+                let to = worker + 20 + 4 * (round % 5);
                 let mut txn = txns.begin().await.unwrap();
                 let mut balances = [0; 2];
                 for (balances, number) in balances.iter_mut().zip([from, to]) {
@@ -134,7 +135,8 @@ async fn backup_preserves_transaction_atomicity() {
     for name in repository.names().await.unwrap() {
         let (_cluster, client) = cluster(ApiMode::V1).await;
         let manifest = repository.manifest(&name).await.unwrap();
-        let (options, progress) = (RestoreOptions::default(), Progress::default());
+        let options = RestoreOptions::default();
+        let progress = Progress::default();
         restore(&client, &repository, &manifest, &options, &progress).await.unwrap();
         let mut pairs = scan_all(&client).await;
         let long_txn = pairs.extract_if(.., |pair| !pair.key.starts_with(b"account-")).count();
@@ -323,7 +325,8 @@ async fn interrupted_backup_is_invisible_until_resumed() {
     assert_eq!(repository.names().await.unwrap(), std::slice::from_ref(&summary.name));
     let manifest = repository.manifest(&summary.name).await.unwrap();
     let (_cluster, restored) = cluster(ApiMode::V1).await;
-    let (options, progress) = (RestoreOptions::default(), Progress::default());
+    let options = RestoreOptions::default();
+    let progress = Progress::default();
     restore(&restored, &repository, &manifest, &options, &progress).await.unwrap();
     let snapshot = client.txn().snapshot(manifest.header.backup_ts);
     let expected = snapshot.scan(KeyRange::all(), 10_000).await.unwrap();
@@ -362,7 +365,8 @@ async fn assert_restorable(client: &Client, repository: &Repository) {
         let expected =
             client.txn().snapshot(manifest.header.backup_ts).scan(KeyRange::all(), 10_000).await;
         let (_cluster, restored) = cluster(ApiMode::V1).await;
-        let (options, progress) = (RestoreOptions::default(), Progress::default());
+        let options = RestoreOptions::default();
+        let progress = Progress::default();
         restore(&restored, repository, &manifest, &options, &progress).await.unwrap();
         assert_eq!(scan_all(&restored).await, expected.unwrap(), "{name}");
     }

@@ -59,10 +59,13 @@ impl TestCluster {
 
     /// Writes a key. Returns whether the store accepted it.
     async fn put(&mut self, cf_name: &str, key: &Bytes, value: &Bytes, hours: u64) -> bool {
-        let (bound, mut regions) = (self.bound(key), self.regions().await.into_iter());
+        let bound = self.bound(key);
+        let mut regions = self.regions().await.into_iter();
         let region = regions.find(|region| region.range.contains(&bound)).unwrap();
         for version in VERSIONS {
-            let (context, key, value) = (context(&region, version), key.clone(), value.clone());
+            let context = context(&region, version);
+            let key = key.clone();
+            let value = value.clone();
             let is_accepted = if cf_name == TXN {
                 let request = pb::PrewriteRequest {
                     context,
@@ -76,7 +79,8 @@ impl TestCluster {
                 let response = self.store.kv_prewrite(request).await;
                 response.is_ok_and(|response| response.get_ref().one_pc_commit_ts != 0)
             } else {
-                let (cf, ttl) = (cf_name.to_owned(), hours * HOUR);
+                let cf = cf_name.to_owned();
+                let ttl = hours * HOUR;
                 let request = pb::RawPutRequest { context, key, value, cf, ttl, for_cas: false };
                 let response = self.store.raw_put(request).await.map(|r| r.into_inner());
                 response.is_ok_and(|r| r.error.is_empty() && r.region_error.is_none())
@@ -161,7 +165,8 @@ impl TestCluster {
                 return Some(false);
             }
             for pb::KvPair { key, value, .. } in response.kvs {
-                let (context, cf) = (context.clone(), cf_name.to_owned());
+                let context = context.clone();
+                let cf = cf_name.to_owned();
                 let request = pb::RawGetKeyTtlRequest { context, key: key.clone(), cf };
                 let ttl = self.store.raw_get_key_ttl(request).await.unwrap().into_inner().ttl;
                 found.insert((cf_name, key), (value, (ttl + HOUR / 2) / HOUR));
@@ -248,7 +253,8 @@ async fn round_trip(seed: u64) {
     let dir = dir.path().to_str().unwrap();
     let mut written = Contents::new();
     for number in 0..200 {
-        let (cf_name, key) = (pick(rng, cf_names), random_key(rng));
+        let cf_name = pick(rng, cf_names);
+        let key = random_key(rng);
         let has_ttl = api != ApiMode::V1 && cf_name != TXN;
         let hours = if has_ttl { pick(rng, &[0, 0, 2, 50]) } else { 0 };
         let value = Bytes::from(rng.u64().to_string());

@@ -164,7 +164,8 @@ fn amount(value: &Bytes) -> i64 {
 /// Transfers money between accounts in different regions, until the task is aborted.
 async fn run_transfers(txns: TxnClient, worker: usize) {
     for round in 0usize.. {
-        let (from, to) = (worker + WORKERS * (round % 5), worker + 20 + WORKERS * (round % 5));
+        let from = worker + WORKERS * (round % 5);
+        let to = worker + 20 + WORKERS * (round % 5);
         let moved = async {
             let mut txn = txns.begin().await?;
             for (number, change) in [(from, -1), (to, 1)] {
@@ -189,7 +190,8 @@ async fn backup_and_restore_stay_consistent_across_kills() {
     let dir = tempfile::tempdir().unwrap();
     let mut from = TestCluster::start(&dir.path().join("from"), 131, 3).await;
     let mut to = TestCluster::start(&dir.path().join("to"), 141, 1).await;
-    let (client, restored) = (from.client().await, to.client().await);
+    let client = from.client().await;
+    let restored = to.client().await;
     let mut setup_txn = client.txn().begin().await.unwrap();
     for number in 0..ACCOUNTS {
         setup_txn.put(account(number), INITIAL_BALANCE.to_string()).await.unwrap();
@@ -199,9 +201,11 @@ async fn backup_and_restore_stay_consistent_across_kills() {
     let workers: Vec<_> = workers.collect();
 
     let location = dir.path().join("backups");
-    let (path, repository) = (location.to_str().unwrap(), LocalStorage::new(&location));
+    let path = location.to_str().unwrap();
+    let repository = LocalStorage::new(&location);
     let repository = Repository::new(Arc::new(repository));
-    let (backup, restore) = (["backup", path], ["restore", path, "--overwrite", "--yes"]);
+    let backup = ["backup", path];
+    let restore = ["restore", path, "--overwrite", "--yes"];
     let rng = Rng::from_entropy();
     let max_delay = Duration::from_millis(500);
     let mut killer = Killer { rng, max_delay, command_kills: 0, store_kills: 0 };

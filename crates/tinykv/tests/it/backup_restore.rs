@@ -158,7 +158,8 @@ async fn prune_keeps_backup_that_is_being_read() {
     let old = &repository.names().await.unwrap()[..1];
     let manifest = repository.manifest(&old[0]).await.unwrap();
     let (_target, client) = cluster(ApiMode::V1).await;
-    let (options, progress) = (RestoreOptions::default(), Progress::default());
+    let options = RestoreOptions::default();
+    let progress = Progress::default();
     let restored = restore(&client, &repository, &manifest, &options, &progress).await.unwrap();
     let verified = verify(&repository, old, &progress).await.unwrap();
     assert_eq!((restored.written, verified.chunks, verified.corrupt), (5, 1, vec![]));
@@ -181,7 +182,8 @@ async fn keys_with_different_ttls_are_restored_in_batches() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path().to_str().unwrap();
     let start = async || Cluster::builder().api(ApiMode::V1Ttl).start().await.unwrap();
-    let (source, target) = (start().await, start().await);
+    let source = start().await;
+    let target = start().await;
     let pairs = (0..2000u64).map(|number| {
         let ttl = (number != 0).then(|| Duration::from_secs(1000 * number));
         (Pair::new(format!("{number:04}"), "v"), ttl)

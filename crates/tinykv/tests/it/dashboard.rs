@@ -80,7 +80,8 @@ async fn every_member_keeps_the_records_across_a_leader_change() {
 #[tokio::test(flavor = "multi_thread")]
 async fn transactions_page_shows_locks_waits_and_barriers() {
     let cluster = Cluster::builder().stores(3).in_memory().start().await.unwrap();
-    let (client, scheduler) = (cluster.client().await.unwrap(), &cluster.endpoints()[0]);
+    let client = cluster.client().await.unwrap();
+    let scheduler = &cluster.endpoints()[0];
     page_with(scheduler, "/transactions", &["Nothing advances the safe points"]).await;
     assert_eq!(client.cluster_state().await.unwrap().key_mode, None);
 

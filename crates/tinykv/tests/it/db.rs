@@ -70,7 +70,9 @@ fn transaction_conflicts_with_every_kind_of_write_to_its_reads() -> Result<()> {
         &|| db.delete_range("a", "l"),
     ];
     for write in writes {
-        let (mut reader, mut writer, mut unrelated) = (db.begin()?, db.begin()?, db.begin()?);
+        let mut reader = db.begin()?;
+        let mut writer = db.begin()?;
+        let mut unrelated = db.begin()?;
         let read_only = db.begin()?;
         let before = db.get("k")?;
         write()?;
@@ -90,7 +92,8 @@ fn transaction_conflicts_with_every_kind_of_write_to_its_reads() -> Result<()> {
 #[test]
 fn write_skew_and_phantoms_are_conflicts() -> Result<()> {
     let (db, _dir) = open();
-    let (mut first, mut second) = (db.begin()?, db.begin()?);
+    let mut first = db.begin()?;
+    let mut second = db.begin()?;
     for (txn, own, other) in [(&mut first, "x", "y"), (&mut second, "y", "x")] {
         assert_eq!(txn.get(other)?, None);
         txn.put(own, "taken")?;
@@ -98,7 +101,8 @@ fn write_skew_and_phantoms_are_conflicts() -> Result<()> {
     first.commit()?;
     assert!(second.commit().unwrap_err().is_conflict());
 
-    let (mut first, mut second) = (db.begin()?, db.begin()?);
+    let mut first = db.begin()?;
+    let mut second = db.begin()?;
     for (txn, booking) in [(&mut first, "room/ada"), (&mut second, "room/grace")] {
         assert_eq!(txn.prefix("room/")?.count(), 0);
         txn.put(booking, "")?;
@@ -135,7 +139,8 @@ fn concurrent_counters_lose_no_update() {
     const THREADS: u64 = 16;
     const INCREMENTS: u64 = 15;
     let (db, _dir) = open();
-    let (db, start) = (&db, &Barrier::new(THREADS as usize));
+    let db = &db;
+    let start = &Barrier::new(THREADS as usize);
     thread::scope(|scope| {
         for thread in 0..THREADS {
             scope.spawn(move || {
@@ -203,7 +208,8 @@ fn batch_may_exceed_a_raft_entry_up_to_its_own_limit() -> Result<()> {
 #[test]
 fn invalid_input_is_rejected_and_changes_nothing() -> Result<()> {
     let (db, _dir) = open();
-    let (long, huge) = (vec![b'k'; KEY_BYTES_MAX + 1], vec![0; VALUE_BYTES_MAX + 1]);
+    let long = vec![b'k'; KEY_BYTES_MAX + 1];
+    let huge = vec![0; VALUE_BYTES_MAX + 1];
     let mut txn = db.begin()?;
     assert_eq!(code(txn.put("", "v")), Code::InvalidRequest);
     assert_eq!(code(txn.put(long.clone(), "v")), Code::KeyTooLarge);
@@ -229,8 +235,10 @@ fn invalid_input_is_rejected_and_changes_nothing() -> Result<()> {
 fn handles_fail_after_close_and_do_not_keep_the_directory_open() -> Result<()> {
     let (db, dir) = open();
     db.transaction(|txn| txn.put("a", "1").and(txn.put("b", "2")))?;
-    let (snapshot, mut iter, mut batch, mut txn) =
-        (db.snapshot()?, db.iter()?, db.batch(), db.begin()?);
+    let snapshot = db.snapshot()?;
+    let mut iter = db.iter()?;
+    let mut batch = db.batch();
+    let mut txn = db.begin()?;
     iter.next().unwrap()?;
     batch.put("c", "3")?;
     txn.put("d", "4")?;
@@ -389,7 +397,8 @@ mod kill {
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
-        let (mut acknowledged, mut seen) = ([0; 2], 0);
+        let mut acknowledged = [0; 2];
+        let mut seen = 0;
         for line in BufReader::new(child.stdout.take().unwrap()).lines().map_while(|it| it.ok()) {
             let Some((writer, number)) = line.split_once(' ') else { continue };
             let Some(at) = WRITERS.iter().position(|name| *name == writer) else { continue };

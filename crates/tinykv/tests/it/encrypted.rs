@@ -38,7 +38,8 @@ fn issued_certificates_enforce_tls_and_roles() {
     assert!(stderr.contains("--prefix must not be empty"), "{stderr}");
 
     let files = |name: &str| {
-        let (cert, key) = (format!("tls/{name}.pem"), format!("tls/{name}-key.pem"));
+        let cert = format!("tls/{name}.pem");
+        let key = format!("tls/{name}-key.pem");
         ["--ca", "tls/ca.pem", "--cert", &cert, "--key", &key].map(str::to_owned)
     };
     let start = files("node");
@@ -75,7 +76,8 @@ fn issued_certificates_enforce_tls_and_roles() {
             ["ca", "app", "app-key"].map(|file| dir.join(format!("tls/{file}.pem")));
         let security = Security::open(CertificateFiles { ca, cert, key }).unwrap();
         let client = Client::with_security([endpoint], Options::default(), security).await.unwrap();
-        let (at, ttl) = (client.timestamp().await.unwrap(), std::time::Duration::from_secs(7200));
+        let at = client.timestamp().await.unwrap();
+        let ttl = std::time::Duration::from_secs(7200);
         assert!(client.txn().set_service_safe_point(name, at, ttl).await.unwrap());
     });
     let status = run("look", &["status"]).1;
@@ -199,7 +201,8 @@ impl Nodes<'_> {
         let dir = self.dir.join(format!("node-{node}"));
         std::fs::create_dir_all(&dir).unwrap();
         let [store, status] = [20160, 20180].map(|port| format!("{}:{port}", Nodes::host(node)));
-        let (scheduler, all) = (&self.schedulers[node], self.schedulers.join(","));
+        let scheduler = &self.schedulers[node];
+        let all = self.schedulers.join(",");
         let mut args = vec!["start", "--data", "data", "--addr", &store, "--status-addr", &status];
         args.extend(["--scheduler-addr", scheduler, "--initial-cluster", &all]);
         args.extend(["--config", "storage.api=v2"]);

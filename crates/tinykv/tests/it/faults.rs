@@ -48,7 +48,8 @@ async fn greet(address: &str) -> TcpStream {
 #[tokio::test]
 async fn new_cluster_survives_a_leader_crash() {
     let cluster = three_stores().start().await.unwrap();
-    let (faults, raw) = (cluster.faults(), cluster.client().await.unwrap().raw());
+    let faults = cluster.faults();
+    let raw = cluster.client().await.unwrap().raw();
     raw.put("k", "1").await.unwrap();
     let leader = cluster.leader_of("k").await.unwrap();
     let before = cluster.node_info(leader).unwrap();
@@ -80,10 +81,12 @@ async fn new_cluster_survives_a_leader_crash() {
 /// Crashes all nodes at once while a client writes. No node can then copy data from another.
 async fn check_total_outage(builder: ClusterBuilder) -> Cluster {
     let cluster = builder.start().await.unwrap();
-    let (faults, client) = (cluster.faults(), cluster.client().await.unwrap());
+    let faults = cluster.faults();
+    let client = cluster.client().await.unwrap();
     cluster.wait_for_replication().await.unwrap();
     faults.split("key/5").await.unwrap();
-    let (raw, before) = (client.raw(), client.timestamp().await.unwrap());
+    let raw = client.raw();
+    let before = client.timestamp().await.unwrap();
     let (report, mut acknowledged) = tokio::sync::watch::channel(0);
     let writer = tokio::spawn(async move {
         for number in 1.. {
@@ -142,7 +145,8 @@ async fn cluster_on_disk_keeps_its_writes_across_a_crash_and_a_drop() {
 #[tokio::test]
 async fn paused_node_accepts_connections_and_responds_only_after_resuming() {
     let cluster = three_stores().start().await.unwrap();
-    let (faults, leader) = (cluster.faults(), cluster.leader_of("k").await.unwrap());
+    let faults = cluster.faults();
+    let leader = cluster.leader_of("k").await.unwrap();
     for node in [Node::Scheduler(1), leader] {
         faults.pause(node).await.unwrap();
         let mut connection = greet(&cluster.node_info(node).unwrap().address).await;
@@ -164,7 +168,8 @@ async fn paused_node_accepts_connections_and_responds_only_after_resuming() {
 #[tokio::test]
 async fn partition_cuts_existing_connections_but_not_clients() {
     let cluster = three_stores().start().await.unwrap();
-    let (faults, raw) = (cluster.faults(), cluster.client().await.unwrap().raw());
+    let faults = cluster.faults();
+    let raw = cluster.client().await.unwrap().raw();
     raw.put("k", "1").await.unwrap();
     let leader = cluster.leader_of("k").await.unwrap();
 
@@ -200,8 +205,10 @@ async fn isolated_leader_has_stepped_down_once_its_successor_is_reported() {
 #[tokio::test]
 async fn partition_separates_a_store_from_the_scheduler() {
     let cluster = Cluster::builder().start().await.unwrap();
-    let (faults, client) = (cluster.faults(), cluster.client().await.unwrap());
-    let (store, impatient) = (Node::Store(1), faults.with_timeout(BRIEFLY));
+    let faults = cluster.faults();
+    let client = cluster.client().await.unwrap();
+    let store = Node::Store(1);
+    let impatient = faults.with_timeout(BRIEFLY);
     client.raw().put("k", "1").await.unwrap();
     faults.partition([store], cluster.scheduler_nodes()).await.unwrap();
     client.raw().put("k", "2").await.unwrap();
@@ -219,7 +226,8 @@ async fn partition_separates_a_store_from_the_scheduler() {
 #[tokio::test]
 async fn scheduler_fails_over_under_each_fault() {
     let cluster = Cluster::builder().schedulers(3).start().await.unwrap();
-    let (faults, client) = (cluster.faults(), cluster.client().await.unwrap());
+    let faults = cluster.faults();
+    let client = cluster.client().await.unwrap();
     let mut last = client.timestamp().await.unwrap();
     for fault in ["crash", "isolate", "pause"] {
         let leader = cluster.scheduler_leader().await.unwrap();
@@ -254,7 +262,8 @@ async fn scheduler_client_notices_that_a_paused_leader_was_replaced() {
 #[tokio::test]
 async fn splits_use_the_encoding_of_the_data() {
     let cluster = three_stores().api(ApiMode::V2).start().await.unwrap();
-    let (faults, client) = (cluster.faults(), cluster.client().await.unwrap());
+    let faults = cluster.faults();
+    let client = cluster.client().await.unwrap();
     let body = r#"{"name":"app"}"#;
     let endpoint = &cluster.endpoints()[0];
     client::shell::http::post(endpoint, "/pd/api/v2/keyspaces", body, 100 * BRIEFLY).await.unwrap();
@@ -314,7 +323,8 @@ async fn faults_apply_to_a_cluster_with_tls_and_roles() {
         cluster.dashboard_url(),
         Some(format!("https://{}/dashboard", cluster.endpoints()[0]))
     );
-    let (faults, raw) = (cluster.faults(), cluster.client().await.unwrap().raw());
+    let faults = cluster.faults();
+    let raw = cluster.client().await.unwrap().raw();
     raw.put("k", "v").await.unwrap();
     let leader = cluster.leader_of("k").await.unwrap();
     faults.isolate(leader).await.unwrap();
@@ -331,7 +341,8 @@ async fn faults_apply_to_a_cluster_with_tls_and_roles() {
 #[tokio::test]
 async fn misuse_is_an_error_and_shutdown_works_under_any_fault() {
     let cluster = three_stores().stores(4).schedulers(2).start().await.unwrap();
-    let (faults, scheduler) = (cluster.faults(), Node::Scheduler(1));
+    let faults = cluster.faults();
+    let scheduler = Node::Scheduler(1);
     let [first, second, third] = STORES;
     let invalid = |result, text: &str| assert_fails::<()>(result, Code::InvalidRequest, text);
     invalid(faults.crash(Node::Store(5)).await, "unknown node store-5");
@@ -368,7 +379,8 @@ async fn misuse_is_an_error_and_shutdown_works_under_any_fault() {
 #[tokio::test]
 async fn clusters_without_stores_or_without_a_scheduler_port_still_start() {
     let cluster = Cluster::builder().stores(0).scheduler_addr("localhost:0").start().await.unwrap();
-    let (faults, endpoints) = (cluster.faults(), cluster.endpoints());
+    let faults = cluster.faults();
+    let endpoints = cluster.endpoints();
     assert_fails(cluster.leader_of("k").await, Code::InvalidRequest, "no stores");
     faults.crash(Node::Scheduler(1)).await.unwrap();
     faults.restart(Node::Scheduler(1)).await.unwrap();

@@ -27,7 +27,8 @@ async fn former_method_names_call_the_renamed_methods() {
     assert!(client.unreached(&stores).await.is_empty());
     assert_eq!(client.store_programs().await.unwrap().len(), stores.len());
 
-    let (timestamp, ttl) = (client.timestamp().await.unwrap(), Duration::from_secs(60));
+    let timestamp = client.timestamp().await.unwrap();
+    let ttl = Duration::from_secs(60);
     assert!(client.txn().hold_versions("test", timestamp, ttl).await.unwrap());
     client.txn().release_versions("test").await.unwrap();
 }

@@ -82,7 +82,8 @@ impl TestCluster {
 
     async fn set_merge_limit(&self, limit: usize) {
         let body = json!({ "merge-schedule-limit": limit }).to_string();
-        let (address, path) = (self.nodes.endpoints(), "/pd/api/v1/config/schedule");
+        let address = self.nodes.endpoints();
+        let path = "/pd/api/v1/config/schedule";
         let response = http::post(&address, path, &body, TIMEOUT).await.unwrap();
         assert!(response.is_success(), "{}", response.body);
     }
@@ -244,10 +245,12 @@ async fn cached_route_of_a_merged_region_works_without_the_scheduler() {
         raw.put("z", "1").await.unwrap();
     }
     let region_of = async |key: &'static str| cluster.region_of(key).await.unwrap().id;
-    let (target, source) = (region_of("a").await, region_of("z").await);
+    let target = region_of("a").await;
+    let source = region_of("z").await;
     let body =
         json!({ "name": "merge-region", "source_region_id": source, "target_region_id": target });
-    let (endpoint, body) = (&cluster.endpoints()[0], body.to_string());
+    let endpoint = &cluster.endpoints()[0];
+    let body = body.to_string();
     let merged = async {
         while region_of("z").await != target {
             // The scheduler rejects the request while another operator is running.

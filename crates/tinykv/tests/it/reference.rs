@@ -133,7 +133,9 @@ fn cli_page_is_current() {
 #[test]
 fn configuration_page_is_current() {
     // The sample file holds `## description` lines, followed by `[section]` or `# key = default`.
-    let (mut body, mut section, mut description) = (String::new(), "", Vec::new());
+    let mut body = String::new();
+    let mut section = "";
+    let mut description = Vec::new();
     let sample = server::config::sample();
     let (_, settings) = sample.split_once("\n\n").unwrap();
     body += "A setting takes its value from the last of these sources that defines it:\n\n\
@@ -190,7 +192,8 @@ struct Metric {
 
 /// Formats the metric families of an OpenMetrics text as a table.
 fn metrics_table(scrape: &str) -> String {
-    let (mut metrics, mut current) = (BTreeMap::<&str, Metric>::new(), "");
+    let mut metrics = BTreeMap::<&str, Metric>::new();
+    let mut current = "";
     for line in scrape.lines() {
         if let Some((name, help)) = line.strip_prefix("# HELP ").and_then(|s| s.split_once(' ')) {
             current = name;

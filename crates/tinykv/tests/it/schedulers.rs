@@ -125,7 +125,8 @@ pub(crate) async fn run_counter(raw: RawClient, txns: TxnClient, progress: watch
     let mut latest = txns.timestamp().await.unwrap();
     let mut committed = latest;
     for number in 1.. {
-        let (before, now) = ((number - 1).to_string(), number.to_string());
+        let before = (number - 1).to_string();
+        let now = number.to_string();
         let mut txn = txns.begin().await.unwrap();
         // A commit timestamp may equal the next timestamp from the TSO, so allow equality here.
         assert!(

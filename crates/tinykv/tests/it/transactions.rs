@@ -76,7 +76,8 @@ async fn transactions_read_snapshots_and_commit_atomically() {
 #[tokio::test]
 async fn optimistic_conflict_fails_and_pessimistic_reads_latest() {
     let (_cluster, txns) = txns(ApiMode::V1).await;
-    let (mut loser, mut winner) = (txns.begin().await.unwrap(), txns.begin().await.unwrap());
+    let mut loser = txns.begin().await.unwrap();
+    let mut winner = txns.begin().await.unwrap();
     let mut pessimistic = txns.begin_pessimistic().await.unwrap();
     loser.put("a", "lost").await.unwrap();
     winner.put("a", "won").await.unwrap();
@@ -173,7 +174,8 @@ async fn concurrent_transfers_preserve_total_balance() {
     let client = cluster.client().await.unwrap();
     let mut random = 99;
     while client.regions(KeyRange::all(), 3).await.unwrap().len() < 3 {
-        let (from, to) = (next_random(&mut random) % 20, 20 + next_random(&mut random) % 20);
+        let from = next_random(&mut random) % 20;
+        let to = 20 + next_random(&mut random) % 20;
         transfer(&txns, Locking::Optimistic, (from, to), 1).await.unwrap();
     }
 
@@ -183,7 +185,8 @@ async fn concurrent_transfers_preserve_total_balance() {
         let txns = txns.clone().with_commit_mode(MODES[worker % 3]);
         clients.spawn(async move {
             let mut random = worker as u64;
-            let (mut moved, mut conflicts) = (0, 0);
+            let mut moved = 0;
+            let mut conflicts = 0;
             while moved < 25 {
                 let from = next_random(&mut random) % ACCOUNTS;
                 let to = (from + 1 + next_random(&mut random) % (ACCOUNTS - 1)) % ACCOUNTS;

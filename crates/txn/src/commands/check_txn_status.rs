@@ -220,7 +220,8 @@ impl CheckTxnStatus {
             return Ok(TxnStatus::default());
         };
         if !self.rollback_if_not_exist {
-            let (start_ts, primary) = (self.lock_ts, key.user().clone());
+            let start_ts = self.lock_ts;
+            let primary = key.user().clone();
             return Err(KeyError::TxnNotFound { start_ts, primary }.into());
         }
         if self.resolving_pessimistic_lock {

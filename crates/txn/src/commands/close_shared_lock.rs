@@ -23,7 +23,8 @@ impl Command for CloseSharedLock {
     }
 
     fn run(&self, snapshot: &dyn Snapshot, _: &Concurrency) -> Result<Outcome<()>> {
-        let (key, mut changes) = (Key::new(self.key.clone()), Changes::new());
+        let key = Key::new(self.key.clone());
+        let mut changes = Changes::new();
         if let Some(mut lock) = Reader::new(snapshot).load_lock(&key)?
             && let Some(sharing) = &mut lock.sharing
             && !sharing.is_closed

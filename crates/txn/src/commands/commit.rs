@@ -45,7 +45,8 @@ impl Command for Commit {
     }
 
     fn run(&self, snapshot: &dyn Snapshot, _: &Concurrency) -> Result<Outcome<TimeStamp>> {
-        let (start_ts, commit_ts) = (self.start_ts, self.commit_ts);
+        let start_ts = self.start_ts;
+        let commit_ts = self.commit_ts;
         if !self.keys.is_empty() {
             actions::check_commit_ts(start_ts, commit_ts)?;
         }

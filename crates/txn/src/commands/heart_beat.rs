@@ -54,7 +54,8 @@ impl Command for TxnHeartBeat {
                 Ok(Outcome::new(changes, lock.ttl))
             }
             _ => {
-                let (start_ts, primary) = (self.start_ts, self.primary.clone());
+                let start_ts = self.start_ts;
+                let primary = self.primary.clone();
                 Err(KeyError::TxnNotFound { start_ts, primary }.into())
             }
         }

@@ -118,7 +118,8 @@ impl Ingest {
 
     /// Values are stored under their start timestamp, so ingest must not share a transaction's.
     fn collision(&self, key: &Key) -> KeyError {
-        let (key, ts) = (key::display(key.user()), self.commit_ts);
+        let key = key::display(key.user());
+        let ts = self.commit_ts;
         KeyError::InvalidRequest(format!(
             "cannot ingest key {key} at timestamp {ts}: a transaction with that start timestamp \
              has written the key; fetch a new timestamp for the ingest"

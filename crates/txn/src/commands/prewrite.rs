@@ -758,7 +758,8 @@ impl<'a> Attempt<'a> {
                 lock.secondaries = self.request.secondaries.clone();
             }
             lock = self.concurrency.publish(key, |max_ts| {
-                let (lock_min_commit_ts, for_update_ts) = (lock.min_commit_ts, lock.for_update_ts);
+                let lock_min_commit_ts = lock.min_commit_ts;
+                let for_update_ts = lock.for_update_ts;
                 lock.min_commit_ts =
                     self.earliest_commit_ts(max_ts, lock_min_commit_ts, for_update_ts);
                 match self.exceeds_max_commit_ts(lock.min_commit_ts) {

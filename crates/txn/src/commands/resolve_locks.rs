@@ -47,7 +47,8 @@ impl Command for ResolveLocks {
         let mut resolved = 0;
         for key in distinct(&self.keys) {
             let Some(record) = reader.load_lock(&key)? else { continue };
-            let (resolved_before, mut remaining) = (resolved, Vec::new());
+            let resolved_before = resolved;
+            let mut remaining = Vec::new();
             for lock in record.into_holders() {
                 match self.txns.get(&lock.start_ts) {
                     None => {

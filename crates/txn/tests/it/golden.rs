@@ -132,7 +132,8 @@ impl Script {
             }
             "commit" => {
                 let missing_is_success = args.flag("missing-is-success");
-                let (start_ts, commit_ts) = (args.ts()?, args.ts()?);
+                let start_ts = args.ts()?;
+                let commit_ts = args.ts()?;
                 let command = Commit { keys: args.keys(), start_ts, commit_ts, missing_is_success };
                 self.run_command(&command, format::committed)
             }
@@ -190,7 +191,8 @@ impl Script {
                 })
             }
             "pessimistic-rollback" => {
-                let (start_ts, for_update_ts) = (args.ts()?, args.ts()?);
+                let start_ts = args.ts()?;
+                let for_update_ts = args.ts()?;
                 let mut command =
                     PessimisticRollback { keys: args.keys(), start_ts, for_update_ts };
                 if command.keys.is_empty() {
@@ -203,14 +205,16 @@ impl Script {
             }
             "scan-lock" => self.scan_lock(args),
             "gc" => {
-                let (range, limit) = (args.range(), args.number("limit", 100)? as usize);
+                let range = args.range();
+                let limit = args.number("limit", 100)? as usize;
                 let safe_point = args.ts()?;
                 let snapshot = self.store.snapshot();
                 let (keys, _) = find_garbage(&*snapshot, &range, safe_point, 100, 1000)?;
                 self.run_command(&Gc { keys, safe_point, limit }, format_unfinished)
             }
             "delete-keys" => {
-                let (range, limit) = (args.range(), args.number("limit", 100)? as usize);
+                let range = args.range();
+                let limit = args.number("limit", 100)? as usize;
                 let keys = find_keys(&*self.store.snapshot(), &range, 100)?;
                 self.run_command(&DeleteKeys { keys, limit }, format_unfinished)
             }
@@ -296,7 +300,8 @@ impl Script {
     }
 
     fn given(&mut self, args: &mut Arguments<'_>) -> Fallible<String> {
-        let (start_ts, commit_ts) = (args.ts()?, args.ts()?);
+        let start_ts = args.ts()?;
+        let commit_ts = args.ts()?;
         let mutations = args.mutations()?;
         let keys: Vec<Bytes> = mutations.iter().map(|mutation| mutation.key.clone()).collect();
         self.store.must_prewrite(&Prewrite {
@@ -316,9 +321,11 @@ impl Script {
             Some("rc-check-ts") => Isolation::ReadCommittedCheckTs,
             Some(other) => return Err(format!("unknown isolation level: {other}").into()),
         };
-        let (resolved, committed) = (args.txns("resolved")?, args.txns("committed")?);
+        let resolved = args.txns("resolved")?;
+        let committed = args.txns("committed")?;
         let range = args.range();
-        let (key_only, with_commit_ts) = (args.flag("keys"), args.flag("commit-ts"));
+        let key_only = args.flag("keys");
+        let with_commit_ts = args.flag("commit-ts");
         let options = ScanOptions {
             reverse: args.flag("reverse"),
             key_only,
@@ -385,7 +392,8 @@ impl Script {
     }
 
     fn scan_lock(&self, args: &mut Arguments<'_>) -> Fallible<String> {
-        let (range, limit) = (args.range(), args.number("limit", 100)? as usize);
+        let range = args.range();
+        let limit = args.number("limit", 100)? as usize;
         let max_version = args.ts()?;
         self.store.concurrency.raise_max_ts(max_version);
         if let Err(error) = self.store.concurrency.check_no_lock(&range, max_version) {
@@ -432,10 +440,13 @@ fn format_unfinished(keys: Vec<Bytes>) -> String {
 fn prewrite(args: &mut Arguments<'_>) -> Fallible<Prewrite> {
     let start_ts = args.ts()?;
     let for_update_ts = args.ts_option("for-update")?;
-    let (unlocked, unique) = (args.key_options("unlocked"), args.key_options("unique"));
-    let (exist, absent) = (args.key_options("exists"), args.key_options("absent"));
+    let unlocked = args.key_options("unlocked");
+    let unique = args.key_options("unique");
+    let exist = args.key_options("exists");
+    let absent = args.key_options("absent");
     let expected = args.options("expect");
-    let (primary, secondaries) = (args.key_option("primary"), args.key_options("secondary"));
+    let primary = args.key_option("primary");
+    let secondaries = args.key_options("secondary");
     let assertion_level = match args.option("assertions") {
         None => AssertionLevel::Strict,
         Some("fast") => AssertionLevel::Fast,
@@ -492,7 +503,8 @@ fn prewrite(args: &mut Arguments<'_>) -> Fallible<Prewrite> {
 }
 
 fn pessimistic_lock(args: &mut Arguments<'_>) -> Fallible<PessimisticLock> {
-    let (start_ts, for_update_ts) = (args.ts()?, args.ts()?);
+    let start_ts = args.ts()?;
+    let for_update_ts = args.ts()?;
     let absent = args.key_options("absent");
     let primary = args.key_option("primary");
     let command = PessimisticLock {

@@ -25,7 +25,8 @@ fn duplicates(store: &Store, since: u64, key_only: bool) -> Vec<String> {
     loop {
         let (found, next) = scan.page(&*store.snapshot()).unwrap();
         all.extend(found.iter().map(|version| {
-            let (key, value) = (version.key.escape_ascii(), version.value.escape_ascii());
+            let key = version.key.escape_ascii();
+            let value = version.value.escape_ascii();
             format!("{key}@{}={value}", version.commit_ts.0)
         }));
         match next {
@@ -37,7 +38,8 @@ fn duplicates(store: &Store, since: u64, key_only: bool) -> Vec<String> {
 
 #[test]
 fn versions_appear_at_their_commit_timestamp() {
-    let (mut store, long) = (Store::new(), "v".repeat(300));
+    let mut store = Store::new();
+    let long = "v".repeat(300);
     store.put_write("gone", 5, &put_record(4, "old"));
     store.put_write("newer", 30, &put_record(29, "new"));
     let pairs = [("gone", None), ("long", Some(&*long)), ("newer", Some("x")), ("s", Some(""))];
@@ -100,7 +102,8 @@ fn bad_requests_are_rejected() {
 
 #[test]
 fn duplicates_are_puts_that_replace_a_put() {
-    let (mut store, long) = (Store::new(), "v".repeat(300));
+    let mut store = Store::new();
+    let long = "v".repeat(300);
     for key in ["deleted", "old", "replaced"] {
         store.put_write(key, 3, &put_record(2, "1"));
         store.put_write(key, 5, &put_record(4, "2"));

@@ -103,7 +103,8 @@ fn search(name: &str) {
     let mut search = Search::new(plans);
     let executions = search.explore(&State::new(max_faults(&plans)));
     let executions = executions.unwrap_or_else(|reason| panic!("{name}: {reason}"));
-    let (states, commands) = (search.seen.len(), search.world.commands());
+    let states = search.seen.len();
+    let commands = search.world.commands();
     println!(
         "{name}: {states} states, {executions:.1e} interleavings, {commands} distinct commands"
     );

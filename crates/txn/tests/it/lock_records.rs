@@ -134,7 +134,8 @@ fn shared_record_with_an_invalid_holder_is_rejected() {
 #[test]
 fn full_shared_lock_blocks_until_a_holder_leaves() {
     for (primary_len, capacity) in [(1, HOLDERS_MAX as u64), (limits::KEY_BYTES_MAX, 8)] {
-        let (mut store, primary) = (Store::new(), bytes(vec![b'p'; primary_len]));
+        let mut store = Store::new();
+        let primary = bytes(vec![b'p'; primary_len]);
         for start_ts in 1..=capacity {
             store.run(&share(start_ts, &primary)).unwrap();
         }
@@ -154,7 +155,8 @@ fn pages_of_large_locks_resolve_in_small_entries() {
     let key = |number: usize| format!("{number:04}{}", "k".repeat(limits::KEY_BYTES_MAX - 4));
     let mutations = (0..200).map(|number| put(key(number), "v")).collect();
     store.must_prewrite(&prewrite(10, mutations).into_flush(NonZeroU64::MIN));
-    let (mut next, mut resolved) = (Some(Bytes::new()), 0);
+    let mut next = Some(Bytes::new());
+    let mut resolved = 0;
     while let Some(start) = next {
         let range = KeyRange { start, end: Bytes::new() };
         let locks;

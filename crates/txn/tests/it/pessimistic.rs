@@ -58,7 +58,9 @@ fn lock_prewrite_and_commit() {
     );
     store.must_prewrite(&prewrite_locked(10, 12, "k"));
     assert_eq!(store.lock("k").unwrap().kind, LockKind::Put);
-    let (keys, start_ts, commit_ts) = (list(["k"]), ts(10), ts(20));
+    let keys = list(["k"]);
+    let start_ts = ts(10);
+    let commit_ts = ts(20);
     store.run(&Commit { keys, start_ts, commit_ts, missing_is_success: false }).unwrap();
     assert_eq!(store.must_get("k", 20), Some(bytes("v")));
 }
@@ -288,7 +290,9 @@ fn check_txn_status_removes_stale_forced_lock() {
 fn commit_removes_leftover_pessimistic_lock_without_record() {
     let mut store = Store::new();
     store.run(&lock(10, 12, &["a", "b", "c"])).unwrap();
-    let (keys, start_ts, commit_ts) = (list(["a"]), ts(10), ts(20));
+    let keys = list(["a"]);
+    let start_ts = ts(10);
+    let commit_ts = ts(20);
     store.run(&Commit { keys, start_ts, commit_ts, missing_is_success: false }).unwrap();
     let keys = list(["b", "none"]);
     let resolved = store.run(&ResolveLocks { keys, txns: [(start_ts, commit_ts)].into() });

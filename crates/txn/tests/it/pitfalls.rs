@@ -14,7 +14,8 @@ use types::TimeStamp;
 use crate::support::{Store, bytes, key_error, list, ms, mutation, prewrite, put, put_record, ts};
 
 fn commit(start_ts: u64, commit_ts: u64, keys: &[&str]) -> Commit {
-    let (start_ts, commit_ts) = (ts(start_ts), ts(commit_ts));
+    let start_ts = ts(start_ts);
+    let commit_ts = ts(commit_ts);
     Commit { keys: list(keys), start_ts, commit_ts, missing_is_success: false }
 }
 

@@ -17,7 +17,8 @@ use types::TimeStamp;
 use crate::support::{Store, bytes, key_error, list, mutation, prewrite, put, put_record, ts};
 
 fn commit(store: &mut Store, start_ts: u64, commit_ts: u64, keys: &[&[u8]]) -> Result<(), Error> {
-    let (start_ts, commit_ts) = (ts(start_ts), ts(commit_ts));
+    let start_ts = ts(start_ts);
+    let commit_ts = ts(commit_ts);
     let keys = list(keys);
     store.run(&Commit { keys, start_ts, commit_ts, missing_is_success: true }).map(|_| ())
 }
@@ -341,7 +342,9 @@ fn test_commit_missing_prewrite_4b() {
     let mut store = Store::new();
     commit(&mut store, 100, 110, &[&[3]]).unwrap();
     assert_eq!(store.all(), []);
-    let (keys, start_ts, commit_ts) = (list([[3]]), ts(100), ts(110));
+    let keys = list([[3]]);
+    let start_ts = ts(100);
+    let commit_ts = ts(110);
     let strict = Commit { keys, start_ts, commit_ts, missing_is_success: false };
     let missing = KeyError::TxnLockNotFound { start_ts, key: bytes([3]) };
     assert_eq!(key_error(store.run(&strict)), missing, "TiKV clients should get an error");

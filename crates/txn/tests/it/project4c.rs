@@ -32,7 +32,8 @@ fn check_txn_status(store: &mut Store, lock_ts: TimeStamp, current_ts: TimeStamp
 /// Resolves a transaction as the executor does: scans for its locks, then runs `ResolveLocks` on
 /// their keys.
 fn resolve(store: &mut Store, start_ts: u64, commit_ts: u64) {
-    let (start_ts, commit_ts) = (ts(start_ts), ts(commit_ts));
+    let start_ts = ts(start_ts);
+    let commit_ts = ts(commit_ts);
     let snapshot = store.snapshot();
     let filter = |lock: &Lock| lock.start_ts == start_ts;
     let (found, rest) = find_locks(snapshot.as_ref(), &KeyRange::all(), filter, 16).unwrap();
@@ -94,7 +95,8 @@ fn test_rollback_committed_4c() {
     let before = store.all();
     let error = key_error(rollback(&mut store, 100, &[3]));
     // Clients receive this as an `abort` error.
-    let (start_ts, commit_ts) = (ts(100), ts(110));
+    let start_ts = ts(100);
+    let commit_ts = ts(110);
     assert_eq!(error, KeyError::Committed { start_ts, commit_ts, key: bytes([3]) });
     assert_eq!(store.all(), before);
 }
@@ -156,7 +158,8 @@ fn test_check_txn_status_ttl_not_expired_4c() {
 #[test]
 fn test_check_txn_status_rolled_back_4c() {
     let mut store = Store::new();
-    let (start_ts, other_ts) = (ms(100), ms(110));
+    let start_ts = ms(100);
+    let other_ts = ms(110);
     store.put_value([3], other_ts.0, [42]);
     store.put_lock([3], &Lock::new(LockKind::Put, &[3][..], other_ts, 8));
     store.put_write([3], start_ts.0, &Write::rollback(start_ts, false));

@@ -36,7 +36,8 @@ fn size_estimate_is_close_to_bytes_written() {
     let locks = Prewrite { primary: primary.clone(), ..prewrite(10, mutations()) };
     let estimate = check_size(&mut store, &locks);
     assert!(100 * primary.len() < estimate, "the estimate should include one primary key per lock");
-    let (start_ts, commit_ts) = (ts(10), ts(20));
+    let start_ts = ts(10);
+    let commit_ts = ts(20);
     let commit = Commit { keys: keys.clone(), start_ts, commit_ts, missing_is_success: false };
     check_size(&mut store, &commit);
     check_size(&mut store, &BatchRollback { keys: keys.clone(), start_ts: ts(30) });

@@ -93,7 +93,8 @@ impl Graph {
     fn has_g_single(&self) -> bool {
         let flows = |edge: Edge| matches!(edge, Edge::WriteWrite | Edge::WriteRead);
         let reaches = |from: usize, to: usize| {
-            let (mut to_visit, mut visited) = (vec![from], vec![false; self.edges.len()]);
+            let mut to_visit = vec![from];
+            let mut visited = vec![false; self.edges.len()];
             while let Some(node) = to_visit.pop() {
                 let next = self.edges[node].iter().filter(|(_, edge)| flows(*edge));
                 to_visit.extend(next.map(|(next, _)| *next).filter(|next| !visited[*next]));
@@ -125,7 +126,8 @@ impl Graph {
             let mut stack: Vec<(Visit, usize)> = vec![((start, false), 0)];
             visited[start][0] = VisitState::OnStack;
             while let Some(((node, after_rw), tried)) = stack.last_mut() {
-                let (node, after_rw) = (*node, *after_rw);
+                let node = *node;
+                let after_rw = *after_rw;
                 let Some((next, edge)) = self.edges[node].get(*tried).copied() else {
                     visited[node][usize::from(after_rw)] = VisitState::Done;
                     stack.pop();

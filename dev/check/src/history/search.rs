@@ -137,7 +137,8 @@ impl Search {
     /// Searches for a linearization that is consistent with every response.
     pub(super) fn run(&self) -> Result<(), SearchFailure<'_>> {
         let mut visited: BTreeMap<(usize, Configuration), u32> = BTreeMap::new();
-        let (mut furthest, mut prior_states) = (0, BTreeSet::new());
+        let mut furthest = 0;
+        let mut prior_states = BTreeSet::new();
         let begin = Configuration { content: None, linearized: Vec::new() };
         let mut path = Vec::new();
         let mut entered = Some(Frame { completion: 0, config: begin, deletes_used: 0, next: 0 });

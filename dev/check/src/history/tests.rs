@@ -181,7 +181,8 @@ fn matches_brute_force_on_random_histories() {
         let mut history = History::default();
         for number in 0..count {
             let pair = &times[2 * number as usize..][..2];
-            let (begin, end) = (pair[0].min(pair[1]), pair[0].max(pair[1]));
+            let begin = pair[0].min(pair[1]);
+            let end = pair[0].max(pair[1]);
             let content = |value: u64| Some(value).filter(|value| *value > 0);
             let value = number + 1;
             let action = match rng.below(5) {
@@ -246,8 +247,8 @@ fn checks_many_concurrent_no_ops_efficiently() {
         late.push(history.begin(action, 1 + number));
     }
     for value in 0..10 {
-        let (put, begin) =
-            (history.begin(Action::Put(10 + value), 100 + 4 * value), 100 + 4 * value);
+        let put = history.begin(Action::Put(10 + value), 100 + 4 * value);
+        let begin = 100 + 4 * value;
         history.completed(put, begin + 1, equals(None));
         let delete = history.begin(Action::Delete, begin + 2);
         history.completed(delete, begin + 3, equals(Some(10 + value)));

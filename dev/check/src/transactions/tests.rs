@@ -109,7 +109,8 @@ fn detects_lost_commit() {
 fn detects_lost_update() {
     let mut builder = Builder::default();
     builder.commit(&[A]);
-    let (one, other) = (builder.send(&[A]), builder.send(&[A]));
+    let one = builder.send(&[A]);
+    let other = builder.send(&[A]);
     for writer in [one, other] {
         builder.apply(writer, &[A]);
         let commit_ts = builder.tick();
@@ -199,7 +200,8 @@ fn detects_dependency_cycles() {
     let mut builder = Builder::default();
     builder.commit(&[A, B]);
     // Each transaction overwrites the other's write on a different key.
-    let (one, other) = (builder.history.begin(10), builder.history.begin(10));
+    let one = builder.history.begin(10);
+    let other = builder.history.begin(10);
     builder.history.sent(one, &[(A, 1), (B, other)]);
     builder.history.sent(other, &[(A, one), (B, 1)]);
     builder.now = 20;

@@ -225,7 +225,8 @@ impl Cluster {
     /// Adds a learner to a region without involving the scheduler.
     fn external_conf_change(&mut self) {
         let id = self.pick_region();
-        let (in_service, now) = (self.in_service(), self.now);
+        let in_service = self.in_service();
+        let now = self.now;
         let Some(store_id) = self.pick(&in_service) else { return };
         let group = &self.groups[&id];
         if group.is_joint() || group.info.region.peer_on(store_id).is_some() {

@@ -134,8 +134,8 @@ impl Cluster {
     fn check_region_tree(&mut self) {
         let regions = self.scheduler().scan_regions(&KeyRange::all(), 0).unwrap().value;
         for pair in regions.windows(2) {
-            let (KeyRange { end, .. }, KeyRange { start, .. }) =
-                (&pair[0].region.range, &pair[1].region.range);
+            let KeyRange { end, .. } = &pair[0].region.range;
+            let KeyRange { start, .. } = &pair[1].region.range;
             assert!(!end.is_empty() && end <= start, "regions overlap: {pair:?}");
         }
         for info in regions {
@@ -302,7 +302,8 @@ impl Cluster {
             }
             let known = self.scheduler().get_region_by_id(region.id).unwrap().value;
             let is_current = |known: &RegionInfo| {
-                let (size, leader) = (group.info.approximate_size, group.info.leader);
+                let size = group.info.approximate_size;
+                let leader = group.info.leader;
                 (&known.region, known.leader, known.approximate_size) == (region, leader, size)
             };
             if !known.is_some_and(|known| is_current(&known)) {
@@ -346,7 +347,8 @@ impl Cluster {
                 // A region with traffic stays where it is if moving it would unbalance the traffic.
                 for group in self.groups.values().filter(|group| group.rates == [0; 2]) {
                     let region = &group.info.region;
-                    let (on_from, on_to) = (region.peer_on(from), region.peer_on(to));
+                    let on_from = region.peer_on(from);
+                    let on_to = region.peer_on(to);
                     if on_from.is_some()
                         && on_to.is_none()
                         && total_weight(to) + 2 * weight(group) < total_weight(from)

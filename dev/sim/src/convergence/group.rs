@@ -33,7 +33,8 @@ pub(crate) struct Group {
 impl Group {
     pub(crate) fn new(info: RegionInfo, now: Duration) -> Group {
         let ids = || info.region.peers.iter().map(|peer| peer.id);
-        let (had_data, added_at) = (ids().collect(), ids().map(|id| (id, now)).collect());
+        let had_data = ids().collect();
+        let added_at = ids().map(|id| (id, now)).collect();
         Group {
             had_data,
             added_at,

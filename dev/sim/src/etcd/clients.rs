@@ -170,7 +170,8 @@ impl Session {
                         self.has_progressed |= wins;
                     }
                     _ => {
-                        let (lease, valid_until) = (*lease, *valid_until);
+                        let lease = *lease;
+                        let valid_until = *valid_until;
                         *slot = None;
                         return ensure(now >= valid_until, "leases never expire early", || {
                             format!("lease {lease} is gone at {now}, before {valid_until}")
@@ -196,7 +197,8 @@ impl Session {
 impl Client {
     pub(super) fn all() -> Vec<Client> {
         let watcher = |prefix, pause_max| {
-            let (watchers, keys) = (None, BTreeMap::new());
+            let watchers = None;
+            let keys = BTreeMap::new();
             Client::Watcher(Box::new(Mirror { prefix, pause_max, watchers, keys, revision: 0 }))
         };
         vec![
@@ -235,7 +237,8 @@ impl Mirror {
     }
 
     fn restart(&mut self, revision: Revision, kvs: Vec<Arc<KeyValue>>) {
-        let (keys, mut watchers) = (Keys::with_prefix(self.prefix.as_bytes()), Watchers::default());
+        let keys = Keys::with_prefix(self.prefix.as_bytes());
+        let mut watchers = Watchers::default();
         let watcher = Watcher { keys, next: revision + 1, prev_kv: true, ..Watcher::default() };
         watchers.create(None, watcher).expect("the watcher should be valid");
         self.keys = kvs.into_iter().map(|kv| (kv.key.clone(), kv)).collect();
@@ -263,7 +266,8 @@ impl Mirror {
 
     /// Applies the events of one revision.
     fn apply(&mut self, events: &[Event], checker: &mut Checker) -> Verdict {
-        let (last, next) = (self.revision, events[0].revision());
+        let last = self.revision;
+        let next = events[0].revision();
         // Every revision changes a key, so a watcher of all keys sees every revision.
         let is_next = if self.prefix == "/" { last + 1 == next } else { last < next };
         ensure(is_next, "a watcher misses nothing", || format!("revision {next} follows {last}"))?;

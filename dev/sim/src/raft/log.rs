@@ -85,7 +85,8 @@ impl DiskLog {
         let data = Bytes::copy_from_slice(checkpoint.bytes()?);
         let state = State::decode(&data)?;
         let bounds = self.log.bounds(GROUP).unwrap_or_default();
-        let (index, term) = (bounds.base_index, bounds.base_term);
+        let index = bounds.base_index;
+        let term = bounds.base_term;
         let memory = &mut self.memory;
         if index > 0 {
             // Apply a placeholder snapshot to set the log's base index and term. If the checkpoint

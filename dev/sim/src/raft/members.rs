@@ -99,7 +99,8 @@ mod tests {
         let mut rng = Rng::new(1);
         let mut conf = ConfState::of_voters([1, 2, 3]);
         conf.learners = vec![4];
-        let (mut joint, mut single) = (0, 0);
+        let mut joint = 0;
+        let mut single = 0;
         for _ in 0..500 {
             let change = random_change(&mut rng, &conf, &[5, 6], &BTreeSet::new());
             let Some(change) = change else { continue };

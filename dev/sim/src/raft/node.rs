@@ -231,7 +231,8 @@ impl RaftNode {
     }
 
     fn start(&mut self, context: &mut Context<'_, RaftNode>) {
-        let (peer, fingerprint) = (self.peer, self.state.fingerprint());
+        let peer = self.peer;
+        let fingerprint = self.state.fingerprint();
         report(context, Report::Started { peer, indexes: self.recovered_indexes, fingerprint });
         // Fire the first tick at a random point in the first interval.
         let first = context.rng.range(1..=self.tick);
@@ -248,7 +249,8 @@ impl RaftNode {
         match self.core.step(message) {
             Ok(()) | Err(raft::Error::UnknownPeer { .. }) => {}
             Err(error) => {
-                let (peer, error) = (self.peer, error.to_string());
+                let peer = self.peer;
+                let error = error.to_string();
                 report(context, Report::ContractViolation { peer, error });
             }
         }
@@ -350,7 +352,8 @@ impl RaftNode {
                 State::decode(&snapshot.data).expect("snapshot should decode as it did on install");
             self.conf = snapshot.meta.conf;
             count("snapshots_installed");
-            let (peer, index) = (self.peer, self.state.applied);
+            let peer = self.peer;
+            let index = self.state.applied;
             let fingerprint = self.state.fingerprint();
             report(context, Report::Restored { peer, index, fingerprint });
             report(context, Report::Members { index, conf: self.conf.clone() });
@@ -476,7 +479,8 @@ impl RaftNode {
     }
 
     fn send(&self, message: &Message, context: &mut Context<'_, RaftNode>) {
-        let (peer, term) = (self.peer, message.term);
+        let peer = self.peer;
+        let term = message.term;
         match &message.body {
             MessageBody::Vote { .. } => {
                 report(context, Report::Voted { peer, term, candidate: peer });
@@ -521,7 +525,8 @@ impl RaftNode {
             context.line(|| format!("{} configuration at {index}: {:?}", self.peer, self.conf));
             report(context, Report::Members { index, conf: self.conf.clone() });
         }
-        let (peer, fingerprint) = (self.peer, self.state.fingerprint());
+        let peer = self.peer;
+        let fingerprint = self.state.fingerprint();
         report(context, Report::Applied { peer, index, fingerprint });
         let command = Command::from_entry(entry);
         for PendingProposal { term, value } in self.proposals.remove(&index).unwrap_or_default() {
@@ -541,7 +546,8 @@ impl RaftNode {
         if self.installing.is_some() {
             return;
         }
-        let (applied, registers) = (self.state.applied, &self.state.registers);
+        let applied = self.state.applied;
+        let registers = &self.state.registers;
         self.reads_awaiting_apply.retain(|(index, id, key)| {
             if *index <= applied {
                 let value = registers.get(key).copied().unwrap_or(0);
@@ -641,7 +647,8 @@ impl Node for RaftNode {
 
 /// Returns true if `log` contains a conf change after index `applied`.
 pub(crate) fn has_conf_change(log: &DiskLog, applied: u64) -> bool {
-    let (low, high) = (log.first_index().max(applied + 1), log.last_index() + 1);
+    let low = log.first_index().max(applied + 1);
+    let high = log.last_index() + 1;
     let entries = || log.entries(low, high, usize::MAX);
     low < high && entries().is_ok_and(|found| found.iter().any(|e| e.kind == EntryKind::ConfChange))
 }

@@ -486,7 +486,8 @@ impl Clients {
     /// Appends a final read of each key's stored value to its history, then checks all histories.
     pub(super) fn finish(&mut self, stored: &BTreeMap<Bytes, Bytes>) -> Verdict {
         for key in 0..self.names.len() {
-            let (begin, end) = (self.next_time(), self.next_time());
+            let begin = self.next_time();
+            let end = self.next_time();
             let value = stored.get(&self.names[key]).map(|bytes| decode_value(bytes));
             let last = self.histories[key].begin(HistoryAction::Read, begin);
             self.histories[key].completed(last, end, Observation::Equals(value));

@@ -92,7 +92,8 @@ impl StateMachine for Kv {
             return Ok(0);
         }
         let parse = |reader: &mut Reader<'_>| {
-            let (kind, key) = (reader.u8()?, reader.owned()?);
+            let kind = reader.u8()?;
+            let key = reader.owned()?;
             let (expected, new) = match kind {
                 PUT => (None, Some(reader.u64()?)),
                 DELETE => (None, None),

@@ -128,7 +128,8 @@ impl Checker {
         let (_, since, first) = *self.first_timestamp.get_or_insert((pid, now, timestamp));
         // Responses may be reordered, so the subtraction saturates.
         let advanced = timestamp.physical_ms().saturating_sub(first.physical_ms());
-        let (advanced, time) = (Duration::from_millis(advanced), now.saturating_sub(since));
+        let advanced = Duration::from_millis(advanced);
+        let time = now.saturating_sub(since);
         if advanced + TSO_STALL_MAX < time * 9 / 10 || time * 11 / 10 + TSO_JUMP_MAX < advanced {
             let details =
                 format!("timestamp {timestamp} was issued {time:?} after timestamp {first}");

@@ -113,7 +113,8 @@ impl World {
     pub(super) fn replace_scheduler(&mut self, can_start: bool, rng: &mut Rng) {
         let Some(leader) = self.scheduler_leader() else { return };
         let voters = leader.confirmed_voters();
-        let (now, members) = (self.now(), &mut self.harness.members);
+        let now = self.now();
+        let members = &mut self.harness.members;
         let Some((machine, step)) = members.replacement else {
             let all_voters = members.by_machine.values().all(|member| voters.contains(member));
             if can_start && all_voters && voters.len() == members.machines.len() {

@@ -115,7 +115,8 @@ impl Placement {
     /// in flight.
     pub(super) fn others_are_healthy(&self, world: &World, leaving: StoreId) -> bool {
         let mut others = self.last_heartbeat.iter().filter(|(store, _)| **store != leaving);
-        let (now, timeout) = (world.now(), self.options.down_after / 2);
+        let now = world.now();
+        let timeout = self.options.down_after / 2;
         others.all(|(_, last_heartbeat)| now <= last_heartbeat + timeout)
             && world.schedulers_have_no_deferred()
             && world.harness.last_admin_request + RPC_LATENCY_MAX < now
@@ -245,7 +246,8 @@ impl Placement {
         let Some(known) = self.pick_region(world) else { return };
         let (Some(leader), region) = (known.leader, &known.region) else { return };
         let to = pick(&mut self.rng, &region.peers).id;
-        let (kind, region) = (RequestKind::TransferLeader { to }, (region.id, region.epoch));
+        let kind = RequestKind::TransferLeader { to };
+        let region = (region.id, region.epoch);
         world.send_admin_request(leader.store_id, region, kind);
     }
 
@@ -319,7 +321,8 @@ impl Placement {
         }
         let is_free = |store: &StoreId| region.peer_on(*store).is_none() && self.is_up(*store, now);
         let free: Vec<StoreId> = self.last_heartbeat.keys().copied().filter(is_free).collect();
-        let (id, role) = (PeerId(0), PeerRole::Learner);
+        let id = PeerId(0);
+        let role = PeerRole::Learner;
         let store_id = (!free.is_empty()).then(|| *pick(&mut self.rng, &free))?;
         Some(vec![(Some(role), Peer { id, store_id, role })])
     }

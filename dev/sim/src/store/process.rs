@@ -296,7 +296,8 @@ impl StoreProcess {
             self.futures.spawn(0, Box::pin(body));
         }
         self.storage.set_key_mode(KeyMode::Txn);
-        let (port, interval) = (harness.port.clone(), harness.options.persist_timestamp_interval);
+        let port = harness.port.clone();
+        let interval = harness.options.persist_timestamp_interval;
         let body = txn::record_seen(self.storage.clone(), port, interval);
         self.futures.spawn(0, Box::pin(body));
         // Stagger the ticks of different stores.

@@ -175,15 +175,18 @@ impl StoreProcess {
     /// Sends a store heartbeat, occasionally with a new incarnation. If the scheduler leader is
     /// new, also reports the highest IDs and timestamps that the store has seen.
     pub(super) fn heartbeat(&mut self, context: &mut ProcessContext<'_>) {
-        let (store_id, machine, pid) = (self.store_id, context.machine(), context.pid());
+        let store_id = self.store_id;
+        let machine = context.machine();
+        let pid = context.pid();
         if !self.registration.is_pending() && context.rng.chance(INCARNATION_PROBABILITY) {
             begin_incarnation(context.disk, &mut self.registration, context.rng);
         }
         let has_reported_seen = context.harness.reported_seen.contains(&store_id);
         let seen = if has_reported_seen { None } else { self.storage.seen().ok() };
-        let (registration_state, reports_seen) =
-            (self.registration.state().cloned(), seen.is_some());
-        let (newest, is_new) = (self.registration.incarnation(), self.registration.is_pending());
+        let registration_state = self.registration.state().cloned();
+        let reports_seen = seen.is_some();
+        let newest = self.registration.incarnation();
+        let is_new = self.registration.is_pending();
         let stats =
             StoreStats { store_id, capacity: 1 << 40, available: 1 << 39, ..StoreStats::default() };
         let faults_ended = context.harness.faults_ended;

@@ -142,7 +142,8 @@ impl Scenario for Cluster {
         }
         let world = World::new(root, world_options, Harness::new(root, &options, stores));
         world.trace.line(0, || format!("{swarm:#?}\n{options:#?}"));
-        let (leader, machine) = (options.election_max(), options.down_after);
+        let leader = options.election_max();
+        let machine = options.down_after;
         let timeouts = Timeouts { leader, machine, clock_jump: CLOCK_JUMP_MAX };
         Cluster {
             world,
@@ -375,7 +376,8 @@ impl Cluster {
             FollowUp::RollBackDisk(machine) => self.world.roll_back_scheduler(machine),
             FollowUp::CloneDisk(machine) => self.clones.make(&mut self.world, machine),
             FollowUp::DiskLost(machine) => {
-                let (old, now) = (self.world.harness.stores[machine], self.world.now());
+                let old = self.world.harness.stores[machine];
+                let now = self.world.now();
                 self.world.harness.stores[machine] = self.placement.replace(old, now);
             }
             FollowUp::ApplierStalls(machine, duration) => {

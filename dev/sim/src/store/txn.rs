@@ -208,8 +208,8 @@ impl Txns {
         self.outstanding_keys = Rc::new(RefCell::new(self.keys.all().into_iter().collect()));
         for key in self.keys.all() {
             let client = Rc::new(self.client(world).without_crashes());
-            let (recorder, outstanding_keys) =
-                (Rc::clone(&self.recorder), Rc::clone(&self.outstanding_keys));
+            let recorder = Rc::clone(&self.recorder);
+            let outstanding_keys = Rc::clone(&self.outstanding_keys);
             let body = Box::pin(async move {
                 workload::lock_until_success(&client, &key, &recorder).await;
                 outstanding_keys.borrow_mut().remove(&key);
@@ -228,14 +228,16 @@ impl Txns {
 
     fn client(&mut self, world: &World) -> Client {
         self.clients += 1;
-        let (port, spawn_queue) = (world.harness.port.clone(), Rc::clone(&self.spawn_queue));
+        let port = world.harness.port.clone();
+        let spawn_queue = Rc::clone(&self.spawn_queue);
         Client::new(self.clients, port, spawn_queue, self.rng.fork(), &self.options)
     }
 
     /// Starts a new workload client with an empty region cache.
     fn spawn_client(&mut self, world: &mut World) {
         let client = Rc::new(self.client(world));
-        let (keys, recorder) = (Rc::clone(&self.keys), Rc::clone(&self.recorder));
+        let keys = Rc::clone(&self.keys);
+        let recorder = Rc::clone(&self.recorder);
         let body = Box::pin(workload::run(client, keys, recorder, self.options.jobs));
         self.futures.spawn(self.clients, body);
     }

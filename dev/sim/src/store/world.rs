@@ -47,7 +47,8 @@ impl World {
     pub(super) fn open(&mut self, machine: MachineId) {
         let opened = match self.harness.stores.get(machine) {
             Some(&store_id) => {
-                let (now, rng) = (self.monotonic(machine), self.fork_rng(machine));
+                let now = self.monotonic(machine);
+                let rng = self.fork_rng(machine);
                 StoreProcess::open(store_id, self.disk(machine), &self.harness, now, rng)
                     .map(|store| (Process::Store(Box::new(store)), Event::Started.into()))
                     .map_err(|error| error.to_string())

@@ -58,7 +58,9 @@ pub struct Files {
 impl Files {
     /// Creates an empty file system.
     pub fn new(options: DiskOptions, rng: Rng) -> Files {
-        let (stalled_until, capacity, is_faulty) = (0, None, false);
+        let stalled_until = 0;
+        let capacity = None;
+        let is_faulty = false;
         Files { fs: SimFs::new(), options, rng, stalled_until, capacity, is_faulty }
     }
 

@@ -77,7 +77,8 @@ impl Trace {
     /// enabled.
     pub fn line(&self, now: Time, message: impl FnOnce() -> String) {
         if self.is_printed() {
-            let (millis, micros) = (now / 1000, now % 1000);
+            let millis = now / 1000;
+            let micros = now % 1000;
             println!("{:>8} {millis:>8}.{micros:03} {}", self.events, message());
         }
     }

@@ -101,7 +101,8 @@ fn run(scenario: Scenario) {
         return;
     }
     let seeds = env_number("RAFT_MIXED_SEEDS").unwrap_or(scenario.rounds * ROUND);
-    let (mut coverage, mut recovery_ticks) = (Coverage::default(), 0);
+    let mut coverage = Coverage::default();
+    let mut recovery_ticks = 0;
     for seed in 0..seeds {
         let _hint = ReplayHint { name, seed };
         let outcome = World::new(scenario, seed, Trace::Off).run(FAULT_TICKS);

@@ -22,7 +22,8 @@ const SHORT: Settings = Settings::with_chaos(2 * SECOND);
 fn assert_deterministic<S: Simulation>(count: u64) {
     let mut hashes = BTreeSet::new();
     for seed in 1000..1000 + count {
-        let (one, two) = (S::run(seed, SHORT), S::run(seed, SHORT));
+        let one = S::run(seed, SHORT);
+        let two = S::run(seed, SHORT);
         assert_eq!((one.hash, one.counts), (two.hash, two.counts), "seed {seed}");
         assert_eq!(one.probes, two.probes, "seed {seed}");
         hashes.insert(one.hash);

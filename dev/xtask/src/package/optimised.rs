@@ -87,7 +87,8 @@ fn record_profile(root: &Path) -> anyhow::Result<PathBuf> {
     // Delete the branch counts from earlier runs, which would otherwise be merged into this
     // profile.
     let _ = fs::remove_dir_all(&dir);
-    let (counts, profile) = (dir.join("counts"), dir.join("tinykv.profdata"));
+    let counts = dir.join("counts");
+    let profile = dir.join("tinykv.profdata");
     // Link with `cc`, because zig cannot link the profiler runtime. The resulting binary may need a
     // newer glibc, which does not matter because this binary is never distributed.
     let binary =

@@ -117,7 +117,8 @@ impl State {
             _ if key.is_empty() => (response, self.list(request.uri.query().unwrap())),
             (_, None) => (response.status(404), Bytes::new()),
             (_, Some(object)) => {
-                let (response, size) = (response.header("ETag", tag(&object)), object.len());
+                let response = response.header("ETag", tag(&object));
+                let size = object.len();
                 match header("Range").and_then(|range| range["bytes=".len()..].split_once('-')) {
                     None => (response, object),
                     Some((start, _)) => {
@@ -191,7 +192,8 @@ async fn writer_tolerates_any_single_request_fault() {
     let requests = healthy.state().requests;
     assert!(requests > 15, "{requests}");
     for (number, fault) in (1..=requests).flat_map(|number| FAULTS.map(|fault| (number, fault))) {
-        let (server, started) = (Server::default(), Instant::now());
+        let server = Server::default();
+        let started = Instant::now();
         server.state().fault = Some((number, fault));
         assert_eq!(
             run_workload(&server.storage("s3://b/p")).await,

@@ -17,9 +17,12 @@ use crate::{error::OpError, generator::sql};
 /// # Errors
 /// Returns an error if a store rejects a request or does not respond.
 pub(crate) async fn count(target: &TikvTarget) -> Result<u64, OpError> {
-    let (routes, dataset) = (target.routes(), target.dataset());
-    let (mut start, mut total) = (dataset.key(0), 0);
-    let (mut attempt, mut last_rejection) = (0, None);
+    let routes = target.routes();
+    let dataset = target.dataset();
+    let mut start = dataset.key(0);
+    let mut total = 0;
+    let mut attempt = 0;
+    let mut last_rejection = None;
     while start < *dataset.end() {
         let route = match last_rejection.take() {
             Some((route, error)) => recover(routes, &start, route, error, attempt).await?,

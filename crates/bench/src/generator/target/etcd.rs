@@ -95,7 +95,8 @@ impl EtcdTarget {
                 let client =
                     UnaryClient::new(routes::channel(&leader, &client::Security::default())?);
                 let client = client.max_decoding_message_size(limits::MESSAGE_BYTES_MAX);
-                let (dataset, shared) = (dataset.clone(), shared.clone());
+                let dataset = dataset.clone();
+                let shared = shared.clone();
                 Ok(EtcdConnection { client, dataset, shared, reads })
             })
             .collect::<Result<_, Error>>()?;

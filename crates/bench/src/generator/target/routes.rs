@@ -158,8 +158,9 @@ impl Routes {
     }
 
     fn new(client: Option<Client>, layout: KeyLayout, connections: usize) -> Routes {
-        let (table, stores, lookup_lock) =
-            (RefCell::default(), RefCell::default(), Mutex::default());
+        let table = RefCell::default();
+        let stores = RefCell::default();
+        let lookup_lock = Mutex::default();
         Routes { layout, connections, table, stores, client, lookup_lock }
     }
 
@@ -302,8 +303,9 @@ mod tests {
     use super::*;
 
     fn route(start: &str, end: &str) -> Rc<Route> {
-        let (store, address, context) =
-            (StoreId(1), "127.0.0.1:1".into(), RequestContext::default());
+        let store = StoreId(1);
+        let address = "127.0.0.1:1".into();
+        let context = RequestContext::default();
         let target = Target { store, address, context };
         let store = Store::open(&target, 0, &Security::default()).unwrap();
         let range = KeyRange::new(start.to_owned(), end.to_owned());

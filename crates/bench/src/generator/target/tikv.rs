@@ -123,7 +123,8 @@ impl TikvTarget {
         let servers = Servers::find(&client, stores.collect(), options.server_pids, options.status);
         let routes = Routes::of(client, layout, options.connections);
         routes.prefetch(&dataset.key(0), &dataset.key(dataset.count() - 1)).await?;
-        let (connections, batch) = (options.connections, options.batch);
+        let connections = options.connections;
+        let batch = options.batch;
         Ok(TikvTarget::new("tinykv", routes, servers, dataset, connections, batch, reads))
     }
 

@@ -129,7 +129,8 @@ impl TxnTarget {
         if snapshot.get(marker_key.clone()).await?.is_some() {
             return Ok(());
         }
-        let (bank, layout) = (connection.bank, connection.layout);
+        let bank = connection.bank;
+        let layout = connection.layout;
         let rows = bank.rows().map(|(key, row)| (layout.request_key(key), row));
         load::write(&self.connections, rows, bank.row_count(), bank.row_bytes).await?;
         let mut txn = connection.txns.begin().await?;
@@ -142,7 +143,8 @@ impl TxnTarget {
         let connection = self.connection();
         let snapshot = self.snapshot().await?;
         let transfers = connection.history();
-        let (mut sums, mut found) = (BTreeMap::new(), 0);
+        let mut sums = BTreeMap::new();
+        let mut found = 0;
         for table in Table::ALL {
             let prefix = connection.bank.prefix(table).into_bytes();
             let mut range = KeyRange::new(prefix.clone(), key::prefix_end(&prefix));
@@ -163,7 +165,8 @@ impl TxnTarget {
             }
             sums.insert(table.name(), sum);
         }
-        let (acknowledged, unknown) = (recording.puts, recording.errors.total());
+        let acknowledged = recording.puts;
+        let unknown = recording.errors.total();
         Ok(Audit { sums, found, acknowledged, unknown })
     }
 }

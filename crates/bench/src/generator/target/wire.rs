@@ -108,7 +108,8 @@ impl BatchMessage {
     pub(super) fn with_capacity(requests: usize) -> BatchMessage {
         /// The approximate size of a get with its context. The buffer grows as needed for puts.
         const TYPICAL_BYTES: usize = 128;
-        let (bytes, ids) = (requests * TYPICAL_BYTES, requests);
+        let bytes = requests * TYPICAL_BYTES;
+        let ids = requests;
         BatchMessage { requests: Vec::with_capacity(bytes), ids: Vec::with_capacity(ids) }
     }
 

@@ -93,7 +93,8 @@ impl GatesArgs {
     /// Parses load options from a command-line string, and applies this run's duration and data
     /// directory.
     pub(super) fn load(&self, line: &str) -> LoadArgs {
-        let (seconds, data_dir) = (self.seconds, self.data_dir.clone());
+        let seconds = self.seconds;
+        let data_dir = self.data_dir.clone();
         LoadArgs { seconds, data_dir, ..LoadArgs::from_line(line) }
     }
 }

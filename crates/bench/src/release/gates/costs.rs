@@ -115,7 +115,8 @@ pub(super) async fn backup(args: &GatesArgs) -> Measured {
 
 /// Runs a `tinykv` subcommand against the cluster and returns its duration.
 async fn timed(cluster: &Cluster, command: &[&str]) -> Result<Duration, Error> {
-    let (started, [endpoint]) = (clock::now(), cluster.endpoints());
+    let started = clock::now();
+    let [endpoint] = cluster.endpoints();
     unless_signalled(tinykv(&[command, &["--endpoints", &endpoint]].concat())).await?;
     Ok(clock::now() - started)
 }

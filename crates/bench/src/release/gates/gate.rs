@@ -55,7 +55,9 @@ impl Gate {
         bar: Threshold,
         measured: f64,
     ) -> Gate {
-        let (holds, what, note) = (bar.is_met(measured), what.into(), String::new());
+        let holds = bar.is_met(measured);
+        let what = what.into();
+        let note = String::new();
         Gate { gate, what, bar: bar.to_string(), measured, holds, note }
     }
 

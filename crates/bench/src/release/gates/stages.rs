@@ -115,7 +115,8 @@ pub(super) async fn puts(args: &GatesArgs) -> Measured {
         let p99 = |stats: fn(&Round) -> &WindowStats| {
             mean(&at_rate, |round| stats(round).p99_us as f64) / 1e3
         };
-        let (ours, theirs) = (p99(|round| &round.ours), p99(|round| &round.theirs));
+        let ours = p99(|round| &round.ours);
+        let theirs = p99(|round| &round.theirs);
         let note =
             format!("at {:.0} ops/s: tinykv {ours:.1} ms, etcd {theirs:.1} ms", capacity / 2.0);
         let ratio = or_nan(at_rate.p99_ratio_median);
@@ -153,8 +154,8 @@ pub(super) async fn regions(args: &GatesArgs) -> Measured {
         let what = format!("{} regions: throughput relative to one region", many.routes().count());
         gates.push(throughput_gate("G16", &what, Threshold::AtLeast(min_throughput), &comparison));
         let what = format!("{} regions: CPU per put relative to one region", many.routes().count());
-        let (threshold, cpu) =
-            (max_cpu.map_or(Threshold::None, Threshold::AtMost), comparison.cpu_ratio_median);
+        let threshold = max_cpu.map_or(Threshold::None, Threshold::AtMost);
+        let cpu = comparison.cpu_ratio_median;
         gates.push(Gate::new("G19", what, threshold, or_nan(cpu)));
     }
     Ok(gates)
@@ -211,7 +212,8 @@ pub(super) async fn data(args: &GatesArgs) -> Measured {
     let log = cluster.disk_bytes("raft") as f64 / STORES as f64 / f64::from(1 << 30);
     let start =
         restart(&mut cluster, &stored, &format!("1 GiB of data, {log:.2} GiB of Raft log")).await?;
-    let (what, ratio) = ("puts during compaction: p99 relative to baseline", disturbance.p99_ratio);
+    let what = "puts during compaction: p99 relative to baseline";
+    let ratio = disturbance.p99_ratio;
     let worst = "puts during compaction: worst second relative to request rate";
     Ok(vec![
         Gate::new("G20", what, Threshold::AtMost(3.0), ratio).with_note(note),
@@ -358,7 +360,8 @@ pub(super) async fn neighbors(args: &GatesArgs) -> Measured {
     let p99 = |what: &str, disturbance: &Disturbance| {
         let what = format!("{what} with 64 noisy neighbors: p99 relative to baseline");
         let ms = |stats: &WindowStats| stats.p99_us as f64 / 1e3;
-        let (disturbed, baseline) = (ms(&disturbance.disturbed), ms(&disturbance.quiet));
+        let disturbed = ms(&disturbance.disturbed);
+        let baseline = ms(&disturbance.quiet);
         let note = format!("{disturbed:.1} ms vs {baseline:.1} ms baseline");
         Gate::new("", what, Threshold::AtMost(5.0), disturbance.p99_ratio).with_note(note)
     };
@@ -401,7 +404,8 @@ pub(super) async fn slow_disk(args: &GatesArgs) -> Measured {
         let p50 = |stats: fn(&Round) -> &WindowStats| {
             mean(&comparison, |round| stats(round).p50_us as f64) / 1e3
         };
-        let (ours, theirs) = (p50(|round| &round.ours), p50(|round| &round.theirs));
+        let ours = p50(|round| &round.ours);
+        let theirs = p50(|round| &round.theirs);
         let gate = throughput_gate("", &what, Threshold::None, &comparison);
         let note = format!("{}; p50 {ours:.1} ms vs {theirs:.1} ms without the delay", gate.note);
         gates.push(gate.with_note(note));
@@ -427,7 +431,8 @@ async fn compare_with(
     workload: Workload,
     line: &str,
 ) -> Result<Comparison, Error> {
-    let (load, rounds) = (args.load(line), args.rounds);
+    let load = args.load(line);
+    let rounds = args.rounds;
     run_comparison(&CompareArgs { workload, with, rounds, load }, &cluster.endpoints()).await
 }
 

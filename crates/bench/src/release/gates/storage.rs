@@ -61,7 +61,8 @@ async fn measure(args: &GatesArgs, cluster: &Cluster) -> Measured {
     let call = CallOptions { timeout: TIMEOUT, attempt: TIMEOUT, ..CallOptions::default() };
     let options = Options { call, ..Options::default() };
     let raw = Client::connect(cluster.endpoints(), options).await?.raw();
-    let (keys, overwrites) = (KEYS / args.scale_down, OVERWRITES / args.scale_down);
+    let keys = KEYS / args.scale_down;
+    let overwrites = OVERWRITES / args.scale_down;
     let dataset = Dataset::new(b"", keys, VALUE_BYTES);
     let range = KeyRange::new(dataset.key(0), dataset.end().clone());
     let mib = |pairs: u64| pairs as f64 * (KEY_BYTES + VALUE_BYTES) as f64 / MIB;
@@ -88,7 +89,8 @@ async fn measure(args: &GatesArgs, cluster: &Cluster) -> Measured {
         process::peak_bytes(&cluster.store_pids()).map_or(f64::NAN, |bytes| bytes as f64 / MIB);
     let at_most =
         |what, limit: f64, measured| Gate::new("", what, Threshold::AtMost(limit), measured);
-    let (load_disk, scan_ratio) = (load.disk_mib / mib(keys), empty_scan / live_scan);
+    let load_disk = load.disk_mib / mib(keys);
+    let scan_ratio = empty_scan / live_scan;
     Ok(vec![
         at_most("load: bytes written per byte loaded", 2.8, load.written_mib / mib(keys))
             .with_note(load.note),

@@ -148,7 +148,8 @@ impl Neighbor {
     ) -> Result<Vec<Neighbor>, Error> {
         let client = Client::connect(endpoints, client::Options::default()).await?;
         let routes = |layout| Rc::new(Routes::of(client.clone(), layout, count));
-        let (raw, txn) = (routes(client.layout()), routes(client.txn_layout()));
+        let raw = routes(client.layout());
+        let txn = routes(client.txn_layout());
         if !matches!(client.layout(), KeyLayout::RawV2 { .. }) {
             let message = "neighbors send both raw and transactional requests, so the cluster needs \
                  storage.api v2";
@@ -194,7 +195,8 @@ impl Neighbor {
             }
             Kind::RawBatchPut => self.put_pairs(&self.private_prefix(b"batch"), pairs).await,
             Kind::RawGet => {
-                let (key, rpc) = (large_key(self.client.layout(), size, 0), "/tikvpb.Tikv/RawGet");
+                let key = large_key(self.client.layout(), size, 0);
+                let rpc = "/tikvpb.Tikv/RawGet";
                 let get = |context| kvrpcpb::RawGetRequest {
                     context,
                     key: key.clone(),
@@ -255,8 +257,8 @@ impl Neighbor {
                 self.raw.call(rpc, &start_key, delete).await
             }
             Kind::KvGet => {
-                let (key, version) =
-                    (large_key(self.client.txn_layout(), size, 0), self.now().await?);
+                let key = large_key(self.client.txn_layout(), size, 0);
+                let version = self.now().await?;
                 let get = |context| kvrpcpb::GetRequest {
                     context,
                     key: key.clone(),
@@ -268,8 +270,8 @@ impl Neighbor {
                     .await
             }
             Kind::KvBatchGet => {
-                let (keys, version) =
-                    (large_keys(self.client.txn_layout(), size), self.now().await?);
+                let keys = large_keys(self.client.txn_layout(), size);
+                let version = self.now().await?;
                 let rpc = rpc_spec("/tikvpb.Tikv/KvBatchGet", Expected::Found(VALUES * value));
                 let get = |context| kvrpcpb::BatchGetRequest {
                     context,
@@ -280,7 +282,8 @@ impl Neighbor {
                 self.txn.call(rpc, &keys[0], get).await
             }
             Kind::KvScan => {
-                let (start_key, version) = (self.row_key(0), self.now().await?);
+                let start_key = self.row_key(0);
+                let version = self.now().await?;
                 let rpc = rpc_spec("/tikvpb.Tikv/KvScan", Expected::Found(pairs * PAIR_BYTES));
                 let scan = |context| kvrpcpb::ScanRequest {
                     context,
@@ -448,11 +451,10 @@ impl Neighbor {
             output_offsets: vec![0],
             ..Default::default()
         };
-        let (start, start_ts) = (self.row_key(0), self.now().await?);
-        let (range, data) = (
-            coprocessor::KeyRange { start: start.clone(), end: self.row_key(rows) },
-            Bytes::from(prost::Message::encode_to_vec(&plan)),
-        );
+        let start = self.row_key(0);
+        let start_ts = self.now().await?;
+        let range = coprocessor::KeyRange { start: start.clone(), end: self.row_key(rows) };
+        let data = Bytes::from(prost::Message::encode_to_vec(&plan));
         let select = |context| coprocessor::Request {
             context,
             tp: 103,

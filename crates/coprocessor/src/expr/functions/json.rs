@@ -123,7 +123,8 @@ fn append(
     document: Json<'_>,
     appends: Pairs<'_, &[u8], Json<'_>>,
 ) -> Result<Option<JsonBuf>> {
-    let (mut paths, mut changed) = (Paths::new(site)?, None);
+    let mut paths = Paths::new(site)?;
+    let mut changed = None;
     for (nth, (text, value)) in (1..).step_by(2).zip(appends.iter()) {
         let Some(text) = text else { return Ok(None) };
         let path = paths.parse(cx, nth, text)?;

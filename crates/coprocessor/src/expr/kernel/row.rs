@@ -39,7 +39,8 @@ pub(crate) fn apply<'a, 'v, M, F: RowFunction<'v, M>>(
 ) -> Result<Vector<'a>, RowError> {
     let bound = F::bind(Operands::new(operands, site));
     let has_long_values = operands.iter().any(Borrowed::has_variable_size);
-    let (mut values, mut nulls) = (Vec::with_capacity(rows), Vec::new());
+    let mut values = Vec::with_capacity(rows);
+    let mut nulls = Vec::new();
     for row in 0..rows {
         let at_row = |error| RowError { position: row, error };
         if has_long_values {

@@ -223,7 +223,9 @@ fn distinct(sketch: &tipb::FmSketch) -> u64 {
 
 fn show_columns(response: &AnalyzeColumnsResp, out: &mut String) -> Fallible<()> {
     for column in &response.collectors {
-        let (count, nulls, size) = (column.count(), column.null_count(), column.total_size());
+        let count = column.count();
+        let nulls = column.null_count();
+        let size = column.total_size();
         let distinct = distinct(column.fm_sketch.as_ref().unwrap());
         let sample = show_datums(&column.samples.concat());
         writeln!(out, "values={count} nulls={nulls} distinct={distinct} size={size} {sample}")?;
@@ -231,8 +233,10 @@ fn show_columns(response: &AnalyzeColumnsResp, out: &mut String) -> Fallible<()>
     if let Some(rows) = &response.row_collector {
         writeln!(out, "rows={}", rows.count())?;
         for (at, sketch) in rows.fm_sketch.iter().enumerate() {
-            let (name, distinct) = (NAMES.get(at).unwrap_or(&"group"), distinct(sketch));
-            let (nulls, size) = (rows.null_counts[at], rows.total_size[at]);
+            let name = NAMES.get(at).unwrap_or(&"group");
+            let distinct = distinct(sketch);
+            let nulls = rows.null_counts[at];
+            let size = rows.total_size[at];
             writeln!(out, "{name}: nulls={nulls} distinct={distinct} size={size}")?;
         }
         for sample in &rows.samples {
@@ -247,8 +251,11 @@ fn show_index(response: &AnalyzeIndexResp, out: &mut String) -> Fallible<()> {
     let sketch = response.collector.as_ref().unwrap().fm_sketch.as_ref().unwrap();
     writeln!(out, "distinct={} sketch={}", histogram.ndv(), distinct(sketch))?;
     for bucket in &histogram.buckets {
-        let (lower, upper) = (show_datums(bucket.lower_bound()), show_datums(bucket.upper_bound()));
-        let (count, repeats, ndv) = (bucket.count(), bucket.repeats(), bucket.ndv);
+        let lower = show_datums(bucket.lower_bound());
+        let upper = show_datums(bucket.upper_bound());
+        let count = bucket.count();
+        let repeats = bucket.repeats();
+        let ndv = bucket.ndv;
         writeln!(out, "bucket {lower} to {upper} count={count} repeats={repeats} ndv={ndv:?}")?;
     }
     if let Some(counts) = &response.cms {
@@ -348,7 +355,8 @@ fn only_sampled_rows_count_towards_the_budget() {
 
 #[test]
 fn year_is_one_value_in_both_row_formats() {
-    let (mut old_format, mut year) = (Vec::new(), Vec::new());
+    let mut old_format = Vec::new();
+    let mut year = Vec::new();
     Datum::Int(2_024).write_value(&mut year);
     Datum::Int(2).write_value(&mut old_format);
     old_format.extend(&year);

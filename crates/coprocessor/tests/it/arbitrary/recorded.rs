@@ -14,7 +14,9 @@ const QUOTA: usize = 4 << 20;
 /// Runs each recorded request [`ROUNDS`] times after applying `damage`. Returns the errors, and the
 /// number of requests that succeeded.
 fn run_damaged(damage: impl Fn(&mut Exchange, &mut Rng)) -> (Vec<Error>, usize) {
-    let (exchanges, mut errors, mut succeeded) = (exchanges(), Vec::new(), 0);
+    let exchanges = exchanges();
+    let mut errors = Vec::new();
+    let mut succeeded = 0;
     for seed in 0..ROUNDS {
         println!("seed {seed}");
         let mut rng = Rng::with_seed(seed);

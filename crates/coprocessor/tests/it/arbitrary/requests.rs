@@ -56,7 +56,8 @@ fn target(name: &'static str, seeds: Vec<Vec<u8>>, prefix: &[u8], handler: Handl
 }
 
 pub(super) fn targets() -> Vec<Target> {
-    let (record, entries) = (key::record_key(TABLE, 0), key::index_key(TABLE, 1, &[], None));
+    let record = key::record_key(TABLE, 0);
+    let entries = key::index_key(TABLE, 1, &[], None);
     let records = &record[..record.len() - 8];
     let plans = |prefix: &[u8]| -> Vec<Vec<u8>> {
         let lines = PLANS.lines().filter(|line| !line.starts_with('#'));
@@ -80,7 +81,8 @@ pub(super) fn targets() -> Vec<Target> {
         cmsketch_width: Some(8),
         ..Default::default()
     };
-    let (columns, index) = (columns_request(columns).into(), index_request(index).into());
+    let columns = columns_request(columns).into();
+    let index = index_request(index).into();
     vec![
         target("table scan plans", plans(records), records, select),
         target("index scan plans", plans(&entries), &entries, select),

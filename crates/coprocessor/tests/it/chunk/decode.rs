@@ -99,7 +99,8 @@ fn show_datum(datum: Datum<'_>, ty: &FieldType, zone: &TimeZone) -> String {
 
 fn read_column(input: &mut &[u8], ty: &FieldType) -> Vec<String> {
     let mut take = |len: usize| input.split_off(..len).unwrap();
-    let (rows, nulls) = (number(take(4)) as usize, number(take(4)) as usize);
+    let rows = number(take(4)) as usize;
+    let nulls = number(take(4)) as usize;
     let bitmap = (nulls != 0).then(|| take(rows.div_ceil(8)));
     let is_null = |at: usize| bitmap.is_some_and(|bitmap| bitmap[at / 8] >> (at % 8) & 1 == 0);
     assert_eq!((0..rows).filter(|&at| is_null(at)).count(), nulls);

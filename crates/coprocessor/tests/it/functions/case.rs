@@ -72,7 +72,8 @@ const FLAGS: [(&str, FieldFlags); 7] = [
 impl Case {
     /// Returns a case of a `SELECT` in UTC.
     pub(super) fn of(call: Call) -> Case {
-        let (flags, time_zone_name) = (Some(STATEMENTS[0].1), Some("UTC".into()));
+        let flags = Some(STATEMENTS[0].1);
+        let time_zone_name = Some("UTC".into());
         Case { call, options: DagRequest { flags, time_zone_name, ..DagRequest::default() } }
     }
 
@@ -193,7 +194,8 @@ impl<'a> Parser<'a> {
         if !self.eat("'") {
             return Ok(self.take_while(|c| !",) ".contains(c)).into());
         }
-        let (mut text, mut rest) = (Vec::new(), self.0.as_bytes());
+        let mut text = Vec::new();
+        let mut rest = self.0.as_bytes();
         loop {
             let (byte, len) = match rest {
                 [b'\'', ..] => break,

@@ -26,7 +26,8 @@ pub(super) fn parse(field_type: &mut FieldType, bytes: &[u8]) -> Parsed<Vec<u8>>
     if sql_type.is_string() {
         return Ok(stored(field_type, bytes));
     }
-    let (text, mut out) = (str::from_utf8(bytes)?, Vec::new());
+    let text = str::from_utf8(bytes)?;
+    let mut out = Vec::new();
     let fraction = text.split_once('.').map_or("", |(_, fraction)| fraction);
     let scale = fraction.len() as i32;
     match (sql_type, sql_type.time_kind()) {
@@ -64,7 +65,11 @@ pub(super) fn parse(field_type: &mut FieldType, bytes: &[u8]) -> Parsed<Vec<u8>>
             let mut fields = text.split(['-', ' ', ':', '.']);
             let year = fields.next().unwrap_or("").parse()?;
             let mut next = || fields.next().map_or(Ok(0), str::parse);
-            let (month, day, hour, minute, second) = (next()?, next()?, next()?, next()?, next()?);
+            let month = next()?;
+            let day = next()?;
+            let hour = next()?;
+            let minute = next()?;
+            let second = next()?;
             let microsecond = format!("{fraction:0<6}").parse()?;
             let parts = TimeParts { year, month, day, hour, minute, second, microsecond };
             datum::write_uint(&mut out, Time::new(parts, kind, fsp)?.to_packed());

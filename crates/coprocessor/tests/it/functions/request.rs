@@ -89,7 +89,8 @@ pub(super) fn send(
     source
         .all
         .extend((0..).zip(rows).map(|(handle, row)| (key::record_key(1, handle), row.clone())));
-    let (request, mut budget) = (request.into(), Fixed(Quota(quota_bytes)));
+    let request = request.into();
+    let mut budget = Fixed(Quota(quota_bytes));
     let response = coprocessor::select(request, &[all_records(1)], &mut source, &mut budget)?;
     Ok(SelectResponse::decode(&response[..]).unwrap())
 }

@@ -60,7 +60,9 @@ pub(crate) fn all_of(plan: &DagRequest) -> KeyRange {
 impl Store {
     /// Inserts a row, given as its handle followed by `column=value` pairs.
     pub(crate) fn add(&mut self, row: &str) -> Fallible<()> {
-        let (mut writer, mut a, mut b) = (RowWriter::new(), Datum::Null, Datum::Null);
+        let mut writer = RowWriter::new();
+        let mut a = Datum::Null;
+        let mut b = Datum::Null;
         let (handle, cells) = row.split_once(' ').unwrap_or((row, ""));
         let handle: i64 = handle.parse()?;
         for cell in cells.split_whitespace() {

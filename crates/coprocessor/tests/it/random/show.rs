@@ -45,7 +45,8 @@ fn executor(step: &Executor) -> String {
         return format!("table scan of columns {}, desc: {}", columns(&scan.columns), scan.desc());
     }
     if let Some(scan) = &step.idx_scan {
-        let (desc, unique) = (scan.desc(), scan.unique());
+        let desc = scan.desc();
+        let unique = scan.unique();
         let columns = columns(&scan.columns);
         return format!(
             "index scan {} of columns {columns}, desc: {desc}, unique: {unique}",
@@ -61,7 +62,8 @@ fn executor(step: &Executor) -> String {
         }
         ExecType::TypeAggregation | ExecType::TypeStreamAgg => {
             let aggregation = step.aggregation.as_ref().unwrap();
-            let (functions, groups) = (&aggregation.agg_func, &aggregation.group_by);
+            let functions = &aggregation.agg_func;
+            let groups = &aggregation.group_by;
             format!("{:?} {} by {}", step.tp(), exprs(functions), exprs(groups))
         }
         ExecType::TypeTopN => {

@@ -98,7 +98,8 @@ fn long_paths_do_not_overflow_the_stack() {
 
 #[test]
 fn search_without_matches_is_bounded() {
-    let (document, path) = (numbers(1000), [path(&format!("${}.a", "**[0]".repeat(1000)))]);
+    let document = numbers(1000);
+    let path = [path(&format!("${}.a", "**[0]".repeat(1000)))];
     let search = |mut limits| document.as_json().extract(&path, &mut limits).unwrap_err();
     assert_eq!(search(Limits::work(1 << 20)), Failure::Time);
     assert_eq!(search(Limits::memory(1 << 20)), Failure::Memory);
@@ -107,8 +108,10 @@ fn search_without_matches_is_bounded() {
 #[test]
 fn inflating_operations_respect_the_memory_limit() {
     let document = nested(90, &format!("\"{}\"", "x".repeat(100_000)));
-    let (document, limits) = (document.as_json(), &mut Limits::memory(1 << 20));
-    let (copies, end) = ([document; 20], path("$[99]"));
+    let document = document.as_json();
+    let limits = &mut Limits::memory(1 << 20);
+    let copies = [document; 20];
+    let end = path("$[99]");
     for result in [
         document.extract(&[path("$**.a")], limits).map(Option::unwrap),
         document.extract(&[&path("$"); 20], limits).map(Option::unwrap),
@@ -124,9 +127,11 @@ fn inflating_operations_respect_the_memory_limit() {
 
 #[test]
 fn quadratic_operations_respect_the_work_limit() {
-    let (list, limits) = (numbers(2000), || Limits::work(1 << 20));
+    let list = numbers(2000);
+    let limits = || Limits::work(1 << 20);
     assert_eq!(list.as_json().contains(list.as_json(), &mut limits()), Err(Failure::Time));
-    let (object, first) = (parse(r#"{"a": 1}"#), path("$[0]"));
+    let object = parse(r#"{"a": 1}"#);
+    let first = path("$[0]");
     let writes = [(&first, Json::NULL); 2000];
     for result in [
         JsonBuf::merge(&[object.as_json(); 2000], &mut limits()),
@@ -138,8 +143,10 @@ fn quadratic_operations_respect_the_work_limit() {
 
 #[test]
 fn results_have_a_bounded_depth() {
-    let (deepest, limits) = (nested(100, "1"), &mut Limits::none());
-    let (deepest, root) = (deepest.as_json(), path("$"));
+    let deepest = nested(100, "1");
+    let limits = &mut Limits::none();
+    let deepest = deepest.as_json();
+    let root = path("$");
     for result in [
         JsonBuf::array(&[deepest], limits),
         JsonBuf::object(&[(&b"k"[..], deepest)], limits),
@@ -149,7 +156,8 @@ fn results_have_a_bounded_depth() {
         assert_eq!(result.err(), Some(Failure::Json(JsonError::TooDeep)));
     }
     // TiDB lets JSON_EXTRACT wrap any document. The limit of the format still applies.
-    let (mut document, paths) = (deepest.to_buf(), [root, path("$.none")]);
+    let mut document = deepest.to_buf();
+    let paths = [root, path("$.none")];
     for _ in 100..199 {
         document = document.as_json().extract(&paths, limits).unwrap().unwrap();
     }

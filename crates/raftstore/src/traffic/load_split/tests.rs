@@ -30,7 +30,8 @@ struct Model {
 
 impl Model {
     fn new(limits: LoadLimits) -> Model {
-        let (splitter, regions) = (LoadSplitter::new(limits), vec![Arc::default()]);
+        let splitter = LoadSplitter::new(limits);
+        let regions = vec![Arc::default()];
         Model { splitter, encoding: KeyEncoding::Raw, regions, rng: Rng::new(1) }
     }
 

@@ -54,7 +54,8 @@ impl GenericTest {
         let number = |name: &str, default: u64| {
             std::env::var(name).map_or(default, |value| value.parse().unwrap())
         };
-        let (from, seeds) = (number("COURSE_FROM", 1), number("COURSE_SEEDS", 1));
+        let from = number("COURSE_FROM", 1);
+        let seeds = number("COURSE_SEEDS", 1);
         for seed in from..from + seeds {
             println!("seed {seed}: COURSE_FROM={seed}");
             Run::new(seed, self).run();
@@ -178,7 +179,8 @@ impl Cleaner {
             Some(Response::Values(values)) => self.client.check(&values),
             Some(_) => self.deleted += 1,
         }
-        let (cf, key) = (types::Cf::Default, key(self.client.id, self.deleted));
+        let cf = types::Cf::Default;
+        let key = key(self.client.id, self.deleted);
         let delete = Request::Change(Modify::Delete { cf, key });
         self.operation = Operation::new(delete, course.cluster.now());
         self.deleted < self.client.puts

@@ -71,7 +71,8 @@ impl NetworkChaos {
             return;
         }
         if self.partitions {
-            let (mut one, mut other) = (Vec::new(), Vec::new());
+            let mut one = Vec::new();
+            let mut other = Vec::new();
             for store in 1..=course.stores {
                 if course.cluster.rng().chance(0.5) { one.push(store) } else { other.push(store) }
             }

@@ -104,7 +104,8 @@ fn sealed_source_resolves_no_timestamp() {
 fn merged_region_resolves_below_the_locks_of_the_source() {
     check(&["merge_keeps_resolved_ts"], |seed| {
         let mut pair = Pair::new(seed);
-        let (target, lock) = (pair.target.id, [(KeyRange::new("x", "x\0"), TimeStamp(50))]);
+        let target = pair.target.id;
+        let lock = [(KeyRange::new("x", "x\0"), TimeStamp(50))];
         resolve(&mut pair, FIRST, 100, &lock);
         assert_eq!(resolved(&pair, target), [100; 3]);
         pair.until("a lock scan starts", |pair| pair.nodes[&FIRST].lock_scan_since.is_some());

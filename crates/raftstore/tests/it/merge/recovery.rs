@@ -29,7 +29,8 @@ fn force_leader(pair: &mut Pair, region: &Region, range: KeyRange) -> Outcome {
 /// the merged region, which the scheduler still has in its cache.
 fn recover_target_without_commit(pair: &mut Pair) -> Region {
     pair.commit_without_third();
-    let (target, merged) = (pair.target.clone(), pair.region("x"));
+    let target = pair.target.clone();
+    let merged = pair.region("x");
     lose_quorum(pair);
     assert_eq!(force_leader(pair, &target, KeyRange::all()), Outcome::Accepted);
     assert_eq!(pair.region("a").range, target.range);
@@ -67,7 +68,8 @@ fn merging_leader_steps_down_without_a_quorum() {
 fn target_is_recovered_before_its_source() {
     check(&["source_is_recovered_first"], |seed| {
         let mut pair = Pair::new(seed);
-        let (target, source) = (pair.target.clone(), pair.source.clone());
+        let target = pair.target.clone();
+        let source = pair.source.clone();
         pair.propose_seal();
         pair.block(target.id, SECOND);
         let begin = pair.status(THIRD, target.id).last_index;
@@ -108,7 +110,8 @@ fn last_copy_of_the_source_survives_until_its_recovery() {
 fn source_that_recovery_skips_is_destroyed_in_the_end() {
     let mut pair = Pair::new(1);
     let merged = recover_target_without_commit(&mut pair);
-    let (source, child) = (pair.source.id, lost_child(&pair, &merged));
+    let source = pair.source.id;
+    let child = lost_child(&pair, &merged);
     pair.run_until(1000, "the source is destroyed", |cluster| {
         cluster.region_fetched(THIRD, child.clone());
         cluster.nodes[&THIRD].store.raft_status(source).is_none()

@@ -124,7 +124,8 @@ mod tests {
     fn waiters_are_granted_in_fifo_order() {
         let mut budget = Budget::new(100);
         assert_eq!((budget.grow(0, 50), budget.grow(0, 50)), (Ok(()), Ok(())));
-        let (large, small) = (budget.enqueue(100), budget.enqueue(10));
+        let large = budget.enqueue(100);
+        let small = budget.enqueue(10);
         assert_eq!(budget.release(50), []);
         assert_eq!(
             budget.grow(50, 51),
@@ -139,7 +140,9 @@ mod tests {
     fn cancelling_a_waiter_unblocks_later_waiters() {
         let mut budget = Budget::new(100);
         budget.force_reserve(50);
-        let (large, small, other) = (budget.enqueue(200), budget.enqueue(30), budget.enqueue(20));
+        let large = budget.enqueue(200);
+        let small = budget.enqueue(30);
+        let other = budget.enqueue(20);
         assert_eq!(budget.cancel(large), [(small, 30), (other, 20)]);
         assert_eq!(budget.cancel(small), [], "cancelling a granted waiter should be a no-op");
         budget.force_reserve(70);

@@ -97,8 +97,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn waiting_request_closes_stuck_connection() {
-        let (requests, response_quota) =
-            (MemoryQuota::new(QUOTA_BYTES), MemoryQuota::new(QUOTA_BYTES));
+        let requests = MemoryQuota::new(QUOTA_BYTES);
+        let response_quota = MemoryQuota::new(QUOTA_BYTES);
         let permit = requests.reserve(QUOTA_BYTES, &response_quota).await;
         let stuck = Connection::new().serve(async {
             let _reservations = (permit, response_quota.charge(vec![0; QUOTA_BYTES / 2].into()));

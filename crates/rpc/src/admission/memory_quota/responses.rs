@@ -205,7 +205,8 @@ mod tests {
             let start = Instant::now();
             (connection.serve(served).await, start.elapsed().as_secs())
         };
-        let (stuck, slow) = (connection(quota.clone(), false), connection(quota.clone(), true));
+        let stuck = connection(quota.clone(), false);
+        let slow = connection(quota.clone(), true);
         let waiter = async {
             tokio::time::sleep(Duration::from_secs(1)).await;
             let start = Instant::now();

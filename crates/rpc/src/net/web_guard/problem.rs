@@ -32,7 +32,8 @@ impl Problem {
 
     /// Converts a rejection by a [`Caller`](crate::net::acceptor::Caller).
     pub fn denied(rejection: &tonic::Status) -> Problem {
-        let (code, message) = (Code::RoleMissing, rejection.message());
+        let code = Code::RoleMissing;
+        let message = rejection.message();
         let detail = message.strip_suffix(&format!(" [{code}]")).unwrap_or(message);
         Problem::new(StatusCode::FORBIDDEN, code, detail)
     }

@@ -190,7 +190,8 @@ async fn browser_gets_the_rejection_as_text() {
 #[tokio::test]
 async fn released_routes_reject_only_browsers() {
     let config = Config::default();
-    let (router, guard) = (protect_from_browsers(routes(), &config, ""), Guard::new(&config, ""));
+    let router = protect_from_browsers(routes(), &config, "");
+    let guard = Guard::new(&config, "");
     let name = ("host", "pd.internal:2379");
     let node = [name, ("accept-language", "*"), ("sec-fetch-mode", "cors")];
     let powershell = [name, ("user-agent", "Mozilla/5.0 (Windows NT) WindowsPowerShell/5.1")];

@@ -149,7 +149,9 @@ pub(super) fn response(outcome: Outcome) -> Response {
     let int = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
     match outcome {
         Outcome::Range { revision, kvs, count, more } => {
-            let (header, kvs, count) = (header(revision), all(kvs), int(count));
+            let header = header(revision);
+            let kvs = all(kvs);
+            let count = int(count);
             Response::ResponseRange(pb::RangeResponse { header, kvs, more, count })
         }
         Outcome::Put { revision, prev_kv } => {
@@ -157,7 +159,9 @@ pub(super) fn response(outcome: Outcome) -> Response {
             Response::ResponsePut(pb::PutResponse { header: header(revision), prev_kv })
         }
         Outcome::Delete { revision, deleted, prev_kvs } => {
-            let (header, deleted, prev_kvs) = (header(revision), int(deleted), all(prev_kvs));
+            let header = header(revision);
+            let deleted = int(deleted);
+            let prev_kvs = all(prev_kvs);
             Response::ResponseDeleteRange(pb::DeleteRangeResponse { header, deleted, prev_kvs })
         }
         Outcome::Txn { succeeded, outcomes } => {

@@ -42,7 +42,8 @@ impl Lease for EtcdService {
             let tenant = sender.tenant();
             let reply =
                 self.run(|scheduler, now| scheduler.etcd_grant(now, tenant, id, ttl)).await?;
-            let (header, ttl) = (self.header(reply.revision), reply.result.map_err(rejected)?);
+            let header = self.header(reply.revision);
+            let ttl = reply.result.map_err(rejected)?;
             Ok(LeaseGrantResponse { header, id, ttl, error: String::new() })
         };
         let remote = |leader| async { client(leader).lease_grant(sender.forward(request)).await };
@@ -55,7 +56,8 @@ impl Lease for EtcdService {
     ) -> RpcResult<LeaseRevokeResponse> {
         let (sender, request) = Sender::of(request);
         let local = || async {
-            let (tenant, id) = (sender.tenant(), request.id);
+            let tenant = sender.tenant();
+            let id = request.id;
             let reply = self.run(|scheduler, now| scheduler.etcd_revoke(now, tenant, id)).await?;
             reply.result.map_err(rejected)?;
             Ok(LeaseRevokeResponse { header: self.header(reply.revision) })
@@ -68,9 +70,11 @@ impl Lease for EtcdService {
         &self,
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> RpcResult<BoxStream<LeaseKeepAliveResponse>> {
-        let ((sender, requests), service) = (Sender::of(request), self.clone());
+        let (sender, requests) = Sender::of(request);
+        let service = self.clone();
         let renewals = requests.map(move |request| {
-            let (sender, service) = (sender.clone(), service.clone());
+            let sender = sender.clone();
+            let service = service.clone();
             async move { service.renew(&sender, request?).await }
         });
         Ok(Response::new(self.until_interrupted(renewals.buffered(RENEWALS_IN_FLIGHT_MAX))))
@@ -82,7 +86,8 @@ impl Lease for EtcdService {
     ) -> RpcResult<LeaseTimeToLiveResponse> {
         let (sender, request) = Sender::of(request);
         let local = || async {
-            let (tenant, id) = (sender.tenant(), request.id);
+            let tenant = sender.tenant();
+            let id = request.id;
             let reply = self.run(|scheduler, now| scheduler.etcd_lease(now, tenant, id)).await?;
             let header = self.header(reply.revision);
             let Ok(lease) = reply.result else {
@@ -126,7 +131,8 @@ impl EtcdService {
     ) -> Result<LeaseKeepAliveResponse, Status> {
         sender.check_role(Role::Write)?;
         let local = || async {
-            let (tenant, id) = (sender.tenant(), request.id);
+            let tenant = sender.tenant();
+            let id = request.id;
             let reply =
                 self.run(|scheduler, now| scheduler.etcd_keep_alive(now, tenant, id)).await?;
             let ttl = reply.result.unwrap_or(0);

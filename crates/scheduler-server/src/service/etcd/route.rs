@@ -202,7 +202,8 @@ impl EtcdService {
         &self,
         responses: impl Stream<Item = Result<R, Status>> + Send + 'static,
     ) -> BoxStream<R> {
-        let (mut leadership, phase) = (self.pd.scheduler().leadership(), self.phase.clone());
+        let mut leadership = self.pd.scheduler().leadership();
+        let phase = self.phase.clone();
         let leader = leadership.borrow().leader;
         let replaced = async move {
             let leader = match leader {

@@ -182,7 +182,8 @@ impl Session {
                 self.is_progress_requested = false;
                 return Ok(self.response(NO_WATCHER));
             }
-            let (needed, newest) = (self.watchers.first_needed(), &mut self.newest);
+            let needed = self.watchers.first_needed();
+            let newest = &mut self.newest;
             let has_changed = async { newest.wait_for(|&newest| needed <= newest).await.is_ok() };
             tokio::select! {
                 Some(request) = self.requests.next() => self.on_request(request?).await?,
@@ -193,7 +194,8 @@ impl Session {
     }
 
     async fn read_changes(&mut self) -> Result<(), Status> {
-        let (scheduler, first) = (self.service.pd.scheduler(), self.watchers.first_needed());
+        let scheduler = self.service.pd.scheduler();
+        let first = self.watchers.first_needed();
         let changes = scheduler.run_after_recovery(|core, now| core.etcd_changes(now, first));
         let changes = changes.await.map_err(|_| reconnect())?;
         self.revision = changes.revision;
@@ -237,8 +239,8 @@ impl Session {
     fn create(&mut self, request: &WatchCreateRequest) -> Result<i64, Status> {
         // As in etcd, an empty key means the smallest key.
         let start = if request.key.is_empty() { &[0] } else { &request.key[..] };
-        let (start, end) =
-            (Bytes::copy_from_slice(start), Bytes::copy_from_slice(&request.range_end));
+        let start = Bytes::copy_from_slice(start);
+        let end = Bytes::copy_from_slice(&request.range_end);
         let mut watcher = Watcher {
             keys: Keys { start, end },
             next: if request.start_revision == 0 {
@@ -293,7 +295,8 @@ impl Session {
         let mut rest = &events[..];
         while !rest.is_empty() {
             let part = rest.split_off(..fitting(rest, bytes_max)).unwrap_or_default();
-            let (events, fragment) = (part.iter().map(convert::event).collect(), !rest.is_empty());
+            let events = part.iter().map(convert::event).collect();
+            let fragment = !rest.is_empty();
             self.responses.push_back(WatchResponse { events, fragment, ..response.clone() });
         }
         Ok(())

@@ -68,7 +68,8 @@ impl PdService {
         &self,
         request: Request<HoldVersionsRequest>,
     ) -> Result<HoldVersionsResponse, Status> {
-        let (caller, request) = (request.extensions().get::<Caller>(), request.get_ref());
+        let caller = request.extensions().get::<Caller>();
+        let request = request.get_ref();
         self.check_cluster(request.cluster_id)?;
         let is_restricted =
             |caller: &Caller| !caller.has_role(Role::Write) || caller.scope().is_some();
@@ -97,7 +98,8 @@ impl PdService {
     ) -> Result<Result<T, Error>, Status> {
         if let Some(caller) = &change.caller {
             if let Some(scope) = caller.scope() {
-                let (name, code) = (caller.name().unwrap_or_default(), Code::RoleMissing);
+                let name = caller.name().unwrap_or_default();
+                let code = Code::RoleMissing;
                 return Err(caller.reject(format!(
                     "cannot change a GC barrier: it applies to all keys, but {name} may access \
                      only {scope} [{code}]"

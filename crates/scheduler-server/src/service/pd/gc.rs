@@ -56,8 +56,8 @@ impl PdService {
     ) -> Result<pdpb::GetAllKeyspacesGcStatesResponse, Status> {
         self.check_header(&request.header)?;
         let found = self.scheduler.run(|scheduler, now| {
-            let (states, keyspaces) =
-                (scheduler.all_gc_states(now)?, scheduler.all_keyspaces(0, 0));
+            let states = scheduler.all_gc_states(now)?;
+            let keyspaces = scheduler.all_keyspaces(0, 0);
             let global = states.value.first().map(global_barriers).unwrap_or_default();
             // As in PD, a keyspace without its own safe points has an empty state.
             let mut by_keyspace: BTreeMap<_, _> = keyspaces
@@ -128,7 +128,8 @@ impl PdService {
                 }
             })
             .await?;
-        let (old_gc_safe_point, new_gc_safe_point) = (old.0, new.0);
+        let old_gc_safe_point = old.0;
+        let new_gc_safe_point = new.0;
         Ok(pdpb::AdvanceGcSafePointResponse { header, old_gc_safe_point, new_gc_safe_point })
     }
 
@@ -136,7 +137,8 @@ impl PdService {
         &self,
         request: Request<pdpb::SetGcBarrierRequest>,
     ) -> Result<pdpb::SetGcBarrierResponse, Status> {
-        let (caller, request) = (caller_of(&request), request.into_inner());
+        let caller = caller_of(&request);
+        let request = request.into_inner();
         self.check_header(&request.header)?;
         let pdpb::SetGcBarrierRequest { barrier_id, barrier_ts, ttl_seconds, .. } = request;
         let put = match self.barrier_id(&request.keyspace_scope, &barrier_id).await {
@@ -152,7 +154,8 @@ impl PdService {
         &self,
         request: Request<pdpb::DeleteGcBarrierRequest>,
     ) -> Result<pdpb::DeleteGcBarrierResponse, Status> {
-        let (caller, request) = (caller_of(&request), request.into_inner());
+        let caller = caller_of(&request);
+        let request = request.into_inner();
         self.check_header(&request.header)?;
         let removed = match self.barrier_id(&request.keyspace_scope, &request.barrier_id).await {
             Ok(id) => self.remove_barrier(caller, &id).await?,
@@ -168,7 +171,8 @@ impl PdService {
         &self,
         request: Request<pdpb::SetGlobalGcBarrierRequest>,
     ) -> Result<pdpb::SetGlobalGcBarrierResponse, Status> {
-        let (caller, request) = (caller_of(&request), request.into_inner());
+        let caller = caller_of(&request);
+        let request = request.into_inner();
         self.check_header(&request.header)?;
         let put = match global_barrier_id(&request.barrier_id) {
             Ok(id) => {
@@ -185,7 +189,8 @@ impl PdService {
         &self,
         request: Request<pdpb::DeleteGlobalGcBarrierRequest>,
     ) -> Result<pdpb::DeleteGlobalGcBarrierResponse, Status> {
-        let (caller, request) = (caller_of(&request), request.into_inner());
+        let caller = caller_of(&request);
+        let request = request.into_inner();
         self.check_header(&request.header)?;
         let removed = match global_barrier_id(&request.barrier_id) {
             Ok(id) => self.remove_barrier(caller, &id).await?,
@@ -218,9 +223,11 @@ impl PdService {
         &self,
         request: Request<pdpb::UpdateServiceGcSafePointRequest>,
     ) -> Result<pdpb::UpdateServiceGcSafePointResponse, Status> {
-        let (caller, request) = (caller_of(&request), request.into_inner());
+        let caller = caller_of(&request);
+        let request = request.into_inner();
         self.check_header(&request.header)?;
-        let (id, at) = (&request.service_id[..], TimeStamp(request.safe_point));
+        let id = &request.service_id[..];
+        let at = TimeStamp(request.safe_point);
         let change = BarrierChange { caller, id, ttl_seconds: request.ttl, at };
         // Reject a future timestamp only from the GC worker, whose request advances the txn safe
         // point irreversibly. Any other service merely sets a barrier, and a barrier in the future
@@ -286,7 +293,8 @@ impl PdService {
         ttl_seconds: i64,
         barrier_ts: u64,
     ) -> Result<Result<Option<ServiceSafePoint>, Error>, Status> {
-        let (id, at) = (id.as_bytes(), TimeStamp(barrier_ts));
+        let id = id.as_bytes();
+        let at = TimeStamp(barrier_ts);
         let change = BarrierChange { caller, id, ttl_seconds, at };
         let put =
             self.change_barrier(change, |core, now, ttl| core.put_gc_barrier(now, id, ttl, at));
@@ -383,7 +391,8 @@ fn state_to_proto(scheduler: &Scheduler, state: GcState, omit_barriers: bool) ->
 }
 
 fn barrier_to_proto(barrier_id: String, barrier: &ServiceSafePoint) -> pdpb::GcBarrierInfo {
-    let (barrier_ts, ttl_seconds) = (barrier.safe_point.0, barrier.ttl_seconds);
+    let barrier_ts = barrier.safe_point.0;
+    let ttl_seconds = barrier.ttl_seconds;
     pdpb::GcBarrierInfo { barrier_id, barrier_ts, ttl_seconds }
 }
 

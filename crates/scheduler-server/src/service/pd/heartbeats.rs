@@ -233,7 +233,8 @@ impl PdService {
             return ready(Ok(Some(response))).boxed();
         };
         let step = self.scheduler.submit(move |scheduler, _| scheduler.region_heartbeat(info));
-        let (this, guard) = (self.clone(), Arc::clone(guard));
+        let this = self.clone();
+        let guard = Arc::clone(guard);
         async move {
             let error = match step.await {
                 Ok(step) => {

@@ -61,7 +61,8 @@ impl PdService {
         &self,
         request: pdpb::LoadGlobalConfigRequest,
     ) -> Result<pdpb::LoadGlobalConfigResponse, Status> {
-        let (path, names) = (config_path(&request.config_path)?.to_owned(), request.names);
+        let path = config_path(&request.config_path)?.to_owned();
+        let names = request.names;
         if names.len() > NAMES_MAX {
             return Err(Status::invalid_argument(format!(
                 "cannot load {} configuration items by name: the limit is {NAMES_MAX}",

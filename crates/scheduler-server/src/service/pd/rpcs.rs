@@ -130,8 +130,8 @@ impl Pd for PdService {
             return Err(Status::unknown("invalid request: the store is missing"));
         };
         check_address(&store)?;
-        let (store, regions) =
-            (convert::store_from_proto(store), request.region.map(convert::region));
+        let store = convert::store_from_proto(store);
+        let regions = request.region.map(convert::region);
         let regions: Vec<_> = regions.into_iter().collect();
         let config = self.initial_config();
         let bootstrapped = self.scheduler.run(move |scheduler, _| {
@@ -235,7 +235,8 @@ impl Pd for PdService {
         let Some(stats) = request.stats else {
             return Err(Status::unknown("invalid store heartbeat: the store stats are missing"));
         };
-        let (id, stats) = (StoreId(stats.store_id), stats_from_proto(&stats));
+        let id = StoreId(stats.store_id);
+        let stats = stats_from_proto(&stats);
         let result = self.scheduler.run(move |scheduler, now| {
             let result = scheduler.store_heartbeat(now, stats)?;
             let known = scheduler.get_store(id)?;
@@ -260,7 +261,8 @@ impl Pd for PdService {
     ) -> RpcResult<pdpb::ReportMinResolvedTsResponse> {
         let request = request.into_inner();
         self.check_header(&request.header)?;
-        let (id, ts) = (StoreId(request.store_id), TimeStamp(request.min_resolved_ts));
+        let id = StoreId(request.store_id);
+        let ts = TimeStamp(request.min_resolved_ts);
         let result =
             self.scheduler.run(move |scheduler, _| scheduler.set_store_resolved_ts(id, ts)).await;
         let header = self.header_of(result)?;
@@ -451,7 +453,8 @@ impl Pd for PdService {
         request: Request<pdpb::IsSnapshotRecoveringRequest>,
     ) -> RpcResult<pdpb::IsSnapshotRecoveringResponse> {
         self.check_header(&request.get_ref().header)?;
-        let (header, marked) = (self.header(), false);
+        let header = self.header();
+        let marked = false;
         Ok(Response::new(pdpb::IsSnapshotRecoveringResponse { header, marked }))
     }
 }

@@ -22,7 +22,8 @@ impl PdService {
         &self,
         request: Request<pdpb::ScatterRegionRequest>,
     ) -> Result<pdpb::ScatterRegionResponse, Status> {
-        let (caller, request) = (caller_of(&request), request.into_inner());
+        let caller = caller_of(&request);
+        let request = request.into_inner();
         self.check_header(&request.header)?;
         let ids = region_ids(&request);
         for &id in &ids {
@@ -65,7 +66,8 @@ impl PdService {
     ) -> Result<Vec<(RegionId, Error)>, Error> {
         let (mut interval, max_interval) = RETRY_BACKOFF;
         let mut retries = if retries == 0 { DEFAULT_RETRIES } else { retries.min(RETRIES_MAX) };
-        let (mut pending, mut failed) = (regions.to_vec(), Vec::new());
+        let mut pending = regions.to_vec();
+        let mut failed = Vec::new();
         loop {
             for id in std::mem::take(&mut pending) {
                 match self.scheduler.run(|scheduler, _| scheduler.scatter_region(id, group)).await {

@@ -62,7 +62,8 @@ impl PdService {
         request: pdpb::AskBatchSplitRequest,
     ) -> Result<pdpb::AskBatchSplitResponse, Status> {
         self.check_header(&request.header)?;
-        let (region, count) = (required_region(request.region)?, request.split_count);
+        let region = required_region(request.region)?;
+        let count = request.split_count;
         let ids = self
             .scheduler
             .run_after_recovery(|scheduler, _| scheduler.ask_batch_split(&region, count))
@@ -103,7 +104,8 @@ impl PdService {
         &self,
         request: Request<pdpb::SplitRegionsRequest>,
     ) -> Result<pdpb::SplitRegionsResponse, Status> {
-        let (caller, request) = (caller_of(&request), request.into_inner());
+        let caller = caller_of(&request);
+        let request = request.into_inner();
         self.check_header(&request.header)?;
         self.check_bounds(caller.as_ref(), |in_prefix| {
             request.split_keys.iter().all(|key| in_prefix(key))
@@ -111,7 +113,8 @@ impl PdService {
         .await?;
         let progress = self.split_at(request.split_keys, request.retry_limit).await;
         let (header, progress) = self.split_result(progress)?;
-        let (finished_percentage, regions_id) = (progress.percentage(), progress.regions());
+        let finished_percentage = progress.percentage();
+        let regions_id = progress.regions();
         Ok(pdpb::SplitRegionsResponse { header, finished_percentage, regions_id })
     }
 
@@ -119,7 +122,8 @@ impl PdService {
         &self,
         request: Request<pdpb::SplitAndScatterRegionsRequest>,
     ) -> Result<pdpb::SplitAndScatterRegionsResponse, Status> {
-        let (caller, request) = (caller_of(&request), request.into_inner());
+        let caller = caller_of(&request);
+        let request = request.into_inner();
         self.check_header(&request.header)?;
         self.check_bounds(caller.as_ref(), |in_prefix| {
             request.split_keys.iter().all(|key| in_prefix(key))

@@ -70,8 +70,8 @@ impl PlacementService {
         request: internal::StayRequest,
     ) -> Result<internal::StayResponse, Status> {
         self.pd.check_cluster(request.cluster_id)?;
-        let (id, supported_level) =
-            (StoreId(request.store_id), FeatureLevel::from_wire(request.knows_level));
+        let id = StoreId(request.store_id);
+        let supported_level = FeatureLevel::from_wire(request.knows_level);
         let registration = request.standing.map(convert::registration_state);
         let renewed = self.scheduler.run(move |scheduler, _| {
             let renewed = scheduler.renew_registration(id, supported_level, registration)?;

@@ -66,7 +66,8 @@ impl ResourceManager for ResourceGroupService {
         request: Request<pb::GetResourceGroupRequest>,
     ) -> RpcResult<pb::GetResourceGroupResponse> {
         let (sender, request) = Sender::of(request);
-        let (scope, name) = (Scope::of(request.keyspace_id), &request.resource_group_name);
+        let scope = Scope::of(request.keyspace_id);
+        let name = &request.resource_group_name;
         let stored = self.read(&sender, range(Keys::one(scope.key(name)))).await?;
         let group = group_in(&stored, scope, name).ok_or_else(|| {
             // Clients match on the phrase "does not exist".
@@ -81,7 +82,8 @@ impl ResourceManager for ResourceGroupService {
     ) -> RpcResult<pb::PutResourceGroupResponse> {
         let (sender, request) = Sender::of(request);
         let group = request.group.unwrap_or_default();
-        let (scope, name) = (Scope::of(group.keyspace_id), abbreviate(&group.name));
+        let scope = Scope::of(group.keyspace_id);
+        let name = abbreviate(&group.name);
         let failed = |reason| format!("cannot store resource group {name:?}: {reason}");
         let value = scope.encode(group).map_err(|why| Status::invalid_argument(failed(why)))?;
         let key = scope.key(&name);
@@ -160,7 +162,8 @@ impl ResourceGroupService {
 
         let mut responses = Vec::new();
         for (request, stored) in requests.into_iter().zip(&stored) {
-            let (scope, name) = (Scope::of(request.keyspace_id), request.resource_group_name);
+            let scope = Scope::of(request.keyspace_id);
+            let name = request.resource_group_name;
             let group = group_in(stored, scope, &name);
             let Some(settings) = group.as_ref().and_then(group::settings) else { continue };
             let granted = request.request.map(|token_bucket_request::Request::RuItems(items)| {
@@ -197,7 +200,8 @@ impl ResourceGroupService {
         let share = shares.request(self.clock.monotonic(), key, total, client, demand);
         // The fill rate is an integer, so the trickle carries the fraction. A burst limit of 0
         // would mean no limit.
-        let (fill_rate, burst_limit) = (share.rate as u64, share.capacity.ceil() as i64);
+        let fill_rate = share.rate as u64;
+        let burst_limit = share.capacity.ceil() as i64;
         let settings = pb::TokenLimitSettings { fill_rate, burst_limit, max_tokens: 0.0 };
         granted(settings, share.rate.fract() * f64::from(TRICKLE_MS) / 1000.0, TRICKLE_MS.into())
     }

@@ -60,7 +60,9 @@ impl MetaStorage for ResourceGroupService {
             return self.watch_streams.admit(stream::pending()).map(Response::new);
         };
         sender.check_keys(&keys)?;
-        let (service, prev_kv, watchers) = (self.clone(), request.prev_kv, Watchers::default());
+        let service = self.clone();
+        let prev_kv = request.prev_kv;
+        let watchers = Watchers::default();
         let mut watch = Watch { service, sender, scope, keys, prev_kv, watchers, revision: 0 };
         watch.read_changes().await?;
         watch.start_at(match request.start_revision {
@@ -139,7 +141,8 @@ impl Watch {
     }
 
     async fn read_changes(&mut self) -> Result<(), Status> {
-        let (scheduler, first) = (self.service.pd.scheduler(), self.watchers.first_needed());
+        let scheduler = self.service.pd.scheduler();
+        let first = self.watchers.first_needed();
         let changes = scheduler.run_after_recovery(|core, now| core.etcd_changes(now, first));
         let changes = changes.await.map_err(status)?;
         self.revision = changes.revision;
@@ -168,7 +171,8 @@ impl Watch {
             pb::KeyValue { key, create_revision, mod_revision, version, value, lease }
         };
         let is_valid = |kv: &&KeyValue| self.scope.decode(&kv.key, &kv.value).is_some();
-        let (kv, prev_kv) = (&*event.kv, event.prev_kv.as_deref().filter(is_valid));
+        let kv = &*event.kv;
+        let prev_kv = event.prev_kv.as_deref().filter(is_valid);
         let (kind, value) = if is_valid(&kv) {
             (EventType::Put, kv.value.clone())
         } else if kv.key == self.scope.key(DEFAULT) {

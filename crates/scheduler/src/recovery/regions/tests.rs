@@ -153,8 +153,8 @@ fn regions_without_replicas_are_recreated_on_one_store() {
 #[test]
 fn pre_split_replica_keeps_range_unless_a_newer_region_survives() {
     let before = region(1, ("", ""), (3, 1), "1 2 3");
-    let (left_part, right) =
-        (region(1, ("", "m"), (3, 2), "1 2 3"), region(2, ("m", ""), (3, 2), "1 2 3"));
+    let left_part = region(1, ("", "m"), (3, 2), "1 2 3");
+    let right = region(2, ("m", ""), (3, 2), "1 2 3");
     let only = [store(1, &[(&before, (6, 9))])];
     let plan = plan_regions(&lost_stores(&[2, 3]), &only, &[left_part.clone(), right.clone()]);
     let [forced] = &plan.force_leaders[..] else { panic!("{plan:?}") };
@@ -188,8 +188,8 @@ fn region_moving_between_stores_is_not_treated_as_lost() {
 
 #[test]
 fn quorum_loss_and_gaps_are_detected_from_cached_regions() {
-    let (left_part, right) =
-        (region(1, ("", "m"), (3, 2), "1 2 3"), region(2, ("m", ""), (3, 2), "1 2 4"));
+    let left_part = region(1, ("", "m"), (3, 2), "1 2 3");
+    let right = region(2, ("m", ""), (3, 2), "1 2 4");
     let lost = |stores: &[u64], known: &[&Region]| {
         needs_recovery(&lost_stores(stores), known.iter().copied())
     };
@@ -200,8 +200,8 @@ fn quorum_loss_and_gaps_are_detected_from_cached_regions() {
 
 /// Returns the target and the source of a merge on stores 1 to 3, and the merged region.
 fn merging_regions() -> (Region, Region, Region) {
-    let (target, source) =
-        (region(1, ("", "m"), (3, 2), "1 2 3"), region(2, ("m", ""), (3, 4), "1 2 3"));
+    let target = region(1, ("", "m"), (3, 2), "1 2 3");
+    let source = region(2, ("m", ""), (3, 4), "1 2 3");
     (target, source, region(1, ("", ""), (3, 5), "1 2 3"))
 }
 
@@ -211,7 +211,8 @@ fn merge_target_is_recovered_before_its_source() {
     let (target, source, _) = merging_regions();
     let mut survivor = store(1, &[(&target, (6, 9)), (&source, (6, 9))]);
     survivor.replicas[0].absorbing = Some(source.clone());
-    let (lost, known) = (lost_stores(&[2, 3]), [target, source.clone()]);
+    let lost = lost_stores(&[2, 3]);
+    let known = [target, source.clone()];
     let plan = plan_regions(&lost, &[survivor], &known);
     assert_eq!(forced_leaders(&plan), [(1, 1)]);
     assert!(plan.empty.is_empty() && plan.waiting.is_empty(), "{plan:?}");
@@ -244,7 +245,8 @@ fn merge_source_waits_for_its_blocked_target() {
 fn absorbed_region_is_not_recovered() {
     // Only store 2 has applied the merge, and the scheduler has not heard of it.
     let five = "1 2 3 4 5";
-    let (target, source) = (region(1, ("", "m"), (5, 2), five), region(2, ("m", ""), (5, 2), five));
+    let target = region(1, ("", "m"), (5, 2), five);
+    let source = region(2, ("m", ""), (5, 2), five);
     let merged = region(1, ("", ""), (5, 3), five);
     let survivors =
         [store(1, &[(&target, (6, 9)), (&source, (6, 9))]), store(2, &[(&merged, (6, 10))])];

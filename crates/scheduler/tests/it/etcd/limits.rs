@@ -63,7 +63,8 @@ fn full_store_accepts_only_writes_that_free_space() {
     let mut encoded = Writer::new();
     scheduler.take_outbox().iter().for_each(|record| record.encode_into(&mut encoded));
     assert!(encoded.finish().len() < 100);
-    let (mut watchers, revision) = (Watchers::default(), scheduler.etcd_revision());
+    let mut watchers = Watchers::default();
+    let revision = scheduler.etcd_revision();
     watchers.create(None, watcher(revision)).unwrap();
     watchers.feed(scheduler.etcd_changes(START, revision).unwrap().value);
     let Some((_, Notification::Events(events))) = watchers.next_notification() else { panic!() };
@@ -73,7 +74,8 @@ fn full_store_accepts_only_writes_that_free_space() {
 #[test]
 fn history_is_bounded_and_overtakes_only_slow_watchers() {
     let scheduler = &mut scheduler();
-    let (mut fast, mut slow) = (Watchers::default(), Watchers::default());
+    let mut fast = Watchers::default();
+    let mut slow = Watchers::default();
     fast.create(None, watcher(2)).unwrap();
     slow.create(None, watcher(2)).unwrap();
     let mut seen = Vec::new();

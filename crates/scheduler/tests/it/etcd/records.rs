@@ -21,7 +21,8 @@ fn encode(records: &[Record]) -> Vec<u8> {
 }
 
 fn decode(bytes: &[u8]) -> Option<Vec<Record>> {
-    let (mut reader, mut records) = (Reader::new(bytes), Vec::new());
+    let mut reader = Reader::new(bytes);
+    let mut records = Vec::new();
     while reader.remaining() > 0 {
         records.push(Record::decode(&mut reader).ok()?);
     }
@@ -31,7 +32,8 @@ fn decode(bytes: &[u8]) -> Option<Vec<Record>> {
 /// Clusters have these bytes on disk, so an encoding must never change.
 #[test]
 fn records_match_golden_encoding() {
-    let (key, value) = (Bytes::from("k"), Bytes::from("v"));
+    let key = Bytes::from("k");
+    let value = Bytes::from("v");
     let mutations = vec![
         Mutation::Put { key: key.clone(), value: Some(value.clone()), lease: 7 },
         Mutation::Put { key: key.clone(), value: None, lease: 0 },
@@ -122,7 +124,8 @@ fn snapshot_and_log_reproduce_the_state() {
 #[test]
 fn damaged_records_cause_no_panic() {
     let header_len = encode(&scheduler().snapshot()).len();
-    let (mut accepted, mut rejected) = (0, 0);
+    let mut accepted = 0;
+    let mut rejected = 0;
     for seed in 0..3000 {
         let rng = &mut Rng::new(seed);
         let (scheduler, mut bytes) = random_history(rng);

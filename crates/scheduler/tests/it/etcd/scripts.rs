@@ -62,7 +62,9 @@ impl Runner for World {
     type Command = Command;
 
     fn run(&mut self, command: &Command, _: &Context) -> Result<String, Box<dyn Error>> {
-        let (scheduler, now, tenant) = (&mut self.scheduler, self.now, self.tenant.as_deref());
+        let scheduler = &mut self.scheduler;
+        let now = self.now;
+        let tenant = self.tenant.as_deref();
         match *command {
             Command::Txn(ref text) => {
                 return Ok(show(scheduler.etcd_txn(now, tenant, &txn(text))?, outcome));
@@ -142,7 +144,8 @@ fn number(words: &[&str], name: &str) -> Option<i64> {
 /// Parses statements that are separated by `;`. `nest` takes the rest as a nested transaction.
 fn txn(text: &str) -> Txn {
     let (text, nested) = text.split_once("nest ").map_or((text, None), |(a, b)| (a, Some(b)));
-    let (mut parsed, mut is_else) = (Txn::default(), false);
+    let mut parsed = Txn::default();
+    let mut is_else = false;
     let mut ops = Vec::new();
     for statement in text.split(';') {
         match statement.split_whitespace().collect::<Vec<_>>()[..] {
@@ -245,7 +248,8 @@ fn pairs(kvs: &[Arc<KeyValue>]) -> String {
     let pair = |kv: &Arc<KeyValue>| {
         let KeyValue { key, value, create_revision, mod_revision, version, lease } = &**kv;
         let lease = if *lease == 0 { String::new() } else { format!("@{lease}") };
-        let (key, value) = (key.escape_ascii(), value.escape_ascii());
+        let key = key.escape_ascii();
+        let value = value.escape_ascii();
         format!("{key}={value}({create_revision}/{mod_revision}/{version}){lease}")
     };
     kvs.iter().map(pair).collect::<Vec<_>>().join(" ")

@@ -66,7 +66,8 @@ impl Machine {
     /// Initializes the disk as the first member of a new cluster.
     pub(crate) fn create_cluster(&mut self, member: Member) {
         let scheduler = Scheduler::new(CLUSTER, ApiMode::V1);
-        let (records, position) = (scheduler.snapshot(), scheduler.position());
+        let records = scheduler.snapshot();
+        let position = scheduler.position();
         Storage::create(self.fs(), dir(), &records, position, LOG_BYTES).unwrap();
         self.member = Some(member);
     }

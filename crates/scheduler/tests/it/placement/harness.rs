@@ -248,7 +248,8 @@ impl Harness {
 
     pub(crate) fn restart(&mut self) {
         let config = self.scheduler.schedule_config().clone();
-        let (records, position) = (self.scheduler.snapshot(), self.scheduler.position());
+        let records = self.scheduler.snapshot();
+        let position = self.scheduler.position();
         self.scheduler = Scheduler::recover(records, position).unwrap();
         self.scheduler.set_schedule_config(config);
         self.steps.clear();

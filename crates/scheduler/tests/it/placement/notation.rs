@@ -13,7 +13,8 @@ type Fallible<T> = Result<T, Box<dyn Error>>;
 /// Parses a peer list such as `1* 2 3l` into the peers and the leader. A peer's ID is ten times the
 /// region ID plus the store ID.
 pub(crate) fn parse_peers(region: u64, text: &str) -> Fallible<(Vec<Peer>, Option<Peer>)> {
-    let (mut peers, mut leader) = (Vec::new(), None);
+    let mut peers = Vec::new();
+    let mut leader = None;
     for word in text.split_whitespace() {
         let store = word.trim_end_matches(|c: char| !c.is_ascii_digit());
         let store_id = StoreId(store.parse()?);
@@ -138,11 +139,13 @@ pub(crate) fn format_region(info: &RegionInfo) -> String {
         };
         let is_leader = info.leader.is_some_and(|leader| leader.id == peer.id);
         let lags = info.pending_peers.iter().any(|pending| pending.id == peer.id);
-        let (star, lags) = (if is_leader { "*" } else { "" }, if lags { "(lags)" } else { "" });
+        let star = if is_leader { "*" } else { "" };
+        let lags = if lags { "(lags)" } else { "" };
         format!("{}@{}{role}{star}{lags}", peer.id, peer.store_id)
     };
     let region = &info.region;
     let peers: Vec<String> = region.peers.iter().map(peer).collect();
-    let (start, end) = (bound(&region.range.start, "-∞"), bound(&region.range.end, "+∞"));
+    let start = bound(&region.range.start, "-∞");
+    let end = bound(&region.range.end, "+∞");
     format!("region {} [{start}, {end}) {}: {}", region.id, region.epoch, peers.join(" "))
 }

@@ -139,7 +139,9 @@ impl Machine {
             Process { clock, api_source, stopped, response_quota, ..Process::new(access) };
         // Keep all connections on the node's thread, so that a pause stops all of them.
         process.large_request_pool.stop();
-        let (mut tasks, mut schedulers, mut stores) = (JoinSet::new(), Vec::new(), Vec::new());
+        let mut tasks = JoinSet::new();
+        let mut schedulers = Vec::new();
+        let mut stores = Vec::new();
         match &self.role {
             Role::Scheduler(memory) => {
                 let member =

@@ -75,13 +75,16 @@ impl Identity {
         let ready = server.ready();
         match (server.schedulers.first(), server.stores.first()) {
             (Some(member), _) => {
-                let (id, address) = (member.member_id(), member.address().to_owned());
+                let id = member.member_id();
+                let address = member.address().to_owned();
                 Identity { id, address, api: None, ready }
             }
             (None, store) => {
                 let store = store.expect("an isolated node should be a scheduler or a store");
-                let (ident, address) = (store.storage().ident(), store.address());
-                let (id, api) = (ident.store_id.0, Some(ident.api));
+                let ident = store.storage().ident();
+                let address = store.address();
+                let id = ident.store_id.0;
+                let api = Some(ident.api);
                 Identity { id, address: address.unwrap_or_default(), api, ready }
             }
         }

@@ -35,7 +35,8 @@ async fn update_service(
 }
 
 async fn set_barrier(rig: &Rig, caller: &str, id: &str, barrier_ts: u64) -> Result<(), Status> {
-    let (header, barrier_id) = (rig.header(), id.to_owned());
+    let header = rig.header();
+    let barrier_id = id.to_owned();
     let request = pdpb::SetGcBarrierRequest {
         header,
         barrier_id,
@@ -65,11 +66,13 @@ fn assert_denied<T: std::fmt::Debug>(result: Result<T, Status>) {
 
 /// Tries to advance the safe points to `target` through every available API, ignoring errors.
 async fn move_safe_points(rig: &Rig, caller: &str, target: u64) {
-    let (mut pd, header) = (rig.pd(caller), || rig.header());
+    let mut pd = rig.pd(caller);
+    let header = || rig.header();
     let _ = update_service(rig, caller, "gc_worker", i64::MAX, target).await;
     let _ = set_barrier(rig, caller, "gc_worker", target).await;
     let scheduler = rig.server.ready().scheduler.unwrap().to_string();
-    let (key, value) = ("/tidb/store/gcworker/saved_safe_point".into(), target.to_string().into());
+    let key = "/tidb/store/gcworker/saved_safe_point".into();
+    let value = target.to_string().into();
     let _ = KvClient::new(rig.channel(caller, &scheduler))
         .put(PutRequest { key, value, ..Default::default() })
         .await;
@@ -164,8 +167,8 @@ async fn gc_barrier_is_owned_by_its_creator() {
 #[tokio::test]
 async fn prefix_client_splits_and_scatters_only_own_regions() {
     for rig in [Rig::v1().await, Rig::v2_keyspace().await] {
-        let (own_key, foreign_key) =
-            (key::encode(&rig.key("orders/5")), key::encode(&rig.key("users/5")));
+        let own_key = key::encode(&rig.key("orders/5"));
+        let foreign_key = key::encode(&rig.key("users/5"));
         let region_of = async |name: &str| rig.route(&rig.key(name)).await.0.region_id;
         let split = async |caller: &str, split_keys: Vec<Bytes>| {
             let request =

@@ -19,13 +19,16 @@ async fn every_key_of_every_operation_must_be_within_the_prefix() {
     let client = Client::with_security([&scheduler], Options::default(), admin.clone());
     client.await.unwrap().create_keyspace(&Keyspace::new(7, "app")).await.unwrap();
 
-    let (own, foreign) = ("orders/1", "other/1");
+    let own = "orders/1";
+    let foreign = "other/1";
     let op = |name: &str, key| json!([{ name: {"key": key} }]);
     let put = |key| json!([{"put": {"key": key, "value": "v"}}]);
     let compare = |key| json!([{"key": key, "value": null}]);
     let cas = |key| json!({"key": key, "expected": null, "value": "v"});
     // Each row ends with whether the request is served for `orders` and for `reports`.
-    let (both, writer, neither) = ([true, true], [true, false], [false, false]);
+    let both = [true, true];
+    let writer = [true, false];
+    let neither = [false, false];
     let requests = [
         ("PUT kv/orders/1", Value::Null, writer),
         ("GET kv/orders%2F1", Value::Null, both),

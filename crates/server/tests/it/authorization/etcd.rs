@@ -82,7 +82,8 @@ async fn roles_and_prefixes_apply_on_every_member() {
         assert!(is_denied(as_write.add(group("a", 2, 2)).await));
         assert!(is_denied(as_write.delete("a").await));
         assert!(is_denied(put(&write, &format!("{PREFIX}/a"), "").await));
-        let (key, range_end) = ("r".into(), "s".into());
+        let key = "r".into();
+        let range_end = "s".into();
         let around = DeleteRangeRequest { key, range_end, ..Default::default() };
         assert!(is_denied(KvClient::new(write).delete_range(around).await));
         assert_eq!(as_read.list().await.unwrap(), ["a=1", "default"]);
@@ -90,7 +91,8 @@ async fn roles_and_prefixes_apply_on_every_member() {
         assert!(is_denied(as_one.watch(0).await));
         assert!(as_one.load("/two/").await.unwrap().1.is_empty());
 
-        let (grant, revoke) = (LeaseGrantRequest { id: 7, ttl: 600 }, LeaseRevokeRequest { id: 7 });
+        let grant = LeaseGrantRequest { id: 7, ttl: 600 };
+        let revoke = LeaseRevokeRequest { id: 7 };
         assert!(is_denied(LeaseClient::new(read).lease_grant(grant).await));
         LeaseClient::new(two.clone()).lease_grant(grant).await.unwrap();
         let foreign = LeaseClient::new(one).lease_revoke(revoke).await;

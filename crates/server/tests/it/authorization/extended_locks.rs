@@ -16,7 +16,8 @@ const LIVE: u64 = 3_600_000;
 
 fn flush(key: &Bytes, primary: &Bytes, start_ts: u64, generation: u64) -> FlushRequest {
     let mutations = vec![Mutation { key: key.clone(), value: "new".into(), ..Mutation::default() }];
-    let (primary_key, lock_ttl) = (primary.clone(), LIVE);
+    let primary_key = primary.clone();
+    let lock_ttl = LIVE;
     FlushRequest { mutations, primary_key, start_ts, generation, lock_ttl, ..Default::default() }
 }
 
@@ -29,7 +30,8 @@ fn share(key: &Bytes, primary: &Bytes, start_ts: u64) -> PessimisticLockRequest 
 #[tokio::test(flavor = "multi_thread")]
 async fn limited_writer_flushes_only_its_own_keys_and_transactions() {
     let rig = Rig::v2_keyspace().await;
-    let (inside, outside) = (rig.key("orders/1"), rig.key("accounts/1"));
+    let inside = rig.key("orders/1");
+    let outside = rig.key("accounts/1");
     let start_ts = rig.now().await;
     let keys = vec![outside.clone()];
     for command in [
@@ -70,7 +72,8 @@ async fn limited_writer_flushes_only_its_own_keys_and_transactions() {
 #[tokio::test(flavor = "multi_thread")]
 async fn limited_reader_neither_learns_nor_resolves_the_primaries_of_holders() {
     let rig = Rig::v1().await;
-    let (key, mut holders) = (rig.key("orders/parent"), Vec::new());
+    let key = rig.key("orders/parent");
+    let mut holders = Vec::new();
     for primary in [rig.key("accounts/1"), rig.key("accounts/2")] {
         let start_ts = rig.now().await;
         let request = lock(&primary, &primary, start_ts, LIVE);
@@ -85,7 +88,9 @@ async fn limited_reader_neither_learns_nor_resolves_the_primaries_of_holders() {
         let rollback = ResolveLockRequest { start_version: holders[1], keys, ..Default::default() };
         assert!(call!(rig, "reports", &key, ResolveLock(rollback)).error.is_some());
     }
-    let (start_key, end_key, max_version) = (rig.key("orders/"), rig.key("orders0"), holders[1]);
+    let start_key = rig.key("orders/");
+    let end_key = rig.key("orders0");
+    let max_version = holders[1];
     let scan = ScanLockRequest { start_key, end_key, max_version, ..Default::default() };
     let found = call!(rig, "reports", &key, ScanLock(scan));
     assert!(found.locks[0].shared_lock_infos.iter().map(|lock| lock.lock_version).eq(holders));
@@ -96,8 +101,10 @@ async fn limited_reader_neither_learns_nor_resolves_the_primaries_of_holders() {
 async fn lock_wait_list_has_only_keys_under_the_prefix() {
     let rig = Rig::v1().await;
     // Both keys are in one region, but only the first key is under the prefix `orders/`.
-    let (inside, outside) = (rig.key("orders/1"), rig.key("payments/1"));
-    let (holder, waiter) = (rig.now().await, rig.now().await);
+    let inside = rig.key("orders/1");
+    let outside = rig.key("payments/1");
+    let holder = rig.now().await;
+    let waiter = rig.now().await;
     for key in [&inside, &outside] {
         assert_eq!(
             call!(rig, "write", key, PessimisticLock(lock(key, key, holder, LIVE))).errors,
@@ -115,7 +122,8 @@ async fn lock_wait_list_has_only_keys_under_the_prefix() {
     };
     let check = async {
         loop {
-            let (all, limited) = (waited_keys("read").await, waited_keys("reports").await);
+            let all = waited_keys("read").await;
+            let limited = waited_keys("reports").await;
             if all.len() == 2 && !limited.is_empty() {
                 return assert_eq!(limited, std::slice::from_ref(&inside));
             }

@@ -199,7 +199,8 @@ impl Rig {
                 if address == stores[store].address {
                     break;
                 }
-                let (region, to) = (context.region_id, stores[store].id);
+                let region = context.region_id;
+                let to = stores[store].id;
                 let operator = format!(
                     r#"{{"name":"transfer-leader","region_id":{region},"to_store_id":{to}}}"#
                 );
@@ -263,7 +264,8 @@ impl Rig {
                 continue;
             };
             let version = if self.keyspace.is_empty() { ApiVersion::V1 } else { ApiVersion::V2 };
-            let (conf_ver, epoch) = (region.epoch.conf_ver, region.epoch.version);
+            let conf_ver = region.epoch.conf_ver;
+            let epoch = region.epoch.version;
             let context = Context {
                 api_version: version.into(),
                 region_id: region.id.0,

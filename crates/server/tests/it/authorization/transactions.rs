@@ -85,7 +85,9 @@ async fn records(rig: &Rig, txn: &Txn) -> [MvccInfo; 2] {
 /// Returns one request of every kind that could resolve the transaction `start_ts` at `key`. The
 /// requests misstate the current time and the transaction's outcome.
 fn false_claims(key: &Bytes, start_ts: u64, now: u64) -> Vec<Command> {
-    let (keys, start_version, soon) = (vec![key.clone()], start_ts, now + MINUTE / 2);
+    let keys = vec![key.clone()];
+    let start_version = start_ts;
+    let soon = now + MINUTE / 2;
     let mut commands = Vec::new();
     for commit_version in [0, now] {
         let resolve = ResolveLockRequest { start_version, commit_version, ..Default::default() };
@@ -173,7 +175,8 @@ async fn assert_live_transactions_unchanged(rig: Rig, callers: &[(&str, Via)]) {
             [Nothing, Prewritten(LIVE)],
         ] {
             let txn = start_txn(&rig, prefixes, steps).await;
-            let (before, now) = (records(&rig, &txn).await, rig.now().await);
+            let before = records(&rig, &txn).await;
+            let now = rig.now().await;
             for &(caller, via) in callers {
                 for (key, step) in [&txn.primary, &txn.secondary].into_iter().zip(steps) {
                     // Skip keys in the writer's own prefix that the transaction has not locked yet.
@@ -272,7 +275,8 @@ async fn resolving_get(rig: &Rig, caller: &str, key: &Bytes) -> Bytes {
     }
     assert_eq!((&status.error, status.lock_ttl), (&None, 0));
     if lock_info.primary_lock != key {
-        let (start_version, commit_version) = (lock_info.lock_version, status.commit_version);
+        let start_version = lock_info.lock_version;
+        let commit_version = status.commit_version;
         let resolve = ResolveLockRequest { start_version, commit_version, ..Default::default() };
         assert_eq!(call!(rig, caller, key, ResolveLock(resolve)).error, None);
     }
@@ -373,8 +377,10 @@ async fn prefix_client_never_sees_foreign_keys() {
     let rig = Rig::v2_keyspace().await;
     for prefixes in [["accounts/", "orders/"], ["orders/", "accounts/"]] {
         let txn = start_txn(&rig, prefixes, [Async(LIVE); 2]).await;
-        let (key, version) = (rig.key(&format!("orders/{}", txn.start_ts)), rig.now().await);
-        let (start_key, end_key) = (rig.key("orders/"), rig.key("orders0"));
+        let key = rig.key(&format!("orders/{}", txn.start_ts));
+        let version = rig.now().await;
+        let start_key = rig.key("orders/");
+        let end_key = rig.key("orders0");
         for via in [Via::Unary, Via::Batch] {
             for command in [
                 Command::Get(get(&key, version)),
@@ -469,7 +475,8 @@ async fn restricted_future_read_does_not_delay_commits() {
     let key = rig.key("orders/1");
     for (caller, via) in [("read", Via::Course), ("reports", Via::Batch), ("orders", Via::Unary)] {
         let version = rig.now().await + MINUTE / 2;
-        let (start_key, end_key) = (rig.key("orders/"), rig.key("orders0"));
+        let start_key = rig.key("orders/");
+        let end_key = rig.key("orders0");
         for command in [
             Command::Get(get(&key, version)),
             Command::BatchGet(BatchGetRequest {
@@ -506,8 +513,10 @@ async fn wait_chain_includes_remote_tags_and_hides_foreign_keys() {
     let rig = Rig::v1().await;
     let mut detector = DeadlockClient::new(rig.channel("peer", &rig.route(b"").await.1));
     for caller in ["write", "orders"] {
-        let (first, second) = (rig.now().await, rig.now().await);
-        let (a, b) = (rig.key(&format!("orders/{first}")), rig.key(&format!("accounts/{first}")));
+        let first = rig.now().await;
+        let second = rig.now().await;
+        let a = rig.key(&format!("orders/{first}"));
+        let b = rig.key(&format!("accounts/{first}"));
         assert_eq!(call!(rig, "write", &a, PessimisticLock(lock(&a, &a, first, LIVE))).errors, []);
         assert_eq!(call!(rig, "write", &b, PessimisticLock(lock(&b, &b, second, LIVE))).errors, []);
         let tagged = |tag: &'static str, request| PessimisticLockRequest {

@@ -72,7 +72,8 @@ impl Api {
     /// Like [`Api::send`], but with extra `headers`, each terminated by CRLF.
     pub(super) async fn send_with(&self, line: &str, headers: &str, body: &[u8]) -> Response {
         let (method, target) = line.split_once(' ').unwrap();
-        let (addr, length) = (self.addr, body.len());
+        let addr = self.addr;
+        let length = body.len();
         let head = format!(
             "{method} /api/v1/{target} HTTP/1.1\r\nHost: {addr}\r\nConnection: close\r\n{headers}\
              Content-Type: application/x-www-form-urlencoded\r\nContent-Length: {length}\r\n\r\n"
@@ -169,7 +170,8 @@ pub(super) fn validate(schema: &str, value: &Value) -> Result<(), String> {
     type Compiled = (boon::Schemas, boon::SchemaIndex);
     static COMPILED: Mutex<BTreeMap<String, Arc<Compiled>>> = Mutex::new(BTreeMap::new());
     let compile = || {
-        let (mut schemas, mut compiler) = (boon::Schemas::new(), boon::Compiler::new());
+        let mut schemas = boon::Schemas::new();
+        let mut compiler = boon::Compiler::new();
         compiler.add_resource("urn:openapi", DOCUMENT.clone()).unwrap();
         let fragment = schema.replace('{', "%7B").replace('}', "%7D");
         let index = compiler.compile(&format!("urn:openapi#{fragment}"), &mut schemas).unwrap();

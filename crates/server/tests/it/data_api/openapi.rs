@@ -29,7 +29,8 @@ const OPERATIONS: [(&str, &str); 6] = [
 /// Sends every operation at once. Returns `ok` or the error of each, in order.
 async fn send_all(api: &Api, key: &str, query: &str, headers: &str) -> Vec<String> {
     let send = async |(line, body): (&str, &str)| {
-        let (line, body) = (line.replace("KEY", key) + query, body.replace("KEY", key));
+        let line = line.replace("KEY", key) + query;
+        let body = body.replace("KEY", key);
         let response = api.send_with(&line, headers, body.as_bytes()).await;
         if response.status < 400 { "ok".to_owned() } else { response.error() }
     };
@@ -56,7 +57,8 @@ async fn relay(listener: TcpListener, target: String, is_frozen: watch::Receiver
 #[tokio::test(flavor = "multi_thread")]
 async fn every_documented_status_occurs() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (relay_addr, store_addr) = (listener.local_addr().unwrap(), members::address(0, 1));
+    let relay_addr = listener.local_addr().unwrap();
+    let store_addr = members::address(0, 1);
     let (freeze, is_frozen) = watch::channel(false);
     tokio::spawn(relay(listener, store_addr.clone(), is_frozen));
     let (_server, api) = start(ApiMode::V2, |config| {

@@ -110,7 +110,8 @@ async fn only_one_of_two_conflicting_writers_commits() {
     let server = cluster(ApiMode::V1).await;
     let (mut sql, table, rows) = populate(&server, 1..=5).await;
     let mut other = Sql::start(&server).await;
-    let (first, second) = (sql.now().await, other.now().await);
+    let first = sql.now().await;
+    let second = other.now().await;
     let written = changes(&table, Some(&rows[0]), Some(&changed(&rows[0])));
     sql.commit(first, &written).await.unwrap();
     other.commit(second, &changes(&table, Some(&rows[0]), None)).await.unwrap_err();

@@ -53,8 +53,8 @@ async fn look_up(sql: &mut Sql, table: &Table, plan: &DagRequest) -> (Vec<i128>,
         };
         response.rows.into_iter().map(id).collect::<Vec<_>>()
     };
-    let (local, remote) =
-        (ids(response.chunks), ids(response.intermediate_outputs.remove(0).chunks));
+    let local = ids(response.chunks);
+    let remote = ids(response.intermediate_outputs.remove(0).chunks);
     let [index, _, _, last] = &response.execution_summaries[..] else {
         panic!("expected a summary for each executor")
     };
@@ -66,7 +66,8 @@ async fn look_up(sql: &mut Sql, table: &Table, plan: &DagRequest) -> (Vec<i128>,
 async fn store_looks_up_only_the_rows_of_the_index_region() {
     let server = cluster(ApiMode::V1).await;
     let (mut sql, table, _) = populate(&server, 1..=6).await;
-    let (unordered, ordered) = (lookup_plan(&table, false, 9), lookup_plan(&table, true, 9));
+    let unordered = lookup_plan(&table, false, 9);
+    let ordered = lookup_plan(&table, true, 9);
     let all = vec![6, 5, 4, 3, 2, 1];
     assert_eq!(look_up(&mut sql, &table, &unordered).await, (vec![1, 2, 3, 4, 5, 6], vec![]));
     assert_eq!(look_up(&mut sql, &table, &ordered).await, (vec![], all.clone()));
@@ -90,7 +91,8 @@ async fn lookup_reports_a_lock_that_is_only_on_the_row() {
     let start = sql.now().await;
     sql.prewrite(start, &written, TTL).await.unwrap();
 
-    let (now, region) = (sql.now().await, sql.region(&key).await);
+    let now = sql.now().await;
+    let region = sql.region(&key).await;
     let plan = lookup_plan(&table, false, 9).encode_to_vec();
     let response = sql.run_at(&region, 103, now, &plan, &[all_entries(table.id, 1)]).await.unwrap();
     assert_eq!(response.locked.unwrap().key, key);

@@ -80,7 +80,9 @@ async fn aggregates_see_consistent_snapshot_during_writes_and_splits() {
     let writing = Arc::new(AtomicUsize::new(WRITERS as usize));
     let mut sessions = JoinSet::new();
     for writer in 0..WRITERS {
-        let (server, history, writing) = (server.clone(), history.clone(), writing.clone());
+        let server = server.clone();
+        let history = history.clone();
+        let writing = writing.clone();
         let table = table.clone();
         sessions.spawn(async move {
             let mut sql = Sql::start(&server).await;
@@ -94,7 +96,9 @@ async fn aggregates_see_consistent_snapshot_during_writes_and_splits() {
         });
     }
     for _ in 0..2 {
-        let (server, history, writing) = (server.clone(), history.clone(), writing.clone());
+        let server = server.clone();
+        let history = history.clone();
+        let writing = writing.clone();
         let table = table.clone();
         sessions.spawn(async move {
             let mut sql = Sql::start(&server).await;

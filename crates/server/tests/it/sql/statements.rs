@@ -22,7 +22,8 @@ use crate::common::cluster;
 async fn multi_region_selects_match_oracle() {
     let server = cluster(ApiMode::V1).await;
     let (mut sql, table, rows) = populate(&server, 1..=600).await;
-    let (ia, ub) = (&table.indexes[0], &table.indexes[1]);
+    let ia = &table.indexes[0];
+    let ub = &table.indexes[1];
     let value_of = |index: &super::Index, value: Value| {
         let mut key = index_prefix(table.id, index.id);
         value.write_key(table.columns[index.columns[0]].kind(), &mut key);
@@ -159,7 +160,9 @@ async fn statistics_count_every_row_once() {
     // TinySQL analyses the latest data instead of a snapshot.
     let responses = sql.run(ANALYZE, u64::MAX, request.encode_to_vec(), &ranges).await;
     assert_eq!(responses.len(), 2);
-    let (mut ids, mut names, mut nameless) = (0, 0, 0);
+    let mut ids = 0;
+    let mut names = 0;
+    let mut nameless = 0;
     for (_, response) in responses {
         assert_eq!(response.other_error, "");
         let found = AnalyzeColumnsResp::decode(response.data).unwrap();

@@ -93,7 +93,8 @@ impl Sql {
     /// Resolves a lock if its transaction has expired or finished. If the transaction is still
     /// live, backs off so that the caller can retry.
     pub(super) async fn resolve(&mut self, lock: &LockInfo) {
-        let (primary, start) = (&lock.primary_lock, lock.lock_version);
+        let primary = &lock.primary_lock;
+        let start = lock.lock_version;
         assert!(!primary.is_empty() && !lock.key.is_empty() && start != 0, "{lock:?}");
         let current_ts = self.now().await;
         let status = loop {
@@ -169,7 +170,8 @@ impl Sql {
                         Change::Delete => (1, Vec::new()),
                         Change::Lock => (3, Vec::new()),
                     };
-                    let (key, value) = (key.clone().into(), value.into());
+                    let key = key.clone().into();
+                    let value = value.into();
                     Mutation { op, key, value, ..Mutation::default() }
                 };
                 let response = self.call_region(&region, async |channel, context| {

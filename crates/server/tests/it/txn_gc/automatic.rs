@@ -136,7 +136,8 @@ async fn round_resolves_abandoned_locks_in_all_regions_and_keyspaces() {
     txn.context.api_version = ApiVersion::V2.into();
     prewrite(&mut txn, now().await, &["x\0\0\0uncommitted".into()], false).await;
     // A pessimistic lock on a SQL key.
-    let (mut sql, start_ts) = (Txn::at(&server, b"t1").await, now().await);
+    let mut sql = Txn::at(&server, b"t1").await;
+    let start_ts = now().await;
     let op = Op::PessimisticLock.into();
     let lock = PessimisticLockRequest {
         context: Some(sql.context.clone()),

@@ -42,12 +42,14 @@ fn scope(id: u32) -> Option<pdpb::KeyspaceScope> {
 
 /// Advances both safe points of a keyspace as far towards `target` as possible, and returns them.
 async fn advance(server: &Server, id: u32, target: u64) -> u64 {
-    let (header, keyspace_scope) = (header(server), scope(id));
+    let header = header(server);
+    let keyspace_scope = scope(id);
     let request = pdpb::AdvanceTxnSafePointRequest { header, keyspace_scope, target };
     let mut pd = pd(server).await;
     let advanced = pd.advance_txn_safe_point(request.clone()).await.unwrap().into_inner();
     assert_eq!(advanced.header.unwrap().error, None);
-    let (header, keyspace_scope) = (request.header, request.keyspace_scope);
+    let header = request.header;
+    let keyspace_scope = request.keyspace_scope;
     let target = advanced.new_txn_safe_point;
     let request = pdpb::AdvanceGcSafePointRequest { header, keyspace_scope, target };
     pd.advance_gc_safe_point(request).await.unwrap().into_inner().new_gc_safe_point
@@ -96,7 +98,8 @@ async fn safe_points_survive_a_restart_and_the_loss_of_the_scheduler_log() {
             poll_frequently(config);
         })
     };
-    let (log, old_log) = (dir.path().join("scheduler"), tempfile::tempdir().unwrap());
+    let log = dir.path().join("scheduler");
+    let old_log = tempfile::tempdir().unwrap();
     let copy = |from: &std::path::Path, to: &std::path::Path| {
         for entry in std::fs::read_dir(from).unwrap().map(Result::unwrap) {
             std::fs::copy(entry.path(), to.join(entry.file_name())).unwrap();
@@ -149,7 +152,8 @@ async fn new_replica_and_new_scheduler_leader_know_the_safe_points() {
     wait_for(&schedulers, |state| state["keyspaces"][1]["name"] == "ahead").await;
 
     // No garbage is left, so only the region snapshot can tell the new store the safe points.
-    let (second, client) = (start_store().await.unwrap(), connect(&schedulers).await);
+    let second = start_store().await.unwrap();
+    let client = connect(&schedulers).await;
     let first_store = txn.context.peer.unwrap().store_id;
     let (epoch, peer) = loop {
         let regions = client.regions(KeyRange::all(), 100).await.unwrap_or_default();
@@ -176,7 +180,8 @@ async fn new_replica_and_new_scheduler_leader_know_the_safe_points() {
 async fn barriers_hold_back_only_their_scope() {
     const CLUSTER: u32 = u32::MAX;
     let server = cluster_with(ApiMode::V2, |_| {}).await;
-    let (client, mut pd) = (connect(&server).await, pd(&server).await);
+    let client = connect(&server).await;
+    let mut pd = pd(&server).await;
     create_with_own_gc(&client, 1, "own").await;
     for (id, barrier_ts) in [(1, 20), (CLUSTER, 10)] {
         let request = pdpb::SetGcBarrierRequest {
@@ -210,7 +215,8 @@ async fn barriers_hold_back_only_their_scope() {
     assert_eq!(states.collect::<Vec<_>>(), expected);
     assert_eq!(all.global_gc_barriers[0].barrier_id, "br");
 
-    let (header, barrier_id) = (header(&server), "cdc/1".to_owned());
+    let header = header(&server);
+    let barrier_id = "cdc/1".to_owned();
     let request = pdpb::DeleteGcBarrierRequest {
         header: header.clone(),
         keyspace_scope: scope(1),
@@ -222,7 +228,8 @@ async fn barriers_hold_back_only_their_scope() {
     pd.delete_global_gc_barrier(request).await.unwrap();
 
     // A backup reads all keyspaces, so it needs versions that this keyspace no longer has.
-    let (backup, txns) = ("tinykv-backup-a", client.with_full_keys().txn());
+    let backup = "tinykv-backup-a";
+    let txns = client.with_full_keys().txn();
     assert!(!txns.set_service_safe_point(backup, TimeStamp(25), HOUR).await.unwrap());
     assert!(txns.set_service_safe_point(backup, TimeStamp(40), HOUR).await.unwrap());
     assert_eq!(advance(&server, 1, 99).await, 40);

@@ -21,7 +21,8 @@ use crate::{
 
 /// Holds GC back at the current time, so that a slow machine has time to set the client barriers.
 async fn pause_gc(client: &Client) {
-    let (txns, ttl) = (client.txn(), Duration::from_secs(3600));
+    let txns = client.txn();
+    let ttl = Duration::from_secs(3600);
     while !txns.set_service_safe_point("test", txns.timestamp().await.unwrap(), ttl).await.unwrap()
     {
     }
@@ -82,7 +83,8 @@ async fn long_transaction_survives_gc_and_a_leader_change() {
 
 #[tokio::test]
 async fn every_role_holds_gc_back_with_tls_and_keyspaces() {
-    let (test_ca, mut settings) = (TestCa::new(), config());
+    let test_ca = TestCa::new();
+    let mut settings = config();
     collect_quickly(&mut settings);
     test_ca.enable_tls(&mut settings);
     settings.security.roles_path = test_ca.dir().join("roles.toml");
@@ -107,7 +109,8 @@ async fn every_role_holds_gc_back_with_tls_and_keyspaces() {
     let state = resume_gc(&server, &admin, open.len()).await;
 
     // A writer can neither remove a client barrier nor run a round.
-    let (writer, barrier) = (&open[2].2, barriers(&state)[0]["service_id"].as_str().unwrap());
+    let writer = &open[2].2;
+    let barrier = barriers(&state)[0]["service_id"].as_str().unwrap();
     let removed = writer.txn().remove_service_safe_point(barrier).await;
     assert_eq!(removed.unwrap_err().code(), Code::RoleMissing);
     let round = writer.collect_garbage(Duration::from_secs(1)).await;

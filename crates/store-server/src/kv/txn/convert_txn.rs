@@ -327,7 +327,8 @@ mod tests {
 
     #[test]
     fn error_messages_contain_tikv_error_names() {
-        let (start_ts, key) = (TimeStamp(1), Bytes::from_static(b"k"));
+        let start_ts = TimeStamp(1);
+        let key = Bytes::from_static(b"k");
         let missing = key_error(KeyError::TxnLockNotFound { start_ts, key: key.clone() });
         assert!(missing.retryable.contains("TxnLockNotFound"), "{missing:?}");
         let lost = key_error(KeyError::PessimisticLockNotFound { start_ts, key: key.clone() });

@@ -134,7 +134,8 @@ mod tests {
     async fn scan_waits_for_quota_and_rejects_oversized_result() {
         let clock = Arc::new(SimClock::new(Duration::ZERO));
         let pool = Pool::start("reads", 1, 1, clock.clone()).unwrap();
-        let (quota, timeout) = (MemoryQuota::new(1 << 20), Duration::from_secs(60));
+        let quota = MemoryQuota::new(1 << 20);
+        let timeout = Duration::from_secs(60);
         let reads = Reads::new(pool, clock, timeout, quota.clone());
         let mut cx = Context::from_waker(Waker::noop());
         let other_response = quota.charge(vec![0; 600 << 10].into());

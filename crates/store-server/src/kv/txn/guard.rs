@@ -232,7 +232,8 @@ impl KvService {
         context: &RequestContext,
         mut command: PessimisticRollback,
     ) -> Result<(), Failure> {
-        let (keys, claims) = (std::mem::take(&mut command.keys), [(command.start_ts, None)].into());
+        let keys = std::mem::take(&mut command.keys);
+        let claims = [(command.start_ts, None)].into();
         self.resolve_verified(limits, context, &keys, claims, move |lock| command.matches(lock))
             .await
     }
@@ -256,7 +257,8 @@ impl KvService {
             let locks = self.locks_on(context, keys, filter).await?;
             return self.resolve_page(limits, context, locks, &claims, &mut searches).await;
         }
-        let (mut rest, mut batch_size) = (KeyRange::all(), RESOLVE_BATCH_LOCKS);
+        let mut rest = KeyRange::all();
+        let mut batch_size = RESOLVE_BATCH_LOCKS;
         loop {
             let (page, next) =
                 self.scan_locks(context, rest.clone(), batch_size, filter.clone()).await?;
@@ -406,9 +408,11 @@ impl KvService {
         keys: &[Bytes],
         filter: impl Fn(&Lock) -> bool + Send + Sync + 'static,
     ) -> Result<Vec<LockInfo>, Failure> {
-        let (steps, keys) = (GET_STEPS * keys.len(), self.checked_keys(context, keys)?);
+        let steps = GET_STEPS * keys.len();
+        let keys = self.checked_keys(context, keys)?;
         let read_fn = move |snapshot: &dyn Snapshot, _: &Region| {
-            let (reader, mut locks) = (Reader::new(snapshot), Vec::new());
+            let reader = Reader::new(snapshot);
+            let mut locks = Vec::new();
             for key in &keys {
                 let record = reader.load_lock(&Key::new(key.clone()))?;
                 let holders = record.into_iter().flat_map(Lock::into_holders).filter(&filter);
@@ -449,7 +453,8 @@ impl KvService {
         limits: &Limits,
         request: &CheckTxnStatusRequest,
     ) -> Result<Option<CheckTxnStatusResponse>, Failure> {
-        let (requested_key, start_ts) = (&request.primary_key, TimeStamp(request.lock_ts));
+        let requested_key = &request.primary_key;
+        let start_ts = TimeStamp(request.lock_ts);
         let context = context(request.context.as_ref());
         self.storage().check_cluster(&context)?;
         let primary =
@@ -559,8 +564,8 @@ impl KvService {
         limits: &Limits,
         request: &CheckSecondaryLocksRequest,
     ) -> Result<Option<CheckSecondaryLocksResponse>, Failure> {
-        let (context, start_ts) =
-            (context(request.context.as_ref()), TimeStamp(request.start_version));
+        let context = context(request.context.as_ref());
+        let start_ts = TimeStamp(request.start_version);
         let keys = self.checked_keys(&context, &request.keys)?;
         // CheckSecondaryLocks stops at the first key without a prewrite lock. It rolls that key
         // back, unless the key already has a commit or rollback record. Find the key that the
@@ -657,7 +662,8 @@ fn direct_response(
         }
         Err(Status::Released) => Ok(finished_response(Action::TtlExpirePessimisticRollback)),
         Err(_) if !request.rollback_if_not_exist => {
-            let (start_ts, primary) = (TimeStamp(request.lock_ts), request.primary_key.clone());
+            let start_ts = TimeStamp(request.lock_ts);
+            let primary = request.primary_key.clone();
             Err(KeyError::TxnNotFound { start_ts, primary }.into())
         }
         Err(_) if request.resolving_pessimistic_lock => {

@@ -37,7 +37,8 @@ impl KvService {
             _ => Vec::new(),
         };
         let is_visible = |key: &[u8]| key.starts_with(&prefix) && self.may_access(key);
-        let (mut response, mut bytes) = (GetLockWaitInfoResponse::default(), 0);
+        let mut response = GetLockWaitInfoResponse::default();
+        let mut bytes = 0;
         for (edge, waited) in self.storage().timed_lock_waits(is_visible, limits::LOCK_WAITS_MAX) {
             bytes += edge.key.len() + edge.tag.len();
             if bytes > LISTED_BYTES_MAX {
@@ -85,7 +86,8 @@ impl LockWaitEnv for LockWaiter<'_> {
         let expires_at =
             |ttl: u64| locked.start_ts.physical_ms().saturating_add(ttl).saturating_add(1);
         Box::pin(async move {
-            let (mut now_ms, mut expiry_ms) = (now.physical_ms(), expires_at(locked.ttl));
+            let mut now_ms = now.physical_ms();
+            let mut expiry_ms = expires_at(locked.ttl);
             loop {
                 if now_ms < expiry_ms {
                     tokio::time::sleep(Duration::from_millis(expiry_ms - now_ms)).await;

@@ -253,7 +253,8 @@ impl KvService {
         let local = self.storage().raft().views().at(&stored).filter(|view| view.is_leader());
         let (region, leader) = match local {
             Some(view) => {
-                let (id, store_id) = (view.peer_id.0, self.storage().ident().store_id.0);
+                let id = view.peer_id.0;
+                let store_id = self.storage().ident().store_id.0;
                 let peer = metapb::Peer { id, store_id, ..Default::default() };
                 (convert::region_to_proto(&view.region), peer)
             }

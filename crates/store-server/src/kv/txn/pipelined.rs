@@ -51,7 +51,8 @@ impl KvService {
             context.set_isolation_level(IsolationLevel::Rc);
         }
         let keys = Arc::new(request.keys);
-        let (target, keys_to_read) = (ReadTarget::Keys(&keys), Arc::clone(&keys));
+        let target = ReadTarget::Keys(&keys);
+        let keys_to_read = Arc::clone(&keys);
         let read =
             move |_: &ReadBudget<'_>, read: &Read<'_>, snapshot: &dyn Snapshot, _: &Region| {
                 read_flushed(snapshot, read.version, &keys_to_read)

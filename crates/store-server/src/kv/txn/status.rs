@@ -117,7 +117,8 @@ impl KvService {
         reader_ts: TimeStamp,
         now: TimeStamp,
     ) -> Result<Status, Failure> {
-        let (primary, start_ts) = (&lock.primary_lock, TimeStamp(lock.lock_version));
+        let primary = &lock.primary_lock;
+        let start_ts = TimeStamp(lock.lock_version);
         let status = self.status_at(primary, start_ts, reader_ts, now).await?;
         if !status.is_unwritten() || is_pessimistic(lock) || !is_expired(lock, now) {
             return Ok(status);
@@ -142,7 +143,8 @@ impl KvService {
         let mut secondaries = primary.secondaries.clone();
         secondaries.sort_unstable();
         secondaries.dedup();
-        let (mut rest, mut commit_version) = (&secondaries[..], primary.min_commit_ts);
+        let mut rest = &secondaries[..];
+        let mut commit_version = primary.min_commit_ts;
         while !rest.is_empty() {
             let (found, count) = self
                 .call_leader(rest, |context, keys| CheckSecondaryLocksRequest {

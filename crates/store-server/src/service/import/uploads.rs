@@ -90,7 +90,8 @@ impl Uploads {
     /// Keeps `upload` under `uuid` for at most [`UPLOAD_TIMEOUT`].
     pub(super) fn keep(&self, uuid: Bytes, upload: Upload) {
         // Copy the UUID, because it is a slice of a receive buffer.
-        let (uuid, finished) = (Bytes::copy_from_slice(&uuid), Arc::downgrade(&self.finished));
+        let uuid = Bytes::copy_from_slice(&uuid);
+        let finished = Arc::downgrade(&self.finished);
         let mut uploads = lock(&self.finished);
         let expired = uuid.clone();
         let expiry = tokio::spawn(async move {

@@ -238,7 +238,8 @@ async fn rejects_corrupt_missing_or_duplicate_parts() {
         assert_eq!(send_parts(&receiver, all).await.unwrap_err().code(), code);
         receiver.wait_until(|receiver| receiver.files().is_empty()).await;
     };
-    let (first, second) = (data(0, &bytes[..500]), data(500, &bytes[500..]));
+    let first = data(0, &bytes[..500]);
+    let second = data(500, &bytes[500..]);
     let mut corrupt = second.clone();
     if let Some(Part::Data(data)) = &mut corrupt.part {
         data.crc32c ^= 1;

@@ -14,7 +14,8 @@ use super::{
 /// the list.
 pub(super) fn run(global: &Global, repository: &Repository) -> Result<(), CliError> {
     let (backups, corrupt) = block_on(async {
-        let (mut backups, mut corrupt) = (Vec::new(), Vec::new());
+        let mut backups = Vec::new();
+        let mut corrupt = Vec::new();
         for name in repository.names().await? {
             match repository.manifest(&name).await {
                 Ok(backup) => backups.push(backup),
@@ -46,7 +47,8 @@ fn show(backups: &[Manifest], format: Format) -> String {
     match format {
         Format::Json => {
             let line = |backup: &Manifest| {
-                let (header, (pairs, bytes)) = (backup.header, totals(backup));
+                let header = backup.header;
+                let (pairs, bytes) = totals(backup);
                 let line = json!({
                     "backup": header.name(), "cluster": header.cluster.0, "timestamp": header.backup_ts.0,
                     "api": header.api.name(), "keys": pairs, "bytes": bytes, "partial": header.is_partial(),

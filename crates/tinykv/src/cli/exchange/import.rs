@@ -306,7 +306,8 @@ pub(super) mod tests {
         text: &[u8],
         options: csv::Options,
     ) -> (Vec<ExpiringPair>, Warnings, Option<BadRecord>) {
-        let (mut pairs, mut warnings) = (Vec::new(), Warnings::default());
+        let mut pairs = Vec::new();
+        let mut warnings = Warnings::default();
         let read = open(text, None, None, options, &mut warnings).and_then(|mut records| {
             while let Some((_, pair)) = records.next(&mut warnings)? {
                 pairs.push(pair);
@@ -317,7 +318,8 @@ pub(super) mod tests {
     }
 
     pub(in super::super) fn pair(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> ExpiringPair {
-        let (key, value) = (key.as_ref().to_vec().into(), value.as_ref().to_vec().into());
+        let key = key.as_ref().to_vec().into();
+        let value = value.as_ref().to_vec().into();
         ExpiringPair { key, value, expire_at_ms: None }
     }
 
@@ -357,7 +359,8 @@ pub(super) mod tests {
             (b"PK\x03\x04...", 1, "save the sheet as CSV"),
             (b"\x1f\x8b\x08", 1, "gzip"),
         ]);
-        let (encoding, warnings) = (parse_encoding("latin1").ok(), &mut Warnings::default());
+        let encoding = parse_encoding("latin1").ok();
+        let warnings = &mut Warnings::default();
         let mut records =
             open(&legacy[..], None, encoding, csv::Options::default(), warnings).unwrap();
         records.next(warnings).unwrap();

@@ -76,7 +76,9 @@ impl<R: BufRead> Objects<R> {
     /// returns enough text for the parser to report the error.
     fn object(&mut self) -> io::Result<Vec<u8>> {
         let mut text = Vec::new();
-        let (mut depth, mut in_string, mut is_escaped) = (0usize, false, false);
+        let mut depth = 0usize;
+        let mut in_string = false;
+        let mut is_escaped = false;
         loop {
             let buffer = self.input.fill_buf()?;
             let last = buffer.iter().position(|&byte| {
@@ -133,7 +135,9 @@ fn parse(
     fields: BTreeMap<String, &RawValue>,
     mut ignore: impl FnMut(&str),
 ) -> Result<ExpiringPair, String> {
-    let (mut key, mut value, mut expire_at_ms) = (None, None, None);
+    let mut key = None;
+    let mut value = None;
+    let mut expire_at_ms = None;
     let mut unknown = Vec::new();
     for (field, json) in &fields {
         let name = field.trim().to_ascii_lowercase();
@@ -167,7 +171,8 @@ fn parse(
         let found: Vec<String> = fields.keys().take(5).map(|field| excerpt(field)).collect();
         format!("the object has no field {name}; its fields are [{}]", found.join(", "))
     };
-    let (key, value) = (key.ok_or_else(|| missing(KEY))?, value.ok_or_else(|| missing(VALUE))?);
+    let key = key.ok_or_else(|| missing(KEY))?;
+    let value = value.ok_or_else(|| missing(VALUE))?;
     unknown.into_iter().for_each(&mut ignore);
     Ok(ExpiringPair { key, value, expire_at_ms })
 }

@@ -66,8 +66,8 @@ fn to_text(state: &GcState) -> String {
         let columns = ["KEYSPACE", "ID", "TXN SAFE POINT", "GC SAFE POINT"];
         let rows = state.keyspaces.iter().map(|keyspace| {
             let name = keyspace.name.clone().unwrap_or("-".into());
-            let (txn, gc) =
-                (safe_point(keyspace.txn_safe_point), safe_point(keyspace.gc_safe_point));
+            let txn = safe_point(keyspace.txn_safe_point);
+            let gc = safe_point(keyspace.gc_safe_point);
             vec![name, keyspace.id.to_string(), txn, gc]
         });
         text += &table(&columns.map(|name| (name, Align::Left)), rows);

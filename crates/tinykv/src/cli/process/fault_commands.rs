@@ -148,7 +148,8 @@ async fn execute(cluster: &Cluster, command: Command, timeout: Option<Duration>)
         Command::WaitForReplication {} => faults.wait_for_replication().await?,
         Command::RegionOf { key, mode, keyspace } => {
             let region = faults.region_of(parse_key(&key, mode, keyspace)?).await?;
-            let (leader, replicas) = (region.leader.to_string(), names(&region.replicas));
+            let leader = region.leader.to_string();
+            let replicas = names(&region.replicas);
             return Ok(json!({ "id": region.id, "leader": leader, "replicas": replicas }));
         }
         Command::SchedulerLeader {} => {

@@ -107,7 +107,8 @@ fn to_text(assessment: &Assessment, failed_stores: &[StoreId]) -> String {
         count(plan.healthy, "region"),
     );
     for force_leader in &plan.force_leaders {
-        let (region, last) = (&force_leader.region, force_leader.last);
+        let region = &force_leader.region;
+        let last = force_leader.last;
         let _ = writeln!(
             out,
             "region {} {} recovers from store {} at log index {}, term {}; writes that reached \

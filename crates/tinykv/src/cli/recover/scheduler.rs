@@ -56,8 +56,8 @@ pub(super) fn run(global: &Global, args: SchedulerArgs) -> Result<(), CliError> 
     let flags = args.data.iter().map(flag).collect();
     let loaded =
         config::load(global, Base::Server, Roles { scheduler: true, store: false }, flags)?;
-    let (data, replicas) =
-        (loaded.config.node.data_dir.clone(), loaded.config.replication.max_replicas);
+    let data = loaded.config.node.data_dir.clone();
+    let replicas = loaded.config.replication.max_replicas;
 
     let (mut survivors, failures) = block_on(query_stores(global, &args.stores))?;
     for dir in std::iter::once(&data).chain(&args.store_data) {
@@ -107,7 +107,8 @@ async fn query_stores(
     global: &Global,
     addresses: &[String],
 ) -> Result<(Vec<Survivor>, Vec<CliError>), CliError> {
-    let (mut survivors, mut failures) = (Vec::new(), Vec::new());
+    let mut survivors = Vec::new();
+    let mut failures = Vec::new();
     let security = config::security(global)?;
     for address in addresses {
         match recovery::fetch_inventory(address, None, global.timeout, &security).await {

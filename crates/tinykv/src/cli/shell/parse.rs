@@ -102,7 +102,8 @@ pub(super) fn parse(line: &str) -> Result<Option<Command>, String> {
         "ttl" => Command::Data(Op::Ttl { key: words.key("ttl KEY")? }),
         "put" => {
             let usage = "put KEY VALUE [ttl 10s]";
-            let (key, value) = (words.key(usage)?, words.value(usage)?);
+            let key = words.key(usage)?;
+            let value = words.value(usage)?;
             Command::Data(Op::Put { key, value, ttl: words.ttl()? })
         }
         "cas" => {
@@ -159,8 +160,11 @@ pub(super) fn parse(line: &str) -> Result<Option<Command>, String> {
 
 fn scan(words: &mut Words) -> Result<Op, String> {
     let usage = "scan [START [END]] [prefix KEY] [limit N] [reverse] [keys]";
-    let (mut bounds, mut prefix) = (Vec::new(), None);
-    let (mut limit, mut direction, mut keys_only) = (SCAN_LIMIT, Direction::Forward, false);
+    let mut bounds = Vec::new();
+    let mut prefix = None;
+    let mut limit = SCAN_LIMIT;
+    let mut direction = Direction::Forward;
+    let mut keys_only = false;
     while !words.0.is_empty() {
         if words.take_option("limit") {
             let number = words.bare().unwrap_or_default();
@@ -294,7 +298,8 @@ fn find_closing_quote(text: &str) -> Option<usize> {
 /// Returns the end offset of the unquoted word at the start of `text`. The word ends at the first
 /// whitespace outside a pair of `"`. Returns `None` if a `"` is not closed.
 fn bare_end(text: &str) -> Option<usize> {
-    let (mut inside, mut escaped) = (false, false);
+    let mut inside = false;
+    let mut escaped = false;
     for (at, c) in text.char_indices() {
         if c.is_whitespace() && !inside {
             return Some(at);

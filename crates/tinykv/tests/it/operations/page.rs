@@ -68,7 +68,8 @@ fn sections(page: &str) -> Vec<Section> {
     let mut sections = Vec::new();
     for part in format!("\n{page}").split("\n## ").skip(1) {
         let (title, body) = part.split_once('\n').unwrap_or((part, ""));
-        let (mut found, mut prose) = (Vec::new(), String::new());
+        let mut found = Vec::new();
+        let mut prose = String::new();
         for (nth, part) in body.split("```").enumerate() {
             match nth % 2 {
                 0 => prose += part,
@@ -87,7 +88,8 @@ fn sections(page: &str) -> Vec<Section> {
 
 /// Extracts the commands from a fenced block, joining continuation lines and expanding variables.
 fn block_commands(block: &str) -> Vec<String> {
-    let (mut commands, mut variables) = (Vec::new(), Vec::new());
+    let mut commands = Vec::new();
+    let mut variables = Vec::new();
     let block = block.replace("\\\n", " ");
     for line in block.lines().filter_map(|line| line.trim_start().strip_prefix("$ ")) {
         let words: Vec<&str> = line.split_whitespace().take_while(|word| *word != "#").collect();

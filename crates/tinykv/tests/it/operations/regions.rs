@@ -20,7 +20,8 @@ async fn wait_until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
 }
 
 async fn api(cluster: &Cluster, method: &str, path: &str, body: &str) -> Value {
-    let (address, line) = (&cluster.endpoints()[0], format!("{method} /pd/api/v1/{path}"));
+    let address = &cluster.endpoints()[0];
+    let line = format!("{method} /pd/api/v1/{path}");
     let timeout = Duration::from_secs(60);
     let response = http::send(&Security::default(), address, &line, body, timeout).await.unwrap();
     assert!(response.is_success(), "{line}: {}", response.body);
@@ -83,7 +84,8 @@ async fn scattered_regions_merge_on_request_and_automatically() {
     }
 
     let merge = |source: usize, target: usize| {
-        let (source, target) = (ids[source].to_string(), ids[target].to_string());
+        let source = ids[source].to_string();
+        let target = ids[target].to_string();
         run(&cluster, &["regions", "merge", &source, &target, "-o", "json"], b"")
     };
     for key in ["merge", "help"] {
@@ -93,7 +95,8 @@ async fn scattered_regions_merge_on_request_and_automatically() {
     assert!(merge(2, 4).2.contains("not adjacent"));
     assert!(merge(0, 1).2.contains("API v2 clients"));
     for (source, target) in [(2, 3), (5, 4)] {
-        let (kept, removed) = (ids[source.min(target)], ids[source.max(target)]);
+        let kept = ids[source.min(target)];
+        let removed = ids[source.max(target)];
         let mut outcome = Default::default();
         // A slow store may decline the merge.
         wait_until("the merge is not declined", async || {

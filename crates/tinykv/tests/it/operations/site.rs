@@ -211,7 +211,8 @@ impl Site {
         let words: Vec<&str> = text.split(' ').collect();
         let (address, path) =
             words.last().unwrap().strip_prefix("http://").unwrap().split_once('/').unwrap();
-        let (path, body) = (format!("/{path}"), body.trim_matches('\''));
+        let path = format!("/{path}");
+        let body = body.trim_matches('\'');
         let response = match words[1..] {
             ["-s", _] if body.is_empty() => block_on(http::get(address, &path, TIMEOUT)),
             ["-s", "-X", "POST", _] => block_on(http::post(address, &path, body, TIMEOUT)),

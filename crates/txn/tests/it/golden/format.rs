@@ -95,7 +95,9 @@ fn holder(lock: &Lock) -> String {
 
 /// Formats a lock as it is reported to clients.
 pub(crate) fn lock_info(info: &LockInfo) -> String {
-    let (key, kind, start_ts) = (text(&info.key), lock_kind(info.kind), ts(info.start_ts));
+    let key = text(&info.key);
+    let kind = lock_kind(info.kind);
+    let start_ts = ts(info.start_ts);
     format!("{key}: {kind} by {start_ts}{}", lock_details(info))
 }
 

@@ -219,7 +219,8 @@ impl World {
         let outcome = self.store.evaluate(&request).unwrap();
         let is_response_lost = flags & 24 == 0;
         let requester = (!is_response_lost).then_some((actor, request));
-        let (changes, response) = (outcome.changes, outcome.response);
+        let changes = outcome.changes;
+        let response = outcome.response;
         // Reads by other clients may run before the prewrite is applied.
         self.pending = Some(PendingPrewrite { changes, response, requester });
         if flags & 1 == 0 {
@@ -324,7 +325,8 @@ impl World {
         if client.is_done {
             return;
         }
-        let (keys, start_ts) = (client.keys(), ts(client.start_ts));
+        let keys = client.keys();
+        let start_ts = ts(client.start_ts);
         match flags % 4 {
             0 => self.clients[actor].is_done = true,
             1 => {
@@ -361,7 +363,8 @@ impl World {
     fn read(&mut self, key: &Bytes, flags: u8) {
         let at = self.read_ts(flags);
         self.store.concurrency.raise_max_ts(ts(at));
-        let (mut resolved, mut committed) = (Vec::new(), Vec::new());
+        let mut resolved = Vec::new();
+        let mut committed = Vec::new();
         for _ in 0..4 {
             let read = Read { resolved: &resolved, committed: &committed, ..Read::at(ts(at)) };
             if self.store.concurrency.check_key(key, &read).is_err() {
@@ -455,7 +458,8 @@ impl World {
                 Some(_) => return Some(status),
             }
         };
-        let (start_ts, keys) = (lock.start_ts, vec![key.clone()]);
+        let start_ts = lock.start_ts;
+        let keys = vec![key.clone()];
         if lock.is_pessimistic() {
             let for_update_ts = lock.for_update_ts;
             self.run(&PessimisticRollback { keys, start_ts, for_update_ts }).unwrap();

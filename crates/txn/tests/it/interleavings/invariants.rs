@@ -12,7 +12,8 @@ impl World {
     pub(crate) fn check_invariants(&self, state: &State) -> Result<(), String> {
         let mut commit_timestamps = [None; 3];
         for (txn, plan) in self.plans.iter().enumerate() {
-            let (client, resolver) = (&state.clients[txn], &state.resolvers[txn]);
+            let client = &state.clients[txn];
+            let resolver = &state.resolvers[txn];
             let key = |&key: &usize| self.stores.state(state.keys[key]);
             let stored_commits =
                 plan.writes.iter().filter_map(|at| key(at).commit_of(client.start));

@@ -310,7 +310,8 @@ impl Stores {
                 run(store, &command, |()| Response::Aborted)
             }
             Request::Cleanup { start, primary } => {
-                let (key, start_ts) = (name(primary), ts(start.into()));
+                let key = name(primary);
+                let start_ts = ts(start.into());
                 let command = Cleanup { key, start_ts, current_ts: TimeStamp::ZERO };
                 run(store, &command, |at| {
                     at.map_or(Response::Aborted, |at| Response::Committed(compact_ts(at)))

@@ -231,7 +231,8 @@ impl World {
 
     /// Adds the fault-free steps that a client can take next.
     fn client(&mut self, state: &State, client_idx: usize, steps: &mut Vec<(Step, State)>) {
-        let (plan, client) = (self.plans[client_idx], state.clients[client_idx]);
+        let plan = self.plans[client_idx];
+        let client = state.clients[client_idx];
         let start = client.start;
         match client.phase {
             Phase::Idle => {
@@ -310,7 +311,8 @@ impl World {
     /// Adds the step in which a client reads its next key. If the key is locked, also adds a step
     /// that pushes the lock.
     fn read(&mut self, state: &State, client_idx: usize, steps: &mut Vec<(Step, State)>) {
-        let (plan, client) = (self.plans[client_idx], state.clients[client_idx]);
+        let plan = self.plans[client_idx];
+        let client = state.clients[client_idx];
         let at = client.start;
         let Some(&key) = plan.reads.iter().find(|&&key| client.seen[key].is_none()) else { return };
         let bypassed = |txn: usize| client.bypassed & 1 << txn != 0;
@@ -328,7 +330,8 @@ impl World {
         steps.push((Step::Call(client_idx, request, response), after));
         let owner = (0..3).find(|&txn| self.has_lock(state.keys[key], state.clients[txn].start));
         if let (Response::Locked, Some(owner)) = (response, owner) {
-            let (start, primary) = (state.clients[owner].start, self.plans[owner].writes[0]);
+            let start = state.clients[owner].start;
+            let primary = self.plans[owner].writes[0];
             let request = Request::Push { start, primary, caller: at };
             let (response, mut after) = self.send(state, primary, request);
             if response == Response::Pushed {
@@ -340,7 +343,8 @@ impl World {
 
     /// Adds the faults that can affect a client: delayed or duplicate requests, and an abort.
     fn fault_steps(&mut self, state: &State, client_idx: usize, steps: &mut Vec<(Step, State)>) {
-        let (plan, client) = (self.plans[client_idx], state.clients[client_idx]);
+        let plan = self.plans[client_idx];
+        let client = state.clients[client_idx];
         let start = client.start;
         let mut late = Vec::new();
         let for_update = client.for_update;
@@ -376,7 +380,8 @@ impl World {
     /// Adds the steps of a resolver that has encountered a lock of `txn` and considers that lock
     /// expired.
     fn resolver(&mut self, state: &State, txn: usize, steps: &mut Vec<(Step, State)>) {
-        let (plan, resolver) = (self.plans[txn], state.resolvers[txn]);
+        let plan = self.plans[txn];
+        let resolver = state.resolvers[txn];
         let start = state.clients[txn].start;
         let primary = plan.writes[0];
         let lock = |key: &usize| self.stores.state(state.keys[*key]).lock_of(start);

@@ -78,7 +78,8 @@ impl Placement {
             Some(_) => return None,
             None => {
                 trip.has_left = true;
-                let (id, role) = (PeerId(0), PeerRole::Learner);
+                let id = PeerId(0);
+                let role = PeerRole::Learner;
                 let new_peer = Peer { id, store_id: trip.store, role };
                 self.request_conf_change(world, new, vec![(Some(role), new_peer)]);
             }

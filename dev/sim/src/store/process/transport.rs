@@ -35,7 +35,8 @@ impl StoreProcess {
     ) {
         self.snapshots_in_flight += 1;
         let to = context.harness.machine_of(message.to.store_id);
-        let (region_id, peer) = (message.region_id, message.to.id);
+        let region_id = message.region_id;
+        let peer = message.to.id;
         let failed = Event::SnapshotSent { region_id, to: peer, arrived: false };
         let path = self.snapshots.generated_path(descriptor.region.id, descriptor.applied);
         let file = context.disk.files.fs().read(&path);
@@ -68,10 +69,12 @@ impl StoreProcess {
         {
             let path = self.snapshots.received_path(descriptor.region.id, descriptor.applied);
             let written = context.disk.files.fs().replace(&path, &bytes).map_err(|error| {
-                let (operation, source) = ("snapshot receive", Arc::new(error));
+                let operation = "snapshot receive";
+                let source = Arc::new(error);
                 engine::Error::Io { operation, path, source }
             });
-            let (region_id, to) = (message.region_id, message.to.id);
+            let region_id = message.region_id;
+            let to = message.to.id;
             let arrived = written.is_ok();
             context.notify(1, sender, Event::SnapshotSent { region_id, to, arrived }.into());
             written.or_violates("snapshot receive succeeds")?;
@@ -86,7 +89,8 @@ impl StoreProcess {
         envelope: Envelope,
         context: &mut ProcessContext<'_>,
     ) -> StepResult {
-        let (region_id, peer) = (envelope.message.region_id, envelope.message.to.id);
+        let region_id = envelope.message.region_id;
+        let peer = envelope.message.to.id;
         if envelope.file.is_some() {
             self.dispatch(Event::SnapshotSent { region_id, to: peer, arrived: false }, context)
         } else if context.rng.chance(0.3) {

@@ -94,7 +94,8 @@ impl Client {
             ttl: Duration::from_secs_f64(log_uniform(&mut rng, 0.5, 5.0)),
             supports_stale_reads: options.store.resolve_ticks != 0,
         };
-        let (routes, is_dead) = (RefCell::default(), Cell::new(false));
+        let routes = RefCell::default();
+        let is_dead = Cell::new(false);
         Client { number, port, spawn_queue, routes, rng: RefCell::new(rng), config, is_dead }
     }
 
@@ -307,7 +308,8 @@ impl Client {
             CallOptions { timeout, attempt: self.config.rpc_timeout, ..CallOptions::default() };
         let mut call = Call::new(Request::Txn(command), KeyLayout::TxnV1, options, self.seed());
         let mut in_flight: Vec<Pin<Box<dyn Future<Output = Input>>>> = Vec::new();
-        let (mut input, mut outputs) = (Input::Start, Vec::new());
+        let mut input = Input::Start;
+        let mut outputs = Vec::new();
         loop {
             call.step(self.now(), input, &mut self.routes.borrow_mut(), &mut outputs);
             for output in outputs.drain(..) {
@@ -376,7 +378,8 @@ impl Client {
         if self.rng().chance(0.02) {
             // Send a delayed duplicate whose response is discarded.
             let (reply, _) = port::oneshot();
-            let (command, extra_delay) = (command.clone(), exponential(&mut self.rng(), 200_000));
+            let command = command.clone();
+            let extra_delay = exponential(&mut self.rng(), 200_000);
             let call = TxnCall { context, command, extension, reply, is_cancellable: false };
             self.port.emit(Effect::Send(delay + extra_delay, store, Box::new(call)));
         }

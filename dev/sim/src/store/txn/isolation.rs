@@ -64,7 +64,8 @@ fn read_all(history: &History, recorder: &mut Recorder, keys: &Keys) {
     let time = recorder.next_time();
     recorder.lists.committed(reader, time);
     for (at, key) in keys.registers.iter().enumerate() {
-        let (begin, end) = (recorder.next_time(), recorder.next_time());
+        let begin = recorder.next_time();
+        let end = recorder.next_time();
         let read = recorder.registers[at].begin(Action::Read, begin);
         let seen = Observation::Equals(history.value_at(key, TimeStamp::MAX).map(number));
         recorder.registers[at].completed(read, end, seen);
@@ -80,7 +81,8 @@ fn check_gc(history: &History, stored: &Pairs, safe_point: TimeStamp) -> Verdict
             .map(|(_, stored_key, _)| stored_key)
             .collect::<BTreeSet<_>>()
     };
-    let (writes, values) = (keys_in_cf(Cf::Write), keys_in_cf(Cf::Default));
+    let writes = keys_in_cf(Cf::Write);
+    let values = keys_in_cf(Cf::Default);
     for (key, versions) in &history.versions {
         let key = txn::Key::new(key.clone());
         let old = versions.range(..=safe_point).rev();
@@ -258,7 +260,8 @@ impl<'a> TxnChecker<'a> {
     /// shared lock may overlap with each other, and a flashback overwrites on purpose.
     fn check_lost_updates(&self, jobs: &JobLog) -> Verdict {
         for (key, versions) in &self.history.versions {
-            let (mut last, mut last_exclusive) = (TimeStamp::ZERO, TimeStamp::ZERO);
+            let mut last = TimeStamp::ZERO;
+            let mut last_exclusive = TimeStamp::ZERO;
             for (commit_ts, version) in versions {
                 let start_ts = version.start_ts;
                 let lock = self.locked.get(&(start_ts, key));

@@ -38,7 +38,8 @@ impl<W> Clone for Port<W> {
 
 impl<W> Port<W> {
     pub(in crate::store) fn new() -> Port<W> {
-        let (now, has_effects) = (AtomicU64::new(0), AtomicBool::new(false));
+        let now = AtomicU64::new(0);
+        let has_effects = AtomicBool::new(false);
         Port(Arc::new(Inner { now, has_effects, effects: Mutex::default() }))
     }
 
@@ -132,7 +133,9 @@ pub(in crate::store) struct Receiver<T>(Arc<Mutex<Slot<T>>>);
 
 /// Creates a one-shot channel.
 pub(in crate::store) fn oneshot<T>() -> (Sender<T>, Receiver<T>) {
-    let (value, waker, closed_waker) = (None, None, None);
+    let value = None;
+    let waker = None;
+    let closed_waker = None;
     let slot = Slot { value, is_sender_dropped: false, waker, is_closed: false, closed_waker };
     let slot = Arc::new(Mutex::new(slot));
     (Sender(Arc::clone(&slot)), Receiver(slot))
@@ -205,7 +208,8 @@ pub(in crate::store) async fn either<A, B>(
     first: impl Future<Output = A>,
     second: impl Future<Output = B>,
 ) -> Result<A, B> {
-    let (mut first, mut second) = (std::pin::pin!(first), std::pin::pin!(second));
+    let mut first = std::pin::pin!(first);
+    let mut second = std::pin::pin!(second);
     std::future::poll_fn(|cx| match first.as_mut().poll(cx) {
         Poll::Ready(value) => Poll::Ready(Ok(value)),
         Poll::Pending => second.as_mut().poll(cx).map(Err),

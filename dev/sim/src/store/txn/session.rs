@@ -118,7 +118,8 @@ impl Session {
             records.push(Record { start_ts, last_acknowledged, ..Record::default() });
             records.len() - 1
         };
-        let (client, recorder) = (Rc::clone(client), Rc::clone(recorder));
+        let client = Rc::clone(client);
+        let recorder = Rc::clone(recorder);
         Session { client, core, recorder, number, heartbeat_guard: None, flushes: Vec::new() }
     }
 
@@ -204,7 +205,8 @@ impl Session {
     ) -> Result<()> {
         let Some(mut plan) = self.core.lock_plan([key.clone()], lock_mode) else { return Ok(()) };
         plan.ttl = self.client.ttl();
-        let (timeout, seed) = (self.client.timeout(), self.client.seed());
+        let timeout = self.client.timeout();
+        let seed = self.client.seed();
         let finished =
             self.client.drive_as(Lock::new(plan.clone(), timeout, seed), extension).await;
         self.client.run_in_background(finished.then, Extension::None);
@@ -212,7 +214,8 @@ impl Session {
         if self.heartbeat_guard.is_none() {
             let (heartbeat_guard, stopped) = port::oneshot();
             self.heartbeat_guard = Some(heartbeat_guard);
-            let (primary, start_ts) = (plan.primary.clone(), plan.start_ts);
+            let primary = plan.primary.clone();
+            let start_ts = plan.start_ts;
             let heartbeat = HeartBeat::new(primary, start_ts, plan.began, plan.ttl);
             let client = Rc::clone(&self.client);
             self.client.spawn(async move {
@@ -223,7 +226,8 @@ impl Session {
         self.core.on_locked(plan, locked);
         let value =
             (lock_mode == LockIntent::Values).then(|| self.core.locked_value(key).flatten());
-        let (key, is_shared) = (key.clone(), extension == Extension::Shared);
+        let key = key.clone();
+        let is_shared = extension == Extension::Shared;
         self.update_record(|record| {
             record.locked.push(LockedKey { key, for_update_ts, value, is_shared })
         });
@@ -259,7 +263,9 @@ impl Session {
     /// Sends a heartbeat that raises `min_commit_ts`, and then reads the last flush back.
     pub(super) async fn read_flushed(&self) -> Result<()> {
         let Some(flush) = self.flushes.last() else { return Ok(()) };
-        let (primary, start_ts, ttl_ms) = (flush.primary.clone(), flush.start_ts, flush.ttl_ms);
+        let primary = flush.primary.clone();
+        let start_ts = flush.start_ts;
+        let ttl_ms = flush.ttl_ms;
         let now = self.client.timestamp().await?;
         let heartbeat = Command::HeartBeat { primary, start_ts, ttl_ms };
         let response = self.client.run_once(heartbeat, Extension::MinCommitTs(now)).await?;
@@ -282,7 +288,8 @@ impl Session {
     pub(super) async fn commit(mut self) -> Result<Option<TimeStamp>> {
         let mut plan = self.core.commit_plan();
         plan.ttl = self.client.ttl();
-        let (timeout, seed) = (self.client.timeout(), self.client.seed());
+        let timeout = self.client.timeout();
+        let seed = self.client.seed();
         let (prewrite_as, clean_up_as) = match self.flushes.len() {
             0 => (Extension::None, Extension::None),
             flushes => (flush_extension(flushes), Extension::WholeRegions),

@@ -60,9 +60,11 @@ impl Keys {
             names.truncate(count);
             names.into_iter().map(|name| format!("k{name:04}{kind}").into()).collect()
         };
-        let (accounts, lists, registers) =
-            (pick_keys(options.accounts, 'a'), pick_keys(4, 'l'), pick_keys(2, 'r'));
-        let (people, rows) = (pick_keys(6, 'p'), pick_keys(6, 'w'));
+        let accounts = pick_keys(options.accounts, 'a');
+        let lists = pick_keys(4, 'l');
+        let registers = pick_keys(2, 'r');
+        let people = pick_keys(6, 'p');
+        let rows = pick_keys(6, 'w');
         let pairs = people.chunks_exact(2).zip(write_skew::ReadLocking::ALL);
         let pairs = pairs.map(|(people, read_locking)| write_skew::Pair {
             people: [people[0].clone(), people[1].clone()],

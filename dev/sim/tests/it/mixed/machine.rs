@@ -125,7 +125,8 @@ impl Machine {
 
     /// Updates the snapshot that the node serves to the current applied state.
     pub(crate) fn refresh_snapshot(&mut self) {
-        let (conf, data) = (self.conf.clone(), number_to_bytes(self.state));
+        let conf = self.conf.clone();
+        let data = number_to_bytes(self.state);
         if let Some(node) = &mut self.node
             && self.applied > 0
         {

@@ -139,7 +139,8 @@ impl AnyNode {
     pub(crate) fn view(&self) -> View {
         match self {
             AnyNode::Ours(node) => {
-                let (status, role) = (node.status(), node.role());
+                let status = node.status();
+                let role = node.role();
                 View {
                     is_leader: role.role == RoleKind::Leader,
                     leader: role.leader,

@@ -139,7 +139,8 @@ impl Translator {
         sender_term: u64,
         message: &Theirs,
     ) -> Vec<Message> {
-        let (to, term) = (message.to, message.term);
+        let to = message.to;
+        let term = message.term;
         let plain = |body| Message { from: sender, to, term, body };
         let granted = !message.reject;
         let mut translated = vec![plain(match message.msg_type {
@@ -202,7 +203,8 @@ impl Translator {
         // raft-rs includes the commit index in a vote rejection. Our core expects the commit index
         // in a separate message.
         if is_vote_rejection(message) && message.commit != 0 && message.commit_term != 0 {
-            let (index, term) = (message.commit, message.commit_term);
+            let index = message.commit;
+            let term = message.commit_term;
             translated.push(plain(MessageBody::Committed { index, term }));
         }
         translated

@@ -105,7 +105,8 @@ impl World {
 
     fn read(&mut self, reader: u64) {
         self.last_number += 1;
-        let (context, min_index) = (self.last_number, self.checker.min_read_index());
+        let context = self.last_number;
+        let min_index = self.checker.min_read_index();
         if let Some(node) = &mut self.machine(reader).node {
             node.read_index(context);
             self.reads.insert(context, (reader, min_index));
@@ -267,7 +268,8 @@ impl World {
         }
         let Some(leader) = self.newest_leader() else { return false };
         let Some(view) = self.view(leader) else { return false };
-        let (conf, state) = (&self.machines[&leader].conf, self.machines[&leader].state);
+        let conf = &self.machines[&leader].conf;
+        let state = self.machines[&leader].state;
         let is_done = |id: &u64| {
             let machine = &self.machines[id];
             machine.applied == view.last

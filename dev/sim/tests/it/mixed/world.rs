@@ -268,7 +268,8 @@ impl World {
         }
         if let Some(view) = self.view(id) {
             let machine = &self.machines[&id];
-            let (kind, transfer_from) = (machine.kind, machine.transfer_from);
+            let kind = machine.kind;
+            let transfer_from = machine.transfer_from;
             if self.checker.observe(id, kind, view)
                 && let Some((from, term)) = transfer_from
                 && view.term == term + 1
@@ -288,7 +289,8 @@ impl World {
             && let Some(view) = self.view(id)
             && view.leader != 0
         {
-            let (kind, from) = (self.machines[&id].kind, self.machines[&view.leader].kind);
+            let kind = self.machines[&id].kind;
+            let from = self.machines[&view.leader].kind;
             self.checker.coverage.record(format!("{from:?} replaces entries of {kind:?}"));
         }
         let has_snapshot = work.snapshot.is_some();
@@ -296,7 +298,8 @@ impl World {
         let delay = if work.must_sync { self.delay(self.plan.sync_max) } else { 0 };
         let now = self.now;
         let machine = self.machine(id);
-        let (kind, incarnation) = (machine.kind, machine.incarnation);
+        let kind = machine.kind;
+        let incarnation = machine.incarnation;
         if has_snapshot {
             machine.to_apply.clear();
         }
@@ -342,7 +345,9 @@ impl World {
         let machine = self.machine(id);
         let synced = machine.synced();
         machine.refresh_snapshot();
-        let (kind, state, from) = (machine.kind, machine.state, machine.snapshot_from);
+        let kind = machine.kind;
+        let state = machine.state;
+        let from = machine.snapshot_from;
         if let Some(hard_state) = synced.hard_state
             && let Some(candidate) = self.checker.persisted(id, hard_state)
         {
@@ -402,7 +407,8 @@ impl World {
         }
         let leader = self.view(id).map_or(0, |view| view.leader);
         if leader != 0 {
-            let (kind, from) = (self.machines[&id].kind, self.machines[&leader].kind);
+            let kind = self.machines[&id].kind;
+            let from = self.machines[&leader].kind;
             let role = if leader == id { "itself" } else { "a follower" };
             self.checker.coverage.record(format!("{from:?} answers a read of {kind:?}, {role}"));
         }
@@ -440,7 +446,8 @@ impl World {
     pub(crate) fn describe(&self) -> String {
         let mut text = format!("{:?}\n", self.plan);
         for (id, machine) in &self.machines {
-            let (view, applied) = (self.view(*id), machine.applied);
+            let view = self.view(*id);
+            let applied = machine.applied;
             let _ = writeln!(
                 text,
                 "node {id} {:?}: {view:?}, applied {applied}, {:?}",

@@ -57,7 +57,8 @@ fn from_string(cx: &mut Context<'_>, site: &CallSite, text: &[u8]) -> Result<Jso
 }
 
 fn check_dimensions<'v>(site: &CallSite, vector: Floats<'v>) -> Result<Floats<'v>> {
-    let (len, declared) = (vector.len(), site.result.flen);
+    let len = vector.len();
+    let declared = site.result.flen;
     if usize::try_from(declared).is_ok_and(|declared| declared != len) {
         let message = format_args!("vector has {len} dimensions, does not fit VECTOR({declared})");
         return Err(sql_error(UNKNOWN_ERROR, message));

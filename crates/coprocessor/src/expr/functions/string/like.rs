@@ -88,7 +88,8 @@ fn decode(cx: &mut Context<'_>, text: &[u8], rules: LikeRules) -> Result<Vec<cha
 
 /// Splits a pattern into at least one segment, and resolves its escapes.
 fn split(pattern: &[char], escape: char) -> Vec<Segment> {
-    let (mut segments, mut segment) = (Vec::new(), Vec::new());
+    let mut segments = Vec::new();
+    let mut segment = Vec::new();
     let mut pattern = pattern.iter().copied();
     while let Some(character) = pattern.next() {
         match character {

@@ -67,8 +67,9 @@ pub(super) fn instr(
     return_option: Number,
     match_type: Optional<Text<'_>>,
 ) -> Result<Option<i64>> {
-    let (position, occurrence, return_option) =
-        (or(position, 1), or(occurrence, 1), or(return_option, 0));
+    let position = or(position, 1);
+    let occurrence = or(occurrence, 1);
+    let return_option = or(return_option, 0);
     let nulls = [position, occurrence, return_option].map(|number| number.is_none());
     let (text, pattern) = not_null!(begin(cx, site, text, pattern, &nulls, match_type, 0)?);
     let position = not_null!(position);
@@ -78,7 +79,8 @@ pub(super) fn instr(
         [] => text,
         _ => split(text, position)?.1,
     };
-    let (occurrence, return_option) = (not_null!(occurrence), not_null!(return_option));
+    let occurrence = not_null!(occurrence);
+    let return_option = not_null!(return_option);
     if !matches!(return_option, 0 | 1) {
         return Err(error("Incorrect arguments to regexp_instr: return_option must be 1 or 0"));
     }
@@ -97,11 +99,13 @@ pub(super) fn substr<'a>(
     occurrence: Number,
     match_type: Optional<Text<'_>>,
 ) -> Result<Option<&'a [u8]>> {
-    let (position, occurrence) = (or(position, 1), or(occurrence, 1));
+    let position = or(position, 1);
+    let occurrence = or(occurrence, 1);
     let nulls = [position.is_none(), occurrence.is_none()];
     let (text, pattern) = not_null!(begin(cx, site, text, pattern, &nulls, match_type, 0)?);
     let (_, text) = split(text, not_null!(position))?;
-    let (occurrence, pattern) = (not_null!(occurrence), not_null!(pattern?));
+    let occurrence = not_null!(occurrence);
+    let pattern = not_null!(pattern?);
     Ok(find(cx, &pattern, text, occurrence)?.map(|found| &text[found]))
 }
 
@@ -123,16 +127,19 @@ pub(super) fn replace(
         Piece::Literal(_) => 0,
     });
     let captured = references.max().unwrap_or(0);
-    let (position, occurrence) = (or(position, 1), or(occurrence, 0));
+    let position = or(position, 1);
+    let occurrence = or(occurrence, 0);
     let nulls = [replacement.is_none(), position.is_none(), occurrence.is_none()];
     let (text, pattern) = not_null!(begin(cx, site, text, pattern, &nulls, match_type, captured)?);
     let replacement = not_null!(replacement);
     let (skipped, text) = split(text, not_null!(position))?;
-    let (occurrence, pattern) = (not_null!(occurrence), not_null!(pattern?));
+    let occurrence = not_null!(occurrence);
+    let pattern = not_null!(pattern?);
     let subject = Subject::new(cx, text)?;
     let mut search = Search::new(&pattern, &subject.text);
 
-    let (mut out, mut copied) = (skipped.to_vec(), 0);
+    let mut out = skipped.to_vec();
+    let mut copied = 0;
     let mut next = search.nth(cx, occurrence)?;
     while let Some(found) = next {
         let mut groups = [const { 0..0 }; REFERENCES];
@@ -260,7 +267,8 @@ fn begin<'a>(
     match_type: Optional<Text<'_>>,
     captured: usize,
 ) -> Result<Option<(&'a [u8], Deferred)>> {
-    let (pattern, match_type) = (not_null!(pattern), or(match_type, b""));
+    let pattern = not_null!(pattern);
+    let match_type = or(match_type, b"");
     let mut compile =
         || match_type.map(|flags| compile(cx, site, pattern, flags, captured)).transpose();
     let is_constant = |nth: usize| site.origins.get(nth).is_none_or(|origin| !origin.has_columns);

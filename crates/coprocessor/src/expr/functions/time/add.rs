@@ -81,7 +81,8 @@ fn is_valid_date(cx: &mut Context<'_>, dates: &Vector<'_>, nth: usize) -> bool {
         Vector::Bytes(items) => Value::Bytes(&items.values[nth]),
         _ => return true,
     };
-    let (checkpoint, day) = (cx.warnings_checkpoint(), Unit::simple(Field::Day, 1));
+    let checkpoint = cx.warnings_checkpoint();
+    let day = Unit::simple(Field::Day, 1);
     let time = read_date(cx, Some(date), day);
     cx.rollback_warnings(checkpoint);
     matches!(time, Ok(Some(time)) if !has_zero_in_date(time))

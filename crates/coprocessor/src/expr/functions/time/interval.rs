@@ -261,7 +261,8 @@ impl Interval {
         let flawed = || Some(incorrect("datetime", text));
         let is_negative = text.trim_start().starts_with('-');
         let mut groups = text.rsplit(|c: char| !c.is_ascii_digit()).filter(|g| !g.is_empty());
-        let (mut counts, mut flaw) = ([0i64; Field::ALL.len()], None);
+        let mut counts = [0i64; Field::ALL.len()];
+        let mut flaw = None;
         for (&field, digits) in unit.fields().iter().rev().zip(&mut groups) {
             let parse = if field == Field::Microsecond { parse_micros } else { parse_integer };
             let count = if is_negative { parse(&format!("-{digits}")) } else { parse(digits) };

@@ -36,8 +36,10 @@ impl Header {
         text: &[u8],
         warnings: &mut Warnings,
     ) -> Result<Header, BadRecord> {
-        let (mut delimiters, mut titles) = (DELIMITERS.to_vec(), Vec::new());
-        let (mut start, mut line) = (0, 1);
+        let mut delimiters = DELIMITERS.to_vec();
+        let mut titles = Vec::new();
+        let mut start = 0;
+        let mut line = 1;
         while start < text.len() && titles.len() <= TITLE_LINES_MAX {
             let length = text[start..].iter().position(|byte| b"\r\n".contains(byte));
             let end = length.map_or(text.len(), |length| start + length);

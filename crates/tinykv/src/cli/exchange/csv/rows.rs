@@ -113,7 +113,8 @@ impl<R: Read> Rows<R> {
             );
             Ok(decoded.into())
         };
-        let (key, value) = (bytes(header.key)?, bytes(header.value)?);
+        let key = bytes(header.key)?;
+        let value = bytes(header.value)?;
         let expire_at_ms = parse_expiry(expiry.and_then(|column| row.get(column)).unwrap_or(""))?;
         Ok(Some(ExpiringPair { key, value, expire_at_ms }))
     }

@@ -70,7 +70,8 @@ impl Pattern {
     /// # Errors
     /// Rejects a search that could overrun the deadline for long.
     pub(super) fn charge_search(&self, cx: &mut Context<'_>, bytes: usize) -> Result<()> {
-        let (items, steps) = (self.items, self.items.saturating_mul(bytes));
+        let items = self.items;
+        let steps = self.items.saturating_mul(bytes);
         if steps > SEARCH_STEPS_MAX {
             let what = format!("matching {bytes} bytes with a regular expression of {items} items");
             return Err(Error::Unsupported(what));

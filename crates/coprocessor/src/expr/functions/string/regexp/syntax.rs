@@ -126,7 +126,9 @@ impl Group {
 
 impl<'a> Translator<'a> {
     fn token(&mut self) -> Parsed<()> {
-        let (start, previous, flags) = (self.rest, self.operator.take(), self.group.flags);
+        let start = self.rest;
+        let previous = self.operator.take();
+        let flags = self.group.flags;
         if let Some((min, max)) = self.repetition() {
             self.operator = Some(start);
             return self.repeat(min, max, start, previous);
@@ -270,7 +272,8 @@ impl<'a> Translator<'a> {
 
     /// Reads flags up to and including their `:` or `)`, and returns the flags that then apply.
     fn flags(&mut self, start: &str) -> Parsed<Flags> {
-        let (mut flags, mut is_set) = (self.group.flags, true);
+        let mut flags = self.group.flags;
+        let mut is_set = true;
         loop {
             let follows_minus = self.since(start).ends_with('-');
             match self.next() {
