@@ -92,9 +92,10 @@ pub(crate) fn put_pair(contents: &mut Vec<u8>, pair: &ExpiringPair) {
 /// Encodes a chunk file. The contents are compressed only if that makes them smaller.
 pub(crate) fn encode(contents: &[u8]) -> Vec<u8> {
     let compressed = lz4_flex::block::compress(contents);
-    let (compression, body) = match compressed.len() < contents.len() {
-        true => (Compression::Lz4, &compressed[..]),
-        false => (Compression::Plain, contents),
+    let (compression, body) = if compressed.len() < contents.len() {
+        (Compression::Lz4, &compressed[..])
+    } else {
+        (Compression::Plain, contents)
     };
     let mut payload = vec![compression as u8];
     payload.extend_from_slice(body);
@@ -130,9 +131,10 @@ impl Chunk {
             }
             pairs.push(ExpiringPair { key, value, expire_at_ms });
         }
-        match pairs.len() as u64 == self.pairs {
-            true => Ok(pairs),
-            false => Err(DecodeError::Invalid("chunk: pair count does not match the manifest")),
+        if pairs.len() as u64 == self.pairs {
+            Ok(pairs)
+        } else {
+            Err(DecodeError::Invalid("chunk: pair count does not match the manifest"))
         }
     }
 

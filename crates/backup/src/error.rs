@@ -71,9 +71,10 @@ impl Error {
     /// Converts a decode error for the file `name` to `Newer` or `Corrupt`.
     pub(crate) fn undecodable(name: impl Into<String>, error: DecodeError) -> Error {
         let name = name.into();
-        match error.is_newer() {
-            true => Error::Newer { name, detail: error },
-            false => Error::Corrupt { name, detail: error.to_string() },
+        if error.is_newer() {
+            Error::Newer { name, detail: error }
+        } else {
+            Error::Corrupt { name, detail: error.to_string() }
         }
     }
 

@@ -278,9 +278,10 @@ impl Manifest {
         }
 
         reader.finish()?;
-        match manifest.is_in_order() {
-            true => Ok(manifest),
-            false => Err(DecodeError::Invalid("manifest: sections overlap or are out of order")),
+        if manifest.is_in_order() {
+            Ok(manifest)
+        } else {
+            Err(DecodeError::Invalid("manifest: sections overlap or are out of order"))
         }
     }
 }
@@ -331,9 +332,10 @@ fn get_section(reader: &mut Reader<'_>) -> Result<Section, DecodeError> {
     }
     let mut bounds = chunks.iter().map(|chunk| &chunk.start);
     let is_in_order = bounds.clone().is_sorted() && bounds.all(|start| range.contains(start));
-    match is_in_order && !range.is_empty() {
-        true => Ok(Section { key_set, range, read_at_ms, chunks }),
-        false => Err(DecodeError::Invalid("section: empty key range or misplaced chunk")),
+    if is_in_order && !range.is_empty() {
+        Ok(Section { key_set, range, read_at_ms, chunks })
+    } else {
+        Err(DecodeError::Invalid("section: empty key range or misplaced chunk"))
     }
 }
 

@@ -34,9 +34,10 @@ impl Target {
     /// Rewrites a backup key to its key in the cluster. Returns `None` if the rule does not select
     /// the key.
     pub fn key(&self, key: &Bytes) -> Option<Bytes> {
-        match self.from == self.to {
-            true => key.starts_with(&self.from).then(|| key.clone()),
-            false => Some([&self.to[..], key.strip_prefix(&self.from[..])?].concat().into()),
+        if self.from == self.to {
+            key.starts_with(&self.from).then(|| key.clone())
+        } else {
+            Some([&self.to[..], key.strip_prefix(&self.from[..])?].concat().into())
         }
     }
 

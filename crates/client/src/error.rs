@@ -224,10 +224,13 @@ impl Error {
             Error::SchedulerUnreachable { .. }
             | Error::StoreUnreachable { .. }
             | Error::Scheduler { .. }
-            | Error::Refused { .. } => match self.code().entry().retryable {
-                true => Kind::Unavailable,
-                false => Kind::Refused,
-            },
+            | Error::Refused { .. } => {
+                if self.code().entry().retryable {
+                    Kind::Unavailable
+                } else {
+                    Kind::Refused
+                }
+            }
             Error::Undetermined { .. } => Kind::Undetermined,
             Error::BadAnswer { .. } => Kind::Bug,
         }

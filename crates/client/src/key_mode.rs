@@ -122,9 +122,10 @@ impl KeyLayout {
             None => user,
             Some(prefix) => KeyRange {
                 start: self.request_key(user.start),
-                end: match user.end.is_empty() {
-                    true => key::prefix_end(&prefix).into(),
-                    false => self.request_key(user.end),
+                end: if user.end.is_empty() {
+                    key::prefix_end(&prefix).into()
+                } else {
+                    self.request_key(user.end)
                 },
             },
         }

@@ -415,12 +415,13 @@ pub(crate) fn check_page(
         Direction::Forward => pair[0].key < pair[1].key,
         Direction::Reverse => pair[0].key > pair[1].key,
     };
-    match pairs.len() <= page_size
+    if pairs.len() <= page_size
         && pairs.windows(2).all(in_order)
         && pairs.iter().all(|pair| sent.contains(&pair.key))
     {
-        true => Ok(()),
-        false => Err("pairs out of range or out of order".to_owned()),
+        Ok(())
+    } else {
+        Err("pairs out of range or out of order".to_owned())
     }
 }
 

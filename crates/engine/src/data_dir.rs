@@ -442,9 +442,12 @@ fn reject_foreign_dir(fs: &dyn Fs, path: &Path) -> Result<()> {
 }
 
 fn is_leftover(name: &str) -> bool {
-    LEFTOVER_NAMES.iter().any(|&leftover| match leftover.ends_with('-') {
-        true => name.starts_with(leftover),
-        false => name == leftover || name.strip_suffix(".tmp") == Some(leftover),
+    LEFTOVER_NAMES.iter().any(|&leftover| {
+        if leftover.ends_with('-') {
+            name.starts_with(leftover)
+        } else {
+            name == leftover || name.strip_suffix(".tmp") == Some(leftover)
+        }
     })
 }
 
@@ -747,9 +750,10 @@ mod tests {
             // Restart without a power failure. The new process sees the failed attempt's writes
             // through the page cache, even though they may not be on disk.
             let locked = LockedDir::lock(Arc::clone(&fs), dir()).unwrap();
-            match locked.is_new() {
-                true => drop(locked.create(STORE).unwrap()),
-                false => drop(locked.open(&ANY_STORE).unwrap()),
+            if locked.is_new() {
+                drop(locked.create(STORE).unwrap())
+            } else {
+                drop(locked.open(&ANY_STORE).unwrap())
             }
             for seed in 0..20 {
                 let fs: Arc<dyn Fs> = Arc::new(sim.crash(&mut Rng::new(seed)));

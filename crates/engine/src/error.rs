@@ -130,9 +130,10 @@ pub fn is_disk_full(error: &io::Error) -> bool {
 impl Error {
     /// Converts the error of an I/O operation on `path`. A full disk becomes `DiskFull`.
     pub fn io(operation: &'static str, path: &Path, source: io::Error) -> Error {
-        match is_disk_full(&source) {
-            true => Error::DiskFull { path: path.to_owned() },
-            false => Error::Io { operation, path: path.to_owned(), source: Arc::new(source) },
+        if is_disk_full(&source) {
+            Error::DiskFull { path: path.to_owned() }
+        } else {
+            Error::Io { operation, path: path.to_owned(), source: Arc::new(source) }
         }
     }
 
@@ -140,9 +141,10 @@ impl Error {
     /// otherwise.
     pub fn unreadable(path: impl Into<PathBuf>, detail: String, error: &DecodeError) -> Error {
         let path = path.into();
-        match error.is_newer() {
-            true => Error::Newer { path, detail },
-            false => Error::Corrupt { path, detail },
+        if error.is_newer() {
+            Error::Newer { path, detail }
+        } else {
+            Error::Corrupt { path, detail }
         }
     }
 

@@ -159,9 +159,10 @@ pub(crate) fn remove_metadata(dir: &Path, manifest: &Manifest) -> Result<()> {
         paths.extend(journal::journals(dir)?.into_iter().map(|(_, path)| path));
         paths.extend(rollback::paths(dir));
         for keyspace in startup::entries(&dir.join(startup::KEYSPACES))? {
-            match table_dirs.iter().any(|table_dir| table_dir.starts_with(&keyspace)) {
-                true => paths.extend(startup::entries(&keyspace)?),
-                false => paths.push(keyspace),
+            if table_dirs.iter().any(|table_dir| table_dir.starts_with(&keyspace)) {
+                paths.extend(startup::entries(&keyspace)?)
+            } else {
+                paths.push(keyspace)
             }
         }
         paths.iter().filter(|path| !table_dirs.contains(path)).try_for_each(|path| remove(path))

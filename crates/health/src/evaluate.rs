@@ -123,12 +123,13 @@ impl Health {
         }
         problems.extend(region_problems(snapshot, &regions, replicas));
         let mut notes = Vec::new();
-        match machines.count() < replicas {
-            true => notes.extend(machines.findings("add a store on another machine")),
-            false => problems.extend(machines.findings(
+        if machines.count() < replicas {
+            notes.extend(machines.findings("add a store on another machine"))
+        } else {
+            problems.extend(machines.findings(
                 "wait for the scheduler to move the replicas, and check that the other machines \
                  have free disk space; `tinykv regions --check one-machine` lists the regions",
-            )),
+            ))
         }
         notes.extend(learner_notes(snapshot).map(Finding::without_remedy));
         notes.extend(decommissioning(snapshot, &counts).map(Finding::without_remedy));
@@ -167,11 +168,10 @@ fn scheduler_problems(snapshot: &ClusterSnapshot) -> Vec<Finding> {
         Some(Finding::new(
             format!("scheduler {id} is unreachable: {reason}"),
             // Removing a member needs a quorum.
-            match has_leader {
-                true => {
-                    format!("{restart}; if its machine is lost, run `tinykv scheduler remove {id}`")
-                }
-                false => restart.to_owned(),
+            if has_leader {
+                format!("{restart}; if its machine is lost, run `tinykv scheduler remove {id}`")
+            } else {
+                restart.to_owned()
             },
         ))
     });
@@ -219,9 +219,10 @@ fn region_problems(
     }
     if regions.under_replicated > 0 {
         let under_replicated = count(regions.under_replicated, "region");
-        let shortfall = match snapshot.replica_overrides.0.is_empty() {
-            true => format!("fewer than {}", count(replicas, "live replica")),
-            false => "fewer live replicas than configured".to_owned(),
+        let shortfall = if snapshot.replica_overrides.0.is_empty() {
+            format!("fewer than {}", count(replicas, "live replica"))
+        } else {
+            "fewer live replicas than configured".to_owned()
         };
         problems.push(Finding::new(
             format!("{under_replicated} with {shortfall}"),

@@ -240,9 +240,10 @@ impl GcState {
                 finding: "garbage collection is off, so old versions of transactional keys \
                           accumulate"
                     .to_owned(),
-                remedy: match self.used_by_tidb {
-                    true => "keep a TiDB server running, with tidb_gc_enable on",
-                    false => "set gc.life-time on the schedulers, for example to 24h",
+                remedy: if self.used_by_tidb {
+                    "keep a TiDB server running, with tidb_gc_enable on"
+                } else {
+                    "set gc.life-time on the schedulers, for example to 24h"
                 },
             });
         }

@@ -75,9 +75,10 @@ impl MemoryDemand {
     /// Returns the memory demand for decoding a message with `fields` fields, or `None` if no
     /// permit is needed. `medium` is the sum of [`medium_bytes`] over the requests in the message.
     pub(crate) fn to_decode(fields: usize, medium: usize) -> Option<MemoryDemand> {
-        match fields > SMALL_FIELDS_MAX {
-            true => Some(MemoryDemand::Fields(fields)),
-            false => (medium > 0).then_some(MemoryDemand::Medium(medium)),
+        if fields > SMALL_FIELDS_MAX {
+            Some(MemoryDemand::Fields(fields))
+        } else {
+            (medium > 0).then_some(MemoryDemand::Medium(medium))
         }
     }
 }

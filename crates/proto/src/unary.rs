@@ -141,13 +141,14 @@ impl Message {
                 )));
             }
         }
-        match length <= self.limit {
-            true => Ok(()),
-            false => Err(Status::out_of_range(format!(
+        if length <= self.limit {
+            Ok(())
+        } else {
+            Err(Status::out_of_range(format!(
                 "Error, decoded message length too large: found {length} bytes, the limit is: {} \
                  bytes",
                 self.limit
-            ))),
+            )))
         }
     }
 

@@ -501,9 +501,10 @@ impl<S: Storage> Log<S> {
 
     /// Returns the inclusive index range that can be delivered for applying, if any.
     pub(crate) fn deliverable(&self) -> Option<(u64, u64)> {
-        let high = match mutant!("apply_before_persist") {
-            true => self.committed,
-            false => self.committed.min(self.persisted),
+        let high = if mutant!("apply_before_persist") {
+            self.committed
+        } else {
+            self.committed.min(self.persisted)
         };
         let high = self.held_removal.map_or(high, |held_removal| high.min(held_removal - 1));
         (self.delivered < high).then_some((self.delivered + 1, high))

@@ -190,9 +190,10 @@ impl ConfState {
                 remove(&mut self.voters, id);
                 // An outgoing voter becomes a learner only when the group leaves the joint
                 // configuration.
-                match contains(&self.voters_outgoing, id) {
-                    true => insert(&mut self.learners_next, id),
-                    false => insert(&mut self.learners, id),
+                if contains(&self.voters_outgoing, id) {
+                    insert(&mut self.learners_next, id)
+                } else {
+                    insert(&mut self.learners, id)
                 }
             }
             ConfChangeKind::Remove => {

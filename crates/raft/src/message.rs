@@ -218,20 +218,20 @@ impl Message {
                         "candidate's last log term exceeds the message term",
                     ));
                 }
-                match commit <= last_index {
-                    true => Ok(()),
-                    false => {
-                        Err(Error::Malformed("candidate's commit index exceeds its last index"))
-                    }
+                if commit <= last_index {
+                    Ok(())
+                } else {
+                    Err(Error::Malformed("candidate's commit index exceeds its last index"))
                 }
             }
             MessageBody::Committed { index, term } => {
                 check_numbers(&[*index])?;
-                match *index > 0 && *term > 0 && *term <= self.term {
-                    true => Ok(()),
-                    false => Err(Error::Malformed(
+                if *index > 0 && *term > 0 && *term <= self.term {
+                    Ok(())
+                } else {
+                    Err(Error::Malformed(
                         "committed entry has index 0, term 0 or a term above the message term",
-                    )),
+                    ))
                 }
             }
             MessageBody::Heartbeat { commit, round } => check_numbers(&[*commit, *round]),
@@ -286,8 +286,9 @@ impl Message {
 }
 
 fn check_numbers(numbers: &[u64]) -> Result<(), Error> {
-    match numbers.iter().all(|&number| number <= NUMBER_MAX) {
-        true => Ok(()),
-        false => Err(Error::Malformed("index, term or round exceeds NUMBER_MAX")),
+    if numbers.iter().all(|&number| number <= NUMBER_MAX) {
+        Ok(())
+    } else {
+        Err(Error::Malformed("index, term or round exceeds NUMBER_MAX"))
     }
 }

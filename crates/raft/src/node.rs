@@ -411,9 +411,10 @@ impl<S: Storage, R: Rng> Node<S, R> {
             committed: progress.committed,
             kind: progress.kind(),
             is_active: progress.is_active,
-            ticks_since_contact: match progress.id == self.config.id {
-                true => 0,
-                false => self.now.saturating_sub(progress.last_contact),
+            ticks_since_contact: if progress.id == self.config.id {
+                0
+            } else {
+                self.now.saturating_sub(progress.last_contact)
             },
         })
     }

@@ -76,9 +76,10 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let mut messages_after_persist = std::mem::take(&mut self.messages_after_persist);
         // With no write in flight, all messages can be sent immediately.
         if self.log.oldest_write().is_none() || mutant!("send_before_sync") {
-            match messages.is_empty() {
-                true => messages = std::mem::take(&mut messages_after_persist),
-                false => messages.append(&mut messages_after_persist),
+            if messages.is_empty() {
+                messages = std::mem::take(&mut messages_after_persist);
+            } else {
+                messages.append(&mut messages_after_persist)
             }
         }
         let committed = self.deliver();

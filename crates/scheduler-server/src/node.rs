@@ -373,18 +373,19 @@ fn log_id_recovery(outcome: &RecoveryOutcome) {
     let RecoveryOutcome { was_behind, unreported, next_id, last_timestamp } = outcome;
     let unreported: Vec<String> = unreported.iter().map(StoreId::to_string).collect();
     let unreported = unreported.join(", ");
-    match was_behind {
-        true => tracing::warn!(
+    if *was_behind {
+        tracing::warn!(
             next_id, %last_timestamp, silent = unreported,
             "scheduler data is older than the state that stores report, possibly after a restore; \
              resuming ID and timestamp allocation well above the reported values"
-        ),
-        false => tracing::warn!(
+        )
+    } else {
+        tracing::warn!(
             next_id,
             silent = unreported,
             "some stores did not report their highest ID in time; resuming ID allocation \
              1,000,000 above the highest known ID"
-        ),
+        )
     }
 }
 

@@ -124,9 +124,10 @@ impl Scheduler {
     /// Returns the same errors as [`etcd_txn`](Scheduler::etcd_txn).
     pub fn etcd_changes(&mut self, now: Now, first: Revision) -> Result<Response<Changes>> {
         self.prepare_etcd(now)?;
-        let after = match mutant!("watchers_see_uncommitted_events") {
-            true => LogPosition::default(),
-            false => self.depends_on.etcd,
+        let after = if mutant!("watchers_see_uncommitted_events") {
+            LogPosition::default()
+        } else {
+            self.depends_on.etcd
         };
         Ok(Response { value: Changes::read(&self.etcd, first), after })
     }

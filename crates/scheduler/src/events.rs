@@ -98,9 +98,10 @@ impl Recorder {
             | Event::Operator(_) => QUEUED_MAX,
             _ => 2 * QUEUED_MAX,
         };
-        match self.queue.events.len() < limit {
-            true => self.queue.events.push((now, event)),
-            false => self.queue.dropped += 1,
+        if self.queue.events.len() < limit {
+            self.queue.events.push((now, event))
+        } else {
+            self.queue.dropped += 1;
         }
     }
 }

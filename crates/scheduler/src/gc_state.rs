@@ -297,8 +297,9 @@ fn check_barrier_id(id: &[u8]) -> Result<()> {
     if id == LAST_BACKUP {
         return Err(Error::invalid("GC barrier id tinykv-last-backup is reserved"));
     }
-    match id == GC_WORKER {
-        true => Err(Error::invalid("GC barrier id gc_worker is reserved")),
-        false => Ok(()),
+    if id == GC_WORKER {
+        Err(Error::invalid("GC barrier id gc_worker is reserved"))
+    } else {
+        Ok(())
     }
 }

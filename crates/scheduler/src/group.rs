@@ -315,9 +315,10 @@ impl Replicated {
             // An error depends on all earlier records.
             Err(error) => (Err(error), self.scheduler.position()),
         };
-        match self.may_be_stale(after, now.monotonic) {
-            true => Err(self.not_leader()),
-            false => Ok((result, after)),
+        if self.may_be_stale(after, now.monotonic) {
+            Err(self.not_leader())
+        } else {
+            Ok((result, after))
         }
     }
 

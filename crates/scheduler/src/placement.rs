@@ -75,11 +75,10 @@ impl Backoff {
     const MAX_INTERVAL: Duration = Duration::from_secs(5);
 
     fn record_attempt(&mut self, now: Duration, found_move: bool) {
-        self.interval = match found_move {
-            true => Duration::ZERO,
-            false => {
-                (self.interval.max(limits::PATROL_INTERVAL) * 13 / 10).min(Backoff::MAX_INTERVAL)
-            }
+        self.interval = if found_move {
+            Duration::ZERO
+        } else {
+            (self.interval.max(limits::PATROL_INTERVAL) * 13 / 10).min(Backoff::MAX_INTERVAL)
         };
         self.next = now + self.interval;
     }
@@ -241,9 +240,10 @@ impl Scheduler {
     /// running operator.
     pub fn cancel_operator(&mut self, region: RegionId) -> Result<Response<()>> {
         self.cluster.check_bootstrapped()?;
-        match self.placement.operators.cancel(region, self.placement.now) {
-            true => Ok(Response { value: (), after: LogPosition::default() }),
-            false => Err(Error::OperatorNotFound { region }),
+        if self.placement.operators.cancel(region, self.placement.now) {
+            Ok(Response { value: (), after: LogPosition::default() })
+        } else {
+            Err(Error::OperatorNotFound { region })
         }
     }
 

@@ -147,9 +147,10 @@ impl Scheduler {
         let changed: Vec<LabelRule> = rules.map(|rule| LabelRule::clone(rule)).collect();
         for mut rule in changed {
             rule.labels.retain(|label| !is_expired(label));
-            self.commit(match rule.labels.is_empty() {
-                true => Record::LabelRuleRemoved { id: rule.id },
-                false => Record::LabelRulePut(rule),
+            self.commit(if rule.labels.is_empty() {
+                Record::LabelRuleRemoved { id: rule.id }
+            } else {
+                Record::LabelRulePut(rule)
             });
         }
     }

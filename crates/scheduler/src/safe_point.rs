@@ -143,9 +143,10 @@ impl SafePoints {
         let unexpired = self.entries().filter(move |(_, entry)| now_seconds <= entry.expires_at);
         unexpired.map(move |(service, entry)| ServiceSafePoint {
             service: service.clone(),
-            safe_point: match service == GC_WORKER {
-                true => entry.safe_point.max(self.gc),
-                false => entry.safe_point,
+            safe_point: if service == GC_WORKER {
+                entry.safe_point.max(self.gc)
+            } else {
+                entry.safe_point
             },
             ttl_seconds: i64::try_from(entry.expires_at - now_seconds).unwrap_or(i64::MAX),
         })

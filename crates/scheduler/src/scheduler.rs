@@ -504,9 +504,10 @@ impl Scheduler {
         limit: usize,
     ) -> Result<Response<Vec<Arc<RegionInfo>>>> {
         let limit = if limit == 0 { usize::MAX } else { limit };
-        let regions = match range.is_empty() {
-            true => Vec::new(),
-            false => self.cluster.regions.overlapping(range).take(limit).cloned().collect(),
+        let regions = if range.is_empty() {
+            Vec::new()
+        } else {
+            self.cluster.regions.overlapping(range).take(limit).cloned().collect()
         };
         self.region_response(regions)
     }

@@ -146,9 +146,10 @@ impl Directory {
     /// mode was chosen may still receive an older snapshot that says v1.
     fn update_api_mode(&self, api_mode: ApiMode) -> engine::Result<()> {
         let mut data_dir = self.data_dir.lock().unwrap_or_else(PoisonError::into_inner);
-        match data_dir.identity().api_mode == ApiMode::V1 && api_mode != ApiMode::V1 {
-            true => data_dir.set_api_mode(&*self.fs, api_mode),
-            false => Ok(()),
+        if data_dir.identity().api_mode == ApiMode::V1 && api_mode != ApiMode::V1 {
+            data_dir.set_api_mode(&*self.fs, api_mode)
+        } else {
+            Ok(())
         }
     }
 }
@@ -618,9 +619,10 @@ impl Shared {
         let result = call(&mut locked_state.member, self.now()).and_then(|after| {
             // Read the clock again for the lease check, since the process may have been paused
             // during the call.
-            match locked_state.member.may_respond(after, self.clock.monotonic()) {
-                true => Ok(self.progress.wait_for(after)),
-                false => Err(locked_state.member.not_leader()),
+            if locked_state.member.may_respond(after, self.clock.monotonic()) {
+                Ok(self.progress.wait_for(after))
+            } else {
+                Err(locked_state.member.not_leader())
             }
         });
         // Flush even on error. A rejected membership change may have queued preparatory work, such
@@ -646,9 +648,10 @@ impl Shared {
     /// `NotLeader` if this member is not serving.
     fn wait_for(&self, position: LogPosition) -> Result<Wait> {
         let locked_state = self.lock()?;
-        match locked_state.member.is_serving() {
-            true => Ok(self.progress.wait_for(position)),
-            false => Err(locked_state.member.not_leader()),
+        if locked_state.member.is_serving() {
+            Ok(self.progress.wait_for(position))
+        } else {
+            Err(locked_state.member.not_leader())
         }
     }
 
@@ -669,9 +672,10 @@ impl Shared {
         let leader = member.leader();
         let members = member.state().members();
         // A member that has always been standalone has no member list.
-        let has_leader_address = match members.is_empty() {
-            true => is_serving,
-            false => leader.is_some_and(|leader| members.contains_key(&leader)),
+        let has_leader_address = if members.is_empty() {
+            is_serving
+        } else {
+            leader.is_some_and(|leader| members.contains_key(&leader))
         };
         let leadership = Leadership { is_serving, leader, has_leader_address };
         self.leadership

@@ -97,12 +97,13 @@ impl Scheduler {
             self.api_mode() == ApiMode::V2 || self.cluster.key_mode == Some(KeyMode::Txn);
         let max = limits::KEY_BYTES_MAX;
         for key in keys {
-            let size = match is_encoded {
-                false => key.len(),
-                true => match key::decode_exact(key) {
+            let size = if is_encoded {
+                match key::decode_exact(key) {
                     Some(key) => key.len(),
                     None => return Err(Error::invalid(not_encoded_message(key))),
-                },
+                }
+            } else {
+                key.len()
             };
             if size > max {
                 return Err(Error::KeyTooLarge { size, max });

@@ -48,12 +48,11 @@ impl Scheduler {
             .replica_capacity(self.replacement_stores(id).map(|known| &known.store));
         let replicas = self.most_replicas_on(id);
         let regions = self.cluster.regions.store_counts(id).regions;
-        match regions == 0 || replicas <= capacity {
-            true => Ok(()),
-            false => {
-                let replicas = u32::try_from(replicas).unwrap_or(u32::MAX);
-                Err(Error::NotEnoughStores { id, regions, replicas, replica_capacity: capacity })
-            }
+        if regions == 0 || replicas <= capacity {
+            Ok(())
+        } else {
+            let replicas = u32::try_from(replicas).unwrap_or(u32::MAX);
+            Err(Error::NotEnoughStores { id, regions, replicas, replica_capacity: capacity })
         }
     }
 
@@ -156,12 +155,13 @@ impl Scheduler {
         }
         let remains =
             |known: &&Store| known.state != StoreState::Tombstone && !ids.contains(&known.id);
-        match self.cluster.stores.values().map(|known| &known.store).any(|store| remains(&store)) {
-            true => Ok(self.cluster_response(())),
-            false => Err(Error::invalid(format!(
+        if self.cluster.stores.values().map(|known| &known.store).any(|store| remains(&store)) {
+            Ok(self.cluster_response(()))
+        } else {
+            Err(Error::invalid(format!(
                 "cannot declare stores {:?} lost: no store would be left",
                 ids.iter().map(|id| id.0).collect::<Vec<_>>()
-            ))),
+            )))
         }
     }
 

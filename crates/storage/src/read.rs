@@ -390,9 +390,10 @@ impl Reader<'_> {
     /// Returns the stored value of a key. Skips the engine lookup for the empty key, which is never
     /// stored.
     fn get_stored(&self, cf: Cf, stored_key: &[u8]) -> Result<Option<Bytes>> {
-        match stored_key.is_empty() {
-            true => Ok(None),
-            false => Ok(self.snapshot.get(cf.into(), stored_key)?),
+        if stored_key.is_empty() {
+            Ok(None)
+        } else {
+            Ok(self.snapshot.get(cf.into(), stored_key)?)
         }
     }
 

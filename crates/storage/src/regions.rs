@@ -118,9 +118,10 @@ impl Regions {
             let version = ctx.epoch.map_or(0, |epoch| epoch.version);
             self.views.regions_since(region, version)
         })?;
-        let leader = match view.is_leader() {
-            true => Ok(()),
-            false => Err(RegionError::NotLeader { region: region.id, leader: view.leader }),
+        let leader = if view.is_leader() {
+            Ok(())
+        } else {
+            Err(RegionError::NotLeader { region: region.id, leader: view.leader })
         };
         Ok((view.region, leader))
     }
@@ -140,9 +141,10 @@ impl Regions {
     pub(crate) fn check_cluster(&self, ctx: &RequestContext) -> Result<()> {
         let request = ctx.cluster_id;
         let actual = self.cluster_id;
-        match request == actual || request == ClusterId::default() {
-            true => Ok(()),
-            false => Err(Error::ClusterMismatch { request, actual }),
+        if request == actual || request == ClusterId::default() {
+            Ok(())
+        } else {
+            Err(Error::ClusterMismatch { request, actual })
         }
     }
 

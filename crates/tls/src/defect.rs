@@ -107,9 +107,10 @@ impl Defect {
             CertificateError::NotValidForNameContext { expected, presented } => {
                 let host = expected.to_str().into_owned();
                 let hosts: Vec<&str> = presented.iter().map(|name| bare_host(name)).collect();
-                match hosts.is_empty() {
-                    true => Defect::NoHosts(host),
-                    false => Defect::WrongHost { hosts: hosts.join(", "), host },
+                if hosts.is_empty() {
+                    Defect::NoHosts(host)
+                } else {
+                    Defect::WrongHost { hosts: hosts.join(", "), host }
                 }
             }
             CertificateError::InvalidPurposeContext { required, .. } => match required {

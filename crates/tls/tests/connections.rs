@@ -371,10 +371,12 @@ async fn node_requires_peer_role_from_servers() {
     let server = serve(Security::open(files.clone()).unwrap()).await;
     let is_peer = Arc::new(AtomicBool::new(true));
     let role = Arc::clone(&is_peer);
-    let check = move |name: Option<&str>| match name == Some("node") && role.load(Ordering::SeqCst)
-    {
-        true => Ok(()),
-        false => Err("node has read".to_owned()),
+    let check = move |name: Option<&str>| {
+        if name == Some("node") && role.load(Ordering::SeqCst) {
+            Ok(())
+        } else {
+            Err("node has read".to_owned())
+        }
     };
     let dialler = Security::open_node(files, Some(Box::new(check))).unwrap().or_plain();
     assert_eq!(probe(&dialler, &server).await.as_deref(), Ok("tls"));

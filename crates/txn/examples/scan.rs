@@ -68,9 +68,10 @@ fn put(batch: &mut WriteBatch, row: u64, value: Bytes) {
     let start_ts = TimeStamp(10);
     let commit_ts = TimeStamp(11);
     let mut write = Write::new(WriteKind::Put, start_ts);
-    match value.len() <= SHORT_VALUE_MAX {
-        true => write.short_value = Some(value),
-        false => batch.put(ColumnFamily::Default, key.at(start_ts), value),
+    if value.len() <= SHORT_VALUE_MAX {
+        write.short_value = Some(value);
+    } else {
+        batch.put(ColumnFamily::Default, key.at(start_ts), value)
     }
     batch.put(ColumnFamily::Write, key.at(commit_ts), write.encode());
 }

@@ -116,12 +116,13 @@ impl Concurrency {
             }
             _ => KeyRange::all(),
         };
-        let is_inside = |key: &Bytes| match is_sorted {
-            true => {
+        let is_inside = |key: &Bytes| {
+            if is_sorted {
                 let idx = ranges.partition_point(|range| range.start <= *key);
                 ranges[..idx].last().is_some_and(|range| range.contains(key))
+            } else {
+                ranges.iter().any(|range| range.contains(key))
             }
-            false => ranges.iter().any(|range| range.contains(key)),
         };
         let shared = self.shared();
         let mut inside = shared.in_range(&bounding_range).filter(|(key, _)| is_inside(key.user()));

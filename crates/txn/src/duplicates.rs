@@ -89,9 +89,10 @@ impl DuplicateScan {
                 continue;
             }
             for (commit_ts, write) in puts {
-                let value = match self.key_only {
-                    true => Bytes::new(),
-                    false => load_value(snapshot, &key, write.short_value, write.start_ts)?,
+                let value = if self.key_only {
+                    Bytes::new()
+                } else {
+                    load_value(snapshot, &key, write.short_value, write.start_ts)?
                 };
                 let size = key.user().len() + value.len();
                 snapshot.add_response_bytes(size)?;

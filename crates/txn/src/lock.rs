@@ -237,9 +237,10 @@ impl Lock {
     /// Decodes a lock from its on-disk format. For a shared lock, returns the lock of the oldest
     /// holder.
     pub fn decode(bytes: &[u8]) -> Result<Lock, DecodeError> {
-        match shared::is_shared_record(bytes) {
-            false => Lock::decode_holder(bytes),
-            true => shared::decode(bytes),
+        if shared::is_shared_record(bytes) {
+            shared::decode(bytes)
+        } else {
+            Lock::decode_holder(bytes)
         }
     }
 

@@ -53,9 +53,10 @@ pub fn written(
     while locks.valid() || records.valid() {
         let is_lock_next =
             locks.valid() && (!records.valid() || locks.key() <= split_write_key(records.key())?.0);
-        match is_lock_next {
-            true => replace(&mut key, locks.key()),
-            false => replace(&mut key, split_write_key(records.key())?.0),
+        if is_lock_next {
+            replace(&mut key, locks.key())
+        } else {
+            replace(&mut key, split_write_key(records.key())?.0)
         }
         let mut is_written = false;
         if is_lock_next {

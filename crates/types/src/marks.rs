@@ -63,9 +63,10 @@ mod sim {
     /// [`pause!`](crate::pause).
     pub async fn pause(name: &'static str) {
         let mut resumed = !buggify(name);
-        poll_fn(|cx| match std::mem::replace(&mut resumed, true) {
-            true => Poll::Ready(()),
-            false => {
+        poll_fn(|cx| {
+            if std::mem::replace(&mut resumed, true) {
+                Poll::Ready(())
+            } else {
                 PAUSED.with_borrow_mut(|paused| paused.push(cx.waker().clone()));
                 Poll::Pending
             }

@@ -507,9 +507,10 @@ impl Nemesis {
             }
             FaultKind::Freeze => {
                 // Pause for about one leader timeout, or for the usual fault duration.
-                let duration = match self.rng.chance(0.5) {
-                    true => self.rng.range(self.timeouts.leader / 2..2 * self.timeouts.leader),
-                    false => duration,
+                let duration = if self.rng.chance(0.5) {
+                    self.rng.range(self.timeouts.leader / 2..2 * self.timeouts.leader)
+                } else {
+                    duration
                 };
                 let scope =
                     if self.rng.chance(0.4) { FreezeScope::Core } else { FreezeScope::Process };

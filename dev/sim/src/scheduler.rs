@@ -455,9 +455,10 @@ where
     /// Submits the next disk task, if there is one.
     fn start_task(&mut self, context: &mut Context<'_, N>) -> Result<()> {
         let Some(task) = self.member.next_task(now_of(context))? else { return Ok(()) };
-        self.in_flight = Some(match context.rng.chance(0.5) {
-            true => InFlight::Pending(task),
-            false => InFlight::Done(self.perform(task)?),
+        self.in_flight = Some(if context.rng.chance(0.5) {
+            InFlight::Pending(task)
+        } else {
+            InFlight::Done(self.perform(task)?)
         });
         let now = context.now();
         let files = context.disk.files_mut();

@@ -445,9 +445,10 @@ impl<N: Node> World<N> {
                 self.trace.event(time, 2, [link, message.number()]);
                 let is_deliverable = self.network.try_deliver(from.machine, to);
                 let input = N::Input::from((from.machine, message));
-                match is_deliverable {
-                    true => self.deliver(Some(from), to, input),
-                    false => self.bounce(Some(from), input),
+                if is_deliverable {
+                    self.deliver(Some(from), to, input)
+                } else {
+                    self.bounce(Some(from), input)
                 }
             }
             Event::Thaw(pid) => {

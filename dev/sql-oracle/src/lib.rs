@@ -78,9 +78,10 @@ pub fn expect(
             limit.or_else(|| executor.top_n.as_ref().map(|top_n| top_n.limit())) == Some(0)
         };
         let is_valid = !matches!(failure, Failure::Invalid(_));
-        expected.failure = Some(match plan.executors.iter().any(has_zero_limit) && is_valid {
-            true => Failure::Unspecified("error in a plan with LIMIT 0"),
-            false => failure,
+        expected.failure = Some(if plan.executors.iter().any(has_zero_limit) && is_valid {
+            Failure::Unspecified("error in a plan with LIMIT 0")
+        } else {
+            failure
         });
     }
     expected

@@ -34,11 +34,10 @@ impl Outcome {
     pub fn read(response: &[u8], columns: usize) -> Result<Outcome, String> {
         let response = SelectResponse::decode(response).map_err(|error| error.to_string())?;
         if let Some(error) = response.error {
-            return match response.chunks.is_empty() {
-                true => {
-                    Ok(Outcome::EvalError { code: error.code(), message: error.msg().to_owned() })
-                }
-                false => Err("response has both an error and rows".into()),
+            return if response.chunks.is_empty() {
+                Ok(Outcome::EvalError { code: error.code(), message: error.msg().to_owned() })
+            } else {
+                Err("response has both an error and rows".into())
             };
         }
         let mut rows = Vec::new();

@@ -98,9 +98,10 @@ async fn back_up_locked(
     };
     let (in_progress, safe_point) =
         resume_or_start(client, repository, state.api_mode, &stored_chunks).await?;
-    let base = match key_modes.contains(&KeyMode::Txn) {
-        true => Base::find(client, repository, &in_progress.manifest.header).await?,
-        false => None,
+    let base = if key_modes.contains(&KeyMode::Txn) {
+        Base::find(client, repository, &in_progress.manifest.header).await?
+    } else {
+        None
     };
     let run = Run {
         client,
@@ -200,9 +201,10 @@ async fn resume_or_start(
                 // writing.
                 let is_complete =
                     checkpoint.manifest.chunks().all(|chunk| stored_chunks.contains(&chunk.id));
-                match is_complete {
-                    true => manifest.extend(checkpoint.manifest.sections),
-                    false => repository.remove_checkpoint(&checkpoint.name).await?,
+                if is_complete {
+                    manifest.extend(checkpoint.manifest.sections)
+                } else {
+                    repository.remove_checkpoint(&checkpoint.name).await?
                 }
             }
             let in_progress =

@@ -44,9 +44,10 @@ pub(super) async fn spread(
     let chunks = tasks.iter().filter_map(|(step, target)| {
         let range = target.range(&step.range);
         let is_encoded = api_mode == ApiMode::V2 || step.key_set.key_mode() == KeyMode::Txn;
-        let start = match is_encoded && !range.start.is_empty() {
-            true => key::encode(&range.start),
-            false => range.start.clone(),
+        let start = if is_encoded && !range.start.is_empty() {
+            key::encode(&range.start)
+        } else {
+            range.start.clone()
         };
         Some(((start, step.key_set, range), step.chunk.as_ref()?.bytes))
     });

@@ -55,9 +55,10 @@ async fn prune_locked(
     let mut resumable = Vec::new();
     let mut abandoned = Vec::new();
     for checkpoint in repository.checkpoints(None).await? {
-        match oldest_ms <= checkpoint.manifest.header.backup_ts.physical_ms() {
-            true => resumable.push(checkpoint.manifest),
-            false => abandoned.push(checkpoint.manifest.header.name()),
+        if oldest_ms <= checkpoint.manifest.header.backup_ts.physical_ms() {
+            resumable.push(checkpoint.manifest)
+        } else {
+            abandoned.push(checkpoint.manifest.header.name())
         }
     }
     abandoned.dedup();

@@ -164,9 +164,10 @@ where
             return Err(HttpError::new(HttpErrorKind::Unknown, blocked));
         }
         let response = self.http.request(request).map_err(|error| {
-            let kind = match error.is_connect() {
-                true => HttpErrorKind::Connect,
-                false => HttpErrorKind::Interrupted,
+            let kind = if error.is_connect() {
+                HttpErrorKind::Connect
+            } else {
+                HttpErrorKind::Interrupted
             };
             HttpError::new(kind, error)
         });

@@ -820,9 +820,10 @@ fn apply(
     match request.clone() {
         Request::Txn(_) => panic!("the model supports only raw requests"),
         Request::Get { key, .. } => Response::Value(model.get(&key).cloned()),
-        Request::Ttl { key, .. } => Response::Ttl(match model.contains_key(&key) {
-            true => TimeToLive::Forever,
-            false => TimeToLive::NotFound,
+        Request::Ttl { key, .. } => Response::Ttl(if model.contains_key(&key) {
+            TimeToLive::Forever
+        } else {
+            TimeToLive::NotFound
         }),
         Request::Put { key, value, .. } => {
             model.insert(key, value);

@@ -47,9 +47,10 @@ pub fn host_port_for<'a>(address: &'a str, security: &Security) -> Result<&'a st
         let message = format!("invalid address \"{address}\": expected HOST:PORT");
         Error::refused(Code::InvalidRequest, message)
     };
-    let found = match security.has_tls() {
-        true => address::host_port_with_tls(address),
-        false => address::host_port(address),
+    let found = if security.has_tls() {
+        address::host_port_with_tls(address)
+    } else {
+        address::host_port(address)
     };
     match found {
         Ok(host_port) if host_port.ends_with(":0") => Err(invalid_address()),
@@ -153,9 +154,10 @@ impl Dialer {
 
     /// Returns a channel that connects on first use and reconnects after a failure.
     pub fn connect_lazy(&self) -> Channel {
-        match self.has_connector() {
-            true => self.endpoint.connect_with_connector_lazy(self.connector()),
-            false => self.endpoint.connect_lazy(),
+        if self.has_connector() {
+            self.endpoint.connect_with_connector_lazy(self.connector())
+        } else {
+            self.endpoint.connect_lazy()
         }
     }
 
@@ -164,9 +166,10 @@ impl Dialer {
     /// # Errors
     /// Returns an error if the connection cannot be established.
     pub async fn connect(&self) -> Result<Channel, transport::Error> {
-        match self.has_connector() {
-            true => self.endpoint.connect_with_connector(self.connector()).await,
-            false => self.endpoint.connect().await,
+        if self.has_connector() {
+            self.endpoint.connect_with_connector(self.connector()).await
+        } else {
+            self.endpoint.connect().await
         }
     }
 
@@ -189,9 +192,10 @@ impl Dialer {
             let liveness = liveness.clone();
             async move {
                 let connecting = async move {
-                    match security.wraps_connections() {
-                        true => security.connect(&host_port, Protocol::Grpc).await,
-                        false => dial_plain(uri, connect_timeout).await,
+                    if security.wraps_connections() {
+                        security.connect(&host_port, Protocol::Grpc).await
+                    } else {
+                        dial_plain(uri, connect_timeout).await
                     }
                 };
                 let connected = match liveness {
@@ -224,9 +228,10 @@ async fn dial_plain(uri: Uri, connect_timeout: Duration) -> io::Result<Stream> {
 
 /// Classifies a transport error by whether the request may have been sent.
 pub(super) fn failure(status: &Status) -> Failure {
-    match sources(status).any(|error| error.is::<tonic::ConnectError>()) {
-        true => Failure::NotSent(reason(status)),
-        false => Failure::NoAnswer(reason(status)),
+    if sources(status).any(|error| error.is::<tonic::ConnectError>()) {
+        Failure::NotSent(reason(status))
+    } else {
+        Failure::NoAnswer(reason(status))
     }
 }
 
@@ -275,9 +280,10 @@ pub fn reason(status: &Status) -> String {
         Some(_) => {
             let last = innermost(status);
             // HTTP/1 and TLS servers respond with bytes that are not a valid HTTP/2 frame.
-            match last.contains("frame") || last.contains("http2") {
-                true => format!("not a gRPC server ({last})"),
-                false => last,
+            if last.contains("frame") || last.contains("http2") {
+                format!("not a gRPC server ({last})")
+            } else {
+                last
             }
         }
         None if status.message().is_empty() => format!("{:?}", status.code()),

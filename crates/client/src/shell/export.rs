@@ -144,12 +144,13 @@ impl Client {
         let request_range = layout.request_range(range.clone());
         let location = self.locate(layout, &request_range.start).await?;
         let clamped = raw::clamp(&request_range, &location.range, layout)?;
-        let end = match clamped.end == request_range.end {
-            true => range.end,
-            false => layout.user_key(&clamped.end).ok_or_else(|| Error::BadAnswer {
+        let end = if clamped.end == request_range.end {
+            range.end
+        } else {
+            layout.user_key(&clamped.end).ok_or_else(|| Error::BadAnswer {
                 who: "the scheduler".to_owned(),
                 what: "region end key is outside the keyspace".to_owned(),
-            })?,
+            })?
         };
         let target = location.target;
         let connection = self.inner.connections.get(&target.address);

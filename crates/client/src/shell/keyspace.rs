@@ -69,9 +69,10 @@ impl Client {
     /// Returns the remainder of `timeout`.
     pub(super) async fn wait_for_scope(&self, timeout: Duration) -> Result<Duration> {
         let scheduler = &self.inner.scheduler;
-        match self.scope.is_some() || scheduler.api_mode().is_some() {
-            true => Ok(timeout),
-            false => scheduler.wait_for_api_mode(timeout).await,
+        if self.scope.is_some() || scheduler.api_mode().is_some() {
+            Ok(timeout)
+        } else {
+            scheduler.wait_for_api_mode(timeout).await
         }
     }
 

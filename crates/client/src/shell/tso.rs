@@ -136,9 +136,10 @@ enum TsoError {
 
 impl From<Status> for TsoError {
     fn from(status: Status) -> TsoError {
-        match scheduler::should_fail_over(&status) {
-            true => TsoError::Unavailable(dial::reason(&status)),
-            false => TsoError::Rejected(scheduler::status_to_error(&status)),
+        if scheduler::should_fail_over(&status) {
+            TsoError::Unavailable(dial::reason(&status))
+        } else {
+            TsoError::Rejected(scheduler::status_to_error(&status))
         }
     }
 }

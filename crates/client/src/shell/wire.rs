@@ -174,9 +174,10 @@ pub(super) fn region_error(error: errorpb::Error, context: &RequestContext) -> S
             message: format!("disk full: {}", full.reason),
         };
     } else {
-        return StoreError::NotNow(match error.message.is_empty() {
-            true => "region is temporarily unavailable".to_owned(),
-            false => error.message,
+        return StoreError::NotNow(if error.message.is_empty() {
+            "region is temporarily unavailable".to_owned()
+        } else {
+            error.message
         });
     })
 }

@@ -108,9 +108,10 @@ pub fn prewrite(prewrite: Prewrite) -> txn::commands::Prewrite {
         },
         key: mutation.key,
         value: mutation.value,
-        pessimistic: match is_pessimistic && mutation.is_locked {
-            true => PessimisticAction::DoPessimisticCheck,
-            false => PessimisticAction::Skip,
+        pessimistic: if is_pessimistic && mutation.is_locked {
+            PessimisticAction::DoPessimisticCheck
+        } else {
+            PessimisticAction::Skip
         },
         ..txn::commands::Mutation::default()
     });
@@ -132,12 +133,13 @@ pub fn prewrite(prewrite: Prewrite) -> txn::commands::Prewrite {
 
 /// Converts a prewrite result.
 pub fn prewritten(result: PrewriteResponse) -> TxnResponse {
-    match result.errors.is_empty() {
-        true => TxnResponse::ok(Reply::Prewritten {
+    if result.errors.is_empty() {
+        TxnResponse::ok(Reply::Prewritten {
             min_commit_ts: result.min_commit_ts,
             one_phase_ts: result.one_pc_commit_ts,
-        }),
-        false => TxnResponse::rejected(result.errors.into_iter().map(key_error).collect()),
+        })
+    } else {
+        TxnResponse::rejected(result.errors.into_iter().map(key_error).collect())
     }
 }
 

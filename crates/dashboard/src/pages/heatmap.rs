@@ -81,9 +81,10 @@ fn busiest(heatmap: &Heatmap) -> Vec<BusyRange> {
 
 impl Page {
     fn rate(&self, rate: &u64) -> String {
-        match self.metric.ends_with("bytes") {
-            true => format!("{}/s", rate.bytes()),
-            false => format!("{}/s", rate.counted("key")),
+        if self.metric.ends_with("bytes") {
+            format!("{}/s", rate.bytes())
+        } else {
+            format!("{}/s", rate.counted("key"))
         }
     }
 }

@@ -159,9 +159,10 @@ impl Planner {
 
     /// Drops the job that [`next`](Planner::next) returned last, because it ran out of disk space.
     pub(super) fn abandon(&mut self) {
-        match self.was_tier {
-            true => self.tiers.pop(),
-            false => self.cleanup.take(),
+        if self.was_tier {
+            self.tiers.pop()
+        } else {
+            self.cleanup.take()
         };
         self.garbage.forget();
     }
@@ -327,10 +328,11 @@ pub(super) fn temporary_bytes(
     options: &Options,
 ) -> u64 {
     let partly_read = runs::largest_files(inputs, range);
-    match has_slices {
-        true => output_bytes.min(partly_read + options.sst_bytes),
+    if has_slices {
+        output_bytes.min(partly_read + options.sst_bytes)
+    } else {
         // The commit also rewrites the parts of the inputs before and after the merged range.
-        false => output_bytes.min(WHOLE_TABLE_STEP_SSTS * options.sst_bytes) + 2 * partly_read,
+        output_bytes.min(WHOLE_TABLE_STEP_SSTS * options.sst_bytes) + 2 * partly_read
     }
 }
 

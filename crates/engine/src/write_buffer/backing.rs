@@ -123,9 +123,10 @@ impl BackingSnapshot {
 
 impl Snapshot for BackingSnapshot {
     fn get(&self, cf: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
-        match cf == LOCK_CF && !self.lock_keys.may_contain(key) {
-            true => Ok(None),
-            false => self.snapshot.get(cf, key),
+        if cf == LOCK_CF && !self.lock_keys.may_contain(key) {
+            Ok(None)
+        } else {
+            self.snapshot.get(cf, key)
         }
     }
 

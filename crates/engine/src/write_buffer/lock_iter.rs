@@ -25,9 +25,10 @@ impl LockIter {
         range: &KeyRange,
     ) -> LockIter {
         let start = keys.partition_point(|key| *key < range.start);
-        let end = match range.end.is_empty() {
-            true => keys.len(),
-            false => keys.partition_point(|key| *key < range.end),
+        let end = if range.end.is_empty() {
+            keys.len()
+        } else {
+            keys.partition_point(|key| *key < range.end)
         };
         LockIter { snapshot, keys, in_range: start..end.max(start), current: None }
     }

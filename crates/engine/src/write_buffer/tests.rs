@@ -100,9 +100,10 @@ fn deleted_locks_never_reach_backing_engine() {
     let write = |locks: &[(&'static str, bool)]| {
         let mut batch = WriteBatch::new();
         for &(key, is_locked) in locks {
-            match is_locked {
-                true => batch.put(ColumnFamily::Lock, key, "lock"),
-                false => batch.delete(ColumnFamily::Lock, key),
+            if is_locked {
+                batch.put(ColumnFamily::Lock, key, "lock")
+            } else {
+                batch.delete(ColumnFamily::Lock, key)
             }
         }
         engine.write(batch).unwrap();

@@ -305,13 +305,13 @@ impl CourseNode {
     pub fn log(&self) -> Vec<Entry> {
         let first = self.node.log.first_index();
         let last = self.node.log.last_index();
-        match first <= last {
-            true => self
-                .node
+        if first <= last {
+            self.node
                 .log
                 .entries(first, last + 1, usize::MAX)
-                .expect("log entries should be readable"),
-            false => Vec::new(),
+                .expect("log entries should be readable")
+        } else {
+            Vec::new()
         }
     }
 

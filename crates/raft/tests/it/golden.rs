@@ -354,9 +354,10 @@ impl Script {
                     // Ready yet are omitted.
                     let storage = self.group.node(id).storage();
                     let last = last.min(storage.last_index());
-                    let entries = match first <= last {
-                        true => storage.entries(first, last + 1, usize::MAX)?,
-                        false => Vec::new(),
+                    let entries = if first <= last {
+                        storage.entries(first, last + 1, usize::MAX)?
+                    } else {
+                        Vec::new()
                     };
                     writeln!(out, "n{id} {}", render::entries(&entries))?;
                 }

@@ -815,9 +815,10 @@ mod project2ab {
             let mut network = Network::new(is_node);
             network.run_on(1, CourseNode::hup);
             network.run_on(1, |r| assert_eq!(r.propose(b"somedata").is_ok(), succeeds));
-            match succeeds {
-                true => assert_same_logs(&network, 2, &[entry(1, 1), data(1, 2, b"somedata")]),
-                false => assert_same_logs(&network, 0, &[]),
+            if succeeds {
+                assert_same_logs(&network, 2, &[entry(1, 1), data(1, 2, b"somedata")])
+            } else {
+                assert_same_logs(&network, 0, &[])
             }
             assert_eq!(network.node(1).node.term(), 1);
         }

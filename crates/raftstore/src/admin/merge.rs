@@ -202,9 +202,10 @@ impl<M: StateMachine> Applier<M> {
             });
         };
         let old = &*target.region;
-        let newest = match mutant!("merge_ignores_source_version") {
-            true => old.epoch.version,
-            false => old.epoch.version.max(source.epoch.version),
+        let newest = if mutant!("merge_ignores_source_version") {
+            old.epoch.version
+        } else {
+            old.epoch.version.max(source.epoch.version)
         };
         let region = Arc::new(Region {
             range: KeyRange::new(old.range.start.clone(), source.range.end.clone()),

@@ -129,9 +129,10 @@ impl Peer {
     /// Returns the error for a request that a pending merge does not allow. A sealed source responds
     /// like a region without a leader, because every client retries that error with a backoff.
     pub(crate) fn merge_in_progress(&self) -> RegionError {
-        match self.is_sealed || !self.is_leader() {
-            true => self.not_leader(),
-            false => self.busy("a merge is in progress"),
+        if self.is_sealed || !self.is_leader() {
+            self.not_leader()
+        } else {
+            self.busy("a merge is in progress")
         }
     }
 

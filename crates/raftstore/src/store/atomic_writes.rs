@@ -189,8 +189,9 @@ impl<A> Store<A> {
 }
 
 fn check_sole_voter(peer: &Peer) -> Result<(), RegionError> {
-    match peer.node.is_quorum(|member| member == peer.id.0) {
-        true => Ok(()),
-        false => Err(peer.invalid("other stores hold replicas of the region")),
+    if peer.node.is_quorum(|member| member == peer.id.0) {
+        Ok(())
+    } else {
+        Err(peer.invalid("other stores hold replicas of the region"))
     }
 }

@@ -286,9 +286,10 @@ impl Merger {
             || peer.node.last_index() != point.last
             || pause.since + cx.config.merge_pause_ticks <= cx.ticks
             || !hibernator.are_all_reachable(&cx.config, cx.ticks, peer);
-        let needed = match mutant!("merge_needs_only_a_quorum") {
-            true => peer.region.peers.len() / 2 + 1,
-            false => peer.region.peers.len(),
+        let needed = if mutant!("merge_needs_only_a_quorum") {
+            peer.region.peers.len() / 2 + 1
+        } else {
+            peer.region.peers.len()
         };
         if is_hopeless || needed <= pause.acknowledged.len() {
             let step = if is_hopeless { MergeCommand::Decline } else { MergeCommand::Seal(point) };
@@ -356,9 +357,10 @@ impl Merger {
         }
         for (source, point) in ready {
             self.checks.entry(source).and_modify(|check| check.stage = Stage::Syncing);
-            match mutant!("merge_acknowledged_before_engine_sync") {
-                true => self.on_engine_synced(cx, source, point),
-                false => after_sync.push(AfterSync::AcknowledgeMerge(source, point)),
+            if mutant!("merge_acknowledged_before_engine_sync") {
+                self.on_engine_synced(cx, source, point)
+            } else {
+                after_sync.push(AfterSync::AcknowledgeMerge(source, point))
             }
         }
     }

@@ -69,9 +69,10 @@ pub(super) async fn gather(
 
 async fn report(nodes: &Nodes, local: &ConsoleService, leader: &Member) -> Called<LeaderReport> {
     let request = GetReportRequest { cluster_id: nodes.cluster_id() };
-    match nodes.is_local(leader) {
-        true => call(local.get_report(Request::new(request))).await,
-        false => call(async { nodes.member(leader)?.get_report(request).await }).await,
+    if nodes.is_local(leader) {
+        call(local.get_report(Request::new(request))).await
+    } else {
+        call(async { nodes.member(leader)?.get_report(request).await }).await
     }
 }
 

@@ -158,9 +158,10 @@ impl Nodes {
             let cluster_id = self.cluster_id();
             let node_id = member.id;
             let request = ProbeRequest { cluster_id, node_id, is_detailed: true };
-            match self.is_local(member) {
-                true => (node_id, Ok(node_security(self.pd.security(), &request))),
-                false => (node_id, call(async { self.member(member)?.probe(request).await }).await),
+            if self.is_local(member) {
+                (node_id, Ok(node_security(self.pd.security(), &request)))
+            } else {
+                (node_id, call(async { self.member(member)?.probe(request).await }).await)
             }
         });
         join_all(probes).await.into_iter().collect()

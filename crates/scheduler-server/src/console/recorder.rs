@@ -87,12 +87,13 @@ impl Recorder {
     pub(super) fn sync(&self, cursor: SyncCursor) -> SyncResponse {
         let records = self.records();
         let start_nonce = self.start_nonce;
-        let (mut cursor, samples) = match cursor.start_nonce == start_nonce {
-            true => (cursor, Vec::new()),
-            false => (
+        let (mut cursor, samples) = if cursor.start_nonce == start_nonce {
+            (cursor, Vec::new())
+        } else {
+            (
                 SyncCursor { start_nonce, ..SyncCursor::default() },
                 records.history.samples().copied().collect(),
-            ),
+            )
         };
         let events = records.timeline.after(&mut cursor.event_sequence, SYNC_EVENTS_MAX);
         let columns = records.columns.after(&mut cursor.column_sequence, SYNC_COLUMNS_MAX);
@@ -146,11 +147,10 @@ impl Recorder {
                     tokio::task::yield_now().await;
                 }
                 let at_ms = self.clock.wall_ms();
-                let column = match active.len() <= BATCH_REGIONS {
-                    true => Ok(heatmap::column(at_ms, &active)),
-                    false => {
-                        tokio::task::spawn_blocking(move || heatmap::column(at_ms, &active)).await
-                    }
+                let column = if active.len() <= BATCH_REGIONS {
+                    Ok(heatmap::column(at_ms, &active))
+                } else {
+                    tokio::task::spawn_blocking(move || heatmap::column(at_ms, &active)).await
                 };
                 if let Ok(column) = column {
                     self.records().columns.insert(column, at_ms);

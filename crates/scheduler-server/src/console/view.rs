@@ -45,9 +45,10 @@ impl View {
         let available = snapshot.available_stores();
         for (region, info) in regions.iter_mut().zip(&snapshot.regions) {
             // Without a scheduler leader, a region's recorded leader may be outdated.
-            region.is_available = match facts.has_leader() {
-                true => health::is_available(info, &available),
-                false => health::has_quorum(info, &available),
+            region.is_available = if facts.has_leader() {
+                health::is_available(info, &available)
+            } else {
+                health::has_quorum(info, &available)
             };
             for replica in &mut region.replicas {
                 replica.is_down |= !available.contains(&StoreId(replica.store));

@@ -83,10 +83,8 @@ impl Txn {
         target: &Target,
         memory: &mut Reservation,
     ) -> Result<Outcome, Failure> {
-        let _latched = match self.may_write() {
-            true => Some(target.latch(self.keys().collect()).await?),
-            false => None,
-        };
+        let _latched =
+            if self.may_write() { Some(target.latch(self.keys().collect()).await?) } else { None };
         let mut txn = target.read(target.txn().begin()).await?;
         // Values are read one at a time, because each of them may have the maximum size.
         let mut read_keys = Vec::new();

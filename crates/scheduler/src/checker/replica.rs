@@ -70,9 +70,10 @@ pub(super) fn check(view: &ClusterView<'_>, region: &RegionInfo) -> Option<(&'st
     let Some(to_replace) = to_replace.max_by_key(|voter| health.is_lost(region, voter)) else {
         return improve_isolation(view, region);
     };
-    let desc = match health.is_lost(region, to_replace) {
-        true => "replace-down-replica",
-        false => "replace-offline-replica",
+    let desc = if health.is_lost(region, to_replace) {
+        "replace-down-replica"
+    } else {
+        "replace-offline-replica"
     };
     let to = match candidates.first() {
         Some(candidate) => candidate.store_id,

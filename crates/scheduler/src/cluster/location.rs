@@ -38,9 +38,10 @@ impl ScheduleConfig {
         let is_labelled =
             |store: &Store| labels.iter().any(|label| label_value(store, label).is_some());
         if !is_labelled(one) || !is_labelled(other) {
-            return match host(&one.address) == host(&other.address) {
-                true => Relation::Colocated,
-                false => Relation::IsolatedFrom(self.levels() - 1),
+            return if host(&one.address) == host(&other.address) {
+                Relation::Colocated
+            } else {
+                Relation::IsolatedFrom(self.levels() - 1)
             };
         }
         let labels_differ =

@@ -181,9 +181,10 @@ impl Meter {
         }
         self.pending = Default::default();
         // A region reports only once after it goes quiet, so an empty sample ends the average.
-        let kept = match counts == Traffic::default() {
-            true => Duration::ZERO,
-            false => self.measured.min(WINDOW.saturating_sub(interval)),
+        let kept = if counts == Traffic::default() {
+            Duration::ZERO
+        } else {
+            self.measured.min(WINDOW.saturating_sub(interval))
         };
         self.measured = kept.saturating_add(interval);
         let total = self.traffic.times(kept.as_secs_f64()).plus(counts);
@@ -313,9 +314,12 @@ impl Meters {
     pub(crate) fn on_merge(&mut self, left: RegionId, right: RegionId) {
         let Some(right) = self.regions.remove(&right) else { return };
         self.totals.add(&right, -1);
-        self.update(left, |left| match left.meter.is_idle() {
-            true => *left = right,
-            false => left.meter.traffic = left.meter.traffic.plus(right.meter.traffic),
+        self.update(left, |left| {
+            if left.meter.is_idle() {
+                *left = right;
+            } else {
+                left.meter.traffic = left.meter.traffic.plus(right.meter.traffic);
+            }
         });
     }
 

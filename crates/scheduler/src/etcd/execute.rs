@@ -89,9 +89,10 @@ impl Draft<'_> {
         };
         let kvs = self.with_views(self.scan(&Overlay::new(), keys), keys);
         self.visit(kvs.len())?;
-        Ok(match kvs.is_empty() {
-            true => !matches!(field, Field::Value(_)) && holds_for(&KeyValue::default()),
-            false => kvs.iter().all(|kv| holds_for(kv)),
+        Ok(if kvs.is_empty() {
+            !matches!(field, Field::Value(_)) && holds_for(&KeyValue::default())
+        } else {
+            kvs.iter().all(|kv| holds_for(kv))
         })
     }
 
@@ -214,9 +215,10 @@ impl Draft<'_> {
 
     fn respond_with(&mut self, kvs: &[Arc<KeyValue>]) -> Result<(), Rejection> {
         self.response_bytes += kvs.iter().map(|kv| kv.bytes()).sum::<usize>();
-        match self.response_bytes <= RESPONSE_BYTES_MAX {
-            true => Ok(()),
-            false => Err(Rejection::ResponseTooLarge),
+        if self.response_bytes <= RESPONSE_BYTES_MAX {
+            Ok(())
+        } else {
+            Err(Rejection::ResponseTooLarge)
         }
     }
 }

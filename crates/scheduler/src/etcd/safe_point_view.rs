@@ -66,9 +66,12 @@ impl Txn {
 impl Scheduler {
     /// Returns the safe point keys that `txn` may read.
     pub(super) fn safe_point_views(&mut self, now: Now, txn: &Txn) -> Vec<Arc<KeyValue>> {
-        let selected = |keys: &Keys| match keys.contains(KEY.as_bytes()) {
-            true => Some(SafePointKey { keyspace: None }),
-            false => SafePointKey::selected_by(keys),
+        let selected = |keys: &Keys| {
+            if keys.contains(KEY.as_bytes()) {
+                Some(SafePointKey { keyspace: None })
+            } else {
+                SafePointKey::selected_by(keys)
+            }
         };
         let keys: BTreeSet<SafePointKey> = txn.reads().into_iter().filter_map(selected).collect();
         let view = |key: SafePointKey| {

@@ -311,10 +311,11 @@ impl<'a> Planner<'a> {
             let alive: Vec<StoreId> =
                 alive.filter(|store| !self.lost_stores.contains(store)).collect();
             let is_unreachable = |store: &StoreId| !self.survivors.contains(store);
-            match self.has_lost_majority(&region.peers) && !alive.iter().any(is_unreachable) {
-                true => self.plan_empty_region(part, region.epoch.version + 1, plan),
+            if self.has_lost_majority(&region.peers) && !alive.iter().any(is_unreachable) {
+                self.plan_empty_region(part, region.epoch.version + 1, plan)
+            } else {
                 // A replica may still exist, for example if it is being moved between stores.
-                false => plan.waiting.push(BlockedRegion { region: region.id, stores: alive }),
+                plan.waiting.push(BlockedRegion { region: region.id, stores: alive })
             }
             if start.is_empty() {
                 return;

@@ -185,9 +185,10 @@ async fn split_key_under_load(api: ApiMode, is_txn: bool) -> Vec<u8> {
     let mut number = 0;
     until("a load-based split", async || {
         number = (number + 37) % 100;
-        match is_txn {
-            true => txn.begin().await.unwrap().get(name(number)).await.unwrap(),
-            false => client.raw().get(name(number)).await.unwrap(),
+        if is_txn {
+            txn.begin().await.unwrap().get(name(number)).await.unwrap()
+        } else {
+            client.raw().get(name(number)).await.unwrap()
         };
         let mut starts = storage.regions().into_iter().map(|region| region.range.start);
         starts.find(|start| before.iter().all(|region| region.range.start != start))

@@ -190,14 +190,13 @@ async fn replicas_serve_stale_reads_up_to_safe_ts() {
         while replica.safe_ts().await < start {}
         assert_eq!(replica.get(replica.read_context(&leader, true), "a", start).await.value, "2");
         let got = replica.get(replica.read_context(&leader, true), "a", between).await;
-        match replica.peer == leader.peer.unwrap() {
+        if replica.peer == leader.peer.unwrap() {
             // The leader serves the request as a normal read.
-            true => assert!(got.error.unwrap().locked.is_some()),
-            false => {
-                let error = got.region_error.unwrap().data_is_not_ready.unwrap();
-                assert!(start <= error.safe_ts && error.safe_ts < between, "{error:?}");
-                assert_eq!(error.peer_id, replica.peer.id);
-            }
+            assert!(got.error.unwrap().locked.is_some())
+        } else {
+            let error = got.region_error.unwrap().data_is_not_ready.unwrap();
+            assert!(start <= error.safe_ts && error.safe_ts < between, "{error:?}");
+            assert_eq!(error.peer_id, replica.peer.id);
         }
     }
     let commit = now(&server).await;

@@ -135,11 +135,11 @@ impl Storage {
     pub(super) fn client_time(&self, request_ts: TimeStamp) -> TimeStamp {
         const RETRY_DURATION_MAX: Duration = Duration::from_secs(24 * 3600);
         let now = self.inner().executor().ts_limit.extrapolated(&*self.inner().replicated().clock);
-        match now.physical_ms().saturating_sub(request_ts.physical_ms())
-            <= millis(RETRY_DURATION_MAX)
+        if now.physical_ms().saturating_sub(request_ts.physical_ms()) <= millis(RETRY_DURATION_MAX)
         {
-            true => now.max(request_ts),
-            false => request_ts,
+            now.max(request_ts)
+        } else {
+            request_ts
         }
     }
 

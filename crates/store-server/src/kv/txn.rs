@@ -731,9 +731,10 @@ fn next_batch_size(batch: &[(Bytes, Lock)]) -> usize {
 /// shared lock, so it is used if the request mixes both modes or if `level` is too low.
 fn lock_mode(mutations: &[proto::kvrpcpb::Mutation], level: FeatureLevel) -> LockMode {
     let is_shared = mutations.iter().all(|mutation| mutation.op() == Op::SharedPessimisticLock);
-    match is_shared && level >= FeatureLevel::EXTENDED_LOCKS {
-        true => LockMode::Shared,
-        false => LockMode::Exclusive,
+    if is_shared && level >= FeatureLevel::EXTENDED_LOCKS {
+        LockMode::Shared
+    } else {
+        LockMode::Exclusive
     }
 }
 

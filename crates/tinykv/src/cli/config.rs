@@ -199,9 +199,12 @@ fn show(loaded: &Loaded, with_origin: bool, format: Format) -> String {
         }
         Format::Plain => loaded
             .rows()
-            .map(|(name, value, origin)| match with_origin {
-                true => format!("{name}\t{value}\t{origin}\n"),
-                false => format!("{name}\t{value}\n"),
+            .map(|(name, value, origin)| {
+                if with_origin {
+                    format!("{name}\t{value}\t{origin}\n")
+                } else {
+                    format!("{name}\t{value}\n")
+                }
             })
             .collect(),
         Format::Json => {

@@ -639,9 +639,10 @@ fn write_pairs(
         }
         Format::Plain => {
             for pair in pairs {
-                match keys_only {
-                    true => writeln!(out, "{}", escape(&pair.key))?,
-                    false => writeln!(out, "{}\t{}", escape(&pair.key), escape(&pair.value))?,
+                if keys_only {
+                    writeln!(out, "{}", escape(&pair.key))?
+                } else {
+                    writeln!(out, "{}\t{}", escape(&pair.key), escape(&pair.value))?
                 }
             }
             Ok(())
@@ -651,9 +652,12 @@ fn write_pairs(
             let heading = |text| if is_first_page { text } else { "" };
             let columns = [(heading("KEY"), Align::Left), (heading("VALUE"), Align::Left)];
             let columns = if keys_only { &columns[..1] } else { &columns[..] };
-            let row = |pair: &Pair| match keys_only {
-                true => vec![escape(&pair.key)],
-                false => vec![escape(&pair.key), escape(&pair.value)],
+            let row = |pair: &Pair| {
+                if keys_only {
+                    vec![escape(&pair.key)]
+                } else {
+                    vec![escape(&pair.key), escape(&pair.value)]
+                }
             };
             out.write_all(output::table(columns, pairs.iter().map(row)).as_bytes())
         }

@@ -142,9 +142,10 @@ pub(super) fn run(global: &Global, args: DoctorArgs) -> Result<(), CliError> {
         Format::Plain => to_text(&findings, Style::Plain),
     };
     io::stdout().lock().write_all(text.as_bytes())?;
-    match findings.iter().all(|finding| finding.good) {
-        true => Ok(()),
-        false => Err(CliError::silent(Exit::Unhealthy)),
+    if findings.iter().all(|finding| finding.good) {
+        Ok(())
+    } else {
+        Err(CliError::silent(Exit::Unhealthy))
     }
 }
 
@@ -217,26 +218,28 @@ fn check_free_space(data: &Path, capacity: u64, available: u64) -> Finding {
         output::bytes(capacity),
         data.display()
     );
-    match capacity > 0 && (available < DISK_WARN_BYTES || available < capacity / 20) {
-        true => Finding::failed(
+    if capacity > 0 && (available < DISK_WARN_BYTES || available < capacity / 20) {
+        Finding::failed(
             "disk",
             summary,
             "free up disk space; a store rejects writes when its disk is full",
-        ),
-        false => Finding::passed("disk", summary),
+        )
+    } else {
+        Finding::passed("disk", summary)
     }
 }
 
 fn check_fsync_latency(median: Duration) -> Finding {
     let summary = format!("median fsync latency is {}", output::duration(median));
-    match median > FSYNC_WARN {
-        true => Finding::failed(
+    if median > FSYNC_WARN {
+        Finding::failed(
             "disk",
             summary,
             "use a disk with lower fsync latency, because every write waits for an fsync; measure \
              it with `tinykv bench disk`",
-        ),
-        false => Finding::passed("disk", summary),
+        )
+    } else {
+        Finding::passed("disk", summary)
     }
 }
 
@@ -319,14 +322,15 @@ fn check_certificates(tls: &Reports, now: Duration) -> Vec<Finding> {
 fn check_round_trip(median: Duration) -> Finding {
     let summary =
         format!("median round-trip time to the scheduler is {}", output::duration(median));
-    match median > ROUND_TRIP_WARN {
-        true => Finding::failed(
+    if median > ROUND_TRIP_WARN {
+        Finding::failed(
             "network",
             summary,
             "run clients closer to the scheduler, because each transaction fetches two timestamps \
              from it",
-        ),
-        false => Finding::passed("network", summary),
+        )
+    } else {
+        Finding::passed("network", summary)
     }
 }
 
@@ -338,13 +342,14 @@ fn check_clock_skew(local_ms: u64, scheduler_ms: u64) -> Finding {
         "the local clock and the cluster's timestamps differ by {}",
         output::duration(Duration::from_millis(skew_ms))
     );
-    match skew_ms > CLOCK_WARN_MS {
-        true => Finding::failed(
+    if skew_ms > CLOCK_WARN_MS {
+        Finding::failed(
             "clock",
             summary,
             "run NTP on every machine, because each store expires keys with a TTL by its own clock",
-        ),
-        false => Finding::passed("clock", summary),
+        )
+    } else {
+        Finding::passed("clock", summary)
     }
 }
 

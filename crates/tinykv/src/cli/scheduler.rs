@@ -65,18 +65,20 @@ pub(super) fn run(global: &Global, args: SchedulerArgs) -> Result<(), CliError> 
         let remedy = "run `tinykv scheduler members` to list the members with their IDs and roles";
         result.map_err(|error| CliError::from(error).with_remedy_if_invalid(remedy))?;
         let members = client.members().await?;
-        Ok(match wants_leader {
-            true => Members { members, ..Members::default() },
-            false => Members {
+        Ok(if wants_leader {
+            Members { members, ..Members::default() }
+        } else {
+            Members {
                 learners: client.learner_members().await?,
                 unreachable: client.unreachable_members(&members).await,
                 members,
-            },
+            }
         })
     })?;
-    let text = match wants_leader {
-        true => show_leader(&members.members, global.output),
-        false => members.show(global.output),
+    let text = if wants_leader {
+        show_leader(&members.members, global.output)
+    } else {
+        members.show(global.output)
     };
     Ok(io::stdout().lock().write_all(text.as_bytes())?)
 }

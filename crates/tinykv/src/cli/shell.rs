@@ -75,9 +75,10 @@ pub(super) fn run(global: &Global, args: ShellArgs) -> Result<(), CliError> {
         timing_enabled: is_interactive,
         clock: RealClock::new(),
     };
-    let result = match is_interactive {
-        true => repl.run_interactive(),
-        false => repl.run_script(io::stdin().lock(), args.keep_going),
+    let result = if is_interactive {
+        repl.run_interactive()
+    } else {
+        repl.run_script(io::stdin().lock(), args.keep_going)
     };
     match repl.txn {
         Some(_) => result.and(repl.rollback()),

@@ -142,10 +142,11 @@ pub(super) fn run(global: &Global, _: StatusArgs) -> Result<(), CliError> {
         Format::Plain => status.to_plain(),
     };
     io::stdout().lock().write_all(text.as_bytes())?;
-    match status.healthy {
-        true => Ok(()),
+    if status.healthy {
+        Ok(())
+    } else {
         // The problems have already been printed, so only set the exit code.
-        false => Err(CliError::silent(Exit::Unhealthy)),
+        Err(CliError::silent(Exit::Unhealthy))
     }
 }
 

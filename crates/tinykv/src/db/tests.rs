@@ -93,9 +93,10 @@ impl Generator {
         let mut expected = model.clone().into_iter().filter(|(key, _)| is_wanted(key));
         let backwards = pick(&mut self.rng, 3);
         loop {
-            let (found, expected) = match pick(&mut self.rng, 2) < backwards {
-                true => (iter.next_back(), expected.next_back()),
-                false => (iter.next(), expected.next()),
+            let (found, expected) = if pick(&mut self.rng, 2) < backwards {
+                (iter.next_back(), expected.next_back())
+            } else {
+                (iter.next(), expected.next())
             };
             assert_eq!(found.transpose().unwrap(), expected);
             if expected.is_none() {

@@ -115,9 +115,12 @@ impl TestCluster {
     async fn read_regions(&mut self) -> Option<Contents> {
         let mut found = Contents::new();
         for region in self.regions().await {
-            let bound = |bound: &Bytes| match self.is_encoded && !bound.is_empty() {
-                true => key::decode_exact(bound).unwrap().into(),
-                false => bound.clone(),
+            let bound = |bound: &Bytes| {
+                if self.is_encoded && !bound.is_empty() {
+                    key::decode_exact(bound).unwrap().into()
+                } else {
+                    bound.clone()
+                }
             };
             let keys =
                 KeyRange { start: bound(&region.range.start), end: bound(&region.range.end) };

@@ -762,9 +762,10 @@ impl<'a> Attempt<'a> {
                 let for_update_ts = lock.for_update_ts;
                 lock.min_commit_ts =
                     self.earliest_commit_ts(max_ts, lock_min_commit_ts, for_update_ts);
-                match self.exceeds_max_commit_ts(lock.min_commit_ts) {
-                    true => Err(self.commit_ts_too_large(lock.min_commit_ts)),
-                    false => Ok(lock),
+                if self.exceeds_max_commit_ts(lock.min_commit_ts) {
+                    Err(self.commit_ts_too_large(lock.min_commit_ts))
+                } else {
+                    Ok(lock)
                 }
             })?;
             self.commit_ts = self.commit_ts.max(lock.min_commit_ts);

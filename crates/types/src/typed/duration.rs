@@ -13,9 +13,10 @@ pub fn duration(text: &str) -> Result<Duration, String> {
         return Err(format!("\"{text}\" could mean minutes or months: write 30m or 30months"));
     }
     let is_number = trimmed.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
-    let parsed = match is_number {
-        true => humantime::parse_duration(&format!("{trimmed}s")),
-        false => humantime::parse_duration(trimmed),
+    let parsed = if is_number {
+        humantime::parse_duration(&format!("{trimmed}s"))
+    } else {
+        humantime::parse_duration(trimmed)
     };
     parsed.map_err(|_| {
         format!("\"{text}\" is not a duration: write a number and a unit, such as 90s or 1h30m")

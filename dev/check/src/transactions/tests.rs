@@ -163,9 +163,10 @@ fn detects_stale_and_future_reads() {
         let early = builder.tick();
         let new = builder.commit(&[A]);
         let late = builder.tick();
-        match is_stale {
-            true => builder.history.read(late, A, old),
-            false => builder.history.read(early, A, new),
+        if is_stale {
+            builder.history.read(late, A, old)
+        } else {
+            builder.history.read(early, A, new)
         }
         let result = builder.check();
         assert_eq!(result.lost, []);

@@ -152,9 +152,10 @@ impl Cluster {
     /// Returns how long the scheduler may put off a merge. It waits after splits, restarts and
     /// failed merges.
     pub(super) fn merge_delay(&self) -> Duration {
-        match self.scheduler().level() < FeatureLevel::REGION_MERGE {
-            true => Duration::ZERO,
-            false => self.config.split_merge_interval + 2 * MINUTE,
+        if self.scheduler().level() < FeatureLevel::REGION_MERGE {
+            Duration::ZERO
+        } else {
+            self.config.split_merge_interval + 2 * MINUTE
         }
     }
 }

@@ -275,9 +275,10 @@ impl Mirror {
         for event in events {
             count("events_watched");
             checker.on_version(&event.kv)?;
-            let known = match event.is_delete() {
-                true => self.keys.remove(&event.kv.key),
-                false => self.keys.insert(event.kv.key.clone(), Arc::clone(&event.kv)),
+            let known = if event.is_delete() {
+                self.keys.remove(&event.kv.key)
+            } else {
+                self.keys.insert(event.kv.key.clone(), Arc::clone(&event.kv))
             };
             ensure(known == event.prev_kv, "a watcher misses nothing", || {
                 format!("{event:?} follows {known:?}")

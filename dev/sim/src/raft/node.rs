@@ -534,9 +534,10 @@ impl RaftNode {
                 term == entry.term && command.is_some_and(|command| command.value == value);
             report(
                 context,
-                match is_match {
-                    true => Report::Written { value, index },
-                    false => Report::Lost { value, index },
+                if is_match {
+                    Report::Written { value, index }
+                } else {
+                    Report::Lost { value, index }
                 },
             );
         }

@@ -154,9 +154,10 @@ impl Harness {
 
     /// Picks the scheduler machine that a client contacts, which is usually the leader.
     pub(super) fn pick_scheduler(&mut self) -> MachineId {
-        match self.has_scheduler_group() && self.client_rng.chance(0.3) {
-            true => self.stores.len() + index(&mut self.client_rng, self.options.schedulers),
-            false => self.scheduler_leader,
+        if self.has_scheduler_group() && self.client_rng.chance(0.3) {
+            self.stores.len() + index(&mut self.client_rng, self.options.schedulers)
+        } else {
+            self.scheduler_leader
         }
     }
 

@@ -94,9 +94,10 @@ impl Placement {
             Ok(())
         };
         initialise().expect("bootstrapping the scheduler should succeed");
-        let members: Vec<u64> = match world.harness.has_scheduler_group() {
-            true => (1..=self.options.schedulers as u64).collect(),
-            false => Vec::new(),
+        let members: Vec<u64> = if world.harness.has_scheduler_group() {
+            (1..=self.options.schedulers as u64).collect()
+        } else {
+            Vec::new()
         };
         for machine in world.harness.schedulers() {
             crate::scheduler::bootstrap(world.disk(machine).files(), &core, &members);

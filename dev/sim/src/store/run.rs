@@ -675,9 +675,10 @@ impl Cluster {
                 }
             }
             Phase::All if self.all_running() && self.world.find_divergence().is_none() => {
-                match self.options.ends_with_quorum_loss {
-                    true => self.enter_loss_phase()?,
-                    false => self.phase = Phase::Done,
+                if self.options.ends_with_quorum_loss {
+                    self.enter_loss_phase()?
+                } else {
+                    self.phase = Phase::Done;
                 }
             }
             Phase::Loss if !self.to_lose.is_empty() => {}

@@ -114,9 +114,12 @@ fn read_column(input: &mut &[u8], ty: &FieldType) -> Vec<String> {
         _ => (0..=rows).map(|_| number(take(8)) as usize).collect(),
     };
     let values = take(offsets[rows]);
-    let show = |at: usize| match is_null(at) {
-        true => "NULL".into(),
-        false => show_value(&values[offsets[at]..offsets[at + 1]], sql_type),
+    let show = |at: usize| {
+        if is_null(at) {
+            "NULL".into()
+        } else {
+            show_value(&values[offsets[at]..offsets[at + 1]], sql_type)
+        }
     };
     (0..rows).map(show).collect()
 }

@@ -87,9 +87,10 @@ impl Generator {
             YEAR => return self.rng.i32(2000..2010).into(),
             _ => 64,
         };
-        let (min, max) = match is_unsigned || tp == BIT {
-            true => (0, (1 << bits) - 1),
-            false => (-1 << (bits - 1), (1 << (bits - 1)) - 1),
+        let (min, max) = if is_unsigned || tp == BIT {
+            (0, (1 << bits) - 1)
+        } else {
+            (-1 << (bits - 1), (1 << (bits - 1)) - 1)
         };
         let int = match self.rng.u8(..100) {
             0..60 => self.rng.i32(-3..7).into(),

@@ -90,9 +90,10 @@ impl KvService {
             // A heartbeat that races with the commit can raise the client's `min_commit_ts` above
             // the commit timestamp, so the commit timestamp takes precedence.
             let bound = if status.commit_ts == 0 { status.min_commit_ts } else { status.commit_ts };
-            match status.is_completed {
-                true => bounds.remove(start_ts),
-                false => bounds.raise(start_ts, TimeStamp(bound)),
+            if status.is_completed {
+                bounds.remove(start_ts)
+            } else {
+                bounds.raise(start_ts, TimeStamp(bound))
             }
         }
         BroadcastTxnStatusResponse::default()

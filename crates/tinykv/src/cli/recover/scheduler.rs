@@ -190,8 +190,9 @@ fn to_json(rebuilt: &Rebuilt, survivors: &[Survivor]) -> String {
 
 /// Formats a key range. The keys stay in their encoded form.
 pub(super) fn format_range(range: &KeyRange) -> String {
-    match range.end.is_empty() {
-        true => format!("[{}, end)", escape(&range.start)),
-        false => format!("[{}, {})", escape(&range.start), escape(&range.end)),
+    if range.end.is_empty() {
+        format!("[{}, end)", escape(&range.start))
+    } else {
+        format!("[{}, {})", escape(&range.start), escape(&range.end))
     }
 }

@@ -408,9 +408,10 @@ fn prewrite(plan: &Plan, (txn, start, for_update): (usize, Ts, Ts), keys: u8) ->
         op: if plan.lock_only & 1 << key == 0 { MutationOp::Put } else { MutationOp::Lock },
         key: name(key),
         value: bytes(value),
-        pessimistic: match is_locked(key) {
-            true => PessimisticAction::DoPessimisticCheck,
-            false => PessimisticAction::Skip,
+        pessimistic: if is_locked(key) {
+            PessimisticAction::DoPessimisticCheck
+        } else {
+            PessimisticAction::Skip
         },
         ..Mutation::default()
     };

@@ -48,9 +48,10 @@ impl StoreProcess {
                 None
             }
             Event::LeaseRead(request, stamp, snapshot) => {
-                match self.read_by_lease(&request, stamp, &*snapshot, context) {
-                    true => None,
-                    false => Some(Event::Store(Box::new(Input::Request(*request)))),
+                if self.read_by_lease(&request, stamp, &*snapshot, context) {
+                    None
+                } else {
+                    Some(Event::Store(Box::new(Input::Request(*request))))
                 }
             }
             event => Some(event),

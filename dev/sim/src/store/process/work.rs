@@ -20,9 +20,10 @@ impl StoreProcess {
         self.is_syncing_log = true;
         // Sometimes fsync right away, because data may become durable long before the completion is
         // reported.
-        let early_ticket = match context.rng.chance(0.5) {
-            true => Some(self.log_writer.sync().or_violates("log fsync succeeds")?),
-            false => None,
+        let early_ticket = if context.rng.chance(0.5) {
+            Some(self.log_writer.sync().or_violates("log fsync succeeds")?)
+        } else {
+            None
         };
         let delay = disk_delay(context);
         context.after(delay, Event::LogSync(early_ticket).into());

@@ -65,9 +65,10 @@ impl<W> Port<W> {
 
     /// Takes all effects that were requested since the last call.
     pub(in crate::store) fn take(&self) -> Vec<W> {
-        match self.0.has_effects.swap(false, Ordering::Relaxed) {
-            true => std::mem::take(&mut lock(&self.0.effects)),
-            false => Vec::new(),
+        if self.0.has_effects.swap(false, Ordering::Relaxed) {
+            std::mem::take(&mut lock(&self.0.effects))
+        } else {
+            Vec::new()
         }
     }
 }

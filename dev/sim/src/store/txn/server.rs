@@ -58,9 +58,10 @@ pub(in crate::store) async fn serve(storage: Storage, port: TxnPort, call: TxnCa
         context: &context,
         is_backup: extension == Extension::Backup,
     };
-    let response = match is_cancellable {
-        true => port::either(store.execute_as(command, extension), reply.closed()).await,
-        false => Ok(store.execute_as(command, extension).await),
+    let response = if is_cancellable {
+        port::either(store.execute_as(command, extension), reply.closed()).await
+    } else {
+        Ok(store.execute_as(command, extension).await)
     };
     if let Ok(response) = response {
         reply.send(response.map_err(CallError::Store));

@@ -52,9 +52,10 @@ impl Woken {
     }
 
     fn take(&self) -> Vec<u64> {
-        match self.any.swap(false, Ordering::Relaxed) {
-            true => std::mem::take(&mut *self.tasks.lock().unwrap_or_else(PoisonError::into_inner)),
-            false => Vec::new(),
+        if self.any.swap(false, Ordering::Relaxed) {
+            std::mem::take(&mut *self.tasks.lock().unwrap_or_else(PoisonError::into_inner))
+        } else {
+            Vec::new()
         }
     }
 }

@@ -61,9 +61,10 @@ impl Translator {
                 // A node that needs a snapshot has an empty log, so hint at index 0. Index 0 is
                 // always compacted because every group starts from a snapshot, so the raft-rs
                 // leader sends a snapshot.
-                let hint = match hint == RejectHint::NEEDS_SNAPSHOT {
-                    true => RejectHint { index: 0, term: 0 },
-                    false => hint,
+                let hint = if hint == RejectHint::NEEDS_SNAPSHOT {
+                    RejectHint { index: 0, term: 0 }
+                } else {
+                    hint
                 };
                 Theirs {
                     index,

@@ -142,9 +142,12 @@ impl Interval {
         scale: i32,
         unit: Unit,
     ) -> Result<Interval> {
-        let of_number = |text: String| match unit.is_compound() {
-            true => Interval::of_fields(&text, unit),
-            false => Interval::of_number(&text, unit),
+        let of_number = |text: String| {
+            if unit.is_compound() {
+                Interval::of_fields(&text, unit)
+            } else {
+                Interval::of_number(&text, unit)
+            }
         };
         Ok(match amount {
             Value::Int(count) => match i64::try_from(count) {
