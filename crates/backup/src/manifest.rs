@@ -218,7 +218,9 @@ impl Manifest {
         }
         if keys == KeyForm::Full {
             out.u64(self.keyspaces.len() as u64);
-            self.keyspaces.iter().for_each(|keyspace| put_keyspace(&mut out, keyspace));
+            for keyspace in self.keyspaces.iter() {
+                put_keyspace(&mut out, keyspace);
+            }
         }
 
         let format = if self.policies.is_empty() { keys as u8 } else { POLICIES_FORMAT };

@@ -239,7 +239,9 @@ impl RegionCache {
                     .filter(|entry| entry.current().store_id == store)
                     .map(|entry| entry.region.id)
                     .collect();
-                affected.into_iter().for_each(|region| self.switch_peer_from(region, store));
+                for region in affected {
+                    self.switch_peer_from(region, store);
+                }
                 false
             }
         }

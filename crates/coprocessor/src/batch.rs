@@ -203,7 +203,9 @@ impl Batch {
         let mut reported_bytes = 0;
         for position in self.positions().iter() {
             if self.selected.is_some() {
-                columns.iter_mut().for_each(|decoded| decoded.column.pad(position));
+                for decoded in columns.iter_mut() {
+                    decoded.column.pad(position);
+                }
             }
             self.schema.decode(self.rows.get(position), &mut columns)?;
             let decoded_bytes = data_len(&columns);

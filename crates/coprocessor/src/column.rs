@@ -211,7 +211,9 @@ impl Column {
             Values::Int(values) => values.resize(len, 0),
             Values::Real(values) => values.resize(len, 0.0),
             Values::Bytes(values) | Values::Floats(values) => {
-                (values.len()..len).for_each(|_| values.push(&[]));
+                for _ in values.len()..len {
+                    values.push(&[]);
+                }
             }
             Values::Decimal(values) => values.resize(len, Item::placeholder()),
             Values::Time(values) => values.resize(len, Item::placeholder()),

@@ -168,7 +168,9 @@ impl ResponseBuilder {
         let mut data = std::mem::take(&mut self.rows);
         if let Some(columns) = &mut self.columns {
             data.reserve_exact(columns.iter().map(ColumnEncoder::encoded_len_max).sum());
-            columns.iter_mut().for_each(|column| column.drain_into(&mut data));
+            for column in columns.iter_mut() {
+                column.drain_into(&mut data);
+            }
         }
         vec![Chunk { rows_data: Some(Bytes::from(data)) }]
     }

@@ -657,7 +657,9 @@ mod tests {
             Err(Error::Corrupt { .. }) => {}
             other => panic!("{other:?} for {bytes:?}"),
         };
-        (0..intact.len()).for_each(|cut| check(&intact[..cut]));
+        for cut in 0..intact.len() {
+            check(&intact[..cut]);
+        }
         check(&[&intact[..], &[0]].concat());
         for bit in 0..intact.len() * 8 {
             let mut corrupted = intact.clone();

@@ -123,7 +123,9 @@ impl Core {
                 let runs = &mut version[cf as usize];
                 let conflicts = &mut conflicts[cf as usize];
                 self.delete_ranges(cf, runs, &deleted, deletion_seqno)?;
-                conflicts.iter_mut().for_each(|ranges| ranges.extend_from_slice(&deleted));
+                for ranges in conflicts.iter_mut() {
+                    ranges.extend_from_slice(&deleted);
+                }
                 self.add_tables(runs, conflicts, slices)?;
             }
             Ok(())
@@ -181,7 +183,9 @@ impl Lsm {
 impl Drop for Lsm {
     fn drop(&mut self) {
         self.core.compactor.close();
-        self.compactors.drain(..).for_each(|thread| drop(thread.join()));
+        for thread in self.compactors.drain(..) {
+            drop(thread.join());
+        }
         self.core.delete_replaced_files();
     }
 }

@@ -120,11 +120,15 @@ impl RowCache {
     pub(crate) fn prefetch(&self, cf: ColumnFamily, keys: &[Cow<'_, [u8]>]) {
         let mut slots = Vec::with_capacity(keys.len());
         slots.extend(keys.iter().filter_map(|key| self.locate(cf, key)));
-        slots.iter().for_each(|(slot, _)| prefetch::<AlignedSet>(slot));
+        for (slot, _) in slots.iter() {
+            prefetch::<AlignedSet>(slot);
+        }
         let each_row = |load: fn(&Row)| {
             for (slot, tag) in &slots {
                 let set = lock(slot);
-                set.tagged(*tag).take(1).for_each(|i| load(&set.rows[i]));
+                for i in set.tagged(*tag).take(1) {
+                    load(&set.rows[i]);
+                }
             }
         };
         each_row(prefetch::<Row>);

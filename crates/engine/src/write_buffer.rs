@@ -616,7 +616,9 @@ fn delete_each(view: &View, cf: ColumnFamily, range: &KeyRange) -> Result<Option
 fn batch_of(layer: &Layer) -> WriteBatch {
     let mut batch = WriteBatch::new();
     for cf in ColumnFamily::ALL {
-        layer.deleted.of(cf).iter().for_each(|range| batch.delete_range(cf, range.clone()));
+        for range in layer.deleted.of(cf).iter() {
+            batch.delete_range(cf, range.clone());
+        }
         let mut cursor = Cursor::new(&layer.changes[cf], &KeyRange::all());
         cursor.seek_to_first();
         while let Some(Entry { key, value: change }) = cursor.entry() {

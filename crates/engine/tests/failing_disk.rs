@@ -176,9 +176,13 @@ mod lsm {
     /// Has an earlier release write four batches to SSTs, and four more to its journal.
     fn write_old_directory(dir: &Path) -> u32 {
         let old = OldRelease::open(dir).unwrap();
-        (0..4).for_each(|number| write_numbered(&old, number).unwrap());
+        for number in 0..4 {
+            write_numbered(&old, number).unwrap();
+        }
         old.flush().unwrap();
-        (4..8).for_each(|number| write_numbered(&old, number).unwrap());
+        for number in 4..8 {
+            write_numbered(&old, number).unwrap();
+        }
         old.sync().unwrap();
         8
     }

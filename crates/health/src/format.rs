@@ -73,10 +73,16 @@ pub fn escape(bytes: &[u8]) -> String {
                 // points.
                 '"' | '\'' => out.push(c),
                 c if c.escape_debug().len() == 1 => out.push(c),
-                c => c.encode_utf8(&mut [0; 4]).bytes().for_each(|byte| push_byte(&mut out, byte)),
+                c => {
+                    for byte in c.encode_utf8(&mut [0; 4]).bytes() {
+                        push_byte(&mut out, byte);
+                    }
+                }
             }
         }
-        chunk.invalid().iter().for_each(|&byte| push_byte(&mut out, byte));
+        for &byte in chunk.invalid().iter() {
+            push_byte(&mut out, byte);
+        }
     }
     out
 }

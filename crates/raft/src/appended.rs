@@ -49,7 +49,9 @@ mod tests {
         }
         let ticks: Vec<_> = (4..11).map(|index| appended.append_tick(index)).collect();
         assert_eq!(ticks, [None, Some(1), Some(1), Some(3), Some(4), Some(4), Some(4)]);
-        (10..14).for_each(|index| appended.record(index, index));
+        for index in 10..14 {
+            appended.record(index, index);
+        }
         assert_eq!(appended.append_tick(9), None, "tick should have been evicted");
         assert_eq!(appended.append_tick(12), Some(12));
     }

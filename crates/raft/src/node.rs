@@ -247,7 +247,9 @@ impl<S: Storage, R: Rng> Node<S, R> {
     pub fn shrink(&mut self) {
         self.log.shrink(0);
         if let Role::Leader(leader) = &mut self.role {
-            leader.progress.iter_mut().for_each(|progress| progress.shrink(0));
+            for progress in leader.progress.iter_mut() {
+                progress.shrink(0);
+            }
             leader.reads.shrink();
         }
     }

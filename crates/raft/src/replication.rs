@@ -352,7 +352,9 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let Role::Leader(leader) = &mut self.role else { return };
         if self.config.election_ticks <= leader.quorum_elapsed {
             leader.quorum_elapsed = 0;
-            leader.progress.iter_mut().for_each(|progress| progress.shrink(IDLE_CAPACITY));
+            for progress in leader.progress.iter_mut() {
+                progress.shrink(IDLE_CAPACITY);
+            }
             if self.config.check_quorum {
                 self.check_quorum();
             }

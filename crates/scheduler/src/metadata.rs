@@ -201,7 +201,9 @@ impl MetadataChange {
             MetadataChange::RulesPut { id, rules } => {
                 let count = u32::try_from(rules.len()).expect("the rule count should be limited");
                 out.u8(5).bytes(id.as_bytes()).u32(count);
-                rules.iter().for_each(|rule| rule.encode_into(out));
+                for rule in rules.iter() {
+                    rule.encode_into(out);
+                }
                 out
             }
         };

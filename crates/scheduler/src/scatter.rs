@@ -102,8 +102,12 @@ impl Scheduler {
         }
         if !mutant!("scatter_counts_nothing") {
             let counts = self.placement.scatter_groups.get(group, now);
-            stores.into_iter().for_each(|store| *counts.peers.entry(store).or_default() += 1);
-            leader.into_iter().for_each(|store| *counts.leaders.entry(store).or_default() += 1);
+            for store in stores {
+                *counts.peers.entry(store).or_default() += 1;
+            }
+            for store in leader {
+                *counts.leaders.entry(store).or_default() += 1;
+            }
         }
         done
     }

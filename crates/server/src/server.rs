@@ -178,9 +178,9 @@ impl Server {
             }
         }
         for scheduler in &schedulers {
-            schedulers
-                .iter()
-                .for_each(|other| scheduler.add_route(other.member_id(), other.address()));
+            for other in schedulers.iter() {
+                scheduler.add_route(other.member_id(), other.address());
+            }
         }
         if let (Some(scheduler), true) = (schedulers.first(), roles.store) {
             scheduler.wait_for_leader().await;

@@ -86,7 +86,9 @@ impl StateMachine for CommandMachine {
                 }
                 self.safe_point.raise(safe_points.cluster);
                 changes.raise_safe_point(safe_points.cluster);
-                modifies.into_iter().for_each(|change| changes.push(change));
+                for change in modifies {
+                    changes.push(change);
+                }
                 Ok(CommandResult::Done)
             }
             Command::CompareAndSwap(cas) => self.compare_and_swap(cas, changes),

@@ -190,13 +190,13 @@ impl Lock {
         }
         out.bytes(&self.primary);
         put_count(&mut out, self.secondaries.len());
-        self.secondaries.iter().for_each(|key| {
+        for key in self.secondaries.iter() {
             out.bytes(key);
-        });
+        }
         put_count(&mut out, self.rollback_ts.len());
-        self.rollback_ts.iter().for_each(|ts| {
+        for ts in self.rollback_ts.iter() {
             out.u64(ts.0);
-        });
+        }
         self.last_change.write(&mut out);
         let mut out = out.finish();
         if let Some(value) = &self.short_value {

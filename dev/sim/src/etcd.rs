@@ -261,7 +261,9 @@ impl Scenario for Etcd {
                 self.nemesis.stop(&mut self.world, &self.swarm);
                 self.world.harness.faults_ended = true;
                 (0..self.world.len()).try_for_each(|machine| self.boot(machine))?;
-                self.sessions.iter_mut().for_each(|session| session.has_progressed = false);
+                for session in self.sessions.iter_mut() {
+                    session.has_progressed = false;
+                }
                 self.enter(Phase::Progress, LIVENESS_BOUND);
             }
             Phase::Progress => {

@@ -247,7 +247,9 @@ impl Cluster {
             machine::bootstrap(world.disk(machine), core, &members);
         }
         let mut cluster = Cluster { world, stores, next: vec![0; stores as usize] };
-        (0..cluster.world.len()).for_each(|machine| cluster.start(machine));
+        for machine in 0..cluster.world.len() {
+            cluster.start(machine);
+        }
         for store in 0..stores {
             cluster.world.schedule(store * STORE_HEARTBEAT_INTERVAL / stores, Action::Store(store));
             cluster.world.schedule(store * SECOND / stores, Action::Regions(store));

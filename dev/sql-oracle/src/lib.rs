@@ -390,7 +390,9 @@ fn kind_or_invalid(expr: &Expr) -> Result<Kind, Failure> {
 
 fn identity(values: &[Value]) -> Vec<u8> {
     let mut identity = Vec::new();
-    values.iter().for_each(|value| value.identify(&mut identity));
+    for value in values.iter() {
+        value.identify(&mut identity);
+    }
     identity
 }
 

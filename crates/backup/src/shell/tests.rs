@@ -121,7 +121,9 @@ async fn format_1_matches_golden_files() {
     // differ.
     assert_eq!(manifest.encode(), golden()[0].1);
     let mut chunker = Chunker::new("".into());
-    pairs[1..].iter().for_each(|pair| assert_eq!(chunker.push(pair), None));
+    for pair in pairs[1..].iter() {
+        assert_eq!(chunker.push(pair), None);
+    }
     let pending = chunker.finish().unwrap();
     assert_eq!(Some(&pending.to_chunk()), manifest.chunks().nth(1));
 }

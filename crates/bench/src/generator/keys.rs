@@ -479,7 +479,9 @@ mod tests {
         let chooser = KeyChooser::latest(100);
         let mut rng = fastrand::Rng::with_seed(9);
         let mut counts = [0; 100];
-        (0..10_000).for_each(|_| counts[chooser.index(&mut rng) as usize] += 1);
+        for _ in 0..10_000 {
+            counts[chooser.index(&mut rng) as usize] += 1;
+        }
         assert_eq!(counts.iter().max(), Some(&counts[99]));
         assert!(counts[..50].iter().sum::<u32>() < counts[50..].iter().sum());
     }

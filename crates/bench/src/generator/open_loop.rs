@@ -163,7 +163,9 @@ async fn pace(
     }
     let now = clock::now();
     shared.record(|recorder| {
-        pacer.unreleased(recorder.end()).for_each(|due| recorder.never_started(now, due))
+        for due in pacer.unreleased(recorder.end()) {
+            recorder.never_started(now, due);
+        }
     });
 }
 

@@ -382,7 +382,9 @@ impl MockCluster {
                 Response::Done
             }
             Request::BatchPut { pairs, .. } => {
-                pairs.iter().for_each(|pair| assert_key_in_region(&pair.key));
+                for pair in pairs.iter() {
+                    assert_key_in_region(&pair.key);
+                }
                 self.data.extend(pairs.into_iter().map(|pair| (pair.key, pair.value)));
                 Response::Done
             }
@@ -393,7 +395,9 @@ impl MockCluster {
             }
             Request::BatchDelete { keys, .. } => {
                 keys.iter().for_each(assert_key_in_region);
-                keys.iter().for_each(|key| drop(self.data.remove(key)));
+                for key in keys.iter() {
+                    drop(self.data.remove(key));
+                }
                 Response::Done
             }
             Request::DeleteRange { range, .. } => {

@@ -842,7 +842,9 @@ fn apply(
             Response::Done
         }
         Request::BatchDelete { keys, .. } => {
-            keys.iter().for_each(|key| drop(model.remove(key)));
+            for key in keys.iter() {
+                drop(model.remove(key));
+            }
             Response::Done
         }
         Request::DeleteRange { range, .. } => {

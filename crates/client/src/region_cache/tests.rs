@@ -127,7 +127,9 @@ fn changed_range_removes_old_entry() {
 fn learner_only_region_is_rejected() {
     let mut cache = cache([]);
     let mut learners = region(1, "", "", 1);
-    learners.peers.iter_mut().for_each(|peer| peer.role = PeerRole::Learner);
+    for peer in learners.peers.iter_mut() {
+        peer.role = PeerRole::Learner;
+    }
     assert!(!cache.insert(learners, Some(StoreId(1))));
     assert!(cache.is_empty());
 }

@@ -35,7 +35,9 @@ static BACKGROUND: LazyLock<Option<Handle>> = LazyLock::new(|| {
     // Pass the runtime only to a running thread, because dropping it here would panic.
     let (sender, receiver) = std::sync::mpsc::channel::<tokio::runtime::Runtime>();
     let _ = std::thread::Builder::new().name("gc-barrier".to_owned()).spawn(move || {
-        receiver.iter().for_each(|runtime| runtime.block_on(std::future::pending()));
+        for runtime in receiver.iter() {
+            runtime.block_on(std::future::pending());
+        }
     });
     sender.send(runtime).map_err(|unsent| unsent.0.shutdown_background()).ok()?;
     Some(handle)

@@ -26,7 +26,9 @@ pub struct ExpireLocks {
 impl ExpireLocks {
     /// Creates a machine that resolves `locks`. `timeout` applies to each command.
     pub fn new(mut locks: Vec<Lock>, timeout: Duration) -> ExpireLocks {
-        locks.iter_mut().for_each(|lock| lock.ttl_ms = 0);
+        for lock in locks.iter_mut() {
+            lock.ttl_ms = 0;
+        }
         ExpireLocks { resolver: Resolver::new(locks, TimeStamp::ZERO), timeout }
     }
 

@@ -102,7 +102,9 @@ impl Read {
                     Some((Error::Locked { lock_ts, .. }, _))
                         if mutant!("client_passes_live_locks") =>
                     {
-                        self.read_at().into_iter().for_each(|at| at.resolved.push(lock_ts));
+                        for at in self.read_at() {
+                            at.resolved.push(lock_ts);
+                        }
                         self.read_remaining(now)
                     }
                     Some((error, remaining_ttl)) => {

@@ -34,7 +34,9 @@ fn txn_setting_all_keys(
     value: &'static str,
 ) -> Transaction {
     let mut txn = begin(cluster, Locking::Optimistic, mode);
-    KEYS.into_iter().for_each(|key| txn.put(key.into(), value.into()));
+    for key in KEYS {
+        txn.put(key.into(), value.into());
+    }
     txn
 }
 

@@ -89,7 +89,9 @@ impl RowSample {
     pub(super) fn into_response(self, collector: &tipb::RowSampleCollector) -> Vec<u8> {
         let mut response = self.encoded;
         if let Method::Reservoir { rows, .. } = self.method {
-            rows.into_iter().for_each(|(_, row)| append_sample(&row, &mut response));
+            for (_, row) in rows {
+                append_sample(&row, &mut response);
+            }
         }
         let totals = collector.encode_to_vec();
         response.reserve_exact(HEADER_MAX + totals.len());

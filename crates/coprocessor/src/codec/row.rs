@@ -373,7 +373,9 @@ impl RowWriter {
             let len = if is_large { 4 } else { small_len };
             row.extend_from_slice(&number.to_le_bytes()[..len]);
         };
-        values().map(|(id, _)| id).chain(nulls()).for_each(|id| put(&mut row, id, 1));
+        for id in values().map(|(id, _)| id).chain(nulls()) {
+            put(&mut row, id, 1);
+        }
         let mut end = 0;
         for (_, value) in values() {
             end += value.len();

@@ -73,7 +73,9 @@ impl<'p> Aggregation<'p> {
     /// Appends the output row of a group to the batch.
     fn emit(&self, group: usize, batch: &mut Batch, cx: &Context<'_>) -> Result<()> {
         batch.push_row(|row| {
-            self.calls.iter().for_each(|call| call.aggregate.write(group, cx.dialect(), row));
+            for call in self.calls.iter() {
+                call.aggregate.write(group, cx.dialect(), row);
+            }
             row.extend_from_slice(match &self.group_values {
                 Some(values) => values.get(group),
                 None => self.groups.key(group),
@@ -102,7 +104,9 @@ impl Executor for Aggregation<'_> {
             (0..self.groups.len() - 1).try_for_each(|group| self.emit(group, batch, cx))?;
             self.groups.keep_last();
             self.group_values.iter_mut().for_each(Blobs::keep_last);
-            self.calls.iter_mut().for_each(|call| call.aggregate.keep_last());
+            for call in self.calls.iter_mut() {
+                call.aggregate.keep_last();
+            }
         }
         Ok(())
     }

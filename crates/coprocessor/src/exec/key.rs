@@ -198,7 +198,9 @@ impl SortKey {
             self.values.push(Unencoded { offset: bytes.len(), value, order });
         }
         if order == Order::Descending {
-            bytes[start..].iter_mut().for_each(|byte| *byte = !*byte);
+            for byte in bytes[start..].iter_mut() {
+                *byte = !*byte;
+            }
         }
         added + bytes.len() - start
     }
@@ -234,7 +236,9 @@ fn write_collated(text: &[u8], collation: Collation, out: &mut Vec<u8>) {
 /// Appends a vector as float datums and a terminator, so that it sorts before its extensions.
 fn write_floats(floats: mysql_types::Vector<'_>, out: &mut Vec<u8>) {
     out.push(NOT_NULL);
-    floats.iter().for_each(|float| datum::write_real(out, float.into()));
+    for float in floats.iter() {
+        datum::write_real(out, float.into());
+    }
     datum::write_null(out);
 }
 

@@ -156,7 +156,9 @@ pub(super) fn either_null<'a>(a: &Cow<'a, [bool]>, b: &Cow<'a, [bool]>) -> Cow<'
     let (short, long) = if a.len() < b.len() { (a, b) } else { (b, a) };
     let mut nulls = long.clone();
     if !short.is_empty() {
-        nulls.to_mut().iter_mut().zip(short.iter()).for_each(|(null, other)| *null |= other);
+        for (null, other) in nulls.to_mut().iter_mut().zip(short.iter()) {
+            *null |= other;
+        }
     }
     nulls
 }

@@ -100,11 +100,9 @@ impl<'a> Machine<'a> {
                 let Vector::Real(mut items) = stack.pop() else {
                     unreachable!("FLOAT must be a vector of floats")
                 };
-                items
-                    .values
-                    .to_mut()
-                    .iter_mut()
-                    .for_each(|value| *value = f64::from(*value as f32));
+                for value in items.values.to_mut().iter_mut() {
+                    *value = f64::from(*value as f32);
+                }
                 stack.push(Vector::Real(items));
             }
             Step::Call(run, site) => {

@@ -177,7 +177,9 @@ pub fn snapshots_are_immutable(subject: &dyn Subject) {
     engine.flush().unwrap();
     check();
     let mut batch = WriteBatch::new();
-    (0..20_u8).for_each(|i| batch.delete(ColumnFamily::Default, vec![i]));
+    for i in 0..20_u8 {
+        batch.delete(ColumnFamily::Default, vec![i]);
+    }
     engine.write(batch).unwrap();
     check();
     let between = engine.snapshot().unwrap();
@@ -207,7 +209,11 @@ pub fn iterators_ignore_later_writes(subject: &dyn Subject) {
                 .unwrap(),
             30 => engine.flush().unwrap(),
             40 => put(&*engine, ColumnFamily::Default, &[41, 0], b"between"),
-            50 => (0..100).for_each(|i| put(&*engine, ColumnFamily::Default, &[i], b"new")),
+            50 => {
+                for i in 0..100 {
+                    put(&*engine, ColumnFamily::Default, &[i], b"new");
+                }
+            }
             _ => {}
         }
         assert_eq!(iter.next().unwrap(), i < 99);
@@ -283,7 +289,9 @@ pub fn concurrent_readers_see_atomic_batches(subject: &dyn Subject) {
             }
         }
     });
-    (1..=BATCHES).for_each(|number| write(&*engine, number));
+    for number in 1..=BATCHES {
+        write(&*engine, number);
+    }
     stop.store(true, Ordering::Relaxed);
     flusher.unwrap().join().unwrap();
     reader.unwrap().join().unwrap();

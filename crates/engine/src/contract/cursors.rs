@@ -258,12 +258,16 @@ pub fn bounded_iterator_skips_tombstones_or_fails(subject: &dyn Subject) {
         let key = |number: u32| number.to_be_bytes();
         for first in (0..=removed).step_by(1000) {
             let mut batch = WriteBatch::new();
-            (first..=removed).take(1000).for_each(|n| batch.put(CF, key(n).to_vec(), "value"));
+            for n in (first..=removed).take(1000) {
+                batch.put(CF, key(n).to_vec(), "value");
+            }
             engine.write(batch).unwrap();
         }
         for first in (0..removed).step_by(1000) {
             let mut batch = WriteBatch::new();
-            (first..removed).take(1000).for_each(|n| batch.delete(CF, key(n).to_vec()));
+            for n in (first..removed).take(1000) {
+                batch.delete(CF, key(n).to_vec());
+            }
             engine.write(batch).unwrap();
         }
         for _ in 0..2 {

@@ -333,7 +333,9 @@ mod tests {
         for holes in [vec![0, 1], vec![0]] {
             let dir = tempfile::tempdir().unwrap();
             let ends = write_three_batches(dir.path());
-            holes.iter().for_each(|&before| zero_page(dir.path(), ends[before] + 10_000));
+            for &before in holes.iter() {
+                zero_page(dir.path(), ends[before] + 10_000);
+            }
             assert_eq!(values(dir.path()).iter().filter(|value| value.is_some()).count(), 1);
         }
     }

@@ -143,7 +143,9 @@ mod tests {
         for completed in 1..=STEPS.len() {
             let parent = tempfile::tempdir().unwrap();
             let dir = parent.path().join("engine");
-            STEPS[..completed].iter().for_each(|step| step(&dir).unwrap());
+            for step in STEPS[..completed].iter() {
+                step(&dir).unwrap();
+            }
             for number in 0..2 {
                 let engine =
                     open(&dir).unwrap_or_else(|error| panic!("{completed} steps: {error}"));

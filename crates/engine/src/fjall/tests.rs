@@ -62,7 +62,9 @@ fn releases_can_take_turns_until_upgrade_is_finalized() {
 fn migration_rewrites_no_sst() {
     let dir = tempfile::tempdir().unwrap();
     let old = OldRelease::open(dir.path()).unwrap();
-    (0..50).for_each(|number| write_numbered(&old, number).unwrap());
+    for number in 0..50 {
+        write_numbered(&old, number).unwrap();
+    }
     old.flush().unwrap();
     drop(old);
     let ssts = || {

@@ -151,7 +151,9 @@ impl Core {
     ) -> Result<()> {
         let bytes_min = self.files.options.sst_bytes / 64;
         let filled = runs.add(slices, bytes_min, self.has_slices.load(Ordering::Relaxed))?;
-        conflicts.iter_mut().for_each(|conflicts| conflicts.extend_from_slice(&filled));
+        for conflicts in conflicts.iter_mut() {
+            conflicts.extend_from_slice(&filled);
+        }
         Ok(())
     }
 
@@ -167,10 +169,14 @@ impl Core {
         seqno: u64,
     ) -> Result<()> {
         if self.has_slices.load(Ordering::Relaxed) {
-            ranges.iter().for_each(|range| runs.delete_range(range));
+            for range in ranges.iter() {
+                runs.delete_range(range);
+            }
             return Ok(());
         }
-        ranges.iter().for_each(|range| runs.remove_covered(range));
+        for range in ranges.iter() {
+            runs.remove_covered(range);
+        }
         let entries = ranges.iter().flat_map(|range| merge::scan(runs.all(), range));
         let tombstones = entries.filter_map(|entry| match entry {
             Ok(entry) if entry.is_tombstone() => None,

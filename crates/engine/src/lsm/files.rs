@@ -124,7 +124,9 @@ impl Files {
     /// when it is next needed.
     pub(super) fn trim_summaries(&self) {
         if (self.options.index_bytes / 4).max(SUMMARY_BYTES_MIN) < self.summary_bytes() {
-            self.tables().iter().for_each(|table| table.keep_summary(None));
+            for table in self.tables().iter() {
+                table.keep_summary(None);
+            }
         }
     }
 

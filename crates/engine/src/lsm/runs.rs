@@ -33,7 +33,9 @@ impl Runs {
         let mut runs = runs.into_iter();
         let bottom = Run { id: BOTTOM, slices: runs.next().unwrap_or_default().into() };
         let mut all = Runs { runs: vec![bottom], next_id: BOTTOM + 1 };
-        runs.for_each(|slices| all.push(slices));
+        for slices in runs {
+            all.push(slices);
+        }
         all
     }
 

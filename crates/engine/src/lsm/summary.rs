@@ -212,7 +212,9 @@ mod tests {
     /// Summarizes 10,000 values of 996 bytes, followed by 10,000 tombstones.
     fn summary() -> Summary {
         let mut sampler = Sampler::default();
-        (0..20_000).for_each(|number| sampler.add(&key(number), (number < 10_000).then_some(996)));
+        for number in 0..20_000 {
+            sampler.add(&key(number), (number < 10_000).then_some(996));
+        }
         sampler.finish(&key(19_999))
     }
 

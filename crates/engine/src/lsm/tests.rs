@@ -117,7 +117,9 @@ impl Fixture {
         let step = self.lsm.core.compact_each_cf(load).unwrap();
         self.record_tables();
         // Each call deletes a limited number of files.
-        (0..4).for_each(|_| self.lsm.flush().unwrap());
+        for _ in 0..4 {
+            self.lsm.flush().unwrap();
+        }
         step
     }
 
@@ -197,7 +199,9 @@ fn step_keeps_concurrent_changes() {
         let mut fixture = Fixture::new(&Options { allow_rollback, ..options() });
         for _ in 0..60 {
             fixture.settle(Load::Busy);
-            (0..2).for_each(|_| fixture.flush_random());
+            for _ in 0..2 {
+                fixture.flush_random();
+            }
             if fixture.runs().upper().len() > 5 {
                 fixture.settle(Load::Quiet);
             }
@@ -313,7 +317,9 @@ fn small_flushes_do_not_accumulate_files() {
 #[test]
 fn compaction_needs_no_more_than_headroom() {
     let mut fixture = Fixture::loaded(3_000);
-    (0..10).for_each(|_| fixture.put_random(3_000));
+    for _ in 0..10 {
+        fixture.put_random(3_000);
+    }
     let limit = fixture.disk_bytes() + fixture.lsm.headroom();
     assert!(fixture.lsm.headroom() < fixture.disk_bytes() / 3);
     let mut steps = 0;
@@ -330,7 +336,9 @@ fn compactions_wait_for_space_without_blocking_flushes() {
     let options = Options { worker_threads: 1, sst_bytes: 1 << 20, ..options() };
     let mut fixture = Fixture::new(&options);
     fixture.lsm.core.compactor.reserve.store(u64::MAX, Ordering::Relaxed);
-    (0..30).for_each(|_| fixture.put(0..600));
+    for _ in 0..30 {
+        fixture.put(0..600);
+    }
     assert_eq!(fixture.runs().upper().len(), 29);
     assert!(matches!(fixture.lsm.compact(), Err(Error::DiskFull { .. })));
     fixture.lsm.core.compactor.reserve.store(0, Ordering::Relaxed);
@@ -343,7 +351,9 @@ fn compactions_wait_for_space_without_blocking_flushes() {
 #[test]
 fn full_disk_allows_compactions_that_write_little() {
     let mut fixture = Fixture::new(&Options { sst_bytes: 4 << 20, ..options() });
-    (0..2).for_each(|half| fixture.put(half * 4_000..(half + 1) * 4_000));
+    for half in 0..2 {
+        fixture.put(half * 4_000..(half + 1) * 4_000);
+    }
     fixture.lsm.core.compactor.reserve.store(u64::MAX, Ordering::Relaxed);
     // The first partition stays half full, so its cleanup does not fit. The second is emptied.
     fixture.delete((0..4_000).step_by(2).chain(4_000..8_000));
@@ -422,7 +432,9 @@ fn deleting_small_keys_does_not_rewrite_large_neighbours() {
 #[test]
 fn range_deletion_in_rollback_mode_rewrites_no_sst() {
     let mut fixture = Fixture::new(&Options { allow_rollback: true, ..options() });
-    (0..10).for_each(|round| fixture.put(round * 100..(round + 1) * 100));
+    for round in 0..10 {
+        fixture.put(round * 100..(round + 1) * 100);
+    }
     let written = fixture.written_bytes();
     fixture.flush(Some(range(150..850)), BTreeMap::new());
     assert!(fixture.written_bytes() - written < 10 * PAIR_BYTES);

@@ -348,9 +348,9 @@ mod tests {
     fn scan_within_changes_does_not_read_base_beyond_them() {
         let engine = MemoryEngine::new();
         let mut batch = WriteBatch::new();
-        [0, 5, 55, 200]
-            .into_iter()
-            .for_each(|at| batch.put(ColumnFamily::Default, key(at), "below"));
+        for at in [0, 5, 55, 200] {
+            batch.put(ColumnFamily::Default, key(at), "below");
+        }
         engine.write(batch).unwrap();
         let base = Arc::new(RecordingSnapshot {
             snapshot: engine.snapshot().unwrap(),

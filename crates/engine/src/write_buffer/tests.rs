@@ -166,7 +166,9 @@ fn backing_engine_failure_poisons_buffer() {
 
 fn write_keys(engine: &dyn Engine, count: u8) {
     let mut batch = WriteBatch::new();
-    (0..count).for_each(|number| batch.put(ColumnFamily::Default, vec![number], "value"));
+    for number in 0..count {
+        batch.put(ColumnFamily::Default, vec![number], "value");
+    }
     engine.write(batch).unwrap();
 }
 

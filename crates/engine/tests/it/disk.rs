@@ -43,7 +43,9 @@ fn killed_after(count: u32, flush: bool, dir: &Path, open: &disk::Open) -> PathB
     let live = dir.join("live");
     let copy = dir.join("copy");
     let engine = open(&live).unwrap();
-    (0..count).for_each(|number| write_numbered(&*engine, number).unwrap());
+    for number in 0..count {
+        write_numbered(&*engine, number).unwrap();
+    }
     if flush {
         engine.flush().unwrap();
     }

@@ -110,7 +110,9 @@ fn crashes_are_reproducible() {
     let run = |seed| {
         let mut rng = Rng::new(seed);
         let engine = MemoryEngine::with_journal();
-        (0..50).for_each(|_| engine.write(random_batch(&mut rng)).unwrap());
+        for _ in 0..50 {
+            engine.write(random_batch(&mut rng)).unwrap();
+        }
         contents(&engine.crash(&mut rng))
     };
     assert!((0..20).all(|seed| run(seed) == run(seed)));

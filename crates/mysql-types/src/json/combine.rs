@@ -12,7 +12,9 @@ impl JsonBuf {
     pub fn array<B: JsonBudget>(elements: &[Json<'_>], budget: &mut B) -> Result<Self, B::Error> {
         charge_build(budget, elements.iter().map(|element| element.member_size()).sum())?;
         let mut builder = Builder::default();
-        elements.iter().for_each(|element| builder.push(*element));
+        for element in elements.iter() {
+            builder.push(*element);
+        }
         Ok(builder.into_array()?.within_tidb_depth()?)
     }
 
@@ -63,7 +65,11 @@ fn merge<B: JsonBudget>(documents: &[Json<'_>], budget: &mut B) -> Result<JsonBu
         match merged {
             Some(merged) if run.len() == documents.len() => return Ok(merged),
             Some(merged) => builder.push(merged.as_json()),
-            None => run[0].elements().for_each(|element| builder.push(element)),
+            None => {
+                for element in run[0].elements() {
+                    builder.push(element);
+                }
+            }
         }
     }
     Ok(builder.into_array()?)

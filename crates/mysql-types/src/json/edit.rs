@@ -139,7 +139,9 @@ impl Json<'_> {
 
 fn with_element(array: Json<'_>, value: Json<'_>) -> Result<JsonBuf, JsonError> {
     let mut builder = Builder::default();
-    array.elements().for_each(|element| builder.push(element));
+    for element in array.elements() {
+        builder.push(element);
+    }
     builder.push(value);
     builder.into_array()
 }

@@ -62,7 +62,9 @@ impl<'a> Json<'a> {
                 if is_definite && first.is_none() && builder.is_empty() {
                     first = Some(value);
                 } else {
-                    first.take().into_iter().chain([value]).for_each(|value| builder.push(value));
+                    for value in first.take().into_iter().chain([value]) {
+                        builder.push(value);
+                    }
                 }
             }
         }

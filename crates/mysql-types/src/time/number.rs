@@ -33,7 +33,9 @@ impl Time {
             _ => return Err(incorrect()),
         };
         let mut whole = [5, 4, 3, 2, 1, 0].map(|pairs| digits as u64 / 100u64.pow(pairs));
-        whole[1..].iter_mut().for_each(|field| *field %= 100);
+        for field in whole[1..].iter_mut() {
+            *field %= 100;
+        }
         let fields = Fields { whole, microsecond: 0 };
         if !fields.is_representable() {
             return Err(incorrect());

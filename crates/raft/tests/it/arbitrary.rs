@@ -381,7 +381,9 @@ fn random_inputs_never_violate_invariants() {
         .run(&sequences, |(settings, steps)| {
             let mut driver = Driver::new(settings);
             steps_run.set(steps_run.get() + steps.len());
-            steps.into_iter().for_each(|step| driver.run_step(step));
+            for step in steps {
+                driver.run_step(step);
+            }
             Ok(())
         })
         .unwrap();

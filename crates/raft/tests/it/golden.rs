@@ -275,7 +275,11 @@ impl Script {
                     }
                 }
             }
-            "apply" => arguments.ids()?.into_iter().for_each(|id| group.apply(id)),
+            "apply" => {
+                for id in arguments.ids()? {
+                    group.apply(id);
+                }
+            }
             "process" => {
                 for id in arguments.ids()? {
                     group.process(id);

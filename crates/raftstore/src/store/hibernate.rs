@@ -104,7 +104,9 @@ impl Hibernator {
 
     fn remove(&mut self, leader: StoreId, others: impl Iterator<Item = StoreId>) {
         decrement(&mut self.by_leader, leader);
-        others.for_each(|store| decrement(&mut self.partners, store));
+        for store in others {
+            decrement(&mut self.partners, store);
+        }
     }
 
     /// Wakes a peer. A follower also wakes its leader. Called for a request, or for a message that
@@ -250,7 +252,9 @@ impl Hibernator {
                 }
             }
             woken.sort_unstable();
-            woken.into_iter().for_each(|region_id| self.wake(cx, region_id));
+            for region_id in woken {
+                self.wake(cx, region_id);
+            }
         }
         self.wake_unconfirmed(cx, regions);
         self.shrink_hibernated(cx);
@@ -275,7 +279,9 @@ impl Hibernator {
             }
         }
         self.scan_cursor = last;
-        due.into_iter().for_each(|region_id| self.wake(cx, region_id));
+        for region_id in due {
+            self.wake(cx, region_id);
+        }
     }
 }
 

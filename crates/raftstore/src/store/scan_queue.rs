@@ -105,7 +105,9 @@ mod tests {
     fn scans_stay_within_the_budget() {
         let mut queue = ScanQueue::default();
         let mut scanned = 0;
-        (1..=10_000).for_each(|id| queue.push(RegionId(id), Urgency::High, 96 * MIB));
+        for id in 1..=10_000 {
+            queue.push(RegionId(id), Urgency::High, 96 * MIB);
+        }
         for _ in 0..1500 {
             queue.tick(MIB);
             while let Some(region_id) = queue.start_next(MIB, |_, _| true) {

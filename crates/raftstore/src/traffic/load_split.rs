@@ -82,7 +82,9 @@ impl LoadSplitter {
         encoding: KeyEncoding,
     ) -> Vec<(Arc<Region>, Bytes)> {
         let mut store = Traffic::default();
-        readings.iter().for_each(|reading| store += reading.traffic);
+        for reading in readings.iter() {
+            store += reading.traffic;
+        }
         let mut previous = mem::take(&mut self.hot);
         let mut splits = Vec::new();
         for Reading { region, term, traffic, samples } in readings {

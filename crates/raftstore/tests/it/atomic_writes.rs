@@ -17,7 +17,9 @@ fn two_regions(seed: u64) -> Cluster {
     must_change_region(&mut cluster, "m", |cluster, region| RequestKind::Split {
         children: vec![cluster.split_child(region, "m")],
     });
-    KEYS.iter().for_each(|key| must_put(&mut cluster, key, "0"));
+    for key in KEYS.iter() {
+        must_put(&mut cluster, key, "0");
+    }
     cluster
 }
 
@@ -79,7 +81,9 @@ fn write_is_atomic_across_splits_merges_and_crashes() {
             let before = common_value(&cluster, seed);
             let value = number.to_string();
             let run_briefly = |cluster: &mut Cluster| {
-                (0..cluster.rng().range(0..12u64)).for_each(|_| cluster.random_step());
+                for _ in 0..cluster.rng().range(0..12u64) {
+                    cluster.random_step();
+                }
             };
             change_regions(&mut cluster);
             run_briefly(&mut cluster);

@@ -148,7 +148,9 @@ impl Pair {
             || stores.iter().any(|store| self.work(*store))
             || self.deliver();
         if !has_progressed {
-            stores.into_iter().for_each(|store| self.tick(store));
+            for store in stores {
+                self.tick(store);
+            }
         }
     }
 

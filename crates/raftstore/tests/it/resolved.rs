@@ -193,7 +193,9 @@ fn view_shows_snapshot_install_in_progress() {
     let (leader, region) = cluster.leader_of(b"a").unwrap();
     let lagging = *cluster.nodes.keys().find(|id| **id != leader).unwrap();
     cluster.isolated.insert(lagging);
-    (0..60).for_each(|number| must_put(&mut cluster, &format!("b{number}"), "v"));
+    for number in 0..60 {
+        must_put(&mut cluster, &format!("b{number}"), "v");
+    }
     cluster.run_until(100, "the log is compacted", |cluster| {
         let base = cluster.nodes[&leader].log.bounds(region.id.0).map(|bounds| bounds.base_index);
         base.is_some_and(|base| base > 30)

@@ -161,7 +161,9 @@ impl MemoryQuota {
             shared.prune_closed();
             shared.connections.iter().filter_map(Weak::upgrade).collect()
         };
-        connections.iter().for_each(|connection| connection.close_if_stuck());
+        for connection in connections.iter() {
+            connection.close_if_stuck();
+        }
     }
 
     /// Sends the granted reservations to their waiters.

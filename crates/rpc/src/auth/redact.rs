@@ -26,7 +26,9 @@ impl<T: Redact> Redact for Option<T> {
 
 impl<T: Redact> Redact for Vec<T> {
     fn redact(&mut self, scope: &KeyScope) {
-        self.iter_mut().for_each(|part| part.redact(scope));
+        for part in self.iter_mut() {
+            part.redact(scope);
+        }
     }
 }
 

@@ -157,7 +157,9 @@ mod tests {
         // after the handlers have been polled.
         let mut connection = connection(handlers, &finished, 3);
         assert!(poll(&mut connection).is_pending());
-        gates.into_iter().for_each(|gate| gate.send(()).unwrap());
+        for gate in gates {
+            gate.send(()).unwrap();
+        }
         let Poll::Ready(polls) = poll(&mut connection) else {
             panic!("the connection should finish on its third poll")
         };

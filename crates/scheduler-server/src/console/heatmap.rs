@@ -91,7 +91,9 @@ pub(super) fn column(at_ms: u64, active: &[(KeyRange, Traffic)]) -> HeatColumn {
     ranges.dedup_by(|(key, rates), (kept_key, kept)| {
         let is_same = key == kept_key;
         if is_same {
-            kept.iter_mut().zip(*rates).for_each(|(sum, rate)| *sum += rate);
+            for (sum, rate) in kept.iter_mut().zip(*rates) {
+                *sum += rate;
+            }
         }
         is_same
     });
@@ -295,7 +297,9 @@ mod tests {
         for expected in [2, 1, 0] {
             let copied = source.after(&mut sequence, 2);
             assert_eq!(copied.len(), expected);
-            copied.into_iter().for_each(|column| target.insert(column, 3));
+            for column in copied {
+                target.insert(column, 3);
+            }
         }
         assert_eq!(target.all(), source.all());
     }

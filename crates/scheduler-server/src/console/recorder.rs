@@ -221,7 +221,9 @@ impl Recorder {
         let Ok(Some((stores, config))) = read else { return };
         let changes = watcher.poll(&stores, &config, self.clock.monotonic());
         let events = changes.into_iter().filter_map(|(id, change)| describe::liveness(id, change));
-        events.for_each(|event| self.add_now(event));
+        for event in events {
+            self.add_now(event);
+        }
     }
 
     /// Copies the other members' records. The leader also records which members do not respond.
@@ -266,8 +268,12 @@ impl Recorder {
         let SyncResponse { cursor, events, columns, samples } = response;
         let mut records = self.records();
         let now_ms = self.clock.wall_ms();
-        events.into_iter().for_each(|event| records.timeline.insert(event));
-        columns.into_iter().for_each(|column| records.columns.insert(column, now_ms));
+        for event in events {
+            records.timeline.insert(event);
+        }
+        for column in columns {
+            records.columns.insert(column, now_ms);
+        }
         records.history.backfill(samples);
         cursor.unwrap_or_default()
     }

@@ -94,7 +94,9 @@ async fn hundred_thousand_regions_on_a_paused_store() {
         }
     };
     let report_all = |scheduler: &mut Scheduler| {
-        (1..=REGIONS).for_each(|id| drop(scheduler.region_heartbeat(report(id)).unwrap()));
+        for id in 1..=REGIONS {
+            drop(scheduler.region_heartbeat(report(id)).unwrap());
+        }
     };
     fixture.change(report_all).await;
     let source = &fixture.source;

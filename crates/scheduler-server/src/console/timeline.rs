@@ -70,7 +70,9 @@ mod tests {
     fn region_events_do_not_evict_store_events() {
         let mut timeline = Timeline::default();
         timeline.insert(event(1, Topic::Store));
-        (2..5000).for_each(|at_ms| timeline.insert(event(at_ms, Topic::Region)));
+        for at_ms in 2..5000 {
+            timeline.insert(event(at_ms, Topic::Region));
+        }
         let times: Vec<u64> = timeline.newest_first().iter().map(|event| event.at_ms).collect();
         assert!(times.into_iter().eq((4000..5000).rev().chain([1])));
     }
@@ -86,7 +88,9 @@ mod tests {
         for round in 0..20 {
             let events = members[round % 2].after(&mut cursors[round % 2], 400);
             copied = events.len();
-            events.into_iter().for_each(|event| members[1 - round % 2].insert(event));
+            for event in events {
+                members[1 - round % 2].insert(event);
+            }
         }
         assert_eq!(copied, 0);
         assert_eq!(members[0].newest_first(), members[1].newest_first());

@@ -152,7 +152,9 @@ impl ClusterMetrics {
             let part = self
                 .query(|scheduler, _| Ok(scheduler.scan_regions(&rest, SCAN_BATCH_SIZE)?.value));
             let Some(part) = part else { return regions };
-            part.iter().for_each(|info| regions.count(info, stores));
+            for info in part.iter() {
+                regions.count(info, stores);
+            }
             match part.last().map(|last| last.region.range.end.clone()) {
                 Some(end) if !end.is_empty() => rest.start = end,
                 _ => return regions,

@@ -133,7 +133,9 @@ impl ClusterView<'_> {
             if let Relation::IsolatedFrom(level) = self.config.relation(&known.store, other) {
                 // Stores in different zones are also in different racks, and so on for all lower
                 // levels.
-                isolated[level..].iter_mut().for_each(|count| *count += 1);
+                for count in isolated[level..].iter_mut() {
+                    *count += 1;
+                }
             }
         }
         Isolation(isolated)

@@ -79,7 +79,9 @@ impl Change {
             Change::Write { revision, mutations } => {
                 let count = u32::try_from(mutations.len()).expect("a txn has few operations");
                 put_i64(out.u8(1), *revision).u32(count);
-                mutations.iter().for_each(|mutation| put_mutation(out, mutation));
+                for mutation in mutations.iter() {
+                    put_mutation(out, mutation);
+                }
             }
             Change::Grant { id, ttl_seconds, owner } => {
                 put_i64(put_i64(out.u8(2), *id), *ttl_seconds).u8(u8::from(owner.is_some()));

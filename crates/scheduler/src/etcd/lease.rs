@@ -45,7 +45,9 @@ impl Deadlines {
     pub(super) fn start(&mut self, leases: &BTreeMap<LeaseId, Lease>, now: Duration) {
         if !std::mem::replace(&mut self.is_started, true) {
             let now = if mutant!("a_new_leader_shortens_leases") { Duration::ZERO } else { now };
-            leases.iter().for_each(|(&id, lease)| self.renew(id, lease.ttl_seconds, now));
+            for (&id, lease) in leases.iter() {
+                self.renew(id, lease.ttl_seconds, now);
+            }
         }
     }
 

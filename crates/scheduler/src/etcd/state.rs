@@ -154,7 +154,9 @@ impl Etcd {
                 let lease = self.leases.remove(&id).ok_or_else(|| unknown_lease(id))?;
                 self.deadlines.remove(id);
                 self.revision += Revision::from(!lease.keys.is_empty());
-                lease.keys.iter().for_each(|key| self.delete(key));
+                for key in lease.keys.iter() {
+                    self.delete(key);
+                }
             }
             Change::Compact { revision } if self.compacted < revision && revision <= current => {
                 self.compact(revision);
@@ -262,7 +264,9 @@ impl Etcd {
             }
             Mutation::Delete(keys) => {
                 let found = self.keys.range::<[u8], _>(keys.bounds()).map(|(key, _)| key.clone());
-                found.collect::<Vec<_>>().iter().for_each(|key| self.delete(key));
+                for key in found.collect::<Vec<_>>().iter() {
+                    self.delete(key);
+                }
             }
         }
         Ok(())

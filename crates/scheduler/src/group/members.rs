@@ -351,7 +351,9 @@ impl Replicated {
             return Err(CONF_CHANGE_PENDING);
         }
         let mut records = Batch::new(self.scheduler.position());
-        record.iter().for_each(|record| records.push(record));
+        for record in record.iter() {
+            records.push(record);
+        }
         let context = if records.is_empty() { Vec::new() } else { records.into_data() };
         let changes = vec![ConfChangeSingle { kind, id }];
         let change = ConfChange { changes, context: context.into(), ..ConfChange::default() };

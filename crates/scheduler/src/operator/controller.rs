@@ -267,7 +267,9 @@ impl Operators {
         let limit = config.store_add_limit.div_ceil(2);
         for operator in self.running.values_mut().filter(|operator| operator.is_queued) {
             if operator.stores_to_fill().all(|store| *adding.entry(store).or_default() < limit) {
-                operator.stores_to_fill().for_each(|store| *adding.entry(store).or_default() += 1);
+                for store in operator.stores_to_fill() {
+                    *adding.entry(store).or_default() += 1;
+                }
                 (operator.is_queued, operator.started, operator.next_push) = (false, now, now);
             }
         }

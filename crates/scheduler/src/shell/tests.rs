@@ -178,7 +178,9 @@ fn waiting_requests_share_one_fsync() {
     assert!(rest.iter_mut().all(|put| poll(put.as_mut()).is_pending()));
     drop(sync_guard);
     block_on(first).unwrap();
-    rest.into_iter().for_each(|put| block_on(put).unwrap());
+    for put in rest {
+        block_on(put).unwrap();
+    }
     assert_eq!(env.fs.syncs() - before, 1);
 }
 

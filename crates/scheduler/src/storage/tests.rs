@@ -41,7 +41,9 @@ fn records(ends: impl IntoIterator<Item = u64>) -> Vec<Record> {
 
 fn append(storage: &mut Storage, ends: impl IntoIterator<Item = u64>) -> Result<()> {
     let mut batch = Batch::new(storage.position);
-    records(ends).iter().for_each(|record| batch.push(record));
+    for record in records(ends).iter() {
+        batch.push(record);
+    }
     storage.append(batch)
 }
 

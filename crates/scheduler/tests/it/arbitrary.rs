@@ -60,7 +60,9 @@ impl World {
                 if let Ok(response) = self.scheduler.region_heartbeat(report) {
                     count("reports", 1);
                     count("steps", usize::from(response.value.is_some()));
-                    response.value.iter().for_each(|step| self.check(step));
+                    for step in response.value.iter() {
+                        self.check(step);
+                    }
                 }
             }
             6..=9 => self.store_heartbeat(),
@@ -74,7 +76,9 @@ impl World {
                 let steps = self.scheduler.take_dispatched_steps().value;
                 count("ticks", 1);
                 count("steps", steps.len());
-                steps.iter().for_each(|step| self.check(step));
+                for step in steps.iter() {
+                    self.check(step);
+                }
             }
             14..=15 => {
                 let region = RegionId(self.rng.range(0..8));

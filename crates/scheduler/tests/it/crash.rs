@@ -160,7 +160,9 @@ impl Member {
                 }
                 pending => waiting.extend(pending),
             }
-            self.scheduler.take_outbox().iter().for_each(|record| batch.push(record));
+            for record in self.scheduler.take_outbox().iter() {
+                batch.push(record);
+            }
         }
         let end = batch.end();
         if !batch.is_empty() && self.storage.append(batch).is_err() {

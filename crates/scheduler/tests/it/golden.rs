@@ -275,7 +275,9 @@ impl World {
                 let count = count.unwrap_or(1);
                 for _ in 1..times.unwrap_or(1) {
                     let _ = s.tso(now, count)?;
-                    s.take_outbox().into_iter().for_each(|record| self.log.push(record));
+                    for record in s.take_outbox() {
+                        self.log.push(record);
+                    }
                 }
                 let response = s.tso(now, count);
                 self.format_response(response, |last| match count {

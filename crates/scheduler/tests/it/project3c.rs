@@ -102,7 +102,9 @@ fn check(scheduler: &Scheduler, regions: &[RegionInfo]) {
                 counts.leader_bytes += region.approximate_size;
             });
         }
-        region.pending_peers.iter().for_each(|peer| on(peer, &|counts| counts.pending += 1));
+        for peer in region.pending_peers.iter() {
+            on(peer, &|counts| counts.pending += 1);
+        }
     }
     for info in scheduler.all_stores(StoreFilter::All).unwrap().value {
         let expected = counts.get(&info.store.id).copied().unwrap_or_default();
@@ -527,7 +529,9 @@ impl Mock {
         self.down_stores.push(id);
         self.now += Duration::from_secs(30 * 60 + 1);
         self.heartbeats();
-        regions.iter().for_each(|region| heartbeat(&mut self.scheduler, region));
+        for region in regions.iter() {
+            heartbeat(&mut self.scheduler, region);
+        }
     }
 
     /// Adds a 10 MiB region with peers on `stores`. The leader is on the first store.

@@ -127,8 +127,12 @@ impl Unlocks {
 
 impl Drop for Unlocks {
     fn drop(&mut self) {
-        self.available.iter().for_each(|key| self.waits.wake_next(key));
-        self.left.iter().for_each(|key| self.waits.wake_all(key));
+        for key in self.available.iter() {
+            self.waits.wake_next(key);
+        }
+        for key in self.left.iter() {
+            self.waits.wake_all(key);
+        }
     }
 }
 

@@ -130,7 +130,9 @@ fn writes_queued_during_fsync_share_the_next_one() {
     let queued: Vec<_> = (0..WRITES).map(|n| faulty.propose(&format!("key {n}"), "x")).collect();
     assert_eq!(faulty.store.storage.statistics().waiting, WRITES);
     faulty.store.release_and_wait(first).unwrap();
-    queued.into_iter().for_each(|proposal| proposal.wait().unwrap());
+    for proposal in queued {
+        proposal.wait().unwrap();
+    }
 
     assert_eq!(faulty.store.disk.syncs(), syncs + 2);
     let after = faulty.store.storage.statistics();
@@ -151,7 +153,9 @@ fn apply_writes_bounded_engine_batches() {
     let value = "v".repeat(VALUE_BYTES);
     let queued: Vec<_> = (0..20).map(|n| faulty.propose(&format!("key {n}"), &value)).collect();
     faulty.store.release_and_wait(first).unwrap();
-    queued.into_iter().for_each(|proposal| proposal.wait().unwrap());
+    for proposal in queued {
+        proposal.wait().unwrap();
+    }
     let largest = faulty.engine.largest_batch.load(Ordering::Relaxed);
     // A batch may exceed the limit by the size of its last write.
     let limit = limits::WRITE_BATCH_BYTES_MAX + 2 * VALUE_BYTES;
@@ -173,7 +177,9 @@ fn nothing_is_acknowledged_after_failed_fsync() {
     // This write reached the log, but may or may not be durable.
     assert_undetermined(faulty.store.release_and_wait(in_sync));
     // These writes never reached the log, so they are rejected rather than undetermined.
-    waiting.into_iter().for_each(|proposal| assert_rejected(proposal.wait()));
+    for proposal in waiting {
+        assert_rejected(proposal.wait());
+    }
     faulty.assert_stopped();
     assert_eq!(faulty.store.disk.syncs(), syncs + 1, "a failed fsync must not be retried");
 
@@ -304,7 +310,9 @@ fn full_queue_rejects_writes_and_recovers() {
             "{rejected:?}"
         );
         faulty.store.release_and_wait(first).unwrap();
-        waiting.into_iter().for_each(|proposal| proposal.wait().unwrap());
+        for proposal in waiting {
+            proposal.wait().unwrap();
+        }
         put().wait().unwrap();
     }
 }
@@ -407,7 +415,9 @@ fn first_writes_wait_for_key_mode_without_blocking_reads() {
         let results = [first.wait(), second.wait()];
         assert_eq!(store.storage.key_mode(), Some(mode));
         if accepted {
-            results.into_iter().for_each(|result| result.unwrap());
+            for result in results {
+                result.unwrap();
+            }
             assert_eq!(store.all(), [pair("a", "1"), pair("b", "1")]);
         } else {
             for result in results {

@@ -109,7 +109,9 @@ mod tests {
         let mut stats = Statistics::default();
         let seconds = syncs.iter().map(|second| {
             stats.waiting = second.iter().filter(|sync| sync.is_none()).count() as u64;
-            second.iter().flatten().for_each(|ms| stats.sync_micros.add(ms * 1000));
+            for ms in second.iter().flatten() {
+                stats.sync_micros.add(ms * 1000);
+            }
             disk.update(disk.updated_at + INTERVAL, &stats);
             disk.score
         });

@@ -539,14 +539,18 @@ mod tests {
         let queue = &heartbeats.queue;
         let stream = queue.start_stream();
         let max = REGION_REPORTS_WAITING_MAX as u64;
-        (1..=max + 1).for_each(|region| heartbeats.send(report(region, 5)));
+        for region in 1..=max + 1 {
+            heartbeats.send(report(region, 5));
+        }
         heartbeats.send(report(1, 6));
         assert_eq!(
             take(queue, stream),
             Some((1, 6)),
             "a full queue should still accept updates for a queued region"
         );
-        (2..=max).for_each(|region| assert_eq!(take(queue, stream), Some((region, 5))));
+        for region in 2..=max {
+            assert_eq!(take(queue, stream), Some((region, 5)));
+        }
         assert!(matches!(queue.take(stream), Dequeued::Dropped));
         assert!(matches!(queue.take(stream), Dequeued::Empty));
     }

@@ -187,7 +187,9 @@ impl Session {
                 == (edge.start_ts, edge.wait_for_ts, &edge.key)
         };
         let mut graph = self.detector.graph();
-        self.edges.extract_if(.., is_same).for_each(|added| graph.remove_edge(&added));
+        for added in self.edges.extract_if(.., is_same) {
+            graph.remove_edge(&added);
+        }
     }
 
     /// Removes all outgoing edges of the transaction `start_ts`.
@@ -200,7 +202,9 @@ impl Session {
 impl Drop for Session {
     fn drop(&mut self) {
         let mut graph = self.detector.graph();
-        self.edges.iter().for_each(|edge| graph.remove_edge(edge));
+        for edge in self.edges.iter() {
+            graph.remove_edge(edge);
+        }
     }
 }
 

@@ -136,9 +136,9 @@ pub(crate) fn json_bytes(
         Err(_) => {
             let mut hex = String::with_capacity(2 + 2 * bytes.len());
             hex.push_str("0x");
-            bytes.iter().for_each(|byte| {
-                write!(hex, "{byte:02x}").expect("writing to a string cannot fail")
-            });
+            for byte in bytes.iter() {
+                write!(hex, "{byte:02x}").expect("writing to a string cannot fail");
+            }
             object.insert(format!("{name}_hex"), hex.into())
         }
     };

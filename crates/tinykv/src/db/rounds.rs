@@ -185,7 +185,9 @@ impl Rounds {
             Written::Range(range) => vec![range.clone()],
         };
         self.add_member(&mut state, storage, written)?;
-        keys.into_iter().for_each(|key| state.committed_keys.add(key));
+        for key in keys {
+            state.committed_keys.add(key);
+        }
         state.committing += 1;
         Ok(Permit { rounds: self, role: Role::Transaction })
     }

@@ -93,7 +93,9 @@ impl Drop for Registered {
 impl OpenSnapshots {
     /// Waits for the reads in flight, and releases all engine snapshots.
     pub(super) fn revoke_all(&self) {
-        self.views().values().for_each(|view| revoke(view));
+        for view in self.views().values() {
+            revoke(view);
+        }
     }
 
     fn views(&self) -> MutexGuard<'_, HashMap<usize, Arc<Revocable>>> {

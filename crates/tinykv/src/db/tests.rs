@@ -302,7 +302,9 @@ fn readers_never_see_a_part_of_a_write_while_regions_split_and_merge() {
             let _stop = Stop(&is_done);
             while is_running() {
                 let mut batch = db.batch();
-                (0..RANGE_KEYS).for_each(|at| batch.put(format!("range/{at}"), "").unwrap());
+                for at in 0..RANGE_KEYS {
+                    batch.put(format!("range/{at}"), "").unwrap();
+                }
                 batch.commit().unwrap();
                 db.delete_range("range/", "").unwrap();
             }

@@ -131,7 +131,9 @@ impl Transaction {
     /// are as for [`Batch::commit`].
     pub fn commit(mut self) -> Result<()> {
         let mut keys = self.reads.take();
-        self.writes.changes(&KeyRange::all()).for_each(|(key, _)| keys.add(bounds::single(key)));
+        for (key, _) in self.writes.changes(&KeyRange::all()) {
+            keys.add(bounds::single(key));
+        }
         self.writes.write(Some((Reads { keys: &keys, since: self.round }, self.priority.as_ref())))
     }
 

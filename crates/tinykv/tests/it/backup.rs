@@ -129,7 +129,9 @@ async fn backup_preserves_transaction_atomicity() {
     }
     long_txn.commit().await.unwrap();
     take_backup(&client, &repository).await.unwrap();
-    workers.iter().for_each(|worker| worker.abort());
+    for worker in workers.iter() {
+        worker.abort();
+    }
 
     let mut snapshots = Vec::new();
     for name in repository.names().await.unwrap() {

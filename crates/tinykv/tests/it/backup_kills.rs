@@ -237,7 +237,9 @@ async fn backup_and_restore_stay_consistent_across_kills() {
         assert_eq!(money, INITIAL_BALANCE * ACCOUNTS as i64, "{name}");
         snapshots.push(pairs);
     }
-    workers.iter().for_each(|worker| worker.abort());
+    for worker in workers.iter() {
+        worker.abort();
+    }
     println!("killed {} commands and {} stores", killer.command_kills, killer.store_kills);
     let count = snapshots.len();
     snapshots.dedup();

@@ -396,9 +396,9 @@ impl<'a> Attempt<'a> {
             }
         }
         let one_phase = std::mem::take(&mut self.one_phase);
-        one_phase.into_iter().for_each(|(key, lock, was_locked)| {
+        for (key, lock, was_locked) in one_phase {
             self.commit_one_phase(&key, lock, was_locked);
-        });
+        }
         Ok(AttemptOutcome::Prewritten)
     }
 

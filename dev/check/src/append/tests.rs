@@ -23,8 +23,12 @@ fn history(txns: &[TestTxn]) -> History {
     let mut history = History::default();
     for TestTxn { times: (begin, end), reads, appends } in txns {
         let transaction = history.begin(*begin);
-        reads.iter().for_each(|(key, list)| history.read(transaction, *key, list.to_vec()));
-        appends.iter().for_each(|(key, element)| history.append(transaction, *key, *element));
+        for (key, list) in reads.iter() {
+            history.read(transaction, *key, list.to_vec());
+        }
+        for (key, element) in appends.iter() {
+            history.append(transaction, *key, *element);
+        }
         if *end > 0 {
             history.committed(transaction, *end);
         }

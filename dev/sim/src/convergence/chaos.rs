@@ -289,7 +289,9 @@ impl Cluster {
         let has_five_voters = |group: &Group| group.voters() == 5;
         let Some(group) = self.groups.values().find(|group| has_five_voters(group)) else {
             let missing = 7_usize.saturating_sub(self.in_service().len());
-            (0..missing).for_each(|_| self.add_store());
+            for _ in 0..missing {
+                self.add_store();
+            }
             self.set_max_replicas(5);
             self.make_durable();
             // Retry later, after the scheduler has had time to give a region five voters.

@@ -451,7 +451,9 @@ impl Cluster {
     }
 
     fn boot_all(&mut self) {
-        (0..self.world.len()).for_each(|machine| self.world.boot(machine));
+        for machine in 0..self.world.len() {
+            self.world.boot(machine);
+        }
     }
 
     /// Returns true if the cluster can safely lose `machine`. All of the following must hold:
@@ -613,7 +615,9 @@ impl Cluster {
             return Ok(());
         }
         self.world.harness.executes_operators = false;
-        (0..4).for_each(|_| self.placement.merge(&mut self.world));
+        for _ in 0..4 {
+            self.placement.merge(&mut self.world);
+        }
         let delay = log_uniform(&mut self.rng, 2e3, 2e6) as u64;
         self.world.schedule(delay, Action::LoseQuorum);
         Ok(())

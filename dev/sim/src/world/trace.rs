@@ -92,7 +92,9 @@ mod tests {
     fn hash_depends_on_event_fields_and_order() {
         let hash = |events: &[(u64, u64, [u64; 2])]| {
             let mut trace = Trace::new(TraceText::Off);
-            events.iter().for_each(|&(now, kind, details)| trace.event(now, kind, details));
+            for &(now, kind, details) in events.iter() {
+                trace.event(now, kind, details);
+            }
             trace.hash()
         };
         let base = hash(&[(1, 2, [3, 4]), (5, 6, [7, 8])]);

@@ -395,9 +395,9 @@ impl Member {
             .map(|(name, _)| name)
             .filter(|name| name.to_string_lossy().starts_with("ETCD_"))
             .collect();
-        inherited.iter().for_each(|name| {
+        for name in inherited.iter() {
             command.env_remove(name);
-        });
+        }
         command
             .args(["--name", name])
             .arg("--data-dir")

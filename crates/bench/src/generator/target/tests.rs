@@ -103,7 +103,9 @@ impl Cluster {
     fn kill_store_2(&self) {
         let mut state = self.state();
         state.down = Some(2);
-        state.regions.iter_mut().for_each(|(_, leader)| *leader = 1);
+        for (_, leader) in state.regions.iter_mut() {
+            *leader = 1;
+        }
     }
 
     /// Makes store 1 the leader of all regions, while the scheduler keeps reporting the old
@@ -112,7 +114,9 @@ impl Cluster {
         let mut state = self.state();
         let stale = state.regions.iter().map(|(region, leader)| (region.id, *leader)).collect();
         state.stale_leaders = stale;
-        state.regions.iter_mut().for_each(|(_, leader)| *leader = 1);
+        for (_, leader) in state.regions.iter_mut() {
+            *leader = 1;
+        }
     }
 }
 

@@ -196,7 +196,9 @@ impl TikvTarget {
     /// Replaces the dataset that values are verified against. Only affects unary requests.
     #[cfg(test)]
     pub(crate) fn with_dataset(mut self, dataset: Rc<Dataset>) -> TikvTarget {
-        self.connections.iter_mut().for_each(|connection| connection.dataset = dataset.clone());
+        for connection in self.connections.iter_mut() {
+            connection.dataset = dataset.clone();
+        }
         TikvTarget { dataset, ..self }
     }
 }

@@ -82,7 +82,9 @@ impl TxnTarget {
 
     /// Sets the locking mode for transactions.
     pub(crate) fn with_locking(mut self, locking: Locking) -> TxnTarget {
-        self.connections.iter_mut().for_each(|connection| connection.locking = locking);
+        for connection in self.connections.iter_mut() {
+            connection.locking = locking;
+        }
         self
     }
 

@@ -144,7 +144,9 @@ impl BatchMessage {
         let ids: usize = self.ids.iter().map(|id| varint_len(*id)).sum();
         put_varint(tag(BATCH_REQUEST_IDS, LENGTH), out);
         put_varint(ids as u64, out);
-        self.ids.iter().for_each(|id| put_varint(*id, out));
+        for id in self.ids.iter() {
+            put_varint(*id, out);
+        }
     }
 }
 

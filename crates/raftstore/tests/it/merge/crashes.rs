@@ -13,11 +13,17 @@ fn merge_ends_after_a_restart_at_any_step() {
         for steps in 0.. {
             let mut pair = Pair::new(seed);
             pair.request_merge();
-            (0..steps).for_each(|_| pair.step());
+            for _ in 0..steps {
+                pair.step();
+            }
             let was_sealed = all.iter().any(|id| pair.is_sealed(*id) || pair.is_merged(*id));
             let is_last = pair.nodes.values().all(|it| it.log.bounds(pair.source.id.0).is_none());
-            stores.iter().for_each(|store| pair.crash(*store));
-            stores.iter().for_each(|store| pair.start(*store));
+            for store in stores.iter() {
+                pair.crash(*store);
+            }
+            for store in stores.iter() {
+                pair.start(*store);
+            }
             pair.expect_either_outcome();
             if was_sealed {
                 pair.expect_merged("old");

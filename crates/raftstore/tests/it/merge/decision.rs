@@ -110,7 +110,9 @@ fn merge_has_one_outcome_if_leaders_are_lost_at_any_step() {
             for steps in 0.. {
                 let mut pair = Pair::new(seed);
                 pair.request_merge();
-                (0..steps).for_each(|_| pair.step());
+                for _ in 0..steps {
+                    pair.step();
+                }
                 if [FIRST, SECOND, THIRD].iter().all(|store| pair.is_merged(*store)) {
                     break;
                 }

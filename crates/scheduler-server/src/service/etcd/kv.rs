@@ -170,7 +170,9 @@ impl EtcdService {
         let mut kvs: Vec<_> =
             view.iter().filter(|_| !range.count_only).map(convert::key_value).collect();
         if range.keys_only {
-            kvs.iter_mut().for_each(|kv| kv.value.clear());
+            for kv in kvs.iter_mut() {
+                kv.value.clear();
+            }
         }
         Ok(RangeResponse { header: self.header(revision), kvs, more: false, count })
     }

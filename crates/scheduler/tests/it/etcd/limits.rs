@@ -61,7 +61,9 @@ fn full_store_accepts_only_writes_that_free_space() {
     scheduler.take_outbox();
     run(scheduler, [delete(Keys::with_prefix(b"k"))]).unwrap();
     let mut encoded = Writer::new();
-    scheduler.take_outbox().iter().for_each(|record| record.encode_into(&mut encoded));
+    for record in scheduler.take_outbox().iter() {
+        record.encode_into(&mut encoded);
+    }
     assert!(encoded.finish().len() < 100);
     let mut watchers = Watchers::default();
     let revision = scheduler.etcd_revision();

@@ -16,7 +16,9 @@ use super::{START, run, scheduler};
 
 fn encode(records: &[Record]) -> Vec<u8> {
     let mut out = Writer::new();
-    records.iter().for_each(|record| record.encode_into(&mut out));
+    for record in records.iter() {
+        record.encode_into(&mut out);
+    }
     out.finish()
 }
 
@@ -103,10 +105,14 @@ fn request(scheduler: &mut Scheduler, rng: &mut Rng) {
 /// Returns a scheduler after random requests, and its files: a snapshot and the log after it.
 fn random_history(rng: &mut Rng) -> (Scheduler, Vec<u8>) {
     let mut scheduler = scheduler();
-    (0..rng.range(0..30)).for_each(|_| request(&mut scheduler, rng));
+    for _ in 0..rng.range(0..30) {
+        request(&mut scheduler, rng);
+    }
     scheduler.take_outbox();
     let mut records = scheduler.snapshot();
-    (0..rng.range(0..30)).for_each(|_| request(&mut scheduler, rng));
+    for _ in 0..rng.range(0..30) {
+        request(&mut scheduler, rng);
+    }
     records.extend(scheduler.take_outbox());
     (scheduler, encode(&records))
 }
@@ -142,7 +148,9 @@ fn damaged_records_cause_no_panic() {
             continue;
         };
         accepted += 1;
-        (0..20).for_each(|_| request(&mut recovered, rng));
+        for _ in 0..20 {
+            request(&mut recovered, rng);
+        }
         let reloaded = Scheduler::recover(recovered.snapshot(), recovered.position());
         assert_eq!(reloaded.map(|state| state.snapshot()), Ok(recovered.snapshot()), "seed {seed}");
     }

@@ -160,7 +160,9 @@ impl Harness {
 
     fn heartbeat_stores(&mut self) {
         let stores: Vec<u64> = self.stores.keys().copied().collect();
-        stores.into_iter().for_each(|id| self.store_heartbeat(id));
+        for id in stores {
+            self.store_heartbeat(id);
+        }
     }
 
     /// Sends a heartbeat for every unmuted region whose leader's store is still sending heartbeats.

@@ -84,7 +84,9 @@ async fn queued_snapshots_are_each_reported_once() {
     let count = 3 * limits::SNAPSHOT_SENDS_MAX as u64;
     let all: Vec<TestSnapshot> =
         (1..=count).map(|region| sender.make_snapshot(region, OTHER, &content(100_000))).collect();
-    all.iter().for_each(|snap| sender.send_snapshot(snap));
+    for snap in all.iter() {
+        sender.send_snapshot(snap);
+    }
     let mut events =
         sender.wait_for_events(|events| events.snapshots.len() == all.len()).await.snapshots;
     events.sort();

@@ -23,7 +23,9 @@ async fn pair() -> (Node, Node, AddressBook) {
 
 fn batch(hello: Option<StreamHello>, messages: &[StoreMessage]) -> MessageBatch {
     let mut payload = Vec::new();
-    messages.iter().cloned().for_each(|message| wire::put(message, &mut payload));
+    for message in messages.iter().cloned() {
+        wire::put(message, &mut payload);
+    }
     let payload = Bytes::from(payload);
     MessageBatch { hello, crc32c: crc32c::crc32c(&payload), payload }
 }

@@ -171,7 +171,9 @@ fn any_message() -> impl Strategy<Value = StoreMessage> {
 
 fn payload(messages: &[StoreMessage]) -> Bytes {
     let mut payload = Vec::new();
-    messages.iter().cloned().for_each(|message| put(message, &mut payload));
+    for message in messages.iter().cloned() {
+        put(message, &mut payload);
+    }
     payload.into()
 }
 

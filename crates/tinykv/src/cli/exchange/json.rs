@@ -203,7 +203,9 @@ mod tests {
         let expiring = ExpiringPair { expire_at_ms: Some(7), ..pair(b"\xff\0", "") };
         let pairs = [pair("a}", "{\\"), expiring, pair("\"\n", b"\xfe")];
         let mut text = Vec::new();
-        pairs.iter().for_each(|pair| write(&mut text, pair).unwrap());
+        for pair in pairs.iter() {
+            write(&mut text, pair).unwrap();
+        }
         let (found, warnings, bad) = read(&text, Options::default());
         assert_eq!((found, warnings.0, bad), (pairs.to_vec(), vec![], None));
     }

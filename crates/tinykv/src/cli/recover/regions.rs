@@ -90,9 +90,13 @@ async fn print_progress(recovery: &RegionsRecovery, earlier_stages: usize) -> Re
 fn stage_text(stage: &Stage) -> String {
     let mut out = format!("{}\n", stage.info);
     for (store, lines) in &stage.actions {
-        lines.iter().for_each(|line| out += &format!("  store {store}: {line}\n"));
+        for line in lines.iter() {
+            out += &format!("  store {store}: {line}\n");
+        }
     }
-    stage.details.iter().for_each(|line| out += &format!("  {line}\n"));
+    for line in stage.details.iter() {
+        out += &format!("  {line}\n");
+    }
     out
 }
 

@@ -251,7 +251,9 @@ impl<R: Read> Read for Scanner<R> {
             ));
         }
         let read = self.input.read(buffer)?;
-        buffer[..read].iter().for_each(|&byte| self.scan(byte));
+        for &byte in buffer[..read].iter() {
+            self.scan(byte);
+        }
         if read == 0 && !buffer.is_empty() && self.state == State::Quoted {
             self.record_error("a quote in this row is never closed");
         }

@@ -16,7 +16,9 @@ fn formulas_are_escaped_and_round_trip() {
     ];
     let mut text = Vec::new();
     let mut writer = Writer::new(&mut text).unwrap();
-    pairs.iter().for_each(|pair| writer.write(pair).unwrap());
+    for pair in pairs.iter() {
+        writer.write(pair).unwrap();
+    }
     writer.write(&ExpiringPair { expire_at_ms: Some(7), ..pair(b"z", b"1") }).unwrap();
     writer.flush().unwrap();
     drop(writer);
@@ -114,7 +116,9 @@ fn rows_resembling_blanks_or_headers_round_trip() {
     let pairs = [pair("", ""), pair(" ", " "), pair("key", "value")];
     let mut text = Vec::new();
     let mut writer = Writer::new(&mut text).unwrap();
-    pairs.iter().for_each(|pair| writer.write(pair).unwrap());
+    for pair in pairs.iter() {
+        writer.write(pair).unwrap();
+    }
     drop(writer);
     assert_eq!(read(&text, Options { allows_empty_key: true, ..Options::default() }).0, pairs);
 }

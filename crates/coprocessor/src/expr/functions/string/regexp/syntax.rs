@@ -155,7 +155,9 @@ impl<'a> Translator<'a> {
             Some('\\') if self.eat("Q") => {
                 let (quoted, rest) = self.rest.split_once(r"\E").unwrap_or((self.rest, ""));
                 self.rest = rest;
-                quoted.chars().for_each(|character| self.literal(character.into()));
+                for character in quoted.chars() {
+                    self.literal(character.into());
+                }
             }
             Some('\\') => self.escape(start).map(|code| self.literal(code))?,
             Some(character) => self.literal(character.into()),
