@@ -55,7 +55,7 @@ use std::{
     collections::hash_map::RandomState,
     hash::{BuildHasher as _, Hasher as _},
     sync::{
-        Arc, Mutex, MutexGuard,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -64,7 +64,10 @@ use std::{
 use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use tls::Security;
 use tokio::time::Instant;
-use types::{ApiMode, ClusterId, KeyMode, TimeStamp};
+use types::{
+    ApiMode, ClusterId, KeyMode, TimeStamp,
+    sync::{Mutex, MutexGuard},
+};
 
 use crate::{
     Call, CallOptions, Error, Input, KeyLayout, Output, RegionCache, Request, Response, Result,
@@ -382,7 +385,7 @@ impl Client {
 
 impl Inner {
     fn routes(&self) -> MutexGuard<'_, RegionCache> {
-        self.routes.lock().expect("region cache mutex poisoned")
+        self.routes.lock()
     }
 }
 

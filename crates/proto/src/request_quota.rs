@@ -18,7 +18,7 @@ use std::{
     fmt,
     future::{Future, poll_fn},
     pin::Pin,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -30,6 +30,7 @@ use tokio::{
     time::{Instant, Sleep, sleep},
 };
 use tonic::{Status, codegen::StdError};
+use types::sync::Mutex;
 
 use crate::{Batch, wire::PREFIX_BYTES};
 
@@ -205,11 +206,11 @@ impl StreamPermits {
     /// Takes the receive permit of the last message, or returns `None` if the message was small.
     /// The caller holds the permit until it has handled the message.
     pub fn take(&self) -> Option<Permit> {
-        self.last.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.last.lock().take()
     }
 
     fn put(&self, permit: Permit) {
-        *self.last.lock().unwrap_or_else(PoisonError::into_inner) = Some(permit);
+        *self.last.lock() = Some(permit);
     }
 }
 

@@ -3,12 +3,15 @@
 use std::{
     fmt,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
 };
 
 use engine::Poison;
 use runtime::Fs;
-use types::Bytes;
+use types::{
+    Bytes,
+    sync::{Mutex, MutexGuard},
+};
 
 use crate::{
     LogBatch, LogEntry, Options, RaftLogWriter, Result, Statistics,
@@ -64,7 +67,7 @@ impl Shared {
     }
 
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     pub(crate) fn open_file(&self, path: PathBuf) -> engine::Result<SegmentFile> {

@@ -93,7 +93,7 @@ impl TryFrom<String> for Grant {
 #[derive(Debug)]
 pub struct Authorizer {
     grants: Watched<BTreeMap<String, Grant>>,
-    api: std::sync::Mutex<ApiMode>,
+    api: types::sync::Mutex<ApiMode>,
 }
 
 impl Authorizer {
@@ -117,11 +117,11 @@ impl Authorizer {
     /// Sets the cluster's API mode. A node that has no `storage.api` setting learns the mode from
     /// the scheduler, after the roles have been loaded.
     pub fn set_api(&self, api: ApiMode) {
-        *self.api.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = api;
+        *self.api.lock() = api;
     }
 
     fn api(&self) -> ApiMode {
-        *self.api.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+        *self.api.lock()
     }
 
     /// Returns the key scope that the common name `name` is limited to, or `None` if its grant has

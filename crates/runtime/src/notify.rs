@@ -5,11 +5,9 @@
 //! producer that is about to enqueue several items can wrap the calls in [`batch`]. The
 //! notifications are then deferred, and each notifier is signalled once at the end.
 
-use std::{
-    cell::RefCell,
-    sync::{Arc, Condvar, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{cell::RefCell, sync::Arc, time::Duration};
+
+use types::sync::{Condvar, MutexGuard};
 
 /// A condition variable that wakes one waiting thread. Clones share the same condition variable.
 #[derive(Clone, Debug, Default)]
@@ -25,7 +23,7 @@ impl Notifier {
     /// Releases `guard` and waits for a notification, for at most `timeout`. Spurious wakeups are
     /// possible.
     pub fn wait<'a, T>(&self, guard: MutexGuard<'a, T>, timeout: Duration) -> MutexGuard<'a, T> {
-        self.0.wait_timeout(guard, timeout).unwrap_or_else(PoisonError::into_inner).0
+        self.0.wait_timeout(guard, timeout)
     }
 
     /// Wakes one waiting thread. Inside [`batch`], the wakeup is deferred until the batch ends.
@@ -65,7 +63,8 @@ pub fn batch<T>(calls: impl FnOnce() -> T) -> T {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
+
+    use types::sync::Mutex;
 
     use super::*;
 
@@ -96,7 +95,7 @@ mod tests {
             let count = Arc::clone(&count);
             let notifier = notifier.clone();
             crate::task::spawn("waiter", move || {
-                let mut count = count.lock().unwrap();
+                let mut count = count.lock();
                 while *count < 3 {
                     count = notifier.wait(count, Duration::from_secs(60));
                 }
@@ -105,7 +104,7 @@ mod tests {
         };
         batch(|| {
             for _ in 0..3 {
-                *count.lock().unwrap() += 1;
+                *count.lock() += 1;
                 notifier.notify();
             }
         });

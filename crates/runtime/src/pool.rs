@@ -15,14 +15,17 @@ use std::{
     fmt, io,
     panic::{AssertUnwindSafe, catch_unwind},
     sync::{
-        Arc, Condvar, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     thread::JoinHandle,
     time::Duration,
 };
 
-use types::Histogram;
+use types::{
+    Histogram,
+    sync::{Condvar, Mutex, MutexGuard},
+};
 
 use crate::{Clock, task};
 
@@ -193,7 +196,7 @@ impl fmt::Debug for Pool {
 
 impl Handle {
     fn threads(&self) -> MutexGuard<'_, Vec<JoinHandle<()>>> {
-        self.threads.lock().unwrap_or_else(PoisonError::into_inner)
+        self.threads.lock()
     }
 }
 
@@ -208,7 +211,7 @@ impl Drop for Handle {
 impl Shared {
     fn state(&self) -> MutexGuard<'_, State> {
         // Poisoning can be ignored, because no code panics while the state is inconsistent.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn is_stopped(&self) -> bool {
@@ -269,7 +272,7 @@ impl Shared {
                 }
                 return Some((job, is_long));
             }
-            state = self.wake.wait(state).unwrap_or_else(PoisonError::into_inner);
+            state = self.wake.wait(state);
         }
     }
 }

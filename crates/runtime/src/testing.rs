@@ -25,10 +25,10 @@ use std::{
         unix::fs::{DirEntryExt, FileExt, MetadataExt},
     },
     path::{Path, PathBuf},
-    sync::{Mutex, MutexGuard, PoisonError},
 };
 
 use rustix::fs::SeekFrom;
+use types::sync::{Mutex, MutexGuard};
 
 const PAGE: usize = 4096;
 
@@ -191,7 +191,7 @@ impl Drop for FailingDisk {
 }
 
 fn disks() -> MutexGuard<'static, Vec<Disk>> {
-    DISKS.lock().unwrap_or_else(PoisonError::into_inner)
+    DISKS.lock()
 }
 
 /// Implements `fsync` and `fdatasync`.

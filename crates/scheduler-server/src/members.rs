@@ -25,7 +25,7 @@ mod send;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
@@ -35,6 +35,7 @@ use rpc::process::Process;
 use scheduler::{SchedulerHandle, Transport};
 use tls::Security;
 use tokio::sync::mpsc;
+use types::sync::{Mutex, MutexGuard};
 
 pub(crate) use forward::Forwarder;
 pub(crate) use receive::MembersService;
@@ -182,14 +183,14 @@ impl LocalMember {
     /// Marks a member as unreachable, so that the task in `locate.rs` searches for the member's new
     /// address.
     fn mark_unreachable(&self, member: u64) {
-        self.unreachable.lock().unwrap_or_else(PoisonError::into_inner).insert(member);
+        self.unreachable.lock().insert(member);
     }
 
     fn take_unreachable(&self) -> BTreeSet<u64> {
-        std::mem::take(&mut self.unreachable.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut self.unreachable.lock())
     }
 
     fn advertised(&self) -> MutexGuard<'_, BTreeMap<u64, String>> {
-        self.advertised.lock().unwrap_or_else(PoisonError::into_inner)
+        self.advertised.lock()
     }
 }

@@ -105,7 +105,7 @@ impl Scheduler {
             for store in stores {
                 *counts.peers.entry(store).or_default() += 1;
             }
-            for store in leader {
+            if let Some(store) = leader {
                 *counts.leaders.entry(store).or_default() += 1;
             }
         }

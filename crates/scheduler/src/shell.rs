@@ -16,17 +16,16 @@ mod create;
 mod log_writer;
 mod progress;
 
-use std::{
-    fmt,
-    path::Path,
-    sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
-    thread::JoinHandle,
-};
+use std::{fmt, path::Path, sync::Arc, thread::JoinHandle};
 
 use engine::data_dir::{DataDir, Expected, LockedDir, Owner, Role};
 use runtime::{Clock, Fs, Rng, task};
 use tokio::sync::watch;
-use types::{ApiMode, ClusterId, TimeStamp, limits::SCHEDULER_LOG_BYTES};
+use types::{
+    ApiMode, ClusterId, TimeStamp,
+    limits::SCHEDULER_LOG_BYTES,
+    sync::{Mutex, MutexGuard},
+};
 
 use crate::{
     DispatchedStep, Error, Events, LogPosition, Member, Now, RecoveryOutcome, Response, Result,
@@ -145,7 +144,7 @@ impl Directory {
     /// mode only ever changes from v1 to another mode, never back. A member that joined after the
     /// mode was chosen may still receive an older snapshot that says v1.
     fn update_api_mode(&self, api_mode: ApiMode) -> engine::Result<()> {
-        let mut data_dir = self.data_dir.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut data_dir = self.data_dir.lock();
         if data_dir.identity().api_mode == ApiMode::V1 && api_mode != ApiMode::V1 {
             data_dir.set_api_mode(&*self.fs, api_mode)
         } else {
@@ -158,9 +157,9 @@ impl Directory {
 struct Shared {
     clock: Arc<dyn Clock>,
     transport: Transport,
-    locked_state: Mutex<LockedState>,
+    locked_state: std::sync::Mutex<LockedState>,
     /// Wakes the log writer when there is work to do or the scheduler is shutting down.
-    work: Condvar,
+    work: std::sync::Condvar,
     progress: Progress,
     leadership: watch::Sender<Leadership>,
     api_mode: watch::Sender<ApiMode>,
@@ -541,9 +540,10 @@ impl SchedulerHandle {
 impl Inner {
     fn close(&self) {
         let shared = &self.shared;
-        shared.locked_state.lock().unwrap_or_else(PoisonError::into_inner).closing = true;
+        shared.locked_state.lock().unwrap_or_else(std::sync::PoisonError::into_inner).closing =
+            true;
         shared.work.notify_all();
-        let mut log_writer = self.log_writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut log_writer = self.log_writer.lock();
         if let Some(thread) = log_writer.take()
             && thread.join().is_err()
         {
@@ -573,8 +573,8 @@ impl Shared {
         let shared = Shared {
             clock,
             transport: Arc::clone(&options.transport),
-            locked_state: Mutex::new(LockedState { member, closing: false }),
-            work: Condvar::new(),
+            locked_state: std::sync::Mutex::new(LockedState { member, closing: false }),
+            work: std::sync::Condvar::new(),
             progress: Progress::new(position),
             leadership: watch::Sender::default(),
             api_mode: watch::Sender::new(api_mode),

@@ -11,7 +11,7 @@
 use std::{
     collections::BTreeSet,
     sync::{
-        Arc, PoisonError, RwLock,
+        Arc,
         atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
     },
 };
@@ -22,6 +22,7 @@ use txn::flashback::Fence;
 use types::{
     ApiMode, Bytes, Cf, KeyRange, Modify, Region,
     marks::{mutant, sometimes},
+    sync::RwLock,
 };
 
 use crate::{layout::RAW_PREFIX, txn_only::TxnOnly, user_range};
@@ -108,26 +109,25 @@ impl FenceIndex {
     }
 
     fn contains(&self, key: &[u8]) -> bool {
-        !self.0.is_empty.load(SeqCst)
-            && self.0.keys.read().unwrap_or_else(PoisonError::into_inner).contains(key)
+        !self.0.is_empty.load(SeqCst) && self.0.keys.read().contains(key)
     }
 
     fn keys_in(&self, range: &KeyRange) -> Vec<Bytes> {
         if self.0.is_empty.load(SeqCst) {
             return Vec::new();
         }
-        let keys = self.0.keys.read().unwrap_or_else(PoisonError::into_inner);
+        let keys = self.0.keys.read();
         keys.range(range.start.clone()..).take_while(|key| range.contains(key)).cloned().collect()
     }
 
     fn insert(&self, key: Bytes) {
-        self.0.keys.write().unwrap_or_else(PoisonError::into_inner).insert(key);
+        self.0.keys.write().insert(key);
         self.0.is_empty.store(false, SeqCst);
     }
 
     fn remove(&self, key: &[u8]) {
         self.0.removals.fetch_add(1, SeqCst);
-        let mut keys = self.0.keys.write().unwrap_or_else(PoisonError::into_inner);
+        let mut keys = self.0.keys.write();
         keys.remove(key);
         self.0.is_empty.store(keys.is_empty(), SeqCst);
     }

@@ -10,7 +10,7 @@
 //! it learns that safe point.
 
 use std::sync::{
-    Arc, PoisonError, RwLock, RwLockReadGuard,
+    Arc,
     atomic::{AtomicU64, Ordering},
 };
 
@@ -19,6 +19,7 @@ use types::{
     TimeStamp,
     marks::mutant,
     safe_points::{KeySpan, KeyspaceSafePoints, SafePoints},
+    sync::{RwLock, RwLockReadGuard},
 };
 
 /// The highest GC safe points applied on this store. They never decrease. Clones share the values.
@@ -53,7 +54,7 @@ impl SafePoint {
 
     /// Returns all safe points.
     pub(crate) fn all(&self) -> RwLockReadGuard<'_, SafePoints> {
-        self.0.all.read().unwrap_or_else(PoisonError::into_inner)
+        self.0.all.read()
     }
 
     /// Rejects a read of `span` at `version` if it is below the safe point, where GC may have
@@ -86,7 +87,7 @@ impl SafePoint {
     }
 
     fn update<T>(&self, change: impl FnOnce(&mut SafePoints) -> T) -> T {
-        let mut all = self.0.all.write().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.all.write();
         let result = change(&mut all);
         self.0.highest.store(all.highest(KeySpan::ALL).0, Ordering::SeqCst);
         result

@@ -26,13 +26,7 @@ pub(crate) mod wire;
 #[cfg(test)]
 mod tests;
 
-use std::{
-    collections::BTreeMap,
-    fmt,
-    num::NonZeroU64,
-    path::PathBuf,
-    sync::{Arc, PoisonError, RwLock},
-};
+use std::{collections::BTreeMap, fmt, num::NonZeroU64, path::PathBuf, sync::Arc};
 
 use futures_util::future::BoxFuture;
 use handshake::RemoteStores;
@@ -47,7 +41,7 @@ use runtime::Rng;
 use snapshots::SendLimiter;
 use tls::Security;
 use tokio::{runtime::Handle, sync::watch};
-use types::{ClusterId, ClusterLevel, StoreId, limits};
+use types::{ClusterId, ClusterLevel, StoreId, limits, sync::RwLock};
 
 use crate::scheduler_client::SchedulerError;
 
@@ -198,7 +192,7 @@ impl StoreTransport {
     /// Returns the outbox for `store`. On first use, creates the outbox and spawns its connection
     /// task. Returns `None` if there is no outbox yet and the transport has stopped.
     fn outbox(&self, store: StoreId) -> Option<Arc<Outbox>> {
-        let outboxes = self.shared.outboxes.read().unwrap_or_else(PoisonError::into_inner);
+        let outboxes = self.shared.outboxes.read();
         if let Some(outbox) = outboxes.get(&store) {
             return Some(outbox.clone());
         }
@@ -206,7 +200,7 @@ impl StoreTransport {
         if self.shared.is_stopped() {
             return None;
         }
-        let mut outboxes = self.shared.outboxes.write().unwrap_or_else(PoisonError::into_inner);
+        let mut outboxes = self.shared.outboxes.write();
         let outbox = outboxes.entry(store).or_insert_with(|| {
             let outbox = Arc::new(Outbox::new(store, self.shared.options.queue_bytes_max));
             outbox.open();
@@ -290,7 +284,7 @@ impl Shared {
     /// Records that `store` is alive. If the connection to `store` is backing off, it reconnects
     /// immediately.
     fn notify_alive(&self, store: StoreId) {
-        let outboxes = self.outboxes.read().unwrap_or_else(PoisonError::into_inner);
+        let outboxes = self.outboxes.read();
         if let Some(outbox) = outboxes.get(&store) {
             outbox.notify_alive();
         }

@@ -1,18 +1,14 @@
 //! TLS state that only stores and schedulers have: peer role checks, advertised hosts, and tracking
 //! of client certificates.
 
-use std::{
-    collections::BTreeMap,
-    fmt,
-    sync::{Mutex, MutexGuard},
-    time::Duration,
-};
+use std::{collections::BTreeMap, fmt, time::Duration};
 
 use rustls::{
     client::verify_server_name,
     pki_types::{CertificateDer, ServerName},
     server::ParsedCertificate,
 };
+use types::sync::{Mutex, MutexGuard};
 
 use crate::{
     Certificate, Kind, Urgency,
@@ -113,7 +109,7 @@ impl Node {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("node TLS state mutex poisoned")
+        self.state.lock()
     }
 }
 

@@ -1,16 +1,11 @@
 //! Hot reloading of values loaded from files. The files are polled on access, at most once per
 //! second, and the last good value is kept if a reload fails.
 
-use std::{
-    fmt,
-    os::unix::fs::MetadataExt as _,
-    path::PathBuf,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{fmt, os::unix::fs::MetadataExt as _, path::PathBuf, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
 use tokio::time::Instant;
+use types::sync::Mutex;
 
 /// The minimum time between checks for changed files.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -72,7 +67,7 @@ impl<T: Send + Sync + 'static> Watched<T> {
     /// Returns the current value, first reloading it if a poll is due and the files have changed.
     pub fn current(&self) -> Arc<T> {
         // If another thread is already polling, return the current value instead of waiting.
-        if let Ok(mut watch) = self.watch.try_lock() {
+        if let Some(mut watch) = self.watch.try_lock() {
             let now = Instant::now();
             if now >= watch.next_poll_at {
                 watch.next_poll_at = now + POLL_INTERVAL;

@@ -13,13 +13,13 @@
 //! An ingest chooses its ingest timestamp in the same way. It has thousands of keys, so it locks
 //! their range instead. Only reads that depend on the ingest timestamp check such locks.
 
-use std::{
-    collections::BTreeMap,
-    ops::Bound,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::BTreeMap, ops::Bound};
 
-use types::{Bytes, KeyRange, TimeStamp, marks::mutant};
+use types::{
+    Bytes, KeyRange, TimeStamp,
+    marks::mutant,
+    sync::{Mutex, MutexGuard},
+};
 
 use crate::{
     error::KeyError,
@@ -228,8 +228,7 @@ impl Concurrency {
     }
 
     fn shared(&self) -> MutexGuard<'_, Shared> {
-        // Poisoning is harmless, because no code can panic partway through an update.
-        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.lock()
     }
 }
 

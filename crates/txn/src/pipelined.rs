@@ -8,13 +8,13 @@
 //! The client reads its flushed writes back with [`read_flushed`]. It commits the primary, and then
 //! resolves the other locks region by region, because it no longer knows their keys.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::collections::BTreeMap;
 
 use engine::Snapshot;
-use types::{Bytes, TimeStamp};
+use types::{
+    Bytes, TimeStamp,
+    sync::{Mutex, MutexGuard},
+};
 
 use crate::{Key, KvPair, LockKind, Reader, Result};
 
@@ -76,7 +76,7 @@ impl CommitBounds {
     }
 
     fn bounds(&self) -> MutexGuard<'_, BTreeMap<TimeStamp, TimeStamp>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -37,6 +37,7 @@ pub mod replicas;
 pub mod safe_points;
 pub mod seen;
 pub mod standing;
+pub mod sync;
 pub mod timestamp;
 pub mod typed;
 

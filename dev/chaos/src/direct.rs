@@ -7,10 +7,7 @@
 //! and the store serves them when it resumes. The history then shows whether the store used an
 //! expired lease instead of ReadIndex.
 
-use std::{
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use check::{history::Action, transactions::Key};
@@ -21,7 +18,7 @@ use tokio::{
     task::JoinSet,
 };
 use tonic::transport::{Channel, Endpoint};
-use types::{Peer, Region, RegionId};
+use types::{Peer, Region, RegionId, sync::Mutex};
 
 use crate::{
     cluster::NodeId,
@@ -63,19 +60,19 @@ pub struct Regions {
 impl Regions {
     /// Replaces the cached regions. The list must be in key order.
     pub fn set(&self, regions: Vec<Region>) {
-        self.counter.lock().expect("mutex poisoned").observe(&regions);
-        *self.list.lock().expect("mutex poisoned") = regions;
+        self.counter.lock().observe(&regions);
+        *self.list.lock() = regions;
     }
 
     /// Returns the number of merges that the lists have shown so far.
     pub fn merges(&self) -> MergeCounts {
-        self.counter.lock().expect("mutex poisoned").counts()
+        self.counter.lock().counts()
     }
 
     /// Returns the pairs of consecutive regions whose boundary separates the region keys `first`
     /// and `last`.
     pub fn neighbours(&self, first: &Bytes, last: &Bytes) -> Vec<[RegionId; 2]> {
-        let regions = self.list.lock().expect("mutex poisoned");
+        let regions = self.list.lock();
         let separates =
             |pair: &&[Region]| *first < pair[1].range.start && pair[1].range.start <= *last;
         regions.windows(2).filter(separates).map(|pair| [pair[0].id, pair[1].id]).collect()
@@ -84,7 +81,7 @@ impl Regions {
     /// Returns the cached region that contains the user key `key` under `layout`.
     pub fn locate(&self, layout: KeyLayout, key: &Bytes) -> Option<Region> {
         let key = &region_key(layout, key);
-        let regions = self.list.lock().expect("mutex poisoned");
+        let regions = self.list.lock();
         let contains_key = |region: &&Region| {
             let range = &region.range;
             range.start <= *key && (range.end.is_empty() || *key < range.end)
@@ -94,7 +91,7 @@ impl Regions {
 
     /// Returns the number of cached regions.
     pub fn count(&self) -> usize {
-        self.list.lock().expect("mutex poisoned").len()
+        self.list.lock().len()
     }
 }
 

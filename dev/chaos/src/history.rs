@@ -9,15 +9,12 @@
 //! taken before the request is sent, and the completion time after the response arrives. All times
 //! are assigned under one lock, so their order is consistent with real time.
 
-use std::{
-    collections::BTreeMap,
-    fmt::Write as _,
-    sync::{Arc, Mutex, MutexGuard},
-};
+use std::{collections::BTreeMap, fmt::Write as _, sync::Arc};
 
 use bytes::Bytes;
 use check::history::{Action, Content, History, Observation, Operation};
 use tokio::time::Instant;
+use types::sync::{Mutex, MutexGuard};
 
 use crate::{
     kv::Failure,
@@ -121,7 +118,7 @@ impl Recorder {
     }
 
     fn records(&self) -> MutexGuard<'_, Records> {
-        self.records.lock().expect("history mutex poisoned")
+        self.records.lock()
     }
 
     fn next_time(&self, records: &mut Records) -> u64 {

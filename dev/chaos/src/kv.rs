@@ -88,10 +88,9 @@ pub trait Kv: Clone + Send + Sync + 'static {
 pub(crate) mod fake {
     //! An in-memory key-value store with injectable bugs, for testing the checkers.
 
-    use std::{
-        collections::BTreeMap,
-        sync::{Arc, Mutex},
-    };
+    use std::{collections::BTreeMap, sync::Arc};
+
+    use types::sync::Mutex;
 
     use super::*;
 
@@ -142,7 +141,7 @@ pub(crate) mod fake {
         }
 
         fn write(&self, key: Bytes, value: Option<Bytes>) -> CallResult<()> {
-            let mut state = self.state.lock().unwrap();
+            let mut state = self.state.lock();
             state.calls += 1;
             state.deletes += u64::from(value.is_none());
             let dropped = match self.fault {
@@ -170,7 +169,7 @@ pub(crate) mod fake {
     impl Kv for Fake {
         async fn get(&self, key: Bytes) -> CallResult<Option<Bytes>> {
             tokio::task::yield_now().await;
-            let mut state = self.state.lock().unwrap();
+            let mut state = self.state.lock();
             state.gets += 1;
             if self.fault == Fault::ReadsStale && state.gets.is_multiple_of(20) {
                 return Ok(state.before.get(&key).cloned().flatten());
@@ -195,7 +194,7 @@ pub(crate) mod fake {
             value: Bytes,
         ) -> CallResult<Swapped> {
             tokio::task::yield_now().await;
-            let mut state = self.state.lock().unwrap();
+            let mut state = self.state.lock();
             let found = state.data.get(&key).cloned();
             if self.fault == Fault::SwapsBlindly {
                 state.data.insert(key, value);
@@ -210,20 +209,20 @@ pub(crate) mod fake {
         }
 
         async fn scan(&self, start: Bytes, limit: u32) -> CallResult<Vec<(Bytes, Bytes)>> {
-            let state = self.state.lock().unwrap();
+            let state = self.state.lock();
             let skipped = usize::from(self.fault == Fault::OmitsScanKeys);
             let pairs = state.data.range(start..).skip(skipped).take(limit as usize);
             Ok(pairs.map(|(key, value)| (key.clone(), value.clone())).collect())
         }
 
         async fn timestamp(&self) -> CallResult<u64> {
-            let mut state = self.state.lock().unwrap();
+            let mut state = self.state.lock();
             state.clock += u64::from(self.fault != Fault::RepeatsTimestamps || state.clock == 0);
             Ok(state.clock)
         }
 
         async fn id(&self) -> CallResult<u64> {
-            let mut state = self.state.lock().unwrap();
+            let mut state = self.state.lock();
             state.ids += 1;
             Ok(if self.fault == Fault::RepeatsIds { state.ids % 5 } else { state.ids })
         }

@@ -4,13 +4,10 @@
 //! time: if a request starts after another request has returned, it must get a higher timestamp.
 //! These guarantees span restarts and leader changes, so one [`Monitor`] serves a whole run.
 
-use std::{
-    collections::HashSet,
-    fmt,
-    sync::{Arc, Mutex, MutexGuard},
-};
+use std::{collections::HashSet, fmt, sync::Arc};
 
 use bytes::Bytes;
+use types::sync::{Mutex, MutexGuard};
 
 use crate::kv::CallResult;
 
@@ -72,17 +69,17 @@ pub struct Monitor {
 impl Monitor {
     /// Records a violation.
     pub fn report(&self, violation: Violation) {
-        self.violations.lock().expect("mutex poisoned").push(violation);
+        self.violations.lock().push(violation);
     }
 
     /// Returns the violations recorded so far.
     pub fn violations(&self) -> Vec<Violation> {
-        self.violations.lock().expect("mutex poisoned").clone()
+        self.violations.lock().clone()
     }
 
     /// Locks the record of issued IDs and timestamps. Do not hold the guard across an `.await`.
     pub fn oracle(&self) -> MutexGuard<'_, Oracle> {
-        self.oracle.lock().expect("mutex poisoned")
+        self.oracle.lock()
     }
 
     /// Awaits a timestamp and checks it against all earlier timestamps.

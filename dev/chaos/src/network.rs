@@ -7,12 +7,7 @@
 //!
 //! Data within a connection is never lost, modified or reordered.
 
-use std::{
-    collections::BTreeMap,
-    net::SocketAddr,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 
 use anyhow::Context;
 use tokio::{
@@ -24,6 +19,7 @@ use tokio::{
     sync::watch,
     task::JoinSet,
 };
+use types::sync::Mutex;
 
 use crate::cluster::{Cluster, NodeId};
 
@@ -80,7 +76,7 @@ impl Network {
     /// Updates the process IDs used to identify the source of a connection. Must be called after
     /// starting a node.
     pub fn update_pids(&self, cluster: &Cluster) {
-        *self.processes.lock().expect("mutex poisoned") = cluster.pids();
+        *self.processes.lock() = cluster.pids();
     }
 
     /// Sets the state of the link from `from` to `to`.
@@ -122,7 +118,7 @@ impl Proxy {
     }
 
     async fn connect(mut self, inbound: TcpStream, peer: SocketAddr) {
-        let processes = self.processes.lock().expect("mutex poisoned").clone();
+        let processes = self.processes.lock().clone();
         let from = source_node(peer.port(), &processes).unwrap_or(NodeId::Client);
         wait_for_link(&mut self.links, from, self.to).await;
         // If the node refuses the connection, close the incoming connection too.

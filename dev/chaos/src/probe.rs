@@ -5,13 +5,11 @@
 //! success before the fault. The gap is measured at the client, so it includes reconnects and
 //! leader discovery.
 
-use std::{
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use tokio::{sync::watch, task::JoinSet, time::Instant};
+use types::sync::Mutex;
 
 use crate::{
     kv::{CallResult, Kv},
@@ -75,7 +73,7 @@ impl Probe {
                 loop {
                     let started = Instant::now();
                     if request(client.clone()).await.is_ok() {
-                        successes.lock().expect("mutex poisoned").push(Instant::now());
+                        successes.lock().push(Instant::now());
                         change.send_modify(|last| *last = (*last).max(Some(started)));
                     }
                     tokio::time::sleep(PROBE_INTERVAL).await;
@@ -86,14 +84,14 @@ impl Probe {
 
     /// Starts a new measurement window, discarding all successes except the latest.
     pub fn open_window(&self) {
-        let mut successes = self.successes.lock().expect("mutex poisoned");
+        let mut successes = self.successes.lock();
         let old = successes.len().saturating_sub(1);
         successes.drain(..old);
     }
 
     /// Returns the longest interval without a success in the current window, up to now.
     pub fn longest_gap(&self) -> Duration {
-        let successes = self.successes.lock().expect("mutex poisoned");
+        let successes = self.successes.lock();
         longest(&successes, Instant::now())
     }
 

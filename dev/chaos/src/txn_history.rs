@@ -4,13 +4,11 @@
 //! the value. `check::transactions` checks snapshot isolation. This module adds the value encoding,
 //! the check that the total balance is constant, and transaction counts for the report.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use check::transactions::{CheckResult, Key, NO_WRITER, Transactions, Writer};
+use types::sync::{Mutex, MutexGuard};
 
 use crate::{
     kv::Failure,
@@ -98,7 +96,7 @@ impl TxnRecorder {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("history mutex poisoned")
+        self.state.lock()
     }
 
     /// Returns the highest acknowledged commit timestamp. A timestamp requested after this call

@@ -75,10 +75,9 @@ pub trait Txn: Send + Sync + 'static {
 pub(crate) mod fake {
     //! An in-memory transactional store with injectable bugs, for testing the checker.
 
-    use std::{
-        collections::BTreeMap,
-        sync::{Arc, Mutex, MutexGuard},
-    };
+    use std::{collections::BTreeMap, sync::Arc};
+
+    use types::sync::{Mutex, MutexGuard};
 
     use super::*;
     use crate::kv::Failure;
@@ -137,7 +136,7 @@ pub(crate) mod fake {
         }
 
         fn state(&self) -> MutexGuard<'_, State> {
-            self.state.lock().unwrap()
+            self.state.lock()
         }
     }
 

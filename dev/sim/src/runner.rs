@@ -7,7 +7,7 @@ use std::{
     collections::BTreeMap,
     panic::{AssertUnwindSafe, catch_unwind},
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     thread,
@@ -15,6 +15,7 @@ use std::{
 };
 
 use runtime::{Clock, real::RealClock};
+use types::sync::Mutex;
 
 use crate::{
     checker::{Verdict, Violation},
@@ -255,7 +256,7 @@ pub fn run<S: Simulation>(seeds: Seeds, settings: Settings, threads: usize) -> T
                 failed.fetch_add(u64::from(run.violation.is_some()), Ordering::Relaxed);
                 let busy = clock.monotonic().saturating_sub(started_at);
                 let replay = replay_command::<S>(run.seed, &settings);
-                totals.lock().unwrap_or_else(PoisonError::into_inner).add(run, replay, busy);
+                totals.lock().add(run, replay, busy);
             }
         };
         runtime::task::spawn(&format!("seeds-{number}"), body).expect("worker thread should spawn")
@@ -264,7 +265,7 @@ pub fn run<S: Simulation>(seeds: Seeds, settings: Settings, threads: usize) -> T
     for worker in workers {
         worker.join().expect("worker should catch panics in the code under test");
     }
-    let totals = std::mem::take(&mut *totals.lock().unwrap_or_else(PoisonError::into_inner));
+    let totals = std::mem::take(&mut *totals.lock());
     totals.with_elapsed(clock.monotonic())
 }
 

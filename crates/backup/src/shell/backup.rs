@@ -2,10 +2,7 @@
 
 use std::{
     collections::BTreeSet,
-    sync::{
-        Mutex, MutexGuard,
-        atomic::{AtomicUsize, Ordering},
-    },
+    sync::atomic::{AtomicUsize, Ordering},
     time::Duration,
 };
 
@@ -13,7 +10,10 @@ use client::{Client, ExpiringPair, KeyLayout, Pair};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use runtime::{Clock as _, real::RealClock};
 use tokio::time::{Instant, sleep};
-use types::{ApiMode, Bytes, KeyMode, KeyRange};
+use types::{
+    ApiMode, Bytes, KeyMode, KeyRange,
+    sync::{Mutex, MutexGuard},
+};
 
 use super::{
     Progress, Repository,
@@ -242,7 +242,7 @@ pub(super) struct Run<'a> {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().expect("mutex poisoned")
+    mutex.lock()
 }
 
 impl Run<'_> {

@@ -8,10 +8,7 @@
 //! conflicts with the first attempt. After any failure, the owner therefore reads the object and
 //! checks for its own token.
 
-use std::{
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use object_store::{
     Error as StoreError, ObjectStore, ObjectStoreExt as _, PutMode, Result, UpdateVersion,
@@ -22,6 +19,7 @@ use tokio::{
     task::AbortHandle,
     time::{Instant, sleep, timeout},
 };
+use types::sync::Mutex;
 
 /// How long a lease stays valid without a renewal.
 pub(super) const LEASE: Duration = Duration::from_secs(120);
@@ -133,7 +131,7 @@ impl Lease {
     /// Renews the lease in the background until another process takes it over. Publishes the time
     /// of each renewal in `renewed`.
     pub(super) fn keep_alive(self, mut owned: OwnedVersion, renewed: LastRenewal) -> RenewalGuard {
-        let publish = move |sent_at| *renewed.lock().expect("mutex poisoned") = sent_at;
+        let publish = move |sent_at| *renewed.lock() = sent_at;
         publish(Some(owned.sent_at));
         let task = tokio::spawn(async move {
             loop {

@@ -68,7 +68,7 @@ impl ObjectStorage {
         F: Future<Output = object_store::Result<T>>,
     {
         let written = retrying(limit, || async {
-            let renewed = *self.renewed.lock().expect("mutex poisoned");
+            let renewed = *self.renewed.lock();
             if renewed.is_none_or(|since| since.elapsed() >= WRITE_WINDOW) {
                 return Ok(false);
             }
@@ -223,7 +223,7 @@ impl Storage for ObjectStorage {
         async move {
             // If the delete fails, the next writer takes over the lock when the lease expires.
             let _ = self.remove(LOCK).await;
-            *self.renewed.lock().expect("mutex poisoned") = None;
+            *self.renewed.lock() = None;
         }
         .boxed()
     }

@@ -4,13 +4,14 @@
 use std::{
     collections::HashMap,
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicUsize, Ordering},
     },
     time::Duration,
 };
 
 use tls::Security;
+use types::sync::Mutex;
 
 use super::{commands::Connection, dial::Dialer};
 
@@ -67,7 +68,7 @@ impl Connections {
     }
 
     fn pool(&self, address: &Arc<str>) -> Result<Arc<Pool>, String> {
-        let mut stores = self.stores.lock().expect("connection pool mutex poisoned");
+        let mut stores = self.stores.lock();
         match stores.get(address) {
             Some(pool) => Ok(Arc::clone(pool)),
             None => {
@@ -100,7 +101,7 @@ mod tests {
             connections.get(&address).unwrap();
             connections.background(&address).unwrap();
         }
-        let stores = connections.stores.lock().unwrap();
+        let stores = connections.stores.lock();
         assert_eq!((stores.len(), stores[&address].connections.len()), (1, 2));
         assert_eq!(stores[&address].next.load(Ordering::Relaxed), 5);
     }

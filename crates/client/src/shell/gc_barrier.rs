@@ -6,7 +6,7 @@
 //! clients of a process share the thread, which starts with the first transaction.
 
 use std::{
-    sync::{Arc, LazyLock, Mutex, MutexGuard},
+    sync::{Arc, LazyLock},
     time::Duration,
 };
 
@@ -17,7 +17,10 @@ use tokio::{
     runtime::{Builder, Handle},
     time::{Instant, sleep},
 };
-use types::{Code, TimeStamp};
+use types::{
+    Code, TimeStamp,
+    sync::{Mutex, MutexGuard},
+};
 
 use super::{random_seed, scheduler::Scheduler};
 use crate::{
@@ -35,8 +38,8 @@ static BACKGROUND: LazyLock<Option<Handle>> = LazyLock::new(|| {
     // Pass the runtime only to a running thread, because dropping it here would panic.
     let (sender, receiver) = std::sync::mpsc::channel::<tokio::runtime::Runtime>();
     let _ = std::thread::Builder::new().name("gc-barrier".to_owned()).spawn(move || {
-        for runtime in receiver.iter() {
-            runtime.block_on(std::future::pending());
+        if let Ok(runtime) = receiver.recv() {
+            runtime.block_on(std::future::pending::<()>());
         }
     });
     sender.send(runtime).map_err(|unsent| unsent.0.shutdown_background()).ok()?;
@@ -95,7 +98,7 @@ impl BarrierKeeper {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("GC barrier mutex poisoned")
+        self.state.lock()
     }
 
     /// Maintains the barrier until no transaction or snapshot is open.

@@ -10,15 +10,12 @@
 //! acknowledges packets even when the client or the store is busy. With application-level pings, a
 //! busy client could mistake a delayed response for a dead store.
 
-use std::{
-    io,
-    sync::{Arc, Mutex, MutexGuard},
-    time::Duration,
-};
+use std::{io, sync::Arc, time::Duration};
 
 use socket2::{SockRef, TcpKeepalive};
 use tls::Stream;
 use tokio::time::{Instant, timeout};
+use types::sync::{Mutex, MutexGuard};
 
 /// How long a caller initially waits for a connection. Connecting takes about a millisecond within
 /// a data centre, and up to half a second across the world.
@@ -65,7 +62,7 @@ impl Liveness {
     }
 
     fn wait_limit(&self) -> MutexGuard<'_, Option<Duration>> {
-        self.wait_limit.lock().expect("liveness mutex poisoned")
+        self.wait_limit.lock()
     }
 
     /// Awaits `connecting` for up to the current wait limit. A slower attempt continues in the

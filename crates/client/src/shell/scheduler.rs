@@ -15,7 +15,7 @@ use std::{
     collections::{HashMap, HashSet},
     future::Future,
     pin::Pin,
-    sync::{Arc, Mutex, MutexGuard, OnceLock},
+    sync::{Arc, OnceLock},
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -36,7 +36,11 @@ use proto::{
 use tls::Security;
 use tokio::{sync::OnceCell, time::Instant};
 use tonic::{Code as GrpcCode, Response, Status, transport::Channel};
-use types::{ApiMode, ClusterId, Code, KeyMode, typed::address};
+use types::{
+    ApiMode, ClusterId, Code, KeyMode,
+    sync::{Mutex, MutexGuard},
+    typed::address,
+};
 
 use super::{
     ClusterState,
@@ -358,7 +362,7 @@ impl Scheduler {
     }
 
     fn members(&self) -> MutexGuard<'_, Members> {
-        self.members.lock().expect("scheduler members mutex poisoned")
+        self.members.lock()
     }
 
     /// Returns the member addresses to try, in order of preference.

@@ -1,13 +1,10 @@
 //! The transactional API.
 
-use std::{
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use proto::pdpb;
 use tokio::task::JoinHandle;
-use types::{Bytes, KeyRange, TimeStamp};
+use types::{Bytes, KeyRange, TimeStamp, sync::Mutex};
 
 use super::{Client, gc_barrier::Protection};
 use crate::{
@@ -191,8 +188,8 @@ impl TxnClient {
         }
     }
 
-    fn background(&self) -> std::sync::MutexGuard<'_, Vec<JoinHandle<()>>> {
-        self.background.lock().expect("background task list mutex poisoned")
+    fn background(&self) -> types::sync::MutexGuard<'_, Vec<JoinHandle<()>>> {
+        self.background.lock()
     }
 
     /// Runs a cleanup command, if any, in a background task.

@@ -4,7 +4,7 @@
 use std::{
     collections::{BTreeMap, VecDeque},
     sync::{
-        Arc, Mutex, MutexGuard,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -29,7 +29,10 @@ use tokio::{
 };
 use tokio_stream::{StreamExt as _, wrappers::TcpListenerStream};
 use tonic::{Request, Response, Status, transport::Server};
-use types::{ApiMode, Bytes, KeyMode};
+use types::{
+    ApiMode, Bytes, KeyMode,
+    sync::{Mutex, MutexGuard},
+};
 
 pub(crate) const CLUSTER_ID: u64 = 77;
 
@@ -104,7 +107,7 @@ impl Cluster {
         let mut running = Vec::new();
         for _ in 0..schedulers {
             let (listener, address) = listen();
-            world.lock().unwrap().schedulers.push(address.to_string());
+            world.lock().schedulers.push(address.to_string());
             let scheduler =
                 Scheduler { world: world.clone(), timestamp_requests: timestamp_requests.clone() };
             let router = Server::builder()
@@ -115,7 +118,7 @@ impl Cluster {
         let mut serving = BTreeMap::new();
         for id in 1..=stores {
             let (listener, address) = listen();
-            world.lock().unwrap().stores.insert(id, address.to_string());
+            world.lock().stores.insert(id, address.to_string());
             let service = TikvServer::new(Store { id, world: world.clone() })
                 .max_decoding_message_size(16 << 20);
             serving.insert(id, serve(listener, Server::builder().add_service(service)));
@@ -127,13 +130,13 @@ impl Cluster {
                 peers: (1..=stores).map(|store| peer(1, store)).collect(),
                 ..Default::default()
             };
-            world.lock().unwrap().regions.push((region, 1));
+            world.lock().regions.push((region, 1));
         }
         Cluster { world, timestamp_requests, schedulers: running, stores: Mutex::new(serving) }
     }
 
     fn world(&self) -> MutexGuard<'_, MockState> {
-        self.world.lock().unwrap()
+        self.world.lock()
     }
 
     pub(crate) fn endpoints(&self) -> Vec<String> {
@@ -212,14 +215,14 @@ impl Cluster {
     }
 
     pub(crate) async fn kill_store(&self, store: u64) {
-        let runtime = self.stores.lock().unwrap().remove(&store);
+        let runtime = self.stores.lock().remove(&store);
         kill(runtime).await;
     }
 }
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        let stores = std::mem::take(&mut *self.stores.lock().unwrap());
+        let stores = std::mem::take(&mut *self.stores.lock());
         self.schedulers
             .drain(..)
             .flatten()
@@ -266,7 +269,7 @@ struct Scheduler {
 
 impl Scheduler {
     fn header(&self) -> Option<pdpb::ResponseHeader> {
-        let error = self.world.lock().unwrap().stores.is_empty().then(|| pdpb::Error {
+        let error = self.world.lock().stores.is_empty().then(|| pdpb::Error {
             r#type: pdpb::ErrorType::NotBootstrapped.into(),
             message: "no store has joined".to_owned(),
         });
@@ -298,7 +301,7 @@ impl Pd for Scheduler {
         &self,
         _: Request<pdpb::GetMembersRequest>,
     ) -> RpcResult<pdpb::GetMembersResponse> {
-        let urls = self.world.lock().unwrap().schedulers.clone();
+        let urls = self.world.lock().schedulers.clone();
         let member = |(id, url): (usize, String)| pdpb::Member {
             name: format!("pd-{id}"),
             member_id: id as u64 + 1,
@@ -322,7 +325,7 @@ impl Pd for Scheduler {
         let request = request.into_inner();
         Scheduler::check(request.header.as_ref())?;
         let header = self.header();
-        let world = self.world.lock().unwrap();
+        let world = self.world.lock();
         let found = world.regions.iter().find(|(region, _)| contains(region, &request.region_key));
         Ok(Response::new(pdpb::GetRegionResponse { header, ..self.region(found) }))
     }
@@ -333,7 +336,7 @@ impl Pd for Scheduler {
     ) -> RpcResult<pdpb::GetRegionResponse> {
         let request = request.into_inner();
         let header = self.header();
-        let world = self.world.lock().unwrap();
+        let world = self.world.lock();
         let before = world
             .regions
             .iter()
@@ -347,7 +350,7 @@ impl Pd for Scheduler {
         _: Request<pdpb::ScanRegionsRequest>,
     ) -> RpcResult<pdpb::ScanRegionsResponse> {
         let header = self.header();
-        let world = self.world.lock().unwrap();
+        let world = self.world.lock();
         let regions = world.regions.iter().map(|(region, leader)| pdpb::Region {
             region: Some(region.clone()),
             leader: Some(peer(region.id, *leader)),
@@ -366,7 +369,7 @@ impl Pd for Scheduler {
     ) -> RpcResult<pdpb::GetStoreResponse> {
         let id = request.into_inner().store_id;
         let header = self.header();
-        let address = self.world.lock().unwrap().stores.get(&id).cloned();
+        let address = self.world.lock().stores.get(&id).cloned();
         Ok(Response::new(pdpb::GetStoreResponse {
             header,
             store: address.map(|address| metapb::Store { id, address, ..Default::default() }),
@@ -379,7 +382,7 @@ impl Pd for Scheduler {
         _: Request<pdpb::GetAllStoresRequest>,
     ) -> RpcResult<pdpb::GetAllStoresResponse> {
         let header = self.header();
-        let stores = self.world.lock().unwrap().stores.clone();
+        let stores = self.world.lock().stores.clone();
         let store = |(id, address)| metapb::Store { id, address, ..Default::default() };
         Ok(Response::new(pdpb::GetAllStoresResponse {
             header,
@@ -402,12 +405,12 @@ impl Pd for Scheduler {
         let world = self.world.clone();
         let requests = self.timestamp_requests.clone();
         let (alive, mut broken) = tokio::sync::watch::channel(());
-        world.lock().unwrap().streams.push(alive);
+        world.lock().streams.push(alive);
         let responses = request.into_inner().map(move |request| {
             let request = request?;
             Scheduler::check(request.header.as_ref())?;
             requests.fetch_add(1, Ordering::Relaxed);
-            let mut world = world.lock().unwrap();
+            let mut world = world.lock();
             world.last_timestamp += i64::from(request.count);
             let timestamp =
                 pdpb::Timestamp { physical: 1000, logical: world.last_timestamp, suffix_bits: 0 };
@@ -424,7 +427,7 @@ impl Placement for Scheduler {
         &self,
         _: Request<internal::GetClusterStateRequest>,
     ) -> RpcResult<internal::GetClusterStateResponse> {
-        let Some((api_mode, key_mode)) = self.world.lock().unwrap().state else {
+        let Some((api_mode, key_mode)) = self.world.lock().state else {
             return Err(Status::unimplemented("PD does not implement GetClusterState"));
         };
         let api_mode = match api_mode {
@@ -462,7 +465,7 @@ impl Store {
     /// Validates the request context as a real store would. The returned guard must not be held
     /// across an await.
     fn admit(&self, context: Option<&pb::Context>) -> Result<Admitted<'_>, Status> {
-        let mut world = self.world.lock().unwrap();
+        let mut world = self.world.lock();
         *world.requests.entry(self.id).or_default() += 1;
         let context = context.cloned().unwrap_or_default();
         world.last_context = context.clone();
@@ -585,7 +588,7 @@ impl Tikv for Store {
             let mut messages = request.into_inner();
             while let Some(Ok(message)) = messages.next().await {
                 let message = message.decode().unwrap();
-                store.world.lock().unwrap().messages += 1;
+                store.world.lock().messages += 1;
                 for (id, request) in message.request_ids.into_iter().zip(message.requests) {
                     let response =
                         store.command(request.cmd).await.map(|cmd| BatchCommandsResponse {

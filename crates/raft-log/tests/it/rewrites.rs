@@ -5,14 +5,14 @@ use std::{
     fmt, io,
     path::{Path, PathBuf},
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
 };
 
 use raft_log::{LogBatch, RaftLog};
 use runtime::{File, Fs, fs::FileLock, sim::SimFs};
-use types::Bytes;
+use types::{Bytes, sync::Mutex};
 
 use crate::model::{Model, Op, batch, dir, entries, open, small};
 
@@ -31,11 +31,11 @@ struct HookSlot(Arc<Mutex<Option<(IoPoint, Hook)>>>);
 
 impl HookSlot {
     fn set(&self, point: IoPoint, hook: Hook) {
-        *self.0.lock().unwrap() = Some((point, hook));
+        *self.0.lock() = Some((point, hook));
     }
 
     fn fire(&self, current: IoPoint) {
-        let hook = self.0.lock().unwrap().take_if(|(point, _)| *point == current);
+        let hook = self.0.lock().take_if(|(point, _)| *point == current);
         if let Some((_, hook)) = hook {
             hook();
         }

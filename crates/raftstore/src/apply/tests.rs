@@ -1,15 +1,14 @@
 //! Tests that a region's GC safe point is persisted, and that split children and snapshots inherit
 //! it.
 
-use std::{
-    path::Path,
-    sync::{Arc, Mutex},
-};
+use std::{path::Path, sync::Arc};
 
 use engine::{Engine, MemoryEngine, WriteBatch};
 use raft::{Entry, EntryKind};
 use runtime::{Fs, sim::SimFs};
-use types::{Bytes, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId, TimeStamp};
+use types::{
+    Bytes, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId, TimeStamp, sync::Mutex,
+};
 
 use super::{Applier, Changes, StateMachine, Task};
 use crate::{
@@ -33,7 +32,7 @@ impl StateMachine for SafePointMachine {
     }
 
     fn before_install(&mut self, safe_point: TimeStamp) {
-        self.0.lock().unwrap().push(safe_point);
+        self.0.lock().push(safe_point);
     }
 }
 
@@ -142,5 +141,5 @@ fn snapshot_install_restores_and_reports_safe_point() {
     let applied = generated.applied;
     receiver.apply(vec![Task::Install { peer_id: LOCAL_PEER, region, applied, source }]).unwrap();
     assert_eq!(safe_point(&engine, 1), 20);
-    assert_eq!(*installed.0.lock().unwrap(), [TimeStamp(20)]);
+    assert_eq!(*installed.0.lock(), [TimeStamp(20)]);
 }

@@ -3,11 +3,14 @@
 //! The poll thread applies small batches inline. To preserve the submission order, it does so only
 //! while the apply thread has no outstanding work.
 
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::Arc;
 
 use raft::Entry;
 use runtime::Clock;
-use types::{Histogram, PeerId};
+use types::{
+    Histogram, PeerId,
+    sync::{Condvar, Mutex},
+};
 
 use super::inbox::{Inbox, InboxItem};
 use crate::{
@@ -111,24 +114,24 @@ impl<M: StateMachine> ApplyWorker<M> {
         };
         let start = self.clock.monotonic();
         let tasks = work.into_iter().map(task).collect::<Result<Vec<Task>>>()?;
-        let applied = self.applier.lock().unwrap_or_else(PoisonError::into_inner).apply(tasks);
+        let applied = self.applier.lock().apply(tasks);
         let elapsed = self.clock.monotonic().saturating_sub(start);
         let micros = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
-        self.durations.lock().unwrap_or_else(PoisonError::into_inner).add(micros);
+        self.durations.lock().add(micros);
         applied
     }
 
     /// Queues `work` for the apply thread, which delivers one [`Input::Applied`] for each batch
     /// that it dequeues.
     pub(super) fn submit(&self, work: Vec<Work>) {
-        let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut queue = self.queue.lock();
         queue.work.extend(work);
         drop(queue);
         self.condvar.notify_one();
     }
 
     pub(super) fn stop(&self) {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner).stop = true;
+        self.queue.lock().stop = true;
         self.condvar.notify_one();
     }
 
@@ -136,9 +139,9 @@ impl<M: StateMachine> ApplyWorker<M> {
     pub(super) fn run<W>(&self, inbox: &Arc<Inbox<M::Response, W>>) {
         loop {
             let work = {
-                let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut queue = self.queue.lock();
                 while queue.work.is_empty() && !queue.stop {
-                    queue = self.condvar.wait(queue).unwrap_or_else(PoisonError::into_inner);
+                    queue = self.condvar.wait(queue);
                 }
                 if queue.stop {
                     return;

@@ -1,11 +1,10 @@
 //! The thread-safe handle through which callers submit requests to a store.
 
-use std::{
-    fmt,
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::{fmt, sync::Arc};
 
-use types::{Histogram, KeyRange, PeerId, Region, RegionEpoch, RegionId, StoreId, TimeStamp};
+use types::{
+    Histogram, KeyRange, PeerId, Region, RegionEpoch, RegionId, StoreId, TimeStamp, sync::Mutex,
+};
 
 use super::{
     Inbox as InboxTrait, Views, Waiter,
@@ -102,12 +101,12 @@ impl<A: Send + 'static, W: Waiter<A>> StoreHandle<A, W> {
 
     /// Returns the Raft log fsync statistics.
     pub fn log_syncs(&self) -> LogSyncs {
-        self.syncs.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.syncs.lock().clone()
     }
 
     /// Returns a histogram of apply durations, in microseconds.
     pub fn apply_micros(&self) -> Histogram<24> {
-        *self.applies.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.applies.lock()
     }
 
     /// Returns the fatal error that stopped the store, if any.

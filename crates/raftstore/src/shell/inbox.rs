@@ -1,15 +1,14 @@
 //! The poll thread's inbox. Requests and Raft messages are bounded, but results from the store's
 //! own threads are always accepted.
 
-use std::{
-    collections::VecDeque,
-    sync::{Mutex, MutexGuard, OnceLock, PoisonError},
-    time::Duration,
-};
+use std::{collections::VecDeque, sync::OnceLock, time::Duration};
 
 use raft::MessageBody as RaftBody;
 use runtime::Notifier;
-use types::{RegionError, limits};
+use types::{
+    RegionError, limits,
+    sync::{Mutex, MutexGuard},
+};
 
 use crate::{
     StoreConfig,
@@ -216,7 +215,7 @@ impl<A, W> Inbox<A, W> {
 
     fn queue(&self) -> MutexGuard<'_, Queue<A, W>> {
         // Poisoning can be ignored, because no code panics while the queue is inconsistent.
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+        self.queue.lock()
     }
 }
 

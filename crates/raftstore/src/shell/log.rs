@@ -5,11 +5,14 @@
 //! An idle poll thread fsyncs the log inline. It does so only while the log writer is free, so the
 //! two threads never block each other.
 
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use raft_log::{RaftLog, RaftLogWriter, Ticket};
 use runtime::Clock;
-use types::Histogram;
+use types::{
+    Histogram,
+    sync::{Condvar, Mutex, MutexGuard},
+};
 
 use super::inbox::{Inbox, InboxItem};
 use crate::store::Input;
@@ -73,7 +76,7 @@ impl LogWriter {
         let start = self.clock.monotonic();
         let ticket = writer.sync()?;
         let elapsed = self.clock.monotonic().saturating_sub(start);
-        let mut stats = self.stats.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut stats = self.stats.lock();
         let previously_appended = std::mem::replace(&mut stats.appended, appended);
         stats.entries.add(appended.saturating_sub(previously_appended));
         stats.micros.add(u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX));
@@ -97,7 +100,7 @@ impl LogWriter {
     }
 
     fn request(&self, change: impl FnOnce(&mut Requests)) {
-        change(&mut self.requests.lock().unwrap_or_else(PoisonError::into_inner));
+        change(&mut self.requests.lock());
         self.condvar.notify_one();
     }
 
@@ -120,7 +123,7 @@ impl LogWriter {
     }
 
     fn writer(&self) -> MutexGuard<'_, RaftLogWriter> {
-        self.writer.lock().unwrap_or_else(PoisonError::into_inner)
+        self.writer.lock()
     }
 
     /// Runs the log thread until it is stopped or fails.
@@ -128,9 +131,9 @@ impl LogWriter {
         let report = |ticket| inbox.push_unbounded(InboxItem::Input(Input::LogSynced(ticket)));
         loop {
             let requests = {
-                let mut requests = self.requests.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut requests = self.requests.lock();
                 while !requests.sync && !requests.maintain && !requests.stop {
-                    requests = self.condvar.wait(requests).unwrap_or_else(PoisonError::into_inner);
+                    requests = self.condvar.wait(requests);
                 }
                 std::mem::take(&mut *requests)
             };
@@ -144,7 +147,7 @@ impl LogWriter {
             };
             match result {
                 Ok(more) => {
-                    let requests = self.requests.lock().unwrap_or_else(PoisonError::into_inner);
+                    let requests = self.requests.lock();
                     if more && !requests.sync && !requests.stop {
                         drop(requests);
                         self.request(|requests| requests.maintain = true);

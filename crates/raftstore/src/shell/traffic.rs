@@ -7,13 +7,16 @@
 use std::{
     mem,
     sync::{
-        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
+        Arc, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 
 use runtime::Clock;
-use types::{Bytes, Region, RegionId, key, limits};
+use types::{
+    Bytes, Region, RegionId, key, limits,
+    sync::{Mutex, MutexGuard},
+};
 
 use super::{KeyEncodingFn, Views};
 use crate::{
@@ -151,7 +154,7 @@ impl Views {
 impl Counters {
     fn add_sample(&self, bytes: usize, sample: impl FnOnce() -> Option<(Bytes, Bytes)>) {
         // Skip the sample rather than wait for the lock.
-        let Ok(mut samples) = self.samples.try_lock() else { return };
+        let Some(mut samples) = self.samples.try_lock() else { return };
         if samples.len() < SAMPLES_MAX
             && let Some((first, last)) = sample()
             && first.len().max(last.len()) <= key::encoded_len(limits::KEY_BYTES_MAX)
@@ -257,7 +260,7 @@ fn scramble(number: u64) -> u64 {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }
 
 #[cfg(test)]

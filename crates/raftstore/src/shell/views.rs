@@ -10,7 +10,7 @@ use std::{
     fmt,
     ops::Bound::{Included, Unbounded},
     sync::{
-        Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -19,7 +19,11 @@ use std::{
 use arc_swap::ArcSwap;
 use runtime::Clock;
 use rustc_hash::FxHashMap;
-use types::{Bytes, KeyRange, PeerId, Region, RegionId, TimeStamp, marks::mutant};
+use types::{
+    Bytes, KeyRange, PeerId, Region, RegionId, TimeStamp,
+    marks::mutant,
+    sync::{RwLock, RwLockReadGuard, RwLockWriteGuard},
+};
 
 use super::traffic::{LazyCounters, StoreCounters};
 use crate::{Lease, PeerView, admin::split::split_successors};
@@ -292,11 +296,11 @@ impl Views {
     }
 
     fn read(&self) -> RwLockReadGuard<'_, Slots> {
-        self.slots.read().unwrap_or_else(PoisonError::into_inner)
+        self.slots.read()
     }
 
     fn write(&self) -> RwLockWriteGuard<'_, Slots> {
-        self.slots.write().unwrap_or_else(PoisonError::into_inner)
+        self.slots.write()
     }
 
     fn expires_at(&self, lease: Lease, ticks: &TickTimes) -> u64 {

@@ -5,7 +5,7 @@ use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
     sync::{
-        Arc, Mutex, Weak,
+        Arc, Weak,
         mpsc::{Receiver, Sender, channel},
     },
     task::Waker,
@@ -25,7 +25,7 @@ use raftstore::{
 use runtime::{Fs, Rng, real::RealClock, sim::SimFs};
 use types::{
     Bytes, Cf, KeyRange, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionError, RegionId,
-    StoreId, TimeStamp,
+    StoreId, TimeStamp, sync::Mutex,
 };
 
 type OldValue = Option<Bytes>;
@@ -61,7 +61,7 @@ struct Network {
 
 impl Network {
     fn inbox(&self, store: StoreId) -> Option<(Arc<Handle>, SimFs)> {
-        let stores = self.stores.lock().unwrap();
+        let stores = self.stores.lock();
         let (handle, fs) = stores.get(&store)?;
         Some((handle.upgrade()?, fs.clone()))
     }
@@ -196,13 +196,13 @@ impl Cluster {
         };
         let shell = StoreShell::start(options, parts).unwrap();
         let handle = Arc::new(shell.handle().clone());
-        self.network.stores.lock().unwrap().insert(id, (Arc::downgrade(&handle), fs));
+        self.network.stores.lock().insert(id, (Arc::downgrade(&handle), fs));
         self.nodes.insert(id, Node { shell, handle, engine });
     }
 
     fn stop(&mut self, id: StoreId) {
         let Node { shell, handle, .. } = self.nodes.remove(&id).unwrap();
-        self.network.stores.lock().unwrap().remove(&id);
+        self.network.stores.lock().remove(&id);
         drop(handle);
         shell.stop();
     }

@@ -10,7 +10,7 @@
 use std::{
     fmt,
     pin::Pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     task::{Context, Poll},
     time::Duration,
 };
@@ -21,6 +21,7 @@ use tokio::{
     task::JoinSet,
     time::Instant,
 };
+use types::sync::{Mutex, MutexGuard};
 
 /// A connection returns to the main runtime after this long without a large request.
 const COOLDOWN: Duration = Duration::from_secs(1);
@@ -115,8 +116,7 @@ impl Threads {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // Poisoning is harmless, because no panic can leave the state partially updated.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

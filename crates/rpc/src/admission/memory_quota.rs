@@ -13,7 +13,7 @@ mod responses;
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Weak},
     time::Duration,
 };
 
@@ -21,7 +21,10 @@ use budget::Budget;
 use responses::Unsent;
 use storage::Error;
 use tokio::{sync::oneshot, time::timeout};
-use types::{Bytes, RegionError, limits};
+use types::{
+    Bytes, RegionError, limits,
+    sync::{Mutex, MutexGuard},
+};
 
 pub use requests::request_quota;
 pub use resident::has_memory_for_regions;
@@ -184,8 +187,7 @@ impl MemoryQuota {
     }
 
     fn shared(&self) -> MutexGuard<'_, Shared> {
-        // Poisoning is harmless, because no panic can leave the state partially updated.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
@@ -336,7 +338,7 @@ impl SharedReservation {
     }
 
     fn state(&self) -> MutexGuard<'_, SharedReservationState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -16,7 +16,7 @@ use std::{
     future::{Ready, ready},
     io,
     net::SocketAddr,
-    sync::{Arc, Mutex},
+    sync::Arc,
     task::{Context, Poll},
     time::Duration,
 };
@@ -33,7 +33,7 @@ use tokio::{
 };
 use tonic::{Status, body::Body};
 use tower::Service;
-use types::{ApiMode, Code, limits::HANDSHAKE_TIMEOUT};
+use types::{ApiMode, Code, limits::HANDSHAKE_TIMEOUT, sync::Mutex};
 
 use super::{listen::Phase, mux::is_grpc};
 use crate::{
@@ -407,7 +407,7 @@ struct RejectionLogState {
 
 impl RejectionLog {
     fn record(&self, from: SocketAddr, name: Option<&str>, reason: &dyn fmt::Display) {
-        let mut state = self.0.lock().expect("rejection log mutex should not be poisoned");
+        let mut state = self.0.lock();
         let now = Instant::now();
         if state.next_log_at.is_some_and(|next| now < next) {
             state.suppressed += 1;

@@ -7,12 +7,13 @@
 use std::{
     panic::AssertUnwindSafe,
     pin::Pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     task::{Context, Poll},
 };
 
 use futures_util::{FutureExt, StreamExt, stream::FuturesUnordered};
 use hyper::rt::Executor;
+use types::sync::{Mutex, MutexGuard};
 
 type Handler = Pin<Box<dyn Future<Output = ()> + Send>>;
 
@@ -24,7 +25,7 @@ pub(crate) struct Handlers {
 
 impl Handlers {
     fn started(&self) -> MutexGuard<'_, Vec<Handler>> {
-        self.started.lock().unwrap_or_else(PoisonError::into_inner)
+        self.started.lock()
     }
 }
 
@@ -107,7 +108,7 @@ mod tests {
         type Output = Vec<usize>;
 
         fn poll(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Vec<usize>> {
-            let finished = *self.finished.lock().unwrap();
+            let finished = *self.finished.lock();
             self.polls.push(finished);
             for handler in std::mem::take(&mut self.starts) {
                 self.executor.execute(handler);
@@ -148,7 +149,7 @@ mod tests {
                 let finished = finished.clone();
                 let handler: Handler = Box::pin(async move {
                     opened.await.unwrap();
-                    *finished.lock().unwrap() += 1;
+                    *finished.lock() += 1;
                 });
                 (gate, handler)
             })
@@ -172,7 +173,7 @@ mod tests {
         let counter = finished.clone();
         let handlers: Vec<Handler> = vec![
             Box::pin(async { panic!("injected panic") }),
-            Box::pin(async move { *counter.lock().unwrap() += 1 }),
+            Box::pin(async move { *counter.lock() += 1 }),
         ];
         let mut connection = connection(handlers, &finished, 2);
         let Poll::Ready(polls) = poll(&mut connection) else {

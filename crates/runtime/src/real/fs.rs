@@ -13,11 +13,14 @@ use std::{
     },
     path::{Path, PathBuf},
     process,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
 };
 
 use rustix::fs::{FlockOperation, flock};
-use types::timestamp::utc;
+use types::{
+    sync::{Mutex, MutexGuard},
+    timestamp::utc,
+};
 
 use super::RealClock;
 use crate::{Clock, File, Fs, fs::FileLock};
@@ -202,7 +205,7 @@ fn or_current_dir(dir: &Path) -> &Path {
 static HELD_LOCKS: Mutex<BTreeSet<(u64, u64)>> = Mutex::new(BTreeSet::new());
 
 fn held_locks() -> MutexGuard<'static, BTreeSet<(u64, u64)>> {
-    HELD_LOCKS.lock().unwrap_or_else(PoisonError::into_inner)
+    HELD_LOCKS.lock()
 }
 
 /// A file that this process has locked with `flock`.

@@ -1,9 +1,8 @@
 //! A simulated clock that is advanced manually.
 
-use std::{
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::time::Duration;
+
+use types::sync::{Mutex, MutexGuard};
 
 use crate::Clock;
 
@@ -40,7 +39,7 @@ impl SimClock {
     }
 
     fn readings(&self) -> MutexGuard<'_, Readings> {
-        self.readings.lock().unwrap_or_else(PoisonError::into_inner)
+        self.readings.lock()
     }
 }
 

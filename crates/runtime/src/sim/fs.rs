@@ -18,8 +18,10 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt, io,
     path::{Path, PathBuf},
-    sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
 };
+
+use types::sync::{Condvar, Mutex, MutexGuard};
 
 use super::image::{CrashMode, Image};
 use crate::{File, Fs, Rng, fs::FileLock};
@@ -168,7 +170,7 @@ impl SimFs {
     pub fn wait_for_held_sync(&self) {
         let state = self.state();
         let waited = self.disk.syncs_changed.wait_while(state, |state| state.syncs_waiting == 0);
-        drop(waited.unwrap_or_else(PoisonError::into_inner));
+        drop(waited);
     }
 
     /// Lets `operations` more operations succeed, then cuts the power during the next operation.
@@ -220,7 +222,7 @@ impl Disk {
             state.syncs_waiting += 1;
             self.syncs_changed.notify_all();
             let waited = self.syncs_changed.wait_while(state, |state| state.holds_syncs);
-            state = waited.unwrap_or_else(PoisonError::into_inner);
+            state = waited;
             state.syncs_waiting -= 1;
             state.check_power()?;
         }
@@ -441,7 +443,7 @@ fn is_root(dir: &Path) -> bool {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }
 
 struct SimFile {

@@ -6,7 +6,6 @@
 use std::{
     collections::{BTreeMap, HashMap},
     net::{Ipv4Addr, SocketAddr},
-    sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
@@ -23,7 +22,10 @@ use rpc::monitoring::health::node_security;
 use scheduler::{Scheduler, Store, StoreFilter, StoreState};
 use tonic::{Code, Response, Status, body::Body, transport::Channel};
 use tower::ServiceExt as _;
-use types::{FeatureLevel, ReplicaOverrides, StoreId};
+use types::{
+    FeatureLevel, ReplicaOverrides, StoreId,
+    sync::{Mutex, MutexGuard},
+};
 
 use crate::{
     members::{DIAL_TIMEOUT, MESSAGE_BYTES_MAX},
@@ -225,7 +227,7 @@ impl Nodes {
     }
 
     fn channels(&self) -> MutexGuard<'_, HashMap<String, Channel>> {
-        self.channels.lock().unwrap_or_else(PoisonError::into_inner)
+        self.channels.lock()
     }
 }
 

@@ -8,7 +8,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
@@ -21,7 +21,10 @@ use proto::internal::{
 use runtime::{Clock, Rng};
 use scheduler::{Event, Events, StoreFilter};
 use tokio::time::sleep;
-use types::RegionId;
+use types::{
+    RegionId,
+    sync::{Mutex, MutexGuard},
+};
 
 use super::{
     describe,
@@ -80,7 +83,7 @@ impl Recorder {
     }
 
     pub(super) fn records(&self) -> MutexGuard<'_, Records> {
-        self.records.lock().unwrap_or_else(PoisonError::into_inner)
+        self.records.lock()
     }
 
     /// Returns the records after `cursor`, for another member.

@@ -7,11 +7,14 @@
 use std::{
     collections::{BTreeSet, HashMap},
     hash::{BuildHasher as _, RandomState},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
 };
 
 use tokio::sync::OwnedMutexGuard;
-use types::Bytes;
+use types::{
+    Bytes,
+    sync::{Mutex, MutexGuard},
+};
 
 type Latch = Arc<tokio::sync::Mutex<()>>;
 
@@ -50,7 +53,7 @@ impl Latches {
     }
 
     fn in_use(&self) -> MutexGuard<'_, HashMap<u64, (Latch, usize)>> {
-        self.in_use.lock().unwrap_or_else(PoisonError::into_inner)
+        self.in_use.lock()
     }
 }
 

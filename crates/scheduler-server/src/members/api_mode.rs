@@ -5,16 +5,13 @@
 //! scheduler for the mode it wants before it creates its data directory. If the cluster already has
 //! a different mode, the store is therefore rejected before it has written anything to disk.
 
-use std::{
-    collections::BTreeSet,
-    sync::{MutexGuard, PoisonError},
-};
+use std::collections::BTreeSet;
 
 use config::ApiModeSource;
 use proto::internal::MemberHello;
 use rpc::{net::listen, process::Process};
 use scheduler::Error;
-use types::ApiMode;
+use types::{ApiMode, sync::MutexGuard};
 
 use super::LocalMember;
 
@@ -43,7 +40,7 @@ impl LocalMember {
     }
 
     fn requiring_api_mode(&self) -> MutexGuard<'_, BTreeSet<u64>> {
-        self.requiring_api_mode.lock().unwrap_or_else(PoisonError::into_inner)
+        self.requiring_api_mode.lock()
     }
 
     /// Sets the cluster's API mode to `requested`, unless a mode has already been chosen or a

@@ -10,7 +10,7 @@
 use std::{
     collections::VecDeque,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -26,7 +26,10 @@ use scheduler::{
 };
 use tls::Security;
 use tokio::sync::Notify;
-use types::{Code, KeyRange, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId};
+use types::{
+    Code, KeyRange, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId,
+    sync::{Mutex, MutexGuard},
+};
 
 use super::{fetch_inventory, store_commands};
 
@@ -375,7 +378,7 @@ impl QuorumRecovery {
     }
 
     fn lock(&self) -> MutexGuard<'_, VecDeque<Stage>> {
-        self.inner.stages.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.stages.lock()
     }
 }
 

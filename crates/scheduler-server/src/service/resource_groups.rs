@@ -15,7 +15,7 @@ mod manager;
 mod meta_storage;
 mod shares;
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use proto::etcdserverpb::{
     RangeRequest, RangeResponse, RequestOp, TxnRequest, request_op, response_op,
@@ -24,6 +24,7 @@ use rpc::process::Process;
 use runtime::Clock;
 use scheduler::etcd::{Keys, limits::BRANCH_OPS_MAX};
 use tonic::{Response, Status};
+use types::sync::Mutex;
 
 use super::{
     etcd::{EtcdService, Sender},

@@ -7,13 +7,11 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{
-        Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::atomic::{AtomicU64, Ordering},
 };
 
 use tokio::sync::{oneshot, watch};
+use types::sync::{Mutex, MutexGuard};
 
 use crate::{Error, LogPosition, Result};
 
@@ -124,7 +122,7 @@ impl Progress {
     }
 
     fn waiting(&self) -> MutexGuard<'_, BTreeMap<LogPosition, Vec<oneshot::Sender<Result<()>>>>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.waiting.lock()
     }
 }
 

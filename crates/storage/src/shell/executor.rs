@@ -8,14 +8,7 @@
 //! change. As a result, each command sees the effects of every earlier log entry that touches its
 //! keys.
 
-use std::{
-    collections::BTreeMap,
-    fmt,
-    future::Future,
-    pin::Pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, fmt, future::Future, pin::Pin, sync::Arc, time::Duration};
 
 use raftstore::traffic::Served;
 use txn::{
@@ -29,6 +22,7 @@ use types::{
     key, limits,
     marks::{mutant, pause},
     safe_points::KeySpan,
+    sync::{Mutex, MutexGuard},
 };
 
 use super::{
@@ -221,7 +215,7 @@ impl Executor {
     }
 
     fn synced(&self) -> MutexGuard<'_, BTreeMap<RegionId, (u64, u64)>> {
-        self.synced.lock().unwrap_or_else(PoisonError::into_inner)
+        self.synced.lock()
     }
 }
 

@@ -1,15 +1,13 @@
 //! Async per-key latches, which serialize concurrent commands on the same keys. Acquiring latches
 //! is a future that resolves to a guard.
 
-use std::{
-    fmt,
-    future::poll_fn,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    task::Waker,
-};
+use std::{fmt, future::poll_fn, sync::Arc, task::Waker};
 
 use txn::Latches;
-use types::{Bytes, KeyRange};
+use types::{
+    Bytes, KeyRange,
+    sync::{Mutex, MutexGuard},
+};
 
 use super::wait_list::WaitList;
 
@@ -61,8 +59,7 @@ impl LatchTable {
     }
 
     fn table(&self) -> MutexGuard<'_, Table> {
-        // Poisoning is harmless, because no panic can leave the table partially updated.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -1,17 +1,13 @@
 //! Wait queues for pessimistic lock requests that are blocked by another transaction. Releasing a
 //! lock wakes one waiter.
 
-use std::{
-    collections::BTreeMap,
-    fmt,
-    future::poll_fn,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    task::Waker,
-    time::Duration,
-};
+use std::{collections::BTreeMap, fmt, future::poll_fn, sync::Arc, task::Waker, time::Duration};
 
 use txn::{KeyError, LockInfo, LockWaits, WaitFor};
-use types::{Bytes, TimeStamp};
+use types::{
+    Bytes, TimeStamp,
+    sync::{Mutex, MutexGuard},
+};
 
 use super::wait_list::WaitList;
 
@@ -150,8 +146,7 @@ impl WaitTable {
     }
 
     fn table(&self) -> MutexGuard<'_, Table> {
-        // Poisoning is harmless, because no panic can leave the table partially updated.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

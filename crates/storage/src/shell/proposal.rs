@@ -10,12 +10,15 @@ use std::{
     marker::PhantomData,
     mem,
     pin::{Pin, pin},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     task::{Context, Poll, Wake, Waker},
     thread::{self, Thread},
 };
 
-use types::RegionError;
+use types::{
+    RegionError,
+    sync::{Mutex, MutexGuard},
+};
 
 use super::{executor::CommandGuards, storage::Inner};
 use crate::{Error, PinKeyModeFuture, Result, Swapped, command::CommandResult, raw::Routed};
@@ -140,8 +143,7 @@ impl Slot {
     }
 
     fn content(&self) -> MutexGuard<'_, Content> {
-        // Poisoning is harmless, because the content is only ever replaced as a whole.
-        self.content.lock().unwrap_or_else(PoisonError::into_inner)
+        self.content.lock()
     }
 
     fn put(&self, result: Result<CommandResult>) -> Option<Waker> {

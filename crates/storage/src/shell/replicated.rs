@@ -7,7 +7,7 @@ use std::{
     fmt, io,
     path::Path,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     task::Waker,
@@ -28,7 +28,7 @@ use raftstore::{
 use runtime::{Clock, Rng};
 use types::{
     ApiMode, Cf, ErrorClass, KeyMode, KeyRange, PeerId, Region, RegionEpoch, RegionError, RegionId,
-    StoreId, TimeStamp,
+    StoreId, TimeStamp, sync::Mutex,
 };
 
 use super::{
@@ -386,7 +386,7 @@ impl Replicated {
     }
 
     pub(super) fn close(&self) {
-        let shell = self.shell.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let shell = self.shell.lock().take();
         if let Some(shell) = shell {
             shell.stop();
         }

@@ -4,7 +4,7 @@
 use std::{
     fmt,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
 };
@@ -12,7 +12,9 @@ use std::{
 use engine::{Engine, Snapshot};
 use runtime::Clock;
 use txn::Concurrency;
-use types::{ApiMode, Bytes, KeyMode, KeyRange, Region, RegionId, RequestContext, TimeStamp};
+use types::{
+    ApiMode, Bytes, KeyMode, KeyRange, Region, RegionId, RequestContext, TimeStamp, sync::Mutex,
+};
 
 use super::{
     Driven, Proposal, View,
@@ -582,8 +584,8 @@ impl Inner {
         if self.ident.api.has_ttl() { self.replicated.clock.wall_ms() } else { 0 }
     }
 
-    fn sweep_cursor(&self) -> std::sync::MutexGuard<'_, Option<(Bytes, Option<Cursor>)>> {
-        self.sweep.lock().unwrap_or_else(PoisonError::into_inner)
+    fn sweep_cursor(&self) -> types::sync::MutexGuard<'_, Option<(Bytes, Option<Cursor>)>> {
+        self.sweep.lock()
     }
 }
 

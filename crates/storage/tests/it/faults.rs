@@ -6,7 +6,7 @@ use std::{
     io,
     pin::{Pin, pin},
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     task::{Context, Poll, Wake, Waker},
@@ -19,6 +19,7 @@ use storage::{Error, KeyModePinner, PinKeyModeFuture, Proposal, Result, StorageO
 use txn::commands::{BatchRollback, Commit, Mutation, MutationOp, Prewrite, TxnHeartBeat};
 use types::{
     ApiMode, Bytes, Cf, ErrorClass, KeyMode, RegionError, RequestContext, TimeStamp, limits,
+    sync::Mutex,
 };
 
 use crate::support::{
@@ -372,7 +373,7 @@ struct PinnerState {
 
 impl SlowPinner {
     fn respond(&self, mode: KeyMode) {
-        let mut state = self.state.lock().unwrap();
+        let mut state = self.state.lock();
         state.pinned = Some(mode);
         state.waiting.drain(..).for_each(Waker::wake);
     }
@@ -382,7 +383,7 @@ impl KeyModePinner for SlowPinner {
     fn pin_key_mode(&self, _: KeyMode) -> PinKeyModeFuture {
         let state = self.state.clone();
         Box::pin(std::future::poll_fn(move |cx| {
-            let mut state = state.lock().unwrap();
+            let mut state = state.lock();
             match state.pinned {
                 Some(mode) => Poll::Ready(Ok(mode)),
                 None => {

@@ -18,7 +18,7 @@ use std::{
     path::Path,
     pin::Pin,
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     task::{Context, Waker},
@@ -33,7 +33,7 @@ use storage::{
 };
 use types::{
     ApiMode, ApiVersion, Bytes, ClusterId, KeyMode, KeyRange, PeerId, Region, RegionEpoch,
-    RegionError, RegionId, RequestContext, StoreId, key,
+    RegionError, RegionId, RequestContext, StoreId, key, sync::Mutex,
 };
 
 use crate::support::{START_TIME_S, Store};
@@ -89,7 +89,7 @@ impl KeyModePinner for TestPinner {
         if self.down {
             return Box::pin(future::ready(Err("connection refused".to_owned())));
         }
-        let pinned = *self.pinned.lock().unwrap().get_or_insert(requested);
+        let pinned = *self.pinned.lock().get_or_insert(requested);
         Box::pin(future::ready(Ok(pinned)))
     }
 }
@@ -363,7 +363,7 @@ impl Script {
             None => writeln!(out, "no key mode")?,
         }
         if let Some(pinner) = &self.pinner {
-            let pinned = *pinner.pinned.lock().unwrap();
+            let pinned = *pinner.pinned.lock();
             let pinned = pinned.map_or("nothing".to_owned(), |pinned| pinned.to_string());
             writeln!(
                 out,

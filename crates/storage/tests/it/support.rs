@@ -10,7 +10,7 @@ use std::{
     future::Future,
     path::{Path, PathBuf},
     pin::pin,
-    sync::{Arc, Mutex},
+    sync::Arc,
     task::{Context, Poll, Wake, Waker},
     thread::{self, Thread},
     time::Duration,
@@ -35,7 +35,7 @@ use storage::{
 };
 use types::{
     ApiMode, ApiVersion, Bytes, ClusterId, KeyRange, Peer, PeerId, PeerRole, Region, RegionEpoch,
-    RegionId, RequestContext, StoreId, key,
+    RegionId, RequestContext, StoreId, key, sync::Mutex,
 };
 
 /// The wall clock time at the start of every test, in Unix seconds.
@@ -124,7 +124,7 @@ impl Store {
             rng: Rng::new(1),
             disk_space: {
                 let disk_space = Arc::clone(&disk_space);
-                Arc::new(move || *disk_space.lock().unwrap())
+                Arc::new(move || *disk_space.lock())
             },
         };
         let dyn_clock = clock.clone() as Arc<dyn Clock>;
@@ -153,7 +153,7 @@ impl Store {
     /// Sets the reported free disk space. Advances the clock by one tick, so that the store sees
     /// the change before the next request.
     pub(crate) fn set_disk_space(&self, disk_space: DiskSpace) {
-        *self.disk_space.lock().unwrap() = disk_space;
+        *self.disk_space.lock() = disk_space;
         self.clock.advance(TICK_INTERVAL);
     }
 
@@ -258,7 +258,7 @@ pub(crate) struct Standalone(Mutex<Vec<String>>);
 impl Standalone {
     /// Returns the reported fatal errors in order.
     pub(crate) fn errors(&self) -> Vec<String> {
-        self.0.lock().unwrap().clone()
+        self.0.lock().clone()
     }
 }
 
@@ -279,7 +279,7 @@ impl Events for Standalone {
     fn report_split(&self, _: Vec<Region>) {}
 
     fn stopped(&self, error: &raftstore::Error) {
-        self.0.lock().unwrap().push(error.to_string());
+        self.0.lock().push(error.to_string());
     }
 }
 

@@ -8,7 +8,7 @@
 
 use std::{
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -16,7 +16,7 @@ use std::{
 
 use proto::kvrpcpb::HealthFeedback;
 use storage::{Statistics, Storage};
-use types::Histogram;
+use types::{Histogram, sync::Mutex};
 
 /// The interval at which feedback is pushed to clients, and the minimum interval between score
 /// updates.
@@ -62,7 +62,7 @@ impl Feedback {
     /// passed since the last update.
     pub(crate) fn report(&self, storage: &Storage, now: Duration) -> HealthFeedback {
         let score = {
-            let mut disk = self.0.disk.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut disk = self.0.disk.lock();
             if disk.updated_at + INTERVAL <= now {
                 disk.update(now, &storage.statistics());
             }

@@ -7,12 +7,12 @@
 
 use std::{
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
 };
 
 use engine::Engine;
 use raftstore::{shell::DiskSpaceFn, store::DiskSpace};
-use types::limits;
+use types::{limits, sync::Mutex};
 
 pub(crate) use runtime::real::disk_space as space;
 
@@ -46,7 +46,7 @@ pub(crate) fn prepare_reserve(dir: &Path, available: u64) {
 pub(crate) fn space_checker(path: PathBuf, engine: Arc<dyn Engine>) -> DiskSpaceFn {
     let last = Mutex::new(DiskSpace::default());
     Arc::new(move || {
-        let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = last.lock();
         let (capacity, available) = space(&path);
         let headroom = headroom(&*engine, available);
         let level = match capacity {

@@ -4,7 +4,7 @@
 use std::{
     path::PathBuf,
     sync::{
-        Arc, Mutex, OnceLock, PoisonError,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
 };
@@ -19,7 +19,7 @@ use tokio::{
     sync::{Semaphore, watch},
     task::JoinSet,
 };
-use types::{Bytes, KeyRange, Region, RegionId, limits};
+use types::{Bytes, KeyRange, Region, RegionId, limits, sync::Mutex};
 
 use super::{Context, disk};
 use crate::{
@@ -237,7 +237,7 @@ impl StoreReporter {
         let space = |dir| disk::space_for_data(dir, &*self.engine);
         let (capacity, available) = self.dir.as_deref().map_or((0, 0), space);
         let log_bytes = if self.dir.is_some() { self.storage.log_disk_bytes() } else { 0 };
-        let mut reported = self.reported_traffic.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reported = self.reported_traffic.lock();
         let total = self.storage.raft().views().store_traffic();
         let traffic = total.since(&std::mem::replace(&mut *reported, total));
         drop(reported);

@@ -4,15 +4,11 @@
 //! limited. The first few changes in each period are logged individually, and the rest are
 //! summarized as a count.
 
-use std::{
-    collections::HashMap,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use raftstore::RegionReport;
 use runtime::Clock;
-use types::{RegionId, StoreId};
+use types::{RegionId, StoreId, sync::Mutex};
 
 /// The maximum number of leadership changes that are logged individually per [`PERIOD`]. Gains and
 /// losses are counted separately.
@@ -95,7 +91,7 @@ impl Leadership {
 
     fn update(&self, apply: impl FnOnce(&mut LeaderState, Duration) -> LogDecision) -> LogDecision {
         let now = self.clock.monotonic();
-        apply(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner), now)
+        apply(&mut self.state.lock(), now)
     }
 }
 

@@ -14,14 +14,7 @@
 //! queued here, or will be reported again through `resend`. `resend` is called whenever reports may
 //! have been lost: after a reconnect, and after the queue has overflowed.
 
-use std::{
-    collections::BTreeMap,
-    convert::Infallible,
-    fmt,
-    ops::Bound,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, convert::Infallible, fmt, ops::Bound, sync::Arc, time::Duration};
 
 use client::scheduler::check;
 use config::StopCause;
@@ -35,7 +28,11 @@ use rpc::{convert, net::listen, process::Process, timer};
 use scheduler::DispatchedStep;
 use tokio::{sync::Notify, task::JoinSet};
 use tonic::codegen::BoxStream;
-use types::{Code, RegionId, Seen, StoreId, TimeStamp, limits::REGION_REPORTS_WAITING_MAX};
+use types::{
+    Code, RegionId, Seen, StoreId, TimeStamp,
+    limits::REGION_REPORTS_WAITING_MAX,
+    sync::{Mutex, MutexGuard},
+};
 
 use super::{Result, SchedulerClient, SchedulerError, StoreMeta, StoreReport};
 
@@ -164,7 +161,7 @@ impl Heartbeats {
 
 impl ReportQueue {
     fn lock(&self) -> MutexGuard<'_, Reports> {
-        self.reports.lock().unwrap_or_else(PoisonError::into_inner)
+        self.reports.lock()
     }
 
     /// Hands the queue over to a new stream and returns that stream's ID.

@@ -4,17 +4,17 @@
 //! This module never retries. The scheduler resends a step until a heartbeat shows that the step
 //! has finished, and the raftstore requests a split again at its next split check.
 
-use std::{
-    collections::BTreeSet,
-    fmt,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::BTreeSet, fmt, sync::Arc};
 
 use raftstore::{SplitChild, store::RequestKind};
 use scheduler::DispatchedStep;
 use store_control::operator::{self, Action};
 use tokio::runtime::Handle;
-use types::{Bytes, Code, Region, RegionEpoch, RegionId, limits::SPLITS_IN_FLIGHT_MAX};
+use types::{
+    Bytes, Code, Region, RegionEpoch, RegionId,
+    limits::SPLITS_IN_FLIGHT_MAX,
+    sync::{Mutex, MutexGuard},
+};
 
 use super::{Result, SchedulerClient, SchedulerError};
 
@@ -101,7 +101,7 @@ impl Inner {
     }
 
     fn splitting(&self) -> MutexGuard<'_, BTreeSet<RegionId>> {
-        self.splitting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.splitting.lock()
     }
 }
 

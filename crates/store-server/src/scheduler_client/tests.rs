@@ -1,10 +1,7 @@
 //! Tests heartbeats, operator steps and splits against a real scheduler, both in-process and over
 //! loopback.
 
-use std::{
-    net::SocketAddr,
-    sync::{Arc, Mutex},
-};
+use std::{net::SocketAddr, sync::Arc};
 
 use config::{Config, EngineKind, StopCause};
 use raftstore::store::RequestKind;
@@ -15,7 +12,7 @@ use rpc::{
 use scheduler::{Change, DispatchedStep, Instruction, PeerChange, PeerChangeKind};
 use scheduler_server::SchedulerNode;
 use tokio::{sync::mpsc, task::JoinSet};
-use types::{Bytes, KeyRange, Peer, PeerRole, RegionEpoch, TimeStamp};
+use types::{Bytes, KeyRange, Peer, PeerRole, RegionEpoch, TimeStamp, sync::Mutex};
 
 use super::{
     heartbeats::{Heartbeats, Reporting},
@@ -262,7 +259,7 @@ fn operator_runner(
     let (sender, proposals) = mpsc::unbounded_channel();
     let sender: Proposals = Arc::new(Mutex::new(sender));
     let admin = move |region, epoch, kind| {
-        let sender = sender.lock().unwrap();
+        let sender = sender.lock();
         sender.send((region, epoch, kind)).unwrap();
     };
     (OperatorRunner::new(client, Arc::new(admin)), proposals)

@@ -5,14 +5,13 @@
 //! that mentions a split until the scheduler has acknowledged the split. The delay is limited to
 //! [`WAIT_TIMEOUT`], because the store must keep serving when the scheduler is unavailable.
 
-use std::{
-    collections::BTreeSet,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use tokio::sync::Notify;
-use types::{Region, RegionId};
+use types::{
+    Region, RegionId,
+    sync::{Mutex, MutexGuard},
+};
 
 /// The maximum time that a response waits for a split to be reported.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_millis(100);
@@ -62,7 +61,7 @@ impl Unreported {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeSet<RegionId>> {
-        self.inner.regions.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.regions.lock()
     }
 }
 

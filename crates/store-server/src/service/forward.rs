@@ -8,16 +8,16 @@
 //! proxy. Forwarding grants no extra permissions, because the target authorizes the original
 //! caller.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use http::{HeaderName, Request, Response};
 use hyper::body::Incoming;
 use rpc::net::mux::forward;
 use tonic::{Status, body::Body, transport::Channel};
-use types::limits;
+use types::{
+    limits,
+    sync::{Mutex, MutexGuard},
+};
 
 use crate::scheduler_client::SchedulerClient;
 
@@ -90,6 +90,6 @@ impl Forwarding {
     }
 
     fn channels(&self) -> MutexGuard<'_, BTreeMap<String, Channel>> {
-        self.0.channels.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.channels.lock()
     }
 }

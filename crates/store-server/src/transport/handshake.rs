@@ -9,14 +9,14 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
 };
 
 use proto::internal::StreamHello;
 use tonic::Status;
-use types::{ClusterId, StoreId};
+use types::{ClusterId, StoreId, sync::Mutex};
 
 use super::{Shared, wire};
 
@@ -53,7 +53,7 @@ pub(super) struct RemoteStores(Mutex<BTreeMap<StoreId, Arc<AtomicU64>>>);
 
 impl RemoteStores {
     fn register(&self, store: StoreId, incarnation: u64) -> RemoteStore {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.0.lock();
         let latest = match known.get(&store) {
             Some(latest) => Arc::clone(latest),
             None => {
@@ -126,7 +126,7 @@ pub(super) struct RejectionLog(Mutex<BTreeMap<u64, String>>);
 impl RejectionLog {
     /// Records a rejection of `sender`, and returns true if it should be logged.
     pub(super) fn is_new(&self, sender: u64, problem: &str) -> bool {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.0.lock();
         let has_capacity = known.len() < TRACKED_SENDERS_MAX;
         match known.get_mut(&sender) {
             Some(last) if last == problem => false,
@@ -145,7 +145,7 @@ impl RejectionLog {
     /// Clears the last rejection of `sender` after a successful handshake, so that the sender's
     /// next rejection is logged.
     pub(super) fn clear(&self, sender: u64) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(&sender);
+        self.0.lock().remove(&sender);
     }
 }
 

@@ -15,14 +15,16 @@
 
 use std::{
     collections::{BTreeSet, VecDeque},
-    sync::{Mutex, MutexGuard, PoisonError},
     task::{Context, Poll, Waker},
 };
 
 use raft::MessageBody;
 use raftstore::{StoreMessage, message::MessageBody as StoreBody};
 use tokio::sync::Notify;
-use types::{PeerId, RegionId, StoreId, limits};
+use types::{
+    PeerId, RegionId, StoreId, limits,
+    sync::{Mutex, MutexGuard},
+};
 
 use super::{
     counters::{Counter, Counters},
@@ -120,7 +122,7 @@ impl Outbox {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Queues `messages`. Drops a message if it is invalid, its lane is full or the outbox is

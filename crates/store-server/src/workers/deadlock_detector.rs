@@ -9,12 +9,7 @@
 //! Each waiter opens its own stream to the detector, on a shared connection. The waiter's edges
 //! are removed when the stream ends for any reason.
 
-use std::{
-    fmt,
-    future::pending,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{fmt, future::pending, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, stream};
 use proto::deadlock::{DeadlockRequest, DeadlockRequestType, deadlock_client::DeadlockClient};
@@ -25,7 +20,10 @@ use txn::{
     KeyError, WaitFor,
     deadlock::{Cycle, Deadlocks},
 };
-use types::{Code, TimeStamp};
+use types::{
+    Code, TimeStamp,
+    sync::{Mutex, MutexGuard},
+};
 
 use crate::{
     kv::txn::convert_txn,
@@ -104,12 +102,11 @@ impl DeadlockDetector {
     }
 
     fn graph(&self) -> MutexGuard<'_, Deadlocks> {
-        // Ignoring poisoning is safe, because nothing can panic in the middle of a graph update.
-        self.inner.graph.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.graph.lock()
     }
 
     fn channel(&self) -> MutexGuard<'_, Option<Channel>> {
-        self.inner.channel.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.channel.lock()
     }
 
     fn reset_channel(&self) {

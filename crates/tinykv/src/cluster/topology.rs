@@ -1,13 +1,13 @@
 //! The nodes of a cluster by name, and the links between them that partitions have cut.
 
-use std::{
-    collections::BTreeSet,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::collections::BTreeSet;
 
 use server::isolated::{IsolatedCluster, IsolatedNode, State};
 use tokio::runtime::Handle;
-use types::{Code, StoreId};
+use types::{
+    Code, StoreId,
+    sync::{Mutex, MutexGuard},
+};
 
 use super::{Node, NodeInfo, NodeState};
 use crate::{Error, Result};
@@ -121,7 +121,7 @@ impl Topology {
     }
 
     fn cuts(&self) -> MutexGuard<'_, BTreeSet<(Node, Node)>> {
-        self.cuts.lock().unwrap_or_else(PoisonError::into_inner)
+        self.cuts.lock()
     }
 }
 

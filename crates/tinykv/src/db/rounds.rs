@@ -23,13 +23,16 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, RwLock},
+    sync::Arc,
     time::Duration,
 };
 
 use runtime::{Clock, real::RealClock};
 use storage::{RangeSet, Storage, View};
-use types::{Code, key};
+use types::{
+    Code, key,
+    sync::{Condvar, Mutex, MutexGuard, RwLock},
+};
 
 use super::{
     bounds,
@@ -115,7 +118,7 @@ impl Rounds {
     /// Returns a view of all finished rounds.
     pub(super) fn view(&self, storage: &Storage) -> Result<View> {
         // Keep the lock while taking a new view, so that no round starts in the meantime.
-        let frozen = self.frozen.read().unwrap_or_else(PoisonError::into_inner);
+        let frozen = self.frozen.read();
         Ok(match &*frozen {
             Some(view) => view.at_current_time(),
             None => storage.view()?,
@@ -212,7 +215,7 @@ impl Rounds {
 
     fn add_member(&self, state: &mut State, storage: &Storage, written: Written) -> Result<()> {
         if state.writing == 0 {
-            *self.frozen.write().unwrap_or_else(PoisonError::into_inner) = Some(storage.view()?);
+            *self.frozen.write() = Some(storage.view()?);
         }
         state.writing += 1;
         state.history.record(state.round, written);
@@ -229,19 +232,19 @@ impl Rounds {
     /// Waits until the state changes, or until the priority in force lapses.
     fn wait<'a>(&self, mut state: MutexGuard<'a, State>) -> MutexGuard<'a, State> {
         let Some((ticket, deadline)) = state.priority else {
-            return self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
+            return self.changed.wait(state);
         };
         let remaining = deadline.saturating_sub(self.clock.monotonic());
         if remaining.is_zero() {
             self.release(&mut state, ticket);
             return state;
         }
-        self.changed.wait_timeout(state, remaining).unwrap_or_else(PoisonError::into_inner).0
+        self.changed.wait_timeout(state, remaining)
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
         // No application code runs under the lock, so a panic cannot leave the state inconsistent.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 
@@ -273,7 +276,7 @@ impl Drop for Permit<'_> {
             state.is_full = state.writing > 0;
         }
         if state.writing == 0 {
-            let frozen = rounds.frozen.write().unwrap_or_else(PoisonError::into_inner).take();
+            let frozen = rounds.frozen.write().take();
             state.round += 1;
             state.committed_keys = RangeSet::default();
             state.history.trim();

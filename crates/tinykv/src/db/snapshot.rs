@@ -3,14 +3,13 @@
 //! A snapshot is an engine snapshot, which covers all regions. Splits, merges, compactions and the
 //! removal of expired keys therefore cannot change it.
 
-use std::{
-    collections::HashMap,
-    fmt,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock},
-};
+use std::{collections::HashMap, fmt, sync::Arc};
 
 use storage::View;
-use types::Bytes;
+use types::{
+    Bytes,
+    sync::{Mutex, MutexGuard, RwLock},
+};
 
 use super::{
     Iter, KeyBounds, bounds,
@@ -71,7 +70,7 @@ impl Snapshot {
 
     /// Calls `read` with the view, unless the database is closed.
     pub(super) fn read<T>(&self, read: impl FnOnce(&View) -> storage::Result<T>) -> Result<T> {
-        let view = self.0.view.read().unwrap_or_else(PoisonError::into_inner);
+        let view = self.0.view.read();
         Ok(read(view.as_ref().ok_or_else(closed_error)?)?)
     }
 }
@@ -99,10 +98,10 @@ impl OpenSnapshots {
     }
 
     fn views(&self) -> MutexGuard<'_, HashMap<usize, Arc<Revocable>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
 fn revoke(view: &Revocable) {
-    *view.write().unwrap_or_else(PoisonError::into_inner) = None;
+    *view.write() = None;
 }

@@ -3,10 +3,10 @@
 //! These handles can outlive the database. Closing takes the storage and all engine snapshots away
 //! from them, so that the directory can be opened again.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use storage::Storage;
-use types::{ApiMode, Bytes, Code, RegionError};
+use types::{ApiMode, Bytes, Code, RegionError, sync::RwLock};
 
 use super::{
     Snapshot,
@@ -103,7 +103,7 @@ impl Store {
 
     /// Waits for the operations in flight, and makes all later operations fail.
     pub(super) fn close(&self) {
-        self.storage.write().unwrap_or_else(PoisonError::into_inner).take();
+        self.storage.write().take();
         self.snapshots.revoke_all();
     }
 
@@ -121,7 +121,7 @@ impl Store {
         &self,
         operation: impl FnOnce(&Storage) -> Result<T>,
     ) -> Result<T> {
-        let storage = self.storage.read().unwrap_or_else(PoisonError::into_inner);
+        let storage = self.storage.read();
         operation(storage.as_ref().ok_or_else(closed_error)?)
     }
 }

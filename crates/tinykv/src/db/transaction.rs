@@ -3,13 +3,10 @@
 //! A transaction reads from a snapshot, buffers its writes in a batch and records the keys that it
 //! has read. `rounds.rs` validates those keys when the transaction commits.
 
-use std::{
-    fmt,
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::{fmt, sync::Arc};
 
 use storage::RangeSet;
-use types::{Bytes, KeyRange};
+use types::{Bytes, KeyRange, sync::Mutex};
 
 use super::{
     Batch, Iter, KeyBounds, Snapshot, bounds,
@@ -49,11 +46,11 @@ pub(super) struct ReadSet(Arc<Mutex<RangeSet>>);
 
 impl ReadSet {
     pub(super) fn add(&self, range: KeyRange) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).add(range);
+        self.0.lock().add(range);
     }
 
     fn take(&self) -> RangeSet {
-        std::mem::take(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut self.0.lock())
     }
 }
 

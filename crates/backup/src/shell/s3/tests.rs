@@ -1,11 +1,11 @@
 //! Tests the S3 client against an in-process server that injects faults. Time is simulated.
 
-use std::{collections::BTreeMap, sync::Mutex};
+use std::collections::BTreeMap;
 
 use futures_util::StreamExt as _;
 use http::Method;
 use tokio::time::{Instant, sleep};
-use types::Bytes;
+use types::{Bytes, sync::Mutex};
 
 use super::*;
 use crate::{ChunkId, Repository, Storage as _, shell::lease::LEASE};
@@ -84,8 +84,8 @@ impl Server {
             .unwrap()
     }
 
-    fn state(&self) -> std::sync::MutexGuard<'_, State> {
-        self.0.lock().unwrap()
+    fn state(&self) -> types::sync::MutexGuard<'_, State> {
+        self.0.lock()
     }
 }
 

@@ -1,11 +1,7 @@
 //! Tests request routing against a fake cluster with two in-memory stores, a scheduler and two
 //! regions. Regions split and change leaders under load, which must not cause any request to fail.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::StreamExt;
 use proto::{
@@ -24,7 +20,10 @@ use tokio::{
 };
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status, Streaming, codegen::BoxStream, transport::Server};
-use types::{ApiMode, key};
+use types::{
+    ApiMode, key,
+    sync::{Mutex, MutexGuard},
+};
 
 use super::tikv::{TikvOptions, TikvTarget};
 use super::*;
@@ -64,7 +63,7 @@ struct Cluster(Arc<Mutex<State>>);
 
 impl Cluster {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap()
+        self.0.lock()
     }
 
     /// Starts two stores with two regions that meet at `split`.

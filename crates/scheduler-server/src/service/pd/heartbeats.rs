@@ -12,10 +12,7 @@
 //! bound stream. If that stream ends without being replaced, the scheduler knows immediately that
 //! the store may be down.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use futures_util::{
     FutureExt, StreamExt,
@@ -30,6 +27,7 @@ use tonic::{Status, codegen::BoxStream};
 use types::{
     StoreId,
     limits::{REGION_HEARTBEATS_WAITING_MAX, STORE_OPERATOR_STEPS_WAITING_MAX},
+    sync::{Mutex, MutexGuard},
 };
 
 use super::{PdService, error_type, messages::region_info_from_proto, status};
@@ -79,7 +77,7 @@ impl Streams {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 }
 

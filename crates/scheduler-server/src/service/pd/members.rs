@@ -1,15 +1,13 @@
 //! Lists the scheduler members and finds the leader.
 
-use std::{
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use client::dial;
 use proto::pdpb::{self, pd_client::PdClient};
 use rpc::TIKV_VERSION;
 use tokio::time::timeout;
 use tonic::{Status, transport::Channel};
+use types::sync::Mutex;
 
 use super::{PdService, status};
 use crate::members::DIAL_TIMEOUT;
@@ -101,7 +99,7 @@ impl PdService {
     /// # Errors
     /// Returns an error message if `address` is invalid.
     pub(crate) fn channel(&self, address: &str) -> Result<Channel, String> {
-        let mut cached = self.leader_channel.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = self.leader_channel.lock();
         if let Some((known, channel)) = &*cached
             && known == address
         {

@@ -4,7 +4,7 @@
 //! group succeeds. TiDB checks for existence in its own schema, and repeats a call whose outcome it
 //! does not know. Its schema can also hold groups that the scheduler lacks, after a restore.
 
-use std::{sync::PoisonError, time::Duration};
+use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use proto::{
@@ -195,7 +195,7 @@ impl ResourceGroupService {
             trickle_time_ms,
         };
         let Some(total) = bucket(settings) else { return granted(UNLIMITED, tokens, 0) };
-        let mut shares = self.shares.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut shares = self.shares.lock();
         let demand = tokens / period.as_secs_f64();
         let share = shares.request(self.clock.monotonic(), key, total, client, demand);
         // The fill rate is an integer, so the trickle carries the fraction. A burst limit of 0

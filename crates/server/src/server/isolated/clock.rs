@@ -1,14 +1,12 @@
 //! A clock that suspends the threads of a paused node.
 
 use std::{
-    sync::{
-        Condvar, Mutex, PoisonError,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
 
 use runtime::{Clock, real::RealClock};
+use types::sync::{Condvar, Mutex};
 
 /// The real clock, except that reading it blocks during a pause.
 ///
@@ -35,14 +33,14 @@ impl PausableClock {
     }
 
     pub(super) fn resume(&self) {
-        let _lock = self.lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _lock = self.lock.lock();
         self.is_paused.store(false, Ordering::Release);
         self.resumed.notify_all();
     }
 
     fn wait_while_paused(&self) {
         if self.is_paused.load(Ordering::Acquire) {
-            let lock = self.lock.lock().unwrap_or_else(PoisonError::into_inner);
+            let lock = self.lock.lock();
             drop(self.resumed.wait_while(lock, |()| self.is_paused.load(Ordering::Acquire)));
         }
     }

@@ -1,11 +1,7 @@
 //! The part of a node that survives a crash: its settings, its addresses, its in-memory data and
 //! its firewall.
 
-use std::{
-    net::SocketAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use config::{ApiModeSource, Config, StartError, StopCause, as_configured, bytes};
 use rpc::{admission::memory_quota::MemoryQuota, net::acceptor::Access, process::Process};
@@ -14,7 +10,10 @@ use scheduler_server::SchedulerNode;
 use store_server::{SchedulerClient, StoreMemory, StoreNode};
 use tls::Firewall;
 use tokio::{net::TcpSocket, sync::watch, task::JoinSet, time::Instant};
-use types::Code;
+use types::{
+    Code,
+    sync::{Mutex, MutexGuard},
+};
 
 use crate::{Ready, Server};
 
@@ -187,6 +186,6 @@ impl Machine {
     }
 
     fn addresses(&self) -> MutexGuard<'_, Addresses> {
-        self.addresses.lock().unwrap_or_else(PoisonError::into_inner)
+        self.addresses.lock()
     }
 }

@@ -3,19 +3,17 @@
 //! A transition changes the state and queues its command under one lock. The state therefore always
 //! describes the node as it will be once its thread has caught up, even if a caller stops waiting.
 
-use std::{
-    collections::BTreeSet,
-    net::SocketAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
 use config::{Address, Config, StartError};
 use scheduler_server::SchedulerNode;
 use store_server::StoreNode;
 use tls::Firewall;
 use tokio::sync::oneshot;
-use types::{ApiMode, Code};
+use types::{
+    ApiMode, Code,
+    sync::{Mutex, MutexGuard},
+};
 
 use super::{
     START_RETRY,
@@ -259,7 +257,7 @@ impl IsolatedNode {
     }
 
     fn control(&self) -> MutexGuard<'_, Control> {
-        self.control.lock().unwrap_or_else(PoisonError::into_inner)
+        self.control.lock()
     }
 }
 

@@ -2,7 +2,7 @@
 //! on different stores. Includes helpers that send a single request with the certificate of a given
 //! caller.
 
-use std::{collections::BTreeMap, sync::Mutex};
+use std::collections::BTreeMap;
 
 use client::{Client, Options, Security, dial::Dialer, shell::http::send};
 use proto::{
@@ -21,7 +21,7 @@ use proto::{
 use server::Server;
 use tls::authority::Purpose;
 use tonic::{Status, transport::Channel};
-use types::{ApiMode, Bytes, KeyRange, key};
+use types::{ApiMode, Bytes, KeyRange, key, sync::Mutex};
 
 use super::with_roles;
 use crate::encrypted::{TIMEOUT, TestCa, today};
@@ -229,7 +229,7 @@ impl Rig {
 
     fn security(&self, caller: &str) -> Security {
         let open = || Security::open(self.test_ca.issue(caller, Purpose::Client, today())).unwrap();
-        self.securities.lock().unwrap().entry(caller.to_owned()).or_insert_with(open).clone()
+        self.securities.lock().entry(caller.to_owned()).or_insert_with(open).clone()
     }
 
     pub(super) async fn client(&self, caller: &str) -> Client {
@@ -240,7 +240,7 @@ impl Rig {
     pub(super) fn channel(&self, caller: &str, address: &str) -> Channel {
         let connect =
             || Dialer::to(address, TIMEOUT, &self.security(caller)).unwrap().connect_lazy();
-        let mut channels = self.channels.lock().unwrap();
+        let mut channels = self.channels.lock();
         channels.entry((caller.to_owned(), address.to_owned())).or_insert_with(connect).clone()
     }
 
@@ -299,13 +299,13 @@ impl Rig {
         };
         let attempts = async {
             loop {
-                let cached = self.routes.lock().unwrap().get(key).cloned();
+                let cached = self.routes.lock().get(key).cloned();
                 let (context, address) = match cached {
                     Some(route) => route,
                     None => self.route(key).await,
                 };
                 let route = (context.clone(), address.clone());
-                self.routes.lock().unwrap().insert(key.to_vec(), route);
+                self.routes.lock().insert(key.to_vec(), route);
                 set_context(
                     &mut command,
                     Context { resource_group_tag: tag.clone().unwrap_or_default(), ..context },
@@ -319,7 +319,7 @@ impl Rig {
                 if !has_region_error(&reply) {
                     return Ok(reply);
                 }
-                self.routes.lock().unwrap().remove(key);
+                self.routes.lock().remove(key);
             }
         };
         tokio::time::timeout(TIMEOUT, Box::pin(attempts))

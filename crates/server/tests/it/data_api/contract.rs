@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
-    sync::{Arc, LazyLock, Mutex},
+    sync::{Arc, LazyLock},
 };
 
 use serde_json::Value;
@@ -12,6 +12,7 @@ use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
 };
+use types::sync::Mutex;
 
 pub(super) static DOCUMENT: LazyLock<Value> = LazyLock::new(|| {
     serde_json::from_str(include_str!("../../../../scheduler-server/src/data_api/openapi.json"))
@@ -148,7 +149,7 @@ impl Api {
             let schema = format!("{operation}/requestBody/content/application~1json/schema");
             assert_valid(&schema, &serde_json::from_slice(request).unwrap());
         }
-        self.seen.lock().unwrap().insert((method.to_owned(), path, *status));
+        self.seen.lock().insert((method.to_owned(), path, *status));
     }
 }
 
@@ -177,8 +178,7 @@ pub(super) fn validate(schema: &str, value: &Value) -> Result<(), String> {
         let index = compiler.compile(&format!("urn:openapi#{fragment}"), &mut schemas).unwrap();
         Arc::new((schemas, index))
     };
-    let compiled =
-        COMPILED.lock().unwrap().entry(schema.to_owned()).or_insert_with(compile).clone();
+    let compiled = COMPILED.lock().entry(schema.to_owned()).or_insert_with(compile).clone();
     compiled.0.validate(value, compiled.1).map_err(|error| format!("{error:#}"))
 }
 

@@ -99,7 +99,7 @@ async fn every_documented_status_occurs() {
     let problem = api.at(&disabled).send("GET openapi.json", "").await.json();
     assert!(problem["try"].as_str().unwrap().contains("http.data-api=true"), "{problem}");
 
-    assert_eq!(*api.seen.lock().unwrap(), documented_cases());
+    assert_eq!(*api.seen.lock(), documented_cases());
 }
 
 #[test]

@@ -2,7 +2,7 @@
 //! leader transfers.
 
 use std::sync::{
-    Arc, Mutex,
+    Arc,
     atomic::{AtomicUsize, Ordering},
 };
 
@@ -14,7 +14,7 @@ use sql_oracle::{
     value::{Kind, Value},
 };
 use tokio::task::JoinSet;
-use types::{ApiMode, KeyRange};
+use types::{ApiMode, KeyRange, sync::Mutex};
 
 use super::{Sql, changes, column_ref, history::History, populate, row_by_id, split};
 use crate::common::cluster_with;
@@ -63,7 +63,7 @@ async fn transfer(sql: &mut Sql, table: &Table, from: i64, to: i64, history: &Mu
             written.push(new);
         }
         if let Ok(at) = sql.commit(start, &changed).await {
-            return history.lock().unwrap().record_commit(at, written);
+            return history.lock().record_commit(at, written);
         }
     }
 }
@@ -76,7 +76,7 @@ async fn aggregates_see_consistent_snapshot_during_writes_and_splits() {
     let sum: i128 = (1_001..=1_000 + ROWS).map(i128::from).sum();
     let history = Arc::new(Mutex::new(History::default()));
     let start_ts = sql.now().await;
-    history.lock().unwrap().record_commit(start_ts, rows);
+    history.lock().record_commit(start_ts, rows);
     let writing = Arc::new(AtomicUsize::new(WRITERS as usize));
     let mut sessions = JoinSet::new();
     for writer in 0..WRITERS {
@@ -111,7 +111,7 @@ async fn aggregates_see_consistent_snapshot_during_writes_and_splits() {
                 if number % plans.len() == 0 {
                     assert_eq!(totals(&parts), (ROWS.into(), sum), "at {now}");
                 }
-                history.lock().unwrap().record_read(now, plan, parts);
+                history.lock().record_read(now, plan, parts);
                 number += 1;
             }
             sql.region_errors

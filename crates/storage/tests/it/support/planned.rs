@@ -4,13 +4,13 @@ use std::{
     collections::VecDeque,
     fmt,
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicUsize, Ordering},
     },
 };
 
 use engine::{ColumnFamily, Engine, Error, MemoryEngine, Result, Snapshot, Statistics, WriteBatch};
-use types::{Bytes, KeyRange};
+use types::{Bytes, KeyRange, sync::Mutex};
 
 /// An in-memory engine whose writes follow a fault plan.
 pub(crate) struct PlannedEngine {
@@ -44,11 +44,11 @@ impl PlannedEngine {
     /// Plans the outcomes of the next writes and range deletions, in order. Later operations
     /// succeed.
     pub(crate) fn plan(&self, outcomes: &[Outcome]) {
-        *self.plan.lock().unwrap() = outcomes.iter().copied().collect();
+        *self.plan.lock() = outcomes.iter().copied().collect();
     }
 
     fn run_planned(&self, change: impl FnOnce() -> Result<()>) -> Result<()> {
-        let planned = self.plan.lock().unwrap().pop_front().unwrap_or(Outcome::Success);
+        let planned = self.plan.lock().pop_front().unwrap_or(Outcome::Success);
         match planned {
             Outcome::Success => change(),
             Outcome::DiskFull => Err(Error::DiskFull { path: "test".into() }),

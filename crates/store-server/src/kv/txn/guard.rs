@@ -19,7 +19,7 @@
 use std::{
     collections::{BTreeMap, HashSet},
     hash::{BuildHasher, RandomState},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
@@ -37,7 +37,11 @@ use txn::{
     Key, KeyError, Lock, Reader, TxnRecord,
     commands::{PessimisticRollback, ResolveLocks},
 };
-use types::{Bytes, KeyRange, Region, RequestContext, TimeStamp, key, limits::KEY_BYTES_MAX};
+use types::{
+    Bytes, KeyRange, Region, RequestContext, TimeStamp, key,
+    limits::KEY_BYTES_MAX,
+    sync::{Mutex, MutexGuard},
+};
 
 use super::{
     RESOLVE_BATCH_LOCKS,
@@ -103,7 +107,7 @@ impl GuardState {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }
 
 /// Returns true if the key, primary and secondaries of `lock` are all in `scope`.

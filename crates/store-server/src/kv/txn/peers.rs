@@ -3,11 +3,7 @@
 //! These requests use the standard TiKV RPCs, so stores running older versions can serve them too.
 //! They are authorized with the store's own certificate.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use proto::{
@@ -23,7 +19,10 @@ use rpc::convert;
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 use txn::commands::{ResolveLocks, TtlRule};
-use types::{ApiMode, Bytes, KeyRange, RegionError, StoreId, TimeStamp, key, limits};
+use types::{
+    ApiMode, Bytes, KeyRange, RegionError, StoreId, TimeStamp, key, limits,
+    sync::{Mutex, MutexGuard},
+};
 
 use crate::{
     kv::{
@@ -96,7 +95,7 @@ pub(crate) struct Channels(Mutex<BTreeMap<StoreId, Channel>>);
 
 impl Channels {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<StoreId, Channel>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -3,14 +3,7 @@
 //! An upload is not durable. The files have no name, so a crash leaves nothing behind. If an upload
 //! is missing, the ingest fails and the client uploads the pairs again.
 
-use std::{
-    collections::HashMap,
-    fs::File,
-    io,
-    os::unix::fs::FileExt,
-    path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::HashMap, fs::File, io, os::unix::fs::FileExt, path::PathBuf, sync::Arc};
 
 use prost::Message;
 use proto::import_sstpb::{Pair, WriteBatch, pair::Op};
@@ -26,6 +19,7 @@ use types::{
         KEY_BYTES_MAX, RETRY_STOPPED_AFTER, UPLOAD_BYTES_MAX, UPLOAD_TIMEOUT, UPLOADS_MAX,
         VALUE_BYTES_MAX,
     },
+    sync::{Mutex, MutexGuard},
 };
 
 /// The target size of a chunk. Each chunk is ingested as one Raft entry.
@@ -192,7 +186,7 @@ impl Upload {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }
 
 async fn blocking<T: Send + 'static>(

@@ -142,7 +142,7 @@ async fn fsync_failure_fails_snapshot() {
 #[tokio::test]
 async fn full_inbox_fails_snapshot() {
     let (sender, receiver) = pair().await;
-    *receiver.inbox.capacity.lock().unwrap() = 0;
+    *receiver.inbox.capacity.lock() = 0;
     let snap = sender.make_snapshot(1, OTHER, b"bytes");
     sender.send_snapshot(&snap);
     let events = sender.wait_for_events(|events| !events.snapshots.is_empty()).await;

@@ -5,7 +5,7 @@ use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicUsize, Ordering},
     },
     time::Duration,
@@ -38,6 +38,7 @@ use tokio::{
 use tonic::transport::Channel;
 use types::{
     ClusterId, ClusterLevel, Code, KeyRange, PeerId, Region, RegionEpoch, RegionId, StoreId,
+    sync::Mutex,
 };
 
 use super::messages::{SENDER, peer, raft};
@@ -61,7 +62,7 @@ pub(super) struct AddressBook {
 
 impl AddressBook {
     pub(super) fn set(&self, store: StoreId, address: impl Into<String>) {
-        self.addresses.lock().unwrap().insert(store, address.into());
+        self.addresses.lock().insert(store, address.into());
     }
 
     /// Returns the number of address lookups so far.
@@ -73,7 +74,7 @@ impl AddressBook {
 impl Addresses for AddressBook {
     fn address(&self, store: StoreId) -> BoxFuture<'static, Result<String, SchedulerError>> {
         self.lookups.fetch_add(1, Ordering::Relaxed);
-        let found = self.addresses.lock().unwrap().get(&store).cloned();
+        let found = self.addresses.lock().get(&store).cloned();
         let unknown =
             || SchedulerError::new(Code::SchedulerUnreachable, "no address registered for store");
         Box::pin(std::future::ready(found.ok_or_else(unknown)))
@@ -97,7 +98,7 @@ pub(super) struct RecordingInbox {
 
 impl Inbox for RecordingInbox {
     fn deliver(&self, mut messages: Vec<StoreMessage>) -> usize {
-        let mut capacity = self.capacity.lock().unwrap();
+        let mut capacity = self.capacity.lock();
         messages.truncate(*capacity);
         *capacity -= messages.len();
         let accepted = messages.len();

@@ -161,7 +161,7 @@ async fn stalled_store_fills_queue_and_is_reported_unreachable() {
 #[tokio::test]
 async fn full_inbox_drops_messages() {
     let (sender, receiver, _addresses) = pair().await;
-    *receiver.inbox.capacity.lock().unwrap() = 3;
+    *receiver.inbox.capacity.lock() = 3;
     sender.transport.send((0..10).map(|number| numbered(1, OTHER, number)).collect());
     receiver.wait_until(|receiver| receiver.count(Counter::Received) == 10).await;
     receiver.wait_until(|receiver| receiver.count(Counter::ReceivedDropped) == 7).await;

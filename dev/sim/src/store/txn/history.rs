@@ -1,13 +1,13 @@
 //! Records every committed version as the replicas apply it. The checker verifies reads against
 //! this copy, because GC removes old versions from the stores.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use txn::{Write, WriteKind};
-use types::{Bytes, Cf, Modify, TimeStamp};
+use types::{
+    Bytes, Cf, Modify, TimeStamp,
+    sync::{Mutex, MutexGuard},
+};
 
 use crate::checker::{Verdict, Violation};
 
@@ -61,7 +61,7 @@ impl SharedHistory {
 
     pub(super) fn lock(&self) -> MutexGuard<'_, History> {
         // Each run is single-threaded, so the lock is never contended.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -9,12 +9,14 @@ use std::{
     future::Future,
     pin::Pin,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     task::{Context, Poll, Waker},
     time::Duration,
 };
+
+use types::sync::{Mutex, MutexGuard};
 
 use crate::world::Time;
 
@@ -235,5 +237,5 @@ pub(in crate::store) async fn next<T>(futures: &mut Vec<Pin<Box<dyn Future<Outpu
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     // Each run is single-threaded, so the lock is never contended.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }

@@ -5,11 +5,13 @@ use std::{
     future::Future,
     pin::Pin,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     task::{Context, Wake, Waker},
 };
+
+use types::sync::Mutex;
 
 /// The number of the client that owns a task. A client's tasks are dropped when the client crashes.
 /// Tasks on a store use owner 0.
@@ -44,7 +46,7 @@ impl Wake for TaskWaker {
 
 impl Woken {
     fn push(&self, task: u64) {
-        let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tasks = self.tasks.lock();
         if !tasks.contains(&task) {
             tasks.push(task);
         }
@@ -53,7 +55,7 @@ impl Woken {
 
     fn take(&self) -> Vec<u64> {
         if self.any.swap(false, Ordering::Relaxed) {
-            std::mem::take(&mut *self.tasks.lock().unwrap_or_else(PoisonError::into_inner))
+            std::mem::take(&mut *self.tasks.lock())
         } else {
             Vec::new()
         }
