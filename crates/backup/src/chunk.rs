@@ -10,7 +10,7 @@ use sha2::{Digest as _, Sha256};
 use types::{
     Bytes,
     codec::{self, DecodeError, Reader, Writer},
-    typed,
+    parse,
 };
 
 /// The chunk format version that this build writes, and the newest version that it can read.
@@ -56,7 +56,7 @@ impl FromStr for ChunkId {
     type Err = ();
 
     fn from_str(text: &str) -> Result<ChunkId, ()> {
-        let bytes = typed::bytes::from_hex(text).ok_or(())?;
+        let bytes = parse::bytes::from_hex(text).ok_or(())?;
         let id = ChunkId(bytes.try_into().map_err(|_| ())?);
         // Reject upper-case hex, so that each chunk has exactly one file name.
         if id.to_string() == text { Ok(id) } else { Err(()) }

@@ -3,7 +3,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use types::typed::{Address, address};
+use types::parse::{Address, address};
 
 use super::Config;
 

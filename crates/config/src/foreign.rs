@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use types::{
     Code,
-    typed::{self, ByteSize, address},
+    parse::{self, ByteSize, address},
 };
 
 use super::{Input, Origin, Problem, SETTINGS, Setting, load::find};
@@ -209,7 +209,7 @@ fn means_unset(input: &Input) -> bool {
 fn is_zero(input: &Input) -> bool {
     match input {
         Input::Integer(0) | Input::Float(0.0) => true,
-        Input::Text(text) => typed::duration(text) == Ok(Duration::ZERO),
+        Input::Text(text) => parse::duration(text) == Ok(Duration::ZERO),
         _ => false,
     }
 }

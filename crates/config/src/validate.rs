@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
-use types::{Code, limits::REPLICAS_MAX, typed::AddressError};
+use types::{Code, limits::REPLICAS_MAX, parse::AddressError};
 
 use super::{
     Address, ByteSize, Config, EngineKind, Machine, Origin, Problem, SyncMode,

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, fmt, net::Ipv6Addr, path::PathBuf, str::FromStr, time::Duration};
 
-use types::{ApiMode, typed};
+use types::{ApiMode, parse};
 
 use super::ByteSize;
 
@@ -239,13 +239,13 @@ impl SettingValue for Duration {
 
     fn read(input: &Input) -> Result<Duration, String> {
         match input {
-            Input::Text(text) => typed::duration(text).map_err(|why| format!("is invalid: {why}")),
+            Input::Text(text) => parse::duration(text).map_err(|why| format!("is invalid: {why}")),
             // A bare number is in seconds.
             Input::Integer(n) => {
-                typed::duration(&n.to_string()).map_err(|why| format!("is invalid: {why}"))
+                parse::duration(&n.to_string()).map_err(|why| format!("is invalid: {why}"))
             }
             Input::Float(x) => {
-                typed::duration(&x.to_string()).map_err(|why| format!("is invalid: {why}"))
+                parse::duration(&x.to_string()).map_err(|why| format!("is invalid: {why}"))
             }
             other => Err(other.mismatch(Self::TAKES)),
         }

@@ -51,10 +51,13 @@ mod open;
 mod poison;
 #[cfg(feature = "rocksdb")]
 pub mod rocksdb;
+// The tests of the WAL repair need no RocksDB, so they also run without it.
+#[cfg(all(test, not(feature = "rocksdb")))]
+mod rocksdb {
+    mod wal;
+}
 mod row_cache;
 mod tree;
-#[cfg(any(feature = "rocksdb", test))]
-mod wal;
 #[cfg(any(feature = "fjall", feature = "rocksdb"))]
 mod write_buffer;
 

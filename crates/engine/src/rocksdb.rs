@@ -29,6 +29,7 @@ mod compaction;
 mod iter;
 mod size;
 mod space_limit;
+mod wal;
 
 use std::{
     fmt, fs,
@@ -55,7 +56,7 @@ use types::{Bytes, KeyRange};
 use self::{iter::RocksIter, space_limit::SpaceLimit};
 use crate::{
     ColumnFamily, Engine, Error, Iter, Op, Options, Pairs, Result, Snapshot, Statistics,
-    WriteBatch, load, poison::Poison, successor, wal,
+    WriteBatch, load, poison::Poison, successor,
 };
 
 /// The limit on the total size of the WAL files. Above this limit, RocksDB flushes the memtables

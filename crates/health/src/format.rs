@@ -52,7 +52,7 @@ pub fn count(n: usize, noun: &str) -> String {
     format!("{n} {noun}{}", if n == 1 { "" } else { "s" })
 }
 
-/// Escapes a key or value as a single line of text. `types::typed::bytes::key` parses the result
+/// Escapes a key or value as a single line of text. `types::parse::bytes::key` parses the result
 /// back.
 pub fn escape(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(bytes.len());
@@ -93,7 +93,7 @@ fn push_byte(out: &mut String, byte: u8) {
 
 #[cfg(test)]
 mod tests {
-    use types::typed;
+    use types::parse;
 
     use super::*;
 
@@ -116,7 +116,7 @@ mod tests {
         for key in keys {
             let text = escape(key);
             assert!(!text.contains(['\n', '\t', '\u{202e}', '\0']), "{text:?}");
-            assert_eq!(typed::bytes::key(&text).as_deref(), Ok(key), "{text}");
+            assert_eq!(parse::bytes::key(&text).as_deref(), Ok(key), "{text}");
         }
         assert_eq!(escape("grün".as_bytes()), "grün");
         assert_eq!(escape(b"\x00a"), "\\x00a");

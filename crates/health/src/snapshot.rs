@@ -12,7 +12,7 @@ use client::{
 use runtime::{Clock as _, real::RealClock};
 use serde_json::Value;
 use types::{
-    ApiMode, Bytes, KeyRange, ReplicaOverrides, ReplicaSegment, StoreId, TimeStamp, typed,
+    ApiMode, Bytes, KeyRange, ReplicaOverrides, ReplicaSegment, StoreId, TimeStamp, parse,
 };
 
 use crate::{
@@ -251,7 +251,7 @@ async fn has_txn_data(client: &Client, state: ClusterState, now: Option<TimeStam
 
 async fn max_store_down_time(get: impl AsyncFn(&str) -> Result<Value, String>) -> Option<Duration> {
     let settings = get("config/schedule").await.ok()?;
-    typed::duration(settings["max-store-down-time"].as_str()?).ok()
+    parse::duration(settings["max-store-down-time"].as_str()?).ok()
 }
 
 /// Returns `None` if the request fails, for example because the scheduler's version has no rules.
@@ -259,7 +259,7 @@ async fn replica_overrides(
     get: impl AsyncFn(&str) -> Result<Value, String>,
 ) -> Option<ReplicaOverrides> {
     let segment = |segment: &Value| {
-        let start = typed::bytes::from_hex(segment["start_key"].as_str()?)?.into();
+        let start = parse::bytes::from_hex(segment["start_key"].as_str()?)?.into();
         let ruled = usize::try_from(segment["count"].as_u64()?).ok()?;
         Some(ReplicaSegment { start, ruled, adds_default: false })
     };

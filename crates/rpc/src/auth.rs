@@ -16,7 +16,7 @@ use config::StartError;
 use http::Method;
 use serde::Deserialize;
 use tls::Watched;
-use types::{ApiMode, Bytes, Code, typed};
+use types::{ApiMode, Bytes, Code, parse};
 
 use crate::methods;
 
@@ -80,7 +80,7 @@ impl TryFrom<String> for Grant {
         let role = role.ok_or_else(|| {
             format!("unknown role \"{name}\": expected read, write, admin or peer")
         })?;
-        let prefix = Bytes::from(typed::bytes::key(prefix)?);
+        let prefix = Bytes::from(parse::bytes::key(prefix)?);
         if prefix.is_empty() || role <= Role::Write {
             Ok(Grant { role, prefix })
         } else {
@@ -111,7 +111,7 @@ impl Authorizer {
         };
         let grants = Watched::open(vec![file.to_owned()], load)
             .map_err(|reason| StartError::new(Code::InvalidSetting, reason))?;
-        Ok(Authorizer { grants, api: api.into() })
+        Ok(Authorizer { grants, api: types::sync::Mutex::new(api) })
     }
 
     /// Sets the cluster's API mode. A node that has no `storage.api` setting learns the mode from

@@ -11,7 +11,7 @@
 //! | [`recovery`] | recovery from quorum loss or a lost scheduler |
 #![forbid(unsafe_code)]
 
-mod console;
+mod dashboard_api;
 mod data_api;
 mod gc;
 mod http_api;

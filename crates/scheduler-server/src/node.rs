@@ -38,7 +38,7 @@ use tokio::task::JoinSet;
 use types::{StoreId, limits};
 
 use crate::{
-    console, data_api,
+    dashboard_api, data_api,
     gc::Collector,
     http_api,
     members::{self, Forwarder, LocalMember, MembersService, join::JoiningService},
@@ -136,7 +136,7 @@ impl SchedulerNode {
         let mut services =
             build_services(&pd, &placement, &local_member, collector, guard, process, tasks);
         if addr.is_some() {
-            let dashboard = console::start(config, &pd, &local_member, process, tasks);
+            let dashboard = dashboard_api::start(config, &pd, &local_member, process, tasks);
             let web = dashboard.merge(data_api::router(config, &pd, process));
             services.http = http_api::explain_unsupported(services.http.merge(web));
         }

@@ -15,8 +15,8 @@
 //!   store has acknowledged.
 
 use types::{
-    ApiMode, FeatureLevel, Incarnation, Region, RegistrationState, StoreId, marks::mutant,
-    standing::Verdict,
+    ApiMode, FeatureLevel, Incarnation, Region, RegistrationState, StoreId, incarnation::Verdict,
+    marks::mutant,
 };
 
 use crate::{

@@ -35,7 +35,7 @@ mod txn_data;
 use std::{process::ExitCode, time::Duration};
 
 use clap::{Args, Parser, Subcommand};
-use types::typed::address;
+use types::parse::address;
 
 pub use error::{CliError, Exit};
 pub use output::Format;

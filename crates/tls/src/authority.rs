@@ -164,8 +164,8 @@ fn subject_alt_name(host: &str) -> Result<String, Error> {
         None if DnsName::try_from(name.strip_prefix("*.").unwrap_or(name)).is_ok() => {
             return Ok(name.to_ascii_lowercase());
         }
-        None => match types::typed::address::host_port_with_tls(text)
-            .map(str::parse::<types::typed::Address>)
+        None => match types::parse::address::host_port_with_tls(text)
+            .map(str::parse::<types::parse::Address>)
         {
             Ok(Ok(address)) => format!("has a port: give only the host, {}", address.host),
             _ => "is not a host name or an IP address: give one such as db1.example.com, 10.0.0.1 \

@@ -9,7 +9,7 @@ use tokio::{
     time::timeout,
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
-use types::typed::Address;
+use types::parse::Address;
 
 use crate::{
     Encrypted, Error, Files, Firewall, Kind, PeerCheck, Report, Stream, Watched,

@@ -25,6 +25,7 @@ pub mod context;
 pub mod error;
 pub mod histogram;
 pub mod ids;
+pub mod incarnation;
 pub mod inventory;
 pub mod key;
 pub mod keyspace;
@@ -32,14 +33,13 @@ pub mod level;
 pub mod limits;
 pub mod marks;
 pub mod modify;
+pub mod parse;
 pub mod region;
 pub mod replicas;
 pub mod safe_points;
 pub mod seen;
-pub mod standing;
 pub mod sync;
 pub mod timestamp;
-pub mod typed;
 
 pub use api::{ApiMode, ApiVersion, KeyMode};
 pub use bytes::Bytes;
@@ -50,6 +50,9 @@ pub use error::{ErrorClass, RegionError};
 pub use histogram::Histogram;
 pub use ids::{ClusterId, PeerId, RegionId, StoreId};
 #[allow(deprecated, reason = "released name")]
+pub use incarnation::Standing;
+pub use incarnation::{Incarnation, RegistrationState};
+#[allow(deprecated, reason = "released name")]
 pub use inventory::Holds;
 pub use inventory::{Inventory, LogPoint, Replica, ReplicaContents};
 pub use key::KeyRange;
@@ -59,7 +62,8 @@ pub use modify::Modify;
 pub use region::{Peer, PeerRole, Region, RegionEpoch};
 pub use replicas::{ReplicaOverrides, ReplicaSegment};
 pub use seen::Seen;
-#[allow(deprecated, reason = "released name")]
-pub use standing::Standing;
-pub use standing::{Incarnation, RegistrationState};
 pub use timestamp::TimeStamp;
+
+// The names of these modules in release 0.1.0.
+#[doc(hidden)]
+pub use {incarnation as standing, parse as typed};

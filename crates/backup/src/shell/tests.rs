@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use client::{ExpiringPair, Keyspace, KeyspaceState};
 use runtime::{Fs as _, Rng, sim::SimFs};
-use types::{ApiMode, Cf, ClusterId, KeyRange, TimeStamp, typed};
+use types::{ApiMode, Cf, ClusterId, KeyRange, TimeStamp, parse};
 
 use super::{LocalStorage, Progress, Repository, verify};
 use crate::{
@@ -74,7 +74,7 @@ fn golden() -> Vec<(&'static str, Vec<u8>)> {
     let lines = text.lines().filter(|line| !line.starts_with('#'));
     let file = |line: &'static str| {
         let (name, bytes) = line.split_once(' ').unwrap();
-        (name, typed::bytes::from_hex(bytes).unwrap())
+        (name, parse::bytes::from_hex(bytes).unwrap())
     };
     lines.map(file).collect()
 }
@@ -131,7 +131,7 @@ async fn format_1_matches_golden_files() {
 #[test]
 fn format_2_manifest_matches_golden_file() {
     let file = include_str!("../../tests/golden/format-2.txt").lines().last().unwrap();
-    let file = typed::bytes::from_hex(file).unwrap();
+    let file = parse::bytes::from_hex(file).unwrap();
     let mut expected = Manifest::new(Header::new(ClusterId(7), ApiMode::V2, TimeStamp(9)));
     let section = |space, start: &'static str, end: &'static str| Section {
         key_set: space,

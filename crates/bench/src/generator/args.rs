@@ -9,7 +9,7 @@ use clap::{Args, Parser, ValueEnum};
 use client::Security;
 use types::{
     ApiMode, limits,
-    typed::{self, ByteSize},
+    parse::{self, ByteSize},
 };
 
 use super::{
@@ -305,7 +305,7 @@ pub(crate) fn parse_count(text: &str) -> Result<usize, String> {
 }
 
 pub(crate) fn parse_seconds(text: &str) -> Result<Duration, String> {
-    typed::duration(text).and_then(|duration| {
+    parse::duration(text).and_then(|duration| {
         if duration <= Duration::from_secs(86_400) {
             Ok(duration)
         } else {

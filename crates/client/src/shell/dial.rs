@@ -16,7 +16,7 @@ use tonic::{
 };
 use types::{
     Code, limits,
-    typed::{AddressError, address},
+    parse::{AddressError, address},
 };
 
 use super::liveness::{Liveness, enable_keepalive};

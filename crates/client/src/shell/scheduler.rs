@@ -38,8 +38,8 @@ use tokio::{sync::OnceCell, time::Instant};
 use tonic::{Code as GrpcCode, Response, Status, transport::Channel};
 use types::{
     ApiMode, ClusterId, Code, KeyMode,
+    parse::address,
     sync::{Mutex, MutexGuard},
-    typed::address,
 };
 
 use super::{

@@ -6,7 +6,7 @@ use proto::health::{HealthCheckRequest, health_client::HealthClient};
 use tls::{Report, Security};
 use tokio::time::timeout;
 use tonic::metadata::MetadataValue;
-use types::{Code, typed::Address};
+use types::{Code, parse::Address};
 
 use super::{Client, MemberInfo, StoreInfo, dial, wire};
 

@@ -102,7 +102,7 @@ impl Read {
                     Some((Error::Locked { lock_ts, .. }, _))
                         if mutant!("client_passes_live_locks") =>
                     {
-                        for at in self.read_at() {
+                        if let Some(at) = self.read_at() {
                             at.resolved.push(lock_ts);
                         }
                         self.read_remaining(now)

@@ -22,7 +22,7 @@ use tokio::{
     sync::{OnceCell, Semaphore},
     time::{Instant, sleep, timeout, timeout_at},
 };
-use types::{ApiMode, Bytes, Code, KeyMode, limits, typed::Address};
+use types::{ApiMode, Bytes, Code, KeyMode, limits, parse::Address};
 
 use super::{
     error::{self, Failure, Result},

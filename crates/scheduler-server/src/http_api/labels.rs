@@ -16,7 +16,7 @@ use axum::{
 use scheduler::{Label, LabelRule, LabelTtl};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use types::{KeyRange, typed};
+use types::{KeyRange, parse};
 
 use super::{
     ApiError, ApiResult, call_core, parse_body, placement_rules::hex, regions::from_hex, success,
@@ -145,7 +145,7 @@ impl LabelRequest {
         if ttl.is_empty() {
             return Ok(Label { key, value, ttl: None });
         }
-        let ttl = typed::duration::duration(&ttl)?;
+        let ttl = parse::duration::duration(&ttl)?;
         let seconds = ttl.as_secs().saturating_add(u64::from(ttl.subsec_nanos() > 0));
         let start = match start_at.as_str() {
             "" => 0,

@@ -10,7 +10,7 @@ use axum::{
 use proto::metapb;
 use scheduler::{Direction, RegionInfo, ReplicationState, Scheduler, Traffic};
 use serde_json::{Value, json};
-use types::{Bytes, FeatureLevel, KeyRange, Peer, PeerRole, RegionId, StoreId, typed};
+use types::{Bytes, FeatureLevel, KeyRange, Peer, PeerRole, RegionId, StoreId, parse};
 
 use super::{ApiError, ApiResult, call_core};
 use crate::service::pd::PdService;
@@ -130,7 +130,7 @@ pub(super) async fn by_key(State(pd): State<PdService>, uri: Uri) -> ApiResult {
     // Parse the URI directly because keys are arbitrary bytes and axum's path extractors accept
     // only UTF-8.
     let (_, key) = uri.path().rsplit_once('/').unwrap_or_default();
-    let key = stored_key(typed::bytes::from_url(key), uri.query().unwrap_or_default())?;
+    let key = stored_key(parse::bytes::from_url(key), uri.query().unwrap_or_default())?;
     find(&pd, move |scheduler| scheduler.get_region(&key)).await
 }
 
@@ -262,7 +262,7 @@ fn hex(key: &[u8]) -> String {
 
 /// Returns the value of the query parameter `name`, or an empty value if it is absent.
 pub(super) fn query_value(query: &str, name: &str) -> Vec<u8> {
-    let mut pairs = typed::bytes::from_query(query);
+    let mut pairs = parse::bytes::from_query(query);
     pairs.find(|(found, _)| found == name.as_bytes()).map(|(_, value)| value).unwrap_or_default()
 }
 
@@ -280,7 +280,7 @@ pub(super) fn stored_key(key: Vec<u8>, query: &str) -> Result<Bytes, ApiError> {
 /// # Errors
 /// Returns 400 Bad Request if `text` is not valid hex.
 pub(super) fn from_hex(text: &str) -> Result<Bytes, ApiError> {
-    let key = typed::bytes::from_hex(text).map(Bytes::from);
+    let key = parse::bytes::from_hex(text).map(Bytes::from);
     key.ok_or_else(|| ApiError::bad_request(format!("invalid hex key: {text}")))
 }
 

@@ -12,7 +12,7 @@ use http::{HeaderValue, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
 use rpc::net::mux::forward;
 use tonic::{Status, body::Body};
-use types::typed::address;
+use types::parse::address;
 
 use crate::service::pd::{ALLOW_FOLLOWER, Member, PdService};
 

@@ -43,7 +43,7 @@ use super::{
     regions_recovery::RegionsRecoveryService, resource_groups::ResourceGroupService,
 };
 use crate::{
-    console,
+    dashboard_api,
     members::{Forwarder, MembersService, join::JoiningService},
 };
 
@@ -123,7 +123,7 @@ impl SchedulerMux {
             "tinykv.internal.RegionsRecovery" => Either::Left(self.recovery.clone().call(request)),
             "tinykv.internal.Members" => Either::Left(self.members.clone().call(request)),
             "grpc.health.v1.Health" => Either::Left(self.health.clone().call(request)),
-            console::SERVICE => Either::Left(serve_http(self.http.clone(), request)),
+            dashboard_api::SERVICE => Either::Left(serve_http(self.http.clone(), request)),
             _ if is_grpc(&request) => Either::Right(ready(Ok(unimplemented_service(&request)))),
             _ => Either::Left(serve_http(self.http.clone(), request)),
         }

@@ -27,7 +27,7 @@ use tokio::{
 };
 use tonic::Status;
 use tower::Service as _;
-use types::{ApiMode, Bytes, limits, typed::ByteSize};
+use types::{ApiMode, Bytes, limits, parse::ByteSize};
 
 use crate::common::{cluster, cluster_with, context, dial, tikv};
 

@@ -18,7 +18,7 @@ use proto::{
     tinykvpb::tiny_kv_client::TinyKvClient,
 };
 use server::Config;
-use types::{ApiMode, Bytes, typed::ByteSize};
+use types::{ApiMode, Bytes, parse::ByteSize};
 
 fn put(context: &kvrpcpb::Context, key: &'static str, value: &'static str) -> RawPutRequest {
     RawPutRequest {

@@ -6,7 +6,7 @@ use proto::kvrpcpb::{
     RawBatchPutRequest, RawScanRequest, ScanRequest,
 };
 use server::config::EngineKind;
-use types::{ApiMode, Bytes, typed::ByteSize};
+use types::{ApiMode, Bytes, parse::ByteSize};
 
 use crate::{
     common::{cluster, cluster_with, context, metric, tikv},

@@ -21,7 +21,7 @@ use backup::{
 };
 use clap::{Args, Subcommand};
 use serde_json::json;
-use types::{ClusterId, Code, typed::ByteSize};
+use types::{ClusterId, Code, parse::ByteSize};
 
 use super::{
     CliError, Format, Global,

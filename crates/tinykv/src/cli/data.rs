@@ -20,7 +20,7 @@ use bytes::Bytes;
 use clap::Args;
 use client::{Client, Direction, Pair, RawClient, TimeToLive, Transaction};
 use serde_json::{Map, Value, json};
-use types::{Cf, Code, KeyMode, KeyRange, key::prefix_end, limits, typed};
+use types::{Cf, Code, KeyMode, KeyRange, key::prefix_end, limits, parse};
 
 use super::{
     CliError, Format, Global, config,
@@ -55,7 +55,7 @@ fn parse_cf(name: &str) -> Result<Cf, String> {
 pub(super) struct Key(pub Bytes);
 
 pub(super) fn parse_key(text: &str) -> Result<Key, String> {
-    typed::bytes::key(text).map(|key| Key(key.into()))
+    parse::bytes::key(text).map(|key| Key(key.into()))
 }
 
 /// Arguments for `tinykv get`.

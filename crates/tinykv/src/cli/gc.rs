@@ -77,7 +77,7 @@ pub(super) fn run(global: &Global, args: GcArgs) -> Result<(), CliError> {
 }
 
 fn parse_life_time(text: &str) -> Result<Duration, String> {
-    match types::typed::duration(text)? {
+    match types::parse::duration(text)? {
         life_time if life_time < LIFE_TIME_MIN => {
             Err(format!("must be at least {LIFE_TIME_MIN:?}"))
         }

@@ -1,7 +1,7 @@
 //! Output formatting: output formats, colours, tables, and the text encoding of keys and values.
 //!
 //! Every printed key can be passed back as an argument. Printable characters appear as text and all
-//! other bytes as `\xNN`. [`typed::bytes::key`] parses this form, as well as a whole key in
+//! other bytes as `\xNN`. [`parse::bytes::key`] parses this form, as well as a whole key in
 //! hexadecimal (`0x…`).
 //!
 //! JSON strings have their own escapes, so JSON output uses a different rule. A key that is valid
@@ -18,7 +18,7 @@ use std::{
 
 use clap::ValueEnum;
 use comfy_table::{CellAlignment, Table, presets};
-use types::typed;
+use types::parse;
 
 pub(crate) use health::format::{bytes, count, duration, escape};
 
@@ -113,7 +113,7 @@ impl Style {
 /// # Errors
 /// Returns an error if `text` is not a valid duration or is zero.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
-    match typed::duration(text)? {
+    match parse::duration(text)? {
         Duration::ZERO => Err("must be greater than zero".to_owned()),
         duration => Ok(duration),
     }

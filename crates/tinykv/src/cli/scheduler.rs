@@ -9,7 +9,7 @@ use std::{
 use clap::{Args, Subcommand};
 use client::MemberInfo;
 use serde_json::json;
-use types::typed::address::host_port_with_tls;
+use types::parse::address::host_port_with_tls;
 
 use super::{
     CliError, Format, Global,

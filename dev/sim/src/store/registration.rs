@@ -8,7 +8,7 @@ use scheduler::{
     StoreStats,
 };
 use store_control::Registration;
-use types::{FeatureLevel, Incarnation, RegistrationState, StoreId, standing::Verdict};
+use types::{FeatureLevel, Incarnation, RegistrationState, StoreId, incarnation::Verdict};
 
 use super::{
     machine::{Disks, Process, ProcessContext},

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use client::{Client, ClusterState};
-use types::{ApiMode, Code, KeyMode, typed::address};
+use types::{ApiMode, Code, KeyMode, parse::address};
 
 use super::{Servers, split::split_keys};
 use crate::{

@@ -8,7 +8,7 @@ use std::{
 
 use client::ExpiringPair;
 use serde_json::{Map, Value, value::RawValue};
-use types::{Bytes, typed};
+use types::{Bytes, parse};
 
 use super::import::{
     BadRecord, EXPIRE_AT_MS, NOT_UTF8, RECORD_BYTES_MAX, Records, Warnings, excerpt, parse_expiry,
@@ -156,7 +156,7 @@ fn parse(
         };
         let text = scalar(&name, json)?;
         let bytes = if name.ends_with("_hex") {
-            let digits = text.strip_prefix("0x").and_then(typed::bytes::from_hex);
+            let digits = text.strip_prefix("0x").and_then(parse::bytes::from_hex);
             digits.ok_or_else(|| {
                 format!("{name} must be 0x followed by pairs of hexadecimal digits")
             })?

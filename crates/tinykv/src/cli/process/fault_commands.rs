@@ -14,7 +14,7 @@ use std::{
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::{sync::mpsc, task::spawn_blocking};
-use types::{Code, typed};
+use types::{Code, parse};
 
 use crate::{Cluster, Error, Key, Node, Result, cli::CliError};
 
@@ -167,7 +167,7 @@ async fn execute(cluster: &Cluster, command: Command, timeout: Option<Duration>)
 
 fn parse_key(text: &str, mode: Option<Mode>, keyspace: Option<String>) -> Result<Key> {
     let bytes =
-        if text.is_empty() { Vec::new() } else { typed::bytes::key(text).map_err(invalid)? };
+        if text.is_empty() { Vec::new() } else { parse::bytes::key(text).map_err(invalid)? };
     let key = match mode {
         None => Key::from(bytes),
         Some(Mode::Raw) => Key::raw(bytes),

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use client::{Direction, txn::Locking};
-use types::{KeyRange, typed};
+use types::{KeyRange, parse};
 
 use super::super::{
     data::{Op, prefix_range},
@@ -209,7 +209,7 @@ struct Words(std::collections::VecDeque<Word>);
 impl Words {
     fn key(&mut self, usage: &str) -> Result<Bytes, String> {
         match self.0.pop_front() {
-            Some(Word::Bare(word)) => Ok(typed::bytes::key(&word)?.into()),
+            Some(Word::Bare(word)) => Ok(parse::bytes::key(&word)?.into()),
             Some(Word::Quoted(bytes)) => Ok(bytes.into()),
             None => Err(format!("missing key; usage: {usage}")),
         }
@@ -266,7 +266,7 @@ fn words(line: &str) -> Result<Vec<Word>, String> {
                 };
                 let end = end.ok_or_else(|| format!("missing closing quote ({first})"))?;
                 words.push(Word::Quoted(match first {
-                    '"' => typed::bytes::unescape(&inner[..end])?,
+                    '"' => parse::bytes::unescape(&inner[..end])?,
                     _ => inner.as_bytes()[..end].to_vec(),
                 }));
                 &inner[end + 1..]

@@ -7,7 +7,7 @@ use std::{
 
 use client::ExpiringPair;
 use csv::{ErrorKind, Reader, ReaderBuilder, StringRecord};
-use types::{Bytes, typed};
+use types::{Bytes, parse};
 
 use super::header::{Header, column_name};
 use crate::cli::exchange::import::{
@@ -104,7 +104,7 @@ impl<R: Read> Rows<R> {
             if options.is_literal || !cell.contains('\\') {
                 return Ok(Bytes::copy_from_slice(cell.as_bytes()));
             }
-            let decoded = typed::bytes::unescape(cell)
+            let decoded = parse::bytes::unescape(cell)
                 .map_err(|reason| format!("{reason}, or use --literal to keep all backslashes"))?;
             warnings.add(
                 line,

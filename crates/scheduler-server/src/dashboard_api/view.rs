@@ -12,7 +12,7 @@ use health::{
 };
 use proto::internal::{LeaderReport, NodeSecurity, ReportedRegion, ReportedStore};
 use tls::{Kind, Report, Urgency};
-use types::{FeatureLevel, KeyMode, Peer, PeerRole, StoreId, typed::Address};
+use types::{FeatureLevel, KeyMode, Peer, PeerRole, StoreId, parse::Address};
 
 use super::{
     facts::Facts,

@@ -9,7 +9,7 @@ use dashboard::model::{self, Metric, Problem, Severity, Source, Topic};
 use proto::internal::{ConsoleEvent, TrafficSample, console_event};
 use runtime::Clock;
 use scheduler::Scheduler;
-use types::{ApiMode, Bytes, KeyMode, StoreId, typed};
+use types::{ApiMode, Bytes, KeyMode, StoreId, parse};
 
 use super::{
     cache::Cache,
@@ -83,7 +83,7 @@ impl Source for ClusterSource {
     }
 
     async fn encode_key(&self, key: &str, keyspace: &str) -> model::Result<Vec<Bytes>> {
-        let key = typed::bytes::key(key).map_err(|reason| {
+        let key = parse::bytes::key(key).map_err(|reason| {
             let remedy = r"write other bytes as `\xNN`, or the whole key as `0x` and hex digits";
             problem(format!("invalid key: {reason}"), remedy)
         })?;
