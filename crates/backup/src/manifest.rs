@@ -218,7 +218,7 @@ impl Manifest {
         }
         if keys == KeyForm::Full {
             out.u64(self.keyspaces.len() as u64);
-            for keyspace in self.keyspaces.iter() {
+            for keyspace in &self.keyspaces {
                 put_keyspace(&mut out, keyspace);
             }
         }

@@ -203,7 +203,7 @@ impl Batch {
         let mut reported_bytes = 0;
         for position in self.positions().iter() {
             if self.selected.is_some() {
-                for decoded in columns.iter_mut() {
+                for decoded in &mut columns {
                     decoded.column.pad(position);
                 }
             }

@@ -120,7 +120,7 @@ impl RowCache {
     pub(crate) fn prefetch(&self, cf: ColumnFamily, keys: &[Cow<'_, [u8]>]) {
         let mut slots = Vec::with_capacity(keys.len());
         slots.extend(keys.iter().filter_map(|key| self.locate(cf, key)));
-        for (slot, _) in slots.iter() {
+        for (slot, _) in &slots {
             prefetch::<AlignedSet>(slot);
         }
         let each_row = |load: fn(&Row)| {

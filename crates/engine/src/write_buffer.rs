@@ -616,7 +616,7 @@ fn delete_each(view: &View, cf: ColumnFamily, range: &KeyRange) -> Result<Option
 fn batch_of(layer: &Layer) -> WriteBatch {
     let mut batch = WriteBatch::new();
     for cf in ColumnFamily::ALL {
-        for range in layer.deleted.of(cf).iter() {
+        for range in layer.deleted.of(cf) {
             batch.delete_range(cf, range.clone());
         }
         let mut cursor = Cursor::new(&layer.changes[cf], &KeyRange::all());

@@ -80,7 +80,7 @@ pub fn escape(bytes: &[u8]) -> String {
                 }
             }
         }
-        for &byte in chunk.invalid().iter() {
+        for &byte in chunk.invalid() {
             push_byte(&mut out, byte);
         }
     }

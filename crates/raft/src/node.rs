@@ -247,7 +247,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
     pub fn shrink(&mut self) {
         self.log.shrink(0);
         if let Role::Leader(leader) = &mut self.role {
-            for progress in leader.progress.iter_mut() {
+            for progress in &mut leader.progress {
                 progress.shrink(0);
             }
             leader.reads.shrink();

@@ -352,7 +352,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let Role::Leader(leader) = &mut self.role else { return };
         if self.config.election_ticks <= leader.quorum_elapsed {
             leader.quorum_elapsed = 0;
-            for progress in leader.progress.iter_mut() {
+            for progress in &mut leader.progress {
                 progress.shrink(IDLE_CAPACITY);
             }
             if self.config.check_quorum {

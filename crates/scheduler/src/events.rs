@@ -258,7 +258,7 @@ mod tests {
         let parts = [region(2, "", "g", 3), region(3, "g", "p", 3), region(1, "p", "", 3)];
         for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
             let mut scheduler = scheduler();
-            for &at in order.iter() {
+            for &at in &order {
                 report(&mut scheduler, parts[at].clone(), 1);
             }
             let _ = scheduler.report_batch_split(parts.to_vec()).unwrap();

@@ -273,7 +273,7 @@ fn put_region(out: &mut Writer, region: &Region, leader: Option<&Peer>) {
     out.u64(region.id.0).bytes(&region.range.start).bytes(&region.range.end);
     out.u64(region.epoch.conf_ver).u64(region.epoch.version);
     out.u32(u32::try_from(region.peers.len()).expect("peer count should fit in a u32"));
-    for peer in region.peers.iter() {
+    for peer in &region.peers {
         put_peer(out, peer);
     }
     out.u8(u8::from(leader.is_some()));

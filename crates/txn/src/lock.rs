@@ -190,11 +190,11 @@ impl Lock {
         }
         out.bytes(&self.primary);
         put_count(&mut out, self.secondaries.len());
-        for key in self.secondaries.iter() {
+        for key in &self.secondaries {
             out.bytes(key);
         }
         put_count(&mut out, self.rollback_ts.len());
-        for ts in self.rollback_ts.iter() {
+        for ts in &self.rollback_ts {
             out.u64(ts.0);
         }
         self.last_change.write(&mut out);

@@ -261,7 +261,7 @@ impl Scenario for Etcd {
                 self.nemesis.stop(&mut self.world, &self.swarm);
                 self.world.harness.faults_ended = true;
                 (0..self.world.len()).try_for_each(|machine| self.boot(machine))?;
-                for session in self.sessions.iter_mut() {
+                for session in &mut self.sessions {
                     session.has_progressed = false;
                 }
                 self.enter(Phase::Progress, LIVENESS_BOUND);

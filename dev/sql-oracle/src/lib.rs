@@ -390,7 +390,7 @@ fn kind_or_invalid(expr: &Expr) -> Result<Kind, Failure> {
 
 fn identity(values: &[Value]) -> Vec<u8> {
     let mut identity = Vec::new();
-    for value in values.iter() {
+    for value in values {
         value.identify(&mut identity);
     }
     identity

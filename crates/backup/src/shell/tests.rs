@@ -121,7 +121,7 @@ async fn format_1_matches_golden_files() {
     // differ.
     assert_eq!(manifest.encode(), golden()[0].1);
     let mut chunker = Chunker::new("".into());
-    for pair in pairs[1..].iter() {
+    for pair in &pairs[1..] {
         assert_eq!(chunker.push(pair), None);
     }
     let pending = chunker.finish().unwrap();

@@ -382,7 +382,7 @@ impl MockCluster {
                 Response::Done
             }
             Request::BatchPut { pairs, .. } => {
-                for pair in pairs.iter() {
+                for pair in &pairs {
                     assert_key_in_region(&pair.key);
                 }
                 self.data.extend(pairs.into_iter().map(|pair| (pair.key, pair.value)));
@@ -395,7 +395,7 @@ impl MockCluster {
             }
             Request::BatchDelete { keys, .. } => {
                 keys.iter().for_each(assert_key_in_region);
-                for key in keys.iter() {
+                for key in &keys {
                     drop(self.data.remove(key));
                 }
                 Response::Done

@@ -842,7 +842,7 @@ fn apply(
             Response::Done
         }
         Request::BatchDelete { keys, .. } => {
-            for key in keys.iter() {
+            for key in &keys {
                 drop(model.remove(key));
             }
             Response::Done

@@ -127,7 +127,7 @@ fn changed_range_removes_old_entry() {
 fn learner_only_region_is_rejected() {
     let mut cache = cache([]);
     let mut learners = region(1, "", "", 1);
-    for peer in learners.peers.iter_mut() {
+    for peer in &mut learners.peers {
         peer.role = PeerRole::Learner;
     }
     assert!(!cache.insert(learners, Some(StoreId(1))));

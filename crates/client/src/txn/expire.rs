@@ -26,7 +26,7 @@ pub struct ExpireLocks {
 impl ExpireLocks {
     /// Creates a machine that resolves `locks`. `timeout` applies to each command.
     pub fn new(mut locks: Vec<Lock>, timeout: Duration) -> ExpireLocks {
-        for lock in locks.iter_mut() {
+        for lock in &mut locks {
             lock.ttl_ms = 0;
         }
         ExpireLocks { resolver: Resolver::new(locks, TimeStamp::ZERO), timeout }

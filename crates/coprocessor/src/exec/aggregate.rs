@@ -73,7 +73,7 @@ impl<'p> Aggregation<'p> {
     /// Appends the output row of a group to the batch.
     fn emit(&self, group: usize, batch: &mut Batch, cx: &Context<'_>) -> Result<()> {
         batch.push_row(|row| {
-            for call in self.calls.iter() {
+            for call in &self.calls {
                 call.aggregate.write(group, cx.dialect(), row);
             }
             row.extend_from_slice(match &self.group_values {
@@ -104,7 +104,7 @@ impl Executor for Aggregation<'_> {
             (0..self.groups.len() - 1).try_for_each(|group| self.emit(group, batch, cx))?;
             self.groups.keep_last();
             self.group_values.iter_mut().for_each(Blobs::keep_last);
-            for call in self.calls.iter_mut() {
+            for call in &mut self.calls {
                 call.aggregate.keep_last();
             }
         }

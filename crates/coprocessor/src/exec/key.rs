@@ -198,7 +198,7 @@ impl SortKey {
             self.values.push(Unencoded { offset: bytes.len(), value, order });
         }
         if order == Order::Descending {
-            for byte in bytes[start..].iter_mut() {
+            for byte in &mut bytes[start..] {
                 *byte = !*byte;
             }
         }

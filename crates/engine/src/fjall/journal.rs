@@ -333,7 +333,7 @@ mod tests {
         for holes in [vec![0, 1], vec![0]] {
             let dir = tempfile::tempdir().unwrap();
             let ends = write_three_batches(dir.path());
-            for &before in holes.iter() {
+            for &before in &holes {
                 zero_page(dir.path(), ends[before] + 10_000);
             }
             assert_eq!(values(dir.path()).iter().filter(|value| value.is_some()).count(), 1);

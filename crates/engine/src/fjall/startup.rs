@@ -143,7 +143,7 @@ mod tests {
         for completed in 1..=STEPS.len() {
             let parent = tempfile::tempdir().unwrap();
             let dir = parent.path().join("engine");
-            for step in STEPS[..completed].iter() {
+            for step in &STEPS[..completed] {
                 step(&dir).unwrap();
             }
             for number in 0..2 {

@@ -169,12 +169,12 @@ impl Core {
         seqno: u64,
     ) -> Result<()> {
         if self.has_slices.load(Ordering::Relaxed) {
-            for range in ranges.iter() {
+            for range in ranges {
                 runs.delete_range(range);
             }
             return Ok(());
         }
-        for range in ranges.iter() {
+        for range in ranges {
             runs.remove_covered(range);
         }
         let entries = ranges.iter().flat_map(|range| merge::scan(runs.all(), range));

@@ -12,7 +12,7 @@ impl JsonBuf {
     pub fn array<B: JsonBudget>(elements: &[Json<'_>], budget: &mut B) -> Result<Self, B::Error> {
         charge_build(budget, elements.iter().map(|element| element.member_size()).sum())?;
         let mut builder = Builder::default();
-        for element in elements.iter() {
+        for element in elements {
             builder.push(*element);
         }
         Ok(builder.into_array()?.within_tidb_depth()?)

@@ -33,7 +33,7 @@ impl Time {
             _ => return Err(incorrect()),
         };
         let mut whole = [5, 4, 3, 2, 1, 0].map(|pairs| digits as u64 / 100u64.pow(pairs));
-        for field in whole[1..].iter_mut() {
+        for field in &mut whole[1..] {
             *field %= 100;
         }
         let fields = Fields { whole, microsecond: 0 };

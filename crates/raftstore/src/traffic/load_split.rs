@@ -82,7 +82,7 @@ impl LoadSplitter {
         encoding: KeyEncoding,
     ) -> Vec<(Arc<Region>, Bytes)> {
         let mut store = Traffic::default();
-        for reading in readings.iter() {
+        for reading in &readings {
             store += reading.traffic;
         }
         let mut previous = mem::take(&mut self.hot);

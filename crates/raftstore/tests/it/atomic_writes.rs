@@ -17,7 +17,7 @@ fn two_regions(seed: u64) -> Cluster {
     must_change_region(&mut cluster, "m", |cluster, region| RequestKind::Split {
         children: vec![cluster.split_child(region, "m")],
     });
-    for key in KEYS.iter() {
+    for key in &KEYS {
         must_put(&mut cluster, key, "0");
     }
     cluster

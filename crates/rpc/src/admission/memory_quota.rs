@@ -164,7 +164,7 @@ impl MemoryQuota {
             shared.prune_closed();
             shared.connections.iter().filter_map(Weak::upgrade).collect()
         };
-        for connection in connections.iter() {
+        for connection in &connections {
             connection.close_if_stuck();
         }
     }

@@ -133,7 +133,7 @@ impl ClusterView<'_> {
             if let Relation::IsolatedFrom(level) = self.config.relation(&known.store, other) {
                 // Stores in different zones are also in different racks, and so on for all lower
                 // levels.
-                for count in isolated[level..].iter_mut() {
+                for count in &mut isolated[level..] {
                     *count += 1;
                 }
             }

@@ -79,7 +79,7 @@ impl Change {
             Change::Write { revision, mutations } => {
                 let count = u32::try_from(mutations.len()).expect("a txn has few operations");
                 put_i64(out.u8(1), *revision).u32(count);
-                for mutation in mutations.iter() {
+                for mutation in mutations {
                     put_mutation(out, mutation);
                 }
             }

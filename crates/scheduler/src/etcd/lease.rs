@@ -45,7 +45,7 @@ impl Deadlines {
     pub(super) fn start(&mut self, leases: &BTreeMap<LeaseId, Lease>, now: Duration) {
         if !std::mem::replace(&mut self.is_started, true) {
             let now = if mutant!("a_new_leader_shortens_leases") { Duration::ZERO } else { now };
-            for (&id, lease) in leases.iter() {
+            for (&id, lease) in leases {
                 self.renew(id, lease.ttl_seconds, now);
             }
         }

@@ -154,7 +154,7 @@ impl Etcd {
                 let lease = self.leases.remove(&id).ok_or_else(|| unknown_lease(id))?;
                 self.deadlines.remove(id);
                 self.revision += Revision::from(!lease.keys.is_empty());
-                for key in lease.keys.iter() {
+                for key in &lease.keys {
                     self.delete(key);
                 }
             }
@@ -264,7 +264,7 @@ impl Etcd {
             }
             Mutation::Delete(keys) => {
                 let found = self.keys.range::<[u8], _>(keys.bounds()).map(|(key, _)| key.clone());
-                for key in found.collect::<Vec<_>>().iter() {
+                for key in &found.collect::<Vec<_>>() {
                     self.delete(key);
                 }
             }

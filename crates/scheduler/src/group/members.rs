@@ -351,7 +351,7 @@ impl Replicated {
             return Err(CONF_CHANGE_PENDING);
         }
         let mut records = Batch::new(self.scheduler.position());
-        for record in record.iter() {
+        for record in &record {
             records.push(record);
         }
         let context = if records.is_empty() { Vec::new() } else { records.into_data() };

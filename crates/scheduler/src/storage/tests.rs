@@ -41,7 +41,7 @@ fn records(ends: impl IntoIterator<Item = u64>) -> Vec<Record> {
 
 fn append(storage: &mut Storage, ends: impl IntoIterator<Item = u64>) -> Result<()> {
     let mut batch = Batch::new(storage.position);
-    for record in records(ends).iter() {
+    for record in &records(ends) {
         batch.push(record);
     }
     storage.append(batch)

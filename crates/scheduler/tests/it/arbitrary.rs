@@ -60,7 +60,7 @@ impl World {
                 if let Ok(response) = self.scheduler.region_heartbeat(report) {
                     count("reports", 1);
                     count("steps", usize::from(response.value.is_some()));
-                    for step in response.value.iter() {
+                    for step in &response.value {
                         self.check(step);
                     }
                 }
@@ -76,7 +76,7 @@ impl World {
                 let steps = self.scheduler.take_dispatched_steps().value;
                 count("ticks", 1);
                 count("steps", steps.len());
-                for step in steps.iter() {
+                for step in &steps {
                     self.check(step);
                 }
             }

@@ -160,7 +160,7 @@ impl Member {
                 }
                 pending => waiting.extend(pending),
             }
-            for record in self.scheduler.take_outbox().iter() {
+            for record in &self.scheduler.take_outbox() {
                 batch.push(record);
             }
         }

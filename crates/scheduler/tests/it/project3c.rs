@@ -102,7 +102,7 @@ fn check(scheduler: &Scheduler, regions: &[RegionInfo]) {
                 counts.leader_bytes += region.approximate_size;
             });
         }
-        for peer in region.pending_peers.iter() {
+        for peer in &region.pending_peers {
             on(peer, &|counts| counts.pending += 1);
         }
     }
@@ -529,7 +529,7 @@ impl Mock {
         self.down_stores.push(id);
         self.now += Duration::from_secs(30 * 60 + 1);
         self.heartbeats();
-        for region in regions.iter() {
+        for region in regions {
             heartbeat(&mut self.scheduler, region);
         }
     }

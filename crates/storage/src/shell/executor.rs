@@ -121,10 +121,10 @@ impl Unlocks {
 
 impl Drop for Unlocks {
     fn drop(&mut self) {
-        for key in self.available.iter() {
+        for key in &self.available {
             self.waits.wake_next(key);
         }
-        for key in self.left.iter() {
+        for key in &self.left {
             self.waits.wake_all(key);
         }
     }

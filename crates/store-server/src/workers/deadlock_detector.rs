@@ -199,7 +199,7 @@ impl Session {
 impl Drop for Session {
     fn drop(&mut self) {
         let mut graph = self.detector.graph();
-        for edge in self.edges.iter() {
+        for edge in &self.edges {
             graph.remove_edge(edge);
         }
     }

@@ -23,10 +23,10 @@ fn history(txns: &[TestTxn]) -> History {
     let mut history = History::default();
     for TestTxn { times: (begin, end), reads, appends } in txns {
         let transaction = history.begin(*begin);
-        for (key, list) in reads.iter() {
+        for (key, list) in *reads {
             history.read(transaction, *key, list.to_vec());
         }
-        for (key, element) in appends.iter() {
+        for (key, element) in *appends {
             history.append(transaction, *key, *element);
         }
         if *end > 0 {

@@ -92,7 +92,7 @@ mod tests {
     fn hash_depends_on_event_fields_and_order() {
         let hash = |events: &[(u64, u64, [u64; 2])]| {
             let mut trace = Trace::new(TraceText::Off);
-            for &(now, kind, details) in events.iter() {
+            for &(now, kind, details) in events {
                 trace.event(now, kind, details);
             }
             trace.hash()

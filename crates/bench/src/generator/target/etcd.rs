@@ -395,7 +395,7 @@ impl Member {
             .map(|(name, _)| name)
             .filter(|name| name.to_string_lossy().starts_with("ETCD_"))
             .collect();
-        for name in inherited.iter() {
+        for name in &inherited {
             command.env_remove(name);
         }
         command

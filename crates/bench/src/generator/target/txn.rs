@@ -82,7 +82,7 @@ impl TxnTarget {
 
     /// Sets the locking mode for transactions.
     pub(crate) fn with_locking(mut self, locking: Locking) -> TxnTarget {
-        for connection in self.connections.iter_mut() {
+        for connection in &mut self.connections {
             connection.locking = locking;
         }
         self

@@ -144,7 +144,7 @@ impl BatchMessage {
         let ids: usize = self.ids.iter().map(|id| varint_len(*id)).sum();
         put_varint(tag(BATCH_REQUEST_IDS, LENGTH), out);
         put_varint(ids as u64, out);
-        for id in self.ids.iter() {
+        for id in &self.ids {
             put_varint(*id, out);
         }
     }

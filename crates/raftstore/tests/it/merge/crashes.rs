@@ -18,10 +18,10 @@ fn merge_ends_after_a_restart_at_any_step() {
             }
             let was_sealed = all.iter().any(|id| pair.is_sealed(*id) || pair.is_merged(*id));
             let is_last = pair.nodes.values().all(|it| it.log.bounds(pair.source.id.0).is_none());
-            for store in stores.iter() {
+            for store in stores {
                 pair.crash(*store);
             }
-            for store in stores.iter() {
+            for store in stores {
                 pair.start(*store);
             }
             pair.expect_either_outcome();

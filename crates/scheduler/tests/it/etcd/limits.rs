@@ -61,7 +61,7 @@ fn full_store_accepts_only_writes_that_free_space() {
     scheduler.take_outbox();
     run(scheduler, [delete(Keys::with_prefix(b"k"))]).unwrap();
     let mut encoded = Writer::new();
-    for record in scheduler.take_outbox().iter() {
+    for record in &scheduler.take_outbox() {
         record.encode_into(&mut encoded);
     }
     assert!(encoded.finish().len() < 100);

@@ -16,7 +16,7 @@ use super::{START, run, scheduler};
 
 fn encode(records: &[Record]) -> Vec<u8> {
     let mut out = Writer::new();
-    for record in records.iter() {
+    for record in records {
         record.encode_into(&mut out);
     }
     out.finish()
