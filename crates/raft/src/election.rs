@@ -222,7 +222,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// that the change is committed, it would wait forever for the vote of a removed node with a
     /// longer log.
     fn send_committed(&mut self, to: u64, last_index: u64) {
-        if mutant!("refusals_say_nothing") {
+        if mutant!("vote_rejection_omits_commit") {
             return;
         }
         let index = self.log.committed().min(last_index);
@@ -365,7 +365,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let is_disk_stalled =
             self.log.oldest_write().is_some_and(|write| {
                 u64::from(self.config.election_ticks) < now - write.submitted_at
-            }) && !mutant!("leader_ignores_its_disk");
+            }) && !mutant!("leader_ignores_disk_stall");
         if is_disk_stalled {
             sometimes!("raft: leader steps down on disk stall");
         }

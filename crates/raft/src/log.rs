@@ -386,7 +386,8 @@ impl<S: Storage> Log<S> {
         debug_assert!(index <= self.last_index(), "cannot commit past the end of the log");
         self.quorum_committed = self.quorum_committed.max(index);
         let before = self.committed;
-        let change = self.conf_changes.front().filter(|_| !mutant!("acts_on_unsynced_change"));
+        let change =
+            self.conf_changes.front().filter(|_| !mutant!("conf_change_applied_before_fsync"));
         let max_commit = change.map_or(self.quorum_committed, |change| change - 1);
         self.committed = self.committed.max(self.quorum_committed.min(max_commit));
         before < self.committed

@@ -179,7 +179,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         // another candidate may have won the election.
         let has_promised = matches!(config.read_mode, ReadMode::Lease { .. })
             && config.first_term < hard_state.term
-            && !types::marks::mutant!("restart_forgets_promise");
+            && !types::marks::mutant!("vote_immediately_after_restart");
         let mut node = Node {
             rng,
             log,

@@ -121,9 +121,9 @@ impl Reads {
     }
 
     /// Extends the lease so that it runs from tick `since`. A quorum must have promised not to vote
-    /// from that tick onwards. Only the `lease_from_the_answer` mutant uses `now`.
+    /// from that tick onwards. Only the `lease_starts_at_response` mutant uses `now`.
     pub(crate) fn extend_lease(&mut self, since: u64, now: u64) {
-        let from = if mutant!("lease_from_the_answer") { now } else { since };
+        let from = if mutant!("lease_starts_at_response") { now } else { since };
         self.lease_start = self.lease_start.max(Some(from));
     }
 

@@ -67,7 +67,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
             return Err(ProposeError::NotLeader { leader: self.leader });
         };
         let has_transferee = leader.transfer.as_ref().is_some_and(|transfer| {
-            transfer.transferee.is_some() || mutant!("leader_stops_for_the_silent")
+            transfer.transferee.is_some() || mutant!("transfer_to_dead_node_blocks_proposals")
         });
         if has_transferee || leader.removed_at.is_some() || self.log.held_removal().is_some() {
             return Err(ProposeError::TransferInProgress);

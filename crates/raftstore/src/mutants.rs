@@ -5,21 +5,17 @@
 /// The name of each mutant and the failure that it causes.
 pub const MUTANTS: &[(&str, &str)] = &[
     (
-        "alone_answers_before_sync",
-        "a single-peer region acknowledges a write that is lost in a crash",
-    ),
-    (
         "applied_index_before_its_effects",
         "the applied index survives a crash, but the entry's writes do not",
     ),
-    ("leader_ignores_its_disk", "a leader with a stalled disk does not step down"),
-    ("leader_is_not_told_of_reads", "a transaction commits below the timestamp of a follower read"),
+    ("follower_read_skips_max_ts", "a transaction commits below the timestamp of a follower read"),
+    ("leader_ignores_disk_stall", "a leader with a stalled disk does not step down"),
     ("lease_behind_followers", "a lease read returns older data than a follower has returned"),
     (
         "lease_newer_than_the_snapshot",
         "a lease read uses an engine snapshot that predates the lease",
     ),
-    ("lease_outlives_its_time", "a paused process serves reads under an expired lease"),
+    ("lease_used_after_expiry", "a paused process serves reads under an expired lease"),
     (
         "log_compacted_before_engine_sync",
         "log compaction removes entries needed to recover the engine",
@@ -32,33 +28,37 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("merge_ignores_source_version", "a merged region has a lower version than its source"),
     ("merge_is_cancelled_on_timeout", "a merge is cancelled although its source is sealed"),
     ("merge_needs_only_a_quorum", "a store commits a merge without the source's last writes"),
-    (
-        "nobody_asks_whether_it_is_a_member",
-        "a removed peer is never destroyed unless it is notified of its removal",
-    ),
     ("overlap_is_not_checked", "a snapshot overwrites the keys of another region on the store"),
     ("read_before_applied", "a read misses an acknowledged write"),
     ("read_of_a_tombstone", "a read from a destroyed peer succeeds and returns no data"),
     ("read_without_region_check", "a read returns keys that a split moved to another region"),
     (
-        "resolved_before_it_is_applied",
+        "resolved_ts_ignores_applied_index",
         "a replica serves a stale read before applying the required entries",
     ),
     ("restart_forgets_merge", "a merge never ends after a restart"),
     (
-        "snapshot_before_its_range_is_settled",
-        "after a crash, a snapshot's range belongs to its previous region again",
+        "single_peer_responds_before_fsync",
+        "a single-peer region acknowledges a write that is lost in a crash",
     ),
     (
-        "snapshot_forgotten_before_engine_sync",
+        "snapshot_deleted_before_engine_sync",
         "a crash leaves a log gap with no snapshot file to fill it",
+    ),
+    (
+        "snapshot_ignores_reserved_range",
+        "after a crash, a snapshot's range belongs to its previous region again",
     ),
     ("snapshot_keeps_old_data", "deleted keys reappear after a snapshot is installed"),
     ("snapshot_state_before_its_data", "a crash leaves a partial snapshot that appears complete"),
+    ("split_recreates_removed_peer", "a delayed split replaces a newer peer with a removed one"),
     ("split_resets_log", "replaying a split after a crash discards the child's log entries"),
-    ("split_revives_who_moved_away", "a delayed split replaces a newer peer with a removed one"),
-    ("tombstone_forgets_who_lived_there", "a message recreates a removed peer"),
+    (
+        "stale_peer_check_is_skipped",
+        "a removed peer is never destroyed unless it is notified of its removal",
+    ),
     ("tombstone_is_written_late", "a removed peer is a member again after a crash"),
-    ("unknown_outcome_is_refused", "a write is reported as rejected but takes effect"),
+    ("tombstone_omits_peer_id", "a message recreates a removed peer"),
+    ("undetermined_write_is_rejected", "a write is reported as rejected but takes effect"),
     ("write_applied_after_a_split", "a write is applied to a region that no longer owns its key"),
 ];

@@ -219,7 +219,7 @@ impl Peer {
             let reason =
                 format!("the peer of region {region} was stopped before the proposal was applied");
             sometimes!("store: write is undetermined because its peer was stopped");
-            let error = if mutant!("unknown_outcome_is_refused") {
+            let error = if mutant!("undetermined_write_is_rejected") {
                 RegionError::RegionNotFound { region }
             } else {
                 RegionError::Undetermined { reason }

@@ -254,7 +254,7 @@ impl<A> Store<A> {
             peer.appended(ready, ticket);
             // Complete the Readies that do not have to wait for an fsync.
             let is_sole_member = peer.region.peers.len() == 1;
-            let durable = if is_sole_member && mutant!("alone_answers_before_sync") {
+            let durable = if is_sole_member && mutant!("single_peer_responds_before_fsync") {
                 ticket
             } else {
                 durable
@@ -463,7 +463,7 @@ impl<A> Store<A> {
                 peer.lifecycle.finish_install();
                 self.regions.release_installing(region_id);
                 self.replace_region(region);
-                if mutant!("snapshot_forgotten_before_engine_sync") {
+                if mutant!("snapshot_deleted_before_engine_sync") {
                     self.cx.out.push(Output::DeleteReceivedSnapshots { region_id, applied: state });
                 } else {
                     self.after_sync.push(AfterSync::DeleteSnapshot(region_id, state));

@@ -285,7 +285,7 @@ impl Cluster {
         let (known, reported_at) = self.regions.get_with_time(region.id).unzip();
         if let Some(known) = known
             && is_stale_epoch(region.epoch, known.region.epoch)
-            && !mutant!("stale_reports_are_believed")
+            && !mutant!("stale_heartbeat_is_accepted")
         {
             return Err(stale(&known.region));
         }
@@ -301,13 +301,13 @@ impl Cluster {
                 self.regions.overlapping(&region.range).filter(|other| other.region.id != region.id)
             {
                 if is_superseded(region.epoch, other.region.epoch)
-                    && !mutant!("stale_reports_replace_others")
+                    && !mutant!("stale_heartbeat_replaces_overlaps")
                 {
                     return Err(stale(&other.region));
                 }
             }
             if let Some(newer) = self.history.newer_than(region)
-                && !mutant!("stale_reports_replace_others")
+                && !mutant!("stale_heartbeat_replaces_overlaps")
             {
                 return Err(stale(newer));
             }

@@ -93,7 +93,7 @@ impl Scheduler {
     pub fn start_id_tso_recovery(&mut self, now: Now) {
         // A new cluster has never allocated anything, so there is nothing to recover.
         let is_new = !self.cluster.bootstrapped && self.ids.next() == 1;
-        if is_new || mutant!("stores_are_not_asked") {
+        if is_new || mutant!("restore_skips_id_recovery") {
             return;
         }
         self.id_tso_recovery.phase = Phase::Waiting(now.monotonic + ID_RECOVERY_TIMEOUT);
@@ -214,7 +214,7 @@ impl Scheduler {
     }
 
     fn resume_timestamps_after(&mut self, ts: TimeStamp) {
-        if !mutant!("timestamps_are_not_learned") {
+        if !mutant!("tso_recovery_is_skipped") {
             self.oracle.skip_past(ts);
         }
     }

@@ -122,7 +122,7 @@ impl Scheduler {
                 return Ok(self.cluster_response(JoinOutcome::MustDiscardRegions));
             }
         }
-        if probe.is_duplicate && !mutant!("copies_run_beside_their_stores") {
+        if probe.is_duplicate && !mutant!("copied_directory_registers") {
             return Err(Error::DuplicateStore {
                 id,
                 address: registered_address.unwrap_or_default(),
@@ -194,7 +194,7 @@ impl Scheduler {
         let verdict =
             registration.map_or(Verdict::Outdated, |registration| registration.verdict(known));
         match verdict {
-            Verdict::Outdated if !mutant!("old_data_have_a_place") => {
+            Verdict::Outdated if !mutant!("stale_directory_registers") => {
                 Err(Error::OutdatedData { id })
             }
             Verdict::Newest | Verdict::Ahead | Verdict::Outdated => Ok(()),

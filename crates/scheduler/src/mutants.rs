@@ -5,74 +5,86 @@
 /// with modelled stores is enough to detect them.
 pub const MUTANTS: &[(&str, &str)] = &[
     ("balance_without_tolerance", "a balanced cluster keeps moving peers and leaders"),
+    (
+        "balancers_ignore_running_operators",
+        "running operators are ignored, so an empty store receives every new peer",
+    ),
     ("balancers_ignore_traffic", "the balancers keep undoing the moves of hot regions"),
+    ("disconnected_store_is_drained", "a store is drained after missing two heartbeats"),
     ("fresh_splits_are_merged", "a region is merged right after it was split"),
     ("gaps_revive_merged_regions", "a late heartbeat revives a merged region"),
     ("hot_balance_without_tolerance", "a hot region keeps moving between stores"),
     ("hot_regions_are_merged", "a hot spot is merged into its neighbour"),
-    ("ids_before_they_are_durable", "a region leader receives an id that a crash rolls back"),
-    ("ids_begin_again_within_the_window", "ids are allocated twice after a restart"),
-    ("joint_states_stay", "a region stays in a joint configuration after its operator is lost"),
+    ("ids_issued_before_fsync", "a region leader receives an id that a crash rolls back"),
+    (
+        "joint_configuration_is_never_left",
+        "a region stays in a joint configuration after its operator is lost",
+    ),
+    (
+        "leader_transferred_to_failed_store",
+        "leadership is transferred to a store that has just failed",
+    ),
     ("leaders_are_removed", "a leader is removed without transferring leadership first"),
-    ("learners_are_replicas", "a leftover learner is counted as a replica"),
-    ("merge_operators_end_alone", "a region stays held after its merge has ended"),
+    ("learners_count_as_replicas", "a leftover learner is counted as a replica"),
+    ("merge_operator_outlives_its_pair", "a region stays held after its merge has ended"),
     ("merges_cross_placement_rules", "a merge undoes the split at a rule's bound"),
     ("merges_ignore_the_feature_level", "a store receives a merge that it may not support"),
     ("merges_ignore_the_split_size", "a merge produces a region that the stores split again"),
+    ("move_removes_peer_before_adding", "a region is under-replicated while a peer is moved"),
     ("operators_ignore_the_epoch", "an operator continues after an unrelated region epoch change"),
     ("overlapped_regions_stay", "an overlapped region stays in the region tree"),
-    ("pending_peers_count", "a learner is promoted before it has caught up"),
+    ("pending_learner_is_promoted", "a learner is promoted before it has caught up"),
     ("placement_rules_are_ignored", "a ruled range keeps the cluster's replica count"),
     (
         "removals_ignore_health",
         "an over-replicated region loses a healthy peer instead of a down one",
     ),
     ("removals_ignore_the_majority", "removing a peer costs the region its quorum"),
-    ("scatter_counts_nothing", "scattered regions stay on the same stores"),
+    ("restart_reuses_id_window", "ids are allocated twice after a restart"),
+    ("scatter_ignores_earlier_placements", "scattered regions stay on the same stores"),
     ("several_operators_for_a_region", "two operators run on the same region"),
-    ("silence_is_death", "a store is drained after missing two heartbeats"),
-    ("stale_reports_are_believed", "a stale heartbeat overwrites newer region metadata"),
-    ("stale_reports_replace_others", "a stale heartbeat replaces newer overlapping regions"),
-    ("stores_are_buried_alive", "a store becomes a tombstone while it still has peers"),
-    ("the_dead_are_offered_leaders", "leadership is transferred to a store that has just failed"),
-    ("the_old_goes_before_the_new_comes", "a region is under-replicated while a peer is moved"),
+    ("stale_heartbeat_is_accepted", "a stale heartbeat overwrites newer region metadata"),
+    ("stale_heartbeat_replaces_overlaps", "a stale heartbeat replaces newer overlapping regions"),
+    ("store_with_peers_becomes_tombstone", "a store becomes a tombstone while it still has peers"),
     ("unknown_sizes_are_empty", "a region is merged before its size is known"),
-    (
-        "what_is_under_way_counts_nothing",
-        "running operators are ignored, so an empty store receives every new peer",
-    ),
 ];
 
 /// The mutants of store registration and scheduler replication. Detecting them requires real stores
 /// and several scheduler members.
 pub const MUTANTS_WITH_STORES: &[(&str, &str)] = &[
-    ("a_deposed_leader_keeps_its_state", "a deposed leader keeps state from uncommitted records"),
     (
-        "a_leader_serves_before_it_knows_everything",
-        "a new leader serves requests before applying all committed records",
+        "checkpoint_includes_uncommitted_records",
+        "an on-disk snapshot contains records that are never committed",
     ),
-    ("a_new_leader_goes_on_within_the_window", "two leaders allocate the same ids"),
     (
-        "answers_without_a_lease",
-        "a deposed leader allocates timestamps below those of the new leader",
-    ),
-    ("checkpoints_run_ahead", "an on-disk snapshot contains records that are never committed"),
-    (
-        "copies_run_beside_their_stores",
+        "copied_directory_registers",
         "a copy of a data directory registers while the original store is running",
     ),
-    ("lost_disks_change_nobody", "a member that lost its disk votes under its old id"),
     (
-        "old_data_have_a_place",
-        "a store rejoins with a stale data directory that lacks acknowledged writes",
+        "deposed_leader_keeps_uncommitted_state",
+        "a deposed leader keeps state from uncommitted records",
     ),
     (
-        "stores_are_not_asked",
+        "leader_serves_before_catch_up",
+        "a new leader serves requests before applying all committed records",
+    ),
+    ("member_keeps_id_after_disk_loss", "a member that lost its disk votes under its old id"),
+    ("new_leader_reuses_id_window", "two leaders allocate the same ids"),
+    (
+        "restore_skips_id_recovery",
         "a restored scheduler allocates ids and timestamps that are already in use",
     ),
-    ("timestamps_are_not_learned", "a scheduler with a stale log repeats timestamps"),
+    (
+        "scheduler_responds_without_lease",
+        "a deposed leader allocates timestamps below those of the new leader",
+    ),
+    (
+        "stale_directory_registers",
+        "a store rejoins with a stale data directory that lacks acknowledged writes",
+    ),
     (
         "timestamps_jump_with_the_clock",
         "a clock correction makes locks expire too early or too late",
     ),
+    ("tso_recovery_is_skipped", "a scheduler with a stale log repeats timestamps"),
 ];

@@ -446,7 +446,7 @@ impl Scheduler {
             let Ok(Response { value, after }) = self.alloc_id(count) else { return false };
             (new_peer_id, depends_on) = (PeerId(value.first), after);
         }
-        if mutant!("ids_before_they_are_durable") {
+        if mutant!("ids_issued_before_fsync") {
             depends_on = LogPosition::default();
         }
         let Some(steps) = build(plan, &region, &self.view(), new_peer_id) else { return false };
@@ -476,7 +476,7 @@ impl Scheduler {
             .stores
             .values()
             .filter(|known| known.store.state == StoreState::Offline)
-            .filter(|known| is_empty(&view, known) || mutant!("stores_are_buried_alive"))
+            .filter(|known| is_empty(&view, known) || mutant!("store_with_peers_becomes_tombstone"))
             .map(|known| known.store.clone())
             .collect();
         // If the region tree has gaps, an offline store may hold a region that has not been

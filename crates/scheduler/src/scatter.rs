@@ -100,7 +100,7 @@ impl Scheduler {
         if !stays && !self.start_operator(&plan) {
             return Err(Error::Busy { reason: "the region cannot be moved yet" });
         }
-        if !mutant!("scatter_counts_nothing") {
+        if !mutant!("scatter_ignores_earlier_placements") {
             let counts = self.placement.scatter_groups.get(group, now);
             for store in stores {
                 *counts.peers.entry(store).or_default() += 1;

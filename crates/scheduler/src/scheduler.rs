@@ -141,7 +141,7 @@ impl Scheduler {
         for record in records {
             scheduler.apply(&record)?;
         }
-        if !mutant!("ids_begin_again_within_the_window") {
+        if !mutant!("restart_reuses_id_window") {
             scheduler.ids.restart();
         }
         scheduler.oracle.restart();
@@ -706,10 +706,10 @@ impl Scheduler {
     /// since the previous leader may have allocated from them.
     pub(crate) fn become_leader(&mut self) {
         self.etcd.become_leader();
-        if mutant!("a_new_leader_goes_on_within_the_window") {
+        if mutant!("new_leader_reuses_id_window") {
             return;
         }
-        if !mutant!("ids_begin_again_within_the_window") {
+        if !mutant!("restart_reuses_id_window") {
             self.ids.restart();
         }
         self.oracle.restart();

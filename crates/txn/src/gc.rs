@@ -75,7 +75,9 @@ impl Classifier {
         }
 
         match write.kind {
-            WriteKind::Put if is_visible && !mutant!("txn_gc_takes_the_newest") => Verdict::Keep,
+            WriteKind::Put if is_visible && !mutant!("txn_gc_removes_visible_version") => {
+                Verdict::Keep
+            }
             WriteKind::Delete if is_visible => Verdict::RemoveLast,
             _ => Verdict::Remove,
         }

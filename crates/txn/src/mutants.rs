@@ -7,38 +7,50 @@
 
 /// The name of each mutant, and the failure that it causes.
 pub const MUTANTS: &[(&str, &str)] = &[
-    ("txn_chooses_below_reads", "an async commit gets a timestamp below an earlier read"),
-    ("txn_commits_before_its_minimum", "a transaction commits below its pushed min_commit_ts"),
+    ("txn_async_commit_ignores_max_ts", "an async commit gets a timestamp below an earlier read"),
+    ("txn_commits_below_min_commit_ts", "a transaction commits below its pushed min_commit_ts"),
     ("txn_commits_without_its_lock", "a commit succeeds for a rolled-back transaction"),
     ("txn_flush_ignores_generations", "a delayed flush replaces the write of a later flush"),
-    ("txn_gc_takes_the_newest", "GC removes a version that is still visible"),
+    ("txn_gc_removes_visible_version", "GC removes a version that is still visible"),
     ("txn_latches_are_not_held", "two conflicting commands run against the same state"),
+    ("txn_lock_ignores_write_conflict", "a pessimistic lock returns a stale value"),
     ("txn_lock_is_not_published", "a read misses a lock that is not yet applied"),
     (
         "txn_lock_leaves_no_record",
         "a committed lock-only mutation fails to conflict with a concurrent write",
     ),
-    ("txn_locks_over_newer", "a pessimistic lock returns a stale value"),
+    ("txn_max_ts_is_not_synced", "a new leader's max_ts misses reads served by the old leader"),
     (
-        "txn_lost_locks_are_made_up",
+        "txn_missing_secondary_is_not_rolled_back",
+        "a secondary that was reported missing is prewritten later",
+    ),
+    (
+        "txn_prewrite_ignores_lost_lock",
         "a transaction loses its pessimistic lock and then overwrites another transaction's write",
     ),
-    ("txn_max_ts_is_not_synced", "a new leader's max_ts misses reads served by the old leader"),
-    ("txn_missing_secondary_is_free", "a secondary that was reported missing is prewritten later"),
-    ("txn_own_rollback_is_overlooked", "a prewrite succeeds after its transaction was rolled back"),
-    ("txn_passes_locks", "a read misses a write that commits below the read timestamp"),
+    (
+        "txn_prewrite_ignores_own_rollback",
+        "a prewrite succeeds after its transaction was rolled back",
+    ),
+    (
+        "txn_prewrite_ignores_write_conflict",
+        "a prewrite ignores a write conflict and causes a lost update",
+    ),
     (
         "txn_push_is_not_written",
         "a reader bypasses a lock whose min_commit_ts push was not persisted",
     ),
+    ("txn_read_ignores_locks", "a read misses a write that commits below the read timestamp"),
     ("txn_release_drops_all_holders", "one holder's release removes the whole shared lock"),
-    ("txn_resolved_over_locks", "a write commits below the timestamp of an earlier stale read"),
+    (
+        "txn_resolved_ts_ignores_locks",
+        "a write commits below the timestamp of an earlier stale read",
+    ),
     (
         "txn_retry_commits_again",
         "a retried prewrite does not detect that its transaction has committed",
     ),
     ("txn_rollback_leaves_no_record", "a late prewrite succeeds after a rollback"),
-    ("txn_writes_over_newer", "a prewrite ignores a write conflict and causes a lost update"),
     // Long transactions, ingest and backups.
     ("txn_backup_reads_later_ingests", "a backup holds data that was ingested after its timestamp"),
     ("txn_gc_ignores_ingest_ts", "GC removes the version that a backup needs beneath an ingest"),

@@ -91,7 +91,7 @@ impl<'a> Read<'a> {
         let changes_nothing = matches!(lock.kind, LockKind::Lock | LockKind::Pessimistic)
             || Fence::from_lock(lock).is_some();
         if self.isolation == Isolation::ReadCommitted
-            || mutant!("txn_passes_locks")
+            || mutant!("txn_read_ignores_locks")
             || changes_nothing
             || self.resolved.contains(&lock.start_ts.0)
         {

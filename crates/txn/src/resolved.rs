@@ -28,7 +28,7 @@ pub fn held_back(
     mut region: impl FnMut(&[u8]) -> Option<(KeyRange, bool)>,
 ) -> Result<Vec<(KeyRange, TimeStamp)>> {
     let mut held_ranges = Vec::new();
-    if mutant!("txn_resolved_over_locks") {
+    if mutant!("txn_resolved_ts_ignores_locks") {
         return Ok(held_ranges);
     }
     let bounds = bounds.to_map();

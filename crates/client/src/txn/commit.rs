@@ -355,7 +355,7 @@ impl Commit {
         // succeed, so the failure is definite. After any other error, an earlier attempt may still
         // be in flight and commit the transaction.
         let is_definite = match self.may_be_decided {
-            _ if mutant!("client_doubt_is_failure") => true,
+            _ if mutant!("client_reports_undetermined_as_failed") => true,
             true => matches!(
                 error,
                 Error::WriteConflict { .. }

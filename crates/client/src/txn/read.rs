@@ -100,7 +100,7 @@ impl Read {
                 return match resolved.blocked_by {
                     None => self.read_remaining(now),
                     Some((Error::Locked { lock_ts, .. }, _))
-                        if mutant!("client_passes_live_locks") =>
+                        if mutant!("client_bypasses_live_locks") =>
                     {
                         if let Some(at) = self.read_at() {
                             at.resolved.push(lock_ts);

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 /// Mutants in the Raft core that can only be detected by simulating whole stores with their disks.
 /// They are listed in `raftstore::MUTANTS` instead.
-const STORE_LEVEL_MUTANTS: [&str; 1] = ["leader_ignores_its_disk"];
+const STORE_LEVEL_MUTANTS: [&str; 1] = ["leader_ignores_disk_stall"];
 
 #[test]
 fn mutant_table_matches_source() {

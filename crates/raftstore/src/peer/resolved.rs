@@ -53,7 +53,7 @@ impl Progress {
     pub(crate) fn advance(&mut self, applied: u64) -> Option<TimeStamp> {
         let before = self.ts;
         while let Some((index, ts)) = self.next
-            && (index.get() <= applied || mutant!("resolved_before_it_is_applied"))
+            && (index.get() <= applied || mutant!("resolved_ts_ignores_applied_index"))
         {
             self.ts = self.ts.max(ts);
             self.next = self.newest.take();

@@ -170,7 +170,7 @@ impl Views {
             let is_lease_valid = is_older
                 && (expires_at == UNLIMITED
                     || (expires_at != 0 && nanos(self.clock.monotonic()) < expires_at)
-                    || (expires_at != 0 && mutant!("lease_outlives_its_time")));
+                    || (expires_at != 0 && mutant!("lease_used_after_expiry")));
             inspect(&entry.view, is_lease_valid)
         })
     }

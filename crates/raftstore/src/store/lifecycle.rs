@@ -147,7 +147,7 @@ impl<A> Store<A> {
 /// even if that peer is no longer a member.
 fn with_local_peer(mut region: Region, local_peer: types::Peer) -> Region {
     let is_missing = region.peers.iter().all(|peer| peer.id != local_peer.id);
-    if is_missing && !mutant!("tombstone_forgets_who_lived_there") {
+    if is_missing && !mutant!("tombstone_omits_peer_id") {
         region.peers.push(local_peer);
     }
     region

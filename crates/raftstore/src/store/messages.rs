@@ -362,7 +362,7 @@ impl<A> Store<A> {
     /// Asks the region's other members whether the local peer was removed. Also asks the scheduler,
     /// in case none of those members exist any more.
     pub(super) fn check_stale(&mut self, region_id: RegionId) {
-        if mutant!("nobody_asks_whether_it_is_a_member") {
+        if mutant!("stale_peer_check_is_skipped") {
             return;
         }
         let Some(peer) = self.cx.peers.get_mut(&region_id) else { return };

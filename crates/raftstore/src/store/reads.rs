@@ -48,7 +48,7 @@ impl FollowerReads {
         ts: TimeStamp,
     ) -> Option<StoreMessage> {
         let is_leader = cx.peers.get(&message.region_id).is_some_and(|peer| peer.is_leader());
-        if !is_leader || mutant!("leader_is_not_told_of_reads") {
+        if !is_leader || mutant!("follower_read_skips_max_ts") {
             return Some(message);
         }
         if self.pending.len() >= limits::HELD_READS_MAX {

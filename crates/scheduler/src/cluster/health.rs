@@ -77,11 +77,15 @@ impl<'a> Health<'a> {
         let elapsed = self.time_since_seen(store);
         let has_stats = store.is_some_and(|known| known.stats.is_some());
         let is_stream_closed = store.is_some_and(|known| known.is_stream_closed)
-            && !mutant!("the_dead_are_offered_leaders");
+            && !mutant!("leader_transferred_to_failed_store");
         if self.config.max_store_down_time < elapsed {
             Liveness::Down
         } else if self.config.store_disconnect_time < elapsed || is_stream_closed || !has_stats {
-            if mutant!("silence_is_death") { Liveness::Down } else { Liveness::Disconnected }
+            if mutant!("disconnected_store_is_drained") {
+                Liveness::Down
+            } else {
+                Liveness::Disconnected
+            }
         } else {
             Liveness::Serving
         }
@@ -153,7 +157,7 @@ impl<'a> Health<'a> {
 /// Returns whether the leader reports the peer as pending, i.e. lagging too far to count towards a
 /// quorum.
 pub(crate) fn is_pending(region: &RegionInfo, peer: &Peer) -> bool {
-    if mutant!("pending_peers_count") {
+    if mutant!("pending_learner_is_promoted") {
         return false;
     }
     region.pending_peers.iter().any(|pending| pending.id == peer.id)

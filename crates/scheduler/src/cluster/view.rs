@@ -72,7 +72,7 @@ impl<'a> ClusterView<'a> {
         let mut loads: BTreeMap<StoreId, Load> =
             cluster.stores.iter().filter_map(current_load).collect();
         for operator in operators.running() {
-            if mutant!("what_is_under_way_counts_nothing") {
+            if mutant!("balancers_ignore_running_operators") {
                 break;
             }
             if let Some(region) = cluster.regions.get(operator.region) {

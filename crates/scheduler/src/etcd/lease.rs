@@ -44,7 +44,7 @@ impl Deadlines {
     /// Starts the TTL of every lease, unless this leader has done so already.
     pub(super) fn start(&mut self, leases: &BTreeMap<LeaseId, Lease>, now: Duration) {
         if !std::mem::replace(&mut self.is_started, true) {
-            let now = if mutant!("a_new_leader_shortens_leases") { Duration::ZERO } else { now };
+            let now = if mutant!("new_leader_shortens_leases") { Duration::ZERO } else { now };
             for (&id, lease) in leases {
                 self.renew(id, lease.ttl_seconds, now);
             }

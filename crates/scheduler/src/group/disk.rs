@@ -316,7 +316,8 @@ impl Replicated {
             index,
             records: self.scheduler.snapshot(),
             position: self.scheduler.position(),
-            meta: (index == applied || mutant!("checkpoints_run_ahead")).then_some(current_meta),
+            meta: (index == applied || mutant!("checkpoint_includes_uncommitted_records"))
+                .then_some(current_meta),
             reasons: std::mem::take(&mut self.checkpoint_reasons),
             stall: (self.node.committed(), 0),
         });

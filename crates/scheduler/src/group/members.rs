@@ -85,7 +85,7 @@ impl Replicated {
             if !is_replaceable || known.address != address || known.id == self.node.id() {
                 return Err(Error::MemberExists { member: known });
             }
-            if mutant!("lost_disks_change_nobody") {
+            if mutant!("member_keeps_id_after_disk_loss") {
                 return Ok(Response { value: known, after: self.scheduler.position() });
             }
             let _ = self.remove_member(now, known.id)?;

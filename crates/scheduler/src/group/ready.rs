@@ -35,7 +35,7 @@ impl Replicated {
                 RoleKind::Leader => Role::Elected,
                 _ => Role::Follower,
             };
-            if was_serving && !mutant!("a_deposed_leader_keeps_its_state") {
+            if was_serving && !mutant!("deposed_leader_keeps_uncommitted_state") {
                 // Drop the rest of this `Ready`, as a crash would. This is safe because nothing in
                 // it has been acknowledged.
                 sometimes!("group: the leader is deposed");
@@ -43,7 +43,7 @@ impl Replicated {
                 return Ok(());
             }
         }
-        if self.role == Role::Elected && mutant!("a_leader_serves_before_it_knows_everything") {
+        if self.role == Role::Elected && mutant!("leader_serves_before_catch_up") {
             self.start_serving(now);
         }
         self.messages.append(&mut ready.messages);

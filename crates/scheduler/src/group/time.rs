@@ -70,7 +70,7 @@ impl Replicated {
     /// Returns whether this member holds the leader lease at `now`, so that no other member can be
     /// the leader.
     pub(super) fn holds_lease(&self, now: Duration) -> bool {
-        if mutant!("answers_without_a_lease") {
+        if mutant!("scheduler_responds_without_lease") {
             return true;
         }
         match self.node.lease() {

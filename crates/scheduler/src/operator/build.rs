@@ -228,7 +228,7 @@ fn replace(
             steps.push(remove);
         }
     }
-    if mutant!("the_old_goes_before_the_new_comes") {
+    if mutant!("move_removes_peer_before_adding") {
         let index = steps.iter().position(|step| matches!(step, Step::RemovePeer { .. }))?;
         let remove = steps.remove(index);
         let transfer = next_leader.filter(|_| is_leader).map(transfer);

@@ -301,7 +301,7 @@ impl Operators {
         self.finished.insert(region, (operator.info(status), now));
         if let Some(partner) = operator.partner().and_then(|id| self.running.get_mut(&id))
             && partner.partner() == Some(region)
-            && !mutant!("merge_operators_end_alone")
+            && !mutant!("merge_operator_outlives_its_pair")
         {
             if status == Status::Success {
                 partner.finished_steps = partner.steps.len();

@@ -45,7 +45,7 @@ pub(super) fn record_commit(
     lock: Lock,
     commit_ts: TimeStamp,
 ) -> Result<()> {
-    if commit_ts < lock.min_commit_ts && !mutant!("txn_commits_before_its_minimum") {
+    if commit_ts < lock.min_commit_ts && !mutant!("txn_commits_below_min_commit_ts") {
         return Err(KeyError::CommitTsExpired {
             start_ts: lock.start_ts,
             attempted_commit_ts: commit_ts,

@@ -82,7 +82,7 @@ impl Command for CheckSecondaryLocks {
             let record = reader.txn_record(&key, self.start_ts)?;
             let commit_ts = record.commit_ts().unwrap_or_default();
             if let TxnRecord::None { overlapped } = record
-                && !mutant!("txn_missing_secondary_is_free")
+                && !mutant!("txn_missing_secondary_is_not_rolled_back")
             {
                 let start_ts = self.start_ts;
                 actions::rollback_missing(

@@ -280,7 +280,7 @@ impl PessimisticLock {
                     return Err(KeyError::Committed { start_ts, commit_ts, key }.into());
                 }
             }
-            if self.for_update_ts < commit_ts && !mutant!("txn_locks_over_newer") {
+            if self.for_update_ts < commit_ts && !mutant!("txn_lock_ignores_write_conflict") {
                 let found = NewerVersion { start_ts: write.start_ts, commit_ts };
                 if self.wake_up_mode == WakeUpMode::Normal {
                     return Err(self.conflict(key, found).into());

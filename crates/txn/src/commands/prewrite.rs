@@ -550,7 +550,9 @@ impl<'a> Attempt<'a> {
                 // amending the lock) if the key has had no writes since the transaction started.
                 let newest = self.reader.seek_write(key, TimeStamp::MAX)?;
                 let is_newer = |(commit_ts, _): &(TimeStamp, Write)| request.start_ts <= *commit_ts;
-                if newest.as_ref().is_some_and(is_newer) && !mutant!("txn_lost_locks_are_made_up") {
+                if newest.as_ref().is_some_and(is_newer)
+                    && !mutant!("txn_prewrite_ignores_lost_lock")
+                {
                     return Err(lock_not_found().into());
                 }
             }
@@ -636,13 +638,13 @@ impl<'a> Attempt<'a> {
             let conflict = |reason| request.conflict(key, (write.start_ts, commit_ts), reason);
             if commit_ts == start_ts
                 && write.has_rollback()
-                && !mutant!("txn_own_rollback_is_overlooked")
+                && !mutant!("txn_prewrite_ignores_own_rollback")
             {
                 return Err(conflict(ConflictReason::SelfRolledBack).into());
             }
             if start_ts < commit_ts {
                 if !request.is_pessimistic() {
-                    if mutant!("txn_writes_over_newer") {
+                    if mutant!("txn_prewrite_ignores_write_conflict") {
                         break;
                     }
                     return Err(conflict(ConflictReason::Optimistic).into());
@@ -721,7 +723,8 @@ impl<'a> Attempt<'a> {
         lock_min: TimeStamp,
         for_update_ts: TimeStamp,
     ) -> TimeStamp {
-        let reads = if mutant!("txn_chooses_below_reads") { TimeStamp::ZERO } else { max_ts };
+        let reads =
+            if mutant!("txn_async_commit_ignores_max_ts") { TimeStamp::ZERO } else { max_ts };
         let lower_bound = reads.max(self.request.start_ts).max(for_update_ts);
         TimeStamp(lower_bound.0.saturating_add(1)).max(lock_min).max(self.request.min_commit_ts)
     }

@@ -156,14 +156,14 @@ fn pessimistic_transactions() {
 #[test]
 fn search_detects_mutants() {
     for (mutant, name, max_faults) in [
-        ("txn_chooses_below_reads", "readers", 0),
-        ("txn_commits_before_its_minimum", "readers", 0),
+        ("txn_async_commit_ignores_max_ts", "readers", 0),
+        ("txn_commits_below_min_commit_ts", "readers", 0),
         ("txn_commits_without_its_lock", "2PC", 0),
-        ("txn_missing_secondary_is_free", "async commit", 0),
-        ("txn_passes_locks", "readers", 0),
+        ("txn_missing_secondary_is_not_rolled_back", "async commit", 0),
+        ("txn_read_ignores_locks", "readers", 0),
         ("txn_retry_commits_again", "1PC", 1),
         ("txn_rollback_leaves_no_record", "2PC", 1),
-        ("txn_writes_over_newer", "2PC", 0),
+        ("txn_prewrite_ignores_write_conflict", "2PC", 0),
     ] {
         assert!(
             txn::MUTANTS.iter().any(|(known, _)| *known == mutant),
