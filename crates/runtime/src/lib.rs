@@ -8,6 +8,7 @@
 
 pub mod clock;
 pub mod fs;
+mod log_limiter;
 pub mod notify;
 pub mod offload;
 pub mod pool;
@@ -22,4 +23,5 @@ pub use clock::Clock;
 pub use fs::{File, Fs};
 pub use notify::Notifier;
 pub use pool::Pool;
+pub use log_limiter::LogLimiter;
 pub use rng::Rng;
