@@ -307,7 +307,7 @@ settings! {
         /// The storage engine: `fjall`, `rocksdb` (if compiled in) or `memory`. With `memory`, all
         /// data is lost when the process exits, including the state of a scheduler in the same
         /// process.
-        engine "storage.engine": EngineKind = EngineKind::Fjall;
+        engine "storage.engine": EngineKind = EngineKind::Lsm;
         /// When a store acknowledges a write. With `always`, the store first fsyncs the Raft log,
         /// so acknowledged writes survive a power failure. With `os`, the store skips the fsync and
         /// acknowledges the write once it is in the operating system's page cache. Writes then

@@ -536,7 +536,7 @@ fn default_memory_limit(memory: ByteSize) -> ByteSize {
 pub(crate) fn is_compiled_in(engine: EngineKind) -> bool {
     match engine {
         EngineKind::Memory => true,
-        EngineKind::Fjall => cfg!(feature = "fjall"),
+        EngineKind::Lsm => cfg!(feature = "fjall"),
         EngineKind::RocksDb => cfg!(feature = "rocksdb"),
     }
 }

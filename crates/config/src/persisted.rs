@@ -52,7 +52,7 @@ impl Loaded {
             set("storage.engine", &|config| {
                 config.storage.engine = match engine {
                     Kind::Memory => EngineKind::Memory,
-                    Kind::Fjall => EngineKind::Fjall,
+                    Kind::Lsm => EngineKind::Lsm,
                     Kind::RocksDb => EngineKind::RocksDb,
                 }
             });
@@ -98,7 +98,7 @@ mod tests {
         let flags = [("storage.api", "v1"), ("node.stores", "1")];
         let overridden = (ApiMode::V1, EngineKind::RocksDb, [2, 1], "flag --x".to_owned());
         assert_eq!(restored(&flags, &found), overridden);
-        let new = (ApiMode::V1, EngineKind::Fjall, [1, 1], "default".to_owned());
+        let new = (ApiMode::V1, EngineKind::Lsm, [1, 1], "default".to_owned());
         assert_eq!(restored(&[], &[]), new);
     }
 }

@@ -426,7 +426,7 @@ choice! {
     /// The storage engine of a store.
     EngineKind takes "one of fjall, rocksdb, memory" {
         /// Fjall, an LSM-tree engine written in Rust. This is the default.
-        Fjall = "fjall",
+        Lsm = "fjall",
         /// RocksDB, for heavy workloads. Requires the `rocksdb` Cargo feature.
         RocksDb = "rocksdb",
         /// A non-persistent engine. The scheduler's state is then also held only in memory.

@@ -344,7 +344,7 @@ impl DataDir {
     /// # Errors
     /// Returns an error if `FORMAT` cannot be written or the engine fails.
     pub fn finalize_upgrade(&self, fs: &dyn Fs, engine: &dyn Engine) -> Result<()> {
-        let is_default = matches!(self.identity.owner, Owner::Store { engine: Kind::Fjall, .. });
+        let is_default = matches!(self.identity.owner, Owner::Store { engine: Kind::Lsm, .. });
         if is_default && self.version < FORMAT_VERSION {
             write_format(fs, &self.path, FORMAT_VERSION, &self.identity)?;
         }
@@ -502,7 +502,7 @@ mod tests {
     const STORE: Identity = Identity {
         cluster_id: ClusterId(0x0102_0304_0506_0708),
         api_mode: ApiMode::V2,
-        owner: Owner::Store { id: StoreId(4), engine: Kind::Fjall },
+        owner: Owner::Store { id: StoreId(4), engine: Kind::Lsm },
     };
     const SCHEDULER: Identity = Identity {
         cluster_id: ClusterId(9),
@@ -567,7 +567,7 @@ mod tests {
         assert_eq!((created.identity(), created.path()), (&STORE, dir()));
         drop(created);
         let exact = Expected {
-            role: Role::Store { engine: Some(Kind::Fjall) },
+            role: Role::Store { engine: Some(Kind::Lsm) },
             cluster_id: Some(STORE.cluster_id),
             api_mode: Some(ApiMode::V2),
         };

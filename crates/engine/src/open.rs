@@ -10,20 +10,20 @@ pub enum Kind {
     /// The non-persistent engine for tests, simulation and `--memory`.
     Memory,
     /// The default on-disk engine, written in Rust. It uses the SST format of the fjall project.
-    Fjall,
+    Lsm,
     /// RocksDB, for heavy workloads. It is a C++ library and requires the `rocksdb` Cargo feature.
     RocksDb,
 }
 
 impl Kind {
     /// All engine kinds, including those not compiled into this binary.
-    pub const ALL: [Kind; 3] = [Kind::Memory, Kind::Fjall, Kind::RocksDb];
+    pub const ALL: [Kind; 3] = [Kind::Memory, Kind::Lsm, Kind::RocksDb];
 
     /// Returns the engine's name as used in the `storage.engine` setting.
     pub fn name(self) -> &'static str {
         match self {
             Kind::Memory => "memory",
-            Kind::Fjall => "fjall",
+            Kind::Lsm => "fjall",
             Kind::RocksDb => "rocksdb",
         }
     }
@@ -32,7 +32,7 @@ impl Kind {
     pub fn to_byte(self) -> u8 {
         match self {
             Kind::Memory => 0,
-            Kind::Fjall => 1,
+            Kind::Lsm => 1,
             Kind::RocksDb => 2,
         }
     }
@@ -126,7 +126,7 @@ pub fn open(kind: Kind, dir: &Path, options: &Options) -> Result<Arc<dyn Engine>
     match kind {
         Kind::Memory => Ok(Arc::new(MemoryEngine::with_row_cache(options.row_cache_bytes))),
         #[cfg(feature = "fjall")]
-        Kind::Fjall => {
+        Kind::Lsm => {
             let options = Options { worker_threads: options.worker_threads.max(1), ..*options };
             buffered(Arc::new(crate::lsm::Lsm::open(dir, &options)?), options.memtable_bytes)
         }

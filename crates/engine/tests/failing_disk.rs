@@ -162,11 +162,11 @@ mod lsm {
 
     /// Opens the engine with small SSTs, so that a compaction takes several steps.
     fn open(dir: &Path) -> Result<Arc<dyn Engine>> {
-        engine::open(Kind::Fjall, dir, &Options { sst_bytes: 2 << 10, ..Options::default() })
+        engine::open(Kind::Lsm, dir, &Options { sst_bytes: 2 << 10, ..Options::default() })
     }
 
     fn open_for_load(dir: &Path) -> Result<Arc<dyn Engine>> {
-        engine::open(Kind::Fjall, dir, &Options { sst_bytes: 1 << 20, ..Options::default() })
+        engine::open(Kind::Lsm, dir, &Options { sst_bytes: 1 << 20, ..Options::default() })
     }
 
     fn open_old(dir: &Path) -> Result<Arc<dyn Engine>> {

@@ -14,7 +14,7 @@ use crate::{
 
 fn open_new(dir: &Path) -> Result<Arc<dyn Engine>> {
     let options = Options { memtable_bytes: 16 << 10, sst_bytes: 8 << 10, ..Options::default() };
-    crate::open(Kind::Fjall, dir, &options)
+    crate::open(Kind::Lsm, dir, &options)
 }
 
 /// Hands one directory back and forth between the two releases, each of which writes to it.

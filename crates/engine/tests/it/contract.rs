@@ -51,11 +51,11 @@ fn shrink(options: &mut engine::Options) {
 }
 
 #[cfg(feature = "fjall")]
-engine_contract!(lsm, Disk::new(engine::Kind::Fjall, |_| {}));
+engine_contract!(lsm, Disk::new(engine::Kind::Lsm, |_| {}));
 #[cfg(feature = "fjall")]
 engine_contract!(
     small_lsm,
-    Disk::new(engine::Kind::Fjall, |options| {
+    Disk::new(engine::Kind::Lsm, |options| {
         shrink(options);
         options.index_bytes = 0;
         options.compression = true;
@@ -64,7 +64,7 @@ engine_contract!(
 #[cfg(feature = "fjall")]
 engine_contract!(
     small_lsm_with_rollback,
-    Disk::new(engine::Kind::Fjall, |options| {
+    Disk::new(engine::Kind::Lsm, |options| {
         shrink(options);
         options.allow_rollback = true;
     })

@@ -233,7 +233,7 @@ macro_rules! disk_tests {
 }
 
 #[cfg(feature = "fjall")]
-disk_tests!(lsm, Kind::Fjall, |path: &PathBuf| path.ends_with("MANIFEST")
+disk_tests!(lsm, Kind::Lsm, |path: &PathBuf| path.ends_with("MANIFEST")
     || path.to_str().unwrap().contains("/tables/"));
 
 // The migration from fjall starts with the same recovery as an earlier release.

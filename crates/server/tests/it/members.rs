@@ -169,7 +169,7 @@ async fn initial_members_form_one_cluster_and_survive_restart() {
         async move {
             let change = |config: &mut Config| {
                 (config.node.data_dir, config.scheduler.initial_cluster) = (data, all);
-                config.storage.engine = EngineKind::Fjall;
+                config.storage.engine = EngineKind::Lsm;
             };
             start(&addr, change).await.unwrap()
         }

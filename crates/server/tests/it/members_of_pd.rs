@@ -295,7 +295,7 @@ async fn test_deleted_pd_joins_previous_cluster() {
         start(&fourth_address, |config: &mut Config| {
             config.scheduler.join = vec![url(&first)];
             config.node.data_dir = dir.path().to_owned();
-            config.storage.engine = EngineKind::Fjall;
+            config.storage.engine = EngineKind::Lsm;
         })
     };
     let fourth = start_fourth().await.unwrap();

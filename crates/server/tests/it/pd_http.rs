@@ -204,7 +204,7 @@ async fn changed_settings_survive_restart() {
     let dir = tempfile::tempdir().unwrap();
     let start = async || {
         scheduler(|config| {
-            config.storage.engine = EngineKind::Fjall;
+            config.storage.engine = EngineKind::Lsm;
             config.node.data_dir = dir.path().to_owned();
             config.schedule.leader_schedule_limit = 7;
             config.schedule.region_schedule_limit = 7;

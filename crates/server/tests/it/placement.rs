@@ -257,7 +257,7 @@ async fn region_of(
 async fn split_allocates_ids_and_survives_restart() {
     let dir = tempfile::tempdir().unwrap();
     let durable = |config: &mut Config| {
-        config.storage.engine = EngineKind::Fjall;
+        config.storage.engine = EngineKind::Lsm;
         config.node.data_dir = dir.path().to_owned();
     };
     let server = scheduler(durable).await;
@@ -330,7 +330,7 @@ async fn max_replicas_is_fixed_at_bootstrap() {
     let config = |replicas: usize| {
         let data_dir = dir.path().to_owned();
         move |config: &mut Config| {
-            config.storage.engine = EngineKind::Fjall;
+            config.storage.engine = EngineKind::Lsm;
             config.node.data_dir = data_dir;
             config.replication.max_replicas = replicas;
         }

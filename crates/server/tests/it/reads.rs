@@ -60,7 +60,7 @@ async fn scan_over_many_deleted_keys_moves_to_read_pool() {
 async fn raw_scan_moves_to_read_pool_for_many_keys_or_tombstones() {
     let dir = tempfile::tempdir().unwrap();
     let server = cluster_with(ApiMode::V1, |config| {
-        config.storage.engine = EngineKind::Fjall;
+        config.storage.engine = EngineKind::Lsm;
         config.node.data_dir = dir.path().to_owned();
     })
     .await;

@@ -175,7 +175,7 @@ async fn stores_reregister_with_restored_scheduler() {
         let dir = dir.to_owned();
         scheduler(move |config| {
             config.scheduler.addr = addr;
-            config.storage.engine = EngineKind::Fjall;
+            config.storage.engine = EngineKind::Lsm;
             config.node.data_dir = dir;
         })
     };

@@ -15,7 +15,7 @@ use crate::common::{context, header, pd, tikv};
 async fn scheduler(dir: &Path, addr: &str) -> Server {
     let mut config = Config::default();
     config.scheduler.addr = addr.to_owned();
-    config.storage.engine = EngineKind::Fjall;
+    config.storage.engine = EngineKind::Lsm;
     config.node.data_dir = dir.to_owned();
     Server::start(config, Roles { scheduler: true, store: false }).await.unwrap()
 }

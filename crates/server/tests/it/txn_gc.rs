@@ -114,7 +114,7 @@ async fn store_remembers_safe_point_across_restart() {
     let dir = tempfile::tempdir().unwrap();
     let settings = |config: &mut Config| {
         config.node.data_dir = dir.path().to_owned();
-        config.storage.engine = EngineKind::Fjall;
+        config.storage.engine = EngineKind::Lsm;
     };
     let first =
         cluster_with(ApiMode::V1, |config| (settings(config), poll_frequently(config)).0).await;

@@ -83,7 +83,7 @@ fn check_fsync_failures(kind: Kind) {
 
 #[test]
 fn fsync_failure_loses_no_acknowledged_write() {
-    check_fsync_failures(Kind::Fjall);
+    check_fsync_failures(Kind::Lsm);
 }
 
 #[cfg(feature = "rocksdb")]

@@ -19,7 +19,7 @@ fn on_each_engine(test: impl Fn(&RawServer)) {
 }
 
 fn fjall(dir: &Path) -> Arc<dyn Engine> {
-    engine::open(Kind::Fjall, dir, &Options::default()).unwrap()
+    engine::open(Kind::Lsm, dir, &Options::default()).unwrap()
 }
 
 /// A store with the four raw operations of the standalone server in the TinyKV course.

@@ -190,7 +190,7 @@ async fn open_engine(
 ) -> Result<(Arc<dyn Engine>, StoreIdent, Option<DataDir>), StartError> {
     let kind = match config.storage.engine {
         EngineKind::Memory => Kind::Memory,
-        EngineKind::Fjall => Kind::Fjall,
+        EngineKind::Lsm => Kind::Lsm,
         EngineKind::RocksDb => Kind::RocksDb,
     };
     let capacity = if kind == Kind::Memory { 0 } else { disk::space(&path).0 };

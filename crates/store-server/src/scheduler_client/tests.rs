@@ -173,7 +173,7 @@ async fn under_replicated_region_receives_add_learner_step() {
 async fn resends_reports_after_scheduler_restart() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = config();
-    config.storage.engine = EngineKind::Fjall;
+    config.storage.engine = EngineKind::Lsm;
     config.node.data_dir = dir.path().to_owned();
     let running = TestScheduler::start(config.clone()).await;
     config.scheduler.addr = running.addr().to_string();

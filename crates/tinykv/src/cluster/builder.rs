@@ -51,7 +51,7 @@ impl ClusterBuilder {
     pub fn data_dir(mut self, dir: impl Into<PathBuf>) -> ClusterBuilder {
         self.config.node.data_dir = dir.into();
         if self.config.storage.engine == EngineKind::Memory {
-            self.config.storage.engine = EngineKind::Fjall;
+            self.config.storage.engine = EngineKind::Lsm;
         }
         self
     }

@@ -21,7 +21,7 @@ pub struct DbBuilder {
 impl DbBuilder {
     pub(super) fn new() -> DbBuilder {
         let mut config = Config::default();
-        config.storage.engine = EngineKind::Fjall;
+        config.storage.engine = EngineKind::Lsm;
         // Empty addresses disable the listeners.
         config.server.addr = String::new();
         config.server.status_addr = String::new();

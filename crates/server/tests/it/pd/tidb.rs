@@ -31,7 +31,7 @@ async fn metadata_and_label_rules_survive_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let start = || {
         cluster_with(ApiMode::V1, |config| {
-            (config.node.data_dir, config.storage.engine) = (dir.path().into(), EngineKind::Fjall);
+            (config.node.data_dir, config.storage.engine) = (dir.path().into(), EngineKind::Lsm);
         })
     };
     let server = start().await;

@@ -227,7 +227,7 @@ async fn new_leader_finishes_a_round_that_waited_for_a_store() {
     let roles = Roles { scheduler: true, store: false };
     let schedulers = Server::start(settings.clone(), roles).await.unwrap();
     let dir = tempfile::tempdir().unwrap();
-    (settings.node.data_dir, settings.storage.engine) = (dir.path().into(), EngineKind::Fjall);
+    (settings.node.data_dir, settings.storage.engine) = (dir.path().into(), EngineKind::Lsm);
     settings.scheduler.endpoints =
         schedulers.ready().schedulers.iter().map(ToString::to_string).collect();
     let start_store = || Server::start(settings.clone(), Roles { scheduler: false, store: true });

@@ -94,7 +94,7 @@ async fn safe_points_survive_a_restart_and_the_loss_of_the_scheduler_log() {
     let dir = tempfile::tempdir().unwrap();
     let start = || {
         cluster_with(ApiMode::V2, |config| {
-            (config.node.data_dir, config.storage.engine) = (dir.path().into(), EngineKind::Fjall);
+            (config.node.data_dir, config.storage.engine) = (dir.path().into(), EngineKind::Lsm);
             poll_frequently(config);
         })
     };
