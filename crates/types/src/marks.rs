@@ -14,6 +14,9 @@
 //!
 //! All state is thread-local, so that parallel simulations do not interfere with each other.
 
+/// Whether this build contains the code behind the macros.
+pub const HAS_TEST_HOOKS: bool = cfg!(any(feature = "sim", feature = "mutants"));
+
 #[cfg(feature = "sim")]
 mod sim {
     use std::{
