@@ -30,6 +30,7 @@ mod scheduler;
 mod shell;
 mod status;
 mod stores;
+mod term;
 mod txn_data;
 
 use std::{process::ExitCode, time::Duration};

@@ -27,6 +27,7 @@ use super::{
     CliError, Format, Global,
     data::{block_on, connect},
     output::{self, count},
+    term::Term,
 };
 
 use progress::with_progress_bar;
@@ -46,7 +47,7 @@ pub(super) use restore::{RestoreArgs, run as restore};
          the location from AWS_REGION and AWS_ENDPOINT_URL.\n\n\
          Transactional data is backed up as a consistent snapshot at a single timestamp. Raw data \
          has no MVCC versions, so each region is captured at a different point in time. Data is \
-         stored in chunks, which backups share. The output calls them \"pieces\".\n\n\
+         stored in chunks, which backups share. JSON and plain output call them \"pieces\".\n\n\
          Rerun the command to resume an interrupted backup."
 )]
 pub(super) struct BackupArgs {
@@ -71,12 +72,11 @@ enum Action {
     },
     /// Check that backups are intact by reading all their data.
     ///
-    /// The summary ends with "all whole" if every file is intact, or with the number of "damaged"
-    /// (corrupt) files. A "piece" is a chunk of backup data.
+    /// The summary ends with "all intact", or with the number of corrupt or missing files.
     Verify(verify::VerifyArgs),
     /// Remove old backups, always keeping the newest backup of each cluster.
     ///
-    /// Also removes the data chunks ("pieces" in the output) that no remaining backup uses.
+    /// Also removes the data chunks that no remaining backup uses.
     Prune {
         /// Directory or s3://BUCKET/PREFIX that contains the backups.
         #[arg(value_name = "DIR")]
@@ -106,36 +106,8 @@ pub(super) fn run(global: &Global, args: BackupArgs) -> Result<(), CliError> {
         (Some(Action::List { dir }), _) => return list::run(global, &existing_repository(&dir)?),
         (Some(Action::Verify(args)), _) => return verify::run(global, &args),
         (Some(Action::Prune { dir, keep, forget_cluster }), _) => {
-            let repository = existing_repository(&dir)?;
             let forgotten: Vec<ClusterId> = forget_cluster.into_iter().map(ClusterId).collect();
-            let pruned = block_on(async { Ok(prune(&repository, keep, &forgotten).await?) })?;
-            for name in &pruned.in_use {
-                output::warn(
-                    global,
-                    &format!("kept backup {name}: a restore or verify is reading it"),
-                );
-            }
-            for cluster in pruned.clusters.iter().skip(1).filter(|id| !forgotten.contains(id)) {
-                output::warn(
-                    global,
-                    &format!(
-                        "the newest backup of cluster {cluster} never expires; if that cluster no \
-                         longer exists, add --forget-cluster {cluster}"
-                    ),
-                );
-            }
-            match global.output {
-                Format::Json => {
-                    let removed = json!({ "removed": pruned.backups, "pieces": pruned.chunks, "left": pruned.remaining, "in_use": pruned.in_use });
-                    format!("{removed}\n")
-                }
-                Format::Table | Format::Plain => format!(
-                    "removed {} and {}; {} left\n",
-                    count(pruned.backups.len(), "backup"),
-                    count(pruned.chunks, "piece"),
-                    count(pruned.remaining, "backup")
-                ),
-            }
+            prune_backups(global, &dir, keep, &forgotten)?
         }
         (None, Some(dir)) => show(&create_backup(global, &dir, args.rate)?, global.output),
         (None, None) => {
@@ -143,6 +115,44 @@ pub(super) fn run(global: &Global, args: BackupArgs) -> Result<(), CliError> {
         }
     };
     Ok(io::stdout().lock().write_all(text.as_bytes())?)
+}
+
+/// Removes the backups that are older than `keep`, and returns the text to print.
+fn prune_backups(
+    global: &Global,
+    dir: &Path,
+    keep: Duration,
+    forgotten: &[ClusterId],
+) -> Result<String, CliError> {
+    let repository = existing_repository(dir)?;
+    let pruned = block_on(async { Ok(prune(&repository, keep, forgotten).await?) })?;
+
+    for name in &pruned.in_use {
+        output::warn(global, &format!("kept backup {name}: a restore or verify is reading it"));
+    }
+    for cluster in pruned.clusters.iter().skip(1).filter(|id| !forgotten.contains(id)) {
+        let message = format!(
+            "the newest backup of cluster {cluster} never expires; if that cluster no longer \
+             exists, add --forget-cluster {cluster}"
+        );
+        output::warn(global, &message);
+    }
+
+    if global.output == Format::Json {
+        let summary = json!({
+            "removed": pruned.backups,
+            "pieces": pruned.chunks,
+            "left": pruned.remaining,
+            "in_use": pruned.in_use,
+        });
+        return Ok(format!("{summary}\n"));
+    }
+    Ok(format!(
+        "removed {} and {}; {} left\n",
+        count(pruned.backups.len(), "backup"),
+        count(pruned.chunks, Term::CHUNK.text(global.output)),
+        count(pruned.remaining, "backup")
+    ))
 }
 
 fn create_backup(
@@ -184,7 +194,7 @@ fn show(summary: &BackupSummary, format: Format) -> String {
                 "backup {name}: {}, {}; {new_chunks} of {} new",
                 keys(*pairs),
                 output::bytes(*bytes),
-                count(*chunks, "piece"),
+                count(*chunks, "chunk"),
             );
             if *resumed {
                 text += "; resumed an interrupted backup";
@@ -338,7 +348,7 @@ mod tests {
             chunks: 5,
             new_chunks: 2,
         };
-        insta::assert_snapshot!(show(&backup, Format::Table), @"backup 20260131-081500-123: 1204 keys, 3.0 MiB; 2 of 5 pieces new; resumed an interrupted backup");
+        insta::assert_snapshot!(show(&backup, Format::Table), @"backup 20260131-081500-123: 1204 keys, 3.0 MiB; 2 of 5 chunks new; resumed an interrupted backup");
         assert_eq!(show(&backup, Format::Plain), "20260131-081500-123\n");
         let json: serde_json::Value = serde_json::from_str(&show(&backup, Format::Json)).unwrap();
         assert_eq!((&json["keys"], &json["continued"]), (&1204.into(), &true.into()));

@@ -22,6 +22,7 @@ use super::{
     output::{self, Align, escape, table},
     pd::{self, Method},
     status,
+    term::Term,
 };
 
 /// Arguments for `tinykv regions`.
@@ -34,8 +35,8 @@ use super::{
          regions --check down-peer      list regions with an unresponsive replica\n  \
          tinykv regions --hot                  list the busiest regions with their traffic\n  \
          tinykv regions merge 42 43            merge two adjacent regions\n\n\
-         The STATE column is \"serves\" if the region is available for reads and writes, and \
-         \"stands still\" if it is unavailable."
+         The STATE column shows whether the region is available for reads and writes. Plain output \
+         has \"serves\" for available and \"stands still\" for unavailable."
 )]
 pub(super) struct RegionsArgs {
     #[command(subcommand)]
@@ -135,13 +136,15 @@ fn show(
         ids.join(",")
     };
     let row = |info: &RegionInfo| {
+        let state =
+            if is_available(info, &available) { Term::AVAILABLE } else { Term::UNAVAILABLE };
         let mut row = vec![
             info.region.id.to_string(),
             bound(&info.region.range.start, layout, "-∞"),
             bound(&info.region.range.end, layout, "∞"),
             info.leader.map_or_else(|| "none".to_owned(), |store| store.to_string()),
             stores(info),
-            if is_available(info, &available) { "serves" } else { "stands still" }.to_owned(),
+            state.text(format).to_owned(),
         ];
         for rate in traffic.iter().flat_map(|all| RATES.map(|rate| &all[&info.region.id.0][rate])) {
             let [queries, bytes] =

@@ -15,6 +15,7 @@ use super::{
     CliError, Format, Global,
     data::{block_on, connect},
     output::{Align, table},
+    term::Term,
 };
 
 /// Arguments for `tinykv scheduler`.
@@ -24,8 +25,8 @@ use super::{
          scheduler transfer        transfer leadership, e.g. before restarting the leader's \
          machine\n  tinykv scheduler remove 4001     remove a member that is lost or no longer \
          needed\n\n\
-         The ROLE column is \"leads\" for the leader, \"votes\" for a follower (voter), and \
-         \"learns\" for a learner, which does not count towards the quorum.\n\n\
+         The ROLE column is leader, follower or learner. A learner does not count towards the \
+         quorum. Plain output has \"leads\", \"votes\" and \"learns\" instead.\n\n\
          To add a member, start it with: tinykv start --roles scheduler --join HOST:PORT"
 )]
 pub(super) struct SchedulerArgs {
@@ -118,14 +119,16 @@ impl Members {
         !self.learners.contains(&member.id)
     }
 
-    fn role(&self, member: &MemberInfo) -> String {
+    fn role(&self, member: &MemberInfo, format: Format) -> String {
         let role = match (member.is_leader, self.is_voter(member)) {
-            (true, _) => "leads",
-            (false, true) => "votes",
-            (false, false) => "learns",
+            (true, _) => Term::LEADER,
+            (false, true) => Term::FOLLOWER,
+            (false, false) => Term::LEARNER,
         };
+        let role = role.text(format);
+
         match self.unreachable.get(&member.id) {
-            Some(reason) => format!("{role}, but does not answer: {reason}"),
+            Some(reason) => format!("{role}, {}: {reason}", Term::MEMBER_UNREACHABLE.text(format)),
             None => role.to_owned(),
         }
     }
@@ -133,7 +136,7 @@ impl Members {
     fn show(&self, format: Format) -> String {
         let row = |member: &MemberInfo| {
             let id = member.id.to_string();
-            vec![id, member.name.clone(), address(member).to_owned(), self.role(member)]
+            vec![id, member.name.clone(), address(member).to_owned(), self.role(member, format)]
         };
         match format {
             Format::Json => {
@@ -182,12 +185,25 @@ mod tests {
         };
         insta::assert_snapshot!(listed.show(Format::Table), @r"
         MEMBER  NAME      ADDRESS        ROLE
-        1       tinykv-1  10.0.0.1:2379  votes, but does not answer: Connection refused
-        2       tinykv-2  10.0.0.2:2379  leads
-        3       tinykv-3  10.0.0.3:2379  learns
+        1       tinykv-1  10.0.0.1:2379  follower, unreachable: Connection refused
+        2       tinykv-2  10.0.0.2:2379  leader
+        3       tinykv-3  10.0.0.3:2379  learner
         ");
-        let plain = listed.show(Format::Plain);
-        assert_eq!(plain.lines().last(), Some("3\ttinykv-3\t10.0.0.3:2379\tlearns"));
+
+        // Plain and JSON output keep their released words.
+        assert_eq!(
+            listed.show(Format::Plain),
+            "1\ttinykv-1\t10.0.0.1:2379\tvotes, but does not answer: Connection refused\n\
+             2\ttinykv-2\t10.0.0.2:2379\tleads\n\
+             3\ttinykv-3\t10.0.0.3:2379\tlearns\n"
+        );
+        let json: serde_json::Value = serde_json::from_str(&listed.show(Format::Json)).unwrap();
+        let first = json!({
+            "id": 1, "name": "tinykv-1", "address": "10.0.0.1:2379",
+            "leads": false, "votes": true, "answers": false,
+        });
+        assert_eq!(json["members"][0], first);
+
         assert_eq!(show_leader(&listed.members, Format::Table), "10.0.0.2:2379\n");
         assert_eq!(show_leader(&listed.members[..1], Format::Json), "{\"leader\":null}\n");
     }

@@ -200,7 +200,9 @@ impl Repl {
                 let status = self.wait(status::gather(&self.global, &self.client))?;
                 let text = match format {
                     Format::Json => status.to_json(),
-                    Format::Table | Format::Plain => status.to_text(self.global.color.stdout()),
+                    Format::Table | Format::Plain => {
+                        status.to_text(format, self.global.color.stdout())
+                    }
                 };
                 io::stdout().lock().write_all(text.as_bytes())?;
             }

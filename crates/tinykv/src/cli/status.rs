@@ -12,8 +12,8 @@ use std::io::{self, Write as _};
 use clap::Args;
 use client::{Client, MemberInfo, StoreInfo, StoreStats};
 use health::{
-    ClusterSnapshot, Finding, Health, RegionCounts, StoreCondition, StoreHealth,
-    certificates::CertificateEntry, gc::Barrier,
+    ClusterSnapshot, Finding, Health, RegionCounts, StoreHealth, certificates::CertificateEntry,
+    gc::Barrier,
 };
 use serde::Serialize;
 use types::KeyMode;
@@ -23,21 +23,25 @@ use super::{
     data::{block_on, connect},
     output::{self, Align, Style, count, table},
     pd::{self, Method},
+    term::Term,
 };
 
 /// Arguments for `tinykv status`.
 #[derive(Debug, Args)]
-#[command(
-    after_long_help = "Store states:\n  up          healthy\n  busy        overloaded\n  unreached   \
-         unreachable from this machine\n  silent      disconnected: the scheduler has received no \
-         heartbeat for 30 s\n  down        no heartbeat for longer than \
-         schedule.max-store-down-time\n  leaving     being decommissioned (PD's Offline state)\n  \
-         gone        decommissioned (PD's Tombstone state)\n\n\
+#[command(after_long_help = "Store states:\n  \
+        up                healthy\n  \
+        busy              overloaded\n  \
+        unreachable       this machine cannot connect to the store\n  \
+        disconnected      the scheduler has received no heartbeat for 30 s\n  \
+        down              no heartbeat for longer than schedule.max-store-down-time\n  \
+        decommissioning   its replicas are moving to other stores (PD's Offline state)\n  \
+        tombstone         removed permanently\n\n\
+        JSON and plain output have \"unreached\" for unreachable, \"silent\" for disconnected, \
+        \"leaving\" for decommissioning and \"gone\" for tombstone.\n\n\
          Lines that start with ! are problems, each with a remedy. Lines that start with · are \
          notes.\n\n\
          Exits with code 0 if the cluster is healthy, 8 if it has problems, and 4 if no scheduler \
-         responds."
-)]
+         responds.")]
 pub(super) struct StatusArgs {}
 
 /// The cluster status. The struct is serialized as JSON output, so fields may be added but not
@@ -86,7 +90,7 @@ impl Member {
 struct Store {
     id: u64,
     address: String,
-    state: &'static str,
+    state: Term,
     /// The TiKV version that the store is compatible with.
     version: String,
     /// The name and version of the store's binary, e.g. `tinykv-0.1.0`.
@@ -110,15 +114,7 @@ impl Store {
         Store {
             id: info.id.0,
             address: info.address.clone(),
-            state: match health.condition {
-                StoreCondition::Up => "up",
-                StoreCondition::Busy => "busy",
-                StoreCondition::Unreachable => "unreached",
-                StoreCondition::Disconnected => "silent",
-                StoreCondition::Down => "down",
-                StoreCondition::Decommissioning => "leaving",
-                StoreCondition::Tombstone => "gone",
-            },
+            state: Term::from(health.condition),
             version: info.version.clone(),
             program: snapshot.binaries.get(&info.id).cloned().unwrap_or_default(),
             regions: health.replicas,
@@ -138,7 +134,7 @@ pub(super) fn run(global: &Global, _: StatusArgs) -> Result<(), CliError> {
     let status = block_on(async { gather(global, &connect(global).await?).await })?;
     let text = match global.output {
         Format::Json => status.to_json(),
-        Format::Table => status.to_text(global.color.stdout()),
+        Format::Table => status.to_text(Format::Table, global.color.stdout()),
         Format::Plain => status.to_plain(),
     };
     io::stdout().lock().write_all(text.as_bytes())?;
@@ -190,8 +186,9 @@ impl Status {
     }
 
     /// Formats the status as a summary line, the store table, the GC barriers, and any problems and
-    /// notes.
-    pub(super) fn to_text(&self, style: Style) -> String {
+    /// notes. `format` selects the words for store states, because the shell also prints this
+    /// layout as its plain output.
+    pub(super) fn to_text(&self, format: Format, style: Style) -> String {
         let health = match (self.problems.len(), self.regions.unavailable) {
             (0, _) => style.good("healthy"),
             (problems, 0) => {
@@ -211,7 +208,7 @@ impl Status {
             count(self.regions.count, "region"),
         );
         if !self.stores.is_empty() {
-            out.push_str(&self.stores_table());
+            out.push_str(&self.stores_table(format));
         }
         out.push_str(&barriers::show(&self.gc_barriers, Format::Table));
         for problem in &self.findings {
@@ -230,7 +227,7 @@ impl Status {
     /// Formats only the store list, for `tinykv stores`.
     pub(super) fn stores_as(&self, format: Format) -> String {
         match format {
-            Format::Table => self.stores_table(),
+            Format::Table => self.stores_table(format),
             Format::Plain => self.to_plain(),
             Format::Json => {
                 let line = |store| {
@@ -241,7 +238,7 @@ impl Status {
         }
     }
 
-    fn stores_table(&self) -> String {
+    fn stores_table(&self, format: Format) -> String {
         let has_memory = self.stores.iter().any(|store| store.memory_total > 0);
         let mut columns = vec![
             ("STORE", Align::Left),
@@ -259,7 +256,7 @@ impl Status {
             let mut row = vec![
                 store.id.to_string(),
                 store.address.clone(),
-                store.state.to_owned(),
+                store.state.text(format).to_owned(),
                 store.regions.to_string(),
                 store.leaders.to_string(),
                 match store.capacity {
@@ -287,9 +284,10 @@ impl Status {
     /// Formats one tab-separated line per store, with sizes in bytes.
     fn to_plain(&self) -> String {
         let line = |s: &Store| {
+            let state = s.state.text(Format::Plain);
             format!(
-                "{}\t{}\t{}\t{}\t{}\t{}\t{}\t{}\n",
-                s.id, s.address, s.state, s.regions, s.leaders, s.used, s.capacity, s.version
+                "{}\t{}\t{state}\t{}\t{}\t{}\t{}\t{}\n",
+                s.id, s.address, s.regions, s.leaders, s.used, s.capacity, s.version
             )
         };
         self.stores.iter().map(line).collect()
@@ -435,7 +433,7 @@ mod tests {
     fn healthy_cluster_prints_summary_and_table() {
         let regions: Vec<_> = (1..=42).map(|id| region(id, Some(id % 3 + 1), &[])).collect();
         let status = status(vec![store(1, 3), store(2, 9), store(3, 0)], &regions);
-        insta::assert_snapshot!(status.to_text(Style::Plain), @r"
+        insta::assert_snapshot!(status.to_text(Format::Table, Style::Plain), @r"
         cluster 7312099 · 3 stores · 42 regions · healthy
         STORE  ADDRESS         STATE  REGIONS  LEADERS  USED / DISK         MEM   VERSION
         1      10.0.0.1:20160  up          42       14  1.2 GiB / 80.0 GiB  31 %  tinykv-0.1.0
@@ -470,12 +468,12 @@ mod tests {
         full.1.available = 1 << 30;
         let regions = [region(1, None, &[2]), region(2, Some(1), &[2]), region(3, Some(1), &[])];
         let status = status(vec![store(1, 3), store(2, 41), full], &regions);
-        insta::assert_snapshot!(status.to_text(Style::Plain), @r"
+        insta::assert_snapshot!(status.to_text(Format::Table, Style::Plain), @r"
         cluster 7312099 · 3 stores · 3 regions · 1 region unavailable · 4 problems
-        STORE  ADDRESS         STATE   REGIONS  LEADERS  USED / DISK         MEM   VERSION
-        1      10.0.0.1:20160  up            3        2  1.2 GiB / 80.0 GiB  31 %  tinykv-0.1.0
-        2      10.0.0.2:20160  silent        3        0  1.2 GiB / 80.0 GiB  31 %  tinykv-0.1.0
-        3      10.0.0.3:20160  up            3        0  1.2 GiB / 80.0 GiB  31 %  tinykv-0.1.0
+        STORE  ADDRESS         STATE         REGIONS  LEADERS  USED / DISK         MEM   VERSION
+        1      10.0.0.1:20160  up                  3        2  1.2 GiB / 80.0 GiB  31 %  tinykv-0.1.0
+        2      10.0.0.2:20160  disconnected        3        0  1.2 GiB / 80.0 GiB  31 %  tinykv-0.1.0
+        3      10.0.0.3:20160  up                  3        0  1.2 GiB / 80.0 GiB  31 %  tinykv-0.1.0
         ! store 2: no heartbeat for 41.0 s
           try  start the store, or check its log and the network; if its disk is lost, replace it and run `tinykv stores remove 2`
         ! store 3: only 1.0 GiB of disk space left
@@ -499,12 +497,12 @@ mod tests {
         let status = Status::new(&snapshot);
         assert!(!status.healthy);
         assert_eq!((status.regions.unavailable, status.regions.leaderless), (2, 1));
-        insta::assert_snapshot!(status.to_text(Style::Plain), @r"
+        insta::assert_snapshot!(status.to_text(Format::Table, Style::Plain), @r"
         cluster 7312099 · 3 stores · 2 regions · 2 regions unavailable · 4 problems
-        STORE  ADDRESS         STATE      REGIONS  LEADERS  USED / DISK         MEM   VERSION
-        1      10.0.0.1:20160  up               2        1  1.2 GiB / 80.0 GiB  31 %  tinykv-0.1.0
-        2      10.0.0.2:20160  unreached        2        1  1.2 GiB / 80.0 GiB  31 %  tinykv-0.1.0
-        3      10.0.0.3:20160  unreached        2        0  1.2 GiB / 80.0 GiB  31 %  tinykv-0.1.0
+        STORE  ADDRESS         STATE        REGIONS  LEADERS  USED / DISK         MEM   VERSION
+        1      10.0.0.1:20160  up                 2        1  1.2 GiB / 80.0 GiB  31 %  tinykv-0.1.0
+        2      10.0.0.2:20160  unreachable        2        1  1.2 GiB / 80.0 GiB  31 %  tinykv-0.1.0
+        3      10.0.0.3:20160  unreachable        2        0  1.2 GiB / 80.0 GiB  31 %  tinykv-0.1.0
         ! store 2: unreachable at 10.0.0.2:20160: Connection refused
           try  start the store, or check its log and the network
         ! store 3: unreachable at 10.0.0.3:20160: Connection refused
@@ -531,7 +529,9 @@ mod tests {
         let regions = [region(1, Some(1), &[3])];
         let status = status(vec![store(1, 3), store(2, 5), store(3, 50)], &regions);
         assert_eq!((status.healthy, status.regions.unavailable), (false, 0));
-        assert!(status.to_text(Style::Plain).contains("all keys available · 2 problems"));
+        assert!(
+            status.to_text(Format::Table, Style::Plain).contains("all keys available · 2 problems")
+        );
     }
 
     #[test]
@@ -603,7 +603,7 @@ mod tests {
         fresh.1 = StoreStats::default();
         let status = status(vec![fresh], &[only]);
         assert!(status.healthy);
-        insta::assert_snapshot!(status.to_text(Style::Plain), @r"
+        insta::assert_snapshot!(status.to_text(Format::Table, Style::Plain), @r"
         cluster 7312099 · 1 store · 1 region · healthy
         STORE  ADDRESS         STATE  REGIONS  LEADERS  USED / DISK  VERSION
         1      10.0.0.1:20160  up           1        1               tinykv-0.1.0
@@ -615,9 +615,34 @@ mod tests {
         let state = |heartbeat_age_secs, down_after_secs| {
             let mut snapshot = make_snapshot(vec![store(1, heartbeat_age_secs)], &[]);
             snapshot.max_store_down_time = Some(Duration::from_secs(down_after_secs));
-            Status::new(&snapshot).stores[0].state
+            Status::new(&snapshot).stores[0].state.text(Format::Json)
         };
         assert_eq!([state(59, 60), state(61, 60), state(3600, 7200)], ["silent", "down", "silent"]);
+    }
+
+    #[test]
+    fn json_and_plain_output_keep_the_released_store_states() {
+        let mut stores = vec![store(1, 0), store(2, 40), store(3, 0), store(4, 0)];
+        stores[2].0.state = StoreState::Offline;
+        stores[3].0.state = StoreState::Tombstone;
+        let mut snapshot = make_snapshot(stores, &[]);
+        snapshot.unreachable_stores.insert(StoreId(1), "Connection refused".to_owned());
+        let status = Status::new(&snapshot);
+        let states = |text: String| -> Vec<String> {
+            let rows = text.lines().filter(|line| line.starts_with(char::is_numeric));
+            rows.map(|row| row.split_whitespace().nth(2).unwrap().to_owned()).collect()
+        };
+
+        let standard = ["unreachable", "disconnected", "decommissioning", "tombstone"];
+        assert_eq!(states(status.stores_as(Format::Table)), standard);
+
+        let released = ["unreached", "silent", "leaving", "gone"];
+        assert_eq!(states(status.stores_as(Format::Plain)), released);
+        assert_eq!(states(status.to_text(Format::Plain, Style::Plain)), released);
+        let json: serde_json::Value = serde_json::from_str(&status.to_json()).unwrap();
+        for (index, state) in released.into_iter().enumerate() {
+            assert_eq!(json["stores"][index]["state"], state);
+        }
     }
 
     #[test]
@@ -656,7 +681,7 @@ mod tests {
         snapshot.gc = Ok(GcState::parse(&response, NOW));
         let status = Status::new(&snapshot);
         assert!(status.healthy);
-        let text = status.to_text(Style::Plain);
+        let text = status.to_text(Format::Table, Style::Plain);
         insta::assert_snapshot!(text[text.find("GC BARRIER").unwrap()..], @r"
         GC BARRIER       SAFE POINT          AGE      EXPIRES IN
         cdc              462133657600000000  10d 10h  never

@@ -17,9 +17,8 @@ use super::{
 #[command(
     after_long_help = "Examples:\n  tinykv stores             list all stores, as in `tinykv status`\n  tinykv \
          stores remove 3    decommission store 3\n\n\
-         A store is in the state \"leaving\" (PD's Offline) while it is being decommissioned, and \
-         in the state \"gone\" (PD's Tombstone) afterwards. See `tinykv status --help` for the \
-         other states."
+         A removed store is in the state \"decommissioning\" (PD's Offline) while its replicas move, \
+         and in the state \"tombstone\" afterwards. See `tinykv status --help` for all states."
 )]
 pub(super) struct StoresArgs {
     #[command(subcommand)]

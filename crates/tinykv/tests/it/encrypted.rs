@@ -62,7 +62,7 @@ fn issued_certificates_enforce_tls_and_roles() {
     assert_eq!(code, 0, "{status}");
     assert!(status.contains("healthy") && !status.contains("roles-path"), "{status}");
 
-    assert!(run("look", &["scheduler"]).1.contains("leads"));
+    assert!(run("look", &["scheduler"]).1.contains("leader"));
     assert_eq!(run("look", &["export", "all.jsonl"]).1, "1 key written\n");
     assert_eq!(run("app", &["import", "all.jsonl"]).1, "1 key imported\n");
     assert_eq!(run("app", &["backup", "backups"]).0, 0);

@@ -10,7 +10,7 @@ use clap::Args;
 use serde_json::json;
 
 use super::{
-    CliError, Format, Global, block_on, existing_repository,
+    CliError, Format, Global, Term, block_on, existing_repository,
     output::{self, count},
     with_progress_bar,
 };
@@ -71,11 +71,11 @@ fn show(verified: &VerifySummary, format: Format) -> String {
         Format::Table | Format::Plain => format!(
             "{}, {}, {}: {}\n",
             count(*backups, "backup"),
-            count(*chunks, "piece"),
+            count(*chunks, Term::CHUNK.text(format)),
             output::bytes(*bytes),
             match corrupt.len() {
-                0 => "all whole".to_owned(),
-                files => format!("{} damaged", count(files, "file")),
+                0 => format!("all {}", Term::INTACT.text(format)),
+                files => format!("{} {}", count(files, "file"), Term::CORRUPT.text(format)),
             }
         ),
     }

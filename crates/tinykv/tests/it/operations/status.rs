@@ -68,6 +68,11 @@ fn status_reports_down_store_and_suggests_recovery() {
     assert!(!status().contains(" down "), "a responsive store should not be shown as down");
     drop(first);
     wait_for(&|text| text.contains(" down "));
+    for (format, state) in [("table", "  unavailable\n"), ("plain", "\tstands still\n")] {
+        let args = ["regions", "-e", endpoint, "-o", format];
+        let (_, regions, _) = output(TINYKV, dirs[0].path(), &args);
+        assert!(regions.ends_with(state), "{regions}");
+    }
 
     let _empty = start(2, &store);
     let text = status();
