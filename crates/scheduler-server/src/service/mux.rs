@@ -1,14 +1,9 @@
 //! Routes requests on a scheduler's port to its gRPC services or its HTTP API.
 
-use std::{
-    convert::Infallible,
-    future::ready,
-    sync::Arc,
-    task::{Context, Poll},
-};
+use std::future::ready;
 
 use futures_util::future::Either;
-use http::{Request, Response};
+use http::Request;
 use hyper::body::Incoming;
 use proto::{
     etcdserverpb::{
@@ -28,13 +23,13 @@ use proto::{
 use rpc::{
     monitoring::{health::HealthService, probes},
     net::{
+        gate::{Gated, StartupGate},
         mux::{
             ResponseFuture, is_grpc, rename_service, serve_http, service_of, unimplemented_service,
         },
         web_guard::Guard,
     },
 };
-use tokio::sync::SetOnce;
 use tonic::{Status, body::Body};
 use tower::Service;
 
@@ -89,6 +84,7 @@ impl SchedulerMux {
         if let Some(rejection) = self.guard.check_browser(&request) {
             return Either::Right(ready(Ok(rejection.map(Body::new))));
         }
+
         let forwarded = if is_grpc(&request) {
             self.forward.forward_grpc(request)
         } else {
@@ -135,45 +131,18 @@ impl SchedulerMux {
 ///
 /// While closed, the gate responds to `Introduce` calls with a cluster ID of 0, meaning "no cluster
 /// yet", and rejects other calls.
-#[derive(Clone, Debug)]
-pub(crate) struct SchedulerGate(Arc<SchedulerServices>);
+pub(crate) type SchedulerGate = StartupGate<SchedulerMux>;
 
-#[derive(Debug)]
-struct SchedulerServices {
-    joining: MembersServer<JoiningService>,
-    services: SetOnce<SchedulerMux>,
-}
+impl Gated for SchedulerMux {
+    type Early = MembersServer<JoiningService>;
 
-impl SchedulerGate {
-    /// Creates a closed gate. Until the gate is opened, `joining` handles calls from other
-    /// scheduler members.
-    pub(crate) fn new(joining: JoiningService) -> SchedulerGate {
-        let joining = MembersServer::new(joining);
-        let services = SetOnce::new();
-        SchedulerGate(Arc::new(SchedulerServices { joining, services }))
-    }
-
-    /// Opens the gate and starts routing requests to `services`.
-    pub(crate) fn open(&self, services: SchedulerMux) {
-        self.0.services.set(services).expect("scheduler gate should be opened only once");
-    }
-}
-
-impl Service<Request<Incoming>> for SchedulerGate {
-    type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = ResponseFuture;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: Request<Incoming>) -> ResponseFuture {
-        if let Some(services) = self.0.services.get() {
+    fn on_request(gate: &SchedulerGate, request: Request<Incoming>) -> ResponseFuture {
+        if let Some(services) = gate.services() {
             return services.route(request);
         }
+
         match service_of(&request) {
-            "tinykv.internal.Members" => Either::Left(self.0.joining.clone().call(request)),
+            "tinykv.internal.Members" => Either::Left(gate.early_service().clone().call(request)),
             // PD returns the same message while it is starting.
             _ if is_grpc(&request) => {
                 let status = Status::unavailable("server not started");
@@ -183,5 +152,11 @@ impl Service<Request<Incoming>> for SchedulerGate {
                 Either::Left(serve_http(probes::starting("waiting for other schedulers"), request))
             }
         }
+    }
+}
+
+impl From<JoiningService> for MembersServer<JoiningService> {
+    fn from(service: JoiningService) -> Self {
+        MembersServer::new(service)
     }
 }

@@ -1,14 +1,9 @@
 //! Routes requests on a store's gRPC port to its services.
 
-use std::{
-    convert::Infallible,
-    future::ready,
-    sync::Arc,
-    task::{Context, Poll},
-};
+use std::future::ready;
 
 use futures_util::future::{Either, FutureExt};
-use http::{Request, Response};
+use http::Request;
 use hyper::body::Incoming;
 use proto::{
     deadlock::deadlock_server::DeadlockServer,
@@ -24,10 +19,11 @@ use proto::{
 };
 use rpc::{
     monitoring::health::HealthService,
-    net::mux::{ResponseFuture, service_of, unimplemented_service},
+    net::{
+        gate::{Gated, StartupGate},
+        mux::{ResponseFuture, service_of, unimplemented_service},
+    },
 };
-use tokio::sync::SetOnce;
-use tonic::body::Body;
 use tower::Service;
 
 use super::{
@@ -84,46 +80,26 @@ impl StoreMux {
 /// The startup gate for a store's gRPC port. The port opens before the store registers with the
 /// scheduler. The gate serves the Presence service immediately, and holds all other requests until
 /// the store is ready. Clones share the same gate.
-#[derive(Clone, Debug)]
-pub(crate) struct StoreGate(Arc<Gate>);
+pub(crate) type StoreGate = StartupGate<StoreMux>;
 
-#[derive(Debug)]
-struct Gate {
-    presence: PresenceServer<PresenceService>,
-    services: SetOnce<StoreMux>,
-}
+impl Gated for StoreMux {
+    type Early = PresenceServer<PresenceService>;
 
-impl StoreGate {
-    /// Creates a closed gate that serves only `presence`.
-    pub(crate) fn new(presence: PresenceService) -> StoreGate {
-        let presence = PresenceServer::new(presence);
-        let services = SetOnce::new();
-        StoreGate(Arc::new(Gate { presence, services }))
-    }
-
-    /// Opens the gate and starts routing requests to `services`.
-    pub(crate) fn open(&self, services: StoreMux) {
-        self.0.services.set(services).expect("the startup gate should be opened only once");
-    }
-}
-
-impl Service<Request<Incoming>> for StoreGate {
-    type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = ResponseFuture;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: Request<Incoming>) -> ResponseFuture {
+    fn on_request(gate: &StoreGate, request: Request<Incoming>) -> ResponseFuture {
         if service_of(&request) == "tinykv.internal.Presence" {
-            return Either::Left(self.0.presence.clone().call(request));
+            return Either::Left(gate.early_service().clone().call(request));
         }
-        if let Some(services) = self.0.services.get() {
+        if let Some(services) = gate.services() {
             return services.route(request);
         }
-        let gate = Arc::clone(&self.0);
-        Either::Left(async move { gate.services.wait().await.route(request).await }.boxed())
+
+        let gate = gate.clone();
+        Either::Left(async move { gate.opened().await.route(request).await }.boxed())
+    }
+}
+
+impl From<PresenceService> for PresenceServer<PresenceService> {
+    fn from(service: PresenceService) -> Self {
+        PresenceServer::new(service)
     }
 }
