@@ -38,7 +38,7 @@ pub struct BenchArgs {
 
 #[derive(Debug, Subcommand)]
 enum BenchCommand {
-    // The help text lists the subcommands in this order. General-purpose benchmarks come first.
+    // The help text lists the subcommands in this order.
     #[command(flatten)]
     Workload(WorkloadCommand),
     /// Benchmark the cluster and a baseline in alternating rounds, and print the ratios.
@@ -49,27 +49,38 @@ enum BenchCommand {
     /// Run the TinyKV course's competition workload on three in-process stores with tiny regions
     /// that split constantly.
     Competition(CompetitionArgs),
-    // The remaining subcommands are release benchmarks.
+
+    // The release benchmarks are for maintainers, so the help text omits them.
     /// Measure point read latency while the stores compute SQL aggregates.
+    #[command(hide = true)]
     SqlAggregates(AggregatesArgs),
     /// Measure optimistic and pessimistic transactions as more and more clients increment one
     /// counter.
+    #[command(hide = true)]
     Contention(ContentionArgs),
     /// Measure write throughput and CPU cost as the number of regions grows.
+    #[command(hide = true)]
     Regions(RegionsArgs),
     /// Measure the CPU and memory usage of an idle cluster, with few regions and with many.
+    #[command(hide = true)]
     Idle(IdleArgs),
     /// Measure write latency while the stores run full compactions.
+    #[command(hide = true)]
     Compaction(CompactionArgs),
     /// Measure how fast a replica moves to another store, and write latency during the move.
+    #[command(hide = true)]
     Replica(ReplicaArgs),
     /// Measure one client's latency while other clients send maximum-size requests of every kind.
     /// Requires storage.api v2.
+    #[command(hide = true)]
     Neighbors(NeighborsArgs),
     /// Measure the scheduler's timestamp (TSO) throughput and latency.
+    #[command(hide = true)]
     Timestamps(TimestampsArgs),
     /// Start temporary clusters and check them against the performance targets for a release.
+    #[command(hide = true)]
     Gates(GatesArgs),
+
     /// Run the no-op echo server. Used internally by `--target echo`.
     #[command(hide = true)]
     EchoServer(EchoServerArgs),
@@ -199,11 +210,13 @@ pub fn run(args: BenchArgs, endpoints: &[String], json: bool) -> Result<(), Erro
     if let BenchCommand::EchoServer(args) = &args.command {
         return echo_server::run(args);
     }
+
     let os_error = |source| Error::Os { what: "create the async runtime", source };
     let runtime = Builder::new_current_thread()
         .enable_all()
         .build_local(LocalOptions::default())
         .map_err(os_error)?;
+
     let result = runtime.block_on(async {
         match args.command {
             BenchCommand::Workload(mut command) => {
@@ -229,6 +242,7 @@ pub fn run(args: BenchArgs, endpoints: &[String], json: bool) -> Result<(), Erro
             )),
         }
     });
+
     // Do not wait for connections to close gracefully. The server may already have exited.
     runtime.shutdown_timeout(Duration::ZERO);
     result

@@ -37,6 +37,7 @@ pub(crate) async fn run(args: GatesArgs, json: bool) -> Result<(), Error> {
         [] => Stage::value_variants(),
         some => some,
     };
+
     let mut gates = Vec::new();
     for stage in stages {
         let measured = match stage {
@@ -56,12 +57,14 @@ pub(crate) async fn run(args: GatesArgs, json: bool) -> Result<(), Error> {
         };
         gates.extend(measured?);
     }
+
     print(&Gates { engine: args.engine, scale_down: args.scale_down, gates }, json)
 }
 
 impl fmt::Display for Gates {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "engine {}", self.engine)?;
+        let engine = if self.engine == "fjall" { "lsm" } else { &self.engine };
+        write!(f, "engine {engine}")?;
         if self.scale_down != 1 {
             write!(
                 f,
@@ -69,13 +72,14 @@ impl fmt::Display for Gates {
                 self.scale_down
             )?;
         }
-        for Gate { gate, what, bar, measured, holds, note } in &self.gates {
-            let verdict = match holds {
+
+        for Gate { gate, what, target, measured, is_met, note } in &self.gates {
+            let verdict = match is_met {
                 Some(true) => "met",
                 Some(false) => "MISSED",
                 None => "",
             };
-            write!(f, "\n{gate:<4} {what:<66} {bar:>8} {measured:>8.3}  {verdict:<6}  {note}")?;
+            write!(f, "\n{gate:<4} {what:<66} {target:>8} {measured:>8.3}  {verdict:<6}  {note}")?;
         }
         Ok(())
     }
@@ -87,16 +91,24 @@ mod tests {
 
     #[test]
     fn threshold_is_inclusive_and_nan_misses() {
-        let holds = |bar, measured| Gate::new("G1", "x", bar, measured).holds;
-        assert_eq!(holds(Threshold::AtLeast(2.5), 2.5), Some(true));
-        assert_eq!(holds(Threshold::AtLeast(2.5), 2.4), Some(false));
-        assert_eq!(holds(Threshold::AtMost(0.5), 0.5), Some(true));
+        let is_met = |target, measured| Gate::new("G1", "x", target, measured).is_met;
+        assert_eq!(is_met(Threshold::AtLeast(2.5), 2.5), Some(true));
+        assert_eq!(is_met(Threshold::AtLeast(2.5), 2.4), Some(false));
+        assert_eq!(is_met(Threshold::AtMost(0.5), 0.5), Some(true));
         assert_eq!(
-            holds(Threshold::AtMost(0.5), f64::NAN),
+            is_met(Threshold::AtMost(0.5), f64::NAN),
             Some(false),
             "an unknown value should miss the target"
         );
-        assert_eq!(holds(Threshold::None, 1.0), None);
+        assert_eq!(is_met(Threshold::None, 1.0), None);
+    }
+
+    #[test]
+    fn json_field_names_are_stable() {
+        let json =
+            serde_json::to_value(Gate::new("G1", "x", Threshold::AtLeast(2.5), 3.0)).unwrap();
+        assert_eq!(json["bar"], ">= 2.5");
+        assert_eq!(json["holds"], true);
     }
 
     #[test]
@@ -106,6 +118,7 @@ mod tests {
                 .with_note("2.1 to 2.4".to_owned()),
             Gate::new("", "p50 relative to the normal disk", Threshold::None, 3.0),
         ];
+
         let text = Gates { engine: "fjall".to_owned(), scale_down: 1, gates }.to_string();
         let lines: Vec<String> = text
             .lines()
@@ -114,7 +127,7 @@ mod tests {
         assert_eq!(
             lines,
             [
-                "engine fjall",
+                "engine lsm",
                 "G6 throughput relative to etcd >= 2.5 2.250 MISSED 2.1 to 2.4",
                 "p50 relative to the normal disk - 3.000",
             ]

@@ -17,8 +17,9 @@ pub(crate) struct GatesArgs {
     /// Stages to run [default: all].
     #[arg(value_enum)]
     pub(crate) stages: Vec<Stage>,
-    /// Storage engine for the stores: fjall, or rocksdb if it is compiled in.
-    #[arg(long, default_value = "fjall", value_name = "ENGINE")]
+    /// Storage engine for the stores: lsm, or rocksdb if it is compiled in [default: lsm].
+    // "fjall" is the former name of lsm. It stays the default because the JSON report includes it.
+    #[arg(long, default_value = "fjall", hide_default_value = true, value_name = "ENGINE")]
     pub(crate) engine: String,
     /// Number of alternating rounds in each comparison.
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=1000))]
@@ -40,20 +41,20 @@ pub(crate) struct GatesArgs {
 /// A group of gates that are measured together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Stage {
-    /// Get throughput relative to etcd (gates G4 and G5).
+    /// Get throughput relative to etcd.
     Gets,
-    /// Put throughput, CPU cost and latency relative to etcd (gates G6 to G10).
+    /// Put throughput, CPU cost and latency relative to etcd.
     Puts,
     /// Fsyncs per put, and put performance with 1,000 and 10,000 regions relative to a single
-    /// region (gates G12, G16 and G19).
+    /// region.
     Regions,
-    /// Resource usage and restart time with 10,000 idle regions (gates G17, G18 and G26).
+    /// Resource usage and restart time with 10,000 idle regions.
     Idle,
-    /// Put latency while compacting 1 GiB, and restart time with that data (gates G20 and G26).
+    /// Put latency while compacting 1 GiB, and restart time with that data.
     Data,
-    /// Speed of moving a 1 GiB replica to a new store (gate G27).
+    /// Speed of moving a 1 GiB replica to a new store.
     Replica,
-    /// Transactions compared with etcd, raw puts and the echo server (gates G23 and G24).
+    /// Transactions compared with etcd, raw puts and the echo server.
     Txns,
     /// CPU cost of SQL point queries relative to KvGet, and KvGet latency during aggregates.
     Sql,

@@ -16,8 +16,8 @@ pub(crate) enum Threshold {
 impl Threshold {
     pub(super) fn is_met(self, measured: f64) -> Option<bool> {
         match self {
-            Threshold::AtLeast(bar) => Some(bar <= measured),
-            Threshold::AtMost(bar) => Some(measured <= bar),
+            Threshold::AtLeast(target) => Some(measured >= target),
+            Threshold::AtMost(target) => Some(measured <= target),
             Threshold::None => None,
         }
     }
@@ -26,8 +26,8 @@ impl Threshold {
 impl fmt::Display for Threshold {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Threshold::AtLeast(bar) => write!(f, ">= {bar}"),
-            Threshold::AtMost(bar) => write!(f, "<= {bar}"),
+            Threshold::AtLeast(target) => write!(f, ">= {target}"),
+            Threshold::AtMost(target) => write!(f, "<= {target}"),
             Threshold::None => f.write_str("-"),
         }
     }
@@ -40,10 +40,12 @@ pub(crate) struct Gate {
     pub(super) gate: &'static str,
     /// A description of the measurement, including its unit.
     pub(super) what: String,
-    pub(super) bar: String,
+    #[serde(rename = "bar")]
+    pub(super) target: String,
     pub(super) measured: f64,
     /// Whether the target was met, or `None` if there is no target.
-    pub(super) holds: Option<bool>,
+    #[serde(rename = "holds")]
+    pub(super) is_met: Option<bool>,
     /// Additional details, such as the absolute values behind a ratio.
     pub(super) note: String,
 }
@@ -52,13 +54,13 @@ impl Gate {
     pub(super) fn new(
         gate: &'static str,
         what: impl Into<String>,
-        bar: Threshold,
+        target: Threshold,
         measured: f64,
     ) -> Gate {
-        let holds = bar.is_met(measured);
+        let is_met = target.is_met(measured);
         let what = what.into();
         let note = String::new();
-        Gate { gate, what, bar: bar.to_string(), measured, holds, note }
+        Gate { gate, what, target: target.to_string(), measured, is_met, note }
     }
 
     pub(super) fn with_note(self, note: String) -> Gate {
