@@ -108,6 +108,9 @@ def cluster(desk, lost, typed, checks):
         return True
 
     checks.equal("a cluster of three serves, and all is well", insist(is_well), True)
+    status = desk.type("tinykv status -o json || true")
+    checks.equal("the guide does not pin the key mode", '"key_mode":null' in status, True)
+    insist(lambda: desk.type("tinykv put hello world"))
     without = " ".join(f"-u TINYKV_SECURITY__{name}_PATH" for name in ("CA", "CERT", "KEY"))
     refused = desk.type(f"env {without} tinykv get hello || true")
     checks.equal("who has no certificate is refused", "requires TLS" in refused, True)
