@@ -138,6 +138,7 @@ impl Cluster {
             return Err(Error::AlreadyBootstrapped);
         }
         check_store_id(store)?;
+
         let mut ids = BTreeSet::new();
         let mut peers = BTreeSet::new();
         let mut previous_end: Option<Bytes> = None;
@@ -161,6 +162,7 @@ impl Cluster {
                     region.id
                 )));
             }
+
             let is_contiguous = match &previous_end {
                 None => region.range.start.is_empty(),
                 Some(end) => !end.is_empty() && region.range.start == end,
@@ -173,6 +175,7 @@ impl Cluster {
             }
             previous_end = Some(region.range.end.clone());
         }
+
         match previous_end {
             Some(end) if !end.is_empty() => Err(Error::invalid(format!(
                 "cannot bootstrap: the regions of store {} do not cover the end of the key range",
@@ -197,6 +200,7 @@ impl Cluster {
         if health.state(store.id) == Some(StoreState::Tombstone) {
             return Err(Error::StoreTombstone { id: store.id });
         }
+
         let mut changed = Vec::new();
         let mut is_disk_restored = false;
         let others =
@@ -209,6 +213,7 @@ impl Cluster {
             if other.address != store.address || (has_moved && claim == AddressClaim::Verified) {
                 continue;
             }
+
             // The other store has the same address. This happens when a machine loses its disk and
             // comes back with a new store ID.
             let has_no_regions = self.regions.store_counts(other.id).regions == 0;
@@ -228,10 +233,12 @@ impl Cluster {
                     return Err(Error::AddressTaken { address: store.address, owner: other.id });
                 }
             };
+
             if other.state != state {
                 changed.push(Store { state, ..other.clone() });
             }
         }
+
         // A restarting store always reports itself as up. Keep the recorded state instead, because
         // the store may be in the process of being decommissioned.
         //
@@ -276,6 +283,7 @@ impl Cluster {
         if let Some(leader) = &report.leader {
             self.check_reporting_store(leader.store_id)?;
         }
+
         let stale = |known: &Region| Error::StaleRegion {
             region: region.id,
             epoch: region.epoch,
@@ -289,6 +297,7 @@ impl Cluster {
         {
             return Err(stale(&known.region));
         }
+
         // Reject a heartbeat that has the same epoch but comes from the leader of an earlier term.
         if let Some(known) = known
             && region.epoch == known.region.epoch
@@ -296,11 +305,12 @@ impl Cluster {
         {
             return Err(stale(&known.region));
         }
+
+        // A region that is new or has a new range must not take keys from a newer region.
         if known.is_none_or(|known| known.region.range != region.range) {
-            for other in
-                self.regions.overlapping(&region.range).filter(|other| other.region.id != region.id)
-            {
-                if is_superseded(region.epoch, other.region.epoch)
+            for other in self.regions.overlapping(&region.range) {
+                if other.region.id != region.id
+                    && is_superseded(region.epoch, other.region.epoch)
                     && !mutant!("stale_heartbeat_replaces_overlaps")
                 {
                     return Err(stale(&other.region));
@@ -312,6 +322,7 @@ impl Cluster {
                 return Err(stale(newer));
             }
         }
+
         Ok(match known {
             Some(known) if **known == *report && reported_at.flatten().is_some() => {
                 RegionUpdate::Unchanged
@@ -361,12 +372,14 @@ fn check_region(region: &Region) -> Result<()> {
         return Err(Error::invalid("invalid zero region id"));
     }
     if region.range.is_empty() {
-        let (start, end) = (key::display(start), key::display(end));
+        let start = key::display(start);
+        let end = key::display(end);
         return Err(Error::invalid(format!(
             "region {} has an empty key range [{start}, {end})",
             region.id
         )));
     }
+
     if region.peers.is_empty() {
         return Err(Error::invalid(format!("region {} has no peers", region.id)));
     }

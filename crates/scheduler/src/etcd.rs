@@ -24,6 +24,7 @@ mod error;
 mod execute;
 mod lease;
 pub mod limits;
+#[cfg(feature = "mutants")]
 mod mutants;
 mod request;
 mod safe_point_view;
@@ -36,6 +37,7 @@ use crate::{LogPosition, Now, Record, Response, Result, Scheduler};
 pub use change::{Change, Mutation};
 pub use error::Rejection;
 pub use lease::LeaseStatus;
+#[cfg(feature = "mutants")]
 pub use mutants::MUTANTS;
 pub use request::{
     Compare, Delete, Field, Keys, Op, Outcome, Put, Range, Relation, Sort, SortTarget, Txn,
@@ -95,6 +97,7 @@ impl Scheduler {
             }
             Ok(outcome)
         };
+
         // Clients need the safe point while stores are down, and a stale one does no harm.
         if !txn.reads_only_safe_points() {
             self.prepare_etcd(now)?;
@@ -111,7 +114,7 @@ impl Scheduler {
             if revision <= scheduler.etcd.compacted {
                 return Err(Rejection::Compacted);
             }
-            if scheduler.etcd.revision < revision {
+            if revision > scheduler.etcd.revision {
                 return Err(Rejection::FutureRevision);
             }
             scheduler.commit_etcd(Change::Compact { revision })
@@ -170,6 +173,7 @@ impl Scheduler {
             let revision = micros.min(limits::REVISION_MAX / 2).max(self.etcd.revision + 1);
             self.commit(Record::Etcd(Change::Skip { revision }));
         }
+
         self.etcd.deadlines.start(&self.etcd.leases, now.monotonic);
         Ok(())
     }
@@ -183,6 +187,7 @@ impl Scheduler {
         if self.level() < FeatureLevel::SCHEDULER_METADATA {
             return Err(Rejection::LevelTooLow { level: self.level() });
         }
+
         self.commit(Record::Etcd(change));
         if let Some(revision) = self.etcd.compaction_due() {
             self.commit(Record::Etcd(Change::Compact { revision }));

@@ -90,6 +90,7 @@ impl Recorder {
         if !self.is_enabled {
             return;
         }
+
         let event = event();
         let limit = match event {
             Event::Split { .. }
@@ -127,6 +128,7 @@ impl Scheduler {
         if !self.placement.operators.recorder.is_enabled {
             return;
         }
+
         let setting = |name: &str, value| Event::Setting { name: name.to_owned(), value };
         let events = match record {
             Record::RegionPut { region, leader } => self.region_events(region, *leader),
@@ -152,6 +154,7 @@ impl Scheduler {
             }
             _ => return,
         };
+
         let now = self.placement.now();
         for event in events {
             self.placement.operators.recorder.record(now, || event);
@@ -164,10 +167,15 @@ impl Scheduler {
         let Some(known) = self.cluster.stores.get(&id).map(|known| &known.store) else {
             return vec![Event::StoreJoined(id, address)];
         };
-        let has_restarted = known.start_timestamp != store.start_timestamp;
-        let restarted = has_restarted.then_some(Event::StoreRestarted(id, address));
-        let state = (known.state != store.state).then_some(Event::StoreState(id, store.state));
-        restarted.into_iter().chain(state).collect()
+
+        let mut events = Vec::new();
+        if known.start_timestamp != store.start_timestamp {
+            events.push(Event::StoreRestarted(id, address));
+        }
+        if known.state != store.state {
+            events.push(Event::StoreState(id, store.state));
+        }
+        events
     }
 
     fn region_events(&mut self, region: &Region, leader: Option<Peer>) -> Vec<Event> {
@@ -181,6 +189,7 @@ impl Scheduler {
             events.extend(absorbed.map(|right| Event::Merged { left: region.id, right: right.id }));
             events.extend([&range.start, &range.end].into_iter().filter_map(|key| self.split(key)));
         }
+
         if let (Some(known), Some(to)) = (known, leader.map(|leader| leader.store_id))
             && !known.is_led_by(to)
         {
@@ -196,6 +205,7 @@ impl Scheduler {
         if key.is_empty() || regions.is_boundary(key) {
             return None;
         }
+
         let parents = &mut self.placement.operators.recorder.parents;
         if let Some(parent) = regions.find(key) {
             parents.truncate(PARENTS_MAX - 1);
@@ -275,17 +285,20 @@ mod tests {
         let parts = vec![region(2, "", "g", 2), region(1, "g", "", 2)];
         let _ = scheduler.report_batch_split(parts).unwrap();
         take(&mut scheduler);
+
         report(&mut scheduler, region(2, "", "", 3), 1);
         let _ = scheduler.add_operator(RegionId(2), Change::Split { keys: Vec::new() }).unwrap();
         report(&mut scheduler, region(2, "", "", 3), 2);
         let _ = scheduler.cancel_operator(RegionId(2)).unwrap();
+
         let events = take(&mut scheduler);
         let [merged, Event::Operator(started), elected, Event::Operator(ended)] = &events[..]
         else {
             panic!("{events:?}");
         };
         assert_eq!(*merged, Event::Merged { left: RegionId(2), right: RegionId(1) });
-        let (from, to) = (Some(StoreId(1)), StoreId(2));
+        let from = Some(StoreId(1));
+        let to = StoreId(2);
         assert_eq!(*elected, Event::LeaderChanged { region: RegionId(2), from, to });
         assert!(started.status == Status::Running && matches!(ended.status, Status::Canceled(_)));
     }

@@ -53,7 +53,7 @@ impl ScheduleConfig {
         let used = stats.capacity.saturating_sub(stats.available) as f64;
         stats.available < limits::LOW_SPACE_BYTES
             && stats.capacity > 0
-            && self.low_space_ratio * stats.capacity as f64 <= used
+            && used >= self.low_space_ratio * stats.capacity as f64
     }
 }
 
@@ -63,18 +63,22 @@ impl ClusterView<'_> {
         if let Some(reason) = self.filter_leader_target(store) {
             return Some(reason);
         }
+
         let stats = self.health.store(store).and_then(|known| known.stats.as_ref());
         let Some(stats) = stats else { return Some(FilterReason::Disconnected) };
         let receiving = stats.receiving_snapshots.saturating_add(stats.applying_snapshots);
         let pending = self.regions.store_counts(store).pending;
+
         if self.config.is_low_on_space(stats) {
             Some(FilterReason::LowSpace)
-        } else if self.config.max_snapshot_count <= receiving {
+        } else if receiving >= self.config.max_snapshot_count {
             Some(FilterReason::Snapshots)
-        } else if self.config.max_pending_peer_count <= pending {
+        } else if pending >= self.config.max_pending_peer_count {
             Some(FilterReason::Pending)
+        } else if self.load(store).adding >= self.config.store_add_limit {
+            Some(FilterReason::Limit)
         } else {
-            (self.load(store).adding >= self.config.store_add_limit).then_some(FilterReason::Limit)
+            None
         }
     }
 
@@ -99,14 +103,14 @@ impl ClusterView<'_> {
         if known.store.state != StoreState::Up {
             return Some(FilterReason::NotUp);
         }
+
+        let is_busy = known.stats.as_ref().is_some_and(|stats| stats.is_busy);
         match self.health.liveness(store) {
             Liveness::Down => Some(FilterReason::Down),
             Liveness::Disconnected => Some(FilterReason::Disconnected),
-            Liveness::Serving => {
-                let is_busy = known.stats.as_ref().is_some_and(|stats| stats.is_busy);
-                let is_full = self.health.is_full(store);
-                is_busy.then_some(FilterReason::Busy).or(is_full.then_some(FilterReason::LowSpace))
-            }
+            Liveness::Serving if is_busy => Some(FilterReason::Busy),
+            Liveness::Serving if self.health.is_full(store) => Some(FilterReason::LowSpace),
+            Liveness::Serving => None,
         }
     }
 

@@ -151,7 +151,7 @@ impl Scheduler {
         let old = self.safe_points.gc;
         let txn = self.safe_points.txn(now_seconds);
         check_gc_target(old, txn, target)?;
-        if old < target {
+        if target > old {
             self.commit(Record::GcSafePoint(target));
         }
         let value = SafePointAdvance { old, new: target, blocker: None };
@@ -171,6 +171,7 @@ impl Scheduler {
     ) -> Result<Response<TimeStamp>> {
         self.cluster.check_bootstrapped()?;
         let now_seconds = self.ttl_clock_seconds(now);
+
         let blocker = self.find_blocker(now_seconds, None, target);
         // A TiDB server may report a transaction that the txn safe point has already passed.
         let txn = self.safe_points.txn(now_seconds);
@@ -200,6 +201,7 @@ impl Scheduler {
                 "invalid GC barrier TTL {ttl_seconds}: must be at least 1 second"
             )));
         }
+
         let lowest = self.update_service_safe_point(now, id, ttl_seconds, barrier_ts)?;
         let txn = lowest.value.safe_point;
         if barrier_ts < txn {
@@ -282,7 +284,7 @@ fn check_txn_target(old: TimeStamp, target: TimeStamp) -> Result<()> {
 }
 
 fn check_gc_target(old: TimeStamp, txn: TimeStamp, target: TimeStamp) -> Result<()> {
-    if target < old || txn < target {
+    if target < old || target > txn {
         return Err(Error::invalid(format!(
             "cannot advance the GC safe point to {target}: it must be between the current GC safe \
              point {old} and the txn safe point {txn}"

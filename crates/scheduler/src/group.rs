@@ -192,6 +192,7 @@ impl Replicated {
             hard_state: HardState { vote: id, ..STANDALONE },
             entries: Vec::new(),
         });
+
         let config = Config {
             election_ticks: SCHEDULER_ELECTION_TICKS,
             applied: group.base.index,
@@ -204,11 +205,13 @@ impl Replicated {
             read_mode: time::READ_MODE,
             ..Config::new(id)
         };
+
         let applied = (group.base.index, group.base.term);
         let log = Log::new(group);
         let last_index_at_start = raft::Storage::last_index(&log);
         let node = Node::new(config, log, RaftRng(settings.rng.fork()))
             .map_err(ready::fatal_raft_error)?;
+
         let position = scheduler.position();
         let mut member = Replicated {
             settings,
@@ -231,6 +234,8 @@ impl Replicated {
             process_state: process_state
                 .unwrap_or(ProcessState { last_index_at_start, ..ProcessState::default() }),
         };
+
+        // A sole voter need not wait for an election timeout.
         if member.node.is_quorum(|voter| voter == id) {
             member.node.campaign();
         }
@@ -251,6 +256,7 @@ impl Replicated {
             self.node.tick();
             self.maintain_members();
         }
+
         if self.is_serving() {
             self.scheduler.tick(now);
             self.drain_outbox();
@@ -310,6 +316,7 @@ impl Replicated {
         self.check_admission()?;
         let response = call(&mut self.scheduler, now);
         self.drain_outbox();
+
         let (result, after) = match response {
             Ok(Response { value, after }) => (Ok(value), after),
             // An error depends on all earlier records.

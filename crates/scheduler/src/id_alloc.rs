@@ -53,7 +53,7 @@ impl IdAllocator {
     pub(crate) fn allocate(&mut self, count: u32) -> Result<IdBatch, AllocError> {
         let count = u64::from(count.max(1));
         let end = self.next.checked_add(count).ok_or(AllocError::Exhausted)?;
-        if self.window_end < end {
+        if end > self.window_end {
             let window_end =
                 self.next.checked_add(count.max(ID_WINDOW)).ok_or(AllocError::Exhausted)?;
             return Err(AllocError::NeedWindow { end: window_end });

@@ -124,6 +124,7 @@ impl Scheduler {
                 seen.id, seen.timestamp_bound
             )));
         }
+
         self.id_tso_recovery.reported.insert(store);
         self.id_tso_recovery.seen = self.id_tso_recovery.seen.and(seen);
         self.recover_safe_point(seen.safe_point);
@@ -134,6 +135,7 @@ impl Scheduler {
         {
             self.commit(Record::KeyModePinned(key_mode));
         }
+
         match self.id_tso_recovery.phase {
             Phase::Waiting(_) => self.maybe_finish_recovery(now),
             Phase::Finished => self.catch_up(Vec::new()),
@@ -182,19 +184,22 @@ impl Scheduler {
         let reported = &self.id_tso_recovery.reported;
         let unreported: Vec<StoreId> =
             expected.map(|store| store.id).filter(|id| !reported.contains(id)).collect();
-        if unreported.is_empty() || deadline <= now.monotonic {
-            self.id_tso_recovery.phase = Phase::Finished;
-            self.catch_up(unreported);
-            let bound = self.id_tso_recovery.seen.timestamp_bound;
-            if self.oracle.is_ahead_of_clock(now) && self.oracle.last_timestamp() < bound {
-                // Clients may hold timestamps up to one window beyond what any store has seen.
-                self.resume_timestamps_after(add_duration(bound, TSO_WINDOW));
-            }
-            // Requests that were blocked by recovery wait for the next log record. Write one so
-            // that they retry.
-            let end = self.ids.next().saturating_add(types::limits::ID_WINDOW);
-            self.commit(Record::IdWindow { end });
+        if !unreported.is_empty() && now.monotonic < deadline {
+            return;
         }
+
+        self.id_tso_recovery.phase = Phase::Finished;
+        self.catch_up(unreported);
+        let bound = self.id_tso_recovery.seen.timestamp_bound;
+        if self.oracle.is_ahead_of_clock(now) && self.oracle.last_timestamp() < bound {
+            // Clients may hold timestamps up to one window beyond what any store has seen.
+            self.resume_timestamps_after(add_duration(bound, TSO_WINDOW));
+        }
+
+        // Requests that were blocked by recovery wait for the next log record. Write one so
+        // that they retry.
+        let end = self.ids.next().saturating_add(types::limits::ID_WINDOW);
+        self.commit(Record::IdWindow { end });
     }
 
     /// Advances the ID allocator and the TSO past the reported values, if necessary.

@@ -113,6 +113,7 @@ impl Scheduler {
         let id = store.id;
         let registered_address =
             self.cluster.stores.get(&id).map(|known| known.store.address.clone());
+
         if self.cluster.bootstrapped {
             if self.health().state(id) == Some(StoreState::Tombstone) {
                 return Err(Error::StoreTombstone { id });
@@ -122,6 +123,8 @@ impl Scheduler {
                 return Ok(self.cluster_response(JoinOutcome::MustDiscardRegions));
             }
         }
+
+        // Reject a copy of the store's data directory.
         if probe.is_duplicate && !mutant!("copied_directory_registers") {
             return Err(Error::DuplicateStore {
                 id,
@@ -129,6 +132,7 @@ impl Scheduler {
             });
         }
         self.check_registration(id, registration.as_ref())?;
+
         let claim = match probe.responder {
             Responder::SameProcess => AddressClaim::Verified,
             // The probe failed, but the store is already registered at this address and no other
@@ -144,6 +148,7 @@ impl Scheduler {
                 return Err(Error::StoreUnreachable { id, address: store.address, reason });
             }
         };
+
         if self.cluster.bootstrapped {
             for changed in self.cluster.check_put_store(store, &self.health(), claim)? {
                 self.commit(Record::StorePut(changed));
@@ -152,10 +157,12 @@ impl Scheduler {
             // away whether the displaced store can become a tombstone.
             self.placement.request_bury_check();
         } else {
+            // The response below waits for the records of both calls.
             let _ = self.bootstrap(store, first_regions, self.api_mode())?;
             let _ = self.put_cluster_config(config)?;
             self.advance_level(supported_level);
         }
+
         self.update_registration(id, supported_level, registration);
         Ok(self.cluster_response(JoinOutcome::Registered))
     }
@@ -189,6 +196,7 @@ impl Scheduler {
         {
             return Err(Error::SchedulerTooOld { level: *level });
         }
+
         let known = self.cluster.stores.get(&id).and_then(|known| known.incarnation);
         let Some(known) = known else { return Ok(()) };
         let verdict =
@@ -210,6 +218,7 @@ impl Scheduler {
     ) {
         let Some(known) = self.cluster.stores.get_mut(&id) else { return };
         known.supported_level = supported_level;
+
         let Some(registration) = registration else { return };
         let newest = registration.newest();
         let has_changed = known.incarnation != newest;

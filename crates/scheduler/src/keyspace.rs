@@ -129,6 +129,7 @@ impl Scheduler {
                 "illegal keyspace id {id}, it should be from 1 to {ID_MAX}"
             )));
         }
+
         let level = self.level();
         if level < Keyspace::RECORDED_SINCE {
             return Err(Error::invalid(format!(
@@ -137,6 +138,7 @@ impl Scheduler {
                 Keyspace::RECORDED_SINCE,
             )));
         }
+
         config.retain(|name, _| !IGNORED_CONFIG_KEYS.contains(&name.as_str()));
         check_config(&config)?;
         let known = &self.keyspaces;
@@ -144,10 +146,12 @@ impl Scheduler {
         {
             return Err(Error::KeyspaceExists);
         }
-        let id = id
-            .or_else(|| known.next_id(&self.safe_points.keyspaces))
-            .filter(|_| known.by_id.len() < KEYSPACES_MAX);
+        if known.by_id.len() >= KEYSPACES_MAX {
+            return Err(Error::Exhausted { what: "keyspaces" });
+        }
+        let id = id.or_else(|| known.next_id(&self.safe_points.keyspaces));
         let id = id.ok_or(Error::Exhausted { what: "keyspaces" })?;
+
         self.start_keyspace_gc(id, has_entry(&config, KEYSPACE_LEVEL_GC))?;
         let seconds = now.wall_ms / 1000;
         self.commit(Record::KeyspacePut(Keyspace {
@@ -211,6 +215,7 @@ impl Scheduler {
                 "cannot change keyspace state from {old} to {new}"
             )));
         }
+
         let state_changed_at = now.wall_ms / 1000;
         let changed = Keyspace { state, state_changed_at, ..(*known.value).clone() };
         self.commit(Record::KeyspacePut(changed));
@@ -321,6 +326,7 @@ mod tests {
     fn invalid_keyspace_requests_are_rejected() {
         let mut scheduler = cluster();
         scheduler.advance_level(Keyspace::RECORDED_SINCE);
+
         let long = "x".repeat(NAME_BYTES_MAX + 1);
         for (name, id) in
             [("", None), ("a b", None), (&long[..], None), ("DEFAULT", None), ("a", Some(0))]
@@ -328,6 +334,7 @@ mod tests {
             let rejected = create(&mut scheduler, name, id);
             assert!(matches!(rejected, Err(Error::Invalid { .. })), "{name} {id:?} {rejected:?}");
         }
+
         // Keyspace-level GC needs a higher feature level.
         let large = "v".repeat(KEYSPACE_CONFIG_BYTES_MAX);
         for (name, value) in [KEYSPACE_LEVEL_GC, OLD_KEYSPACE_LEVEL_GC, ("k", &large[..])] {
@@ -335,6 +342,7 @@ mod tests {
             let rejected = scheduler.create_keyspace(NOW, "a", None, config);
             assert!(matches!(rejected, Err(Error::Invalid { .. })), "{name} {rejected:?}");
         }
+
         let disabled = scheduler.set_keyspace_state(NOW, 0, KeyspaceState::Disabled);
         assert!(matches!(disabled, Err(Error::Invalid { .. })), "{disabled:?}");
     }

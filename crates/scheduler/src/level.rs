@@ -54,12 +54,14 @@ impl Scheduler {
             );
             return Err(Error::invalid(detail));
         }
+
         let too_old = stores.into_iter().filter(|(_, _, supported_level)| *supported_level < level);
         let too_old: Vec<(StoreId, String)> =
             too_old.map(|(id, address, _)| (id, address)).collect();
         if self.cluster.level < level && !too_old.is_empty() {
             return Err(Error::LevelNotSupported { level, stores: too_old });
         }
+
         self.advance_level(level);
         Ok(self.cluster_response(()))
     }

@@ -73,6 +73,7 @@ mod last_backup;
 mod level;
 mod merge;
 mod metadata;
+#[cfg(feature = "mutants")]
 mod mutants;
 mod operator;
 mod placement;
@@ -110,6 +111,7 @@ pub use join::{JoinOutcome, JoinRequest, ProbeResult, Responder};
 pub use keyspace::Keyspace;
 pub use level::Levels;
 pub use metadata::MetadataChange;
+#[cfg(feature = "mutants")]
 pub use mutants::{MUTANTS, MUTANTS_WITH_STORES};
 pub use operator::{
     Change, DispatchedStep, Instruction, OperatorInfo, PeerChange, PeerChangeKind, Status, Step,

@@ -35,6 +35,8 @@ impl Scheduler {
                 if !is_enabled(&view) {
                     return;
                 }
+
+                // Scan until one merge is found. Starting it changes the view for the next one.
                 for (region, _) in self.cluster.regions.starting_at(&self.placement.merge_cursor) {
                     if plan.is_some() || remaining == 0 {
                         next = Some(region.region.range.start.clone());
@@ -44,6 +46,8 @@ impl Scheduler {
                     plan = check(&view, self.api_mode(), region);
                 }
             }
+
+            // After the last region, the next tick starts again at the first.
             if next.is_none() {
                 remaining = 0;
             }
@@ -61,6 +65,7 @@ impl Scheduler {
             let source = source.region.id;
             Err(Error::invalid(format!("cannot merge regions {source} and {target}: {reason}")))
         };
+
         let level = self.cluster.level;
         let needed = FeatureLevel::REGION_MERGE;
         if level < needed {
@@ -69,6 +74,7 @@ impl Scheduler {
                  upgrade all nodes, then run `tinykv level raise`"
             ));
         }
+
         let Some(other) = self.cluster.regions.get(target) else {
             return Err(Error::invalid(format!("region {target} not found")));
         };
@@ -78,6 +84,7 @@ impl Scheduler {
         if is_merge_barrier(self.api_mode(), &right.region.range.start) {
             return reject("API v2 clients depend on the boundary between them".to_owned());
         }
+
         let health = self.health();
         for info in [source, other] {
             let id = info.region.id;
@@ -96,6 +103,7 @@ impl Scheduler {
                 ));
             }
         }
+
         if source.region.peers.len() != other.region.peers.len() {
             return reject("the regions have different numbers of replicas".to_owned());
         }

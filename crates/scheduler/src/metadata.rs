@@ -78,6 +78,7 @@ impl Scheduler {
         self.check_metadata_level("set the external timestamp")?;
         let stored = self.metadata.external_ts;
         let current = self.tso(now, 1)?.value;
+
         // Clients match on the first half of both messages.
         if current < ts {
             return Err(Error::invalid(format!(
@@ -90,6 +91,7 @@ impl Scheduler {
                  not above {stored}"
             )));
         }
+
         self.commit(Record::Metadata(MetadataChange::ExternalTs(ts)));
         Ok(self.metadata_response(()))
     }
@@ -109,17 +111,23 @@ impl Scheduler {
         changes: BTreeMap<String, Option<Bytes>>,
     ) -> Result<Response<()>> {
         self.check_metadata_level("store global configuration")?;
+
+        // Check the size that the configuration would have after the changes.
         let kept = self.metadata.config.iter().filter(|(key, _)| !changes.contains_key(*key));
         let added = changes.iter().filter_map(|(key, value)| Some((key, value.as_ref()?)));
-        let (items, bytes) = kept.chain(added).fold((0, 0), |(items, bytes), (key, value)| {
-            (items + 1, bytes + key.len() + value.len())
-        });
+        let mut items = 0;
+        let mut bytes = 0;
+        for (key, value) in kept.chain(added) {
+            items += 1;
+            bytes += key.len() + value.len();
+        }
         if items > CONFIG_ITEMS_MAX || bytes > CONFIG_BYTES_MAX {
             return Err(Error::invalid(format!(
                 "cannot store global configuration: it would have {items} items and {bytes} bytes, \
                  but the limits are {CONFIG_ITEMS_MAX} and {CONFIG_BYTES_MAX}; delete some items"
             )));
         }
+
         for (key, value) in changes {
             if self.metadata.config.get(&key) == value.as_ref() {
                 continue;

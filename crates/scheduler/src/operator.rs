@@ -259,9 +259,8 @@ impl Operator {
         let Draft { steps, depends_on } = draft;
         assert!(!steps.is_empty(), "an operator must have at least one step");
         let Plan { region, desc, cause, priority, .. } = *plan;
-        let started = now;
-        let next_push = now;
         let is_queued = cause == Cause::Scatter && steps.iter().any(Step::changes_peers);
+
         Operator {
             region,
             desc,
@@ -271,8 +270,8 @@ impl Operator {
             steps,
             finished_steps: 0,
             is_queued,
-            started,
-            next_push,
+            started: now,
+            next_push: now,
             depends_on,
         }
     }
@@ -320,10 +319,16 @@ impl Operator {
     fn kinds(&self) -> Vec<&'static str> {
         let transfers = self.steps.iter().any(|step| matches!(step, Step::TransferLeader { .. }));
         let mut kinds = Vec::new();
-        kinds.extend(transfers.then_some("leader"));
-        kinds.extend(self.moves_peers().then_some("region"));
+        if transfers {
+            kinds.push("leader");
+        }
+        if self.moves_peers() {
+            kinds.push("region");
+        }
         kinds.push(self.cause.name());
-        kinds.extend((self.partner().is_some() && self.cause != Cause::Merge).then_some("merge"));
+        if self.partner().is_some() && self.cause != Cause::Merge {
+            kinds.push("merge");
+        }
         kinds
     }
 
@@ -349,37 +354,13 @@ impl Operator {
         let Some(step) = self.steps.get(self.finished_steps) else {
             return Progress::Finished(Status::Success);
         };
-        let epoch = region.region.epoch;
-        if !mutant!("operators_ignore_the_epoch") {
-            if epoch.version != self.initial_epoch.version {
-                sometimes!("an operator is cancelled by a region split");
-                return Progress::Finished(Status::Canceled("the region's key range changed"));
-            }
-            let finished = self.steps[..self.finished_steps].iter().map(|step| match step {
-                // A later step may have entered another joint configuration.
-                Step::LeaveJoint { peers } => *peers,
-                _ => step.conf_ver_changes(region),
-            });
-            let current = match &self.steps[self.finished_steps..] {
-                // The leader may leave the joint configuration by itself, before the transfer.
-                [Step::TransferLeader { .. }, leave @ Step::LeaveJoint { .. }, ..] => leave,
-                _ => step,
-            };
-            let expected_conf_changes = finished.sum::<u64>() + current.conf_ver_changes(region);
-            if self.initial_epoch.conf_ver + expected_conf_changes < epoch.conf_ver {
-                // Stores decline a merge by raising `conf_ver`.
-                if matches!(step, Step::Merge { .. }) {
-                    sometimes!("a merge is declined");
-                    return Progress::Finished(Status::Canceled(
-                        "the stores declined the merge, or a conf change interrupted it",
-                    ));
-                }
-                sometimes!("an operator is cancelled by an unrelated conf change");
-                return Progress::Finished(Status::Canceled(
-                    "an unrelated conf change was applied to the region",
-                ));
-            }
+
+        if !mutant!("operators_ignore_the_epoch")
+            && let Err(reason) = self.check_epoch(region, step)
+        {
+            return Progress::Finished(Status::Canceled(reason));
         }
+
         match step.check_precondition(region, health) {
             Precondition::Met if self.is_queued => Progress::Wait,
             Precondition::Met => {
@@ -390,6 +371,39 @@ impl Operator {
         }
     }
 
+    /// Checks that the operator's own steps explain the region's epoch. `step` is the current step.
+    /// The error is the reason to cancel the operator.
+    fn check_epoch(&self, region: &RegionInfo, step: &Step) -> Result<(), &'static str> {
+        let epoch = region.region.epoch;
+        if epoch.version != self.initial_epoch.version {
+            sometimes!("an operator is cancelled by a region split");
+            return Err("the region's key range changed");
+        }
+
+        let finished = self.steps[..self.finished_steps].iter().map(|step| match step {
+            // A later step may have entered another joint configuration.
+            Step::LeaveJoint { peers } => *peers,
+            _ => step.conf_ver_changes(region),
+        });
+        let current = match &self.steps[self.finished_steps..] {
+            // The leader may leave the joint configuration by itself, before the transfer.
+            [Step::TransferLeader { .. }, leave @ Step::LeaveJoint { .. }, ..] => leave,
+            _ => step,
+        };
+        let expected_conf_changes = finished.sum::<u64>() + current.conf_ver_changes(region);
+        if epoch.conf_ver <= self.initial_epoch.conf_ver + expected_conf_changes {
+            return Ok(());
+        }
+
+        // Stores decline a merge by raising `conf_ver`.
+        if matches!(step, Step::Merge { .. }) {
+            sometimes!("a merge is declined");
+            return Err("the stores declined the merge, or a conf change interrupted it");
+        }
+        sometimes!("an operator is cancelled by an unrelated conf change");
+        Err("an unrelated conf change was applied to the region")
+    }
+
     /// Adds the effect of the operator's unfinished steps to the store loads.
     pub(crate) fn add_influence(
         &self,
@@ -398,42 +412,38 @@ impl Operator {
         loads: &mut BTreeMap<StoreId, Load>,
     ) {
         let weight = region.weight();
-        let mut change = |store: StoreId, change: &dyn Fn(&mut Load)| {
-            if let Some(load) = loads.get_mut(&store) {
-                change(load);
-            }
-        };
         let mut leader = region.leader.map(|leader| leader.store_id);
+
         for step in &self.steps[self.finished_steps..] {
             match step {
                 Step::AddLearner { peer } | Step::AddPeer { peer } => {
-                    if region.region.peer_on(peer.store_id).is_none() {
-                        change(peer.store_id, &|load| {
-                            load.weight += weight;
-                            load.heat.write += heat.write;
-                        });
+                    if let Some(load) = loads.get_mut(&peer.store_id)
+                        && region.region.peer_on(peer.store_id).is_none()
+                    {
+                        load.weight += weight;
+                        load.heat.write += heat.write;
                     }
                 }
                 Step::RemovePeer { peer } => {
+                    let Some(load) = loads.get_mut(&peer.store_id) else { continue };
                     if region.region.peer_on(peer.store_id).is_some() {
-                        change(peer.store_id, &|load| {
-                            load.weight -= weight;
-                            load.heat.write -= heat.write;
-                        });
+                        load.weight -= weight;
+                        load.heat.write -= heat.write;
                     }
-                    change(peer.store_id, &|load| load.removing += usize::from(!self.is_queued));
+                    load.removing += usize::from(!self.is_queued);
                 }
                 Step::TransferLeader { from, to } => {
-                    if leader == Some(*from) {
-                        leader = Some(*to);
-                        change(*from, &|load| {
-                            load.leaders -= 1;
-                            load.heat.read -= heat.read;
-                        });
-                        change(*to, &|load| {
-                            load.leaders += 1;
-                            load.heat.read += heat.read;
-                        });
+                    if leader != Some(*from) {
+                        continue;
+                    }
+                    leader = Some(*to);
+                    if let Some(load) = loads.get_mut(from) {
+                        load.leaders -= 1;
+                        load.heat.read -= heat.read;
+                    }
+                    if let Some(load) = loads.get_mut(to) {
+                        load.leaders += 1;
+                        load.heat.read += heat.read;
                     }
                 }
                 Step::PromoteLearner { .. }
@@ -443,6 +453,7 @@ impl Operator {
                 | Step::Merge { .. } => {}
             }
         }
+
         // A new peer counts towards `adding` until it becomes a voter, because until then it is
         // usually still receiving a snapshot.
         for step in &self.steps {
@@ -452,8 +463,11 @@ impl Operator {
                 .peers
                 .iter()
                 .any(|known| known.id == peer.id && known.role != PeerRole::Learner);
-            if !has_caught_up && !self.is_queued {
-                change(peer.store_id, &|load| load.adding += 1);
+            if !has_caught_up
+                && !self.is_queued
+                && let Some(load) = loads.get_mut(&peer.store_id)
+            {
+                load.adding += 1;
             }
         }
     }

@@ -187,6 +187,7 @@ impl Scheduler {
         let Some(info) = self.cluster.regions.get(region) else {
             return Err(Error::invalid(format!("region {region} not found")));
         };
+
         let mut held = vec![region];
         match &change {
             Change::Split { keys } => self.check_split_keys(keys)?,
@@ -196,17 +197,8 @@ impl Scheduler {
             }
             _ => {}
         }
-        let desc = match &change {
-            Change::Add { .. } => "admin-add-peer",
-            Change::Promote { .. } => "admin-promote-learner",
-            Change::Remove { .. } => "admin-remove-peer",
-            Change::Replace { .. } => "admin-move-peer",
-            Change::TransferLeader { .. } => "admin-transfer-leader",
-            Change::LeaveJoint => "admin-leave-joint-state",
-            Change::Split { .. } => "admin-split-region",
-            Change::Relocate { .. } => "admin-move-region",
-            Change::Merge { .. } => "admin-merge-region",
-        };
+
+        let desc = admin_operator_name(&change);
         let cause = Cause::Admin;
         let priority = Priority::High;
         let plan = Plan { region, desc, cause, priority, change };
@@ -217,11 +209,13 @@ impl Scheduler {
                  higher priority"
             )));
         }
+
         if !self.start_operator(&plan) {
             return Err(Error::invalid(format!(
                 "cannot add operator {desc}: the change cannot be applied to region {region}"
             )));
         }
+
         // The first step is checked immediately, so the operator may already be cancelled, for
         // example because the target store does not exist.
         match self.placement.operators.info(region).map(|info| info.status) {
@@ -294,13 +288,13 @@ impl Scheduler {
             return;
         }
         self.placement.next_patrol = now + limits::PATROL_INTERVAL;
+
         self.cluster.meters.on_tick(now);
         self.cluster.history.on_tick(&self.placement.config, now);
-        {
-            let Placement { config, operators, .. } = &mut self.placement;
-            let health = self.cluster.health(config, now);
-            operators.on_tick(&self.cluster.regions, &health, now);
-        }
+        let Placement { config, operators, .. } = &mut self.placement;
+        let health = self.cluster.health(config, now);
+        operators.on_tick(&self.cluster.regions, &health, now);
+
         if !self.is_prepared() {
             return;
         }
@@ -327,12 +321,14 @@ impl Scheduler {
         if self.placement.is_prepared {
             return true;
         }
+
         let regions = &self.cluster.regions;
-        let is_enough = |reported: u64, total: u64| 4 * total <= 5 * reported;
+        let is_enough = |reported: u64, total: u64| 5 * reported >= 4 * total;
         let store_is_prepared = |(id, known): (&StoreId, &KnownStore)| {
             known.store.state != StoreState::Up
                 || is_enough(regions.reported_on_store(*id), regions.store_counts(*id).regions)
         };
+
         let is_prepared = self.prepare_timed_out()
             || (regions.reported() > 0
                 && is_enough(regions.reported() as u64, regions.len() as u64)
@@ -368,17 +364,16 @@ impl Scheduler {
             }
         }
         self.placement.cursor = next.unwrap_or_default();
+
         for planned in plans {
             if !self.has_capacity_for(Class::Repair) {
                 break;
             }
             // Run the checkers on the region again, because operators started earlier in this loop
             // have changed the store loads.
-            let plan = {
-                let region = self.cluster.regions.get(planned.region);
-                region.and_then(|region| checker::check(&self.view(), region))
-            };
-            if let Some(plan) = plan {
+            if let Some(region) = self.cluster.regions.get(planned.region)
+                && let Some(plan) = checker::check(&self.view(), region)
+            {
                 self.start_operator(&plan);
             }
         }
@@ -392,6 +387,7 @@ impl Scheduler {
         if regions.reported() < regions.len() && !self.prepare_timed_out() {
             return;
         }
+
         if now >= self.placement.hot_backoff.next {
             let found_move = self.run_balancer(Class::Hot);
             self.placement.hot_backoff.record_attempt(now, found_move);
@@ -411,6 +407,7 @@ impl Scheduler {
     fn run_balancer(&mut self, class: Class) -> bool {
         let mut started = 0;
         while started < MOVES_PER_TICK && self.has_capacity_for(class) {
+            // The view borrows the whole scheduler, so the balancer draws from a copy.
             let mut rng = self.placement.rng.clone();
             let plan = match class {
                 Class::MoveLeaders => balance_leader(&self.view(), &mut rng),
@@ -421,6 +418,7 @@ impl Scheduler {
                 }
             };
             self.placement.rng = rng;
+
             match plan {
                 Some(plan) if self.start_operator(&plan) => started += 1,
                 _ => break,
@@ -439,17 +437,22 @@ impl Scheduler {
         if !self.placement.operators.can_start(plan.region, plan.priority) {
             return false;
         }
+
+        // Allocate the IDs of the new peers. This fails while ID recovery is in progress.
         let mut new_peer_id = PeerId(0);
         let mut depends_on = LogPosition::default();
         let new_peers = plan.new_peers(&region, &self.cluster.regions);
         if let Ok(count @ 1..) = u32::try_from(new_peers) {
             let Ok(Response { value, after }) = self.alloc_id(count) else { return false };
-            (new_peer_id, depends_on) = (PeerId(value.first), after);
+            new_peer_id = PeerId(value.first);
+            depends_on = after;
         }
         if mutant!("ids_issued_before_fsync") {
             depends_on = LogPosition::default();
         }
         let Some(steps) = build(plan, &region, &self.view(), new_peer_id) else { return false };
+
+        // The other region of a merge gets an operator that has only the final merge step.
         let now = self.placement.now;
         let mut started = Vec::new();
         if let Change::Merge { target } = plan.change
@@ -460,6 +463,7 @@ impl Scheduler {
             started.push(Operator::new(&plan, draft, other.region.epoch, now));
         }
         started.push(Operator::new(plan, Draft { steps, depends_on }, region.region.epoch, now));
+
         if plan.cause == Cause::Hot {
             self.cluster.history.on_hot_move(plan.region, now);
         }
@@ -479,6 +483,7 @@ impl Scheduler {
             .filter(|known| is_empty(&view, known) || mutant!("store_with_peers_becomes_tombstone"))
             .map(|known| known.store.clone())
             .collect();
+
         // If the region tree has gaps, an offline store may hold a region that has not been
         // reported yet.
         if empty_stores.is_empty() || !self.cluster.regions.is_complete() {
@@ -487,6 +492,21 @@ impl Scheduler {
         for store in empty_stores {
             self.commit(Record::StorePut(Store { state: StoreState::Tombstone, ..store }));
         }
+    }
+}
+
+/// Returns the short name of an operator that an administrator requested.
+fn admin_operator_name(change: &Change) -> &'static str {
+    match change {
+        Change::Add { .. } => "admin-add-peer",
+        Change::Promote { .. } => "admin-promote-learner",
+        Change::Remove { .. } => "admin-remove-peer",
+        Change::Replace { .. } => "admin-move-peer",
+        Change::TransferLeader { .. } => "admin-transfer-leader",
+        Change::LeaveJoint => "admin-leave-joint-state",
+        Change::Split { .. } => "admin-split-region",
+        Change::Relocate { .. } => "admin-move-region",
+        Change::Merge { .. } => "admin-merge-region",
     }
 }
 
@@ -519,6 +539,7 @@ mod tests {
             let stats = StoreStats { store_id: StoreId(id), ..StoreStats::default() };
             let _ = scheduler.store_heartbeat(now(0), stats).unwrap();
         }
+
         let key = |number: u64| number.to_be_bytes().to_vec();
         for number in 1..=REGIONS {
             let peer = |id| Peer {
@@ -537,6 +558,7 @@ mod tests {
             let report = RegionInfo { region, leader, ..RegionInfo::default() };
             let _ = scheduler.region_heartbeat(report).unwrap();
         }
+
         let started = (0..=8_200).step_by(100).find(|&ms| {
             scheduler.tick(now(ms));
             let started = scheduler.operator(RegionId(REGIONS));

@@ -98,6 +98,7 @@ impl Scheduler {
         &mut self,
         bundles: BTreeMap<String, RuleBundle>,
     ) -> Result<Response<()>> {
+        // Validate all bundles before committing any of them.
         let stored = &self.metadata.rules.bundles;
         let mut changed = BTreeMap::new();
         for (id, mut bundle) in bundles {
@@ -108,11 +109,13 @@ impl Scheduler {
                 changed.insert(id, (old, bundle));
             }
         }
+
         if !changed.is_empty() {
             let kept = stored.iter().filter(|(id, _)| !changed.contains_key(*id));
             let added = changed.iter().map(|(id, (_, new))| (id, new));
             check_limits(kept.chain(added.filter(|(_, new)| **new != RuleBundle::default())))?;
         }
+
         for (id, (old, RuleBundle { group, rules })) in changed {
             if old.group != group {
                 self.commit(Record::Metadata(MetadataChange::RuleGroupPut {
@@ -135,6 +138,7 @@ impl Scheduler {
                 "invalid rule or rule group id: must be 1 to {ID_BYTES_MAX} bytes long"
             )));
         }
+
         let mut ids = BTreeSet::new();
         for PlacementRule { id, range, count, .. } in bundle.rules.iter() {
             let bounds = [&range.start, &range.end].into_iter().filter(|key| !key.is_empty());
@@ -147,13 +151,15 @@ impl Scheduler {
             } else if let Err(error) = self.check_split_keys(bounds) {
                 error.to_string()
             } else if range.is_empty() {
-                let (start, end) = (key::display(&range.start), key::display(&range.end));
+                let start = key::display(&range.start);
+                let end = key::display(&range.end);
                 format!("the end key {end} is not above the start key {start}")
             } else {
                 continue;
             };
             return Err(Error::invalid(format!("invalid placement rule {group}/{id}: {reason}")));
         }
+
         let rules = Arc::make_mut(&mut bundle.rules);
         rules.sort_by(|left, right| (left.index, &left.id).cmp(&(right.index, &right.id)));
         Ok(())
@@ -215,6 +221,7 @@ fn flatten(bundles: &BTreeMap<String, RuleBundle>) -> ReplicaOverrides {
     let mut groups: Vec<_> = groups.into_iter().collect();
     groups.sort_by_key(|(id, bundle)| (bundle.group.index, *id));
 
+    // Rank the rules in the order in which they apply, and collect their bounds.
     let mut ranked = Vec::new();
     let mut active = BTreeSet::new();
     let mut edges: Vec<(&Bytes, usize)> = Vec::new();
@@ -234,6 +241,7 @@ fn flatten(bundles: &BTreeMap<String, RuleBundle>) -> ReplicaOverrides {
     }
     edges.sort_unstable();
 
+    // A rule becomes active at its start key, and inactive at its end key.
     let mut segments = Vec::new();
     let mut current = (0, true);
     for same_key in edges.chunk_by(|left, right| left.0 == right.0) {
@@ -328,6 +336,7 @@ mod tests {
         let mut rng = Rng::new(1);
         let mut below = |limit: u64| rng.range(0..limit) as u8;
         let bound = |byte: u8| if byte == 0 { Vec::new() } else { vec![byte] };
+
         for _ in 0..500 {
             let mut bundles = BTreeMap::new();
             for id in ["a", "b", "x", "y"] {
@@ -341,6 +350,7 @@ mod tests {
                 let rules = rules.filter(|rule| !rule.range.is_empty()).collect();
                 bundles.insert(id.to_owned(), RuleBundle { group, rules });
             }
+
             let overrides = flatten(&bundles);
             for (start, end) in (0..8).flat_map(|start| (0..8).map(move |end| (start, end))) {
                 let range = KeyRange::new(bound(start), bound(end));

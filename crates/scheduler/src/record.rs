@@ -541,6 +541,7 @@ mod tests {
                     "{record:?} truncated to {len} bytes"
                 );
             }
+
             for i in 0..encoded.len() {
                 for value in [0, 1, 2, 0x7f, 0xff] {
                     let mut changed = encoded.clone();
@@ -549,6 +550,7 @@ mod tests {
                 }
             }
         }
+
         assert_eq!(
             Record::decode(&mut Reader::new(&[99])),
             Err(DecodeError::NewerKind("a record"))

@@ -111,6 +111,8 @@ impl Scheduler {
         deletes: BTreeSet<String>,
     ) -> Result<Response<()>> {
         self.cluster.check_bootstrapped()?;
+
+        // Validate the whole patch before committing any of it.
         let mut added = BTreeMap::new();
         for mut rule in sets {
             self.check_metadata_level("set a region label rule")?;
@@ -122,6 +124,7 @@ impl Scheduler {
             let kept = self.cluster.labels.rules().filter(|rule| is_kept(&rule.id));
             check_limits(kept.map(|rule| &**rule).chain(added.values()))?;
         }
+
         for id in deletes {
             if self.cluster.labels.rules.contains_key(&id) && !added.contains_key(&id) {
                 self.commit(Record::LabelRuleRemoved { id });
@@ -142,6 +145,7 @@ impl Scheduler {
         if now_seconds <= next_expiry {
             return;
         }
+
         let is_expired = |label: &Label| label.is_expired(now_seconds);
         let rules = self.cluster.labels.rules().filter(|rule| rule.labels.iter().any(is_expired));
         let changed: Vec<LabelRule> = rules.map(|rule| LabelRule::clone(rule)).collect();
@@ -157,8 +161,13 @@ impl Scheduler {
 }
 
 fn check_limits<'a>(rules: impl Iterator<Item = &'a LabelRule>) -> Result<()> {
-    let (count, bytes) =
-        rules.fold((0, 0), |(count, bytes), rule| (count + 1, bytes + rule.encoded_len()));
+    let mut count = 0;
+    let mut bytes = 0;
+    for rule in rules {
+        count += 1;
+        bytes += rule.encoded_len();
+    }
+
     if count > RULES_MAX || bytes > BYTES_MAX {
         return Err(Error::invalid(format!(
             "cannot set a region label rule: there would be {count} rules with {bytes} bytes, but \

@@ -68,6 +68,7 @@ impl Scheduler {
         let Some(region) = self.cluster.regions.get(id).cloned() else {
             return Err(Error::invalid(format!("region {id} not found")));
         };
+
         let done = Ok(Response { value: (), after: LogPosition::default() });
         let running = self.placement.operators.get(id).map(|operator| operator.cause);
         let now = self.placement.now();
@@ -76,22 +77,27 @@ impl Scheduler {
         if running == Some(Cause::Scatter) || view.stores().count() < 2 {
             return done;
         }
+
         let is_ready = |peer: &types::Peer| {
             peer.role == PeerRole::Voter && view.health.is_healthy(&region, peer)
         };
         if running.is_some() {
             return Err(Error::Busy { reason: "the region already has an operator" });
-        } else if !view.is_schedulable(&region) || !region.region.peers.iter().all(is_ready) {
+        }
+        if !view.is_schedulable(&region) || !region.region.peers.iter().all(is_ready) {
             return Err(Error::Busy { reason: "not all replicas of the region are healthy" });
-        } else if !self.has_capacity_for(Class::Scatter) {
+        }
+        if !self.has_capacity_for(Class::Scatter) {
             return Err(Error::Busy { reason: "too many regions are being scattered" });
         }
+
         let (stores, leader) = choose_stores(&view, &region, &counts);
         let moves_peers = stores.iter().any(|&store| region.region.peer_on(store).is_none());
         if moves_peers && stores.len() != view.desired_replicas(&region) {
             // Moving peers would hold up the repair.
             return Err(Error::Busy { reason: "the region has the wrong number of replicas" });
         }
+
         let stays = !moves_peers && leader.is_none_or(|leader| region.is_led_by(leader));
         let change = Change::Relocate { stores: stores.clone(), leader };
         let cause = Cause::Scatter;
@@ -100,6 +106,8 @@ impl Scheduler {
         if !stays && !self.start_operator(&plan) {
             return Err(Error::Busy { reason: "the region cannot be moved yet" });
         }
+
+        // Count the placement even if the region stays, so that later regions go elsewhere.
         if !mutant!("scatter_ignores_earlier_placements") {
             let counts = self.placement.scatter_groups.get(group, now);
             for store in stores {
@@ -127,6 +135,8 @@ fn choose_stores(
         matches!(view.filter_peer_target(*store), None | Some(Limit | Pending | Snapshots))
     };
     let targets: Vec<StoreId> = view.stores().filter(can_receive).collect();
+
+    // Move the peers off the most used stores first.
     let mut placed = region.clone();
     placed.region.peers.sort_by_key(|peer| Reverse(count(&group.peers, peer.store_id)));
     for index in 0..placed.region.peers.len() {
@@ -139,6 +149,7 @@ fn choose_stores(
             .min_by_key(|&to| (count(&group.peers, to), view.load(to).weight));
         placed.region.peers[index].store_id = to.unwrap_or(from);
     }
+
     let stores: Vec<StoreId> = placed.region.peers.iter().map(|peer| peer.store_id).collect();
     let can_lead = |store: &StoreId| view.filter_leader_target(*store).is_none();
     let leader = stores.iter().copied().filter(can_lead).min_by_key(|&store| {

@@ -137,10 +137,12 @@ impl Scheduler {
         let Some(Record::Created { cluster_id, api_mode }) = records.next() else {
             return Err("the first record is not a cluster creation record".into());
         };
+
         let mut scheduler = Scheduler::new(cluster_id, api_mode);
         for record in records {
             scheduler.apply(&record)?;
         }
+
         if !mutant!("restart_reuses_id_window") {
             scheduler.ids.restart();
         }
@@ -156,10 +158,17 @@ impl Scheduler {
             &self.cluster;
         let mut records =
             vec![Record::Created { cluster_id: self.cluster_id, api_mode: self.api_mode }];
-        records.extend(bootstrapped.then_some(Record::Bootstrapped));
-        records.extend((*level > FeatureLevel::FIRST).then_some(Record::LevelRaised(*level)));
-        records.extend((*config != ClusterConfig::default()).then_some(Record::ConfigPut(*config)));
+        if *bootstrapped {
+            records.push(Record::Bootstrapped);
+        }
+        if *level > FeatureLevel::FIRST {
+            records.push(Record::LevelRaised(*level));
+        }
+        if *config != ClusterConfig::default() {
+            records.push(Record::ConfigPut(*config));
+        }
         records.extend(key_mode.map(Record::KeyModePinned));
+
         records.extend(stores.values().map(|known| Record::StorePut(known.store.clone())));
         records.extend(stores.iter().filter_map(|(&store, known)| {
             let Incarnation { counter, number } = known.incarnation?;
@@ -171,19 +180,28 @@ impl Scheduler {
                 .iter()
                 .map(|info| Record::RegionPut { region: info.region.clone(), leader: info.leader }),
         );
+
         let id_end = self.ids.window_end();
         let tso_end = self.oracle.window_end_ms();
-        records.extend((id_end > 1).then_some(Record::IdWindow { end: id_end }));
-        records.extend((tso_end > 0).then_some(Record::TsoWindow { end_ms: tso_end }));
+        if id_end > 1 {
+            records.push(Record::IdWindow { end: id_end });
+        }
+        if tso_end > 0 {
+            records.push(Record::TsoWindow { end_ms: tso_end });
+        }
         records.extend(self.oracle.correction().map(Record::ClockCorrected));
+
         let SafePoints { gc, services, keyspaces, .. } = &self.safe_points;
         records.extend(keyspaces.iter().map(|(&id, &state)| Record::KeyspaceGc { id, state }));
-        records.extend((*gc > TimeStamp::ZERO).then_some(Record::GcSafePoint(*gc)));
+        if *gc > TimeStamp::ZERO {
+            records.push(Record::GcSafePoint(*gc));
+        }
         records.extend(services.iter().map(|(service, entry)| Record::ServiceSafePointPut {
             service: service.clone(),
             safe_point: entry.safe_point,
             expires_at: entry.expires_at,
         }));
+
         let settings = self.settings.iter().map(|(name, value)| (name.clone(), value.clone()));
         records.extend(settings.map(|(name, value)| Record::SettingPut { name, value }));
         records.extend(self.keyspaces.persisted().cloned().map(Record::KeyspacePut));
@@ -191,6 +209,7 @@ impl Scheduler {
         records.extend(self.metadata.snapshot().map(Record::Metadata));
         let label_rules = self.cluster.labels.rules();
         records.extend(label_rules.map(|rule| Record::LabelRulePut((**rule).clone())));
+
         records.extend(self.members.values().cloned().map(Record::MemberPut));
         records.extend(self.removed_members.iter().map(|&id| Record::MemberRemoved { id }));
         records
@@ -251,6 +270,7 @@ impl Scheduler {
         {
             self.commit(Record::ClockCorrected(correction));
         }
+
         self.tick_etcd(now);
         self.expire_labels(now);
         self.tick_placement(now.monotonic);
@@ -265,11 +285,13 @@ impl Scheduler {
     /// `Exhausted` if the timestamp would overflow.
     pub fn tso(&mut self, now: Now, count: u32) -> Result<Response<TimeStamp>> {
         self.check_recovered()?;
+
         let mut last = self.oracle.allocate(now, count);
         if let Err(tso::AllocError::NeedWindow { end_ms }) = last {
             self.commit(Record::TsoWindow { end_ms });
             last = self.oracle.allocate(now, count);
         }
+
         match last {
             Ok(last) => {
                 let after = self.depends_on.timestamps.position_for(last.physical_ms());
@@ -299,6 +321,7 @@ impl Scheduler {
             self.commit(Record::IdWindow { end });
             batch = self.ids.allocate(count);
         }
+
         match batch {
             Ok(batch) => {
                 Ok(Response { value: batch, after: self.depends_on.ids.position_for(batch.last) })
@@ -331,6 +354,7 @@ impl Scheduler {
         if api_mode != self.api_mode {
             return Err(Error::ApiModeMismatch { cluster: self.api_mode, request: api_mode });
         }
+
         self.commit(Record::Bootstrapped);
         self.commit(Record::StorePut(store));
         for region in regions {
@@ -356,6 +380,7 @@ impl Scheduler {
         let changed =
             self.cluster.check_put_store(store, &self.health(), AddressClaim::Unverified)?;
         self.check_supported_level(id, FeatureLevel::FIRST)?;
+
         for store in changed {
             self.commit(Record::StorePut(store));
         }
@@ -448,6 +473,7 @@ impl Scheduler {
     ) -> Result<Response<Option<DispatchedStep>>> {
         self.observe_region_ids(&report.region);
         let change = self.cluster.check_region_heartbeat(&report)?;
+
         let id = report.region.id;
         if change == RegionUpdate::Region {
             self.cluster.observe_split(&report.region, self.placement.now());
@@ -455,11 +481,14 @@ impl Scheduler {
         if change >= RegionUpdate::Leader {
             self.commit(Record::RegionPut { region: report.region.clone(), leader: report.leader });
         }
+
+        // Statistics are kept only in memory.
         self.cluster.meters.on_region_heartbeat(&report, self.placement.now());
         match change {
             RegionUpdate::Unchanged => self.cluster.regions.touch(id, self.placement.now()),
             _ => self.cluster.regions.put(report, Some(self.placement.now())),
         }
+
         // The response must wait for the log even if nothing changed, because the record of an
         // identical earlier heartbeat may not be durable yet.
         let ack_position = self.depends_on.regions;
@@ -587,6 +616,7 @@ impl Scheduler {
                 self.api_mode
             )));
         }
+
         let pinned = match self.cluster.key_mode {
             Some(pinned) => pinned,
             None => {
@@ -634,6 +664,7 @@ impl Scheduler {
                 "invalid service id: must be 1 to {SERVICE_ID_BYTES_MAX} bytes long"
             )));
         }
+
         let ttl = u64::try_from(ttl_seconds).unwrap_or(0);
         let expires_at = self.ttl_clock_seconds(now).saturating_add(ttl).min(NEVER);
         if service == GC_WORKER && expires_at < NEVER {
@@ -641,6 +672,7 @@ impl Scheduler {
                 "the service safe point of gc_worker cannot expire or be removed",
             ));
         }
+
         let now_seconds = self.expire_service_safe_points(now);
         let services = &self.safe_points.services;
         let id = service;
@@ -655,7 +687,7 @@ impl Scheduler {
             }
         } else if service == GC_WORKER {
             self.raise_txn_safe_point(now_seconds, safe_point);
-        } else if self.safe_points.lowest_for(id, now_seconds).safe_point <= safe_point {
+        } else if safe_point >= self.safe_points.lowest_for(id, now_seconds).safe_point {
             if !services.contains_key(&service) && services.len() >= SERVICE_SAFE_POINTS_MAX {
                 return Err(Error::Busy { reason: "too many service safe points" });
             }
@@ -663,6 +695,7 @@ impl Scheduler {
                 self.commit(Record::ServiceSafePointPut { service, safe_point, expires_at });
             }
         }
+
         Ok(Response {
             value: self.safe_points.lowest_for(id, now_seconds),
             after: self.depends_on.safe_points,
@@ -720,10 +753,11 @@ impl Scheduler {
         self.observe_record(&record);
         self.position.0 += 1;
         self.apply(&record).expect("a validated request should produce a valid record");
-        self.outbox.push(record);
+
+        // Responses that read the changed part of the state must wait for this record.
         let position = self.position;
         let depends_on = &mut self.depends_on;
-        match self.outbox.last().expect("a record was just pushed to the outbox") {
+        match &record {
             Record::IdWindow { end } => depends_on.ids.extend(*end, position),
             Record::TsoWindow { end_ms } => depends_on.timestamps.extend(*end_ms, position),
             Record::GcSafePoint(_)
@@ -751,6 +785,8 @@ impl Scheduler {
             | Record::KeyModePinned(_) => depends_on.cluster = position,
             Record::RegionPut { .. } => depends_on.regions = position,
         }
+
+        self.outbox.push(record);
     }
 
     /// Applies a record. This is the only function that changes the persistent state. It rejects
@@ -763,6 +799,8 @@ impl Scheduler {
             }
             Record::ApiModeChosen(mode) => self.api_mode = *mode,
             Record::Bootstrapped => self.cluster.bootstrapped = true,
+
+            // Stores and regions.
             Record::StorePut(store) if self.cluster.purged.contains(&store.id) => {
                 return Err(format!("store {} was added again after being purged", store.id));
             }
@@ -783,6 +821,8 @@ impl Scheduler {
                 let info = RegionInfo { region, leader, ..RegionInfo::default() };
                 self.cluster.regions.put(info, None);
             }
+
+            // Cluster-wide settings and store incarnations.
             Record::ConfigPut(config) => self.cluster.config = *config,
             Record::SettingPut { name, value } => {
                 self.settings.insert(name.clone(), value.clone());
@@ -801,6 +841,8 @@ impl Scheduler {
                 return Err("key mode was pinned twice".into());
             }
             Record::KeyModePinned(mode) => self.cluster.key_mode = Some(*mode),
+
+            // IDs and timestamps.
             Record::IdWindow { end } if *end <= self.ids.window_end() => {
                 return Err("id window did not advance".into());
             }
@@ -810,6 +852,8 @@ impl Scheduler {
             }
             Record::TsoWindow { end_ms } => self.oracle.extend(*end_ms),
             Record::ClockCorrected(correction) => self.oracle.set_correction(*correction),
+
+            // Safe points.
             Record::GcSafePoint(safe_point) if *safe_point <= self.safe_points.gc => {
                 return Err("GC safe point did not advance".into());
             }
@@ -830,11 +874,15 @@ impl Scheduler {
             Record::ServiceSafePointRemoved { service } => {
                 self.safe_points.services.remove(service);
             }
+
+            // Metadata that clients store.
             Record::KeyspacePut(keyspace) => self.keyspaces.put(keyspace)?,
             Record::Etcd(change) => self.etcd.apply(change)?,
             Record::Metadata(change) => self.metadata.apply(change),
             Record::LabelRulePut(rule) => self.cluster.labels.put(rule),
             Record::LabelRuleRemoved { id } => self.cluster.labels.remove(id),
+
+            // The scheduler group.
             Record::MemberPut(member) => {
                 self.members.insert(member.id, member.clone());
             }

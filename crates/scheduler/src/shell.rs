@@ -14,18 +14,20 @@
 
 mod create;
 mod log_writer;
+mod open;
 mod progress;
 
-use std::{fmt, path::Path, sync::Arc, thread::JoinHandle};
+use std::{
+    fmt,
+    path::Path,
+    sync::{Arc, Condvar, MutexGuard, PoisonError},
+    thread::JoinHandle,
+};
 
-use engine::data_dir::{DataDir, Expected, LockedDir, Owner, Role};
+use engine::data_dir::{DataDir, Owner};
 use runtime::{Clock, Fs, Rng, task};
 use tokio::sync::watch;
-use types::{
-    ApiMode, ClusterId, TimeStamp,
-    limits::SCHEDULER_LOG_BYTES,
-    sync::{Mutex, MutexGuard},
-};
+use types::{ApiMode, ClusterId, TimeStamp, limits::SCHEDULER_LOG_BYTES, sync::Mutex};
 
 use crate::{
     DispatchedStep, Error, Events, LogPosition, Member, Now, RecoveryOutcome, Response, Result,
@@ -35,6 +37,7 @@ use crate::{
     storage::{Recovered, Storage},
 };
 pub use create::{create, create_joining, exists};
+use open::{Opened, open_directory};
 use progress::{Progress, Wait};
 
 /// A callback that sends Raft messages to other members. It is called with the scheduler's mutex
@@ -117,6 +120,21 @@ pub struct Leadership {
     pub has_leader_address: bool,
 }
 
+impl Leadership {
+    fn of(member: &Replicated) -> Leadership {
+        let is_serving = member.is_serving();
+        let leader = member.leader();
+        let members = member.state().members();
+        // A member that has always been standalone has no member list.
+        let has_leader_address = if members.is_empty() {
+            is_serving
+        } else {
+            leader.is_some_and(|leader| members.contains_key(&leader))
+        };
+        Leadership { is_serving, leader, has_leader_address }
+    }
+}
+
 /// A cloneable handle to a running scheduler member. The member shuts down when the last handle is
 /// dropped.
 #[derive(Clone, Debug)]
@@ -157,9 +175,11 @@ impl Directory {
 struct Shared {
     clock: Arc<dyn Clock>,
     transport: Transport,
+    /// This is deliberately the standard mutex. A panic may leave the state half updated, so the
+    /// poisoned mutex stops the scheduler before that state is served or persisted.
     locked_state: std::sync::Mutex<LockedState>,
     /// Wakes the log writer when there is work to do or the scheduler is shutting down.
-    work: std::sync::Condvar,
+    work: Condvar,
     progress: Progress,
     leadership: watch::Sender<Leadership>,
     api_mode: watch::Sender<ApiMode>,
@@ -185,83 +205,23 @@ impl SchedulerHandle {
         dir: &Path,
         mut options: Options,
     ) -> Result<SchedulerHandle> {
-        let locked = LockedDir::lock(Arc::clone(&fs), dir)?;
-        let dir_fs = Arc::clone(&fs);
-        let mut was_interrupted = false;
-        let (data_dir, persisted, storage) = if locked.is_new()
-            && Storage::is_initialized(&*fs, dir)?
-        {
-            // Either creation was interrupted just before writing FORMAT, or FORMAT was deleted.
-            // Never reinitialize here, since the files may hold the ID and TSO windows of a live
-            // cluster.
-            let (persisted, storage) = recover(fs, dir, options.log_bytes)?;
-            if persisted.scheduler.api_mode() != options.api_mode && !options.adopts_api_mode {
-                let cluster = persisted.scheduler.api_mode();
-                let request = options.api_mode;
-                return Err(Error::ApiModeMismatch { cluster, request });
-            }
-            if persisted.group.is_some() {
-                let detail = "contains the state of a scheduler group member but no FORMAT file with its \
-                     member id: remove that member from the group, delete this directory, and \
-                     join again";
-                let path = dir.to_owned();
-                let detail = detail.to_owned();
-                return Err(engine::Error::Mismatch { path, detail }.into());
-            }
-            let identity = create::identity(&persisted.scheduler, options.member.id);
-            let data_dir = locked.create(identity)?;
-            (data_dir, persisted, storage)
-        } else if locked.is_new() {
-            let cluster_id = generate_cluster_id(&*clock, &mut options.rng);
-            let scheduler = Scheduler::new(cluster_id, options.api_mode);
-            let member_id = options.member.id;
-            let log_bytes = options.log_bytes;
-            let (data_dir, storage) =
-                create::init_directory(fs, locked, &scheduler, member_id, log_bytes)?;
-            (data_dir, PersistedState { scheduler, group: None }, storage)
-        } else {
-            let expected = Expected { role: Role::Scheduler, cluster_id: None, api_mode: None };
-            let mut data_dir = locked.open(&expected)?;
-            let (persisted, storage) = recover(fs, data_dir.path(), options.log_bytes)?;
-            let identity = *data_dir.identity();
-            let state = &persisted.scheduler;
-            // The process may have stopped after the first store chose the API mode but before
-            // FORMAT was updated.
-            was_interrupted = identity.api_mode == ApiMode::V1 && state.api_mode() != ApiMode::V1;
-            let api_modes_match = state.api_mode() == identity.api_mode
-                || was_interrupted
-                || state.can_choose_api_mode();
-            if state.cluster_id() != identity.cluster_id || !api_modes_match {
-                let detail = format!(
-                    "SNAPSHOT (cluster {}, API mode {}) does not match FORMAT (cluster {}, API \
-                     mode {})",
-                    state.cluster_id(),
-                    state.api_mode(),
-                    identity.cluster_id,
-                    identity.api_mode
-                );
-                return Err(engine::Error::Corrupt { path: dir.to_owned(), detail }.into());
-            }
-            if was_interrupted {
-                data_dir.set_api_mode(&*dir_fs, state.api_mode())?;
-            }
-            let api_mode = (!options.adopts_api_mode).then_some(options.api_mode);
-            data_dir.check(&Expected { api_mode, ..expected })?;
-            (data_dir, persisted, storage)
-        };
+        let Opened { data_dir, persisted, storage, needs_compaction } =
+            open_directory(Arc::clone(&fs), &*clock, dir, &mut options)?;
         let member_id = match data_dir.identity().owner {
             Owner::Scheduler { id } => id,
             Owner::Store { .. } => options.member.id,
         };
+
         let shared = Arc::new(Shared::new(clock, persisted, &options, member_id)?);
-        if was_interrupted {
+        if needs_compaction {
             shared.input(|member, _| {
                 member.request_compaction();
                 Ok(())
             });
         }
+
         let cluster_id = data_dir.identity().cluster_id;
-        let directory = Arc::new(Directory { fs: dir_fs, data_dir: Mutex::new(data_dir) });
+        let directory = Arc::new(Directory { fs, data_dir: Mutex::new(data_dir) });
         let writer_shared = Arc::clone(&shared);
         let writer_directory = Arc::clone(&directory);
         let log_writer = task::spawn("scheduler-log", move || {
@@ -272,6 +232,7 @@ impl SchedulerHandle {
             path: dir.to_owned(),
             source: Arc::new(error),
         })?;
+
         let log_writer = Mutex::new(Some(log_writer));
         let inner = Inner { shared, cluster_id, member_id, log_writer, _dir: directory };
         Ok(SchedulerHandle { inner: Arc::new(inner) })
@@ -540,9 +501,9 @@ impl SchedulerHandle {
 impl Inner {
     fn close(&self) {
         let shared = &self.shared;
-        shared.locked_state.lock().unwrap_or_else(std::sync::PoisonError::into_inner).closing =
-            true;
+        shared.locked_state.lock().unwrap_or_else(PoisonError::into_inner).closing = true;
         shared.work.notify_all();
+
         let mut log_writer = self.log_writer.lock();
         if let Some(thread) = log_writer.take()
             && thread.join().is_err()
@@ -570,11 +531,12 @@ impl Shared {
         let member = Replicated::new(persisted, options.settings(member_id), now)?;
         let position = member.committed();
         let api_mode = member.state().api_mode();
+
         let shared = Shared {
             clock,
             transport: Arc::clone(&options.transport),
             locked_state: std::sync::Mutex::new(LockedState { member, closing: false }),
-            work: std::sync::Condvar::new(),
+            work: Condvar::new(),
             progress: Progress::new(position),
             leadership: watch::Sender::default(),
             api_mode: watch::Sender::new(api_mode),
@@ -616,6 +578,7 @@ impl Shared {
         if locked_state.closing {
             return Err(Error::ShutDown);
         }
+
         let result = call(&mut locked_state.member, self.now()).and_then(|after| {
             // Read the clock again for the lease check, since the process may have been paused
             // during the call.
@@ -625,6 +588,7 @@ impl Shared {
                 Err(locked_state.member.not_leader())
             }
         });
+
         // Flush even on error. A rejected membership change may have queued preparatory work, such
         // as converting the log to the group format.
         self.flush_and_unlock(locked_state);
@@ -634,6 +598,7 @@ impl Shared {
     /// Feeds the core an input that has no response. Any error stops the scheduler. Does nothing if
     /// the scheduler has already stopped.
     fn input(&self, input: impl FnOnce(&mut Replicated, Now) -> Result<()>) {
+        // If locking fails, `lock` has already stopped the scheduler with the cause.
         let Ok(mut locked_state) = self.lock() else { return };
         if self.progress.check().is_err() || locked_state.closing {
             return;
@@ -663,27 +628,17 @@ impl Shared {
         if !messages.is_empty() {
             (self.transport)(messages);
         }
+
         if member.needs_reload() {
             // The waiting requests may or may not commit, so fail them all. This must happen under
             // the mutex, so that it cannot fail a request that starts waiting after the reload.
             self.progress.fail(&member.not_leader());
         }
-        let is_serving = member.is_serving();
-        let leader = member.leader();
-        let members = member.state().members();
-        // A member that has always been standalone has no member list.
-        let has_leader_address = if members.is_empty() {
-            is_serving
-        } else {
-            leader.is_some_and(|leader| members.contains_key(&leader))
-        };
-        let leadership = Leadership { is_serving, leader, has_leader_address };
-        self.leadership
-            .send_if_modified(|published| std::mem::replace(published, leadership) != leadership);
-        let api_mode = member.state().api_mode();
-        self.api_mode.send_if_modified(|known| std::mem::replace(known, api_mode) != api_mode);
-        let revision = member.state().etcd_revision();
-        self.etcd_revision.send_if_modified(|known| std::mem::replace(known, revision) != revision);
+
+        publish(&self.leadership, Leadership::of(member));
+        publish(&self.api_mode, member.state().api_mode());
+        publish(&self.etcd_revision, member.state().etcd_revision());
+
         if member.has_task() || member.needs_reload() {
             self.work.notify_one();
         }
@@ -727,11 +682,9 @@ fn rebuild_state(dir: &Path, recovered: Recovered) -> Result<(PersistedState, St
     Ok((PersistedState { scheduler, group }, storage))
 }
 
-/// Generates a cluster ID as PD does, from the Unix time in seconds and 32 random bits. The ID is
-/// unique without coordination and is never 0.
-fn generate_cluster_id(clock: &dyn Clock, rng: &mut Rng) -> ClusterId {
-    let seconds = clock.wall().as_secs() & u64::from(u32::MAX);
-    ClusterId((seconds << 32 | rng.range(0..=u64::from(u32::MAX))).max(1))
+/// Sets a watched value. The watchers wake up only if the value has changed.
+fn publish<T: Copy + PartialEq>(sender: &watch::Sender<T>, value: T) {
+    sender.send_if_modified(|published| std::mem::replace(published, value) != value);
 }
 
 #[cfg(test)]

@@ -43,6 +43,7 @@ impl Scheduler {
         count: u32,
     ) -> Result<Response<Vec<SplitIds>>> {
         self.cluster.check_bootstrapped()?;
+
         // Look the region up by start key, as PD does. After a split, the range may be cached under
         // a different region ID.
         let known = self.cluster.regions.find(&region.range.start);
@@ -62,6 +63,8 @@ impl Scheduler {
                 known_epoch: known.region.epoch,
             });
         }
+
+        // Each new region needs one ID for itself and one for each peer.
         let peers = u32::try_from(region.peers.len()).unwrap_or(u32::MAX);
         let ids = peers.checked_add(1).and_then(|ids_per_region| ids_per_region.checked_mul(count));
         let (1..=limits::SPLIT_REGIONS_MAX, Some(ids)) = (count, ids) else {
@@ -71,6 +74,7 @@ impl Scheduler {
                 limits::SPLIT_REGIONS_MAX
             )));
         };
+
         let Response { value: batch, after } = self.alloc_id(ids)?;
         let mut ids = batch.first..=batch.last;
         let mut id = || ids.next().expect("the id batch should cover all new regions and peers");
@@ -96,6 +100,7 @@ impl Scheduler {
         let is_encoded =
             self.api_mode() == ApiMode::V2 || self.cluster.key_mode == Some(KeyMode::Txn);
         let max = limits::KEY_BYTES_MAX;
+
         for key in keys {
             let size = if is_encoded {
                 match key::decode_exact(key) {
@@ -145,6 +150,7 @@ impl Scheduler {
                 "invalid split report: regions {ids:?} do not form a contiguous key range"
             )));
         }
+
         // Until the new regions send heartbeats, assume that they share the parent's size equally
         // and that their leaders are on the same store as the parent's leader.
         let parent = self.cluster.regions.find(&regions[0].range.start).cloned();
@@ -156,6 +162,7 @@ impl Scheduler {
         let approximate_keys = share(|info| info.approximate_keys);
         let leader_store =
             parent.as_ref().and_then(|info| info.leader).map(|leader| leader.store_id);
+
         for region in regions {
             let leader: Option<Peer> = match region.peers[..] {
                 // A single peer must be the leader.
@@ -169,6 +176,7 @@ impl Scheduler {
                 approximate_keys,
                 ..RegionInfo::default()
             };
+
             match self.cluster.check_region_heartbeat(&info) {
                 Ok(RegionUpdate::Region) => {
                     self.cluster.observe_split(&info.region, self.placement.now());
@@ -187,6 +195,7 @@ impl Scheduler {
                 Err(error) => return Err(error),
             }
         }
+
         Ok(Response { value: (), after: self.depends_on.regions })
     }
 }

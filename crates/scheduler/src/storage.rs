@@ -227,6 +227,7 @@ impl Storage {
         make_durable(&*log, &bytes, &replayed)
             .map_err(|error| io_error("sync", &log_path, error))?;
         remove_leftovers(&*fs, dir, sequence)?;
+
         let Replayed { len, position, writes, hard_state, entries, .. } = replayed;
         let Snapshot { records, meta, .. } = snapshot;
         let storage = Storage {
@@ -302,7 +303,7 @@ impl Storage {
 
     /// Returns whether the log is large enough to be compacted into a snapshot.
     pub fn needs_snapshot(&self) -> bool {
-        self.log_bytes.max(self.snapshot_len) < self.len
+        self.len > self.log_bytes.max(self.snapshot_len)
     }
 
     /// Durably replaces the log and snapshot with a snapshot at `position` and an empty log.
@@ -335,11 +336,13 @@ impl Storage {
     fn rotate(&mut self, checkpoint: &Checkpoint<'_>) -> Result<()> {
         self.check_poison()?;
         assert!(self.position <= checkpoint.position, "a snapshot must not be behind the log");
+
         let fs = Arc::clone(&self.fs);
         let sequence = self.sequence + 1;
         let created = Storage::create_log(fs, &self.dir, sequence, self.log_bytes, checkpoint);
         let old_path = self.log_path.clone();
         *self = self.poison_on_error(created)?;
+
         // If the removal fails, the old log file is removed at the next startup.
         let _ = self.fs.remove(&old_path);
         Ok(())
@@ -353,6 +356,8 @@ impl Storage {
         checkpoint: &Checkpoint<'_>,
     ) -> Result<Storage> {
         let Checkpoint { records, position, group } = *checkpoint;
+
+        // Create the log first, so that the snapshot never refers to a missing file.
         let log_path = dir.join(log_name(sequence));
         let file_format = if group.is_some() { FileFormat::Group } else { FileFormat::Standalone };
         let mut bytes = format::encode_log_header(file_format, sequence, position);
@@ -361,11 +366,13 @@ impl Storage {
         }
         let log = create_file(&*fs, dir, &log_path, &bytes)
             .map_err(|error| io_error("creation", &log_path, error))?;
+
         let snapshot_path = dir.join(SNAPSHOT_FILE);
         let meta = group.map(|(meta, _)| meta);
         let snapshot = format::encode_snapshot(sequence, records, position, meta);
         fs.replace(&snapshot_path, &snapshot)
             .map_err(|error| io_error("write", &snapshot_path, error))?;
+
         Ok(Storage {
             fs,
             dir: dir.to_owned(),

@@ -72,6 +72,7 @@ impl Scheduler {
         if regions == 0 || self.health().state(id) != Some(StoreState::Offline) {
             return None;
         }
+
         if let Err(error) = self.check_removal(id) {
             let is_ruled = self.cluster.config.max_peer_count as usize != self.most_replicas_on(id);
             let place = if is_ruled { " in the placement rule" } else { "" };
@@ -83,6 +84,7 @@ impl Scheduler {
                  replicas are moved while replica-schedule-limit is 0; raise the limit"
             ));
         }
+
         let stranded = self.regions_without_space(id);
         (stranded > 0).then(|| {
             format!(
@@ -113,6 +115,7 @@ impl Scheduler {
         if self.most_replicas_on(id) <= with_space.len() {
             return 0;
         }
+
         let regions = self.cluster.regions.iter();
         regions
             .filter(|info| info.region.peers.len() <= self.desired_replicas(info))
@@ -144,6 +147,7 @@ impl Scheduler {
         if ids.is_empty() {
             return Err(Error::invalid("no store specified"));
         }
+
         let health = self.health();
         for &id in ids {
             match health.state(id) {
@@ -153,16 +157,16 @@ impl Scheduler {
                 Some(StoreState::Up | StoreState::Offline) => return Err(Error::StoreAlive { id }),
             }
         }
+
         let remains =
-            |known: &&Store| known.state != StoreState::Tombstone && !ids.contains(&known.id);
-        if self.cluster.stores.values().map(|known| &known.store).any(|store| remains(&store)) {
-            Ok(self.cluster_response(()))
-        } else {
-            Err(Error::invalid(format!(
-                "cannot declare stores {:?} lost: no store would be left",
-                ids.iter().map(|id| id.0).collect::<Vec<_>>()
-            )))
+            |store: &Store| store.state != StoreState::Tombstone && !ids.contains(&store.id);
+        if !self.cluster.stores.values().any(|known| remains(&known.store)) {
+            let ids: Vec<u64> = ids.iter().map(|id| id.0).collect();
+            return Err(Error::invalid(format!(
+                "cannot declare stores {ids:?} lost: no store would be left"
+            )));
         }
+        Ok(self.cluster_response(()))
     }
 
     /// Declares stores permanently lost along with their data, making them tombstones immediately.

@@ -52,11 +52,13 @@ pub fn decide(
     view.override_loads(
         &overrides.iter().map(|(id, load_override)| (*id, load(load_override))).collect(),
     );
+
     let plan = match decision {
         Decision::Replicas(id) => checker::check(&view, view.regions.get(id)?),
         Decision::BalanceRegion => balance_region(&view, rng),
         Decision::BalanceLeader => balance_leader(&view, rng),
     }?;
+
     let region = view.regions.get(plan.region)?;
     let steps = build(&plan, region, &view, PeerId(0))?;
     let draft = Draft { steps, depends_on: crate::LogPosition::default() };
@@ -104,7 +106,9 @@ pub fn execute(
         Instruction::ChangePeers(_) if was_joint => Err("the region is already in a joint state"),
         Instruction::ChangePeers(changes) => {
             let mut changed = info.clone();
-            changes.iter().try_for_each(|change| enter_joint(&mut changed, *change))?;
+            for change in changes {
+                enter_joint(&mut changed, *change)?;
+            }
             *info = changed;
             Ok(())
         }
@@ -121,6 +125,8 @@ pub fn execute(
         Instruction::Split { .. } => Err("splits are not supported by this model"),
         Instruction::Merge { .. } => Err("merges are not supported by this model"),
     };
+
+    // The leader's role may have changed.
     let leader = info.leader.map(|leader| leader.id);
     info.leader = info.region.peers.iter().find(|peer| Some(peer.id) == leader).copied();
     result
@@ -142,6 +148,7 @@ pub fn merge(left: &mut RegionInfo, right: &RegionInfo) -> Result<(), &'static s
     if peer_moves(left, right).is_none_or(|moves| !moves.is_empty()) {
         return Err("the regions are on different stores");
     }
+
     left.region.range.end = right.region.range.end.clone();
     left.region.epoch.version = left.region.epoch.version.max(right.region.epoch.version) + 1;
     // Size 1 stands for an empty region.
@@ -163,6 +170,7 @@ fn change_peer(
     let is_leader = info.leader.is_some_and(|leader| leader.id == peer.id);
     let position = info.region.peers.iter().position(|known| known.id == peer.id);
     let is_taken = info.region.peer_on(peer.store_id).is_some_and(|known| known.id != peer.id);
+
     match (kind, position) {
         (PeerChangeKind::Remove, None) => return Err("peer not found"),
         (PeerChangeKind::Remove, Some(_)) if is_leader => return Err("cannot remove the leader"),
@@ -187,6 +195,7 @@ fn change_peer(
         }
         (PeerChangeKind::Learner, Some(_)) => return Err("the peer already exists"),
     }
+
     info.region.epoch.conf_ver += 1;
     Ok(())
 }
@@ -212,6 +221,7 @@ fn leave_joint(info: &mut RegionInfo) -> Result<(), &'static str> {
     if peers.iter().any(|peer| peer.role == PeerRole::DemotingVoter && is_leader(peer)) {
         return Err("cannot demote the leader");
     }
+
     for peer in info.region.peers.iter_mut().filter(|peer| is_joint(peer.role)) {
         peer.role = match peer.role {
             PeerRole::IncomingVoter => PeerRole::Voter,

@@ -112,24 +112,29 @@ impl Oracle {
         if count == 0 || count > TSO_COUNT_MAX {
             return Err(AllocError::Count);
         }
+
+        // A batch that does not fit into the current millisecond moves to the next one.
         let time_ms = self.advance_time(now);
         let (mut physical_ms, mut logical) = self.allocation_start(time_ms);
         if logical + u64::from(count) >= LOGICAL_END {
             physical_ms += 1;
             logical = 0;
         }
+
         if physical_ms.saturating_add(millis(TSO_WINDOW)) >= PHYSICAL_END {
             return Err(AllocError::Exhausted);
         }
-        if time_ms.saturating_add(millis(TSO_AHEAD_MAX)) < physical_ms {
+        if physical_ms > time_ms.saturating_add(millis(TSO_AHEAD_MAX)) {
             return Err(AllocError::TooFarAhead);
         }
-        if self.window_end_ms <= physical_ms {
+        if physical_ms >= self.window_end_ms {
             return Err(AllocError::NeedWindow { end_ms: window_for(physical_ms, time_ms) });
         }
+
         let last = TimeStamp::compose(physical_ms, logical + u64::from(count));
-        assert!(self.last_timestamp() < last, "timestamps must be strictly increasing");
-        (self.physical_ms, self.logical) = (physical_ms, last.logical());
+        assert!(last > self.last_timestamp(), "timestamps must be strictly increasing");
+        self.physical_ms = physical_ms;
+        self.logical = last.logical();
         self.in_use = true;
         Ok(last)
     }
@@ -157,7 +162,8 @@ impl Oracle {
     /// previous leader. If the previous leader's TSO time is known, TSO time continues from there,
     /// regardless of the local wall clock.
     pub(crate) fn restart(&mut self) {
-        (self.physical_ms, self.logical) = (self.physical_ms.max(self.window_end_ms), 0);
+        self.physical_ms = self.physical_ms.max(self.window_end_ms);
+        self.logical = 0;
         self.time = self.leader_time;
     }
 
@@ -171,7 +177,8 @@ impl Oracle {
     /// Skips all timestamps up to and including `ts`, even if `ts` is beyond the end of the window.
     pub(crate) fn skip_past(&mut self, ts: TimeStamp) {
         if self.last_timestamp() < ts {
-            (self.physical_ms, self.logical) = (ts.physical_ms() + 1, 0);
+            self.physical_ms = ts.physical_ms() + 1;
+            self.logical = 0;
             self.time = None;
         }
     }
@@ -257,13 +264,14 @@ impl Oracle {
             let lower_bound = Duration::from_millis(self.physical_ms).saturating_sub(TSO_WINDOW);
             return self.extrapolate(clock).max(lower_bound);
         };
+
         let elapsed = now.monotonic.saturating_sub(last.monotonic);
         let earliest = last.time + elapsed * 9 / 10;
         let latest = last.time + elapsed * 11 / 10;
         if mutant!("timestamps_jump_with_the_clock") {
             return clock.max(last.time);
         }
-        if latest + SLEW_MAX < clock { clock } else { clock.clamp(earliest, latest) }
+        if clock > latest + SLEW_MAX { clock } else { clock.clamp(earliest, latest) }
     }
 
     /// Predicts the TSO time at wall-clock time `clock`, assuming continuous slewing since the last
@@ -459,19 +467,23 @@ mod tests {
         let mut oracle = Oracle::default();
         next_physical_ms(&mut oracle, now(0, HOUR));
         assert_eq!(oracle.next_correction(now(0, HOUR)), None);
+
         let recorded = oracle.next_correction(now(0, 2 * HOUR)).unwrap();
         assert_eq!(recorded, Correction { time_ms: HOUR, clock_ms: 2 * HOUR });
         oracle.set_correction(recorded);
+
         let elapsed = HOUR / 2;
         assert_eq!(
             oracle.next_correction(now(elapsed, 2 * HOUR + elapsed)),
             None,
             "the persisted correction should still predict TSO time"
         );
+
         let before = next_physical_ms(&mut oracle, now(elapsed, 2 * HOUR + elapsed));
         oracle.restart();
         let after = next_physical_ms(&mut oracle, now(0, 2 * HOUR + elapsed));
         assert!((before..before + 3100).contains(&after), "{before}, {after}");
+
         // After a long downtime, slewing is considered finished and TSO time equals the wall clock.
         oracle.restart();
         assert_eq!(next_physical_ms(&mut oracle, now(0, 20 * HOUR)), 20 * HOUR);

@@ -30,19 +30,33 @@ const CANDIDATES_MAX: usize = 256;
 /// Returns a move that improves the balance of traffic, if one is found.
 pub(crate) fn balance(view: &ClusterView<'_>) -> Option<Plan> {
     // Writes come first, because a peer move may also move the leader and its reads.
-    [Direction::Write, Direction::Read].into_iter().find_map(|direction| {
-        candidates(view, direction).into_iter().find_map(|(source, id)| {
-            let region = view.regions.get(id)?;
-            if !view.is_balanceable(region) || !view.is_stable(region, StoreId::default()) {
-                return None;
+    for direction in [Direction::Write, Direction::Read] {
+        for (source, id) in candidates(view, direction) {
+            if let Some(plan) = plan_move(view, id, source, direction) {
+                return Some(plan);
             }
-            let (desc, change) = match direction {
-                Direction::Read => ("transfer-hot-read-leader", transfer(view, region, source)?),
-                Direction::Write => ("move-hot-write-peer", move_peer(view, region, source)?),
-            };
-            Some(Plan { region: id, desc, cause: Cause::Hot, priority: Priority::Normal, change })
-        })
-    })
+        }
+    }
+    None
+}
+
+/// Returns a plan that takes a region's traffic in one direction off store `source`, if possible.
+fn plan_move(
+    view: &ClusterView<'_>,
+    id: RegionId,
+    source: StoreId,
+    direction: Direction,
+) -> Option<Plan> {
+    let region = view.regions.get(id)?;
+    if !view.is_balanceable(region) || !view.is_stable(region, StoreId::default()) {
+        return None;
+    }
+
+    let (desc, change) = match direction {
+        Direction::Read => ("transfer-hot-read-leader", transfer(view, region, source)?),
+        Direction::Write => ("move-hot-write-peer", move_peer(view, region, source)?),
+    };
+    Some(Plan { region: id, desc, cause: Cause::Hot, priority: Priority::Normal, change })
 }
 
 /// Returns whether another balancer may make a change without working against this balancer.
@@ -57,14 +71,17 @@ pub(super) fn keeps_traffic_balanced(
     if view.history.is_resting(region.region.id, view.health.now) {
         return false;
     }
+
     let heat = view.meters.heat(region.region.id);
     let is_harmless = |direction: Direction, from: StoreId, to: StoreId| {
         // If the gap equalled the region's heat, the move would only swap the loads. The margin
         // keeps noise from deciding that case.
+        let gap = load(view, from, direction) - load(view, to, direction);
         heat.of(direction) < HOT
-            || heat.of(direction) / 4 * 5 <= load(view, from, direction) - load(view, to, direction)
+            || gap >= heat.of(direction) / 4 * 5
             || mutant!("balancers_ignore_traffic")
     };
+
     match *change {
         Change::TransferLeader { to } => {
             region.leader.is_none_or(|from| is_harmless(Direction::Read, from.store_id, to))
@@ -84,16 +101,18 @@ fn candidates(view: &ClusterView<'_>, direction: Direction) -> Vec<(StoreId, Reg
     let load = |store| load(view, store, direction);
     let targets = view.stores().filter(|&store| view.filter_leader_target(store).is_none());
     let Some(coldest) = targets.map(load).min() else { return Vec::new() };
+
+    // Skip the scan if no store could shed even a barely hot region.
     if !view.stores().any(|store| is_worth_moving(view, HOT, load(store), coldest)) {
         return Vec::new();
     }
+
     let mut candidates = Vec::new();
     for (id, meter) in view.meters.hot(direction) {
         let heat = meter.heat.of(direction);
-        let sources = meter.stores(direction).iter();
-        for &source in sources.filter(|&&source| is_worth_moving(view, heat, load(source), coldest))
-        {
-            if meter.degree(direction) >= DEGREE_MIN
+        for &source in meter.stores(direction) {
+            if is_worth_moving(view, heat, load(source), coldest)
+                && meter.degree(direction) >= DEGREE_MIN
                 && !view.has_operator(id)
                 && !view.history.is_resting(id, view.health.now)
             {
@@ -101,6 +120,7 @@ fn candidates(view: &ClusterView<'_>, direction: Direction) -> Vec<(StoreId, Reg
             }
         }
     }
+
     if candidates.len() > CANDIDATES_MAX {
         candidates.select_nth_unstable(CANDIDATES_MAX);
         candidates.truncate(CANDIDATES_MAX);
@@ -145,11 +165,13 @@ fn is_worth_moving(view: &ClusterView<'_>, heat: i64, source: i64, target: i64) 
     if mutant!("hot_balance_without_tolerance") {
         return gap > 0;
     }
+
     let gap_min = (2 * heat).max(source / NOISE_SHARE);
     // Once regions are moving, also close the gaps that are just below the threshold. Noise would
     // push those gaps over the threshold one by one, long after the load has changed.
     let is_settling = view.history.is_settling(view.health.now);
-    (if is_settling { gap_min / 4 * 3 } else { gap_min }) < gap
+    let threshold = if is_settling { gap_min / 4 * 3 } else { gap_min };
+    gap > threshold
 }
 
 fn load(view: &ClusterView<'_>, store: StoreId, direction: Direction) -> i64 {

@@ -31,11 +31,13 @@ pub(crate) fn balance(view: &ClusterView<'_>, rng: &mut Rng) -> Option<Plan> {
         view.stores().filter(|&store| view.filter_leader_target(store).is_none()).collect();
     sources.sort_by_key(|&store| Reverse(view.load(store).leaders));
     targets.sort_by_key(|&store| view.load(store).leaders);
+
     let &first_source = sources.first()?;
     let &first_target = targets.first()?;
     if view.load(first_source).leaders - view.load(first_target).leaders < min_difference(view) {
         return None;
     }
+
     for i in 0..sources.len().max(targets.len()) {
         if let Some(&source) = sources.get(i)
             && let Some(plan) = transfer_out(view, source, rng)
@@ -75,7 +77,10 @@ fn transfer_in(view: &ClusterView<'_>, target: StoreId, rng: &mut Rng) -> Option
     sample_regions(view, target, StoreRole::Follower, rng).into_iter().find_map(|id| {
         let region = view.regions.get(id)?;
         let source = region.leader?.store_id;
-        can_be_source(view, source).then(|| transfer(view, region, source, target))?
+        if !can_be_source(view, source) {
+            return None;
+        }
+        transfer(view, region, source, target)
     })
 }
 
@@ -89,12 +94,14 @@ fn transfer(
     if difference < min_difference(view) {
         return None;
     }
+
     let peers = &region.region.peers;
     let may_move = view.is_balanceable(region)
         && !region.is_joint()
         && peers.iter().all(|peer| view.health.is_healthy(region, peer))
         && !view.has_operator(region.region.id)
         && view.filter_leader_target(target).is_none();
+
     let change = Change::TransferLeader { to: target };
     (may_move && keeps_traffic_balanced(view, region, &change))
         .then(|| plan(region, "balance-leader", change))

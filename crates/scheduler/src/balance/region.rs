@@ -36,6 +36,7 @@ pub(crate) fn balance(view: &ClusterView<'_>, rng: &mut Rng) -> Option<Plan> {
     if sources.len() < 2 {
         return None;
     }
+
     sources.sort_by_key(|&store| Reverse(weight(store)));
     let min_weight = weight(*view.targets().first()?);
     for source in sources {
@@ -47,6 +48,7 @@ pub(crate) fn balance(view: &ClusterView<'_>, rng: &mut Rng) -> Option<Plan> {
         if view.filter_peer_source(source).is_some() {
             continue;
         }
+
         for role in [StoreRole::Pending, StoreRole::Follower, StoreRole::Leader] {
             for id in sample_regions(view, source, role, rng) {
                 let Some(region) = view.regions.get(id) else { continue };
@@ -70,7 +72,7 @@ fn min_difference(weight: i64) -> i64 {
 fn target(view: &ClusterView<'_>, region: &RegionInfo, source: StoreId) -> Option<StoreId> {
     let target = view.least_loaded_target(region, source)?;
     let difference = view.load(source).weight - view.load(target).weight;
-    let may_move = min_difference(region.weight()) < difference
+    let may_move = difference > min_difference(region.weight())
         && view.is_stable(region, source)
         && view.is_balanceable(region)
         && !view.has_operator(region.region.id)
@@ -93,5 +95,5 @@ fn is_awaiting_merge(view: &ClusterView<'_>, region: &RegionInfo) -> bool {
 pub(super) fn is_leader_at_snapshot_limit(view: &ClusterView<'_>, region: &RegionInfo) -> bool {
     let Some(leader) = region.leader else { return true };
     let stats = view.health.store(leader.store_id).and_then(|known| known.stats.as_ref());
-    stats.is_some_and(|stats| view.config.max_snapshot_count <= stats.sending_snapshots)
+    stats.is_some_and(|stats| stats.sending_snapshots >= view.config.max_snapshot_count)
 }

@@ -58,32 +58,51 @@ pub(crate) fn check(
     if !is_small(view, source) || !is_mergeable(view, source) {
         return None;
     }
+
     let range = &source.region.range;
     let left = view.regions.find_previous(&range.start).map(|left| (left, &range.start));
     let right = view.regions.find(&range.end).filter(|_| !range.end.is_empty());
     let neighbours = left.into_iter().chain(right.map(|right| (right, &range.end)));
+
+    // Prefer the smaller neighbour, and then the one that needs fewer peer moves.
     let candidates = neighbours.filter_map(|(target, boundary)| {
         let moves = peer_moves(source, target)?;
-        let can_move = |&(from, to): &(StoreId, StoreId)| {
-            view.filter_peer_source(from).is_none() && view.filter_peer_target(to).is_none()
-        };
-        // If the neighbour is smaller and has to move, its own check plans the merge with less
-        // copying.
-        let is_cheaper_reversed =
-            !moves.is_empty() && target.weight() < source.weight() && is_small(view, target);
-        let is_candidate = !is_merge_barrier(api_mode, boundary)
-            && (!view.overrides.is_boundary(boundary) || mutant!("merges_cross_placement_rules"))
-            && !is_cheaper_reversed
-            && is_mergeable(view, target)
-            && (stays_merged(view, source, target) || mutant!("merges_ignore_the_split_size"))
-            && moves.iter().all(can_move);
+        let is_candidate = can_remove_boundary(view, api_mode, boundary)
+            && can_merge_into(view, source, target, &moves);
         is_candidate.then_some((target.weight(), moves.len(), target.region.id))
     });
     let (_, _, target) = candidates.min()?;
+
     let cause = Cause::Merge;
     let priority = Priority::Normal;
     let change = Change::Merge { target };
     Some(Plan { region: source.region.id, desc: "merge-region", cause, priority, change })
+}
+
+/// Returns whether neither the API mode nor a placement rule needs a region boundary.
+fn can_remove_boundary(view: &ClusterView<'_>, api_mode: ApiMode, boundary: &[u8]) -> bool {
+    !is_merge_barrier(api_mode, boundary)
+        && (!view.overrides.is_boundary(boundary) || mutant!("merges_cross_placement_rules"))
+}
+
+/// Returns whether `source` may be merged into `target` after the given peer moves.
+fn can_merge_into(
+    view: &ClusterView<'_>,
+    source: &RegionInfo,
+    target: &RegionInfo,
+    moves: &[(StoreId, StoreId)],
+) -> bool {
+    // If the neighbour is smaller and has to move, its own check plans the merge with less copying.
+    let is_cheaper_reversed =
+        !moves.is_empty() && target.weight() < source.weight() && is_small(view, target);
+    let can_move = |&(from, to): &(StoreId, StoreId)| {
+        view.filter_peer_source(from).is_none() && view.filter_peer_target(to).is_none()
+    };
+
+    !is_cheaper_reversed
+        && is_mergeable(view, target)
+        && (stays_merged(view, source, target) || mutant!("merges_ignore_the_split_size"))
+        && moves.iter().all(can_move)
 }
 
 fn is_measured(region: &RegionInfo) -> bool {
@@ -97,6 +116,7 @@ fn is_mergeable(view: &ClusterView<'_>, region: &RegionInfo) -> bool {
     let was_split = view.history.split_at(id).is_some_and(|at| {
         is_within(at, view.config.split_merge_interval) && !mutant!("fresh_splits_are_merged")
     });
+
     is_measured(region)
         && !was_split
         && !view.labels.denies_merge(&region.region.range)
@@ -113,7 +133,7 @@ fn is_hot_spot(view: &ClusterView<'_>, region: &RegionInfo) -> bool {
     let heat = traffic.heat();
     let total = view.meters.cluster_heat();
     Direction::ALL.into_iter().any(|direction| {
-        traffic.is_hot(direction) && total.of(direction) <= HOT_SPOT_SHARE * heat.of(direction)
+        traffic.is_hot(direction) && HOT_SPOT_SHARE * heat.of(direction) >= total.of(direction)
     })
 }
 
@@ -124,12 +144,14 @@ fn stays_merged(view: &ClusterView<'_>, source: &RegionInfo, target: &RegionInfo
     // An empty region adds nothing, so even a full neighbour can absorb it.
     let is_empty = source.approximate_size <= 1 && source.approximate_keys == 0;
     let traffic = view.meters.traffic(source.region.id).plus(view.meters.traffic(target.region.id));
+
     let is_below = |rate: f64, threshold: u64| threshold == 0 || 2.0 * rate < threshold as f64;
     let fits = |thresholds: SplitThresholds| {
         (is_empty || (size <= thresholds.size && keys <= thresholds.keys))
             && is_below(traffic.read.queries + traffic.write.queries, thresholds.queries_per_second)
             && is_below(traffic.read.bytes + traffic.write.bytes, thresholds.bytes_per_second)
     };
+
     target.region.peers.iter().all(|peer| {
         let reported = view.health.store(peer.store_id).and_then(|known| known.split_thresholds);
         fits(reported.unwrap_or(view.config.split_thresholds))

@@ -26,13 +26,14 @@ pub(super) fn check(view: &ClusterView<'_>, region: &RegionInfo) -> Option<(&'st
         let change = ("leave-joint-state", Change::LeaveJoint);
         return (!mutant!("joint_configuration_is_never_left")).then_some(change);
     }
+
     let desired = view.desired_replicas(region);
     let must_replace = |peer: &Peer| health.is_lost(region, peer) || health.is_offline(peer);
     let (voters, learners): (Vec<&Peer>, Vec<&Peer>) =
         region.region.peers.iter().partition(|peer| {
             peer.role == PeerRole::Voter || mutant!("learners_count_as_replicas")
         });
-    if desired < voters.len() {
+    if voters.len() > desired {
         let store = select_voter_to_remove(view, region, &voters)?;
         return Some(("remove-extra-replica", Change::Remove { store }));
     }
@@ -51,12 +52,14 @@ pub(super) fn check(view: &ClusterView<'_>, region: &RegionInfo) -> Option<(&'st
     }
 
     if voters.len() < desired {
-        if let Some(candidate) =
-            candidates.first().filter(|candidate| health.is_healthy(region, candidate))
+        if let Some(candidate) = candidates.first()
+            && health.is_healthy(region, candidate)
         {
             return Some(("promote-learner", Change::Promote { store: candidate.store_id }));
         }
-        if desired <= voters.len() + candidates.len() {
+
+        // Wait for the lagging learners if there are enough of them.
+        if voters.len() + candidates.len() >= desired {
             return None;
         }
         let store = view.best_target(region, None)?;
@@ -69,6 +72,7 @@ pub(super) fn check(view: &ClusterView<'_>, region: &RegionInfo) -> Option<(&'st
     let Some(to_replace) = to_replace.max_by_key(|voter| health.is_lost(region, voter)) else {
         return improve_isolation(view, region);
     };
+
     let desc = if health.is_lost(region, to_replace) {
         "replace-down-replica"
     } else {
@@ -107,6 +111,7 @@ fn select_voter_to_remove(
         if mutant!("removals_ignore_health") {
             return ([false; 4], isolation, weight);
         }
+
         let is_disconnected = health.liveness(peer.store_id) != Liveness::Serving;
         let faults = [
             health.is_lost(region, peer),
@@ -116,11 +121,14 @@ fn select_voter_to_remove(
         ];
         (faults, isolation, weight)
     };
+
     let is_removable = |peer: &Peer| {
         let remaining = voters.iter().copied().filter(|other| other.id != peer.id);
         health.has_majority(region, remaining) || mutant!("removals_ignore_the_majority")
     };
     let selected = voters.iter().filter(|peer| is_removable(peer)).max_by_key(|peer| rank(peer))?;
+
+    // A repair ignores the store's filter. Any other removal waits until the store passes it.
     let store = selected.store_id;
     let must_replace = health.is_lost(region, selected) || health.is_offline(selected);
     (must_replace || view.filter_peer_source(store).is_none()).then_some(store)

@@ -66,7 +66,7 @@ impl<'a> Health<'a> {
 
     /// Returns whether the store has not been seen for `store_disconnect_time`.
     pub(crate) fn is_heartbeat_overdue(&self, id: StoreId) -> bool {
-        self.config.store_disconnect_time < self.time_since_seen(self.store(id))
+        self.time_since_seen(self.store(id)) > self.config.store_disconnect_time
     }
 
     /// Returns the store's liveness. A store that has not sent its first heartbeat is disconnected,
@@ -78,9 +78,10 @@ impl<'a> Health<'a> {
         let has_stats = store.is_some_and(|known| known.stats.is_some());
         let is_stream_closed = store.is_some_and(|known| known.is_stream_closed)
             && !mutant!("leader_transferred_to_failed_store");
-        if self.config.max_store_down_time < elapsed {
+
+        if elapsed > self.config.max_store_down_time {
             Liveness::Down
-        } else if self.config.store_disconnect_time < elapsed || is_stream_closed || !has_stats {
+        } else if elapsed > self.config.store_disconnect_time || is_stream_closed || !has_stats {
             if mutant!("disconnected_store_is_drained") {
                 Liveness::Down
             } else {
@@ -97,7 +98,7 @@ impl<'a> Health<'a> {
     pub(crate) fn is_full(&self, id: StoreId) -> bool {
         let reserve = limits::DISK_RESERVE_BYTES;
         let stats = self.store(id).and_then(|known| known.stats.as_ref());
-        stats.is_some_and(|stats| reserve <= stats.capacity && stats.available < reserve)
+        stats.is_some_and(|stats| stats.capacity >= reserve && stats.available < reserve)
     }
 
     /// Returns whether the store is up and has sent a heartbeat recently.
@@ -150,7 +151,7 @@ impl<'a> Health<'a> {
             total += 1;
             healthy += usize::from(self.is_healthy(region, voter));
         }
-        total < 2 * healthy
+        2 * healthy > total
     }
 }
 

@@ -69,7 +69,7 @@ impl History {
     pub(crate) fn on_hot_move(&mut self, region: RegionId, now: Duration) {
         self.last_hot_move = Some(now);
         let first = self.hot_moves.entry(region).or_insert(now);
-        if *first + HOT_SETTLE <= now {
+        if now >= *first + HOT_SETTLE {
             *first = now;
         }
     }
@@ -105,6 +105,7 @@ impl Cluster {
             };
             known.region.epoch.version < region.epoch.version && !(has_grown && ends_at_boundary())
         });
+
         if was_split {
             self.history.split_at.insert(region.id, now);
             self.meters.on_split(region.id);
@@ -120,6 +121,7 @@ impl Cluster {
                 self.meters.on_merge(region.id, other.id);
                 self.history.split_at.remove(&other.id);
             }
+
             let leaves_gap = other.range.intersect(&region.range) != other.range;
             // Without merges, a stale range always overlaps the region that replaced it.
             let may_merge = self.level >= FeatureLevel::REGION_MERGE;

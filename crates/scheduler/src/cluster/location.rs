@@ -44,6 +44,7 @@ impl ScheduleConfig {
                 Relation::IsolatedFrom(self.levels() - 1)
             };
         }
+
         let labels_differ =
             |label: &String| match (label_value(one, label), label_value(other, label)) {
                 (Some(one), Some(other)) => !one.eq_ignore_ascii_case(other),
@@ -79,8 +80,8 @@ impl ScheduleConfig {
 }
 
 fn label_value<'a>(store: &'a Store, label: &str) -> Option<&'a str> {
-    let labels = store.labels.iter().filter(|(_, value)| !value.is_empty());
-    labels.clone().find(|(key, _)| key.eq_ignore_ascii_case(label)).map(|(_, value)| &value[..])
+    let mut labels = store.labels.iter().filter(|(_, value)| !value.is_empty());
+    labels.find(|(key, _)| key.eq_ignore_ascii_case(label)).map(|(_, value)| &value[..])
 }
 
 /// Returns the host part of an address. In-process stores have distinct names without a port, so
@@ -96,11 +97,12 @@ impl Scheduler {
         let health = self.health();
         let config = self.schedule_config();
         let voters = region.region.peers.iter().filter(|peer| peer.role != PeerRole::Learner);
+
         let stores: Vec<&Store> = health.stores_except(voters, StoreId(0)).collect();
         stores.iter().any(|store| {
             let is_colocated =
                 |other: &&&Store| config.relation(store, other) == Relation::Colocated;
-            stores.len() <= 2 * stores.iter().filter(is_colocated).count()
+            2 * stores.iter().filter(is_colocated).count() >= stores.len()
         })
     }
 }
@@ -128,6 +130,7 @@ impl ClusterView<'_> {
     ) -> Isolation {
         let mut isolated = vec![0; self.config.levels()];
         let Some(known) = self.health.store(store) else { return Isolation(isolated) };
+
         let others = region.region.peers.iter().filter(|peer| peer.store_id != store);
         for other in self.health.stores_except(others, except) {
             if let Relation::IsolatedFrom(level) = self.config.relation(&known.store, other) {
@@ -164,6 +167,7 @@ impl ClusterView<'_> {
         let others = region.region.peers.len() - 1;
         let stores = region.region.peers.iter().map(|peer| peer.store_id);
         let scored = stores.map(|store| (self.isolation(region, store, store), store));
+
         // Consider only peers that share their largest failure domain, such as a zone, with another
         // peer. Usually there are none.
         let mut colocated: Vec<_> =
@@ -172,11 +176,16 @@ impl ClusterView<'_> {
         colocated.sort_by_cached_key(|(isolation, store)| {
             (isolation.clone(), region.is_led_by(*store), Reverse(self.load(*store).weight))
         });
-        let moves = colocated.into_iter().filter(|(_, store)| may_move(*store));
-        moves.into_iter().find_map(|(isolation, from)| {
-            let to = self.best_target(region, Some(from))?;
-            (isolation < self.isolation(region, to, from)).then_some((from, to))
-        })
+
+        for (isolation, from) in colocated {
+            if may_move(from)
+                && let Some(to) = self.best_target(region, Some(from))
+                && self.isolation(region, to, from) > isolation
+            {
+                return Some((from, to));
+            }
+        }
+        None
     }
 }
 
@@ -210,6 +219,7 @@ mod tests {
         let relation = |one: &[(&str, &str)], other: &[(&str, &str)]| {
             config.relation(&store("a:1", one), &store("b:1", other))
         };
+
         let reference = [("zone", "z1"), ("host", "h1")];
         assert_eq!(relation(&reference, &[("host", "h1"), ("zone", "Z1")]), Relation::Colocated);
         assert_eq!(

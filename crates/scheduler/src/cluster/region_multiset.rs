@@ -43,6 +43,7 @@ impl RegionMultiset {
         if *count > 0 {
             return;
         }
+
         let index = *index;
         self.positions.remove(&id);
         self.list.swap_remove(index);
@@ -66,6 +67,7 @@ mod tests {
         let mut rng = Rng::new(1);
         let mut multiset = RegionMultiset::default();
         let mut model = BTreeMap::new();
+
         for _ in 0..2000 {
             let id = RegionId(rng.range(0..20));
             let count = model.entry(id).or_insert(0);
@@ -76,6 +78,7 @@ mod tests {
                 *count += 1;
                 multiset.change(id, Change::Add);
             }
+
             let mut list = multiset.as_slice().to_vec();
             list.sort();
             let expected = model.iter().filter(|(_, count)| **count > 0).map(|(id, _)| *id);

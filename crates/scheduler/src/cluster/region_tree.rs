@@ -285,6 +285,7 @@ impl RegionTree {
         if self.is_stats_only_update(&info) {
             return self.update_stats(info, reported_at);
         }
+
         let mut replaced: Vec<RegionId> =
             self.overlapping(range).map(|other| other.region.id).collect();
         if mutant!("overlapped_regions_stay") {
@@ -297,6 +298,7 @@ impl RegionTree {
         for id in replaced {
             self.remove(id);
         }
+
         let cached = CachedRegion { info: Arc::new(info), reported_at };
         self.update_aggregates(&cached, Change::Add);
         let region = &cached.info.region;
@@ -371,6 +373,7 @@ impl RegionTree {
             Change::Add => self.reported += usize::from(reported_at.is_some()),
             Change::Remove => self.reported -= usize::from(reported_at.is_some()),
         }
+
         for peer in &info.region.peers {
             self.adjust(peer.store_id, |index| {
                 index.counts.region_bytes = change.apply(index.counts.region_bytes, bytes);
@@ -381,6 +384,7 @@ impl RegionTree {
                 index.reported = change.apply(index.reported, reported);
             });
         }
+
         if let Some(leader) = &info.leader {
             self.adjust(leader.store_id, |index| {
                 index.counts.leader_bytes = change.apply(index.counts.leader_bytes, bytes);
@@ -403,11 +407,13 @@ impl RegionTree {
                 }
             });
         }
+
         if let Some(leader) = &info.leader {
             self.adjust(leader.store_id, |index| {
                 index.counts.leaders = change.apply(index.counts.leaders, 1);
             });
         }
+
         for peer in &info.pending_peers {
             self.adjust(peer.store_id, |index| {
                 index.counts.pending = change.apply(index.counts.pending, 1);
@@ -487,16 +493,19 @@ mod tests {
         tree.put(info(1, "", "c"), None);
         tree.put(info(2, "c", "f"), None);
         tree.put(info(3, "h", ""), None);
+
         let find = |key: &str| tree.find(key.as_bytes()).map(|info| info.region.id.0);
         assert_eq!(["", "b", "c", "e", "f", "g", "h", "z"].map(find), {
             [Some(1), Some(1), Some(2), Some(2), None, None, Some(3), Some(3)]
         });
+
         let previous = |key: &str| tree.find_previous(key.as_bytes()).map(|info| info.region.id.0);
         assert_eq!(
             ["a", "d", "g", "z"].map(previous),
             [None, Some(1), None, None],
             "the region starting at h follows a gap"
         );
+
         assert_eq!(ids(tree.overlapping(&KeyRange::all())), [1, 2, 3]);
         assert_eq!(ids(tree.overlapping(&KeyRange::new("b", "c"))), [1]);
         assert_eq!(ids(tree.overlapping(&KeyRange::new("e", "h"))), [2]);
@@ -541,9 +550,11 @@ mod tests {
 
     fn random_info(rng: &mut Rng) -> RegionInfo {
         let mut bound = || [b'a' + rng.range(0..12) as u8][..].to_vec();
-        let (a, b) = (bound(), bound());
+        let a = bound();
+        let b = bound();
         let (start, end) = if a < b { (a, b) } else { (b, Vec::new()) };
         let start = if rng.chance(0.1) { Vec::new() } else { start };
+
         let peers: Vec<Peer> = (1..=rng.range(1..4))
             .map(|store| Peer {
                 id: PeerId(store),
@@ -551,6 +562,7 @@ mod tests {
                 role: PeerRole::Voter,
             })
             .collect();
+
         RegionInfo {
             region: Region {
                 id: RegionId(rng.range(1..8)),
@@ -572,25 +584,30 @@ mod tests {
     fn check(tree: &RegionTree, list: &[RegionInfo]) {
         assert!(tree.iter().map(|info| &**info).eq(list), "{tree:?}");
         assert_eq!(tree.len(), list.len());
+
         for letter in b'a'..b'n' {
             let key = [letter];
             let found = list.iter().find(|info| info.region.range.contains(&key));
             assert_eq!(tree.find(&key).map(|info| &**info), found);
+
             let previous = found.and_then(|found| {
                 list.iter().find(|info| info.region.range.end == found.region.range.start)
             });
             let previous = previous.filter(|info| !info.region.range.end.is_empty());
             assert_eq!(tree.find_previous(&key).map(|info| &**info), previous);
+
             let range = KeyRange::new(vec![letter], vec![letter + 2]);
             let inside = list.iter().filter(|info| !info.region.range.intersect(&range).is_empty());
             assert!(tree.overlapping(&range).map(|info| &**info).eq(inside));
         }
+
         for store in (1..4).map(StoreId) {
             let on_store = |peer: &&Peer| peer.store_id == store;
             let has_peer =
                 |info: &&RegionInfo| info.region.peers.iter().any(|peer| peer.store_id == store);
             let is_led =
                 |info: &&RegionInfo| info.leader.is_some_and(|leader| leader.store_id == store);
+
             let expected = StoreRegions {
                 regions: list.iter().filter(has_peer).count() as u64,
                 leaders: list.iter().filter(is_led).count() as u64,

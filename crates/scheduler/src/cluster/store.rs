@@ -104,6 +104,7 @@ impl Store {
         let labels = (0..bytes.u32()?)
             .map(|_| Ok((bytes.text()?, bytes.text()?)))
             .collect::<Result<_, _>>()?;
+
         Ok(Store {
             id,
             address,

@@ -173,6 +173,7 @@ impl Meter {
         // Tolerate one lost heartbeat, but not an absurd interval.
         let expected = interval.clamp(Duration::from_secs(10), Duration::from_secs(60));
         self.overdue_at = now + 2 * expected + Duration::from_secs(2);
+
         let counts = self.pending.0.plus(counts);
         let interval = self.pending.1.saturating_add(interval);
         if interval < SAMPLE_MIN {
@@ -180,6 +181,7 @@ impl Meter {
             return false;
         }
         self.pending = Default::default();
+
         // A region reports only once after it goes quiet, so an empty sample ends the average.
         let kept = if counts == Traffic::default() {
             Duration::ZERO
@@ -195,7 +197,8 @@ impl Meter {
     /// Halves the rates if heartbeats are overdue. Returns whether the meter should be kept.
     fn decay(&mut self, now: Duration) -> bool {
         if now >= self.overdue_at {
-            (self.traffic, self.measured) = (self.traffic.times(0.5), Duration::ZERO);
+            self.traffic = self.traffic.times(0.5);
+            self.measured = Duration::ZERO;
         }
         now < self.overdue_at + DECAY_TIME
     }
@@ -274,6 +277,7 @@ impl Meters {
         if is_empty && !self.regions.contains_key(&report.region.id) {
             return;
         }
+
         self.update(report.region.id, |region| {
             let leader = report.leader.map(|leader| leader.store_id);
             // A new leader has not counted anything yet, which does not mean that traffic stopped.
@@ -281,6 +285,7 @@ impl Meters {
             region.leader = leader;
             region.stores.clear();
             region.stores.extend(report.region.peers.iter().map(|peer| peer.store_id));
+
             if has_counted && region.meter.record(counts, report.interval, now) {
                 for direction in Direction::ALL {
                     let degree = &mut region.degrees[direction as usize];
@@ -305,7 +310,8 @@ impl Meters {
         if self.regions.contains_key(&id) {
             self.update(id, |region| {
                 region.meter.traffic = region.meter.traffic.times(0.5);
-                (region.meter.measured, region.degrees) = (Duration::ZERO, [0; 2]);
+                region.meter.measured = Duration::ZERO;
+                region.degrees = [0; 2];
             });
         }
     }
@@ -330,6 +336,7 @@ impl Meters {
         }
         self.next_decay = now + DECAY_INTERVAL;
         self.stores.retain(|_, meter| meter.decay(now));
+
         let Meters { regions, totals, .. } = self;
         regions.retain(|_, region| {
             if now < region.meter.overdue_at {
@@ -341,6 +348,7 @@ impl Meters {
             totals.add(region, i64::from(is_kept));
             is_kept
         });
+
         totals.stores.retain(|_, heat| *heat != Heat::default());
     }
 

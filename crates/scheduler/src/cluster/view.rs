@@ -9,7 +9,7 @@
 
 use std::{cell::OnceCell, collections::BTreeMap, time::Duration};
 
-use types::{FeatureLevel, PeerRole, RegionId, ReplicaOverrides, StoreId, marks::mutant};
+use types::{FeatureLevel, Peer, PeerRole, RegionId, ReplicaOverrides, StoreId, marks::mutant};
 
 use super::{
     Cluster, Health, Heat, History, KnownStore, Liveness, Meters, RegionInfo, RegionTree,
@@ -71,6 +71,8 @@ impl<'a> ClusterView<'a> {
         };
         let mut loads: BTreeMap<StoreId, Load> =
             cluster.stores.iter().filter_map(current_load).collect();
+
+        // Count the running operators as if they had finished.
         for operator in operators.running() {
             if mutant!("balancers_ignore_running_operators") {
                 break;
@@ -79,13 +81,11 @@ impl<'a> ClusterView<'a> {
                 operator.add_influence(region, cluster.meters.heat(operator.region), &mut loads);
             }
         }
-        let config = health.config;
-        let regions = &cluster.regions;
-        let targets = OnceCell::new();
+
         ClusterView {
             health,
-            regions,
-            config,
+            regions: &cluster.regions,
+            config: health.config,
             max_replicas,
             overrides,
             level: cluster.level,
@@ -95,7 +95,7 @@ impl<'a> ClusterView<'a> {
             labels: &cluster.labels,
             operators,
             loads,
-            targets,
+            targets: OnceCell::new(),
         }
     }
 
@@ -165,14 +165,16 @@ impl<'a> ClusterView<'a> {
     ) -> bool {
         let (Some(leader), Some(reported_at)) = (region.leader, reported_at) else { return false };
         let peers = &region.region.peers;
-        self.health.now.saturating_sub(reported_at) <= self.config.region_heartbeat_timeout
+        let heartbeat_age = self.health.now.saturating_sub(reported_at);
+        let is_accounted_for = |peer: &Peer| {
+            self.health.state(peer.store_id).is_some() || self.health.is_lost(region, peer)
+        };
+        let voters = peers.iter().filter(|peer| peer.role != PeerRole::Learner);
+
+        heartbeat_age <= self.config.region_heartbeat_timeout
             && self.health.liveness(leader.store_id) == Liveness::Serving
-            && peers.iter().all(|peer| {
-                self.health.state(peer.store_id).is_some() || self.health.is_lost(region, peer)
-            })
-            && self
-                .health
-                .has_majority(region, peers.iter().filter(|peer| peer.role != PeerRole::Learner))
+            && peers.iter().all(is_accounted_for)
+            && self.health.has_majority(region, voters)
     }
 
     /// Returns whether the region is stable enough to move its peer off store `source`. The region

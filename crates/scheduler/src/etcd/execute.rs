@@ -36,7 +36,9 @@ pub(super) fn run(
         visits: 0,
     };
     let outcome = draft.txn(txn)?;
-    if DATA_BYTES_MAX.max(etcd.data_bytes) < draft.data_bytes {
+
+    // A transaction that adds no data succeeds even above the limit.
+    if draft.data_bytes > DATA_BYTES_MAX.max(etcd.data_bytes) {
         return Err(Rejection::NoSpace);
     }
     Ok((outcome, draft.mutations))
@@ -61,6 +63,7 @@ impl Draft<'_> {
         for compare in &txn.compares {
             succeeded = succeeded && self.holds(compare)?;
         }
+
         let branch = if succeeded { &txn.success } else { &txn.failure };
         let outcomes = branch.iter().map(|op| match op {
             Op::Range(range) => self.range(range),
@@ -87,13 +90,14 @@ impl Draft<'_> {
                 Relation::Greater => ordering.is_gt(),
             }
         };
+
         let kvs = self.with_views(self.scan(&Overlay::new(), keys), keys);
         self.visit(kvs.len())?;
-        Ok(if kvs.is_empty() {
-            !matches!(field, Field::Value(_)) && holds_for(&KeyValue::default())
-        } else {
-            kvs.iter().all(|kv| holds_for(kv))
-        })
+        if kvs.is_empty() {
+            // A missing key has zeros in its numeric fields, but no value.
+            return Ok(!matches!(field, Field::Value(_)) && holds_for(&KeyValue::default()));
+        }
+        Ok(kvs.iter().all(|kv| holds_for(kv)))
     }
 
     fn range(&mut self, range: &Range) -> Result<Outcome, Rejection> {
@@ -107,6 +111,7 @@ impl Draft<'_> {
         let mut kvs = self.with_views(kvs, &range.keys);
         let count = kvs.len();
         self.visit(count)?;
+
         kvs.retain(|kv| {
             !range.count_only
                 && range.created.contains(&kv.create_revision)
@@ -118,6 +123,7 @@ impl Draft<'_> {
         });
         let more = kvs.len() > range.limit;
         kvs.truncate(range.limit);
+
         if range.keys_only {
             for kv in &mut kvs {
                 *kv = Arc::new(KeyValue { value: Bytes::new(), ..KeyValue::clone(kv) });
@@ -141,13 +147,16 @@ impl Draft<'_> {
             Some(value) => Bytes::copy_from_slice(value),
             None => kept()?.value.clone(),
         };
+
         let key = Bytes::copy_from_slice(&put.key);
         let kv = KeyValue::after_put(prev, self.etcd.revision + 1, &key, &value, lease);
         self.data_bytes = self.data_bytes + kv.bytes() - prev.map_or(0, |prev| prev.bytes());
         self.written.insert(key.clone(), Some(Arc::new(kv)));
+
         // The record omits a kept value, so that the request's size bounds the record's size.
         let value = put.value.is_some().then_some(value);
         self.mutations.push(Mutation::Put { key, value, lease });
+
         let prev_kv = prev.filter(|_| put.prev_kv).cloned();
         self.respond_with(prev_kv.as_slice())?;
         Ok(Outcome::Put { revision: self.revision(), prev_kv })
@@ -157,6 +166,7 @@ impl Draft<'_> {
         let kvs = self.scan(&self.written, &delete.keys);
         let deleted = kvs.len();
         self.visit(deleted)?;
+
         for kv in &kvs {
             self.data_bytes -= kv.bytes();
             self.written.insert(kv.key.clone(), None);
@@ -164,6 +174,7 @@ impl Draft<'_> {
         if deleted > 0 {
             self.mutations.push(Mutation::Delete(delete.keys.clone()));
         }
+
         let prev_kvs = if delete.prev_kv { kvs } else { Vec::new() };
         self.respond_with(&prev_kvs)?;
         Ok(Outcome::Delete { revision: self.revision(), deleted, prev_kvs })
@@ -171,12 +182,13 @@ impl Draft<'_> {
 
     /// Returns the overlay that takes `keys` back to `revision`.
     fn rewind(&mut self, revision: Revision, keys: &Keys) -> Result<Overlay, Rejection> {
-        if self.etcd.revision < revision {
+        if revision > self.etcd.revision {
             return Err(Rejection::FutureRevision);
         }
         if revision < self.etcd.compacted {
             return Err(Rejection::Compacted);
         }
+
         let later = self.etcd.events_from(revision + 1);
         self.visit(later.len())?;
         let mut overlay = Overlay::new();

@@ -91,6 +91,7 @@ impl Scheduler {
             if scheduler.etcd.leases.len() >= LEASES_MAX {
                 return Err(Rejection::TooManyLeases);
             }
+
             let ttl_seconds = ttl_seconds.max(TTL_SECONDS_MIN);
             let owner = tenant.map(Into::into);
             scheduler.commit_etcd(Change::Grant { id, ttl_seconds, owner })?;

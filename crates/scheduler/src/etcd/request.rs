@@ -256,12 +256,15 @@ impl Txn {
     /// Returns the first problem that it finds.
     pub fn validate(&self) -> Result<(), Rejection> {
         self.check_branch_sizes(BRANCH_OPS_MAX)?;
+
         let ops = self.ops();
         let reads = self.reads();
         let writes = self.writes();
         if ops.len() + self.all_compares().count() > TXN_OPS_MAX {
             return Err(Rejection::TooManyNestedOps);
         }
+
+        // Check each key, and add up the sizes of all keys and values.
         let mut bytes = 0;
         for keys in reads.into_iter().chain(&writes) {
             if keys.start.is_empty() {
@@ -285,6 +288,7 @@ impl Txn {
         if bytes > REQUEST_BYTES_MAX {
             return Err(Rejection::RequestTooLarge);
         }
+
         if writes.iter().any(|keys| SafePointKey::selected_by(keys).is_some()) {
             return Err(Rejection::SafePointView);
         }
@@ -294,10 +298,12 @@ impl Txn {
     fn check_branch_sizes(&self, allowance: usize) -> Result<(), Rejection> {
         let used = self.compares.len().max(self.success.len()).max(self.failure.len());
         let rest = allowance.checked_sub(used).ok_or(Rejection::TooManyOps)?;
-        self.success.iter().chain(&self.failure).try_for_each(|op| match op {
-            Op::Txn(nested) => nested.check_branch_sizes(rest),
-            _ => Ok(()),
-        })
+        for op in self.success.iter().chain(&self.failure) {
+            if let Op::Txn(nested) = op {
+                nested.check_branch_sizes(rest)?;
+            }
+        }
+        Ok(())
     }
 
     /// Ensures that no execution changes a key twice, so that a key has one event per revision.

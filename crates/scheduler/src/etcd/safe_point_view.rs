@@ -74,6 +74,8 @@ impl Scheduler {
             }
         };
         let keys: BTreeSet<SafePointKey> = txn.reads().into_iter().filter_map(selected).collect();
+
+        // The lookup fails only before bootstrap, when there is no safe point to show.
         let view = |key: SafePointKey| {
             let state = self.gc_state_of(now, key.keyspace).ok()?;
             self.depends_on.etcd = self.depends_on.etcd.max(state.after);

@@ -141,7 +141,9 @@ impl Etcd {
         match *change {
             Change::Write { revision, ref mutations } if revision == current + 1 => {
                 self.revision = revision;
-                mutations.iter().try_for_each(|mutation| self.mutate(mutation))?;
+                for mutation in mutations {
+                    self.mutate(mutation)?;
+                }
             }
             Change::Grant { id, ttl_seconds, ref owner } => {
                 let is_valid = id != 0 && (1..=TTL_SECONDS_MAX).contains(&ttl_seconds);
@@ -158,6 +160,7 @@ impl Etcd {
                     self.delete(key);
                 }
             }
+
             Change::Compact { revision } if self.compacted < revision && revision <= current => {
                 self.compact(revision);
             }
@@ -165,6 +168,7 @@ impl Etcd {
                 self.revision = revision;
                 self.compact(revision);
             }
+
             Change::RestoreCompacted { revision } if revision <= current => {
                 self.compacted = revision;
             }
@@ -179,6 +183,7 @@ impl Etcd {
             {
                 self.push(event.clone());
             }
+
             _ => return Err(format!("an etcd record is out of order at revision {current}")),
         }
         Ok(())
@@ -192,6 +197,7 @@ impl Etcd {
             changes.push(Change::Skip { revision: self.revision });
             changes.push(Change::RestoreCompacted { revision: self.compacted });
         }
+
         changes.extend(self.leases.iter().map(|(&id, lease)| Change::Grant {
             id,
             ttl_seconds: lease.ttl_seconds,
@@ -243,9 +249,11 @@ impl Etcd {
         if events <= HISTORY_EVENTS_MAX && bytes <= HISTORY_BYTES_MAX {
             return None;
         }
+
         let dropped = self.history.iter().take_while(|event| {
             let is_over = events > HISTORY_EVENTS_MAX / 8 * 7 || bytes > HISTORY_BYTES_MAX / 8 * 7;
-            (events, bytes) = (events - 1, bytes - event.bytes());
+            events = events - 1;
+            bytes = bytes - event.bytes();
             is_over
         });
         let revision = (dropped.last()?.revision() + 1).min(self.revision);

@@ -105,12 +105,14 @@ impl Watchers {
         if watcher.next < 0 {
             return Err(Rejection::Compacted);
         }
+
         if id.is_some_and(|id| self.watchers.contains_key(&id)) {
             return Err(Rejection::DuplicateWatchId);
         }
         if self.watchers.len() >= STREAM_WATCHERS_MAX {
             return Err(Rejection::TooManyWatchers);
         }
+
         let id = id.unwrap_or_else(|| {
             while self.watchers.contains_key(&self.next_id) {
                 self.next_id += 1;
@@ -160,6 +162,7 @@ impl Watchers {
             if !(first..=last).contains(&watcher.next) {
                 continue;
             }
+
             let wanted = events.iter().filter(|event| watcher.wants(event)).map(|event| Event {
                 kv: event.kv.clone(),
                 prev_kv: event.prev_kv.clone().filter(|_| watcher.prev_kv),
@@ -170,6 +173,7 @@ impl Watchers {
                 return Some((id, Notification::Events(wanted)));
             }
         }
+
         self.changes = Changes::default();
         None
     }

@@ -39,11 +39,13 @@ impl Scheduler {
         let oldest_allowed_ms = now_seconds.saturating_sub(age_max.as_secs()) * 1000;
         let protectable_min =
             self.safe_points.txn(now_seconds).max(TimeStamp::compose(oldest_allowed_ms, 0));
+
         let mut id = barrier_id(client);
         let Some(oldest_ts) = oldest_ts else {
             let after = self.update_service_safe_point(now, &id, 0, TimeStamp::ZERO)?.after;
             return Ok(Response { value: protectable_min, after });
         };
+
         // A store of release 0.1.0 rejects a transaction that starts exactly at the safe point.
         let mut barrier_ts = TimeStamp(oldest_ts.0.saturating_sub(1)).max(protectable_min);
         let services = &self.safe_points.services;
@@ -57,6 +59,7 @@ impl Scheduler {
                 .get(&id[..])
                 .map_or(barrier_ts, |shared| barrier_ts.min(shared.safe_point));
         }
+
         let ttl_seconds = Self::CLIENT_BARRIER_TTL_SECONDS.cast_signed();
         let after = self.update_service_safe_point(now, &id, ttl_seconds, barrier_ts)?.after;
         Ok(Response { value: protectable_min, after })

@@ -112,7 +112,8 @@ impl Scheduler {
         state.keyspace = self.safe_points.own(keyspace);
         if let Some(id) = state.keyspace {
             let own = self.safe_points.keyspaces[&id];
-            (state.txn_safe_point, state.gc_safe_point) = (own.txn, own.gc);
+            state.txn_safe_point = own.txn;
+            state.gc_safe_point = own.gc;
         }
         let keyspace = state.keyspace;
         state.barriers.retain(|barrier| self.barrier_scope(&barrier.service).includes(keyspace));
@@ -134,6 +135,7 @@ impl Scheduler {
             barriers: Vec::new(),
         });
         let mut states: Vec<GcState> = [cluster].into_iter().chain(keyspaces).collect();
+
         for barrier in barriers {
             let at = match self.barrier_scope(&barrier.service) {
                 BarrierScope::Keyspace(id) => states.partition_point(|s| s.keyspace < Some(id)),
@@ -201,6 +203,7 @@ impl Scheduler {
                 }
             }
         }
+
         let keyspaces = self.safe_points.keyspaces.iter().map(|(id, own)| (*id, own.applied()));
         let value = SafePoints { cluster: self.safe_points.gc, keyspaces: keyspaces.collect() };
         Ok(self.gc_response(value))
@@ -210,24 +213,27 @@ impl Scheduler {
     /// returns an error.
     pub(crate) fn start_keyspace_gc(&mut self, id: u32, is_own: bool) -> Result<()> {
         let keyspaces = &self.safe_points.keyspaces;
-        match (is_own, keyspaces.contains_key(&id)) {
-            (false, true) => Err(Error::invalid(format!(
+        let has_safe_points = keyspaces.contains_key(&id);
+        if is_own == has_safe_points {
+            return Ok(());
+        }
+        if has_safe_points {
+            return Err(Error::invalid(format!(
                 "cannot create keyspace {id}: its data has its own GC safe point; add \
                  gc_management_type = keyspace_level to the config"
-            ))),
-            (true, false) => {
-                self.check_metadata_level("enable keyspace-level GC")?;
-                if keyspaces.len() >= KEYSPACES_MAX {
-                    return Err(Error::invalid(format!(
-                        "cannot enable keyspace-level GC: the limit is {KEYSPACES_MAX} keyspaces"
-                    )));
-                }
-                let inherited = self.safe_points.gc;
-                self.put_keyspace_gc(id, KeyspaceGc { inherited, ..KeyspaceGc::default() });
-                Ok(())
-            }
-            (true, true) | (false, false) => Ok(()),
+            )));
         }
+
+        self.check_metadata_level("enable keyspace-level GC")?;
+        if keyspaces.len() >= KEYSPACES_MAX {
+            return Err(Error::invalid(format!(
+                "cannot enable keyspace-level GC: the limit is {KEYSPACES_MAX} keyspaces"
+            )));
+        }
+
+        let inherited = self.safe_points.gc;
+        self.put_keyspace_gc(id, KeyspaceGc { inherited, ..KeyspaceGc::default() });
+        Ok(())
     }
 
     fn own_gc(&self, id: u32) -> Result<KeyspaceGc> {

@@ -83,6 +83,7 @@ impl Task {
             Task::Write(write) => return storage.write(&write).map(|()| TaskResult::default()),
             Task::Replace(state) => state,
         };
+
         let SnapshotTask { records, position, group, is_awaited } = *state;
         match &group {
             None => storage.put_snapshot(&records, position)?,
@@ -147,9 +148,10 @@ pub(super) struct Checkpoint {
     /// The snapshot's Raft metadata. Set once the entry at `index` is applied.
     meta: Option<SnapshotMeta>,
     reasons: CheckpointReasons,
-    /// Tracks stalls, as the commit index at the last tick and the number of ticks for which that
-    /// index has not advanced.
-    stall: (u64, u32),
+    /// The commit index at the last tick.
+    last_committed: u64,
+    /// The number of consecutive ticks in which an awaited checkpoint made no progress.
+    stalled_ticks: u32,
 }
 
 impl Replicated {
@@ -165,6 +167,7 @@ impl Replicated {
         if let Some(task) = self.take_checkpoint() {
             return Ok(Some(task));
         }
+
         self.propose();
         self.maybe_start_checkpoint();
         self.drain_ready(now)?;
@@ -174,11 +177,14 @@ impl Replicated {
         let Some(mut unpersisted) = self.unpersisted.take() else {
             return Ok(self.take_checkpoint());
         };
+
         let log = self.node.storage();
         let task = match (unpersisted.records.take(), &unpersisted.installed) {
             (Some(batch), _) => Task::Append(batch),
             (None, None) => {
-                Task::Write(log.after(unpersisted.from.map_or(u64::MAX, |from| from - 1)))
+                // Without new entries, only the hard state is written.
+                let last_written = unpersisted.from.map_or(u64::MAX, |from| from - 1);
+                Task::Write(log.after(last_written))
             }
             (None, Some(Installed { meta, records, position })) => {
                 Task::Replace(Box::new(SnapshotTask {
@@ -189,6 +195,7 @@ impl Replicated {
                 }))
             }
         };
+
         self.in_flight = Some(InFlight::Readies(unpersisted));
         Ok(Some(task))
     }
@@ -247,9 +254,12 @@ impl Replicated {
         if !must_sync && ready.messages_after_persist.is_empty() {
             return Ok(());
         }
+
+        // Combine this `Ready` with the earlier ones, so that one write persists them all.
         let unpersisted = self.unpersisted.get_or_insert_default();
         if installed.is_some() {
-            (unpersisted.installed, unpersisted.from) = (installed, None);
+            unpersisted.installed = installed;
+            unpersisted.from = None;
         }
         unpersisted.number = number;
         unpersisted.must_write |= must_sync && !self.is_standalone;
@@ -267,8 +277,9 @@ impl Replicated {
         let needs_no_disk = |unpersisted: &mut Unpersisted| {
             !unpersisted.must_write && unpersisted.records.is_none()
         };
-        let unpersisted = self.unpersisted.take_if(needs_no_disk);
-        unpersisted.map(|unpersisted| self.mark_persisted(unpersisted)).is_some()
+        let Some(unpersisted) = self.unpersisted.take_if(needs_no_disk) else { return false };
+        self.mark_persisted(unpersisted);
+        true
     }
 
     fn mark_persisted(&mut self, unpersisted: Unpersisted) {
@@ -285,6 +296,7 @@ impl Replicated {
         if self.batch.is_empty() || !can_propose {
             return;
         }
+
         let end = self.batch.end();
         let batch = std::mem::replace(&mut self.batch, Batch::new(end));
         let data = if self.is_standalone {
@@ -293,6 +305,7 @@ impl Replicated {
         } else {
             batch.into_data().into()
         };
+
         let (index, _) =
             self.node.propose(data).expect("the leader should accept proposals of any size");
         self.proposed.push_back((index, end));
@@ -308,8 +321,10 @@ impl Replicated {
         {
             return;
         }
+
         sometimes!("group: a checkpoint replaces the log");
         let (applied, term) = self.applied;
+        // A serving leader's state already includes all entries that it has proposed.
         let index = if self.is_serving() { self.node.last_index() } else { applied };
         let current_meta = SnapshotMeta { index, term, conf: self.node.conf().clone() };
         self.checkpoint = Some(Checkpoint {
@@ -319,7 +334,8 @@ impl Replicated {
             meta: (index == applied || mutant!("checkpoint_includes_uncommitted_records"))
                 .then_some(current_meta),
             reasons: std::mem::take(&mut self.checkpoint_reasons),
-            stall: (self.node.committed(), 0),
+            last_committed: self.node.committed(),
+            stalled_ticks: 0,
         });
     }
 
@@ -332,10 +348,13 @@ impl Replicated {
         let is_awaited = checkpoint.reasons.is_awaited
             || self.checkpoint_reasons.is_awaited
             || self.node.storage().is_snapshot_requested();
-        let (last, ticks) = checkpoint.stall;
-        let is_stuck = is_awaited && checkpoint.meta.is_none() && last == committed;
-        checkpoint.stall = (committed, if is_stuck { ticks + 1 } else { 0 });
-        if checkpoint.stall.1 >= SCHEDULER_ELECTION_TICKS {
+
+        let is_stuck =
+            is_awaited && checkpoint.meta.is_none() && checkpoint.last_committed == committed;
+        checkpoint.last_committed = committed;
+        checkpoint.stalled_ticks = if is_stuck { checkpoint.stalled_ticks + 1 } else { 0 };
+
+        if checkpoint.stalled_ticks >= SCHEDULER_ELECTION_TICKS {
             sometimes!("group: the leader steps down to unblock a snapshot");
             self.needs_reload = true;
         }
@@ -352,6 +371,7 @@ impl Replicated {
             let conf = self.node.conf().clone();
             checkpoint.meta = Some(SnapshotMeta { index, term, conf });
         }
+
         let retained_bytes = if self.is_standalone { 0 } else { SCHEDULER_LOG_BYTES_KEPT };
         // Keep the entries after the checkpoint, because they are rewritten to the new log file.
         let needed = self.checkpoint.as_ref().map_or(u64::MAX, |checkpoint| checkpoint.index);
@@ -364,6 +384,7 @@ impl Replicated {
         let checkpoint = self.checkpoint.take_if(|checkpoint| checkpoint.meta.is_some())?;
         let Checkpoint { records, position, reasons, meta, .. } = checkpoint;
         let meta = meta?;
+
         let converts_to_group = reasons.converts_to_group;
         let group = (!self.is_standalone || converts_to_group)
             .then(|| (meta.clone(), self.node.storage().after(meta.index)));

@@ -20,18 +20,21 @@ impl Replicated {
         if self.process_state.records_events {
             self.scheduler.record_events();
         }
+
         let mut schedule = self.settings.schedule.clone();
         (self.settings.apply_settings)(&mut schedule, self.scheduler.settings());
         self.scheduler.set_schedule_config(schedule);
         self.scheduler.set_rng(self.settings.rng.fork());
+
         if self.settings.recover_from_stores && !self.process_state.is_log_current {
             self.scheduler.start_id_tso_recovery(now);
         }
+
         // Record this member's address in case it has changed. `maintain_members` normally does
         // this on Raft ticks, but the sole member of a group gets no Raft ticks once it is the
         // leader.
         if self.scheduler.members().contains_key(&self.settings.member.id) {
-            let _ = self.put_member(self.local_member());
+            self.record_local_member();
         }
         self.drain_outbox();
     }
@@ -46,6 +49,7 @@ impl Replicated {
         let is_log_current =
             self.process_state.is_log_current || self.scheduler.check_recovered().is_ok();
         let process_state = ProcessState { is_log_current, ..self.process_state };
+
         let events = self.scheduler.take_events();
         *self = Replicated::init(persisted, self.settings.clone(), now, Some(process_state))?;
         self.scheduler.restore_events(events);

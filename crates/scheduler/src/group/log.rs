@@ -41,7 +41,8 @@ impl Log {
     pub(super) fn reset_to_snapshot(&mut self, meta: SnapshotMeta) {
         let applied = self.entries.apply_snapshot(Snapshot { meta, data: Default::default() });
         applied.expect("an installed snapshot should be newer than the log");
-        (self.bytes, self.snapshot) = (0, None);
+        self.bytes = 0;
+        self.snapshot = None;
     }
 
     pub(super) fn set_hard_state(&mut self, hard_state: HardState) {
@@ -53,7 +54,7 @@ impl Log {
     pub(super) fn append(&mut self, entries: Vec<Entry>) {
         let Some(first) = entries.first().map(|entry| entry.index) else { return };
         if first <= self.entries.last_index() {
-            let replaced = self.entries.log().filter(|entry| first <= entry.index);
+            let replaced = self.entries.log().filter(|entry| entry.index >= first);
             self.bytes -= replaced.map(Entry::cost).sum::<usize>();
         }
         self.bytes += entries.iter().map(Entry::cost).sum::<usize>();
@@ -62,7 +63,7 @@ impl Log {
 
     /// Returns the hard state and all entries after `index`, for writing to disk.
     pub(super) fn after(&self, index: u64) -> Write {
-        let entries = self.entries.log().filter(|entry| index < entry.index);
+        let entries = self.entries.log().filter(|entry| entry.index > index);
         Write { hard_state: self.entries.hard_state(), entries: entries.cloned().collect() }
     }
 
@@ -72,14 +73,17 @@ impl Log {
         if self.bytes <= retained_bytes {
             return;
         }
+
         let mut remaining = self.bytes;
         let mut last = 0;
         for entry in self.entries.log().take_while(|entry| entry.index <= index) {
             if remaining <= retained_bytes {
                 break;
             }
-            (remaining, last) = (remaining - entry.cost(), entry.index);
+            remaining -= entry.cost();
+            last = entry.index;
         }
+
         if last > 0 {
             self.entries.compact(last).expect("the compaction index should be in the log");
             self.bytes = remaining;
@@ -137,7 +141,7 @@ impl Storage for Log {
     /// include `to`.
     fn snapshot(&self, request_index: u64, to: u64) -> Result<Snapshot, StorageError> {
         let is_usable = |snapshot: &&Snapshot| {
-            request_index <= snapshot.meta.index && snapshot.meta.conf.contains(to)
+            snapshot.meta.index >= request_index && snapshot.meta.conf.contains(to)
         };
         match self.snapshot.as_ref().filter(is_usable) {
             Some(snapshot) => Ok(snapshot.clone()),

@@ -74,6 +74,8 @@ impl Replicated {
     /// level is too low.
     pub fn add_member(&mut self, now: Now, name: &str, address: &str) -> Result<Response<Member>> {
         self.check_serving()?;
+
+        // Find a member with the same address or, failing that, with the same name.
         let local = self.local_member();
         let known = self.scheduler.members().values().chain([&local]);
         let known = known.filter(|known| known.address == address || known.name == name);
@@ -91,16 +93,19 @@ impl Replicated {
             let _ = self.remove_member(now, known.id)?;
             return Err(CONF_CHANGE_PENDING);
         }
+
         if self.learners().any(|learner| !self.has_caught_up(&learner)) {
             return Err(Error::Busy { reason: "another member is still joining" });
         }
         self.prepare_group()?;
+
         let mut id = self.scheduler.alloc_id(1)?.value.first;
         // The first member's ID did not come from the allocator, so skip IDs that are already used.
         while self.node.conf().contains(id) || self.scheduler.is_member_removed(id) {
             id = self.scheduler.alloc_id(1)?.value.first;
         }
         self.drain_outbox();
+
         let name = if name.is_empty() { format!("tinykv-{id}") } else { name.to_owned() };
         let member = Member { id, name, address: address.to_owned() };
         self.propose_member_change(
@@ -150,6 +155,12 @@ impl Replicated {
         Ok(self.scheduler.cluster_response(()))
     }
 
+    /// Records this member's own name and address, if it is serving.
+    pub(super) fn record_local_member(&mut self) {
+        // The only error is `NotLeader`, and no client waits for the response.
+        let _ = self.put_member(self.local_member());
+    }
+
     /// Returns this member's identity as it should be replicated. To keep names unique, an already
     /// registered name takes precedence over the configured name.
     pub(super) fn local_member(&self) -> Member {
@@ -171,11 +182,12 @@ impl Replicated {
         if !conf.contains(id) || self.is_standalone {
             return Err(Error::invalid(format!("scheduler member {id} not found")));
         }
+
         let remaining: Vec<u64> =
             conf.voters.iter().copied().filter(|&voter| voter != id).collect();
         let unreachable: Vec<u64> =
             remaining.iter().copied().filter(|&voter| self.is_unreachable(voter)).collect();
-        if remaining.len() <= 2 * unreachable.len() {
+        if 2 * unreachable.len() >= remaining.len() {
             return Err(Error::invalid(format!(
                 "cannot remove scheduler member {id}: the remaining voters would have no quorum \
                  ({} remaining, {} unreachable)",
@@ -183,11 +195,14 @@ impl Replicated {
                 unreachable.len()
             )));
         }
+
+        // The leader does not remove itself. The caller retries with the next leader.
         if id == self.node.id() {
             self.node.transfer_leader_to_any(unreachable);
             self.drain_ready(now)?;
             return Err(CONF_CHANGE_PENDING);
         }
+
         self.propose_member_change(ConfChangeKind::Remove, id, Some(Record::MemberRemoved { id }))?;
         self.drain_ready(now)?;
         Ok(Response { value: (), after: self.scheduler.position() })
@@ -202,6 +217,7 @@ impl Replicated {
     /// there is no other voter.
     pub fn transfer_leader(&mut self, now: Now, to: Option<u64>) -> Result<()> {
         self.check_serving()?;
+
         let has_no_voter_target = match to {
             Some(to) => self.node.conf().is_learner(to),
             None => self.voters() == [self.node.id()],
@@ -215,6 +231,7 @@ impl Replicated {
                 self.node.id()
             )));
         }
+
         match to {
             Some(to) => self.node.transfer_leader(to).map_err(|_| {
                 Error::invalid(format!(
@@ -268,15 +285,15 @@ impl Replicated {
 
     /// Returns the last promotion, unless a quorum has persisted a commit index that covers it.
     fn unconfirmed_promotion(&self) -> Option<Promotion> {
-        self.promotion.filter(|promotion| {
-            !self.node.is_quorum(|voter| {
-                voter == self.node.id()
-                    || self
-                        .node
-                        .peers()
-                        .any(|peer| peer.id == voter && promotion.index <= peer.committed)
-            })
-        })
+        let promotion = self.promotion?;
+        let knows_commit = |voter| {
+            voter == self.node.id()
+                || self
+                    .node
+                    .peers()
+                    .any(|peer| peer.id == voter && peer.committed >= promotion.index)
+        };
+        if self.node.is_quorum(knows_commit) { None } else { Some(promotion) }
     }
 
     /// Runs the leader's per-tick membership maintenance, such as promoting learners and dropping a
@@ -285,6 +302,7 @@ impl Replicated {
         if !self.is_serving() || self.is_standalone {
             return;
         }
+
         self.unblock_checkpoint();
         if self.node.has_failed_transfer() {
             // After a failed leader transfer, this leader has no lease for the rest of its term and
@@ -293,11 +311,15 @@ impl Replicated {
             self.needs_reload = true;
             return;
         }
-        let _ = self.put_member(self.local_member());
+        self.record_local_member();
+
+        // Ask the followers for their commit index until a quorum confirms the last promotion.
         self.promotion = self.unconfirmed_promotion();
         if let Some(promotion) = self.promotion {
             self.node.probe_commit(promotion.index);
         }
+
+        // Promote one learner. A rejected proposal is repeated on a later tick.
         let caught_up: Vec<u64> = self
             .learners()
             .filter(|learner| self.has_caught_up(learner))
@@ -309,8 +331,10 @@ impl Replicated {
         {
             sometimes!("group: a learner is promoted to voter");
         }
+
+        // Free the cached snapshot once every member has reached it.
         let snapshot = self.node.storage().snapshot_index();
-        if snapshot.is_some_and(|index| self.node.peers().all(|peer| index <= peer.matched)) {
+        if snapshot.is_some_and(|index| self.node.peers().all(|peer| peer.matched >= index)) {
             self.node.storage_mut().drop_snapshot();
         }
     }
@@ -346,12 +370,14 @@ impl Replicated {
         id: u64,
         record: Option<Record>,
     ) -> Result<()> {
+        // Earlier records must precede the conf change in the log.
         self.propose();
         if !self.batch.is_empty() {
             return Err(CONF_CHANGE_PENDING);
         }
+
         let mut records = Batch::new(self.scheduler.position());
-        for record in &record {
+        if let Some(record) = &record {
             records.push(record);
         }
         let context = if records.is_empty() { Vec::new() } else { records.into_data() };
@@ -363,6 +389,7 @@ impl Replicated {
             Err(ProposeError::ConfChangeInvalid(reason)) => return Err(Error::invalid(reason)),
             Err(_) => return Err(CONF_CHANGE_PENDING),
         };
+
         if let Some(record) = record {
             self.scheduler.commit(record);
             // The record has already been proposed in the conf change's context.

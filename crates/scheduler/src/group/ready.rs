@@ -46,6 +46,7 @@ impl Replicated {
         if self.role == Role::Elected && mutant!("leader_serves_before_catch_up") {
             self.start_serving(now);
         }
+
         self.messages.append(&mut ready.messages);
         let committed = std::mem::take(&mut ready.committed);
         self.queue(ready)?;
@@ -64,12 +65,15 @@ impl Replicated {
         let state = state.map_err(|error| {
             inconsistent(format!("member {} cannot install a snapshot: {error}", self.node.id()))
         })?;
+
         if state.cluster_id() != self.cluster_id() {
             let expected = self.cluster_id();
             let found = state.cluster_id();
             return Err(Error::ClusterMismatch { expected, found });
         }
-        (self.scheduler, self.committed) = (state, position);
+
+        self.scheduler = state;
+        self.committed = position;
         self.checkpoint = None;
         self.applied = (snapshot.meta.index, snapshot.meta.term);
         self.node.storage_mut().reset_to_snapshot(snapshot.meta.clone());
@@ -94,18 +98,9 @@ impl Replicated {
             }
         };
         if !is_serving_leader && !encoded_records.is_empty() {
-            for record in decode_records(&encoded_records).map_err(|error| decode_error(&error))? {
-                self.scheduler.apply_committed(&record, now).map_err(|error| {
-                    inconsistent(format!(
-                        "member {} cannot apply entry {}: {error}",
-                        self.node.id(),
-                        entry.index
-                    ))
-                })?;
-                self.observe_record(&record, entry.index);
-                self.maybe_request_snapshot(&record);
-            }
+            self.apply_records(&encoded_records, entry.index, now)?;
         }
+
         self.node.applied(entry.index);
         self.applied = (entry.index, entry.term);
         if is_serving_leader {
@@ -117,10 +112,25 @@ impl Replicated {
         } else {
             self.committed = self.scheduler.position();
         }
+
+        // An entry of its own term proves that a new leader has applied all committed records.
         if self.role == Role::Elected && entry.term == self.node.term() {
             self.start_serving(now);
         }
         self.on_entry_applied(entry);
+        Ok(())
+    }
+
+    /// Applies the records of the committed entry at `index`.
+    fn apply_records(&mut self, encoded: &[u8], index: u64, now: Now) -> Result<()> {
+        for record in decode_records(encoded).map_err(|error| decode_error(&error))? {
+            self.scheduler.apply_committed(&record, now).map_err(|error| {
+                let member = self.node.id();
+                inconsistent(format!("member {member} cannot apply entry {index}: {error}"))
+            })?;
+            self.observe_record(&record, index);
+            self.maybe_request_snapshot(&record);
+        }
         Ok(())
     }
 

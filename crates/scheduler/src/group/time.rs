@@ -48,7 +48,8 @@ impl Ticks {
         if now < self.due {
             return false;
         }
-        let is_very_late = self.due + SCHEDULER_TICK <= now;
+
+        let is_very_late = now >= self.due + SCHEDULER_TICK;
         self.due = SCHEDULER_TICK + if is_very_late { now } else { self.due };
         if self.started.len() > SCHEDULER_ELECTION_TICKS as usize {
             self.started.pop_front();
@@ -95,6 +96,7 @@ mod tests {
         let mut now = Duration::ZERO;
         let mut ticks = Ticks::new(now);
         let mut started = Vec::new();
+
         for _ in 0..10_000 {
             now += match rng.range(0..20) {
                 0 => Duration::from_millis(rng.range(0..1000)),
@@ -104,6 +106,7 @@ mod tests {
                 started.push(now);
             }
         }
+
         for window in started.windows(SCHEDULER_ELECTION_TICKS as usize) {
             assert!(window[window.len() - 1] - window[0] >= SCHEDULER_TICK * LEASE_TICKS);
         }

@@ -134,10 +134,12 @@ fn copied_store_is_rejected_and_original_continues() {
     start(&mut scheduler, 2, "b", &mut original).unwrap();
     let mut copy = original.clone();
     start(&mut scheduler, 2, "b", &mut original).unwrap();
+
     for _ in 0..3 {
         let rejected = start(&mut scheduler, 2, "c", &mut copy).unwrap_err();
         assert!(matches!(rejected, Error::OutdatedData { id: StoreId(2) }), "{rejected}");
     }
+
     // A fresh copy has the latest incarnation, but is rejected because the original is running.
     let mut copy = join_request(2, "c", Some(&original));
     copy.probe.is_duplicate = true;
@@ -147,6 +149,7 @@ fn copied_store_is_rejected_and_original_continues() {
         "store 2 is already running at b: this process was started on a copy of its data"
     );
     assert_eq!(scheduler.get_store(StoreId(2)).unwrap().value.store.address, "b");
+
     let mut scheduler = restarted(&scheduler);
     start(&mut scheduler, 2, "b", &mut original).unwrap();
 }
@@ -173,9 +176,11 @@ fn restored_scheduler_adopts_level_and_incarnation_from_stores() {
     let mut data = RegistrationState::default();
     start(&mut scheduler, 1, "a", &mut data).unwrap();
     let newer_backup = restarted(&scheduler);
+
     for _ in 0..3 {
         start(&mut scheduler, 1, "a", &mut data).unwrap();
     }
+
     for mut restored in [older_backup, newer_backup] {
         let _ = restored
             .renew_registration(StoreId(1), FeatureLevel::NEWEST, Some(data.clone()))

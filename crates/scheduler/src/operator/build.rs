@@ -53,6 +53,7 @@ pub(crate) fn build(
     if region.is_joint() && !matches!(plan.change, Change::LeaveJoint) {
         return None;
     }
+
     match plan.change {
         Change::Add { store } => {
             let peer = new_peer(region, store, new_peer_id)?;
@@ -83,21 +84,7 @@ pub(crate) fn build(
             let voter = peer_on(to).filter(|peer| peer.role != PeerRole::Learner);
             (voter.is_some() && from != to).then(|| vec![Step::TransferLeader { from, to }])
         }
-        Change::LeaveJoint => {
-            let peers_with_role =
-                |role| region.region.peers.iter().filter(move |peer| peer.role == role);
-            let mut steps = Vec::new();
-            let demoting = peers_with_role(PeerRole::DemotingVoter);
-            if let Some(leader) = demoting.map(|peer| peer.store_id).find(|&s| region.is_led_by(s))
-            {
-                sometimes!("the leader is a demoting voter in a joint configuration");
-                let to = view.best_leader(region, leader)?;
-                steps.push(Step::TransferLeader { from: leader, to });
-            }
-            let peers = region.region.peers.iter().filter(|peer| is_joint(peer.role)).count();
-            steps.push(Step::LeaveJoint { peers: peers as u64 });
-            Some(steps)
-        }
+        Change::LeaveJoint => leave_joint(region, view),
         Change::Split { ref keys } => {
             let inside = |key: &types::Bytes| {
                 region.region.range.contains(key) && region.region.range.start != key
@@ -144,6 +131,23 @@ fn stores_of(region: &RegionInfo) -> impl Iterator<Item = StoreId> {
     region.region.peers.iter().map(|peer| peer.store_id)
 }
 
+/// Builds the steps that leave a joint configuration. A leader that would be demoted transfers its
+/// leadership first.
+fn leave_joint(region: &RegionInfo, view: &ClusterView<'_>) -> Option<Vec<Step>> {
+    let mut steps = Vec::new();
+    let is_demoting_leader =
+        |peer: &&Peer| peer.role == PeerRole::DemotingVoter && region.is_led_by(peer.store_id);
+    if let Some(leader) = region.region.peers.iter().find(is_demoting_leader) {
+        sometimes!("the leader is a demoting voter in a joint configuration");
+        let to = view.best_leader(region, leader.store_id)?;
+        steps.push(Step::TransferLeader { from: leader.store_id, to });
+    }
+
+    let peers = region.region.peers.iter().filter(|peer| is_joint(peer.role)).count();
+    steps.push(Step::LeaveJoint { peers: peers as u64 });
+    Some(steps)
+}
+
 /// Builds the steps that replace voters one after another, and then transfer leadership.
 fn relocate(
     region: &RegionInfo,
@@ -155,6 +159,7 @@ fn relocate(
     // The region as it will be after the steps so far.
     let mut region = region.clone();
     let mut steps = Vec::new();
+
     for ((from, to), id) in moves.into_iter().zip(first_peer_id.0..) {
         let peer = new_peer(&region, to, PeerId(id))?;
         let replacement = replace(&region, view, from, to, peer.id)?;
@@ -167,6 +172,7 @@ fn relocate(
         }
         steps.extend(replacement);
     }
+
     if let Some(to) = leader.filter(|&to| !region.is_led_by(to)) {
         region.region.peer_on(to)?;
         steps.push(Step::TransferLeader { from: region.leader?.store_id, to });
@@ -174,6 +180,7 @@ fn relocate(
     Some(steps)
 }
 
+/// Builds the steps that move the voter on store `from` to store `to`.
 fn replace(
     region: &RegionInfo,
     view: &ClusterView<'_>,
@@ -185,6 +192,8 @@ fn replace(
     if from == to || old.role != PeerRole::Voter {
         return None;
     }
+
+    // Add the new peer, unless the target store already has a learner.
     let mut steps = Vec::new();
     let style = view.config.change_style;
     let promote = match region.region.peer_on(to) {
@@ -199,6 +208,7 @@ fn replace(
             peer
         }
     };
+
     let is_leader = region.is_led_by(from) && !mutant!("leaders_are_removed");
     // Prefer an existing voter as the transferee, because the new voter cannot take over until it
     // has caught up.
@@ -207,27 +217,38 @@ fn replace(
     let is_source_down =
         view.health.is_lost(region, &old) || view.health.liveness(from) != Liveness::Serving;
     let remove = Step::RemovePeer { peer: old };
+
     match style {
         ChangeStyle::Joint => {
-            steps.extend(next_leader.filter(|_| is_leader).map(transfer));
+            if is_leader && let Some(next_leader) = next_leader {
+                steps.push(transfer(next_leader));
+            }
             steps.push(Step::EnterJoint { promote, demote: old });
-            steps.extend((is_leader && next_leader.is_none()).then(|| transfer(to)));
+            // Without another healthy voter, the new peer takes over in the joint configuration.
+            if is_leader && next_leader.is_none() {
+                steps.push(transfer(to));
+            }
             steps.push(Step::LeaveJoint { peers: 2 });
             steps.push(remove);
         }
         ChangeStyle::OneByOne => {
             steps.push(Step::PromoteLearner { peer: promote });
-            steps.extend(is_leader.then(|| transfer(next_leader.unwrap_or(to))));
+            if is_leader {
+                steps.push(transfer(next_leader.unwrap_or(to)));
+            }
             steps.push(remove);
         }
         // Remove the down voter first. If the new voter were added first, the down voter and the
         // empty new voter together could cost the region its quorum.
         ChangeStyle::Direct if is_source_down => steps.insert(0, remove),
         ChangeStyle::Direct => {
-            steps.extend(is_leader.then(|| transfer(next_leader.unwrap_or(to))));
+            if is_leader {
+                steps.push(transfer(next_leader.unwrap_or(to)));
+            }
             steps.push(remove);
         }
     }
+
     if mutant!("move_removes_peer_before_adding") {
         let index = steps.iter().position(|step| matches!(step, Step::RemovePeer { .. }))?;
         let remove = steps.remove(index);

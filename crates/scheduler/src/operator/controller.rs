@@ -103,6 +103,7 @@ impl Operators {
             Class::Hot => config.hot_region_schedule_limit,
             Class::Scatter => SCATTERS_MAX,
         };
+
         // The two operators of a merge count as one.
         let counts = |operator: &&Operator| {
             operator.class() == class
@@ -141,10 +142,12 @@ impl Operators {
                 self.finish(id, Status::Replaced, now);
             }
         }
+
         for operator in operators.iter().filter(|operator| !operator.only_awaits_merge()) {
             self.recorder.record(now, || Event::Operator(operator.info(Status::Running)));
         }
         self.running.extend(operators.into_iter().map(|operator| (operator.region, operator)));
+
         for region in ids.into_iter().filter_map(|id| regions.get(id)) {
             if let Some((step, after)) = self.on_heartbeat(region, regions, health, now) {
                 self.push(step, after);
@@ -174,6 +177,7 @@ impl Operators {
         let operator = self.running.get_mut(&region.region.id)?;
         // Drop any queued step, since it was based on an older heartbeat.
         self.outbox.steps.remove(&region.region.id);
+
         let leader = region.leader?;
         let instruction = match operator.advance(region, health) {
             Progress::Dispatch(instruction) => instruction,
@@ -184,6 +188,7 @@ impl Operators {
                 return None;
             }
         };
+
         let operator = self.running.get_mut(&region.region.id)?;
         operator.next_push = now + PUSH_INTERVAL;
         let step = DispatchedStep {
@@ -210,6 +215,7 @@ impl Operators {
             self.running.get_mut(&left)?.next_push = now;
             return None;
         }
+
         let source = regions.get(right)?;
         match self.running.get_mut(&right)?.advance(source, health) {
             Progress::ReadyToMerge => Some(Instruction::Merge { source: source.region.clone() }),
@@ -225,6 +231,7 @@ impl Operators {
     pub(crate) fn on_tick(&mut self, regions: &RegionTree, health: &Health<'_>, now: Duration) {
         self.finished.retain(|_, (_, end)| now.saturating_sub(*end) < OPERATOR_RECORD_TTL);
         self.dequeue(health.config, now);
+
         let is_due = |operator: &&Operator| {
             now >= operator.next_push
                 || self.is_timed_out(operator, now)
@@ -232,6 +239,7 @@ impl Operators {
         };
         let due = self.running.values().filter(is_due);
         let due: Vec<RegionId> = due.map(|operator| operator.region).collect();
+
         for id in due {
             // The operator may have ended together with the other operator of its merge.
             let Some(operator) = self.running.get_mut(&id) else { continue };
@@ -241,6 +249,7 @@ impl Operators {
                 self.finish(id, Status::Canceled("the region no longer exists"), now);
                 continue;
             };
+
             if is_timed_out {
                 sometimes!("an operator times out");
                 self.finish(id, Status::Timeout, now);
@@ -264,13 +273,16 @@ impl Operators {
         for store in started.flat_map(Operator::stores_to_fill) {
             *adding.entry(store).or_default() += 1;
         }
+
         let limit = config.store_add_limit.div_ceil(2);
         for operator in self.running.values_mut().filter(|operator| operator.is_queued) {
             if operator.stores_to_fill().all(|store| *adding.entry(store).or_default() < limit) {
                 for store in operator.stores_to_fill() {
                     *adding.entry(store).or_default() += 1;
                 }
-                (operator.is_queued, operator.started, operator.next_push) = (false, now, now);
+                operator.is_queued = false;
+                operator.started = now;
+                operator.next_push = now;
             }
         }
     }
@@ -299,6 +311,7 @@ impl Operators {
             self.recorder.record(now, || Event::Operator(operator.info(status)));
         }
         self.finished.insert(region, (operator.info(status), now));
+
         if let Some(partner) = operator.partner().and_then(|id| self.running.get_mut(&id))
             && partner.partner() == Some(region)
             && !mutant!("merge_operator_outlives_its_pair")

@@ -109,7 +109,7 @@ impl Step {
                     && !matches!(role(demote), Some(PeerRole::Voter | PeerRole::IncomingVoter))
             }
             Step::LeaveJoint { .. } => !region.is_joint(),
-            Step::Split { .. } => initial_epoch.version < region.region.epoch.version,
+            Step::Split { .. } => region.region.epoch.version > initial_epoch.version,
             Step::Merge { left, boundary, .. } => {
                 region.region.id == *left && region.region.range.contains(boundary)
             }
@@ -143,115 +143,18 @@ impl Step {
         region: &RegionInfo,
         health: &Health<'_>,
     ) -> Precondition {
-        let peers = &region.region.peers;
-        let voters = || peers.iter().filter(|peer| peer.role != PeerRole::Learner);
-        let known = |peer: &Peer| peer_by_id(region, peer.id);
         match self {
-            Step::AddLearner { peer } | Step::AddPeer { peer } => {
-                if known(peer).is_some() {
-                    // The peer exists and is catching up. Stop waiting if its store is down.
-                    return match health.liveness(peer.store_id) {
-                        Liveness::Down => Precondition::Failed("the new peer's store is down"),
-                        Liveness::Disconnected | Liveness::Serving => Precondition::Wait,
-                    };
-                }
-                if region.region.peer_on(peer.store_id).is_some() {
-                    return Precondition::Failed(
-                        "the target store already has a peer of this region",
-                    );
-                }
-                if !health.is_serving(peer.store_id) {
-                    return Precondition::Failed("the new peer's store is not serving");
-                }
-                let new_voters = voters().chain([peer]);
-                match self {
-                    Step::AddPeer { .. }
-                        if !has_quorum_without(health, region, new_voters, peer) =>
-                    {
-                        Precondition::Wait
-                    }
-                    _ => Precondition::Met,
-                }
-            }
-            Step::PromoteLearner { peer } => {
-                let Some(learner) = known(peer) else {
-                    return Precondition::Failed("the learner no longer exists");
-                };
-                check_promotion(region, health, learner, voters().chain([learner]))
-            }
+            Step::AddLearner { peer } => check_add_learner(region, health, peer),
+            Step::AddPeer { peer } => check_add_voter(region, health, peer),
+            Step::PromoteLearner { peer } => check_promote_learner(region, health, peer),
             Step::EnterJoint { promote, demote } => {
-                let Some(learner) = known(promote) else {
-                    return Precondition::Failed("the learner no longer exists");
-                };
-                if known(demote).is_none_or(|voter| voter.role != PeerRole::Voter) {
-                    return Precondition::Failed("the peer to demote is no longer a voter");
-                }
-                let resulting_voters =
-                    voters().filter(|voter| voter.id != demote.id).chain([learner]);
-                check_promotion(region, health, learner, resulting_voters)
+                check_enter_joint(region, health, promote, demote)
             }
-            Step::LeaveJoint { .. } => {
-                let is_leader_demoting = region.leader.is_some_and(|leader| {
-                    peer_by_id(region, leader.id)
-                        .is_some_and(|leader| leader.role == PeerRole::DemotingVoter)
-                });
-                let resulting_voters = voters().filter(|peer| peer.role != PeerRole::DemotingVoter);
-                if is_leader_demoting {
-                    Precondition::Failed("leaving the joint state would demote the leader")
-                } else if health.has_majority(region, resulting_voters) {
-                    Precondition::Met
-                } else {
-                    Precondition::Wait
-                }
-            }
-            Step::RemovePeer { peer } => {
-                let Some(peer) = known(peer) else { return Precondition::Wait };
-                if region.is_led_by(peer.store_id) && !mutant!("leaders_are_removed") {
-                    return Precondition::Failed("the peer to remove is the leader");
-                }
-                if is_joint(peer.role) {
-                    return Precondition::Failed("the peer to remove is in a joint state");
-                }
-                let remaining = voters().filter(|voter| voter.id != peer.id);
-                if peer.role == PeerRole::Learner
-                    || health.has_majority(region, remaining)
-                    || mutant!("removals_ignore_the_majority")
-                {
-                    Precondition::Met
-                } else {
-                    sometimes!("a peer removal waits for a healthy quorum");
-                    Precondition::Wait
-                }
-            }
-            Step::TransferLeader { to, .. } => {
-                let voter = region
-                    .region
-                    .peer_on(*to)
-                    .filter(|peer| matches!(peer.role, PeerRole::Voter | PeerRole::IncomingVoter));
-                let Some(voter) = voter else {
-                    return Precondition::Failed("the target store has no voter of this region");
-                };
-                if health.is_healthy(region, voter) {
-                    Precondition::Met
-                } else if health.liveness(*to) == Liveness::Serving {
-                    Precondition::Wait
-                } else {
-                    Precondition::Failed("the transferee's store is disconnected or down")
-                }
-            }
+            Step::LeaveJoint { .. } => check_leave_joint(region, health),
+            Step::RemovePeer { peer } => check_remove_peer(region, health, peer),
+            Step::TransferLeader { to, .. } => check_transfer_leader(region, health, *to),
             Step::Split { .. } => Precondition::Met,
-            // The stores merge only if every replica takes part. A brief disconnection only delays
-            // the merge, because cancelling would waste the other region's peer moves.
-            Step::Merge { .. } => {
-                if peers.iter().any(|peer| health.is_lost(region, peer) || health.is_offline(peer))
-                {
-                    Precondition::Failed("a replica is down, or its store is being removed")
-                } else if peers.iter().all(|peer| health.is_healthy(region, peer)) {
-                    Precondition::Met
-                } else {
-                    Precondition::Wait
-                }
-            }
+            Step::Merge { .. } => check_merge(region, health),
         }
     }
 
@@ -286,6 +189,135 @@ impl Step {
     }
 }
 
+/// A new peer needs a serving store that has no peer of the region.
+fn check_add_learner(region: &RegionInfo, health: &Health<'_>, peer: &Peer) -> Precondition {
+    if peer_by_id(region, peer.id).is_some() {
+        // The peer exists and is catching up. Stop waiting if its store is down.
+        return match health.liveness(peer.store_id) {
+            Liveness::Down => Precondition::Failed("the new peer's store is down"),
+            Liveness::Disconnected | Liveness::Serving => Precondition::Wait,
+        };
+    }
+
+    if region.region.peer_on(peer.store_id).is_some() {
+        return Precondition::Failed("the target store already has a peer of this region");
+    }
+    if !health.is_serving(peer.store_id) {
+        return Precondition::Failed("the new peer's store is not serving");
+    }
+    Precondition::Met
+}
+
+/// A new voter also enlarges the quorum, which the existing voters must reach without it.
+fn check_add_voter(region: &RegionInfo, health: &Health<'_>, peer: &Peer) -> Precondition {
+    let precondition = check_add_learner(region, health, peer);
+    if precondition != Precondition::Met {
+        return precondition;
+    }
+
+    let resulting_voters = voters(region).chain([peer]);
+    if has_quorum_without(health, region, resulting_voters, peer) {
+        Precondition::Met
+    } else {
+        Precondition::Wait
+    }
+}
+
+fn check_promote_learner(region: &RegionInfo, health: &Health<'_>, peer: &Peer) -> Precondition {
+    let Some(learner) = peer_by_id(region, peer.id) else {
+        return Precondition::Failed("the learner no longer exists");
+    };
+    check_promotion(region, health, learner, voters(region).chain([learner]))
+}
+
+fn check_enter_joint(
+    region: &RegionInfo,
+    health: &Health<'_>,
+    promote: &Peer,
+    demote: &Peer,
+) -> Precondition {
+    let Some(learner) = peer_by_id(region, promote.id) else {
+        return Precondition::Failed("the learner no longer exists");
+    };
+    if peer_by_id(region, demote.id).is_none_or(|voter| voter.role != PeerRole::Voter) {
+        return Precondition::Failed("the peer to demote is no longer a voter");
+    }
+
+    let resulting_voters = voters(region).filter(|voter| voter.id != demote.id).chain([learner]);
+    check_promotion(region, health, learner, resulting_voters)
+}
+
+/// The voters of the new configuration must include the leader and have a healthy quorum.
+fn check_leave_joint(region: &RegionInfo, health: &Health<'_>) -> Precondition {
+    let leader = region.leader.and_then(|leader| peer_by_id(region, leader.id));
+    if leader.is_some_and(|leader| leader.role == PeerRole::DemotingVoter) {
+        return Precondition::Failed("leaving the joint state would demote the leader");
+    }
+
+    let resulting_voters = voters(region).filter(|peer| peer.role != PeerRole::DemotingVoter);
+    if health.has_majority(region, resulting_voters) {
+        Precondition::Met
+    } else {
+        Precondition::Wait
+    }
+}
+
+/// The leader is never removed. Another voter is removed only if a healthy quorum remains.
+fn check_remove_peer(region: &RegionInfo, health: &Health<'_>, peer: &Peer) -> Precondition {
+    let Some(peer) = peer_by_id(region, peer.id) else { return Precondition::Wait };
+    if region.is_led_by(peer.store_id) && !mutant!("leaders_are_removed") {
+        return Precondition::Failed("the peer to remove is the leader");
+    }
+    if is_joint(peer.role) {
+        return Precondition::Failed("the peer to remove is in a joint state");
+    }
+
+    let remaining = voters(region).filter(|voter| voter.id != peer.id);
+    if peer.role == PeerRole::Learner
+        || health.has_majority(region, remaining)
+        || mutant!("removals_ignore_the_majority")
+    {
+        Precondition::Met
+    } else {
+        sometimes!("a peer removal waits for a healthy quorum");
+        Precondition::Wait
+    }
+}
+
+/// The transferee must be a healthy voter. A lagging voter on a live store gets time to catch up.
+fn check_transfer_leader(region: &RegionInfo, health: &Health<'_>, to: StoreId) -> Precondition {
+    let can_lead = |peer: &&Peer| matches!(peer.role, PeerRole::Voter | PeerRole::IncomingVoter);
+    let Some(voter) = region.region.peer_on(to).filter(can_lead) else {
+        return Precondition::Failed("the target store has no voter of this region");
+    };
+
+    if health.is_healthy(region, voter) {
+        Precondition::Met
+    } else if health.liveness(to) == Liveness::Serving {
+        Precondition::Wait
+    } else {
+        Precondition::Failed("the transferee's store is disconnected or down")
+    }
+}
+
+/// The stores merge only if every replica takes part. A brief disconnection only delays the merge,
+/// because cancelling would waste the other region's peer moves.
+fn check_merge(region: &RegionInfo, health: &Health<'_>) -> Precondition {
+    let peers = &region.region.peers;
+    if peers.iter().any(|peer| health.is_lost(region, peer) || health.is_offline(peer)) {
+        Precondition::Failed("a replica is down, or its store is being removed")
+    } else if peers.iter().all(|peer| health.is_healthy(region, peer)) {
+        Precondition::Met
+    } else {
+        Precondition::Wait
+    }
+}
+
+/// Returns the region's voters, including those of both halves of a joint configuration.
+fn voters(region: &RegionInfo) -> impl Iterator<Item = &Peer> {
+    region.region.peers.iter().filter(|peer| peer.role != PeerRole::Learner)
+}
+
 /// Checks whether `learner` can be promoted safely. `resulting_voters` are the voters after the
 /// promotion.
 fn check_promotion<'p>(
@@ -300,6 +332,7 @@ fn check_promotion<'p>(
             return Precondition::Failed("the learner's store is offline or removed");
         }
     }
+
     if health.is_lost(region, learner) {
         Precondition::Failed("the learner's store is down")
     } else if health.is_healthy(region, learner) && health.has_majority(region, resulting_voters) {
@@ -322,7 +355,7 @@ fn has_quorum_without<'p>(
         .iter()
         .filter(|voter| voter.id != new_peer.id && health.is_healthy(region, voter))
         .count();
-    voters.len() < 2 * healthy
+    2 * healthy > voters.len()
 }
 
 impl fmt::Display for Step {

@@ -65,6 +65,7 @@ pub struct Rebuilt {
 /// Returns an error if the reports conflict, or contain no stores or no regions.
 pub fn rebuild(survivors: &[Survivor]) -> Result<Rebuilt, RebuildError> {
     let first = &survivors.first().ok_or(RebuildError::NoStores)?.inventory;
+
     let mut stores = BTreeMap::new();
     let mut seen = Seen::default();
     for Survivor { store, inventory } in survivors {
@@ -76,6 +77,7 @@ pub fn rebuild(survivors: &[Survivor]) -> Result<Rebuilt, RebuildError> {
                 other: store_and_cluster(inventory),
             });
         }
+
         let id = inventory.store_id;
         let store = Store { id, state: StoreState::Up, ..store.clone() };
         if stores.insert(id, store).is_some() {
@@ -83,6 +85,7 @@ pub fn rebuild(survivors: &[Survivor]) -> Result<Rebuilt, RebuildError> {
         }
         seen = seen.and(inventory.seen);
     }
+
     let regions = newest_regions(survivors);
     if regions.is_empty() {
         return Err(RebuildError::NoRegions);
@@ -90,6 +93,7 @@ pub fn rebuild(survivors: &[Survivor]) -> Result<Rebuilt, RebuildError> {
     let referenced: BTreeSet<StoreId> =
         regions.iter().flat_map(|region| &region.peers).map(|peer| peer.store_id).collect();
     seen.id = seen.id.max(highest_id(survivors));
+
     Ok(Rebuilt {
         cluster_id: first.cluster_id,
         api_mode: first.api_mode,
@@ -125,6 +129,7 @@ impl Rebuilt {
         if let Some(mode) = seen.key_mode.filter(|_| api_mode == ApiMode::V1) {
             scheduler.commit(Record::KeyModePinned(mode));
         }
+
         let missing = missing.into_iter().map(|id| Store { id, ..Store::default() });
         for store in stores.into_iter().chain(missing) {
             scheduler.commit(Record::StorePut(store));
@@ -132,6 +137,7 @@ impl Rebuilt {
         for region in regions {
             scheduler.commit(Record::RegionPut { region, leader: None });
         }
+
         let end = seen.id.saturating_add(1 + limits::IDS_SKIPPED);
         scheduler.commit(Record::IdWindow { end });
         scheduler.commit(Record::TsoWindow { end_ms });
@@ -160,15 +166,17 @@ fn newest_regions(survivors: &[Survivor]) -> Vec<Region> {
 
 /// Returns the highest store, region or peer ID in the inventories.
 fn highest_id(survivors: &[Survivor]) -> u64 {
-    let inventories = survivors.iter().map(|survivor| &survivor.inventory);
-    inventories.fold(0, |highest, inventory| {
-        let regions = inventory.replicas.iter().map(|found| &found.region);
-        let ids = regions.flat_map(|region| {
-            let peer_ids = region.peers.iter().flat_map(|peer| [peer.id.0, peer.store_id.0]);
-            peer_ids.chain([region.id.0])
-        });
-        ids.fold(highest.max(inventory.store_id.0), u64::max)
-    })
+    let mut highest = 0;
+    for Survivor { inventory, .. } in survivors {
+        highest = highest.max(inventory.store_id.0);
+        for replica in &inventory.replicas {
+            highest = highest.max(replica.region.id.0);
+            for peer in &replica.region.peers {
+                highest = highest.max(peer.id.0).max(peer.store_id.0);
+            }
+        }
+    }
+    highest
 }
 
 #[cfg(test)]
@@ -257,12 +265,14 @@ mod tests {
             key_mode: Some(KeyMode::Txn),
             ..Seen::default()
         };
+
         let rebuilt = rebuild(&[one]).unwrap();
         let config = ClusterConfig { max_peer_count: 5 };
         let scheduler = rebuilt.into_scheduler(NOW, config);
         let records = scheduler.snapshot();
         let position = scheduler.position();
         let mut scheduler = Scheduler::recover(records, position).unwrap();
+
         assert_eq!(scheduler.cluster_id(), ClusterId(7));
         assert!(scheduler.is_bootstrapped().value);
         assert!(scheduler.alloc_id(1).unwrap().value.first > 900 + limits::IDS_SKIPPED);

@@ -95,6 +95,7 @@ pub fn plan_regions(
     let mut plan = RegionsPlan::default();
     let mut covered = Vec::new();
     let sources = planner.sources_of_lost_targets();
+
     for (id, found) in &planner.regions {
         let mut range = found.newest.range.clone();
         if !planner.has_lost_majority(&found.newest.peers) {
@@ -107,12 +108,14 @@ pub fn plan_regions(
                     range = force_leader.region.range.clone();
                     plan.force_leaders.push(force_leader);
                 }
+                // No usable replica survives, so the region's range is a gap.
                 Err(stores) if stores.is_empty() => continue,
                 Err(stores) => plan.waiting.push(BlockedRegion { region: *id, stores }),
             }
         }
         covered.push(range);
     }
+
     covered.sort_by(|one, other| one.start.cmp(&other.start));
     for gap in super::gaps(covered.iter()) {
         planner.plan_gap(&gap, &mut plan);
@@ -155,6 +158,7 @@ impl<'a> Planner<'a> {
                 found.replicas.push((store, replica));
             }
         }
+
         let survivors = survivors.iter().map(|inventory| inventory.store_id).collect();
         let mut planner = Planner { lost_stores, survivors, regions, known };
         planner.forget_absorbed();
@@ -172,6 +176,7 @@ impl<'a> Planner<'a> {
             .iter()
             .map(|(id, found)| ((&found.newest.range.start, *id), found.newest))
             .collect();
+
         for newer in witnesses {
             let inside = by_start.range((&newer.range.start, RegionId(0))..).map(|(_, it)| *it);
             for region in inside.take_while(|region| newer.range.contains(&region.range.start)) {
@@ -212,6 +217,7 @@ impl<'a> Planner<'a> {
     /// Plans a forced leader for a region without a quorum. On failure, returns the stores that
     /// recovery must wait for. That list is empty if no usable replica survives.
     fn plan_force_leader(&self, found: &SurvivingRegion<'a>) -> Result<ForceLeader, Vec<StoreId>> {
+        // Wait for every store that may still have a newer replica.
         let members = &found.newest.peers;
         let unreachable = members
             .iter()
@@ -224,6 +230,8 @@ impl<'a> Planner<'a> {
         if !blocking_stores.is_empty() {
             return Err(blocking_stores.into_iter().collect());
         }
+
+        // Choose the complete replica with the newest log. A voter wins a tie.
         let complete = found.replicas.iter().filter(|(_, replica)| {
             let is_member = members.iter().any(|peer| peer.id == replica.peer);
             is_member && replica.holds == ReplicaContents::Data
@@ -235,6 +243,7 @@ impl<'a> Planner<'a> {
             (replica.last, replica.applied, is_voter, std::cmp::Reverse(*store))
         });
         let Some((store, replica)) = most_up_to_date else { return Err(Vec::new()) };
+
         let region = &replica.region;
         let lost = members.iter().filter(|peer| {
             peer.role != PeerRole::Learner && self.lost_stores.contains(&peer.store_id)
@@ -244,6 +253,7 @@ impl<'a> Planner<'a> {
         if let Some(source) = &replica.absorbing {
             widest.range.end = source.range.end.clone();
         }
+
         let recovered = Region {
             id: region.id,
             range: self.remaining_range(&widest, replica.absorbing.as_ref()),
@@ -301,12 +311,14 @@ impl<'a> Planner<'a> {
         let mut inside: Vec<&Region> =
             self.known.iter().filter(|known| !known.range.intersect(gap).is_empty()).collect();
         inside.sort_by(|one, other| one.range.start.cmp(&other.range.start));
+
         for region in inside {
             let part = region.range.intersect(gap);
             if start < part.start {
                 self.plan_uncached_gap(KeyRange { start, end: part.start.clone() }, plan);
             }
             start = part.end.clone();
+
             let alive = region.peers.iter().map(|peer| peer.store_id);
             let alive: Vec<StoreId> =
                 alive.filter(|store| !self.lost_stores.contains(store)).collect();
@@ -317,10 +329,13 @@ impl<'a> Planner<'a> {
                 // A replica may still exist, for example if it is being moved between stores.
                 plan.waiting.push(BlockedRegion { region: region.id, stores: alive })
             }
+
+            // An empty end key means that the region reaches the end of the key range.
             if start.is_empty() {
                 return;
             }
         }
+
         if gap.end.is_empty() || start < gap.end {
             self.plan_uncached_gap(KeyRange { start, end: gap.end.clone() }, plan);
         }

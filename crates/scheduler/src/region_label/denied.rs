@@ -26,6 +26,8 @@ impl DeniedRanges {
             }
         }
         edges.sort_unstable();
+
+        // Sweep over the edges. A claim is active between its two edges, and the highest one wins.
         let mut active = BTreeSet::new();
         let mut switches = Vec::new();
         for same_key in edges.chunk_by(|left, right| left.0 == right.0) {
@@ -61,6 +63,7 @@ mod tests {
         let mut rng = Rng::new(1);
         let mut below = |limit: u64| rng.range(0..limit) as u8;
         let bound = |byte: u8| if byte == 0 { Vec::new() } else { vec![byte] };
+
         for _ in 0..500 {
             let rules: Vec<LabelRule> = (0..below(6))
                 .map(|_| {
@@ -71,12 +74,14 @@ mod tests {
                     LabelRule { id: String::new(), index: below(3).into(), labels, ranges }
                 })
                 .collect();
+
             let is_denied = |key: &[u8]| {
                 let covering =
                     rules.iter().filter(|rule| rule.ranges.iter().any(|range| range.contains(key)));
                 let winner = covering.map(|rule| (rule.index, rule.labels[0].value == DENY)).max();
                 winner.is_some_and(|(_, denies)| denies)
             };
+
             let denied = DeniedRanges::new(rules.iter(), "k");
             for (start, end) in (0..8).flat_map(|start| (0..8).map(move |end| (start, end))) {
                 let range = KeyRange::new(bound(start), bound(end));

@@ -65,11 +65,13 @@ impl LabelRule {
                 "invalid region label rule: the id must be 1 to {ID_BYTES_MAX} bytes long"
             )));
         }
+
         for ttl in self.labels.iter_mut().filter_map(|label| label.ttl.as_mut()) {
             if ttl.start == 0 {
                 ttl.start = now_seconds;
             }
         }
+
         let checked = self.check(now_seconds);
         self.labels.retain(|label| !label.is_expired(now_seconds));
         checked.map_err(|reason| {
@@ -84,6 +86,7 @@ impl LabelRule {
         if self.labels.iter().all(|label| label.is_expired(now_seconds)) {
             return Err("all its labels have already expired".into());
         }
+
         for Label { key, value, .. } in &self.labels {
             if key.is_empty() || value.is_empty() {
                 return Err("a label has an empty key or value".into());
@@ -93,12 +96,14 @@ impl LabelRule {
                 return Err(format!("{key}={value} is not supported; use {ALLOW} or {DENY}"));
             }
         }
+
         for range in &self.ranges {
             if range.start.len().max(range.end.len()) > BOUND_BYTES_MAX {
                 return Err(format!("a range bound is longer than {BOUND_BYTES_MAX} bytes"));
             }
             if range.is_empty() {
-                let (start, end) = (key::display(&range.start), key::display(&range.end));
+                let start = key::display(&range.start);
+                let end = key::display(&range.end);
                 return Err(format!("the end key {end} is not above the start key {start}"));
             }
         }

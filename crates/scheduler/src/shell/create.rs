@@ -32,6 +32,7 @@ pub fn create(fs: Arc<dyn Fs>, dir: &Path, scheduler: &Scheduler) -> Result<()> 
     if locked.is_new() && !Storage::is_initialized(&*fs, dir)? {
         return init_directory(fs, locked, scheduler, member_id, SCHEDULER_LOG_BYTES).map(drop);
     }
+
     let existing = recover(fs, dir, SCHEDULER_LOG_BYTES).map(|(existing, _)| existing.scheduler);
     if let Ok(existing) = &existing
         && locked.is_new()
@@ -40,6 +41,7 @@ pub fn create(fs: Arc<dyn Fs>, dir: &Path, scheduler: &Scheduler) -> Result<()> 
         // An earlier call was interrupted just before writing FORMAT.
         return Ok(locked.create(identity(existing, member_id)).map(drop)?);
     }
+
     let contents = match existing {
         Ok(existing) if existing.is_bootstrapped().value => {
             format!("the scheduler of cluster {}", existing.cluster_id())
@@ -72,6 +74,7 @@ pub fn create_joining(
         let detail = "already contains scheduler data: move it away first".to_owned();
         return Err(engine::Error::Mismatch { path: dir.to_owned(), detail }.into());
     }
+
     let scheduler = Scheduler::new(cluster_id, api_mode);
     if !locked.is_new() {
         // The directory is already in use, so `locked.create` fails. Call it for its error message,

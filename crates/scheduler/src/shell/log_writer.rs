@@ -37,6 +37,7 @@ fn serve(shared: &Shared, mut storage: Storage, dir: &Directory) -> Result<()> {
                 if let Some(api_mode) = api_mode {
                     dir.update_api_mode(api_mode).map_err(poisoned)?;
                 }
+
                 let mut locked_state = shared.lock()?;
                 if storage.needs_snapshot() {
                     locked_state.member.request_compaction();
@@ -49,6 +50,7 @@ fn serve(shared: &Shared, mut storage: Storage, dir: &Directory) -> Result<()> {
                 let (persisted, reopened) =
                     rebuild_state(&dir, storage.reopen().map_err(poisoned)?)?;
                 storage = reopened;
+
                 let mut locked_state = shared.lock()?;
                 locked_state.member.reload(persisted, shared.now())?;
                 shared.flush_and_unlock(locked_state);
@@ -66,6 +68,7 @@ fn next(shared: &Shared) -> Result<Next> {
         if member.needs_reload() {
             return Ok(if *closing { Next::Stop } else { Next::Reload });
         }
+
         let task = member.next_task(shared.now())?;
         let closing = *closing;
         if let Some(task) = task {
@@ -74,6 +77,7 @@ fn next(shared: &Shared) -> Result<Next> {
             shared.flush_and_unlock(locked_state);
             return Ok(Next::Write(task));
         }
+
         if closing {
             return Ok(Next::Stop);
         }

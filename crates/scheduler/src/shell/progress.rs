@@ -11,7 +11,7 @@ use std::{
 };
 
 use tokio::sync::{oneshot, watch};
-use types::sync::{Mutex, MutexGuard};
+use types::sync::Mutex;
 
 use crate::{Error, LogPosition, Result};
 
@@ -48,8 +48,9 @@ impl Progress {
         if self.is_durable(position) {
             return Wait::Ready;
         }
+
         let (sender, receiver) = oneshot::channel();
-        let mut waiting = self.waiting();
+        let mut waiting = self.waiting.lock();
         // Check again under the lock that `advance` and `stop` take, to avoid a lost wakeup.
         if self.is_durable(position) {
             return Wait::Ready;
@@ -67,11 +68,13 @@ impl Progress {
         if self.is_durable(position) {
             return;
         }
-        let mut waiting = self.waiting();
+
+        let mut waiting = self.waiting.lock();
         self.durable.fetch_max(position.0, Ordering::Release);
         let still_waiting = waiting.split_off(&LogPosition(position.0 + 1));
         let reached = std::mem::replace(&mut *waiting, still_waiting);
         drop(waiting);
+
         for sender in reached.into_values().flatten() {
             // The send fails only if the request was cancelled.
             let _ = sender.send(Ok(()));
@@ -80,7 +83,7 @@ impl Progress {
 
     /// Fails all currently waiting requests with `cause`.
     pub(super) fn fail(&self, cause: &Error) {
-        let waiters = std::mem::take(&mut *self.waiting());
+        let waiters = std::mem::take(&mut *self.waiting.lock());
         for sender in waiters.into_values().flatten() {
             let _ = sender.send(Err(cause.clone()));
         }
@@ -89,12 +92,13 @@ impl Progress {
     /// Fails all current and future waiters, since nothing more will become durable. Only the first
     /// cause is kept.
     pub(super) fn stop(&self, cause: &Error) {
-        let mut waiting = self.waiting();
+        let mut waiting = self.waiting.lock();
         self.stopped.send_if_modified(|stopped| {
             let is_first = stopped.is_none();
             stopped.get_or_insert_with(|| cause.clone());
             is_first
         });
+
         let waiters = std::mem::take(&mut *waiting);
         drop(waiting);
         for sender in waiters.into_values().flatten() {
@@ -119,10 +123,6 @@ impl Progress {
 
     fn is_durable(&self, position: LogPosition) -> bool {
         position.0 <= self.durable.load(Ordering::Acquire)
-    }
-
-    fn waiting(&self) -> MutexGuard<'_, BTreeMap<LogPosition, Vec<oneshot::Sender<Result<()>>>>> {
-        self.waiting.lock()
     }
 }
 

@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use eventually::eventually_blocking;
 use runtime::sim::{SimClock, SimFs};
 use types::{KeyRange, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId};
 
@@ -415,11 +416,13 @@ fn log_is_compacted_while_serving_requests() {
     let options = Options { log_bytes: 2000, ..options() };
     let handle = env.open_with(options.clone()).unwrap();
     handle.run_blocking(|s, _| s.bootstrap(store(1), vec![], ApiMode::V1)).unwrap();
+
     for id in 2..300 {
         handle.run_blocking(|s, _| s.put_store(store(id))).unwrap();
     }
     handle.shutdown().unwrap();
     drop(handle);
+
     let names: Vec<String> = env
         .fs
         .list(Path::new("/data/scheduler"))
@@ -430,6 +433,7 @@ fn log_is_compacted_while_serving_requests() {
     assert!(
         matches!(&names[..], [f, l, log, s] if f == "FORMAT" && l == "LOCK" && log != "LOG-1" && s == "SNAPSHOT")
     );
+
     let handle = env.open_with(options).unwrap();
     let stores = handle.run_blocking(|s, _| s.all_stores(StoreFilter::All)).unwrap();
     assert_eq!(stores.len(), 299);
@@ -443,6 +447,7 @@ fn slow_disk_rejects_requests_when_backlog_is_full() {
     let first = pin!(put_store(&handle, 5));
     assert!(poll(first).is_pending());
     env.fs.wait_for_held_sync();
+
     let report = |version| {
         let key = vec![b'k'; 1 << 20];
         let epoch = RegionEpoch { conf_ver: 1, version };
@@ -452,14 +457,19 @@ fn slow_disk_rejects_requests_when_backlog_is_full() {
     for version in 2..18 {
         assert!(poll(pin!(handle.run(|s, _| s.region_heartbeat(report(version))))).is_pending());
     }
+
     let rejected = expect_ready(handle.run(|s, _| s.region_heartbeat(report(18)))).unwrap_err();
     assert!(matches!(rejected, Error::Busy { .. }), "{rejected}");
     assert_eq!(rejected.class(), types::ErrorClass::BackOff);
+
     drop(sync_guard);
     // Requests are accepted again once the disk has caught up.
-    while matches!(block_on(put_store(&handle, 6)), Err(Error::Busy { .. })) {
-        thread::yield_now();
-    }
+    eventually_blocking(
+        "the disk catches up",
+        || block_on(put_store(&handle, 6)),
+        |result| !matches!(result, Err(Error::Busy { .. })),
+    )
+    .unwrap();
 }
 
 #[test]

@@ -106,8 +106,9 @@ pub(super) fn encode_snapshot(
         meta.encode_into(&mut payload);
     }
     put_state(&mut payload, records, position);
-    if meta.is_some() { FileFormat::Group } else { FileFormat::Standalone }
-        .record(&payload.finish())
+
+    let file_format = if meta.is_some() { FileFormat::Group } else { FileFormat::Standalone };
+    file_format.record(&payload.finish())
 }
 
 /// Encodes a snapshot for sending to another member.
@@ -148,6 +149,7 @@ pub(super) fn decode_snapshot(bytes: &[u8]) -> Result<Snapshot, DecodeError> {
     if read < bytes.len() {
         return Err(DecodeError::Invalid("snapshot length (trailing bytes)"));
     }
+
     let mut payload = Reader::new(payload);
     if payload.u8()? != kind::SNAPSHOT {
         return Err(DecodeError::Invalid("payload type"));
@@ -157,6 +159,7 @@ pub(super) fn decode_snapshot(bytes: &[u8]) -> Result<Snapshot, DecodeError> {
         FileFormat::Standalone => None,
         FileFormat::Group => Some(SnapshotMeta::decode(&mut payload)?),
     };
+
     let (records, position) = get_state(&mut payload)?;
     payload.finish()?;
     Ok(Snapshot { sequence, records, position, meta })
@@ -216,6 +219,7 @@ pub(super) fn replay(bytes: &[u8], path: &Path, snapshot: &mut Snapshot) -> Resu
     if !bytes.starts_with(&header) {
         return Err(corrupt(path, 0, "the log header does not match SNAPSHOT"));
     }
+
     let mut replayed = Replayed {
         last: 0,
         len: header.len() as u64,
@@ -224,6 +228,7 @@ pub(super) fn replay(bytes: &[u8], path: &Path, snapshot: &mut Snapshot) -> Resu
         hard_state: HardState::default(),
         entries: Vec::new(),
     };
+
     while replayed.len < bytes.len() as u64 {
         let offset = replayed.len as usize;
         let rest = &bytes[offset..];
@@ -231,6 +236,8 @@ pub(super) fn replay(bytes: &[u8], path: &Path, snapshot: &mut Snapshot) -> Resu
             FileFormat::Standalone => replayed.position.0,
             FileFormat::Group => replayed.writes,
         };
+
+        // A corrupt frame is a torn write only if no intact frame follows it.
         if let Err(error) = codec::get_record(rest) {
             let Some(distance) = find_later_intact_frame(rest, file_format, before) else { break };
             let next = offset + distance;
@@ -239,9 +246,11 @@ pub(super) fn replay(bytes: &[u8], path: &Path, snapshot: &mut Snapshot) -> Resu
             );
             return Err(corrupt(path, offset, &detail));
         }
+
         let read = replayed.replay_next(rest, before, snapshot);
         let read = read.map_err(|error| unreadable(path, offset, &error))?;
-        (replayed.last, replayed.len) = (replayed.len, replayed.len + read as u64);
+        replayed.last = replayed.len;
+        replayed.len += read as u64;
     }
     Ok(replayed)
 }
@@ -269,6 +278,7 @@ impl Replayed {
                 "batch position (not contiguous with the previous batch)",
             ));
         }
+
         match &snapshot.meta {
             None => {
                 let records = decode_records(payload.take(payload.remaining())?)?;
@@ -289,17 +299,20 @@ impl Replayed {
         let commit = payload.u64()?;
         self.hard_state = HardState { term, vote, commit };
         self.writes += 1;
+
+        // The new entries replace all entries from their first index on.
         let first = payload.u64()?;
         let count = payload.u32()?;
         if count > 0 {
             let next = self.entries.last().map_or(base, |last| last.index) + 1;
-            if first <= base || next < first || first > NUMBER_MAX {
+            if first <= base || first > next || first > NUMBER_MAX {
                 return Err(DecodeError::Invalid(
                     "entry index (not contiguous with the previous entry)",
                 ));
             }
             self.entries.truncate((first - base - 1) as usize);
         }
+
         for index in (first..).take(count as usize) {
             let term = payload.u64()?;
             let kind = match payload.u8()? {
@@ -316,17 +329,18 @@ impl Replayed {
 /// Searches `bytes`, which starts with a corrupt batch or write, for an intact batch or write that
 /// was appended later. Returns its offset in `bytes`.
 fn find_later_intact_frame(bytes: &[u8], file_format: FileFormat, before: u64) -> Option<usize> {
+    let has_later_header = |candidate: &[u8]| -> Result<bool, DecodeError> {
+        let mut front = Reader::new(candidate);
+        front.take(codec::RECORD_HEADER - 1)?;
+        Ok(front.u8()? == file_format as u8
+            && front.u8()? == file_format.append_kind()
+            && front.u64()? > before)
+    };
+
     (1..bytes.len()).find(|&distance| {
         // Run the cheap checks first, so that the checksum is computed for very few offsets.
         let candidate = &bytes[distance..];
-        let mut front = Reader::new(candidate);
-        let is_later = || -> Result<bool, DecodeError> {
-            front.take(codec::RECORD_HEADER - 1)?;
-            Ok(front.u8()? == file_format as u8
-                && front.u8()? == file_format.append_kind()
-                && before < front.u64()?)
-        }();
-        is_later == Ok(true) && codec::get_record(candidate).is_ok()
+        has_later_header(candidate) == Ok(true) && codec::get_record(candidate).is_ok()
     })
 }
 

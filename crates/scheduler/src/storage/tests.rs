@@ -110,12 +110,14 @@ fn torn_last_batch_is_truncated_at_any_offset() {
         // Lost data may also read back as zeros.
         torn.set_len(if len % 2 == 0 { len } else { intact.len() as u64 }).unwrap();
         let file_len = torn.len().unwrap();
+
         let fs: Arc<dyn Fs> = Arc::new(sim);
         let mut recovered = open(&fs).unwrap();
         assert_eq!(
             (recovered.position, recovered.truncated_bytes),
             (LogPosition(4), file_len - ends[2])
         );
+
         append(&mut recovered.storage, [50]).unwrap();
         let reopened = open(&fs).unwrap();
         assert_eq!(reopened.records, [vec![CREATED], records([2, 3, 4, 50])].concat());
@@ -158,6 +160,7 @@ fn replayed_data_survives_next_crash() {
             append(&mut storage, [6]).unwrap_err();
             assert!(matches!(append(&mut storage, [6]), Err(Error::Poisoned { .. })));
         }
+
         assert_eq!(open(&fs).unwrap().position, LogPosition(6));
         for seed in 0..100 {
             let after: Arc<dyn Fs> = Arc::new(sim.crash(&mut Rng::new(seed)));
@@ -264,6 +267,7 @@ fn log_rotation_is_atomic_at_every_crash_point() {
         sim.cut_power_after(operations);
         let succeeded =
             storage.put_snapshot(&[vec![CREATED], records([6])].concat(), LogPosition(6)).is_ok();
+
         // Removing the old log file is the last step, and may fail harmlessly.
         let intact = sim.operations();
         for _ in 0..30 {
@@ -278,10 +282,12 @@ fn log_rotation_is_atomic_at_every_crash_point() {
             assert_eq!(reopened.records.last(), Some(&Record::IdWindow { end: 100 }));
             assert_eq!(fs.list(dir()).unwrap().len(), 2, "leftover files should be removed");
         }
+
         if succeeded && sim.operations() == intact && operations > 20 {
             break;
         }
     }
+
     assert!(
         outcome_counts.iter().all(|&count| count > 50),
         "both outcomes should occur often: {outcome_counts:?}"
@@ -302,11 +308,13 @@ fn any_write_error_poisons_storage() {
             Err(Error::Poisoned { .. })
         ));
     }
+
     let (sim, fs, ends) = three_batches();
     let mut storage = open(&fs).unwrap().storage;
     sim.set_capacity(Some(sim_len(&fs) + 100));
     let failed = append(&mut storage, 6..100).unwrap_err();
     assert!(failed.to_string().contains("write failed for /s/LOG-1"), "{failed}");
+
     drop(storage);
     sim.set_capacity(None);
     assert_eq!(
@@ -336,6 +344,7 @@ fn record_containing_encoded_batch_does_not_break_recovery() {
             expires_at: 1,
         });
         storage.append(batch).unwrap();
+
         let torn = fs.open(&log_path()).unwrap();
         torn.set_len(torn.len().unwrap() - 1).unwrap();
         assert_eq!(open(&fs).unwrap().position, LogPosition(5));
@@ -381,6 +390,7 @@ mod group {
             let bytes = fs.read(&dir().join(name)).unwrap().unwrap();
             bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>()
         };
+
         // The snapshot frame starts with a length, checksum and version. Its payload has a type and
         // sequence number, the Raft index, term and membership, a position and count, and the
         // records. `S` matches any checksum digit.
@@ -392,6 +402,7 @@ mod group {
              0000000000000005 0000000000000000 00000000";
         let written = "0000003d SSSSSSSS 02  04 0000000000000001 0000000000000003 0000000000000001 \
              0000000000000005 0000000000000006 00000001 0000000000000003 00 00000002 6162";
+
         let matches_golden = |found: &str, golden: &str| {
             let golden = golden.replace(' ', "");
             found.len() == golden.len()
@@ -453,6 +464,7 @@ mod group {
             let raft_state = Write::default();
             let succeeded =
                 storage.put_group_snapshot(&meta, &[CREATED], LogPosition(5), &raft_state).is_ok();
+
             for _ in 0..20 {
                 let fs: Arc<dyn Fs> = Arc::new(sim.crash(&mut rng));
                 let recovered = open(&fs).unwrap();
@@ -461,6 +473,7 @@ mod group {
                 outcome_counts[usize::from(recovered.group.is_some())] += 1;
             }
         }
+
         assert!(
             outcome_counts.iter().all(|&count| count > 50),
             "both outcomes should occur often: {outcome_counts:?}"

@@ -9,7 +9,6 @@ mod golden;
 mod group;
 mod maintenance;
 mod model;
-mod mutants;
 mod placement;
 mod project3c;
 mod restored;

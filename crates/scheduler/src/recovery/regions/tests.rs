@@ -74,6 +74,7 @@ fn region_with_quorum_is_not_recovered() {
 #[test]
 fn most_up_to_date_replica_becomes_leader() {
     let five_voters = region(1, ("", ""), (5, 1), "1 2 3 4 5 6L");
+
     for (logs, expected_store) in [
         ([(6, 9), (6, 9), (6, 9)], 1),
         ([(6, 20), (7, 12), (7, 11)], 2),
@@ -85,6 +86,7 @@ fn most_up_to_date_replica_becomes_leader() {
             survivors.map(|(id, last)| store(id, &[(&five_voters, last)])).collect();
         let plan =
             plan_regions(&lost_stores(&[3, 4, 5]), &survivors, std::slice::from_ref(&five_voters));
+
         assert_eq!(forced_leaders(&plan), [(1, expected_store)], "{logs:?}");
         let [forced] = &plan.force_leaders[..] else { panic!("{plan:?}") };
         assert_eq!(forced.lost, [StoreId(3), StoreId(4), StoreId(5)]);
@@ -132,6 +134,7 @@ fn regions_without_replicas_are_recreated_on_one_store() {
     let known = [cached.clone(), lost[0].clone(), lost[1].clone()];
     let second = store(2, &[(&cached, (6, 9))]);
     let survivors = [store(1, &[(&cached, (6, 9))]), second.clone(), store(6, &[])];
+
     let plan = plan_regions(&lost_stores(&[3, 4, 5]), &survivors, &known);
     let empty = |start: &'static str, end: &'static str, version| EmptyRegion {
         store: StoreId(1),
@@ -140,6 +143,7 @@ fn regions_without_replicas_are_recreated_on_one_store() {
     };
     assert_eq!(plan.empty, [empty("m", "t", 5), empty("t", "", 7)]);
     assert_eq!((plan.healthy, plan.force_leaders.len(), plan.waiting.len()), (1, 0, 0));
+
     // The first empty region has been created. The second empty region must still be planned on the
     // same store.
     let created = region(9, ("m", "t"), (1, 5), "1");
