@@ -14,18 +14,18 @@ pub fn event(event: &Event) -> String {
     match event {
         Event::Delivered(message) => render_message(message, '→'),
         Event::Dropped(message) => render_message(message, '⇥'),
-        Event::Rejected(id, error) => format!("n{id} refuses: {error}"),
+        Event::Rejected(id, error) => format!("n{id} error: {error}"),
         Event::Applied(id, entry) => format!("n{id} applies {}", render_entry(entry)),
         Event::Restored(id, meta) => {
             format!("n{id} restores {}@{} {}", meta.index, meta.term, render_conf(&meta.conf))
         }
-        Event::Read(id, read) => format!("n{id} answers read {} at {}", read.context, read.index),
-        Event::ReadRejected(id, context) => format!("n{id} gives up read {context}"),
+        Event::Read(id, read) => format!("n{id} serves read {} at {}", read.context, read.index),
+        Event::ReadRejected(id, context) => format!("n{id} rejects read {context}"),
         Event::Role(id, term, state) => render_role(*id, *term, *state),
     }
 }
 
-/// Formats a machine's role, for example `n1@2 leads`, `n2@2 follows n1` or `n3 is down`.
+/// Formats a machine's role, such as `n1@2 is leader`, `n2@2 is follower of n1` or `n3 is down`.
 pub fn role(machine: &Machine) -> String {
     match &machine.node {
         Some(node) => render_role(node.id(), node.term(), node.role()),
@@ -35,11 +35,11 @@ pub fn role(machine: &Machine) -> String {
 
 fn render_role(id: u64, term: u64, state: RoleState) -> String {
     let role = match (state.role, state.leader) {
-        (RoleKind::Leader, _) => "leads".to_owned(),
-        (RoleKind::PreCandidate, _) => "asks for pre-votes".to_owned(),
-        (RoleKind::Candidate, _) => "campaigns".to_owned(),
-        (RoleKind::Follower, 0) => "follows nobody".to_owned(),
-        (RoleKind::Follower, leader) => format!("follows n{leader}"),
+        (RoleKind::Leader, _) => "is leader".to_owned(),
+        (RoleKind::PreCandidate, _) => "is pre-candidate".to_owned(),
+        (RoleKind::Candidate, _) => "is candidate".to_owned(),
+        (RoleKind::Follower, 0) => "is follower (no leader)".to_owned(),
+        (RoleKind::Follower, leader) => format!("is follower of n{leader}"),
     };
     format!("n{id}@{term} {role}")
 }
@@ -57,6 +57,7 @@ pub fn status(machine: &Machine) -> String {
         status.committed,
         status.applied
     );
+
     if status.persisted != status.last_index {
         line += &format!(" durable={}", status.persisted);
     }
@@ -84,7 +85,7 @@ pub fn progress(machine: &Machine) -> Vec<String> {
                 ProgressKind::Replicate => "replicate",
                 ProgressKind::Snapshot => "snapshot",
             };
-            let inactive_suffix = if peer.is_active { "" } else { " silent" };
+            let inactive_suffix = if peer.is_active { "" } else { " inactive" };
             format!(
                 "n{} {kind} matched={} next={}{inactive_suffix}",
                 peer.id, peer.matched, peer.next
@@ -97,6 +98,7 @@ pub fn progress(machine: &Machine) -> Vec<String> {
 pub fn ready(ready: &Ready) -> Vec<String> {
     let mut lines =
         vec![format!("ready {}{}", ready.number, if ready.must_sync { " sync" } else { "" })];
+
     if let Some(snapshot) = &ready.snapshot {
         let meta = &snapshot.meta;
         lines.push(format!("  persist snapshot {}@{}", meta.index, meta.term));
@@ -107,19 +109,21 @@ pub fn ready(ready: &Ready) -> Vec<String> {
     if !ready.entries.is_empty() {
         lines.push(format!("  persist {}", entries(&ready.entries)));
     }
+
     lines.extend(ready.messages.iter().map(|m| format!("  send {}", render_message(m, '→'))));
     let after_persist = &ready.messages_after_persist;
     lines.extend(
         after_persist.iter().map(|m| format!("  send when durable {}", render_message(m, '→'))),
     );
+
     if !ready.committed.is_empty() {
         lines.push(format!("  apply {}", entries(&ready.committed)));
     }
     for read in &ready.reads {
-        lines.push(format!("  answer read {} at {}", read.context, read.index));
+        lines.push(format!("  serve read {} at {}", read.context, read.index));
     }
     for context in &ready.reads_rejected {
-        lines.push(format!("  give up read {context}"));
+        lines.push(format!("  reject read {context}"));
     }
     lines
 }
@@ -144,7 +148,7 @@ pub fn render_entry(entry: &Entry) -> String {
         }
         EntryKind::ConfChange => match ConfChange::decode(data) {
             Ok(change) => format!("{index}@{term} {{{}}}", render_change(&change)),
-            Err(_) => format!("{index}@{term} {{damaged}}"),
+            Err(_) => format!("{index}@{term} {{corrupt}}"),
         },
     }
 }
@@ -160,6 +164,7 @@ pub fn render_change(change: &ConfChange) -> String {
             ConfChangeKind::Remove => format!("-{}", single.id),
         })
         .collect();
+
     match change.transition {
         _ if parts.is_empty() => parts.push("leave".to_owned()),
         Transition::Auto => {}
@@ -180,7 +185,7 @@ pub fn render_conf(conf: &ConfState) -> String {
         text += &format!(", learners {}", list(&conf.learners));
     }
     if !conf.learners_next.is_empty() {
-        text += &format!(", learners then {}", list(&conf.learners_next));
+        text += &format!(", learners_next {}", list(&conf.learners_next));
     }
     format!("{{{text}}}")
 }
@@ -192,12 +197,12 @@ pub fn render_message(message: &Message, arrow: char) -> String {
         MessageBody::Append { index, log_term, entries: list, commit } => {
             format!("{index}@{log_term} [{}] commit={commit}", entries(list))
         }
-        MessageBody::AppendResponse { index, reject: None, .. } => format!("has {index}"),
+        MessageBody::AppendResponse { index, reject: None, .. } => format!("match={index}"),
         MessageBody::AppendResponse { reject: Some(RejectHint::NEEDS_SNAPSHOT), .. } => {
             "needs a snapshot".to_owned()
         }
         MessageBody::AppendResponse { index, reject: Some(hint), .. } => {
-            format!("rejects {index}, perhaps {}@{}", hint.index, hint.term)
+            format!("reject={index} hint={}@{}", hint.index, hint.term)
         }
         MessageBody::Vote { last_index, last_term, transfer, .. } => {
             format!("last={last_index}@{last_term}{}", if *transfer { " transfer" } else { "" })
@@ -206,7 +211,7 @@ pub fn render_message(message: &Message, arrow: char) -> String {
             format!("last={last_index}@{last_term}")
         }
         MessageBody::VoteResponse { granted } | MessageBody::PreVoteResponse { granted } => {
-            if *granted { "yes" } else { "no" }.to_owned()
+            if *granted { "granted" } else { "rejected" }.to_owned()
         }
         MessageBody::Committed { index, term } => format!("{index}@{term}"),
         MessageBody::Heartbeat { commit, round } => format!("round={round} commit={commit}"),
@@ -217,11 +222,12 @@ pub fn render_message(message: &Message, arrow: char) -> String {
         }
         MessageBody::TimeoutNow => String::new(),
         MessageBody::TransferLeader { target } => format!("target=n{target}"),
-        MessageBody::ReadIndex { id } => format!("attempt {}", id & 0xffff_ffff),
+        MessageBody::ReadIndex { id } => format!("id={}", id & 0xffff_ffff),
         MessageBody::ReadIndexResponse { id, index } => match index {
-            Some(index) => format!("attempt {} at {index}", id & 0xffff_ffff),
-            None => format!("attempt {} not yet", id & 0xffff_ffff),
+            Some(index) => format!("id={} index={index}", id & 0xffff_ffff),
+            None => format!("id={} rejected", id & 0xffff_ffff),
         },
     };
+
     format!("n{from}@{term} {arrow} n{to} {} {details}", body.name()).trim_end().to_owned()
 }

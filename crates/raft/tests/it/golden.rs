@@ -14,17 +14,17 @@
 //! | `group nodes=3 leader=1 learners=4-5 prevote quorum lease=3 drift=0 election=4 …` | Creates a group. |
 //! | `add ID` | Adds an empty node that waits for a snapshot. |
 //! | `tick ID… n=1`, `campaign ID`, `propose ID DATA…`, `read ID CONTEXT` | Calls the corresponding `Node` method. |
-//! | `transfer ID TARGET`, `hand-over ID EXCEPT…` | Transfers leadership to one node, or to any node not listed. |
+//! | `transfer ID TARGET`, `transfer-any ID EXCEPT…` | Transfers leadership to one node, or to any node not listed. |
 //! | `change ID add-4 learner-5 remove-1 joint\|explicit`, `leave ID` | Proposes a conf change. |
 //! | `ready ID`, `persist ID`, `apply ID` | Runs one step of the driver loop. |
 //! | `process ID…`, `deliver ID…`, `stabilize ID…` | Processes all Readies, delivers messages, or does both until idle. |
 //! | `stall ID`, `unstall ID` | Stalls or resumes fsyncs. |
-//! | `slow ID`, `unslow ID` | Pauses or resumes applying entries. |
+//! | `pause-apply ID`, `resume-apply ID` | Pauses or resumes applying entries. |
 //! | `crash ID`, `start ID` | Crashes or starts a node. |
-//! | `tear ID` | Crashes a node with a torn write: pending entries reach the disk, but the hard state does not. |
+//! | `crash-torn ID` | Crashes a node with a torn write: pending entries reach the disk, but the hard state does not. |
 //! | `compact ID` | Takes a snapshot and compacts the log. |
-//! | `cut A B`, `partition 1-2 3`, `lose KIND…`, `heal` | Injects or clears network faults. |
-//! | `drop`, `double` | Drops or duplicates all in-flight messages. |
+//! | `block A B`, `partition 1-2 3`, `drop-kind KIND…`, `heal` | Injects or clears network faults. |
+//! | `drop`, `duplicate` | Drops or duplicates all in-flight messages. |
 //! | `unreachable ID PEER`, `snapshot-sent ID PEER ok\|failed` | Reports a transport result to a node. |
 //! | `status ID…`, `log ID…`, `progress ID`, `state ID…`, `conf ID…` | Prints node state. |
 
@@ -48,6 +48,7 @@ fn scripts() {
     }
     scripts.sort();
     assert!(scripts.len() >= 60, "expected at least 60 scripts, found {}", scripts.len());
+
     for script in scripts {
         let text = std::fs::read_to_string(&script).unwrap();
         assert!(
@@ -117,6 +118,7 @@ impl Script {
                 return Err(format!("unknown group option {word}").into());
             }
         }
+
         let pre_vote = positional.contains(&"prevote");
         let check_quorum = positional.contains(&"quorum");
         let lazy_commit = positional.contains(&"lazy");
@@ -136,6 +138,7 @@ impl Script {
         let max_apply_bytes = arguments.number("apply", 1 << 20)? as usize;
         let snapshot_ticks = arguments.number("snapshot_ticks", 0)? as u32;
         let low_priority_id = arguments.number("low_priority", 0)?;
+
         let make_config = move |id| Config {
             election_ticks,
             heartbeat_ticks: 2,
@@ -153,6 +156,7 @@ impl Script {
             priority: if id == low_priority_id { 2 } else { Config::PRIORITY_MAX },
             ..Config::new(id)
         };
+
         let mut conf = ConfState::of_voters(1..=nodes);
         if let Some(learners) = arguments.value_of("learners") {
             for id in learners.split('-') {
@@ -162,6 +166,7 @@ impl Script {
         }
         self.group = Group::new(&conf, make_config);
         self.make_config = Some(Box::new(make_config));
+
         if let Some(leader) = arguments.value_of("leader") {
             let leader = leader.parse()?;
             self.group.node(leader).campaign();
@@ -192,10 +197,11 @@ impl Script {
         Ok(change)
     }
 
+    /// Runs a command, then prints the events that it caused.
     fn execute(&mut self, command: &Command, out: &mut String) -> Fallible<()> {
         let arguments = Arguments(command);
-        let group = &mut self.group;
-        match command.name.as_str() {
+        let name = command.name.as_str();
+        match name {
             "group" => self.new_group(&arguments)?,
             "add" => {
                 let make_config =
@@ -205,6 +211,41 @@ impl Script {
                 }
                 self.group.events.clear();
             }
+            "tick" | "campaign" | "propose" | "change" | "leave" | "read" | "transfer"
+            | "transfer-any" => self.call_node(name, &arguments, out)?,
+            "ready" | "persist" | "apply" | "process" | "stall" | "unstall" | "pause-apply"
+            | "resume-apply" | "crash" | "crash-torn" | "start" | "compact" => {
+                for id in arguments.ids()? {
+                    self.drive_machine(name, id, out)?;
+                }
+            }
+            "deliver" | "stabilize" | "block" | "partition" | "heal" | "drop-kind" | "drop"
+            | "duplicate" | "unreachable" | "snapshot-sent" => {
+                self.drive_network(name, &arguments)?
+            }
+            "status" | "log" | "progress" | "state" | "conf" => {
+                for id in self.ids_or_all(&arguments)? {
+                    self.print_node(name, id, out)?;
+                }
+            }
+            other => return Err(format!("unknown command {other}").into()),
+        }
+
+        for event in self.group.events.drain(..) {
+            writeln!(out, "{}", render::event(&event))?;
+        }
+        Ok(())
+    }
+
+    /// Runs a command that passes an input to a node.
+    fn call_node(
+        &mut self,
+        name: &str,
+        arguments: &Arguments<'_>,
+        out: &mut String,
+    ) -> Fallible<()> {
+        let group = &mut self.group;
+        match name {
             "tick" => {
                 for _ in 0..arguments.number("n", 1)? {
                     for id in arguments.ids()? {
@@ -229,85 +270,89 @@ impl Script {
                     }
                 };
                 if let Err(error) = result {
-                    writeln!(out, "n{id} refuses: {error}")?;
+                    writeln!(out, "n{id} error: {error}")?;
                 }
             }
             "change" | "leave" => {
                 let (id, positional) = arguments.id_and_rest()?;
                 let change = Script::change(&positional)?;
                 if let Err(error) = group.node(id).propose_conf_change(change) {
-                    writeln!(out, "n{id} refuses: {error}")?;
+                    writeln!(out, "n{id} error: {error}")?;
                 }
             }
             "read" => {
                 let (id, contexts) = arguments.id_and_rest()?;
                 for context in contexts {
                     if let Err(error) = group.node(id).read_index(context.parse()?) {
-                        writeln!(out, "n{id} refuses: {error}")?;
+                        writeln!(out, "n{id} error: {error}")?;
                     }
                 }
             }
             "transfer" => {
                 let ids = arguments.ids()?;
                 if let Err(error) = group.node(ids[0]).transfer_leader(ids[1]) {
-                    writeln!(out, "n{} refuses: {error}", ids[0])?;
+                    writeln!(out, "n{} error: {error}", ids[0])?;
                 }
             }
-            "hand-over" => {
+            "transfer-any" => {
                 let ids = arguments.ids()?;
                 group.node(ids[0]).transfer_leader_to_any(ids[1..].to_vec());
             }
+            _ => unreachable!("{name} is not a node command"),
+        }
+        Ok(())
+    }
+
+    /// Runs a step of the driver loop on machine `id`, or injects a fault into that machine.
+    fn drive_machine(&mut self, name: &str, id: u64, out: &mut String) -> Fallible<()> {
+        let group = &mut self.group;
+        match name {
             "ready" => {
-                for id in arguments.ids()? {
-                    match group.take_ready(id) {
-                        Some(ready) => {
-                            writeln!(out, "n{id} {}", render::ready(&ready).join("\n"))?;
-                        }
-                        None => writeln!(out, "n{id} wants nothing")?,
-                    }
+                match group.take_ready(id) {
+                    Some(ready) => writeln!(out, "n{id} {}", render::ready(&ready).join("\n"))?,
+                    None => writeln!(out, "n{id} has no Ready")?,
                 }
                 group.events.clear();
             }
             "persist" => {
-                for id in arguments.ids()? {
-                    if !group.persist_one(id) {
-                        writeln!(out, "n{id} writes nothing")?;
-                    }
+                if !group.persist_one(id) {
+                    writeln!(out, "n{id} has no pending write")?;
                 }
             }
-            "apply" => {
-                for id in arguments.ids()? {
-                    group.apply(id);
-                }
-            }
+            "apply" => group.apply(id),
             "process" => {
-                for id in arguments.ids()? {
-                    group.process(id);
-                }
+                group.process(id);
             }
+            "compact" => group.snapshot(id),
+
+            "stall" => group.machine(id).is_stalled = true,
+            "unstall" => {
+                group.machine(id).is_stalled = false;
+                while group.persist_one(id) {}
+            }
+            "pause-apply" => group.machine(id).is_apply_paused = true,
+            "resume-apply" => {
+                group.machine(id).is_apply_paused = false;
+                group.apply(id);
+            }
+            "crash" => group.crash(id),
+            "crash-torn" => group.crash_with_torn_writes(id),
+            "start" => group.start(id),
+            _ => unreachable!("{name} is not a machine command"),
+        }
+        Ok(())
+    }
+
+    /// Runs a command that delivers messages, injects a network fault or reports a send result.
+    fn drive_network(&mut self, name: &str, arguments: &Arguments<'_>) -> Fallible<()> {
+        let group = &mut self.group;
+        match name {
             "deliver" => {
                 group.deliver(&arguments.ids()?);
             }
             "stabilize" => group.stabilize(&arguments.ids()?),
-            "stall" => for_each_id(arguments.ids()?, |id| group.machine(id).is_stalled = true),
-            "unstall" => {
-                for id in arguments.ids()? {
-                    group.machine(id).is_stalled = false;
-                    while group.persist_one(id) {}
-                }
-            }
-            "slow" => for_each_id(arguments.ids()?, |id| group.machine(id).is_apply_paused = true),
-            "unslow" => {
-                for id in arguments.ids()? {
-                    group.machine(id).is_apply_paused = false;
-                    group.apply(id);
-                }
-            }
-            "tear" => for_each_id(arguments.ids()?, |id| group.crash_with_torn_writes(id)),
-            "crash" => for_each_id(arguments.ids()?, |id| group.crash(id)),
-            "start" => for_each_id(arguments.ids()?, |id| group.start(id)),
-            "compact" => for_each_id(arguments.ids()?, |id| group.snapshot(id)),
-            "cut" => {
+
+            "block" => {
                 let ids = arguments.ids()?;
                 group.blocked_links.insert((ids[0], ids[1]));
             }
@@ -321,17 +366,18 @@ impl Script {
                 group.blocked_links.clear();
                 group.dropped_kinds.clear();
             }
-            "lose" => {
+            "drop-kind" => {
                 group.dropped_kinds.extend(arguments.positional().into_iter().map(str::to_owned));
             }
             "drop" => {
                 let dropped = std::mem::take(&mut group.network);
                 group.events.extend(dropped.into_iter().map(raft::testing::Event::Dropped));
             }
-            "double" => {
+            "duplicate" => {
                 let duplicates = group.network.clone();
                 group.network.extend(duplicates);
             }
+
             "unreachable" => {
                 let ids = arguments.ids()?;
                 group.node(ids[0]).report_unreachable(ids[1]);
@@ -345,50 +391,37 @@ impl Script {
                 };
                 group.node(id).report_snapshot(positional[0].parse()?, status);
             }
-            "status" => {
-                for id in self.ids_or_all(&arguments)? {
-                    writeln!(out, "{}", render::status(self.group.machine(id)))?;
-                }
-            }
+            _ => unreachable!("{name} is not a network command"),
+        }
+        Ok(())
+    }
+
+    /// Runs a command that prints the state of node `id`.
+    fn print_node(&mut self, name: &str, id: u64, out: &mut String) -> Fallible<()> {
+        let machine = self.group.machine(id);
+        match name {
+            "status" => writeln!(out, "{}", render::status(machine))?,
             "log" => {
-                for id in self.ids_or_all(&arguments)? {
-                    let status = self.group.node(id).status();
-                    let (first, last) = (status.first_index, status.last_index);
-                    // Show only the entries in storage. Entries that have not been returned in a
-                    // Ready yet are omitted.
-                    let storage = self.group.node(id).storage();
-                    let last = last.min(storage.last_index());
-                    let entries = if first <= last {
-                        storage.entries(first, last + 1, usize::MAX)?
-                    } else {
-                        Vec::new()
-                    };
-                    writeln!(out, "n{id} {}", render::entries(&entries))?;
-                }
+                // Show only the entries in storage. Entries that have not been returned in a Ready
+                // yet are omitted.
+                let node = machine.node();
+                let first = node.first_index();
+                let last = node.last_index().min(node.storage().last_index());
+                let entries = if first <= last {
+                    node.storage().entries(first, last + 1, usize::MAX)?
+                } else {
+                    Vec::new()
+                };
+                writeln!(out, "n{id} {}", render::entries(&entries))?;
             }
             "progress" => {
-                for id in arguments.ids()? {
-                    for line in render::progress(group.machine(id)) {
-                        writeln!(out, "{line}")?;
-                    }
+                for line in render::progress(machine) {
+                    writeln!(out, "{line}")?;
                 }
             }
-            "state" => {
-                for id in self.ids_or_all(&arguments)? {
-                    writeln!(out, "n{id} {}", self.group.machine(id).state.join(" "))?;
-                }
-            }
-            "conf" => {
-                for id in self.ids_or_all(&arguments)? {
-                    let conf = self.group.node(id).conf().clone();
-                    writeln!(out, "n{id} {}", render::render_conf(&conf))?;
-                }
-            }
-            other => return Err(format!("unknown command {other}").into()),
-        }
-        let events = std::mem::take(&mut self.group.events);
-        for event in &events {
-            writeln!(out, "{}", render::event(event))?;
+            "state" => writeln!(out, "n{id} {}", machine.state.join(" "))?,
+            "conf" => writeln!(out, "n{id} {}", render::render_conf(machine.node().conf()))?,
+            _ => unreachable!("{name} is not a print command"),
         }
         Ok(())
     }
@@ -403,10 +436,6 @@ impl Script {
         let machines = self.group.machines.iter();
         Ok(machines.filter(|(_, machine)| machine.node.is_some()).map(|(&id, _)| id).collect())
     }
-}
-
-fn for_each_id(ids: Vec<u64>, action: impl FnMut(u64)) {
-    ids.into_iter().for_each(action);
 }
 
 impl Runner for Script {
