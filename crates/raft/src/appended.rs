@@ -30,8 +30,7 @@ impl AppendTimes {
     /// tracked ticks. A follower that has the entry must have heard from the leader during or after
     /// that tick.
     pub(crate) fn append_tick(&self, index: u64) -> Option<u64> {
-        let is_at_or_before =
-            |(first_indexes, _): &&(u64, u64)| *first_indexes > 0 && *first_indexes <= index;
+        let is_at_or_before = |&&(first, _): &&(u64, u64)| first > 0 && first <= index;
         self.first_indexes.iter().rev().find(is_at_or_before).map(|(_, tick)| *tick)
     }
 }

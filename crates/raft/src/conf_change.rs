@@ -39,12 +39,14 @@ impl<S: Storage, R: Rng> Node<S, R> {
             return Err(ProposeError::ConfChangePending);
         }
         self.check_change(change).map_err(ProposeError::ConfChangeInvalid)?;
+
         let data = change.encode();
         let bytes = data.len();
         let max = self.config.max_entry_bytes;
         if bytes > max {
             return Err(ProposeError::TooLarge { bytes, max });
         }
+
         let index = self.append_entry(EntryKind::ConfChange, data);
         if let Role::Leader(leader) = &mut self.role {
             leader.pending_conf_index = index;
@@ -81,9 +83,12 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let id = self.config.id;
         let last = self.log.last_index();
         let committed = self.log.committed();
+
         if self.conf.is_joint() {
             sometimes!("raft: joint configuration entered");
         }
+
+        // Track exactly the new members. The leader keeps its own progress even if it was removed.
         let conf = &self.conf;
         let Role::Leader(leader) = &mut self.role else { return };
         leader.progress.retain(|progress| progress.id == id || conf.contains(progress.id));
@@ -94,6 +99,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
         leader.progress.sort_by_key(|progress| progress.id);
         leader.must_send_appends = true;
+
+        // Abort a leader transfer whose target is no longer an incoming voter.
         let targets_non_voter = |transfer: &Transfer| {
             let target = transfer.target();
             target != 0 && !conf.voters.contains(&target)
@@ -101,11 +108,13 @@ impl<S: Storage, R: Rng> Node<S, R> {
         if leader.transfer.as_ref().is_some_and(targets_non_voter) {
             leader.transfer = None;
         }
-        if !conf.is_voter(id) && leader.removed_at.is_none() {
-            leader.removed_at = Some(committed);
-        } else if conf.is_voter(id) {
+
+        if conf.is_voter(id) {
             leader.removed_at = None;
+        } else if leader.removed_at.is_none() {
+            leader.removed_at = Some(committed);
         }
+
         // The quorum may have shrunk, which can commit entries and confirm pending reads.
         self.advance_commit();
         self.confirm_rounds();
@@ -129,12 +138,12 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
     /// Returns whether `entry` is a simple (non-joint) conf change that removes this node.
     pub(crate) fn removes_this_node(&self, entry: &Entry) -> bool {
-        let id = self.config.id;
-        let removes = |change: ConfChange| {
-            let removal = ConfChangeSingle { kind: ConfChangeKind::Remove, id };
-            !change.is_joint() && change.changes.contains(&removal)
-        };
-        entry.kind == EntryKind::ConfChange && ConfChange::decode(&entry.data).is_ok_and(removes)
+        if entry.kind != EntryKind::ConfChange {
+            return false;
+        }
+        let Ok(change) = ConfChange::decode(&entry.data) else { return false };
+        let removal = ConfChangeSingle { kind: ConfChangeKind::Remove, id: self.config.id };
+        !change.is_joint() && change.changes.contains(&removal)
     }
 
     /// Returns whether the remaining voters know that this node's removal at `index` is committed.
@@ -142,12 +151,13 @@ impl<S: Storage, R: Rng> Node<S, R> {
         if index <= self.peer_commit || self.has_later_conf_change(index) {
             return true;
         }
+
         let Role::Leader(leader) = &self.role else { return false };
         let removal = ConfChange::single(ConfChangeKind::Remove, self.config.id);
         let Ok(remaining) = self.conf.after(&removal) else { return false };
         remaining.voters.is_empty()
             || quorum::has_quorum(&remaining, |member| {
-                leader.get(member).is_some_and(|progress| index <= progress.committed)
+                leader.get(member).is_some_and(|progress| progress.committed >= index)
             })
     }
 
@@ -158,6 +168,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
     fn has_later_conf_change(&self, index: u64) -> bool {
         let end = self.log.quorum_committed() + 1;
         let mut next = index + 1;
+
         while next < end {
             let Ok(entries) = self.log.entries(next, end, self.config.max_apply_bytes) else {
                 break;
@@ -177,13 +188,15 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let id = self.config.id;
         let Role::Leader(leader) = &self.role else { return };
         let Some(index) = leader.removed_at else { return };
+
         let is_known = quorum::has_quorum(&self.conf, |member| {
-            leader.get(member).is_some_and(|progress| index <= progress.committed)
+            leader.get(member).is_some_and(|progress| progress.committed >= index)
         });
         let has_no_voters = self.conf.voters.is_empty();
         if !is_known && !has_no_voters {
             return;
         }
+
         sometimes!("raft: removed leader steps down");
         let successor =
             leader.most_up_to_date_voter(|member| self.conf.voters.contains(&member), id);

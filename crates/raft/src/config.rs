@@ -115,6 +115,7 @@ impl Config {
         let rule = |is_valid: bool, rule: &'static str| {
             if is_valid { Ok(()) } else { Err(Error::Config(rule)) }
         };
+
         rule(self.id != 0, "id must not be 0")?;
         rule(self.heartbeat_ticks > 0, "heartbeat_ticks must be greater than 0")?;
         rule(
@@ -128,6 +129,7 @@ impl Config {
             self.priority == Config::PRIORITY_MAX || self.pre_vote,
             "priority below PRIORITY_MAX requires pre_vote",
         )?;
+
         if let ReadMode::Lease { ticks, drift_percent } = self.read_mode {
             rule(self.check_quorum, "lease reads require check_quorum")?;
             // The lease must be shorter than the election timeout. A follower's promise not to vote

@@ -116,6 +116,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
             sometimes!("raft: campaign blocked by unapplied conf change");
             return;
         }
+
         if campaign == Campaign::Timeout && self.config.pre_vote {
             self.become_pre_candidate();
             self.request_votes(campaign);
@@ -133,16 +134,15 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// conf changes, the first must be committed, even if the commit index was lost in a crash. In
     /// that case, this function also advances the commit index to the first change.
     fn has_unapplied_conf_change(&mut self) -> bool {
-        match self.last_unapplied_conf_changes() {
-            Ok((previous, last)) => {
-                if let Some(index) = previous {
-                    self.log.commit_to(index);
-                }
-                previous.is_some() || last.is_some_and(|index| index <= self.log.quorum_committed())
-            }
+        let Ok((previous, last)) = self.last_unapplied_conf_changes() else {
             // Unreadable entries may contain a conf change. Retry at the next election timeout.
-            Err(_) => true,
+            return true;
+        };
+        if let Some(index) = previous {
+            self.log.commit_to(index);
+            return true;
         }
+        last.is_some_and(|index| index <= self.log.quorum_committed())
     }
 
     /// Returns the indexes of the last two unapplied conf changes in the log, as
@@ -150,6 +150,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
     fn last_unapplied_conf_changes(&self) -> Result<(Option<u64>, Option<u64>), StorageError> {
         let mut previous = None;
         let mut last = None;
+
         let end = self.log.last_index() + 1;
         let mut next = self.log.applied() + 1;
         while next < end {
@@ -164,11 +165,14 @@ impl<S: Storage, R: Rng> Node<S, R> {
         Ok((previous, last))
     }
 
+    /// Sends a vote or pre-vote request to every other voter. Sends nothing if the log cannot be
+    /// read, in which case the election times out.
     fn request_votes(&mut self, campaign: Campaign) {
         let Ok(last_term) = self.log.last_term() else { return };
         let last_index = self.log.last_index();
         let commit = self.log.committed();
         let Ok(commit_term) = self.log.term(commit) else { return };
+
         let is_pre_vote = matches!(self.role, Role::PreCandidate(_));
         let (term, body) = if is_pre_vote {
             let body = MessageBody::PreVote { last_index, last_term, commit, commit_term };
@@ -178,6 +182,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
             let body = MessageBody::Vote { last_index, last_term, commit, commit_term, transfer };
             (self.term, body)
         };
+
         let id = self.config.id;
         for to in self.conf.members() {
             if to != id && self.conf.is_voter(to) {
@@ -187,6 +192,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
     }
 
+    /// Handles a vote request for the current term (Raft paper 5.2 and 5.4.1).
     pub(crate) fn on_vote(
         &mut self,
         from: u64,
@@ -199,6 +205,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         if !transfer && self.leader == 0 && self.has_promised_not_to_vote() {
             return Ok(());
         }
+
         let can_vote = self.vote == from || (self.vote == 0 && self.leader == 0);
         let is_up_to_date =
             mutant!("vote_for_any_log") || self.log.is_up_to_date(last_index, last_term)?;
@@ -209,6 +216,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         } else if can_vote {
             sometimes!("raft: vote rejected because candidate log is behind");
         }
+
         self.send(from, MessageBody::VoteResponse { granted });
         if !granted {
             self.send_committed(from, last_index);
@@ -237,7 +245,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// entry at `index` with `term`, commits all entries up to `index`.
     pub(crate) fn on_committed(&mut self, index: u64, term: u64) -> Result<(), Error> {
         let is_leader = matches!(self.role, Role::Leader(_));
-        let is_newer = self.log.committed().min(self.peer_commit) < index;
+        let is_newer = index > self.log.committed().min(self.peer_commit);
         if !is_leader && is_newer && self.log.match_term(index, term)? {
             sometimes!("raft: commit index learned from election message");
             self.record_peer_commit(index);
@@ -255,19 +263,21 @@ impl<S: Storage, R: Rng> Node<S, R> {
         last_term: u64,
     ) -> Result<(), Error> {
         let can_vote =
-            self.term < term || self.vote == from || (self.vote == 0 && self.leader == 0);
+            term > self.term || self.vote == from || (self.vote == 0 && self.leader == 0);
         let granted = can_vote && self.log.is_up_to_date(last_index, last_term)?;
-        let own_term = self.term;
-        let term = if granted { term } else { own_term };
+
+        let term = if granted { term } else { self.term };
         if term == 0 {
             return Ok(()); // Term 0 is not valid in a message, so send no response.
         }
+
         let body = MessageBody::PreVoteResponse { granted };
         let message = Message { from: self.config.id, to: from, term, body };
         match self.role {
             Role::Leader(_) => self.messages.push(message),
             _ => self.messages_after_persist.push(message),
         }
+
         if !granted {
             self.send_committed(from, last_index);
         }
@@ -310,12 +320,14 @@ impl<S: Storage, R: Rng> Node<S, R> {
         self.count_votes();
     }
 
+    /// Tallies the votes received so far, and changes the role if they decide the election.
     pub(crate) fn count_votes(&mut self) {
         let (votes, is_pre_vote) = match &self.role {
             Role::PreCandidate(votes) => (votes, true),
             Role::Candidate(votes) => (votes, false),
             Role::Follower | Role::Leader(_) => return,
         };
+
         match quorum::tally(&self.conf, |id| votes.get(id)) {
             VoteResult::Pending => {}
             VoteResult::Lost => {
@@ -340,6 +352,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
             // Two leaders in one term means that a node has voted twice.
             return Err(Error::Divergence { from, index: self.log.committed() });
         }
+
         if !matches!(self.role, Role::Follower) || self.leader != from {
             self.become_follower(self.term, from);
         }
@@ -354,18 +367,20 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let now = self.now;
         let id = self.config.id;
         let Role::Leader(leader) = &mut self.role else { return };
+
         let is_quorum_active = quorum::has_quorum(&self.conf, |member| {
             member == id || leader.get(member).is_some_and(|progress| progress.is_active)
         });
         for progress in &mut leader.progress {
             progress.is_active = progress.id == id;
         }
+
         // A leader with a stalled disk cannot apply entries or respond to clients, so let another
         // node take over.
-        let is_disk_stalled =
-            self.log.oldest_write().is_some_and(|write| {
-                u64::from(self.config.election_ticks) < now - write.submitted_at
-            }) && !mutant!("leader_ignores_disk_stall");
+        let write_age = self.log.oldest_write().map_or(0, |write| now - write.submitted_at);
+        let is_disk_stalled = write_age > u64::from(self.config.election_ticks)
+            && !mutant!("leader_ignores_disk_stall");
+
         if is_disk_stalled {
             sometimes!("raft: leader steps down on disk stall");
         }

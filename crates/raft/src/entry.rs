@@ -110,6 +110,7 @@ impl SnapshotMeta {
     pub fn decode(bytes: &mut Reader<'_>) -> Result<SnapshotMeta, DecodeError> {
         let index = bytes.u64()?;
         let term = bytes.u64()?;
+
         let mut ids = || -> Result<Vec<u64>, DecodeError> {
             (0..bytes.u32()?).map(|_| bytes.u64()).collect()
         };
@@ -118,6 +119,7 @@ impl SnapshotMeta {
         let learners = ids()?;
         let learners_next = ids()?;
         let auto_leave = bytes.u8()? != 0;
+
         let conf = ConfState { voters, voters_outgoing, learners, learners_next, auto_leave };
         Ok(SnapshotMeta { index, term, conf })
     }

@@ -50,6 +50,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let persisted = log.persisted();
         let submitted = log.submitted();
         let last = log.last_index();
+
         assert!(applied <= delivered, "applied {applied} exceeds delivered {delivered}");
         assert!(delivered <= committed, "delivered {delivered} exceeds committed {committed}");
         assert!(committed <= last, "committed {committed} exceeds last index {last}");
@@ -62,6 +63,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
                  is durable"
             );
         }
+
         if !log.has_unstable_snapshot() {
             let first = log.first_index();
             assert!(
@@ -95,11 +97,13 @@ impl<S: Storage, R: Rng> Node<S, R> {
                     (id, id),
                     "leader's `leader` and `vote` fields must both be its own ID"
                 );
+
                 let last = self.log.last_index();
                 assert!(
                     leader.term_start_index <= last,
                     "leader must have an entry of its own term"
                 );
+
                 assert!(
                     leader.progress.windows(2).all(|pair| pair[0].id < pair[1].id),
                     "progress must be sorted by ID without duplicates"
@@ -110,6 +114,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
                         "leader has no progress for member {member}"
                     );
                 }
+
                 for progress in &leader.progress {
                     let matched = progress.matched;
                     let next = progress.next;
@@ -135,40 +140,43 @@ impl<S: Storage, R: Rng> Node<S, R> {
             applied: self.log.applied(),
             role: self.role.kind(),
         };
-        if let Some(previous) = self.invariant_state.last.replace(current) {
+        let Some(previous) = self.invariant_state.last.replace(current) else { return };
+
+        assert!(
+            previous.term <= current.term,
+            "term regressed from {} to {}",
+            previous.term,
+            current.term
+        );
+        assert!(previous.committed <= current.committed, "commit index regressed");
+        assert!(previous.applied <= current.applied, "applied index regressed");
+
+        if previous.term == current.term {
+            let is_same_vote = previous.vote == 0 || previous.vote == current.vote;
             assert!(
-                previous.term <= current.term,
-                "term regressed from {} to {}",
-                previous.term,
-                current.term
+                is_same_vote,
+                "vote changed from {} to {} within a term",
+                previous.vote, current.vote
             );
-            assert!(previous.committed <= current.committed, "commit index regressed");
-            assert!(previous.applied <= current.applied, "applied index regressed");
-            if previous.term == current.term {
-                let is_same_vote = previous.vote == 0 || previous.vote == current.vote;
-                assert!(
-                    is_same_vote,
-                    "vote changed from {} to {} within a term",
-                    previous.vote, current.vote
-                );
-                let is_same_leader = previous.leader == 0
-                    || current.leader == 0
-                    || previous.leader == current.leader;
-                assert!(
-                    is_same_leader,
-                    "term {} has two leaders: {} and {}",
-                    current.term, previous.leader, current.leader
-                );
-                let was_leader = previous.role == RoleKind::Leader;
-                assert!(
-                    !was_leader || matches!(current.role, RoleKind::Leader | RoleKind::Follower),
-                    "within a term, a leader can only become a follower"
-                );
-            }
-            // Unlike a candidate, a pre-candidate stays in its current term.
-            if current.role == RoleKind::PreCandidate && previous.role != RoleKind::PreCandidate {
-                assert_eq!(previous.term, current.term, "pre-vote must not change the term");
-            }
+
+            let is_same_leader =
+                previous.leader == 0 || current.leader == 0 || previous.leader == current.leader;
+            assert!(
+                is_same_leader,
+                "term {} has two leaders: {} and {}",
+                current.term, previous.leader, current.leader
+            );
+
+            let was_leader = previous.role == RoleKind::Leader;
+            assert!(
+                !was_leader || matches!(current.role, RoleKind::Leader | RoleKind::Follower),
+                "within a term, a leader can only become a follower"
+            );
+        }
+
+        // Unlike a candidate, a pre-candidate stays in its current term.
+        if current.role == RoleKind::PreCandidate && previous.role != RoleKind::PreCandidate {
+            assert_eq!(previous.term, current.term, "pre-vote must not change the term");
         }
     }
 }

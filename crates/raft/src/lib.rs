@@ -41,7 +41,8 @@
 //! # use raft::{Config, ConfChange, EntryKind, MemStorage, Node, Rng};
 //! # struct Fixed;
 //! # impl Rng for Fixed { fn range(&mut self, low: u32, _: u32) -> u32 { low } }
-//! # let (mut state, mut sent) = (Vec::new(), Vec::new());
+//! # let mut state = Vec::new();
+//! # let mut sent = Vec::new();
 //! let mut node = Node::new(Config::new(1), MemStorage::new([1]), Fixed)?;
 //! for _ in 0..10 {
 //!     node.tick(); // Also call step, propose and read_index as inputs arrive.
@@ -60,7 +61,9 @@
 //!         // 4. Apply the committed entries.
 //!         for entry in ready.committed {
 //!             match entry.kind {
-//!                 EntryKind::ConfChange => drop(node.apply_conf_change(&ConfChange::decode(&entry.data)?)),
+//!                 EntryKind::ConfChange => {
+//!                     node.apply_conf_change(&ConfChange::decode(&entry.data)?);
+//!                 }
 //!                 EntryKind::Normal => state.push(entry.data),
 //!             }
 //!             node.applied(entry.index);
@@ -126,6 +129,7 @@ mod invariants;
 mod log;
 mod membership;
 mod message;
+#[cfg(feature = "mutants")]
 mod mutants;
 mod node;
 mod output;
@@ -146,6 +150,7 @@ pub use entry::{Entry, EntryKind, HardState, NUMBER_MAX, Snapshot, SnapshotMeta}
 pub use error::{Error, ProposeError, ReadError, StorageError, TransferError};
 pub use membership::{ConfChange, ConfChangeKind, ConfChangeSingle, ConfState, Transition};
 pub use message::{Message, MessageBody, RejectHint};
+#[cfg(feature = "mutants")]
 pub use mutants::MUTANTS;
 pub use node::{Node, PeerStatus, ProgressKind, Rng, Status};
 pub use read::Lease;

@@ -84,36 +84,40 @@ pub(crate) struct Write {
     pub(crate) submitted_at: u64,
 }
 
-/// The result of [`Log::persist`].
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Persisted {
-    /// The hard state that is now durable, or `None` if no write completed.
-    pub(crate) hard_state: Option<HardState>,
+/// The result of [`Log::truncate_and_append`].
+#[derive(Clone, Copy, Debug)]
+#[must_use]
+pub(crate) enum AppendOutcome {
+    /// The log now contains all the entries.
+    Appended,
+    /// The entry at `index` conflicts with a committed entry. The log is unchanged.
+    Diverged { index: u64 },
 }
 
 impl<S: Storage> Log<S> {
     /// Creates a log on top of `storage`. Fails if `committed` or `applied` is outside the stored
     /// log.
     pub(crate) fn new(storage: S, committed: u64, applied: u64) -> Result<Log<S>, &'static str> {
-        let (first, last) = (storage.first_index(), storage.last_index());
-        if first == 0 || last + 1 < first {
+        let first = storage.first_index();
+        let last = storage.last_index();
+        if first == 0 || first > last + 1 {
             return Err("first index is 0 or greater than last index + 1");
         }
+
         // Compacted entries have been applied, so they are committed.
         let committed = committed.max(first - 1);
-        if last < committed {
+        if committed > last {
             return Err("commit index is past the end of the log: committed entries were lost");
         }
-        let applied = match applied {
-            0 => first - 1,
-            applied => applied,
-        };
+
+        let applied = if applied == 0 { first - 1 } else { applied };
         if applied < first - 1 {
             return Err("log is compacted past the applied index");
         }
-        if last < applied {
+        if applied > last {
             return Err("applied index is past the end of the log: committed entries were lost");
         }
+
         // Applied entries are committed, even if the persisted commit index is lower.
         let quorum_committed = committed.max(applied);
         Ok(Log {
@@ -216,13 +220,14 @@ impl<S: Storage> Log<S> {
         if index == 0 {
             return Ok(0);
         }
-        if self.offset <= index {
+        if index >= self.offset {
             let entry = self.unstable.get((index - self.offset) as usize);
             return entry.map(|entry| entry.term).ok_or(StorageError::Unavailable);
         }
         if index + 1 == self.offset && self.last_stable_term != 0 {
             return Ok(self.last_stable_term);
         }
+
         match self.unstable_snapshot {
             Some((base, term)) if index == base => Ok(term),
             Some((base, _)) if index < base => Err(StorageError::Compacted),
@@ -258,13 +263,15 @@ impl<S: Storage> Log<S> {
         if self.unstable_snapshot.is_some_and(|(base, _)| low <= base) {
             return Err(StorageError::Compacted);
         }
-        if self.offset <= low {
+
+        if low >= self.offset {
             return Ok(self.unstable_range(low, high, max_bytes));
         }
+
         let mut entries = self.storage.entries(low, high.min(self.offset), max_bytes)?;
         // In-flight writes only replace entries from `offset` onwards, so the entries just read
         // from storage are not stale. Add unstable entries if they fit in `max_bytes`.
-        if self.offset < high && entries.len() as u64 == self.offset - low {
+        if high > self.offset && entries.len() as u64 == self.offset - low {
             let cost: usize = entries.iter().map(Entry::cost).sum();
             let remaining_bytes = max_bytes.saturating_sub(cost);
             if self.unstable.front().is_some_and(|entry| entry.cost() <= remaining_bytes) {
@@ -291,14 +298,18 @@ impl<S: Storage> Log<S> {
 
     /// Removes all entries from `index` onwards.
     pub(crate) fn truncate(&mut self, index: u64) {
-        debug_assert!(self.quorum_committed < index, "cannot truncate committed entries");
-        while self.conf_changes.pop_back_if(|change| index <= *change).is_some() {}
+        debug_assert!(index > self.quorum_committed, "cannot truncate committed entries");
+        while self.conf_changes.pop_back_if(|change| *change >= index).is_some() {}
+
         if index < self.offset {
             self.unstable.clear();
-            (self.offset, self.last_stable_term) = (index, 0);
+            self.offset = index;
+            self.last_stable_term = 0;
         } else {
             self.unstable.truncate((index - self.offset) as usize);
         }
+
+        // In-flight writes must not confirm the removed entries. See the module documentation.
         let last = index - 1;
         if last < self.submitted {
             sometimes!("raft: in-flight write is truncated");
@@ -312,41 +323,48 @@ impl<S: Storage> Log<S> {
 
     /// Appends the leader's `entries`, first truncating the log at the first conflicting entry. The
     /// entry that precedes `entries` must match the local log.
-    ///
-    /// If an entry conflicts with a committed entry, returns `Ok(Err(index))` and leaves the log
-    /// unchanged.
     pub(crate) fn truncate_and_append(
         &mut self,
         entries: Vec<Entry>,
-    ) -> Result<Result<(), u64>, StorageError> {
+    ) -> Result<AppendOutcome, StorageError> {
+        let Some(first_new) = self.find_first_new(&entries)? else {
+            return Ok(AppendOutcome::Appended);
+        };
+
+        // If the log has another entry at that index, remove it and all that follow it.
+        if first_new <= self.last_index() {
+            if first_new <= self.quorum_committed {
+                return Ok(AppendOutcome::Diverged { index: first_new });
+            }
+            sometimes!("raft: conflicting entries truncated");
+            if !mutant!("no_log_truncation_on_conflict") {
+                self.truncate(first_new);
+            }
+        }
+
         let last = self.last_index();
-        let mut from = entries.len();
-        for (at, entry) in entries.iter().enumerate() {
-            if last < entry.index {
-                from = at;
-                break;
+        for entry in entries.into_iter().filter(|entry| entry.index > last) {
+            self.push(entry);
+        }
+        Ok(AppendOutcome::Appended)
+    }
+
+    /// Returns the index of the first of `entries` that the log does not contain, either because
+    /// the log ends earlier or because it has a different term at that index.
+    fn find_first_new(&self, entries: &[Entry]) -> Result<Option<u64>, StorageError> {
+        let last = self.last_index();
+        for entry in entries {
+            if entry.index > last {
+                return Ok(Some(entry.index));
             }
             if entry.index < self.first_index() {
                 continue; // Compacted entries are committed, so they match.
             }
             if !self.match_term(entry.index, entry.term)? {
-                if entry.index <= self.quorum_committed {
-                    return Ok(Err(entry.index));
-                }
-                sometimes!("raft: conflicting entries truncated");
-                from = at;
-                break;
+                return Ok(Some(entry.index));
             }
         }
-        let Some(first) = entries.get(from).map(|entry| entry.index) else { return Ok(Ok(())) };
-        if first <= last && !mutant!("no_log_truncation_on_conflict") {
-            self.truncate(first);
-        }
-        let last = self.last_index();
-        for entry in entries.into_iter().skip(from).filter(|entry| last < entry.index) {
-            self.push(entry);
-        }
-        Ok(Ok(()))
+        Ok(None)
     }
 
     /// Returns the index and term of the last entry at or before `index` whose term is at most
@@ -377,7 +395,7 @@ impl<S: Storage> Log<S> {
         last_term: u64,
     ) -> Result<bool, StorageError> {
         let local = (self.last_term()?, self.last_index());
-        Ok(local <= (last_term, last_index))
+        Ok((last_term, last_index) >= local)
     }
 
     /// Marks all entries up to `index` as committed. Returns whether [`Log::committed`] advanced.
@@ -385,12 +403,15 @@ impl<S: Storage> Log<S> {
     pub(crate) fn commit_to(&mut self, index: u64) -> bool {
         debug_assert!(index <= self.last_index(), "cannot commit past the end of the log");
         self.quorum_committed = self.quorum_committed.max(index);
+
+        // Stop before the first conf change that the durable commit index does not cover.
+        let max_commit = match self.conf_changes.front() {
+            Some(change) if !mutant!("conf_change_applied_before_fsync") => change - 1,
+            _ => self.quorum_committed,
+        };
         let before = self.committed;
-        let change =
-            self.conf_changes.front().filter(|_| !mutant!("conf_change_applied_before_fsync"));
-        let max_commit = change.map_or(self.quorum_committed, |change| change - 1);
         self.committed = self.committed.max(self.quorum_committed.min(max_commit));
-        before < self.committed
+        self.committed > before
     }
 
     /// Records that commit index `index` is durable. `committed` can then advance past the conf
@@ -406,16 +427,21 @@ impl<S: Storage> Log<S> {
         let index = snapshot.meta.index;
         let term = snapshot.meta.term;
         debug_assert!(
-            self.quorum_committed < index,
+            index > self.quorum_committed,
             "snapshot must be newer than the commit index"
         );
+
         self.truncate(self.quorum_committed + 1);
         self.conf_changes.clear();
         self.unstable.clear();
-        (self.offset, self.last_stable_term) = (index + 1, term);
+
+        self.offset = index + 1;
+        self.last_stable_term = term;
         self.unstable_snapshot = Some((index, term));
         self.submitted = index;
-        (self.quorum_committed, self.committed) = (index, index);
+        self.quorum_committed = index;
+        self.committed = index;
+
         // The snapshot includes the effects of all entries up to `index`, so they need no delivery.
         self.delivered = index;
         self.held_removal = None;
@@ -454,31 +480,36 @@ impl<S: Storage> Log<S> {
         self.writes.front()
     }
 
-    /// Marks all writes up to Ready `number` as durable.
-    pub(crate) fn persist(&mut self, number: u64) -> Persisted {
-        let mut confirmed = Persisted::default();
-        while self.writes.front().is_some_and(|write| write.number <= number) {
-            let Some(write) = self.writes.pop_front() else { break };
-            confirmed.hard_state = Some(write.hard_state);
+    /// Marks all writes up to Ready `number` as durable. Returns the hard state that is now
+    /// durable, or `None` if no write completed.
+    pub(crate) fn persist(&mut self, number: u64) -> Option<HardState> {
+        let mut durable_hard_state = None;
+        while let Some(write) = self.writes.pop_front_if(|write| write.number <= number) {
+            durable_hard_state = Some(write.hard_state);
             if self.unstable_snapshot.is_some_and(|(index, _)| index == write.snapshot) {
                 self.unstable_snapshot = None;
                 self.applied = self.applied.max(write.snapshot);
             }
+
             // While a snapshot is unstable, earlier writes refer to the log that it replaced and
             // must not advance `persisted`.
             if self.unstable_snapshot.is_none() {
                 self.persisted = self.persisted.max(write.last);
             }
         }
-        if let Some(hard_state) = confirmed.hard_state {
+
+        if let Some(hard_state) = durable_hard_state {
             self.advance_durable_commit(hard_state.commit);
         }
+
+        // Drop the entries that are now durable from the unstable suffix.
         let durable = (self.persisted + 1).saturating_sub(self.offset) as usize;
         if let Some(last) = self.unstable.drain(..durable.min(self.unstable.len())).next_back() {
             self.last_stable_term = last.term;
         }
         self.offset += durable as u64;
-        confirmed
+
+        durable_hard_state
     }
 
     /// Returns the next committed entries to apply, up to `max_bytes`. Only durable, undelivered
@@ -502,12 +533,14 @@ impl<S: Storage> Log<S> {
 
     /// Returns the inclusive index range that can be delivered for applying, if any.
     pub(crate) fn deliverable(&self) -> Option<(u64, u64)> {
-        let high = if mutant!("apply_before_persist") {
+        let mut high = if mutant!("apply_before_persist") {
             self.committed
         } else {
             self.committed.min(self.persisted)
         };
-        let high = self.held_removal.map_or(high, |held_removal| high.min(held_removal - 1));
+        if let Some(held_removal) = self.held_removal {
+            high = high.min(held_removal - 1);
+        }
         (self.delivered < high).then_some((self.delivered + 1, high))
     }
 
@@ -532,10 +565,10 @@ impl<S: Storage> Log<S> {
 
     /// Frees empty buffers whose capacity exceeds `max_capacity`, to save memory in idle groups.
     pub(crate) fn shrink(&mut self, max_capacity: usize) {
-        if self.unstable.is_empty() && max_capacity < self.unstable.capacity() {
+        if self.unstable.is_empty() && self.unstable.capacity() > max_capacity {
             self.unstable = VecDeque::new();
         }
-        if self.writes.is_empty() && max_capacity < self.writes.capacity() {
+        if self.writes.is_empty() && self.writes.capacity() > max_capacity {
             self.writes = VecDeque::new();
         }
     }

@@ -128,12 +128,14 @@ impl ConfState {
         if lists.iter().any(|list| list.contains(&0)) {
             return Err("member id must not be 0");
         }
+
         if self.voters.is_empty() {
             return Err("configuration has no voters");
         }
         if self.learners.iter().any(|&id| self.is_voter(id)) {
             return Err("a node is both a learner and a voter");
         }
+
         let is_outgoing_only =
             |id: &u64| contains(&self.voters_outgoing, *id) && !contains(&self.voters, *id);
         if !self.learners_next.iter().all(is_outgoing_only) {
@@ -148,6 +150,8 @@ impl ConfState {
     /// Returns the configuration that results from `change`, or the reason the change is invalid.
     pub fn after(&self, change: &ConfChange) -> Result<ConfState, &'static str> {
         let mut next = self.clone();
+
+        // An empty change leaves the joint configuration.
         if change.changes.is_empty() {
             if !self.is_joint() {
                 return Err("cannot leave a non-joint configuration");
@@ -159,6 +163,7 @@ impl ConfState {
             next.auto_leave = false;
             return Ok(next);
         }
+
         if self.is_joint() {
             return Err("configuration is already joint; leave it first");
         }
@@ -169,6 +174,7 @@ impl ConfState {
                 return Err("cannot enter a joint configuration without voters");
             }
         }
+
         for single in change.changes.iter().filter(|single| single.id != 0) {
             next.apply_single(*single);
         }
@@ -191,9 +197,9 @@ impl ConfState {
                 // An outgoing voter becomes a learner only when the group leaves the joint
                 // configuration.
                 if contains(&self.voters_outgoing, id) {
-                    insert(&mut self.learners_next, id)
+                    insert(&mut self.learners_next, id);
                 } else {
-                    insert(&mut self.learners, id)
+                    insert(&mut self.learners, id);
                 }
             }
             ConfChangeKind::Remove => {
@@ -234,6 +240,7 @@ impl ConfChange {
             Transition::JointImplicit => 1,
             Transition::JointExplicit => 2,
         });
+
         writer.u32(u32::try_from(self.changes.len()).expect("change count should fit in u32"));
         for single in &self.changes {
             writer.u8(match single.kind {
@@ -243,6 +250,7 @@ impl ConfChange {
             });
             writer.u64(single.id);
         }
+
         writer.bytes(&self.context);
         Bytes::from(writer.finish())
     }
@@ -254,12 +262,14 @@ impl ConfChange {
             1 => {}
             found => return Err(DecodeError::Newer { found: found.into(), known: 1 }),
         }
+
         let transition = match reader.u8()? {
             0 => Transition::Auto,
             1 => Transition::JointImplicit,
             2 => Transition::JointExplicit,
             _ => return Err(DecodeError::Invalid("conf change transition")),
         };
+
         let count = reader.u32()?;
         let mut changes = Vec::new();
         for _ in 0..count {
@@ -271,11 +281,12 @@ impl ConfChange {
             };
             changes.push(ConfChangeSingle { kind, id: reader.u64()? });
         }
+
         let context = Bytes::copy_from_slice(reader.bytes()?);
-        match reader.remaining() {
-            0 => Ok(ConfChange { transition, changes, context }),
-            _ => Err(DecodeError::Invalid("end of conf change: trailing bytes")),
+        if reader.remaining() > 0 {
+            return Err(DecodeError::Invalid("end of conf change: trailing bytes"));
         }
+        Ok(ConfChange { transition, changes, context })
     }
 }
 

@@ -202,6 +202,7 @@ impl Message {
         if self.term == 0 || self.term > NUMBER_MAX {
             return Err(Error::Malformed("term is outside 1..=NUMBER_MAX"));
         }
+
         match &self.body {
             MessageBody::Append { index, log_term, entries, commit } => {
                 self.check_append(*index, *log_term, entries, *commit)
@@ -213,33 +214,33 @@ impl Message {
             MessageBody::Vote { last_index, last_term, commit, commit_term, .. }
             | MessageBody::PreVote { last_index, last_term, commit, commit_term } => {
                 check_numbers(&[*last_index, *last_term, *commit_term])?;
-                if self.term < *last_term {
+                if *last_term > self.term {
                     return Err(Error::Malformed(
                         "candidate's last log term exceeds the message term",
                     ));
                 }
-                if commit <= last_index {
-                    Ok(())
-                } else {
-                    Err(Error::Malformed("candidate's commit index exceeds its last index"))
+                if commit > last_index {
+                    return Err(Error::Malformed(
+                        "candidate's commit index exceeds its last index",
+                    ));
                 }
+                Ok(())
             }
             MessageBody::Committed { index, term } => {
                 check_numbers(&[*index])?;
-                if *index > 0 && *term > 0 && *term <= self.term {
-                    Ok(())
-                } else {
-                    Err(Error::Malformed(
+                if *index == 0 || *term == 0 || *term > self.term {
+                    return Err(Error::Malformed(
                         "committed entry has index 0, term 0 or a term above the message term",
-                    ))
+                    ));
                 }
+                Ok(())
             }
             MessageBody::Heartbeat { commit, round } => check_numbers(&[*commit, *round]),
             MessageBody::HeartbeatResponse { round } => check_numbers(&[*round]),
             MessageBody::Snapshot(snapshot) => {
                 let meta = &snapshot.meta;
                 check_numbers(&[meta.index, meta.term])?;
-                if meta.index == 0 || meta.term == 0 || self.term < meta.term {
+                if meta.index == 0 || meta.term == 0 || meta.term > self.term {
                     return Err(Error::Malformed(
                         "snapshot has index 0, term 0 or a term above the message term",
                     ));
@@ -268,6 +269,7 @@ impl Message {
                 "append index and log_term must be both zero or both non-zero",
             ));
         }
+
         let mut last_index = index;
         let mut last_term = log_term;
         for entry in entries {
@@ -276,9 +278,11 @@ impl Message {
                     "append entries have an index gap, term 0 or a decreasing term",
                 ));
             }
-            (last_index, last_term) = (entry.index, entry.term);
+            last_index = entry.index;
+            last_term = entry.term;
         }
-        if self.term < last_term {
+
+        if last_term > self.term {
             return Err(Error::Malformed("append has a log term above the message term"));
         }
         check_numbers(&[last_index])

@@ -5,7 +5,7 @@
 //! and `replication.rs`.
 
 use bytes::Bytes;
-use types::marks::sometimes;
+use types::marks::{mutant, sometimes};
 
 use crate::{
     config::{Config, ReadMode},
@@ -158,11 +158,13 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// is inconsistent, and [`Error::Storage`] if it cannot be read.
     pub fn new(config: Config, storage: S, mut rng: R) -> Result<Node<S, R>, Error> {
         config.validate()?;
+
         let (hard_state, conf) = storage.initial_state()?;
         // A node that has not joined its group yet has an empty configuration.
         if conf != ConfState::default() {
             conf.check().map_err(Error::State)?;
         }
+
         let mut log = Log::new(storage, hard_state.commit, config.applied).map_err(Error::State)?;
         log.find_conf_changes(config.max_apply_bytes)?;
         if hard_state.term < log.last_term()? {
@@ -170,16 +172,19 @@ impl<S: Storage, R: Rng> Node<S, R> {
                 "hard state term is below the last log term: the hard state was lost",
             ));
         }
+
         // Read request IDs must not repeat after a restart. They are not persisted, so start from a
         // random epoch.
         let epoch = u64::from(rng.range(0, u32::MAX));
         let prev_hard_state = HardState { commit: log.committed(), ..hard_state };
+
         // Before the restart, this node may have promised not to vote, and a leader's lease may
         // still depend on that promise. This applies even if the node voted for itself, because
         // another candidate may have won the election.
         let has_promised = matches!(config.read_mode, ReadMode::Lease { .. })
-            && config.first_term < hard_state.term
-            && !types::marks::mutant!("vote_immediately_after_restart");
+            && hard_state.term > config.first_term
+            && !mutant!("vote_immediately_after_restart");
+
         let mut node = Node {
             rng,
             log,
@@ -205,6 +210,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
             invariant_state: InvariantState::default(),
             config,
         };
+
+        // No other node can hold a lease in a group with a sole voter, so the promise is void.
         if has_promised && node.is_sole_voter() {
             node.ticks_since_leader = node.config.election_ticks;
         }
@@ -222,6 +229,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
             Role::Leader(_) => self.tick_leader(),
             Role::Follower | Role::PreCandidate(_) | Role::Candidate(_) => self.tick_election(),
         }
+
         // Do housekeeping only once per heartbeat interval, so that an idle tick touches little
         // memory.
         if self.now.is_multiple_of(u64::from(self.config.heartbeat_ticks)) {
@@ -292,10 +300,12 @@ impl<S: Storage, R: Rng> Node<S, R> {
         if !self.check_message_term(&message) {
             return Ok(());
         }
+
         let Message { from, term, body, .. } = message;
         if body.is_from_leader() {
             self.record_leader_contact(from)?;
         }
+
         match body {
             MessageBody::Append { index, log_term, entries, commit } => {
                 self.on_append(from, index, log_term, entries, commit)
@@ -478,6 +488,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         if message.term == self.term {
             return true;
         }
+
         if message.term < self.term {
             // Committed entries stay committed, so this message is valid even from a stale term.
             if matches!(message.body, MessageBody::Committed { .. }) {
@@ -486,6 +497,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
             self.respond_to_stale_term(message);
             return false;
         }
+
+        // The message has a newer term.
         match &message.body {
             MessageBody::Vote { transfer: false, .. } | MessageBody::PreVote { .. }
                 if self.has_promised_not_to_vote() =>
@@ -526,6 +539,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
             MessageBody::PreVote { .. } => MessageBody::PreVoteResponse { granted: false },
             _ => return,
         };
+
         self.send(message.from, body);
     }
 

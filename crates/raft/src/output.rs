@@ -46,42 +46,40 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// the node can read the data back. The write does not have to be durable yet, and the driver
     /// may take further Readies while the write is in flight.
     pub fn ready(&mut self) -> Ready {
+        // Appends and read rounds are only built now, so that they cover all inputs since the last
+        // Ready.
         self.send_appends();
         self.send_read_round();
         self.ready_number += 1;
         let number = self.ready_number;
 
-        let hard_state = self.hard_state();
-        let role = self.role();
-        let has_new_term_or_vote = self.has_new_term_or_vote();
+        // Collect the data to persist. A new commit index alone usually causes no write.
         let (entries, snapshot) = self.log.submit_unstable();
         let must_write_hard_state =
-            has_new_term_or_vote || snapshot.is_some() || self.log.must_sync_commit();
+            self.has_new_term_or_vote() || snapshot.is_some() || self.log.must_sync_commit();
         let must_sync = must_write_hard_state || !entries.is_empty();
-        let is_commit_lagging = self.prev_hard_state.commit + COMMIT_LAG_MAX <= hard_state.commit;
-        let mut new_hard_state =
-            (must_write_hard_state || must_sync && is_commit_lagging).then_some(hard_state);
-        self.prev_hard_state = new_hard_state.unwrap_or(self.prev_hard_state);
+        let hard_state = if must_write_hard_state || (must_sync && self.is_commit_lagging()) {
+            Some(self.submit_hard_state())
+        } else {
+            None
+        };
         if must_sync {
-            let index = snapshot.as_ref().map_or(0, |snapshot| snapshot.meta.index);
-            self.log.track_write(number, index, self.prev_hard_state, self.now);
-        }
-        if mutant!("ignore_vote_persistence")
-            && let Some(new_hard_state) = &mut new_hard_state
-        {
-            new_hard_state.vote = 0;
+            let snapshot_index = snapshot.as_ref().map_or(0, |snapshot| snapshot.meta.index);
+            self.log.track_write(number, snapshot_index, self.prev_hard_state, self.now);
         }
 
+        // Collect the messages. With no write in flight, all of them can be sent immediately.
         let mut messages = std::mem::take(&mut self.messages);
         let mut messages_after_persist = std::mem::take(&mut self.messages_after_persist);
-        // With no write in flight, all messages can be sent immediately.
         if self.log.oldest_write().is_none() || mutant!("send_before_sync") {
             if messages.is_empty() {
                 messages = std::mem::take(&mut messages_after_persist);
             } else {
-                messages.append(&mut messages_after_persist)
+                messages.append(&mut messages_after_persist);
             }
         }
+
+        // Collect the entries to apply.
         let committed = self.deliver();
         self.reduce_uncommitted_size(&committed);
         if mutant!("conf_change_applied_twice")
@@ -89,9 +87,11 @@ impl<S: Storage, R: Rng> Node<S, R> {
         {
             self.log.deliver_again();
         }
+
+        let role = self.role();
         let ready = Ready {
             number,
-            hard_state: new_hard_state,
+            hard_state,
             entries,
             snapshot,
             must_sync,
@@ -107,24 +107,42 @@ impl<S: Storage, R: Rng> Node<S, R> {
         ready
     }
 
+    /// Returns whether the last written commit index is at least [`COMMIT_LAG_MAX`] entries behind.
+    fn is_commit_lagging(&self) -> bool {
+        self.log.quorum_committed() >= self.prev_hard_state.commit + COMMIT_LAG_MAX
+    }
+
+    /// Returns the hard state to persist, and records it as submitted.
+    fn submit_hard_state(&mut self) -> HardState {
+        let mut hard_state = self.hard_state();
+        self.prev_hard_state = hard_state;
+        if mutant!("ignore_vote_persistence") {
+            hard_state.vote = 0;
+        }
+        hard_state
+    }
+
     /// Returns the next committed entries to apply. Holds back an entry that removes this node
     /// until the remaining voters know that the entry is committed.
     fn deliver(&mut self) -> Vec<Entry> {
-        if self.log.held_removal().is_some_and(|index| self.is_removal_known(index)) {
+        if let Some(index) = self.log.held_removal() {
+            if !self.is_removal_known(index) {
+                return Vec::new();
+            }
             self.log.release_removal();
         }
-        if self.log.held_removal().is_some() {
-            return Vec::new();
-        }
+
         let mut entries = self.log.next_to_deliver(self.config.max_apply_bytes);
         let must_hold =
             |entry: &Entry| self.removes_this_node(entry) && !self.is_removal_known(entry.index);
-        let held_removal = entries.iter().position(must_hold).map(|at| entries.drain(at..).next());
-        let held_removal = held_removal.flatten().map(|entry| entry.index);
-        if held_removal.is_some() {
+        let mut held_removal = None;
+        if let Some(position) = entries.iter().position(must_hold) {
+            held_removal = Some(entries[position].index);
+            entries.truncate(position);
             sometimes!("raft: own removal held back until peers know it is committed");
             self.schedule_appends();
         }
+
         self.log.deliver(entries.len(), held_removal);
         entries
     }
@@ -135,20 +153,26 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// Panics if no Ready with that number has been returned.
     pub fn persisted(&mut self, number: u64) {
         assert!(number <= self.ready_number, "cannot persist a Ready that was never returned");
-        let before = self.log.committed();
-        let confirmed = self.log.persist(number);
-        if before < self.log.committed() {
+
+        let committed_before = self.log.committed();
+        let durable_hard_state = self.log.persist(number);
+        if self.log.committed() > committed_before {
             self.announce_durable_commit();
         }
-        if let Some(HardState { term, vote, .. }) = confirmed.hard_state
+
+        // A candidate's vote for itself counts once it is durable.
+        if let Some(HardState { term, vote, .. }) = durable_hard_state
             && term == self.term
             && vote == self.config.id
         {
             self.count_own_vote();
         }
+
         if self.log.oldest_write().is_some() {
             sometimes!("raft: multiple Readies in flight");
         }
+
+        // A leader's own entries count towards the quorum once they are durable.
         self.update_own_progress();
         self.advance_commit();
         self.check_invariants();
@@ -161,9 +185,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         match self.role {
             Role::Leader(_) => self.schedule_appends(),
             Role::Follower if self.leader != 0 => {
-                let index = self.log.committed();
                 let commit = self.log.committed();
-                let body = MessageBody::AppendResponse { index, commit, reject: None };
+                let body = MessageBody::AppendResponse { index: commit, commit, reject: None };
                 self.send(self.leader, body);
             }
             _ => {}

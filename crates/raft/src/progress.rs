@@ -113,7 +113,7 @@ impl Progress {
 
     /// Records that the follower's log matches up to `index`. Returns whether `matched` advanced.
     pub(crate) fn maybe_update(&mut self, index: u64) -> bool {
-        let advanced = self.matched < index;
+        let advanced = index > self.matched;
         self.matched = self.matched.max(index);
         self.next = self.next.max(self.matched + 1);
         // A follower only acknowledges entries once it has a configuration.
@@ -146,7 +146,7 @@ impl Progress {
     pub(crate) fn shrink(&mut self, max_capacity: usize) {
         if let ProgressState::Replicate { inflights, .. } = &mut self.state
             && inflights.sent.is_empty()
-            && max_capacity < inflights.sent.capacity()
+            && inflights.sent.capacity() > max_capacity
         {
             inflights.sent = VecDeque::new();
         }
@@ -163,7 +163,7 @@ pub(crate) struct Inflights {
 
 impl Inflights {
     fn is_full(&self, max_messages: usize, max_bytes: usize) -> bool {
-        max_messages <= self.sent.len() || (max_bytes <= self.bytes && !self.sent.is_empty())
+        self.sent.len() >= max_messages || (self.bytes >= max_bytes && !self.sent.is_empty())
     }
 
     pub(crate) fn add(&mut self, last: u64, bytes: usize) {
@@ -172,11 +172,7 @@ impl Inflights {
     }
 
     fn free_to(&mut self, index: u64) {
-        while let Some(&(last, bytes)) = self.sent.front() {
-            if index < last {
-                break;
-            }
-            self.sent.pop_front();
+        while let Some((_, bytes)) = self.sent.pop_front_if(|(last, _)| *last <= index) {
             self.bytes -= bytes;
         }
     }

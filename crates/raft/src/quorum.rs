@@ -54,6 +54,7 @@ fn majority_value(voters: &[u64], value: impl Fn(u64) -> u64) -> u64 {
         // A majority has therefore reached the value at this position.
         values[(values.len() - 1) / 2]
     };
+
     match voters.len() {
         0 => 0,
         n if n <= STACK_VOTERS_MAX => {

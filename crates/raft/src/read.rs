@@ -114,6 +114,7 @@ impl Reads {
             }
             self.unconfirmed_rounds.push_back((self.round, now));
         }
+
         for origin in self.queued.drain(..) {
             self.waiting.push_back(PendingRead { round: self.round, index: committed, origin });
         }
@@ -152,28 +153,31 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// [`Ready`](crate::Ready). It may never appear if messages are lost. Contexts do not have to
     /// be unique.
     pub fn read_index(&mut self, context: u64) -> Result<(), ReadError> {
-        let result = self.begin_read(context);
+        let result = match self.role {
+            Role::Leader(_) => self.handle_read(Origin::Local { context }),
+            _ => self.forward_read(context),
+        };
         self.check_invariants();
         result
     }
 
-    fn begin_read(&mut self, context: u64) -> Result<(), ReadError> {
-        if !matches!(self.role, Role::Leader(_)) {
-            if self.leader == 0 {
-                return Err(ReadError::NoLeader);
-            }
-            if self.forwarded_reads.len() >= PENDING_READS_MAX {
-                return Err(ReadError::Busy);
-            }
-            let id = self.next_read_id;
-            self.next_read_id += 1;
-            self.forwarded_reads.push(ForwardedRead { id, context, sent_at: self.now });
-            self.send(self.leader, MessageBody::ReadIndex { id });
-            return Ok(());
+    /// Forwards a local read index request to the leader.
+    fn forward_read(&mut self, context: u64) -> Result<(), ReadError> {
+        if self.leader == 0 {
+            return Err(ReadError::NoLeader);
         }
-        self.handle_read(Origin::Local { context })
+        if self.forwarded_reads.len() >= PENDING_READS_MAX {
+            return Err(ReadError::Busy);
+        }
+
+        let id = self.next_read_id;
+        self.next_read_id += 1;
+        self.forwarded_reads.push(ForwardedRead { id, context, sent_at: self.now });
+        self.send(self.leader, MessageBody::ReadIndex { id });
+        Ok(())
     }
 
+    /// Handles a read index request on the leader.
     fn handle_read(&mut self, origin: Origin) -> Result<(), ReadError> {
         let committed = self.log.committed();
         let has_lease = self.has_lease();
@@ -182,9 +186,12 @@ impl<S: Storage, R: Rng> Node<S, R> {
             sometimes!("raft: read rejected before first commit in term");
             return Err(ReadError::NotReady);
         }
+
         if matches!(origin, Origin::Peer { .. }) {
             leader.reads.serves_followers = true;
         }
+
+        // With a lease, or as the sole voter, the leader needs no confirmation from its peers.
         let id = self.config.id;
         if has_lease || quorum::has_quorum(&self.conf, |member| member == id) {
             if has_lease {
@@ -193,6 +200,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
             self.respond_to_read(origin, Some(committed));
             return Ok(());
         }
+
+        // Otherwise the read waits for the next heartbeat round.
         if leader.reads.len() >= PENDING_READS_MAX {
             return Err(ReadError::Busy);
         }
@@ -222,15 +231,18 @@ impl<S: Storage, R: Rng> Node<S, R> {
         {
             return false;
         }
+
         // A conf change may remove this leader and leave a single voter. A sole voter does not wait
         // for leases to expire after it restarts. Suspend the lease as soon as other nodes can
         // learn that the change is committed.
-        let has_unapplied_conf_change = leader.term_start_index < leader.pending_conf_index
+        let has_unapplied_conf_change = leader.pending_conf_index > leader.term_start_index
             && self.log.applied() < leader.pending_conf_index
             && leader.pending_conf_index <= self.log.committed();
         if has_unapplied_conf_change || leader.removed_at.is_some() {
             return false;
         }
+
+        // Count the current tick in full, and allow for clock drift.
         let Some(from) = leader.reads.lease_start else { return false };
         let elapsed = self.now + 1 - from;
         elapsed * (100 + u64::from(drift_percent)) <= 100 * u64::from(ticks)
@@ -252,6 +264,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
                 Lease::None
             };
         }
+
         match leader.reads.lease_start {
             Some(from) if self.has_lease() => Lease::Ticks(self.now - from),
             Some(_) | None => Lease::None,
@@ -296,6 +309,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
     pub(crate) fn confirm_rounds(&mut self) {
         let id = self.config.id;
         let Role::Leader(leader) = &mut self.role else { return };
+
+        // The leader implicitly acknowledges every round that it has started.
         let last = leader.reads.round;
         let confirmed = quorum::quorum_value(&self.conf, |member| match leader.get(member) {
             Some(_) if member == id => last,
@@ -308,13 +323,13 @@ impl<S: Storage, R: Rng> Node<S, R> {
             return;
         }
         reads.confirmed = confirmed;
-        while let Some(&(round, since)) = reads.unconfirmed_rounds.front() {
-            if confirmed < round {
-                break;
-            }
-            reads.unconfirmed_rounds.pop_front();
+
+        while let Some((_, since)) =
+            reads.unconfirmed_rounds.pop_front_if(|(round, _)| *round <= confirmed)
+        {
             reads.extend_lease(since, self.now);
         }
+
         while let Role::Leader(leader) = &mut self.role
             && let Some(waiting) = leader.reads.waiting.pop_front_if(|read| read.round <= confirmed)
         {
@@ -330,6 +345,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         if !self.conf.contains(from) {
             return Err(Error::UnknownPeer { from });
         }
+
         let origin = Origin::Peer { from, id };
         if self.handle_read(origin).is_err() {
             self.respond_to_read(origin, None);
@@ -366,6 +382,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         for request in self.forwarded_reads.drain(..) {
             self.reads_rejected.push(request.context);
         }
+
         let Role::Leader(leader) = &mut self.role else { return };
         let waiting = std::mem::take(&mut leader.reads.waiting);
         let queued = std::mem::take(&mut leader.reads.queued);

@@ -16,7 +16,7 @@ use crate::{
     config::Config,
     entry::{Entry, EntryKind},
     error::{Error, ProposeError, StorageError},
-    log::Log,
+    log::{AppendOutcome, Log},
     membership::ConfState,
     message::{Message, MessageBody, RejectHint},
     node::{Node, ProgressKind, Rng},
@@ -33,32 +33,38 @@ impl<S: Storage, R: Rng> Node<S, R> {
     ) -> Result<(std::ops::Range<u64>, u64), ProposeError> {
         let mut uncommitted = self.check_can_propose()?;
         let start = self.log.last_index() + 1;
+
         for data in data {
-            let rejection = if self.config.max_entry_bytes < data.len() {
-                let bytes = data.len();
-                let max = self.config.max_entry_bytes;
-                Some(ProposeError::TooLarge { bytes, max })
-            // Always accept a proposal if nothing is uncommitted. Otherwise an entry larger than
-            // the limit could never be proposed.
-            } else if uncommitted > 0
-                && self.config.max_uncommitted_bytes < uncommitted.saturating_add(data.len())
-            {
-                sometimes!("raft: proposal rejected by uncommitted size limit");
-                Some(ProposeError::Busy { uncommitted })
-            } else {
-                None
-            };
-            if let Some(rejection) = rejection {
-                if start <= self.log.last_index() {
+            if let Err(error) = self.check_proposal_size(data.len(), uncommitted) {
+                // A batch is atomic, so remove the entries that it has already appended.
+                if self.log.last_index() >= start {
                     self.log.truncate(start);
                 }
-                return Err(rejection);
+                return Err(error);
             }
             uncommitted += data.len();
             self.append_entry(EntryKind::Normal, data);
         }
+
         self.on_proposed(uncommitted);
         Ok((start..self.log.last_index() + 1, self.term))
+    }
+
+    /// Checks a proposal of `bytes` against the limits on entry size and uncommitted size.
+    fn check_proposal_size(&self, bytes: usize, uncommitted: usize) -> Result<(), ProposeError> {
+        let max = self.config.max_entry_bytes;
+        if bytes > max {
+            return Err(ProposeError::TooLarge { bytes, max });
+        }
+
+        // Always accept a proposal if nothing is uncommitted. Otherwise an entry larger than
+        // `max_uncommitted_bytes` could never be proposed.
+        if uncommitted > 0 && uncommitted.saturating_add(bytes) > self.config.max_uncommitted_bytes
+        {
+            sometimes!("raft: proposal rejected by uncommitted size limit");
+            return Err(ProposeError::Busy { uncommitted });
+        }
+        Ok(())
     }
 
     /// Checks that this node can accept proposals. Returns the current number of uncommitted bytes.
@@ -81,11 +87,13 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let last = self.log.last_index();
         let id = self.config.id;
         let Role::Leader(leader) = &mut self.role else { return };
+
         leader.uncommitted_bytes = uncommitted;
         leader.must_send_appends = true;
         if let Some(own_progress) = leader.get_mut(id) {
             own_progress.next = last + 1;
         }
+
         if mutant!("leader_counts_unsynced") {
             self.update_own_progress();
             self.advance_commit();
@@ -95,7 +103,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// Subtracts the newly delivered `committed` entries from the leader's uncommitted size.
     pub(crate) fn reduce_uncommitted_size(&mut self, committed: &[Entry]) {
         let Role::Leader(leader) = &mut self.role else { return };
-        for entry in committed.iter().filter(|entry| leader.term_start_index <= entry.index) {
+        for entry in committed.iter().filter(|entry| entry.index >= leader.term_start_index) {
             leader.uncommitted_bytes = leader.uncommitted_bytes.saturating_sub(entry.data.len());
         }
     }
@@ -110,32 +118,28 @@ impl<S: Storage, R: Rng> Node<S, R> {
             return;
         }
         leader.must_send_appends = false;
+
         let commit_to_send = leader.commit_to_send(&self.log, &self.config);
         leader.commit_to_send = commit_to_send;
         let term_start_index = leader.term_start_index;
         let outbox = &mut self.messages;
         let log = &self.log;
         let config = &self.config;
+
         for progress in leader.progress.iter_mut().filter(|progress| progress.id != id) {
             let to = progress.id;
             let mut send = |body| outbox.push(Message { from: id, to, term, body });
             while should_send_append(progress, log, config, commit_to_send) {
-                match append_for(progress, log, config, (term_start_index, term)) {
-                    Ok(body) => send(body),
+                match build_append(progress, log, config, term_start_index, term) {
+                    Ok(append) => send(append),
                     Err(StorageError::Compacted) => {
-                        match log.storage.snapshot(log.first_index() - 1, to) {
-                            Ok(snapshot) => {
-                                sometimes!("raft: snapshot sent to follower");
-                                progress.become_snapshot(snapshot.meta.index, now);
-                                send(MessageBody::Snapshot(Box::new(snapshot)));
-                            }
-                            // The snapshot is still being generated. Retry after the next heartbeat
-                            // response.
-                            Err(_) => progress.become_probe(progress.next, true),
+                        if let Some(snapshot) = build_snapshot(progress, log, now) {
+                            send(snapshot);
                         }
                         break;
                     }
-                    Err(_) => {
+                    // The entries cannot be read. Retry after the next heartbeat response.
+                    Err(StorageError::Unavailable | StorageError::Failed(_)) => {
                         progress.become_probe(progress.next, true);
                         break;
                     }
@@ -149,6 +153,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let Some(leader) = self.role.leader().filter(|leader| leader.must_send_appends) else {
             return false;
         };
+
         let id = self.config.id;
         let log = &self.log;
         let config = &self.config;
@@ -157,6 +162,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         others.any(|progress| should_send_append(progress, log, config, commit_to_send))
     }
 
+    /// Handles an append from the leader. `index` and `log_term` identify the entry that precedes
+    /// `entries`.
     pub(crate) fn on_append(
         &mut self,
         from: u64,
@@ -165,17 +172,22 @@ impl<S: Storage, R: Rng> Node<S, R> {
         entries: Vec<Entry>,
         commit: u64,
     ) -> Result<(), Error> {
+        // The log does not record the initial configuration, so a new node needs a snapshot first.
         if self.conf == ConfState::default() {
             return self.send_append_response(from, index, Some(RejectHint::NEEDS_SNAPSHOT));
         }
+
         let matched = index + entries.len() as u64;
         if matched < self.log.committed() {
             // The append is stale. The local log matches the leader's log up to the commit index,
             // so acknowledge the commit index.
             return self.send_append_response(from, self.log.committed(), None);
         }
+
+        // The consistency check: the log must contain the preceding entry. An entry below the
+        // commit index always matches, even if it has been compacted.
         if !self.log.match_term(index, log_term)?
-            && self.log.committed() <= index
+            && index >= self.log.committed()
             && !(mutant!("append_skips_prev_check") && index <= self.log.last_index())
         {
             sometimes!("raft: append rejected");
@@ -183,9 +195,13 @@ impl<S: Storage, R: Rng> Node<S, R> {
             let hint = RejectHint { index: hint_index, term: hint_term };
             return self.send_append_response(from, index, Some(hint));
         }
-        if let Err(index) = self.log.truncate_and_append(entries)? {
+
+        if let AppendOutcome::Diverged { index } = self.log.truncate_and_append(entries)? {
             return Err(Error::Divergence { from, index });
         }
+
+        // Local entries after `matched` may differ from the leader's, so they must not be
+        // committed.
         let max_commit =
             if mutant!("commit_beyond_match") { self.log.last_index() } else { matched };
         self.record_peer_commit(commit.min(max_commit));
@@ -233,16 +249,25 @@ impl<S: Storage, R: Rng> Node<S, R> {
             return Err(Error::UnknownPeer { from }); // The peer has since been removed.
         };
         progress.mark_active(now);
-        let Some(hint) = reject else {
-            if last < index || index < commit {
-                return Err(Error::Malformed(
-                    "append response index is past the leader's log or below its own commit index",
-                ));
-            }
-            progress.committed = progress.committed.max(commit);
-            progress.sent_commit = progress.sent_commit.max(progress.committed);
-            return self.on_append_accepted(from, index);
-        };
+
+        if let Some(hint) = reject {
+            return self.on_append_rejected(from, index, hint);
+        }
+        if index > last || index < commit {
+            return Err(Error::Malformed(
+                "append response index is past the leader's log or below its own commit index",
+            ));
+        }
+
+        progress.committed = progress.committed.max(commit);
+        progress.sent_commit = progress.sent_commit.max(progress.committed);
+        self.on_append_accepted(from, index)
+    }
+
+    /// Handles a follower's rejection of the append whose preceding entry is at `index`.
+    fn on_append_rejected(&mut self, from: u64, index: u64, hint: RejectHint) -> Result<(), Error> {
+        let Role::Leader(leader) = &mut self.role else { return Ok(()) };
+        let Some(progress) = leader.get_mut(from) else { return Ok(()) };
 
         if hint == RejectHint::NEEDS_SNAPSHOT {
             if progress.matched == 0 && progress.kind() != ProgressKind::Snapshot {
@@ -252,26 +277,27 @@ impl<S: Storage, R: Rng> Node<S, R> {
             }
             return Ok(());
         }
+
+        // The rejection is stale if the follower has since acknowledged this index.
+        if index <= progress.matched {
+            return Ok(());
+        }
         match progress.state {
-            // The rejection is stale, because the follower has since acknowledged this index.
-            ProgressState::Replicate { .. } if index <= progress.matched => return Ok(()),
             ProgressState::Replicate { .. } => {
                 sometimes!("raft: pipelined append rejected");
                 progress.congestion_window = 1;
             }
             // Ignore rejections of anything but the current probe.
             ProgressState::Probe { .. } if index != progress.next - 1 => return Ok(()),
-            // The follower has already acknowledged this index, so the rejection is stale.
-            ProgressState::Probe { .. } if index <= progress.matched => return Ok(()),
             ProgressState::Probe { .. } => {}
             ProgressState::Snapshot { .. } => return Ok(()),
         }
-        let (probe_index, _) =
-            self.log.find_conflict_by_term(hint.index.min(index.saturating_sub(1)), hint.term)?;
-        if let Some(progress) = self.role.leader_mut().and_then(|leader| leader.get_mut(from)) {
-            progress.become_probe(probe_index + 1, false);
-        }
-        self.schedule_appends();
+
+        // Probe at the last position at which the two logs may still match.
+        let search_from = hint.index.min(index.saturating_sub(1));
+        let (probe_index, _) = self.log.find_conflict_by_term(search_from, hint.term)?;
+        progress.become_probe(probe_index + 1, false);
+        leader.must_send_appends = true;
         Ok(())
     }
 
@@ -279,6 +305,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
     fn on_append_accepted(&mut self, from: u64, index: u64) -> Result<(), Error> {
         let Role::Leader(leader) = &mut self.role else { return Ok(()) };
         let Some(progress) = leader.get_mut(from) else { return Ok(()) };
+
         let advanced = progress.maybe_update(index);
         match progress.state {
             // The probe succeeded or the match index advanced, so start pipelining from
@@ -292,6 +319,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
             _ => {}
         }
         leader.must_send_appends = true;
+
         self.advance_transfer(from);
         if advanced {
             self.advance_commit();
@@ -313,6 +341,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         if quorum_index < leader.term_start_index && !mutant!("commit_older_term_by_counting") {
             return;
         }
+
         if self.log.commit_to(quorum_index) {
             leader.must_send_appends = true;
             if let Some(append_tick) = leader.append_times.append_tick(quorum_index) {
@@ -333,54 +362,72 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
     }
 
+    /// Advances the leader's timers. The quorum check may make the leader step down.
     pub(crate) fn tick_leader(&mut self) {
-        let now = self.now;
-        let snapshot_ticks = self.config.snapshot_ticks;
+        self.tick_snapshots();
+        self.tick_transfer();
+        self.tick_quorum_check();
+        self.tick_heartbeat();
+    }
+
+    /// Abandons the in-flight snapshots whose outcome has been unknown for `snapshot_ticks`.
+    fn tick_snapshots(&mut self) {
+        let timeout = u64::from(self.config.snapshot_ticks);
         let Role::Leader(leader) = &mut self.role else { return };
-        leader.heartbeat_elapsed += 1;
-        leader.quorum_elapsed += 1;
         for progress in &mut leader.progress {
-            if let ProgressState::Snapshot { sent_at: since, .. } = progress.state
-                && snapshot_ticks > 0
-                && u64::from(snapshot_ticks) <= now - since
+            if let ProgressState::Snapshot { sent_at, .. } = progress.state
+                && timeout > 0
+                && self.now - sent_at >= timeout
             {
                 sometimes!("raft: in-flight snapshot timed out");
                 progress.become_probe(progress.matched + 1, true);
             }
         }
-        self.tick_transfer();
+    }
+
+    /// Runs the quorum check and the leader's housekeeping once per election timeout.
+    fn tick_quorum_check(&mut self) {
         let Role::Leader(leader) = &mut self.role else { return };
-        if self.config.election_ticks <= leader.quorum_elapsed {
-            leader.quorum_elapsed = 0;
-            for progress in &mut leader.progress {
-                progress.shrink(IDLE_CAPACITY);
-            }
-            if self.config.check_quorum {
-                self.check_quorum();
-            }
-            self.maybe_leave_joint();
+        leader.quorum_elapsed += 1;
+        if leader.quorum_elapsed < self.config.election_ticks {
+            return;
         }
-        let needs_responses = self.log.held_removal().is_some();
+        leader.quorum_elapsed = 0;
+
+        for progress in &mut leader.progress {
+            progress.shrink(IDLE_CAPACITY);
+        }
+        if self.config.check_quorum {
+            self.check_quorum();
+        }
+        self.maybe_leave_joint();
+    }
+
+    /// Starts a heartbeat round once per heartbeat interval, unless appends have made it redundant.
+    fn tick_heartbeat(&mut self) {
         let Role::Leader(leader) = &mut self.role else { return };
+        leader.heartbeat_elapsed += 1;
+        if leader.heartbeat_elapsed < self.config.heartbeat_ticks {
+            return;
+        }
+
         // Never skip a heartbeat while a read, removal or transfer is waiting for responses. The
         // previous round may have been lost.
-        let needs_responses = needs_responses
+        let needs_responses = self.log.held_removal().is_some()
             || leader.reads.has_inflight()
             || leader.removed_at.is_some()
             || leader.transfer.is_some();
-        if self.config.heartbeat_ticks <= leader.heartbeat_elapsed {
-            // Skip the heartbeat if every follower has acknowledged a recently appended entry. Each
-            // acknowledgement proves that the follower has recently heard from this leader.
-            let id = self.config.id;
-            let others = leader.progress.iter().filter(|progress| progress.id != id);
-            let min_matched = others.map(|progress| progress.matched).min();
-            let acked_tick = min_matched.and_then(|index| leader.append_times.append_tick(index));
-            let elapsed = acked_tick.map_or(u64::MAX, |acked_tick| now - acked_tick);
-            if elapsed < u64::from(self.config.heartbeat_ticks) && !needs_responses {
-                leader.heartbeat_elapsed = elapsed as u32;
-            } else {
-                self.broadcast_heartbeat();
-            }
+
+        // Skip the heartbeat if every follower has acknowledged a recently appended entry. Each
+        // acknowledgement proves that the follower has recently heard from this leader.
+        let followers = leader.progress.iter().filter(|progress| progress.id != self.config.id);
+        let min_matched = followers.map(|progress| progress.matched).min();
+        let append_tick = min_matched.and_then(|index| leader.append_times.append_tick(index));
+        let elapsed = append_tick.map_or(u64::MAX, |tick| self.now - tick);
+        if elapsed < u64::from(self.config.heartbeat_ticks) && !needs_responses {
+            leader.heartbeat_elapsed = elapsed as u32;
+        } else {
+            self.broadcast_heartbeat();
         }
     }
 
@@ -390,15 +437,20 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let term = self.term;
         let now = self.now;
         let committed = self.log.committed();
+
         // A removed leader is waiting for the followers to report that its removal is committed.
         // Probe them now, without waiting for their heartbeat responses.
         let removed_at = self.role.leader().and_then(|leader| leader.removed_at);
         if let Some(awaited_commit) = removed_at.or(self.log.held_removal()) {
             self.probe_commit(awaited_commit);
         }
+
         let Role::Leader(leader) = &mut self.role else { return };
         leader.heartbeat_elapsed = 0;
         let round = leader.reads.begin_round(now, committed, &self.config);
+
+        // A heartbeat has no log consistency check, so its commit index is capped at the match
+        // index.
         for progress in leader.progress.iter().filter(|progress| progress.id != id) {
             let commit = if mutant!("heartbeat_commits_unmatched") {
                 committed
@@ -408,6 +460,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
             let body = MessageBody::Heartbeat { commit, round };
             self.messages.push(Message { from: id, to: progress.id, term, body });
         }
+
         // If all other voters were removed while a read was pending, no response will arrive to
         // confirm the round.
         if leader.reads.has_inflight() {
@@ -419,13 +472,14 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let last = self.log.last_index();
         if mutant!("heartbeat_commits_unmatched") {
             self.record_peer_commit(commit.min(last));
-        } else if last < commit {
+        } else if commit > last {
             // This node has acknowledged entries up to `commit` but no longer has them, so its disk
             // has lost durable entries.
             return Err(Error::Divergence { from, index: commit });
         } else {
             self.record_peer_commit(commit);
         }
+
         self.send(from, MessageBody::HeartbeatResponse { round });
         Ok(())
     }
@@ -434,9 +488,10 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let last = self.log.last_index();
         let now = self.now;
         let Role::Leader(leader) = &mut self.role else { return Ok(()) }; // No longer the leader.
-        if leader.reads.last_round() < round {
+        if round > leader.reads.last_round() {
             return Err(Error::Malformed("heartbeat response for a round that has not started"));
         }
+
         // A removed leader waits until the followers report that its removal is committed. Probe
         // again if such a report may have been lost.
         let awaited_commit = leader.removed_at.or(self.log.held_removal()).unwrap_or(0);
@@ -445,6 +500,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         };
         progress.mark_active(now);
         progress.acked_round = progress.acked_round.max(round);
+
         let is_behind = progress.matched < last || progress.committed < awaited_commit;
         match &mut progress.state {
             ProgressState::Probe { is_paused } => *is_paused = false,
@@ -454,6 +510,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
             ProgressState::Snapshot { .. } => {}
         }
         leader.must_send_appends = true;
+
         self.confirm_rounds();
         self.advance_transfer(from);
         self.step_down_if_removed();
@@ -505,9 +562,10 @@ fn should_send_append<S: Storage>(
 ) -> bool {
     let has_entries = progress.next <= log.last_index();
     let has_commit = progress.sent_commit < commit_to_send.min(progress.next - 1);
+
     match &progress.state {
         ProgressState::Probe { is_paused } => {
-            let is_match_unknown = progress.matched + 1 < progress.next;
+            let is_match_unknown = progress.next > progress.matched + 1;
             !is_paused && (has_entries || has_commit || is_match_unknown)
         }
         ProgressState::Replicate { must_probe, .. } => {
@@ -520,19 +578,22 @@ fn should_send_append<S: Storage>(
 
 /// Builds the next append for a follower and records it as sent. Returns `Compacted` if the
 /// follower needs a snapshot.
-fn append_for<S: Storage>(
+fn build_append<S: Storage>(
     progress: &mut Progress,
     log: &Log<S>,
     config: &Config,
-    (term_start_index, term): (u64, u64),
+    term_start_index: u64,
+    term: u64,
 ) -> Result<MessageBody, StorageError> {
     if progress.needs_snapshot {
         return Err(StorageError::Compacted);
     }
+
     let index = progress.next - 1;
     // All entries from `term_start_index` onwards have the leader's term, so no log lookup is
     // needed.
-    let log_term = if term_start_index <= index { term } else { log.term(index)? };
+    let log_term = if index >= term_start_index { term } else { log.term(index)? };
+
     let end = log.last_index() + 1;
     let may_have_entries = match &progress.state {
         ProgressState::Replicate { .. } => progress.can_pipeline(config),
@@ -545,6 +606,8 @@ fn append_for<S: Storage>(
     } else {
         Vec::new()
     };
+
+    // Record the append as in flight.
     let commit = log.committed();
     let last = index + entries.len() as u64;
     progress.sent_commit = progress.sent_commit.max(commit.min(last));
@@ -559,7 +622,25 @@ fn append_for<S: Storage>(
         }
         ProgressState::Snapshot { .. } => {}
     }
+
     Ok(MessageBody::Append { index, log_term, entries, commit })
+}
+
+/// Builds a snapshot message for a follower and records it as sent. If the storage has no snapshot
+/// yet, pauses the follower until its next heartbeat response and returns `None`.
+fn build_snapshot<S: Storage>(
+    progress: &mut Progress,
+    log: &Log<S>,
+    now: u64,
+) -> Option<MessageBody> {
+    let Ok(snapshot) = log.storage.snapshot(log.first_index() - 1, progress.id) else {
+        progress.become_probe(progress.next, true);
+        return None;
+    };
+
+    sometimes!("raft: snapshot sent to follower");
+    progress.become_snapshot(snapshot.meta.index, now);
+    Some(MessageBody::Snapshot(Box::new(snapshot)))
 }
 
 impl Leader {

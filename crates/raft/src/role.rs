@@ -114,7 +114,7 @@ impl Leader {
     /// Returns whether the leader has committed an entry in its term. Only then is its commit index
     /// known to be current.
     pub(crate) fn has_committed_in_term<S: Storage>(&self, log: &Log<S>) -> bool {
-        self.term_start_index <= log.committed()
+        log.committed() >= self.term_start_index
     }
 }
 
@@ -126,12 +126,14 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// (Raft paper 5.2). If the timer were reset, a candidate that cannot win could keep nodes with
     /// longer timeouts from ever campaigning.
     pub(crate) fn become_follower(&mut self, term: u64, leader: u64) {
-        assert!(self.term <= term, "term must not decrease");
+        assert!(term >= self.term, "term must not decrease");
         let keeps_election_timer = leader == 0 && matches!(self.role, Role::Follower);
-        if self.term < term {
+
+        if term > self.term {
             self.term = term;
             self.vote = 0;
         }
+
         self.reject_pending_reads();
         self.role = Role::Follower;
         self.leader = leader;
@@ -145,11 +147,13 @@ impl<S: Storage, R: Rng> Node<S, R> {
             !matches!(self.role, Role::Leader(_)),
             "invalid transition from leader to pre-candidate"
         );
+
         self.reject_pending_reads();
         if mutant!("pre_vote_persists_term") {
             self.term += 1;
             self.vote = 0;
         }
+
         let mut votes = Votes::default();
         // A pre-vote needs no durable state, so the node's own pre-vote counts immediately.
         votes.record(self.config.id, true);
@@ -165,6 +169,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
             !matches!(self.role, Role::Leader(_)),
             "invalid transition from leader to candidate"
         );
+
         self.reject_pending_reads();
         self.term += 1;
         self.vote = self.config.id;
@@ -178,6 +183,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
     pub(crate) fn become_leader(&mut self) {
         assert!(matches!(self.role, Role::Candidate(_)), "only a candidate can become leader");
         sometimes!("raft: leader elected");
+
         let id = self.config.id;
         let last = self.log.last_index();
         let now = self.now;
@@ -188,6 +194,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
             progress.push(new_progress(id));
             progress.sort_by_key(|progress| progress.id);
         }
+
         let term_start_index = last + 1;
         self.role = Role::Leader(Box::new(Leader {
             progress,
@@ -208,6 +215,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }));
         self.leader = id;
         self.reset_election_timeout();
+
         let index = self.append_entry(EntryKind::Normal, bytes::Bytes::new());
         debug_assert_eq!(index, term_start_index, "no-op must be the first entry of the term");
         self.update_own_progress();
@@ -224,6 +232,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         else {
             return;
         };
+
         own_progress.matched = durable;
         own_progress.next = last + 1;
         own_progress.mark_active(now);

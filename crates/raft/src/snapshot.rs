@@ -30,12 +30,14 @@ impl<S: Storage, R: Rng> Node<S, R> {
         if meta.index <= self.log.quorum_committed() {
             return Ok(false);
         }
+
         if self.log.match_term(meta.index, meta.term)? {
             // The log already has all entries that the snapshot covers, so just commit them.
             sometimes!("raft: snapshot only advances the commit index");
             self.record_peer_commit(meta.index);
             return Ok(false);
         }
+
         sometimes!("raft: snapshot replaces the log");
         if !mutant!("snapshot_keeps_old_conf") {
             self.conf = meta.conf.clone();

@@ -81,7 +81,7 @@ impl MemStorage {
     /// a Ready.
     pub fn append(&mut self, entries: &[Entry]) {
         let first = self.first_index();
-        let Some(start) = entries.iter().position(|entry| first <= entry.index) else { return };
+        let Some(start) = entries.iter().position(|entry| entry.index >= first) else { return };
         let entries = &entries[start..];
         let at = entries[0].index;
         assert!(at <= self.last_index() + 1, "log gap before index {at}");
@@ -115,6 +115,7 @@ impl MemStorage {
         if index <= self.snapshot.meta.index {
             return Err(StorageError::Compacted);
         }
+
         self.base = (index, term);
         self.entries.clear();
         self.conf = snapshot.meta.conf.clone();
@@ -190,9 +191,10 @@ impl Storage for MemStorage {
         if low < first {
             return Err(StorageError::Compacted);
         }
-        if self.last_index() + 1 < high || high <= low {
+        if high > self.last_index() + 1 || high <= low {
             return Err(StorageError::Unavailable);
         }
+
         let range = (low - first) as usize..(high - first) as usize;
         let count = count_within(self.entries.range(range.clone()), max_bytes);
         Ok(self.entries.range(range.start..range.start + count).cloned().collect())
@@ -236,7 +238,7 @@ pub(crate) fn count_within<'a>(
     let mut count = 0;
     for entry in entries {
         bytes = bytes.saturating_add(entry.cost());
-        if count > 0 && max_bytes < bytes {
+        if count > 0 && bytes > max_bytes {
             break;
         }
         count += 1;

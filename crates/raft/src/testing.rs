@@ -142,6 +142,7 @@ impl Group {
             reads: Vec::new(),
             config,
         };
+
         let id = machine.config.id;
         self.machines.insert(id, machine);
         self.start(id);
@@ -172,6 +173,7 @@ impl Group {
         let mut storage = machine.disk.clone();
         storage.set_conf_state(machine.conf.clone());
         let config = Config { applied: machine.applied, ..machine.config.clone() };
+
         // Stagger the election timeouts: each node times out one tick later than the node with the
         // previous ID.
         let rng = FixedRng(id as u32 - 1);
@@ -198,6 +200,7 @@ impl Group {
         if !node.has_ready() {
             return None;
         }
+
         let ready = node.ready();
         write(node.storage_mut(), ready.hard_state, &ready.entries, ready.snapshot.as_ref());
         machine.to_apply.extend(ready.committed.iter().cloned());
@@ -209,6 +212,7 @@ impl Group {
             snapshot: ready.snapshot.clone(),
             messages: ready.messages_after_persist.clone(),
         });
+
         self.network.extend(ready.messages.iter().cloned());
         self.events.extend(ready.reads_rejected.iter().map(|&read| Event::ReadRejected(id, read)));
         if let Some(role) = ready.role {
@@ -224,8 +228,10 @@ impl Group {
         let (Some(node), Some(pending)) = (&mut machine.node, machine.writes.pop_front()) else {
             return false;
         };
+
         write(&mut machine.disk, pending.hard_state, &pending.entries, pending.snapshot.as_ref());
         node.persisted(pending.number);
+
         if let Some(snapshot) = pending.snapshot {
             machine.applied = snapshot.meta.index;
             machine.applied_term = snapshot.meta.term;
@@ -237,6 +243,7 @@ impl Group {
             machine.to_apply.clear();
             self.events.push(Event::Restored(id, snapshot.meta));
         }
+
         self.network.extend(pending.messages);
         true
     }
@@ -259,6 +266,7 @@ impl Group {
             if entry.index <= machine.applied {
                 continue; // A snapshot already covered this entry.
             }
+
             assert_eq!(entry.index, machine.applied + 1, "entries must be applied in order");
             machine.applied = entry.index;
             machine.applied_term = entry.term;
@@ -273,14 +281,15 @@ impl Group {
                     machine.conf = node.apply_conf_change(&change);
                 }
             }
+
             node.applied(entry.index);
             self.events.push(Event::Applied(id, entry));
         }
+
         let applied = machine.applied;
-        let (served, waiting) =
+        let (served, waiting): (Vec<ReadState>, _) =
             std::mem::take(&mut machine.reads).into_iter().partition(|read| read.index <= applied);
         machine.reads = waiting;
-        let served: Vec<ReadState> = served;
         self.events.extend(served.into_iter().map(|read| Event::Read(id, read)));
     }
 
@@ -310,6 +319,7 @@ impl Group {
                 .partition(|message| to.is_empty() || to.contains(&message.to));
         self.network = remaining;
         let count = selected.len();
+
         for message in selected {
             let is_up = self.machines.get(&message.to).is_some_and(|m| m.node.is_some());
             let is_dropped = !is_up
@@ -319,6 +329,7 @@ impl Group {
                 self.events.push(Event::Dropped(message));
                 continue;
             }
+
             let id = message.to;
             self.events.push(Event::Delivered(message.clone()));
             if let Err(error) = self.node(id).step(message) {
@@ -374,6 +385,7 @@ impl Group {
         let conf = machine.conf.clone();
         let mut data = machine.state.join(" ");
         data.push(' ');
+
         for storage in [
             &mut machine.disk,
             machine.node.as_mut().expect("node should be running").storage_mut(),

@@ -111,6 +111,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
             self.send(self.leader, MessageBody::TransferLeader { target });
             return Ok(());
         };
+
         if target == id {
             leader.transfer = None;
             return Ok(());
@@ -118,6 +119,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         if !is_voter {
             return Err(TransferError::NotVoter { target });
         }
+
         if leader.transfer.as_ref().is_none_or(|transfer| transfer.target() != target) {
             self.begin_transfer(TransferTarget::Node(target));
         }
@@ -128,6 +130,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         sometimes!("raft: leader transfer started");
         // The heartbeat responses also cause the leader to resend any lost appends.
         self.broadcast_heartbeat();
+
         let last = self.log.last_index();
         let Role::Leader(leader) = &mut self.role else { return };
         let round = leader.reads.last_round();
@@ -141,25 +144,34 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let last = self.log.last_index();
         let Some(leader) = self.role.leader() else { return };
         let (Some(transfer), Some(progress)) = (&leader.transfer, leader.get(peer)) else { return };
+
+        // Until a transferee is chosen, any eligible follower that is alive and has the log as of
+        // the start of the transfer qualifies.
         let matched = progress.matched;
-        let has_acked = transfer.round <= progress.acked_round;
+        let has_acked = progress.acked_round >= transfer.round;
         let is_transferee = match transfer.transferee {
             Some(transferee) => transferee == peer,
             None => {
-                has_acked && transfer.last <= matched && self.is_eligible_transferee(transfer, peer)
+                has_acked && matched >= transfer.last && self.is_eligible_transferee(transfer, peer)
             }
         };
-        let next_round = leader.reads.last_round() + 1;
-        let Some(leader) = self.role.leader_mut().filter(|_| is_transferee) else { return };
+        if !is_transferee {
+            return;
+        }
+
+        // Choosing the transferee blocks proposals and restarts the timeout.
+        let Role::Leader(leader) = &mut self.role else { return };
         let Some(transfer) = &mut leader.transfer else { return };
         if transfer.transferee.is_none() {
-            (transfer.transferee, transfer.elapsed) = (Some(peer), 0);
+            transfer.transferee = Some(peer);
+            transfer.elapsed = 0;
         }
+
         if has_acked && matched == last {
             // Send `TimeoutNow` again if the transferee acknowledges a later round in this term.
             // Such an acknowledgement means that the transferee missed the message or could not
             // campaign yet.
-            transfer.round = next_round;
+            transfer.round = leader.reads.last_round() + 1;
             leader.sent_timeout_now = true;
             self.send(peer, MessageBody::TimeoutNow);
         }
@@ -172,19 +184,21 @@ impl<S: Storage, R: Rng> Node<S, R> {
             TransferTarget::Node(target) => return *target == peer && voters.contains(&peer),
             TransferTarget::AnyExcept(except) => except,
         };
+
+        // Prefer the voter with the next higher ID. See `transfer_leader_to_any`.
         let id = self.config.id;
         let others =
             || voters.iter().copied().filter(|&voter| voter != id && !except.contains(&voter));
-        let next = others().filter(|&voter| id < voter).min().or_else(|| others().min());
-        let has_waited = self.config.heartbeat_ticks <= transfer.elapsed;
-        next == Some(peer) || (has_waited && others().any(|voter| voter == peer))
+        let preferred = others().filter(|&voter| voter > id).min().or_else(|| others().min());
+        let has_waited = transfer.elapsed >= self.config.heartbeat_ticks;
+        preferred == Some(peer) || (has_waited && others().any(|voter| voter == peer))
     }
 
     pub(crate) fn tick_transfer(&mut self) {
         let Role::Leader(leader) = &mut self.role else { return };
         let Some(transfer) = &mut leader.transfer else { return };
         transfer.elapsed += 1;
-        if self.config.election_ticks <= transfer.elapsed {
+        if transfer.elapsed >= self.config.election_ticks {
             sometimes!("raft: leader transfer timed out");
             leader.transfer = None;
         }

@@ -83,6 +83,7 @@ impl Driver {
             snapshot_ticks: 5,
             ..Config::new(1)
         };
+
         let conf = ConfState::of_voters(1..=1 + u64::from((settings >> 4) & 3));
         let mut storage = MemStorage::new([]);
         storage.set_conf_state(conf.clone());
@@ -90,6 +91,7 @@ impl Driver {
         let to_apply = Vec::new();
         let to_persist = Vec::new();
         let mut driver = Driver { node, config, conf, applied: 0, to_apply, to_persist };
+
         if settings & 64 == 0 {
             driver.elect();
         }
@@ -118,6 +120,7 @@ impl Driver {
         let index = |choice| number(choice, status.last_index);
         let term = term(step.term, status.term);
         let committed = index(d);
+
         let body = match step.kind % 13 {
             0 | 1 => self.append(step.numbers, term),
             2 => MessageBody::AppendResponse {
@@ -161,6 +164,7 @@ impl Driver {
                 index: (c % 2 == 0).then(|| index(d)),
             },
         };
+
         let from = if step.from < 250 { u64::from(step.from % 5) + 1 } else { 0 };
         let to = if step.from % 50 == 49 { 2 } else { 1 };
         Message { from, to, term, body }
@@ -175,6 +179,7 @@ impl Driver {
             0 => number(b, message_term),
             _ => self.node.log_term(index).unwrap_or(0),
         };
+
         let entries = (1..=u64::from(c % 4))
             .map(|at| {
                 let is_bad = d == 255;
@@ -191,6 +196,7 @@ impl Driver {
                 }
             })
             .collect();
+
         MessageBody::Append { index, log_term, entries, commit: number(d, last) }
     }
 
@@ -268,6 +274,7 @@ impl Driver {
     fn take_ready(&mut self) {
         let has_ready = self.node.has_ready();
         let ready = self.node.ready();
+
         let is_non_empty = ready.hard_state.is_some()
             || !ready.entries.is_empty()
             || ready.snapshot.is_some()
@@ -287,10 +294,12 @@ impl Driver {
             is_non_empty || !self.node.has_ready(),
             "has_ready is still true after an empty Ready"
         );
+
         for message in ready.messages.iter().chain(&ready.messages_after_persist) {
             message.check().unwrap();
             assert_eq!(message.from, 1);
         }
+
         let storage = self.node.storage_mut();
         if let Some(snapshot) = &ready.snapshot {
             storage.apply_snapshot(snapshot.clone()).unwrap();
@@ -299,6 +308,7 @@ impl Driver {
             storage.set_hard_state(hard_state);
         }
         storage.append(&ready.entries);
+
         self.to_persist.push((ready.number, ready.snapshot.map(|snapshot| snapshot.meta)));
         self.to_apply.extend(ready.committed);
     }
@@ -374,9 +384,11 @@ fn random_inputs_never_violate_invariants() {
         failure_persistence: None,
         ..ProptestConfig::default()
     };
+
     let steps_run = std::cell::Cell::new(0);
     let mut runner = proptest::test_runner::TestRunner::new(config);
     let sequences = (any::<u8>(), prop::collection::vec(step(), 0..=2 * AVERAGE_SEQUENCE_LEN));
+
     runner
         .run(&sequences, |(settings, steps)| {
             let mut driver = Driver::new(settings);

@@ -5,7 +5,6 @@
 mod arbitrary;
 mod course;
 mod golden;
-mod mutants;
 mod project2a;
 mod project2c;
 mod project3a;

@@ -32,6 +32,19 @@ type Prepare = fn(&mut CourseNode);
 /// Vote responses, as `(voter, granted)` pairs.
 type Votes = &'static [(u64, bool)];
 
+/// The number of ticks after which a test stops waiting. It far exceeds any election timeout.
+const TICKS_MAX: u32 = 1000;
+
+fn tick_until_candidate(node: &mut CourseNode) {
+    for _ in 0..TICKS_MAX {
+        if node.role() == RoleKind::Candidate {
+            return;
+        }
+        node.tick();
+    }
+    panic!("the node did not campaign");
+}
+
 /// Project 2AA: leader election.
 mod project2aa {
     use super::*;
@@ -116,6 +129,7 @@ mod project2aa {
             (5, &[(2, false), (3, false)], RoleKind::Candidate),
             (5, &[], RoleKind::Candidate),
         ];
+
         for (at, (size, votes, role)) in cases.into_iter().enumerate() {
             let mut r = node(&ids(size));
             r.hup();
@@ -167,6 +181,7 @@ mod project2aa {
             while r.read_messages().is_empty() {
                 r.tick();
                 time += 1;
+                assert!(time < TICKS_MAX, "the node did not campaign");
             }
             timeouts.insert(time);
         }
@@ -193,9 +208,15 @@ mod project2aa {
             .collect();
         let mut conflicts = 0;
         for _ in 0..1000 {
-            nodes.iter_mut().for_each(&prepare);
+            for r in &mut nodes {
+                prepare(r);
+            }
+
             let mut expired = 0;
+            let mut time = 0;
             while expired == 0 {
+                time += 1;
+                assert!(time < TICKS_MAX, "no node campaigned");
                 for r in &mut nodes {
                     r.tick();
                     expired += u32::from(!r.read_messages().is_empty());
@@ -255,11 +276,13 @@ mod project2aa {
                 r.become_leader();
             },
         ];
+
         for prepare in states {
             let mut r = node(&ids(3));
             r.set_term(1);
             prepare(&mut r);
             r.read_messages();
+
             let term = r.node.term() + 1;
             r.step(2, term, vote(42, term)).unwrap();
             let messages = r.read_messages();
@@ -284,14 +307,16 @@ mod project2aa {
         {
             assert_eq!(network.node(id).role(), role);
         }
+
+        // Raise the term while node 3 is isolated.
         network.isolate(3);
         network.run_on(2, CourseNode::hup);
         network.run_on(1, CourseNode::hup);
         assert_eq!(network.node(1).role(), RoleKind::Leader);
         assert_eq!(network.node(2).role(), RoleKind::Follower);
-        while network.node(3).role() != RoleKind::Candidate {
-            network.node(3).tick();
-        }
+
+        tick_until_candidate(network.node(3));
+
         network.recover();
         let term = network.node(1).node.term();
         network.send(1, 3, term, leader_message);
@@ -333,15 +358,15 @@ mod project2aa {
         {
             assert_eq!(network.node(id).role(), role);
         }
-        while network.node(3).role() != RoleKind::Candidate {
-            network.node(3).tick();
-        }
+
+        tick_until_candidate(network.node(3));
         for (id, role, term) in
             [(1, RoleKind::Leader, 2), (2, RoleKind::Follower, 2), (3, RoleKind::Candidate, 3)]
         {
             let r = network.node(id);
             assert_eq!((r.role(), r.node.term()), (role, term), "node {id}");
         }
+
         if loses_requests {
             network.node(3).read_messages();
         }
@@ -363,6 +388,7 @@ mod project2aa {
             (|r| r.become_candidate(), 0),
             (|_| {}, 0),
         ];
+
         for (at, (prepare, count)) in cases.into_iter().enumerate() {
             let mut r = CourseNode::new(1, &ids(3), 10, 1, storage(&entries(&[0, 1])));
             prepare(&mut r);
@@ -469,6 +495,7 @@ mod project2ab {
             (5, &[2, 3, 4], true),
             (5, &[2, 3, 4, 5], true),
         ];
+
         for (at, (size, acceptors, is_committed)) in cases.into_iter().enumerate() {
             let mut r = leader(size);
             let last = r.last_index();
@@ -551,6 +578,7 @@ mod project2ab {
             ((0, 0), 2, vec![entry(1, 1)], vec![1, 2], vec![]),
             ((0, 0), 3, vec![entry(3, 1)], vec![3], vec![entry(3, 1)]),
         ];
+
         for (at, ((index, log_term), term, sent, log, unstable)) in cases.into_iter().enumerate() {
             let mut r = CourseNode::new(1, &ids(3), 10, 1, storage(&entries(&[1, 2])));
             r.become_follower(2, 2);
@@ -571,6 +599,7 @@ mod project2ab {
             &[1, 1, 1, 4, 4, 4, 4],
             &[1, 1, 1, 2, 2, 2, 3, 3, 3, 3, 3],
         ];
+
         for (at, terms) in followers.into_iter().enumerate() {
             let mut leader_node =
                 CourseNode::new(1, &ids(3), 10, 1, storage(&entries(&leader_terms)));
@@ -579,12 +608,14 @@ mod project2ab {
             let mut follower = CourseNode::new(2, &ids(3), 10, 1, storage(&entries(terms)));
             follower.set_term(7);
             let mut network = Network::from_nodes([leader_node, follower]);
+
             network.run_on(1, CourseNode::hup);
             // Node 3 is a black hole, so inject its vote.
             network.send(3, 1, 9, MessageBody::VoteResponse { granted: true });
             network.run_on(1, |leader_node| {
                 leader_node.propose(b"").unwrap();
             });
+
             let leader_node = network.node(1).log_state();
             assert_eq!(network.node(2).log_state(), leader_node, "case {at}");
         }
@@ -596,9 +627,7 @@ mod project2ab {
             let mut r = node(&ids(3));
             r.step(2, term - 1, append(0, 0, entries(terms), 0)).unwrap();
             r.read_messages();
-            while r.role() != RoleKind::Candidate {
-                r.tick();
-            }
+            tick_until_candidate(&mut r);
             let last = terms.len() as u64;
             let request =
                 |to| Message { from: 1, to, term, body: vote(last, terms[terms.len() - 1]) };
@@ -619,6 +648,7 @@ mod project2ab {
             (&[2], 1, 2, true),
             (&[2, 1], 1, 1, true),
         ];
+
         for (at, (terms, last_term, last_index, should_reject)) in cases.into_iter().enumerate() {
             let mut r = CourseNode::new(1, &ids(2), 10, 1, storage(&entries(terms)));
             r.step(2, 3, vote(last_index, last_term)).unwrap();
@@ -668,9 +698,13 @@ mod project2ab {
             voted(4),
             voted(5),
         ]);
+
+        // The first election fails, because a majority has already voted in term 2 or has a newer
+        // log.
         network.run_on(1, CourseNode::hup);
         let r = network.node(1);
         assert_eq!((r.role(), r.node.term()), (RoleKind::Follower, 2));
+
         network.run_on(1, CourseNode::hup);
         let r = network.node(1);
         assert_eq!((r.role(), r.node.term()), (RoleKind::Leader, 3));
@@ -811,6 +845,7 @@ mod project2ab {
             (&[true, false, false, true], false),
             (&[true, false, false, true, true], true),
         ];
+
         for (is_node, succeeds) in cases {
             let mut network = Network::new(is_node);
             network.run_on(1, CourseNode::hup);
@@ -829,6 +864,7 @@ mod project2ab {
         let new = |terms: &[(u64, u64)]| -> Vec<raft::Entry> {
             terms.iter().map(|&(index, term)| entry(term, index)).collect()
         };
+
         // Each case is (term, (previous index, previous term), entries, commit), followed by the
         // expected last index, commit index and rejection.
         let cases = [
@@ -847,6 +883,7 @@ mod project2ab {
             (2, (2, 2), vec![], 3, 2, 2, false),
             (2, (2, 2), vec![], 4, 2, 2, false),
         ];
+
         for (at, (term, (index, log_term), new, commit, last, committed, should_reject)) in
             cases.into_iter().enumerate()
         {
@@ -885,6 +922,7 @@ mod project2ab {
             (Leader, 3, 3, 1, true),
             (Candidate, 3, 3, 1, true),
         ];
+
         for (at, (role, last_index, last_term, voted_for, should_reject)) in
             cases.into_iter().enumerate()
         {
@@ -900,6 +938,7 @@ mod project2ab {
                 r.become_leader();
             }
             r.read_messages();
+
             r.step(2, term, vote(last_index, last_term)).unwrap();
             let messages = r.read_messages();
             assert_eq!(messages.len(), 1, "case {at}");
@@ -920,6 +959,7 @@ mod project2ab {
                 1,
             ),
         ];
+
         for (at, (prepare, last)) in cases.into_iter().enumerate() {
             let mut r = node(&ids(3));
             prepare(&mut r);
@@ -937,6 +977,8 @@ mod project2ab {
         for (failures, successes) in [(1, 1), (5, 3), (5, 10)] {
             let mut network = Network::new(&[true; 3]);
             network.run_on(1, CourseNode::hup);
+
+            // The isolated leader cannot commit its proposals.
             network.isolate(1);
             for _ in 0..failures {
                 network.run_on(1, |r| {
@@ -944,6 +986,7 @@ mod project2ab {
                 });
             }
             assert!(network.node(1).committed() <= 1);
+
             network.run_on(2, CourseNode::hup);
             for _ in 0..successes {
                 network.run_on(2, |r| {
@@ -953,6 +996,8 @@ mod project2ab {
             for id in [2, 3] {
                 assert_eq!(network.node(id).committed(), 2 + successes);
             }
+
+            // A heartbeat alone must not commit the old leader's divergent entries.
             network.recover();
             network.ignore("Append");
             network.run_on(2, CourseNode::beat);

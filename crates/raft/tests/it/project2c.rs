@@ -94,6 +94,7 @@ fn test_slow_node_restore_2c() {
     let mut network = Network::new(&[true; 3]);
     network.run_on(1, CourseNode::hup);
     network.isolate(3);
+
     let propose = |network: &mut Network| {
         network.run_on(1, |r| {
             r.propose(b"").unwrap();
@@ -102,12 +103,14 @@ fn test_slow_node_restore_2c() {
     for _ in 0..=100 {
         propose(&mut network);
     }
+
     let leader = network.node(1);
     leader.next_entries();
     let applied = leader.node.status().applied;
     let conf = leader.node.conf().clone();
     leader.node.storage_mut().create_snapshot(applied, conf, Bytes::new()).unwrap();
     leader.node.storage_mut().compact(applied).unwrap();
+
     network.recover();
     network.run_on(1, CourseNode::beat);
     propose(&mut network);
