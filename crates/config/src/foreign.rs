@@ -110,7 +110,7 @@ pub(crate) fn translate(name: &str, input: &Input) -> Translation {
         && matches!(input, Input::Text(text) if text == "raft-kv" || text == "partitioned-raft-kv")
     {
         return Translation::NoEffect {
-            why: Some("the supported engines are fjall, rocksdb and memory"),
+            why: Some("the supported engines are lsm, rocksdb and memory"),
         };
     }
     if means_default(name, input) {

@@ -33,7 +33,7 @@ pub fn sample() -> String {
                 text,
                 "{}# {key} = {}",
                 comment(setting.doc),
-                (setting.to_toml)(&defaults)
+                crate::preferred_spelling(setting.name, (setting.to_toml)(&defaults))
             );
         }
     }

@@ -239,7 +239,7 @@ redact-info-log = \"marker\"
     insta::assert_snapshot!(report(&loaded.warnings), @r"
     TK1024: tinykv.toml:2:1 slow-log-file has no effect in tinykv / remove the TiKV or PD settings; `tinykv config sample` lists the supported ones
     TK1024: tinykv.toml:10:1 server.grpc-compression-type has no effect in tinykv / remove the TiKV or PD settings; `tinykv config sample` lists the supported ones
-    TK1024: tinykv.toml:14:1 storage.engine has no effect in tinykv: the supported engines are fjall, rocksdb and memory / remove the setting or ignore this warning; `tinykv config sample` lists the supported settings
+    TK1024: tinykv.toml:14:1 storage.engine has no effect in tinykv: the supported engines are lsm, rocksdb and memory / remove the setting or ignore this warning; `tinykv config sample` lists the supported settings
     TK1024: tinykv.toml:17:1 2 settings in [storage] have no effect in tinykv, starting with storage.scheduler-worker-pool-size / remove the TiKV or PD settings; `tinykv config sample` lists the supported ones
     TK1024: tinykv.toml:24:1 2 settings in [raftstore] have no effect in tinykv, starting with raftstore.store-pool-size / remove the TiKV or PD settings; `tinykv config sample` lists the supported ones
     TK1024: tinykv.toml:27:1 2 settings in [rocksdb] have no effect in tinykv, starting with rocksdb.defaultcf.block-size / remove the TiKV or PD settings; `tinykv config sample` lists the supported ones

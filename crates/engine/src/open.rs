@@ -23,7 +23,7 @@ impl Kind {
     pub fn name(self) -> &'static str {
         match self {
             Kind::Memory => "memory",
-            Kind::Lsm => "fjall",
+            Kind::Lsm => "lsm",
             Kind::RocksDb => "rocksdb",
         }
     }
@@ -53,8 +53,10 @@ impl FromStr for Kind {
     type Err = String;
 
     fn from_str(name: &str) -> Result<Kind, String> {
+        // Release 0.1.0 called the default engine `fjall`.
+        let name = if name == "fjall" { "lsm" } else { name };
         Kind::ALL.into_iter().find(|kind| kind.name() == name).ok_or_else(|| {
-            format!("unknown engine \"{name}\": expected one of memory, fjall, rocksdb")
+            format!("unknown engine \"{name}\": expected one of memory, lsm, rocksdb")
         })
     }
 }
@@ -158,7 +160,7 @@ mod tests {
         }
         assert_eq!(Kind::ALL.map(Kind::to_byte), [0, 1, 2], "the on-disk encoding must not change");
         assert_eq!(Kind::from_byte(3), None);
-        assert!("leveldb".parse::<Kind>().unwrap_err().contains("memory, fjall, rocksdb"));
+        assert!("leveldb".parse::<Kind>().unwrap_err().contains("memory, lsm, rocksdb"));
     }
 
     #[test]

@@ -29,7 +29,7 @@ name = "downstream"
 edition = "2024"
 
 [dependencies]
-tinykv = {{ git = {url:?}, rev = "{commit}", default-features = false, features = ["fjall"] }}
+tinykv = {{ git = {url:?}, rev = "{commit}", default-features = false, features = ["lsm"] }}
 tempfile = "3"
 tokio = {{ version = "1", features = ["macros", "rt-multi-thread"] }}
 
