@@ -134,16 +134,32 @@ pub(super) fn man<C: CommandFactory>(args: &ManArgs) -> Result<(), CliError> {
 /// Prints the version, build profile, target and enabled features.
 pub(super) fn version(global: &Global) -> Result<(), CliError> {
     let version = env!("CARGO_PKG_VERSION");
+    let commit = env!("GIT_COMMIT");
     let profile = if cfg!(debug_assertions) { "debug" } else { "release" };
     let target = format!("{}-{}", std::env::consts::ARCH, std::env::consts::OS);
+
     let text = match global.output {
-        Format::Json => format!(
-            "{}\n",
-            json!({ "format": 1, "version": version, "build": profile, "target": target, "features": features() })
-        ),
+        Format::Json => {
+            let object = json!({
+                "format": 1,
+                "version": version,
+                "commit": commit,
+                "build": profile,
+                "target": target,
+                "features": features(),
+                "test_hooks": types::marks::HAS_TEST_HOOKS,
+            });
+            format!("{object}\n")
+        }
         Format::Plain => format!("{version}\n"),
         Format::Table => {
-            format!("tinykv {version} ({profile}, {target})\nfeatures  {}\n", features().join(", "))
+            let features = features().join(", ").replace("fjall", "lsm");
+            let hooks = if types::marks::HAS_TEST_HOOKS { ", test hooks" } else { "" };
+            format!(
+                "tinykv {version} ({profile}, {target})\n\
+                 commit    {commit}\n\
+                 features  {features}{hooks}\n"
+            )
         }
     };
     io::stdout().lock().write_all(text.as_bytes())?;
