@@ -1,5 +1,7 @@
-//! A TiKV-compatible key-value store. This crate provides the embedding API and the three binaries.
+//! A TiKV-compatible key-value store. This crate provides the client, the embedding API and the
+//! three binaries.
 //!
+//! - [`Client`] connects to a cluster. The module [`client`] has its options, results and errors.
 //! - [`Cluster`] runs a scheduler and stores in the current process and accepts connections from
 //!   any TiKV client. It is intended for tests, which can break it with [`Faults`].
 //! - [`Db`] runs a single store without networking, as an embedded database with transactions.
@@ -18,9 +20,11 @@
 #![forbid(unsafe_code)]
 
 #[cfg(feature = "cli")]
+#[doc(hidden)]
 pub mod cli;
 mod cluster;
 #[cfg(feature = "cli")]
+#[doc(hidden)]
 pub mod course_flags;
 mod db;
 mod error;
@@ -38,12 +42,17 @@ mod manual {
     struct Retries;
 }
 
+#[doc(inline)]
+pub use ::client;
 pub use client::{Client, RawClient, TxnClient};
 pub use cluster::{Cluster, ClusterBuilder, Faults, Key, Node, NodeInfo, NodeState, Placement};
 pub use db::{Batch, Db, DbBuilder, Iter, KeyBounds, Snapshot, Transaction};
 pub use error::{Error, Result};
 pub use server::Config;
-pub use types::{ApiMode, Bytes, Cf, Code};
+pub use types::{
+    ApiMode, Bytes, Cf, ClusterId, Code, FeatureLevel, KeyMode, KeyRange, Peer, PeerId, PeerRole,
+    Region, RegionEpoch, RegionId, StoreId, TimeStamp,
+};
 
 use tokio::runtime::{Builder, Runtime};
 
