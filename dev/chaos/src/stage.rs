@@ -396,6 +396,13 @@ impl Stage {
     /// Raises the feature level, and checks that regions merge only afterwards. Then checks that a
     /// store fails to start with the older version, and restarts the store with the newer version.
     async fn raise_level(&mut self) -> anyhow::Result<String> {
+        // An older version with the same feature level can still open the data.
+        let level =
+            crate::connect::wait_for(async || self.client.feature_level().await.map(Some)).await?;
+        if level == types::FeatureLevel::NEWEST {
+            return Ok(format!("both versions support feature level {level}"));
+        }
+
         let empty_regions = self.check_merges_are_disabled().await?;
         let begin = Instant::now();
         // Retry, because stores only report their supported level to the scheduler periodically.

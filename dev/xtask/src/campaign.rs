@@ -109,7 +109,10 @@ const SUITES: &[Suite] = &[
         faults::schedulers(root, Harness::Release, share.amount, SCHEDULER_FAULT_INTERVAL)
     }),
     Suite::new("upgrade", 30, 15, |root, share| {
-        faults::upgrade(root, Harness::Release, share.amount)
+        faults::upgrade(root, Harness::Release, programs::PREVIOUS_RELEASE, share.amount)
+    }),
+    Suite::new("upgrade-first", 30, 15, |root, share| {
+        faults::upgrade(root, Harness::Release, programs::FIRST_RELEASE, share.amount)
     }),
     Suite::new("emptied-regions", 1, 5, |root, _| faults::emptied_regions(root)),
     Suite::new("gates", GATES.len() as u64, 60, gates),
@@ -237,7 +240,7 @@ struct Gate {
 }
 
 /// Runs the benchmarks and compares the results with the performance targets. A missed target is
-/// reported but does not fail the suite. docs/reference/benchmarks.md lists the targets that are
+/// reported but does not fail the suite. docs/internals/performance.md lists the targets that are
 /// known to be missed.
 fn gates(root: &Path, share: Budget) -> anyhow::Result<Executed> {
     let stages = GATES.iter().take(usize::try_from(share.amount)?);

@@ -179,12 +179,17 @@ pub(crate) fn schedulers(
     Ok(Executed::new(report.losses, description))
 }
 
-/// Tests rolling upgrades under load. Starts a cluster on tinykv's first release, upgrades it to
+/// Tests rolling upgrades under load. Starts a cluster on the release `commit`, upgrades it to
 /// the current build, downgrades it, and upgrades it again. Then injects faults into the upgraded
 /// cluster. `kills` is the number of store kills among these faults.
-pub(crate) fn upgrade(root: &Path, harness: Harness, kills: u64) -> anyhow::Result<Executed> {
-    let Some(older) = programs::first_release(root)? else {
-        let reason = "the first release is not in this clone's git history";
+pub(crate) fn upgrade(
+    root: &Path,
+    harness: Harness,
+    commit: &str,
+    kills: u64,
+) -> anyhow::Result<Executed> {
+    let Some(older) = programs::release(root, commit)? else {
+        let reason = "the older release is not in this clone's git history";
         return Ok(Executed { skipped: Some(reason.to_owned()), ..Executed::new(0, "upgrades") });
     };
     let limit = ROUND_TIMEOUT * u32::try_from(kills)?.max(15);

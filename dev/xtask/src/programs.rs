@@ -74,25 +74,23 @@ pub(crate) fn build_tinykv(root: &Path, engine: Engine) -> anyhow::Result<PathBu
     }
 }
 
-/// The git commit of tinykv's first release. The upgrade test upgrades a cluster from this version
-/// to the current build.
-const FIRST_RELEASE: &str = "72e65b4a194e2708e65a65edc8dc3137bcd73124";
+/// The git commit of the previous release.
+pub(crate) const PREVIOUS_RELEASE: &str = "a31448f0a4657a0fcce62809d25db6dc597077bf";
 
-/// Returns the path of the binary of tinykv's first release. The binary is built from git history
-/// on first use, and then cached. Returns `None` if this clone does not contain the release's
-/// commit.
-pub(crate) fn first_release(root: &Path) -> anyhow::Result<Option<PathBuf>> {
+/// The git commit of the first release, which predates feature levels.
+pub(crate) const FIRST_RELEASE: &str = "72e65b4a194e2708e65a65edc8dc3137bcd73124";
+
+/// Returns the path of the binary of the release `commit`. The binary is built from git history on
+/// first use, and then cached. Returns `None` if this clone does not contain the commit.
+pub(crate) fn release(root: &Path, commit: &str) -> anyhow::Result<Option<PathBuf>> {
     let dir = cache("releases")?;
-    let kept = dir.join(format!("tinykv-{FIRST_RELEASE}"));
+    let kept = dir.join(format!("tinykv-{commit}"));
     if kept.exists() {
         return Ok(Some(kept));
     }
     let (source, archive) = (dir.join("source"), dir.join("source.tar"));
     let mut git = with_timeout(BUILD_TIMEOUT, "git");
-    git.current_dir(root)
-        .args(["archive", "--format=tar", "--output"])
-        .arg(&archive)
-        .arg(FIRST_RELEASE);
+    git.current_dir(root).args(["archive", "--format=tar", "--output"]).arg(&archive).arg(commit);
     if capture(&mut git).is_err() {
         return Ok(None);
     }
