@@ -30,7 +30,7 @@ use crate::{
     checker::{Verdict, Violation},
     required::Required,
     rng::Seed,
-    runner::{self, Mutant, Run, Scenario, Settings, Simulation},
+    runner::{self, Run, Scenario, Settings, Simulation},
     scheduler::{Envelope, Input, SchedulerEnv, SchedulerProcess},
     swarm::{Fault, Swarm},
     world::{Context, Files, Node, Time, World},
@@ -98,7 +98,8 @@ impl Simulation for Clusters {
         probes: REQUIRED_PROBES,
         counts: &["merges", "hot ranges", "regions scattered", "splits at a rule's bound"],
     }];
-    const MUTANTS: &'static [&'static [Mutant]] = &[scheduler::MUTANTS];
+    #[cfg(feature = "marks")]
+    const MUTANTS: &'static [&'static [runner::Mutant]] = &[scheduler::MUTANTS];
 
     fn run(seed: u64, settings: Settings) -> Run {
         runner::run_scenario::<Clusters>(seed, settings)

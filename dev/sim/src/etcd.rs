@@ -22,7 +22,7 @@ use crate::{
     nemesis::{FaultKind, Nemesis, NemesisAction, Timeouts, View},
     required::Required,
     rng::{Seed, index},
-    runner::{self, Mutant, Run, Scenario, Settings, Simulation},
+    runner::{self, Run, Scenario, Settings, Simulation},
     scheduler::{self as machine, Envelope, Input, Respond, SchedulerEnv, SchedulerProcess},
     swarm::{Fault, SECOND, Swarm},
     world::{Context, Files, MachineId, Node, Time, World},
@@ -136,7 +136,8 @@ impl Simulation for Etcd {
         ],
         counts: &["crashes", "partitions", "elections_won", "events_watched", "increments"],
     }];
-    const MUTANTS: &'static [&'static [Mutant]] = &[scheduler::etcd::MUTANTS];
+    #[cfg(feature = "marks")]
+    const MUTANTS: &'static [&'static [runner::Mutant]] = &[scheduler::etcd::MUTANTS];
 
     fn run(seed: u64, settings: Settings) -> Run {
         runner::run_scenario::<Etcd>(seed, settings)

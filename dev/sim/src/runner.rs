@@ -63,8 +63,8 @@ pub trait Simulation: 'static {
     const DEFAULT_SETTINGS: Settings;
     /// The coverage that a batch of seeds must achieve.
     const REQUIRED: &'static [Required];
-    /// The tables of mutants that this simulation can enable.
-    const MUTANTS: &'static [&'static [Mutant]];
+    /// The tables of mutants that this simulation can enable. They need the feature `marks`.
+    const MUTANTS: &'static [&'static [Mutant]] = &[];
 
     /// Runs one seed.
     fn run(seed: u64, settings: Settings) -> Run;

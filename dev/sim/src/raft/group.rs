@@ -28,7 +28,7 @@ use crate::{
     nemesis::{FaultKind, FollowUp, Nemesis, NemesisAction, NodeEvent, Timeouts, View},
     required::{REQUIRED, REQUIRED_COUNTS, Required},
     rng::{Seed, index, pick},
-    runner::{self, Mutant, Run, Scenario, Settings, Simulation},
+    runner::{self, Run, Scenario, Settings, Simulation},
     swarm::{Fault, SECOND, Swarm},
     world::{MachineId, Side, Time, World, network::exponential},
 };
@@ -110,7 +110,8 @@ impl Simulation for RaftGroup {
     const DEFAULT_SETTINGS: Settings = Settings::with_chaos(20 * SECOND);
     const REQUIRED: &'static [Required] =
         &[Required { min_seeds: 400, probes: REQUIRED, counts: REQUIRED_COUNTS }];
-    const MUTANTS: &'static [&'static [Mutant]] = &[raft::MUTANTS];
+    #[cfg(feature = "marks")]
+    const MUTANTS: &'static [&'static [runner::Mutant]] = &[raft::MUTANTS];
 
     fn run(seed: u64, settings: Settings) -> Run {
         runner::run_scenario::<RaftGroup>(seed, settings)

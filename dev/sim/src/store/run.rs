@@ -41,7 +41,7 @@ use crate::{
     nemesis::{FaultKind, FollowUp, Nemesis, NemesisAction, Timeouts, View},
     required::Required,
     rng::{Seed, index, log_uniform, pick, shuffle},
-    runner::{self, Mutant, Run, Scenario, Settings, Simulation},
+    runner::{self, Run, Scenario, Settings, Simulation},
     swarm::{Fault, SECOND, Swarm},
     world::{MachineClock, MachineId, Side, Time, network::exponential},
 };
@@ -96,7 +96,8 @@ impl Simulation for Stores {
     const COMMAND: &'static str = "store ";
     const DEFAULT_SETTINGS: Settings = Settings::with_chaos(60 * SECOND);
     const REQUIRED: &'static [Required] = REQUIRED;
-    const MUTANTS: &'static [&'static [Mutant]] =
+    #[cfg(feature = "marks")]
+    const MUTANTS: &'static [&'static [runner::Mutant]] =
         &[raftstore::MUTANTS, txn::MUTANTS, client::MUTANTS, scheduler::MUTANTS_WITH_STORES];
 
     fn run(seed: u64, settings: Settings) -> Run {
