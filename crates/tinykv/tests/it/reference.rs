@@ -102,32 +102,45 @@ fn help_lists_global_options_last() {
     }
 }
 
+/// Formats the help text of the command at `path` as a section of a page.
+fn command_section(path: &[String], depth: usize, help: &str) -> String {
+    let command = format!("tinykv {}", path.join(" "));
+    format!("\n{} {}\n\n```text\n{}\n```\n", "#".repeat(depth), command.trim(), help.trim())
+}
+
 #[test]
 fn cli_page_is_current() {
-    let mut body = "This page holds the help of every command. Each command also takes the global \
-                    options, which are listed once, under `tinykv`.\n"
+    let mut body = "This page holds the help of every command except [`tinykv bench`](bench.md). \
+                    Each command also takes the global options, which are listed once, under \
+                    `tinykv`.\n"
         .to_owned();
-    let mut first_with_options = BTreeMap::new();
+
     for (path, text) in help_tree(Vec::new()) {
-        let mut text = if path.is_empty() {
-            text.lines().map(str::trim_end).collect::<Vec<_>>().join("\n")
-        } else {
-            without_global_options(&text)
+        let text = match path.first().map(String::as_str) {
+            None => text.lines().map(str::trim_end).collect::<Vec<_>>().join("\n"),
+            Some("bench") => continue,
+            Some(_) => without_global_options(&text),
         };
-        let level = "#".repeat(path.len().max(1) + 1);
-        let command = format!("tinykv {}", path.join(" "));
-        // The workloads of `tinykv bench` share one long list of options. Print that list only
-        // once.
-        if let Some(start) = text.find("\nOptions:\n").filter(|start| text.len() - start > 1000) {
-            let first =
-                first_with_options.entry(text[start..].to_owned()).or_insert(command.clone());
-            if *first != command {
-                text.replace_range(start.., &format!("\nOptions: the same as for `{first}`"));
-            }
-        }
-        writeln!(body, "\n{level} {}\n\n```text\n{}\n```", command.trim(), text.trim()).unwrap();
+        body += &command_section(&path, path.len().max(1) + 1, &text);
     }
     check_page("cli", "Command line", &body);
+}
+
+#[test]
+fn bench_page_is_current() {
+    let mut body = "`tinykv bench` measures a cluster. Its commands also take the \
+                    [global options](cli.md#tinykv). [Benchmarks](benchmarks.md) has results.\n"
+        .to_owned();
+    let raw_get = without_global_options(&help(&["bench".to_owned(), "raw-get".to_owned()]));
+    let shared = raw_get.split_once("\nOptions:\n").unwrap().1.trim_end();
+
+    for (path, text) in help_tree(vec!["bench".to_owned()]) {
+        let text = without_global_options(&text).replace(shared, "      (the workload options)");
+        body += &command_section(&path, 2, &text);
+    }
+
+    writeln!(body, "\n## Workload options\n\n```text\n{shared}\n```").unwrap();
+    check_page("bench", "Load generator", &body);
 }
 
 #[test]
