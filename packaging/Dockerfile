@@ -1,9 +1,11 @@
-# An image of the Debian package. Its folder has to hold the package:
+# An image of the Debian package. The build context must contain the package:
 #
 #   cargo xtask package --out packages && docker build -f packaging/Dockerfile -t tinykv packages
 #   docker run -p 2379:2379 -p 20160:20160 -v tinykv:/var/lib/tinykv tinykv
 FROM debian:bookworm-slim
 COPY tinykv_*.deb /tmp/
+# The slim image omits /usr/share/doc, which holds the licence notices.
+RUN echo "path-include /usr/share/doc/tinykv/*" > /etc/dpkg/dpkg.cfg.d/tinykv
 RUN apt-get update \
     && apt-get install -y --no-install-recommends /tmp/tinykv_*.deb \
     && rm -rf /tmp/tinykv_*.deb /var/lib/apt/lists/*

@@ -1,6 +1,6 @@
 """Packs the Python package with a release binary.
 
-Usage: wheel.py BINARY VERSION PLATFORM FOLDER
+Usage: wheel.py BINARY VERSION PLATFORM FOLDER [LICENCE_FILE...]
 
 PLATFORM is what the binary needs, as Python calls it, such as manylinux_2_17_x86_64. Prints the path of the wheel.
 """
@@ -30,7 +30,7 @@ Tag: py3-none-{platform}
 """
 
 
-def main(binary, version, platform, folder):
+def main(binary, version, platform, folder, *licences):
     package = Path(__file__).parent / "tinykv"
     source = (package / "__init__.py").read_text()
     info = f"tinykv-{version}.dist-info"
@@ -38,6 +38,7 @@ def main(binary, version, platform, folder):
         **{f"tinykv/{module.name}": module.read_bytes() for module in sorted(package.glob("*.py"))},
         f"tinykv-{version}.data/scripts/tinykv": Path(binary).read_bytes(),
         f"{info}/METADATA": METADATA.format(version=version, description=source.split('"""')[1]).encode(),
+        **{f"{info}/licenses/{Path(path).name}": Path(path).read_bytes() for path in licences},
         f"{info}/WHEEL": WHEEL.format(platform=platform).encode(),
         f"{info}/entry_points.txt": b"[pytest11]\ntinykv = tinykv.pytest_plugin\n",
     }

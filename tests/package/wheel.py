@@ -3,6 +3,7 @@
 Usage: wheel.py
 """
 
+import importlib.metadata
 import socket
 import subprocess
 
@@ -24,6 +25,11 @@ def main():
         host, port = cluster.endpoint.split(":")
     checks.raises("nothing is left of it", ConnectionRefusedError, lambda: socket.create_connection((host, int(port))))
     checks.raises("a wrong setting is named", RuntimeError, tinykv.Cluster(settings={"storage.apy": 2}).start)
+    package = importlib.metadata.distribution("tinykv")
+    checks.equal("the wheel has the licence", "Apache License" in package.read_text("licenses/LICENSE"), True)
+    notices = package.read_text("licenses/THIRD-PARTY-NOTICES")
+    for work in ["tokio ", "libmimalloc-sys ", "uPlot"]:
+        checks.equal(f"the notices name {work}", f"\n{work}" in notices, True)
     checks.done()
 
 

@@ -21,6 +21,7 @@ mod downstream;
 mod examples;
 mod faults;
 mod go_clients;
+mod licences;
 mod lint;
 mod package;
 mod programs;

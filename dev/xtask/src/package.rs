@@ -17,10 +17,12 @@ use std::{
 
 use anyhow::Context;
 use clap::Args;
+use serde::Deserialize;
 
 use self::deps::SystemDeps;
 use crate::{
     clients::{copy_dir, interpreter},
+    licences,
     programs::{Engine, build_tinykv, target_dir},
     run::{capture, with_timeout},
 };
@@ -44,6 +46,9 @@ pub(crate) struct PackageArgs {
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
 }
+
+/// The path of the third-party licence notices in the Debian package and the tarball.
+const NOTICES: &str = "usr/share/doc/tinykv/THIRD-PARTY-NOTICES";
 
 /// The timeout for one run of a packaging tool, such as `tar` or `dpkg-deb`.
 const TOOL_TIMEOUT: Duration = Duration::from_secs(5 * 60);
@@ -76,17 +81,23 @@ pub(crate) struct Packages {
     pub(crate) wheel: PathBuf,
 }
 
+/// The fields that xtask reads from `tinykv version`.
+#[derive(Debug, Deserialize)]
+struct Build {
+    version: String,
+    features: Vec<String>,
+}
+
 /// Builds the packages for `binary` in the directory `out`.
 pub(crate) fn pack(root: &Path, binary: &Path, out: &Path) -> anyhow::Result<Packages> {
-    let version =
-        capture(with_timeout(TOOL_TIMEOUT, binary).args(["version", "--output", "plain"]))
-            .with_context(|| {
-                format!("cannot run {} to get the tinykv version", binary.display())
-            })?;
+    let json = capture(with_timeout(TOOL_TIMEOUT, binary).args(["version", "--output", "json"]))
+        .with_context(|| format!("cannot run {} to get the tinykv version", binary.display()))?;
+    let build: Build = serde_json::from_str(&json)?;
     let release = Release {
         root,
         binary,
-        version: version.trim(),
+        version: &build.version,
+        notices: licences::notices(root, &build.features.join(","))?,
         deps: SystemDeps::of(binary)?,
         date: commit_date(root),
     };
@@ -99,7 +110,7 @@ pub(crate) fn pack(root: &Path, binary: &Path, out: &Path) -> anyhow::Result<Pac
     let packages = Packages {
         archive: release.archive(&files, out)?,
         deb: release.deb(&files, out)?,
-        wheel: release.wheel(out)?,
+        wheel: release.wheel(&files, out)?,
     };
     fs::remove_dir_all(files)?;
     Ok(packages)
@@ -136,6 +147,7 @@ struct Release<'a> {
     root: &'a Path,
     binary: &'a Path,
     version: &'a str,
+    notices: String,
     deps: SystemDeps,
     date: String,
 }
@@ -177,10 +189,7 @@ impl Release<'_> {
         let documents = dir("usr/share/doc/tinykv")?;
         fs::write(documents.join("tinykv.toml"), tinykv(&["config", "sample"])?)?;
         fs::copy(self.root.join("LICENSE"), documents.join("copyright"))?;
-        let uplot = self.root.join("crates/dashboard/assets/vendor/uPlot.LICENSE");
-        fs::copy(uplot, documents.join("copyright.uplot"))?;
-        let unicode = self.root.join("crates/mysql-types/src/collation/tables/LICENSE");
-        fs::copy(unicode, documents.join("copyright.unicode"))?;
+        fs::write(files.join(NOTICES), &self.notices)?;
         fs::copy(self.root.join("docs/alerts.yml"), documents.join("alerts.yml"))?;
         Ok(())
     }
@@ -221,10 +230,11 @@ impl Release<'_> {
         Ok(path)
     }
 
-    fn wheel(&self, out: &Path) -> anyhow::Result<PathBuf> {
+    fn wheel(&self, files: &Path, out: &Path) -> anyhow::Result<PathBuf> {
         let mut command = with_timeout(TOOL_TIMEOUT, interpreter()?);
         command.arg(self.root.join("packaging/python/wheel.py")).arg(self.binary);
         command.args([self.version, &self.deps.python()]).arg(out);
+        command.arg(self.root.join("LICENSE")).arg(files.join(NOTICES));
         Ok(PathBuf::from(capture(&mut command)?.trim()))
     }
 }
@@ -261,7 +271,7 @@ mod tests {
         let unit = "root/usr/lib/systemd/system/tinykv-backup";
         let time = setting(&format!("{unit}.timer"), "OnCalendar=*-*-* ");
         assert!(
-            "04:00" <= time.as_str(),
+            time.as_str() >= "04:00",
             "the backup time {time} can be skipped by a daylight saving change"
         );
         let timeout = setting(&format!("{unit}.service"), "TimeoutStartSec=");

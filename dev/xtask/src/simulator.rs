@@ -79,7 +79,7 @@ struct SchedulersReport {
 }
 
 /// Benchmarks a scheduler leader failover in a large simulated cluster. The results are published
-/// in docs/reference/benchmarks.md.
+/// in docs/internals/performance.md.
 pub(crate) fn schedulers(root: &Path) -> anyhow::Result<Executed> {
     // Use the long `BUILD_TIMEOUT`, because `bench-schedulers` first recompiles the simulator
     // without coverage probes.

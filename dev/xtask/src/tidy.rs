@@ -5,8 +5,10 @@
 //! rules can be tested with fake files.
 
 pub(crate) mod dependencies;
+mod figures;
 mod formats;
 mod lexer;
+mod mutants;
 mod names;
 mod product;
 mod sources;
@@ -73,6 +75,9 @@ pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
     let mut findings = sources::check(&files);
     findings.extend(formats::check(&files));
     findings.extend(names::check(&files));
+    findings.extend(figures::check(&files));
+    findings.extend(mutants::check(&files));
+    findings.extend(crate::licences::check(root)?);
     findings.extend(dependencies::check(root, &files)?);
     findings.extend(product::check(root, &files)?);
     for finding in &findings {

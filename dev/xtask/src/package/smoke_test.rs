@@ -5,7 +5,7 @@ use std::{fs, path::Path, process::Command, time::Duration};
 
 use anyhow::Context;
 
-use super::{Packages, pack};
+use super::{NOTICES, Packages, pack};
 use crate::{
     clients::{PYTEST, TIKV_PYTHON, checks_passed, interpreter, venv},
     programs::{self, Engine},
@@ -23,10 +23,9 @@ pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
 
     let mut tar = with_timeout(TIMEOUT, "tar");
     let files = capture(tar.args(["--list", "--file"]).arg(archive))?;
-    anyhow::ensure!(
-        files.contains("/usr/bin/tinykv\n"),
-        "the tarball does not contain /usr/bin/tinykv"
-    );
+    for path in ["usr/bin/tinykv", NOTICES] {
+        anyhow::ensure!(files.contains(&format!("/{path}\n")), "the tarball lacks {path}");
+    }
 
     let mut skipped = vec!["building the container image needs a Docker engine".to_owned()];
     let mut checks = with_wheel(root, &dir, &wheel)? + with_pytest(root, &dir, &wheel)?;

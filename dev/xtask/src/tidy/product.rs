@@ -9,7 +9,7 @@ use super::{File, Finding};
 use crate::run::{capture, cargo};
 
 /// The test-only features, which must not be enabled in the tinykv binary.
-const TEST_FEATURES: [&str; 3] = ["testing", "sim", "mutants"];
+const TEST_FEATURES: [&str; 4] = ["testing", "sim", "mutants", "manual-driver"];
 
 /// The networking libraries that may have only one version each in `Cargo.lock`. A second version
 /// would duplicate part of the network stack in the binary.
