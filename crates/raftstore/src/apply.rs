@@ -317,6 +317,7 @@ impl<M: StateMachine> Applier<M> {
                 Task::Sweep { ranges } => self.sweep(&ranges)?,
             }
         }
+
         self.flush()?;
         self.machine.after_write(&*self.engine)?;
         Ok(results)
@@ -340,12 +341,14 @@ impl<M: StateMachine> Applier<M> {
                 (state::safe_point(&*snapshot, id)?, merge)
             }
         };
+
         let mut replica = AppliedRegion::new(region, peer_id, applied, safe_point);
         replica.merge = merge;
         self.regions.insert(id, Box::new(replica));
         Ok(())
     }
 
+    /// Applies one region's committed entries, and adds the new apply state to the batch.
     fn apply_entries(
         &mut self,
         replica: &mut AppliedRegion,
@@ -356,6 +359,7 @@ impl<M: StateMachine> Applier<M> {
         let mut results = Vec::new();
         let mut effects = Vec::new();
         let mut written = Written::default();
+
         if mutant!("applied_index_before_its_effects")
             && let Some(last) = entries.last()
         {
@@ -363,6 +367,7 @@ impl<M: StateMachine> Applier<M> {
             state::put_apply_state(&mut self.batch, region_id, state);
             self.flush()?;
         }
+
         for entry in entries {
             let index = entry.index;
             let term = entry.term;
@@ -374,6 +379,7 @@ impl<M: StateMachine> Applier<M> {
                 replica.applied.index + 1,
                 "region {region_id}: committed entries must be contiguous"
             );
+
             let outcome = match entry.kind {
                 EntryKind::Normal => {
                     self.apply_normal(replica, &entry, &mut effects, &mut written)?
@@ -388,15 +394,19 @@ impl<M: StateMachine> Applier<M> {
             if let Some(outcome) = outcome {
                 results.push(EntryResult { index, term, outcome });
             }
+
+            // Write a large batch early. Each batch carries the apply state that matches its data.
             if self.batch.bytes() > limits::WRITE_BATCH_BYTES_MAX {
                 state::put_apply_state(&mut self.batch, region_id, replica.applied);
                 self.flush()?;
             }
         }
+
         state::put_apply_state(&mut self.batch, region_id, replica.applied);
         Ok(Applied { region_id, peer_id, state: replica.applied, results, effects, written })
     }
 
+    /// Applies a write or an admin command. Returns `None` for a leader's no-op entry.
     fn apply_normal(
         &mut self,
         replica: &mut AppliedRegion,
@@ -407,6 +417,7 @@ impl<M: StateMachine> Applier<M> {
         let region_id = replica.region.id;
         let payload =
             Payload::decode(&entry.data).map_err(|error| Error::corrupt(region_id, error))?;
+
         let ignores_seal =
             mutant!("sealed_source_accepts_writes") | mutant!("sealed_source_declines");
         match payload {
@@ -423,11 +434,13 @@ impl<M: StateMachine> Applier<M> {
                 Ok(Some(Outcome::EpochNotMatch))
             }
             Payload::Write { command, .. } => {
-                let applied = replica.applied;
-                let safe_point = &mut replica.safe_point;
-                let engine = &*self.engine;
-                let batch = &mut self.batch;
-                let mut changes = Changes::new(engine, batch, region_id, applied, safe_point);
+                let mut changes = Changes::new(
+                    &*self.engine,
+                    &mut self.batch,
+                    region_id,
+                    replica.applied,
+                    &mut replica.safe_point,
+                );
                 let response = self.machine.apply(&command, &mut changes)?;
                 *written += changes.finish()?;
                 Ok(Some(Outcome::Written(response)))
@@ -442,6 +455,7 @@ impl<M: StateMachine> Applier<M> {
         }
     }
 
+    /// Replaces a region's data and state with those of a snapshot.
     fn install(
         &mut self,
         peer_id: PeerId,
@@ -451,11 +465,15 @@ impl<M: StateMachine> Applier<M> {
     ) -> Result<Applied<M::Response>> {
         let region_id = region.id;
         let region = Arc::new(region);
+
+        // Raise the safe points first, because the snapshot may lack versions below them.
         let safe_point = source.safe_point();
         if let Some(raised) = self.machine.raise_keyspaces(&source.keyspace_safe_points()) {
             state::put_keyspace_safe_points(&mut self.batch, &raised);
         }
         self.machine.before_install(safe_point);
+
+        // Drop the old replica, and the source of a merge that the snapshot includes.
         let merge = source.merge_state().filter(|_| !mutant!("snapshot_omits_merge_state"));
         let old = self.regions.remove(&region_id);
         let old_merge = old.as_ref().and_then(|replica| replica.merge.as_deref());
@@ -467,42 +485,53 @@ impl<M: StateMachine> Applier<M> {
                 self.clear(range)?;
             }
         }
+
         if mutant!("snapshot_state_before_its_data") {
             self.put_installed(&region, applied, safe_point);
             self.flush()?;
         }
-        let mut next = source.next()?;
-        while let Some((cf, pairs)) = next {
-            let mut pairs = pairs.into_iter();
-            let mut end = None;
-            let mut cf_pairs = std::iter::from_fn(|| {
-                while end.is_none() {
-                    if let Some(pair) = pairs.next() {
-                        return Some(pair);
-                    }
-                    match source.next() {
-                        Ok(Some((next_cf, next_pairs))) if next_cf == cf => {
-                            pairs = next_pairs.into_iter()
-                        }
-                        other => end = Some(other),
-                    }
-                }
-                None
-            });
-            self.engine.load(cf.into(), &mut cf_pairs)?;
-            next = end.unwrap_or(Ok(None))?;
-        }
+        // Load the data before the apply state, which marks the installation as complete.
+        self.load_snapshot(&mut *source)?;
         self.machine.after_replace(&*self.engine, &region.range)?;
         self.put_installed(&region, applied, safe_point);
         MergeState::save(&mut self.batch, region_id, merge.as_ref());
         self.flush()?;
+
         let mut replica = AppliedRegion::new(region.clone(), peer_id, applied, safe_point);
         replica.merge = merge.clone().map(Box::new);
         self.regions.insert(region_id, Box::new(replica));
+
         let installed = Effect::Installed { region, merge };
         let mut result = Applied::from_effect(region_id, peer_id, applied, installed);
         result.effects.splice(..0, merged);
         Ok(result)
+    }
+
+    /// Bulk-loads a snapshot's data into the engine, with one load per column family.
+    fn load_snapshot(&self, source: &mut dyn SnapshotSource) -> Result<()> {
+        let mut first_chunk = source.next()?;
+        while let Some((cf, pairs)) = first_chunk {
+            // Join the chunks of this column family. The read that ends them yields an error, the
+            // end of the snapshot, or the first chunk of the next column family.
+            let mut pairs = pairs.into_iter();
+            let mut last_read = None;
+            let mut cf_pairs = std::iter::from_fn(|| {
+                while last_read.is_none() {
+                    if let Some(pair) = pairs.next() {
+                        return Some(pair);
+                    }
+                    match source.next() {
+                        Ok(Some((next_cf, chunk))) if next_cf == cf => pairs = chunk.into_iter(),
+                        other => last_read = Some(other),
+                    }
+                }
+                None
+            });
+
+            self.engine.load(cf.into(), &mut cf_pairs)?;
+            first_chunk = last_read.unwrap_or(Ok(None))?;
+        }
+        Ok(())
     }
 
     pub(crate) fn put_region(&mut self, region: &Region) {
@@ -523,6 +552,7 @@ impl<M: StateMachine> Applier<M> {
         let region_id = region.id;
         let replica = self.regions.remove(&region_id);
         let peer_id = replica.as_ref().map_or(PeerId(0), |replica| replica.peer_id);
+
         // Prefer the applier's range to the ranges in the task. The store may not know yet that a
         // recently applied split moved part of the old range to other regions.
         let applied_ranges = replica.map(|replica| [replica.region.range.clone()]);
@@ -533,6 +563,8 @@ impl<M: StateMachine> Applier<M> {
             }
             None => ranges,
         };
+
+        // Write the tombstone first, so that a crash cannot leave a live peer with partial data.
         let state = RegionState { state: PeerState::Tombstone, region };
         state::put_region_state(&mut self.batch, &state);
         self.flush()?;
@@ -540,6 +572,7 @@ impl<M: StateMachine> Applier<M> {
             self.clear(range)?;
             self.machine.after_replace(&*self.engine, range)?;
         }
+
         // Deleting the apply state marks the cleanup as complete, so that a restart does not repeat
         // the cleanup.
         state::delete_peer_records(&mut self.batch, region_id);

@@ -113,6 +113,7 @@ impl Payload {
         if data.is_empty() {
             return Ok(Payload::Noop);
         }
+
         let mut reader = Reader::new(data);
         match reader.u8()? {
             WRITE => {
@@ -222,6 +223,7 @@ pub(crate) mod tests {
             Payload::Admin { epoch, command: AdminCommand::Split { children: vec![child()] } },
             Payload::Admin { epoch, command: AdminCommand::CompactLog { index: 9 } },
         ];
+
         let point = MergePoint { id: MergeId { target: RegionId(1), index: 2 }, last: 3 };
         let merge_steps = [
             MergeCommand::Begin { source: types::Region::default() },
@@ -231,6 +233,7 @@ pub(crate) mod tests {
             MergeCommand::Cancel { index: 2 },
         ];
         let merge = |step| Payload::Admin { epoch, command: AdminCommand::Merge(step) };
+
         for payload in payloads.into_iter().chain(merge_steps.map(merge)) {
             let bytes = payload.encode();
             assert_eq!(Payload::decode(&bytes), Ok(payload.clone()));
@@ -241,6 +244,7 @@ pub(crate) mod tests {
             }
         }
         assert!(Payload::decode(&Bytes::from_static(&[9])).is_err());
+
         let peer = Peer { id: PeerId(1), store_id: StoreId(2), role: PeerRole::Learner };
         let context = ConfChangeContext { epoch, peers: vec![peer] };
         assert_eq!(ConfChangeContext::decode(&context.encode()), Ok(context));

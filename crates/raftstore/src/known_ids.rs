@@ -61,18 +61,20 @@ fn highest_in_log(engine: &dyn Engine, log: &RaftLog, region: RegionId) -> Resul
     let applied = state::apply_state(&*engine.snapshot()?, region)?.unwrap_or_default().index;
     let mut highest = 0;
     let mut last_scanned = applied;
+
     while let Some(bounds) = log.bounds(region.0) {
         // Entries before the start of the log are already applied or covered by a snapshot.
         last_scanned = last_scanned.max(bounds.base_index);
-        let entries =
-            match log.entries(region.0, last_scanned + 1, bounds.last_index + 1, CHUNK_BYTES) {
-                Ok(entries) => entries,
-                // The log was compacted or truncated after its bounds were read. Retry.
-                Err(raft_log::Error::Compacted { .. } | raft_log::Error::Unavailable { .. }) => {
-                    continue;
-                }
-                Err(error) => return Err(error.into()),
-            };
+        let first = last_scanned + 1;
+        let entries = match log.entries(region.0, first, bounds.last_index + 1, CHUNK_BYTES) {
+            Ok(entries) => entries,
+            // The log was compacted or truncated after its bounds were read. Retry.
+            Err(raft_log::Error::Compacted { .. } | raft_log::Error::Unavailable { .. }) => {
+                continue;
+            }
+            Err(error) => return Err(error.into()),
+        };
+
         let Some(last) = entries.last() else { break };
         last_scanned = last.index;
         for entry in entries {
@@ -85,6 +87,7 @@ fn highest_in_log(engine: &dyn Engine, log: &RaftLog, region: RegionId) -> Resul
 fn highest_in_entry(region: RegionId, entry: LogEntry) -> Result<u64> {
     let corrupt = |error| Error::corrupt(region, error);
     let entry = from_log(entry).map_err(|_| corrupt(DecodeError::Invalid("entry kind")))?;
+
     if entry.kind == EntryKind::ConfChange {
         let change = ConfChange::decode(&entry.data).map_err(corrupt)?;
         // The conf change that the leader proposes automatically to leave a joint configuration has
@@ -93,12 +96,10 @@ fn highest_in_entry(region: RegionId, entry: LogEntry) -> Result<u64> {
             return Ok(0);
         }
         let context = ConfChangeContext::decode(&change.context).map_err(corrupt)?;
-        return Ok(context
-            .peers
-            .iter()
-            .map(|peer| peer.id.0.max(peer.store_id.0))
-            .fold(0, u64::max));
+        let ids = context.peers.iter().map(|peer| peer.id.0.max(peer.store_id.0));
+        return Ok(ids.fold(0, u64::max));
     }
+
     match Payload::decode(&entry.data).map_err(corrupt)? {
         Payload::Admin { command: AdminCommand::Split { children }, .. } => {
             let ids = children.iter().flat_map(|child| {

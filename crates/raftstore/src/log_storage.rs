@@ -47,17 +47,23 @@ impl LogStorage {
             }
             None => HardState::default(),
         };
+
         if conf != ConfState::default() {
             hard_state.term = hard_state.term.max(FIRST_TERM);
         }
         // Applied entries are committed. The stored commit index can be lower than the applied
         // index, because a hard state update that only changes the commit index is never fsynced.
         hard_state.commit = hard_state.commit.max(applied);
+
         let initial = RefCell::new(Some(Box::new((hard_state, conf))));
-        let snapshot = RefCell::default();
-        let requested_index = Cell::default();
-        let is_used = Cell::default();
-        Ok(LogStorage { region, log, initial, snapshot, requested_index, is_used })
+        Ok(LogStorage {
+            region,
+            log,
+            initial,
+            snapshot: RefCell::default(),
+            requested_index: Cell::default(),
+            is_used: Cell::default(),
+        })
     }
 
     /// Returns and clears the minimum index of the snapshot that Raft has requested.

@@ -119,6 +119,7 @@ impl Peer {
         };
         let node = Node::new(core, storage, CoreRng(rng))
             .map_err(|error| Error::Raft { region: region_id, error })?;
+
         let lifecycle =
             if region.peers.is_empty() { Lifecycle::Uninitialized } else { Lifecycle::Active };
         Ok(Peer {

@@ -24,11 +24,13 @@ pub fn replicas(engine: &dyn Engine, log: &RaftLog, store_id: StoreId) -> Result
     for region in log.regions() {
         logs.insert(region, log_span(log, region)?);
     }
+
     let snapshot = engine.snapshot()?;
     let mut replicas = Vec::new();
     for region_state in state::region_states(&*snapshot)? {
         let region = region_state.region;
         let Some(peer) = region.peer_on(store_id).map(|peer| peer.id) else { continue };
+
         let applied = state::apply_state(&*snapshot, region.id)?.unwrap_or(ApplyState::FIRST);
         let applied = LogPoint { term: applied.term, index: applied.index };
         let (base, last) = logs.get(&region.id.0).copied().unwrap_or_default();
@@ -37,6 +39,7 @@ pub fn replicas(engine: &dyn Engine, log: &RaftLog, store_id: StoreId) -> Result
             PeerState::Normal if applied.index < base => ReplicaContents::Part,
             PeerState::Normal => ReplicaContents::Data,
         };
+
         let merge = MergeState::load(&*snapshot, region.id)?;
         let absorbing = merge.as_ref().and_then(MergeState::source).cloned();
         replicas.push(Replica { region, peer, holds, applied, last: last.max(applied), absorbing });

@@ -21,7 +21,7 @@
 //! both tasks and keeps processing the inbox.
 //!
 //! The simulator runs without these threads, and drives the state machines through a
-//! [`ManualDriver`].
+//! `ManualDriver` (feature `manual-driver`).
 //!
 //! All input to the poll thread is bounded. A full inbox rejects requests and drops messages.
 //! Results from the other threads are limited by the work that the poll thread gave them.
@@ -82,9 +82,7 @@ pub trait Events: std::fmt::Debug + Send + Sync {
     fn report(&self, report: RegionReport);
 
     /// Called when this store's peer is no longer the leader of a region.
-    fn leadership_lost(&self, region_id: RegionId) {
-        let _ = region_id;
-    }
+    fn leadership_lost(&self, _region_id: RegionId) {}
 
     /// Fetches a region from the scheduler, or the region that contains `start_key` if the
     /// scheduler does not know the ID. The implementation must pass the result to
@@ -101,9 +99,7 @@ pub trait Events: std::fmt::Debug + Send + Sync {
     /// Starts a lock scan to advance the resolved timestamps of regions led by this store
     /// ([`Output::ScanLocks`](crate::store::Output)). Pass the result to
     /// [`StoreHandle::locks_scanned`].
-    fn scan_locks(&self, since: u64) {
-        let _ = since;
-    }
+    fn scan_locks(&self, _since: u64) {}
 
     /// Called when [`StoreHandle::drain_leaders`] has finished. `transferred` is the number of
     /// regions that now have a leader on another store. `remaining` is the number of regions whose

@@ -151,20 +151,21 @@ impl Snapshots {
     /// Returns an error if reading the engine or writing the file fails.
     pub fn generate(&self, engine: &dyn Engine, region: RegionId) -> Result<Option<Descriptor>> {
         let snapshot = engine.snapshot()?;
-        let (Some(region_state), Some(applied)) =
-            (state::region_state(&*snapshot, region)?, state::apply_state(&*snapshot, region)?)
-        else {
-            return Ok(None);
-        };
+        let region_state = state::region_state(&*snapshot, region)?;
+        let applied = state::apply_state(&*snapshot, region)?;
+        let (Some(region_state), Some(applied)) = (region_state, applied) else { return Ok(None) };
         let merge = MergeState::load(&*snapshot, region)?;
         if region_state.state != PeerState::Normal || merge.is_some_and(|it| it.is_sealed()) {
             return Ok(None);
         }
+
+        // Reuse the file of an earlier snapshot at the same log position.
         let region = region_state.region;
         let path = self.generated_path(region.id, applied);
         if let Some(bytes) = self.size(&path)? {
             return Ok(Some(Descriptor { region, applied, bytes }));
         }
+
         let temporary = path.with_extension("tmp");
         let written = self.write(&*snapshot, &region, applied, &temporary);
         if written.is_err() {
@@ -186,6 +187,7 @@ impl Snapshots {
         path: &Path,
     ) -> Result<u64> {
         let mut output = Output::open_file(&*self.fs, path)?;
+
         let mut header = Writer::new();
         let keyspaces = state::keyspace_safe_points(snapshot)?;
         let kind = if keyspaces.is_empty() { HEADER } else { HEADER_WITH_KEYSPACES };
@@ -199,6 +201,7 @@ impl Snapshots {
             merge.encode(&mut header);
         }
         output.record(&header.finish())?;
+
         let mut total = 0u64;
         for cf in Cf::ALL {
             let mut iter = snapshot.scan(ColumnFamily::from(cf), &region.range)?;
@@ -214,6 +217,7 @@ impl Snapshots {
                 }
             }
         }
+
         output.record(&Writer::new().u8(END).u64(total).finish())?;
         Ok(output.offset)
     }
@@ -225,26 +229,10 @@ impl Snapshots {
     pub fn source(&self, descriptor: &Descriptor) -> Result<Box<dyn SnapshotSource>> {
         let path = self.received_path(descriptor.region.id, descriptor.applied);
         let mut input = Input::open_file(&*self.fs, &path)?;
-        let header = input.record()?;
-        let mut reader = Reader::new(&header);
-        let parse = |reader: &mut Reader<'_>| {
-            let kind = reader.u8()?;
-            if kind != HEADER && kind != HEADER_WITH_KEYSPACES {
-                return Err(DecodeError::Invalid("snapshot header"));
-            }
-            let applied = ApplyState { index: reader.u64()?, term: reader.u64()? };
-            let region = get_region(reader)?;
-            let safe_point = TimeStamp(reader.u64()?);
-            let keyspaces = match kind {
-                HEADER => KeyspaceSafePoints::default(),
-                _ => KeyspaceSafePoints::decode(reader)?,
-            };
-            let merge = (reader.remaining() > 0).then(|| MergeState::decode(reader));
-            Ok((applied, region, safe_point, keyspaces, merge.transpose()?))
-        };
-        let (applied, region, safe_point, keyspaces, merge) =
-            parse(&mut reader).map_err(|error| corrupt(&path, error))?;
-        if (applied, &region) != (descriptor.applied, &descriptor.region) {
+        let Header { applied, region, safe_point, keyspaces, merge } =
+            Header::decode(&input.record()?).map_err(|error| corrupt(&path, error))?;
+
+        if applied != descriptor.applied || region != descriptor.region {
             return Err(corrupt(
                 &path,
                 DecodeError::Invalid(
@@ -265,6 +253,8 @@ impl Snapshots {
         let path = self.received_path(region, applied);
         let Some(bytes) = self.size(&path)? else { return Ok(None) };
         let header = Input::open_file(&*self.fs, &path)?.record()?;
+
+        // Skip the header's kind (1 byte), index (8 bytes) and term (8 bytes).
         let mut reader = Reader::new(&header);
         let region = reader
             .take(17)
@@ -344,6 +334,35 @@ impl FileName {
         let term = number()?;
         let index = number()?;
         Some(FileName { was_received, region, applied: ApplyState { index, term } })
+    }
+}
+
+/// The first record of a snapshot file.
+struct Header {
+    applied: ApplyState,
+    region: Region,
+    safe_point: TimeStamp,
+    keyspaces: KeyspaceSafePoints,
+    merge: Option<MergeState>,
+}
+
+impl Header {
+    fn decode(payload: &[u8]) -> Result<Header, DecodeError> {
+        let reader = &mut Reader::new(payload);
+        let kind = reader.u8()?;
+        if kind != HEADER && kind != HEADER_WITH_KEYSPACES {
+            return Err(DecodeError::Invalid("snapshot header"));
+        }
+
+        let applied = ApplyState { index: reader.u64()?, term: reader.u64()? };
+        let region = get_region(reader)?;
+        let safe_point = TimeStamp(reader.u64()?);
+        let keyspaces = match kind {
+            HEADER => KeyspaceSafePoints::default(),
+            _ => KeyspaceSafePoints::decode(reader)?,
+        };
+        let merge = if reader.remaining() > 0 { Some(MergeState::decode(reader)?) } else { None };
+        Ok(Header { applied, region, safe_point, keyspaces, merge })
     }
 }
 
@@ -437,11 +456,14 @@ impl Input {
         if len > RECORD_BYTES_MAX {
             return Err(corrupt(&self.path, DecodeError::Invalid("record length")));
         }
+
         // The length includes the version byte, which is the last byte of the record header.
         let mut bytes = vec![0; RECORD_HEADER - 1 + len];
         self.read(&mut bytes)?;
         let (_, payload, read) =
             codec::get_record(&bytes).map_err(|error| corrupt(&self.path, error))?;
+
+        // Return the payload without copying it.
         let start = payload.as_ptr() as usize - bytes.as_ptr() as usize;
         let len = payload.len();
         self.offset += read as u64;
@@ -449,7 +471,7 @@ impl Input {
     }
 
     fn read(&self, bytes: &mut [u8]) -> Result<()> {
-        if self.len < self.offset + bytes.len() as u64 {
+        if self.offset + bytes.len() as u64 > self.len {
             return Err(corrupt(
                 &self.path,
                 DecodeError::Invalid("record: unexpected end of file"),
@@ -486,31 +508,37 @@ impl SnapshotSource for FileSource {
 
     fn next(&mut self) -> Result<Option<Pairs>> {
         let payload = self.input.record()?;
-        let mut reader = Reader::new(&payload);
-        let parsed = (|| match reader.u8()? {
-            CHUNK => {
-                let cf =
-                    Cf::from_byte(reader.u8()?).ok_or(DecodeError::Invalid("column family"))?;
-                let count = reader.u32()?;
-                let mut pairs = Vec::new();
-                for _ in 0..count {
-                    let key = payload.slice_ref(reader.bytes()?);
-                    let value = payload.slice_ref(reader.bytes()?);
-                    let last = self.last.replace((cf, key.clone()));
-                    if last.is_some_and(|last| (cf, &key) <= (last.0, &last.1)) {
-                        return Err(DecodeError::Invalid("key order"));
-                    }
-                    pairs.push((key, value));
-                }
-                reader.finish().map(|()| Some((cf, pairs)))
+        self.decode_record(&payload).map_err(|error| corrupt(&self.input.path, error))
+    }
+}
+
+impl FileSource {
+    /// Decodes a chunk and verifies its key order. Returns `None` for a valid trailer.
+    fn decode_record(&mut self, payload: &Bytes) -> Result<Option<Pairs>, DecodeError> {
+        let mut reader = Reader::new(payload);
+        match reader.u8()? {
+            CHUNK => {}
+            END if reader.u64()? == self.pairs => return Ok(None),
+            END => return Err(DecodeError::Invalid("key count")),
+            _ => return Err(DecodeError::NewerKind("a record")),
+        }
+
+        let cf = Cf::from_byte(reader.u8()?).ok_or(DecodeError::Invalid("column family"))?;
+        let count = reader.u32()?;
+        let mut pairs = Vec::new();
+        for _ in 0..count {
+            let key = payload.slice_ref(reader.bytes()?);
+            let value = payload.slice_ref(reader.bytes()?);
+            let last = self.last.replace((cf, key.clone()));
+            if last.is_some_and(|(last_cf, last_key)| (cf, &key) <= (last_cf, &last_key)) {
+                return Err(DecodeError::Invalid("key order"));
             }
-            END if reader.u64()? == self.pairs => Ok(None),
-            END => Err(DecodeError::Invalid("key count")),
-            _ => Err(DecodeError::NewerKind("a record")),
-        })()
-        .map_err(|error| corrupt(&self.input.path, error))?;
-        self.pairs += parsed.as_ref().map_or(0, |(_, pairs): &Pairs| pairs.len() as u64);
-        Ok(parsed)
+            pairs.push((key, value));
+        }
+        reader.finish()?;
+
+        self.pairs += pairs.len() as u64;
+        Ok(Some((cf, pairs)))
     }
 }
 

@@ -168,8 +168,10 @@ fn measure(
     let mut finder = SplitKeyFinder::new(range, limits, encoding);
     let mut has_estimated = false;
     let mut next_snapshot_at = BYTES_PER_SNAPSHOT;
+
     while let Some((key, bytes)) = cursor.pair() {
-        if next_snapshot_at <= finder.size && split_boundary(key, encoding) != finder.last {
+        // Renew the engine snapshot periodically, but never between the versions of one key.
+        if finder.size >= next_snapshot_at && split_boundary(key, encoding) != finder.last {
             next_snapshot_at = finder.size + BYTES_PER_SNAPSHOT;
             let rest = KeyRange::new(Bytes::copy_from_slice(key), range.end.clone());
             // A cursor holds one block of every SST in memory, so drop the old cursor before
@@ -178,9 +180,12 @@ fn measure(
             cursor = Cursor::new(&*engine.snapshot()?, &rest)?;
             continue;
         }
+
         finder.add(key, bytes);
         cursor.next()?;
-        if !has_estimated && estimate_after_bytes <= finder.size {
+
+        // Stop early if the engine's estimate shows that the region is within the limits.
+        if !has_estimated && finder.size >= estimate_after_bytes {
             has_estimated = true;
             let mut size = 0;
             for cf in Cf::ALL {
@@ -212,16 +217,21 @@ pub fn halve(engine: &dyn Engine, range: &KeyRange, encoding: KeyEncoding) -> Re
         let size = engine.approximate_size(ColumnFamily::from(cf), range)?;
         largest = largest.max((size, ColumnFamily::from(cf)));
     }
+    let (_, largest_cf) = largest;
+
     let snapshot = engine.snapshot()?;
     let cursor = Cursor::new(&*snapshot, range)?;
     let Some((first, _)) = cursor.pair() else { return Ok(SplitCheck::default()) };
     let first = split_boundary(first, encoding);
-    let middle = engine.middle_key(largest.1, range)?;
-    let split_key = middle.map(|middle| Bytes::copy_from_slice(split_boundary(&middle, encoding)));
-    let split_keys = split_key
-        .filter(|split_key| first < &split_key[..] && range.contains(split_key))
-        .into_iter()
-        .collect();
+
+    // A split at the first key would leave the left half empty.
+    let mut split_keys = Vec::new();
+    if let Some(middle) = engine.middle_key(largest_cf, range)? {
+        let split_key = split_boundary(&middle, encoding);
+        if split_key > first && range.contains(split_key) {
+            split_keys.push(Bytes::copy_from_slice(split_key));
+        }
+    }
     Ok(SplitCheck { split_keys, ..SplitCheck::default() })
 }
 
@@ -243,11 +253,18 @@ struct SplitKeyFinder<'a> {
     last: Vec<u8>,
     size: u64,
     keys: u64,
-    /// The number of bytes and keys scanned since the last split key.
-    current: (u64, u64),
-    /// The number of bytes and keys in the segment that ends at the last split key.
-    previous: (u64, u64),
+    /// The data scanned since the last split key.
+    current: Segment,
+    /// The segment that ends at the last split key.
+    previous: Segment,
     candidates: Vec<Bytes>,
+}
+
+/// The amount of data between two split keys.
+#[derive(Clone, Copy, Default)]
+struct Segment {
+    bytes: u64,
+    keys: u64,
 }
 
 impl<'a> SplitKeyFinder<'a> {
@@ -256,58 +273,60 @@ impl<'a> SplitKeyFinder<'a> {
         limits: &'a SplitLimits,
         encoding: KeyEncoding,
     ) -> SplitKeyFinder<'a> {
-        let last = Vec::new();
-        let candidates = Vec::new();
-        let current = (0, 0);
-        let previous = (0, 0);
         SplitKeyFinder {
             range,
             limits,
             encoding,
-            last,
+            last: Vec::new(),
             size: 0,
             keys: 0,
-            current,
-            previous,
-            candidates,
+            current: Segment::default(),
+            previous: Segment::default(),
+            candidates: Vec::new(),
         }
     }
 
     fn add(&mut self, stored: &[u8], bytes: u64) {
-        let key = split_boundary(stored, self.encoding);
-        let is_new = key != self.last;
         self.size += bytes;
-        self.current.0 += bytes;
-        if !is_new {
+        self.current.bytes += bytes;
+
+        // Further versions of a key add only to the size.
+        let key = split_boundary(stored, self.encoding);
+        if key == self.last {
             return;
         }
-        let is_first = self.current.1 == 0;
+        let is_first = self.current.keys == 0;
         self.keys += 1;
-        self.current.1 += 1;
+        self.current.keys += 1;
         self.last.clear();
         self.last.extend_from_slice(key);
+
+        // The key that overflows a segment starts the next one.
         let SplitLimits { split_bytes, split_keys, .. } = *self.limits;
-        let is_full = split_bytes < self.current.0 || split_keys < self.current.1;
-        if is_full && !is_first && self.range.start < key && self.candidates.len() < SPLIT_KEYS_MAX
-        {
+        let is_full = self.current.bytes > split_bytes || self.current.keys > split_keys;
+        let can_split = !is_first && self.range.start < key;
+        if is_full && can_split && self.candidates.len() < SPLIT_KEYS_MAX {
             self.candidates.push(Bytes::copy_from_slice(key));
-            self.previous = (self.current.0 - bytes, self.current.1 - 1);
-            self.current = (bytes, 1);
+            self.previous =
+                Segment { bytes: self.current.bytes - bytes, keys: self.current.keys - 1 };
+            self.current = Segment { bytes, keys: 1 };
         }
     }
 
     fn finish(mut self) -> SplitCheck {
         let SplitLimits { max_bytes, max_keys, .. } = *self.limits;
-        let is_large = |size, keys| max_bytes <= size || max_keys <= keys;
+        let is_large = |size: u64, keys: u64| size >= max_bytes || keys >= max_keys;
+
         // Drop the last split key if the final two segments fit in one region.
         let current = self.current;
         let previous = self.previous;
-        if !is_large(current.0 + previous.0, current.1 + previous.1) {
+        if !is_large(current.bytes + previous.bytes, current.keys + previous.keys) {
             self.candidates.pop();
         }
         if !is_large(self.size, self.keys) {
             self.candidates.clear();
         }
+
         SplitCheck {
             size: self.size,
             keys: self.keys,

@@ -100,13 +100,8 @@ pub fn put_apply_state(batch: &mut WriteBatch, region: RegionId, state: ApplySta
     batch.put(ColumnFamily::Meta, meta_key(region, APPLY_STATE), record(&payload));
 }
 
-/// Deletes a region's apply state in `batch`. A missing apply state means that the region's data
-/// has been removed.
-pub fn delete_apply_state(batch: &mut WriteBatch, region: RegionId) {
-    batch.delete(ColumnFamily::Meta, meta_key(region, APPLY_STATE));
-}
-
-/// Deletes all of a region's records in `batch`, except its region state.
+/// Deletes all of a region's records in `batch`, except its region state. A missing apply state
+/// means that the region's data has been removed.
 pub(crate) fn delete_peer_records(batch: &mut WriteBatch, region: RegionId) {
     for kind in [APPLY_STATE, SAFE_POINT, MERGE_STATE] {
         batch.delete(ColumnFamily::Meta, meta_key(region, kind));
@@ -319,13 +314,14 @@ pub(crate) fn get_peer(reader: &mut Reader<'_>) -> Result<Peer, DecodeError> {
 /// set. A demoting voter is only in the old set and becomes a learner afterwards. Leaving a joint
 /// configuration never removes a peer (see [`role_of`]).
 pub(crate) fn conf_of(region: &Region) -> ConfState {
-    let mut conf = ConfState::default();
     let is_joint = region
         .peers
         .iter()
         .any(|peer| matches!(peer.role, PeerRole::IncomingVoter | PeerRole::DemotingVoter));
     let mut peers: Vec<&Peer> = region.peers.iter().collect();
     peers.sort_by_key(|peer| peer.id);
+
+    let mut conf = ConfState::default();
     for peer in peers {
         let id = peer.id.0;
         match peer.role {
@@ -416,6 +412,7 @@ mod tests {
             .zip(roles)
             .map(|(id, role)| Peer { id: PeerId(id), store_id: StoreId(id), role })
             .collect();
+
         let conf = conf_of(&region);
         assert_eq!((&conf.voters[..], &conf.voters_outgoing[..]), (&[1, 3][..], &[1, 4][..]));
         assert_eq!((&conf.learners[..], &conf.learners_next[..]), (&[2][..], &[4][..]));
@@ -423,6 +420,7 @@ mod tests {
         for (id, role) in (1..).zip(roles) {
             assert_eq!(role_of(&conf, id), Some(role));
         }
+
         region.peers.truncate(2);
         let conf = conf_of(&region);
         assert!(!conf.is_joint() && !conf.auto_leave);

@@ -138,8 +138,8 @@ impl<A> Store<A> {
                 self.on_log_synced(ticket);
                 self.apply_log_tails(ticket)?;
             }
-            Input::Applied(applied) => {
-                for applied in applied {
+            Input::Applied(results) => {
+                for applied in results {
                     self.on_applied(applied)?;
                 }
             }
@@ -189,10 +189,13 @@ impl<A> Store<A> {
     /// # Errors
     /// Returns a fatal error if the store must stop.
     pub fn handle_ready(&mut self) -> Result<Vec<Output<A>>> {
-        let mut must_sync = false;
+        // Run the components first, so that the Readies below include their proposals.
         self.follower_reads.poll(&mut self.cx);
         self.advance_atomic_writes()?;
         self.merger.advance(&mut self.cx, &self.hibernator, &mut self.after_sync);
+
+        // Completing a Ready can produce another one, so repeat until no peer has any.
+        let mut must_sync = false;
         while !self.cx.dirty.is_empty() {
             let dirty = self.cx.dirty.take();
             must_sync |= self.persist_readies(&dirty)?;
@@ -209,6 +212,8 @@ impl<A> Store<A> {
         }
         self.regions.release_accepted();
         self.atomic_writes.join_replies(&mut self.cx.out);
+
+        // One log fsync covers all Readies. At most one engine sync is in progress.
         if must_sync {
             self.cx.out.push(Output::SyncLog);
         }
@@ -216,6 +221,7 @@ impl<A> Store<A> {
             self.syncing = Some(std::mem::take(&mut self.after_sync));
             self.cx.out.push(Output::SyncEngine);
         }
+
         // Preallocate, because the next iteration usually produces a similar number of outputs.
         let next = Vec::with_capacity(self.cx.out.len());
         Ok(std::mem::replace(&mut self.cx.out, next))
@@ -229,9 +235,8 @@ impl<A> Store<A> {
         let mut persisting = Vec::new();
         for &region_id in dirty {
             let Some(peer) = self.cx.peers.get_mut(&region_id) else { continue };
-            let snapshots = &mut self.snapshots;
-            let max_sends = self.cx.config.snapshots_sending_max;
-            let may_send = |to| snapshots.may_send(region_id, to, max_sends);
+            let sends_max = self.cx.config.snapshots_sending_max;
+            let may_send = |to| self.snapshots.may_send(region_id, to, sends_max);
             if let Some(ready) = peer.take_ready(&mut batch, &mut self.cx.out, may_send)? {
                 must_sync |= ready.must_sync;
                 if let Some(region) = ready.snapshot_region() {
@@ -240,6 +245,7 @@ impl<A> Store<A> {
                 persisting.push((region_id, ready));
             }
         }
+
         let ticket = if batch.is_empty() {
             // Check for a log failure even with nothing to append. A failed log returns no entries,
             // so peers with entries to apply would retry forever.
@@ -248,10 +254,12 @@ impl<A> Store<A> {
         } else {
             self.cx.log.append(batch)?
         };
+
         let durable = self.cx.log.durable();
         for (region_id, ready) in persisting {
             let Some(peer) = self.cx.peers.get_mut(&region_id) else { continue };
             peer.appended(ready, ticket);
+
             // Complete the Readies that do not have to wait for an fsync.
             let is_sole_member = peer.region.peers.len() == 1;
             let durable = if is_sole_member && mutant!("single_peer_responds_before_fsync") {
@@ -271,24 +279,29 @@ impl<A> Store<A> {
         self.cx.ticks += 1;
         self.merger.tick(&mut self.cx, &mut self.hibernator);
         let due = self.tick_peers();
+
         for region_id in due.leaderless {
             self.check_stale(region_id);
         }
+
         let cx = &mut self.cx;
         for region_id in due.stale_heartbeat {
             self.reporter.report_progress(cx, &mut self.split_checker, region_id, true);
         }
         self.reporter.report_due(cx, &mut self.split_checker);
         self.split_checker.tick(cx);
+
         self.hibernator.hibernate_leaders(cx, due.idle_leaders);
         for region_id in due.pending_hibernation {
             self.hibernator.try_hibernate(cx, region_id);
         }
         self.hibernator.tick(cx, &self.regions);
+
         self.resolver.tick(cx, self.reporter.led_regions().next().is_some());
         if let Some(drain) = &mut self.drain {
             drain.tick(cx, &mut self.hibernator);
         }
+
         self.truncations.tick(cx, &mut self.after_sync)?;
         self.log_gc.tick(cx, &self.regions, &self.hibernator, &mut self.truncations);
         Ok(())
@@ -301,17 +314,20 @@ impl<A> Store<A> {
         let is_gc_tick = cx.ticks.is_multiple_of(u64::from(cx.config.log_gc_ticks.max(1)));
         let idle_timeout =
             hibernate::idle_timeout(&cx.config, cx.peers.len() - self.hibernator.count());
+
         for region_id in cx.awake.take() {
             let peer =
                 cx.peers.get_mut(&region_id).filter(|peer| !peer.hibernation.is_hibernated());
             let Some(peer) = peer else { continue };
             cx.awake.push(region_id);
             peer.hibernation.tick();
+
             peer.leaderless_ticks = if peer.is_leader() { 0 } else { peer.leaderless_ticks + 1 };
-            if cx.config.stale_ticks <= peer.leaderless_ticks {
+            if peer.leaderless_ticks >= cx.config.stale_ticks {
                 peer.leaderless_ticks = 0;
                 due.leaderless.push(region_id);
             }
+
             if is_gc_tick
                 && peer.is_leader()
                 && !peer.is_sealed
@@ -326,6 +342,7 @@ impl<A> Store<A> {
             if peer.is_heartbeat_stale(&cx.config) {
                 due.stale_heartbeat.push(region_id);
             }
+
             // Do not tick a leader that is about to hibernate, so that it sends no more Raft
             // heartbeats.
             if hibernate::is_idle(&cx.config, idle_timeout, peer)
@@ -335,6 +352,7 @@ impl<A> Store<A> {
                 due.idle_leaders.push(region_id);
                 continue;
             }
+
             peer.node.tick();
             if peer.is_leader() || peer.node.has_ready() {
                 cx.dirty.push(region_id);
@@ -369,15 +387,20 @@ impl<A> Store<A> {
         }
     }
 
+    /// Handles the result of one applier task.
     fn on_applied(&mut self, mut applied: Applied<A>) -> Result<()> {
         let region_id = applied.region_id;
         let effects = std::mem::take(&mut applied.effects);
+
+        // Track merges even if the peer has stopped, because the applier may still commit them.
         for effect in &effects {
             self.merger.observe(region_id, effect, self.cx.ticks);
             if let Effect::Merged { region, source } = effect {
                 self.post_apply_merge(region, source);
             }
         }
+
+        // A destroyed peer's log and snapshot files are needed until its tombstone is durable.
         if effects.iter().any(|effect| matches!(effect, Effect::Destroyed)) {
             self.after_sync.push(AfterSync::FinishDestroy(region_id));
             if let Some(applied) = self.regions.destroying(region_id) {
@@ -385,16 +408,20 @@ impl<A> Store<A> {
             }
             return Ok(());
         }
+
         let Some(peer) =
             self.cx.peers.get_mut(&region_id).filter(|peer| peer.id == applied.peer_id)
         else {
             return self.on_applied_without_peer(&effects, applied.state);
         };
+
         // The resolved timestamp does not cover the keys of a merge, so the children of a later
         // split must not inherit it.
         let has_merged = effects.iter().any(|effect| matches!(effect, Effect::Merged { .. }));
         let resolved_ts = if has_merged { TimeStamp::ZERO } else { peer.resolved.ts() };
         let epoch = peer.region.epoch;
+
+        // Update the peer's region, and then respond to its proposals.
         peer.size.grow(applied.written);
         for effect in &effects {
             self.post_apply(region_id, effect, applied.state)?;
@@ -402,6 +429,8 @@ impl<A> Store<A> {
         let cx = &mut self.cx;
         let Some(peer) = cx.peers.get_mut(&region_id) else { return Ok(()) };
         peer.on_applied(applied, &mut cx.out);
+
+        // Schedule the follow-up work: a Ready, a split check, hibernation and a heartbeat.
         let is_leader = peer.is_leader();
         let is_changed = peer.region.epoch != epoch;
         // A follower that only applied writes has nothing to publish.
@@ -413,6 +442,8 @@ impl<A> Store<A> {
             self.hibernator.try_hibernate(cx, region_id);
         }
         self.reporter.report_progress(cx, &mut self.split_checker, region_id, is_changed);
+
+        // The parent has given up the children's ranges, so the children can now be created.
         for effect in &effects {
             if let Effect::Split { regions } = effect {
                 self.post_apply_split(regions, is_leader, resolved_ts)?;
@@ -429,12 +460,16 @@ impl<A> Store<A> {
         state: ApplyState,
     ) -> Result<()> {
         let Some(peer) = self.cx.peers.get_mut(&region_id) else { return Ok(()) };
+
         // Broadcast the commit index immediately. Followers must apply a split promptly, because
         // the split's children need their votes to elect leaders.
         peer.node.broadcast_commit();
+
+        // The region may have changed, which makes a cached snapshot unusable.
         if !matches!(effect, Effect::CompactLog { .. }) {
             peer.drop_snapshot(&mut self.cx.out);
         }
+
         match effect {
             Effect::ConfChange { change, region } => {
                 peer.post_apply_conf_change(change, region, state.index);
@@ -518,6 +553,7 @@ impl<A> Store<A> {
                 AfterSync::ReleaseRange(range) => self.regions.release_unsynced(&range),
             }
         }
+
         if !batch.is_empty() {
             self.cx.log.append(batch)?;
             self.cx.out.push(Output::MaintainLog);

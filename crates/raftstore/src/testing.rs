@@ -111,6 +111,24 @@ enum ReadTarget {
     Range(KeyRange),
 }
 
+/// The kinds of background work that a store can have pending.
+#[derive(Clone, Copy, Debug)]
+enum Job {
+    SyncLog,
+    SyncEngine,
+    Apply,
+    GenerateSnapshot,
+    CheckSplit,
+}
+
+/// The outputs that the cluster performs after all other outputs of a store's loop iteration.
+#[derive(Debug, Default)]
+struct Deferred {
+    messages: Vec<StoreMessage>,
+    cleared_reads: Vec<u64>,
+    split_requests: Vec<(Region, Vec<Bytes>)>,
+}
+
 /// A set of stores connected by a simulated network.
 #[derive(Debug)]
 pub struct Cluster {
@@ -219,6 +237,7 @@ impl Cluster {
             last_token: 0,
             next_id: 1000,
         };
+
         let member =
             |id: u64| Peer { id: PeerId(id), store_id: StoreId(id), role: PeerRole::Voter };
         let region = Region {
@@ -227,6 +246,7 @@ impl Cluster {
             epoch: RegionEpoch::FIRST,
             peers: (1..=replicas).map(member).collect(),
         };
+
         for id in 1..=stores {
             let engine = MemoryEngine::with_journal();
             if id <= replicas {
@@ -254,6 +274,7 @@ impl Cluster {
         let (log, log_writer) =
             RaftLog::open(Arc::clone(&shared), &dir().join("raft"), &self.log_options).unwrap();
         let snapshots = Snapshots::open(shared, &dir().join("snapshots")).unwrap();
+
         let config = StoreConfig { store_id: id, ..self.config.clone() };
         let rng = self.rng.fork();
         let store = Store::open(
@@ -265,6 +286,7 @@ impl Cluster {
         )
         .unwrap_or_else(|error| panic!("store {id}: {error}"));
         let applier = Applier::new(Arc::clone(&engine) as Arc<dyn Engine>, KvMachine);
+
         let node = Node {
             fs,
             engine,
@@ -350,7 +372,8 @@ impl Cluster {
         let (Modify::Put { key, .. } | Modify::Delete { key, .. }) = change else {
             panic!("expected a single-key write, got {change:?}");
         };
-        let (first, last) = (key.clone(), key.clone());
+        let first = key.clone();
+        let last = key.clone();
         let command = command(std::slice::from_ref(change));
         self.request(
             to,
@@ -432,95 +455,20 @@ impl Cluster {
         if let Err(overlapping) = node.store.check_ranges() {
             panic!("store {id} has overlapping regions: {overlapping:?}");
         }
-        let mut messages = Vec::new();
-        let mut split_requests = Vec::new();
-        let mut cleared = Vec::new();
+
+        let mut deferred = Deferred::default();
         for output in outputs {
-            match output {
-                Output::Send(message) => messages.push(*message),
-                Output::SyncLog => (node.needs_log_sync, node.needs_log_maintenance) = (true, true),
-                Output::MaintainLog => node.needs_log_maintenance = true,
-                Output::SyncEngine => node.needs_engine_sync = true,
-                Output::Apply(task) => node.tasks.push_back(task),
-                Output::Install { peer_id, descriptor } => {
-                    let source = node.snapshots.source(&descriptor).unwrap();
-                    let Descriptor { region, applied, .. } = descriptor;
-                    node.tasks.push_back(Task::Install { peer_id, region, applied, source });
-                }
-                Output::GenerateSnapshot { region_id } => {
-                    node.snapshot_jobs.push_back(region_id);
-                    node.max_snapshot_jobs = node.max_snapshot_jobs.max(node.snapshot_jobs.len());
-                }
-                Output::DeleteReceivedSnapshots { region_id, applied } => {
-                    node.snapshots.delete_received(region_id, applied).unwrap();
-                }
-                Output::DeleteGeneratedSnapshot { region_id, applied } => {
-                    node.snapshots.delete_generated(region_id, applied).unwrap();
-                }
-                Output::Reply { token, result } => {
-                    let outcome = match result {
-                        Ok(Response::Written(old_value)) => Outcome::Written(old_value),
-                        Ok(Response::Changed(regions)) => Outcome::Changed(regions),
-                        Ok(Response::Accepted) => Outcome::Accepted,
-                        Err(error) => Outcome::Error(error),
-                    };
-                    assert!(
-                        self.outcomes.insert(token, outcome).is_none(),
-                        "{token:?} received two responses"
-                    );
-                }
-                Output::Read { token, region_id, version, term } => {
-                    let snapshot = node.engine.snapshot().unwrap();
-                    let outcome = match check_read(&*snapshot, region_id, version, term) {
-                        Ok(region) => self.reads[&token].read_from(&*snapshot, region),
-                        Err(error) => Outcome::Error(error.unwrap()),
-                    };
-                    assert!(
-                        self.outcomes.insert(token, outcome).is_none(),
-                        "{token:?} received two responses"
-                    );
-                }
-                Output::View(view) => {
-                    node.resolved.entry(view.region.id).and_modify(|ts| *ts = view.resolved_ts);
-                    node.views.insert(view.region.id, *view);
-                }
-                Output::Lease { region_id, lease } => {
-                    node.views.entry(region_id).and_modify(|view| view.lease = lease);
-                }
-                Output::PeerStopped { .. } => {}
-                Output::Report(report) => {
-                    self.reported += 1;
-                    self.reports.insert(report.region.id, *report);
-                }
-                Output::FetchRegion { region_id, .. } => {
-                    self.fetched_regions.insert((id, region_id));
-                }
-                Output::ScanLocks { since } => node.lock_scan_since = Some(since),
-                Output::Resolved { regions } => node.resolved.extend(regions),
-                Output::CheckReadTs { number, ts, .. } if !self.commit_in_flight => {
-                    self.read_at.push((id, ts));
-                    cleared.push(number);
-                }
-                Output::CheckReadTs { .. } => {}
-                Output::CheckSplit(job) => node.checks.push_back(job),
-                Output::AskSplit { region, keys } => split_requests.push((region, keys)),
-                Output::ReportSplit { regions } => self.reported_splits.push(regions),
-                Output::LeadersDrained { transferred, remaining } => {
-                    assert!(
-                        self.drained.insert(id, (transferred, remaining)).is_none(),
-                        "a drain should be reported only once"
-                    );
-                }
-            }
+            self.perform(id, output, &mut deferred);
         }
-        for outgoing in messages {
+
+        for message in deferred.messages {
             self.sent += 1;
-            self.post(outgoing);
+            self.post(message);
         }
-        for number in cleared {
+        for number in deferred.cleared_reads {
             self.step(id, Input::ReadCleared(number));
         }
-        for (region, keys) in split_requests {
+        for (region, keys) in deferred.split_requests {
             if !self.splits {
                 self.split_requests.push((region, keys));
                 continue;
@@ -528,6 +476,88 @@ impl Cluster {
             let children = keys.into_iter().map(|key| self.child_at(&region, key)).collect();
             self.request(id, &region, RequestKind::Split { children });
         }
+    }
+
+    fn perform(&mut self, id: StoreId, output: Output<OldValue>, deferred: &mut Deferred) {
+        let node = self.nodes.get_mut(&id).unwrap();
+        match output {
+            Output::Send(message) => deferred.messages.push(*message),
+            Output::SyncLog => {
+                node.needs_log_sync = true;
+                node.needs_log_maintenance = true;
+            }
+            Output::MaintainLog => node.needs_log_maintenance = true,
+            Output::SyncEngine => node.needs_engine_sync = true,
+            Output::Apply(task) => node.tasks.push_back(task),
+            Output::Install { peer_id, descriptor } => {
+                let source = node.snapshots.source(&descriptor).unwrap();
+                let Descriptor { region, applied, .. } = descriptor;
+                node.tasks.push_back(Task::Install { peer_id, region, applied, source });
+            }
+            Output::GenerateSnapshot { region_id } => {
+                node.snapshot_jobs.push_back(region_id);
+                node.max_snapshot_jobs = node.max_snapshot_jobs.max(node.snapshot_jobs.len());
+            }
+            Output::DeleteReceivedSnapshots { region_id, applied } => {
+                node.snapshots.delete_received(region_id, applied).unwrap();
+            }
+            Output::DeleteGeneratedSnapshot { region_id, applied } => {
+                node.snapshots.delete_generated(region_id, applied).unwrap();
+            }
+            Output::Reply { token, result } => {
+                let outcome = match result {
+                    Ok(Response::Written(old_value)) => Outcome::Written(old_value),
+                    Ok(Response::Changed(regions)) => Outcome::Changed(regions),
+                    Ok(Response::Accepted) => Outcome::Accepted,
+                    Err(error) => Outcome::Error(error),
+                };
+                self.record_outcome(token, outcome);
+            }
+            Output::Read { token, region_id, version, term } => {
+                let snapshot = node.engine.snapshot().unwrap();
+                let outcome = match check_read(&*snapshot, region_id, version, term) {
+                    Ok(region) => self.reads[&token].read_from(&*snapshot, region),
+                    Err(error) => Outcome::Error(error.unwrap()),
+                };
+                self.record_outcome(token, outcome);
+            }
+            Output::View(view) => {
+                node.resolved.entry(view.region.id).and_modify(|ts| *ts = view.resolved_ts);
+                node.views.insert(view.region.id, *view);
+            }
+            Output::Lease { region_id, lease } => {
+                node.views.entry(region_id).and_modify(|view| view.lease = lease);
+            }
+            Output::PeerStopped { .. } => {}
+            Output::Report(report) => {
+                self.reported += 1;
+                self.reports.insert(report.region.id, *report);
+            }
+            Output::FetchRegion { region_id, .. } => {
+                self.fetched_regions.insert((id, region_id));
+            }
+            Output::ScanLocks { since } => node.lock_scan_since = Some(since),
+            Output::Resolved { regions } => node.resolved.extend(regions),
+            Output::CheckReadTs { number, ts, .. } if !self.commit_in_flight => {
+                self.read_at.push((id, ts));
+                deferred.cleared_reads.push(number);
+            }
+            Output::CheckReadTs { .. } => {}
+            Output::CheckSplit(job) => node.checks.push_back(job),
+            Output::AskSplit { region, keys } => deferred.split_requests.push((region, keys)),
+            Output::ReportSplit { regions } => self.reported_splits.push(regions),
+            Output::LeadersDrained { transferred, remaining } => {
+                assert!(
+                    self.drained.insert(id, (transferred, remaining)).is_none(),
+                    "a drain should be reported only once"
+                );
+            }
+        }
+    }
+
+    fn record_outcome(&mut self, token: Token, outcome: Outcome) {
+        let previous = self.outcomes.insert(token, outcome);
+        assert!(previous.is_none(), "{token:?} received two responses");
     }
 
     fn step(&mut self, id: StoreId, input: Input<OldValue>) {
@@ -560,39 +590,36 @@ impl Cluster {
     /// Returns false if none is ready.
     pub fn work(&mut self, id: StoreId) -> bool {
         let Some(node) = self.nodes.get_mut(&id) else { return false };
-        let mut ready_jobs: Vec<u64> = Vec::new();
-        let is_ready = [
-            node.needs_log_sync,
-            node.needs_engine_sync && !self.engine_sync_paused.contains(&id),
-            !node.tasks.is_empty() && !self.stalled.contains(&id),
-            !node.snapshot_jobs.is_empty(),
-            !node.checks.is_empty(),
+        let jobs = [
+            (Job::SyncLog, node.needs_log_sync),
+            (Job::SyncEngine, node.needs_engine_sync && !self.engine_sync_paused.contains(&id)),
+            (Job::Apply, !node.tasks.is_empty() && !self.stalled.contains(&id)),
+            (Job::GenerateSnapshot, !node.snapshot_jobs.is_empty()),
+            (Job::CheckSplit, !node.checks.is_empty()),
         ];
-        for (number, is_ready) in is_ready.into_iter().enumerate() {
-            if is_ready {
-                ready_jobs.push(number as u64);
-            }
-        }
+        let ready_jobs: Vec<Job> =
+            jobs.into_iter().filter(|(_, is_ready)| *is_ready).map(|(job, _)| job).collect();
         if ready_jobs.is_empty() {
             return false;
         }
+
         let chosen = ready_jobs[self.rng.range(0..ready_jobs.len() as u64) as usize];
         let input = match chosen {
-            0 => {
+            Job::SyncLog => {
                 node.needs_log_sync = false;
                 Input::LogSynced(node.log_writer.sync().unwrap())
             }
-            1 => {
+            Job::SyncEngine => {
                 node.needs_engine_sync = false;
                 node.engine.sync().unwrap();
                 Input::EngineSynced
             }
-            2 => {
+            Job::Apply => {
                 let count = self.rng.range(1..=node.tasks.len() as u64) as usize;
                 let tasks = node.tasks.drain(..count).collect();
                 Input::Applied(node.applier.apply(tasks).unwrap())
             }
-            3 => {
+            Job::GenerateSnapshot => {
                 let region_id = node.snapshot_jobs.pop_front().unwrap();
                 let descriptor = if self.fail_snapshots {
                     None
@@ -601,13 +628,14 @@ impl Cluster {
                 };
                 Input::SnapshotGenerated { region_id, descriptor }
             }
-            _ => {
+            Job::CheckSplit => {
                 let job = node.checks.pop_front().unwrap();
                 let found = job.run(&*node.engine, &self.config.split, KeyEncoding::Raw).unwrap();
                 let SplitJob { region_id, epoch, .. } = job;
                 Input::SplitChecked { region_id, epoch, found }
             }
         };
+
         self.step(id, input);
         true
     }
@@ -647,6 +675,7 @@ impl Cluster {
             for id in &ids {
                 self.tick(*id);
             }
+
             for _ in 0..10_000 {
                 let mut made_progress = self.deliver();
                 for id in &ids {
@@ -656,6 +685,7 @@ impl Cluster {
                     break;
                 }
             }
+
             if done(self) {
                 return;
             }

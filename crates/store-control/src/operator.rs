@@ -85,18 +85,21 @@ mod tests {
             Some(Action::Submit(RequestKind::ConfChange { changes })) => changes,
             other => panic!("expected a conf change request, got {other:?}"),
         };
+
         assert_eq!(changes(Instruction::ChangePeer(promote)), [(Some(voter), peer(2, voter))]);
         assert_eq!(changes(Instruction::ChangePeer(remove)), [(None, peer(4, learner))]);
         assert_eq!(
             changes(Instruction::ChangePeers(vec![promote, demote])),
             [(Some(voter), peer(2, voter)), (Some(learner), peer(3, learner))]
         );
+
         let transfer = action(Instruction::TransferLeader { to: peer(5, voter) });
         assert!(matches!(
             transfer,
             Some(Action::Submit(RequestKind::TransferLeader { to: PeerId(5) }))
         ));
         assert!(action(Instruction::ChangePeers(Vec::new())).is_none());
+
         let at_key = action(Instruction::Split { keys: vec!["k".into()] });
         assert!(matches!(at_key, Some(Action::SplitAt(keys)) if keys == ["k"]));
         let half = action(Instruction::Split { keys: Vec::new() });

@@ -55,7 +55,7 @@ impl Registration {
     /// Returns true if a renewal at `now` should start a new incarnation.
     pub fn is_due(&self, now: Duration) -> bool {
         self.state.is_none()
-            || (!self.is_pending() && self.renewed_at + limits::INCARNATION_INTERVAL <= now)
+            || (!self.is_pending() && now >= self.renewed_at + limits::INCARNATION_INTERVAL)
     }
 
     /// Starts and persists a new incarnation with the given random `number`. Does nothing if the

@@ -27,16 +27,20 @@ pub(crate) fn propose_if_due(config: &StoreConfig, log: &RaftLog, peer: &mut Pee
     let Some(bounds) = log.bounds(region) else { return };
     let applied = peer.applied.index;
     let bytes = log.bytes(region);
-    let is_long =
-        bounds.base_index.max(peer.proposed_admin.compact_index) + config.log_gc_entries <= applied;
-    let is_large = config.log_gc_bytes < bytes;
+
+    let compacted = bounds.base_index.max(peer.proposed_admin.compact_index);
+    let is_long = applied >= compacted + config.log_gc_entries;
+    let is_large = bytes > config.log_gc_bytes;
     if !is_long && !is_large {
         return;
     }
+
+    // Lagging followers can hold back the compaction only as far as this index.
     let mut retain_after = applied.saturating_sub(config.log_gc_retain_entries);
     if is_large {
         retain_after = retain_after.max(log.compact_index_for_size(region, config.log_gc_bytes));
     }
+
     let timeout = u64::from(config.core.election_ticks);
     let is_catching_up = |member: raft::PeerStatus| {
         member.ticks_since_contact < timeout && member.matched < retain_after
@@ -44,9 +48,10 @@ pub(crate) fn propose_if_due(config: &StoreConfig, log: &RaftLog, peer: &mut Pee
     if bytes < peer.size.bytes && peer.node.peers().any(is_catching_up) {
         return;
     }
+
     let slowest = peer.node.peers().map(|peer| peer.matched).min().unwrap_or(applied);
     let index = slowest.max(retain_after).min(applied.saturating_sub(1));
-    if bounds.base_index < index {
+    if index > bounds.base_index {
         let command = AdminCommand::CompactLog { index };
         let payload = Payload::Admin { epoch: peer.region.epoch, command };
         // If Raft drops the proposal, the next log GC check proposes it again.

@@ -39,19 +39,19 @@ impl Peer {
         token: Token,
     ) -> Admission {
         self.check_leader_and_epoch(epoch)?;
+
+        let is_joint = changes.len() > 1;
         let mut singles = Vec::new();
         for (role, member) in changes {
             let id = member.id;
-            let store = member.store_id;
+            let is_new = self.find_member(member).is_none();
             let kind = match role {
                 Some(PeerRole::Learner) => ConfChangeKind::AddLearner,
                 Some(_) if self.can_be_voter(member, timeout, &is_reachable) => {
                     ConfChangeKind::AddVoter
                 }
-                Some(_) if changes.len() == 1 && self.find_member(member).is_none() => {
-                    ConfChangeKind::AddLearner
-                }
-                Some(_) if self.find_member(member).is_none() => {
+                Some(_) if is_new && !is_joint => ConfChangeKind::AddLearner,
+                Some(_) if is_new => {
                     let reason = format!(
                         "cannot add voter {id} in a joint change: add it as a learner first"
                     );
@@ -63,24 +63,27 @@ impl Peer {
                 }
                 None => ConfChangeKind::Remove,
             };
+
             let is_voter =
                 self.find_member(member).is_some_and(|peer| peer.role != PeerRole::Learner);
-            if kind == ConfChangeKind::Remove && is_voter && changes.len() > 1 {
+            if kind == ConfChangeKind::Remove && is_voter && is_joint {
                 let reason = format!(
                     "cannot remove voter {id} in a joint change: demote it to a learner first"
                 );
                 return Err(self.invalid(&reason).into());
             }
-            let same_store_peer = self.region.peer_on(member.store_id);
-            if kind != ConfChangeKind::Remove
-                && same_store_peer.is_some_and(|peer| peer.id != member.id)
-            {
+
+            let store = member.store_id;
+            let has_other_peer = self.region.peer_on(store).is_some_and(|peer| peer.id != id);
+            if kind != ConfChangeKind::Remove && has_other_peer {
                 let reason =
                     format!("cannot add peer {id}: store {store} already has a peer of the region");
                 return Err(self.invalid(&reason).into());
             }
+
             singles.push(ConfChangeSingle { kind, id: member.id.0 });
         }
+
         let peers = changes.iter().map(|(_, member)| *member).collect();
         let context = ConfChangeContext { epoch, peers }.encode();
         let change = ConfChange { transition: Transition::Auto, changes: singles, context };
@@ -100,14 +103,15 @@ impl Peer {
         timeout: u64,
         is_reachable: impl Fn(StoreId) -> bool,
     ) -> bool {
+        let Some(current) = self.find_member(member) else { return false };
         let status = self.node.status();
-        let is_voter = self.find_member(member).map(|peer| peer.role != PeerRole::Learner);
-        let can_vote = |peer: &raft::PeerStatus| {
-            let is_responsive = peer.ticks_since_contact < timeout && is_reachable(member.store_id);
-            let is_eligible = is_voter == Some(true) || is_responsive;
-            peer.id == member.id.0 && status.first_index <= peer.matched + 1 && is_eligible
+        let Some(progress) = status.peers.iter().find(|peer| peer.id == member.id.0) else {
+            return false;
         };
-        is_voter.is_some() && status.peers.iter().any(can_vote)
+
+        let needs_snapshot = progress.matched + 1 < status.first_index;
+        let is_responsive = progress.ticks_since_contact < timeout && is_reachable(member.store_id);
+        !needs_snapshot && (current.role != PeerRole::Learner || is_responsive)
     }
 }
 
@@ -129,6 +133,8 @@ impl<M: StateMachine> Applier<M> {
             ConfChangeContext::decode(&change.context)
                 .map_err(|error| Error::corrupt(region_id, error))?
         };
+
+        // The region may have changed since the proposal, so validate the change again.
         let reject = |outcome, effects: &mut Vec<Effect>| {
             let noop = ConfChangeSingle { kind: ConfChangeKind::AddVoter, id: 0 };
             let change = ConfChange { changes: vec![noop], ..ConfChange::default() };
@@ -145,6 +151,7 @@ impl<M: StateMachine> Applier<M> {
             Ok(next) => next,
             Err(reason) => return reject(Outcome::Rejected(reason), effects),
         };
+
         // Save this store's peer. If the change removes the peer, the tombstone must still list it.
         let local_peer =
             replica.region.peers.iter().find(|peer| peer.id == replica.peer_id).copied();
@@ -162,6 +169,7 @@ impl<M: StateMachine> Applier<M> {
             let state = RegionState { state: PeerState::Tombstone, region: tombstone };
             state::put_region_state(&mut self.batch, &state);
         }
+
         let changed = Outcome::Changed(vec![Region::clone(&region)]);
         effects.push(Effect::ConfChange { change, region });
         Ok(changed)
@@ -176,12 +184,14 @@ fn next_members(
     added: &[Member],
 ) -> Result<(ConfState, Arc<Region>), &'static str> {
     let conf = replica.conf().after(change)?;
+
+    // Give each peer its new role. `conf_ver` rises by one for each peer that changes.
     let mut peers = Vec::new();
     let mut changed = 0;
-    let old = replica.region.peers.iter();
-    let new = added.iter().filter(|new| old.clone().all(|old| old.id != new.id));
-    for peer in old.clone().chain(new) {
-        let is_new = old.clone().all(|old| old.id != peer.id);
+    let old = &replica.region.peers;
+    let is_unknown = |peer: &Member| old.iter().all(|known| known.id != peer.id);
+    for peer in old.iter().chain(added.iter().filter(|peer| is_unknown(peer))) {
+        let is_new = is_unknown(peer);
         match role_of(&conf, peer.id.0) {
             Some(role) => {
                 changed += u64::from(is_new || role != peer.role);
@@ -190,6 +200,7 @@ fn next_members(
             None => changed += u64::from(!is_new),
         }
     }
+
     let mut stores: Vec<_> = peers.iter().map(|peer| peer.store_id).collect();
     stores.sort_unstable();
     stores.dedup();
@@ -199,6 +210,7 @@ fn next_members(
     if peers.len() != conf.members().len() {
         return Err("conf change adds a peer without a store ID");
     }
+
     let Region { id, range, epoch, .. } = &*replica.region;
     let epoch = RegionEpoch { conf_ver: epoch.conf_ver + changed, ..*epoch };
     let region = Arc::new(Region { id: *id, range: range.clone(), epoch, peers });
@@ -215,10 +227,11 @@ impl Peer {
     ) {
         // Skip the change if Raft has since restored a snapshot, which has a newer configuration.
         if self.node.first_index() <= applied {
-            drop(self.node.apply_conf_change(change));
+            self.node.apply_conf_change(change);
         } else {
             sometimes!("store: conf change is applied after a newer snapshot");
         }
+
         self.region = region.clone();
         self.addresses.retain(|id, _| region.peers.iter().all(|peer| peer.id != *id));
         if region.peers.iter().all(|peer| peer.id != self.id) {

@@ -57,6 +57,7 @@ impl<A> Store<A> {
         if self.force_leaders.contains_key(&region_id) {
             return Ok(Ok(()));
         }
+
         self.hibernator.wake(&mut self.cx, region_id);
         let Some(peer) =
             self.cx.peers.get(&region_id).filter(|peer| peer.lifecycle.is_initialized())
@@ -66,6 +67,8 @@ impl<A> Store<A> {
         if is_sole_voter(&peer.region, peer.id) {
             return Ok(Ok(()));
         }
+
+        // Check the request, and then that the peer is ready for recovery.
         if epoch != peer.region.epoch {
             return Ok(Err(Rejection::StaleEpoch));
         }
@@ -74,6 +77,7 @@ impl<A> Store<A> {
                  as its only voter";
             return Ok(Err(peer.invalid(reason).into()));
         }
+
         // A learner never campaigns, so it can still report a leader that has failed.
         let has_leader = peer.node.role().leader != 0 && peer.member().role != PeerRole::Learner;
         if has_leader || !peer.lifecycle.is_active() {
@@ -87,14 +91,17 @@ impl<A> Store<A> {
             );
             return Ok(Err(peer.busy(&reason).into()));
         }
+
         sometimes!("store: force leader recovers a region without a quorum");
         // Rewrite the hard state only to obtain a log ticket. Once that ticket is durable, all
         // earlier log writes are durable too.
         let mut batch = LogBatch::new();
-        let first = || HardState { term: FIRST_TERM, ..HardState::default() }.encode();
-        batch.put_state(region_id.0, self.cx.log.state(region_id.0).unwrap_or_else(first));
+        let initial_state = || HardState { term: FIRST_TERM, ..HardState::default() }.encode();
+        batch.put_state(region_id.0, self.cx.log.state(region_id.0).unwrap_or_else(initial_state));
         let ticket = self.cx.log.append(batch)?;
         self.cx.out.push(Output::SyncLog);
+
+        // `apply_log_tails` resumes the recovery when the ticket is durable.
         let Some(peer) = self.stop_peer(region_id) else { return Ok(Ok(())) };
         self.regions.reserve_unsynced(peer.region.range.clone());
         let pending = PendingForceLeader { ticket, applied: peer.applied.index, target };
@@ -108,6 +115,7 @@ impl<A> Store<A> {
         let reject = |reason: &str| {
             Ok(Err(RegionError::Invalid { region: region_id, reason: reason.to_owned() }.into()))
         };
+
         let [local_peer] = target.peers[..] else {
             return reject("cannot create empty region: it must have exactly one peer");
         };
@@ -116,6 +124,7 @@ impl<A> Store<A> {
                 "cannot create empty region: its range is empty or its peer is on another store",
             );
         }
+
         let existing = state::region_state(&*self.cx.engine.snapshot()?, region_id)?;
         if existing.is_some() || self.cx.peers.contains_key(&region_id) {
             return reject("cannot create empty region: its ID is already in use");
@@ -125,11 +134,11 @@ impl<A> Store<A> {
         {
             return reject("cannot create empty region: its range overlaps another region");
         }
+
         sometimes!("store: empty region is created for a lost range");
         self.regions.reserve_unsynced(target.range.clone());
-        self.cx
-            .out
-            .push(Output::Apply(Task::CreateEmpty { peer_id: local_peer.id, region: target }));
+        let task = Task::CreateEmpty { peer_id: local_peer.id, region: target };
+        self.cx.out.push(Output::Apply(task));
         Ok(Ok(()))
     }
 
@@ -156,10 +165,12 @@ impl<A> Store<A> {
         // The reserved range can be larger than the recovered region's range. Releasing all of it
         // is safe, because no other region can have claimed any part of it yet.
         self.regions.release_unsynced_overlapping(&region.range);
+
         let bounds = self.cx.log.bounds(region.id.0);
         if bounds.is_none_or(|bounds| bounds.base_index < FIRST_INDEX) {
             self.cx.log.append(initial_log(region.id, self.cx.log.state(region.id.0)))?;
         }
+
         let Some(local_peer) = region.peers.first().copied() else { return Ok(()) };
         self.restore_peer(region.into(), local_peer, applied)
     }
@@ -180,11 +191,13 @@ impl<M: StateMachine> Applier<M> {
                 raft::Error::State("cannot force leader: peer is not registered with the applier");
             return Err(Error::Raft { region: region_id, error });
         };
+
         let RegionEpoch { conf_ver, version } = replica.region.epoch;
         let epoch = RegionEpoch {
             conf_ver: target.epoch.conf_ver.max(conf_ver + 1),
             version: target.epoch.version.max(version),
         };
+
         // A split in the log tail may have shrunk the region since the operator inspected it. The
         // planned range of a merge's target includes the source, because the tail may commit the
         // merge.
@@ -192,10 +205,12 @@ impl<M: StateMachine> Applier<M> {
         let range =
             if intersection.is_empty() { replica.region.range.clone() } else { intersection };
         let region = Arc::new(Region { range, epoch, ..target });
+
         replica.set_conf(conf_of(&region), region.clone());
         // Recovery ends a pending merge. The planner recovers a target before its source.
         replica.merge = None;
         let applied = replica.applied;
+
         MergeState::save(&mut self.batch, region_id, None);
         self.put_region(&region);
         Ok(Applied::from_effect(region.id, peer_id, applied, Effect::Recovered { region }))
@@ -234,6 +249,7 @@ fn log_tail(
     let last = log.bounds(region.0).map_or(applied, |bounds| bounds.last_index);
     let mut chunks = Vec::new();
     let mut last_read = applied;
+
     while last_read < last {
         let mut chunk = Vec::new();
         for entry in log.entries(region.0, last_read + 1, last + 1, CHUNK_BYTES)? {

@@ -106,6 +106,7 @@ impl Peer {
             let reason = format!("cannot merge: this store has no region {id} at epoch {epoch}");
             return Err(self.busy(&reason).into());
         }
+
         let result = self.propose_merge_step(MergeCommand::Begin { source });
         self.track_proposal(result, token)
     }
@@ -146,6 +147,7 @@ impl<M: StateMachine> Applier<M> {
             Some(MergeState::Target { source, index }) => Some((source.clone(), *index)),
             _ => None,
         };
+
         // `Commit` and `Cancel` name their `Begin` entry and ignore the epoch. A target's
         // `conf_ver` rises if it declines to be the source of another merge.
         let merge = match (command, pending) {
@@ -176,6 +178,7 @@ impl<M: StateMachine> Applier<M> {
             }
             (MergeCommand::Seal(point), None) => Some(MergeState::Sealed(point)),
         };
+
         MergeState::save(&mut self.batch, replica.region.id, merge.as_ref());
         replica.merge = merge.clone().map(Box::new);
         effects.push(Effect::MergeStep { region: replica.region.clone(), merge });
@@ -190,8 +193,9 @@ impl<M: StateMachine> Applier<M> {
         last: u64,
         effects: &mut Vec<Effect>,
     ) -> Result<Outcome<M::Response>> {
+        // This store acknowledged the source's log up to `last` before the source was sealed.
         let is_complete = |replica: &AppliedRegion| {
-            replica.region.epoch == source.epoch && last <= replica.applied.index
+            replica.region.epoch == source.epoch && replica.applied.index >= last
         };
         let Some(absorbed) = self.regions.remove(&source.id).filter(|replica| is_complete(replica))
         else {
@@ -201,6 +205,8 @@ impl<M: StateMachine> Applier<M> {
                 error: raft::Error::State(reason),
             });
         };
+
+        // Extend the target. Its new version must exceed the versions of both regions.
         let old = &*target.region;
         let newest = if mutant!("merge_ignores_source_version") {
             old.epoch.version
@@ -212,17 +218,22 @@ impl<M: StateMachine> Applier<M> {
             epoch: RegionEpoch { version: newest + 1, ..old.epoch },
             ..old.clone()
         });
-        (target.region, target.merge) = (region.clone(), None);
+        target.region = region.clone();
+        target.merge = None;
         self.put_region(&region);
         MergeState::save(&mut self.batch, region.id, None);
+
+        // GC may have removed versions of the source's keys up to the source's safe point.
         if target.safe_point < absorbed.safe_point {
             target.safe_point = absorbed.safe_point;
             state::put_safe_point(&mut self.batch, region.id, target.safe_point);
         }
+
         put_absorbed(&mut self.batch, source);
         if mutant!("merge_clears_source_keys") {
             self.clear(&source.range)?;
         }
+
         let changed = Outcome::Changed(vec![Region::clone(&region)]);
         effects.push(Effect::Merged { region, source: absorbed.region });
         Ok(changed)
@@ -240,6 +251,7 @@ impl<M: StateMachine> Applier<M> {
         let Some(absorbed) = source.and_then(|source| self.regions.remove(&source.id)) else {
             return Ok(None);
         };
+
         sometimes!("store: snapshot of a merged region replaces the source");
         if !mutant!("snapshot_leaves_source_state") {
             put_absorbed(&mut self.batch, &absorbed.region);
@@ -256,10 +268,12 @@ impl<A> Store<A> {
         if let Some(peer) = self.cx.peers.get_mut(&source.id) {
             peer.reject_proposals(&mut self.cx.out);
         }
+
         let applied = self.stop_peer(source.id).map(|peer| peer.applied).unwrap_or_default();
         self.regions.reserve_destroying(source.id, vec![source.range.clone()], applied);
         self.after_sync.push(AfterSync::FinishDestroy(source.id));
         self.after_sync.push(AfterSync::DeleteSnapshot(source.id, applied));
+
         if !self.cx.peers.contains_key(&target.id) {
             sometimes!("store: merge is applied after the target's peer has stopped");
             self.regions.extend_reservation(target);
@@ -302,5 +316,8 @@ fn merge_error(target: &Region, source: &Region) -> Option<&'static str> {
     }
     let is_colocated = target.peers.len() == source.peers.len()
         && target.peers.iter().all(|peer| source.peer_on(peer.store_id).is_some());
-    (!is_colocated).then_some("cannot merge: the regions have peers on different stores")
+    if !is_colocated {
+        return Some("cannot merge: the regions have peers on different stores");
+    }
+    None
 }

@@ -32,7 +32,10 @@ impl Peer {
         used_id: Option<RegionId>,
         token: Token,
     ) -> Admission {
-        if let Some(id) = used_id.filter(|_| self.is_leader() && epoch == self.region.epoch) {
+        if let Some(id) = used_id
+            && self.is_leader()
+            && epoch == self.region.epoch
+        {
             sometimes!("store: split is rejected because a child's ID is in use");
             let reason = format!("cannot split: new region ID {id} is already in use");
             return Err(self.invalid(&reason).into());
@@ -41,6 +44,7 @@ impl Peer {
         if let Some(reason) = split_error(&self.region.range, self.region.peers.len(), &children) {
             return Err(self.invalid(reason).into());
         }
+
         let command = AdminCommand::Split { children };
         let result = self.node.propose(Payload::Admin { epoch, command }.encode());
         if let Ok((index, _)) = result {
@@ -70,6 +74,8 @@ impl<M: StateMachine> Applier<M> {
         if let Some(reason) = split_error(&parent.range, parent.peers.len(), children) {
             return Ok(Outcome::Rejected(reason));
         }
+
+        // The state machine may add writes of its own to the split.
         let regions = split_regions(&parent, children);
         let mut changes = Changes::new(
             &*self.engine,
@@ -81,9 +87,13 @@ impl<M: StateMachine> Applier<M> {
         self.machine.on_split(&parent.range, &regions, &mut changes)?;
         changes.finish()?;
 
+        // Shrink the parent.
         let shared: Vec<Arc<Region>> = regions.iter().cloned().map(Arc::new).collect();
         replica.region = shared[0].clone();
         self.put_region(&shared[0]);
+
+        // Create this store's replica of each child. No data moves, because all regions share the
+        // engine.
         let store =
             parent.peers.iter().find(|peer| peer.id == replica.peer_id).map(|peer| peer.store_id);
         let snapshot = self.engine.snapshot()?;
@@ -99,6 +109,7 @@ impl<M: StateMachine> Applier<M> {
                     continue;
                 }
             }
+
             self.put_region(region);
             state::put_apply_state(&mut self.batch, region.id, ApplyState::FIRST);
             if replica.safe_point != TimeStamp::ZERO {
@@ -112,6 +123,7 @@ impl<M: StateMachine> Applier<M> {
             );
             self.regions.insert(region.id, Box::new(child));
         }
+
         effects.push(Effect::Split { regions: shared });
         Ok(Outcome::Changed(regions))
     }
@@ -121,14 +133,15 @@ impl<A> Store<A> {
     /// Returns the first child region ID that is already in use on this store.
     pub(crate) fn find_used_id(&self, children: &[SplitChild]) -> Option<RegionId> {
         let snapshot = self.cx.engine.snapshot();
-        let is_known = |id: &RegionId| {
+        let is_used = |id: &RegionId| {
             let is_local = self.cx.peers.contains_key(id) || self.cx.log.bounds(id.0).is_some();
             // Treat an engine error as a used ID. The error will stop the store, and no split may
             // proceed in the meantime.
-            let existing = snapshot.as_ref().map(|snapshot| state::region_state(&**snapshot, *id));
-            is_local || !matches!(existing, Ok(Ok(None)))
+            let Ok(snapshot) = &snapshot else { return true };
+            let has_no_state = matches!(state::region_state(&**snapshot, *id), Ok(None));
+            is_local || !has_no_state
         };
-        children.iter().map(|child| child.region_id).find(is_known)
+        children.iter().map(|child| child.region_id).find(is_used)
     }
 
     /// Creates the children of an applied split. The first element of `regions` is the parent. The
@@ -161,6 +174,8 @@ impl<A> Store<A> {
     ) -> Result<()> {
         let store = self.cx.config.store_id;
         let Some(local_peer) = region.peer_on(store).copied() else { return Ok(()) };
+
+        // If a different region has the child's ID, keep that region and delete the child's data.
         let same_id_peer = self.cx.peers.get(&region.id);
         if same_id_peer
             .is_some_and(|existing| is_id_collision(&existing.region, &region.range.start))
@@ -173,21 +188,24 @@ impl<A> Store<A> {
         if !self.clear_peer_for_child(region, local_peer)? {
             return Ok(());
         }
-        let bounds = self.cx.log.bounds(region.id.0);
+
         // After a crash, the child's log may already exist although the engine lost the split.
-        if bounds.is_some_and(|bounds| bounds.base_index >= FIRST_INDEX) {
+        let bounds = self.cx.log.bounds(region.id.0);
+        let has_log = bounds.is_some_and(|bounds| bounds.base_index >= FIRST_INDEX);
+        if has_log {
             sometimes!("store: split is replayed after a crash");
         }
-        if bounds.is_none_or(|bounds| bounds.base_index < FIRST_INDEX)
-            || mutant!("split_resets_log")
-        {
+        if !has_log || mutant!("split_resets_log") {
             self.cx.log.append(initial_log(region.id, self.cx.log.state(region.id.0)))?;
         }
+
         let peer = self.create_peer(local_peer.id, region.clone(), ApplyState::FIRST)?;
         peer.resolved = Progress::inherit(resolved_ts);
         if should_campaign || region.peers.len() == 1 {
             peer.node.campaign();
         }
+
+        // Deliver the vote requests of peers on stores that applied the split earlier.
         let (for_child, other): (VecDeque<_>, VecDeque<_>) =
             self.early_votes.drain(..).partition(|message| message.region_id == region.id);
         self.early_votes = other;
@@ -207,6 +225,7 @@ impl<A> Store<A> {
         let tombstone = state::region_state(&*self.cx.engine.snapshot()?, region.id)?
             .filter(|existing| existing.is_tombstone_for(local_peer.id, local_peer.store_id));
         let mut was_removed = tombstone.is_some();
+
         if let Some(existing) = self.cx.peers.get_mut(&region.id) {
             // A message created this peer before the split was applied. Its votes stay in the log.
             sometimes!("store: split replaces a peer created by a message");
@@ -216,6 +235,7 @@ impl<A> Store<A> {
             self.hibernator.wake(&mut self.cx, region.id);
             self.cx.peers.remove(&region.id);
         }
+
         if was_removed {
             // No peer owns the child's data. If the region has a newer peer on this store, a
             // message recreates it after the data is deleted.
@@ -239,9 +259,12 @@ pub(crate) fn split_successors(
     starting_at: impl Fn(&[u8]) -> Option<Region>,
 ) -> Vec<Region> {
     let next = |last: &Region| {
-        let next = starting_at(&last.range.end).filter(|_| !last.range.end.is_empty());
-        next.filter(|next| version < next.epoch.version)
+        if last.range.end.is_empty() {
+            return None;
+        }
+        starting_at(&last.range.end).filter(|next| next.epoch.version > version)
     };
+
     // A split raises the version by one per child, but a merge can raise it by any amount.
     let children = region.epoch.version.saturating_sub(version).min(u64::from(SPLIT_REGIONS_MAX));
     std::iter::successors(Some(region.clone()), next).take(1 + children as usize).collect()
@@ -251,12 +274,15 @@ pub(crate) fn split_successors(
 fn split_regions(parent: &Region, children: &[SplitChild]) -> Vec<Region> {
     let version = parent.epoch.version + children.len() as u64;
     let epoch = RegionEpoch { version, ..parent.epoch };
-    let ends = children[1..].iter().map(|child| &child.start).chain([&parent.range.end]);
+
     let mut regions = vec![Region {
         range: KeyRange::new(parent.range.start.clone(), children[0].start.clone()),
         epoch,
         ..Region::clone(parent)
     }];
+
+    // Each child ends where the next one starts.
+    let ends = children[1..].iter().map(|child| &child.start).chain([&parent.range.end]);
     for (child, end) in children.iter().zip(ends) {
         let successor = |(peer, id): (&Member, &PeerId)| Member { id: *id, ..*peer };
         regions.push(Region {
@@ -272,10 +298,11 @@ fn split_regions(parent: &Region, children: &[SplitChild]) -> Vec<Region> {
 /// Returns the reason why a split of `range` is invalid, or `None` if it is valid. `peers` is the
 /// parent's peer count.
 fn split_error(range: &KeyRange, peers: usize, children: &[SplitChild]) -> Option<&'static str> {
-    let mut previous_start = &range.start;
     if children.is_empty() {
         return Some("cannot split: no split keys given");
     }
+
+    let mut previous_start = &range.start;
     for child in children {
         if child.start <= *previous_start || !range.contains(&child.start) {
             return Some(

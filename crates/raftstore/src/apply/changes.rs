@@ -117,6 +117,7 @@ impl<'a> Changes<'a> {
         if pending.iter().any(|change| matches!(change, Modify::DeleteRange { .. })) {
             self.flush()?;
         }
+
         let mut written = Written::default();
         for change in pending {
             match change {

@@ -24,6 +24,7 @@ impl Peer {
     pub(crate) fn heartbeat(&mut self, config: &StoreConfig) -> RegionReport {
         let pending: Box<[PeerId]> = pending(config, self).collect();
         let down: Vec<(PeerId, u64)> = down(config, self).collect();
+
         let member = |id: PeerId| self.find(id.0);
         let report = RegionReport {
             region: Region::clone(&self.region),
@@ -38,6 +39,7 @@ impl Peer {
             approximate_keys: self.size.keys,
             traffic: TrafficReport::default(),
         };
+
         let down: Box<[PeerId]> = down.into_iter().map(|(id, _)| id).collect();
         let is_healthy = pending.is_empty() && down.is_empty();
         let unhealthy = (!is_healthy).then(|| Box::new(Unhealthy { pending, down }));
@@ -64,7 +66,8 @@ impl Peer {
 
 /// Returns the pending peers, which need a snapshot or lag far behind the leader.
 fn pending<'a>(config: &StoreConfig, peer: &'a Peer) -> impl Iterator<Item = PeerId> + 'a {
-    let (first, last) = (peer.node.first_index(), peer.node.last_index());
+    let first = peer.node.first_index();
+    let last = peer.node.last_index();
     let max_lag = config.log_gc_entries;
     let is_pending = move |member: &raft::PeerStatus| {
         member.kind == raft::ProgressKind::Snapshot

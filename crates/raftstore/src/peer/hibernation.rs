@@ -70,7 +70,8 @@ impl Hibernation {
     /// Hibernates the peer. Returns true if its buffers should be freed immediately, or false if
     /// the peer has woken recently.
     pub(crate) fn hibernate(&mut self, leader_store: StoreId, now: u64) -> bool {
-        (self.state, self.confirmed_at) = (State::Hibernated(leader_store), now);
+        self.state = State::Hibernated(leader_store);
+        self.confirmed_at = now;
         !self.has_woken
     }
 
@@ -78,7 +79,8 @@ impl Hibernation {
     pub(crate) fn wake(&mut self) -> Option<StoreId> {
         let leader_store = self.leader_store();
         self.has_woken |= leader_store.is_some();
-        (self.state, self.idle_ticks) = (State::Awake, 0);
+        self.state = State::Awake;
+        self.idle_ticks = 0;
         leader_store
     }
 
@@ -98,9 +100,11 @@ impl Hibernation {
     /// Runs the scheduled shrink check, if any. Returns whether the peer has stayed hibernated
     /// since the previous check.
     pub(crate) fn check_shrink(&mut self) -> Option<bool> {
-        self.is_shrink_scheduled.then(|| {
-            self.is_shrink_scheduled = mem::take(&mut self.has_woken) || !self.is_hibernated();
-            !self.is_shrink_scheduled
-        })
+        if !self.is_shrink_scheduled {
+            return None;
+        }
+        let stayed_hibernated = !mem::take(&mut self.has_woken) && self.is_hibernated();
+        self.is_shrink_scheduled = !stayed_hibernated;
+        Some(stayed_hibernated)
     }
 }

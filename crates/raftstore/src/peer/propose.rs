@@ -32,12 +32,14 @@ impl Peer {
         if version != self.region.epoch.version {
             return Err(Rejection::StaleEpoch);
         }
+
         for key in [first, last] {
             if !self.region.range.contains(key) {
                 let region = Box::new(Region::clone(&self.region));
                 return Err(RegionError::KeyNotInRegion { key: key.clone(), region }.into());
             }
         }
+
         self.propose_write(version, command, token)
     }
 
@@ -104,6 +106,7 @@ impl Peer {
             }
             Err(error) => error,
         };
+
         let region = self.region_id();
         Err(match error {
             ProposeError::NotLeader { .. } => self.not_leader().into(),

@@ -64,6 +64,7 @@ impl Peer {
         if version != self.region.epoch.version {
             return Err(Rejection::StaleEpoch);
         }
+
         match self.node.read_index(token.0) {
             Ok(()) => {
                 self.reads.requested.insert(token.0, Read { token, version, term: 0 });
@@ -113,6 +114,7 @@ impl Peer {
             let error = self.merge_in_progress();
             return self.reads.fail_all(&error, out);
         }
+
         let applied = self.applied.index;
         let waiting = std::mem::take(&mut self.reads.confirmed);
         for (index, read) in waiting {
@@ -137,16 +139,20 @@ impl Peer {
                 self.reads.confirmed.push((state.index, Read { term: state.term, ..read }));
             }
         }
+
         for context in rejected {
             if let Some(read) = self.reads.requested.remove(&context) {
                 out.push(Output::Reply { token: read.token, result: Err(self.not_leader()) });
             }
         }
+
+        // Only a leader can serve the deferred reads.
         if !self.is_leader() {
             for read in std::mem::take(&mut self.reads.deferred) {
                 out.push(Output::Reply { token: read.token, result: Err(self.not_leader()) });
             }
         }
+
         self.serve_reads(out);
     }
 }

@@ -1,6 +1,6 @@
 //! Handles Raft's Readies (persist, send, apply) and the applier's results.
 
-use raft::{Message, MessageBody, Ready, SnapshotStatus};
+use raft::{Message, MessageBody, Ready, Snapshot, SnapshotStatus};
 use raft_log::{LogBatch, Ticket};
 use types::{
     KeyRange, Peer as Member, PeerId, Region, RegionError, TimeStamp, codec::DecodeError,
@@ -62,6 +62,7 @@ impl Peer {
         if !self.node.has_ready() {
             return Ok(None);
         }
+
         let region = self.region_id();
         let Ready {
             number,
@@ -76,40 +77,34 @@ impl Peer {
             reads_rejected: rejected_reads,
             role: _,
         } = self.node.ready();
+
+        // Add the log writes to the batch. A snapshot resets the log, so it goes first.
         let snapshot = match snapshot {
-            Some(snapshot) => {
-                let descriptor = Descriptor::decode(&snapshot.data)
-                    .map_err(|error| Error::corrupt(region, error))?;
-                if descriptor.applied.index != snapshot.meta.index {
-                    return Err(Error::corrupt(region, DecodeError::Invalid("snapshot index")));
-                }
-                batch.reset(region.0, snapshot.meta.index, snapshot.meta.term);
-                let descriptor = Box::new(descriptor);
-                self.lifecycle.start_install(descriptor.clone());
-                self.installs += 1;
-                Some(descriptor)
-            }
+            Some(snapshot) => Some(self.start_install(&snapshot, batch)?),
             None => None,
         };
         if let Some(hard_state) = hard_state {
             batch.put_state(region.0, hard_state.encode());
         }
         batch.append(region.0, entries.into_iter().map(to_log).collect());
+
+        // Send, apply and read without waiting for the fsync.
         let mut unsent = Vec::new();
         for message in messages {
             let is_snapshot = matches!(message.body, MessageBody::Snapshot(_));
-            if !is_snapshot || may_send(PeerId(message.to)) {
-                self.send(message, out)
+            if is_snapshot && !may_send(PeerId(message.to)) {
+                unsent.push(message.to);
             } else {
-                unsent.push(message.to)
+                self.send(message, out);
             }
         }
         if !committed.is_empty() {
-            let region_id = region;
-            let peer_id = self.id;
-            out.push(Output::Apply(Task::Entries { region_id, peer_id, entries: committed }));
+            let task = Task::Entries { region_id: region, peer_id: self.id, entries: committed };
+            out.push(Output::Apply(task));
         }
         self.on_read_states(reads, rejected_reads, out);
+
+        // The rest waits until the batch is durable. `appended` fills in the ticket.
         let ready = UnpersistedReady {
             number,
             ticket: Ticket(0),
@@ -117,6 +112,26 @@ impl Peer {
             snapshot,
         };
         Ok(Some(Persisting { ready, unsent, must_sync }))
+    }
+
+    /// Resets the log to a received snapshot in `batch`, and marks the peer as installing it.
+    fn start_install(
+        &mut self,
+        snapshot: &Snapshot,
+        batch: &mut LogBatch,
+    ) -> Result<Box<Descriptor>> {
+        let region = self.region_id();
+        let descriptor =
+            Descriptor::decode(&snapshot.data).map_err(|error| Error::corrupt(region, error))?;
+        if descriptor.applied.index != snapshot.meta.index {
+            return Err(Error::corrupt(region, DecodeError::Invalid("snapshot index")));
+        }
+
+        batch.reset(region.0, snapshot.meta.index, snapshot.meta.term);
+        let descriptor = Box::new(descriptor);
+        self.lifecycle.start_install(descriptor.clone());
+        self.installs += 1;
+        Ok(descriptor)
     }
 
     /// Records that a Ready's log writes were appended with `ticket`.
@@ -165,9 +180,11 @@ impl Peer {
         if let Some(ts) = self.resolved.advance(state.index) {
             out.push(Output::Resolved { regions: vec![(self.region_id(), ts)] });
         }
+
         for entry_result in results {
             self.respond(entry_result, out);
         }
+
         // Any remaining proposal up to this index was either overwritten by another entry or
         // covered by a snapshot. An overwritten proposal has definitely failed. The outcome of a
         // proposal covered by a snapshot is unknown.
@@ -181,6 +198,7 @@ impl Peer {
             };
             out.push(Output::Reply { token, result: Err(error) });
         }
+
         self.node.applied(state.index);
         self.retry_deferred_reads(out);
         self.serve_reads(out);

@@ -40,7 +40,10 @@ impl Progress {
     /// Records that `ts` is resolved once `index` is applied. Returns the new resolved timestamp if
     /// it advanced.
     pub(crate) fn record(&mut self, index: u64, ts: TimeStamp, applied: u64) -> Option<TimeStamp> {
-        let index = NonZeroU64::new(index).filter(|_| self.first_index <= index)?;
+        if index < self.first_index {
+            return None;
+        }
+        let index = NonZeroU64::new(index)?;
         match self.next {
             None => self.next = Some((index, ts)),
             Some(_) => self.newest = Some((index, ts)),

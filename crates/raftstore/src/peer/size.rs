@@ -94,20 +94,21 @@ impl ApproximateSize {
     /// Returns whether the size is unknown or the region may have outgrown the limits.
     pub(crate) fn is_due(&self, limits: &SplitLimits) -> bool {
         !self.is_within_limits
-            || limits.split_bytes / CHANGE_DIVISOR <= self.changes.put_bytes
-            || limits.split_keys / CHANGE_DIVISOR <= u64::from(self.changes.puts)
+            || self.changes.put_bytes >= limits.split_bytes / CHANGE_DIVISOR
+            || u64::from(self.changes.puts) >= limits.split_keys / CHANGE_DIVISOR
     }
 
     /// Returns how soon the region needs a scan, or `None` if a scan would not improve the size.
     pub(crate) fn scan_urgency(&self) -> Option<Urgency> {
         let urgency = |changed: u64, total: u64| match changed {
             0 => None,
-            _ if total / CHANGE_DIVISOR <= changed => Some(Urgency::High),
+            _ if changed >= total / CHANGE_DIVISOR => Some(Urgency::High),
             _ => Some(Urgency::Low),
         };
         let is_small = self.is_known() && self.bytes <= SMALL_BYTES_MAX;
-        let after_puts = urgency(self.changes.put_bytes, self.bytes).filter(|_| is_small);
-        self.owed_scan.max(after_puts).max(urgency(self.deletes(), self.keys))
+        let after_puts = if is_small { urgency(self.changes.put_bytes, self.bytes) } else { None };
+        let after_deletes = urgency(self.deletes(), self.keys);
+        self.owed_scan.max(after_puts).max(after_deletes)
     }
 
     /// Returns a guess at the number of bytes that a scan would read.
@@ -147,7 +148,7 @@ impl ApproximateSize {
     /// Starts a scan if one of at least this urgency is needed and no check is in progress. Returns
     /// whether the scan has started.
     pub(crate) fn start_scan(&mut self, urgency: Urgency) -> bool {
-        let should_start = self.checking.is_none() && Some(urgency) <= self.scan_urgency();
+        let should_start = self.checking.is_none() && self.scan_urgency() >= Some(urgency);
         if should_start {
             self.start_measuring(SplitCheckKind::Scan);
         }
@@ -156,7 +157,8 @@ impl ApproximateSize {
 
     fn start_measuring(&mut self, kind: SplitCheckKind) {
         self.owed_scan = self.scan_urgency();
-        (self.checking, self.changes) = (Some(kind), Changes::default());
+        self.checking = Some(kind);
+        self.changes = Changes::default();
     }
 
     /// Ends the check in progress. Returns its kind, or `None` if its result is out of date.
@@ -168,21 +170,26 @@ impl ApproximateSize {
     /// Records a measurement. Returns whether the size has changed enough to be reported at once.
     pub(crate) fn record(&mut self, check: &SplitCheck) -> bool {
         self.is_within_limits = check.split_keys.is_empty();
-        let bytes = self.bytes;
-        let keys = self.keys;
-        let was_small = self.is_known() && bytes <= SMALL_BYTES_MAX;
+        let old_bytes = self.bytes;
+        let old_keys = self.keys;
+        let was_small = self.is_known() && old_bytes <= SMALL_BYTES_MAX;
+
         // A small region keeps its size until the scan. If the region took the estimate, its size
         // would alternate between two values under an overwrite load.
         if !check.is_estimate || !was_small {
-            (self.bytes, self.keys) = (check.size.max(1), check.keys);
+            self.bytes = check.size.max(1);
+            self.keys = check.keys;
         }
-        self.owed_scan = match check.is_estimate {
-            false => None,
-            true if self.bytes <= SMALL_BYTES_MAX => Some(Urgency::High),
-            true => self.owed_scan.max(Some(Urgency::Low)),
+        self.owed_scan = if !check.is_estimate {
+            None
+        } else if self.bytes <= SMALL_BYTES_MAX {
+            Some(Urgency::High)
+        } else {
+            self.owed_scan.max(Some(Urgency::Low))
         };
-        let differs = |old: u64, new: u64| old / CHANGE_DIVISOR < old.abs_diff(new);
-        differs(bytes, self.bytes) || differs(keys, self.keys)
+
+        let differs = |old: u64, new: u64| old.abs_diff(new) > old / CHANGE_DIVISOR;
+        differs(old_bytes, self.bytes) || differs(old_keys, self.keys)
     }
 }
 

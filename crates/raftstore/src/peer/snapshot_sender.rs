@@ -53,11 +53,14 @@ impl Peer {
             self.delete_snapshot_file(generated.map(|generated| generated.applied), out);
             return false;
         };
+
+        // The region or its leader may have changed while the job was running.
         let current_epoch = self.region.epoch;
         let epoch = generated.region.epoch;
-        let is_usable = current_epoch.conf_ver <= epoch.conf_ver
-            && current_epoch.version <= epoch.version
+        let is_usable = epoch.conf_ver >= current_epoch.conf_ver
+            && epoch.version >= current_epoch.version
             && self.is_leader();
+
         let storage = self.node.storage();
         let previous = if is_usable {
             storage.cache_snapshot(generated.to_raft())
@@ -66,6 +69,7 @@ impl Peer {
         };
         // Two snapshots at the same index share a file.
         self.delete_snapshot_file(previous.filter(|previous| *previous != generated.applied), out);
+
         if is_usable {
             self.snapshot_sender.used_at = now;
             self.node.report_snapshot_generated();
@@ -81,7 +85,7 @@ impl Peer {
         if self.node.storage().take_used() || is_sending {
             self.snapshot_sender.used_at = now;
         }
-        if self.snapshot_sender.used_at + ttl <= now {
+        if now >= self.snapshot_sender.used_at + ttl {
             self.drop_snapshot(out);
         }
     }
@@ -92,9 +96,8 @@ impl Peer {
     }
 
     fn delete_snapshot_file<A>(&self, position: Option<ApplyState>, out: &mut Vec<Output<A>>) {
-        out.extend(position.map(|applied| Output::DeleteGeneratedSnapshot {
-            region_id: self.region_id(),
-            applied,
-        }));
+        if let Some(applied) = position {
+            out.push(Output::DeleteGeneratedSnapshot { region_id: self.region_id(), applied });
+        }
     }
 }

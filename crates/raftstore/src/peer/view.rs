@@ -105,6 +105,7 @@ impl Peer {
         if !self.lifecycle.is_initialized() {
             return;
         }
+
         let lease = self.lease(ticks);
         let summary = Summary {
             epoch: self.region.epoch,
@@ -117,9 +118,11 @@ impl Peer {
         if summary == self.published.summary {
             return;
         }
+
         if summary.leader_term() != self.published.summary.leader_term() {
             self.published.led_since = ticks;
         }
+
         // If only the lease has changed, publish just the lease.
         if summary == (Summary { lease, ..self.published.summary }) {
             out.push(Output::Lease { region_id: self.region_id(), lease });
@@ -165,6 +168,7 @@ impl Peer {
         let is_behind = self.applied.term != self.node.term()
             || self.applied.index < self.proposed_admin.split_index
             || (self.may_be_sealed() && !mutant!("lease_outlives_the_seal"));
+
         // A follower may have served committed entries that this leader has not applied yet.
         let may_trail_followers = self.node.serves_followers()
             && self.applied.index < self.node.committed()
@@ -172,6 +176,7 @@ impl Peer {
         if may_trail_followers {
             sometimes!("store: lease is suspended because followers may have applied more");
         }
+
         if is_behind || may_trail_followers || !self.lifecycle.is_active() {
             return Lease::None;
         }

@@ -61,10 +61,14 @@ impl Work {
 
 /// Returns whether `work` is small enough for the poll thread to apply inline.
 pub(super) fn can_apply_inline<M: StateMachine>(work: &[Work]) -> bool {
-    let sum =
-        |(entries, bytes), (more_entries, more_bytes)| (entries + more_entries, bytes + more_bytes);
-    let cost = work.iter().try_fold((0, 0), |cost, work| Some(sum(cost, work.cost::<M>()?)));
-    cost.is_some_and(|(entries, bytes)| entries <= INLINE_ENTRIES && bytes <= INLINE_BYTES)
+    let mut entries = 0;
+    let mut bytes = 0;
+    for item in work {
+        let Some((item_entries, item_bytes)) = item.cost::<M>() else { return false };
+        entries += item_entries;
+        bytes += item_bytes;
+    }
+    entries <= INLINE_ENTRIES && bytes <= INLINE_BYTES
 }
 
 #[derive(Debug, Default)]
@@ -112,9 +116,11 @@ impl<M: StateMachine> ApplyWorker<M> {
                 Ok(Task::Install { peer_id, region, applied, source })
             }
         };
+
         let start = self.clock.monotonic();
         let tasks = work.into_iter().map(task).collect::<Result<Vec<Task>>>()?;
         let applied = self.applier.lock().apply(tasks);
+
         let elapsed = self.clock.monotonic().saturating_sub(start);
         let micros = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
         self.durations.lock().add(micros);
@@ -137,26 +143,27 @@ impl<M: StateMachine> ApplyWorker<M> {
 
     /// Runs the apply thread until it is stopped or fails.
     pub(super) fn run<W>(&self, inbox: &Arc<Inbox<M::Response, W>>) {
-        loop {
-            let work = {
-                let mut queue = self.queue.lock();
-                while queue.work.is_empty() && !queue.stop {
-                    queue = self.condvar.wait(queue);
-                }
-                if queue.stop {
-                    return;
-                }
-                std::mem::take(&mut queue.work)
-            };
+        while let Some(work) = self.wait_for_work() {
             let count = work.len();
             match self.apply(work) {
-                Ok(applied) => inbox
-                    .push_unbounded(InboxItem::Applied { applied: Input::Applied(applied), count }),
+                Ok(results) => {
+                    let applied = Input::Applied(results);
+                    inbox.push_unbounded(InboxItem::Applied { applied, count });
+                }
                 Err(error) => {
                     inbox.fail(error);
                     return;
                 }
             }
         }
+    }
+
+    /// Blocks until work is queued, and takes all of it. Returns `None` if the thread must stop.
+    fn wait_for_work(&self) -> Option<Vec<Work>> {
+        let mut queue = self.queue.lock();
+        while queue.work.is_empty() && !queue.stop {
+            queue = self.condvar.wait(queue);
+        }
+        if queue.stop { None } else { Some(std::mem::take(&mut queue.work)) }
     }
 }

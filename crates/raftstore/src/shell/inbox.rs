@@ -112,33 +112,42 @@ impl<A, W> Inbox<A, W> {
         request: PendingRequest<W>,
     ) -> Result<(), Box<(PendingRequest<W>, RegionError)>> {
         let bytes = cost(&request.kind);
-        let mut queue = self.queue();
-        let reason = if queue.is_closed {
-            "the store is stopping"
+        let mut queue = self.queue.lock();
+        if let Some(reason) = self.rejection_reason(&queue, bytes) {
+            drop(queue);
+            let error =
+                RegionError::ServerIsBusy { reason: reason.to_owned(), retry_after: RETRY_AFTER };
+            return Err(Box::new((request, error)));
+        }
+
+        queue.requests += 1;
+        queue.request_bytes += bytes;
+        queue.items.push_back(InboxItem::Request(request));
+        self.notify(queue);
+        Ok(())
+    }
+
+    /// Returns why `queue` cannot take a request of this size, or `None` if it can.
+    fn rejection_reason(&self, queue: &Queue<A, W>, bytes: usize) -> Option<&'static str> {
+        if queue.is_closed {
+            Some("the store is stopping")
         } else if queue.requests >= limits::WRITES_WAITING_MAX {
-            "too many pending requests"
-        } else if queue.requests > 0 && self.capacity.request_bytes < queue.request_bytes + bytes {
-            "too many pending write bytes"
+            Some("too many pending requests")
+        } else if queue.requests > 0 && queue.request_bytes + bytes > self.capacity.request_bytes {
+            Some("too many pending write bytes")
         } else {
-            queue.requests += 1;
-            queue.request_bytes += bytes;
-            queue.items.push_back(InboxItem::Request(request));
-            self.notify(queue);
-            return Ok(());
-        };
-        drop(queue);
-        let reason = reason.to_owned();
-        Err(Box::new((request, RegionError::ServerIsBusy { reason, retry_after: RETRY_AFTER })))
+            None
+        }
     }
 
     /// Enqueues messages until the inbox is full. Returns the number of messages accepted.
     pub(super) fn messages(&self, messages: Vec<StoreMessage>) -> usize {
-        let mut queue = self.queue();
+        let mut queue = self.queue.lock();
         let mut accepted = 0;
         for message in messages {
             let cost = MESSAGE_COST + message_data(&message);
             let is_full =
-                queue.message_bytes > 0 && self.capacity.message_bytes < queue.message_bytes + cost;
+                queue.message_bytes > 0 && queue.message_bytes + cost > self.capacity.message_bytes;
             if queue.is_closed || is_full {
                 break;
             }
@@ -146,6 +155,7 @@ impl<A, W> Inbox<A, W> {
             queue.items.push_back(InboxItem::Message(Box::new(message)));
             accepted += 1;
         }
+
         if accepted > 0 {
             self.notify(queue);
         }
@@ -154,7 +164,7 @@ impl<A, W> Inbox<A, W> {
 
     /// Enqueues an item regardless of the limits, even if the inbox is closed.
     pub(super) fn push_unbounded(&self, item: InboxItem<A, W>) {
-        let mut queue = self.queue();
+        let mut queue = self.queue.lock();
         queue.items.push_back(item);
         self.notify(queue);
     }
@@ -162,30 +172,33 @@ impl<A, W> Inbox<A, W> {
     /// Moves all queued items to `into`, which must be empty. If the inbox is empty, first waits up
     /// to `timeout` for an item.
     pub(super) fn take(&self, into: &mut VecDeque<InboxItem<A, W>>, timeout: Duration) {
-        let mut queue = self.queue();
+        let mut queue = self.queue.lock();
         if queue.items.is_empty() && !queue.is_closed && !timeout.is_zero() {
             queue.is_waiting = true;
             queue = self.condvar.wait(queue, timeout);
             queue.is_waiting = false;
         }
+
         std::mem::swap(&mut queue.items, into);
         queue.items.shrink_to(RETAINED_CAPACITY);
-        (queue.requests, queue.request_bytes, queue.message_bytes) = (0, 0, 0);
+        queue.requests = 0;
+        queue.request_bytes = 0;
+        queue.message_bytes = 0;
     }
 
     /// Returns whether the inbox is empty.
     pub(super) fn is_empty(&self) -> bool {
-        self.queue().items.is_empty()
+        self.queue.lock().items.is_empty()
     }
 
     /// Returns the number of queued requests.
     pub(super) fn requests(&self) -> usize {
-        self.queue().requests
+        self.queue.lock().requests
     }
 
     /// Closes the inbox to new requests and messages.
     pub(super) fn close(&self) {
-        let mut queue = self.queue();
+        let mut queue = self.queue.lock();
         queue.is_closed = true;
         self.notify(queue);
     }
@@ -202,7 +215,7 @@ impl<A, W> Inbox<A, W> {
     }
 
     pub(super) fn is_closed(&self) -> bool {
-        self.queue().is_closed
+        self.queue.lock().is_closed
     }
 
     fn notify(&self, queue: MutexGuard<'_, Queue<A, W>>) {
@@ -211,11 +224,6 @@ impl<A, W> Inbox<A, W> {
         if should_notify {
             self.condvar.notify();
         }
-    }
-
-    fn queue(&self) -> MutexGuard<'_, Queue<A, W>> {
-        // Poisoning can be ignored, because no code panics while the queue is inconsistent.
-        self.queue.lock()
     }
 }
 
@@ -263,6 +271,7 @@ mod tests {
             let epoch = RegionEpoch::FIRST;
             inbox.request(PendingRequest { region_id, epoch, kind, waiter: None }).is_ok()
         };
+
         assert_eq!([put(60), put(40), put(1)], [true, true, false]);
         inbox.take(&mut VecDeque::new(), Duration::ZERO);
         assert_eq!([put(101), put(1)], [true, false]);

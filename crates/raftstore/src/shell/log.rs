@@ -11,7 +11,7 @@ use raft_log::{RaftLog, RaftLogWriter, Ticket};
 use runtime::Clock;
 use types::{
     Histogram,
-    sync::{Condvar, Mutex, MutexGuard},
+    sync::{Condvar, Mutex},
 };
 
 use super::inbox::{Inbox, InboxItem};
@@ -71,11 +71,12 @@ impl LogWriter {
 
     /// Fsyncs the log on the calling thread. The caller must ensure that the writer is free.
     pub(super) fn sync(&self) -> raft_log::Result<Ticket> {
-        let mut writer = self.writer();
+        let mut writer = self.writer.lock();
         let appended = self.log.statistics().entries;
         let start = self.clock.monotonic();
         let ticket = writer.sync()?;
         let elapsed = self.clock.monotonic().saturating_sub(start);
+
         let mut stats = self.stats.lock();
         let previously_appended = std::mem::replace(&mut stats.appended, appended);
         stats.entries.add(appended.saturating_sub(previously_appended));
@@ -108,7 +109,7 @@ impl LogWriter {
     fn sync_and_recycle(&self, report: impl Fn(Ticket)) -> raft_log::Result<()> {
         let ticket = self.sync()?;
         report(ticket);
-        let durable = self.writer().recycle(MAINTENANCE_BYTES)?.durable;
+        let durable = self.writer.lock().recycle(MAINTENANCE_BYTES)?.durable;
         if ticket < durable {
             report(durable);
         }
@@ -117,49 +118,50 @@ impl LogWriter {
 
     /// Runs one maintenance step and reports the durable ticket. Returns whether more work is left.
     fn maintain(&self, report: impl Fn(Ticket)) -> raft_log::Result<bool> {
-        let maintenance = self.writer().maintain(MAINTENANCE_BYTES)?;
+        let maintenance = self.writer.lock().maintain(MAINTENANCE_BYTES)?;
         report(maintenance.durable);
         Ok(maintenance.more)
     }
 
-    fn writer(&self) -> MutexGuard<'_, RaftLogWriter> {
-        self.writer.lock()
-    }
-
     /// Runs the log thread until it is stopped or fails.
     pub(super) fn run<A, W>(&self, inbox: &Arc<Inbox<A, W>>) {
+        if let Err(error) = self.serve(inbox) {
+            inbox.fail(error.into());
+        }
+    }
+
+    fn serve<A, W>(&self, inbox: &Inbox<A, W>) -> raft_log::Result<()> {
         let report = |ticket| inbox.push_unbounded(InboxItem::Input(Input::LogSynced(ticket)));
         loop {
-            let requests = {
-                let mut requests = self.requests.lock();
-                while !requests.sync && !requests.maintain && !requests.stop {
-                    requests = self.condvar.wait(requests);
-                }
-                std::mem::take(&mut *requests)
-            };
+            let requests = self.wait_for_requests();
             if requests.stop {
-                return;
+                return Ok(());
             }
-            let result = if requests.sync {
-                self.sync_and_recycle(report).map(|()| false)
+
+            let has_more_maintenance = if requests.sync {
+                self.sync_and_recycle(report)?;
+                false
             } else {
-                self.maintain(report)
+                self.maintain(report)?
             };
-            match result {
-                Ok(more) => {
-                    let requests = self.requests.lock();
-                    if more && !requests.sync && !requests.stop {
-                        drop(requests);
-                        self.request(|requests| requests.maintain = true);
-                    } else if !requests.sync {
-                        inbox.push_unbounded(InboxItem::LogIdle);
-                    }
-                }
-                Err(error) => {
-                    inbox.fail(error.into());
-                    return;
-                }
+
+            // A new fsync request ends the maintenance, and keeps the writer busy.
+            let pending = self.requests.lock();
+            if has_more_maintenance && !pending.sync && !pending.stop {
+                drop(pending);
+                self.request_maintenance();
+            } else if !pending.sync {
+                inbox.push_unbounded(InboxItem::LogIdle);
             }
         }
+    }
+
+    /// Blocks until a request is pending, and takes all pending requests.
+    fn wait_for_requests(&self) -> Requests {
+        let mut requests = self.requests.lock();
+        while !requests.sync && !requests.maintain && !requests.stop {
+            requests = self.condvar.wait(requests);
+        }
+        std::mem::take(&mut *requests)
     }
 }

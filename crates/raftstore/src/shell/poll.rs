@@ -134,15 +134,18 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
                 self.reject(incoming);
                 return Ok(());
             }
+
             // Deliver ticks before messages, so that the store never overestimates a lease.
             self.tick_if_due()?;
             while !incoming.is_empty() {
                 let batch = incoming.len().min(ITEMS_PER_ITERATION);
-                for incoming in incoming.drain(..batch) {
-                    self.step(incoming)?;
+                for item in incoming.drain(..batch) {
+                    self.step(item)?;
                 }
                 self.process_outputs()?;
             }
+
+            // A tick has outputs even if the inbox was empty.
             self.process_outputs()?;
         }
     }
@@ -154,6 +157,7 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
         if ticks == 0 {
             return Ok(());
         }
+
         // Read the traffic first, so that the heartbeats of these ticks include it.
         if let Some(Actions { reports, splits }) = self.traffic.read_if_due(now.as_secs()) {
             self.store.step(Input::Report(reports))?;
@@ -161,6 +165,7 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
                 self.events.ask_split(Region::clone(&region), vec![key]);
             }
         }
+
         for _ in 0..ticks {
             self.state.ticks.record_tick(now);
             self.store.step(Input::Tick)?;
@@ -168,13 +173,16 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
         if has_missed_ticks {
             self.store.step(Input::TicksMissed)?;
         }
+
         let disk_space = (self.disk_space)();
         if disk_space != self.state.disk_space {
             self.state.disk_space = disk_space;
             self.store.step(Input::DiskSpace(disk_space))?;
         }
+
         if self.state.log_changed && !self.state.log_busy {
-            (self.state.log_changed, self.state.log_busy) = (false, true);
+            self.state.log_changed = false;
+            self.state.log_busy = true;
             self.log.request_maintenance();
         }
         Ok(())
@@ -220,17 +228,21 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
                 self.perform(output);
             }
             self.flush();
+
+            // Each step below can feed the store a result, which may produce more outputs.
             if !self.state.cleared_reads.is_empty() {
                 for number in std::mem::take(&mut self.state.cleared_reads) {
                     self.store.step(Input::ReadCleared(number))?;
                 }
                 continue;
             }
+
+            // Apply a small batch inline if the store is idle, to save a thread handoff.
             let is_inbox_empty = self.inbox.is_empty();
             if !self.state.work.is_empty() {
                 let work = std::mem::take(&mut self.state.work);
-                if is_inbox_empty && self.state.applying == 0 && apply::can_apply_inline::<M>(&work)
-                {
+                let is_idle = is_inbox_empty && self.state.applying == 0;
+                if is_idle && apply::can_apply_inline::<M>(&work) {
                     let applied = self.apply.apply(work)?;
                     self.step_applied(Input::Applied(applied))?;
                     continue;
@@ -238,10 +250,13 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
                 self.state.applying += work.len();
                 self.apply.submit(work);
             }
+
+            // Fsync the log: on the log thread under load, and inline otherwise.
             if !self.state.must_sync {
                 return Ok(());
             }
-            (self.state.must_sync, self.state.log_changed) = (false, true);
+            self.state.must_sync = false;
+            self.state.log_changed = true;
             let is_heavy = std::mem::take(&mut self.state.log_bytes) > INLINE_BYTES
                 || self.state.waiters.len() > INLINE_WAITERS;
             if self.state.log_busy || !is_inbox_empty || is_heavy {
@@ -263,17 +278,15 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
             Output::Install { peer_id, descriptor } => {
                 self.state.work.push(Work::Install { peer_id, descriptor });
             }
-            // Send errors can be ignored, because the job threads outlive the poll thread unless
-            // the store has failed.
-            Output::SyncEngine => drop(self.syncs.send(Job::SyncEngine)),
+            Output::SyncEngine => self.submit(Job::SyncEngine),
             Output::GenerateSnapshot { region_id } => {
-                drop(self.jobs.send(Job::GenerateSnapshot { region_id }));
+                self.submit(Job::GenerateSnapshot { region_id });
             }
             Output::DeleteReceivedSnapshots { region_id, applied } => {
-                drop(self.jobs.send(Job::DeleteReceivedSnapshots { region_id, applied }));
+                self.submit(Job::DeleteReceivedSnapshots { region_id, applied });
             }
             Output::DeleteGeneratedSnapshot { region_id, applied } => {
-                drop(self.jobs.send(Job::DeleteGeneratedSnapshot { region_id, applied }));
+                self.submit(Job::DeleteGeneratedSnapshot { region_id, applied });
             }
             Output::Reply { token, result } => self.respond(token, result),
             Output::Read { token, term, .. } => {
@@ -282,7 +295,8 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
             }
             Output::View(view) => {
                 let region_id = view.region.id;
-                if self.views.put(*view, &self.state.ticks) {
+                let lost_leadership = self.views.put(*view, &self.state.ticks);
+                if lost_leadership {
                     self.traffic.forget(region_id);
                     self.events.leadership_lost(region_id);
                 }
@@ -308,13 +322,20 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
                     self.state.cleared_reads.push(number);
                 }
             }
-            Output::CheckSplit(job) => drop(self.jobs.send(Job::CheckSplit(job))),
+            Output::CheckSplit(job) => self.submit(Job::CheckSplit(job)),
             Output::AskSplit { region, keys } => self.events.ask_split(region, keys),
             Output::ReportSplit { regions } => self.events.report_split(regions),
             Output::LeadersDrained { transferred, remaining } => {
                 self.events.leaders_drained(transferred, remaining)
             }
         }
+    }
+
+    /// Queues a background job. Engine syncs have their own thread.
+    fn submit(&self, job: Job) {
+        let queue = if matches!(job, Job::SyncEngine) { &self.syncs } else { &self.jobs };
+        // The job threads outlive the poll thread unless the store has failed.
+        let _ = queue.send(job);
     }
 
     fn respond(&mut self, token: Token, result: Result<Response<M::Response>, RegionError>) {
@@ -358,8 +379,8 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
     /// Rejects requests that never reached the store. They had no effect, so they are safe to
     /// retry.
     fn reject(&mut self, incoming: VecDeque<InboxItem<M::Response, W>>) {
-        for incoming in incoming {
-            if let InboxItem::Request(PendingRequest { waiter: Some(waiter), .. }) = incoming {
+        for item in incoming {
+            if let InboxItem::Request(PendingRequest { waiter: Some(waiter), .. }) = item {
                 let reason = "store has stopped".to_owned();
                 let retry_after = limits::RETRY_STOPPED_AFTER;
                 let error = RegionError::ServerIsBusy { reason, retry_after };
@@ -372,9 +393,10 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
     /// as `Undetermined`.
     fn shut_down(mut self) {
         self.inbox.close();
-        for region in self.views.all() {
-            self.views.remove(region.region.id);
+        for view in self.views.all() {
+            self.views.remove(view.region.id);
         }
+
         let mut incoming = VecDeque::new();
         self.inbox.take(&mut incoming, Duration::ZERO);
         self.reject(incoming);
@@ -383,6 +405,7 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
             self.wake(waiter.respond(Err(RegionError::Undetermined { reason })));
         }
         self.flush();
+
         self.log.stop();
         self.apply.stop();
         if let Some(error) = self.inbox.failure() {

@@ -16,7 +16,7 @@ use super::{
     Commits, Events, StoreHandle, Transport, Views, Waiter,
     apply::ApplyWorker,
     inbox::{Capacity, Inbox},
-    jobs::{self, JobContext, KeyEncodingFn},
+    jobs::{self, Job, JobContext, KeyEncodingFn},
     log::LogWriter,
     poll::{Poll, PollState},
     traffic::Monitor,
@@ -115,9 +115,12 @@ impl<A: fmt::Debug + Send + 'static, W: Waiter<A>> StoreShell<A, W> {
             clock,
             rng,
         } = parts;
+
+        // A lease must expire before a follower's election timeout, even if their clocks drift.
         let ticks = config.core.election_ticks - 1;
         config.core.read_mode = ReadMode::Lease { ticks, drift_percent: DRIFT_PERCENT };
         let lease = tick * ticks * (100 - DRIFT_PERCENT) / 100;
+
         let limits = config.split;
         let load_limits =
             if config.split_check_ticks == 0 { LoadLimits::default() } else { config.load_split };
@@ -132,6 +135,7 @@ impl<A: fmt::Debug + Send + 'static, W: Waiter<A>> StoreShell<A, W> {
         let (jobs, jobs_rx) = mpsc::channel();
         let (syncs, syncs_rx) = mpsc::channel();
         let now = clock.monotonic();
+
         let handle = StoreHandle {
             inbox: Arc::clone(&inbox),
             views: Arc::clone(&views),
@@ -149,8 +153,8 @@ impl<A: fmt::Debug + Send + 'static, W: Waiter<A>> StoreShell<A, W> {
             traffic,
             inbox,
             views,
-            log: Arc::clone(&log),
-            apply: Arc::clone(&apply),
+            log,
+            apply,
             jobs,
             syncs,
             transport,
@@ -165,9 +169,29 @@ impl<A: fmt::Debug + Send + 'static, W: Waiter<A>> StoreShell<A, W> {
         // Perform the initial outputs before spawning any thread, so that a failed startup leaves
         // no thread holding the store's files open.
         poll.start()?;
+
+        let context = JobContext { engine, snapshots, limits, key_encoding };
+        let queues = [("raft-jobs", jobs_rx), ("raft-sync", syncs_rx)];
+        let threads = Self::spawn_threads(&handle, poll, queues, &context)?;
+        Ok(StoreShell { handle, threads })
+    }
+
+    /// Spawns a thread for each job queue, and then the log, apply and poll threads.
+    fn spawn_threads<M>(
+        handle: &StoreHandle<A, W>,
+        poll: Poll<M, W>,
+        queues: [(&str, mpsc::Receiver<Job>); 2],
+        context: &JobContext,
+    ) -> Result<Vec<JoinHandle<()>>>
+    where
+        M: StateMachine<Response = A> + 'static,
+    {
+        let log = Arc::clone(&poll.log);
+        let apply = Arc::clone(&poll.apply);
         let mut threads = Vec::new();
         let mut spawn = |name: &str, body: Box<dyn FnOnce() + Send>| {
-            let thread = runtime::task::spawn(name, body).map_err(|error| {
+            let thread = runtime::task::spawn(name, guarded(handle, body)).map_err(|error| {
+                // The poll thread will not run, so it cannot stop these threads.
                 log.stop();
                 apply.stop();
                 spawn_error(name, error)
@@ -175,23 +199,23 @@ impl<A: fmt::Debug + Send + 'static, W: Waiter<A>> StoreShell<A, W> {
             threads.push(thread);
             Ok::<(), Error>(())
         };
-        for (name, rx) in [("raft-jobs", jobs_rx), ("raft-sync", syncs_rx)] {
-            let engine = Arc::clone(&engine);
-            let snapshots = snapshots.clone();
-            let key_encoding = Arc::clone(&key_encoding);
-            let context = JobContext { engine, snapshots, limits, key_encoding };
+
+        for (name, queue) in queues {
+            let context = context.clone();
             let inbox = Arc::clone(&handle.inbox);
-            let run = move || jobs::run(&rx, &context, &inbox);
-            spawn(name, Box::new(guarded(&handle, run)))?;
+            spawn(name, Box::new(move || jobs::run(&queue, &context, &inbox)))?;
         }
+
         let inbox = Arc::clone(&handle.inbox);
         let writer = Arc::clone(&log);
-        spawn("raft-log", Box::new(guarded(&handle, move || writer.run(&inbox))))?;
+        spawn("raft-log", Box::new(move || writer.run(&inbox)))?;
+
         let inbox = Arc::clone(&handle.inbox);
         let worker = Arc::clone(&apply);
-        spawn("raft-apply", Box::new(guarded(&handle, move || worker.run(&inbox))))?;
-        spawn("raft-poll", Box::new(guarded(&handle, move || poll.run())))?;
-        Ok(StoreShell { handle, threads })
+        spawn("raft-apply", Box::new(move || worker.run(&inbox)))?;
+
+        spawn("raft-poll", Box::new(move || poll.run()))?;
+        Ok(threads)
     }
 
     /// Returns the handle for submitting requests.
@@ -224,6 +248,7 @@ fn guarded<A: Send + 'static, W: Waiter<A>>(
             }
         }
     }
+
     let guard = Guard(handle.clone());
     move || {
         let _guard = guard;

@@ -42,8 +42,9 @@ impl Ticker {
 
     /// Returns the ticks that are due at `now`, and schedules the next one.
     pub(super) fn take(&mut self, now: Duration) -> Due {
-        let is_late = self.next + self.tick <= now;
+        let is_late = now >= self.next + self.tick;
         let max_ticks = if is_late && self.was_late { 1 } else { CATCH_UP_TICKS_MAX };
+
         let mut ticks = 0;
         while now >= self.next && ticks < max_ticks {
             self.next += self.tick;
@@ -52,6 +53,7 @@ impl Ticker {
         if ticks > 0 {
             self.was_late = is_late;
         }
+
         let has_missed_ticks = now >= self.next;
         if has_missed_ticks {
             self.next = now + self.tick;

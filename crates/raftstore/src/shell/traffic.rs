@@ -13,10 +13,7 @@ use std::{
 };
 
 use runtime::Clock;
-use types::{
-    Bytes, Region, RegionId, key, limits,
-    sync::{Mutex, MutexGuard},
-};
+use types::{Bytes, Region, RegionId, key, limits, sync::Mutex};
 
 use super::{KeyEncodingFn, Views};
 use crate::{
@@ -104,6 +101,7 @@ impl Views {
                 counters.keys_read.fetch_add(keys as u64, Ordering::SeqCst);
                 counters.bytes_read.fetch_add(bytes as u64, Ordering::SeqCst);
             }
+
             let stride = counters.stride.load(Ordering::Relaxed);
             if stride != 0 {
                 // Scramble the request's number, so that the samples do not follow a period in the
@@ -121,7 +119,7 @@ impl Views {
     /// Returns the store's traffic since it started. This includes the entries that followers have
     /// applied and the reads that they have served.
     pub fn store_traffic(&self) -> TrafficReport {
-        *lock(&self.traffic.total)
+        *self.traffic.total.lock()
     }
 
     /// Counts the writes of a region's applied entries.
@@ -145,7 +143,7 @@ impl Views {
             if !counters.is_active.load(Ordering::SeqCst)
                 && !counters.is_active.swap(true, Ordering::SeqCst)
             {
-                lock(&self.traffic.active).push((region_id, Arc::clone(counters)));
+                self.traffic.active.lock().push((region_id, Arc::clone(counters)));
             }
         });
     }
@@ -187,7 +185,7 @@ impl Monitor {
     ) -> Monitor {
         let read_at_s = clock.monotonic().as_secs();
         let read_at_wall_s = clock.wall().as_secs();
-        lock(&views.traffic.total).end_s = read_at_wall_s;
+        views.traffic.total.lock().end_s = read_at_wall_s;
         let tracker = Tracker::new(read_at_s);
         let splitter = LoadSplitter::new(limits);
         let carried = Traffic::default();
@@ -205,15 +203,21 @@ impl Monitor {
 
     /// Drains the counters if a new second has begun.
     pub(super) fn read_if_due(&mut self, now_s: u64) -> Option<Actions> {
-        let elapsed_s = now_s.checked_sub(self.read_at_s).filter(|elapsed_s| *elapsed_s != 0)?;
-        (self.read_at_s, self.read_at_wall_s) = (now_s, self.clock.wall().as_secs());
-        let active = mem::take(&mut *lock(&self.views.traffic.active));
+        if now_s <= self.read_at_s {
+            return None;
+        }
+        let elapsed_s = now_s - self.read_at_s;
+        self.read_at_s = now_s;
+        self.read_at_wall_s = self.clock.wall().as_secs();
+
+        // All traffic counts for the store, but only the regions that it leads get a reading.
+        let active = mem::take(&mut *self.views.traffic.active.lock());
         let mut totals = mem::take(&mut self.carried);
         let mut readings = Vec::new();
         for (region_id, counters) in &active {
             counters.is_active.store(false, Ordering::SeqCst);
             let traffic = counters.drain();
-            let samples = mem::take(&mut *lock(&counters.samples));
+            let samples = mem::take(&mut *counters.samples.lock());
             totals += traffic;
             if let Some(view) = self.views.find(*region_id)
                 && let Some(term) = view.leader_term
@@ -221,9 +225,12 @@ impl Monitor {
                 readings.push(Reading { region: view.region, term, traffic, samples });
             }
         }
+
         let mut total = TrafficReport { totals, duration_s: elapsed_s, end_s: self.read_at_wall_s };
         total.prepend(&self.views.store_traffic());
-        *lock(&self.views.traffic.total) = total;
+        *self.views.traffic.total.lock() = total;
+
+        // Decide on early heartbeats and splits, and update the sampling rates.
         let reports = self.tracker.advance(now_s, &readings);
         let splits = self.splitter.advance(elapsed_s, readings, (self.key_encoding)());
         for (region_id, counters) in &active {
@@ -257,10 +264,6 @@ fn scramble(number: u64) -> u64 {
     let mixed = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     mixed ^ (mixed >> 31)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock()
 }
 
 #[cfg(test)]

@@ -19,11 +19,7 @@ use std::{
 use arc_swap::ArcSwap;
 use runtime::Clock;
 use rustc_hash::FxHashMap;
-use types::{
-    Bytes, KeyRange, PeerId, Region, RegionId, TimeStamp,
-    marks::mutant,
-    sync::{RwLock, RwLockReadGuard, RwLockWriteGuard},
-};
+use types::{Bytes, KeyRange, PeerId, Region, RegionId, TimeStamp, marks::mutant, sync::RwLock};
 
 use super::traffic::{LazyCounters, StoreCounters};
 use crate::{Lease, PeerView, admin::split::split_successors};
@@ -95,8 +91,13 @@ impl Views {
     /// Creates an empty set of views. `lease` is the lease duration on `clock`, measured from the
     /// start of the tick in [`Lease::Since`].
     pub fn new(clock: Arc<dyn Clock>, lease: Duration) -> Views {
-        let (slots, traffic) = Default::default();
-        Views { clock, lease, stamp: AtomicU64::new(0), slots, traffic }
+        Views {
+            clock,
+            lease,
+            stamp: AtomicU64::new(0),
+            slots: RwLock::default(),
+            traffic: StoreCounters::default(),
+        }
     }
 
     /// Returns the current read stamp. Call this before taking the engine snapshot.
@@ -111,7 +112,7 @@ impl Views {
 
     /// Returns the view of the region that contains `key`, if it is on this store.
     pub fn at(&self, key: &[u8]) -> Option<PeerView> {
-        let slots = self.read();
+        let slots = self.slots.read();
         let (_, id) = slots.by_start.range::<[u8], _>((Unbounded, Included(key))).next_back()?;
         let view = slots.find(*id)?.view.clone();
         view.region.range.contains(key).then_some(view)
@@ -119,7 +120,7 @@ impl Views {
 
     /// Returns all views in key order.
     pub fn all(&self) -> Vec<PeerView> {
-        let slots = self.read();
+        let slots = self.slots.read();
         slots
             .by_start
             .values()
@@ -132,7 +133,7 @@ impl Views {
     /// is the region itself and one right-hand neighbour per split. It ends early if a neighbour is
     /// not on this store.
     pub fn regions_since(&self, region: &Arc<Region>, version: u64) -> Vec<Region> {
-        let slots = self.read();
+        let slots = self.slots.read();
         split_successors(region, version, |start| {
             Some(Region::clone(&slots.find(*slots.by_start.get(start)?)?.view.region))
         })
@@ -141,14 +142,16 @@ impl Views {
     /// Returns the local regions that have taken over the keys of a recently removed region, in key
     /// order. The result is empty if the region has only moved to other stores.
     pub fn successors(&self, removed: RegionId) -> Vec<Region> {
-        let slots = self.read();
+        let slots = self.slots.read();
         let Some(old) = slots.removed.iter().rfind(|region| region.id == removed) else {
             return Vec::new();
         };
+
         let before = slots.by_start.range::<Bytes, _>(..&old.range.start).next_back();
         let within = slots.by_start.range::<Bytes, _>(&old.range.start..);
         let within = within.take_while(|(start, _)| old.range.contains(start));
-        (before.into_iter().chain(within).take(SUCCESSORS_MAX))
+        let candidates = before.into_iter().chain(within).take(SUCCESSORS_MAX);
+        candidates
             .filter_map(|(_, id)| Some(Region::clone(&slots.find(*id)?.view.region)))
             .filter(|new| old.epoch.version < new.epoch.version)
             .filter(|new| !new.range.intersect(&old.range).is_empty())
@@ -198,17 +201,17 @@ impl Views {
     /// Returns the minimum resolved timestamp of the regions that overlap `range`. Regions without
     /// a resolved timestamp are ignored, and the result is zero if no region has one.
     pub fn resolved_ts(&self, range: &KeyRange) -> TimeStamp {
-        let slots = self.read();
+        let slots = self.slots.read();
         let regions = slots.by_start.values().filter_map(|id| slots.find(*id));
         let overlapping =
             regions.filter(|entry| !entry.view.region.range.intersect(range).is_empty());
-        let entry = overlapping.map(|entry| entry.resolved_ts.load(Ordering::Acquire));
-        TimeStamp(entry.filter(|ts| *ts != 0).min().unwrap_or(0))
+        let timestamps = overlapping.map(|entry| entry.resolved_ts.load(Ordering::Acquire));
+        TimeStamp(timestamps.filter(|ts| *ts != 0).min().unwrap_or(0))
     }
 
     /// Updates the resolved timestamps of the given regions.
     pub fn resolve(&self, regions: &[(RegionId, TimeStamp)]) {
-        let slots = self.read();
+        let slots = self.slots.read();
         for (region, ts) in regions {
             if let Some(entry) = slots.find(*region) {
                 entry.resolved_ts.store(ts.0, Ordering::Release);
@@ -217,7 +220,7 @@ impl Views {
     }
 
     fn with<T>(&self, region: RegionId, inspect: impl FnOnce(&ViewEntry) -> T) -> Option<T> {
-        self.read().by_id.get(&region).map(|(slot, _)| inspect(&slot.load()))
+        self.slots.read().by_id.get(&region).map(|(slot, _)| inspect(&slot.load()))
     }
 
     pub(super) fn with_counters<T>(
@@ -225,7 +228,7 @@ impl Views {
         region: RegionId,
         inspect: impl FnOnce(&LazyCounters) -> T,
     ) -> Option<T> {
-        self.read().by_id.get(&region).map(|(_, counters)| inspect(counters))
+        self.slots.read().by_id.get(&region).map(|(_, counters)| inspect(counters))
     }
 
     /// Publishes a view. `ticks` provides the start times for computing the lease expiry. Returns
@@ -236,9 +239,11 @@ impl Views {
         let stamp = AtomicU64::new(self.next_stamp());
         let resolved_ts = AtomicU64::new(view.resolved_ts.0);
         let entry = Arc::new(ViewEntry { view, stamp, expires_at, resolved_ts });
+
+        // Replacing the view of a known region needs only the read lock.
         let mut start_changed = true;
         let mut was_leader = false;
-        if let Some((slot, _)) = self.read().by_id.get(&region.id) {
+        if let Some((slot, _)) = self.slots.read().by_id.get(&region.id) {
             let previous = slot.load();
             // Revoke the old view's lease. A reader may still hold the old view, but it checks the
             // lease after taking its engine snapshot.
@@ -247,8 +252,10 @@ impl Views {
             was_leader = previous.view.is_leader();
             slot.store(Arc::clone(&entry));
         }
+
+        // Take the write lock only if the indexes must change.
         if start_changed {
-            let mut slots = self.write();
+            let mut slots = self.slots.write();
             if slots.by_id.contains_key(&region.id) {
                 slots.by_start.retain(|_, id| *id != region.id);
             }
@@ -256,6 +263,7 @@ impl Views {
             let new_slot = || (ArcSwap::new(Arc::clone(&entry)), LazyCounters::new());
             slots.by_id.entry(region.id).or_insert_with(new_slot);
         }
+
         was_leader && !entry.view.is_leader()
     }
 
@@ -280,7 +288,7 @@ impl Views {
 
     /// Removes a region's view, and revokes its lease in case a reader still holds the view.
     pub fn remove(&self, region: RegionId) {
-        let mut slots = self.write();
+        let mut slots = self.slots.write();
         if let Some((slot, _)) = slots.by_id.remove(&region) {
             let entry = slot.load();
             entry.expires_at.store(0, Ordering::Release);
@@ -293,14 +301,6 @@ impl Views {
             }
             slots.removed.push_back(Arc::clone(&entry.view.region));
         }
-    }
-
-    fn read(&self) -> RwLockReadGuard<'_, Slots> {
-        self.slots.read()
-    }
-
-    fn write(&self) -> RwLockWriteGuard<'_, Slots> {
-        self.slots.write()
     }
 
     fn expires_at(&self, lease: Lease, ticks: &TickTimes) -> u64 {

@@ -135,16 +135,18 @@ impl Receiving {
     /// Returns an error if the data exceeds the snapshot's declared size, or if the write fails.
     pub fn write(&mut self, bytes: &[u8]) -> Result<()> {
         let end = self.written + bytes.len() as u64;
-        if self.bytes < end {
+        if end > self.bytes {
             return Err(corrupt(
                 &self.temporary,
                 DecodeError::Invalid("snapshot length: exceeds the declared size"),
             ));
         }
+
         self.file
             .write_all_at(bytes, self.written)
             .map_err(|error| io_error(&self.temporary, error))?;
         self.written = end;
+
         if end - self.synced >= SYNC_BYTES {
             self.file.sync().map_err(|error| io_error(&self.temporary, error))?;
             self.synced = end;
@@ -278,6 +280,7 @@ mod tests {
             let fs = SimFs::new();
             let snapshots = snapshots(&fs);
             fs.cut_power_after(crash_after);
+
             let receive = || {
                 let mut receiving = snapshots.receive(&descriptor(9_000))?;
                 receiving.write(&[1; 4_500])?;
@@ -285,6 +288,7 @@ mod tests {
                 receiving.finish()
             };
             let arrived = receive().is_ok();
+
             let fs = fs.crash(&mut rng);
             let snapshots = Snapshots::open(Arc::new(fs.clone()), Path::new(DIR)).unwrap();
             match fs.read(&received(&snapshots)).unwrap() {
@@ -292,6 +296,7 @@ mod tests {
                 None => assert!(!arrived, "a finished transfer should survive the crash"),
             }
             assert!(files(&fs).iter().all(|path| *path == received(&snapshots)));
+
             if arrived {
                 assert!(crash_after > 4, "earlier iterations should have crashed mid-transfer");
                 return;

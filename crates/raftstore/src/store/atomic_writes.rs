@@ -69,9 +69,12 @@ impl<A> AtomicWrites<A> {
         if self.proposed.is_empty() {
             return;
         }
+
         out.retain_mut(|output| {
             let Output::Reply { token, result } = output else { return true };
             let Some(write) = self.proposed.get_mut(token) else { return true };
+
+            // Keep the first failure, or else the latest response.
             if write.result.is_ok() {
                 std::mem::swap(&mut write.result, result);
             }
@@ -79,6 +82,7 @@ impl<A> AtomicWrites<A> {
             if write.remaining > 0 {
                 return false;
             }
+
             let write = self.proposed.remove(token).expect("write should still be registered");
             // An entry fails only if its peer stops. Other entries may have been applied.
             *result = write.result.map_err(|error| RegionError::Undetermined {
@@ -101,6 +105,7 @@ impl<A> Store<A> {
             if is_ready == Ok(false) {
                 break;
             }
+
             let Some((token, request)) = self.atomic_writes.waiting.pop_front() else { break };
             match (is_ready, request) {
                 (Ok(_), Waiting::Write(parts, _)) if !parts.is_empty() => {
@@ -121,6 +126,7 @@ impl<A> Store<A> {
         let config = &self.cx.config;
         let bytes_max = config.core.max_uncommitted_bytes.saturating_sub(RESERVED_BYTES);
         let mut is_ready = true;
+
         for part in parts {
             let region = part.region_id;
             let peer = self.cx.peers.get(&region).ok_or(RegionError::RegionNotFound { region })?;
@@ -130,16 +136,19 @@ impl<A> Store<A> {
                 });
             }
             check_sole_voter(peer)?;
+
             if self.disk_space < space {
                 return Err(RegionError::DiskFull { store: config.store_id, region });
             }
             let bytes = part.bytes();
             let largest = part.largest_entry_bytes();
-            if bytes > bytes_max || config.core.max_entry_bytes < largest {
+            if bytes > bytes_max || largest > config.core.max_entry_bytes {
                 return Err(RegionError::RaftEntryTooLarge { region, size: bytes as u64 });
             }
+
+            // Waiting resolves these conditions. Check the other parts for errors in any case.
             is_ready &= peer.is_up_to_date()
-                && peer.proposed_admin.split_index <= peer.applied.index
+                && peer.applied.index >= peer.proposed_admin.split_index
                 && !peer.may_be_sealed()
                 && !self.merger.involves(region)
                 && !self.merger.is_paused(region)
@@ -179,10 +188,12 @@ impl<A> Store<A> {
                 remaining += 1;
             }
         }
+
         let result = Ok(Response::Accepted);
-        match remaining {
-            0 => self.cx.out.push(Output::Reply { token, result }),
-            _ => _ = self.atomic_writes.proposed.insert(token, Proposed { remaining, result }),
+        if remaining == 0 {
+            self.cx.out.push(Output::Reply { token, result });
+        } else {
+            self.atomic_writes.proposed.insert(token, Proposed { remaining, result });
         }
         Ok(())
     }

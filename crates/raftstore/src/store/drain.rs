@@ -58,6 +58,8 @@ impl LeaderDrain {
             }
         }
         let is_done = in_flight == 0 && candidates.is_empty() && !self.awaits_new_leaders(cx);
+
+        // Start as many transfers as the limit allows, in a deterministic order.
         candidates.sort_unstable();
         candidates.truncate(IN_FLIGHT_MAX.saturating_sub(in_flight));
         for region_id in candidates {
@@ -68,6 +70,7 @@ impl LeaderDrain {
                 peer.transfer_leader_away(&self.stopping);
             }
         }
+
         if is_done && !self.is_reported {
             self.is_reported = true;
             let attempted = self.attempts.keys().filter_map(|id| cx.peers.get(id));
@@ -90,6 +93,7 @@ impl LeaderDrain {
                 member.store_id != local_store && !self.stopping.contains(&member.store_id);
             is_elsewhere && member.role != PeerRole::Learner && is_responsive(member.id.0)
         };
+
         count < ATTEMPTS_MAX
             && !peer.lifecycle.is_removed()
             && peer.region.peers.iter().any(can_lead)

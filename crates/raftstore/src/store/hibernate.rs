@@ -138,6 +138,7 @@ impl Hibernator {
         let peer = cx.peers.get_mut(&region_id).filter(|peer| !peer.hibernation.is_hibernated());
         let Some(peer) = peer else { return };
         let Some(leader) = peer.find(peer.node.role().leader) else { return };
+
         peer.node.hibernate();
         if peer.hibernation.hibernate(leader.store_id, cx.ticks) {
             peer.shrink();
@@ -145,6 +146,7 @@ impl Hibernator {
         } else if peer.hibernation.schedule_shrink() {
             self.shrink_checks.push_back((cx.ticks + SHRINK_TICKS, region_id));
         }
+
         let others = other_stores(peer, cx.config.store_id);
         self.add(leader.store_id, others, cx.ticks);
         // The leader has given up its lease, so its view must be published again.
@@ -184,6 +186,7 @@ impl Hibernator {
             }
             self.hibernate(cx, region_id);
         }
+
         for (store, regions) in notices {
             cx.send_to_store(store, MessageBody::Hibernate { regions });
         }
@@ -203,6 +206,7 @@ impl Hibernator {
             cx.out.push(peer.message_to(leader, MessageBody::Wake));
             return;
         }
+
         // A leader hibernates only when its whole log is committed.
         peer.node.learn_commit(notice.index);
         peer.hibernation.prepare();
@@ -224,40 +228,42 @@ impl Hibernator {
     /// Pings the stores that share a hibernated region with this store. Wakes every follower whose
     /// leader is on an unreachable store.
     pub(super) fn tick<A>(&mut self, cx: &mut Context<A>, regions: &RegionMap) {
-        let now = cx.ticks;
-        if now.is_multiple_of(cx.config.ping_ticks.max(1)) {
-            let partners: Vec<StoreId> = self.partners.keys().copied().collect();
-            for store in partners {
+        if cx.ticks.is_multiple_of(cx.config.ping_ticks.max(1)) {
+            for &store in self.partners.keys() {
                 cx.send_to_store(store, MessageBody::Ping);
             }
         }
-        let store_timeout = cx.config.store_timeout_ticks;
-        let local_store = cx.config.store_id;
-        let leaders = self.by_leader.keys().filter(|store| **store != local_store);
-        let unreachable =
-            leaders.filter(|store| self.ticks_since_contact(**store, now) >= store_timeout);
-        let unreachable: Vec<StoreId> = unreachable.copied().collect();
-        if !unreachable.is_empty() {
-            let mut woken = Vec::new();
-            for (region_id, peer) in &mut cx.peers {
-                if peer
-                    .hibernation
-                    .leader_store()
-                    .is_some_and(|leader| unreachable.contains(&leader))
-                {
-                    // Count the time since the store's last message towards the follower's election
-                    // timeout.
-                    peer.node.add_missed_ticks(u32::try_from(store_timeout).unwrap_or(u32::MAX));
-                    woken.push(*region_id);
-                }
-            }
-            woken.sort_unstable();
-            for region_id in woken {
-                self.wake(cx, region_id);
-            }
-        }
+
+        self.wake_followers_of_unreachable(cx);
         self.wake_unconfirmed(cx, regions);
         self.shrink_hibernated(cx);
+    }
+
+    /// Wakes the hibernated followers whose leader's store has stopped pinging.
+    fn wake_followers_of_unreachable<A>(&mut self, cx: &mut Context<A>) {
+        let is_unreachable = |store: &StoreId| {
+            *store != cx.config.store_id && !self.is_reachable(&cx.config, cx.ticks, *store)
+        };
+        let unreachable: Vec<StoreId> =
+            self.by_leader.keys().copied().filter(is_unreachable).collect();
+        if unreachable.is_empty() {
+            return;
+        }
+
+        // Count the time since the store's last message towards each follower's election timeout.
+        let missed_ticks = u32::try_from(cx.config.store_timeout_ticks).unwrap_or(u32::MAX);
+        let mut followers = Vec::new();
+        for (region_id, peer) in &mut cx.peers {
+            if peer.hibernation.leader_store().is_some_and(|leader| unreachable.contains(&leader)) {
+                peer.node.add_missed_ticks(missed_ticks);
+                followers.push(*region_id);
+            }
+        }
+
+        followers.sort_unstable();
+        for region_id in followers {
+            self.wake(cx, region_id);
+        }
     }
 
     /// Wakes hibernated followers whose leader has not been confirmed recently (`resolved.rs`). The
@@ -266,6 +272,7 @@ impl Hibernator {
         let period = cx.config.hibernate_recheck_ticks.max(1);
         let local_store = cx.config.store_id;
         let batch_size = cx.peers.len().div_ceil(usize::try_from(period).unwrap_or(usize::MAX));
+
         let after = self.scan_cursor.take();
         let mut last = None;
         let mut due = Vec::new();
@@ -274,11 +281,12 @@ impl Hibernator {
             let Some(peer) = cx.peers.get(&region_id) else { continue };
             let is_follower =
                 peer.hibernation.leader_store().is_some_and(|leader| leader != local_store);
-            if is_follower && peer.hibernation.confirmed_at() + period <= cx.ticks {
+            if is_follower && cx.ticks >= peer.hibernation.confirmed_at() + period {
                 due.push(region_id);
             }
         }
         self.scan_cursor = last;
+
         for region_id in due {
             self.wake(cx, region_id);
         }
@@ -293,7 +301,7 @@ pub(super) fn idle_timeout(config: &StoreConfig, awake: usize) -> u32 {
     let timeout = max_ticks * AWAKE_THRESHOLD.pow(2) / awake.pow(2);
     // If the timeout is at most one heartbeat interval, staying awake would only add a heartbeat
     // exchange. Hibernate after one tick instead.
-    let outlasts_heartbeat = u64::from(config.core.heartbeat_ticks) < timeout;
+    let outlasts_heartbeat = timeout > u64::from(config.core.heartbeat_ticks);
     u32::try_from(if outlasts_heartbeat { timeout } else { max_ticks.min(1) }).unwrap_or(u32::MAX)
 }
 
@@ -307,6 +315,7 @@ pub(super) fn is_idle(config: &StoreConfig, timeout: u32, peer: &Peer) -> bool {
     {
         return false;
     }
+
     let last = peer.node.last_index();
     let election_timeout = u64::from(config.core.election_ticks);
     let mut members = peer.node.peers().filter(|member| member.id != peer.id.0);

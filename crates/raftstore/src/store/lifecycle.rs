@@ -67,21 +67,16 @@ impl<A> Store<A> {
         let Some(peer) = self.stop_peer(region_id) else { return };
         let local_peer = peer.member();
         let is_initialized = peer.lifecycle.is_initialized();
+
         if let Some(snapshot) = peer.lifecycle.installing() {
             // The applier may be installing the snapshot. The applier may also still have an
             // earlier split to apply, and that split creates regions in the peer's old range.
             let old_range = is_initialized.then(|| peer.region.range.clone());
-            self.remove_data(
-                with_local_peer(snapshot.region.clone(), local_peer),
-                snapshot.applied,
-                old_range,
-            );
+            let region = with_local_peer(snapshot.region.clone(), local_peer);
+            self.remove_data(region, snapshot.applied, old_range);
         } else if is_initialized {
-            self.remove_data(
-                with_local_peer(Arc::unwrap_or_clone(peer.region), local_peer),
-                peer.applied,
-                None,
-            );
+            let region = with_local_peer(Arc::unwrap_or_clone(peer.region), local_peer);
+            self.remove_data(region, peer.applied, None);
         } else {
             // An uninitialized peer has no data to delete. Its votes stay in the log.
             sometimes!("store: uninitialized peer is destroyed");
@@ -98,16 +93,20 @@ impl<A> Store<A> {
         {
             return;
         }
+
         let is_obsolete = |other: &RegionId| {
-            let peer = self.cx.peers.get(other).filter(|_| !mutant!("superseded_peer_is_kept"));
-            peer.is_some_and(|peer| {
-                let is_pinned =
-                    self.merger.is_pinned(&peer.region) && !mutant!("pinned_source_is_destroyed");
-                let is_superseded = supersedes_range(id, range, version, &peer.region);
-                is_superseded && !is_pinned && peer.lifecycle.installing().is_none()
-            })
+            let Some(peer) = self.cx.peers.get(other) else { return false };
+            if mutant!("superseded_peer_is_kept") {
+                return false;
+            }
+            let is_pinned =
+                self.merger.is_pinned(&peer.region) && !mutant!("pinned_source_is_destroyed");
+            let is_superseded = supersedes_range(id, range, version, &peer.region);
+            is_superseded && !is_pinned && peer.lifecycle.installing().is_none()
         };
-        for other in self.regions.overlapping(range).filter(is_obsolete).collect::<Vec<_>>() {
+        let obsolete: Vec<RegionId> = self.regions.overlapping(range).filter(is_obsolete).collect();
+
+        for other in obsolete {
             sometimes!("store: peer of an absorbed region is destroyed");
             self.destroy(other);
         }

@@ -64,7 +64,7 @@ impl LogGc {
         leader: &Peer,
     ) {
         for member in leader.node.peers().filter(|member| member.id != leader.id.0) {
-            let is_down = u64::from(config.core.election_ticks) <= member.ticks_since_contact;
+            let is_down = member.ticks_since_contact >= u64::from(config.core.election_ticks);
             let is_behind = member.matched < leader.applied.index
                 && log.is_old_entry(leader.region_id().0, member.matched + 1, self.keep());
             if (is_down || is_behind)
@@ -88,6 +88,8 @@ impl LogGc {
         if cx.ticks < self.next_scan || !cx.log.has_old_entries(self.keep()) {
             return;
         }
+
+        // Resume the scan. Only a full batch leaves a cursor for the next tick.
         let after = self.scan_cursor.take();
         let batch = regions.after(after.as_deref());
         for (count, (start, region_id)) in (1..=REGIONS_PER_TICK).zip(batch) {
@@ -103,6 +105,7 @@ impl LogGc {
                 truncations.push(cx, region_id, peer.id, index);
             }
         }
+
         if self.scan_cursor.is_none() {
             self.next_scan = cx.ticks + SCAN_PAUSE_TICKS;
         }
@@ -121,7 +124,9 @@ impl LogGc {
         if is_idle && cx.ticks < self.window_start + cx.config.log_idle_ticks {
             return;
         }
-        (self.window_start, self.window_bytes) = (cx.ticks, appended);
+
+        self.window_start = cx.ticks;
+        self.window_bytes = appended;
         if is_idle != self.is_idle {
             self.is_idle = is_idle;
             cx.log.set_idle(is_idle);
@@ -148,6 +153,7 @@ impl LogGc {
         if !peer.lifecycle.is_active() || log.old_entries(region, self.keep()) == 0 {
             return None;
         }
+
         let index = if peer.hibernation.is_hibernated() {
             sometimes!("store: hibernated peer has old log entries");
             peer.applied.index
@@ -159,7 +165,9 @@ impl LogGc {
         } else {
             self.follower_index(log, peer)?
         };
-        Some(index.min(peer.applied.index)).filter(|index| peer.node.first_index() <= *index)
+
+        let index = index.min(peer.applied.index);
+        (index >= peer.node.first_index()).then_some(index)
     }
 
     fn follower_index(&self, log: &RaftLog, peer: &Peer) -> Option<u64> {
@@ -170,6 +178,7 @@ impl LogGc {
             sometimes!("store: follower retains old log entries for other members");
             return None;
         }
+
         // Stay well below `purge_bytes`, at which the log starts to rewrite live entries.
         let options = log.options();
         let large = (options.purge_bytes / 2 / u64::from(options.segment_bytes)) as usize;

@@ -69,8 +69,15 @@ struct Pause {
     /// The tick at which the leader last requested acknowledgements.
     requested_at: Option<u64>,
     acknowledged: BTreeSet<StoreId>,
-    /// The index of the proposed `Seal` or `Decline`, and whether it is a `Seal`.
-    decision: Option<(u64, bool)>,
+    /// The proposed `Seal` or `Decline`, if any.
+    decision: Option<Decision>,
+}
+
+/// The log entry with which a source's leader ends a pause.
+#[derive(Clone, Copy, Debug)]
+struct Decision {
+    index: u64,
+    is_seal: bool,
 }
 
 /// A leader's request for an acknowledgement.
@@ -98,9 +105,8 @@ impl Merger {
             return;
         };
         if self.state(region_id) != Some(&state) {
-            let proposed_term = 0;
-            let has_source_moved_on = false;
-            let pending = Pending { state, since: now, proposed_term, has_source_moved_on };
+            let pending =
+                Pending { state, since: now, proposed_term: 0, has_source_moved_on: false };
             self.pending.insert(region_id, pending);
         }
     }
@@ -145,7 +151,8 @@ impl Merger {
     /// Returns the target on this store that waits to absorb `region`, if any.
     fn target_of(&self, region: &Region) -> Option<RegionId> {
         let mut merges = self.merges();
-        let found = merges.find(|(_, it)| it.id == region.id && it.epoch == region.epoch);
+        let found =
+            merges.find(|(_, source)| source.id == region.id && source.epoch == region.epoch);
         found.map(|(id, _)| id.target)
     }
 
@@ -158,13 +165,14 @@ impl Merger {
 
     /// Returns whether the region is the target or the source of a pending merge.
     pub(super) fn involves(&self, region_id: RegionId) -> bool {
-        self.pending.contains_key(&region_id) || self.merges().any(|(_, it)| it.id == region_id)
+        self.pending.contains_key(&region_id)
+            || self.merges().any(|(_, source)| source.id == region_id)
     }
 
     /// Returns whether the region's leader must not append entries, so that it can be sealed.
     pub(super) fn is_paused(&self, region_id: RegionId) -> bool {
         let pause = self.pauses.get(&region_id);
-        pause.is_some_and(|pause| pause.decision.is_none_or(|(_, is_seal)| is_seal))
+        pause.is_some_and(|pause| pause.decision.is_none_or(|decision| decision.is_seal))
     }
 
     /// Returns the error for a request that a merge does not allow right now.
@@ -177,11 +185,14 @@ impl Merger {
             | RequestKind::Merge { .. } => self.pending.contains_key(&region_id),
             _ => return Ok(()),
         };
-        match self.is_paused(region_id) {
-            true => Err(peer.not_leader()),
-            false if is_blocked => Err(peer.merge_in_progress()),
-            false => Ok(()),
+
+        if self.is_paused(region_id) {
+            return Err(peer.not_leader());
         }
+        if is_blocked {
+            return Err(peer.merge_in_progress());
+        }
+        Ok(())
     }
 
     /// Keeps merging regions awake, and asks the scheduler about merges that take long.
@@ -189,7 +200,10 @@ impl Merger {
         for (region_id, pending) in &self.pending {
             let source = pending.state.source();
             hibernator.wake(cx, *region_id);
-            source.inspect(|source| hibernator.wake(cx, source.id));
+            if let Some(source) = source {
+                hibernator.wake(cx, source.id);
+            }
+
             let age = cx.ticks - pending.since;
             let Some(peer) = cx.peers.get(region_id).filter(|peer| peer.is_leader()) else {
                 continue;
@@ -202,6 +216,8 @@ impl Merger {
                 cx.out.push(Output::FetchRegion { region_id: region.id, start_key });
             }
         }
+
+        // Expire the checks that no leader repeats, and the pins that recovery left.
         let timeout = cx.config.merge_pause_ticks;
         self.checks.retain(|_, check| cx.ticks <= check.requested_at + timeout);
         let timeout = RECOVERY_PIN_CHECKS * u64::from(cx.config.stale_ticks);
@@ -230,6 +246,7 @@ impl Merger {
         if self.pending.is_empty() && self.pauses.is_empty() {
             return;
         }
+
         self.start_pauses(cx);
         for source in self.pauses.keys().copied().collect::<Vec<_>>() {
             self.advance_pause(cx, hibernator, source);
@@ -245,14 +262,17 @@ impl Merger {
     /// Drops the pauses that have ended, and pauses the sources that a local target waits for.
     fn start_pauses<A>(&mut self, cx: &Context<A>) {
         self.pauses.retain(|source, pause| {
-            cx.peers.get(source).is_some_and(|peer| {
-                let is_decided = pause.decision.is_some_and(|(at, _)| at <= peer.applied.index);
-                let is_same = (peer.node.term(), peer.region.epoch) == (pause.term, pause.epoch);
-                peer.is_leader() && is_same && !is_decided
-            })
+            let Some(peer) = cx.peers.get(source) else { return false };
+            let is_decided =
+                pause.decision.is_some_and(|decision| peer.applied.index >= decision.index);
+            let is_same = peer.node.term() == pause.term && peer.region.epoch == pause.epoch;
+            peer.is_leader() && is_same && !is_decided
         });
+
         let mut started = Vec::new();
-        for (id, source) in self.merges().filter(|(_, it)| !self.pauses.contains_key(&it.id)) {
+        for (id, source) in
+            self.merges().filter(|(_, source)| !self.pauses.contains_key(&source.id))
+        {
             let Some(peer) = cx.peers.get(&source.id) else { continue };
             let is_open = !peer.is_sealed || mutant!("sealed_source_declines");
             if peer.is_up_to_date() && peer.region.epoch == source.epoch && is_open {
@@ -274,36 +294,40 @@ impl Merger {
     /// Proposes `Seal` or `Decline` if the outcome is known, and requests the missing
     /// acknowledgements otherwise.
     fn advance_pause<A>(&mut self, cx: &mut Context<A>, hibernator: &Hibernator, source: RegionId) {
-        let (Some(pause), Some(peer)) = (self.pauses.get_mut(&source), cx.peers.get_mut(&source))
-        else {
-            return;
-        };
+        let Some(pause) = self.pauses.get_mut(&source) else { return };
+        let Some(peer) = cx.peers.get_mut(&source) else { return };
         if pause.decision.is_some() {
             return;
         }
+
+        // Decline if the source is in another merge, its log has grown, the pause has timed out or
+        // a store is unreachable. Seal once every store has acknowledged.
         let point = pause.point;
-        let is_hopeless = self.pending.contains_key(&source)
+        let must_decline = self.pending.contains_key(&source)
             || peer.node.last_index() != point.last
-            || pause.since + cx.config.merge_pause_ticks <= cx.ticks
+            || cx.ticks >= pause.since + cx.config.merge_pause_ticks
             || !hibernator.are_all_reachable(&cx.config, cx.ticks, peer);
         let needed = if mutant!("merge_needs_only_a_quorum") {
             peer.region.peers.len() / 2 + 1
         } else {
             peer.region.peers.len()
         };
-        if is_hopeless || needed <= pause.acknowledged.len() {
-            let step = if is_hopeless { MergeCommand::Decline } else { MergeCommand::Seal(point) };
+        if must_decline || pause.acknowledged.len() >= needed {
+            let step = if must_decline { MergeCommand::Decline } else { MergeCommand::Seal(point) };
             // If Raft rejects the proposal, the next call proposes it again.
             if let Ok((index, _)) = peer.propose_merge_step(step) {
-                pause.decision = Some((index, !is_hopeless));
+                pause.decision = Some(Decision { index, is_seal: !must_decline });
                 cx.dirty.push(source);
             }
             return;
         }
+
         // An acknowledgement names only an index, so that index must be committed first.
         if peer.applied.index < point.last || pause.requested_at == Some(cx.ticks) {
             return;
         }
+
+        // Request the missing acknowledgements once per tick, including this store's own.
         pause.requested_at = Some(cx.ticks);
         peer.node.broadcast_commit();
         cx.dirty.push(source);
@@ -349,12 +373,13 @@ impl Merger {
             let Some(check) = self.checks.get(&source.id) else { continue };
             let is_applied = cx.peers.get(&source.id).is_some_and(|peer| {
                 let is_current = peer.lifecycle.is_active() && peer.region.epoch == source.epoch;
-                is_current && check.point.last <= peer.applied.index
+                is_current && peer.applied.index >= check.point.last
             });
             if check.point.id == id && check.stage == Stage::Applying && is_applied {
                 ready.push((source.id, check.point));
             }
         }
+
         for (source, point) in ready {
             self.checks.entry(source).and_modify(|check| check.stage = Stage::Syncing);
             if mutant!("merge_acknowledged_before_engine_sync") {
@@ -394,10 +419,12 @@ impl Merger {
         if pending.proposed_term == target.node.term() {
             return;
         }
+
+        // Learn the source's decision from its local replica, or else from the scheduler.
         let local = cx.peers.get(&source.id).map(|peer| &peer.region);
         let local = local.filter(|local| !is_id_collision(local, &source.range.start));
         let has_timed_out = mutant!("merge_is_cancelled_on_timeout")
-            && pending.since + cx.config.merge_pause_ticks / 4 < cx.ticks;
+            && cx.ticks > pending.since + cx.config.merge_pause_ticks / 4;
         let cancel = MergeCommand::Cancel { index: id.index };
         let step = match self.state(source.id) {
             Some(MergeState::Sealed(point)) if point.id == id => MergeCommand::Commit(*point),
@@ -410,6 +437,8 @@ impl Merger {
             }
             _ => return,
         };
+
+        // If Raft rejects the proposal, the next call proposes it again.
         let Some(target) = cx.peers.get_mut(&id.target) else { return };
         if let Ok((_, term)) = target.propose_merge_step(step) {
             self.pending.entry(id.target).and_modify(|pending| pending.proposed_term = term);
@@ -432,5 +461,5 @@ impl<A> Store<A> {
 
 /// Returns whether a region has changed since it had the epoch `earlier`.
 fn is_after(epoch: RegionEpoch, earlier: RegionEpoch) -> bool {
-    earlier.conf_ver < epoch.conf_ver || earlier.version < epoch.version
+    epoch.conf_ver > earlier.conf_ver || epoch.version > earlier.version
 }

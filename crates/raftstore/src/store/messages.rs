@@ -35,13 +35,15 @@ use crate::{
 impl<A> Store<A> {
     pub(crate) fn on_message(&mut self, message: StoreMessage) -> Result<()> {
         let region_id = message.region_id;
+        let from_store = message.from.store_id;
         if message.to.store_id != self.cx.config.store_id {
             return Ok(());
         }
-        self.hibernator.record_contact(message.from.store_id, self.cx.ticks);
+        self.hibernator.record_contact(from_store, self.cx.ticks);
         if self.regions.destroying(region_id).is_some() {
             return Ok(());
         }
+
         match message.body {
             MessageBody::Raft { .. } => return self.on_raft(message),
             MessageBody::PeerRemoved { region } => {
@@ -55,11 +57,12 @@ impl<A> Store<A> {
             MessageBody::Ping => {}
             MessageBody::Hibernate { regions } => {
                 for notice in regions {
-                    let from = message.from.store_id;
-                    if let Some(heartbeat) = hibernate::missed_heartbeat(&self.cx, from, notice) {
+                    if let Some(heartbeat) =
+                        hibernate::missed_heartbeat(&self.cx, from_store, notice)
+                    {
                         self.on_raft(heartbeat)?;
                     }
-                    self.hibernator.on_leader_hibernated(&mut self.cx, from, notice);
+                    self.hibernator.on_leader_hibernated(&mut self.cx, from_store, notice);
                 }
             }
             MessageBody::Wake => {
@@ -81,21 +84,16 @@ impl<A> Store<A> {
                 }
             }
             MessageBody::CheckMergeResponse(point) => {
-                self.merger.on_acknowledged(region_id, message.from.store_id, point);
+                self.merger.on_acknowledged(region_id, from_store, point);
             }
             MessageBody::CheckLeader { ts, regions } => {
-                self.resolver.on_check_leader(&mut self.cx, message.from.store_id, ts, regions);
+                self.resolver.on_check_leader(&mut self.cx, from_store, ts, regions);
             }
             MessageBody::CheckLeaderResponse { ts, except } => {
-                self.resolver.on_check_leader_response(
-                    &mut self.cx,
-                    message.from.store_id,
-                    ts,
-                    except,
-                );
+                self.resolver.on_check_leader_response(&mut self.cx, from_store, ts, except);
             }
             MessageBody::Resolved { ts, except } => {
-                self.resolver.on_resolved(&mut self.cx, message.from.store_id, ts, &except);
+                self.resolver.on_resolved(&mut self.cx, from_store, ts, &except);
             }
         }
         Ok(())
@@ -104,39 +102,18 @@ impl<A> Store<A> {
     /// Routes a Raft message to its peer, after creating or replacing the peer if necessary.
     fn on_raft(&mut self, message: StoreMessage) -> Result<()> {
         let region_id = message.region_id;
-        if let Some(peer) = self.cx.peers.get(&region_id) {
-            if is_from_colliding_region(peer, &message) {
-                sometimes!("store: message is for a different region with the same ID");
-                return Ok(());
-            }
-            if message.to.id < peer.id {
-                // The message is for an older peer of this region on this store.
-                self.notify_if_removed(&message);
-                return Ok(());
-            }
-            if peer.id < message.to.id {
-                // The message is for a newer peer on this store, which implies that the local peer
-                // was removed.
-                if message.epoch.conf_ver <= peer.region.epoch.conf_ver
-                    && peer.lifecycle.is_initialized()
-                {
-                    return Ok(());
-                }
-                self.destroy(region_id);
-                if self.regions.destroying(region_id).is_some() {
-                    return Ok(());
-                }
-            }
-        }
-        if !self.cx.peers.contains_key(&region_id) && !self.create_peer_for_message(&message)? {
+        if !self.ensure_recipient(&message)? {
             return Ok(());
         }
         let Some(peer) = self.cx.peers.get_mut(&region_id) else { return Ok(()) };
+
+        // A sender that was removed from the region gets a notice instead of a response.
         if let Some(notice) = removal_notice(&message, &peer.region) {
             self.cx.out.push(notice);
             return Ok(());
         }
         let MessageBody::Raft { message: raft, .. } = message.body else { return Ok(()) };
+
         // Record the sender even if the message is rejected below. A new peer may know no other
         // peer to send a stale check to.
         if peer.region.peers.iter().all(|member| member.id != message.from.id) {
@@ -144,6 +121,7 @@ impl<A> Store<A> {
         }
         peer.is_unheard = false;
         peer.max_seen_conf_ver = peer.max_seen_conf_ver.max(message.epoch.conf_ver);
+
         if let RaftBody::Snapshot(snapshot) = &raft.body
             && !self.accepts_snapshot(region_id, &snapshot.data, message.to.id.0)
         {
@@ -152,9 +130,46 @@ impl<A> Store<A> {
         self.step_peer(region_id, raft)
     }
 
+    /// Ensures that the recipient of a Raft message is the region's peer on this store. Returns
+    /// false if the message must not be delivered.
+    fn ensure_recipient(&mut self, message: &StoreMessage) -> Result<bool> {
+        let region_id = message.region_id;
+        let Some(peer) = self.cx.peers.get(&region_id) else {
+            return self.create_peer_for_message(message);
+        };
+
+        if is_from_colliding_region(peer, message) {
+            sometimes!("store: message is for a different region with the same ID");
+            return Ok(false);
+        }
+        if message.to.id == peer.id {
+            return Ok(true);
+        }
+        if message.to.id < peer.id {
+            // The message is for an older peer of this region on this store.
+            self.notify_if_removed(message);
+            return Ok(false);
+        }
+
+        // The message is for a newer peer on this store, so the local peer was removed. An
+        // initialized peer trusts only a sender with a newer configuration.
+        if message.epoch.conf_ver <= peer.region.epoch.conf_ver && peer.lifecycle.is_initialized() {
+            return Ok(false);
+        }
+        self.destroy(region_id);
+
+        // If the old peer has data to delete first, a later message creates the new peer.
+        if self.regions.destroying(region_id).is_some() {
+            return Ok(false);
+        }
+        self.create_peer_for_message(message)
+    }
+
     /// Steps a peer's Raft node, and wakes the peer unless the message needs no action.
     fn step_peer(&mut self, region_id: RegionId, raft: Message) -> Result<()> {
         let Some(peer) = self.cx.peers.get_mut(&region_id) else { return Ok(()) };
+
+        // Classify the message before Raft consumes it.
         let idle_ticks = peer.hibernation.idle_ticks();
         let is_hibernated = peer.hibernation.is_hibernated();
         let is_heartbeat =
@@ -163,12 +178,14 @@ impl<A> Store<A> {
         // leader.
         let is_late = is_hibernated && matches!(raft.body, RaftBody::HeartbeatResponse { .. });
         let is_append_response = matches!(raft.body, RaftBody::AppendResponse { .. });
-        let is_from_current_leader = is_from_leader(&raft.body) && peer.node.term() <= raft.term;
+        let is_from_current_leader = is_from_leader(&raft.body) && raft.term >= peer.node.term();
+
         // A removed learner keeps reporting its last known leader. Staleness is therefore detected
         // from the time since the last message from a leader.
         if is_from_current_leader {
             peer.leaderless_ticks = 0;
         }
+
         match peer.node.step(raft) {
             Ok(()) => {}
             Err(error) if error.class() == types::ErrorClass::Fatal => {
@@ -177,6 +194,7 @@ impl<A> Store<A> {
             // Drop an invalid message, as if the network had lost it.
             Err(_) => {}
         }
+
         if is_late {
             self.cx.dirty.push(region_id);
             return Ok(());
@@ -187,6 +205,7 @@ impl<A> Store<A> {
             peer.hibernation.set_idle_ticks(0);
             return Ok(());
         }
+
         if is_from_current_leader {
             self.hibernator.wake_quietly(&mut self.cx, region_id);
         } else {
@@ -206,6 +225,7 @@ impl<A> Store<A> {
         let MessageBody::Raft { message: Message { body, .. }, range } = &message.body else {
             return Ok(false);
         };
+
         let snapshot = self.cx.engine.snapshot()?;
         if let Some(region_state) = state::region_state(&*snapshot, region_id)? {
             if region_state.state != PeerState::Tombstone {
@@ -222,6 +242,8 @@ impl<A> Store<A> {
                 return Ok(false);
             }
         }
+
+        // The sender's range may prove that a merge has absorbed a local region.
         if may_create_peer(body) {
             self.destroy_superseded(region_id, range, message.epoch.version);
         }
@@ -234,6 +256,7 @@ impl<A> Store<A> {
             self.buffer_early_vote(message);
             return Ok(false);
         }
+
         let is_vote_request = matches!(body, RaftBody::Vote { .. } | RaftBody::PreVote { .. });
         if !is_from_leader(body) && !is_vote_request {
             return Ok(false);
@@ -259,12 +282,13 @@ impl<A> Store<A> {
     /// Returns whether the peer `to` may install a snapshot. If so, reserves the snapshot's range.
     /// The leader resends a rejected snapshot.
     fn accepts_snapshot(&mut self, region_id: RegionId, data: &[u8], to: u64) -> bool {
+        // The transport has already rejected a snapshot with an invalid descriptor.
         let Ok(Descriptor { region, .. }) = Descriptor::decode(data) else { return false };
-        let limit = self.cx.config.snapshots_receiving_max;
         if region.peers.iter().all(|peer| peer.id.0 != to) {
             return false;
         }
         self.destroy_superseded(region_id, &region.range, region.epoch.version);
+
         // The source of a merge stays until the applier installs the snapshot. Raft may still
         // ignore the snapshot, and the target then needs the source to apply its log.
         let source = self.merger.state(region_id).and_then(MergeState::source);
@@ -272,6 +296,8 @@ impl<A> Store<A> {
         if let Some(source) = absorbed.filter(|_| mutant!("snapshot_destroys_source_on_receipt")) {
             self.destroy(source);
         }
+
+        let limit = self.cx.config.snapshots_receiving_max;
         self.regions.try_reserve_snapshot(region_id, &region.range, absorbed, limit)
     }
 
@@ -283,7 +309,7 @@ impl<A> Store<A> {
     /// other voters may not know of the change yet, and may still need this peer's vote.
     fn on_peer_removed(&mut self, from: PeerId, peer_id: PeerId, region: &Region) {
         let Some(peer) = self.cx.peers.get_mut(&region.id) else { return };
-        let is_newer = peer.region.epoch.conf_ver < region.epoch.conf_ver;
+        let is_newer = region.epoch.conf_ver > peer.region.epoch.conf_ver;
         let is_member = region.peers.iter().any(|member| member.id == peer_id);
         let is_collision = is_id_collision(&peer.region, &region.range.start);
         if peer.id != peer_id
@@ -294,14 +320,17 @@ impl<A> Store<A> {
         {
             return;
         }
-        let learner = |member: &&Member| member.role == PeerRole::Learner;
-        let is_from_learner = region.peers.iter().filter(learner).any(|peer| peer.id == from);
-        if is_from_learner && peer.member().role != PeerRole::Learner {
-            let voters = region.peers.iter().filter(|member| !learner(member));
+
+        let is_learner = |member: &Member| member.role == PeerRole::Learner;
+        let is_from_learner =
+            region.peers.iter().any(|member| member.id == from && is_learner(member));
+        if is_from_learner && !is_learner(&peer.member()) {
+            let voters = region.peers.iter().filter(|member| !is_learner(member));
             peer.addresses.extend(voters.map(|member| (member.id, *member)));
             self.check_stale(region.id);
             return;
         }
+
         sometimes!("store: peer learns of its removal from another peer");
         self.destroy_removed(region);
     }
@@ -316,6 +345,7 @@ impl<A> Store<A> {
     pub(super) fn on_region_fetched(&mut self, region: &Region) {
         self.merger.on_region_fetched(region);
         self.destroy_superseded(region.id, &region.range, region.epoch.version);
+
         let Some(peer) = self.cx.peers.get(&region.id) else { return };
         let known_conf_ver = peer.region.epoch.conf_ver.max(peer.max_seen_conf_ver);
         let is_member = region.peers.iter().any(|member| member.id == peer.id);
@@ -324,6 +354,7 @@ impl<A> Store<A> {
         if !is_newer || is_member || is_collision || peer.lifecycle.installing().is_some() {
             return;
         }
+
         sometimes!("store: peer learns of its removal from the scheduler");
         self.destroy_removed(region);
     }
@@ -366,9 +397,11 @@ impl<A> Store<A> {
             return;
         }
         let Some(peer) = self.cx.peers.get_mut(&region_id) else { return };
+
         // No replica can respond for a region that a merge has absorbed, and an uninitialized peer
         // does not know its keys. The peer has no data, and the next message would recreate it.
-        if std::mem::replace(&mut peer.is_unheard, true)
+        let was_unheard = std::mem::replace(&mut peer.is_unheard, true);
+        if was_unheard
             && peer.lifecycle.is_uninitialized()
             && !peer.has_unpersisted_ready()
             && !mutant!("uninitialized_peer_waits_forever")
@@ -376,6 +409,7 @@ impl<A> Store<A> {
             sometimes!("store: uninitialized peer expires");
             return self.destroy(region_id);
         }
+
         sometimes!("store: leaderless peer checks whether it is stale");
         let others = peer.region.peers.iter().chain(peer.addresses.values());
         for to in others.filter(|member| member.id != peer.id) {
@@ -410,10 +444,12 @@ fn is_from_colliding_region(peer: &Peer, message: &StoreMessage) -> bool {
 fn removal_notice<A>(message: &StoreMessage, region: &Region) -> Option<Output<A>> {
     let is_removed = message.epoch.conf_ver < region.epoch.conf_ver
         && region.peers.iter().all(|peer| peer.id != message.from.id);
-    is_removed.then(|| {
-        let StoreMessage { region_id, from, to, .. } = *message;
-        let epoch = region.epoch;
-        let body = MessageBody::PeerRemoved { region: region.clone() };
-        Output::Send(Box::new(StoreMessage { region_id, from: to, to: from, epoch, body }))
-    })
+    if !is_removed {
+        return None;
+    }
+
+    let StoreMessage { region_id, from, to, .. } = *message;
+    let epoch = region.epoch;
+    let body = MessageBody::PeerRemoved { region: region.clone() };
+    Some(Output::Send(Box::new(StoreMessage { region_id, from: to, to: from, epoch, body })))
 }

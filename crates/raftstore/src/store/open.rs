@@ -58,6 +58,7 @@ fn remove_absorbed_sources(engine: &dyn Engine, log: &RaftLog, files: &Snapshots
         let found = state::region_state(&*snapshot, id)?;
         Ok::<_, Error>(found.filter(|it| it.state == PeerState::Normal).map(|it| it.region))
     };
+
     for target in log.regions().into_iter().map(RegionId) {
         let Some(MergeState::Target { source, .. }) = MergeState::load(&*snapshot, target)? else {
             continue;
@@ -73,6 +74,7 @@ fn remove_absorbed_sources(engine: &dyn Engine, log: &RaftLog, files: &Snapshots
             put_absorbed(&mut batch, &source);
         }
     }
+
     if !batch.is_empty() && !mutant!("restart_keeps_absorbed_source") {
         engine.write(batch)?;
         engine.sync()?;
@@ -98,9 +100,30 @@ impl<A> Store<A> {
         // first.
         engine.sync()?;
         remove_absorbed_sources(&*engine, &log, snapshots)?;
-        let (peers, dirty, awake) = Default::default();
-        let mut store = Store {
-            cx: Context { config, engine, log, peers, dirty, awake, ticks: 0, out: Vec::new() },
+
+        let mut store = Store::new(config, engine, log, rng);
+        store.open_regions(snapshots)?;
+
+        // Only the resumed installations still need their snapshot files.
+        let installing = store.cx.peers.values().filter_map(|peer| peer.lifecycle.installing());
+        let needed = installing.map(|snapshot| (snapshot.region.id, snapshot.applied)).collect();
+        snapshots.remove_all_except(&needed)?;
+        Ok(store)
+    }
+
+    /// Creates a store without peers.
+    fn new(config: StoreConfig, engine: Arc<dyn Engine>, log: RaftLog, rng: runtime::Rng) -> Self {
+        Store {
+            cx: Context {
+                config,
+                engine,
+                log,
+                peers: Default::default(),
+                dirty: Default::default(),
+                awake: Default::default(),
+                ticks: 0,
+                out: Vec::new(),
+            },
             regions: Default::default(),
             rng,
             unpersisted: Default::default(),
@@ -120,36 +143,40 @@ impl<A> Store<A> {
             follower_reads: Default::default(),
             atomic_writes: Default::default(),
             drain: None,
-        };
-        let snapshot = store.cx.engine.snapshot()?;
-        let found = state::region_states(&*snapshot)?;
-        let live_regions: Vec<&Region> = found
+        }
+    }
+
+    /// Restores every region that has a state in the engine or a Raft log.
+    fn open_regions(&mut self, snapshots: &Snapshots) -> Result<()> {
+        let snapshot = self.cx.engine.snapshot()?;
+        let records = state::region_states(&*snapshot)?;
+        let live_regions: Vec<&Region> = records
             .iter()
-            .filter(|found| found.state == PeerState::Normal)
-            .map(|found| &found.region)
+            .filter(|record| record.state == PeerState::Normal)
+            .map(|record| &record.region)
             .collect();
-        for found in &found {
-            let applied = state::apply_state(&*snapshot, found.region.id)?;
-            match found.state {
+
+        for record in &records {
+            let region = &record.region;
+            let applied = state::apply_state(&*snapshot, region.id)?;
+            match record.state {
                 PeerState::Tombstone => {
-                    store.finish_tombstone(&found.region, applied, &live_regions, snapshots)?;
+                    self.finish_tombstone(region, applied, &live_regions, snapshots)?;
                 }
                 PeerState::Normal => {
                     let applied = applied.unwrap_or(ApplyState::FIRST);
-                    store.open_peer(found.region.clone(), applied, snapshots)?;
-                    let merge = MergeState::load(&*snapshot, found.region.id)?;
-                    store.restore_merge(found.region.id, merge);
+                    self.open_peer(region.clone(), applied, snapshots)?;
+                    let merge = MergeState::load(&*snapshot, region.id)?;
+                    self.restore_merge(region.id, merge);
                 }
             }
         }
-        store.open_orphans(snapshots)?;
-        if !found.is_empty() {
-            store.sweep();
+
+        self.open_orphans(snapshots)?;
+        if !records.is_empty() {
+            self.sweep();
         }
-        let installing = store.cx.peers.values().filter_map(|peer| peer.lifecycle.installing());
-        let needed = installing.map(|found| (found.region.id, found.applied)).collect();
-        snapshots.remove_all_except(&needed)?;
-        Ok(store)
+        Ok(())
     }
 
     /// Resumes the merge in which a restored peer takes part.
@@ -179,38 +206,45 @@ impl<A> Store<A> {
         live_regions: &[&Region],
         snapshots: &Snapshots,
     ) -> Result<()> {
-        if applied.is_none() {
-            let Some(bounds) = self.cx.log.bounds(region.id.0) else { return Ok(()) };
-            if bounds.base_index < FIRST_INDEX {
-                // The log holds only the votes of a newer, uninitialized peer. Keep it.
-                return Ok(());
-            }
-            let position = ApplyState { index: bounds.base_index, term: bounds.base_term };
-            let local_peer_id =
-                |region: &Region| region.peer_on(self.cx.config.store_id).map(|peer| peer.id);
-            // The log may belong to a newer peer that has acknowledged a snapshot. In that case the
-            // snapshot must be installed.
-            if let Some(descriptor) = snapshots.find_received(region.id, position)?
-                && local_peer_id(region) < local_peer_id(&descriptor.region)
-            {
-                return self.resume_install(descriptor);
-            }
-            let mut batch = LogBatch::new();
-            batch.remove(region.id.0);
-            self.cx.log.append(batch)?;
-            return Ok(());
-        }
+        // The apply state is deleted after the data, so without it only the log can remain.
+        let Some(applied) = applied else { return self.remove_tombstone_log(region, snapshots) };
+
         // Other regions may now own part of the range, and their data must not be deleted.
         let is_free =
             live_regions.iter().all(|other| other.range.intersect(&region.range).is_empty());
         let ranges = if is_free { vec![region.range.clone()] } else { Vec::new() };
         sometimes!("store: peer destruction resumes after a crash");
-        let applied = applied.unwrap_or_default();
         self.regions.reserve_destroying(region.id, vec![region.range.clone()], applied);
         self.cx.out.push(Output::Apply(Task::Destroy { region: region.clone(), ranges }));
         Ok(())
     }
 
+    /// Removes the log of a tombstoned region, unless the log belongs to a newer peer.
+    fn remove_tombstone_log(&mut self, region: &Region, snapshots: &Snapshots) -> Result<()> {
+        let Some(bounds) = self.cx.log.bounds(region.id.0) else { return Ok(()) };
+        if bounds.base_index < FIRST_INDEX {
+            // The log holds only the votes of a newer, uninitialized peer. Keep it.
+            return Ok(());
+        }
+
+        // The log may belong to a newer peer that has acknowledged a snapshot. In that case the
+        // snapshot must be installed.
+        let position = ApplyState { index: bounds.base_index, term: bounds.base_term };
+        let local_peer_id =
+            |region: &Region| region.peer_on(self.cx.config.store_id).map(|peer| peer.id);
+        if let Some(descriptor) = snapshots.find_received(region.id, position)?
+            && local_peer_id(&descriptor.region) > local_peer_id(region)
+        {
+            return self.resume_install(descriptor);
+        }
+
+        let mut batch = LogBatch::new();
+        batch.remove(region.id.0);
+        self.cx.log.append(batch)?;
+        Ok(())
+    }
+
+    /// Restores the peer of a live region, after checking that its log matches `applied`.
     fn open_peer(
         &mut self,
         region: Region,
@@ -226,6 +260,8 @@ impl<A> Store<A> {
                 error: raft::Error::State("persisted region has no peer on this store"),
             });
         };
+
+        // Only a new region, which has applied no entries, may lack a log.
         let bounds = self.cx.log.bounds(region_id.0);
         let base = bounds.map_or(0, |bounds| bounds.base_index);
         if base < FIRST_INDEX {
@@ -234,6 +270,8 @@ impl<A> Store<A> {
             }
             self.cx.log.append(initial_log(region_id, self.cx.log.state(region_id.0)))?;
         }
+
+        // A log that starts after the applied index was reset for a snapshot.
         if let Some(bounds) = bounds
             && applied.index < bounds.base_index
         {
@@ -243,10 +281,16 @@ impl<A> Store<A> {
             };
             return self.resume_install(descriptor);
         }
-        if bounds.is_some_and(|bounds| base >= FIRST_INDEX && bounds.last_index < applied.index) {
-            let last = bounds.map_or(0, |bounds| bounds.last_index);
+
+        // The log must reach the applied index.
+        if let Some(bounds) = bounds
+            && base >= FIRST_INDEX
+            && bounds.last_index < applied.index
+        {
+            let last = bounds.last_index;
             return Err(Error::Gap { region: region_id, applied: applied.index, base: last });
         }
+
         self.restore_peer(region, local_peer, applied)
     }
 
@@ -261,6 +305,7 @@ impl<A> Store<A> {
                 error: raft::Error::State("received snapshot has no peer on this store"),
             });
         };
+
         self.regions.reserve_installing(&region);
         let peer = self.create_peer(local_peer.id, region, descriptor.applied)?;
         peer.lifecycle.start_install(Box::new(descriptor.clone()));
@@ -279,6 +324,7 @@ impl<A> Store<A> {
         };
         let (at_first_index, others): (Vec<u64>, Vec<u64>) =
             self.cx.log.regions().into_iter().partition(is_at_first_index);
+
         for id in others.into_iter().chain(at_first_index) {
             let region_id = RegionId(id);
             if self.cx.peers.contains_key(&region_id)
@@ -286,19 +332,18 @@ impl<A> Store<A> {
             {
                 continue;
             }
+
             // A log without a matching snapshot file needs no action. For example, it may hold only
             // the votes of an uninitialized peer.
             let Some(bounds) = self.cx.log.bounds(id) else { continue };
             let position = ApplyState { index: bounds.base_index, term: bounds.base_term };
-            if let Some(descriptor) = snapshots.find_received(region_id, position)? {
-                if self.regions.overlaps(&descriptor.region.range, region_id) {
-                    sometimes!(
-                        "store: orphaned log belongs to a lost split rather than a snapshot"
-                    );
-                    continue;
-                }
-                self.resume_install(descriptor)?;
+            let Some(descriptor) = snapshots.find_received(region_id, position)? else { continue };
+
+            if self.regions.overlaps(&descriptor.region.range, region_id) {
+                sometimes!("store: orphaned log belongs to a lost split rather than a snapshot");
+                continue;
             }
+            self.resume_install(descriptor)?;
         }
         Ok(())
     }

@@ -51,6 +51,7 @@ impl FollowerReads {
         if !is_leader || mutant!("follower_read_skips_max_ts") {
             return Some(message);
         }
+
         if self.pending.len() >= limits::HELD_READS_MAX {
             self.pending.pop_front();
         }
@@ -71,10 +72,8 @@ impl FollowerReads {
         self.pending.retain(|pending| cx.ticks < pending.arrived_at + timeout);
         for pending in &self.pending {
             let Some(peer) = cx.peers.get(&pending.message.region_id) else { continue };
-            let number = pending.number;
             let range = peer.region.range.clone();
-            let ts = pending.ts;
-            cx.out.push(Output::CheckReadTs { number, range, ts });
+            cx.out.push(Output::CheckReadTs { number: pending.number, range, ts: pending.ts });
         }
     }
 
@@ -109,12 +108,14 @@ pub fn check_read(
         sometimes!("store: read is rejected because its peer was destroyed");
         return Err(Ok(RegionError::RegionNotFound { region: region_id }));
     };
+
     if region.epoch.version != version && !mutant!("read_without_region_check") {
         sometimes!("store: read is rejected because its region was split");
         return Err(Ok(RegionError::EpochNotMatch { regions: vec![region] }));
     }
+
     let applied = state::apply_state(snapshot, region_id).map_err(|error| Err(error.into()))?;
-    if applied.is_some_and(|applied| term < applied.term) {
+    if applied.is_some_and(|applied| applied.term > term) {
         sometimes!("store: read is rejected because a later term was applied");
         return Err(Ok(RegionError::NotLeader { region: region_id, leader: None }));
     }

@@ -82,14 +82,20 @@ impl RegionMap {
     /// Returns the ranges that no region owns.
     pub(crate) fn gaps(&self) -> Vec<KeyRange> {
         let mut gaps = Vec::new();
-        let mut from = Some(Bytes::new());
+        // The end of the previous region, or `None` if that region is unbounded.
+        let mut gap_start = Some(Bytes::new());
         for (start, (_, end)) in &self.owned {
-            gaps.extend(
-                from.filter(|from| from < start).map(|from| KeyRange::new(from, start.clone())),
-            );
-            from = Some(end.clone()).filter(|end| !end.is_empty());
+            if let Some(from) = gap_start
+                && from < *start
+            {
+                gaps.push(KeyRange::new(from, start.clone()));
+            }
+            gap_start = if end.is_empty() { None } else { Some(end.clone()) };
         }
-        gaps.extend(from.map(|from| KeyRange::new(from, Bytes::new())));
+
+        if let Some(from) = gap_start {
+            gaps.push(KeyRange::new(from, Bytes::new()));
+        }
         gaps
     }
 
@@ -113,19 +119,23 @@ impl RegionMap {
         if self.installing.len() + self.accepted.len() >= limit {
             return false;
         }
+
         let mut incoming = self.installing.iter().chain(&self.accepted);
         let is_incoming = incoming.any(|(other, keys)| *other == id || intersects(keys, range));
+
         let is_owned = self.overlapping(range).any(|other| other != id && Some(other) != absorbed)
             && !mutant!("overlap_is_not_checked");
         if is_owned {
             sometimes!("store: snapshot is rejected because it overlaps another region");
         }
+
         let ignores_reservations =
             mutant!("overlap_is_not_checked") | mutant!("snapshot_ignores_reserved_range");
         let is_reserved = self.is_reserved(range) && !ignores_reservations;
         if is_reserved {
             sometimes!("store: snapshot is rejected because its range is still reserved");
         }
+
         let is_free = !is_incoming && !is_owned && !is_reserved;
         if is_free {
             self.accepted.insert(id, range.clone());

@@ -40,10 +40,11 @@ impl Reporter {
         if !peer.is_leader() || peer.applied.term != peer.node.term() {
             return;
         }
+
         let is_first = !peer.has_reported_term();
         if is_first {
-            self.schedule
-                .insert((region_id.0 % u64::from(cx.config.report_ticks.max(1)), region_id));
+            let phase = region_id.0 % u64::from(cx.config.report_ticks.max(1));
+            self.schedule.insert((phase, region_id));
         }
         if is_first || force {
             splits.mark_if_due(&cx.config, peer);

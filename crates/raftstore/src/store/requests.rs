@@ -6,7 +6,7 @@ use super::{Output, Store, atomic_writes::Waiting};
 use crate::{
     admin::split::split_successors,
     error::Result,
-    request::{Admission, Rejection, Request, RequestKind, Response},
+    request::{Admission, Rejection, Request, RequestKind, Response, Token},
 };
 
 impl<A> Store<A> {
@@ -22,37 +22,8 @@ impl<A> Store<A> {
     }
 
     fn on_region_request(&mut self, request: Request) -> Result<()> {
-        let Request { token, region_id, epoch, store_id, .. } = request;
-        let local_store = self.cx.config.store_id;
-        let peer = self.cx.peers.get(&region_id).filter(|peer| peer.lifecycle.is_initialized());
-        let admission = if !store_id.is_none() && store_id != local_store {
-            Err(RegionError::StoreNotMatch { request: store_id, actual: local_store }.into())
-        } else if let Some(is_leader) = peer.map(|peer| peer.is_leader()) {
-            // Wake a follower only for reads that it must forward to the leader. A follower rejects
-            // all other requests with `NotLeader` and stays hibernated.
-            let should_wake = match request.kind {
-                RequestKind::Read { replica_read: true } | RequestKind::ReadAt { .. } => true,
-                _ => is_leader,
-            };
-            // Only the leader checks for disk space. A follower must apply all committed entries.
-            let admission = if is_leader && self.disk_space < request.kind.required_space() {
-                Err(RegionError::DiskFull { store: local_store, region: region_id }.into())
-            } else {
-                self.dispatch(request)?
-            };
-            if should_wake {
-                self.hibernator.wake(&mut self.cx, region_id);
-            } else {
-                self.cx.dirty.push(region_id);
-            }
-            admission
-        } else if let RequestKind::CreateEmpty { region } = request.kind {
-            let reply = Output::Reply { token, result: Ok(Response::Accepted) };
-            self.create_empty(region)?.map(|()| self.cx.out.push(reply))
-        } else {
-            Err(RegionError::RegionNotFound { region: region_id }.into())
-        };
-        let error = match admission {
+        let Request { token, region_id, epoch, .. } = request;
+        let error = match self.admit(request)? {
             Ok(()) => return Ok(()),
             Err(Rejection::Error(error)) => error,
             Err(Rejection::StaleEpoch) => {
@@ -63,22 +34,70 @@ impl<A> Store<A> {
         Ok(())
     }
 
+    /// Runs the store-level checks on a request, and dispatches the request if it passes them.
+    fn admit(&mut self, request: Request) -> Result<Admission> {
+        let Request { token, region_id, store_id, .. } = request;
+        let local_store = self.cx.config.store_id;
+        if !store_id.is_none() && store_id != local_store {
+            let error = RegionError::StoreNotMatch { request: store_id, actual: local_store };
+            return Ok(Err(error.into()));
+        }
+
+        // Every request except `CreateEmpty` needs an initialized peer.
+        let peer = self.cx.peers.get(&region_id).filter(|peer| peer.lifecycle.is_initialized());
+        let Some(peer) = peer else {
+            let RequestKind::CreateEmpty { region } = request.kind else {
+                return Ok(Err(RegionError::RegionNotFound { region: region_id }.into()));
+            };
+            let admission = self.create_empty(region)?;
+            return Ok(self.reply_if_accepted(token, admission));
+        };
+        let is_leader = peer.is_leader();
+        let is_replica_read = matches!(
+            request.kind,
+            RequestKind::Read { replica_read: true } | RequestKind::ReadAt { .. }
+        );
+
+        // Only the leader checks for disk space. A follower must apply all committed entries.
+        let admission = if is_leader && self.disk_space < request.kind.required_space() {
+            Err(RegionError::DiskFull { store: local_store, region: region_id }.into())
+        } else {
+            self.dispatch(request)?
+        };
+
+        // Wake a follower only for reads that it must forward to the leader. A follower rejects
+        // all other requests with `NotLeader` and stays hibernated.
+        if is_leader || is_replica_read {
+            self.hibernator.wake(&mut self.cx, region_id);
+        } else {
+            self.cx.dirty.push(region_id);
+        }
+        Ok(admission)
+    }
+
     /// Passes a request to the initialized peer of its region.
     fn dispatch(&mut self, request: Request) -> Result<Admission> {
         let Request { token, region_id, epoch, kind, .. } = request;
+
+        // Splits and merges depend on other regions, which the peer cannot see.
         let used_id = match &kind {
             RequestKind::Split { children } => self.find_used_id(children),
             _ => None,
         };
-        let is_source_current = matches!(&kind, RequestKind::Merge { source }
-            if self.cx.peers.get(&source.id).is_some_and(|peer| *peer.region == *source));
+        let is_source_current = match &kind {
+            RequestKind::Merge { source } => {
+                self.cx.peers.get(&source.id).is_some_and(|peer| *peer.region == *source)
+            }
+            _ => false,
+        };
+
         let Some(peer) = self.cx.peers.get_mut(&region_id) else {
             return Ok(Err(RegionError::RegionNotFound { region: region_id }.into()));
         };
         if let Err(error) = self.merger.admit(peer, &kind) {
             return Ok(Err(error.into()));
         }
-        let accepted = || Output::Reply { token, result: Ok(Response::Accepted) };
+
         Ok(match kind {
             RequestKind::Write { first, last, command, term, .. } => {
                 peer.write(epoch.version, term, (&first, &last), command, token)
@@ -86,10 +105,14 @@ impl<A> Store<A> {
             RequestKind::Read { replica_read } => peer.read(epoch.version, token, replica_read),
             RequestKind::ReadAt { ts } => peer.read_at(epoch.version, token, ts),
             RequestKind::Split { children } => peer.propose_split(epoch, children, used_id, token),
-            RequestKind::SplitHalf => peer.check_leader().map(|()| {
-                self.cx.out.push(accepted());
-                self.split_checker.split_half(&mut self.cx, region_id);
-            }),
+            RequestKind::SplitHalf => {
+                let admission = peer.check_leader();
+                if admission.is_ok() {
+                    self.cx.out.push(Output::Reply { token, result: Ok(Response::Accepted) });
+                    self.split_checker.split_half(&mut self.cx, region_id);
+                }
+                admission
+            }
             RequestKind::Merge { source } => {
                 peer.propose_merge(epoch, source, is_source_current, token)
             }
@@ -100,18 +123,28 @@ impl<A> Store<A> {
                 peer.propose_conf_change(epoch, &changes, timeout, is_reachable, token)
             }
             RequestKind::TransferLeader { to } => {
-                peer.transfer_leader(to).map(|()| self.cx.out.push(accepted()))
+                let admission = peer.transfer_leader(to);
+                self.reply_if_accepted(token, admission)
             }
             RequestKind::ForceLeader { region } => {
-                self.force_leader(epoch, region)?.map(|()| self.cx.out.push(accepted()))
+                let admission = self.force_leader(epoch, region)?;
+                self.reply_if_accepted(token, admission)
             }
-            RequestKind::CreateEmpty { .. } => Err(peer
-                .invalid("cannot create empty region: it already exists on this store")
-                .into()),
+            RequestKind::CreateEmpty { .. } => {
+                let reason = "cannot create empty region: it already exists on this store";
+                Err(peer.invalid(reason).into())
+            }
             RequestKind::AtomicWrite { .. } | RequestKind::Barrier => {
                 unreachable!("requests to the whole store should not be routed to a peer")
             }
         })
+    }
+
+    /// Responds at once to an accepted request whose operation completes asynchronously.
+    fn reply_if_accepted(&mut self, token: Token, admission: Admission) -> Admission {
+        admission?;
+        self.cx.out.push(Output::Reply { token, result: Ok(Response::Accepted) });
+        Ok(())
     }
 
     /// Returns the regions that a region has split into since epoch version `version`.

@@ -19,7 +19,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use types::{KeyRange, RegionId, StoreId, TimeStamp, marks::mutant};
 
 use super::{Context, Output, RegionMap, merger::Merger};
-use crate::message::{MessageBody, ResolvedRegion};
+use crate::{
+    message::{MessageBody, ResolvedRegion},
+    peer::Peer,
+};
 
 /// The number of ticks to wait for `CheckLeader` responses, so that an unreachable store cannot
 /// block a round.
@@ -55,6 +58,15 @@ struct Round {
 }
 
 impl Round {
+    /// Returns whether a quorum of the region's members has confirmed `leader` in this round.
+    fn has_quorum(&self, leader: &Peer, local_store: StoreId) -> bool {
+        leader.node.is_quorum(|id| {
+            let Some(member) = leader.find(id) else { return false };
+            member.store_id == local_store
+                || self.has_confirmed(member.store_id, leader.region_id())
+        })
+    }
+
     fn has_confirmed(&self, store: StoreId, region: RegionId) -> bool {
         let response = self.responses.get(&store).and_then(Option::as_ref);
         response.is_some_and(|except| !except.contains(&region))
@@ -65,7 +77,7 @@ impl Resolver {
     /// Finishes the current round if it has timed out, and requests a lock scan when one is due.
     pub(super) fn tick<A>(&mut self, cx: &mut Context<A>, leads_any: bool) {
         if let Some(round) = &self.current_round
-            && round.since + TIMEOUT_TICKS <= cx.ticks
+            && cx.ticks >= round.since + TIMEOUT_TICKS
         {
             self.finish_round(cx);
         }
@@ -89,6 +101,8 @@ impl Resolver {
     ) {
         self.finish_round(cx);
         self.rounds += 1;
+
+        // Propose a resolved timestamp for each region, and group the claims by follower store.
         let with_hibernated = self.rounds.is_multiple_of(HIBERNATED_ROUND_INTERVAL);
         let local_store = cx.config.store_id;
         let mut regions = Vec::new();
@@ -102,6 +116,7 @@ impl Resolver {
             if !is_included || is_merging || !peer.has_led_since(since) {
                 continue;
             }
+
             let resolved = ResolvedRegion {
                 region_id,
                 term: peer.node.term(),
@@ -113,11 +128,14 @@ impl Resolver {
                 claims.entry(member.store_id).or_default().push(resolved);
             }
         }
+
         let responses = claims.keys().map(|store| (*store, None)).collect();
         self.current_round = Some(Round { ts, since: cx.ticks, regions, responses });
         for (store, regions) in claims {
             cx.send_to_store(store, MessageBody::CheckLeader { ts, regions });
         }
+
+        // A round that involves no other store is already complete.
         self.finish_round_if_complete(cx);
     }
 
@@ -141,6 +159,7 @@ impl Resolver {
                 _ => except.push(claim.region_id),
             }
         }
+
         self.claimed.insert(from, (ts, claims));
         cx.send_to_store(from, MessageBody::CheckLeaderResponse { ts, except });
     }
@@ -171,26 +190,21 @@ impl Resolver {
     fn finish_round<A>(&mut self, cx: &mut Context<A>) {
         let Some(round) = self.current_round.take() else { return };
         let local_store = cx.config.store_id;
+
         let mut resolved = Vec::new();
         let mut except = Vec::new();
         for &(region, conf_ver) in &round.regions {
-            let region_id = region.region_id;
-            let peer = cx.peers.get(&region_id).filter(|peer| {
-                let has_confirmed = |id| {
-                    let member = peer.find(id).map(|member| member.store_id);
-                    member.is_some_and(|store| {
-                        store == local_store || round.has_confirmed(store, region_id)
-                    })
-                };
-                // The quorum is valid only if the membership has not changed since the round
-                // started.
-                peer.region.epoch.conf_ver == conf_ver && peer.node.is_quorum(has_confirmed)
+            // The quorum is valid only if the membership has not changed since the round started.
+            let is_confirmed = cx.peers.get(&region.region_id).is_some_and(|peer| {
+                peer.region.epoch.conf_ver == conf_ver && round.has_quorum(peer, local_store)
             });
-            match peer {
-                Some(_) => resolved.push(region),
-                None => except.push(region_id),
+            if is_confirmed {
+                resolved.push(region);
+            } else {
+                except.push(region.region_id);
             }
         }
+
         if !resolved.is_empty() {
             for store in round.responses.into_keys() {
                 let except = except.clone();

@@ -63,9 +63,12 @@ impl ScanQueue {
             && let Some((_, region_id)) = self.urgent.pop_first()
         {
             if start(region_id, Urgency::High) {
-                return Some(*self.fast.scanning.insert(region_id));
+                self.fast.scanning = Some(region_id);
+                return Some(region_id);
             }
         }
+
+        // The slow lane continues after its last region, and wraps around.
         while self.slow.is_ready(bytes_per_tick / SLOW_DIVISOR)
             && let Some(&region_id) =
                 self.all.range(RegionId(self.cursor.0 + 1)..).next().or(self.all.first())
@@ -73,7 +76,8 @@ impl ScanQueue {
             self.all.remove(&region_id);
             self.cursor = region_id;
             if start(region_id, Urgency::Low) {
-                return Some(*self.slow.scanning.insert(region_id));
+                self.slow.scanning = Some(region_id);
+                return Some(region_id);
             }
         }
         None

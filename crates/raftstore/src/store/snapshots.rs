@@ -63,11 +63,11 @@ impl SnapshotScheduler {
     ) {
         self.generating = self.generating.saturating_sub(1);
         self.start_jobs(cx);
+
         let Some(peer) = cx.peers.get_mut(&region_id) else {
-            cx.out.extend(generated.map(|generated| Output::DeleteGeneratedSnapshot {
-                region_id,
-                applied: generated.applied,
-            }));
+            if let Some(Descriptor { applied, .. }) = generated {
+                cx.out.push(Output::DeleteGeneratedSnapshot { region_id, applied });
+            }
             return;
         };
         if peer.finish_snapshot(generated, cx.ticks, cx.config.snapshot_ticks, &mut cx.out) {

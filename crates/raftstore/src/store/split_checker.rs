@@ -61,11 +61,15 @@ impl SplitChecker {
     /// allows.
     pub(super) fn tick<A>(&mut self, cx: &mut Context<A>) {
         let config = &cx.config;
+
+        // An interval of 0 never elapses.
         let has_elapsed = |ticks: u32| cx.ticks.checked_rem(ticks.into()) == Some(0);
         let is_split_tick = has_elapsed(config.split_check_ticks);
         if is_split_tick || has_elapsed(config.measure_ticks.div_ceil(UNKNOWN_DIVISOR)) {
             self.to_check.append(&mut self.unknown);
         }
+
+        // Measure ticks matter only if split checks are disabled or less frequent.
         let is_measure_tick = has_elapsed(config.measure_ticks)
             && !(1..=config.measure_ticks).contains(&config.split_check_ticks);
         if is_split_tick || is_measure_tick {
@@ -83,6 +87,7 @@ impl SplitChecker {
                 is_due && !may_check
             });
         }
+
         self.scans.tick(config.scan_bytes_per_tick);
         self.check_next(cx);
     }
@@ -151,19 +156,23 @@ impl SplitChecker {
         check: SplitCheck,
     ) -> bool {
         let Some(peer) = cx.peers.get_mut(&region_id) else { return false };
+
+        // `kind` is `None` if the result is out of date.
         let kind = peer.size.finish_check().filter(|_| version == peer.region.epoch.version);
         if peer.size.wants_half {
             self.to_check.insert(region_id);
         }
+
         let is_measurement = kind.is_some_and(|kind| kind != SplitCheckKind::Half);
         let should_report = is_measurement && peer.size.record(&check);
         // A region that is too large stays due until it splits, because the scheduler may fail to
         // allocate IDs this time.
         self.mark_if_due(&cx.config, peer);
+
         let keys = check.split_keys;
         // Scans must not split regions more often than the split check interval allows.
         let is_early = kind == Some(SplitCheckKind::Scan)
-            && cx.config.measure_ticks < cx.config.split_check_ticks;
+            && cx.config.split_check_ticks > cx.config.measure_ticks;
         let should_split = kind.is_some() && !is_early && peer.is_leader() && !keys.is_empty();
         if should_split && are_inside(&peer.region.range, &keys) {
             cx.out.push(Output::AskSplit { region: Region::clone(&peer.region), keys });

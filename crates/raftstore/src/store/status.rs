@@ -24,39 +24,42 @@ impl<A> Store<A> {
 
     /// Returns a human-readable status line for each peer.
     pub fn statuses(&self) -> impl Iterator<Item = String> {
-        self.in_order().map(|peer| {
-            let status = peer.node.status();
-            let region = &peer.region;
-            let members = &peer.region.peers;
-            let members: Vec<String> = members
-                .iter()
-                .map(|member| format!("{}@{}{:?}", member.id, member.store_id, member.role))
-                .collect();
-            format!(
-                "region {} [{}, {}) epoch {} peer {} {:?} of {} term {} log {}..={} commit {} \
-                 applied {}/{}{}{}{} members {members:?}",
-                region.id,
-                types::key::display(&region.range.start),
-                types::key::display(&region.range.end),
-                region.epoch,
-                peer.id,
-                status.role,
-                status.leader,
-                status.term,
-                status.first_index,
-                status.last_index,
-                status.committed,
-                status.applied,
-                peer.applied.index,
-                if peer.lifecycle.installing().is_some() { " installing" } else { "" },
-                if peer.lifecycle.is_removed() { " removed" } else { "" },
-                match self.merger.state(region.id) {
-                    Some(MergeState::Target { source, .. }) => format!(" absorbing {}", source.id),
-                    Some(MergeState::Sealed(_)) => " sealed".to_owned(),
-                    None => String::new(),
-                },
-            )
-        })
+        self.in_order().map(|peer| self.status_line(peer))
+    }
+
+    fn status_line(&self, peer: &Peer) -> String {
+        let status = peer.node.status();
+        let region = &peer.region;
+        let members: Vec<String> = region
+            .peers
+            .iter()
+            .map(|member| format!("{}@{}{:?}", member.id, member.store_id, member.role))
+            .collect();
+
+        format!(
+            "region {} [{}, {}) epoch {} peer {} {:?} of {} term {} log {}..={} commit {} \
+             applied {}/{}{}{}{} members {members:?}",
+            region.id,
+            types::key::display(&region.range.start),
+            types::key::display(&region.range.end),
+            region.epoch,
+            peer.id,
+            status.role,
+            status.leader,
+            status.term,
+            status.first_index,
+            status.last_index,
+            status.committed,
+            status.applied,
+            peer.applied.index,
+            if peer.lifecycle.installing().is_some() { " installing" } else { "" },
+            if peer.lifecycle.is_removed() { " removed" } else { "" },
+            match self.merger.state(region.id) {
+                Some(MergeState::Target { source, .. }) => format!(" absorbing {}", source.id),
+                Some(MergeState::Sealed(_)) => " sealed".to_owned(),
+                None => String::new(),
+            },
+        )
     }
 
     /// Returns the number of hibernated regions.

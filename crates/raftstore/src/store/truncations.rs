@@ -86,11 +86,13 @@ impl Truncations {
         if self.queue.is_empty() {
             return Ok(());
         }
+
         let durable = if mutant!("log_truncated_before_engine_flush") {
             u64::MAX
         } else {
             cx.engine.progress().durable
         };
+
         let mut ready = Vec::new();
         while let Some((_, region_id)) =
             self.queue.pop_front_if(|(_, id)| self.pending[id].first.written <= durable)
@@ -101,13 +103,15 @@ impl Truncations {
             if latest.written <= durable {
                 ready.push((region_id, (peer_id, latest.index)));
             } else {
+                // Only the first truncation is safe so far. Queue the latest one again.
                 ready.push((region_id, (peer_id, first.index)));
                 self.pending.insert(region_id, Pending { first: latest, ..pending });
                 self.queue.push_back((cx.ticks, region_id));
             }
         }
+
         let timeout = u64::from(cx.config.log_gc_ticks);
-        let is_overdue = self.queue.front().is_some_and(|(since, _)| since + timeout <= cx.ticks);
+        let is_overdue = self.queue.front().is_some_and(|(since, _)| cx.ticks >= since + timeout);
         if is_overdue && self.forced.is_empty() {
             sometimes!("store: log truncation forces an engine sync");
             // The sync covers all writes so far, so it serves the whole queue.
@@ -116,6 +120,7 @@ impl Truncations {
             self.forced = pending.map(|(id, it)| (id, (it.peer_id, it.latest.index))).collect();
             after_sync.push(AfterSync::TruncateLogs);
         }
+
         truncate(cx, ready)
     }
 
@@ -142,6 +147,7 @@ fn truncate<A>(
             batch.compact_to(region_id.0, index);
         }
     }
+
     if !batch.is_empty() {
         cx.log.append(batch)?;
         cx.out.push(Output::MaintainLog);

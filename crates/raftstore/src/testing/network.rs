@@ -96,13 +96,16 @@ impl Cluster {
     }
 
     fn arrive(&mut self, message: StoreMessage) {
-        let (from, to) = (message.from.store_id, message.to.store_id);
+        let from = message.from.store_id;
+        let to = message.to.store_id;
         let mut is_lost = self.isolated.contains(&from)
             || self.isolated.contains(&to)
             || !self.nodes.contains_key(&to);
         for Filter(drops) in &mut self.filters {
             is_lost |= drops(&message, &mut self.rng);
         }
+
+        // A snapshot message travels with its file, and its sender learns the result.
         if let MessageBody::Raft { message: raft, .. } = &message.body
             && let RaftBody::Snapshot(snapshot) = &raft.body
         {

@@ -85,6 +85,8 @@ impl LoadSplitter {
         for reading in &readings {
             store += reading.traffic;
         }
+
+        // A region that is not hot in this reading loses its history.
         let mut previous = mem::take(&mut self.hot);
         let mut splits = Vec::new();
         for Reading { region, term, traffic, samples } in readings {
@@ -92,13 +94,22 @@ impl LoadSplitter {
             let incarnation = (term, region.epoch.version);
             let hot = previous.remove(&region.id).filter(|hot| hot.incarnation == incarnation);
             let mut hot = hot.unwrap_or(Hot { incarnation, ..Hot::default() });
+
             hot.hot_s += elapsed_s;
             hot.stride = (traffic.requests() / elapsed_s / SAMPLES_PER_S).max(1);
             let is_test = hot.hot_s > HOT_S - TEST_S;
             let samples = samples.into_iter().filter_map(|sample| boundaries(sample, encoding));
-            if is_test { &mut hot.test_samples } else { &mut hot.samples }.extend(samples);
+            if is_test {
+                hot.test_samples.extend(samples);
+            } else {
+                hot.samples.extend(samples);
+            }
+
+            // Decide, and start a new wait whether or not a split key was found.
             if hot.hot_s >= HOT_S {
-                splits.extend(hot.split_key(&region, measure).map(|key| (region.clone(), key)));
+                if let Some(key) = hot.split_key(&region, measure) {
+                    splits.push((region.clone(), key));
+                }
                 hot = Hot { incarnation, stride: hot.stride, ..Hot::default() };
             }
             self.hot.insert(region.id, hot);
@@ -114,13 +125,15 @@ impl LoadSplitter {
     fn exceeded(&self, region: &Traffic, store: &Traffic, elapsed_s: u64) -> Option<Measure> {
         let exceeds = |limit: u64, total: fn(&Traffic) -> u64| {
             limit != 0
-                && limit.saturating_mul(elapsed_s) < total(region)
-                && total(store) / SHARE_DIVISOR <= total(region)
+                && total(region) > limit.saturating_mul(elapsed_s)
+                && total(region) >= total(store) / SHARE_DIVISOR
         };
         if exceeds(self.limits.requests_per_s, Traffic::requests) {
             Some(Measure::Requests)
+        } else if exceeds(self.limits.bytes_per_s, Traffic::bytes) {
+            Some(Measure::Bytes)
         } else {
-            exceeds(self.limits.bytes_per_s, Traffic::bytes).then_some(Measure::Bytes)
+            None
         }
     }
 }
@@ -132,17 +145,20 @@ impl Hot {
         let mut below = 0;
         let median = self.samples.iter().find(|sample| {
             below += measure.of(sample);
-            total < 2 * below
+            2 * below > total
         })?;
+
         // The median key belongs to the right side. If that key is hot itself, the split may be
         // more even just after it.
         let next = self.samples.iter().find(|sample| median.first < sample.first);
         let candidates = [median].into_iter().chain(next).map(|sample| &sample.first);
         let key = candidates.max_by_key(|key| measure.lighter_side(&self.samples, key))?;
+
         let tests = &self.test_samples;
         let is_even = tests.len() >= TEST_SAMPLES_MIN
-            && measure.sum(tests.iter()) <= 4 * measure.lighter_side(tests, key);
-        (is_even && region.range.start < key && region.range.contains(key)).then(|| key.clone())
+            && 4 * measure.lighter_side(tests, key) >= measure.sum(tests.iter());
+        let is_inside = region.range.start < key && region.range.contains(key);
+        (is_even && is_inside).then(|| key.clone())
     }
 }
 

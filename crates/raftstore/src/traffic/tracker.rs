@@ -62,13 +62,16 @@ impl Tracker {
                 self.busy.entry(region.id).or_default().totals += *traffic;
             }
         }
-        let is_due = |id| self.led[id].since_s + REPORT_INTERVAL_S <= now_s;
-        let mut due: Vec<_> = (self.busy.iter())
+
+        let mut due = Vec::new();
+        for (id, busy) in &self.busy {
             // The load of a waiting region keeps growing, so the region eventually gets its turn.
-            .map(|(id, busy)| (load(&busy.totals).max(busy.reported_load), id))
-            .filter(|(load, id)| *load >= REPORT_INTERVAL_S && is_due(*id))
-            .map(|(load, id)| (Reverse(load), *id))
-            .collect();
+            let load = load(&busy.totals).max(busy.reported_load);
+            if load >= REPORT_INTERVAL_S && now_s >= self.led[id].since_s + REPORT_INTERVAL_S {
+                due.push((Reverse(load), *id));
+            }
+        }
+
         due.sort_unstable();
         due.into_iter().take(EARLY_REPORTS_MAX).map(|(_, id)| id).collect()
     }
@@ -81,10 +84,12 @@ impl Tracker {
             self.busy.remove(&region_id);
             return None;
         };
+
         let duration_s = self.now_s - previous.since_s;
         if duration_s == 0 {
             return Some((Traffic::default(), 0));
         }
+
         let totals = self.busy.remove(&region_id).unwrap_or_default().totals;
         let load_per_s = load(&totals) / duration_s;
         if load_per_s > 0 {
