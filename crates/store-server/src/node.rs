@@ -92,6 +92,7 @@ impl StoreNode {
         let addr = local_addr(listener.as_ref())?;
         let status_addr = local_addr(status_listener.as_ref())?;
 
+        // Open the data, whose identity must match the cluster.
         let cluster = agree_on_api_mode(config, nth, process, &scheduler).await?;
         let config = &adopt_api_mode(config, process, cluster.api);
         let start_timestamp_s = process.clock.wall().as_secs();
@@ -110,6 +111,7 @@ impl StoreNode {
         let registrar =
             Registrar::register(&scheduler, &meta, &data.engine, &data.log, &cluster, start_nonce)
                 .await?;
+
         let level = registrar.level();
         let options = transport::Options::for_memory(bytes(config.memory.messages()));
         let incarnation = registrar.incarnation();
@@ -123,6 +125,7 @@ impl StoreNode {
             options,
         );
 
+        // Start the raftstore, and connect it to the scheduler.
         let engine = Arc::clone(&data.engine);
         let unreported = Unreported::default();
         let dir = data.dir.as_ref().map(|dir| dir.path().to_owned());
@@ -139,6 +142,7 @@ impl StoreNode {
             tracing::warn!("timed out waiting for the store's regions to elect a leader");
         }
 
+        // Start serving requests.
         let latency = RpcLatency::new(process.clock.clone());
         let reads = settings::read_pool(config, process)?;
         if addr.is_some() {
@@ -155,7 +159,10 @@ impl StoreNode {
             let routes = services::status(&context, &storage, &reads, latency, &transport);
             tasks.spawn(listen::serve(listener, Protocol::Any, routes, process.acceptor()));
         }
+
         context.spawn_workers(&storage, level, tasks);
+
+        // Startup has succeeded, so disarm the guard.
         unfinished.0 = None;
         let address = context.meta.address;
         Ok(StoreNode {
@@ -277,6 +284,7 @@ impl Context<'_> {
             key_mode_pinner: Some(Arc::new(self.scheduler.clone())),
             timestamps: Some(Arc::new(self.scheduler.clone())),
         };
+
         let clock = self.process.clock.clone();
         let storage = blocking(move || Storage::open(engine, clock, replication, options)).await?;
         transport.start(Arc::new(storage.raft().clone()), snapshots);

@@ -176,6 +176,7 @@ impl SchedulerClient {
         if !matches!(local.scheduler.check_leader(), Err(scheduler::Error::NotLeader { .. })) {
             return Ok(self.clone());
         }
+
         if let Some(remote) = local.remote.get() {
             return Ok(SchedulerClient::Remote(Arc::clone(remote)));
         }
@@ -197,16 +198,13 @@ impl SchedulerClient {
             }
             SchedulerClient::Remote(scheduler) => scheduler.get_cluster_state().await?,
         };
-        let api = api_mode(state.api_mode)?;
-        let is_api_undecided = state.api_mode_undecided;
-        let key_mode = convert::key_mode(state.key_mode);
-        let level = FeatureLevel::from_wire(state.feature_level);
+
         Ok(ClusterState {
             cluster_id: ClusterId(state.cluster_id),
-            api,
-            is_api_undecided,
-            key_mode,
-            level,
+            api: api_mode(state.api_mode)?,
+            is_api_undecided: state.api_mode_undecided,
+            key_mode: convert::key_mode(state.key_mode),
+            level: FeatureLevel::from_wire(state.feature_level),
         })
     }
 
@@ -252,6 +250,8 @@ impl SchedulerClient {
             store: Some(store_to_proto(store)),
             region: region.map(convert::region_to_proto),
         };
+
+        // `call_pd!` returns early on an error, and the block catches that error.
         let result: Result<()> = async {
             call_pd!(self.bootstrap(request));
             Ok(())
@@ -261,6 +261,7 @@ impl SchedulerClient {
             Err(error) if error.code == Code::AlreadyBootstrapped => return Ok(false),
             result => result?,
         }
+
         if region.is_none() && !regions.is_empty() {
             self.report_batch_split(regions).await?;
         }
@@ -286,7 +287,8 @@ impl SchedulerClient {
             SchedulerClient::Remote(scheduler) => match scheduler.report_seen(request).await {
                 // PD and the first release of this scheduler do not implement the RPC.
                 Err(error) if error.code() == Code::Unsupported => {}
-                reported => drop(reported?),
+                Err(error) => return Err(error.into()),
+                Ok(_) => {}
             },
         }
         Ok(())
@@ -332,9 +334,8 @@ impl SchedulerClient {
     }
 
     async fn get_region_by_id(&self, id: RegionId) -> Result<pdpb::GetRegionResponse> {
-        let region_id = id.0;
-        let need_buckets = false;
-        let request = pdpb::GetRegionByIdRequest { header: None, region_id, need_buckets };
+        let request =
+            pdpb::GetRegionByIdRequest { header: None, region_id: id.0, need_buckets: false };
         Ok(call_pd!(self.get_region_by_id(request)))
     }
 
@@ -420,6 +421,7 @@ impl SchedulerClient {
             interval: Some(heartbeats::interval_to_proto(&report.traffic)),
             ..pdpb::StoreStats::default()
         };
+
         call_pd!(self.store_heartbeat(pdpb::StoreHeartbeatRequest {
             stats: Some(stats),
             ..pdpb::StoreHeartbeatRequest::default()
@@ -433,12 +435,10 @@ impl SchedulerClient {
     /// # Errors
     /// Returns `Unsupported` if the scheduler is too old to implement this RPC.
     async fn report_resolved(&self, store: StoreId, ts: TimeStamp) -> Result<()> {
-        let store_id = store.0;
-        let min_resolved_ts = ts.0;
         call_pd!(self.report_min_resolved_ts(pdpb::ReportMinResolvedTsRequest {
             header: None,
-            store_id,
-            min_resolved_ts,
+            store_id: store.0,
+            min_resolved_ts: ts.0,
         }));
         Ok(())
     }
@@ -493,6 +493,7 @@ impl SchedulerClient {
                 response => response?,
             },
         };
+
         let keyspaces = response.keyspaces.into_iter().map(|(id, ts)| (id, TimeStamp(ts)));
         Ok(SafePoints { cluster: TimeStamp(response.cluster), keyspaces: keyspaces.collect() })
     }

@@ -158,6 +158,7 @@ impl StoreTransport {
             lifecycle: watch::Sender::new(Lifecycle::Starting),
             outboxes: RwLock::default(),
         });
+
         let receiver = Receiver::new(shared.clone());
         let service = StoreTransportServer::new(receiver)
             .max_decoding_message_size(limits::MESSAGE_BYTES_MAX);
@@ -197,9 +198,12 @@ impl StoreTransport {
             return Some(outbox.clone());
         }
         drop(outboxes);
+
         if self.shared.is_stopped() {
             return None;
         }
+
+        // Another thread may have created the outbox in the meantime.
         let mut outboxes = self.shared.outboxes.write();
         let outbox = outboxes.entry(store).or_insert_with(|| {
             let outbox = Arc::new(Outbox::new(store, self.shared.options.queue_bytes_max));
@@ -224,6 +228,7 @@ impl Transport for StoreTransport {
             let for_store = messages.extract_if(.., |message| message.to.store_id == store);
             match self.outbox(store) {
                 Some(outbox) => outbox.push(for_store, &self.shared.counters),
+                // The transport has stopped. Consume the iterator to discard the messages.
                 None => drop(for_store.count()),
             }
         }
@@ -271,11 +276,10 @@ impl Shared {
     /// transport has stopped.
     async fn wait_until_running(&self) -> Option<Arc<Running>> {
         let mut lifecycle = self.lifecycle.subscribe();
-        match &*lifecycle
-            .wait_for(|lifecycle| !matches!(lifecycle, Lifecycle::Starting))
-            .await
-            .ok()?
-        {
+        // This cannot fail, because `self` holds the sender.
+        let started =
+            lifecycle.wait_for(|state| !matches!(state, Lifecycle::Starting)).await.ok()?;
+        match &*started {
             Lifecycle::Running(running) => Some(running.clone()),
             Lifecycle::Starting | Lifecycle::Stopped => None,
         }

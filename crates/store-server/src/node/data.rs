@@ -64,24 +64,15 @@ impl StoreData {
         let path = store_dir(config, nth);
         let opened = open_engine(config, process, scheduler, cluster, memory, path.clone()).await?;
         let (engine, ident, dir) = opened;
+
         let is_persistent = dir.is_some();
-        let fs: Arc<dyn Fs> = match (is_persistent, config.storage.sync) {
-            (false, _) => Arc::new(memory.fs.clone()),
-            (true, SyncMode::Os) => {
-                Arc::new(SyncedFs { fs: process.fs.clone(), policy: SyncPolicy::Skip })
-            }
-            (true, SyncMode::Always) => match config.raftstore.test_sync_delay {
-                Duration::ZERO => process.fs.clone(),
-                delay => {
-                    tracing::warn!(
-                        ?delay,
-                        "fsyncs are artificially delayed by raftstore.test-sync-delay"
-                    );
-                    Arc::new(SyncedFs { fs: process.fs.clone(), policy: SyncPolicy::Delay(delay) })
-                }
-            },
+        let fs = if is_persistent {
+            fs_with_sync_policy(config, process)
+        } else {
+            Arc::new(memory.fs.clone())
         };
         let cache_bytes = bytes(config.memory.raft_log());
+
         // Opening the Raft log reads its contents, which can take seconds on a long-running store.
         let (log, log_writer, snapshots) = blocking(move || {
             if !is_persistent {
@@ -99,8 +90,23 @@ impl StoreData {
             Ok::<_, raftstore::Error>((log, log_writer, snapshots))
         })
         .await?;
+
         Ok(StoreData { ident, engine, log, log_writer, snapshots, dir: dir.map(Arc::new) })
     }
+}
+
+/// Returns the file system for the Raft log and snapshots, with the configured fsync behaviour.
+fn fs_with_sync_policy(config: &Config, process: &Process) -> Arc<dyn Fs> {
+    let delay = config.raftstore.test_sync_delay;
+    let policy = match config.storage.sync {
+        SyncMode::Os => SyncPolicy::Skip,
+        SyncMode::Always if delay == Duration::ZERO => return process.fs.clone(),
+        SyncMode::Always => {
+            tracing::warn!(?delay, "fsyncs are artificially delayed by raftstore.test-sync-delay");
+            SyncPolicy::Delay(delay)
+        }
+    };
+    Arc::new(SyncedFs { fs: process.fs.clone(), policy })
 }
 
 fn store_dir(config: &Config, nth: usize) -> PathBuf {
@@ -124,6 +130,7 @@ pub(crate) async fn agree_on_api_mode(
         let fs = process.fs.clone();
         let path = store_dir(config, nth);
         let found = blocking(move || {
+            // An unreadable identity is reported later, when the directory is opened.
             Ok::<_, StartError>(data_dir::read_identity(&*fs, &path).ok().flatten())
         });
         if found.await?.is_some_and(|found| found.cluster_id != cluster.cluster_id) {
@@ -132,11 +139,13 @@ pub(crate) async fn agree_on_api_mode(
             return Ok(cluster);
         }
     }
+
     let configured = config.storage.api;
     if cluster.is_api_undecided {
-        (cluster.api, cluster.is_api_undecided) =
-            (scheduler.choose_api_mode(configured).await?, false);
+        cluster.api = scheduler.choose_api_mode(configured).await?;
+        cluster.is_api_undecided = false;
     }
+
     let api = cluster.api;
     if api != configured && process.api_source != ApiModeSource::Cluster {
         let message = format!(
@@ -199,6 +208,7 @@ async fn open_engine(
     let allow_rollback =
         cluster.level < engine_upgrade::LEVEL && scheduler.is_bootstrapped().await?;
     let options = engine::Options { allow_rollback, ..engine_options(config, capacity) };
+
     if kind == Kind::Memory {
         let empty = engine::open(kind, &path, &options)?;
         let engine = Arc::clone(memory.engine.get_or_init(|| empty));
@@ -208,6 +218,7 @@ async fn open_engine(
         };
         return Ok((engine, ident, None));
     }
+
     // Opening the engine can take seconds, because it may have to replay a WAL.
     let fs = process.fs.clone();
     let engine_path = path.join("engine");
@@ -219,6 +230,8 @@ async fn open_engine(
         Ok::<_, StartError>((locked, engine::open(kind, &engine_path, &options)?))
     })
     .await?;
+
+    // Initialize a new directory.
     if locked.is_new() {
         let ident = identity_for_new_dir(&*engine, scheduler, cluster, locked.path()).await?;
         let owner = Owner::Store { id: ident.store_id, engine: kind };
@@ -237,6 +250,8 @@ async fn open_engine(
         .await?;
         return Ok((engine, ident, Some(dir)));
     }
+
+    // An existing directory must match the engine, the cluster and its API mode.
     let expected = Expected {
         role: Role::Store { engine: Some(kind) },
         cluster_id: Some(cluster.cluster_id),
@@ -283,6 +298,7 @@ fn engine_options(config: &Config, capacity: u64) -> engine::Options {
     // own memtables need as much again.
     let memtables = if config.storage.engine == EngineKind::RocksDb { 4 } else { 2 };
     let memtable_bytes = memtable_bytes(config.memory.memtables().0 / memtables, capacity);
+
     engine::Options {
         cache_bytes: config.memory.block_cache(config.node.stores).0,
         row_cache_bytes: config.memory.row_cache(config.node.stores).0,
@@ -306,26 +322,23 @@ async fn identity_for_new_dir(
     cluster: &ClusterState,
     dir: &Path,
 ) -> Result<StoreIdent, StartError> {
-    Ok(match identity::load(engine)? {
-        // The engine already has an identity. Either initialization was interrupted before it wrote
-        // the FORMAT file, or the file was removed. Never reinitialize an engine that may contain
-        // data.
-        Some(found)
-            if found.ident.cluster_id == cluster.cluster_id && found.ident.api == cluster.api =>
-        {
-            found.ident
-        }
-        Some(found) => {
-            let message = format!(
-                "{} has no FORMAT file, but its engine holds store {} of cluster {}",
-                dir.display(),
-                found.ident.store_id,
-                found.ident.cluster_id
-            );
-            return Err(StartError::new(Code::DataDirMismatch, message));
-        }
-        None => new_identity(engine, scheduler, cluster).await?,
-    })
+    let Some(found) = identity::load(engine)? else {
+        return new_identity(engine, scheduler, cluster).await;
+    };
+
+    // The engine already has an identity. Either initialization was interrupted before it wrote the
+    // FORMAT file, or the file was removed. Never reinitialize an engine that may contain data.
+    let ident = found.ident;
+    if ident.cluster_id != cluster.cluster_id || ident.api != cluster.api {
+        let message = format!(
+            "{} has no FORMAT file, but its engine holds store {} of cluster {}",
+            dir.display(),
+            ident.store_id,
+            ident.cluster_id
+        );
+        return Err(StartError::new(Code::DataDirMismatch, message));
+    }
+    Ok(ident)
 }
 
 #[cfg(test)]

@@ -53,9 +53,11 @@ pub(crate) fn space_checker(path: PathBuf, engine: Arc<dyn Engine>) -> DiskSpace
             0 => DiskSpace::Sufficient,
             _ => space_level(available, headroom, *last),
         };
+
         if level != DiskSpace::Sufficient {
             engine.reclaim_space();
         }
+
         if level != *last {
             let path = path.display();
             match level {
@@ -90,7 +92,7 @@ fn headroom(engine: &dyn Engine, available: u64) -> u64 {
 fn space_level(available: u64, headroom: u64, previous: DiskSpace) -> DiskSpace {
     let meets = |level: DiskSpace, reserve: u64| {
         let slack = if previous < level { HYSTERESIS_BYTES } else { 0 };
-        reserve + slack <= available
+        available >= reserve + slack
     };
     if meets(DiskSpace::Sufficient, limits::DISK_RESERVE_BYTES + headroom) {
         DiskSpace::Sufficient

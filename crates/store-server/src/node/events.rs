@@ -153,6 +153,7 @@ impl StoreEvents {
             let raft = raft.clone();
             Arc::new(move |region, epoch, kind| raft.admin(region, epoch, kind))
         });
+
         let is_stopping = Arc::<AtomicBool>::default();
         let reporting = reporting(context, storage, &operators, &is_stopping);
         let interval = reporting.store_interval;
@@ -160,15 +161,19 @@ impl StoreEvents {
         let heartbeats = Heartbeats::start(scheduler.clone(), reporting, process, tasks);
         let thresholds = config.split_thresholds();
         tasks.spawn(registrar.keep_renewing(interval, thresholds, reregister, process.clone()));
+
         let transfer = LeaderTransfer {
             heartbeats: heartbeats.clone(),
             is_stopping,
             outcome: self.transfer_outcome.subscribe(),
             timeout: config.server.graceful_shutdown_timeout,
         };
+
         let resolver = Resolver::new(storage.clone(), scheduler.clone(), process.clock.clone());
-        let _ =
-            self.receivers.set(Receivers { heartbeats, operators, resolver, raft: raft.clone() });
+        let receivers = Receivers { heartbeats, operators, resolver, raft: raft.clone() };
+        // Startup calls `connect` only once, so the cell is empty.
+        let _ = self.receivers.set(receivers);
+
         // Region reports were dropped until `receivers` was set, so request them again.
         raft.report_all();
         transfer
@@ -184,6 +189,15 @@ fn reporting(
 ) -> Reporting {
     let Context { config, meta, engine, dir, .. } = context;
     let raft = storage.raft();
+    let reporter = StoreReporter {
+        engine: Arc::clone(engine),
+        storage: storage.clone(),
+        dir: dir.clone(),
+        start_timestamp_s: meta.start_timestamp_s,
+        is_stopping: Arc::clone(is_stopping),
+        reported_traffic: Mutex::default(),
+    };
+
     Reporting {
         store: meta.clone(),
         reregister: Arc::default(),
@@ -193,17 +207,7 @@ fn reporting(
         },
         tick: config.raftstore.raft_base_tick_interval,
         store_interval: config.raftstore.pd_store_heartbeat_tick_interval,
-        store_report: {
-            let store = StoreReporter {
-                engine: Arc::clone(engine),
-                storage: storage.clone(),
-                dir: dir.clone(),
-                start_timestamp_s: meta.start_timestamp_s,
-                is_stopping: Arc::clone(is_stopping),
-                reported_traffic: Mutex::default(),
-            };
-            Box::new(move || store.report())
-        },
+        store_report: Box::new(move || reporter.report()),
         resolved_ts: {
             let storage = storage.clone();
             Box::new(move || storage.resolved_ts(&KeyRange::all()))
@@ -237,10 +241,12 @@ impl StoreReporter {
         let space = |dir| disk::space_for_data(dir, &*self.engine);
         let (capacity, available) = self.dir.as_deref().map_or((0, 0), space);
         let log_bytes = if self.dir.is_some() { self.storage.log_disk_bytes() } else { 0 };
+
         let mut reported = self.reported_traffic.lock();
         let total = self.storage.raft().views().store_traffic();
         let traffic = total.since(&std::mem::replace(&mut *reported, total));
         drop(reported);
+
         StoreReport {
             traffic,
             store_id: self.storage.ident().store_id,

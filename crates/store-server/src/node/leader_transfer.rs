@@ -52,28 +52,32 @@ impl LeaderTransfer {
         if regions == 0 || self.timeout.is_zero() {
             return;
         }
+
         tracing::info!(regions, "transferring leaders before shutdown");
         self.is_stopping.store(true, Ordering::Relaxed);
         self.heartbeats.report_store();
         raft.transfer_leaders(stopping);
-        let mut outcome = self.outcome.clone();
-        let result = tokio::time::timeout(self.timeout, outcome.wait_for(Option::is_some)).await;
-        match result.ok().and_then(Result::ok).and_then(|outcome| *outcome) {
+
+        match self.wait_for_outcome().await {
             Some(Outcome { transferred, remaining: 0 }) => {
-                tracing::info!(gone = transferred, "transferred all leaders")
+                tracing::info!(transferred, "transferred all leaders");
             }
             Some(Outcome { transferred, remaining }) => {
-                tracing::warn!(
-                    gone = transferred,
-                    stayed = remaining,
-                    "some leaders had no transfer target"
-                );
+                tracing::warn!(transferred, remaining, "some leaders had no transfer target");
             }
             None => {
-                let led = raft.views().all().iter().filter(|view| view.is_leader()).count();
+                let remaining = raft.views().all().iter().filter(|view| view.is_leader()).count();
                 let timeout = self.timeout;
-                tracing::warn!(regions, stayed = led, within = ?timeout, "leader transfer timed out");
+                tracing::warn!(regions, remaining, ?timeout, "leader transfer timed out");
             }
         }
+    }
+
+    /// Returns `None` if the timeout expires or the store stops first.
+    async fn wait_for_outcome(&self) -> Option<Outcome> {
+        let mut receiver = self.outcome.clone();
+        let finished = receiver.wait_for(Option::is_some);
+        let received = tokio::time::timeout(self.timeout, finished).await.ok()?;
+        *received.ok()?
     }
 }

@@ -26,23 +26,7 @@ pub(crate) struct StoreHealth {
 
 impl Collector for StoreHealth {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let kind = |name: &str| vec![("type", name.to_owned())];
-        let views = self.storage.raft().views().all();
-        let leaders = views.iter().filter(|view| view.is_leader()).count();
-        gauges(
-            &mut encoder,
-            "tikv_raftstore_region_count",
-            "Number of regions with a peer on this store (type=region) and with their leader on \
-             this store (type=leader)",
-            [(kind("region"), views.len() as f64), (kind("leader"), leaders as f64)],
-        )?;
-        let leaderless = views.iter().filter(|view| view.leader.is_none()).count();
-        gauges(
-            &mut encoder,
-            "tikv_raftstore_leader_missing",
-            "Number of peers on this store that do not know their region's leader",
-            [(Vec::new(), leaderless as f64)],
-        )?;
+        self.encode_regions(&mut encoder)?;
 
         // TiDB's CALIBRATE RESOURCE expects this metric without labels, not even `{}`.
         gauge(
@@ -53,11 +37,38 @@ impl Collector for StoreHealth {
             config::Machine::processors() as f64,
         )?;
 
+        self.encode_engine_and_disk(&mut encoder)?;
+        self.encode_durations(&mut encoder)
+    }
+}
+
+impl StoreHealth {
+    fn encode_regions(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let views = self.storage.raft().views().all();
+        let leaders = views.iter().filter(|view| view.is_leader()).count();
+        gauges(
+            encoder,
+            "tikv_raftstore_region_count",
+            "Number of regions with a peer on this store (type=region) and with their leader on \
+             this store (type=leader)",
+            [(type_label("region"), views.len() as f64), (type_label("leader"), leaders as f64)],
+        )?;
+
+        let leaderless = views.iter().filter(|view| view.leader.is_none()).count();
+        gauges(
+            encoder,
+            "tikv_raftstore_leader_missing",
+            "Number of peers on this store that do not know their region's leader",
+            [(Vec::new(), leaderless as f64)],
+        )
+    }
+
+    fn encode_engine_and_disk(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let engine_labels = |name: &str| vec![("db", "kv".to_owned()), ("type", name.to_owned())];
         let engine::Statistics { disk_bytes, stalls, .. } = self.engine.statistics();
         let average = stalls.total.as_micros() as f64 / stalls.count.max(1) as f64;
         gauges(
-            &mut encoder,
+            encoder,
             "tikv_engine_write_stall",
             "Average and maximum duration of engine write stalls since the store started, in \
              microseconds",
@@ -66,49 +77,59 @@ impl Collector for StoreHealth {
                 (engine_labels("write_stall_max"), stalls.longest.as_micros() as f64),
             ],
         )?;
+
         // Export this counter as a gauge. The encoder appends `_total` to counter names, and the
         // name would then differ from TiKV's.
         gauges(
-            &mut encoder,
+            encoder,
             "tikv_engine_stall_micro_seconds",
             "Total duration of engine write stalls since the store started, in microseconds",
             [(vec![("db", "kv".to_owned())], stalls.total.as_micros() as f64)],
         )?;
+
         let used = disk_bytes as f64;
         gauges(
-            &mut encoder,
+            encoder,
             "tikv_engine_size_bytes",
             "Size of the engine's files across all column families, in bytes",
             [(engine_labels("all"), used)],
         )?;
+
         let space = |dir: &PathBuf| disk::space_for_data(dir, &*self.engine);
         let (capacity, available) = self.dir.as_ref().map_or((0, 0), space);
         gauges(
-            &mut encoder,
+            encoder,
             "tikv_store_size_bytes",
             "Disk capacity, space available for data, and space used by the engine, in bytes",
             [
-                (kind("capacity"), capacity as f64),
-                (kind("available"), available as f64),
-                (kind("used"), used),
+                (type_label("capacity"), capacity as f64),
+                (type_label("available"), available as f64),
+                (type_label("used"), used),
             ],
-        )?;
+        )
+    }
+
+    fn encode_durations(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let statistics = self.storage.statistics();
         histograms(
-            &mut encoder,
+            encoder,
             "tikv_raftstore_append_log_duration_seconds",
             "Time to persist a group of Raft log entries to disk",
             Scale::Micros,
             [(Vec::new(), &statistics.sync_micros)].into_iter(),
         )?;
         histograms(
-            &mut encoder,
+            encoder,
             "tikv_raftstore_apply_log_duration_seconds",
             "Time to apply committed Raft entries, including engine write stalls",
             Scale::Micros,
             [(Vec::new(), &statistics.apply_micros)].into_iter(),
         )
     }
+}
+
+fn type_label(name: &str) -> Vec<(&'static str, String)> {
+    vec![("type", name.to_owned())]
 }
 
 /// Exports the metrics of a store's write path and engine.
@@ -141,6 +162,7 @@ impl Collector for StoreMetrics {
             storage.bytes,
         )?;
         counter(e, "tinykv_storage_syncs", "Fsyncs of the Raft log", storage.syncs)?;
+
         histograms(
             e,
             "tinykv_storage_group_commands",
@@ -155,6 +177,7 @@ impl Collector for StoreMetrics {
             Scale::Micros,
             [(Vec::new(), &storage.sync_micros)].into_iter(),
         )?;
+
         gauge(
             e,
             "tinykv_storage_waiting",
@@ -162,6 +185,7 @@ impl Collector for StoreMetrics {
             None,
             storage.waiting as f64,
         )?;
+
         encode_engine(e, &*self.engine)
     }
 }
@@ -176,6 +200,7 @@ fn encode_engine(e: &mut DescriptorEncoder<'_>, engine: &dyn Engine) -> fmt::Res
         engine.batch_bytes,
     )?;
     counter(e, "tinykv_engine_syncs", "Explicit syncs of the engine", engine.syncs)?;
+
     let disk = engine.disk_bytes as f64;
     let memory = engine.memory_bytes as f64;
     let cache = engine.cache_bytes as f64;
@@ -225,6 +250,7 @@ impl Collector for ReadMetrics {
             None,
             pool.waiting as f64,
         )?;
+
         histograms(
             e,
             "tinykv_read_pool_wait_seconds",
@@ -232,6 +258,7 @@ impl Collector for ReadMetrics {
             Scale::Micros,
             [(Vec::new(), &pool.waited)].into_iter(),
         )?;
+
         counter(
             e,
             "tinykv_read_pool_put_back",
@@ -244,6 +271,7 @@ impl Collector for ReadMetrics {
             "Reads rejected because the read pool's queue was full",
             pool.rejected,
         )?;
+
         let reserved = self.0.memory().reserved_bytes() as f64;
         gauge(
             e,

@@ -23,12 +23,14 @@ pub fn read_store(dir: &Path) -> Result<Survivor, StartError> {
         let message = format!("{} is not a store data directory", dir.display());
         return Err(StartError::new(Code::DataDirMismatch, message));
     }
+
     let expected =
         Expected { role: Role::Store { engine: None }, cluster_id: None, api_mode: None };
     let data_dir_lock: DataDir = LockedDir::lock(Arc::clone(&fs), dir)?.open(&expected)?;
     let Owner::Store { id, engine: kind } = data_dir_lock.identity().owner else {
         unreachable!("opening the directory verified that it belongs to a store")
     };
+
     let engine = engine::open(kind, &dir.join("engine"), &engine::Options::default())?;
     let options = raft_log::Options::on_disk(disk::space(dir).0);
     let (log, _writer) =

@@ -63,14 +63,19 @@ pub(super) fn grpc(
     .with_detector(detector.clone());
     let on_missing =
         if config.compat.tinykv_commit_missing { OnMissing::Succeed } else { OnMissing::Fail };
+
     let memory = reads.memory().clone();
     let response_quota = ResponseQuota::new(move |chunk| memory.charge(chunk));
-    let requests = config.memory.requests();
-    let backlog = config.memory.backlog();
-    let requests = request_quota(bytes(requests), bytes(backlog), reads.memory().clone());
+    let requests = request_quota(
+        bytes(config.memory.requests()),
+        bytes(config.memory.backlog()),
+        reads.memory().clone(),
+    );
+
     let security = process.access.security.clone();
     // The monitor reports the memory of the whole process, but `config` has this store's share.
     let process_limit = config.memory.limit.0.saturating_mul(config.node.stores as u64);
+
     StoreMux {
         monitor: StoreMonitorServer::new(MonitorService::new(kv.clone(), security, process_limit)),
         forwarding: Forwarding::new(scheduler.clone(), meta.address.clone()),
@@ -122,6 +127,7 @@ pub(super) fn status(
         Box::new(ReadMetrics(reads.clone())),
         Box::new(TransportMetrics(transport.counters())),
     ]);
+
     let probes = Probes::new(process, metrics);
     let routes = status::router(probes, Arc::clone(config), storage.clone(), Arc::clone(engine));
     HttpMux(web_guard::protect_from_browsers(routes, config, ""))

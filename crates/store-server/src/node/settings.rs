@@ -30,24 +30,29 @@ pub(super) fn store_config(config: &Config, store_id: StoreId) -> StoreConfig {
     let ticks = |interval: Duration| {
         u32::try_from(interval.as_millis().div_ceil(tick.as_millis().max(1))).unwrap_or(u32::MAX)
     };
+
     let mut settings = StoreConfig::new(store_id);
     settings.core.election_ticks =
         u32::try_from(raftstore.raft_election_timeout_ticks).unwrap_or(8);
     settings.core.heartbeat_ticks = u32::try_from(raftstore.raft_heartbeat_ticks).unwrap_or(2);
+
     settings.log_gc_ticks = ticks(raftstore.raft_log_gc_tick_interval);
     settings.log_gc_entries = raftstore.raft_log_gc_count_limit as u64;
     settings.log_gc_retain_entries = raftstore.raft_log_gc_count_limit as u64;
     settings.report_ticks = ticks(raftstore.pd_heartbeat_tick_interval);
     settings.split_check_ticks = ticks(raftstore.split_region_check_tick_interval);
+
     // The defaults of these two settings assume a tick of 100 ms.
     let default_tick = Duration::from_millis(100);
     settings.measure_ticks = ticks(default_tick * settings.measure_ticks);
     settings.scan_bytes_per_tick =
         (settings.scan_bytes_per_tick as f64 * tick.div_duration_f64(default_tick)) as u64;
+
     settings.resolve_ticks = ticks(config.resolved_ts.advance_ts_interval).into();
     settings.stale_ticks = 4 * settings.core.election_ticks;
     settings.inbox_request_bytes_max = bytes(config.memory.writes());
     settings.inbox_message_bytes_max = bytes(config.memory.messages());
+
     settings.split = SplitLimits {
         max_bytes: regions.region_max_size.0,
         split_bytes: regions.region_split_size.0,

@@ -29,9 +29,7 @@ use scheduler::DispatchedStep;
 use tokio::{sync::Notify, task::JoinSet};
 use tonic::codegen::BoxStream;
 use types::{
-    Code, RegionId, Seen, StoreId, TimeStamp,
-    limits::REGION_REPORTS_WAITING_MAX,
-    sync::{Mutex, MutexGuard},
+    Code, RegionId, Seen, StoreId, TimeStamp, limits::REGION_REPORTS_WAITING_MAX, sync::Mutex,
 };
 
 use super::{Result, SchedulerClient, SchedulerError, StoreMeta, StoreReport};
@@ -123,6 +121,7 @@ impl Heartbeats {
             reporting: Arc::new(reporting),
             queue: Arc::clone(&heartbeats.queue),
         };
+
         let process = process.clone();
         tasks.spawn(async move {
             tokio::select! {
@@ -138,12 +137,13 @@ impl Heartbeats {
     /// Queues a region report, replacing any queued report for the same region. The traffic of
     /// a replaced report from the same term is carried over.
     pub(crate) fn send(&self, mut report: RegionReport) {
-        let mut reports = self.queue.lock();
+        let mut reports = self.queue.reports.lock();
         let id = report.region.id;
         if let Some(replaced) = reports.newest.get(&id).filter(|queued| queued.term == report.term)
         {
             report.traffic.prepend(&replaced.traffic);
         }
+
         if reports.newest.len() < REGION_REPORTS_WAITING_MAX || reports.newest.contains_key(&id) {
             reports.newest.insert(id, report);
         } else {
@@ -160,13 +160,9 @@ impl Heartbeats {
 }
 
 impl ReportQueue {
-    fn lock(&self) -> MutexGuard<'_, Reports> {
-        self.reports.lock()
-    }
-
     /// Hands the queue over to a new stream and returns that stream's ID.
     fn start_stream(&self) -> u64 {
-        let mut reports = self.lock();
+        let mut reports = self.reports.lock();
         reports.stream += 1;
         // Wake the previous stream, so that it notices the replacement and ends.
         self.changed.notify_one();
@@ -174,12 +170,14 @@ impl ReportQueue {
     }
 
     fn take(&self, stream: u64) -> Dequeued {
-        let mut reports = self.lock();
+        let mut reports = self.reports.lock();
         if reports.stream != stream {
             // Pass the wakeup on, because it may have been meant for the newer stream.
             self.changed.notify_one();
             return Dequeued::Superseded;
         }
+
+        // Continue after the last region that was taken, and wrap around.
         let after = (Bound::Excluded(reports.last_taken), Bound::Unbounded);
         let mut ids = reports.newest.range(after).chain(&reports.newest).map(|(id, _)| *id);
         let next = ids.next();
@@ -190,6 +188,7 @@ impl ReportQueue {
                 Dequeued::Empty
             };
         };
+
         reports.last_taken = id;
         let report = reports.newest.remove(&id).expect("the ID was just found in the queue");
         Dequeued::Report(Box::new(report))
@@ -210,6 +209,7 @@ impl Reporter {
         let (shortest, longest) = RECONNECT_BACKOFF;
         let mut backoff = shortest;
         let mut is_first = true;
+
         loop {
             let cause = match self.open().await {
                 Ok(responses) => {
@@ -219,27 +219,38 @@ impl Reporter {
                     }
                     is_first = false;
                     backoff = shortest;
-                    let cause = tokio::select! {
-                        cause = self.handle_responses(responses) => cause,
-                        cause = self.until_leader_changes() => cause,
-                        removed = self.report_store() => removed,
-                        never = self.report_resolved() => match never {},
-                    };
-                    let remedy = cause.code.entry().remedy;
-                    tracing::warn!(error = %cause, code = %cause.code, remedy, "scheduler heartbeat stream disconnected");
-                    cause
+                    self.run_stream(responses).await
                 }
                 Err(error) => {
                     tracing::debug!(%error, code = %error.code, "failed to open scheduler heartbeat stream");
                     error
                 }
             };
+
             if cause.code == Code::StoreRemoved {
                 return cause;
             }
             tokio::time::sleep(backoff).await;
             backoff = (2 * backoff).min(longest);
         }
+    }
+
+    /// Serves an open heartbeat stream, and returns the error that ends it.
+    async fn run_stream(
+        &self,
+        responses: BoxStream<pdpb::RegionHeartbeatResponse>,
+    ) -> SchedulerError {
+        let cause = tokio::select! {
+            cause = self.handle_responses(responses) => cause,
+            cause = self.until_leader_changes() => cause,
+            removed = self.report_store() => removed,
+            never = self.report_resolved() => match never {},
+        };
+
+        let code = cause.code;
+        let remedy = code.entry().remedy;
+        tracing::warn!(error = %cause, %code, remedy, "scheduler heartbeat stream disconnected");
+        cause
     }
 
     async fn open(&self) -> Result<BoxStream<pdpb::RegionHeartbeatResponse>> {
@@ -260,13 +271,15 @@ impl Reporter {
     async fn handshake(&self) -> Result<()> {
         // Check that the scheduler is reachable before doing the expensive scan of all regions.
         self.scheduler.is_bootstrapped().await?;
+
         let reporting = Arc::clone(&self.reporting);
         let id = reporting.store.id;
-        match tokio::task::spawn_blocking(move || (reporting.seen)()).await {
-            Ok(Ok(seen)) => self.scheduler.report_seen(id, &seen).await?,
-            Ok(Err(error)) => return Err(SchedulerError::new(error.code(), error.to_string())),
-            Err(error) => return Err(SchedulerError::new(Code::Bug, error.to_string())),
-        }
+        let seen = tokio::task::spawn_blocking(move || (reporting.seen)())
+            .await
+            .map_err(|error| SchedulerError::new(Code::Bug, error.to_string()))?
+            .map_err(|error| SchedulerError::new(error.code(), error.to_string()))?;
+        self.scheduler.report_seen(id, &seen).await?;
+
         match self.scheduler.store_address(id).await {
             Err(error) if error.code != Code::InvalidRequest => Err(error),
             Ok(address) if !address.is_empty() => Ok(()),
@@ -295,6 +308,7 @@ impl Reporter {
                     return SchedulerError::new(Code::SchedulerUnreachable, message);
                 }
             };
+
             let region = response.region_id;
             match check(response.header.as_ref()) {
                 Err(error) if error.code() == Code::StoreRemoved => return error.into(),
@@ -329,17 +343,20 @@ impl Reporter {
         let interval = self.reporting.store_interval.max(Duration::from_millis(1));
         let mut ticks = tokio::time::interval(interval);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+
         loop {
             tokio::select! {
                 _ = ticks.tick() => {}
                 () = self.queue.store_changed.notified() => {}
             }
+
             let reporting = Arc::clone(&self.reporting);
             let report = tokio::task::spawn_blocking(move || (reporting.store_report)()).await;
             let reported = match report {
                 Ok(report) => self.scheduler.report_store(&report).await,
                 Err(error) => Err(SchedulerError::new(Code::Bug, error.to_string())),
             };
+
             match reported {
                 Ok(()) => {}
                 Err(error) if error.code == Code::StoreRemoved => return error,
@@ -357,6 +374,7 @@ impl Reporter {
         if reporting.resolve_interval.is_zero() {
             return std::future::pending().await;
         }
+
         // Reset `last_reported` for each stream, because a new scheduler leader starts without
         // resolved timestamps.
         let mut last_reported = TimeStamp::ZERO;
@@ -367,6 +385,7 @@ impl Reporter {
             if ts == last_reported {
                 continue;
             }
+
             match self.scheduler.report_resolved(reporting.store.id, ts).await {
                 Ok(()) => last_reported = ts,
                 Err(error) if error.code == Code::Unsupported => std::future::pending().await,
@@ -433,6 +452,7 @@ fn report_to_proto(report: &RegionReport, tick: Duration) -> pdpb::RegionHeartbe
         peer: Some(convert::peer_to_proto(peer)),
         down_seconds: downtime(*ticks).as_secs(),
     };
+
     pdpb::RegionHeartbeatRequest {
         region: Some(convert::region_to_proto(region)),
         leader: Some(convert::peer_to_proto(leader)),
@@ -540,6 +560,7 @@ mod tests {
             heartbeats.send(report(region, 5));
         }
         heartbeats.send(report(1, 6));
+
         assert_eq!(
             take(queue, stream),
             Some((1, 6)),

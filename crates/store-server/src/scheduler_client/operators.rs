@@ -11,9 +11,7 @@ use scheduler::DispatchedStep;
 use store_control::operator::{self, Action};
 use tokio::runtime::Handle;
 use types::{
-    Bytes, Code, Region, RegionEpoch, RegionId,
-    limits::SPLITS_IN_FLIGHT_MAX,
-    sync::{Mutex, MutexGuard},
+    Bytes, Code, Region, RegionEpoch, RegionId, limits::SPLITS_IN_FLIGHT_MAX, sync::Mutex,
 };
 
 use super::{Result, SchedulerClient, SchedulerError};
@@ -72,18 +70,19 @@ impl OperatorRunner {
     where
         S: Future<Output = Result<()>> + Send + 'static,
     {
-        let mut splitting = self.inner.splitting();
+        let mut splitting = self.inner.splitting.lock();
         if splitting.len() >= SPLITS_IN_FLIGHT_MAX || !splitting.insert(region) {
             return;
         }
         drop(splitting);
+
         let inner = Arc::clone(&self.inner);
         let split = split(Arc::clone(&inner));
         self.inner.runtime.spawn(async move {
             if let Err(error) = split.await {
                 tracing::debug!(region = region.0, %error, code = %error.code, "region split failed");
             }
-            inner.splitting().remove(&region);
+            inner.splitting.lock().remove(&region);
         });
     }
 }
@@ -98,10 +97,6 @@ impl Inner {
         let children = split_children(&self.scheduler, &region, keys).await?;
         (self.admin)(region.id, region.epoch, RequestKind::Split { children });
         Ok(())
-    }
-
-    fn splitting(&self) -> MutexGuard<'_, BTreeSet<RegionId>> {
-        self.splitting.lock()
     }
 }
 
@@ -118,6 +113,7 @@ pub(crate) async fn split_children(
             format!("not enough memory for {count} more regions: raise memory.limit or add stores");
         return Err(SchedulerError::new(Code::ServerIsBusy, message));
     }
+
     let ids = scheduler.ask_batch_split(region, count).await?;
     if ids.len() != keys.len() {
         let message = format!(

@@ -74,11 +74,13 @@ impl Registrar {
             state: Registration::load(&**engine, cluster.level)?,
             rng: Rng::from_entropy(),
         };
+
         let was_registered =
             registrar.state.state().is_some_and(|registration| registration.confirmed.is_some());
         let first_regions =
             if was_registered { Vec::new() } else { initial_regions(&**engine, log)? };
         registrar.begin_incarnation().await?;
+
         // Retry DNS failures, because a new machine's DNS record may appear only after the store
         // has started.
         let mut attempt = 1;
@@ -123,6 +125,7 @@ impl Registrar {
                 () = reregister.notified() => self.join(Vec::new()).await,
                 () = listen::until_draining(process.phase()) => return,
             };
+
             match result {
                 Ok(()) => {}
                 Err(error) if error.code() == Code::OutdatedData => {
@@ -155,6 +158,7 @@ impl Registrar {
                 standing: self.state.state().map(convert::registration_state_to_proto),
                 api_mode: Some(convert::api_mode_to_proto(self.api).into()),
             };
+
             match self.scheduler.join(request).await {
                 Ok(response) if response.must_forget_regions && !first_regions.is_empty() => {
                     identity::delete_regions(&*self.engine, &first_regions)?;
@@ -202,6 +206,7 @@ impl Registrar {
         if self.state.is_due(now) {
             self.begin_incarnation().await?;
         }
+
         let request = internal::StayRequest {
             cluster_id: 0,
             store_id: self.store.id.0,
@@ -214,6 +219,7 @@ impl Registrar {
                 bytes_per_second,
             }),
         };
+
         let response = self.scheduler.renew(request).await?;
         let level = FeatureLevel::from_wire(response.feature_level);
         log_level(self.state.on_renewed(level, now), level);

@@ -8,10 +8,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use tokio::sync::Notify;
-use types::{
-    Region, RegionId,
-    sync::{Mutex, MutexGuard},
-};
+use types::{Region, RegionId, sync::Mutex};
 
 /// The maximum time that a response waits for a split to be reported.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_millis(100);
@@ -33,7 +30,7 @@ impl Unreported {
     /// dropped.
     pub(crate) fn track(&self, regions: &[Region]) -> ReportGuard {
         let ids: Vec<RegionId> = regions.iter().map(|region| region.id).collect();
-        self.lock().extend(&ids);
+        self.inner.regions.lock().extend(&ids);
         ReportGuard { unreported: self.clone(), ids }
     }
 
@@ -56,12 +53,8 @@ impl Unreported {
     }
 
     fn has_any(&self, regions: &[Region]) -> bool {
-        let unreported = self.lock();
+        let unreported = self.inner.regions.lock();
         regions.iter().any(|region| unreported.contains(&region.id))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeSet<RegionId>> {
-        self.inner.regions.lock()
     }
 }
 
@@ -74,7 +67,7 @@ pub(crate) struct ReportGuard {
 
 impl Drop for ReportGuard {
     fn drop(&mut self) {
-        let mut unreported = self.unreported.lock();
+        let mut unreported = self.unreported.inner.regions.lock();
         for id in &self.ids {
             unreported.remove(id);
         }

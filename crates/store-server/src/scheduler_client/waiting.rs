@@ -93,8 +93,10 @@ impl Waiting {
                 let code = error.code();
                 tracing::warn!(waited_s = waited, %code, "waiting for the scheduler: {error}");
             }
+
             tokio::time::sleep(self.backoff).await;
             self.backoff = (2 * self.backoff).min(BACKOFF.1);
+
             // Use a new client for each attempt, because a host name may now resolve to a different
             // address.
             let scheduler = SchedulerClient::remote(&config.scheduler.endpoints, &access.security)?;
@@ -136,7 +138,7 @@ struct Reminders {
 
 impl Reminders {
     fn is_due(&mut self, waited: Duration) -> bool {
-        let is_due = self.next <= waited;
+        let is_due = waited >= self.next;
         if is_due {
             self.next = waited + waited.min(REMINDERS.1);
         }
@@ -167,6 +169,7 @@ mod tests {
             transient_with_tls(Code::SchedulerUnreachable)
                 && transient_with_tls(Code::NotBootstrapped)
         );
+
         for code in [
             Code::AddressInUse,
             Code::AddressTaken,

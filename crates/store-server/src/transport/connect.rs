@@ -96,10 +96,12 @@ impl Connection {
             self.outbox.open();
             self.outbox.wait().await;
             let disconnect = self.connect_and_send().await;
+
             self.outbox.close(&self.shared.counters);
             self.shared.counters.add(Counter::Disconnects, 1);
             self.on_disconnect(&disconnect);
             self.report_unreachable();
+
             let alive = pin!(self.outbox.wait_until_alive());
             select(alive, pin!(sleep(self.backoff.next()))).await;
             self.report_unreachable();
@@ -125,6 +127,7 @@ impl Connection {
                 format!("{}: {}", status.code(), status.message())
             }
         };
+
         if self.last_logged.as_ref() != Some(&problem) {
             let address = self.address.as_deref().unwrap_or("unknown");
             tracing::warn!(store = %self.outbox.store(), address, problem, "store disconnected or unreachable");
@@ -137,10 +140,12 @@ impl Connection {
             Ok(channel) => channel,
             Err(problem) => return Disconnect::NotConnected(problem),
         };
+
         let start = Instant::now();
         let mut client = StoreTransportClient::new(channel);
         let hello = self.shared.hello(self.outbox.store());
         let batches = Batches::new(self.outbox.clone(), self.shared.counters.clone(), hello);
+
         // The call returns only when the stream ends. Until then, periodically report peers as
         // unreachable if a full queue has dropped their messages.
         let call = pin!(client.messages(batches));

@@ -92,6 +92,7 @@ impl Shared {
             return Err(Status::invalid_argument("stream does not start with a hello"));
         };
         let StreamHello { version, cluster_id, from_store, to_store, incarnation } = hello;
+
         let problem = if !wire::VERSIONS.contains(&version) {
             let oldest = wire::VERSIONS.start();
             let newest = wire::VERSIONS.end();

@@ -21,10 +21,7 @@ use std::{
 use raft::MessageBody;
 use raftstore::{StoreMessage, message::MessageBody as StoreBody};
 use tokio::sync::Notify;
-use types::{
-    PeerId, RegionId, StoreId, limits,
-    sync::{Mutex, MutexGuard},
-};
+use types::{PeerId, RegionId, StoreId, limits, sync::Mutex};
 
 use super::{
     counters::{Counter, Counters},
@@ -121,34 +118,40 @@ impl Outbox {
         self.store
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
-
     /// Queues `messages`. Drops a message if it is invalid, its lane is full or the outbox is
     /// closed. Never blocks.
     pub(super) fn push(&self, messages: impl Iterator<Item = StoreMessage>, counters: &Counters) {
         let mut disconnected = 0;
         let mut full = 0;
         let mut invalid = 0;
-        let mut state = self.state();
+
+        let mut state = self.state.lock();
         let was_empty = state.is_empty();
         let had_no_unreachable = state.unreachable.is_empty();
+
         for message in messages {
             let weight = wire::weight(&message);
             if !can_be_sent(&message, weight) {
                 invalid += 1;
                 continue;
             }
+
             let State { control, appends, is_open, unreachable, .. } = &mut *state;
             let lane = if is_append(&message) { appends } else { control };
             if *is_open && lane.fits(weight, self.bytes_max) {
                 lane.push(QueuedMessage { message, weight });
                 continue;
             }
-            *if *is_open { &mut full } else { &mut disconnected } += 1;
+
+            if *is_open {
+                full += 1;
+            } else {
+                disconnected += 1;
+            }
             record_unreachable(unreachable, &message);
         }
+
+        // Wake the connection task only if it has new work, and after releasing the lock.
         let waker = if was_empty && !state.is_empty() { state.waker.take() } else { None };
         let should_notify = had_no_unreachable && !state.unreachable.is_empty();
         drop(state);
@@ -158,6 +161,7 @@ impl Outbox {
         if should_notify {
             self.unreachable.notify_one();
         }
+
         counters.add(Counter::DroppedFull, full);
         counters.add(Counter::DroppedDisconnected, disconnected);
         if invalid > 0 {
@@ -168,13 +172,13 @@ impl Outbox {
 
     /// Starts accepting messages.
     pub(super) fn open(&self) {
-        self.state().is_open = true;
+        self.state.lock().is_open = true;
     }
 
     /// Drops all queued messages and ends the current stream. New messages are dropped until the
     /// outbox is reopened.
     pub(super) fn close(&self, counters: &Counters) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let State { control, appends, unreachable, .. } = &mut *state;
         let mut dropped = 0;
         for lane in [control, appends] {
@@ -183,10 +187,12 @@ impl Outbox {
                 dropped += 1;
             }
         }
+
         state.is_open = false;
         state.stream += 1;
         let waker = state.waker.take();
         drop(state);
+
         if let Some(waker) = waker {
             waker.wake();
         }
@@ -196,13 +202,13 @@ impl Outbox {
     /// Returns the ID of the current stream. Only this stream may dequeue messages, until the next
     /// [`Outbox::close`].
     pub(super) fn stream(&self) -> u64 {
-        self.state().stream
+        self.state.lock().stream
     }
 
     /// Waits until a message is queued.
     pub(super) async fn wait(&self) {
         std::future::poll_fn(|cx| {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             if !state.is_empty() {
                 return Poll::Ready(());
             }
@@ -220,10 +226,11 @@ impl Outbox {
         batch: &mut Vec<StoreMessage>,
         cx: &mut Context<'_>,
     ) -> Poll<bool> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.stream != stream {
             return Poll::Ready(false);
         }
+
         let mut bytes = 0;
         state.control.fill(batch, &mut bytes);
         state.appends.fill(batch, &mut bytes);
@@ -241,7 +248,7 @@ impl Outbox {
 
     /// Returns the distinct peers whose messages were dropped since the last call.
     pub(super) fn take_unreachable(&self) -> UnreachablePeers {
-        std::mem::take(&mut self.state().unreachable)
+        std::mem::take(&mut self.state.lock().unreachable)
     }
 
     /// Signals that the remote store is alive, which ends any reconnect backoff.

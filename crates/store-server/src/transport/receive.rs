@@ -46,6 +46,7 @@ impl Receiver {
         let remote = self.record_handshake(sender, self.shared.check_hello(batch.hello.take()))?;
         let from = remote.store;
         self.shared.notify_alive(from);
+
         loop {
             remote.check().inspect_err(|status| log_rejection(sender, status))?;
             // Always log this error. Only handshake rejections are deduplicated, and this stream
@@ -167,6 +168,7 @@ impl Rpc for Receiver {
             Either::Left(((), _)) => Err(Status::unavailable("store is shutting down")),
             Either::Right((received, _)) => received,
         };
+
         let counter = match &received {
             Ok(()) => Counter::SnapshotsReceived,
             Err(_) => Counter::SnapshotsNotReceived,

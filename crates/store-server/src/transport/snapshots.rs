@@ -34,7 +34,7 @@ use raftstore::{
     StoreMessage,
     message::MessageBody as StoreBody,
     shell::Inbox,
-    snapshot::{Descriptor, Receiving, Sending},
+    snapshot::{Descriptor, Receiving, Sending, Snapshots},
 };
 use tokio::{
     runtime::Handle,
@@ -115,6 +115,7 @@ pub(super) async fn send(
     let to = message.to;
     let inbox = running.inbox.clone();
     let mut outcome = Outcome { inbox, region, to: to.id, arrived: false };
+
     let sent = tokio::select! {
         sent = send_one(&shared, &*addresses, &running, &sends, &message, &descriptor, &file) => sent,
         () = shared.stopped() => Err("store is shutting down".to_owned()),
@@ -141,12 +142,14 @@ async fn send_one(
     descriptor: &Descriptor,
     file: &Path,
 ) -> Result<(), String> {
+    // Wait in a bounded queue for a send permit.
     let waiting =
         QueueGuard::enter(&sends.waiting).ok_or("too many snapshots are queued for sending")?;
     let permit = timeout(limits::SNAPSHOT_WAIT_MAX, sends.permits.acquire());
     let permit = permit.await.map_err(|_| "timed out in the snapshot send queue")?;
     let _permit = permit.map_err(|error| error.to_string())?;
     drop(waiting);
+
     let snapshots = running.snapshots.clone();
     let path = file.to_owned();
     let opened = blocking(move || snapshots.send(&path)).await?;
@@ -156,12 +159,15 @@ async fn send_one(
         let expected = descriptor.bytes;
         return Err(format!("snapshot file has {found} bytes, expected {expected}"));
     }
+
+    // The deadline grows with the file size, and allows for the rate limit.
     let min_bytes_per_second = match shared.options.snapshot_bytes_per_second {
         Some(rate) => rate.get().div_ceil(2).min(limits::SNAPSHOT_BYTES_PER_SECOND_MIN),
         None => limits::SNAPSHOT_BYTES_PER_SECOND_MIN,
     };
     let deadline =
         limits::SNAPSHOT_STALL_MAX + Duration::from_secs(descriptor.bytes / min_bytes_per_second);
+
     let store = message.to.store_id;
     let sent = timeout(deadline, async {
         // Use a separate connection. Streams on one connection share a flow control window, so a
@@ -234,6 +240,7 @@ impl Progress {
         let sending = self.sending.clone();
         let offset = self.offset;
         let read = blocking(move || sending.read(offset, limits::SNAPSHOT_PART_BYTES)).await;
+
         let data = match read.and_then(|read| read.map_err(|error| error.to_string())) {
             Ok(data) => data,
             Err(error) => {
@@ -241,6 +248,7 @@ impl Progress {
                 return None;
             }
         };
+
         self.offset += data.len() as u64;
         self.crc32c = crc32c::crc32c_append(self.crc32c, &data);
         self.shared.counters.add(Counter::SnapshotBytesSent, data.len() as u64);
@@ -276,6 +284,8 @@ pub(super) async fn receive(
     let Some(running) = shared.running() else {
         return Err(Status::unavailable("store is starting"));
     };
+
+    // The first part carries the hello and the Raft message.
     let Some(Part::Begin(begin)) = next_part(&mut parts).await? else {
         return Err(Status::invalid_argument("snapshot stream does not start with a Begin part"));
     };
@@ -286,27 +296,31 @@ pub(super) async fn receive(
         .and_then(|message| check_stores(shared, from, &message).map(|()| message))
         .map_err(|error| reject(shared, &error))?;
     let descriptor = descriptor(&message).map_err(|error| reject(shared, &error))?;
+
     // Hold the permit until the transfer ends.
     let Ok(_permit) = permits.try_acquire() else {
         return Err(Status::resource_exhausted("too many snapshots are being received"));
     };
-    let snapshots = running.snapshots.clone();
-    let expected = descriptor.clone();
-    let mut file = PartialFile::new(
-        on_disk(move || {
-            match disk::space(snapshots.dir()) {
-                // `capacity` is 0 if the disk space is unknown. Skip the check in that case.
-                (capacity, available) if capacity > 0 && available < expected.bytes => {
-                    Err(Status::resource_exhausted("not enough disk space for the snapshot"))
-                }
-                _ => snapshots.receive(&expected).map_err(|error| failed(&error)),
-            }
-        })
-        .await?,
-    );
+    let file = PartialFile::create(running.snapshots.clone(), descriptor.clone()).await?;
+    receive_file(shared, &mut parts, file, descriptor.bytes).await?;
+
+    if running.inbox.deliver(vec![message]) == 0 {
+        let reason = "cannot deliver snapshot: the store's message queue is full";
+        return Err(Status::resource_exhausted(reason));
+    }
+    Ok(())
+}
+
+/// Writes the remaining parts to `file`, verifies its length and checksum, and makes it durable.
+async fn receive_file(
+    shared: &Shared,
+    parts: &mut Streaming<SnapshotPart>,
+    mut file: PartialFile,
+    expected_bytes: u64,
+) -> Result<(), Status> {
     let mut file_crc32c = 0;
     let end = loop {
-        match next_part(&mut parts).await? {
+        match next_part(parts).await? {
             Some(Part::Data(part)) => {
                 wire::check(&part.data, part.crc32c).map_err(|error| reject(shared, &error))?;
                 file_crc32c = crc32c::crc32c_append(file_crc32c, &part.data);
@@ -322,33 +336,27 @@ pub(super) async fn receive(
             None => return Err(Status::data_loss("snapshot stream ended without an End part")),
         }
     };
-    if end.bytes != descriptor.bytes {
+
+    if end.bytes != expected_bytes {
         return Err(Status::invalid_argument("snapshot length does not match its descriptor"));
     }
     if end.crc32c != file_crc32c {
         let mismatch = WireError::Checksum { sent: end.crc32c, computed: file_crc32c };
         return Err(reject(shared, &mismatch));
     }
-    file.finish().await?;
-    match running.inbox.deliver(vec![message]) {
-        0 => Err(Status::resource_exhausted(
-            "cannot deliver snapshot: the store's message queue is full",
-        )),
-        _ => Ok(()),
-    }
+    file.finish().await
 }
 
 /// Reads the next part of a snapshot stream. Fails if no part arrives within the stall timeout.
 async fn next_part(parts: &mut Streaming<SnapshotPart>) -> Result<Option<Part>, Status> {
-    match timeout(limits::SNAPSHOT_STALL_MAX, parts.message()).await {
-        Ok(Ok(Some(SnapshotPart { part: Some(part) }))) => Ok(Some(part)),
-        Ok(Ok(Some(SnapshotPart { part: None }))) => {
-            Err(Status::invalid_argument("unknown snapshot part type"))
-        }
-        Ok(Ok(None)) => Ok(None),
-        Ok(Err(status)) => Err(status),
-        Err(_) => Err(Status::deadline_exceeded("snapshot transfer stalled")),
+    let Ok(received) = timeout(limits::SNAPSHOT_STALL_MAX, parts.message()).await else {
+        return Err(Status::deadline_exceeded("snapshot transfer stalled"));
+    };
+    let Some(SnapshotPart { part }) = received? else { return Ok(None) };
+    if part.is_none() {
+        return Err(Status::invalid_argument("unknown snapshot part type"));
     }
+    Ok(part)
 }
 
 /// Extracts and validates the snapshot descriptor from a message. An inconsistent snapshot must be
@@ -363,6 +371,7 @@ fn descriptor(message: &StoreMessage) -> Result<Descriptor, WireError> {
     };
     let descriptor = Descriptor::decode(&snapshot.data)
         .map_err(|_| WireError::Invalid("snapshot descriptor"))?;
+
     let region = &descriptor.region;
     let matches_message = region.id == message.region_id
         && (descriptor.applied.index, descriptor.applied.term)
@@ -383,8 +392,17 @@ struct PartialFile {
 }
 
 impl PartialFile {
-    fn new(file: Receiving) -> PartialFile {
-        PartialFile { file: Some(file), pool: Handle::current() }
+    /// Creates the temporary file, if the disk has room for the snapshot.
+    async fn create(snapshots: Snapshots, descriptor: Descriptor) -> Result<PartialFile, Status> {
+        let create = move || {
+            // `capacity` is 0 if the disk space is unknown. Skip the check in that case.
+            let (capacity, available) = disk::space(snapshots.dir());
+            if capacity > 0 && available < descriptor.bytes {
+                return Err(Status::resource_exhausted("not enough disk space for the snapshot"));
+            }
+            snapshots.receive(&descriptor).map_err(|error| failed(&error))
+        };
+        Ok(PartialFile { file: Some(on_disk(create).await?), pool: Handle::current() })
     }
 
     fn take(&mut self) -> Result<Receiving, Status> {

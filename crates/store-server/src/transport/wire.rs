@@ -73,6 +73,7 @@ pub(super) fn weight(message: &StoreMessage) -> usize {
     const HIBERNATED: usize = 64;
     const RESOLVED: usize = 48;
     const REGION_ID: usize = 10;
+
     FIXED
         + match &message.body {
             StoreBody::CheckStalePeer
@@ -192,6 +193,7 @@ pub(super) fn to_wire(message: StoreMessage) -> wire::StoreMessage {
             store_message::Body::Resolved(exceptions_to_wire(ts, &except))
         }
     };
+
     wire::StoreMessage {
         region_id: region_id.0,
         from_peer: from.id.0,
@@ -213,8 +215,13 @@ fn hibernated_to_wire(hibernated: HibernateNotice) -> wire::Asleep {
 
 fn hibernated_from_wire(hibernated: wire::Asleep) -> HibernateNotice {
     let wire::Asleep { region_id, from_peer, to_peer, term, index } = hibernated;
-    let (from, to) = (PeerId(from_peer), PeerId(to_peer));
-    HibernateNotice { region_id: RegionId(region_id), from, to, term, index }
+    HibernateNotice {
+        region_id: RegionId(region_id),
+        from: PeerId(from_peer),
+        to: PeerId(to_peer),
+        term,
+        index,
+    }
 }
 
 fn point_to_wire(MergePoint { id, last }: MergePoint) -> wire::MergePoint {
@@ -284,6 +291,7 @@ fn from_wire(message: wire::StoreMessage) -> Result<StoreMessage> {
             StoreBody::Resolved { ts, except }
         }
     };
+
     Ok(StoreMessage {
         region_id: RegionId(message.region_id),
         from: peer(message.from_peer, message.from_store, message.from_role)?,
