@@ -48,6 +48,7 @@ mod known_ids;
 mod log_storage;
 mod merge_state;
 pub mod message;
+#[cfg(feature = "mutants")]
 mod mutants;
 mod peer;
 mod replicas;
@@ -70,6 +71,7 @@ pub use error::{Error, Result};
 pub use known_ids::highest_id;
 pub use merge_state::{MergeId, MergePoint, MergeState};
 pub use message::StoreMessage;
+#[cfg(feature = "mutants")]
 pub use mutants::MUTANTS;
 pub use peer::view::{Lease, PeerView};
 pub use replicas::replicas;

@@ -31,6 +31,7 @@ mod handle;
 mod inbox;
 mod jobs;
 mod log;
+#[cfg(feature = "manual-driver")]
 mod manual_driver;
 mod poll;
 mod start;
@@ -45,6 +46,7 @@ use std::task::Waker;
 pub use handle::StoreHandle;
 pub use jobs::KeyEncodingFn;
 pub use log::LogSyncs;
+#[cfg(feature = "manual-driver")]
 pub use manual_driver::ManualDriver;
 pub use start::{DiskSpaceFn, Options, Parts, StoreShell};
 pub use transport::{Inbox, Transport};
