@@ -119,6 +119,7 @@ impl World {
                 }
             }
         }
+
         self.scheduler.take_outbox();
     }
 
@@ -144,12 +145,14 @@ impl World {
                 }
             }
         };
+
         if info.region.peers.is_empty() || rng.chance(0.3) {
             let peers = (0..rng.range(1..6)).map(|_| random_peer(rng));
             let by_store: BTreeMap<_, _> = peers.map(|peer| (peer.store_id, peer)).collect();
             info.region.peers = by_store.into_values().collect();
             info.region.epoch.conf_ver += rng.range(0..3);
         }
+
         let peers = info.region.peers.clone();
         let mut sample_peers = |chance| -> Vec<Peer> {
             peers.iter().filter(|_| rng.chance(chance)).copied().collect()
@@ -157,10 +160,14 @@ impl World {
         info.leader = sample_peers(0.5).first().copied();
         info.pending_peers = sample_peers(0.1);
         info.down_peers = sample_peers(0.1).into_iter().map(|peer| (peer, 3000)).collect();
+
         info.approximate_size = [0, 1 << 20, 1 << 30, u64::MAX][rng.range(0..4) as usize];
         let mut count = || [0, 1, 1 << 20, u64::MAX][rng.range(0..4) as usize];
-        (info.bytes_read, info.queries_written) = (count(), count());
-        (info.approximate_keys, info.interval) = (count(), Duration::from_secs(count()));
+        info.bytes_read = count();
+        info.queries_written = count();
+        info.approximate_keys = count();
+        info.interval = Duration::from_secs(count());
+
         if rng.chance(0.05) {
             info.leader = Some(random_peer(rng));
         }
@@ -184,7 +191,8 @@ impl World {
 
     fn change(&mut self) -> Change {
         let mut store = || StoreId(self.rng.range(0..=STORES));
-        let (a, b) = (store(), store());
+        let a = store();
+        let b = store();
         match self.rng.range(0..9) {
             0 => Change::Add { store: a },
             1 => Change::Promote { store: a },

@@ -34,6 +34,7 @@ fn acknowledged_writes_survive_random_power_failures() {
             member = member.power_cut(&mut rng, &mut coverage);
         }
     }
+
     println!("{ROUNDS} rounds: {coverage:?}");
     assert_eq!(coverage.power_cuts, ROUNDS * CRASHES_PER_ROUND);
     assert!(
@@ -55,6 +56,7 @@ fn acknowledged_writes_survive_power_failure_at_every_operation() {
             let mut member = Member::create(700);
             member.disk.cut_power_after(operations);
             while member.run_batch(&mut rng, &mut coverage) {}
+
             // The same disk state can have many different crash outcomes.
             for crash_seed in 0..4 {
                 let mut after = member.copy().power_cut(&mut Rng::new(crash_seed), &mut coverage);
@@ -110,6 +112,18 @@ struct Observed {
 /// A callback that updates the observed state when a response is released to its client.
 type Observation = Box<dyn FnOnce(&mut Observed)>;
 
+/// Returns the log position that `response` waits for, and the callback to run at its release.
+fn on_release<T>(
+    response: Response<T>,
+    observe: impl FnOnce(T, &mut Observed) + 'static,
+) -> Option<(LogPosition, Observation)>
+where
+    T: 'static,
+{
+    let Response { value, after } = response;
+    Some((after, Box::new(move |observed| observe(value, observed))))
+}
+
 fn dir() -> &'static Path {
     Path::new("/s")
 }
@@ -119,11 +133,13 @@ impl Member {
         let disk = SimFs::new();
         disk.create_dir_all(dir()).unwrap();
         disk.sync_dir(Path::new("/")).unwrap();
+
         let scheduler = Scheduler::new(ClusterId(7), ApiMode::V1);
         let records = scheduler.snapshot();
         let position = scheduler.position();
         let storage =
             Storage::create(Arc::new(disk.clone()), dir(), &records, position, log_bytes).unwrap();
+
         let now = Now { monotonic: Duration::ZERO, wall_ms: 1_000_000 };
         Member {
             disk,
@@ -164,16 +180,19 @@ impl Member {
                 batch.push(record);
             }
         }
+
         let end = batch.end();
         if !batch.is_empty() && self.storage.append(batch).is_err() {
             return false;
         }
         self.durable = end;
+
         for (after, observe) in waiting {
             assert!(after <= self.durable);
             observe(&mut self.observed);
             coverage.acknowledged += 1;
         }
+
         if self.storage.needs_snapshot() {
             coverage.snapshots += 1;
             return self
@@ -197,20 +216,11 @@ impl Member {
     /// Runs a random request. Returns the log position that the response depends on, and a callback
     /// that records what the client observes.
     fn request(&mut self, rng: &mut Rng) -> Option<(LogPosition, Observation)> {
-        fn on_release<T>(
-            response: Response<T>,
-            observe: impl FnOnce(T, &mut Observed) + 'static,
-        ) -> Option<(LogPosition, Observation)>
-        where
-            T: 'static,
-        {
-            let Response { value, after } = response;
-            Some((after, Box::new(move |observed| observe(value, observed))))
-        }
         let now = self.now;
         let scheduler = &mut self.scheduler;
         self.write_counter += 1;
         let write_counter = self.write_counter;
+
         match rng.range(0..12) {
             0 => {
                 let response =
@@ -316,6 +326,7 @@ fn check(scheduler: &Scheduler, observed: &Observed) {
         assert!(!observed.bootstrapped, "an acknowledged bootstrap was lost");
         return;
     }
+
     for (&id, &number) in &observed.stores {
         let found = scheduler.get_store(StoreId(id)).unwrap().value.store.address;
         assert!(
@@ -327,12 +338,14 @@ fn check(scheduler: &Scheduler, observed: &Observed) {
         scheduler.get_store(StoreId(1)).is_ok(),
         "the first store should be persisted with the bootstrap"
     );
+
     let region = scheduler
         .get_region(b"k")
         .unwrap()
         .value
         .expect("the first region should be persisted with the bootstrap");
     assert!(observed.region_version <= region.region.epoch.version);
+
     assert!(observed.config <= scheduler.cluster_config().unwrap().value.max_peer_count);
     assert!(observed.safe_point <= scheduler.gc_safe_point().unwrap().value);
     if observed.key_mode.is_some() {

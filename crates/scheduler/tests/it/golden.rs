@@ -7,8 +7,8 @@
 //! you can explain.
 //!
 //! A record is printed as `@position record`. A response that must wait for the log is marked with
-//! `(after @position)`. The log is fsynced after every command, except between the commands `hold`
-//! and `sync`.
+//! `(after @position)`. The log is fsynced after every command, except between the commands
+//! `stall_disk` and `resume_disk`.
 
 use std::{error::Error, fmt::Write as _, fs, sync::Arc, time::Duration};
 
@@ -193,6 +193,8 @@ enum Command {
     Snapshot,
 }
 
+type Fallible<T> = Result<T, Box<dyn Error>>;
+
 struct World {
     scheduler: Scheduler,
     now: Now,
@@ -242,6 +244,7 @@ impl Runner for World {
         if !out.is_empty() && !out.ends_with('\n') {
             out.push('\n');
         }
+
         for record in self.scheduler.take_outbox() {
             self.log.push(record);
             writeln!(out, "  @{} {}", self.log.len(), format_record(self.log.last().unwrap()))?;
@@ -254,23 +257,70 @@ impl Runner for World {
 }
 
 impl World {
-    fn execute(&mut self, command: &Command) -> Result<String, Box<dyn Error>> {
-        let now = self.now;
-        let s = &mut self.scheduler;
-        Ok(match command {
-            Command::Cluster(api_mode) => {
-                *self = World::new(*api_mode);
-                String::new()
+    /// Runs a command, and returns its output without the records that it wrote.
+    fn execute(&mut self, command: &Command) -> Fallible<String> {
+        use Command::*;
+
+        match command {
+            Cluster(_) | Pass(_) | Clock(_) | Tick | Hold | Sync | Crash | Restart | Snapshot => {
+                Ok(self.execute_process(command))
             }
+            Tso { .. } | Id(_) => self.execute_allocation(command),
+            Bootstrap { .. } | BootstrapRegion { .. } | IsBootstrapped | CheckCluster(_) => {
+                Ok(self.execute_bootstrap(command))
+            }
+            Store { .. } | GetStore(_) | Stores(_) | StoreHeartbeat { .. } => {
+                Ok(self.execute_store(command))
+            }
+            Region { .. } | Find(_) | Prev(_) | GetRegion(_) | Regions { .. } | Operator(_) => {
+                self.execute_region(command)
+            }
+            Config { .. } | Setting { .. } | Settings | KeyMode(_) | Level(_) | EtcdPut { .. } => {
+                self.execute_metadata(command)
+            }
+            SafePoint(_) | TxnSafePoint { .. } | Collect { .. } | OwnGc(_) | SyncStore { .. } => {
+                Ok(self.execute_safe_point(command))
+            }
+            Barrier { .. } | GcState | Service { .. } => self.execute_barrier(command),
+        }
+    }
+
+    /// Runs a command that controls the scheduler's process, clock or disk.
+    fn execute_process(&mut self, command: &Command) -> String {
+        match command {
+            Command::Cluster(api_mode) => *self = World::new(*api_mode),
             Command::Pass(ms) => {
                 self.now.monotonic += Duration::from_millis(*ms);
                 self.now.wall_ms += ms;
-                String::new()
             }
-            Command::Clock(ms) => {
-                self.now.wall_ms = *ms;
-                String::new()
+            Command::Clock(ms) => self.now.wall_ms = *ms,
+            Command::Tick => self.scheduler.tick(self.now),
+            Command::Hold => self.is_disk_stalled = true,
+            Command::Sync => self.is_disk_stalled = false,
+            Command::Crash => {
+                let lost = self.log.split_off(self.durable);
+                self.restart_with(self.log.clone(), self.durable);
+                self.is_disk_stalled = false;
+                return lost
+                    .iter()
+                    .map(|record| format!("lost: {}\n", format_record(record)))
+                    .collect();
             }
+            Command::Restart => self.restart_with(self.scheduler.snapshot(), self.log.len()),
+            Command::Snapshot => {
+                let records = self.scheduler.snapshot();
+                return records.iter().map(format_record).collect::<Vec<_>>().join("\n");
+            }
+            _ => unreachable!("not a process command"),
+        }
+        String::new()
+    }
+
+    fn execute_allocation(&mut self, command: &Command) -> Fallible<String> {
+        let now = self.now;
+        let s = &mut self.scheduler;
+
+        Ok(match command {
             Command::Tso { count, times } => {
                 let count = count.unwrap_or(1);
                 for _ in 1..times.unwrap_or(1) {
@@ -279,6 +329,7 @@ impl World {
                         self.log.push(record);
                     }
                 }
+
                 let response = s.tso(now, count);
                 self.format_response(response, |last| match count {
                     1 => format_timestamp(last),
@@ -289,10 +340,6 @@ impl World {
                     ),
                 })
             }
-            Command::Tick => {
-                s.tick(now);
-                String::new()
-            }
             Command::Id(count) => {
                 let response = s.alloc_id(count.unwrap_or(0));
                 self.format_response(response, |batch| match batch.last - batch.first {
@@ -300,6 +347,14 @@ impl World {
                     _ => format!("{} to {}", batch.first, batch.last),
                 })
             }
+            _ => unreachable!("not an allocation command"),
+        })
+    }
+
+    fn execute_bootstrap(&mut self, command: &Command) -> String {
+        let s = &mut self.scheduler;
+
+        match command {
             Command::Bootstrap { store, split, api } => {
                 let peer =
                     |id| Peer { id: PeerId(id), store_id: StoreId(*store), role: PeerRole::Voter };
@@ -317,6 +372,7 @@ impl World {
                     peers: vec![peer(i + 10)],
                 };
                 let regions = (1..).zip(ranges).map(region).collect();
+
                 let response = s.bootstrap(new_store(*store), regions, api.unwrap_or_default());
                 self.format_response(response, |()| "ok".into())
             }
@@ -334,6 +390,19 @@ impl World {
                 let response = s.is_bootstrapped();
                 self.format_response(Ok(response), |is_bootstrapped| format!("{is_bootstrapped}"))
             }
+            Command::CheckCluster(id) => match s.check_cluster(ClusterId(*id)) {
+                Ok(()) => "ok".into(),
+                Err(error) => format!("refused: {error}"),
+            },
+            _ => unreachable!("not a bootstrap command"),
+        }
+    }
+
+    fn execute_store(&mut self, command: &Command) -> String {
+        let now = self.now;
+        let s = &mut self.scheduler;
+
+        match command {
             Command::Store { id, address, state, version } => {
                 let store = Store {
                     address: address.clone().unwrap_or(format!("host{id}")),
@@ -369,6 +438,14 @@ impl World {
                 let response = s.store_heartbeat(now, stats);
                 self.format_response(response, |()| "ok".into())
             }
+            _ => unreachable!("not a store command"),
+        }
+    }
+
+    fn execute_region(&mut self, command: &Command) -> Fallible<String> {
+        let s = &mut self.scheduler;
+
+        Ok(match command {
             Command::Region { id, start, end, epoch, peers, leader, pending, size } => {
                 let report = RegionInfo {
                     region: Region {
@@ -407,6 +484,19 @@ impl World {
                     all => all.iter().map(format_region_info).collect::<Vec<_>>().join("\n"),
                 })
             }
+            Command::Operator(region) => {
+                let response = s.operator(RegionId(*region));
+                self.format_response(response, |info| info.desc.to_owned())
+            }
+            _ => unreachable!("not a region command"),
+        })
+    }
+
+    fn execute_metadata(&mut self, command: &Command) -> Fallible<String> {
+        let now = self.now;
+        let s = &mut self.scheduler;
+
+        Ok(match command {
             Command::Config { max_peer_count: Some(max_peer_count) } => {
                 let response =
                     s.put_cluster_config(ClusterConfig { max_peer_count: *max_peer_count });
@@ -435,31 +525,9 @@ impl World {
                     mode.map_or("undecided".into(), |mode| format!("{mode}"))
                 })
             }
-            Command::SafePoint(Some(safe_point)) => {
-                let response = s.update_gc_safe_point(now, TimeStamp(*safe_point));
-                self.format_response(response, |safe_point| format!("{safe_point}"))
-            }
-            Command::SafePoint(None) => {
-                let response = s.gc_safe_point();
-                self.format_response(response, |safe_point| format!("{safe_point}"))
-            }
             Command::Level(level) => {
                 scheduler::testing::set_level(s, types::FeatureLevel(*level));
                 String::new()
-            }
-            Command::OwnGc(id) => {
-                let config = [("gc_management_type".into(), "keyspace_level".into())].into();
-                let response = s.create_keyspace(now, &format!("k{id}"), Some(*id), config);
-                self.format_response(response, |_| "ok".into())
-            }
-            Command::SyncStore { keyspace, at } => {
-                let known = keyspace.iter().map(|id| (*id, TimeStamp(*at))).collect();
-                let response = s.sync_safe_points(&known);
-                self.format_response(response, |all| {
-                    let own =
-                        all.keyspaces.iter().map(|(id, ts)| format!(", keyspace {id} at {ts}"));
-                    format!("cluster at {}{}", all.cluster, own.collect::<String>())
-                })
             }
             Command::EtcdPut { key, value } => {
                 let key = key.clone().into();
@@ -468,6 +536,23 @@ impl World {
                 let _ = s.etcd_txn(now, None, &etcd::Op::Put(put).into())?;
                 self.log.extend(s.take_outbox());
                 String::new()
+            }
+            _ => unreachable!("not a metadata command"),
+        })
+    }
+
+    fn execute_safe_point(&mut self, command: &Command) -> String {
+        let now = self.now;
+        let s = &mut self.scheduler;
+
+        match command {
+            Command::SafePoint(Some(safe_point)) => {
+                let response = s.update_gc_safe_point(now, TimeStamp(*safe_point));
+                self.format_response(response, |safe_point| format!("{safe_point}"))
+            }
+            Command::SafePoint(None) => {
+                let response = s.gc_safe_point();
+                self.format_response(response, |safe_point| format!("{safe_point}"))
             }
             Command::TxnSafePoint { target, keyspace } => {
                 let response = match *keyspace {
@@ -483,6 +568,29 @@ impl World {
                 };
                 self.format_response(response, |advanced| format_advance(&advanced))
             }
+            Command::OwnGc(id) => {
+                let config = [("gc_management_type".into(), "keyspace_level".into())].into();
+                let response = s.create_keyspace(now, &format!("k{id}"), Some(*id), config);
+                self.format_response(response, |_| "ok".into())
+            }
+            Command::SyncStore { keyspace, at } => {
+                let known = keyspace.iter().map(|id| (*id, TimeStamp(*at))).collect();
+                let response = s.sync_safe_points(&known);
+                self.format_response(response, |all| {
+                    let own =
+                        all.keyspaces.iter().map(|(id, ts)| format!(", keyspace {id} at {ts}"));
+                    format!("cluster at {}{}", all.cluster, own.collect::<String>())
+                })
+            }
+            _ => unreachable!("not a safe point command"),
+        }
+    }
+
+    fn execute_barrier(&mut self, command: &Command) -> Fallible<String> {
+        let now = self.now;
+        let s = &mut self.scheduler;
+
+        Ok(match command {
             Command::Barrier { name, at: 0, .. } => {
                 let response = s.remove_gc_barrier(now, name.as_bytes());
                 self.format_response(response, |removed| {
@@ -495,18 +603,7 @@ impl World {
             }
             Command::GcState => {
                 let response = s.gc_state(now);
-                self.format_response(
-                    response,
-                    |GcState { txn_safe_point, gc_safe_point, barriers, .. }| {
-                        let barriers: Vec<_> = barriers.iter().map(format_barrier).collect();
-                        let barriers = if barriers.is_empty() {
-                            "none".to_owned()
-                        } else {
-                            barriers.join(", ")
-                        };
-                        format!("txn {txn_safe_point}, GC {gc_safe_point}, barriers: {barriers}")
-                    },
-                )
+                self.format_response(response, |state| format_gc_state(&state))
             }
             Command::Service { name, ttl, safe_point } => {
                 let ttl = match ttl.as_deref() {
@@ -515,48 +612,9 @@ impl World {
                 };
                 let response =
                     s.update_service_safe_point(now, name.as_bytes(), ttl, TimeStamp(*safe_point));
-                self.format_response(response, |min| {
-                    let ttl = match min.ttl_seconds {
-                        seconds if seconds > 1 << 40 => "never".to_owned(),
-                        seconds => format!("{seconds} s"),
-                    };
-                    format!(
-                        "smallest: {} of {}, expires: {ttl}",
-                        min.safe_point,
-                        key::display(&min.service)
-                    )
-                })
+                self.format_response(response, |min| format_minimum(&min))
             }
-            Command::Operator(region) => {
-                let response = s.operator(RegionId(*region));
-                self.format_response(response, |info| info.desc.to_owned())
-            }
-            Command::CheckCluster(id) => match s.check_cluster(ClusterId(*id)) {
-                Ok(()) => "ok".into(),
-                Err(error) => format!("refused: {error}"),
-            },
-            Command::Hold => {
-                self.is_disk_stalled = true;
-                String::new()
-            }
-            Command::Sync => {
-                self.is_disk_stalled = false;
-                String::new()
-            }
-            Command::Crash => {
-                let lost = self.log.split_off(self.durable);
-                self.restart_with(self.log.clone(), self.durable);
-                self.is_disk_stalled = false;
-                lost.iter().map(|record| format!("lost: {}\n", format_record(record))).collect()
-            }
-            Command::Restart => {
-                self.restart_with(self.scheduler.snapshot(), self.log.len());
-                String::new()
-            }
-            Command::Snapshot => {
-                let records = s.snapshot();
-                records.iter().map(format_record).collect::<Vec<_>>().join("\n")
-            }
+            _ => unreachable!("not a barrier command"),
         })
     }
 }
@@ -594,6 +652,20 @@ fn new_store(id: u64) -> Store {
     Store { id: StoreId(id), address: format!("host{id}"), ..Store::default() }
 }
 
+fn format_gc_state(GcState { txn_safe_point, gc_safe_point, barriers, .. }: &GcState) -> String {
+    let barriers: Vec<_> = barriers.iter().map(format_barrier).collect();
+    let barriers = if barriers.is_empty() { "none".to_owned() } else { barriers.join(", ") };
+    format!("txn {txn_safe_point}, GC {gc_safe_point}, barriers: {barriers}")
+}
+
+fn format_minimum(min: &ServiceSafePoint) -> String {
+    let ttl = match min.ttl_seconds {
+        seconds if seconds > 1 << 40 => "never".to_owned(),
+        seconds => format!("{seconds} s"),
+    };
+    format!("smallest: {} of {}, expires: {ttl}", min.safe_point, key::display(&min.service))
+}
+
 fn format_barrier(barrier: &ServiceSafePoint) -> String {
     let ServiceSafePoint { service, safe_point, ttl_seconds } = barrier;
     format!("{} at {safe_point} for {ttl_seconds} s", key::display(service))
@@ -624,6 +696,7 @@ fn format_store_info(info: &StoreInfo) -> String {
         write!(out, ", available {} at {}", stats.available, info.last_heartbeat.unwrap().wall_ms)
             .unwrap();
     }
+
     let counts = info.regions;
     if counts != scheduler::StoreRegions::default() {
         write!(
@@ -728,6 +801,7 @@ fn golden_scripts() {
     let dirs = fs::read_dir("tests/golden").unwrap().map(|dir| dir.unwrap().path());
     let mut scripts = 0;
     let with_own_runner = ["etcd", "group", "placement"];
+
     for dir in dirs.filter(|dir| !with_own_runner.iter().any(|name| dir.ends_with(name))) {
         for script in fs::read_dir(dir).unwrap() {
             let path = script.unwrap().path();
@@ -742,5 +816,6 @@ fn golden_scripts() {
             scripts += 1;
         }
     }
+
     assert!(scripts >= 25, "only {scripts} scripts were found");
 }

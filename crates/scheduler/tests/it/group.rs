@@ -7,8 +7,8 @@
 //! you can explain.
 //!
 //! Members are numbered from 1. After each command, the runner delivers messages and performs disk
-//! writes until the group is idle. A script can block messages with `cut` and disk writes with
-//! `hold`. A delayed response is printed under the command that releases it.
+//! writes until the group is idle. A script can block messages with `partition` and disk writes
+//! with `stall_disk`. A delayed response is printed under the command that releases it.
 
 mod machine;
 
@@ -105,16 +105,19 @@ impl World {
             printed_roles: BTreeMap::new(),
             out: String::new(),
         };
+
         let mut first = Machine::new(0);
         first.create_cluster(Member { id: 1, name: "first".into(), address: "host-1:2379".into() });
         first.start(world.time, &mut world.rng);
         world.machines.push(first);
         world.ids.push(1);
         world.run_until_idle();
+
         while world.machines.len() < members {
             world.add(0);
         }
         world.advance_time(500, None);
+
         world.out.clear();
         world.printed_roles.clear();
         world.print_roles();
@@ -143,6 +146,7 @@ impl World {
                     let mut machine = Machine::new(number as u64);
                     machine.join(member);
                     machine.start(self.time, &mut self.rng);
+
                     if self.machines.len() < number {
                         self.ids.push(id);
                         self.machines.push(machine);
@@ -187,9 +191,11 @@ impl World {
             if messages.is_empty() && !has_written {
                 break;
             }
+
             for message in messages {
                 let index_of = |id| self.ids.iter().position(|&member| member == id);
-                let (from, to) = (index_of(message.from), index_of(message.to));
+                let from = index_of(message.from);
+                let to = index_of(message.to);
                 let (Some(from), Some(to)) = (from, to) else { continue };
                 let now = self.machines[to].now(self.time);
                 let is_partitioned =
@@ -199,6 +205,7 @@ impl World {
                 }
             }
         }
+
         self.release_responses();
         self.print_roles();
     }
@@ -220,6 +227,7 @@ impl World {
         let now = self.machines[machine].now(self.time);
         let is_disk_stalled = self.stalled_disks.contains(&machine);
         let Some(process) = &mut self.machines[machine].process else { return false };
+
         if process.task.is_none() && process.core.needs_reload() {
             self.waiting.retain(|(via, ..)| *via != machine);
             writeln!(self.out, "{} was deposed, and begins again from its disk", machine + 1)
@@ -228,6 +236,7 @@ impl World {
             self.machines[machine].process = Some(process.reload(now));
             return true;
         }
+
         if process.task.is_none() {
             process.task = process.core.next_task(now).unwrap();
         }
@@ -236,6 +245,7 @@ impl World {
         if process.storage.needs_snapshot() {
             process.core.request_compaction();
         }
+
         if !process.core.needs_reload() {
             self.step_core(machine, |core| core.task_done(result, now));
         }
@@ -286,6 +296,7 @@ impl World {
         let machine = number - 1;
         let now = self.machines[machine].now(self.time);
         let Some(core) = self.core(machine) else { return };
+
         let rejection = match core.handle_request(now, call) {
             Ok((response, after)) if core.may_respond(after, now.monotonic) => {
                 let response = match response {
@@ -298,6 +309,7 @@ impl World {
             Ok(_) => core.not_leader(),
             Err(error) => error,
         };
+
         writeln!(self.out, "{number}: refused: {rejection}").unwrap();
         self.run_until_idle();
     }

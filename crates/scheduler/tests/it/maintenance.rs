@@ -73,10 +73,12 @@ impl Cluster {
             let _ = scheduler.put_store(store(id)).unwrap();
         }
         let _ = scheduler.alloc_id(100_000).unwrap();
+
         testing::set_level(&mut scheduler, FeatureLevel::REGION_MERGE);
         let split_merge_interval = Duration::from_secs(1);
         scheduler
             .set_schedule_config(ScheduleConfig { split_merge_interval, ..Default::default() });
+
         let key =
             |n: u64| if n.is_multiple_of(count) { Vec::new() } else { n.to_be_bytes().to_vec() };
         let region = |n: u64| {
@@ -100,6 +102,7 @@ impl Cluster {
                 },
             )
         };
+
         let regions = (1..=count).map(region).collect();
         let (rates, in_flight) = Default::default();
         Cluster { scheduler, regions, rates, in_flight, now: Duration::ZERO, rng: Rng::new(seed) }
@@ -109,6 +112,7 @@ impl Cluster {
     fn run(&mut self, seconds: u64) -> Vec<(Duration, DispatchedStep)> {
         let end = self.now + Duration::from_secs(seconds);
         let mut executed = Vec::new();
+
         while self.now < end {
             let now = Now { monotonic: self.now, wall_ms: 1_000_000 + self.now.as_millis() as u64 };
             if self.now.as_millis().is_multiple_of(10_000) {
@@ -120,6 +124,7 @@ impl Cluster {
                     self.report(id, 10);
                 }
             }
+
             self.scheduler.tick(now);
             let steps = self.scheduler.take_dispatched_steps().value;
             self.in_flight.extend(steps.into_iter().map(|step| (self.now + STEP_DELAY, step)));
@@ -127,6 +132,7 @@ impl Cluster {
                 self.execute(&step);
                 executed.push((at, step));
             }
+
             self.now += TICK;
         }
         executed

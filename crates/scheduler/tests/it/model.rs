@@ -25,6 +25,7 @@ fn random_requests_match_the_model() {
             pair.request(&mut errors);
         }
     }
+
     println!("{errors:?}");
     for kind in [
         "NotBootstrapped",
@@ -66,7 +67,7 @@ struct Model {
     timestamp: TimeStamp,
 }
 
-const REJECTED: &str = "refused";
+const REJECTED: &str = "rejected";
 
 fn name(error: &Error) -> &'static str {
     match error {
@@ -104,6 +105,7 @@ impl Pair {
             monotonic: self.now.monotonic + Duration::from_millis(elapsed_ms),
             wall_ms: self.now.wall_ms + elapsed_ms,
         };
+
         let (actual, expected) = match self.rng.range(0..16) {
             0 => self.bootstrap(),
             1..=3 => self.put_store(),
@@ -116,6 +118,7 @@ impl Pair {
             14 => self.allocate_ids_and_timestamps(),
             _ => self.restart(),
         };
+
         let text = |result: Result<String, &'static str>| {
             result.unwrap_or_else(|kind| format!("{REJECTED}: {kind}"))
         };
@@ -123,6 +126,7 @@ impl Pair {
             *errors.entry(*kind).or_default() += 1;
         }
         assert_eq!(text(actual), text(expected));
+
         let records = self.scheduler.take_outbox();
         self.stored.extend(records);
         self.compare();
@@ -137,17 +141,18 @@ impl Pair {
             peers: vec![peer(100, store.id.0)],
         }];
         let actual = self.scheduler.bootstrap(store.clone(), regions.clone(), ApiMode::V1);
-        let expected = match () {
-            () if self.model.bootstrapped => Err("AlreadyBootstrapped"),
-            () if store.id.0 == 0 => Err("Invalid"),
-            () => {
-                self.model.bootstrapped = true;
-                self.model.stores.push(store);
-                let region = regions[0].clone();
-                let leader = Some(regions[0].peers[0]);
-                self.model.regions.push(RegionInfo { region, leader, ..RegionInfo::default() });
-                Ok(String::new())
-            }
+
+        let expected = if self.model.bootstrapped {
+            Err("AlreadyBootstrapped")
+        } else if store.id.0 == 0 {
+            Err("Invalid")
+        } else {
+            self.model.bootstrapped = true;
+            self.model.stores.push(store);
+            let region = regions[0].clone();
+            let leader = Some(regions[0].peers[0]);
+            self.model.regions.push(RegionInfo { region, leader, ..RegionInfo::default() });
+            Ok(String::new())
         };
         (format_result(actual), expected)
     }
@@ -166,6 +171,7 @@ impl Pair {
     fn put_store(&mut self) -> Outcome {
         let store = self.random_store();
         let actual = self.scheduler.put_store(store.clone());
+
         let stores = &mut self.model.stores;
         let known = stores.iter().position(|known| known.id == store.id);
         let taken = stores.iter().any(|other| {
@@ -173,6 +179,7 @@ impl Pair {
                 && other.address == store.address
                 && other.state != StoreState::Tombstone
         });
+
         let expected = match known {
             _ if !self.model.bootstrapped => Err("NotBootstrapped"),
             _ if store.id.0 == 0 => Err("Invalid"),
@@ -229,6 +236,7 @@ impl Pair {
             Some(known) if rng.chance(0.8) => known,
             _ => RegionInfo::default(),
         };
+
         if rng.chance(0.5) {
             let mut bounds = [rng.range(0..10), rng.range(0..10)].map(|n| vec![b'a' + n as u8]);
             if rng.chance(0.95) {
@@ -237,6 +245,7 @@ impl Pair {
             let [start, end] = bounds;
             report.region.range = KeyRange::new(start, if rng.chance(0.2) { vec![] } else { end });
         }
+
         if rng.chance(0.6) || report.region.id.0 == 0 {
             report.region.id = RegionId(rng.range(0..20).min(9));
             let mut number = || rng.range(0..6);
@@ -244,6 +253,7 @@ impl Pair {
         } else if rng.chance(0.7) {
             report.region.epoch.version += 1;
         }
+
         report.region.peers = (0..rng.range(0..20).min(3)).map(|n| peer(10 + n, 1 + n)).collect();
         report.leader = rng.chance(0.8).then(|| peer(10, rng.range(1..5)));
         report.approximate_size = rng.range(0..1000);
@@ -312,6 +322,7 @@ impl Pair {
             self.model.id < batch.first && batch.last - batch.first + 1 == u64::from(count.max(1))
         );
         self.model.id = batch.last;
+
         let count = self.rng.range(1..1000) as u32;
         let last = self.scheduler.tso(self.now, count).unwrap().value;
         assert!(self.model.timestamp < TimeStamp(last.0 - u64::from(count) + 1));
@@ -331,6 +342,7 @@ impl Pair {
         if self.rng.chance(0.5) {
             self.stored = self.scheduler.snapshot();
         }
+
         // Heartbeat statistics are lost on restart. Only the region metadata and leader are
         // persisted.
         for info in &mut self.model.regions {
@@ -338,6 +350,7 @@ impl Pair {
             let leader = info.leader;
             *info = RegionInfo { region, leader, ..RegionInfo::default() };
         }
+
         // A restart skips the rest of the TSO window.
         let last = self.scheduler.tso(self.now, 1).unwrap().value;
         assert!(self.model.timestamp < last);
@@ -354,6 +367,7 @@ impl Pair {
             assert!(matches!(scheduler.get_region(b""), Err(Error::NotBootstrapped)));
             return;
         }
+
         assert_eq!(scheduler.cluster_config().unwrap().value.max_peer_count, model.config);
         assert_eq!(scheduler.key_mode().unwrap().value, model.key_mode);
         assert_eq!(scheduler.gc_safe_point().unwrap().value.0, model.gc);
@@ -377,9 +391,11 @@ impl Pair {
             model.regions.iter().find(|info| !start.is_empty() && info.region.range.end == start)
         });
         assert_eq!(scheduler.get_prev_region(&key).unwrap().value.as_deref(), previous);
+
         let id = RegionId(self.rng.range(0..10));
         let with_id = model.regions.iter().find(|info| info.region.id == id);
         assert_eq!(scheduler.get_region_by_id(id).unwrap().value.as_deref(), with_id);
+
         let end = vec![b'a' + self.rng.range(0..12) as u8];
         let range = KeyRange::new(key, end);
         let limit = self.rng.range(0..4) as usize;
@@ -418,6 +434,7 @@ impl Model {
         if let Some(leader) = &report.leader {
             self.check_reporting_store(leader.store_id.0)?;
         }
+
         let overlaps = |other: &RegionInfo| !other.region.range.intersect(range).is_empty();
         for known in &self.regions {
             let known_epoch = known.region.epoch;
@@ -434,6 +451,7 @@ impl Model {
                 return Err("StaleRegion");
             }
         }
+
         self.regions.retain(|known| known.region.id != *id && !overlaps(known));
         self.regions.push(report);
         self.regions.sort_by(|a, b| a.region.range.start.cmp(&b.region.range.start));
@@ -460,6 +478,7 @@ impl Model {
         if service.is_empty() || service == b"gc_worker" && ttl != i64::MAX {
             return Err("Invalid");
         }
+
         self.services.retain(|(_, _, expires_at)| seconds <= *expires_at);
         for (service, safe_point, _) in &mut self.services {
             // The txn safe point is never below the GC safe point.
@@ -467,6 +486,7 @@ impl Model {
                 *safe_point = self.gc.max(*safe_point);
             }
         }
+
         let smallest = |services: &[(Vec<u8>, u64, u64)]| {
             services
                 .iter()
@@ -474,6 +494,7 @@ impl Model {
                 .cloned()
                 .unwrap()
         };
+
         if ttl <= 0 {
             self.services.retain(|(known, ..)| known != service);
         } else if service == b"gc_worker" {
@@ -486,6 +507,7 @@ impl Model {
             let expires_at = (seconds as i64).saturating_add(ttl) as u64;
             self.services.push((service.to_vec(), safe_point, expires_at));
         }
+
         let (service, safe_point, expires_at) = smallest(&self.services);
         let response = scheduler::ServiceSafePoint {
             service: service.into(),

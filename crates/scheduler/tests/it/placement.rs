@@ -23,6 +23,7 @@ use goldenscript::{Context, Runner};
 use scheduler::{
     Change, ChangeStyle, ClusterConfig, Direction, Instruction, Label, LabelRule, LabelTtl,
     PlacementRule, RegionInfo, RuleBundle, RuleGroup, SplitThresholds, Store, StoreFilter,
+    StoreRegions,
     testing::{self, Decision},
 };
 use types::{FeatureLevel, KeyRange, Region, RegionEpoch, RegionId, StoreId};
@@ -258,156 +259,173 @@ impl Runner for Harness {
 }
 
 impl Harness {
+    /// Runs a command, and returns its output.
     fn execute(&mut self, command: &Command) -> Fallible<String> {
+        use Command::*;
+
+        match command {
+            Store { .. } => self.define_store(command),
+            Region { .. } => self.define_region(command),
+            Set { .. } => self.change_settings(command),
+            Level(_) | Label { .. } | Rule { .. } | SetMerge { .. } => self.execute_policy(command),
+            Stores(_) | HangUp(_) | RemoveStore(_) | RestoreStore(_) | Forget => {
+                self.execute_store(command)
+            }
+            Size { .. }
+            | Traffic { .. }
+            | Report(_)
+            | Mute(_)
+            | CaughtUp(_)
+            | Decline(_)
+            | Do(_)
+            | DoAll => self.execute_leader(command),
+            Admin { .. } | Merge(..) | Scatter { .. } => self.execute_admin(command),
+            AskSplit { .. } | ReportSplit { .. } => self.execute_split(command),
+            Pass(_) | Run(_) | Restart | Check(_) | Balance(_) => self.execute_scheduling(command),
+            Hot | Filters | Operator(_) | Operators | Obstacle(_) | ListStores | ListRegions
+            | OldestVersion => self.execute_query(command),
+        }
+    }
+
+    fn define_store(&mut self, command: &Command) -> Fallible<String> {
+        let Command::Store {
+            id,
+            weight,
+            leaders,
+            silent,
+            busy,
+            capacity,
+            available,
+            sending,
+            receiving,
+            regions,
+            address,
+            version,
+            labels,
+        } = command
+        else {
+            unreachable!("not the `store` command")
+        };
+
+        let has_metadata = address.is_some() || version.is_some() || labels.is_some();
+        if has_metadata || !self.stores.contains_key(id) {
+            let store = self.store(*id);
+            let address = address.clone().unwrap_or(store.address);
+            let version = version.clone().unwrap_or_default();
+            let pairs = labels.iter().flat_map(|text| text.split(','));
+            let pairs = pairs.filter_map(|pair| pair.split_once('='));
+            let labels = pairs.map(|(key, value)| (key.into(), value.into())).collect();
+            let store = Store { address, version, labels, ..store };
+            if let Err(error) = self.scheduler.put_store(store) {
+                return Ok(format!("refused: {error}"));
+            }
+        }
+
+        let sim_store = self.stores.entry(*id).or_default();
+        sim_store.is_disconnected = silent.unwrap_or(sim_store.is_disconnected);
+        let stats = &mut sim_store.stats;
+        stats.store_id = StoreId(*id);
+        stats.is_busy = busy.unwrap_or(stats.is_busy);
+        stats.capacity = capacity.unwrap_or(stats.capacity);
+        stats.available = available.unwrap_or(stats.available);
+        stats.sending_snapshots = sending.unwrap_or(stats.sending_snapshots);
+        stats.receiving_snapshots = receiving.unwrap_or(stats.receiving_snapshots);
+        stats.region_count = regions.unwrap_or(stats.region_count);
+
+        if weight.is_some() || leaders.is_some() {
+            let load_override = self.load_overrides.entry(StoreId(*id)).or_default();
+            load_override.weight = weight.map_or(load_override.weight, |weight| weight << 20);
+            load_override.leaders = leaders.unwrap_or(load_override.leaders);
+        }
+
+        self.store_heartbeat(*id);
+        Ok(String::new())
+    }
+
+    fn define_region(&mut self, command: &Command) -> Fallible<String> {
+        let Command::Region { id, peers, keys, size, pending, down, epoch, term } = command else {
+            unreachable!("not the `region` command")
+        };
+
+        let (peers, leader) = parse_peers(*id, peers)?;
+        let peer_on = |store: &str| -> Fallible<_> {
+            let store = StoreId(store.parse()?);
+            Ok(*peers.iter().find(|peer| peer.store_id == store).ok_or("no such peer")?)
+        };
+        let pending = pending.split_whitespace().map(peer_on).collect::<Fallible<_>>()?;
+        let down_peer = |text: &str| -> Fallible<_> {
+            let (store, seconds) =
+                text.split_once(':').ok_or("invalid down peer: expected STORE:SECONDS")?;
+            Ok((peer_on(store)?, seconds.parse()?))
+        };
+        let down = down.split_whitespace().map(down_peer).collect::<Fallible<_>>()?;
+
+        let epoch = epoch.as_deref().map_or(Ok(RegionEpoch::FIRST), parse_epoch)?;
+        let info = RegionInfo {
+            region: Region {
+                id: RegionId(*id),
+                range: parse_range(keys),
+                epoch,
+                peers: peers.clone(),
+            },
+            leader,
+            term: *term,
+            pending_peers: pending,
+            down_peers: down,
+            approximate_size: size.unwrap_or(1) << 20,
+            ..RegionInfo::default()
+        };
+        Ok(self.report(info))
+    }
+
+    fn change_settings(&mut self, command: &Command) -> Fallible<String> {
+        let Command::Set {
+            max,
+            style,
+            tolerance,
+            add_limit,
+            remove_limit,
+            replica_limit,
+            region_limit,
+            leader_limit,
+            labels,
+            isolation,
+        } = command
+        else {
+            unreachable!("not the `set` command")
+        };
+
+        if let Some(max_peer_count) = *max {
+            let _ = self.scheduler.put_cluster_config(ClusterConfig { max_peer_count })?;
+        }
+
+        let mut config = self.scheduler.schedule_config().clone();
+        config.change_style = match style.as_deref() {
+            None => config.change_style,
+            Some("joint") => ChangeStyle::Joint,
+            Some("one-by-one") => ChangeStyle::OneByOne,
+            Some("direct") => ChangeStyle::Direct,
+            Some(other) => return Err(format!("unknown change style: {other}").into()),
+        };
+        config.leader_tolerance = tolerance.unwrap_or(config.leader_tolerance);
+        config.store_add_limit = add_limit.unwrap_or(config.store_add_limit);
+        config.store_remove_limit = remove_limit.unwrap_or(config.store_remove_limit);
+        config.replica_schedule_limit = replica_limit.unwrap_or(config.replica_schedule_limit);
+        config.region_schedule_limit = region_limit.unwrap_or(config.region_schedule_limit);
+        config.leader_schedule_limit = leader_limit.unwrap_or(config.leader_schedule_limit);
+        if let Some(labels) = labels {
+            config.location_labels = labels.split(',').map(str::to_owned).collect();
+        }
+        config.isolation_level = isolation.clone().or(config.isolation_level);
+
+        self.scheduler.set_schedule_config(config);
+        Ok(String::new())
+    }
+
+    /// Runs a command that changes the feature level, a rule or the merge settings.
+    fn execute_policy(&mut self, command: &Command) -> Fallible<String> {
         let mut out = String::new();
         match command {
-            Command::Stores(range) => {
-                let (first, last) = range.split_once('-').unwrap_or((range, range));
-                for id in first.parse::<u64>()?..=last.parse()? {
-                    self.put_store(id)?;
-                }
-            }
-            Command::Store {
-                id,
-                weight,
-                leaders,
-                silent,
-                busy,
-                capacity,
-                available,
-                sending,
-                receiving,
-                regions,
-                address,
-                version,
-                labels,
-            } => {
-                let has_metadata = address.is_some() || version.is_some() || labels.is_some();
-                if has_metadata || !self.stores.contains_key(id) {
-                    let store = self.store(*id);
-                    let address = address.clone().unwrap_or(store.address);
-                    let version = version.clone().unwrap_or_default();
-                    let pairs = labels.iter().flat_map(|text| text.split(','));
-                    let pairs = pairs.filter_map(|pair| pair.split_once('='));
-                    let labels = pairs.map(|(key, value)| (key.into(), value.into())).collect();
-                    let store = Store { address, version, labels, ..store };
-                    if let Err(error) = self.scheduler.put_store(store) {
-                        return Ok(format!("refused: {error}"));
-                    }
-                }
-                let sim_store = self.stores.entry(*id).or_default();
-                sim_store.is_disconnected = silent.unwrap_or(sim_store.is_disconnected);
-                let stats = &mut sim_store.stats;
-                stats.store_id = StoreId(*id);
-                stats.is_busy = busy.unwrap_or(stats.is_busy);
-                stats.capacity = capacity.unwrap_or(stats.capacity);
-                stats.available = available.unwrap_or(stats.available);
-                stats.sending_snapshots = sending.unwrap_or(stats.sending_snapshots);
-                stats.receiving_snapshots = receiving.unwrap_or(stats.receiving_snapshots);
-                stats.region_count = regions.unwrap_or(stats.region_count);
-                if weight.is_some() || leaders.is_some() {
-                    let load_override = self.load_overrides.entry(StoreId(*id)).or_default();
-                    load_override.weight =
-                        weight.map_or(load_override.weight, |weight| weight << 20);
-                    load_override.leaders = leaders.unwrap_or(load_override.leaders);
-                }
-                self.store_heartbeat(*id);
-            }
-            Command::Region { id, peers, keys, size, pending, down, epoch, term } => {
-                let (peers, leader) = parse_peers(*id, peers)?;
-                let peer_on = |store: &str| -> Fallible<_> {
-                    let store = StoreId(store.parse()?);
-                    Ok(*peers.iter().find(|peer| peer.store_id == store).ok_or("no such peer")?)
-                };
-                let pending = pending.split_whitespace().map(peer_on).collect::<Fallible<_>>()?;
-                let down_peer = |text: &str| -> Fallible<_> {
-                    let (store, seconds) =
-                        text.split_once(':').ok_or("invalid down peer: expected STORE:SECONDS")?;
-                    Ok((peer_on(store)?, seconds.parse()?))
-                };
-                let down = down.split_whitespace().map(down_peer).collect::<Fallible<_>>()?;
-                let epoch = epoch.as_deref().map_or(Ok(RegionEpoch::FIRST), parse_epoch)?;
-                let info = RegionInfo {
-                    region: Region {
-                        id: RegionId(*id),
-                        range: parse_range(keys),
-                        epoch,
-                        peers: peers.clone(),
-                    },
-                    leader,
-                    term: *term,
-                    pending_peers: pending,
-                    down_peers: down,
-                    approximate_size: size.unwrap_or(1) << 20,
-                    ..RegionInfo::default()
-                };
-                out = self.report(info);
-            }
-            Command::Set {
-                max,
-                style,
-                tolerance,
-                add_limit,
-                remove_limit,
-                replica_limit,
-                region_limit,
-                leader_limit,
-                labels,
-                isolation,
-            } => {
-                if let Some(max_peer_count) = *max {
-                    let _ = self.scheduler.put_cluster_config(ClusterConfig { max_peer_count })?;
-                }
-                let mut config = self.scheduler.schedule_config().clone();
-                config.change_style = match style.as_deref() {
-                    None => config.change_style,
-                    Some("joint") => ChangeStyle::Joint,
-                    Some("one-by-one") => ChangeStyle::OneByOne,
-                    Some("direct") => ChangeStyle::Direct,
-                    Some(other) => return Err(format!("unknown change style: {other}").into()),
-                };
-                config.leader_tolerance = tolerance.unwrap_or(config.leader_tolerance);
-                config.store_add_limit = add_limit.unwrap_or(config.store_add_limit);
-                config.store_remove_limit = remove_limit.unwrap_or(config.store_remove_limit);
-                config.replica_schedule_limit =
-                    replica_limit.unwrap_or(config.replica_schedule_limit);
-                config.region_schedule_limit = region_limit.unwrap_or(config.region_schedule_limit);
-                config.leader_schedule_limit = leader_limit.unwrap_or(config.leader_schedule_limit);
-                if let Some(labels) = labels {
-                    config.location_labels = labels.split(',').map(str::to_owned).collect();
-                }
-                config.isolation_level = isolation.clone().or(config.isolation_level);
-                self.scheduler.set_schedule_config(config);
-            }
-            Command::Size { id, bytes, keys } => {
-                let info = self.regions[id].clone();
-                out = self.report(RegionInfo {
-                    approximate_size: *bytes,
-                    approximate_keys: *keys,
-                    ..info
-                });
-            }
-            Command::Traffic { id, reads, writes } => {
-                out = self.report(RegionInfo {
-                    queries_read: 10 * reads,
-                    queries_written: 10 * writes,
-                    interval: Duration::from_secs(10),
-                    ..self.regions[id].clone()
-                });
-            }
-            Command::Hot => {
-                for direction in Direction::ALL {
-                    for hot in self.scheduler.hot_regions(direction) {
-                        let id = hot.info.region.id;
-                        let rate = hot.rate.queries;
-                        writeln!(
-                            out,
-                            "region {id}: {direction:?} {rate:.0}/s, degree {}",
-                            hot.degree
-                        )?;
-                    }
-                }
-            }
             Command::Level(level) => testing::set_level(&mut self.scheduler, FeatureLevel(*level)),
             Command::Label { id, key, value, keys, index, ttl } => {
                 let (start, end) =
@@ -416,6 +434,7 @@ impl Harness {
                 let ttl = ttl.map(|seconds| LabelTtl { start: 0, seconds });
                 let labels = vec![Label { key: key.clone(), value: value.clone(), ttl }];
                 let rule = LabelRule { id: id.clone(), index: *index, labels, ranges };
+
                 let now = self.clock();
                 if let Err(error) = self.scheduler.patch_label_rules(now, vec![rule], [].into()) {
                     writeln!(out, "refused: {error}")?;
@@ -428,6 +447,7 @@ impl Harness {
                     PlacementRule { id: "r".into(), range, count: *count, ..Default::default() };
                 let group = RuleGroup { index: 1, overrides: true };
                 let bundles = [(id.clone(), RuleBundle { group, rules: [rule].into() })];
+
                 if let Err(error) = self.scheduler.put_rule_bundles(bundles.into()) {
                     writeln!(out, "refused: {error}")?;
                 }
@@ -446,11 +466,75 @@ impl Harness {
                 }
                 self.scheduler.set_schedule_config(config);
             }
-            Command::Merge(source, target) => {
-                let change = Change::Merge { target: RegionId(*target) };
-                let result = format_result(self.scheduler.add_operator(RegionId(*source), change));
-                out = format!("{result}\n{}", self.take_steps());
+            _ => unreachable!("not a policy command"),
+        }
+        Ok(out)
+    }
+
+    /// Runs a command that changes the state of stores.
+    fn execute_store(&mut self, command: &Command) -> Fallible<String> {
+        let mut out = String::new();
+        match command {
+            Command::Stores(range) => {
+                let (first, last) = range.split_once('-').unwrap_or((range, range));
+                for id in first.parse::<u64>()?..=last.parse()? {
+                    self.put_store(id)?;
+                }
             }
+            Command::HangUp(id) => self.scheduler.store_stream_closed(StoreId(*id)),
+            Command::RemoveStore(id) => {
+                out = format_result(self.scheduler.remove_store(StoreId(*id)))
+            }
+            Command::RestoreStore(id) => {
+                out = format_result(self.scheduler.restore_store(StoreId(*id)))
+            }
+            Command::Forget => {
+                let purged = self.scheduler.purge_tombstones()?.value;
+                out = format!("forgotten: {purged:?}");
+            }
+            _ => unreachable!("not a store command"),
+        }
+        Ok(out)
+    }
+
+    /// Runs a command that acts as a region's leader.
+    fn execute_leader(&mut self, command: &Command) -> Fallible<String> {
+        let mut out = String::new();
+        match command {
+            Command::Size { id, bytes, keys } => {
+                let info = self.regions[id].clone();
+                out = self.report(RegionInfo {
+                    approximate_size: *bytes,
+                    approximate_keys: *keys,
+                    ..info
+                });
+            }
+            Command::Traffic { id, reads, writes } => {
+                out = self.report(RegionInfo {
+                    queries_read: 10 * reads,
+                    queries_written: 10 * writes,
+                    interval: Duration::from_secs(10),
+                    ..self.regions[id].clone()
+                });
+            }
+            Command::Report(id) => {
+                let info = self.regions[id].clone();
+                out = self.report(info);
+            }
+            Command::Mute(id) => {
+                self.muted.insert(*id);
+            }
+            Command::CaughtUp(id) => {
+                let mut info = self.regions[id].clone();
+                info.pending_peers.clear();
+                out = self.report(info);
+            }
+
+            Command::Do(id) => {
+                let step = self.steps.get(id).ok_or("no step was sent to this region")?.clone();
+                out = self.execute_step(*id, &step);
+            }
+            Command::DoAll => out = self.execute_all_steps(),
             Command::Decline(id) => {
                 let Some(Instruction::Merge { source }) =
                     self.steps.remove(id).map(|step| step.instruction)
@@ -461,6 +545,28 @@ impl Harness {
                 info.region.epoch.conf_ver += 1;
                 out = self.report(info);
             }
+            _ => unreachable!("not a leader command"),
+        }
+        Ok(out)
+    }
+
+    /// Runs a command that requests an operator.
+    fn execute_admin(&mut self, command: &Command) -> Fallible<String> {
+        let mut out = String::new();
+        match command {
+            Command::Admin { region, add, remove, promote, to, transfer, split } => {
+                let change = parse_change([add, remove, promote, to, transfer, split])?;
+                let description = format_change(&change);
+                out = match self.scheduler.add_operator(RegionId(*region), change) {
+                    Ok(_) => format!("{description}: ok\n{}", self.take_steps()),
+                    Err(error) => format!("{description}: refused: {error}"),
+                };
+            }
+            Command::Merge(source, target) => {
+                let change = Change::Merge { target: RegionId(*target) };
+                let result = format_result(self.scheduler.add_operator(RegionId(*source), change));
+                out = format!("{result}\n{}", self.take_steps());
+            }
             Command::Scatter { regions, group } => {
                 for id in regions {
                     if let Err(error) = self.scheduler.scatter_region(RegionId(*id), group) {
@@ -468,8 +574,54 @@ impl Harness {
                     }
                 }
             }
+            _ => unreachable!("not an admin command"),
+        }
+        Ok(out)
+    }
+
+    fn execute_split(&mut self, command: &Command) -> Fallible<String> {
+        let mut out = String::new();
+        match command {
+            Command::AskSplit { region, count, epoch } => {
+                let mut parent = self.regions[region].region.clone();
+                if let Some(epoch) = epoch {
+                    parent.epoch = parse_epoch(epoch)?;
+                }
+
+                match self.scheduler.ask_batch_split(&parent, count.unwrap_or(1)) {
+                    Ok(response) => {
+                        for ids in response.value {
+                            let peers: Vec<u64> = ids.peers.iter().map(|peer| peer.0).collect();
+                            writeln!(out, "region {} with peers {peers:?}", ids.region)?;
+                        }
+                    }
+                    Err(error) => out = format!("refused: {error}"),
+                }
+            }
+            Command::ReportSplit { regions, version } => {
+                let regions = regions.iter().map(|text| -> Fallible<Region> {
+                    let (id, keys) =
+                        text.split_once(':').ok_or("invalid region: expected ID:KEYS")?;
+                    let (peers, _) = parse_peers(id.parse()?, "1 2 3")?;
+                    let epoch = RegionEpoch { conf_ver: 1, version: version.unwrap_or(2) };
+                    Ok(Region { id: RegionId(id.parse()?), range: parse_range(keys), epoch, peers })
+                });
+                let regions = regions.collect::<Fallible<_>>()?;
+                out = format_result(self.scheduler.report_batch_split(regions));
+            }
+            _ => unreachable!("not a split command"),
+        }
+        Ok(out)
+    }
+
+    /// Runs a command that drives the scheduler or prints one of its decisions.
+    fn execute_scheduling(&mut self, command: &Command) -> Fallible<String> {
+        let mut out = String::new();
+        match command {
             Command::Pass(seconds) => self.advance_time(*seconds),
             Command::Run(seconds) => out = self.run_for(Duration::from_secs_f64(*seconds)),
+            Command::Restart => self.restart(),
+
             Command::Check(Some(id)) => {
                 out = format_operator(self.decide(Decision::Replicas(RegionId(*id))).as_ref());
             }
@@ -494,25 +646,34 @@ impl Harness {
                     None => format_operator(None),
                 };
             }
-            Command::Filters => out = self.filters(),
-            Command::Report(id) => {
-                let info = self.regions[id].clone();
-                out = self.report(info);
+            _ => unreachable!("not a scheduling command"),
+        }
+        Ok(out)
+    }
+
+    /// Runs a command that prints part of the scheduler's state.
+    fn execute_query(&self, command: &Command) -> Fallible<String> {
+        let mut out = String::new();
+        match command {
+            Command::Hot => {
+                for direction in Direction::ALL {
+                    for hot in self.scheduler.hot_regions(direction) {
+                        let id = hot.info.region.id;
+                        let rate = hot.rate.queries;
+                        writeln!(
+                            out,
+                            "region {id}: {direction:?} {rate:.0}/s, degree {}",
+                            hot.degree
+                        )?;
+                    }
+                }
             }
-            Command::Do(id) => {
-                let step = self.steps.get(id).ok_or("no step was sent to this region")?.clone();
-                out = self.execute_step(*id, &step);
+            Command::ListRegions => {
+                for info in self.scheduler.scan_regions(&KeyRange::all(), 0)?.value {
+                    writeln!(out, "{}", format_region(&info))?;
+                }
             }
-            Command::DoAll => out = self.execute_all_steps(),
-            Command::Mute(id) => {
-                self.muted.insert(*id);
-            }
-            Command::CaughtUp(id) => {
-                let mut info = self.regions[id].clone();
-                info.pending_peers.clear();
-                out = self.report(info);
-            }
-            Command::HangUp(id) => self.scheduler.store_stream_closed(StoreId(*id)),
+
             Command::Operator(id) => {
                 out = match self.scheduler.operator(RegionId(*id)) {
                     Ok(response) => format_operator_status(&response.value),
@@ -524,76 +685,23 @@ impl Harness {
                     writeln!(out, "region {}: {}", info.region, format_operator_status(&info))?;
                 }
             }
-            Command::Admin { region, add, remove, promote, to, transfer, split } => {
-                let change = parse_change([add, remove, promote, to, transfer, split])?;
-                let description = format_change(&change);
-                out = match self.scheduler.add_operator(RegionId(*region), change) {
-                    Ok(_) => format!("{description}: ok\n{}", self.take_steps()),
-                    Err(error) => format!("{description}: refused: {error}"),
-                };
-            }
-            Command::RemoveStore(id) => {
-                out = format_result(self.scheduler.remove_store(StoreId(*id)))
-            }
-            Command::RestoreStore(id) => {
-                out = format_result(self.scheduler.restore_store(StoreId(*id)))
-            }
+
+            Command::Filters => out = self.filters(),
             Command::Obstacle(id) => {
                 out = self.scheduler.decommission_blocker(StoreId(*id)).unwrap_or("nothing".into());
             }
-            Command::Forget => {
-                let purged = self.scheduler.purge_tombstones()?.value;
-                out = format!("forgotten: {purged:?}");
-            }
             Command::ListStores => {
                 for info in self.scheduler.all_stores(StoreFilter::All)?.value {
-                    let store = &info.store;
-                    let load_override = info.regions;
-                    writeln!(
-                        out,
-                        "store {} {}: {} regions, leads {}",
-                        store.id,
-                        store.state.name(),
-                        load_override.regions,
-                        load_override.leaders
-                    )?;
-                }
-            }
-            Command::ListRegions => {
-                for info in self.scheduler.scan_regions(&KeyRange::all(), 0)?.value {
-                    writeln!(out, "{}", format_region(&info))?;
+                    let id = info.store.id;
+                    let state = info.store.state.name();
+                    let StoreRegions { regions, leaders, .. } = info.regions;
+                    writeln!(out, "store {id} {state}: {regions} regions, {leaders} leaders")?;
                 }
             }
             Command::OldestVersion => {
                 out = self.scheduler.min_store_version()?.value.unwrap_or("unknown".to_owned());
             }
-            Command::AskSplit { region, count, epoch } => {
-                let mut parent = self.regions[region].region.clone();
-                if let Some(epoch) = epoch {
-                    parent.epoch = parse_epoch(epoch)?;
-                }
-                match self.scheduler.ask_batch_split(&parent, count.unwrap_or(1)) {
-                    Ok(response) => {
-                        for ids in response.value {
-                            let peers: Vec<u64> = ids.peers.iter().map(|peer| peer.0).collect();
-                            writeln!(out, "region {} with peers {peers:?}", ids.region)?;
-                        }
-                    }
-                    Err(error) => out = format!("refused: {error}"),
-                }
-            }
-            Command::ReportSplit { regions, version } => {
-                let regions = regions.iter().map(|text| -> Fallible<Region> {
-                    let (id, keys) =
-                        text.split_once(':').ok_or("invalid region: expected ID:KEYS")?;
-                    let (peers, _) = parse_peers(id.parse()?, "1 2 3")?;
-                    let epoch = RegionEpoch { conf_ver: 1, version: version.unwrap_or(2) };
-                    Ok(Region { id: RegionId(id.parse()?), range: parse_range(keys), epoch, peers })
-                });
-                let regions = regions.collect::<Fallible<_>>()?;
-                out = format_result(self.scheduler.report_batch_split(regions));
-            }
-            Command::Restart => self.restart(),
+            _ => unreachable!("not a query command"),
         }
         Ok(out)
     }
@@ -628,6 +736,7 @@ fn golden_scripts() {
     }
     scripts.sort();
     assert!(scripts.len() >= 40, "only {} scripts were found", scripts.len());
+
     for path in scripts {
         let text = fs::read_to_string(&path).unwrap();
         assert!(

@@ -82,30 +82,28 @@ fn assert_stale(scheduler: &mut Scheduler, region: &RegionInfo) {
 /// and the per-store counts.
 fn check(scheduler: &Scheduler, regions: &[RegionInfo]) {
     assert_eq!(scheduler.region_count().unwrap().value, regions.len());
+
     let mut counts: BTreeMap<StoreId, StoreRegions> = BTreeMap::new();
     for region in regions {
         let by_id = scheduler.get_region_by_id(region.region.id).unwrap().value.unwrap();
         let by_key = scheduler.get_region(&region.region.range.start).unwrap().value.unwrap();
         assert_eq!((&*by_id, &*by_key), (region, region));
-        let mut on = |peer: &Peer, change: &dyn Fn(&mut StoreRegions)| {
-            change(counts.entry(peer.store_id).or_default());
-        };
+
         for peer in &region.region.peers {
-            on(peer, &|counts| {
-                counts.regions += 1;
-                counts.region_bytes += region.approximate_size;
-            });
+            let counts = counts.entry(peer.store_id).or_default();
+            counts.regions += 1;
+            counts.region_bytes += region.approximate_size;
         }
         if let Some(leader) = &region.leader {
-            on(leader, &|counts| {
-                counts.leaders += 1;
-                counts.leader_bytes += region.approximate_size;
-            });
+            let counts = counts.entry(leader.store_id).or_default();
+            counts.leaders += 1;
+            counts.leader_bytes += region.approximate_size;
         }
         for peer in &region.pending_peers {
-            on(peer, &|counts| counts.pending += 1);
+            counts.entry(peer.store_id).or_default().pending += 1;
         }
     }
+
     for info in scheduler.all_stores(StoreFilter::All).unwrap().value {
         let expected = counts.get(&info.store.id).copied().unwrap_or_default();
         assert_eq!(info.regions, expected, "store {}", info.store.id);
@@ -313,7 +311,8 @@ fn test_heartbeat_split_3c() {
 
     // The new region takes the left half and reports first. The right half is missing from the
     // cache until the parent region sends its next heartbeat.
-    let (left, right) = (region(2, "", "m", 1), region(1, "m", "", 2));
+    let left = region(2, "", "m", 1);
+    let right = region(1, "m", "", 2);
     heartbeat(&mut scheduler, &left);
     assert_eq!(by_key(&scheduler, "a"), Some(left.clone()));
     assert_eq!(by_key(&scheduler, "z"), None);
@@ -340,7 +339,8 @@ fn split(regions: &[RegionInfo], next_id: &mut u64) -> Vec<RegionInfo> {
         let low = start.first().map_or(0, |&byte| u32::from(byte));
         let high = end.first().map_or(256, |&byte| u32::from(byte));
         let middle = vec![((low + high) / 2) as u8];
-        let (mut left, mut right) = (region.clone(), region.clone());
+        let mut left = region.clone();
+        let mut right = region.clone();
         *next_id += 1;
         left.region.id = RegionId(*next_id);
         left.region.range.end = middle.clone().into();
@@ -388,16 +388,19 @@ fn test_region_split_and_merge_3c() {
     };
     let mut regions = vec![RegionInfo { region, ..RegionInfo::default() }];
     heartbeat_all(&mut scheduler, &regions);
+
     for _ in 0..LEVELS {
         regions = split(&regions, &mut next_id);
         heartbeat_all(&mut scheduler, &regions);
     }
     assert_eq!(regions.len(), 1 << LEVELS);
+
     for _ in 0..LEVELS {
         regions = merge(&regions);
         heartbeat_all(&mut scheduler, &regions);
     }
     assert_eq!(regions.len(), 1);
+
     for i in 1..=2 * LEVELS {
         regions = match i % 3 {
             0 => merge(&regions),
@@ -419,6 +422,7 @@ fn test_concurrent_handle_region_3c() {
         options,
     )
     .unwrap();
+
     let regions: Vec<RegionInfo> = (0..REGIONS)
         .map(|i| {
             let range = KeyRange::new(i.to_be_bytes().to_vec(), (i + 1).to_be_bytes().to_vec());
@@ -428,6 +432,7 @@ fn test_concurrent_handle_region_3c() {
             RegionInfo { region, leader, ..RegionInfo::default() }
         })
         .collect();
+
     handle
         .run_blocking(|scheduler, _| {
             let response = scheduler.bootstrap(store(1), Vec::new(), ApiMode::V1)?;
@@ -437,6 +442,7 @@ fn test_concurrent_handle_region_3c() {
             Ok(response)
         })
         .unwrap();
+
     let send_heartbeats = |regions: &[RegionInfo]| -> u64 {
         thread::scope(|scope| {
             let threads: Vec<_> = (0..THREADS)
@@ -454,6 +460,7 @@ fn test_concurrent_handle_region_3c() {
         })
     };
     assert_eq!(send_heartbeats(&regions), 0, "no operator steps were expected");
+
     // Transfer the leader of region 1 away from store 1. Exactly one of the next 1000 heartbeats
     // must return a step.
     handle
@@ -466,6 +473,7 @@ fn test_concurrent_handle_region_3c() {
         })
         .unwrap();
     assert_eq!(send_heartbeats(&regions), 1);
+
     let step = handle.run_blocking(|s, _| s.region_heartbeat(regions[0].clone())).unwrap().unwrap();
     assert_eq!((step.leader.store_id, step.region), (StoreId(1), RegionId(1)));
     assert!(matches!(step.instruction, Instruction::TransferLeader { .. }));

@@ -68,6 +68,7 @@ fn only_allocation_waits_for_all_stores_to_report() {
         ));
         assert_eq!(scheduler.get_region(b"k").unwrap().value.unwrap().region, region(1, 10));
     }
+
     send_seen(&mut scheduler, now, 3, Seen::default());
     assert_eq!(
         next_id(&mut scheduler),

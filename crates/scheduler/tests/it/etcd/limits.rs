@@ -38,6 +38,7 @@ fn large_requests_are_rejected() {
     ] {
         assert_eq!(run(scheduler, ops), Err(rejection));
     }
+
     assert_eq!(scheduler.take_outbox(), []);
     run(scheduler, [put(filler(KEY_BYTES_MAX), filler(REQUEST_BYTES_MAX - KEY_BYTES_MAX))])
         .unwrap();

@@ -41,11 +41,13 @@ fn records_match_golden_encoding() {
         Mutation::Put { key: key.clone(), value: None, lease: 0 },
         Mutation::Delete(Keys::with_prefix(b"a")),
     ];
+
     let kv = KeyValue { key, value, create_revision: 2, mod_revision: 3, version: 4, lease: 5 };
     let kv = Arc::new(kv);
     let pair = "00000001 6b 00000001 76 0000000000000002 0000000000000003 0000000000000004 \
                 0000000000000005";
     let event = |prev_kv| Change::RestoreEvent(Event { kv: kv.clone(), prev_kv });
+
     for (change, golden) in [
         (
             Change::Write { revision: 2, mutations },
@@ -93,6 +95,7 @@ fn request(scheduler: &mut Scheduler, rng: &mut Rng) {
             prev_kv: true,
         }),
     };
+
     match rng.range(0..10) {
         0 | 1 => drop(scheduler.etcd_grant(START, Some("app"), lease, 5)),
         2 => drop(scheduler.etcd_revoke(START, None, lease)),
@@ -132,27 +135,32 @@ fn damaged_records_cause_no_panic() {
     let header_len = encode(&scheduler().snapshot()).len();
     let mut accepted = 0;
     let mut rejected = 0;
+
     for seed in 0..3000 {
         let rng = &mut Rng::new(seed);
         let (scheduler, mut bytes) = random_history(rng);
         if bytes.len() == header_len {
             continue;
         }
+
         for _ in 0..rng.range(1..4) {
             let at = rng.range(header_len as u64..bytes.len() as u64) as usize;
             bytes[at] = [0, 1, 0x7f, 0x80, 0xff, rng.u64() as u8][rng.range(0..6) as usize];
         }
+
         let recovered = decode(&bytes).map(|found| Scheduler::recover(found, scheduler.position()));
         let Some(Ok(mut recovered)) = recovered else {
             rejected += 1;
             continue;
         };
         accepted += 1;
+
         for _ in 0..20 {
             request(&mut recovered, rng);
         }
         let reloaded = Scheduler::recover(recovered.snapshot(), recovered.position());
         assert_eq!(reloaded.map(|state| state.snapshot()), Ok(recovered.snapshot()), "seed {seed}");
     }
+
     assert!(accepted > 100 && rejected > 100, "{accepted} accepted, {rejected} rejected");
 }

@@ -65,6 +65,7 @@ impl Runner for World {
         let scheduler = &mut self.scheduler;
         let now = self.now;
         let tenant = self.tenant.as_deref();
+
         match *command {
             Command::Txn(ref text) => {
                 return Ok(show(scheduler.etcd_txn(now, tenant, &txn(text))?, outcome));
@@ -99,6 +100,7 @@ impl Runner for World {
                 let notifications = std::iter::from_fn(|| self.watchers.next_notification());
                 return Ok(notifications.map(notification).collect::<Vec<_>>().join("\n"));
             }
+
             Command::Level(level) => *scheduler = scheduler_at(FeatureLevel(level)),
             Command::Caller(ref name) => self.tenant = Some(name.clone()).filter(|n| n != "root"),
             Command::Pass(seconds) => {
@@ -147,18 +149,27 @@ fn txn(text: &str) -> Txn {
     let mut parsed = Txn::default();
     let mut is_else = false;
     let mut ops = Vec::new();
+
     for statement in text.split(';') {
         match statement.split_whitespace().collect::<Vec<_>>()[..] {
             [] => {}
             ["if", subject, relation, operand] => {
                 parsed.compares.push(compare(subject, relation, operand));
             }
-            ["else"] => (parsed.success, is_else) = (std::mem::take(&mut ops), true),
+            ["else"] => {
+                parsed.success = std::mem::take(&mut ops);
+                is_else = true;
+            }
             ref words => ops.push(op(words)),
         }
     }
+
     ops.extend(nested.map(|text| Op::Txn(txn(text))));
-    *(if is_else { &mut parsed.failure } else { &mut parsed.success }) = ops;
+    if is_else {
+        parsed.failure = ops;
+    } else {
+        parsed.success = ops;
+    }
     parsed
 }
 
@@ -186,6 +197,7 @@ fn op(words: &[&str]) -> Op {
     let prev_kv = words.contains(&"prev");
     let between =
         |min, max| number(words, min).unwrap_or(0)..=number(words, max).unwrap_or(i64::MAX);
+
     match words[0] {
         "put" => Op::Put(Put {
             key: bytes(words[1]),
@@ -203,6 +215,7 @@ fn op(words: &[&str]) -> Op {
                 "value" => SortTarget::Value,
                 other => panic!("unknown sort target {other}"),
             };
+
             let order = if words.contains(&"desc") { Sort::Descending } else { Sort::Ascending };
             Op::Range(Range {
                 keys: keys(words[1]),

@@ -192,8 +192,10 @@ impl Harness {
     /// Runs the scheduling loop for `time`. Returns a timeline of new steps and finished operators.
     /// Resent steps are omitted.
     pub(crate) fn run_for(&mut self, time: Duration) -> String {
-        let (start, end) = (self.now, self.now + time);
+        let start = self.now;
+        let end = self.now + time;
         let mut out = String::new();
+
         while self.now < end {
             self.now += Duration::from_millis(100);
             let before = self.scheduler.operators().value;
@@ -203,9 +205,11 @@ impl Harness {
             if self.now.as_millis().is_multiple_of(60_000) {
                 self.report_all();
             }
+
             let at = (self.now - start).as_secs_f64();
             let now = self.clock();
             self.scheduler.tick(now);
+
             for operator in before {
                 self.print_if_finished(at, &operator, &mut out);
             }

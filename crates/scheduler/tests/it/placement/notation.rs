@@ -31,6 +31,7 @@ pub(crate) fn parse_peers(region: u64, text: &str) -> Fallible<(Vec<Peer>, Optio
         }
         peers.push(peer);
     }
+
     let leader = peers.iter().find(|peer| Some(peer.store_id) == leader).copied();
     Ok((peers, leader))
 }
@@ -143,6 +144,7 @@ pub(crate) fn format_region(info: &RegionInfo) -> String {
         let lags = if lags { "(lags)" } else { "" };
         format!("{}@{}{role}{star}{lags}", peer.id, peer.store_id)
     };
+
     let region = &info.region;
     let peers: Vec<String> = region.peers.iter().map(peer).collect();
     let start = bound(&region.range.start, "-∞");
