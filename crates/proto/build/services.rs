@@ -56,6 +56,7 @@ impl Generator {
             (&method.input_proto_type, &method.input_type),
             (&method.output_proto_type, &method.output_type),
         ];
+
         for (proto_name, rust_type) in sides {
             if self.encoded.insert(proto_name.clone()) {
                 let large = LARGE_BYTES_FIELDS.iter().find(|(message, _)| message == proto_name);
@@ -65,6 +66,7 @@ impl Generator {
                     large.or(repeated).map_or(String::new(), |(_, field)| format!(", {field}"));
                 *out += &format!("crate::wire::message!({rust_type}{field});\n");
             }
+
             if streaming && self.streamed.insert(proto_name.clone()) {
                 *out += &format!("crate::wire::streamed!({rust_type});\n");
             }
@@ -77,6 +79,7 @@ fn server(service: &Service, name: &str, out: &mut String) -> std::fmt::Result {
     let ident = &service.name;
     writeln!(out, "pub mod {module}_server {{")?;
     writeln!(out, "use crate::serve::*;")?;
+
     writeln!(out, "pub trait {ident}: Send + Sync + 'static {{")?;
     for method in &service.methods {
         let (request, response) = server_types(method);
@@ -88,6 +91,7 @@ fn server(service: &Service, name: &str, out: &mut String) -> std::fmt::Result {
         )?;
     }
     writeln!(out, "}}")?;
+
     writeln!(out, "server!({ident}Server, {ident}, \"{name}\", {{")?;
     for method in &service.methods {
         writeln!(out, "\"/{name}/{}\" => {} {},", method.proto_name, kind(method), method.name)?;
@@ -125,6 +129,7 @@ fn client(service: &Service, name: &str, out: &mut String) -> std::fmt::Result {
     writeln!(out, "pub mod {module}_client {{")?;
     writeln!(out, "use crate::call::*;")?;
     writeln!(out, "client!({ident}Client);")?;
+
     writeln!(out, "impl<T: Transport> {ident}Client<T> {{")?;
     for method in &service.methods {
         let request = from_submodule(&method.input_type);
@@ -136,6 +141,7 @@ fn client(service: &Service, name: &str, out: &mut String) -> std::fmt::Result {
         };
         let returns =
             if method.server_streaming { format!("Streaming<{response}>") } else { response };
+
         writeln!(
             out,
             "pub async fn {}(&mut self, request: impl {request_bound}) -> \

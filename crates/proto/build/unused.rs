@@ -48,6 +48,7 @@ const UNUSED: &[&str] = &[
 
 /// Removes the [`UNUSED`] methods from `files`, along with the messages that no other method uses.
 pub(crate) fn remove(files: &mut FileDescriptorSet) {
+    // Remove the unused methods, and collect the message types of all methods.
     let mut removed = Vec::new();
     let mut kept = Vec::new();
     let mut dependencies = Dependencies::default();
@@ -63,13 +64,17 @@ pub(crate) fn remove(files: &mut FileDescriptorSet) {
                 !is_unused
             });
         }
+
         for message in &file.message_type {
             dependencies.add(&format!(".{package}"), message);
         }
     }
+
+    // Remove the messages that only the removed methods need.
     let removed = dependencies.closure(removed);
     kept.extend(dependencies.0.keys().filter(|name| !removed.contains(*name)).cloned());
     let kept = dependencies.closure(kept);
+
     for file in &mut files.file {
         let package = file.package().to_owned();
         let is_kept =
@@ -94,16 +99,14 @@ fn retain<T>(
         new_indexes.push(if is_kept { next.next() } else { None });
         is_kept
     });
+
+    // A comment refers to its item by index, so renumber the comments too.
     let Some(comments) = comments else { return };
-    comments.location.retain_mut(|location| match location.path.strip_prefix(path) {
-        Some([old, ..]) => match new_indexes[*old as usize] {
-            Some(new) => {
-                location.path[path.len()] = new;
-                true
-            }
-            None => false,
-        },
-        _ => true,
+    comments.location.retain_mut(|location| {
+        let Some([old, ..]) = location.path.strip_prefix(path) else { return true };
+        let Some(new) = new_indexes[*old as usize] else { return false };
+        location.path[path.len()] = new;
+        true
     });
 }
 

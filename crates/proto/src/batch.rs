@@ -99,6 +99,7 @@ impl Batch {
             let message = std::mem::take(&mut self.commands);
             return BatchCommandsRequest::parse(message).map(Part::Commands);
         }
+
         let (ids, more_ids) = self.ids.get_or_insert_with(|| (Bytes::new(), self.commands.clone()));
         let mut part = BatchCommandsRequest::default();
         let mut weight = 0;
@@ -109,6 +110,7 @@ impl Batch {
             if weight > FIELDS_MAX && !part.requests.is_empty() {
                 return Ok(Part::Commands(part));
             }
+
             // Drop commands without a request ID, since a response could not refer to them.
             let Some(id) = take_id(ids, more_ids)? else { break };
             self.commands.advance(self.commands.len() - rest.len());
@@ -120,9 +122,11 @@ impl Batch {
                     reason: count::too_many_fields_message(fields),
                 });
             }
+
             part.request_ids.push(id);
             part.requests.push(Request::decode(request).map_err(malformed)?);
         }
+
         self.commands = Bytes::new();
         Ok(Part::Commands(part))
     }

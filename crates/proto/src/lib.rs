@@ -1,11 +1,14 @@
 //! The protobuf messages and gRPC services that tinykv uses with clients, operators and other
-//! nodes.
+//! nodes, together with the gRPC runtime and its memory quotas.
 //!
 //! Messages and services are generated from the `.proto` files in `/proto`. Their names, field
 //! numbers and types match those of TiKV, TinyKV and etcd, and must never change. Each package is a
 //! module. A service `X` has its server in `x_server::XServer` and its client in
-//! `x_client::XClient`. The logic shared by all methods is not generated, and lives in this crate's
-//! private modules.
+//! `x_client::XClient`.
+//!
+//! The runtime that all methods share is not generated. It frames messages ([`Wire`]), dispatches
+//! calls, and decodes large batches in parts ([`Batch`]). [`RequestQuota`] limits the memory of
+//! incoming requests, and [`ResponseQuota`] tracks the memory of responses until they are sent.
 //!
 //! The generated code follows four rules (see `build/main.rs`):
 //!

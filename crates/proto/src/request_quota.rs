@@ -260,21 +260,29 @@ impl<B> Gate<B> {
         if self.quota.acquire.is_none() {
             return self.chunk.len();
         }
+
         let mut at = 0;
         while at < self.chunk.len() {
+            // Skip over the body of the current message.
             if self.remaining > 0 {
                 let part = self.remaining.min(self.chunk.len() - at);
-                (self.remaining, at) = (self.remaining - part, at + part);
+                self.remaining -= part;
+                at += part;
                 if self.remaining == 0 {
                     self.stall_timer = None;
                 }
                 continue;
             }
+
+            // Collect the next message's length prefix, which may span chunks.
             self.prefix[self.prefix_bytes] = self.chunk[at];
-            (self.prefix_bytes, at) = (self.prefix_bytes + 1, at + 1);
+            self.prefix_bytes += 1;
+            at += 1;
             if self.prefix_bytes == PREFIX_BYTES {
                 let [_, length @ ..] = self.prefix;
-                (self.prefix_bytes, self.remaining) = (0, u32::from_be_bytes(length) as usize);
+                self.prefix_bytes = 0;
+                self.remaining = u32::from_be_bytes(length) as usize;
+
                 // Only a unary call can still hold a permit here. Its reader discards any data
                 // after the first message, so no second permit is needed.
                 if (SMALL_BYTES_MAX + 1..=self.limit).contains(&self.remaining)
@@ -303,33 +311,36 @@ where
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = &mut *self;
+
+        // Read nothing more until the requested permit is granted.
         if let Some(pending) = &mut this.pending {
             let result = ready!(pending.as_mut().poll(cx));
             this.pending = None;
             this.permit = Some(result?);
             this.stall_timer = Some(Box::pin(sleep(STALL_TIMEOUT)));
         }
+
         if this.chunk.is_empty() {
             let Poll::Ready(frame) = Pin::new(&mut this.body).poll_frame(cx) else {
-                let stall_timer =
-                    this.stall_timer.as_mut().map(|stall_timer| stall_timer.as_mut().poll(cx));
-                return match stall_timer {
-                    Some(Poll::Ready(())) => Poll::Ready(Some(Err(stalled()))),
-                    Some(Poll::Pending) | None => Poll::Pending,
-                };
-            };
-            match frame.map(|frame| frame.map(Frame::into_data)) {
-                Some(Ok(Ok(chunk))) => this.chunk = chunk,
-                Some(Ok(Err(trailers))) => return Poll::Ready(Some(Ok(trailers))),
-                Some(Err(error)) => {
-                    return Poll::Ready(Some(Err(Status::from_error(error.into()))));
+                if let Some(stall_timer) = &mut this.stall_timer
+                    && stall_timer.as_mut().poll(cx).is_ready()
+                {
+                    return Poll::Ready(Some(Err(stalled())));
                 }
-                None => return Poll::Ready(None),
+                return Poll::Pending;
+            };
+            let Some(frame) = frame else { return Poll::Ready(None) };
+            let frame = frame.map_err(|error| Status::from_error(error.into()))?;
+
+            match frame.into_data() {
+                Ok(chunk) => this.chunk = chunk,
+                Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
             }
             if let Some(stall_timer) = &mut this.stall_timer {
                 stall_timer.as_mut().reset(Instant::now() + STALL_TIMEOUT);
             }
         }
+
         let readable_len = this.readable_len();
         Poll::Ready(Some(Ok(Frame::data(this.chunk.split_to(readable_len)))))
     }
@@ -447,6 +458,7 @@ mod tests {
         let small = message(10);
         let large = message(SMALL_BYTES_MAX + 1);
         let input = [&small[..], &large, &small].concat();
+
         // Split the data into two chunks at various offsets.
         for split in [1, 12, 15, 17, 20, 21, 1000, input.len() - 3] {
             let (quota, grant, mut demands) = manual_quota();
@@ -455,6 +467,7 @@ mod tests {
             let request = quota.stream(request, 1 << 20);
             let permits = request.extensions().get::<StreamPermits>().unwrap().clone();
             let mut body = request.into_body();
+
             let mut received = Vec::new();
             while let Some(chunk) = next(&mut body) {
                 received.extend_from_slice(&chunk);
@@ -462,12 +475,14 @@ mod tests {
             assert_eq!(received.len(), small.len() + PREFIX_BYTES, "split at {split}");
             assert_eq!(demands.try_recv(), Ok(MemoryDemand::Bytes(SMALL_BYTES_MAX + 1)));
             assert!(permits.take().is_none());
+
             let permit_token = Arc::new(());
             grant.send(Box::new(Arc::clone(&permit_token))).unwrap();
             while let Some(chunk) = next(&mut body) {
                 received.extend_from_slice(&chunk);
             }
             assert!(received == input && demands.is_empty(), "split at {split}");
+
             let permit = permits.take();
             assert!(permit.is_some() && Arc::strong_count(&permit_token) == 2);
             drop(permit);

@@ -87,6 +87,7 @@ where
             },
             Err(status) => Err(status),
         };
+
         Ok(match response {
             Ok(response) => {
                 let (metadata, response, _) = response.into_parts();
@@ -121,16 +122,19 @@ where
         status.metadata_mut().insert("grpc-accept-encoding", accepted);
         return Err(status);
     }
+
     let body = pin!(body);
     let mut body = Gate::new(body, options.request_quota.clone(), options.limit());
     let (message, _) = receive(&mut body, options.limit()).await?;
     // The error text is copied from tonic.
     let message = message.ok_or_else(|| Status::internal("Missing request message."))?;
-    let decode_permit =
-        match options.request_quota.to_decode(message.len(), count::check(&message)?) {
-            Some(waiting) => Some(waiting.await?),
-            None => None,
-        };
+
+    let fields = count::check(&message)?;
+    let decode_permit = match options.request_quota.to_decode(message.len(), fields) {
+        Some(waiting) => Some(waiting.await?),
+        None => None,
+    };
+
     let metadata = MetadataMap::from_headers(parts.headers);
     Ok((
         Request::from_parts(metadata, parts.extensions, message),

@@ -102,10 +102,12 @@ impl Message {
                     self.bytes.put(data);
                     return Ok(());
                 }
+
                 self.bytes.put(data.split_to(missing));
                 let compressed = self.bytes.get_u8();
                 let length = self.bytes.get_u32() as usize;
                 self.check_prefix(compressed, length)?;
+
                 // Copy into a separate buffer, because a slice would pin the connection's entire
                 // read buffer. Allocate only for the data received so far, so that a length prefix
                 // alone cannot consume memory.
@@ -113,6 +115,7 @@ impl Message {
                 *self.length.insert(length)
             }
         };
+
         // Discard any data after the first message.
         data.truncate(length - self.bytes.len());
         let old_len = self.bytes.len();
@@ -141,6 +144,7 @@ impl Message {
                 )));
             }
         }
+
         if length <= self.limit {
             Ok(())
         } else {

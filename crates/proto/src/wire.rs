@@ -178,15 +178,18 @@ pub(crate) fn parts<T: Item, M: prost::Message>(
 ) -> Box<dyn Iterator<Item = Bytes> + Send> {
     let mut items = items.into_iter();
     let mut next = None;
+
     Box::new(std::iter::from_fn(move || {
         if next.is_some() {
             return next.take();
         }
+
         let mut batch = Vec::new();
         let mut bytes = 0;
         while bytes < CHUNK_BYTES_MIN
             && let Some(mut item) = items.next()
         {
+            // A large value becomes the next chunk, so that it is not copied.
             let large = item.large_field().filter(|(_, value)| value.len() >= CHUNK_BYTES_MIN);
             if let Some((value_number, value)) = large {
                 let value = std::mem::take(value);
@@ -201,6 +204,7 @@ pub(crate) fn parts<T: Item, M: prost::Message>(
                 next = Some(value);
                 return Some(before.into());
             }
+
             bytes += item.encoded_len();
             batch.push(item);
         }
@@ -262,6 +266,7 @@ mod tests {
                 region_error: Some(Box::default()),
                 kvs: (0..count).map(pair).collect(),
             };
+
             let (first, rest) = response.clone().into_chunks();
             assert_eq!(rest.is_some(), count as usize * len >= CHUNK_BYTES_MIN);
             let mut message = first.to_vec();
@@ -271,6 +276,7 @@ mod tests {
                 assert!(is_value || chunk.len() <= 2 * CHUNK_BYTES_MIN);
                 message.extend_from_slice(&chunk);
             }
+
             assert_eq!(message[..PREFIX_BYTES], full_frame[..PREFIX_BYTES]);
             let read = kvrpcpb::RawScanResponse::parse(message[PREFIX_BYTES..].to_vec().into());
             assert!(

@@ -99,6 +99,7 @@ pub fn issue(dir: &Path, spec: &CertificateSpec) -> Result<(PathBuf, PathBuf), E
             hosts.push(host);
         }
     }
+
     let (ca, ca_key) = files_of(dir, CA);
     let pem = fs::read_to_string(&ca_key).map_err(|error| Error::for_file(&ca_key, error))?;
     let ca_key = KeyPair::from_pem(&pem).map_err(|error| Error::for_file(&ca_key, error))?;
@@ -150,30 +151,34 @@ pub fn issue(dir: &Path, spec: &CertificateSpec) -> Result<(PathBuf, PathBuf), E
 /// Normalizes a host name, a wildcard name or an IP address. An IPv6 address may have brackets and
 /// a zone.
 fn subject_alt_name(host: &str) -> Result<String, Error> {
+    let invalid = |reason: &str| Error::new(format!("host \"{host}\" {reason}"));
     let text = host.trim();
+
     let bare = text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).unwrap_or(text);
     let without_zone = bare.split_once('%').and_then(|(ip, _)| ip.parse::<Ipv6Addr>().ok());
+    if let Some(ip) = without_zone.map(IpAddr::V6).or_else(|| bare.parse().ok()) {
+        if ip.is_unspecified() {
+            return Err(invalid(
+                "is a wildcard listen address: give the address that clients and other nodes \
+                 connect to",
+            ));
+        }
+        return Ok(ip.to_string());
+    }
+
     let name = text.strip_suffix('.').unwrap_or(text);
-    let reason = match without_zone.map(IpAddr::V6).or_else(|| bare.parse().ok()) {
-        Some(ip) if ip.is_unspecified() => {
-            "is a wildcard listen address: give the address that clients and other nodes connect \
-             to"
-            .to_owned()
-        }
-        Some(ip) => return Ok(ip.to_string()),
-        None if DnsName::try_from(name.strip_prefix("*.").unwrap_or(name)).is_ok() => {
-            return Ok(name.to_ascii_lowercase());
-        }
-        None => match types::parse::address::host_port_with_tls(text)
-            .map(str::parse::<types::parse::Address>)
-        {
-            Ok(Ok(address)) => format!("has a port: give only the host, {}", address.host),
-            _ => "is not a host name or an IP address: give one such as db1.example.com, 10.0.0.1 \
-                 or fd00::1"
-                .to_owned(),
-        },
-    };
-    Err(Error::new(format!("host \"{host}\" {reason}")))
+    if DnsName::try_from(name.strip_prefix("*.").unwrap_or(name)).is_ok() {
+        return Ok(name.to_ascii_lowercase());
+    }
+
+    if let Ok(host_port) = types::parse::address::host_port_with_tls(text)
+        && let Ok(address) = host_port.parse::<types::parse::Address>()
+    {
+        return Err(invalid(&format!("has a port: give only the host, {}", address.host)));
+    }
+    Err(invalid(
+        "is not a host name or an IP address: give one such as db1.example.com, 10.0.0.1 or fd00::1",
+    ))
 }
 
 fn files_of(dir: &Path, name: &str) -> (PathBuf, PathBuf) {

@@ -121,6 +121,7 @@ impl Certificate {
         };
         let name = &self.name;
         let at = date(self.not_after);
+
         let span = self.not_after.abs_diff(now);
         let span = match span.as_secs() {
             seconds if seconds >= 2 * DAY => format!("{} days", seconds / DAY),
@@ -128,6 +129,7 @@ impl Certificate {
             seconds if seconds >= 120 => format!("{} minutes", seconds / 60),
             seconds => format!("{seconds} s"),
         };
+
         match self.urgency(now) {
             Urgency::Expired => {
                 format!("{kind_name} certificate \"{name}\" expired {span} ago ({at})")
@@ -243,6 +245,7 @@ mod tests {
     fn urgency_increases_as_expiry_approaches() {
         let day = |day: u64| Duration::from_secs(day * DAY);
         let certificate = Certificate::new(Kind::Node, "n", day(100));
+
         assert_eq!(
             [70, 71, 93, 94, 100, 101].map(|now| certificate.urgency(day(now))),
             [
@@ -254,6 +257,7 @@ mod tests {
                 Urgency::Expired
             ]
         );
+
         assert_eq!(
             [99, 103].map(|now| certificate.describe(day(now))),
             [

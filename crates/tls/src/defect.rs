@@ -158,6 +158,7 @@ impl Defect {
         if leaf.is_ca() {
             return Some(Defect::IsCa);
         }
+
         let all: Vec<_> = chain.iter().chain(cas).filter_map(parse).collect();
         // Skip roots, because a root's self-signature is never verified.
         all.iter().take(chain.len()).filter(|signed| !is_self_issued(signed)).find_map(|signed| {
@@ -208,6 +209,7 @@ fn unsupported_key(certificate: &X509Certificate<'_>, rsa_bits_max: usize) -> Op
         let is_supported = (RSA_BITS_MIN..=rsa_bits_max).contains(&bits);
         return (!is_supported).then(|| format!("RSA with {bits} bits"));
     }
+
     let curve = key.algorithm.parameters.as_ref().and_then(|curve| curve.as_oid().ok());
     let curve = curve.map(|curve| curve.to_id_string());
     let name = match &*key.algorithm.algorithm.to_id_string() {

@@ -96,6 +96,7 @@ fn rejection(alert: Alert, configs: &Configs) -> Option<String> {
     // only the peer's alert can show that the issuer is unknown.
     let defect =
         configs.chain_defect(UnixTime::now()).filter(|found| *found != Defect::UnknownIssuer);
+
     Some(match (alert, defect) {
         (Alert::UnknownCA, _) => format!("it {}", Defect::UnknownIssuer),
         (

@@ -124,6 +124,7 @@ impl Files {
         let provider = provider();
         let cas: Arc<[_]> = certificates(&self.ca)?.into();
         let roots = Arc::new(roots(&self.ca, &cas)?);
+
         let failed = |error: rustls::Error| Error::for_file(&self.cert, error);
         let server_verifier: Arc<dyn ServerCertVerifier> =
             WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider))
@@ -133,6 +134,7 @@ impl Files {
             verifier(roots, &provider).map_err(|reason| Error::for_file(&self.ca, reason))?;
         let verifier: Arc<dyn ClientCertVerifier> =
             Arc::new(ExplainingVerifier { inner: client_verifier, cas: Arc::clone(&cas) });
+
         // rustls marks every custom verifier as dangerous. `ExplainingVerifier` only rewords the
         // errors of the standard verifier.
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
@@ -143,6 +145,8 @@ impl Files {
                 inner: server_verifier,
                 cas: Arc::clone(&cas),
             }));
+
+        // Without its own certificate, the process can act only as a client.
         if self.cert.as_os_str().is_empty() && self.key.as_os_str().is_empty() {
             let client = finish_client_config(builder.with_no_client_auth());
             let expiries = expiries(&[], &cas);
@@ -164,6 +168,7 @@ impl Files {
         // expiry again. Connections are long-lived, so full handshakes are rare.
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
+
         let client = finish_client_config(client_config.map_err(unusable_pair)?);
         let expiries = expiries(&chain, &cas);
         Ok(Configs { client, server: Some(Arc::new(server)), chain, verifier, expiries })
@@ -174,6 +179,7 @@ impl Files {
         let leaf = chain.first().and_then(parse);
         let defect = leaf.as_ref().and_then(|leaf| Defect::in_leaf(leaf, RSA_SIGN_BITS_MAX));
         let cert = self.cert.display();
+
         match (defect, error) {
             (Some(defect), _) => Error::for_file(&self.cert, defect),
             (None, rustls::Error::InconsistentKeys(_)) => {

@@ -1,4 +1,4 @@
-//! Certificate management, and TLS or plaintext connections.
+//! Certificate management, TLS or plaintext connections, and a firewall for tests.
 //!
 //! [`Security`] holds a process's transport security settings, and is used both to accept and to
 //! open connections. TLS is mutual: each side presents a certificate from a CA that the other side
@@ -7,6 +7,9 @@
 //! Certificates are loaded from files and reloaded when the files change. New connections use the
 //! new certificates, and existing connections stay open. The `authority` feature adds a minimal CA
 //! that creates these files (see [`authority`]).
+//!
+//! Test clusters simulate network partitions with a [`Firewall`], which blocks the outgoing
+//! connections of one node.
 //!
 //! A TLS failure is reported as a [`std::io::Error`] whose message explains the cause and ends with
 //! the error code. The code is part of the message because the libraries that pass the error on to

@@ -72,6 +72,7 @@ impl Node {
         if has_server_auth == Some(false) {
             defects.push(Defect::NoServerAuth);
         }
+
         if let Ok(parsed) = ParsedCertificate::try_from(leaf) {
             for host in &self.state().hosts {
                 if let Err(rustls::Error::InvalidCertificate(problem)) =
@@ -81,6 +82,7 @@ impl Node {
                 }
             }
         }
+
         defects.extend(self.check_peer(common_name(leaf).as_deref()).err());
         defects
     }

@@ -101,6 +101,7 @@ impl Security {
         let configs = self.certificates.as_ref()?.current();
         let node = self.node.as_deref();
         let now = UnixTime::now();
+
         let mut certificates = configs.expiries.clone();
         let local_certificate =
             certificates.iter_mut().find(|certificate| certificate.kind == Kind::Node);
@@ -114,9 +115,12 @@ impl Security {
             (_, None) => {}
         }
         certificates.sort();
+
+        // The certificate list already shows expiry.
         let defects = configs.defects(node, now).into_iter();
         let defects =
             defects.filter(|defect| !matches!(defect, Defect::Expired(_) | Defect::CaExpired(_)));
+
         Some(Report {
             enforces_roles: node.is_some_and(Node::enforces_roles),
             certificates,
@@ -178,6 +182,7 @@ impl Security {
     async fn connect_unfiltered(&self, address: &str, protocol: Protocol) -> io::Result<Stream> {
         let stream = dial(address).await?;
         let Some(certificates) = &self.certificates else { return Ok(Stream::Plain(stream)) };
+
         let configs = certificates.current();
         let connector = TlsConnector::from(Arc::clone(&configs.client));
         let protocols = match protocol {
@@ -185,6 +190,7 @@ impl Security {
             Protocol::Http => Vec::new(),
         };
         let connector = connector.with_alpn(protocols);
+
         let connected = connector.connect(host(address)?, read_ahead(stream)).await;
         match connected {
             Ok(stream) => {
@@ -212,6 +218,8 @@ impl Security {
     /// expired certificate. The client is sent a TLS alert with the reason.
     pub async fn accept(&self, stream: TcpStream) -> io::Result<Stream> {
         let Some(certificates) = &self.certificates else { return Ok(Stream::Plain(stream)) };
+
+        // The first byte distinguishes a TLS handshake from plaintext.
         let mut first = [0];
         if stream.peek(&mut first).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
@@ -220,6 +228,7 @@ impl Security {
         let Some(config) = configs.server.clone().filter(|_| first == [HANDSHAKE]) else {
             return Ok(Stream::Plain(stream));
         };
+
         match TlsAcceptor::from(config).accept(read_ahead(stream)).into_fallible().await {
             Ok(stream) => {
                 let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
@@ -229,6 +238,8 @@ impl Security {
                 Ok(Stream::Tls(Box::new(Encrypted::new(TlsStream::Server(stream), configs))))
             }
             Err((error, stream)) => {
+                // Give the client time to read the TLS alert. The handshake error is the one to
+                // report.
                 let _ = timeout(LINGER_TIMEOUT, drain(stream)).await;
                 Err(explain(error, &configs))
             }
@@ -242,10 +253,12 @@ async fn dial(address: &str) -> io::Result<TcpStream> {
     /// The delay before the next IP address is tried in parallel. Without parallel attempts, an
     /// address that drops packets would consume the caller's whole timeout.
     const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
+
     let mut addresses = tokio::net::lookup_host(address).await?;
     let mut attempts = tokio::task::JoinSet::new();
     let mut failure =
         io::Error::new(io::ErrorKind::NotFound, "host name did not resolve to any address");
+
     let stream = loop {
         if let Some(address) = addresses.next() {
             attempts.spawn(TcpStream::connect(address));
@@ -256,10 +269,13 @@ async fn dial(address: &str) -> io::Result<TcpStream> {
                 Err(error) => failure = error,
             },
             Ok(None) => return Err(failure),
-            Err(_) => {}
+            // The attempts are still pending, so start the next one alongside them.
+            Err(_elapsed) => {}
         }
     };
-    // Disable Nagle's algorithm, so that small requests are sent immediately.
+
+    // Disable Nagle's algorithm, so that small requests are sent immediately. The connection is
+    // usable even if this fails.
     let _ = stream.set_nodelay(true);
     Ok(stream)
 }

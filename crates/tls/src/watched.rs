@@ -85,12 +85,14 @@ impl<T: Send + Sync + 'static> Watched<T> {
         if stamps == watch.stamps {
             return;
         }
+
         let file = self.files.first().map(|file| file.display().to_string()).unwrap_or_default();
         let accepted = |new| (self.accept)(&self.current.load(), &new).map(|()| new);
         match (self.load)().and_then(accepted) {
             Ok(new) => {
                 self.current.store(Arc::new(new));
-                (watch.stamps, watch.last_error) = (stamps, None);
+                watch.stamps = stamps;
+                watch.last_error = None;
                 tracing::info!(file, "reloaded changed files");
             }
             Err(error) if watch.last_error.as_ref() != Some(&error) => {
@@ -99,6 +101,7 @@ impl<T: Send + Sync + 'static> Watched<T> {
                 );
                 watch.last_error = Some(error);
             }
+            // This error has already been logged.
             Err(_) => {}
         }
     }

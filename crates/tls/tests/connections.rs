@@ -303,6 +303,7 @@ fn load_errors_explain_cause_and_fix() {
             fix,
         );
     }
+
     let good = fixture("ca", "good", "leaf");
     let file = tempfile::NamedTempFile::new().unwrap();
     for (bytes, cause, fix) in [
@@ -313,6 +314,7 @@ fn load_errors_explain_cause_and_fix() {
         let error = Security::open(Files { cert: file.path().to_owned(), ..good.clone() });
         assert_explains(&error.unwrap_err().to_string(), cause, fix);
     }
+
     let error = Security::open(Files { key: good.cert.clone(), ..good }).unwrap_err();
     assert_explains(&error.to_string(), "contains no PEM private key", "check the key path");
 }
@@ -396,16 +398,20 @@ async fn reload_keeps_old_certificate_if_new_one_is_unusable() {
     let dir = ours.path();
     let theirs = theirs.path();
     let files = node(dir);
+
     let check = |name: Option<&str>| (name == Some("node")).then_some(()).ok_or_else(String::new);
     let security = Security::open_node(files.clone(), Some(Box::new(check))).unwrap();
     security.advertise("127.0.0.1:1");
     let before = security.report();
     let server = serve(security.clone()).await;
     let app = Security::open(issue(dir, "app", &[], Purpose::Client, 9..100)).unwrap();
+
     let install = |new: Files| {
         std::fs::rename(new.cert, &files.cert).unwrap();
         std::fs::rename(new.key, &files.key).unwrap();
     };
+
+    // Each of these certificates has one defect.
     for (ca, name, host, purpose, valid) in [
         (dir, "node", "127.0.0.1", Purpose::Node, 1..4),
         (dir, "node", "127.0.0.1", Purpose::Node, 12..99),
@@ -419,6 +425,7 @@ async fn reload_keeps_old_certificate_if_new_one_is_unusable() {
         assert_eq!(security.report(), before);
         assert_eq!(probe(&app, &server).await.as_deref(), Ok("tls"));
     }
+
     install(issue(dir, "node", &["127.0.0.1"], Purpose::Node, 9..99));
     advance_clock().await;
     assert!(before.unwrap().certificates[0] < security.report().unwrap().certificates[0]);

@@ -37,6 +37,7 @@ fn get_members() {
         client_urls: vec!["http://a".into()],
         ..Default::default()
     };
+
     assert_wire(
         pdpb::GetMembersResponse {
             header: Some(pdpb::ResponseHeader { cluster_id: 7, error: None }),
@@ -385,6 +386,7 @@ fn service_and_method_paths_are_stable() {
         "health/health.proto",
         "tikv/import_sstpb.proto",
     ];
+
     let mut services = String::new();
     for file in protox::compile(roots, ["../../proto"]).expect("proto files should compile").file {
         for service in &file.service {
@@ -396,6 +398,7 @@ fn service_and_method_paths_are_stable() {
             }
         }
     }
+
     assert_eq!(services, SERVICES);
 }
 
