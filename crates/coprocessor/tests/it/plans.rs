@@ -19,7 +19,7 @@
 //! | `... \| project PlusInt(a, 1), b` | projection; the output columns are `$0`, `$1` |
 //! | `... \| group Count(1), Sum(a) by b` | hash aggregation; use `stream` for stream aggregation |
 //! | `... \| top 3 by b desc, id`, `... \| limit 3` | TopN and limit |
-//! | `... \| answer 1 0` | the output offsets; defaults to all columns |
+//! | `... \| output 1 0` | the output offsets; defaults to all columns |
 //! | `> reads t id in 3` | runs the plan and also prints its storage accesses |
 //! | `> captured 1219…` | runs a hex-encoded TinySQL plan over the whole table or index |
 
@@ -63,6 +63,7 @@ impl Runner for Script {
     fn run(&mut self, line: &Self::Command, _: &goldenscript::Context) -> Fallible<String> {
         let (word, rest) =
             line.name.split_once(' ').ok_or("command must have at least two words")?;
+
         let output = match word {
             "row" => {
                 self.store.add(rest)?;
@@ -97,10 +98,11 @@ impl Script {
                 Err(
                     error @ (Error::Invalid(_) | Error::Unsupported(_) | Error::Corrupt { .. }),
                 ) => {
-                    return Ok(format!("  refused: {error}\n"));
+                    return Ok(format!("  rejected: {error}\n"));
                 }
                 Err(error) => return Err(error.into()),
             };
+
         let mut output = String::new();
         for chunk in &response.chunks {
             let mut rest = chunk.rows_data();
@@ -110,6 +112,7 @@ impl Script {
                 writeln!(output, "  {}", row.collect::<Result<Vec<_>, _>>()?.join(" "))?;
             }
         }
+
         if let Some(error) = &response.error {
             writeln!(output, "  error {}: {}", error.code(), error.msg())?;
         }
@@ -117,9 +120,9 @@ impl Script {
             writeln!(output, "  warning {}: {}", warning.code(), warning.msg())?;
         }
         if response.warnings.len() as i64 != response.warning_count() {
-            writeln!(output, "  {} warnings in all", response.warning_count())?;
+            writeln!(output, "  {} warnings in total", response.warning_count())?;
         }
-        Ok(if output.is_empty() { "  nothing\n".into() } else { output })
+        Ok(if output.is_empty() { "  no rows\n".into() } else { output })
     }
 }
 

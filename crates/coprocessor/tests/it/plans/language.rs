@@ -19,7 +19,7 @@ pub(crate) fn plan(line: &str) -> Fallible<(DagRequest, Vec<KeyRange>)> {
     let mut offsets = None;
     for stage in stages {
         let (word, rest) = stage.split_once(' ').unwrap_or((stage, ""));
-        if word == "answer" {
+        if word == "output" {
             offsets = Some(rest.split_whitespace().map(str::parse).collect::<Result<_, _>>()?);
         } else {
             plan.executors.push(executor(word, rest, &mut columns)?);
@@ -36,6 +36,7 @@ fn scan(stage: &str) -> Fallible<(Executor, Vec<KeyRange>, Vec<String>)> {
     let desc = Some(words.next_if_eq(&"desc").is_some());
     let names: Vec<String> = words.map(str::to_owned).collect();
     let columns = names.iter().map(|name| store::column(name)).collect::<Fallible<Vec<_>>>()?;
+
     let index_id = match name {
         "t" => None,
         "ia" => Some(INDEX_A),
@@ -62,6 +63,7 @@ fn scan(stage: &str) -> Fallible<(Executor, Vec<KeyRange>, Vec<String>)> {
             ..Executor::default()
         },
     };
+
     let key_of = |value: &str| -> Fallible<Vec<u8>> {
         let datum = match value {
             "NULL" => Datum::Null,
@@ -83,6 +85,7 @@ fn scan(stage: &str) -> Fallible<(Executor, Vec<KeyRange>, Vec<String>)> {
             }
         })
     };
+
     let mut ranges = ranges.split_whitespace().map(range).collect::<Fallible<Vec<_>>>()?;
     if ranges.is_empty() {
         let plan = DagRequest { executors: vec![executor.clone()], ..DagRequest::default() };
@@ -96,6 +99,7 @@ fn scan(stage: &str) -> Fallible<(Executor, Vec<KeyRange>, Vec<String>)> {
 fn executor(word: &str, rest: &str, columns: &mut Vec<String>) -> Fallible<Executor> {
     let numbered = |count: usize| (0..count).map(|nth| format!("${nth}")).collect();
     let mut executor = Executor::default();
+
     let tp = match word {
         "where" => {
             executor.selection = Some(Selection { conditions: expressions(rest, columns)? });
@@ -136,6 +140,7 @@ fn executor(word: &str, rest: &str, columns: &mut Vec<String>) -> Fallible<Execu
         }
         _ => return Err(format!("unknown executor {word}").into()),
     };
+
     executor.tp = Some(tp.into());
     Ok(executor)
 }
@@ -161,6 +166,7 @@ fn expression(rest: &mut &str, columns: &[String]) -> Fallible<Expr> {
     };
     let (word, remainder) = rest.split_at(len);
     *rest = remainder;
+
     if let Some(inside) = rest.strip_prefix('(') {
         *rest = inside;
         let mut children = Vec::new();
@@ -172,6 +178,7 @@ fn expression(rest: &mut &str, columns: &[String]) -> Fallible<Expr> {
             }
         }
         *rest = &rest[1..];
+
         let (tp, sig) = match ExprType::from_str_name(word) {
             Some(aggregate) => (aggregate, None),
             None => {
@@ -182,6 +189,7 @@ fn expression(rest: &mut &str, columns: &[String]) -> Fallible<Expr> {
         };
         return Ok(Expr { tp: Some(tp.into()), sig, children, ..Expr::default() });
     }
+
     let (tp, val) = if let Some(at) = columns.iter().position(|column| column == word) {
         (ExprType::ColumnRef, ordered(at as i64).to_vec())
     } else if word == "NULL" {
@@ -194,10 +202,9 @@ fn expression(rest: &mut &str, columns: &[String]) -> Fallible<Expr> {
         (ExprType::Int64, ordered(int).to_vec())
     } else {
         let mut datum = Vec::new();
-        Datum::Real(
-            word.parse().map_err(|_| format!("unknown column or invalid constant {word}"))?,
-        )
-        .write_key(&mut datum);
+        let real =
+            word.parse().map_err(|_| format!("unknown column or invalid constant {word}"))?;
+        Datum::Real(real).write_key(&mut datum);
         (ExprType::Float64, datum[1..].to_vec())
     };
     Ok(Expr { tp: Some(tp.into()), val: Some(val.into()), ..Expr::default() })

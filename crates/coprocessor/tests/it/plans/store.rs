@@ -65,6 +65,7 @@ impl Store {
         let mut b = Datum::Null;
         let (handle, cells) = row.split_once(' ').unwrap_or((row, ""));
         let handle: i64 = handle.parse()?;
+
         for cell in cells.split_whitespace() {
             let (name, value) = cell.split_once('=').ok_or("expected column=value")?;
             let id = column(name)?.column_id() as u32;
@@ -85,6 +86,7 @@ impl Store {
                 }
             };
         }
+
         self.pairs.insert(key::record_key(TABLE, handle), writer.finish());
         self.pairs.insert(key::index_key(TABLE, INDEX_A, &[a], Some(handle)), b"0".to_vec());
         let (key, value) = match b {
@@ -111,7 +113,7 @@ impl Store {
 impl Source for Store {
     fn seek(&mut self, range: &KeyRange, direction: Direction, keys_only: bool) -> Result<()> {
         self.range = Some((range.clone(), direction));
-        self.record_access(if keys_only { "ranges of keys" } else { "ranges of pairs" });
+        self.record_access(if keys_only { "key-only scans" } else { "key-value scans" });
         Ok(())
     }
 
@@ -122,12 +124,15 @@ impl Source for Store {
         if range.is_empty() {
             return Ok(None);
         }
+
         let mut pairs = self.pairs.range::<[u8], _>((Bound::Included(&range.start[..]), end));
         let next = match direction {
             Direction::Forward => pairs.next(),
             Direction::Reverse => pairs.next_back(),
         };
         self.last = next.map(|(key, value)| (key.clone(), value.clone()));
+
+        // Shrink the range to exclude the returned key.
         if let Some((key, _)) = &self.last {
             match direction {
                 Direction::Forward => range.start = [&key[..], &[0]].concat().into(),
@@ -139,7 +144,7 @@ impl Source for Store {
     }
 
     fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>> {
-        self.record_access("single keys");
+        self.record_access("point gets");
         Ok(self.pairs.get(key).map(|value| Bytes::copy_from_slice(value)))
     }
 }
