@@ -63,6 +63,7 @@ impl Rows {
             pairs.push((key::index_key(TABLE, INDEX, &[Datum::Int(a)], Some(handle)), vec![b'0']));
         }
         pairs.sort();
+
         let mut data = Vec::new();
         let mut keys = Vec::new();
         for (key, value) in pairs {
@@ -86,7 +87,8 @@ impl Rows {
 
 impl Source for Rows {
     fn seek(&mut self, range: &KeyRange, _: Direction, _: bool) -> Result<()> {
-        (self.next, self.end) = (self.offset(&range.start), self.offset(&range.end));
+        self.next = self.offset(&range.start);
+        self.end = self.offset(&range.end);
         Ok(())
     }
 

@@ -76,9 +76,12 @@ pub fn analyze(
         [first, ..] if !ranges.iter().any(KeyRange::is_empty) => &first.start,
         _ => return Err(Error::Invalid("key ranges are missing, or one of them is empty".into())),
     };
+
+    // Derive the seed from the request, so that a repeated request samples the same rows.
     let (high, low) = murmur::hash(&[&request[..], start].concat());
     let rng = Rng::with_seed(high ^ low);
     let cx = &mut Context::new(budget, Settings::default());
+
     let request = Request::parse(&request)?;
     let table = || {
         key::table_of(start)
@@ -87,6 +90,7 @@ pub fn analyze(
     if !matches!(request.tp, AnalyzeType::TypeIndex | AnalyzeType::TypeSampleIndex) {
         table()?;
     }
+
     match request.tp {
         AnalyzeType::TypeFullSampling => {
             let statistics = FullSampling::new(request.column_options(cx)?, rng, cx)?;
@@ -156,6 +160,7 @@ fn scan<S: Statistics>(
         work = 0;
         cx.report_memory(statistics.memory())
     };
+
     for range in ranges {
         source.seek(range, Direction::Forward, !S::READS_VALUES)?;
         while let Some((key, value)) = source.next()? {
@@ -165,6 +170,7 @@ fn scan<S: Statistics>(
         }
         charge(&statistics, cx, 0)?;
     }
+
     cx.report_memory(statistics.memory())?;
     Ok(statistics.finish())
 }

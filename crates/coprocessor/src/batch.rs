@@ -197,6 +197,7 @@ impl Batch {
         if missing.peek().is_none() {
             return Ok(());
         }
+
         let mut columns = missing
             .map(|&index| Decoded::new(&self.schema, index, self.len, cx))
             .collect::<Result<Vec<_>>>()?;
@@ -212,6 +213,7 @@ impl Batch {
             cx.grow(decoded_bytes - reported_bytes)?;
             reported_bytes = decoded_bytes;
         }
+
         self.columns.append(&mut columns);
         Ok(())
     }

@@ -44,6 +44,7 @@ pub fn checksum(
         work = 0;
         budget.check(0)
     };
+
     let mut checksum = 0;
     let mut pairs = 0;
     let mut bytes = 0;
@@ -53,6 +54,7 @@ pub fn checksum(
             full_key.truncate(keyspace_len);
             full_key.extend_from_slice(key);
             let suffix = rule.strip_new_prefix(&full_key)?;
+
             let mut digest = old_prefix;
             digest.update(suffix);
             digest.update(value);
@@ -63,6 +65,7 @@ pub fn checksum(
         }
         charge(0)?;
     }
+
     let checksum = Some(checksum);
     let total_kvs = Some(pairs);
     let total_bytes = Some(bytes);
@@ -83,6 +86,7 @@ impl<'r> Rule<'r> {
         let unsupported = |what: &str, number: i64| Error::Unsupported(format!("{what} {number}"));
         let mut rule = Rule::default();
         let mut fields = Fields::of(request);
+
         while let Some((tag, field)) = fields.next()? {
             match tag {
                 // The enclosing request's timestamp supersedes `start_ts_fallback`.

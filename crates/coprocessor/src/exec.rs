@@ -132,19 +132,22 @@ impl<'p> Chain<'p> {
         let mut batch = scan.new_batch();
         let mut scanned_rows = 0;
         let mut is_page_full = false;
+
+        // Scan until the input ends, the page is full, or an executor needs no more rows.
         while self.finished_stages == 0 {
             // Read exactly the rest of the page while every row reaches the result. Otherwise read
             // whole batches, because a filter may need many rows to find the last one.
             let mut rows_max = usize::MAX;
             if let Some(page_rows) = page_rows {
                 let rows = self.result_rows();
-                is_page_full = page_rows <= rows || self.response.bytes() >= PAGE_BYTES_MAX;
+                is_page_full = rows >= page_rows || self.response.bytes() >= PAGE_BYTES_MAX;
                 if is_page_full {
                     break;
                 } else if rows == scanned_rows {
                     rows_max = usize::try_from(page_rows - rows).unwrap_or(usize::MAX);
                 }
             }
+
             let start = self.start_work(cx);
             if !scan.fill(&mut batch, rows_max, source, cx)? {
                 break;
@@ -153,6 +156,8 @@ impl<'p> Chain<'p> {
             scanned_rows += batch.len() as u64;
             self.push_batch(&mut batch, 0, cx)?;
         }
+
+        // Drain each executor's buffered rows through the executors after it.
         for producer in 0..self.executors.len() {
             while self.finished_stages <= producer + 1 {
                 let start = self.start_work(cx);
@@ -164,6 +169,7 @@ impl<'p> Chain<'p> {
                 self.push_batch(&mut batch, producer + 1, cx)?;
             }
         }
+
         Ok(is_page_full)
     }
 
@@ -204,6 +210,8 @@ impl<'p> Chain<'p> {
             let start = self.start_work(cx);
             let checkpoint = cx.warnings_checkpoint();
             let executor = &mut self.executors[next];
+
+            // On an error, retry with the rows before the failing row.
             if let Err(row_error) = executor.push(batch, cx) {
                 batch.truncate_at(row_error.position);
                 if !batch.is_empty() {
@@ -213,17 +221,21 @@ impl<'p> Chain<'p> {
                 failure = Some(row_error.error);
                 continue;
             }
+
             next += 1;
             if executor.is_done() {
                 self.finished_stages = self.finished_stages.max(next);
+                // The executor needs no more rows, so the failing row is never reached.
                 failure = None;
             }
             self.record_work(next, start, batch, cx);
         }
+
         if let Some(failure) = failure {
             return Err(failure);
         }
         self.response.add(batch, cx)?;
+
         // The batch has been consumed, so leave it out of the total. Its memory is counted again
         // when the batch is refilled.
         let executor_bytes: usize = self.executors.iter().map(|executor| executor.memory()).sum();

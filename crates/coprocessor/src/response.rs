@@ -103,6 +103,7 @@ impl ResponseBuilder {
         if self.offsets.is_empty() {
             return Ok(());
         }
+
         for position in batch.positions().iter() {
             let row = batch.row(position);
             let ends = &mut self.ends;
@@ -111,6 +112,8 @@ impl ResponseBuilder {
             self.rows.reserve(row.len());
             batch.schema().write(row, &self.offsets, ends, &mut self.rows, cx)?;
             self.row_count += 1;
+
+            // The chunk encoding is columnar, so it moves each row into the columns.
             let bytes_max = if let Some(columns) = &mut self.columns {
                 self.chunk_bytes += transpose(&self.rows, columns, (batch.schema(), row), cx)?;
                 self.rows.clear();
@@ -119,6 +122,7 @@ impl ResponseBuilder {
                 self.chunk_bytes = self.rows.len();
                 CHUNK_BYTES
             };
+
             if self.row_count == CHUNK_ROWS || self.chunk_bytes >= bytes_max {
                 let chunk = SelectResponse { chunks: self.take_chunk(), ..Default::default() };
                 chunk.encode(&mut self.full).expect("encoding into a Vec cannot fail");
@@ -164,7 +168,8 @@ impl ResponseBuilder {
         if self.row_count == 0 {
             return Vec::new();
         }
-        (self.row_count, self.chunk_bytes) = (0, 0);
+        self.row_count = 0;
+        self.chunk_bytes = 0;
         let mut data = std::mem::take(&mut self.rows);
         if let Some(columns) = &mut self.columns {
             data.reserve_exact(columns.iter().map(ColumnEncoder::encoded_len_max).sum());

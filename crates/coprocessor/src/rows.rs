@@ -222,6 +222,8 @@ impl Schema {
         cx: &mut Context<'_>,
     ) -> Result<(), RowFailure> {
         let Some(last) = offsets.iter().max() else { return Ok(()) };
+
+        // Find the datum boundaries, up to the last requested column.
         ends.clear();
         ends.push(0);
         let mut rest = row;
@@ -229,13 +231,17 @@ impl Schema {
             datum::take_encoded(&mut rest)?;
             ends.push(row.len() - rest.len());
         }
+
         for &offset in offsets {
             let mut datum = &row[ends[offset]..ends[offset + 1]];
             let info = &self.columns[offset];
-            match info.is_handle().then(|| Datum::read(&mut datum)).transpose()? {
-                Some(Datum::Int(handle)) => info.write_integer(handle, out),
-                Some(datum) => datum.write_value(out),
-                None => out.extend_from_slice(datum),
+            if info.is_handle() {
+                match Datum::read(&mut datum)? {
+                    Datum::Int(handle) => info.write_integer(handle, out),
+                    other => other.write_value(out),
+                }
+            } else {
+                out.extend_from_slice(datum);
             }
             cx.grow(ends[offset + 1] - ends[offset])?;
         }

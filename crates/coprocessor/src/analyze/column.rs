@@ -89,7 +89,8 @@ impl Sample {
         let slot = usize::try_from(rng.u64(..self.offered)).unwrap_or(usize::MAX);
         if let Some((number, chosen)) = self.chosen.get_mut(slot) {
             self.bytes = self.bytes - chosen.len() + value.len();
-            (*number, *chosen) = (self.offered, value.to_vec());
+            *number = self.offered;
+            *chosen = value.to_vec();
         }
     }
 

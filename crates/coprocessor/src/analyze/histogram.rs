@@ -36,25 +36,31 @@ impl Histogram {
 
     /// Adds a value. Values must be inserted in ascending order.
     pub(super) fn insert(&mut self, value: &[u8]) {
+        // Equal values always share a bucket.
         if let Some(last) = self.buckets.last_mut().filter(|last| last.upper == value) {
             last.count += 1;
             last.repeats += 1;
             return;
         }
+
         self.distinct += 1;
         while self.buckets.len() == self.max_buckets && !self.last_bucket_has_space() {
             self.halve();
         }
+
+        // Bucket counts are cumulative.
         let count = self.buckets.last().map_or(0, |last| last.count) + 1;
         if self.last_bucket_has_space()
             && let Some(last) = self.buckets.last_mut()
         {
             last.upper.clear();
             last.upper.extend_from_slice(value);
-            (last.count, last.repeats) = (count, 1);
+            last.count = count;
+            last.repeats = 1;
             last.distinct += 1;
         } else {
-            let (lower, upper) = (value.to_vec(), value.to_vec());
+            let lower = value.to_vec();
+            let upper = value.to_vec();
             self.buckets.push(Bucket { count, lower, upper, repeats: 1, distinct: 1 });
         }
     }

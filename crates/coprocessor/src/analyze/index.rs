@@ -81,6 +81,8 @@ impl Statistics for IndexStatistics {
         let values = key.strip_prefix(&self.prefix[..]);
         let values =
             values.ok_or(DecodeError::Invalid("key for this index")).map_err(corrupt(key))?;
+
+        // The count-min sketch counts every prefix of the indexed columns.
         let mut rest = values;
         for _ in 0..self.columns {
             datum::take_encoded(&mut rest).map_err(corrupt(key))?;
@@ -88,6 +90,7 @@ impl Statistics for IndexStatistics {
                 counts.insert(&values[..values.len() - rest.len()]);
             }
         }
+
         let entry = &values[..values.len() - rest.len()];
         self.histogram.insert(entry);
         if let Some(distinct) = &mut self.distinct {

@@ -56,6 +56,7 @@ impl Records {
         let mut offsets = Vec::new();
         let mut equalities = Vec::new();
         let mut offset_by_id = FxHashMap::default();
+
         for column in table.columns {
             let field_type = column.supported_type()?;
             equalities.push(match field_type.collation()? {
@@ -63,11 +64,14 @@ impl Records {
                 Collation::Binary => Equality::Bytewise,
                 collation => Equality::Collated(collation),
             });
+
+            // A request may repeat a column, but the schema lists it once.
             offsets.push(*offset_by_id.entry(column.id).or_insert_with(|| {
                 columns.push(column);
                 columns.len() - 1
             }));
         }
+
         Ok(Records {
             schema: Schema::of_table(columns, &table.key_ids, &table.key_prefix_ids)?,
             offsets,
@@ -91,6 +95,7 @@ impl Records {
             let start = self.datums.len() - rest.len();
             let mut cell = datum::take_encoded(&mut rest).map_err(corrupt(key))?;
             let position = start..start + cell.len();
+
             let key_start = self.sort_keys.len();
             match (equality, Datum::read(&mut cell).map_err(corrupt(key))?) {
                 (Equality::Collated(collation), Datum::Bytes(text)) => {
@@ -104,6 +109,7 @@ impl Records {
                 }
                 _ => {}
             }
+
             let collated = Some(key_start..self.sort_keys.len()).filter(|key| !key.is_empty());
             self.positions.push((position, collated));
         }

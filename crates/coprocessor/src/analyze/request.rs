@@ -91,6 +91,8 @@ impl<'r> Request<'r> {
                 _ => return Err(unknown_field("AnalyzeReq", tag)),
             }
         }
+
+        // Reject options that this request type would ignore.
         let (unused, name) = match request.tp {
             AnalyzeType::TypeIndex | AnalyzeType::TypeCommonHandle => (request.columns, "col_req"),
             AnalyzeType::TypeColumn | AnalyzeType::TypeFullSampling => (request.index, "idx_req"),
@@ -143,8 +145,9 @@ impl<'r> Request<'r> {
                 _ => return Err(unknown_field("AnalyzeColumnsReq", tag)),
             }
         }
+
         let columns = options.table.columns.len();
-        match options.groups.iter().flatten().find(|offset| columns <= **offset) {
+        match options.groups.iter().flatten().find(|offset| **offset >= columns) {
             None => Ok(options),
             Some(offset) => Err(Error::Invalid(format!(
                 "column group has offset {}, but the request has {columns} columns",

@@ -59,6 +59,7 @@ impl RowSample {
                 }
             }
             Method::Reservoir { capacity, rows, bytes } => {
+                // The reservoir keeps the rows with the highest random weights.
                 let weight = self.rng.i64(0..);
                 if rows.len() == *capacity {
                     if rows.peek().is_some_and(|(Reverse(lightest), _)| weight <= *lightest) {
@@ -66,6 +67,7 @@ impl RowSample {
                     }
                     *bytes -= rows.pop().map_or(0, |(_, evicted)| evicted.len());
                 }
+
                 encode_row(datums, &mut self.row);
                 int64::encode(WEIGHT, &weight, &mut self.row);
                 *bytes += self.row.len();

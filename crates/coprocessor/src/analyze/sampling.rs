@@ -82,6 +82,7 @@ impl Statistics for FullSampling {
             totals.add(summary);
             self.cells.push(summary.unwrap_or_default());
         }
+
         for (offsets, totals) in &mut self.groups {
             totals.add(match offsets[..] {
                 [only] => Some(self.cells[only]).filter(|(_, size)| *size != 0),

@@ -40,10 +40,12 @@ impl TableStatistics {
         reject_if(options.version == Version::Two, "version 2 without TypeFullSampling")?;
         reject_if(options.sample_rate != 0.0, "sample_rate without TypeFullSampling")?;
         reject_if(!options.groups.is_empty(), "column_groups without TypeFullSampling")?;
+
         let infos = &options.table.columns;
         let has_handle = infos.first().is_some_and(|first| first.is_handle());
         let others = infos.len() - usize::from(has_handle);
         cx.grow(others * size_of::<Column>())?;
+
         let column = |_| {
             let counts = CountSketch::allocate(options.counts, cx)?;
             Ok(Column::new(options.samples, options.hashes, counts))

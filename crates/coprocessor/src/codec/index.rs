@@ -81,7 +81,8 @@ impl<'a> IndexValue<'a> {
             let (len, rest) = rest.split_first_chunk().ok_or(IndexValueError::Truncated)?;
             let split = rest.split_at_checked(u16::from_be_bytes(*len).into());
             let (key, rest) = split.ok_or(IndexValueError::Truncated)?;
-            (clustered_key, segments) = (Some(key), rest);
+            clustered_key = Some(key);
+            segments = rest;
         }
         let partition = take_partition(&mut segments).map_err(|_| IndexValueError::Truncated)?;
         let restored = match segments {

@@ -369,6 +369,8 @@ impl RowWriter {
             let count = u16::try_from(count).expect("row must have at most 65,535 cells");
             row.extend_from_slice(&count.to_le_bytes());
         }
+
+        // The large format uses four bytes for each column ID and end offset.
         let put = |row: &mut Vec<u8>, number: u32, small_len: usize| {
             let len = if is_large { 4 } else { small_len };
             row.extend_from_slice(&number.to_le_bytes()[..len]);
@@ -381,6 +383,7 @@ impl RowWriter {
             end += value.len();
             put(&mut row, u32::try_from(end).expect("row must be smaller than 4 GiB"), 2);
         }
+
         row.extend_from_slice(&data);
         row
     }

@@ -91,6 +91,7 @@ impl Executor for Aggregation<'_> {
         for argument in self.calls.iter().flat_map(|call| &call.arguments) {
             batch.load(argument.columns(), cx)?;
         }
+
         let row_groups = self.group(batch, cx)?;
         for Call { aggregate, arguments } in &mut self.calls {
             // Earlier aggregate updates cannot be rolled back, so an error fails the whole batch.
@@ -99,11 +100,17 @@ impl Executor for Aggregation<'_> {
             aggregate.update(&arguments, batch.len(), &row_groups, self.groups.len(), cx)?;
             cx.grow(aggregate.memory().saturating_sub(before))?;
         }
+
         batch.reset(&self.schema);
         if self.is_streamed {
-            (0..self.groups.len() - 1).try_for_each(|group| self.emit(group, batch, cx))?;
+            // Only the last group can continue in the next batch.
+            for group in 0..self.groups.len() - 1 {
+                self.emit(group, batch, cx)?;
+            }
             self.groups.keep_last();
-            self.group_values.iter_mut().for_each(Blobs::keep_last);
+            if let Some(values) = &mut self.group_values {
+                values.keep_last();
+            }
             for call in &mut self.calls {
                 call.aggregate.keep_last();
             }

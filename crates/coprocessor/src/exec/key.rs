@@ -83,7 +83,10 @@ impl<'p> KeyColumns<'p> {
 
     /// Decodes the columns that the expressions read.
     pub(super) fn load(&self, batch: &mut Batch, cx: &mut Context<'_>) -> Result<()> {
-        self.expressions.iter().try_for_each(|expression| batch.load(expression.columns(), cx))
+        for expression in &self.expressions {
+            batch.load(expression.columns(), cx)?;
+        }
+        Ok(())
     }
 
     /// Evaluates the expressions over the selected rows of a loaded batch.
@@ -191,12 +194,16 @@ impl SortKey {
             Vector::Decimal(items) => unencoded = Some(Value::Decimal(items.values[nth])),
             Vector::Json(items) => unencoded = Some(Value::of_json(items.values[nth].get())),
         }
+
+        // Decimals and JSON are kept beside the bytes, and compared as values.
         let mut added = 0;
         if let Some(value) = unencoded {
             bytes.push(NOT_NULL);
             added = value.memory();
             self.values.push(Unencoded { offset: bytes.len(), value, order });
         }
+
+        // Inverting the bytes reverses their order.
         if order == Order::Descending {
             for byte in &mut bytes[start..] {
                 *byte = !*byte;
@@ -249,19 +256,23 @@ impl Ord for SortKey {
         for (a, b) in self.values.iter().zip(&other.values) {
             // If the bytes are equal, then both values belong to the same expression.
             let bytes = self.bytes[start..a.offset].cmp(&other.bytes[start..b.offset]);
-            let ordering = bytes.then_with(|| {
-                let ascending = match (&a.value, &b.value) {
-                    (Value::Decimal(a), Value::Decimal(b)) => a.cmp(b),
-                    (Value::Json(a, _), Value::Json(b, _)) => a.as_json().cmp(&b.as_json()),
-                    _ => unreachable!("values of one expression must have the same type"),
-                };
-                if a.order == Order::Descending { ascending.reverse() } else { ascending }
-            });
+            if bytes.is_ne() {
+                return bytes;
+            }
+
+            let ascending = match (&a.value, &b.value) {
+                (Value::Decimal(a), Value::Decimal(b)) => a.cmp(b),
+                (Value::Json(a, _), Value::Json(b, _)) => a.as_json().cmp(&b.as_json()),
+                _ => unreachable!("values of one expression must have the same type"),
+            };
+            let ordering =
+                if a.order == Order::Descending { ascending.reverse() } else { ascending };
             if ordering.is_ne() {
                 return ordering;
             }
             start = a.offset;
         }
+
         self.bytes[start..].cmp(&other.bytes[start..])
     }
 }

@@ -24,6 +24,7 @@ impl Executor for Selection<'_> {
         for condition in &self.conditions {
             batch.load(condition.columns(), cx)?;
             let truth = condition.run(batch, cx)?.into_ints();
+
             // Filter without branching: always write the position, and advance only if the row
             // passes. A branch would be unpredictable at around 50% selectivity.
             let mut passed = vec![0; truth.len()];
@@ -33,6 +34,7 @@ impl Executor for Selection<'_> {
                 count += usize::from(truth.values[nth] != 0 && !truth.is_null(nth));
             }
             drop(truth);
+
             passed.truncate(count);
             batch.select(passed);
             if batch.is_empty() {

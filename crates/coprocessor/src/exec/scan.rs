@@ -102,6 +102,7 @@ impl<'r> Scan<'r> {
         if self.ranges.is_empty() && self.current.is_none() {
             return Ok(false);
         }
+
         let limit = usize::try_from(self.needs.limit).unwrap_or(usize::MAX).min(rows_max);
         batch.reset(&self.schema);
         batch.decode_eagerly(&self.needs.eager_columns, self.batch_rows.min(limit), cx)?;
@@ -114,6 +115,7 @@ impl<'r> Scan<'r> {
             |steps, batch: &Batch| steps < steps_max && batch.len() < limit && !batch.is_full();
         let mut steps = 0;
         let mut may_continue = limit > 0;
+
         while may_continue {
             steps += 1;
             if self.current.is_none() {
@@ -141,6 +143,7 @@ impl<'r> Scan<'r> {
             }
             may_continue = has_room(steps, batch);
         }
+
         self.needs.limit -= batch.len() as u64;
         self.batch_rows = (2 * self.batch_rows).min(ROWS_MAX);
         cx.grow(batch.memory())?;
@@ -155,6 +158,7 @@ impl<'r> Scan<'r> {
         Some(match self.direction {
             Direction::Forward => {
                 let end = if has_last_key {
+                    // Appending a zero byte gives the smallest key after the last key.
                     [&self.last_key[..], &[0]].concat().into()
                 } else {
                     self.current.or(self.ranges.first())?.start.clone()
@@ -186,12 +190,14 @@ impl<'r> Scan<'r> {
         };
         let Some((range, rest)) = next else { return Ok(false) };
         self.ranges = rest;
+
         if let Some(counts) = &mut self.range_counts {
             counts.push(0);
         }
         if range.is_empty() {
             return Ok(true);
         }
+
         if !self.allows_point_get || !is_point_range(&self.schema, range) {
             source.seek(range, self.direction, !self.needs.values)?;
             self.current = Some(range);

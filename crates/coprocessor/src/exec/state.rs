@@ -136,6 +136,7 @@ impl Aggregate {
             Type::Bytes => argument.collation()?,
             _ => value::collation(argument.collation_id)?,
         };
+
         let values = match argument.ty.kind() {
             Kind::Int if function.is_sum() && declared == Some(Type::Decimal) => {
                 Values::WideSum(Vec::new())
@@ -145,6 +146,7 @@ impl Aggregate {
             Kind::Decimal if function.is_sum() => Values::DecimalSum(Vec::new()),
             _ => Values::Chosen(Vec::new(), 0),
         };
+
         Ok(Aggregate { function, argument, collation, counts: Vec::new(), values })
     }
 
@@ -174,6 +176,7 @@ impl Aggregate {
             self.counts.resize(groups, 0);
             count(&mut self.counts, arguments, rows, row_groups);
         }
+
         let function = self.function;
         let ty = self.argument.ty;
         let rows = Rows { row_groups, groups };
@@ -206,11 +209,13 @@ impl Aggregate {
             unreachable!("aggregate must hold chosen values")
         };
         values.resize_with(rows.groups, || None);
+
         let ty = self.argument.ty;
         let names = matches!(ty, Type::Enum | Type::Set).then(|| vector.names(&self.argument, cx));
         let names = names.transpose()?;
         let order =
             if self.function == Function::Max { Order::Descending } else { Order::Ascending };
+
         let mut key = SortKey::default();
         for nth in 0..vector.len() {
             let slot = &mut values[rows.row_groups.group(nth)];
@@ -229,6 +234,7 @@ impl Aggregate {
                 key.push(names.as_ref().unwrap_or(vector), nth, ty, self.collation, order);
                 slot.as_ref().is_none_or(|chosen| key < chosen.key)
             };
+
             if is_better {
                 let chosen = slot.get_or_insert_default();
                 *bytes -= chosen.key.memory() + chosen.datum.len();
@@ -246,6 +252,7 @@ impl Aggregate {
         if matches!(self.function, Function::Count | Function::Avg) {
             datum::write_int(out, self.counts[group]);
         }
+
         let is_unsigned = self.argument.ty.is_unsigned() && !self.function.is_sum();
         let written = match &self.values {
             _ if self.function == Function::Count => return,
@@ -269,6 +276,7 @@ impl Aggregate {
                 values[group].as_ref().map(|chosen| out.extend_from_slice(&chosen.datum))
             }
         };
+
         if written.is_none() {
             datum::write_null(out);
         }
@@ -405,7 +413,7 @@ impl Rows<'_> {
 /// Counts, per group, the rows in which no argument is NULL.
 fn count(counts: &mut [i64], arguments: &[Vector<'_>], rows: usize, row_groups: &RowGroups) {
     let has_nulls = arguments.iter().any(|argument| !argument.nulls().is_empty());
-    if let (RowGroups::One, false) = (row_groups, has_nulls) {
+    if matches!(row_groups, RowGroups::One) && !has_nulls {
         counts[0] += rows as i64;
         return;
     }

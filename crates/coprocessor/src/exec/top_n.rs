@@ -95,6 +95,7 @@ impl Heaps {
         if partition == self.heaps.len() {
             self.heaps.push(BinaryHeap::with_capacity(1));
         }
+
         let heap = &mut self.heaps[partition];
         if heap.len() < self.limit {
             self.rows += 1;
@@ -103,6 +104,7 @@ impl Heaps {
         } else if let Some(mut last) = heap.peek_mut()
             && *key < last.key
         {
+            // Replace the worst entry, and reuse its buffers.
             self.entry_bytes =
                 self.entry_bytes + key.memory() + row.len() - last.key.memory() - last.row.len();
             mem::swap(&mut last.key, key);

@@ -48,6 +48,7 @@ pub(super) fn ints<'a>(
         (Dialect::Tidb, Operation::Multiply) if is_unsigned => types = [Type::Uint; 2],
         _ => {}
     }
+
     let [a_type, b_type] = types;
     let result = match (types, operation) {
         ([Type::Int, Type::Int], Operation::Plus) => checked(a, b, i64::checked_add),
@@ -67,6 +68,7 @@ pub(super) fn ints<'a>(
             narrow(exact, is_unsigned)
         }),
     };
+
     result.map_err(|nth| {
         let [a, b] = [(a, 0), (b, 1)].map(|(items, at)| widen(items.values[nth], site.types()[at]));
         let expr = format!("({a} {} {b})", operation.symbol());

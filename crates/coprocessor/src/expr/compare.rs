@@ -67,10 +67,12 @@ pub(super) fn strings(collation: Collation, a: &[u8], b: &[u8]) -> Ordering {
     {
         return collation.compare(a, b);
     }
+
     let [is_a_invalid, is_b_invalid] = [a, b].map(|text| str::from_utf8(text).is_err());
     if !is_a_invalid && !is_b_invalid {
         return collation.compare(a, b);
     }
+
     // A sort key ends at the first invalid byte.
     let [a, b] = [a, b].map(|text| {
         let mut key = Vec::new();

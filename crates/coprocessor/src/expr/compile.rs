@@ -88,6 +88,8 @@ impl<'p> Program<'p> {
         let mut columns = Vec::new();
         let mut calls = Vec::<Call<'p>>::new();
         let mut next = expression;
+
+        // Walk the tree with an explicit stack of open calls, and emit the steps in postfix order.
         let root = 'whole: loop {
             cx.grow(size_of::<Step<'_>>())?;
             let node = Node::read(next, cx)?;
@@ -95,6 +97,8 @@ impl<'p> Program<'p> {
                 let what = "DISTINCT or an aggregate mode in a scalar expression";
                 return Err(Error::Unsupported(what.into()));
             }
+
+            // A function opens a call. A column or a constant is a complete operand.
             let mut compiled = None;
             if node.tp == ExprType::ScalarFunc as i32 {
                 if calls.len() == EXPRESSION_DEPTH_MAX {
@@ -103,33 +107,33 @@ impl<'p> Program<'p> {
                     );
                     return Err(Error::Invalid(message));
                 }
+
                 let mut call =
                     Call::open(&node, calls.last().map_or(mode, |c| c.operand_mode(cx)), cx)?;
                 // One function without a vectorised form changes the mode of the whole expression.
                 if operands::is_row_wise(call.signature)
                     && (mode, cx.dialect()) == (Mode::Vectorised, Dialect::Tidb)
                 {
-                    (mode, next) = (Mode::RowWise, expression);
-                    (steps, calls) = (Vec::new(), Vec::new());
+                    mode = Mode::RowWise;
+                    next = expression;
+                    steps = Vec::new();
+                    calls = Vec::new();
                     continue;
                 }
-                if calls
-                    .last()
-                    .map_or(is_summed && cx.dialect() == Dialect::Tidb, Call::casts_operand)
-                {
+
+                let is_cast = match calls.last() {
+                    Some(parent) => parent.casts_operand(),
+                    None => is_summed && cx.dialect() == Dialect::Tidb,
+                };
+                if is_cast {
                     call.cast_branches(cx)?;
                 }
                 calls.push(call);
             } else {
-                let (step, field_type) = leaf(&node, schema, cx)?;
-                if let Step::Column(index) = step {
-                    columns.push(index);
-                }
-                let has_columns = matches!(step, Step::Column(_));
-                steps.push(step);
-                compiled =
-                    Some(Operand { field_type, can_fail: false, has_columns, is_quotient: false });
+                compiled = Some(compile_leaf(&node, schema, &mut steps, &mut columns, cx)?);
             }
+
+            // Pass the operand to its call, and close calls until one needs another operand.
             next = loop {
                 let Some(call) = calls.last_mut() else {
                     break 'whole compiled
@@ -147,12 +151,14 @@ impl<'p> Program<'p> {
                 }
             };
         };
+
         // TiDB computes with doubles, but keeps a FLOAT result in four bytes.
         if (cx.dialect(), root.field_type.sql_type) == (Dialect::Tidb, SqlType::Float)
             && steps.len() > 1
         {
             steps.push(Step::RoundToFloat);
         }
+
         columns.sort_unstable();
         columns.dedup();
         cx.grow(size_of::<Program<'_>>())?;
@@ -196,6 +202,7 @@ impl Operand {
         if from.ty.kind() == to {
             return Ok(());
         }
+
         // If the last step is a constant, the whole operand is constant and can be converted now. A
         // conversion that would raise a warning is deferred to run time, so that the warning is
         // raised for each row.
@@ -204,7 +211,8 @@ impl Operand {
         {
             *constant = Vector::null(to);
         } else if !can_convert(from.ty, to) {
-            let (from, to) = (from.sql_type, to.with_signedness(false).sql_type());
+            let from = from.sql_type;
+            let to = to.with_signedness(false).sql_type();
             return Err(Error::Unsupported(format!("implicit conversion from {from} to {to}")));
         } else if let Some(Step::Constant(constant)) = steps.last_mut()
             && let Some(converted) = convert_exactly(constant, from, to)
@@ -215,6 +223,7 @@ impl Operand {
             steps.push(Step::Convert(Box::new(from.clone()), to));
             self.can_fail |= matches!(from.ty, Type::Bytes | Type::Json);
         }
+
         let collation_id = from.collation_id;
         self.field_type = FieldType { collation_id, ..FieldType::of(to.with_signedness(false)) };
         Ok(())
@@ -242,12 +251,14 @@ impl<'p> Call<'p> {
         let name = signature.as_str_name();
         let kernel = functions::lookup(signature)
             .ok_or_else(|| Error::Unsupported(format!("function {name}")))?;
+
         let is_in_union = match node.value {
             [] => false,
             // A cast carries a `tipb::InUnionMetadata`, whose only field is a boolean.
             [8, is_in_union @ (0 | 1)] if name.starts_with("Cast") => *is_in_union == 1,
             _ => return Err(Error::Unsupported(format!("function {name} with field Expr.val"))),
         };
+
         let mut fields = node.children();
         let mut children = Vec::new();
         while let Some(child) = next_child(&mut fields)? {
@@ -258,6 +269,7 @@ impl<'p> Call<'p> {
         if !kernel.shape.takes(arity) {
             return Err(Error::Invalid(format!("wrong number of arguments for {name}: {arity}")));
         }
+
         Ok(Call {
             can_fail: kernel.can_fail,
             kernel,
@@ -354,6 +366,7 @@ impl<'p> Call<'p> {
                 if operands::stops_at_match(self.signature) && self.mode != Mode::Vectorised {
                     return Some(When::NotFound(nth, self.collation));
                 }
+
                 let is_lazy = self.mode != Mode::Vectorised
                     || (self.has_null_constant && operands::is_regexp(self.signature));
                 (is_lazy && self.null_stops > 0)
@@ -400,6 +413,8 @@ impl<'p> Call<'p> {
             has_columns,
             is_quotient,
         };
+
+        // Convert the operand to the kind that the function expects.
         if self.casts_operand() {
             operand.convert(Kind::Real, steps, cx)?;
         }
@@ -409,28 +424,23 @@ impl<'p> Call<'p> {
             Input::Truth => operand.convert_to_truth(steps, cx)?,
             Input::Any => {}
         }
+
+        self.end_try(&operand, steps);
         let Operand { field_type, can_fail, .. } = operand;
-        match self.try_step.take() {
-            Some(try_step) if can_fail => {
-                if let [Step::Try(catch), .., Step::Call(_, site)] = &mut steps[try_step..] {
-                    *catch = catch.for_call(site.signature);
-                }
-                steps.push(Step::EndTry);
-            }
-            Some(try_step) => steps[try_step] = Step::Noop,
-            None => {}
-        }
+
         let ty = field_type.ty;
         // TiDB declares the collation of a comparison in the type of its result.
         if self.operands == 0 {
             match value::collation(self.declared.collation_id.unwrap_or(field_type.collation_id)) {
                 Ok(collation) => self.collation = collation,
                 Err(error) if self.kernel.is_collated => return Err(error),
+                // The function does not use the collation.
                 Err(_) => {}
             }
         }
         let is_member = matches!(self.kernel.form, Form::In) && self.operands > 0;
 
+        // A constant member of IN moves into the list, and needs no steps of its own.
         if let (Some((_, list)), Some(Step::Constant(_))) = (&mut self.list, steps.last()) {
             if let Some(Step::Constant(constant)) = steps.pop() {
                 list.add(constant, ty);
@@ -453,17 +463,20 @@ impl<'p> Call<'p> {
                 }
             }
         }
+
         match self.kernel.form {
             Form::Coalesce(_) if self.operands > 0 => steps.push(Step::IfNull),
             Form::Case if input == Input::Truth => steps.push(Step::Branch),
             Form::Case => steps.push(Step::Choose),
             _ => {}
         }
+
         if !is_member {
             cx.grow(size_of::<FieldType>() + size_of::<Origin>() + 5 * size_of::<Step<'_>>())?;
             self.types.push(field_type);
             self.origins.push(origin);
         }
+
         let nth = self.order[self.operands];
         let stops = operands::stops_at_null(self.signature, nth, nth < self.kernel.shape.strict);
         self.null_stops += usize::from(stops && self.null_stops == self.operands);
@@ -472,6 +485,20 @@ impl<'p> Call<'p> {
         self.has_quotient |= is_quotient;
         self.can_fail |= can_fail;
         Ok(())
+    }
+
+    /// Closes the operand's error scope, if it has one. An infallible operand needs no scope.
+    fn end_try(&mut self, operand: &Operand, steps: &mut Vec<Step<'p>>) {
+        let Some(try_step) = self.try_step.take() else { return };
+        if !operand.can_fail {
+            steps[try_step] = Step::Noop;
+            return;
+        }
+
+        if let [Step::Try(catch), .., Step::Call(_, site)] = &mut steps[try_step..] {
+            *catch = catch.for_call(site.signature);
+        }
+        steps.push(Step::EndTry);
     }
 
     /// Starts a new list for the next constants of `IN (...)`, and reserves a step for the lookup
@@ -495,18 +522,21 @@ impl<'p> Call<'p> {
             self.origins = in_plan_order(self.origins, &self.order);
             steps.push(Step::Reorder(std::mem::take(&mut self.order).into()));
         }
+
         let implied = match self.kernel.implied_type {
             Some(implied_type) => implied_type(&self.types),
             None => FieldType::of(self.kernel.result),
         };
         // TiDB decodes a result by its declared type, so it would misread a value of another kind.
-        if let (Dialect::Tidb, Some(declared)) = (cx.dialect(), self.declared.ty())
+        if cx.dialect() == Dialect::Tidb
+            && let Some(declared) = self.declared.ty()
             && declared.kind() != implied.ty.kind()
         {
             let declared = declared.sql_type();
             return Err(Error::Unsupported(format!("function {name} with result type {declared}")));
         }
         let result = self.declared.refine(implied);
+
         match self.kernel.form {
             Form::Strict(run)
             | Form::Guarded(run, _)
@@ -526,7 +556,9 @@ impl<'p> Call<'p> {
                     is_in_union: self.is_in_union,
                     state: OnceCell::new(),
                 };
-                self.kernel.check.map_or(Ok(()), |check| check(&site))?;
+                if let Some(check) = self.kernel.check {
+                    check(&site)?;
+                }
                 steps.push(Step::Call(run, Box::new(site)));
             }
             Form::In => {
@@ -536,6 +568,7 @@ impl<'p> Call<'p> {
             Form::Case => steps.push(Step::Pop),
             Form::Coalesce(None) => {}
         }
+
         let is_quotient = self.signature == ScalarFuncSig::DivideDecimal
             || (self.has_quotient && self.signature != ScalarFuncSig::MultiplyDecimal);
         Ok(Operand {
@@ -545,6 +578,24 @@ impl<'p> Call<'p> {
             is_quotient,
         })
     }
+}
+
+/// Emits the step for a column or a constant. Adds a column's index to `columns`.
+fn compile_leaf<'p>(
+    node: &Node<'p>,
+    schema: &Schema,
+    steps: &mut Vec<Step<'p>>,
+    columns: &mut Vec<usize>,
+    cx: &mut Context<'_>,
+) -> Result<Operand> {
+    let (step, field_type) = leaf(node, schema, cx)?;
+    if let Step::Column(index) = step {
+        columns.push(index);
+    }
+
+    let has_columns = matches!(step, Step::Column(_));
+    steps.push(step);
+    Ok(Operand { field_type, can_fail: false, has_columns, is_quotient: false })
 }
 
 /// Compiles a column reference or a constant.

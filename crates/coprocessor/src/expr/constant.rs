@@ -24,6 +24,7 @@ pub(super) fn decode<'p>(
     let typed = |ty| declared.refine(FieldType::of(ty));
     let int = |value: i64| Vector::Int(Items::of(vec![value]));
     let is_text = matches!(tp, ExprType::String | ExprType::Bytes);
+
     Ok(match tp {
         ExprType::Null => {
             let kind = declared.ty().map_or(Kind::Int, Type::kind);

@@ -45,6 +45,8 @@ pub(super) fn convert<'a>(
         }
         _ => {}
     }
+
+    // The callback cannot stop the conversion, so keep its first error.
     let mut result = Ok(());
     let converted = convert_with(vector, from.ty, to, &mut |nth, ty, text| {
         if result.is_ok() {
@@ -268,7 +270,7 @@ fn parse<'a, T: Clone + Default>(
     let mut values = Vec::with_capacity(strings.len());
     for (nth, text) in strings.iter().enumerate() {
         let (value, is_exact) = text.map_or((T::default(), true), |text| number(text));
-        if let (Some(text), false) = (text, is_exact) {
+        if !is_exact && let Some(text) = text {
             on_truncate(nth, ty, text);
         }
         values.push(value);
@@ -324,6 +326,8 @@ fn leading_number(text: &[u8]) -> (&str, bool) {
     if whole + fraction == 0 {
         return ("0", text.is_empty());
     }
+
+    // An exponent counts only if it has digits.
     if let Some(b'e' | b'E') = text.get(end) {
         let exponent = end + 1 + sign(end + 1);
         let len = digits(exponent);

@@ -60,6 +60,7 @@ impl<'p> List<'p> {
     pub(super) fn add(&mut self, constants: Vector<'p>, ty: Type) {
         self.has_any = true;
         self.has_null |= constants.nulls().contains(&true);
+
         match (&mut self.values, constants) {
             (Values::Int(values), Vector::Int(items)) => {
                 for item in items.iter() {

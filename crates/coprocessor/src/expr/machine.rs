@@ -53,15 +53,18 @@ impl<'a> Machine<'a> {
             if at % STEPS_PER_CHECK == STEPS_PER_CHECK - 1 {
                 cx.check()?;
             }
+
             let bytes_before = self.stack.bytes;
             if let Err(row_error) = self.step(step, at, cx) {
                 at = self.catch(row_error, steps, cx)?;
             }
             at += 1;
+
             // The step has freed its operands and its temporary data.
             cx.set_added_bytes(base_bytes + self.stack.bytes);
             cx.work(self.stack.bytes.saturating_sub(bytes_before))?;
         }
+
         let result = self.stack.pop();
         // A caller that keeps the result charges for the elements, but not for the data they own.
         cx.set_added_bytes(cx.added_bytes().saturating_sub(result.memory()));
@@ -79,6 +82,7 @@ impl<'a> Machine<'a> {
             position: positions.get(row_error.position),
             ..row_error
         };
+
         match step {
             Step::Column(index) => {
                 stack.push_borrowed(Vector::of_column(batch.column(*index), positions));
@@ -100,6 +104,7 @@ impl<'a> Machine<'a> {
                 let Vector::Real(mut items) = stack.pop() else {
                     unreachable!("FLOAT must be a vector of floats")
                 };
+
                 for value in items.values.to_mut().iter_mut() {
                     *value = f64::from(*value as f32);
                 }
@@ -152,10 +157,13 @@ impl<'a> Machine<'a> {
                 stack.push(top);
             }
             Step::Reorder(order) => stack.reorder(order),
-            Step::Narrow(when) => saved.push(when.rows(stack, cx)?.map(|indices| {
-                let narrowed = positions.pick(&indices);
-                (mem::replace(positions, narrowed), indices)
-            })),
+            Step::Narrow(when) => match when.rows(stack, cx)? {
+                Some(indices) => {
+                    let narrowed = positions.pick(&indices);
+                    saved.push(Some((mem::replace(positions, narrowed), indices)));
+                }
+                None => saved.push(None),
+            },
             Step::Restore => {
                 let narrowed = saved.pop().expect("Restore step must follow a Narrow step");
                 if let Some((all, indices)) = narrowed {
@@ -183,24 +191,26 @@ impl<'a> Machine<'a> {
         steps: &'a [Step<'_>],
         cx: &mut Context<'_>,
     ) -> Result<usize, RowError> {
+        // Find the innermost scope that handles the error. Only value errors can be caught.
         let (scope, mut operand) = loop {
-            let (Some(scope), Error::Value { code, message }) =
-                (self.scopes.pop(), &row_error.error)
-            else {
-                return Err(row_error);
-            };
+            let Some(scope) = self.scopes.pop() else { return Err(row_error) };
+            let Error::Value { code, message } = &row_error.error else { return Err(row_error) };
             match scope.catch.handle(*code, message) {
                 Ok(replacement) => break (scope, replacement),
                 Err(error) => row_error.error = error,
             }
         };
+
+        // Unwind the stack and the row selection to the start of that scope.
         self.stack.pop_many(self.stack.vectors.len() - scope.stack_len);
         if let Some((all, _)) = self.saved.drain(scope.saved_len..).flatten().next() {
             self.positions = all;
         }
+
         let steps = &steps[scope.start..];
         let steps = &steps[..scope_len(steps)];
         cx.work(size_of_val(steps))?;
+
         // Any other row may fail too. A machine for a single row does not recurse further.
         if self.positions.len() > 1 {
             operand = operand.scatter(&[], 0);
@@ -209,6 +219,7 @@ impl<'a> Machine<'a> {
                 for_items!(&mut operand, &row, operand, row => operand.push(row.get(0)));
             }
         }
+
         self.stack.push(operand);
         Ok(scope.start + steps.len() - 1)
     }
@@ -289,6 +300,7 @@ impl When {
         let below_top = |depth| stack.top_many(depth + 1).next().expect("count must be positive");
         let top = stack.top();
         let len = stack.top().len();
+
         Ok(match self {
             When::Null => select(len, |nth| top.is_null(nth)),
             When::True => select(len, |nth| int(top, nth).is_some_and(|truth| truth != 0)),

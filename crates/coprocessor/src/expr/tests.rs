@@ -61,6 +61,7 @@ fn run(expression: &Expr, settings: Settings) -> (Result<Datum<'static>, i32>, i
     let schema = Rc::new(Schema { source: RowSource::Computed, columns: Vec::new() });
     let mut batch = Batch::new(&schema);
     batch.push_empty_row();
+
     let encoded = expression.encode_to_vec();
     let program = Program::compile(&encoded, &schema, &mut cx).unwrap();
     let value = match program.run(&batch, &mut cx) {
@@ -107,6 +108,7 @@ fn mixed_sign_integers_compare_by_value() {
         assert_eq!(value(call(Sig::NeInt, [less.clone(), more.clone()])), truth(true));
         assert_eq!(value(call(Sig::InInt, [less, more])), truth(false));
     }
+
     // These values have the same bit pattern but are not equal.
     assert_eq!(value(call(Sig::EqInt, [int(-1), uint(u64::MAX)])), truth(false));
     assert_eq!(value(call(Sig::LeInt, [int(7), uint(7)])), truth(true));
@@ -145,6 +147,7 @@ fn arithmetic_overflow_is_an_error() {
     for expression in out_of_range {
         assert_eq!(value(expression.clone()), Err(1690), "{expression:?}");
     }
+
     let uint_of = |value| Ok(Datum::Uint(value));
     assert_eq!(value(call(Sig::PlusInt, [uint(u64::MAX), int(-1)])), uint_of(u64::MAX - 1));
     assert_eq!(value(call(Sig::MinusInt, [int(5), uint(5)])), uint_of(0));
@@ -183,6 +186,7 @@ fn logic_is_three_valued() {
     let yes = || int(-3);
     let unknown = null;
     let none = || Ok(Null);
+
     for (a, b, and, or) in [
         (yes(), yes(), truth(true), truth(true)),
         (yes(), no(), truth(false), truth(true)),
@@ -195,6 +199,7 @@ fn logic_is_three_valued() {
         assert_eq!(value(call(Sig::LogicalAnd, [a.clone(), b.clone()])), and, "{a:?} AND {b:?}");
         assert_eq!(value(call(Sig::LogicalOr, [a.clone(), b.clone()])), or, "{a:?} OR {b:?}");
     }
+
     assert_eq!(value(call(Sig::UnaryNotInt, [null()])), Ok(Null));
     assert_eq!(value(call(Sig::UnaryNotReal, [real(-0.0)])), truth(true));
     assert_eq!(value(call(Sig::UnaryNotReal, [real(0.1)])), truth(false));
@@ -206,6 +211,7 @@ fn logic_is_three_valued() {
 fn short_circuited_operand_neither_fails_nor_warns() {
     let fails = || call(Sig::PlusInt, [int(MAX), int(1)]);
     let warns = || call(Sig::DivideReal, [int(1), int(0)]);
+
     for (expression, expected) in [
         (call(Sig::LogicalAnd, [int(0), fails()]), truth(false)),
         (call(Sig::LogicalOr, [int(1), fails()]), truth(true)),
@@ -217,8 +223,10 @@ fn short_circuited_operand_neither_fails_nor_warns() {
     ] {
         assert_eq!(run(&expression, select()), (expected, 0), "{expression:?}");
     }
+
     assert_eq!(value(call(Sig::LogicalAnd, [null(), fails()])), Err(1690));
     assert_eq!(value(call(Sig::IfNullInt, [null(), fails()])), Err(1690));
+
     // List members before the match are still evaluated.
     assert_eq!(value(call(Sig::InInt, [int(5), fails(), int(5)])), Err(1690));
     let nested = call(Sig::LogicalOr, [int(0), call(Sig::LogicalAnd, [int(0), fails()])]);

@@ -269,6 +269,7 @@ impl<'a> Vector<'a> {
             let nulls = if nulls.is_empty() { Vec::new() } else { vec![nulls[0]; len] };
             Items { values: Cow::Owned(vec![value; len]), nulls: Cow::Owned(nulls) }
         }
+
         let nulls = self.nulls();
         match self {
             Vector::Int(items) => Vector::Int(repeat(items.values[0], nulls, len)),

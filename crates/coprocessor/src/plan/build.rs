@@ -66,11 +66,13 @@ pub(super) fn build<'p, 'r>(
     ranges: &'r [KeyRange],
     cx: &mut Context<'_>,
 ) -> Result<(Scan<'r>, Chain<'p>)> {
+    // Build the executors first, because they determine what the scan must read.
     let mut spec = ScanSpec::read(pipeline.step(request, pipeline.scan)?, cx)?;
     let take_local_rows = pipeline.local_rows.clone().and_then(|rows| {
         let offset = Rc::get_mut(&mut spec.schema)?.add_record_key()?;
         Some(TakeLocalRows { offset, rows })
     });
+
     let mut builder = Builder::new(spec.schema.clone());
     for at in pipeline.others.clone() {
         builder.add(pipeline.step(request, at)?, cx)?;
@@ -79,18 +81,21 @@ pub(super) fn build<'p, 'r>(
         builder.reads.all.push(executor.offset);
         builder.executors.push(Box::new(executor));
     }
+
     let width = builder.schema.columns.len();
-    if let Some(offset) = pipeline.output_offsets.iter().find(|offset| width <= **offset) {
+    if let Some(offset) = pipeline.output_offsets.iter().find(|offset| **offset >= width) {
         let message =
             format!("output offset {offset} is out of range for rows with {width} columns");
         return Err(Error::Invalid(message));
     }
+
     let needs = std::mem::take(&mut builder.reads).needs(&spec.schema, &pipeline.output_offsets);
     let ScanSpec { schema, direction, allows_point_get } = spec;
     let mut scan = Scan::new(schema, ranges, direction, allows_point_get, needs);
     if request.wants_range_counts {
         scan.count_ranges();
     }
+
     let mut response = ResponseBuilder::new(pipeline.output_offsets, pipeline.destination);
     if request.prefers_chunks && !request.has_foreign_layout {
         response.try_chunk_encoding(|offset| builder.output_type(offset), cx)?;
@@ -102,6 +107,7 @@ pub(super) fn build<'p, 'r>(
         let feature = "encode type TypeChunk for a big-endian client or an untyped column";
         return Err(Error::Unsupported(feature.into()));
     }
+
     let mut chain = Chain::new(builder.executors, response);
     if request.wants_summaries {
         chain.collect_summaries();
@@ -368,6 +374,7 @@ impl<'p> Builder<'p> {
         let node = Node::read(message, cx)?;
         let (function, name) = aggregate_function(&node)?;
         let declared = node.declared.ty();
+
         let mut arguments = Vec::new();
         let mut children = node.children();
         while let Some(child) = next_child(&mut children)? {
@@ -376,9 +383,11 @@ impl<'p> Builder<'p> {
             let kind = function.argument_kind(argument.ty(), declared);
             arguments.push(argument.converted(kind, cx)?);
         }
+
         let argument = arguments.first().map(Program::field_type).cloned();
         let argument = argument.unwrap_or_else(|| FieldType::of(Type::Int));
         if function == AggregateFunction::Count {
+            // A non-NULL constant cannot affect the count.
             arguments.retain(|argument| argument.constant().is_none_or(|value| value.is_null(0)));
         } else if arguments.len() != 1 {
             return Err(Error::Invalid(format!(
@@ -386,6 +395,7 @@ impl<'p> Builder<'p> {
                 arguments.len()
             )));
         }
+
         let aggregate = Aggregate::new(function, argument, declared)?;
         if function == AggregateFunction::Avg {
             // AVG returns a count and a sum, and the plan declares only the type of the sum.

@@ -49,6 +49,7 @@ impl Lookup {
         let [channel] = request.channels[..] else {
             return Err(Error::Unsupported("more than one intermediate output channel".into()));
         };
+
         let mut at = 0;
         let mut entry_offsets = Vec::new();
         let mut fields = Fields::of(channel);
@@ -59,6 +60,8 @@ impl Lookup {
                 _ => OUTPUT_CHANNEL.check(tag, field)?,
             }
         }
+
+        // The channel must belong to an index lookup.
         let Some(message) = request.executors.get(at) else {
             return Err(Error::Invalid(format!("output channel names missing executor {at}")));
         };
@@ -67,6 +70,7 @@ impl Lookup {
             let name = tp.as_str_name();
             return Err(Error::Unsupported(format!("intermediate output of executor {name}")));
         }
+
         let mut keeps_order = false;
         while let Some((tag, field)) = fields.next()? {
             match tag {
@@ -74,6 +78,7 @@ impl Lookup {
                 _ => INDEX_LOOKUP.check(tag, field)?,
             }
         }
+
         if at < 2
             || Step::read(request.executors[at - 2])?.parent != Some(at as u64)
             || Step::read(request.executors[at - 1])?.tp != ExecType::TypeTableScan
@@ -97,6 +102,8 @@ pub(super) fn compute(
     let readable = source.lookup_range().filter(|_| !keeps_order && page_rows.is_none());
     let local_rows =
         readable.map(|readable| Rc::new(LocalRows { readable, keys: Default::default() }));
+
+    // Scan the index, and collect the keys of the rows that can be read locally.
     let index = Pipeline {
         scan: 0,
         others: 1..at - 1,
@@ -113,6 +120,8 @@ pub(super) fn compute(
     if keys.len() == 0 {
         return Ok(entries.into_page(request, cx));
     }
+
+    // Read those rows with point gets, and run the rest of the plan on them.
     let point_bytes = 3 * keys.memory() + keys.len() * size_of::<KeyRange>();
     cx.retain(entries.response.memory() + point_bytes)?;
     let point = |key: &[u8]| KeyRange::new(key.to_vec(), [key, &[0]].concat());
@@ -125,6 +134,7 @@ pub(super) fn compute(
         ..Pipeline::whole(request)
     };
     let rows = run(request, table, &points, None, source, cx)?;
+
     append_summaries(summaries, &rows.details.execution_summaries);
     entries.details.encode_type = rows.details.encode_type;
     let mut page = entries.into_page(request, cx);

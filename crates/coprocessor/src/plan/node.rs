@@ -97,6 +97,7 @@ impl Declared {
                 _ => FIELD_TYPE.check(tag, field)?,
             }
         }
+
         declared.elements = (!elements.is_empty()).then(|| elements.into());
         Ok(declared)
     }
@@ -125,6 +126,7 @@ impl Declared {
         let is_same_kind = self.ty().is_some_and(|ty| ty.kind() == implied.ty.kind());
         let is_numbered = |ty| matches!(ty, Type::Enum | Type::Set);
         let keeps_sql_type = implied.is_hybrid() || self.ty().is_some_and(is_numbered);
+
         let flags = self.flags.unwrap_or(implied.flags);
         let ty = match implied.ty {
             Type::Int | Type::Uint if !implied.is_hybrid() => {
@@ -132,6 +134,7 @@ impl Declared {
             }
             other => other,
         };
+
         let sql_type = self.sql_type.filter(|_| is_same_kind && !keeps_sql_type);
         FieldType {
             ty,
@@ -155,6 +158,7 @@ pub(crate) fn column(message: &[u8], cx: &mut Context<'_>) -> Result<ColumnInfo>
     let mut default = None;
     let mut details = FieldType::of(Type::Int);
     let mut elements = Vec::new();
+
     let mut fields = Fields::of(message);
     while let Some((tag, field)) = fields.next()? {
         match tag {
@@ -170,11 +174,14 @@ pub(crate) fn column(message: &[u8], cx: &mut Context<'_>) -> Result<ColumnInfo>
             _ => COLUMN_INFO.check(tag, field)?,
         }
     }
+
+    // A default value must be exactly one datum.
     if let Some(mut default) = default
         && (datum::take_encoded(&mut default).is_err() || !default.is_empty())
     {
         return Err(Error::Invalid(format!("cannot decode the default value of column {id}")));
     }
+
     let field_type = SqlType::from_code(code).and_then(|sql_type| {
         let ty = Type::of_column(sql_type, details.flags)?;
         let elements = (!elements.is_empty()).then(|| elements.into());

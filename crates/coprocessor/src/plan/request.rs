@@ -49,6 +49,7 @@ impl<'p> Request<'p> {
         let mut request = Request::default();
         let mut zone_name = &b""[..];
         let mut zone_offset_s = 0;
+
         let mut fields = Fields::of(plan);
         while let Some((tag, field)) = fields.next()? {
             match tag {
@@ -70,6 +71,7 @@ impl<'p> Request<'p> {
                 _ => DAG_REQUEST.check(tag, field)?,
             }
         }
+
         let Some(scan) = request.executors.first() else {
             return Err(Error::Invalid("plan has no executors".into()));
         };
@@ -90,11 +92,15 @@ impl<'p> Step<'p> {
         let mut body = None;
         let mut bodies = 0;
         let mut others = Ok(());
+
         let mut fields = Fields::of(message);
         while let Some((tag, field)) = fields.next()? {
             match tag {
                 1 => tp = field.int()?,
-                2..=7 | 13 | 24 => (body, bodies) = (Some((tag, field.bytes()?)), bodies + 1),
+                2..=7 | 13 | 24 => {
+                    body = Some((tag, field.bytes()?));
+                    bodies += 1;
+                }
                 25 => parent = Some(field.number()?),
                 _ => {
                     others = others.and_then(|()| EXECUTOR.check(tag, field));
@@ -102,6 +108,7 @@ impl<'p> Step<'p> {
                 }
             }
         }
+
         // Report an unsupported type first, because its message is among the other fields.
         let tp =
             ExecType::try_from(tp).map_err(|_| Error::Unsupported(format!("executor {tp}")))?;
@@ -118,10 +125,12 @@ impl<'p> Step<'p> {
             _ => return Err(Error::Unsupported(format!("executor {name}"))),
         };
         others?;
+
+        if bodies > 1 {
+            let message = format!("executor {name} has {bodies} type-specific messages");
+            return Err(Error::Invalid(message));
+        }
         match body {
-            _ if bodies > 1 => {
-                Err(Error::Invalid(format!("executor {name} has {bodies} type-specific messages")))
-            }
             Some((tag, body)) if tag == body_tag => {
                 Ok(Step { tp, fields: Fields::of(body), parent, is_from_tidb })
             }

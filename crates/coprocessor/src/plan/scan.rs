@@ -32,10 +32,13 @@ impl ScanSpec {
                 )));
             }
         };
+
         // TinySQL can declare a column of any type, and stores only NULL in most of them. Its scans
         // fail only when they need the type.
         if cx.dialect() == Dialect::Tidb {
-            spec.schema.columns.iter().try_for_each(|column| column.supported_type().map(drop))?;
+            for column in &spec.schema.columns {
+                column.supported_type()?;
+            }
         }
         Ok(spec)
     }
@@ -67,6 +70,7 @@ impl ScanSpec {
         let mut key_columns = 0;
         let mut is_reverse = false;
         let mut is_unique = false;
+
         while let Some((tag, field)) = fields.next()? {
             match tag {
                 1 => table = field.number()? as i64,
@@ -78,11 +82,9 @@ impl ScanSpec {
                 _ => INDEX_SCAN.check(tag, field)?,
             }
         }
-        Ok(ScanSpec::new(
-            Schema::of_index(table, index, columns, key_columns)?,
-            is_reverse,
-            is_unique,
-        ))
+
+        let schema = Schema::of_index(table, index, columns, key_columns)?;
+        Ok(ScanSpec::new(schema, is_reverse, is_unique))
     }
 
     fn new(schema: Schema, is_reverse: bool, allows_point_get: bool) -> ScanSpec {

@@ -32,6 +32,7 @@ impl<'p> Fields<'p> {
         if self.0.is_empty() {
             return Ok(None);
         }
+
         let (tag, wire_type) = decode_key(&mut self.0).map_err(invalid)?;
         let field = match wire_type {
             WireType::Varint => Field::Number(decode_varint(&mut self.0).map_err(invalid)?),

@@ -117,7 +117,8 @@ impl ColumnEncoder {
         }
         out.append(&mut self.values);
         self.bitmap.clear();
-        (self.rows, self.nulls) = (0, 0);
+        self.rows = 0;
+        self.nulls = 0;
     }
 
     /// Returns an upper bound on the length of the encoded column.
@@ -139,6 +140,7 @@ impl ColumnEncoder {
     fn write_value(&mut self, datum: &Datum<'_>, time_zone: &TimeZone) -> Result<(), DecodeError> {
         let field_type = &self.field_type;
         let out = &mut self.values;
+
         match (self.layout, field_type.ty, datum) {
             (Layout::Int, ..) => out.extend_from_slice(&number(datum)?.to_le_bytes()),
             (Layout::Float, _, Datum::Real(value)) => out.extend((*value as f32).to_le_bytes()),
@@ -229,6 +231,8 @@ fn write_decimal(stored: &[u8], shown: i32, out: &mut Vec<u8>) -> Result<(), Dec
     let end = out.len() + DECIMAL_BYTES;
     let shown = u8::try_from(shown).map_or(scale, |shown| shown.min(scale));
     out.extend([0, scale, shown, is_negative.into()]);
+
+    // Write the integer part without its leading zero words.
     let mut integer_digits = 0;
     let mut unread = precision - scale;
     while unread != 0 {
@@ -241,6 +245,8 @@ fn write_decimal(stored: &[u8], shown: i32, out: &mut Vec<u8>) -> Result<(), Dec
         unread -= digits;
     }
     out[end - DECIMAL_BYTES] = integer_digits;
+
+    // Write the fraction, and pad its last word with zeros on the right.
     for start in (0..scale).step_by(WORD_DIGITS.into()) {
         let digits = WORD_DIGITS.min(scale - start);
         out.extend((read_group(digits)? * 10u32.pow((WORD_DIGITS - digits).into())).to_le_bytes());

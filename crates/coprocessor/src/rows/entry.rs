@@ -52,6 +52,7 @@ impl Schema {
         mut columns: Vec<ColumnInfo>,
         key_columns: usize,
     ) -> Result<Schema> {
+        // The indexed columns come first, then the handle, and then any table ID columns.
         let is_table_id =
             |column: &&ColumnInfo| matches!(column.id, PARTITION_ID | PHYSICAL_TABLE_ID);
         let stored = columns.len() - columns.iter().rev().take_while(is_table_id).count();
@@ -60,22 +61,25 @@ impl Schema {
             let message = "index scan has both an integer handle and a clustered key";
             return Err(Error::Invalid(message.into()));
         }
+
         let handle = key_columns + usize::from(has_int_handle);
         let indexed = stored.checked_sub(handle).ok_or_else(|| {
             Error::Invalid(format!(
                 "index scan has {stored} columns, but the clustered key alone has {key_columns}"
             ))
         })?;
+
         for (at, column) in columns.iter_mut().enumerate() {
             // An indexed column is read from the indexed values, even if it is the primary key.
             column.origin = match column.id {
-                _ if stored <= at => Origin::TableId,
-                _ if indexed <= at && has_int_handle => Origin::Handle,
+                _ if at >= stored => Origin::TableId,
+                _ if at >= indexed && has_int_handle => Origin::Handle,
                 id @ ..0 => return Err(unsupported_special_column(id, "an index key")),
-                _ if indexed <= at => Origin::Key(at - indexed),
+                _ if at >= indexed => Origin::Key(at - indexed),
                 _ => Origin::Cell,
             };
         }
+
         let layout = EntryLayout { table, index, indexed, handle, has_record_key: false };
         Ok(Schema { source: RowSource::Entry(layout), columns })
     }
@@ -145,6 +149,7 @@ impl EntryLayout {
         write_key_columns(indexed, &mut rest, restorer.as_ref(), out, cx)?;
         let partition = index::take_partition(&mut rest)?.or(value.partition);
         let table = partition.unwrap_or(table);
+
         let stored_handle = rest;
         match handle {
             [] => {}
@@ -160,6 +165,7 @@ impl EntryLayout {
                 write_key_columns(handle, &mut datums, restorer, out, cx)?;
             }
         }
+
         for _ in usize::from(self.has_record_key)..table_ids.len() {
             datum::write_int(out, table);
         }
@@ -236,6 +242,7 @@ impl<'a> Restorer<'a> {
             out.extend_from_slice(sort_key);
             return Ok(());
         };
+
         let is_bytewise = field_type.collation().is_ok_and(|collation| collation.is_bytewise());
         match Datum::read(&mut sort_key)? {
             Datum::Bytes(trimmed) if self.is_compact && is_bytewise => {

@@ -92,9 +92,12 @@ impl Schema {
         prefix_ids: &[i64],
     ) -> Result<Schema> {
         check_ids(&columns)?;
+
+        // A column cannot be read from the key if the key holds only its prefix.
         let prefix_ids: FxHashSet<i64> = prefix_ids.iter().copied().collect();
         let whole = key_ids.iter().copied().zip(0..).filter(|(id, _)| !prefix_ids.contains(id));
         let positions: FxHashMap<i64, usize> = whole.collect();
+
         for column in &mut columns {
             column.origin = match column.id {
                 _ if column.is_handle() && key_ids.is_empty() => Origin::Handle,
@@ -111,6 +114,7 @@ impl Schema {
                 },
             };
         }
+
         Ok(Schema { source: RowSource::Record { key_columns: key_ids.len() }, columns })
     }
 
@@ -143,6 +147,8 @@ impl Schema {
                 column.push_datum(record.key_datum(info.origin)?)?;
                 continue;
             }
+
+            // Parse the row's value only once a column needs it.
             let row = match &row {
                 Some(row) => row,
                 None => row.insert(parse_row(record.value)?),
@@ -172,6 +178,7 @@ impl Schema {
     ) -> Result<(), RowFailure> {
         let mut row = None;
         let mut hint = 0;
+
         for &offset in offsets {
             let before = out.len();
             let info = &self.columns[offset];
@@ -180,6 +187,7 @@ impl Schema {
             } else if !info.origin.is_in_value() {
                 record.key_datum(info.origin)?.write_value(out);
             } else {
+                // Parse the row's value only once a column needs it.
                 let row = match &row {
                     Some(row) => row,
                     None => row.insert(parse_row(record.value)?),
@@ -196,6 +204,7 @@ impl Schema {
                     },
                 }
             }
+
             cx.grow(out.len() - before)?;
         }
         Ok(())

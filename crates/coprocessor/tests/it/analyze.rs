@@ -33,6 +33,7 @@ fn table() -> Pairs {
         let a = number * number % 17 - 5;
         let b = format!("name {}", number % 13);
         let u = if number % 2 == 0 { u64::MAX - number as u64 % 4 } else { number as u64 };
+
         let mut row = RowWriter::new();
         row.int(2, a).bytes(3, b.as_bytes()).real(4, (number % 5) as f64 / 2.0).uint(5, u);
         let mut a = Datum::Int(a);
@@ -41,6 +42,7 @@ fn table() -> Pairs {
             a = Datum::Null;
         }
         pairs.all.insert(key::record_key(TABLE, handle), row.finish());
+
         let entry =
             key::index_key(TABLE, INDEX, &[a, Datum::Bytes(b.as_bytes().into())], Some(handle));
         pairs.all.insert(entry, b"0".to_vec());
@@ -94,6 +96,7 @@ fn statistics_match_tinysql_byte_for_byte() {
         let [target, sizes @ .., expected] = &words[..] else { panic!("{line}") };
         let sizes: Vec<i32> = sizes.iter().map(|size| size.parse().unwrap()).collect();
         let expected = hex(expected);
+
         if *target == "index" {
             let request = AnalyzeIndexReq {
                 bucket_size: Some(sizes[0].into()),
@@ -122,6 +125,7 @@ fn statistics_match_tinysql_byte_for_byte() {
         }
         cases += 1;
     }
+
     assert_eq!(cases, 3);
 }
 
@@ -148,6 +152,7 @@ fn sample_is_uniform_ordered_and_deterministic() {
     for handle in 0..10_000 {
         pairs.all.insert(key::record_key(TABLE, handle), RowWriter::new().int(2, handle).finish());
     }
+
     let request = AnalyzeColumnsReq {
         sample_size: Some(400),
         columns_info: vec![column(2, 8, 0)],
@@ -165,6 +170,7 @@ fn sample_is_uniform_ordered_and_deterministic() {
         };
         column.samples.iter().map(value).collect::<Vec<i64>>()
     };
+
     let first = sample(0);
     assert_eq!(first.len(), 400);
     assert!(first.is_sorted_by(|a, b| a < b), "{first:?}");
@@ -175,6 +181,7 @@ fn sample_is_uniform_ordered_and_deterministic() {
             "sample is skewed: {sampled_rows} rows from quarter {quarter}"
         );
     }
+
     assert_eq!(sample(0), first, "the same request must sample the same rows");
     assert_ne!(sample(-1), first, "a different start key must sample different rows");
 }
@@ -186,6 +193,7 @@ fn oversized_values_are_counted_but_not_sampled() {
         let row = RowWriter::new().bytes(2, &vec![b'x'; len]).finish();
         pairs.all.insert(key::record_key(TABLE, handle), row);
     }
+
     let response = analyze_columns(
         AnalyzeColumnsReq {
             sample_size: Some(9),
@@ -194,6 +202,7 @@ fn oversized_values_are_counted_but_not_sampled() {
         },
         &mut pairs,
     );
+
     let [column] = &response.collectors[..] else {
         panic!("expected exactly one column collector")
     };
@@ -247,11 +256,13 @@ fn invalid_requests_are_rejected() {
         cmsketch_width: Some(1),
         ..Default::default()
     };
+
     let oversized = AnalyzeIndexReq { cmsketch_width: Some(i32::MAX), ..index(1, 1, i32::MAX) };
     for request in [index(0, 1, 1), index(-1, 1, 1), index(1, 0, 1), index(1, 1, -1), oversized] {
         let result = analyze(index_request(request), &[entries()], &mut pairs);
         assert!(matches!(result, Err(Error::Invalid(_))), "{result:?}");
     }
+
     let good = index_request(index(1, 2, 1));
     assert!(analyze(good.clone(), &[entries()], &mut pairs).is_ok());
     for ranges in
@@ -260,6 +271,7 @@ fn invalid_requests_are_rejected() {
         let result = analyze(good.clone(), ranges, &mut pairs);
         assert!(matches!(result, Err(Error::Invalid(_))), "{result:?}");
     }
+
     // The keys hold only three datums: two indexed columns and the handle.
     let result = analyze(index_request(index(1, 4, 1)), &[entries()], &mut pairs);
     assert!(matches!(result, Err(Error::Corrupt { .. })), "{result:?}");
@@ -283,11 +295,13 @@ fn memory_budget_is_checked_before_allocating() {
         cmsketch_width: Some(2_048),
         ..Default::default()
     };
+
     for (request, range) in [(sketch(1, i32::MAX), entries()), (columns_request(wide), records(0))]
     {
         let result = analyze(request, &[range], &mut pairs);
         assert!(matches!(result, Err(Error::Aborted(_))), "{result:?}");
     }
+
     // An unlimited sample size retains every row, which exceeds the budget.
     for handle in 0..100 {
         let row = RowWriter::new().bytes(2, &[handle as u8; 30_000]).finish();
@@ -298,6 +312,7 @@ fn memory_budget_is_checked_before_allocating() {
         columns_info: vec![column(2, 252, 0)],
         ..Default::default()
     };
+
     let result = analyze(columns_request(all.clone()), &[records(0)], &mut pairs);
     assert!(matches!(result, Err(Error::Aborted(_))), "{result:?}");
     let response =

@@ -117,6 +117,7 @@ fn read_row(value: &[u8]) {
             }
             assert!(raw.len() <= value.len());
         }
+
         // Skip NaN, which does not compare equal to itself.
         let is_nan = matches!(cell, Ok(Cell::Datum(Datum::Real(value))) if value.is_nan());
         if value.first() != Some(&128) && !is_nan {
@@ -150,13 +151,16 @@ fn read_index_value(bytes: &[u8]) {
     let parts = value.clustered_key.iter().chain(&restored).map(|part| part.len());
     let numbers = value.int_handle.iter().chain(&value.partition).count();
     assert!(parts.sum::<usize>() + 8 * numbers <= bytes.len(), "parts overlap");
-    restored.into_iter().for_each(read_row);
+    if let Some(restored) = restored {
+        read_row(restored);
+    }
 }
 
 /// Returns a randomly mutated copy of one of the seeds.
 fn mutate(seeds: &[Vec<u8>], rng: &mut Rng) -> Vec<u8> {
     let seed = |rng: &mut Rng| &seeds[rng.usize(..seeds.len())];
     let mut bytes = seed(rng).clone();
+
     for _ in 0..rng.u8(1..5) {
         let at = rng.usize(..=bytes.len());
         match rng.u8(..8) {

@@ -35,6 +35,7 @@ fn table_for(plan: &DagRequest) -> Table {
         (Some(scan), _) => &scan.columns,
         (None, scan) => &scan.as_ref().unwrap().columns,
     };
+
     let columns_info: Vec<_> = infos.iter().filter(|info| info.column_id() != -1).collect();
     let column = |info: &&ColumnInfo| Column::new(info.column_id(), info.tp(), info.flag() as u32);
     let handle = columns_info.iter().position(|info| info.pk_handle());
@@ -43,10 +44,13 @@ fn table_for(plan: &DagRequest) -> Table {
         unique: scan.unique(),
         columns: (0..columns_info.len()).filter(|&at| handle != Some(at)).collect(),
     });
+
+    let id = match table_scan {
+        Some(scan) => scan.table_id(),
+        None => index_scan.as_ref().unwrap().table_id(),
+    };
     Table {
-        id: table_scan
-            .as_ref()
-            .map_or_else(|| index_scan.as_ref().unwrap().table_id(), |scan| scan.table_id()),
+        id,
         columns: columns_info.iter().map(column).collect(),
         handle,
         indexes: indexes.collect(),
@@ -57,6 +61,7 @@ fn table_for(plan: &DagRequest) -> Table {
 fn captured_tinysql_plans_match_oracle() {
     let plans = captured();
     assert!(plans.len() > 20);
+
     let total = 2 * plans.len();
     let mut succeeded = 0;
     for (number, (range, bytes)) in plans.into_iter().enumerate() {
@@ -67,6 +72,7 @@ fn captured_tinysql_plans_match_oracle() {
             let mut keys = std::collections::BTreeSet::new();
             rows.retain(|row: &Row| keys.insert(table.index_entry(index, row).key));
         }
+
         let all = match table.indexes.first() {
             Some(index) => all_entries(table.id, index.id),
             None => all_records(table.id),
@@ -85,8 +91,9 @@ fn captured_tinysql_plans_match_oracle() {
             assert!(!matches!(expected.failure, Some(Failure::Invalid(_))), "plan {number}");
         }
     }
+
     assert!(
-        total * 9 / 10 <= succeeded,
+        succeeded >= total * 9 / 10,
         "only {succeeded} of {total} runs are expected to return rows"
     );
 }

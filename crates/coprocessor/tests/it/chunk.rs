@@ -64,11 +64,13 @@ fn recorded_requests_get_the_recorded_rows_as_chunks() {
         let page = exchange.run(&mut Unlimited).unwrap();
         let [actual, recorded] =
             [&page, &exchange.response].map(|page| SelectResponse::decode(&page.data[..]).unwrap());
+
         assert_eq!(page.covered, exchange.response.covered, "{statement}");
         assert_eq!((&actual.error, &actual.warnings), (&recorded.error, &recorded.warnings));
         if actual.error.is_some() {
             continue;
         }
+
         let encodings = [actual.encode_type(), recorded.encode_type()];
         assert_eq!(encodings, [plan.encode_type(), EncodeType::TypeDefault], "{statement}");
         let rows = decode::rows(&plan, &actual);
@@ -78,6 +80,7 @@ fn recorded_requests_get_the_recorded_rows_as_chunks() {
             intermediate_rows += actual.intermediate_outputs.len() * rows.len();
         }
     }
+
     let expected = [1, 3, 4, 5, 7, 8, 10, 11, 12, 13, 15, 16, 225, 245, 246, 247, 248, 252, 254];
     assert!(type_codes.is_superset(&expected.into()), "{type_codes:?}");
     assert!(intermediate_rows > 0);
@@ -94,6 +97,8 @@ fn values_have_the_layout_of_tidb() {
     // 2021-10-31 01:15:00.125 as a stored time.
     let time = "48e801c013feaa19";
     let words = |header: &str| format!("{header:0<80}");
+
+    // Fixed-size values.
     for (column, cell, expected) in [
         (typed(1, 4, 0), "fe", "feffffffffffffff".into()),
         (typed(4, 12, -1), "bff8000000000000", "0000c03f".into()),
@@ -115,6 +120,8 @@ fn values_have_the_layout_of_tidb() {
         let chunks = response(&plan, &[], &[row(cell)]).chunks;
         assert_eq!(chunks[0].rows_data(), hex(&format!("0100000000000000{expected}")), "{cell}");
     }
+
+    // Variable-size values, each after a NULL.
     for (column, cell, expected) in [
         (typed(16, 12, 0), "05", "0005"),
         (typed(247, 2, 0), "02", "0200000000000000797a"),

@@ -59,6 +59,7 @@ fn datum_encoding_matches_tinysql() {
         (bytes("12345678"), "013132333435363738ff0000000000000000f7", "02103132333435363738"),
         (bytes("123456789"), "013132333435363738ff3900000000000000f8", "0212313233343536373839"),
     ];
+
     for (value, key_bytes, value_bytes) in cases {
         assert_eq!(encode_key(&value), hex(key_bytes), "key encoding of {value:?}");
         assert_eq!(encode_value(&value), hex(value_bytes), "value encoding of {value:?}");
@@ -86,6 +87,7 @@ fn corrupt_datums_are_rejected_without_consuming_input() {
         assert_eq!(datum::take_encoded(&mut input), Err(error));
         assert_eq!(input, encoded);
     }
+
     for invalid in [
         "06",                     // the decimal flag
         "fa",                     // the max-value flag used in range bounds
@@ -139,8 +141,11 @@ proptest! {
     fn datums_round_trip(datums in prop::collection::vec(any_datum(), 0..8)) {
         for write in [Datum::write_key, Datum::write_value] {
             let mut encoded = Vec::new();
-            datums.iter().for_each(|datum| write(datum, &mut encoded));
-            let (mut input, mut skipped) = (&encoded[..], &encoded[..]);
+            for datum in &datums {
+                write(datum, &mut encoded);
+            }
+            let mut input = &encoded[..];
+            let mut skipped = &encoded[..];
             for datum in &datums {
                 prop_assert_eq!(&Datum::read(&mut input).unwrap(), datum);
                 let mut expected = Vec::new();
@@ -220,6 +225,7 @@ fn row_encoding_matches_tinysql() {
         .int(9, -300);
     let mut large = RowWriter::new();
     large.uint(1, 70_000).null(2).int(300, -1);
+
     for (writer, expected) in [
         (
             small,
@@ -229,6 +235,7 @@ fn row_encoding_matches_tinysql() {
     ] {
         assert_eq!(writer.finish(), hex(expected));
     }
+
     // An end offset above 65,535 forces the large format, even though the column IDs are small.
     let mut long = RowWriter::new();
     long.bytes(1, &[0; 65_536]).int(2, 1);

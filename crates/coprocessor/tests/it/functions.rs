@@ -74,6 +74,7 @@ fn every_signature_has_cases_with_and_without_null() {
         // A function without operands cannot have a NULL operand.
         covered.insert((call.signature, has_null || call.operands.is_empty()));
     }
+
     let mut missing = String::new();
     for signature in supported_signatures() {
         for (has_null, kind) in [(true, "with"), (false, "without")] {
@@ -94,6 +95,8 @@ fn rows_of_a_batch_do_not_affect_each_other() {
         let data: Vec<u8> = response.chunks.iter().flat_map(Chunk::rows_data).copied().collect();
         response.error.is_none().then(|| (data, response.warning_count()))
     };
+
+    // Run each case alone, and concatenate the results of the cases that share a request.
     let mut tables = BTreeMap::<_, (Vec<_>, Vec<u8>, i64)>::new();
     for case in all_cases().iter().filter(|case| !is_random(&case.call)) {
         let (request, row) = request::encode(case);
@@ -106,6 +109,7 @@ fn rows_of_a_batch_do_not_affect_each_other() {
     }
     tables.retain(|_, (rows, ..)| rows.len() > 1);
     assert!(!tables.is_empty());
+
     for ((signature, request), (rows, data, warnings)) in tables {
         assert!(run(&request, &rows) == Some((data, warnings)), "{signature:?} differs in a batch");
     }
@@ -150,6 +154,7 @@ fn check_family(family: &str) {
             writeln!(differences, "{input}\n  expected {expected}\n    actual {actual}").unwrap();
         }
     }
+
     if std::env::var("UPDATE_GOLDENFILES").as_deref() != Ok("1") {
         assert!(differences.is_empty(), "{differences}");
     } else if !differences.is_empty() {

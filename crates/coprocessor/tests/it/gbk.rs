@@ -107,11 +107,13 @@ fn analyze_counts_distinct_sort_keys() {
         };
         let tp = Some(AnalyzeType::TypeFullSampling.into());
         let request = AnalyzeReq { tp, col_req: Some(columns), ..Default::default() };
+
         let records = KeyRange::new(key::record_key(1, 0), key::record_key(1, i64::MAX));
         let mut pairs = Pairs::default();
         pairs.all.extend(table());
         coprocessor::analyze(request.encode_to_vec().into(), &[records], &mut pairs, &mut Unlimited)
     };
+
     for collation in [GBK_CHINESE, GB18030_CHINESE] {
         let response = AnalyzeColumnsResp::decode(&analyze(collation).unwrap()[..]).unwrap();
         assert_eq!(response.row_collector.unwrap().fm_sketch[0].hashset.len(), 4);

@@ -49,6 +49,7 @@ fn plans_over_memory_budget_abort_early() {
     let text = || column_ref(&table, 1);
     let with = |executors: Vec<Executor>| [vec![scan(&table)], executors].concat();
     let largest = || aggregate(ExprType::Max, table.columns[1].field_type(), vec![text()]);
+
     let plans = [
         ("sort all rows", plan(with(vec![top_n(vec![(id(), true)], u64::MAX)]), [0, 1])),
         ("sort by long strings", plan(with(vec![top_n(vec![(text(), true)], 4_900)]), [0])),
@@ -64,6 +65,7 @@ fn plans_over_memory_budget_abort_early() {
         ("wide projection", plan(with(vec![projection(vec![text(); 10_000])]), [0])),
         ("return all rows", plan(with(vec![limit(u64::MAX)]), [1])),
     ];
+
     for (name, plan) in plans {
         let meter = Meter::new(2 * MIB);
         match select(plan.encode_to_vec(), &[all_records(1)], &rows, &meter) {
@@ -73,6 +75,7 @@ fn plans_over_memory_budget_abort_early() {
                 other.map(|response| response.len())
             ),
         }
+
         let peak_bytes = meter.peak_bytes.get();
         assert!(
             peak_bytes < 16 * MIB,
@@ -116,15 +119,19 @@ fn large_valid_plans_succeed() {
         sql_oracle::outcome::Outcome::Rows(response) => response.rows,
         other => panic!("{other:?}"),
     };
+
     let list = [vec![column_ref(&table, 0)], (2_990..52_990).map(int).collect()].concat();
     let found = run(vec![selection(vec![call(Sig::InInt, Kind::Int, list)])], vec![0]);
     assert_eq!(rows_of(found).len(), 10);
+
     let text = |number| constant(&Value::text(&format!("{number:08}")), Kind::Text);
     let list = [vec![column_ref(&table, 1)], (2_995..52_995).map(text).collect()].concat();
     let found = run(vec![selection(vec![call(Sig::InString, Kind::Int, list)])], vec![0]);
     assert_eq!(rows_of(found).len(), 5);
+
     let last = run(vec![top_n(vec![(column_ref(&table, 0), true)], u64::MAX), limit(1)], vec![0]);
     assert_eq!(rows_of(last), [[Value::Int(2_999)]]);
+
     // Send 25,000 point ranges, the most that a client puts in one request.
     let plan = plan(vec![scan(&table)], [0]);
     let ranges: Vec<_> = (0..25_000)
@@ -167,6 +174,7 @@ fn deeply_nested_plan(depth: usize, table: &Table) -> Vec<u8> {
 fn deep_and_wide_plans_do_not_crash() {
     let (table, rows) = table(10, 8);
     let run = |plan: Vec<u8>| select(plan, &[all_records(1)], &rows, &Meter::new(64 * MIB));
+
     assert!(
         run(deeply_nested_plan(40, &table)).is_ok(),
         "a realistic nesting depth must be accepted"
@@ -177,6 +185,7 @@ fn deep_and_wide_plans_do_not_crash() {
         assert!(is_clean, "{depth}: {result:?}");
     }
     assert!(matches!(run(deeply_nested_plan(5_000, &table)), Err(Error::Invalid(_))));
+
     let wide = [
         plan([vec![scan(&table)], vec![limit(9); 50_000]].concat(), [0]),
         plan([vec![scan(&table)], vec![selection(vec![int(1); 100_000])]].concat(), [0]),
@@ -184,6 +193,7 @@ fn deep_and_wide_plans_do_not_crash() {
         plan(vec![scan(&table), aggregation(vec![count(); 100_000], vec![], false)], [0]),
         plan(vec![scan(&table), top_n(vec![(int(1), false); 100_000], 5)], [0]),
     ];
+
     for (number, plan) in wide.into_iter().enumerate() {
         match run(plan.encode_to_vec()) {
             Ok(_) | Err(Error::Invalid(_) | Error::Unsupported(_) | Error::Aborted(_)) => {}
@@ -205,6 +215,8 @@ fn invalid_plans_are_rejected_and_unsupported_features_named() {
     let all = [all_records(1)];
     let executor = |tp: ExecType| Executor { tp: Some(tp.into()), ..Executor::default() };
     let conditions = |condition| plan(vec![scan(&table), selection(vec![condition])], [0]);
+
+    // The error for an unsupported feature names that feature.
     for (plan, name) in [
         (plan(vec![scan(&table), executor(ExecType::TypeJoin)], [0]), "Join"),
         (conditions(call(Sig::GetVar, Kind::Int, vec![int(1)])), "GetVar"),
@@ -231,6 +243,8 @@ fn invalid_plans_are_rejected_and_unsupported_features_named() {
         let message = run(plan, &all);
         assert!(message.contains(name), "{name}: {message}");
     }
+
+    // These requests are malformed.
     run(plan(vec![], [0]), &all);
     run(plan(vec![limit(1)], [0]), &all);
     run(plan(vec![scan(&table), executor(ExecType::TypeSelection)], [0]), &all);

@@ -42,6 +42,7 @@ fn pages(
 ) -> Vec<Vec<Datum<'static>>> {
     let is_reverse = executors[0].tbl_scan.as_ref().unwrap().desc();
     let plan = request(executors, 1).encode_to_vec();
+
     let mut ranges = ranges.to_vec();
     let mut pages = Vec::new();
     while !ranges.is_empty() {
@@ -50,6 +51,8 @@ fn pages(
         let Page { data, covered } =
             coprocessor::select_page(plan, &ranges, rows, pairs, &mut Unlimited).unwrap();
         pages.push(datums(&data));
+
+        // Continue with the part of the ranges that this page did not cover.
         let Some(covered) = covered else { break };
         let rest = if is_reverse {
             assert_eq!(covered.end, ranges[ranges.len() - 1].end);
@@ -69,6 +72,7 @@ fn pages_return_each_row_once_and_in_order() {
     for seed in 0..300 {
         let mut rng = Rng::with_seed(seed);
         let mut pairs = table((0..200).filter(|_| rng.u8(..4) != 0));
+
         // The ranges include points, empty ranges and adjacent ranges.
         let mut ranges = Vec::new();
         let mut end = 0;
@@ -77,6 +81,7 @@ fn pages_return_each_row_once_and_in_order() {
             end = start + [0, 1, 1, 2, 9, 70][rng.usize(..6)];
             ranges.push(KeyRange::new(key::record_key(TABLE, start), key::record_key(TABLE, end)));
         }
+
         let mut executors = vec![scan(rng.bool())];
         let rows = rng.u64(1..40);
         let is_filtered = rng.bool();
@@ -88,13 +93,15 @@ fn pages_return_each_row_once_and_in_order() {
                 operands,
             )]));
         }
+
         let whole = pages(executors.clone(), &ranges, 0, &mut pairs);
         let pages = pages(executors, &ranges, rows, &mut pairs);
         assert_eq!([pages.concat()], whole[..], "seed {seed}");
+
         for page in &pages[..pages.len() - 1] {
             let len = page.len() as u64;
             assert!(
-                rows == len || (is_filtered && rows < len),
+                len == rows || (is_filtered && len > rows),
                 "seed {seed}: {len} of {rows} rows"
             );
         }

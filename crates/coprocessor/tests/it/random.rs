@@ -70,6 +70,7 @@ fn random_plans_match_oracle() {
         None => 0..env_number("COPROCESSOR_PLANS").unwrap_or(PLANS),
     };
     let plans = seeds.end - seeds.start;
+
     let mut seen = BTreeSet::new();
     let mut unspecified = 0;
     let mut succeeded = 0;
@@ -85,10 +86,13 @@ fn random_plans_match_oracle() {
                 show::case(&shrunk)
             );
         }
+
         unspecified += u64::from(expected.is_unspecified());
         succeeded += u64::from(expected.failure.is_none());
         seen.extend(expected.side_effects.covered_functions);
     }
+
+    // Check the generator's coverage, if the run was long enough to judge it.
     if plans >= 1_000 {
         let names: BTreeSet<_> = seen.iter().map(|sig| sig.as_str_name()).collect();
         let missing: Vec<_> =
@@ -99,7 +103,7 @@ fn random_plans_match_oracle() {
             "{unspecified} of {plans} plans have an unspecified result"
         );
         assert!(
-            plans / 2 < succeeded,
+            succeeded > plans / 2,
             "the oracle predicts success for only {succeeded} of {plans} plans"
         );
     }

@@ -49,12 +49,14 @@ pub(crate) fn exchanges() -> Vec<Exchange> {
         let (start, end) = text.split_once('-').unwrap();
         KeyRange::new(hex(start), hex(end))
     };
+
     let mut all = Vec::new();
     let mut pairs = BTreeMap::new();
     let mut statement = "";
     let mut plan = Bytes::new();
     let mut page_rows = None;
     let mut ranges = Vec::new();
+
     for line in RECORDING.lines() {
         match line.split(' ').collect::<Vec<_>>()[..] {
             ["#", ..] => statement = line,

@@ -96,6 +96,7 @@ impl Rows<'_> {
             types::key::display(key)
         );
         self.meter.record_read();
+
         value.as_deref().ok_or_else(|| {
             let lock = LockInfo {
                 key: key.to_vec().into(),

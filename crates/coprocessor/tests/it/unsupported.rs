@@ -98,6 +98,7 @@ fn unsupported_computations_are_named() {
     let is_null = || call(ScalarFuncSig::IntIsNull, vec![input(0)]);
     let final_mode = Some(AggFunctionMode::FinalMode.into());
     let pinyin = "collation with ID 2048";
+
     for (executor, feature) in [
         (filter(call(ScalarFuncSig::EqString, vec![input(1), input(1)])), pinyin),
         (filter(call(ScalarFuncSig::InString, vec![input(1), input(1)])), pinyin),

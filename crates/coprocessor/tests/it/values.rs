@@ -63,6 +63,7 @@ fn expression_results_match_mysql() {
     let int_call = |sig, children| call(sig, Kind::Int, children);
     let yes = Value::Int(1);
     let no = Value::Int(0);
+
     let cases = [
         // A negative signed integer is less than any unsigned integer.
         (int_call(Sig::LtInt, vec![minus_one(), largest()]), &yes, None),
@@ -107,6 +108,7 @@ fn expression_results_match_mysql() {
             None,
         ),
     ];
+
     for (expr, value, warning) in cases {
         let Outcome::Rows(result) = evaluate(expr.clone()) else { panic!("{expr:?} must succeed") };
         assert_eq!(result.rows, [[value.clone()]], "{expr:?}");
@@ -116,6 +118,7 @@ fn expression_results_match_mysql() {
             "{expr:?}"
         );
     }
+
     let too_large = [
         (int_call(Sig::PlusInt, vec![minus_one(), int(i64::MIN)]), "BIGINT"),
         (call(Sig::MinusInt, Kind::Uint, vec![minus_one(), largest()]), "BIGINT UNSIGNED"),
@@ -142,6 +145,7 @@ fn top_n_fixture() -> (Expected, ResultSet) {
         Table { id: 1, columns: vec![Column::new(1, 8, 0)], handle: None, indexes: Vec::new() };
     let row = |(handle, value)| Row { handle, values: vec![Some(value)], format: Format::V2 };
     let rows = [(1, Value::Int(7)), (2, Value::Null), (3, Value::Int(7))].map(row);
+
     let columns = vec![table.columns[0].info(false), table.handle_column().info(true)];
     let value = || column(0, table.columns[0].field_type());
     let scan = table_scan(table.id, columns, false);
@@ -154,6 +158,7 @@ fn top_n_fixture() -> (Expected, ResultSet) {
     let plan =
         plan::plan(vec![scan, selection(vec![keep]), top_n(vec![(value(), true)], 3)], [0, 1]);
     let expected = expect(&plan, &[all_records(1)], &table.entries(&rows), &[]);
+
     let rows = [(7, 3), (7, 1)].map(|(value, id)| vec![Value::Int(value), Value::Int(id)]);
     let last = vec![Value::Null, Value::Int(2)];
     let rows = rows.into_iter().chain([last]).collect();
@@ -164,6 +169,7 @@ fn top_n_fixture() -> (Expected, ResultSet) {
 fn oracle_detects_injected_errors() {
     let (expected, correct) = top_n_fixture();
     expected.check(&Outcome::Rows(correct)).unwrap();
+
     let mistakes: [fn(&mut ResultSet); 6] = [
         |result| drop(result.rows.pop()),
         |result| result.rows.push(result.rows[0].clone()),
@@ -180,6 +186,7 @@ fn oracle_detects_injected_errors() {
             "oracle did not detect injected error {number}"
         );
     }
+
     let fails = Outcome::EvalError { code: OUT_OF_RANGE, message: String::new() };
     for other in [fails, Outcome::Locked, Outcome::Rejected(String::new())] {
         assert!(top_n_fixture().0.check(&other).is_err(), "{other:?}");

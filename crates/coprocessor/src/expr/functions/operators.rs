@@ -176,7 +176,8 @@ fn comparison(comparison: Comparison, kind: Kind) -> Kernel {
         ($($name:ident)*) => {
             match comparison {
                 $(Comparison::$name => |operands, _, site, _| {
-                    let (a, b, types) = (&operands[0], &operands[1], site.types());
+                    let (a, b) = (&operands[0], &operands[1]);
+                    let types = site.types();
                     let result = compare::vectors(Comparison::$name, a, b, types, site.collation);
                     Ok(Vector::Int(result))
                 },)*

@@ -39,6 +39,7 @@ pub(crate) fn apply<'a, 'v, M, F: RowFunction<'v, M>>(
 ) -> Result<Vector<'a>, RowError> {
     let bound = F::bind(Operands::new(operands, site));
     let has_long_values = operands.iter().any(Borrowed::has_variable_size);
+
     let mut values = Vec::with_capacity(rows);
     let mut nulls = Vec::new();
     for row in 0..rows {
@@ -46,6 +47,7 @@ pub(crate) fn apply<'a, 'v, M, F: RowFunction<'v, M>>(
         if has_long_values {
             cx.work(data_len(operands, row))?;
         }
+
         if let Some(item) = function.call(bound, row, cx).into_item().map_err(at_row)? {
             if item.owned_bytes() != 0 {
                 cx.grow(item.owned_bytes())?;
@@ -57,6 +59,7 @@ pub(crate) fn apply<'a, 'v, M, F: RowFunction<'v, M>>(
             values.push(Item::placeholder());
         }
     }
+
     Ok(F::Output::wrap(values, nulls))
 }
 

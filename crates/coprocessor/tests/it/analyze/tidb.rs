@@ -97,6 +97,7 @@ fn request(tp: AnalyzeType) -> AnalyzeReq {
         top_n_size: Some(2),
         version: Some(1),
     };
+
     let is_full = tp == TypeFullSampling;
     let columns = AnalyzeColumnsReq {
         bucket_size: Some(3),
@@ -107,6 +108,7 @@ fn request(tp: AnalyzeType) -> AnalyzeReq {
         primary_column_ids: vec![1, 2],
         ..Default::default()
     };
+
     AnalyzeReq {
         tp: Some(tp.into()),
         flags: Some(0x1e0),
@@ -144,17 +146,20 @@ impl Runner for Script {
             insert(&mut self.0, name, n, args.next_pos());
             return Ok(String::new());
         }
+
         let tp = AnalyzeType::from_str_name(&command.name).ok_or("unknown command")?;
         let mut request = request(tp);
         while let Some((name, value)) = args.next_key() {
             set_option(&mut request, name, value)?;
         }
         args.reject_next()?;
+
         let mut out = String::new();
         let response = match analyze(request.encode_to_vec().into(), &range_for(tp), &mut self.0) {
             Ok(response) => Bytes::from(response),
             Err(error) => return Ok(format!("error: {error}")),
         };
+
         match tp {
             AnalyzeType::TypeMixed => {
                 let response = AnalyzeMixedResp::decode(response)?;
@@ -185,6 +190,7 @@ fn set_option(request: &mut AnalyzeReq, name: &str, value: &str) -> Fallible<()>
         }
         return Ok(());
     }
+
     let table = request.col_req.get_or_insert_default();
     match name {
         "rate" => table.sample_rate = Some(value.parse()?),
@@ -230,6 +236,7 @@ fn show_columns(response: &AnalyzeColumnsResp, out: &mut String) -> Fallible<()>
         let sample = show_datums(&column.samples.concat());
         writeln!(out, "values={count} nulls={nulls} distinct={distinct} size={size} {sample}")?;
     }
+
     if let Some(rows) = &response.row_collector {
         writeln!(out, "rows={}", rows.count())?;
         for (at, sketch) in rows.fm_sketch.iter().enumerate() {
@@ -250,6 +257,7 @@ fn show_index(response: &AnalyzeIndexResp, out: &mut String) -> Fallible<()> {
     let histogram = response.hist.as_ref().unwrap();
     let sketch = response.collector.as_ref().unwrap().fm_sketch.as_ref().unwrap();
     writeln!(out, "distinct={} sketch={}", histogram.ndv(), distinct(sketch))?;
+
     for bucket in &histogram.buckets {
         let lower = show_datums(bucket.lower_bound());
         let upper = show_datums(bucket.upper_bound());
@@ -258,6 +266,7 @@ fn show_index(response: &AnalyzeIndexResp, out: &mut String) -> Fallible<()> {
         let ndv = bucket.ndv;
         writeln!(out, "bucket {lower} to {upper} count={count} repeats={repeats} ndv={ndv:?}")?;
     }
+
     if let Some(counts) = &response.cms {
         let sums = counts.rows.iter().map(|row| row.counters.iter().sum());
         writeln!(out, "counted {:?}", sums.collect::<Vec<u32>>())?;

@@ -1,4 +1,4 @@
-//! Damages the plans and the stored pairs of the requests that were recorded from TiDB. They reach
+//! Corrupts the plans and the stored pairs of the requests that were recorded from TiDB. They reach
 //! the decoders of every column type, key and index layout.
 
 use coprocessor::Error;
@@ -11,9 +11,9 @@ use crate::stored::Quota;
 const ROUNDS: u64 = 40;
 const QUOTA: usize = 4 << 20;
 
-/// Runs each recorded request [`ROUNDS`] times after applying `damage`. Returns the errors, and the
+/// Runs each recorded request [`ROUNDS`] times after applying `corrupt`. Returns the errors, and the
 /// number of requests that succeeded.
-fn run_damaged(damage: impl Fn(&mut Exchange, &mut Rng)) -> (Vec<Error>, usize) {
+fn run_corrupted(corrupt: impl Fn(&mut Exchange, &mut Rng)) -> (Vec<Error>, usize) {
     let exchanges = exchanges();
     let mut errors = Vec::new();
     let mut succeeded = 0;
@@ -22,7 +22,7 @@ fn run_damaged(damage: impl Fn(&mut Exchange, &mut Rng)) -> (Vec<Error>, usize) 
         let mut rng = Rng::with_seed(seed);
         for mut exchange in exchanges.iter().filter(|exchange| !exchange.pairs.is_empty()).cloned()
         {
-            damage(&mut exchange, &mut rng);
+            corrupt(&mut exchange, &mut rng);
             match exchange.run(&mut Quota(QUOTA)) {
                 Ok(page) => succeeded += usize::from(page.data.len() <= QUOTA),
                 Err(error) => errors.push(error),
@@ -33,8 +33,8 @@ fn run_damaged(damage: impl Fn(&mut Exchange, &mut Rng)) -> (Vec<Error>, usize) 
 }
 
 #[test]
-fn damaged_pairs_give_rows_or_errors() {
-    let (errors, succeeded) = run_damaged(|exchange, rng| {
+fn corrupted_pairs_give_rows_or_errors() {
+    let (errors, succeeded) = run_corrupted(|exchange, rng| {
         let key = exchange.pairs.keys().nth(rng.usize(..exchange.pairs.len())).unwrap().clone();
         let value = exchange.pairs.remove(&key).unwrap();
         if rng.bool() {
@@ -50,8 +50,8 @@ fn damaged_pairs_give_rows_or_errors() {
 }
 
 #[test]
-fn damaged_plans_give_rows_or_errors() {
-    let (errors, succeeded) = run_damaged(|exchange, rng| {
+fn corrupted_plans_give_rows_or_errors() {
+    let (errors, succeeded) = run_corrupted(|exchange, rng| {
         let mut plan = exchange.plan.to_vec();
         // A changed length would usually make the whole message invalid, so most rounds only
         // replace one byte. The replacements are type codes and small offsets.

@@ -25,7 +25,8 @@ const PLANS: &str = include_str!("../captured/tinysql.txt");
 fn table() -> Pairs {
     let mut pairs = Pairs::default();
     for handle in -2..4 {
-        let (a, b) = (handle * 100, format!("x{handle}"));
+        let a = handle * 100;
+        let b = format!("x{handle}");
         let mut row = RowWriter::new();
         row.int(2, a).bytes(3, b.as_bytes()).real(4, 0.5).uint(5, u64::MAX).null(6);
         let by_a = key::index_key(TABLE, 1, &[Datum::Int(a)], Some(handle));
@@ -65,6 +66,7 @@ pub(super) fn targets() -> Vec<Target> {
         let of_range = parts.filter(|(from, _)| hex(from).starts_with(prefix));
         of_range.filter_map(|(_, rest)| rest.split_once(' ')).map(|(_, plan)| hex(plan)).collect()
     };
+
     let index = AnalyzeIndexReq {
         bucket_size: Some(3),
         num_columns: Some(1),
@@ -83,6 +85,7 @@ pub(super) fn targets() -> Vec<Target> {
     };
     let columns = columns_request(columns).into();
     let index = index_request(index).into();
+
     vec![
         target("table scan plans", plans(records), records, select),
         target("index scan plans", plans(&entries), &entries, select),

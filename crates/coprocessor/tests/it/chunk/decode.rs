@@ -11,6 +11,7 @@ pub(super) fn rows(plan: &DagRequest, response: &SelectResponse) -> Vec<Vec<Stri
         outputs => (outputs[0].encode_type(), &outputs[0].chunks),
     };
     assert_eq!(encoding, response.encode_type());
+
     let types = output_types(plan);
     let zone = TimeZone::from_request(plan.time_zone_name(), plan.time_zone_offset()).unwrap();
     let mut rows = Vec::new();
@@ -42,6 +43,7 @@ pub(super) fn output_types(plan: &DagRequest) -> Vec<FieldType> {
     };
     let of_expression = |expression: &Expr| expression.field_type.clone().unwrap();
     let channel = plan.intermediate_output_channels.first();
+
     let mut types: Vec<FieldType> = Vec::new();
     for executor in &plan.executors {
         if let Some(scan) = &executor.tbl_scan {
@@ -57,6 +59,7 @@ pub(super) fn output_types(plan: &DagRequest) -> Vec<FieldType> {
             break;
         }
     }
+
     let offsets = channel.map_or(&plan.output_offsets, |channel| &channel.output_offsets);
     offsets.iter().map(|&offset| types[offset as usize].clone()).collect()
 }

@@ -81,6 +81,7 @@ impl Case {
     pub(super) fn parse(line: &str) -> Parsed<(Case, &str)> {
         let mut parser = Parser(line);
         let mut case = Case::of(parser.call()?);
+
         let options = &mut case.options;
         while !parser.0.trim_start().is_empty() && !parser.0.trim_start().starts_with("=>") {
             let name = parser.word();
@@ -161,6 +162,7 @@ impl<'a> Parser<'a> {
             "vector" => (SqlType::Vector.code(), FieldFlags::BINARY, BINARY),
             _ => return Err(format!("unknown type {name}").into()),
         };
+
         let mut field_type = FieldType { tp: Some(sql_type.into()), ..FieldType::default() };
         if self.0.starts_with('(') {
             let text = |parser: &mut Parser<'a>| Ok(String::from_utf8(parser.text()?)?);
@@ -171,12 +173,13 @@ impl<'a> Parser<'a> {
                 }
                 (_, [flen]) => field_type.flen = Some(flen.parse()?),
                 (_, [flen, decimal]) => {
-                    (field_type.flen, field_type.decimal) =
-                        (Some(flen.parse()?), Some(decimal.parse()?));
+                    field_type.flen = Some(flen.parse()?);
+                    field_type.decimal = Some(decimal.parse()?);
                 }
                 _ => return Err(format!("wrong number of parameters for {name}").into()),
             }
         }
+
         let mut flags = flags;
         while self.eat("/") {
             let modifier = self.word();
@@ -194,6 +197,7 @@ impl<'a> Parser<'a> {
         if !self.eat("'") {
             return Ok(self.take_while(|c| !",) ".contains(c)).into());
         }
+
         let mut text = Vec::new();
         let mut rest = self.0.as_bytes();
         loop {
@@ -213,6 +217,7 @@ impl<'a> Parser<'a> {
             text.push(byte);
             rest = &rest[len..];
         }
+
         self.0 = &self.0[self.0.len() - rest.len() + 1..];
         Ok(text)
     }

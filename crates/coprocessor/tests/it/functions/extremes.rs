@@ -43,6 +43,7 @@ fn no_signature_panics_or_exceeds_its_quota() {
     for case in all_cases() {
         by_signature.entry(case.call.signature).or_default().push(case);
     }
+
     let mut failures = Vec::new();
     for (signature, cases) in by_signature {
         let rng = &mut Rng::with_seed(signature as u64);
@@ -54,6 +55,7 @@ fn no_signature_panics_or_exceeds_its_quota() {
                 case.options.time_zone_name = None;
                 case.options.time_zone_offset = Some(rng.i64(-12..=14) * 3600);
             }
+
             let why = match catch_unwind(AssertUnwindSafe(|| request::run(&case, 2, QUOTA_BYTES))) {
                 Err(_) => "panics",
                 Ok(Ok(response)) if response.encoded_len() > QUOTA_BYTES => "exceeds its quota",
@@ -63,6 +65,7 @@ fn no_signature_panics_or_exceeds_its_quota() {
         });
         failures.extend(failure);
     }
+
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
@@ -79,12 +82,15 @@ fn mutate(call: &mut Call, rng: &mut Rng) -> Vec<String> {
                 *value = None;
                 return "NULL".into();
             }
+
             let sql_type = literal::sql_type(field_type);
             if sql_type.is_integer() && rng.u8(..4) == 0 {
                 field_type.flag = Some(field_type.flag() ^ mysql_types::FieldFlags::UNSIGNED.0);
             } else if sql_type == SqlType::Decimal {
-                (field_type.flen, field_type.decimal) = (None, None);
+                field_type.flen = None;
+                field_type.decimal = None;
             }
+
             // Draw again if the type cannot hold the value.
             loop {
                 let text = draw(field_type, value.as_deref(), rng);
@@ -95,6 +101,7 @@ fn mutate(call: &mut Call, rng: &mut Rng) -> Vec<String> {
             }
         }
     };
+
     call.operands.iter_mut().map(mutate_operand).collect()
 }
 
@@ -124,6 +131,7 @@ fn draw_string(old: Option<&[u8]>, rng: &mut Rng) -> Vec<u8> {
         3 | 4 => pick(&others, rng),
         _ => pick(&[(STRINGS, '|')], rng),
     };
+
     match (rng.u8(..8), old) {
         (0, _) => piece(rng).repeat(300),
         (1, _) => [piece(rng), piece(rng), piece(rng)].concat(),

@@ -26,10 +26,12 @@ pub(super) fn parse(field_type: &mut FieldType, bytes: &[u8]) -> Parsed<Vec<u8>>
     if sql_type.is_string() {
         return Ok(stored(field_type, bytes));
     }
+
     let text = str::from_utf8(bytes)?;
     let mut out = Vec::new();
     let fraction = text.split_once('.').map_or("", |(_, fraction)| fraction);
     let scale = fraction.len() as i32;
+
     match (sql_type, sql_type.time_kind()) {
         (SqlType::Double, _) => datum::write_real(&mut out, text.parse()?),
         _ if sql_type.is_float() => datum::write_real(&mut out, text.parse::<f32>()?.into()),
@@ -37,6 +39,7 @@ pub(super) fn parse(field_type: &mut FieldType, bytes: &[u8]) -> Parsed<Vec<u8>>
             let value: Decimal = text.parse()?;
             field_type.flen.get_or_insert(value.precision().into());
             field_type.decimal.get_or_insert(value.scale().into());
+
             // A row keeps the column's integer digits, which decide the size of a product.
             let precision = field_type.flen() - field_type.decimal() + i32::from(value.scale());
             let mut stored = Vec::new();
@@ -70,6 +73,7 @@ pub(super) fn parse(field_type: &mut FieldType, bytes: &[u8]) -> Parsed<Vec<u8>>
             let hour = next()?;
             let minute = next()?;
             let second = next()?;
+
             let microsecond = format!("{fraction:0<6}").parse()?;
             let parts = TimeParts { year, month, day, hour, minute, second, microsecond };
             datum::write_uint(&mut out, Time::new(parts, kind, fsp)?.to_packed());
@@ -110,6 +114,7 @@ pub(super) fn show(datum: &Datum<'_>, field_type: &FieldType) -> String {
         let needed = format!("{microsecond:06}").trim_end_matches('0').len() as i32;
         Fsp::new(field_type.decimal().max(needed))
     };
+
     match (datum, sql_type.time_kind()) {
         (Datum::Null, _) => "NULL".into(),
         (Datum::Int(nanos), _) if sql_type == SqlType::Duration => {

@@ -42,6 +42,7 @@ pub(super) fn outcome(case: &Case) -> String {
         Ok(response) => response,
         Err(error) => return format!("rejected: {error}"),
     };
+
     let message = |error: &proto::tipb::Error| {
         format!("{}: {}", error.code(), literal::escape(error.msg().as_bytes()))
     };
@@ -52,6 +53,7 @@ pub(super) fn outcome(case: &Case) -> String {
             literal::show(&datum, &result_type(case, &datum))
         }
     };
+
     for warning in &response.warnings {
         write!(text, "; warning {}", message(warning)).unwrap();
     }
@@ -135,6 +137,7 @@ impl Table {
         if *is_constant {
             return constant(field_type, value);
         }
+
         let offset = self.columns.len();
         datum::write_int(&mut self.row, offset as i64 + 1);
         self.row.extend(value);
@@ -170,6 +173,7 @@ fn constant(field_type: &FieldType, mut value: &[u8]) -> Expr {
         (Datum::Json(_), _) => ExprType::MysqlJson,
         (Datum::Vector(_), _) => ExprType::TiDbVectorFloat32,
     };
+
     let val = match datum {
         Datum::Bytes(bytes) => bytes.into_owned(),
         Datum::Decimal(stored) | Datum::Json(stored) | Datum::Vector(stored) => stored.to_vec(),
@@ -179,6 +183,7 @@ fn constant(field_type: &FieldType, mut value: &[u8]) -> Expr {
             key.split_off(1)
         }
     };
+
     let field_type = Some(field_type.clone());
     Expr { tp: Some(tp.into()), val: Some(val.into()), field_type, ..Expr::default() }
 }

@@ -43,6 +43,7 @@ impl Generator {
         if depth == 0 || self.percent(25) {
             return self.leaf(kind, columns);
         }
+
         let depth = depth - 1;
         match kind {
             _ if self.percent(12) => {

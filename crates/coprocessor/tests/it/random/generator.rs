@@ -92,6 +92,7 @@ impl Generator {
         } else {
             (-1 << (bits - 1), (1 << (bits - 1)) - 1)
         };
+
         let int = match self.rng.u8(..100) {
             0..60 => self.rng.i32(-3..7).into(),
             60..90 => self.rng.i32(-1000..1000).into(),

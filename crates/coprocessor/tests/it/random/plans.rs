@@ -18,6 +18,7 @@ impl Generator {
         let (table, rows) = self.table();
         let index = self.rng.usize(..2 * table.indexes.len() + 1);
         let desc = self.percent(30);
+
         let mut executors = Vec::new();
         let ranges;
         let scanned: Vec<ColumnInfo>;
@@ -40,16 +41,19 @@ impl Generator {
             scanned = self.some_columns(&table);
             executors.push(table_scan(table.id, scanned.clone(), desc));
         }
+
         let mut columns: Vec<FieldType> = scanned.iter().map(type_of).collect();
         let steps = *self.pick(&[0, 1, 1, 1, 1, 2, 2, 2, 3, 4]);
         for _ in 0..steps {
             executors.extend(self.step(&mut columns));
         }
+
         let mut offsets: Vec<usize> = (0..columns.len()).collect();
         if self.percent(30) {
             let count = self.rng.usize(1..4);
             offsets = (0..count).map(|_| self.rng.usize(..columns.len())).collect();
         }
+
         let locked = self.locked(&table.entries(&rows));
         Case { table, rows, locked, plan: plan(executors, offsets), ranges }
     }
@@ -79,6 +83,7 @@ impl Generator {
         if entries.is_empty() || self.percent(40) {
             return vec![all];
         }
+
         let mut ranges = Vec::new();
         for _ in 0..*self.pick(&[1, 1, 1, 2, 3, 10, 100]) {
             let Entry { mut key, value, .. } = self.pick(&entries).clone();
@@ -96,6 +101,8 @@ impl Generator {
                 _ => KeyRange::new(key, self.pick(&entries).key.clone()),
             });
         }
+
+        // Keep only valid ranges that do not overlap.
         ranges.retain(|range| range.start < range.end && all.covers(range));
         ranges.sort_by(|a, b| (&a.start, &a.end).cmp(&(&b.start, &b.end)));
         let mut disjoint: Vec<KeyRange> = Vec::new();
@@ -154,6 +161,7 @@ impl Generator {
         let group_by: Vec<Expr> = (0..groups).map(|_| self.any(columns)).collect();
         let functions = self.rng.usize(usize::from(groups == 0)..4);
         let functions: Vec<Expr> = (0..functions).map(|_| self.function(columns)).collect();
+
         let mut results = Vec::new();
         for function in &functions {
             if matches!(function.tp(), ExprType::Count | ExprType::Avg) {
@@ -165,6 +173,7 @@ impl Generator {
         }
         results.extend(group_by.iter().map(|expr| expr.field_type.clone().unwrap()));
         *columns = results;
+
         let streamed = self.percent(15);
         let mut steps = Vec::new();
         if streamed && !group_by.is_empty() {
@@ -189,6 +198,7 @@ impl Generator {
         if tp == ExprType::Count && self.percent(50) {
             return aggregate(tp, field_type(Kind::Int), vec![int(1)]);
         }
+
         let arg = self.any(columns);
         let arg_type = arg.field_type.clone().unwrap();
         let result = match (tp, kind_of(&arg)) {

@@ -41,6 +41,7 @@ fn executor(step: &Executor) -> String {
         let ids = columns.iter().map(|column| column.column_id().to_string());
         ids.collect::<Vec<_>>().join(", ")
     };
+
     if let Some(scan) = &step.tbl_scan {
         return format!("table scan of columns {}, desc: {}", columns(&scan.columns), scan.desc());
     }
@@ -53,6 +54,7 @@ fn executor(step: &Executor) -> String {
             scan.index_id()
         );
     }
+
     match step.tp() {
         ExecType::TypeSelection => {
             format!("selection {}", exprs(&step.selection.as_ref().unwrap().conditions))

@@ -15,6 +15,7 @@ pub(super) fn smallest(mut case: Case, mut mismatch: String) -> (Case, String) {
     // Disable the panic hook, because it would print a message for every candidate that panics.
     let hook = panic::take_hook();
     panic::set_hook(Box::new(|_| {}));
+
     let mut tries = 0;
     'smaller: loop {
         for candidate in candidates(&case) {
@@ -23,12 +24,14 @@ pub(super) fn smallest(mut case: Case, mut mismatch: String) -> (Case, String) {
                 break 'smaller;
             }
             if let (_, Err(candidate_mismatch)) = candidate.run() {
-                (case, mismatch) = (candidate, candidate_mismatch);
+                case = candidate;
+                mismatch = candidate_mismatch;
                 continue 'smaller;
             }
         }
         break;
     }
+
     panic::set_hook(hook);
     (case, mismatch)
 }
@@ -42,6 +45,8 @@ fn candidates(case: &Case) -> Vec<Case> {
         change(&mut candidate);
         cases.push(candidate);
     };
+
+    // Remove rows.
     let len = case.rows.len();
     for part in [len / 2, len / 4, len / 16, 1] {
         for from in (0..len).step_by(part.max(1)).take(if part == 1 { 40 } else { 16 }) {
@@ -50,6 +55,8 @@ fn candidates(case: &Case) -> Vec<Case> {
             }
         }
     }
+
+    // Remove executors, output columns and locks.
     for at in (1..case.plan.executors.len()).rev() {
         with(&|case| drop(case.plan.executors.remove(at)));
         with(&|case| {
@@ -67,6 +74,8 @@ fn candidates(case: &Case) -> Vec<Case> {
     if !case.locked.is_empty() {
         with(&|case| case.locked.clear());
     }
+
+    // Simplify the key ranges.
     let scan = &case.plan.executors[0];
     let all = match &scan.idx_scan {
         Some(scan) => all_entries(case.table.id, scan.index_id()),
@@ -80,6 +89,8 @@ fn candidates(case: &Case) -> Vec<Case> {
             with(&|case| drop(case.ranges.remove(at)));
         }
     }
+
+    // Remove or simplify expressions.
     for at in 1..case.plan.executors.len() {
         for (list, len) in
             lists(&mut case.plan.executors[at].clone()).iter().map(|l| l.len()).enumerate()

@@ -41,6 +41,7 @@ impl Generator {
                 self.rng.i64(1..9)
             });
         }
+
         let mut columns = Vec::new();
         for id in ids {
             let (tp, flag) = if self.percent(2) { (BIT, 0) } else { *self.pick(&TYPES) };
@@ -50,6 +51,7 @@ impl Generator {
             }
             columns.push(column);
         }
+
         let can_be_handle = |column: &Column| {
             matches!(column.kind(), Kind::Int | Kind::Uint) && ![BIT, YEAR].contains(&column.tp)
         };
@@ -58,6 +60,7 @@ impl Generator {
         if let Some(at) = handle {
             table.columns[at].default = Value::Null;
         }
+
         let max_rows = match self.rng.u8(..100) {
             0..50 => 12,
             50..90 => 80,
@@ -65,6 +68,7 @@ impl Generator {
             _ => 2_500,
         };
         let rows = self.rows(&table, max_rows);
+
         for id in 1..=self.rng.i64(1..3) {
             let can_be_indexed = |&at: &usize| table.columns[at].tp != BIT;
             let mut columns: Vec<_> = (0..table.columns.len()).filter(can_be_indexed).collect();
@@ -93,6 +97,7 @@ impl Generator {
         if self.percent(10) {
             handles.extend([i64::MIN, i64::MAX]);
         }
+
         // Sometimes give one column distinct values, so that the table can have a unique index.
         let distinct = self.rng.usize(..=2 * table.columns.len());
         let mut rows = Vec::new();
@@ -102,6 +107,7 @@ impl Generator {
                 90..95 => Format::V2Large,
                 _ => Format::V1,
             };
+
             let mut values = Vec::new();
             for (at, column) in table.columns.iter().enumerate() {
                 let value = match column.kind() {
@@ -117,6 +123,7 @@ impl Generator {
                 let from = self.rng.usize(..=values.len());
                 values[from..].fill(None);
             }
+
             rows.push(Row { handle, values, format });
         }
         rows

@@ -124,6 +124,7 @@ fn fit(cx: &mut Context<'_>, site: &CallSite, value: Decimal) -> Result<Decimal>
     } else {
         value.cast(flen.min(255) as u8, decimal.min(255) as u8)
     };
+
     match result {
         Outcome::Exact(_) => {}
         Outcome::Truncated(_) => {
@@ -134,6 +135,7 @@ fn fit(cx: &mut Context<'_>, site: &CallSite, value: Decimal) -> Result<Decimal>
             cx.tolerate(out_of_range("DECIMAL", &format!("({flen}, {decimal})")))?;
         }
     }
+
     let result = result.value();
     Ok(if result.is_negative() && is_unsigned(site) { Decimal::ZERO } else { result })
 }

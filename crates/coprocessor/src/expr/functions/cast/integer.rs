@@ -77,12 +77,15 @@ fn from_string(cx: &mut Context<'_>, site: &CallSite, text: &[u8]) -> Result<i64
     if is_negative && clamps_negatives(site) {
         return Ok(0);
     }
+
+    // Only the leading digits count. An overflow error takes precedence over a truncation error.
     let unsigned = text.strip_prefix(b"-").or(text.strip_prefix(b"+")).unwrap_or(text);
     let digits = &unsigned[..unsigned.iter().take_while(|byte| byte.is_ascii_digit()).count()];
     let mut checked = Ok(());
     if digits.is_empty() || digits.len() < unsigned.len() {
         checked = cx.truncated("INTEGER", text);
     }
+
     let append = |sum: u64, digit: &u8| sum.checked_mul(10)?.checked_add((digit - b'0').into());
     let magnitude = digits.iter().try_fold(0, append);
     let Some(magnitude) = magnitude.filter(|&magnitude| !is_negative || magnitude <= 1 << 63)
@@ -94,10 +97,11 @@ fn from_string(cx: &mut Context<'_>, site: &CallSite, text: &[u8]) -> Result<i64
         return Ok(bound);
     };
     checked?;
+
     if is_negative && is_unsigned(site) {
         let message = "Cast to unsigned converted negative integer to it's positive complement";
         cx.warn(NEGATIVE_AS_UNSIGNED, message);
-    } else if !is_negative && !is_unsigned(site) && magnitude > (i64::MAX as u64) {
+    } else if !is_negative && !is_unsigned(site) && magnitude > i64::MAX as u64 {
         let message =
             "Cast to signed converted positive out-of-range integer to its negative complement";
         cx.warn(SIGNED_OVERFLOW, message);
@@ -146,6 +150,7 @@ fn from_json_string(cx: &mut Context<'_>, text: &[u8]) -> Result<i64> {
         [b'-', _, ..] => ("BIGINT", value.to_i64()),
         _ => ("BIGINT UNSIGNED", value.to_u64().map(|bits| bits as i64)),
     };
+
     if let Outcome::Overflow(_) = result {
         // TiDB expands an exponent to at most 21 characters.
         let digits = value.to_string();

@@ -41,6 +41,8 @@ fn from_real(site: &CallSite, value: f64) -> f64 {
 fn from_string(cx: &mut Context<'_>, site: &CallSite, text: &[u8]) -> Result<f64> {
     let mut value = from_real(site, cast_to_real(cx, text)?);
     let FieldType { sql_type, flen, decimal, .. } = site.result;
+
+    // A declared precision and scale round the value and limit its range.
     let mut bound = f64::MAX;
     if flen >= 0 && decimal >= 0 {
         let unit = power_of_ten(decimal);
@@ -49,11 +51,12 @@ fn from_string(cx: &mut Context<'_>, site: &CallSite, text: &[u8]) -> Result<f64
         }
         bound = power_of_ten(flen - decimal) - power_of_ten(-decimal);
     }
+
     let is_float = sql_type == SqlType::Float;
     let name = if is_float { "float" } else { "double" };
     if value < 0.0 && is_unsigned(site) {
         Err(overflow(quoted(value.max(-bound)), name))
-    } else if bound < value.abs() {
+    } else if value.abs() > bound {
         Err(out_of_range("DOUBLE", ""))
     } else if is_float && value.abs() > f64::from(f32::MAX) {
         Err(overflow(quoted(value), name))

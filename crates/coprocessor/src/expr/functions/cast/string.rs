@@ -94,10 +94,13 @@ fn truncate(cx: &mut Context<'_>, target: &FieldType, mut text: Vec<u8>) -> Resu
     let Some(limit) = usize::try_from(target.flen).ok().filter(|&limit| text.len() > limit) else {
         return Ok(text);
     };
+
+    // The limit counts bytes for binary strings and TEXT types, and characters otherwise.
     let is_binary = is_binary_string(target);
     let (end, len) = if is_binary {
         (limit, text.len())
     } else if target.sql_type.is_blob() {
+        // Cut after the last complete character.
         let ends = text[..limit].utf8_chunks().scan(0, |start, chunk| {
             let end = *start + chunk.valid().len();
             *start = end + chunk.invalid().len();
@@ -110,6 +113,7 @@ fn truncate(cx: &mut Context<'_>, target: &FieldType, mut text: Vec<u8>) -> Resu
     if end == text.len() {
         return Ok(text);
     }
+
     let is_padding = !is_binary && text[end..].iter().all(|byte| b" \t\n\r".contains(byte));
     let lengths = format_args!("field len {limit}, data len {len}");
     match target.sql_type {
@@ -119,6 +123,7 @@ fn truncate(cx: &mut Context<'_>, target: &FieldType, mut text: Vec<u8>) -> Resu
         }
         _ => cx.tolerate(sql_error(DATA_TOO_LONG, format_args!("Data Too Long, {lengths}")))?,
     }
+
     text.truncate(end);
     text.shrink_to_fit();
     Ok(text)

@@ -144,6 +144,8 @@ fn match_general(
             |(unit, c): &(&Option<char>, &char)| unit.is_none_or(|u| rules.is_match(u, **c));
         segment.iter().zip(text).take_while(is_match).count()
     };
+
+    // The first and last segments are anchored at the ends of the text.
     let [first, middle @ .., last] = segments else {
         return Ok(text.len() == segments[0].len() && matched(&segments[0], &text) == text.len());
     };
@@ -151,6 +153,8 @@ fn match_general(
     if matched(first, &text[..end]) < first.len() || matched(last, &text[end..]) < last.len() {
         return Ok(false);
     }
+
+    // Match each middle segment at its earliest position.
     let mut rest = &text[first.len()..end];
     for segment in middle {
         loop {

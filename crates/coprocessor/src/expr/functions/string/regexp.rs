@@ -72,6 +72,7 @@ pub(super) fn instr(
     let return_option = or(return_option, 0);
     let nulls = [position, occurrence, return_option].map(|number| number.is_none());
     let (text, pattern) = not_null!(begin(cx, site, text, pattern, &nulls, match_type, 0)?);
+
     let position = not_null!(position);
     // An empty text has no valid position in the vectorised form, and all in the row-wise form.
     let text = match text {
@@ -79,11 +80,13 @@ pub(super) fn instr(
         [] => text,
         _ => split(text, position)?.1,
     };
+
     let occurrence = not_null!(occurrence);
     let return_option = not_null!(return_option);
     if !matches!(return_option, 0 | 1) {
         return Err(error("Incorrect arguments to regexp_instr: return_option must be 1 or 0"));
     }
+
     let pattern = not_null!(pattern?);
     let Some(found) = find(cx, &pattern, text, occurrence)? else { return Ok(Some(0)) };
     let offset = if return_option == 0 { found.start } else { found.end };
@@ -127,6 +130,7 @@ pub(super) fn replace(
         Piece::Literal(_) => 0,
     });
     let captured = references.max().unwrap_or(0);
+
     let position = or(position, 1);
     let occurrence = or(occurrence, 0);
     let nulls = [replacement.is_none(), position.is_none(), occurrence.is_none()];
@@ -152,6 +156,8 @@ pub(super) fn replace(
                 *group = capture.map_or(0..0, |capture| subject.original(capture.range()));
             }
         }
+
+        // Append the text before the match, and then the expanded replacement.
         cx.work(replacement.len())?;
         let expansion = pieces(replacement).map(|piece| match piece {
             Piece::Literal(bytes) => Ok(bytes),
@@ -163,6 +169,7 @@ pub(super) fn replace(
                 return Ok(None);
             }
         }
+
         copied = groups[0].end;
         next = if occurrence == 0 { search.nth(cx, 1)? } else { None };
     }
@@ -229,7 +236,8 @@ impl<'a> Search<'a> {
             // Each search may read all the remaining text, however short its match is.
             self.pattern.charge_search(cx, self.len - self.offset)?;
             let Some(found) = self.matches.next() else { return Ok(None) };
-            (start, self.offset) = (found.start(), found.end());
+            start = found.start();
+            self.offset = found.end();
         }
         Ok(Some(start..self.offset))
     }
@@ -271,10 +279,12 @@ fn begin<'a>(
     let match_type = or(match_type, b"");
     let mut compile =
         || match_type.map(|flags| compile(cx, site, pattern, flags, captured)).transpose();
+
     let is_constant = |nth: usize| site.origins.get(nth).is_none_or(|origin| !origin.has_columns);
-    let flags = [text.is_none(), false].into_iter().chain(nulls.iter().copied());
-    let mut null_operands = flags.enumerate().filter(|(_, is_null)| *is_null).peekable();
+    let operand_nulls = [text.is_none(), false].into_iter().chain(nulls.iter().copied());
+    let mut null_operands = operand_nulls.enumerate().filter(|(_, is_null)| *is_null).peekable();
     let has_null = null_operands.peek().is_some() || match_type.is_none();
+
     // The vectorised form compiles a constant pattern first, unless a constant is NULL.
     let is_early = is_constant(1)
         && is_constant(2 + nulls.len())
@@ -284,6 +294,7 @@ fn begin<'a>(
         (Mode::Vectorised | Mode::Fallback, None | Some(Ok(_))) if has_null => return Ok(None),
         (_, early) => early,
     };
+
     let text = not_null!(text);
     if pattern.is_empty() && site.mode != Mode::Vectorised {
         return Err(empty_pattern());

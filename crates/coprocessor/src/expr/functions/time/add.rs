@@ -185,6 +185,7 @@ fn read_interval(
 /// Converts the first operand. The result is a DATE if neither it nor the unit has a time of day.
 fn read_date(cx: &mut Context<'_>, date: Option<Value<'_>>, unit: Unit) -> Result<Option<Time>> {
     let Some(date) = date else { return Ok(None) };
+
     let rules = rules(cx);
     let time = match date {
         Value::Time(time) => Ok(time),
@@ -202,6 +203,7 @@ fn read_date(cx: &mut Context<'_>, date: Option<Value<'_>>, unit: Unit) -> Resul
         Value::Duration(duration) => on_today(cx, duration, TimeKind::DateTime),
         _ => unreachable!("compiler must convert a date to a number, a string or a time"),
     };
+
     let is_date = |time: Time| time.kind() == TimeKind::Date && !unit.has_clock();
     valid(
         cx,

@@ -50,6 +50,7 @@ fn write_field(time: TimeParts, specifier: char, text: &mut String) -> fmt::Resu
     let week = |mode| date.week(WeekMode(mode));
     let hour_12 = (hour + 11) % 12 + 1;
     let half = if hour < 12 { "AM" } else { "PM" };
+
     match specifier {
         'Y' => write!(text, "{year:04}"),
         'y' => write!(text, "{:02}", year % 100),

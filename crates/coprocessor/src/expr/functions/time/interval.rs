@@ -149,6 +149,7 @@ impl Interval {
                 Interval::of_number(&text, unit)
             }
         };
+
         Ok(match amount {
             Value::Int(count) => match i64::try_from(count) {
                 Ok(count) if !unit.is_compound() => Interval::of_count(count, unit),
@@ -184,6 +185,7 @@ impl Interval {
         if unit.last == Field::Second {
             return Ok(Interval::of_number(&text(), unit));
         }
+
         let rounded = count.round(0, Rounding::HalfUp).value().to_i64();
         if let Outcome::Overflow(_) = rounded {
             cx.truncated("DECIMAL", text().as_bytes())?;
@@ -196,6 +198,7 @@ impl Interval {
         if unit.is_compound() {
             return Ok(Interval::of_fields(&text, unit));
         }
+
         if unit.last == Field::Second {
             let seconds = Decimal::parse(bytes).unwrap_or(Outcome::Truncated(Decimal::ZERO));
             if seconds.exact().is_none() {
@@ -203,6 +206,8 @@ impl Interval {
             }
             return Ok(Interval::of_number(&seconds.value().to_string(), unit));
         }
+
+        // Other units use only the leading integer.
         let text = text.trim();
         let sign = usize::from(text.starts_with(['+', '-']));
         let digits = text[sign..].bytes().take_while(u8::is_ascii_digit).count();
@@ -220,6 +225,7 @@ impl Interval {
         let sign = if text.starts_with('-') { -1 } else { 1 };
         let count = parse_integer(integer);
         let micros = parse_micros(&fraction[..fraction.len().min(6)]).value();
+
         let mut interval;
         if unit.last == Field::Second {
             interval = Interval::of_count(count.value(), unit);
@@ -235,6 +241,7 @@ impl Interval {
                 )
             });
         }
+
         if count.exact().is_none() {
             interval.flaw = Some(incorrect("datetime", text));
         }
@@ -263,6 +270,8 @@ impl Interval {
     fn of_fields(text: &str, unit: Unit) -> Interval {
         let flawed = || Some(incorrect("datetime", text));
         let is_negative = text.trim_start().starts_with('-');
+
+        // Match groups of digits to fields from the right, so that missing leading fields are zero.
         let mut groups = text.rsplit(|c: char| !c.is_ascii_digit()).filter(|g| !g.is_empty());
         let mut counts = [0i64; Field::ALL.len()];
         let mut flaw = None;
@@ -277,6 +286,7 @@ impl Interval {
         if groups.next().is_some() {
             return Interval { flaw: flawed(), ..Interval::default() };
         }
+
         let [years, months, days, hours, minutes, seconds, micros] = counts.map(i128::from);
         let seconds = (hours * 3600 + minutes * 60 + seconds) as i64;
         let mut interval = Interval {
@@ -287,6 +297,7 @@ impl Interval {
             exceeds_time: false,
             flaw,
         };
+
         // For a compound unit, TiDB reports the flaw and does not check the length.
         interval.exceeds_time = interval.flaw.is_none()
             && (unit.first == Field::Year

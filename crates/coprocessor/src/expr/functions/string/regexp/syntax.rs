@@ -129,6 +129,7 @@ impl<'a> Translator<'a> {
         let start = self.rest;
         let previous = self.operator.take();
         let flags = self.group.flags;
+
         if let Some((min, max)) = self.repetition() {
             self.operator = Some(start);
             return self.repeat(min, max, start, previous);
@@ -137,6 +138,7 @@ impl<'a> Translator<'a> {
             self.item(&class);
             return Ok(());
         }
+
         match self.next() {
             Some('(') => self.open(start)?,
             Some(')') => self.close()?,
@@ -159,7 +161,10 @@ impl<'a> Translator<'a> {
                     self.literal(character.into());
                 }
             }
-            Some('\\') => self.escape(start).map(|code| self.literal(code))?,
+            Some('\\') => {
+                let code = self.escape(start)?;
+                self.literal(code);
+            }
             Some(character) => self.literal(character.into()),
             None => {}
         }
@@ -190,6 +195,7 @@ impl<'a> Translator<'a> {
             let is_canonical = digits == "0" || digits.starts_with(|first| first != '0');
             is_canonical.then(|| digits.parse().unwrap_or(usize::MAX))
         };
+
         let (operator, rest) = self.rest.split_at_checked(1)?;
         let (counts, rest) = match operator {
             "*" => ((0, None), rest),
@@ -199,10 +205,13 @@ impl<'a> Translator<'a> {
                 let (inner, rest) = rest.split_at(rest.find(|c| !matches!(c, '0'..='9' | ','))?);
                 let (min, max) = inner.split_once(',').unwrap_or((inner, inner));
                 let rest = rest.strip_prefix('}').filter(|_| !max.contains(','))?;
-                ((number(min)?, if max.is_empty() { None } else { Some(number(max)?) }), rest)
+                let min = number(min)?;
+                let max = if max.is_empty() { None } else { Some(number(max)?) };
+                ((min, max), rest)
             }
             _ => return None,
         };
+
         self.rest = rest;
         Some(counts)
     }
@@ -226,6 +235,8 @@ impl<'a> Translator<'a> {
         let Some(last) = &mut self.group.last else {
             return Err(self.error("missing argument to repetition operator", start));
         };
+
+        // The counts of nested repetitions multiply.
         last.count = if max == Some(0) { 1 } else { last.count * count.max(1) };
         if last.count > COUNT_MAX {
             return Err(self.error(BAD_COUNT, start));
@@ -233,6 +244,7 @@ impl<'a> Translator<'a> {
         let added = last.items.saturating_mul(count.saturating_sub(1));
         last.items = last.items.saturating_add(added);
         self.group.items = self.group.items.saturating_add(added);
+
         // Two operators can apply to one operand if only flags separate them.
         if last.is_repeated {
             self.out.insert_str(last.start, "(?:");
@@ -257,14 +269,18 @@ impl<'a> Translator<'a> {
                 return Err(self.error("invalid named capture", start));
             }
         }
+
         let is_capture = is_named || !self.eat("?");
         if !is_capture {
             flags = self.flags(start)?;
+
+            // `(?flags)` changes the current group's flags, and opens no group.
             if self.since(start).ends_with(')') {
                 self.group.flags = flags;
                 return Ok(());
             }
         }
+
         self.outer.push(self.group);
         self.group = Group { start: self.out.len(), flags, ..Group::default() };
         self.groups += usize::from(is_capture);
@@ -371,9 +387,11 @@ impl<'a> Translator<'a> {
             _ => return Ok(None),
         };
         self.rest = &start[2..];
+
         let members = if let Some(members) = members {
             members.into()
         } else {
+            // A Unicode class is written as `\p{Name}`, or with one letter as `\pL`.
             let (name, rest) = match self.rest.strip_prefix('{') {
                 Some(braced) => braced.split_once('}').unwrap_or(("", "")),
                 None => self.rest.split_at(self.rest.ceil_char_boundary(1)),
@@ -384,6 +402,7 @@ impl<'a> Translator<'a> {
             let property = property(name.strip_prefix('^').unwrap_or(name));
             property.ok_or_else(|| self.error(BAD_RANGE, start))?
         };
+
         Ok(Some(format!("[{}{members}]", if is_negated { "^" } else { "" })))
     }
 
@@ -392,6 +411,7 @@ impl<'a> Translator<'a> {
         let Some(first) = self.next() else {
             return Err(message("trailing backslash at end of expression", ""));
         };
+
         let code = match first {
             'a' => Some(0x07),
             'f' => Some(0x0c),
