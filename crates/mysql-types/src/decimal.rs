@@ -110,7 +110,8 @@ impl Decimal {
                 if !remainder.is_zero() {
                     break;
                 }
-                (coefficient, scale) = (quotient, scale - step);
+                coefficient = quotient;
+                scale -= step;
             }
         }
         Self::from_parts(coefficient, scale)

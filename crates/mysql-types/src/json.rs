@@ -221,6 +221,7 @@ impl<'a> Json<'a> {
         let body = self.body;
         let word = || read_bytes(body, 0).map(u64::from_le_bytes);
         let time = |kind| Time::from_bit_fields(word()?, kind).map(JsonValue::Time);
+
         Ok(match self.code {
             LITERAL => match body {
                 [0] => JsonValue::Null,
@@ -260,11 +261,15 @@ impl<'a> Json<'a> {
         if depth >= DEPTH_MAX {
             return Err(corrupt("the document is nested too deeply"));
         }
+
         // Members that shared bytes could make a small document exponentially large. The members
         // must therefore fit side by side in the space after the entries.
         let mut space = self.body.len() - values.entries - values.len * VALUE_ENTRY_BYTES;
         for index in 0..values.len {
-            let key_len = object.map_or(Ok(0), |object| object.read_key(index).map(<[u8]>::len))?;
+            let key_len = match object {
+                Some(object) => object.read_key(index)?.len(),
+                None => 0,
+            };
             let value = values.read(index)?;
             let value_len = if value.code == LITERAL { 0 } else { value.body.len() };
             space =
@@ -362,7 +367,8 @@ impl<'a> JsonObject<'a> {
 
     /// Returns the index of `key`, or else the index at which it would be inserted.
     fn position(&self, key: &[u8]) -> std::result::Result<usize, usize> {
-        let (mut start, mut end) = (0, self.len());
+        let mut start = 0;
+        let mut end = self.len();
         while start < end {
             let middle = start.midpoint(end);
             match self.read_key(middle).expect(VALIDATED).cmp(key) {

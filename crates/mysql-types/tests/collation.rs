@@ -44,6 +44,7 @@ fn ids_select_collations() {
             assert_eq!(Collation::from_id(*id), Ok(collation), "ID {id}");
         }
     }
+
     for (id, name) in [
         (-2048, "collation with ID 2048"),
         (-8, "collation with ID 8"),
@@ -103,6 +104,7 @@ fn sort_keys_of_invalid_text_match_tidb() {
 fn sort_keys_of_all_characters_match_tidb() {
     // TiDB cannot compute the weight of this ideograph in `0900_ai_ci`.
     const SKIPPED: char = '\u{2cea1}';
+
     let collations =
         [General, Uca400, Uca900, GbkBinary, GbkChinese, Gb18030Binary, Gb18030Chinese];
     let hashes = collations.map(|collation| {
@@ -118,6 +120,7 @@ fn sort_keys_of_all_characters_match_tidb() {
         }
         format!("{collation:?} {hash:016x}")
     });
+
     assert_eq!(
         hashes,
         [

@@ -193,11 +193,13 @@ fn invert_decoder() -> Vec<u32> {
         let (text, _) = GB18030.decode_without_bom_handling(bytes);
         text.chars().next().expect("a code decodes to a character") as usize
     };
+
     let mut codes = vec![0; 0x1_0000];
     for index in 0..BMP_FOUR_BYTE_CODES {
         let code = four_byte_code(index);
         codes[decode(&code.to_be_bytes())] = code;
     }
+
     // The 2022 edition swapped the codes of 18 standard characters and 18 private-use characters.
     // The web's variant decodes both codes to the standard character, but still encodes the
     // private-use character with its old two-byte code.
@@ -206,6 +208,8 @@ fn invert_decoder() -> Vec<u32> {
         let (old_code, ..) = GB18030.encode(private.encode_utf8(&mut buffer));
         codes[private as usize] = codes[decode(&old_code)];
     }
+
+    // A two-byte code takes precedence over a four-byte code.
     for lead in 0x81..=0xfe_u8 {
         for trail in (0x40..=0x7e).chain(0x80..=0xfe) {
             let character = match [lead, trail] {

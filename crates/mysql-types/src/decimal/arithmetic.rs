@@ -36,10 +36,15 @@ impl Decimal {
         if self.is_zero() {
             return Some(Outcome::Exact(Self::from_small(0, result_scale)));
         }
-        let (left, right) = (u32::from(self.scale), u32::from(divisor.scale));
-        let wanted = groups(left + right + u32::from(precision_increment));
-        let scale = wanted.max(groups(left) + groups(right)) * GROUP_DIGITS;
-        let dividend = self.coefficient_at((scale + right) as i32);
+
+        // The quotient is computed to a whole number of digit groups.
+        let dividend_scale = u32::from(self.scale);
+        let divisor_scale = u32::from(divisor.scale);
+        let wanted = groups(dividend_scale + divisor_scale + u32::from(precision_increment));
+        let scale = wanted.max(groups(dividend_scale) + groups(divisor_scale)) * GROUP_DIGITS;
+
+        let dividend = self.coefficient_at((scale + divisor_scale) as i32);
+
         let (quotient, _) = dividend.div_rem(divisor.coefficient());
         Some(Self::fit(quotient, scale).map(|value| Self {
             result_scale,

@@ -129,6 +129,7 @@ impl Layout {
     /// Calls `append` with the base and the magnitude of each group, most significant first.
     #[inline]
     fn fold<T>(self, packed: &[u8], mut sum: T, append: impl Fn(T, u32, u32) -> T) -> Result<T> {
+        // A negative number has all its bits inverted. The first group also carries the sign bit.
         let negation = if packed[0] & SIGN_BIT == 0 { u32::MAX } else { 0 };
         let mut mask = negation ^ u32::from(SIGN_BIT) << 24;
         let mut offset = 0;
@@ -137,6 +138,7 @@ impl Layout {
             0 => remaining.min(GROUP_DIGITS),
             partial => partial,
         };
+
         while digits > 0 {
             let len = packed_len(digits);
             let word = match packed[offset..] {
@@ -147,11 +149,14 @@ impl Layout {
             };
             let group = (u32::from_be_bytes(word) ^ mask) >> (8 * (4 - len));
             let base = POWERS[digits as usize] as u32;
-            if base <= group {
+            if group >= base {
                 return Err(corrupt("a group of digits is out of range"));
             }
             sum = append(sum, base, group);
-            (mask, offset, remaining) = (negation, offset + len, remaining - digits);
+
+            mask = negation;
+            offset += len;
+            remaining -= digits;
             digits = remaining.min(GROUP_DIGITS);
         }
         Ok(sum)

@@ -91,11 +91,12 @@ impl Int {
         if exponent > 0 {
             return self * power;
         }
+
         let is_negative = self.is_negative();
         let (quotient, remainder) = self.div_rem(power.clone());
         let is_away_from_zero = match rounding {
             Rounding::Truncate => false,
-            Rounding::HalfUp => power <= remainder.abs() * Self::Small(2),
+            Rounding::HalfUp => remainder.abs() * Self::Small(2) >= power,
             Rounding::Ceiling => !is_negative && !remainder.is_zero(),
             Rounding::Floor => is_negative && !remainder.is_zero(),
         };

@@ -129,19 +129,23 @@ impl Builder {
             + self.entries.len() * VALUE_ENTRY_BYTES;
         let size = offset + self.keys.len() + self.bodies.len();
         let stored_size = u32::try_from(size).map_err(|_| JsonError::TooLarge)?;
+
         let mut body = Vec::with_capacity(size);
         body.extend((self.entries.len() as u32).to_le_bytes());
         body.extend(stored_size.to_le_bytes());
+
         for len in self.key_lens {
             body.extend((offset as u32).to_le_bytes());
             body.extend(len.to_le_bytes());
             offset += usize::from(len);
         }
         for (code, field) in self.entries {
+            // A literal is stored in its entry. Other entries hold the offset of their value.
             let base = if code == LITERAL { 0 } else { offset as u32 };
             body.push(code);
             body.extend((base + u32::from_le_bytes(field)).to_le_bytes());
         }
+
         body.extend(self.keys);
         body.extend(self.bodies);
         Ok(JsonBuf { code, body: body.into() })

@@ -56,12 +56,15 @@ impl JsonBuf {
 
 fn merge<B: JsonBudget>(documents: &[Json<'_>], budget: &mut B) -> Result<JsonBuf, B::Error> {
     let mut builder = Builder::default();
+
+    // Adjacent objects merge into one object. Any other document is a run of its own.
     for run in documents.chunk_by(|left, right| left.object().and(right.object()).is_some()) {
         let mut merged: Option<JsonBuf> = None;
         for right in &run[1..] {
             let left = merged.as_ref().map_or(run[0], JsonBuf::as_json);
             merged = Some(merge_objects(left, *right, budget)?);
         }
+
         match merged {
             Some(merged) if run.len() == documents.len() => return Ok(merged),
             Some(merged) => builder.push(merged.as_json()),

@@ -28,7 +28,10 @@ impl Json<'_> {
         writes: &[(&JsonPath, Json<'_>)],
         budget: &mut B,
     ) -> Result<JsonBuf, B::Error> {
-        writes.iter().try_for_each(|(path, _)| path.check_definite())?;
+        for (path, _) in writes {
+            path.check_definite()?;
+        }
+
         let mut changed: Option<JsonBuf> = None;
         for &(path, value) in writes {
             let document = changed.as_ref().map_or(self, JsonBuf::as_json);
@@ -149,8 +152,12 @@ fn with_element(array: Json<'_>, value: Json<'_>) -> Result<JsonBuf, JsonError> 
 fn with_member(object: JsonObject<'_>, key: &[u8], value: Json<'_>) -> Result<JsonBuf, JsonError> {
     let (Ok(index) | Err(index)) = object.position(key);
     let mut builder = Builder::default();
-    object.iter().take(index).try_for_each(|(key, old)| builder.push_member(key, old))?;
+    for (key, old) in object.iter().take(index) {
+        builder.push_member(key, old)?;
+    }
     builder.push_member(key, value)?;
-    object.iter().skip(index).try_for_each(|(key, old)| builder.push_member(key, old))?;
+    for (key, old) in object.iter().skip(index) {
+        builder.push_member(key, old)?;
+    }
     builder.into_object()
 }

@@ -48,6 +48,7 @@ pub(super) fn unescape(
     if !text.contains(&b'\\') {
         return Ok(text.into());
     }
+
     let mut output = Vec::with_capacity(text.len());
     while let Some(&byte) = text.split_off_first() {
         if byte != b'\\' {

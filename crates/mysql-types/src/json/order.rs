@@ -62,6 +62,7 @@ impl Json<'_> {
     /// Appends the key by which TiDB groups and hashes the value. An integer has the key of the
     /// float that equals it. No key is a prefix of another.
     pub fn write_hash_key(&self, output: &mut Vec<u8>) {
+        // An integer must have the same key as an equal double.
         let value = self.value();
         if let Some(integer) = integer(value)
             && integer as f64 as i128 == integer
@@ -70,6 +71,7 @@ impl Json<'_> {
             output.extend((integer as f64).to_le_bytes());
             return;
         }
+
         output.push(self.code);
         match value {
             JsonValue::Array(array) => {

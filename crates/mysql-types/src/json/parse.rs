@@ -110,10 +110,14 @@ impl<'a> Lexer<'a> {
     fn skip_value(&mut self) -> Option<()> {
         let mut closers = Vec::new();
         loop {
+            // Inside an object, a key and a colon precede the value.
             if closers.last() == Some(&b'}') {
-                matches!(self.next()?, Token::String(_)).then_some(())?;
-                self.accept_symbol(b':').then_some(())?;
+                let Token::String(_) = self.next()? else { return None };
+                if !self.accept_symbol(b':') {
+                    return None;
+                }
             }
+
             match self.next()? {
                 Token::Symbol(opener @ (b'[' | b'{')) if closers.len() < SYNTAX_DEPTH_MAX => {
                     let closer = if opener == b'[' { b']' } else { b'}' };
@@ -125,11 +129,15 @@ impl<'a> Lexer<'a> {
                 Token::Symbol(_) | Token::End => return None,
                 _ => {}
             }
+
+            // The value is complete. Close the containers that end here.
             while closers.pop_if(|closer| self.accept_symbol(*closer)).is_some() {}
             if closers.is_empty() {
                 return Some(());
             }
-            self.accept_symbol(b',').then_some(())?;
+            if !self.accept_symbol(b',') {
+                return None;
+            }
         }
     }
 

@@ -109,12 +109,15 @@ impl Parser {
         if self.accept('*') {
             return Some(Leg::AllMembers);
         }
+
         let start = self.position;
         if !self.accept('"') {
             self.skip_while(|next| !next.is_whitespace() && !matches!(next, '.' | '[' | '*'));
             let key = unescape_key(&self.text[start..self.position])?;
             return is_identifier(&key).then_some(Leg::Member(key));
         }
+
+        // A quoted key ends at the first unescaped quote.
         loop {
             match self.next()? {
                 '"' => break,

@@ -49,6 +49,7 @@ impl<'a> Json<'a> {
         budget: &mut B,
     ) -> Result<Option<JsonBuf>, B::Error> {
         let is_definite = matches!(paths, [path] if path.borrow().is_definite());
+
         // The first match stays borrowed, because it is usually the only one.
         let mut first = None;
         let mut builder = Builder::default();
@@ -59,15 +60,18 @@ impl<'a> Json<'a> {
                 bytes += value.member_size();
                 budget.reserve(3 * bytes + search.memory())?;
                 budget.work(value.size())?;
+
                 if is_definite && first.is_none() && builder.is_empty() {
                     first = Some(value);
                 } else {
-                    for value in first.take().into_iter().chain([value]) {
-                        builder.push(value);
+                    if let Some(first) = first.take() {
+                        builder.push(first);
                     }
+                    builder.push(value);
                 }
             }
         }
+
         if builder.is_empty() {
             return Ok(first.map(Json::to_buf));
         }
@@ -180,6 +184,8 @@ impl<'a, 'p> Search<'a, 'p> {
     ) -> Result<Option<Json<'a>>, B::Error> {
         for (index, leg) in self.legs.iter().enumerate().skip(start) {
             budget.work(VISIT_UNITS + if let Leg::Member(key) = leg { key.len() } else { 0 })?;
+
+            // `**` matches the value itself now, and queues its members for the same leg.
             if *leg == Leg::Descendants {
                 if !self.visit(value, index, budget)? {
                     return Ok(None);
@@ -189,6 +195,7 @@ impl<'a, 'p> Search<'a, 'p> {
                 }
                 continue;
             }
+
             match step(value, leg) {
                 Step::None => return Ok(None),
                 Step::One(member) => value = member,
@@ -198,6 +205,7 @@ impl<'a, 'p> Search<'a, 'p> {
                 }
             }
         }
+
         Ok(self.visit(value, self.legs.len(), budget)?.then_some(value))
     }
 
@@ -226,6 +234,7 @@ impl<'a, 'p> Search<'a, 'p> {
 fn step<'a>(value: Json<'a>, leg: &Leg) -> Step<'a> {
     let one = |member: Option<Json<'a>>| member.map_or(Step::None, Step::One);
     let all = |values: JsonArray<'a>| Step::Many(values, 0..values.len());
+
     match (leg, value.value()) {
         // TiDB searches with the quoted key `"*"` as with the wildcard.
         (Leg::Member(key), JsonValue::Object(object)) if **key != *b"*" => one(object.get(key)),

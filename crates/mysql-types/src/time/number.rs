@@ -22,6 +22,8 @@ impl Time {
     pub fn infer_from_i64(number: i64, rules: DateRules<'_>) -> Result<Self> {
         const DAY: i64 = 1_000_000;
         let incorrect = || Error::incorrect("time", number);
+
+        // The number is `[YY]YYMMDD[hhmmss]`. Two-digit years range from 1970 to 2069.
         let (digits, kind) = match number {
             0 => (0, TimeKind::Date),
             101..=691_231 => ((20_000_000 + number) * DAY, TimeKind::Date),
@@ -32,10 +34,12 @@ impl Time {
             991_231_235_960.. => (number, TimeKind::DateTime),
             _ => return Err(incorrect()),
         };
+
         let mut whole = [5, 4, 3, 2, 1, 0].map(|pairs| digits as u64 / 100u64.pow(pairs));
         for field in &mut whole[1..] {
             *field %= 100;
         }
+
         let fields = Fields { whole, microsecond: 0 };
         if !fields.is_representable() {
             return Err(incorrect());

@@ -174,13 +174,15 @@ impl<'a> Literal<'a> {
             5..=12 => digits.split_at(2),
             _ => return Err(self.incorrect("time")),
         };
+
         // After a date, the fraction is the time of day. After the minutes, it is the seconds.
-        let room = match digits.len() {
+        let extra_max = match digits.len() {
             5 | 6 | 8 => Some(6),
             9 | 10 => Some(2),
             _ => None,
         };
-        let extra = &self.fraction[..self.fraction.len().min(room.unwrap_or(0))];
+        let extra = &self.fraction[..self.fraction.len().min(extra_max.unwrap_or(0))];
+
         let mut whole = [0; 6];
         let mut is_malformed = false;
         let parts = [year].into_iter().chain(rest.chunks(2)).chain(extra.chunks(2));
@@ -192,13 +194,14 @@ impl<'a> Literal<'a> {
         if year.len() == 2 {
             whole[0] = full_year(whole[0]);
         }
-        let is_truncated = match room {
-            Some(room) => room < self.fraction.len() || is_malformed && self.fraction.is_empty(),
+
+        let is_truncated = match extra_max {
+            Some(max) => self.fraction.len() > max || (is_malformed && self.fraction.is_empty()),
             None => self.has_garbage,
         };
         if is_truncated {
             on_truncation();
-        } else if is_malformed && room.is_none() {
+        } else if is_malformed && extra_max.is_none() {
             return Err(self.unparsable());
         }
         Ok((whole, digits.len() >= 11))
@@ -232,11 +235,15 @@ impl<'a> Literal<'a> {
         if !fields.is_representable() {
             return Err(self.incorrect("datetime"));
         }
+
+        // Rounding the fraction may carry into the next second.
         let in_calendar = |fields: Fields| fields.to_time(TimeKind::DateTime, fsp)?.add_micros(0);
         if micros == 1_000_000 {
             let next = in_calendar(fields)?.next_second(rules.zone);
             fields = next.map_err(|_| fields.incorrect())?.into();
         }
+
+        // Convert a time with an explicit offset to the session's time zone.
         if let Some(zone) = self.zone {
             if !has_seconds {
                 return Err(Error::ZoneWithoutSeconds(self.quoted()));
@@ -300,7 +307,10 @@ fn find_point(text: &[u8]) -> Option<usize> {
 
 /// Splits the text at its separators. The last byte never starts a separator.
 fn split_fields(mut text: &[u8]) -> Option<Vec<&[u8]>> {
-    text.first().filter(|byte| byte.is_ascii_digit())?;
+    if !text.first().is_some_and(u8::is_ascii_digit) {
+        return None;
+    }
+
     let mut fields = Vec::with_capacity(FIELDS_MAX);
     loop {
         let (digits, rest) = split_digits(text);
@@ -308,6 +318,7 @@ fn split_fields(mut text: &[u8]) -> Option<Vec<&[u8]>> {
             fields.push(text);
             return Some(fields);
         }
+
         let is_separator = |byte: &&u8| match fields.len() {
             2 => byte.is_ascii_punctuation() || **byte == b'T' || is_space(byte),
             5.. => !byte.is_ascii_digit(),

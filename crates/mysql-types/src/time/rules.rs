@@ -53,6 +53,7 @@ impl Time {
         if self.kind == TimeKind::Date || self.is_zero() || self.fsp == fsp {
             return Ok(self);
         }
+
         let parts = self.parts();
         let unit = fsp.unit_micros();
         let microsecond = (parts.microsecond + unit / 2) / unit * unit;
@@ -61,12 +62,13 @@ impl Time {
         if microsecond < 1_000_000 {
             return Ok(time);
         }
+
+        // Carry into the next second. If calendar arithmetic fails, carry only within the day.
         time.next_second(zone).or_else(|_| {
             let seconds = time.second_of_day() + 1;
-            let hour = seconds / 3600;
-            let minute = seconds / 60 % 60;
-            let second = seconds % 60;
-            let (hour, minute, second) = (hour as u8, minute as u8, second as u8);
+            let hour = (seconds / 3600) as u8;
+            let minute = (seconds / 60 % 60) as u8;
+            let second = (seconds % 60) as u8;
             Self::new(TimeParts { hour, minute, second, ..time.parts() }, self.kind, fsp)
                 .map_err(|_| Error::incorrect("time", self))
         })
@@ -90,14 +92,15 @@ impl Time {
         let TimeParts { year, month, day, hour, minute, second, microsecond } = self.parts();
         let [month, day, hour, minute, second] =
             [month, day, hour, minute, second].map(|n| n as i8);
-        let sum = DateTime::new(year as i16, month, day, hour, minute, second, 0)
-            .and_then(|time| {
-                let micros = micros.saturating_add(microsecond.into());
-                time.checked_add(SignedDuration::from_micros(micros))
-            })
-            .ok()
-            .filter(|sum| sum.year() >= 0)
-            .ok_or_else(|| Fields::from(self).incorrect())?;
+
+        let micros = micros.saturating_add(microsecond.into());
+        let start = DateTime::new(year as i16, month, day, hour, minute, second, 0);
+        let sum = match start.and_then(|time| time.checked_add(SignedDuration::from_micros(micros)))
+        {
+            Ok(sum) if sum.year() >= 0 => sum,
+            _ => return Err(Fields::from(self).incorrect()),
+        };
+
         let parts = TimeParts {
             year: sum.year() as u16,
             month: sum.month() as u8,
@@ -128,13 +131,15 @@ impl Fields {
             let is_valid = time.is_zero() || rules.zone.to_utc_strict(time).is_ok_and(is_timestamp);
             return if is_valid { Ok(time) } else { Err(self.incorrect()) };
         }
+
         let [year, month, day, hour, minute, second] = self.whole;
         if [year, month, day] != [0; 3] && (month == 0 || day == 0) && !rules.allows_zero_in_date {
             return Err(Error::incorrect("datetime", format!("{year:04}-{month:02}-{day:02}")));
         }
-        if [9999, 12, 31, 23, 59, 59] < self.whole {
+        if self.whole > [9999, 12, 31, 23, 59, 59] {
             return Err(self.incorrect());
         }
+
         let is_leap = year % 4 == 0 && (year % 100 != 0 || year % 400 == 0);
         let day_max = match month {
             _ if rules.allows_invalid_dates => 31,
@@ -145,10 +150,13 @@ impl Fields {
         if month > 12 || day > day_max {
             return Err(Error::incorrect("datetime", format!("{year}-{month}-{day}")));
         }
-        match [(hour, 24), (minute, 60), (second, 60)].iter().find(|(field, end)| end <= field) {
-            Some((field, _)) => Err(Error::incorrect("time", field)),
-            None => Ok(self.to_time(kind, fsp)?.with_kind(kind)),
+
+        for (field, end) in [(hour, 24), (minute, 60), (second, 60)] {
+            if field >= end {
+                return Err(Error::incorrect("time", field));
+            }
         }
+        Ok(self.to_time(kind, fsp)?.with_kind(kind))
     }
 
     /// Checks only the range of each field. The fields must be representable.

@@ -181,6 +181,7 @@ fn parser_takes_the_longest_numeric_prefix() {
     ] {
         check(Decimal::parse(text.as_bytes()).unwrap(), expected);
     }
+
     for text in ["", " ", "-", ".", "e5", "--1"] {
         assert!(Decimal::parse(text.as_bytes()).is_err(), "{text:?}");
     }

@@ -47,6 +47,7 @@ fn container(code: u8, keys: &[&str], values: &[Vec<u8>]) -> Vec<u8> {
     let start = 8 + 6 * keys.len() + 5 * values.len();
     let mut entries = Vec::new();
     let mut data = Vec::<u8>::new();
+
     for key in keys {
         entries.extend(((start + data.len()) as u32).to_le_bytes());
         entries.extend((key.len() as u16).to_le_bytes());
@@ -61,6 +62,7 @@ fn container(code: u8, keys: &[&str], values: &[Vec<u8>]) -> Vec<u8> {
             data.extend(&value[1..]);
         }
     }
+
     let header = [values.len() as u32, (start + data.len()) as u32].map(u32::to_le_bytes);
     [&[code], header.as_flattened(), &entries, &data].concat()
 }

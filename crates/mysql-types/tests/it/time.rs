@@ -158,7 +158,8 @@ proptest! {
         parts in parts(),
         name in select(vec!["America/St_Johns", "Europe/Dublin", "Australia/Lord_Howe"]),
     ) {
-        let (zone, utc) = (zone(name), Time::new(parts, TimeKind::Timestamp, Fsp::MAX).unwrap());
+        let zone = zone(name);
+        let utc = Time::new(parts, TimeKind::Timestamp, Fsp::MAX).unwrap();
         match zone.to_local(utc) {
             Ok(local) => {
                 prop_assert_eq!(zone.to_local(zone.to_utc_strict(local).unwrap()), Ok(local));

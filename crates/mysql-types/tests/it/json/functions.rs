@@ -147,6 +147,7 @@ fn results_have_a_bounded_depth() {
     let limits = &mut Limits::none();
     let deepest = deepest.as_json();
     let root = path("$");
+
     for result in [
         JsonBuf::array(&[deepest], limits),
         JsonBuf::object(&[(&b"k"[..], deepest)], limits),
@@ -155,6 +156,7 @@ fn results_have_a_bounded_depth() {
     ] {
         assert_eq!(result.err(), Some(Failure::Json(JsonError::TooDeep)));
     }
+
     // TiDB lets JSON_EXTRACT wrap any document. The limit of the format still applies.
     let mut document = deepest.to_buf();
     let paths = [root, path("$.none")];
@@ -175,7 +177,9 @@ proptest! {
         value in documents(),
         path in paths(&[".a", ".b", "[0]", "[1]", "[last]"]),
     ) {
-        let (limits, document, value) = (&mut Limits::none(), json(&document), json(&value));
+        let limits = &mut Limits::none();
+        let document = json(&document);
+        let value = json(&value);
         let [set, inserted, replaced] = [JsonWrite::Set, JsonWrite::Insert, JsonWrite::Replace]
             .map(|mode| checked(&document.write(mode, &[(&path, value)], limits).unwrap()));
         let (used, unused) = match document.extract(&[&path], limits).unwrap() {
@@ -192,7 +196,8 @@ proptest! {
 
     #[test]
     fn added_member_can_be_read_and_removed(document in documents(), value in documents()) {
-        let (limits, value) = (&mut Limits::none(), json(&value));
+        let limits = &mut Limits::none();
+        let value = json(&value);
         let members = [(&b"a"[..], json(&document)), (&b"z"[..], json(&document))];
         let object = JsonBuf::object(&members, limits).unwrap();
         let before = JsonBuf::array(&[value, object.as_json()], limits).unwrap();
@@ -205,7 +210,7 @@ proptest! {
     }
 
     #[test]
-    fn operations_on_damaged_documents_return_valid_ones(
+    fn operations_on_corrupted_documents_return_valid_ones(
         mut bytes in documents(),
         (place, byte) in (any::<Index>(), 0..40u8),
         path in paths(&[".a", "[0]", "[last]", ".*", "[*]", "**.b", "[0 to 1]"]),

@@ -26,7 +26,7 @@ fn nested(depth: usize, inside: &str) -> String {
 }
 
 /// Generates copies of `text` in which a few places are overwritten, deleted or extended.
-fn damaged(text: &'static str) -> impl Strategy<Value = Vec<u8>> {
+fn corrupted(text: &'static str) -> impl Strategy<Value = Vec<u8>> {
     let byte = prop_oneof![3 => select(text.as_bytes()), 1 => any::<u8>()];
     vec((any::<Index>(), 0..3usize, vec(byte, 0..3)), 1..4).prop_map(move |changes| {
         let mut text = text.as_bytes().to_vec();
@@ -107,6 +107,7 @@ fn scalars_keep_their_values() {
         microsecond: 999_999,
     };
     let time = |kind| JsonBuf::from(Time::new(parts, kind, Fsp::MAX).unwrap());
+
     for (value, name, text) in [
         (JsonBuf::null(), "NULL", "null"),
         (false.into(), "BOOLEAN", "false"),
@@ -123,6 +124,7 @@ fn scalars_keep_their_values() {
         assert_eq!(json(&bytes).type_name(), name);
         assert_eq!(json(&bytes).to_string().trim_matches('"'), text);
     }
+
     assert!(JsonBuf::double(f64::NAN).or(JsonBuf::double(f64::INFINITY)).is_none());
 }
 
@@ -141,7 +143,7 @@ proptest! {
     #![proptest_config(seeded(2000))]
 
     #[test]
-    fn damaged_texts_agree_with_another_parser(text in damaged(TEXT)) {
+    fn corrupted_texts_agree_with_another_parser(text in corrupted(TEXT)) {
         let ours = JsonBuf::parse(&text);
         let is_malformed = matches!(ours, Err(JsonError::InvalidText));
         prop_assert_eq!(Json::is_valid_text(&text), !is_malformed);
@@ -159,7 +161,7 @@ proptest! {
     }
 
     #[test]
-    fn unquoting_damaged_strings_never_grows_them(text in damaged(r#""\ud83d\ude00\u00e9\\\"""#)) {
+    fn unquoting_corrupted_strings_never_grows_them(text in corrupted(r#""\ud83d\ude00\u00e9\\\"""#)) {
         let value = JsonBuf::string(&text);
         let results = [Json::unquote_text(&text), value.as_json().unquote()];
         for unquoted in results.into_iter().flatten() {
@@ -168,7 +170,7 @@ proptest! {
     }
 
     #[test]
-    fn damaged_paths_are_rejected_or_usable(text in damaged(PATH)) {
+    fn corrupted_paths_are_rejected_or_usable(text in corrupted(PATH)) {
         match JsonPath::parse(&text) {
             Ok(path) => {
                 let document = JsonBuf::parse(TEXT.as_bytes()).unwrap();

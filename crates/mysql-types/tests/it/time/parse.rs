@@ -86,7 +86,8 @@ proptest! {
         text in "([0-9]{0,4}[-:. +TZx]?){0,9}|[0-9]{0,22}(\\.[0-9]{0,9})?[-+Z]?[0-9:]{0,5}",
         fsp in (0..=6).prop_map(Fsp::new),
     ) {
-        let (text, rules) = (text.as_bytes(), lenient(&UTC));
+        let text = text.as_bytes();
+        let rules = lenient(&UTC);
         let as_string = Time::parse(text, TimeKind::DateTime, fsp, rules).map(Outcome::value);
         let as_number = Time::parse_number(text, TimeKind::DateTime, fsp, rules);
         for time in [as_string, as_number].into_iter().flatten() {
