@@ -54,29 +54,35 @@ fn documented_command_lines_parse() {
     assert_eq!(run.target, TargetName::Tinykv);
     assert_eq!((run.load.clients, run.load.seconds), (64, Duration::from_secs(3)));
     assert_eq!((run.load.connections, run.load.keys, run.load.value_size), (4, 100_000, 256));
+
     let line = "raw-put --target etcd --members 3 --clients 1 --seconds 0.5 --rate 2500 --value-size \
          1000 --keys 10";
     let Ok(BenchCommand::Workload(WorkloadCommand::RawPut(run))) = parse(line) else { panic!() };
     assert_eq!((run.target, run.load.members, run.load.rate), (TargetName::Etcd, 3, Some(2_500.0)));
+
     let line = "compare raw-mixed --with echo --clients 256 --batch 16 --seconds 2 --rounds 7";
     let Ok(BenchCommand::Compare(compare)) = parse(line) else { panic!() };
     assert_eq!(
         (compare.workload, compare.with, compare.rounds),
         (Workload::RawMixed, BaselineName::Echo, 7)
     );
+
     assert!(matches!(parse("echo-server --listen 127.0.0.1:0"), Ok(BenchCommand::EchoServer(_))));
     assert!(matches!(
         parse("raw-scan --scan-limit 7"),
         Ok(BenchCommand::Workload(WorkloadCommand::RawScan(_)))
     ));
+
     let line = "txn-write --pessimistic --keys-per-txn 2 --across-regions 3 --two-phase";
     let Ok(BenchCommand::Workload(WorkloadCommand::TxnWrite(run))) = parse(line) else { panic!() };
     let txns = &run.load.txns;
     assert_eq!((txns.locking(), txns.mode()), (Locking::Pessimistic, CommitMode::TwoPhase));
     assert_eq!((txns.keys_per_txn, txns.across_regions, txns.over), (2, Some(3), None));
+
     let line = "compare ycsb-f --over txn --with etcd --distribution uniform";
     let Ok(BenchCommand::Compare(compare)) = parse(line) else { panic!() };
     assert_eq!(compare.load.distribution(compare.workload), Distribution::Uniform);
+
     let Ok(BenchCommand::Workload(WorkloadCommand::YcsbD(run))) = parse("ycsb-d") else { panic!() };
     assert_eq!(run.load.distribution(Workload::YcsbD), Distribution::Latest);
 }

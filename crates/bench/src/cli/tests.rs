@@ -153,6 +153,7 @@ fn checksum_mismatches_are_counted_as_errors() {
     let (workload, load) = parse_workload("raw-get --clients 4 --keys 10 --seconds 0.2 --warmup 0");
     let runtime =
         Builder::new_current_thread().enable_all().build_local(LocalOptions::default()).unwrap();
+
     let stats = runtime.block_on(async {
         let target = echo_target(workload, &load).await;
         // The echo server always returns the value of key 0. Verify values as for a real store, so
@@ -165,6 +166,7 @@ fn checksum_mismatches_are_counted_as_errors() {
             .unwrap();
         WindowStats::new(&measurement)
     });
+
     assert!(stats.error_kinds.checksum > 0);
     assert_eq!(stats.errors, stats.error_kinds.checksum);
     assert!(stats.ops > 0, "reads of key 0 should succeed");
@@ -179,6 +181,7 @@ fn unreachable_server_causes_errors_without_hanging() {
             .enable_all()
             .build_local(LocalOptions::default())
             .unwrap();
+
         let stats = runtime.block_on(async {
             // Bind a port and close it again to get an address with no listener.
             let address =
@@ -200,6 +203,7 @@ fn unreachable_server_causes_errors_without_hanging() {
                     .unwrap();
             WindowStats::new(&measurement)
         });
+
         assert_eq!(stats.ops, 0);
         assert!(stats.error_kinds.rpc > 0, "{line}: {stats:?}");
         // The loops back off after a failure, which bounds the error count.

@@ -227,6 +227,7 @@ mod tests {
             acknowledged: 10,
             unknown: 2,
         };
+
         assert!(audit(7, 7, 10).is_consistent() && audit(7, 7, 12).is_consistent());
         assert!(
             !audit(7, 8, 10).is_consistent(),
@@ -240,6 +241,7 @@ mod tests {
             !audit(7, 7, 13).is_consistent(),
             "audit should detect an unexpected extra transaction"
         );
+
         assert_eq!(
             audit(7, 8, 12).to_string(),
             "12 transactions found, 10 acknowledged, 2 with unknown outcome; accounts 7, history 8"

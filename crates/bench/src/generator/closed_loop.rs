@@ -87,6 +87,8 @@ async fn batch_loop<B: BatchConnection>(
     let mut ops = Vec::with_capacity(batch);
     let mut completions = Vec::with_capacity(in_flight);
     let mut now = clock::now();
+
+    // Keep the pipeline full until the run stops, and then wait for the remaining responses.
     loop {
         while free >= batch && !shared.is_stopped() {
             ops.extend((0..batch).map(|_| (shared.next_op(), now)));
@@ -97,6 +99,7 @@ async fn batch_loop<B: BatchConnection>(
         if free == in_flight {
             break;
         }
+
         connection.completed(&mut completions).await;
         now = clock::now();
         free += completions.len();
@@ -105,6 +108,7 @@ async fn batch_loop<B: BatchConnection>(
             unreachable |= completion.result.as_ref().is_err_and(OpError::is_unreachable);
             shared.completed(now, completion.started, completion.is_put, completion.result);
         }
+
         if unreachable {
             tokio::time::sleep(BACKOFF).await;
             now = clock::now();

@@ -101,12 +101,14 @@ pub(crate) struct Comparison {
 impl Comparison {
     /// Summarises the rounds into a report.
     pub(crate) fn new(params: RunParams, baseline: BaselineInfo, rounds: Vec<Round>) -> Comparison {
+        // Exclude the noisy rounds, unless they are the majority.
         let noisy_rounds = rounds.iter().filter(|round| round.noisy).count();
         let noisy_left_out = noisy_rounds * 2 <= rounds.len();
         let included_rounds = || rounds.iter().filter(|round| !(round.noisy && noisy_left_out));
         let median_of = |value: fn(&Round) -> Option<f64>| {
             median(included_rounds().filter_map(value).collect())
         };
+
         Comparison {
             ratio_median: median_of(|round| round.ratio),
             ratio_min: included_rounds().filter_map(|round| round.ratio).min_by(f64::total_cmp),
@@ -144,9 +146,11 @@ pub(crate) async fn run(
         }
         Ok(WindowStats::new(&measurement))
     };
+
     for target in [ours, theirs] {
         window(target, format!("warm-up {}", target.name())).await?;
     }
+
     let mut results = Vec::new();
     for round in 1..=rounds {
         let label = |target: &dyn Target| format!("round {round} of {rounds}: {}", target.name());
@@ -178,12 +182,14 @@ impl fmt::Display for Comparison {
         let number = |value: Option<f64>| {
             value.map_or_else(|| "unknown".to_owned(), |value| format!("{value:.2}"))
         };
+
         writeln!(f, "{}", self.params)?;
         write!(f, "baseline: {}", self.baseline.with)?;
         if let Some(members) = self.baseline.with_members {
             write!(f, " ({members} members)")?;
         }
         writeln!(f)?;
+
         writeln!(
             f,
             "                   throughput (ops/s)      server CPU per op (us)    p50 latency \
@@ -206,6 +212,7 @@ impl fmt::Display for Comparison {
                 if round.noisy { "  noisy" } else { "" },
             )?;
         }
+
         let median = number(self.ratio_median);
         let minimum = number(self.ratio_min);
         writeln!(f, "  throughput   median ratio {median}, minimum {minimum}")?;
@@ -238,6 +245,7 @@ mod tests {
         for _ in 0..ops {
             recorder.completed(start, start - Duration::from_micros(latency_us), false, Ok(()));
         }
+
         let costs = cpu_us.map(|us| ResourceUsage {
             cpu: Duration::from_micros(us * ops),
             ..ResourceUsage::default()

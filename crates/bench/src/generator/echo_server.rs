@@ -153,12 +153,14 @@ pub(crate) fn run(args: &EchoServerArgs) -> Result<(), Error> {
     }
     let os_error = |source| Error::Os { what: "start the echo server", source };
     let runtime = builder.enable_all().build().map_err(os_error)?;
+
     let result = runtime.block_on(async {
         let listen = |source| Error::Listen { address: args.listen.to_string(), source };
         let listener = TcpListener::bind(args.listen).await.map_err(listen)?;
         let address: SocketAddr = listener.local_addr().map_err(listen)?;
         let mut stdout = std::io::stdout();
         writeln!(stdout, "{address}").and_then(|()| stdout.flush()).map_err(os_error)?;
+
         let serve = tokio::spawn(serve(listener, Echo::new(args.value_size)));
         if args.until_stdin_ends {
             // The pipe closes when the parent process exits, even if it crashes.
@@ -174,6 +176,7 @@ pub(crate) fn run(args: &EchoServerArgs) -> Result<(), Error> {
         }
         Ok(())
     });
+
     runtime.shutdown_background();
     result
 }
@@ -206,6 +209,7 @@ mod tests {
             request_ids: vec![7, 9, 5, 8],
             client_send_time_ns: 0,
         };
+
         let responses = Echo::new(16).respond_to_batch(message);
         assert_eq!(responses.request_ids, [7, 9, 5, 8]);
         let [get, put, read, unknown] = &responses.responses[..] else { panic!("{responses:?}") };

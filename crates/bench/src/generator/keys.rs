@@ -130,6 +130,8 @@ impl Dataset {
             count >= 1 && value_bytes >= CHECKSUM_BYTES,
             "dataset needs at least one key and values large enough for a checksum"
         );
+
+        // All keys have the same length, and share one buffer.
         let mut keys = Vec::new();
         format.write_key(0, &mut keys);
         let key_bytes = keys.len();
@@ -137,6 +139,7 @@ impl Dataset {
         for index in 1..count {
             format.write_key(index, &mut keys);
         }
+
         Dataset {
             keys: keys.into(),
             key_bytes,
@@ -387,9 +390,11 @@ mod tests {
         let one = dataset.key(1);
         let two = dataset.key(2);
         let value = values.build(&one, &mut rng);
+
         assert_eq!(value.len(), 256);
         dataset.verify(&one, &value).unwrap();
         assert!(dataset.verify(&two, &value).is_err());
+
         for position in [0, 3, 4, 255] {
             let mut corrupt = value.to_vec();
             corrupt[position] ^= 1;
@@ -398,6 +403,7 @@ mod tests {
                 "bit flip in byte {position} was not detected"
             );
         }
+
         assert!(dataset.verify(&one, &value[..255]).is_err());
         assert!(dataset.verify(&one, b"").is_err());
     }

@@ -96,12 +96,15 @@ pub(crate) async fn write<C: Connection>(
         .iter()
         .flat_map(|connection| vec![connection.clone(); BATCHES_PER_CONNECTION])
         .collect();
+
     loop {
+        // Start a batch on each idle connection, and then wait for one batch to finish.
         while let Some(mut connection) = idle.pop() {
             let batch: Vec<(Bytes, Bytes)> = pairs.by_ref().take(batch_pairs).collect();
             if batch.is_empty() {
                 break;
             }
+
             let written = written.clone();
             batches.spawn_local(async move {
                 let count = batch.len() as u64;
@@ -110,6 +113,7 @@ pub(crate) async fn write<C: Connection>(
                 (connection, result)
             });
         }
+
         let Some(joined) = batches.join_next().await else { return Ok(()) };
         if let Ok((connection, result)) = joined {
             result.map_err(|error| Error::Load(error.to_string()))?;

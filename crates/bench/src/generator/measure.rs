@@ -90,6 +90,7 @@ pub(crate) async fn measure(
     let server_before = process::usage(&servers.pids);
     let client_before = process::usage(&[std::process::id()]);
     let machine_before = MachineTicks::read();
+
     while !interrupted && clock::now() < end {
         let next = (clock::now() + PROGRESS_INTERVAL).min(end);
         tokio::select! {
@@ -104,6 +105,8 @@ pub(crate) async fn measure(
             recorder.errors(),
         );
     }
+
+    // Sample the counters before the workers stop, so that they cover only the window.
     let server_after = process::usage(&servers.pids);
     let conflicts_after = target.conflicts();
     let client_after = process::usage(&[std::process::id()]);
@@ -126,6 +129,7 @@ pub(crate) async fn measure(
         }
         _ => None,
     };
+
     Ok(Measurement {
         recording,
         server: ResourceUsage::between(server_before, server_after),
@@ -149,6 +153,8 @@ async fn stop(shared: &Rc<WindowState>, workers: Vec<JoinHandle<()>>, grace: Dur
         }
     };
     tokio::pin!(grace_expired);
+
+    // Wait for the workers until the grace period ends, and abort the rest.
     let mut within_grace = true;
     for mut worker in workers {
         if within_grace {
@@ -159,6 +165,7 @@ async fn stop(shared: &Rc<WindowState>, workers: Vec<JoinHandle<()>>, grace: Dur
         }
         worker.abort();
     }
+
     // The runtime drops cancelled tasks asynchronously. Wait until they are dropped, because a
     // task's requests are only recorded as unanswered on drop.
     for _ in 0..CANCEL_YIELDS_MAX {

@@ -36,6 +36,7 @@ pub(crate) async fn open(
         }
         load.api = cluster.api_mode();
     }
+
     let load = &load;
     let dataset = || Dataset::new(b"", load.keys, load.value_size);
     let target: Box<dyn Target> = match name {
@@ -55,6 +56,7 @@ pub(crate) async fn open(
             Box::new(EtcdTarget::open(members, data_dir, dataset, connections, reads).await?)
         }
     };
+
     // Nothing is loaded into the echo server. It returns a valid value for every key, so the
     // dataset appears to be loaded already.
     if workload.reads() && !load.no_load {

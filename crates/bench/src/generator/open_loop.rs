@@ -149,18 +149,25 @@ async fn pace(
     let mut shed = Vec::new();
     let mut tick = tokio::time::interval(TICK);
     tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
+
     while !shared.is_stopped() {
         tick.tick().await;
         // A late tick must not start requests that were due after the window ended.
         let now = clock::now().min(shared.end());
         let free_slots = outstanding_max.saturating_sub(shared.in_flight());
         pacer.release(now, free_slots, &mut release, &mut shed);
-        shared.record(|recorder| shed.drain(..).for_each(|due| recorder.shed(due)));
+        shared.record(|recorder| {
+            for due in shed.drain(..) {
+                recorder.shed(due);
+            }
+        });
+
         if !release.is_empty() {
             start_requests(&release);
             release.clear();
         }
     }
+
     let now = clock::now();
     shared.record(|recorder| {
         for due in pacer.unreleased(recorder.end()) {
@@ -184,7 +191,9 @@ pub(crate) fn spawn_unary<C: Connection>(
         let idle: Rc<RefCell<Vec<C>>> = Rc::default();
         let mut requests = JoinSet::new();
         let mut next = 0;
+
         pace(schedule, outstanding_max, &shared, |due| {
+            // Reap the finished requests.
             while requests.try_join_next().is_some() {}
             for &due in due {
                 let mut connection = idle.borrow_mut().pop().unwrap_or_else(|| {
@@ -202,6 +211,7 @@ pub(crate) fn spawn_unary<C: Connection>(
             }
         })
         .await;
+
         while requests.join_next().await.is_some() {}
     })]
 }
@@ -214,20 +224,18 @@ pub(crate) fn spawn_batched<B: BatchConnection>(
     outstanding_max: usize,
     shared: &Rc<WindowState>,
 ) -> Vec<JoinHandle<()>> {
-    let lanes: Vec<Rc<Lane<B>>> = connections
-        .iter()
-        .map(|connection| {
-            let connection = connection.clone();
-            Rc::new(Lane {
-                connection,
-                in_flight: Cell::new(0),
-                closed: Cell::new(false),
-                changed: Notify::new(),
-            })
-        })
-        .collect();
+    let mut lanes = Vec::with_capacity(connections.len());
+    for connection in connections {
+        lanes.push(Rc::new(Lane {
+            connection: connection.clone(),
+            in_flight: Cell::new(0),
+            closed: Cell::new(false),
+            changed: Notify::new(),
+        }));
+    }
     let mut tasks: Vec<JoinHandle<()>> =
         lanes.iter().map(|lane| spawn_local(drain(lane.clone(), shared.clone()))).collect();
+
     let shared = shared.clone();
     tasks.push(spawn_local(async move {
         let mut ops = Vec::with_capacity(batch);
@@ -243,6 +251,7 @@ pub(crate) fn spawn_batched<B: BatchConnection>(
             }
         })
         .await;
+
         for lane in &lanes {
             lane.closed.set(true);
             lane.changed.notify_one();
@@ -342,14 +351,17 @@ mod tests {
         let mut pacer = Pacer::new(Schedule::new(Arrivals::Poisson, 1_000.0, 1, start));
         let mut release = Vec::new();
         let mut shed = Vec::new();
+
         pacer.release(start + ms(50), 2, &mut release, &mut shed);
         assert_eq!(release.len(), 2);
         let first = shed.clone();
         assert!(first.len() > 20 && first[0] > release[1], "{} shed", first.len());
+
         // Only requests that became due since the last call are reported as shed.
         shed.clear();
         pacer.release(start + ms(60), 0, &mut Vec::new(), &mut shed);
         assert!(!shed.is_empty() && shed[0] > first[first.len() - 1]);
+
         // Once slots are free, the shed requests start in order with their original due times.
         let all = [first, shed.clone()].concat();
         release.clear();
@@ -357,6 +369,7 @@ mod tests {
         pacer.release(start + ms(60), 1_000, &mut release, &mut shed);
         assert_eq!(release, all);
         assert!(shed.is_empty());
+
         // A second stall reports newly shed requests again.
         pacer.release(start + ms(100), 0, &mut Vec::new(), &mut shed);
         assert!(shed.iter().all(|due| start + ms(60) < *due && *due <= start + ms(100)));

@@ -185,10 +185,12 @@ impl Recorder {
         if is_put && result.is_ok() {
             self.puts += 1;
         }
+
         let inside = now >= self.start && now < self.end;
         if inside {
             self.advance(now);
         }
+
         match result {
             Ok(()) => {
                 self.ops += u64::from(inside);
@@ -244,6 +246,7 @@ impl Recorder {
         }
         self.close_interval();
         self.intervals.truncate(usize::try_from(full_intervals.max(1)).unwrap_or(usize::MAX));
+
         Recording {
             latencies: self.total,
             intervals: self.intervals,
@@ -342,6 +345,7 @@ mod tests {
             let latency = ms(1 + i / 1_000); // 1 ms in the first second, then 2 ms, then 3 ms.
             recorder.completed(now, now - latency, false, Ok(()));
         }
+
         let recording = recorder.finish();
         assert_eq!(recording.ops, 3_000);
         assert_eq!(recording.latencies.len(), 3_000);

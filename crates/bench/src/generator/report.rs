@@ -69,6 +69,7 @@ impl WindowStats {
             costs.and_then(|costs| per_op(costs.cpu.as_secs_f64() * 1e6))
         };
         let written = measurement.server.and_then(|costs| costs.written_bytes);
+
         WindowStats {
             ops: recording.ops,
             ops_per_s: recording.ops_per_s(),
@@ -224,6 +225,7 @@ impl fmt::Display for RunParams {
         if let Some(members) = self.members.filter(|members| *members > 1) {
             write!(f, " ({members} members)")?;
         }
+
         match self.rate {
             Some(rate) => write!(f, ", {rate} requests/s")?,
             None => write!(f, ", {} clients", self.clients)?,
@@ -232,6 +234,7 @@ impl fmt::Display for RunParams {
         if self.batch > 0 {
             write!(f, ", batches of {}", self.batch)?;
         }
+
         write!(
             f,
             ", {:.1} s, {} keys ({}), {}-byte values",
@@ -252,6 +255,7 @@ impl fmt::Display for Report {
         if let Some(rate) = stats.worst_interval_ops_per_s {
             writeln!(f, "  worst second {rate:.0} ops/s")?;
         }
+
         let latencies = [
             ("p50", stats.p50_us),
             ("p90", stats.p90_us),
@@ -262,6 +266,7 @@ impl fmt::Display for Report {
         let latencies: Vec<String> =
             latencies.iter().map(|(name, us)| format!("{name} {}", Micros(*us))).collect();
         writeln!(f, "  latency      {}", latencies.join("  "))?;
+
         writeln!(
             f,
             "  CPU per op   server {}, client {}",
@@ -284,6 +289,7 @@ impl fmt::Display for Report {
                 stats.shed
             )?;
         }
+
         write!(f, "  errors       {}", stats.errors)?;
         if let Some(error) = &stats.first_error {
             write!(f, " (first error: {error})")?;
@@ -360,6 +366,7 @@ mod tests {
             let now = start + Duration::from_millis(i * 10);
             recorder.completed(now, now - Duration::from_micros(500), true, Ok(()));
         }
+
         let cpu = |ms| {
             Some(ResourceUsage {
                 cpu: Duration::from_millis(ms),
@@ -418,6 +425,7 @@ mod tests {
         ] {
             assert_eq!(json[name], value, "{name}");
         }
+
         assert_eq!(json["intervals"].as_array().unwrap().len(), 2);
         assert_eq!(json["intervals"][1]["ops"], 100);
     }
@@ -431,6 +439,7 @@ mod tests {
              us\n  CPU per op   server 100.00 us, client unknown\n  memory       3.0 MiB\n  \
              fsyncs       0.250 per put, summed over all servers\n  errors       0";
         assert_eq!(text, expected);
+
         let params = RunParams {
             transactions: Some(TxnParams {
                 locking: "optimistic",
@@ -447,6 +456,7 @@ mod tests {
             acknowledged: 200,
             unknown: 0,
         };
+
         let mut report = Report::new(params, &measurement);
         report.audit = Some(audit(200));
         let text = report.to_string();
@@ -457,8 +467,10 @@ mod tests {
         ] {
             assert!(text.contains(line), "{text}");
         }
+
         report.audit = Some(audit(199));
         assert!(report.to_string().contains("\n  WRONG DATA   199 transactions"));
+
         assert_eq!(Micros(1_234).to_string(), "1.23 ms");
         assert_eq!(Micros(2_500_000).to_string(), "2.50 s");
     }

@@ -28,14 +28,18 @@ pub(crate) async fn run_single(
     if args.target == TargetName::Etcd && args.load.batch.is_some() {
         return Err(Error::Usage("etcd does not support BatchCommands; omit --batch".to_owned()));
     }
+
     let open = open(args.target, workload, &args.load, endpoints);
     let target = unless_signalled(open).await?;
     let generator = generator(workload, &args.load, &*target);
     let params = params(workload, &args.load, &*target);
+
     let progress = Progress::new(&format!("{workload} on {}", target.name()));
     let measurement =
         measure(&*target, generator, &args.load.plan(args.load.warmup), &progress).await?;
     drop(progress);
+
+    // Print the report even if the audit fails.
     let mut report = Report::new(params, &measurement);
     let audit_result = unless_signalled(target.finish_run(&measurement.recording)).await;
     report.audit = audit_result.as_ref().ok().cloned().flatten();
@@ -57,6 +61,7 @@ pub(crate) async fn run_comparison(
         args.workload,
         args.workload.api().or(args.load.txns.over),
     )?;
+
     let ours = open(TargetName::Tinykv, args.workload, &args.load, endpoints);
     let ours = unless_signalled(ours).await?;
     if ours.conflicts().is_some() {
@@ -64,6 +69,7 @@ pub(crate) async fn run_comparison(
         // transactional data, and the choice is only known now.
         check_supported(args.with.target(), args.workload, Some(Api::Txn))?;
     }
+
     // etcd does not support batching, so it gets unary requests at the same concurrency.
     let batch = args.load.batch.filter(|_| args.with.target() != TargetName::Etcd);
     let load = LoadArgs { batch, ..args.load.clone() };
@@ -74,6 +80,7 @@ pub(crate) async fn run_comparison(
         }
         baseline => open(baseline.target(), args.workload, &load, endpoints).await?,
     };
+
     let plan = args.load.plan(Duration::ZERO);
     let generate = |target: &dyn Target| match target.name() {
         RAW_PUT => generator(Workload::RawPut, &args.load, target),
@@ -81,6 +88,7 @@ pub(crate) async fn run_comparison(
         _ => generator(args.workload, &args.load, target),
     };
     let rounds = compare::run(&*ours, &*theirs, generate, plan, args.rounds).await?;
+
     let params = params(args.workload, &args.load, &*ours);
     let baseline = BaselineInfo {
         with: theirs.name(),

@@ -121,6 +121,7 @@ pub(crate) fn count_plan() -> Vec<u8> {
         val: ordered(number),
         ..Expr::default()
     };
+
     let is_negative = Expr {
         tp: Some(ExprType::ScalarFunc.into()),
         sig: Some(ScalarFuncSig::LtInt.into()),
@@ -132,6 +133,7 @@ pub(crate) fn count_plan() -> Vec<u8> {
         children: vec![number(ExprType::Int64, 1)],
         ..Expr::default()
     };
+
     let selection = Executor {
         tp: Some(ExecType::TypeSelection.into()),
         selection: Some(Selection { conditions: vec![is_negative] }),

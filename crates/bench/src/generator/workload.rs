@@ -372,6 +372,7 @@ impl Generator {
         }
         indexes.sort_unstable();
         indexes.dedup();
+
         let mut txn = Txn::default();
         for index in indexes {
             let key = self.dataset.key(index);
@@ -501,12 +502,13 @@ mod tests {
         let dataset = Rc::new(Dataset::new(b"", 100, 32));
         let mut generator =
             Generator::new(Workload::YcsbD, dataset.clone(), KeyChooser::latest(100), 0, 10, 1);
+
         let mut inserted = BTreeSet::new();
         let mut read = 0;
         for _ in 0..20_000 {
             match generator.next_op() {
                 Op::Put { key, .. } => assert!(inserted.insert(key), "a key was inserted twice"),
-                Op::Get { key } if dataset.key(99) < key => {
+                Op::Get { key } if key > dataset.key(99) => {
                     assert!(inserted.contains(&key));
                     read += 1;
                 }
@@ -514,6 +516,7 @@ mod tests {
                 other => panic!("{other:?}"),
             }
         }
+
         assert!((800..1_200).contains(&inserted.len()), "{} inserts", inserted.len());
         assert!(read > 5_000, "{read} reads of inserted records");
     }

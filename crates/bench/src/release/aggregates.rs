@@ -75,6 +75,7 @@ pub(crate) async fn measure_aggregates(
         None => (capacity(target, Workload::TxnRead, &args.load).await? / 4.0).round(),
     };
     let load = LoadArgs { rate: Some(rate), ..args.load.clone() };
+
     let mut rounds = Vec::new();
     let completed = Cell::new(0);
     for _ in 0..args.rounds {
@@ -84,6 +85,7 @@ pub(crate) async fn measure_aggregates(
         };
         rounds.push(while_disturbed(target, Workload::TxnRead, &load, aggregating).await?.0);
     }
+
     let seconds = f64::from(args.rounds) * (load.warmup + load.seconds).as_secs_f64();
     let ratios = rounds.iter().map(|round| round.p99_ratio).collect();
     Ok(AggregatesReport {
@@ -112,7 +114,9 @@ impl fmt::Display for AggregatesReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let concurrency = self.aggregates;
         let million = self.aggregated_rows_per_s / 1e6;
-        self.rounds.iter().try_for_each(|round| writeln!(f, "{round}"))?;
+        for round in &self.rounds {
+            writeln!(f, "{round}")?;
+        }
         writeln!(f, "aggregates   {concurrency} concurrent, {million:.2} million rows/s")?;
         write!(f, "p99          {:.2}x the baseline (median of all rounds)", self.p99_ratio_median)
     }

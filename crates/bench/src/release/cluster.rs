@@ -78,6 +78,7 @@ impl Cluster {
             settings.extend(paths.map(setting));
             security = Security::open(files).map_err(failed)?;
         }
+
         let settings = &settings;
         let parent = data_dir.map_or_else(std::env::temp_dir, Path::to_path_buf);
         let number = CLUSTER_COUNTER.fetch_add(1, Ordering::Relaxed);
@@ -102,6 +103,7 @@ impl Cluster {
             Node::new(&directory, &format!("store-{number}"), &listen_address, &roles, settings)
         });
         let stores = stores.collect();
+
         // From here on, dropping `cluster` cleans up the processes and files on any error.
         let mut cluster = Cluster { directory, security, scheduler, stores };
         warn_if_in_memory(&cluster.directory);
@@ -144,7 +146,10 @@ impl Cluster {
     /// Starts all stores without waiting for them to become ready. The stores must not already be
     /// running.
     pub(crate) fn start_stores(&mut self) -> Result<(), Error> {
-        self.stores.iter_mut().try_for_each(Node::start)
+        for store in &mut self.stores {
+            store.start()?;
+        }
+        Ok(())
     }
 
     /// Waits until all stores are ready.
@@ -157,8 +162,12 @@ impl Cluster {
 
     /// Sends SIGKILL to all stores at once and waits for them to exit.
     pub(crate) fn kill_stores(&mut self) {
-        self.stores.iter_mut().for_each(Node::kill);
-        self.stores.iter_mut().for_each(Node::reap);
+        for store in &mut self.stores {
+            store.kill();
+        }
+        for store in &mut self.stores {
+            store.reap();
+        }
     }
 
     /// Returns the process IDs of the running stores.
@@ -267,7 +276,7 @@ impl Node {
             if exit_status.is_some() {
                 return Err(Error::Program { program: PROGRAM, reason: reason() });
             }
-            if deadline < clock::now() {
+            if clock::now() > deadline {
                 let program = PROGRAM;
                 let seconds = READY_SECONDS;
                 return Err(Error::NotReady { program, seconds, reason: reason() });

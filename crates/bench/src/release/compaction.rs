@@ -65,6 +65,7 @@ pub(crate) async fn measure_compaction(
                 .to_owned(),
         ));
     }
+
     let compacting = async {
         tokio::time::sleep(load.warmup).await;
         let end = clock::now() + load.seconds;
@@ -75,6 +76,7 @@ pub(crate) async fn measure_compaction(
         }
         Ok(compactions)
     };
+
     let (disturbance, compactions) =
         while_disturbed(target, Workload::RawPut, load, compacting).await?;
     Ok(CompactionReport { disturbance, compactions })

@@ -94,6 +94,7 @@ async fn contend(args: &ContentionArgs, endpoints: &[String]) -> Result<Contenti
         ..LoadArgs::default()
     };
     load.txns.two_phase = args.two_phase;
+
     let mut steps = Vec::new();
     for (locking, name) in
         [(Locking::Optimistic, "optimistic"), (Locking::Pessimistic, "pessimistic")]
@@ -105,6 +106,7 @@ async fn contend(args: &ContentionArgs, endpoints: &[String]) -> Result<Contenti
             let target = TxnTarget::open(&cluster, Workload::Contention, &load).await?;
             let target = target.with_locking(locking);
             target.reset_counter().await?;
+
             let progress = Progress::new(&format!("{name}, {clients} clients"));
             let generator = generator(Workload::Contention, &load, &target);
             let measured = measure(&target, generator, &load.plan(load.warmup), &progress).await?;
@@ -118,6 +120,7 @@ async fn contend(args: &ContentionArgs, endpoints: &[String]) -> Result<Contenti
 impl fmt::Display for Contention {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "transactions incrementing a single counter, {:.1} s per step", self.seconds)?;
+
         let max_throughput = self.steps.iter().map(|step| step.stats.ops_per_s).fold(1.0, f64::max);
         let mut locking = "";
         for step in &self.steps {
@@ -126,6 +129,7 @@ impl fmt::Display for Contention {
                 write!(f, "\n{locking}\n  clients  commits/s  {:30}", "")?;
                 write!(f, "  conflicts/commit       p50       p99  errors")?;
             }
+
             let stats = &step.stats;
             write!(
                 f,

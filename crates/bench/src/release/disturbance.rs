@@ -182,6 +182,7 @@ impl fmt::Display for Disturbance {
                  {shed} shed"
             )?;
         }
+
         write!(
             f,
             "  p99 is {:.2}x the baseline; the worst second reached {:.2} of the request rate",

@@ -92,6 +92,7 @@ pub(crate) async fn measure(args: &IdleArgs, endpoints: &[String]) -> Result<Idl
         let message = "cannot measure idle usage: no store processes found on this machine";
         return Err(Error::Usage(message.to_owned()));
     }
+
     let pd = Pd::new(&endpoints[0], &args.security);
     let mut report = IdleReport {
         stores: pids.len(),
@@ -101,6 +102,8 @@ pub(crate) async fn measure(args: &IdleArgs, endpoints: &[String]) -> Result<Idl
         split_seconds: None,
         bytes_per_replica: None,
     };
+
+    // Split, measure again, and attribute the memory growth to the new replicas.
     if args.regions.is_some() {
         let started = clock::now();
         target.split(regions).await?;
@@ -108,6 +111,7 @@ pub(crate) async fn measure(args: &IdleArgs, endpoints: &[String]) -> Result<Idl
         let before =
             std::mem::replace(&mut report.idle, settle_and_measure(pids, &pd, args.seconds).await?);
         report.before = Some(before);
+
         let added = report.idle.regions.saturating_sub(before.regions) * report.stores;
         let grown = report.idle.resident_bytes as f64 - before.resident_bytes as f64;
         report.bytes_per_replica = (added > 0).then(|| grown / added as f64);

@@ -225,6 +225,7 @@ async fn run_neighbors(
     let endpoints = endpoints.to_vec();
     let kinds = kinds.to_vec();
     let (sender, receiver) = oneshot::channel();
+
     let body = move || {
         // If the priority cannot be lowered, run at normal priority.
         let _ = rustix::process::setpriority_process(None, 19);
@@ -237,6 +238,7 @@ async fn run_neighbors(
         });
         let _ = sender.send(result);
     };
+
     thread::Builder::new().name("neighbors".to_owned()).spawn(body).map_err(os_error)?;
     receiver.await.unwrap_or_else(|_| {
         Err(Error::Load("the neighbors thread exited without a result".to_owned()))
@@ -258,6 +260,7 @@ async fn send_requests(
         // Start each neighbor with a different kind, so that all kinds are always in flight.
         let first = number % kinds.len().max(1);
         kinds.rotate_left(first);
+
         tasks.spawn_local(async move {
             let mut tallies = Tallies::new();
             while clock::now() < end
@@ -277,6 +280,7 @@ async fn send_requests(
             tallies
         });
     }
+
     let mut all = Tallies::new();
     while let Some(tallies) = tasks.join_next().await {
         for (kind, tally) in tallies.map_err(|error| Error::Load(error.to_string()))? {
@@ -352,6 +356,7 @@ impl fmt::Display for NeighborsReport {
         let mib = |bytes: Option<u64>| {
             bytes.map_or_else(|| "unknown".to_owned(), |bytes| format!("{}", bytes >> 20))
         };
+
         let head = ("ms at 10%", "ms at max", "ratio", "MiB at 10%", "MiB at max");
         writeln!(
             f,
@@ -372,6 +377,7 @@ impl fmt::Display for NeighborsReport {
                 mib(growth.whole_bytes)
             )?;
         }
+
         writeln!(f, "\n{} neighbors", self.neighbors)?;
         for (kind, tally) in &self.tallies {
             let Tally { answered, refused, slowest_s, first_refusal } = tally;
@@ -384,6 +390,7 @@ impl fmt::Display for NeighborsReport {
                 None => writeln!(f)?,
             }
         }
+
         writeln!(f, "\n{}\n{}", self.gets, self.puts)?;
         let survived = match self.survived {
             Some(true) => "all still running",

@@ -132,7 +132,7 @@ impl Pd {
             if unhealthy == 0 {
                 return Ok(());
             }
-            if deadline < clock::now() {
+            if clock::now() > deadline {
                 let reason = format!("{unhealthy} regions are not fully replicated");
                 let program = "the cluster";
                 let seconds = REPLICATED_SECONDS;

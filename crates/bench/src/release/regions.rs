@@ -58,6 +58,7 @@ pub(crate) async fn run(args: RegionsArgs, endpoints: &[String], json: bool) -> 
     args.load.check()?;
     let target = unless_signalled(open_cluster(&args.load, endpoints)).await?;
     let max_regions = args.regions.iter().copied().max().unwrap_or(1);
+
     let mut steps: Vec<Step> = Vec::new();
     for regions in args.regions {
         unless_signalled(target.split(regions)).await?;
@@ -72,6 +73,7 @@ pub(crate) async fn run(args: RegionsArgs, endpoints: &[String], json: bool) -> 
             break;
         }
     }
+
     let params = RunParams::new(Workload::RawPut, target.name(), target.batch(), &args.load);
     print(&Sweep { params, steps }, json)
 }
@@ -110,6 +112,7 @@ impl fmt::Display for Sweep {
         let number = |value: Option<f64>| {
             value.map_or_else(|| "unknown".to_owned(), |value| format!("{value:.2}"))
         };
+
         writeln!(f, "{}", self.params)?;
         write!(f, "  regions      ops/s   ratio CPU us/op   ratio    p50 us    p99 us  errors")?;
         for Step { regions, ratio, cpu_ratio, stats } in &self.steps {

@@ -76,6 +76,7 @@ pub(crate) async fn measure_replica(
         );
         return Err(Error::Usage(message));
     }
+
     let route = target.routes().find(&dataset.key(0));
     let region = route.map_or(0, |route| route.context.region_id);
     let bytes = dataset.count() * (KEY_BYTES + dataset.value_bytes()) as u64;
@@ -84,6 +85,7 @@ pub(crate) async fn measure_replica(
         move_replica(pd, region).await
     };
     let (disturbance, took) = while_disturbed(target, Workload::RawPut, load, moving).await?;
+
     let replica_seconds = took.as_secs_f64();
     let mb_per_s = bytes as f64 / 1e6 / replica_seconds;
     Ok(ReplicaReport { disturbance, bytes, replica_seconds, mb_per_s })
@@ -102,12 +104,15 @@ async fn move_replica(pd: &Pd, region: u64) -> Result<Duration, Error> {
              stores than replicas";
         return Err(Error::Usage(message.to_owned()));
     };
+
     let started = clock::now();
     let from = from.store_id;
     let name = "transfer-peer";
     let operator =
         json!({ "name": name, "region_id": region, "from_store_id": from, "to_store_id": to });
     pd.add_operator(&operator).await?;
+
+    // Wait until the new replica is a voter and has caught up.
     loop {
         let now = pd.region(region).await?;
         let new = now.peers.iter().find(|peer| peer.store_id == to && !peer.is_learner);

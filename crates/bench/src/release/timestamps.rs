@@ -134,11 +134,13 @@ async fn unbatched_step(args: &TimestampsArgs, endpoints: &[String]) -> Result<S
     let url = leader.and_then(|leader| leader.client_urls.first());
     let url = url.ok_or_else(|| Error::Load("the scheduler has no leader".to_owned()))?;
     let dialer = Dialer::to(url, CONNECT_TIMEOUT, &args.security)?;
+
     let request = TsoRequest {
         header: Some(RequestHeader { cluster_id: client.cluster_id().0, ..Default::default() }),
         count: 1,
         ..TsoRequest::default()
     };
+
     let latencies = RefCell::new(histogram());
     let started = clock::now();
     let end = started + args.seconds;
@@ -157,6 +159,8 @@ async fn exchange(
     let failed =
         |error: &dyn fmt::Display| Error::Load(format!("timestamp request failed: {error}"));
     let channel = dialer.connect().await.map_err(|error| failed(&error))?;
+
+    // Fill the pipeline. A failed send needs no handling, because the response stream fails too.
     let (sender, receiver) = mpsc::channel(IN_FLIGHT_PER_STREAM);
     let mut sent = VecDeque::new();
     for _ in 0..IN_FLIGHT_PER_STREAM {
@@ -165,12 +169,15 @@ async fn exchange(
     }
     let responses = PdClient::new(channel).tso(ReceiverStream::new(receiver)).await;
     let mut responses = responses.map_err(|status| failed(&status))?.into_inner();
+
+    // Responses arrive in order. Replace each completed request until the time is up.
     while let Some(started) = sent.pop_front() {
         let response = responses.message().await.map_err(|status| failed(&status))?;
         let response = response.ok_or_else(|| failed(&"scheduler closed the stream"))?;
         if let Some(error) = response.header.and_then(|header| header.error) {
             return Err(failed(&error.message));
         }
+
         let now = clock::now();
         latencies.borrow_mut().saturating_record((now - started).as_micros() as u64);
         if now < end {

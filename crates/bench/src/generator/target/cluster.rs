@@ -111,7 +111,7 @@ impl ClusterHandle {
             split_keys(dataset, regions).iter().map(|key| layout.region_key(key)).collect();
         let deadline = clock::now() + Duration::from_secs(SPLIT_SECONDS);
         while self.client.split_regions(&keys).await? < 100 {
-            if deadline < clock::now() {
+            if clock::now() > deadline {
                 let reason = format!("the split into {regions} regions did not finish");
                 let program = "the cluster";
                 return Err(Error::NotReady { program, seconds: SPLIT_SECONDS, reason });

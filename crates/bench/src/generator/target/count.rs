@@ -23,11 +23,13 @@ pub(crate) async fn count(target: &TikvTarget) -> Result<u64, OpError> {
     let mut total = 0;
     let mut attempt = 0;
     let mut last_rejection = None;
+
     while start < *dataset.end() {
         let route = match last_rejection.take() {
             Some((route, error)) => recover(routes, &start, route, error, attempt).await?,
             None => routes.of_key(&start).await?,
         };
+
         let end = route.end_before(dataset.end()).clone();
         let request = Request {
             context: Some(route.context.clone()),
@@ -41,6 +43,7 @@ pub(crate) async fn count(target: &TikvTarget) -> Result<u64, OpError> {
         let frame = proto::frame(&request);
         let response: Response =
             wire::unary(&mut client, "/tikvpb.Tikv/Coprocessor", frame).await?;
+
         if let Some(error) = response.region_error {
             attempt += 1;
             last_rejection = Some((Rc::clone(&route), *error));
@@ -52,8 +55,10 @@ pub(crate) async fn count(target: &TikvTarget) -> Result<u64, OpError> {
         if !response.other_error.is_empty() {
             return Err(OpError::Rejected(response.other_error));
         }
+
         total += sql::decode_count(response.data).map_err(|_| OpError::Mismatch)?;
-        (attempt, start) = (0, end);
+        attempt = 0;
+        start = end;
     }
     Ok(total)
 }

@@ -46,6 +46,7 @@ pub(crate) fn open(
     if let Some(workers) = workers {
         command.args(["--workers", &workers.to_string()]);
     }
+
     let mut process = EchoProcess(command.spawn().map_err(|error| failed(error.to_string()))?);
     let stdout = process.0.stdout.take().expect("child stdout should be piped");
     let mut address = String::new();
@@ -56,6 +57,7 @@ pub(crate) fn open(
     if address.is_empty() {
         return Err(failed("process exited without printing its address".to_owned()));
     }
+
     let servers = Servers { pids: vec![process.0.id()], ..Servers::default() };
     let target = target(address, servers, dataset, connections, batch, reads)?;
     Ok(target.owning(Box::new(process)))

@@ -89,23 +89,22 @@ impl EtcdTarget {
     ) -> Result<EtcdTarget, Error> {
         let mut members = Members::start(members, data_dir)?;
         let leader = members.leader().await?;
+
         let shared = Rc::<SharedState>::default();
-        let connections = (0..connections)
-            .map(|_| {
-                let client =
-                    UnaryClient::new(routes::channel(&leader, &client::Security::default())?);
-                let client = client.max_decoding_message_size(limits::MESSAGE_BYTES_MAX);
-                let dataset = dataset.clone();
-                let shared = shared.clone();
-                Ok(EtcdConnection { client, dataset, shared, reads })
-            })
-            .collect::<Result<_, Error>>()?;
+        let mut opened = Vec::with_capacity(connections);
+        for _ in 0..connections {
+            let client = UnaryClient::new(routes::channel(&leader, &client::Security::default())?);
+            let client = client.max_decoding_message_size(limits::MESSAGE_BYTES_MAX);
+            let dataset = dataset.clone();
+            opened.push(EtcdConnection { client, dataset, shared: shared.clone(), reads });
+        }
+
         let servers = Servers {
             pids: members.members.iter().map(|member| member.process.id()).collect(),
             status: members.members.iter().map(|member| member.address.clone()).collect(),
             ..Servers::default()
         };
-        Ok(EtcdTarget { dataset, servers, connections, _members: members })
+        Ok(EtcdTarget { dataset, servers, connections: opened, _members: members })
     }
 }
 
@@ -202,19 +201,18 @@ impl EtcdConnection {
             start_revision =
                 response.header.as_ref().map_or(start_revision, |header| header.revision);
             for (key, ResponseOp { response }) in reads.iter().zip(&response.responses) {
-                match response {
-                    Some(response_op::Response::ResponseRange(found)) => self.verify(key, found)?,
-                    _ => {
-                        return Err(OpError::Rejected(
-                            "response type does not match the request".to_owned(),
-                        ));
-                    }
-                }
+                let Some(response_op::Response::ResponseRange(found)) = response else {
+                    let message = "response type does not match the request";
+                    return Err(OpError::Rejected(message.to_owned()));
+                };
+                self.verify(key, found)?;
             }
         }
         if writes.is_empty() {
             return Ok(true);
         }
+
+        // Commit only if no written key has changed since the start revision.
         let unchanged = |key: &Bytes| Compare {
             result: CompareResult::Less.into(),
             target: CompareTarget::Mod.into(),
@@ -260,7 +258,10 @@ impl Connection for EtcdConnection {
                 if response.kvs.is_empty() {
                     return Err(OpError::Missing);
                 }
-                response.kvs.iter().try_for_each(|pair| self.dataset.verify(&pair.key, &pair.value))
+                for pair in &response.kvs {
+                    self.dataset.verify(&pair.key, &pair.value)?;
+                }
+                Ok(())
             }
             Op::Txn(txn) => {
                 while !self.read_and_write(&txn).await? {
@@ -339,6 +340,7 @@ impl Members {
                         format!("process exited with {status}: {}", last_line(&member.log));
                     return Err(Error::Program { program: PROGRAM, reason });
                 }
+
                 let mut client = MaintenanceClient::new(routes::channel(
                     &member.address,
                     &client::Security::default(),
@@ -346,6 +348,7 @@ impl Members {
                 let request = client.status(StatusRequest {});
                 let Ok(Ok(status)) = tokio::time::timeout(Duration::from_secs(1), request).await
                 else {
+                    // The member is still starting.
                     continue;
                 };
                 let status = status.into_inner();
@@ -354,22 +357,19 @@ impl Members {
                     leader = Some(member.address.clone());
                 }
             }
-            match leader {
-                Some(leader) if ready == self.members.len() => return Ok(leader),
-                _ if clock::now() > deadline => {
-                    let reason = self
-                        .members
-                        .first()
-                        .map(|member| last_line(&member.log))
-                        .unwrap_or_default();
-                    return Err(Error::NotReady {
-                        program: PROGRAM,
-                        seconds: READY_SECONDS,
-                        reason,
-                    });
-                }
-                _ => tokio::time::sleep(READY_POLL_INTERVAL).await,
+
+            // The cluster is ready once every member knows a leader.
+            if let Some(leader) = leader
+                && ready == self.members.len()
+            {
+                return Ok(leader);
             }
+            if clock::now() > deadline {
+                let last_logged = self.members.first().map(|member| last_line(&member.log));
+                let reason = last_logged.unwrap_or_default();
+                return Err(Error::NotReady { program: PROGRAM, seconds: READY_SECONDS, reason });
+            }
+            tokio::time::sleep(READY_POLL_INTERVAL).await;
         }
     }
 }
@@ -386,6 +386,7 @@ impl Member {
         let file = |source| Error::File { path: log.clone(), source };
         let output = File::create(&log).map_err(file)?;
         let errors = output.try_clone().map_err(file)?;
+
         let client_url = format!("http://127.0.0.1:{client_port}");
         let peer_url = format!("http://127.0.0.1:{peer_port}");
         let mut command = Command::new(PROGRAM);
@@ -398,6 +399,7 @@ impl Member {
         for name in &inherited {
             command.env_remove(name);
         }
+
         command
             .args(["--name", name])
             .arg("--data-dir")
@@ -409,6 +411,7 @@ impl Member {
             .stdin(Stdio::null())
             .stdout(output)
             .stderr(errors);
+
         let process = command.spawn().map_err(|error| Error::Program {
             program: PROGRAM,
             reason: format!(

@@ -83,6 +83,7 @@ impl PassthroughConnection {
             Some(route) => route,
             None => self.routes.refresh(key, None).await?,
         };
+
         let mut attempt = 0;
         loop {
             let frame = proto::frame(&make(Some(route.context.clone())));
@@ -90,6 +91,7 @@ impl PassthroughConnection {
             let started: Instant = clock::now();
             let response = client.call(rpc.path, frame).await;
             let latency = clock::now() - started;
+
             match rpc.expected.check(&response?)? {
                 None => return Ok(latency),
                 Some(error) => {
@@ -116,23 +118,23 @@ impl Expected {
                 (errors.region_error, errors.refusal)
             }
         };
+        if region_error.is_some() {
+            return Ok(region_error);
+        }
+
         let is_success = match self {
             Expected::NoError => rejection.is_empty(),
-            Expected::Found(bytes) | Expected::Rows(bytes) => bytes <= response.len(),
+            Expected::Found(bytes) | Expected::Rows(bytes) => response.len() >= bytes,
         };
-        match (region_error, is_success) {
-            (Some(error), _) => Ok(Some(error)),
-            (None, true) => Ok(None),
-            (None, false) => {
-                let message = String::from_utf8_lossy(&rejection);
-                let readable = message.chars().filter(|character| !character.is_control());
-                let message: String = readable.take(ERROR_CHARS_MAX).collect();
-                Err(OpError::Rejected(format!(
-                    "unexpected response of {} bytes: {message}",
-                    response.len()
-                )))
-            }
+        if is_success {
+            return Ok(None);
         }
+
+        let message = String::from_utf8_lossy(&rejection);
+        let readable = message.chars().filter(|character| !character.is_control());
+        let message: String = readable.take(ERROR_CHARS_MAX).collect();
+        let len = response.len();
+        Err(OpError::Rejected(format!("unexpected response of {len} bytes: {message}")))
     }
 }
 

@@ -255,6 +255,7 @@ impl Routes {
             })
         };
         let range = KeyRange { start: bound(&found.range.start)?, end: bound(&found.range.end)? };
+
         let cached = self.stores.borrow().get(&found.target.store).cloned();
         let store = match cached {
             Some(store) => store,
@@ -264,6 +265,7 @@ impl Routes {
                 store
             }
         };
+
         let route = Route::new(range, found.target, self.layout, store);
         self.table.borrow_mut().insert(route.clone());
         Ok(route)

@@ -116,12 +116,15 @@ mod tests {
             Outcome::Done(result) => result,
             Outcome::RegionError(error) => panic!("{error:?}"),
         };
+
         let found = kvrpcpb::GetResponse { value, ..Default::default() };
         assert_eq!(done(check(1, found.clone())), Ok(()));
         assert_eq!(done(check(0, found)), Err(OpError::Mismatch));
+
         let missing = kvrpcpb::GetResponse { not_found: true, ..Default::default() };
         assert_eq!(done(check(1, missing.clone())), Err(OpError::Missing));
         assert_eq!(done(check(2, missing)), Ok(()), "a key beyond the loaded range may be absent");
+
         let error =
             |error| kvrpcpb::GetResponse { error: Some(Box::new(error)), ..Default::default() };
         let locked = kvrpcpb::KeyError { locked: Some(Box::default()), ..Default::default() };

@@ -39,6 +39,7 @@ pub(super) async fn split(routes: &Routes, keys: &[Bytes]) -> Result<(), OpError
                 Some((route, error)) => recover(routes, last, route, error, attempt).await?,
                 None => routes.of_key(last).await?,
             };
+
             let first_in_region = rest.partition_point(|key| !route.contains(key));
             let request = SplitRegionRequest {
                 context: Some(route.context.clone()),
@@ -55,6 +56,7 @@ pub(super) async fn split(routes: &Routes, keys: &[Bytes]) -> Result<(), OpError
                 last_rejection = Some((Rc::clone(&route), *error));
                 continue;
             }
+
             attempt = 0;
             rest = &rest[..first_in_region];
         }

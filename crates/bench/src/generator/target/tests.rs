@@ -227,6 +227,7 @@ impl FakeStore {
         if !state.api_versions.contains(&version) {
             state.api_versions.push(version);
         }
+
         let stored =
             if state.encoded { key::encode(user_key) } else { Bytes::copy_from_slice(user_key) };
         let mut error = errorpb::Error { message: "elsewhere".into(), ..Default::default() };
@@ -244,6 +245,7 @@ impl FakeStore {
             }
             Some((_, _)) => return None,
         }
+
         state.region_errors += 1;
         Some(Box::new(error))
     }
@@ -352,6 +354,8 @@ impl Tikv for FakeStore {
                 .zip(message.requests)
                 .map(|(id, request)| (id, store.respond(request)))
                 .collect();
+
+            // Respond out of order, and in two messages.
             responses.reverse();
             let rest = responses.split_off(responses.len() / 2);
             let message = |responses: Vec<_>| {
@@ -506,6 +510,7 @@ fn load_skips_existing_dataset() {
         let open = async || {
             TikvTarget::open(options(&cluster, ApiMode::V1, None), dataset.clone()).await.unwrap()
         };
+
         open().await.load(1).await.unwrap();
         let first = cluster.state().data.clone();
         open().await.load(2).await.unwrap();
@@ -514,6 +519,7 @@ fn load_skips_existing_dataset() {
             first,
             "loading with a different seed should not rewrite the values"
         );
+
         cluster.state().data.remove(&dataset.key(KEYS - 1));
         open().await.load(3).await.unwrap();
         assert_ne!(cluster.state().data, first);

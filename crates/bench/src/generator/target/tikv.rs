@@ -258,6 +258,7 @@ impl TikvConnection {
         let request = request_of(op, route, &dataset, self.reads.as_ref())?;
         let message = wire::frame(&route.context_field, request);
         let client = self.client(&route.store);
+
         Ok(match request {
             Request::RawGet { key } => check_raw_get(
                 &dataset,
@@ -295,6 +296,7 @@ impl Connection for TikvConnection {
             if matches!(outcome, Err(OpError::Rpc(_))) {
                 self.routes.evict_store(route.store.id);
             }
+
             match outcome? {
                 Outcome::Done(Ok(())) => match op.after_read() {
                     Some(write) => op = write,
@@ -321,6 +323,7 @@ impl Connection for TikvConnection {
                 Some(route) => route,
                 None => self.routes.of_key(first).await?,
             };
+
             let keys_in_region = rest.partition_point(|(key, _)| route.contains(key)).max(1);
             let request = kvrpcpb::RawBatchPutRequest {
                 context: Some(route.context.clone()),
@@ -334,6 +337,7 @@ impl Connection for TikvConnection {
                     .collect(),
                 ..Default::default()
             };
+
             let client = self.client(&route.store);
             let response: kvrpcpb::RawBatchPutResponse =
                 wire::unary(client, "/tikvpb.Tikv/RawBatchPut", proto::frame(&request)).await?;
@@ -345,6 +349,7 @@ impl Connection for TikvConnection {
                     continue;
                 }
             }
+
             attempt = 0;
             rest = &rest[keys_in_region..];
         }

@@ -173,19 +173,13 @@ impl BatchStream {
             spawn_local(run(Rc::downgrade(&self.0), store.clone(), receiver));
             sender
         });
+
         if let Err(error) = sender.try_send(message) {
             // The stream is broken and not yet reopened, or its queue is full.
-            let message = match error {
-                mpsc::error::TrySendError::Full(message)
-                | mpsc::error::TrySendError::Closed(message) => message,
-            };
+            let reason = "stream to the store is broken or its send queue is full";
+            let message = error.into_inner();
             for id in message.ids() {
-                self.0.complete(
-                    *id,
-                    Err(OpError::Rpc(
-                        "stream to the store is broken or its send queue is full".to_owned(),
-                    )),
-                );
+                self.0.complete(*id, Err(OpError::Rpc(reason.to_owned())));
             }
             self.0.changed.notify_one();
             self.0.routes.evict_store(store.id);
@@ -198,12 +192,12 @@ impl BatchStream {
         let stream = self.clone();
         spawn_local(async move {
             let inner = &stream.0;
-            let found = {
+            let (key, attempt) = {
                 let mut slots = inner.slots.borrow_mut();
                 let Some(request) = slots.get(id) else { return };
                 (request.op.key().cloned().unwrap_or_default(), request.attempt)
             };
-            let (key, attempt) = found;
+
             let route = match rejection {
                 Some((route, error)) => recover(&inner.routes, &key, route, error, attempt).await,
                 None => inner.routes.refresh(&key, None).await,
@@ -235,17 +229,15 @@ impl BatchStream {
                 self.reroute(id, None);
                 continue;
             };
-            let message =
-                match messages.iter_mut().position(|(store, _)| store.id == route.store.id) {
-                    Some(at) => &mut messages[at].1,
-                    None => {
-                        let message = BatchMessage::with_capacity(expected);
-                        messages.push((route.store.clone(), message));
-                        &mut messages.last_mut().expect("a message was just pushed").1
-                    }
-                };
-            self.0.push(message, id, &route);
+
+            let existing = messages.iter().position(|(store, _)| store.id == route.store.id);
+            let at = existing.unwrap_or(messages.len());
+            if existing.is_none() {
+                messages.push((route.store.clone(), BatchMessage::with_capacity(expected)));
+            }
+            self.0.push(&mut messages[at].1, id, &route);
         }
+
         for (store, message) in messages {
             self.send(&store, message);
         }
@@ -345,6 +337,7 @@ impl Inner {
                 }
             }
         }
+
         if !writes.is_empty() {
             BatchStream(self.clone()).dispatch(writes.into_iter());
         }

@@ -58,6 +58,7 @@ impl TxnTarget {
             cluster.split(&dataset, regions).await?;
         }
         let servers = cluster.servers(load).await?;
+
         let client = cluster.client();
         let txns = client.txn().with_commit_mode(load.txns.mode());
         let run = txns.timestamp().await?;
@@ -74,6 +75,7 @@ impl TxnTarget {
             },
             run,
         };
+
         // One connection is enough, because the client has its own connection pool.
         let connections = vec![connection];
         let is_bank = workload == Workload::Tpcb;
@@ -145,6 +147,7 @@ impl TxnTarget {
         let connection = self.connection();
         let snapshot = self.snapshot().await?;
         let transfers = connection.history();
+
         let mut sums = BTreeMap::new();
         let mut found = 0;
         for table in Table::ALL {
@@ -158,6 +161,8 @@ impl TxnTarget {
                         .map_err(|error| Error::Load(format!("{}: {error}", key::display(key))))?;
                     found += u64::from(key.starts_with(transfers.as_bytes()));
                 }
+
+                // After a full page, continue from the key that follows the last row.
                 match rows.last() {
                     Some(last) if rows.len() == AUDIT_PAGE_ROWS => {
                         range.start = [&last.key[..], &[0]].concat().into();
@@ -167,6 +172,7 @@ impl TxnTarget {
             }
             sums.insert(table.name(), sum);
         }
+
         let acknowledged = recording.puts;
         let unknown = recording.errors.total();
         Ok(Audit { sums, found, acknowledged, unknown })
@@ -330,6 +336,7 @@ impl TxnConnection {
         // A read-only transaction needs no locks.
         let mut txn =
             if writes.is_empty() { self.txns.begin().await? } else { self.begin().await? };
+
         match &reads[..] {
             [] => {}
             [key] => self.verify(key, txn.get(self.user_key(key)).await?.as_ref())?,
@@ -343,6 +350,7 @@ impl TxnConnection {
                 }
             }
         }
+
         if self.locking == Locking::Pessimistic && writes.len() > 1 {
             // Lock all keys in one batch. Otherwise each put would lock its key separately.
             txn.lock_keys(writes.iter().map(|(key, _)| self.user_key(key))).await?;

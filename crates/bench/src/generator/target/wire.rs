@@ -201,6 +201,7 @@ fn put_fields(request: Request<'_>, out: &mut impl BufMut) {
             put_varint(tag(QUERY_TYPE, VARINT), out);
             put_varint(sql::REQ_TYPE_DAG as u64, out);
             put_bytes(QUERY_PLAN, plan, out);
+
             put_varint(tag(QUERY_RANGE, LENGTH), out);
             put_varint(point_range_len(key) as u64, out);
             put_bytes(RANGE_START, key, out);
@@ -210,6 +211,7 @@ fn put_fields(request: Request<'_>, out: &mut impl BufMut) {
             put_varint(key.len() as u64 + 1, out);
             out.put_slice(key);
             out.put_u8(0);
+
             put_varint(tag(QUERY_VERSION, VARINT), out);
             put_varint(version, out);
         }

@@ -38,6 +38,7 @@ pub(super) async fn tls(args: &GatesArgs) -> Measured {
     let plain = unless_signalled(args.cluster(STORES, &[])).await?;
     let files = plain.certificates().await?;
     let encrypted = unless_signalled(args.cluster_with(STORES, &[], Some(files))).await?;
+
     let mut gates = Vec::new();
     for (what, workload, line) in [
         ("gets, 64 clients", Workload::RawGet, "--clients 64"),
@@ -52,10 +53,12 @@ pub(super) async fn tls(args: &GatesArgs) -> Measured {
         };
         let encrypted = unless_signalled(target(&encrypted)).await?;
         let plain = unless_signalled(target(&plain)).await?;
+
         let generate = |target: &dyn Target| generator(workload, &load, target);
         let plan = load.plan(load.warmup);
         let rounds = compare::run(&*encrypted, &*plain, generate, plan, args.rounds).await?;
         let comparison = summary(&load, rounds);
+
         let what = format!("TLS, {what}: throughput relative to plaintext");
         let gate = throughput_gate("", &what, Threshold::AtLeast(0.85), &comparison);
         let note = format!("{}; CPU ratio {:.2}", gate.note, or_nan(comparison.cpu_ratio_median));

@@ -44,9 +44,11 @@ pub(super) async fn after_kill(
     // Fetch the routes before the kill, so that only store recovery is measured.
     let target = open_cluster(load, &cluster.endpoints()).await?;
     let dataset = target.dataset();
+
     cluster.kill_stores();
     let restarted = clock::now();
     cluster.start_stores()?;
+
     let mut readers = JoinSet::new();
     for reader in 0..READERS {
         let key = dataset.key(reader * dataset.count() / READERS);
@@ -54,6 +56,7 @@ pub(super) async fn after_kill(
         let delay = STAGGER * reader as u32;
         readers.spawn_local(read(connection, Op::Get { key }, restarted, delay));
     }
+
     let mut times = Vec::new();
     while let Some(read) = readers.join_next().await {
         let read = read.map_err(|error| Error::Load(error.to_string()))?;
@@ -63,6 +66,7 @@ pub(super) async fn after_kill(
             reason: "a read still failed after the stores were killed and restarted".to_owned(),
         })?);
     }
+
     cluster.wait_until_ready().await?;
     let first = times.iter().min().copied().unwrap_or_default();
     let last = times.iter().max().copied().unwrap_or_default();

@@ -57,6 +57,7 @@ pub(super) async fn gets(args: &GatesArgs) -> Measured {
     let gets = async |line: &str| compare_with_etcd(args, &cluster, Workload::RawGet, line).await;
     let linearizable = gets("--clients 64").await?;
     let stale = gets("--clients 256 --batch 16 --stale-reads").await?;
+
     Ok(vec![
         throughput_gate(
             "G4",
@@ -80,6 +81,7 @@ pub(super) async fn puts(args: &GatesArgs) -> Measured {
     let many = puts("--clients 64").await?;
     let batched = puts("--clients 256 --batch 16").await?;
     let one = puts("--clients 1").await?;
+
     let mut gates = vec![
         throughput_gate(
             "G6",
@@ -106,6 +108,8 @@ pub(super) async fn puts(args: &GatesArgs) -> Measured {
             or_nan(one.p50_ratio_median),
         ),
     ];
+
+    // Compare tail latency at equal request rates.
     for (system, capacity) in [
         ("etcd's", mean(&many, |round| round.theirs.ops_per_s)),
         ("tinykv's", mean(&many, |round| round.ours.ops_per_s)),
@@ -151,6 +155,7 @@ pub(super) async fn regions(args: &GatesArgs) -> Measured {
         let plan = load.plan(load.warmup);
         let rounds = compare::run(&many, &one, generate, plan, args.rounds).await?;
         let comparison = summary(&load, rounds);
+
         let what = format!("{} regions: throughput relative to one region", many.routes().count());
         gates.push(throughput_gate("G16", &what, Threshold::AtLeast(min_throughput), &comparison));
         let what = format!("{} regions: CPU per put relative to one region", many.routes().count());
@@ -202,6 +207,7 @@ pub(super) async fn data(args: &GatesArgs) -> Measured {
     let target = open_cluster(&load, &cluster.endpoints()).await?;
     let report = measure_compaction(&target, &load).await?;
     drop(target);
+
     let disturbance = &report.disturbance;
     let note = format!(
         "{:.1} ms vs {:.1} ms baseline; {} compactions",
@@ -212,6 +218,7 @@ pub(super) async fn data(args: &GatesArgs) -> Measured {
     let log = cluster.disk_bytes("raft") as f64 / STORES as f64 / f64::from(1 << 30);
     let start =
         restart(&mut cluster, &stored, &format!("1 GiB of data, {log:.2} GiB of Raft log")).await?;
+
     let what = "puts during compaction: p99 relative to baseline";
     let ratio = disturbance.p99_ratio;
     let worst = "puts during compaction: worst second relative to request rate";
@@ -229,9 +236,11 @@ pub(super) async fn replica(args: &GatesArgs) -> Measured {
     let load = LoadArgs { seconds: 3 * args.seconds, ..load };
     let target = open_cluster(&load, &cluster.endpoints()).await?;
     unless_signalled(target.load(load.seed)).await?;
+
     let report = measure_replica(&target, &cluster.pd(), &load).await?;
     drop((target, cluster));
     let disk = measure_disk(args.data_dir.as_deref(), args.seconds).await?;
+
     let note = format!("{:.0} MB in {:.1} s", report.bytes as f64 / 1e6, report.replica_seconds);
     let disturbance = &report.disturbance;
     let quiet = disturbance.quiet.p99_us as f64 / 1e3;
@@ -277,6 +286,7 @@ pub(super) async fn txns(args: &GatesArgs) -> Measured {
     };
     let unary = reads("--clients 64").await?;
     let batched = reads("--clients 256 --batch 16").await?;
+
     let get = mean(&batched, |round| or_nan(round.ours.server_cpu_us_per_op));
     let call = mean(&unary, |round| or_nan(round.theirs.server_cpu_us_per_op));
     Ok(vec![
@@ -324,6 +334,7 @@ pub(super) async fn sql(args: &GatesArgs) -> Measured {
     let aggregates = AggregatesArgs { rounds: args.rounds, aggregates: 1, load };
     let during_aggregates = measure_aggregates(&gets, &aggregates).await?;
     let ratio = during_aggregates.p99_ratio_median;
+
     Ok(vec![
         cpu_gate(
             "",
@@ -354,9 +365,11 @@ pub(super) async fn neighbors(args: &GatesArgs) -> Measured {
     let mut settings = vec!["storage.api=v2", "replication.max-replicas=1", &memory];
     settings.extend(LARGE_REGIONS);
     let cluster = unless_signalled(args.cluster(1, &settings)).await?;
+
     let load = LoadArgs { seconds: 3 * args.seconds, ..args.load("") };
     let neighbors_args = NeighborsArgs { neighbors: 64, kinds: Vec::new(), load };
     let report = measure_neighbors(&neighbors_args, &cluster.endpoints()).await?;
+
     let p99 = |what: &str, disturbance: &Disturbance| {
         let what = format!("{what} with 64 noisy neighbors: p99 relative to baseline");
         let ms = |stats: &WindowStats| stats.p99_us as f64 / 1e3;
@@ -365,6 +378,7 @@ pub(super) async fn neighbors(args: &GatesArgs) -> Measured {
         let note = format!("{disturbed:.1} ms vs {baseline:.1} ms baseline");
         Gate::new("", what, Threshold::AtMost(5.0), disturbance.p99_ratio).with_note(note)
     };
+
     let peak = report.peak_bytes.map(|bytes| bytes as f64 / f64::from(1 << 20));
     let survived = if report.survived == Some(true) { "" } else { "the store process EXITED" };
     let threshold = Threshold::AtMost(f64::from(MEMORY_MIB));
@@ -373,6 +387,7 @@ pub(super) async fn neighbors(args: &GatesArgs) -> Measured {
     let grows = |what: &str, kind: &str, ratio| {
         Gate::new("", what, Threshold::AtMost(11.0), ratio).with_note(kind.to_owned())
     };
+
     Ok(vec![
         p99("gets", &report.gets),
         p99("puts", &report.puts),
@@ -387,6 +402,7 @@ pub(super) async fn neighbors(args: &GatesArgs) -> Measured {
 pub(super) async fn slow_disk(args: &GatesArgs) -> Measured {
     let normal = unless_signalled(args.cluster(STORES, &[])).await?;
     let slow = unless_signalled(args.cluster(STORES, &["raftstore.test-sync-delay=2ms"])).await?;
+
     let mut gates = Vec::new();
     for (what, line) in [
         ("puts, 1 client", "--clients 1"),
@@ -400,6 +416,7 @@ pub(super) async fn slow_disk(args: &GatesArgs) -> Measured {
         let rounds =
             compare::run(&slow, &normal, generate, load.plan(load.warmup), args.rounds).await?;
         let comparison = summary(&load, rounds);
+
         let what = format!("fsync +2 ms, {what}: relative throughput");
         let p50 = |stats: fn(&Round) -> &WindowStats| {
             mean(&comparison, |round| stats(round).p50_us as f64) / 1e3

@@ -91,6 +91,7 @@ async fn measure(args: &GatesArgs, cluster: &Cluster) -> Measured {
         |what, limit: f64, measured| Gate::new("", what, Threshold::AtMost(limit), measured);
     let load_disk = load.disk_mib / mib(keys);
     let scan_ratio = empty_scan / live_scan;
+
     Ok(vec![
         at_most("load: bytes written per byte loaded", 2.8, load.written_mib / mib(keys))
             .with_note(load.note),
@@ -158,6 +159,7 @@ async fn put_all(
         (key, value)
     }));
     let next_pair = || pairs.borrow_mut().next();
+
     let latencies = RefCell::new(histogram());
     let writer = || async {
         while let Some((key, value)) = next_pair() {
@@ -169,6 +171,7 @@ async fn put_all(
         }
         Ok::<(), Error>(())
     };
+
     let start = clock::now();
     try_join_all((0..WRITERS).map(|_| writer())).await?;
     let throughput = total as f64 / (clock::now() - start).as_secs_f64();

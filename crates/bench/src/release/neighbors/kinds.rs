@@ -155,6 +155,7 @@ impl Neighbor {
                  storage.api v2";
             return Err(Error::Usage(message.to_owned()));
         }
+
         let mut rng = fastrand::Rng::with_seed(1);
         let random: Bytes = (0..limits::VALUE_BYTES_MAX).map(|_| rng.u8(..)).collect();
         let neighbor = |number| Neighbor {
@@ -187,114 +188,20 @@ impl Neighbor {
     /// latency of the main request only.
     pub(super) async fn send(&self, kind: Kind, size: Size) -> Timed {
         let pairs = size.of(PAIRS);
-        let value = size.of(limits::VALUE_BYTES_MAX);
         match kind {
             Kind::RawPut => {
                 let key = self.key(self.client.layout(), b"put", 0);
-                self.put(key, self.random.slice(..value)).await
+                self.put(key, self.random.slice(..size.of(limits::VALUE_BYTES_MAX))).await
             }
             Kind::RawBatchPut => self.put_pairs(&self.private_prefix(b"batch"), pairs).await,
-            Kind::RawGet => {
-                let key = large_key(self.client.layout(), size, 0);
-                let rpc = "/tikvpb.Tikv/RawGet";
-                let get = |context| kvrpcpb::RawGetRequest {
-                    context,
-                    key: key.clone(),
-                    ..Default::default()
-                };
-                self.raw.call(rpc_spec(rpc, Expected::Found(value)), &key, get).await
-            }
-            Kind::RawBatchGet => {
-                let keys = large_keys(self.client.layout(), size);
-                let rpc = rpc_spec("/tikvpb.Tikv/RawBatchGet", Expected::Found(VALUES * value));
-                let get = |context| kvrpcpb::RawBatchGetRequest {
-                    context,
-                    keys: keys.clone(),
-                    ..Default::default()
-                };
-                self.raw.call(rpc, &keys[0], get).await
-            }
-            Kind::RawScan => {
-                let start_key = self.pair_key(b"stock", 0);
-                let rpc = rpc_spec("/tikvpb.Tikv/RawScan", Expected::Found(pairs * PAIR_BYTES));
-                let scan = |context| kvrpcpb::RawScanRequest {
-                    context,
-                    start_key: start_key.clone(),
-                    end_key: self.pair_key(b"stock", pairs),
-                    limit: u32::MAX,
-                    ..Default::default()
-                };
-                self.raw.call(rpc, &start_key, scan).await
-            }
-            Kind::RawBatchScan => {
-                let ranges = size.of(RANGES);
-                let pairs_per_range = PAIRS / RANGES;
-                let range = |number| kvrpcpb::KeyRange {
-                    start_key: self.pair_key(b"stock", number * pairs_per_range),
-                    end_key: self.pair_key(b"stock", (number + 1) * pairs_per_range),
-                };
-                let found = Expected::Found(ranges * pairs_per_range * PAIR_BYTES);
-                let scan = |context| kvrpcpb::RawBatchScanRequest {
-                    context,
-                    ranges: (0..ranges).map(range).collect(),
-                    each_limit: pairs_per_range as u32,
-                    ..Default::default()
-                };
-                let start = self.pair_key(b"stock", 0);
-                self.raw.call(rpc_spec("/tikvpb.Tikv/RawBatchScan", found), &start, scan).await
-            }
-            Kind::RawDeleteRange => {
-                let name = self.private_prefix(b"range");
-                self.put_pairs(&name, pairs).await?;
-                let start_key = self.pair_key(&name, 0);
-                let delete = |context| kvrpcpb::RawDeleteRangeRequest {
-                    context,
-                    start_key: start_key.clone(),
-                    end_key: self.pair_key(&name, pairs),
-                    ..Default::default()
-                };
-                let rpc = rpc_spec("/tikvpb.Tikv/RawDeleteRange", Expected::NoError);
-                self.raw.call(rpc, &start_key, delete).await
-            }
-            Kind::KvGet => {
-                let key = large_key(self.client.txn_layout(), size, 0);
-                let version = self.now().await?;
-                let get = |context| kvrpcpb::GetRequest {
-                    context,
-                    key: key.clone(),
-                    version,
-                    ..Default::default()
-                };
-                self.txn
-                    .call(rpc_spec("/tikvpb.Tikv/KvGet", Expected::Found(value)), &key, get)
-                    .await
-            }
-            Kind::KvBatchGet => {
-                let keys = large_keys(self.client.txn_layout(), size);
-                let version = self.now().await?;
-                let rpc = rpc_spec("/tikvpb.Tikv/KvBatchGet", Expected::Found(VALUES * value));
-                let get = |context| kvrpcpb::BatchGetRequest {
-                    context,
-                    keys: keys.clone(),
-                    version,
-                    ..Default::default()
-                };
-                self.txn.call(rpc, &keys[0], get).await
-            }
-            Kind::KvScan => {
-                let start_key = self.row_key(0);
-                let version = self.now().await?;
-                let rpc = rpc_spec("/tikvpb.Tikv/KvScan", Expected::Found(pairs * PAIR_BYTES));
-                let scan = |context| kvrpcpb::ScanRequest {
-                    context,
-                    start_key: start_key.clone(),
-                    end_key: self.row_key(pairs),
-                    limit: u32::MAX,
-                    version,
-                    ..Default::default()
-                };
-                self.txn.call(rpc, &start_key, scan).await
-            }
+            Kind::RawGet => self.raw_get(size).await,
+            Kind::RawBatchGet => self.raw_batch_get(size).await,
+            Kind::RawScan => self.raw_scan(pairs).await,
+            Kind::RawBatchScan => self.raw_batch_scan(size).await,
+            Kind::RawDeleteRange => self.raw_delete_range(pairs).await,
+            Kind::KvGet => self.kv_get(size).await,
+            Kind::KvBatchGet => self.kv_batch_get(size).await,
+            Kind::KvScan => self.kv_scan(pairs).await,
             Kind::Coprocessor => self.scan_rows(pairs).await,
             Kind::SplitRegion => self.split(size.of(limits::SPLIT_REGIONS_MAX as usize)).await,
             Kind::Prewrite
@@ -306,12 +213,121 @@ impl Neighbor {
         }
     }
 
+    async fn raw_get(&self, size: Size) -> Timed {
+        let value_bytes = size.of(limits::VALUE_BYTES_MAX);
+        let key = large_key(self.client.layout(), size, 0);
+        let rpc = "/tikvpb.Tikv/RawGet";
+        let get =
+            |context| kvrpcpb::RawGetRequest { context, key: key.clone(), ..Default::default() };
+        self.raw.call(rpc_spec(rpc, Expected::Found(value_bytes)), &key, get).await
+    }
+
+    async fn raw_batch_get(&self, size: Size) -> Timed {
+        let value_bytes = size.of(limits::VALUE_BYTES_MAX);
+        let keys = large_keys(self.client.layout(), size);
+        let rpc = rpc_spec("/tikvpb.Tikv/RawBatchGet", Expected::Found(VALUES * value_bytes));
+        let get = |context| kvrpcpb::RawBatchGetRequest {
+            context,
+            keys: keys.clone(),
+            ..Default::default()
+        };
+        self.raw.call(rpc, &keys[0], get).await
+    }
+
+    async fn raw_scan(&self, pairs: usize) -> Timed {
+        let start_key = self.pair_key(b"stock", 0);
+        let rpc = rpc_spec("/tikvpb.Tikv/RawScan", Expected::Found(pairs * PAIR_BYTES));
+        let scan = |context| kvrpcpb::RawScanRequest {
+            context,
+            start_key: start_key.clone(),
+            end_key: self.pair_key(b"stock", pairs),
+            limit: u32::MAX,
+            ..Default::default()
+        };
+        self.raw.call(rpc, &start_key, scan).await
+    }
+
+    async fn raw_batch_scan(&self, size: Size) -> Timed {
+        let ranges = size.of(RANGES);
+        let pairs_per_range = PAIRS / RANGES;
+        let range = |number| kvrpcpb::KeyRange {
+            start_key: self.pair_key(b"stock", number * pairs_per_range),
+            end_key: self.pair_key(b"stock", (number + 1) * pairs_per_range),
+        };
+        let found = Expected::Found(ranges * pairs_per_range * PAIR_BYTES);
+        let scan = |context| kvrpcpb::RawBatchScanRequest {
+            context,
+            ranges: (0..ranges).map(range).collect(),
+            each_limit: pairs_per_range as u32,
+            ..Default::default()
+        };
+        let start = self.pair_key(b"stock", 0);
+        self.raw.call(rpc_spec("/tikvpb.Tikv/RawBatchScan", found), &start, scan).await
+    }
+
+    async fn raw_delete_range(&self, pairs: usize) -> Timed {
+        let name = self.private_prefix(b"range");
+        self.put_pairs(&name, pairs).await?;
+        let start_key = self.pair_key(&name, 0);
+        let delete = |context| kvrpcpb::RawDeleteRangeRequest {
+            context,
+            start_key: start_key.clone(),
+            end_key: self.pair_key(&name, pairs),
+            ..Default::default()
+        };
+        let rpc = rpc_spec("/tikvpb.Tikv/RawDeleteRange", Expected::NoError);
+        self.raw.call(rpc, &start_key, delete).await
+    }
+
+    async fn kv_get(&self, size: Size) -> Timed {
+        let value_bytes = size.of(limits::VALUE_BYTES_MAX);
+        let key = large_key(self.client.txn_layout(), size, 0);
+        let version = self.now().await?;
+        let get = |context| kvrpcpb::GetRequest {
+            context,
+            key: key.clone(),
+            version,
+            ..Default::default()
+        };
+        self.txn.call(rpc_spec("/tikvpb.Tikv/KvGet", Expected::Found(value_bytes)), &key, get).await
+    }
+
+    async fn kv_batch_get(&self, size: Size) -> Timed {
+        let value_bytes = size.of(limits::VALUE_BYTES_MAX);
+        let keys = large_keys(self.client.txn_layout(), size);
+        let version = self.now().await?;
+        let rpc = rpc_spec("/tikvpb.Tikv/KvBatchGet", Expected::Found(VALUES * value_bytes));
+        let get = |context| kvrpcpb::BatchGetRequest {
+            context,
+            keys: keys.clone(),
+            version,
+            ..Default::default()
+        };
+        self.txn.call(rpc, &keys[0], get).await
+    }
+
+    async fn kv_scan(&self, pairs: usize) -> Timed {
+        let start_key = self.row_key(0);
+        let version = self.now().await?;
+        let rpc = rpc_spec("/tikvpb.Tikv/KvScan", Expected::Found(pairs * PAIR_BYTES));
+        let scan = |context| kvrpcpb::ScanRequest {
+            context,
+            start_key: start_key.clone(),
+            end_key: self.row_key(pairs),
+            limit: u32::MAX,
+            version,
+            ..Default::default()
+        };
+        self.txn.call(rpc, &start_key, scan).await
+    }
+
     /// Locks `pairs` keys and then releases the locks. Returns the latency of the step that
     /// corresponds to `kind`.
     async fn lock(&self, kind: Kind, pairs: usize) -> Timed {
         let layout = self.client.txn_layout();
         let keys: Vec<Bytes> = (0..pairs).map(|pair| self.key(layout, b"lock", pair)).collect();
         let start = self.now().await?;
+
         if kind == Kind::PessimisticLock {
             let took = self.lock_pessimistically(&keys, start).await?;
             let rpc = rpc_spec("/tikvpb.Tikv/KVPessimisticRollback", Expected::NoError);
@@ -324,9 +340,12 @@ impl Neighbor {
             self.txn.call(rpc, &keys[0], release).await?;
             return Ok(took);
         }
+
         let value = self.random.slice(..PAIR_BYTES);
         let writes: Vec<_> = keys.iter().map(|key| (key.clone(), value.clone())).collect();
         let prewritten = self.prewrite(&writes, start).await?;
+
+        // Release the locks, and return the latency of the request that `kind` names.
         match kind {
             Kind::Commit => self.commit(&keys, start).await,
             Kind::ResolveLock => {
@@ -408,6 +427,7 @@ impl Neighbor {
             txn_size: writes.len() as u64,
             ..Default::default()
         };
+
         self.txn
             .call(rpc_spec("/tikvpb.Tikv/KvPrewrite", Expected::NoError), primary, prewrite)
             .await
@@ -451,6 +471,7 @@ impl Neighbor {
             output_offsets: vec![0],
             ..Default::default()
         };
+
         let start = self.row_key(0);
         let start_ts = self.now().await?;
         let range = coprocessor::KeyRange { start: start.clone(), end: self.row_key(rows) };
@@ -463,6 +484,7 @@ impl Neighbor {
             start_ts,
             ..Default::default()
         };
+
         let found = Expected::Rows(rows * PAIR_BYTES);
         self.txn.call(rpc_spec("/tikvpb.Tikv/Coprocessor", found), &start, select).await
     }
