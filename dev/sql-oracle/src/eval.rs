@@ -91,13 +91,10 @@ fn invalid(message: impl Into<String>) -> Failure {
 pub fn check(expr: &Expr, kinds: &[Kind]) -> Result<()> {
     let args = expr.children.len();
     let expected = match expr.sig() {
-        Sig::Unspecified => {
-            return if expr.tp() == ExprType::ColumnRef {
-                column(expr, kinds).map(drop)
-            } else {
-                Ok(())
-            };
+        Sig::Unspecified if expr.tp() == ExprType::ColumnRef => {
+            return column(expr, kinds).map(drop);
         }
+        Sig::Unspecified => return Ok(()),
         Sig::UnaryNotInt | Sig::UnaryNotReal | Sig::UnaryMinusInt | Sig::UnaryMinusReal => 1,
         Sig::IntIsNull | Sig::RealIsNull | Sig::StringIsNull | Sig::Length => 1,
         Sig::IfInt | Sig::IfReal | Sig::IfString => 3,
@@ -107,7 +104,16 @@ pub fn check(expr: &Expr, kinds: &[Kind]) -> Result<()> {
     if args != expected {
         return Err(invalid(format!("wrong number of arguments for {:?}: {args}", expr.sig())));
     }
-    expr.children.iter().try_for_each(|child| check(child, kinds))
+
+    check_all(&expr.children, kinds)
+}
+
+/// Calls [`check`] for each expression.
+pub(crate) fn check_all(exprs: &[Expr], kinds: &[Kind]) -> Result<()> {
+    for expr in exprs {
+        check(expr, kinds)?;
+    }
+    Ok(())
 }
 
 /// Returns the offset of a column reference. Fails if the offset is out of range or the column has
@@ -134,6 +140,7 @@ impl Eval<'_> {
         let eight = || {
             <[u8; 8]>::try_from(val).map_err(|_| invalid("numeric constant is not 8 bytes long"))
         };
+
         Ok(match expr.tp() {
             ExprType::Null => Value::Null,
             ExprType::Int64 => Value::Int((i64::from_be_bytes(eight()?) ^ i64::MIN).into()),
@@ -153,9 +160,9 @@ impl Eval<'_> {
     }
 
     fn call(&mut self, expr: &Expr, args: &[Expr], row: &[Value]) -> Result<Value> {
-        let is_unsigned = |expr: &Expr| kind_of(expr) == Some(Kind::Uint);
         match expr.sig() {
             sig if (100..160).contains(&(sig as i32)) => {
+                // A comparison's last digit gives the operand type, and its tens give the operator.
                 let arg_type = match sig as i32 % 10 {
                     0 => ArgType::Int,
                     1 => ArgType::Real,
@@ -171,39 +178,10 @@ impl Eval<'_> {
                 Ok(both.map_or(Value::Null, |(a, b)| Value::Int(a.order(&b) as i128)))
             }
             sig @ (Sig::PlusInt | Sig::MinusInt | Sig::MultiplyInt | Sig::MultiplyIntUnsigned) => {
-                let unsigned = args.iter().any(is_unsigned);
-                let Some((a, b)) = self.eval_pair(ArgType::Int, args, row)? else {
-                    return Ok(Value::Null);
-                };
-                let (Value::Int(a), Value::Int(b)) = (a, b) else {
-                    unreachable!("operands must be Int")
-                };
-                let result = match sig {
-                    Sig::PlusInt => a.checked_add(b),
-                    Sig::MinusInt => a.checked_sub(b),
-                    _ => a.checked_mul(b),
-                };
-                let kind = if unsigned { Kind::Uint } else { Kind::Int };
-                let result = result.filter(|&result| kind.can_hold(result));
-                result.map(Value::Int).ok_or(Failure::Value(OUT_OF_RANGE))
+                self.int_arithmetic(sig, args, row)
             }
             sig @ (Sig::PlusReal | Sig::MinusReal | Sig::MultiplyReal | Sig::DivideReal) => {
-                let Some((a, b)) = self.eval_pair(ArgType::Real, args, row)? else {
-                    return Ok(Value::Null);
-                };
-                let (Value::Real(a), Value::Real(b)) = (a, b) else {
-                    unreachable!("operands must be Real")
-                };
-                finite(match sig {
-                    Sig::PlusReal => a + b,
-                    Sig::MinusReal => a - b,
-                    Sig::MultiplyReal => a * b,
-                    _ if b == 0.0 => {
-                        self.warn(DIVISION_BY_ZERO);
-                        return Ok(Value::Null);
-                    }
-                    _ => a / b,
-                })
+                self.real_arithmetic(sig, args, row)
             }
             Sig::LogicalAnd => self.logical(args, row, false),
             Sig::LogicalOr => self.logical(args, row, true),
@@ -239,6 +217,46 @@ impl Eval<'_> {
             }),
             other => Err(invalid(format!("{other:?} is not pushed down"))),
         }
+    }
+
+    fn int_arithmetic(&mut self, sig: Sig, args: &[Expr], row: &[Value]) -> Result<Value> {
+        let is_unsigned = args.iter().any(|arg| kind_of(arg) == Some(Kind::Uint));
+        let Some(operands) = self.eval_pair(ArgType::Int, args, row)? else {
+            return Ok(Value::Null);
+        };
+        let (Value::Int(a), Value::Int(b)) = operands else { unreachable!("operands must be Int") };
+
+        let result = match sig {
+            Sig::PlusInt => a.checked_add(b),
+            Sig::MinusInt => a.checked_sub(b),
+            _ => a.checked_mul(b),
+        };
+
+        let kind = if is_unsigned { Kind::Uint } else { Kind::Int };
+        match result {
+            Some(result) if kind.can_hold(result) => Ok(Value::Int(result)),
+            _ => Err(Failure::Value(OUT_OF_RANGE)),
+        }
+    }
+
+    fn real_arithmetic(&mut self, sig: Sig, args: &[Expr], row: &[Value]) -> Result<Value> {
+        let Some(operands) = self.eval_pair(ArgType::Real, args, row)? else {
+            return Ok(Value::Null);
+        };
+        let (Value::Real(a), Value::Real(b)) = operands else {
+            unreachable!("operands must be Real")
+        };
+
+        finite(match sig {
+            Sig::PlusReal => a + b,
+            Sig::MinusReal => a - b,
+            Sig::MultiplyReal => a * b,
+            _ if b == 0.0 => {
+                self.warn(DIVISION_BY_ZERO);
+                return Ok(Value::Null);
+            }
+            _ => a / b,
+        })
     }
 
     /// Evaluates two arguments, returning `None` if either is NULL. An implementation may skip the
@@ -424,6 +442,7 @@ impl Eval<'_> {
 fn number_len(text: &[u8]) -> usize {
     let digits = |from: usize| text[from..].iter().take_while(|byte| byte.is_ascii_digit()).count();
     let sign = |at: usize| usize::from(matches!(text.get(at), Some(b'+' | b'-')));
+
     let whole = digits(sign(0));
     let mut len = sign(0) + whole;
     let mut all = whole;
@@ -435,6 +454,8 @@ fn number_len(text: &[u8]) -> usize {
     if all == 0 {
         return 0;
     }
+
+    // An exponent counts only if it has digits.
     if matches!(text.get(len), Some(b'e' | b'E')) {
         let from = len + 1 + sign(len + 1);
         let exponent = text.get(from..).map_or(0, |_| digits(from));

@@ -57,6 +57,7 @@ pub(super) fn fold(
     if function.tp() == ExprType::Count {
         return Ok(vec![count]);
     }
+
     let values = non_null.into_iter().map(|row| &row[0]);
     let found = match function.tp() {
         ExprType::Sum => sum(&values.collect::<Vec<_>>(), ordered)?,
@@ -87,6 +88,7 @@ fn sum(values: &[&Value], ordered: bool) -> Result<Value, Failure> {
         };
         was_too_large |= matches!(sum, Value::Int(sum) if !Kind::Int.can_hold(sum));
     }
+
     match sum {
         Value::Int(sum) if !Kind::Int.can_hold(sum) => Err(Failure::Value(OUT_OF_RANGE)),
         Value::Int(_) if was_too_large => Err(Failure::Unspecified("intermediate sum overflows")),

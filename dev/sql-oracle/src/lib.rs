@@ -66,13 +66,8 @@ pub fn expect(
         ends_early: false,
         side_effects: SideEffects::default(),
     };
-    let chain = plan.executors.split_first();
-    let outcome = chain.ok_or_else(|| invalid("no executors")).and_then(|(scan, rest)| {
-        expected.scan(scan, ranges, entries, locked)?;
-        rest.iter().try_for_each(|executor| expected.run(executor, plan.flags()))?;
-        expected.output(&plan.output_offsets)
-    });
-    if let Err(failure) = outcome {
+
+    if let Err(failure) = expected.run_plan(plan, ranges, entries, locked) {
         let has_zero_limit = |executor: &Executor| {
             let limit = executor.limit.as_ref().map(|limit| limit.limit());
             limit.or_else(|| executor.top_n.as_ref().map(|top_n| top_n.limit())) == Some(0)
@@ -110,6 +105,7 @@ impl Expected {
             let kind = Kind::of(column.tp(), column.flag() as u32);
             self.kinds.push(kind.ok_or_else(|| invalid("unsupported column type"))?);
         }
+
         if ranges.is_empty() || ranges.iter().any(|range| range.end <= range.start) {
             return Err(invalid("missing or empty key range"));
         }
@@ -117,6 +113,7 @@ impl Expected {
         if desc {
             ranges.reverse();
         }
+
         for range in ranges {
             let mut inside: Vec<_> =
                 entries.iter().filter(|entry| range.contains(&entry.key)).collect();
@@ -128,6 +125,8 @@ impl Expected {
                 locks.sort();
             }
             self.has_lock |= !locks.is_empty();
+
+            // The scan returns the rows that precede the first lock.
             for entry in inside {
                 let is_past_lock = |lock: &&Vec<u8>| {
                     if desc { entry.key <= **lock } else { **lock <= entry.key }
@@ -135,6 +134,7 @@ impl Expected {
                 if self.failure.is_some() || locks.first().is_some_and(is_past_lock) {
                     break;
                 }
+
                 let cell = |(at, column): (usize, &ColumnInfo)| {
                     if is_handle(column) {
                         return Ok(handle_value(entry.handle, self.kinds[at]));
@@ -149,11 +149,27 @@ impl Expected {
                 let row = columns.iter().enumerate().map(cell).collect::<Result<_, _>>()?;
                 self.ties.push(Tie { rows: vec![row], take: 1 });
             }
+
             if !locks.is_empty() {
                 self.failure.get_or_insert(Failure::Locked);
             }
         }
         Ok(())
+    }
+
+    fn run_plan(
+        &mut self,
+        plan: &DagRequest,
+        ranges: &[KeyRange],
+        entries: &[Entry],
+        locked: &[Vec<u8>],
+    ) -> Result<(), Failure> {
+        let (scan, rest) = plan.executors.split_first().ok_or_else(|| invalid("no executors"))?;
+        self.scan(scan, ranges, entries, locked)?;
+        for executor in rest {
+            self.run(executor, plan.flags())?;
+        }
+        self.output(&plan.output_offsets)
     }
 
     fn run(&mut self, executor: &Executor, flags: u64) -> Result<(), Failure> {
@@ -194,6 +210,7 @@ impl Expected {
             side_effects: &mut self.side_effects,
             optional: false,
         };
+
         let mut ties = Vec::new();
         for tie in std::mem::take(&mut self.ties) {
             let input_len = tie.rows.len();
@@ -211,18 +228,21 @@ impl Expected {
                     }
                 }
             }
+
             if tie.take < input_len && rows.len() < input_len {
                 return Err(Failure::Unspecified("filter after a limit that splits tied rows"));
             }
             let take = tie.take.min(rows.len());
             ties.push(Tie { rows, take });
         }
+
         self.ties = ties;
         Ok(())
     }
 
     fn select(&mut self, conditions: &[Expr], flags: u64) -> Result<(), Failure> {
-        conditions.iter().try_for_each(|condition| eval::check(condition, &self.kinds))?;
+        eval::check_all(conditions, &self.kinds)?;
+
         self.transform(flags, |eval, row| {
             let mut passes = true;
             for condition in conditions {
@@ -243,7 +263,7 @@ impl Expected {
     }
 
     fn project(&mut self, exprs: &[Expr], flags: u64) -> Result<(), Failure> {
-        exprs.iter().try_for_each(|expr| eval::check(expr, &self.kinds))?;
+        eval::check_all(exprs, &self.kinds)?;
         self.transform(flags, |eval, row| eval.values(exprs, &row).map(Some))?;
         self.kinds = exprs.iter().map(kind_or_invalid).collect::<Result<_, _>>()?;
         Ok(())
@@ -282,10 +302,11 @@ impl Expected {
 
     fn top_n(&mut self, top_n: &TopN, flags: u64) -> Result<(), Failure> {
         let exprs: Vec<Expr> = top_n.order_by.iter().filter_map(|by| by.expr.clone()).collect();
-        exprs.iter().try_for_each(|expr| eval::check(expr, &self.kinds))?;
+        eval::check_all(&exprs, &self.kinds)?;
         if exprs.len() < top_n.order_by.len() {
             return Err(invalid("order-by item has no expression"));
         }
+
         let (rows, _) = self.take_all_rows()?;
         let mut eval = Eval {
             kinds: &self.kinds,
@@ -297,6 +318,8 @@ impl Expected {
         for row in rows {
             keyed.push((eval.values(&exprs, &row)?, row));
         }
+
+        // Rows with equal sort keys may appear in any order, so they form one tie.
         let order = |a: &Cells, b: &Cells| {
             let by_item = top_n.order_by.iter().enumerate().map(|(at, by)| {
                 let order = a[at].order(&b[at]);
@@ -309,6 +332,7 @@ impl Expected {
             let rows = tied.iter().map(|(_, row)| row.clone()).collect();
             self.ties.push(Tie { rows, take: tied.len() });
         }
+
         // TopN consumes its whole input, so its limit ends the plan early only if the limit is 0.
         let ends_early = self.ends_early;
         self.limit(top_n.limit());
@@ -326,8 +350,9 @@ impl Expected {
         for expr in functions.iter().flat_map(|function| &function.children) {
             eval::check(expr, &self.kinds)?;
         }
-        aggregation.group_by.iter().try_for_each(|expr| eval::check(expr, &self.kinds))?;
+        eval::check_all(&aggregation.group_by, &self.kinds)?;
         let kinds = group::kinds(aggregation)?;
+
         let (rows, ordered) = self.take_all_rows()?;
         let mut eval = Eval {
             kinds: &self.kinds,
@@ -335,6 +360,7 @@ impl Expected {
             side_effects: &mut self.side_effects,
             optional: false,
         };
+
         let mut groups: Vec<(Cells, Vec<group::Arguments>)> = Vec::new();
         let mut group_indexes: HashMap<Vec<u8>, usize> = HashMap::new();
         for row in rows {
@@ -342,6 +368,7 @@ impl Expected {
             let arguments =
                 functions.iter().map(|function| group::arguments(&mut eval, function, &row));
             let arguments = arguments.collect::<Result<_, _>>()?;
+
             let at = *group_indexes.entry(identity(&key)).or_insert(groups.len());
             if streamed && at + 1 < groups.len() {
                 return Err(Failure::Unspecified("stream aggregation over unsorted input"));
@@ -351,6 +378,7 @@ impl Expected {
             }
             groups[at].1.push(arguments);
         }
+
         let mut results = Vec::new();
         for (key, rows) in groups {
             let mut result = Vec::new();
@@ -361,12 +389,16 @@ impl Expected {
             result.extend(key);
             results.push(result);
         }
+
+        // Only stream aggregation over ordered input has a defined output order.
         self.kinds = kinds;
         let take = results.len();
-        self.ties = match streamed && ordered {
-            true => results.into_iter().map(|row| Tie { rows: vec![row], take: 1 }).collect(),
-            false if take == 0 => Vec::new(),
-            false => vec![Tie { rows: results, take }],
+        self.ties = if streamed && ordered {
+            results.into_iter().map(|row| Tie { rows: vec![row], take: 1 }).collect()
+        } else if take == 0 {
+            Vec::new()
+        } else {
+            vec![Tie { rows: results, take }]
         };
         Ok(())
     }
@@ -430,10 +462,13 @@ impl Expected {
         if rows.len() != expected {
             return Err(format!("expected {expected} rows, got {}", rows.len()));
         }
+
         let mut rest = rows;
         for tie in &self.ties {
             let (rows, after) = rest.split_at(tie.take);
             rest = after;
+
+            // Tied rows may appear in any order, so compare them as multisets.
             let mut remaining: BTreeMap<Vec<u8>, usize> = BTreeMap::new();
             for row in &tie.rows {
                 *remaining.entry(identity(row)).or_default() += 1;

@@ -40,6 +40,7 @@ impl Outcome {
                 Err("response has both an error and rows".into())
             };
         }
+
         let mut rows = Vec::new();
         for chunk in &response.chunks {
             let mut rest = chunk.rows_data();
@@ -48,10 +49,12 @@ impl Outcome {
                 rows.push(row.collect::<Result<_, _>>()?);
             }
         }
+
         let mut warnings = BTreeMap::new();
         for warning in &response.warnings {
             *warnings.entry(warning.code()).or_default() += 1;
         }
+
         // Test plans request the highest possible warning limit, so the response must list every
         // warning.
         if response.warning_count() != response.warnings.len() as i64 {

@@ -216,6 +216,7 @@ fn encode_row_v2(cells: &[(i64, Kind, Value)], large: bool) -> Vec<u8> {
         cells.iter().partition(|(_, _, value)| *value == Value::Null);
     null.sort_by_key(|(id, ..)| *id);
     non_null.sort_by_key(|(id, ..)| *id);
+
     let mut data = Vec::new();
     let mut ends = Vec::new();
     for (_, kind, value) in &non_null {
@@ -228,6 +229,8 @@ fn encode_row_v2(cells: &[(i64, Kind, Value)], large: bool) -> Vec<u8> {
         }
         ends.push(data.len());
     }
+
+    // The row is a header, the column IDs, the end offsets of the values, and the values.
     let large = large || data.len() > 65_535 || cells.iter().any(|(id, ..)| *id > 255);
     let mut out = vec![128, u8::from(large)];
     out.extend((non_null.len() as u16).to_le_bytes());
