@@ -80,7 +80,7 @@ impl Cache {
     /// Evicts the oldest entries until the cache is within its limit. Entries with a ticket after
     /// `durable` are never evicted.
     pub(crate) fn trim(&mut self, regions: &mut FxHashMap<u64, Box<Region>>, durable: Ticket) {
-        while self.max_bytes < self.bytes()
+        while self.bytes() > self.max_bytes
             && let Some(EvictionItem { ticket, region, index }) = self.queue.front()
             && *ticket <= durable
         {

@@ -94,10 +94,12 @@ impl Frame {
         let kind = [FrameKind::Group, FrameKind::Footer]
             .into_iter()
             .find(|kind| kind.magic().as_slice() == magic)?;
+
         let crc = crc32c::crc32c(&bytes[..44]);
         if crc.to_be_bytes() != bytes[44..FRAME_BYTES] {
             return None;
         }
+
         Some(Frame {
             kind,
             version: reader.u8().ok()?,
@@ -424,6 +426,7 @@ mod tests {
         put_base(&mut out, 5, 6, 7);
         put_reset(&mut out, 8, 9, 10);
         put_remove(&mut out, 11);
+
         let mut reader = Reader::new(&out);
         let mut ops = Vec::new();
         let mut boundaries = vec![0];
@@ -431,6 +434,7 @@ mod tests {
             ops.push(read_op(&mut reader).unwrap());
             boundaries.push(out.len() - reader.remaining());
         }
+
         let DigestOp::Entries { sizes: decoded_sizes, .. } = &ops[0] else {
             panic!("expected an entries operation, got {:?}", ops[0])
         };
@@ -445,6 +449,7 @@ mod tests {
                 DigestOp::Remove { region: 11 },
             ]
         );
+
         let lens: Vec<usize> = boundaries.windows(2).map(|pair| pair[1] - pair[0]).collect();
         assert_eq!(
             lens,
@@ -457,6 +462,7 @@ mod tests {
                 REMOVE_BYTES
             ]
         );
+
         for truncated_len in
             (0..out.len()).filter(|truncated_len| !boundaries.contains(truncated_len))
         {

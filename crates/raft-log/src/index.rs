@@ -156,6 +156,8 @@ impl Index {
     ) {
         let Index { regions, segments, cache } = self;
         let region = regions.get_mut(&id).expect("region should have been created");
+
+        // Remove the entries that the new ones replace.
         let retained = (first - region.base.index - 1) as usize;
         if retained < region.entries.len() {
             let retained_cached = first.saturating_sub(region.first_cached()) as usize;
@@ -163,6 +165,7 @@ impl Index {
             region.bytes -= total_len(region.entries.range(retained..));
             segments.release_entries(id, region.entries.drain(retained..));
         }
+
         let mut index = first;
         let Region { entries: region_entries, bytes, cached, .. } = &mut **region;
         let locations = entries.map(|NewEntry { location, kind, data }| {

@@ -8,10 +8,7 @@ use std::{
 
 use engine::Poison;
 use runtime::Fs;
-use types::{
-    Bytes,
-    sync::{Mutex, MutexGuard},
-};
+use types::{Bytes, sync::Mutex};
 
 use crate::{
     LogBatch, LogEntry, Options, RaftLogWriter, Result, Statistics,
@@ -53,7 +50,7 @@ pub(crate) struct Shared {
     pub(crate) options: Options,
     pub(crate) poison: Poison,
     /// This lock is held only briefly and never during I/O.
-    state: Mutex<State>,
+    pub(crate) state: Mutex<State>,
 }
 
 impl Shared {
@@ -66,10 +63,6 @@ impl Shared {
         Arc::new(Shared { fs, dir, options, poison: Poison::default(), state: Mutex::new(state) })
     }
 
-    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
-
     pub(crate) fn open_file(&self, path: PathBuf) -> engine::Result<SegmentFile> {
         SegmentFile::open(&*self.fs, path)
     }
@@ -77,7 +70,7 @@ impl Shared {
     /// Updates the recorded size of a segment's file after the file has grown.
     pub(crate) fn record_len(&self, ordinal: Ordinal, file: &SegmentFile) -> engine::Result<()> {
         let len = file.len()?;
-        self.state().index.segments.set_file_bytes(ordinal, len);
+        self.state.lock().index.segments.set_file_bytes(ordinal, len);
         Ok(())
     }
 
@@ -120,7 +113,7 @@ impl RaftLog {
     /// compaction past the last entry, or `TooLarge`. Returns `Failed` if the log is poisoned.
     pub fn append(&self, batch: LogBatch) -> Result<Ticket> {
         let batch = PreparedBatch::new(batch.operations);
-        let mut state = self.shared.state();
+        let mut state = self.shared.state.lock();
         // Check under the lock, so that no append is accepted after the writer has failed.
         self.shared.poison.check()?;
         state.append(batch)
@@ -153,8 +146,10 @@ impl RaftLog {
         if high <= low {
             return Ok(Vec::new());
         }
+
+        // Copy the cached entries under the lock. Read the others from disk after releasing it.
         let (mut entries, reads) = {
-            let mut state = self.shared.state();
+            let mut state = self.shared.state.lock();
             let region_log = state.index.find(region, &(low..high))?;
             let (entries, uncached) = collect_cached(region_log, low, high, max_bytes);
             let reads = plan_reads(&uncached, |location| {
@@ -164,6 +159,7 @@ impl RaftLog {
             state.statistics.entries_read += uncached.len() as u64;
             (entries, reads)
         };
+
         for read in &reads {
             let result = read.perform(region, &mut entries);
             // A failed read poisons the log, as it does in the storage engine.
@@ -178,7 +174,7 @@ impl RaftLog {
     /// Returns `Compacted` if `index` is below the base, and `Unavailable` if it is past the last
     /// index.
     pub fn term(&self, region: u64, index: u64) -> Result<u64> {
-        let state = self.shared.state();
+        let state = self.shared.state.lock();
         let Bounds { base_index, base_term, .. } = state.index.bounds(region);
         if index == base_index {
             return Ok(base_term);
@@ -189,42 +185,42 @@ impl RaftLog {
 
     /// Returns the bounds of a region's log, or `None` if the region is unknown.
     pub fn bounds(&self, region: u64) -> Option<Bounds> {
-        self.shared.state().index.regions.get(&region).map(|region| region.bounds())
+        self.shared.state.lock().index.regions.get(&region).map(|region| region.bounds())
     }
 
     /// Evicts an idle region's entries from the cache. Does nothing if any of them is not durable
     /// yet.
     pub fn evict_cache(&self, region: u64) {
-        let state = &mut *self.shared.state();
+        let state = &mut *self.shared.state.lock();
         state.index.evict_cache(region, state.durable);
     }
 
     /// Returns the total payload size of a region's entries, in bytes.
     pub fn bytes(&self, region: u64) -> u64 {
-        self.shared.state().index.regions.get(&region).map_or(0, |region| region.bytes())
+        self.shared.state.lock().index.regions.get(&region).map_or(0, |region| region.bytes())
     }
 
     /// Returns the lowest compaction index that leaves at most `bytes` of payload in the region's
     /// log. Takes time linear in the number of remaining entries.
     pub fn compact_index_for_size(&self, region: u64, bytes: u64) -> u64 {
-        let state = self.shared.state();
+        let state = self.shared.state.lock();
         state.index.regions.get(&region).map_or(0, |region| region.compact_index_for_size(bytes))
     }
 
     /// Returns whether any region has *old* entries, which are entries outside the newest `keep`
     /// segments. Compacting all old entries lets maintenance free their segments.
     pub fn has_old_entries(&self, keep: usize) -> bool {
-        self.shared.state().index.segments.old(keep).any(|segment| segment.live_entries > 0)
+        self.shared.state.lock().index.segments.old(keep).any(|segment| segment.live_entries > 0)
     }
 
     /// Returns the number of entries that a region has outside the newest `keep` segments.
     pub fn old_entries(&self, region: u64, keep: usize) -> u64 {
-        self.shared.state().index.segments.old_entries(region, keep)
+        self.shared.state.lock().index.segments.old_entries(region, keep)
     }
 
     /// Returns whether the entry at `index` exists and is outside the newest `keep` segments.
     pub fn is_old_entry(&self, region: u64, index: u64, keep: usize) -> bool {
-        let state = self.shared.state();
+        let state = self.shared.state.lock();
         let location = state.index.regions.get(&region).and_then(|region| region.location(index));
         location.is_some_and(|at| at.segment < state.index.segments.start_of_newest(keep))
     }
@@ -232,7 +228,7 @@ impl RaftLog {
     /// Returns the index of a region's last entry outside the newest `keep` segments, if there is
     /// one. Takes time linear in the number of entries up to that index.
     pub fn last_old_index(&self, region: u64, keep: usize) -> Option<u64> {
-        let state = self.shared.state();
+        let state = self.shared.state.lock();
         let segments = &state.index.segments;
         let region_log = state.index.regions.get(&region)?;
         let last = segments.old_entries(region, keep).checked_sub(1)?;
@@ -246,7 +242,7 @@ impl RaftLog {
     /// Marks the log as idle or busy. While the log is idle, maintenance deletes the spare files
     /// and prepares no new ones. A log is busy when it is opened.
     pub fn set_idle(&self, is_idle: bool) {
-        let mut state = self.shared.state();
+        let mut state = self.shared.state.lock();
         let busy_since = state.busy_since.unwrap_or(state.statistics.written_bytes);
         state.busy_since = (!is_idle).then_some(busy_since);
     }
@@ -258,25 +254,26 @@ impl RaftLog {
 
     /// Returns the region's latest state, or `None` if it has none.
     pub fn state(&self, region: u64) -> Option<Bytes> {
-        let state = self.shared.state();
+        let state = self.shared.state.lock();
         state.index.regions.get(&region)?.state.as_ref().map(|state| state.value.clone())
     }
 
     /// Returns the IDs of all regions in the log, in ascending order.
     pub fn regions(&self) -> Vec<u64> {
-        let mut regions: Vec<u64> = self.shared.state().index.regions.keys().copied().collect();
+        let mut regions: Vec<u64> =
+            self.shared.state.lock().index.regions.keys().copied().collect();
         regions.sort_unstable();
         regions
     }
 
     /// Returns the latest durable ticket. All earlier tickets are durable too.
     pub fn durable(&self) -> Ticket {
-        self.shared.state().durable
+        self.shared.state.lock().durable
     }
 
     /// Returns the log's activity counters and current resource usage.
     pub fn statistics(&self) -> Statistics {
-        let state = self.shared.state();
+        let state = self.shared.state.lock();
         let segments = &state.index.segments;
         Statistics {
             segments: segments.len() as u64,
@@ -317,12 +314,14 @@ fn collect_cached(
     let mut entries = Vec::new();
     let mut uncached = Vec::new();
     let mut cost = 0_usize;
+
     for index in low..high {
         let location = *region.location(index).expect("index should be within the checked bounds");
         cost = cost.saturating_add(location.len as usize + RaftLog::ENTRY_OVERHEAD);
-        if max_bytes < cost && !entries.is_empty() {
+        if cost > max_bytes && !entries.is_empty() {
             break;
         }
+
         let (kind, data) = match region.cached_entry(index) {
             Some(cached) => (cached.kind, cached.data.clone()),
             None => {

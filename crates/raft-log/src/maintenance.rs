@@ -115,7 +115,7 @@ impl RaftLogWriter {
     fn step(&mut self, budget_bytes: u64, next: fn(&Self) -> Option<Task>) -> Result<Maintenance> {
         self.shared.poison.check()?;
         let Some(task) = next(self) else {
-            return Ok(Maintenance { more: false, durable: self.shared.state().durable });
+            return Ok(Maintenance { more: false, durable: self.shared.state.lock().durable });
         };
         let result = match task {
             Task::Seal => self.seal_oldest_full(),
@@ -127,14 +127,14 @@ impl RaftLogWriter {
         };
         result.map_err(|error| self.shared.poison.set(error))?;
         let more = next(self).is_some();
-        Ok(Maintenance { more, durable: self.shared.state().durable })
+        Ok(Maintenance { more, durable: self.shared.state.lock().durable })
     }
 
     fn next_recycling_task(&self) -> Option<Task> {
         if !self.full.is_empty() {
             return Some(Task::Seal);
         }
-        let state = self.shared.state();
+        let state = self.shared.state.lock();
         let oldest = self.oldest_sealed(&state)?;
         if oldest.name < self.durable_oldest {
             return Some(Task::Free);
@@ -150,7 +150,7 @@ impl RaftLogWriter {
         if let Some(task) = self.next_recycling_task() {
             return Some(task);
         }
-        let state = self.shared.state();
+        let state = self.shared.state.lock();
         if state.is_idle() && self.spares.has_files() {
             return Some(Task::DeleteSpare);
         }
@@ -181,7 +181,7 @@ impl RaftLogWriter {
     }
 
     fn is_too_large(&self, state: &State) -> bool {
-        self.shared.options.purge_bytes < state.index.segments.capacity()
+        state.index.segments.capacity() > self.shared.options.purge_bytes
             && self.oldest_sealed(state).is_some()
     }
 
@@ -189,7 +189,7 @@ impl RaftLogWriter {
     /// freed.
     fn mark_obsolete(&mut self) -> engine::Result<()> {
         {
-            let mut state = self.shared.state();
+            let mut state = self.shared.state.lock();
             let state = &mut *state;
             let unsealed = self.first_unsealed(state);
             let segments = &mut state.index.segments;
@@ -205,8 +205,9 @@ impl RaftLogWriter {
 
     /// Recycles or deletes the oldest segment, which must be obsolete.
     fn free_oldest(&mut self) -> engine::Result<()> {
-        let freed = self.shared.state().index.segments.pop_front();
+        let freed = self.shared.state.lock().index.segments.pop_front();
         let Some(Segment { capacity, file: Some(file), .. }) = freed else { return Ok(()) };
+
         let shared = self.shared.clone();
         let options = &shared.options;
         let can_recycle = capacity == options.segment_bytes
@@ -214,6 +215,7 @@ impl RaftLogWriter {
             && file.len()? == u64::from(capacity);
         let path = file.path.clone();
         file.evict_from(0);
+
         // Do not recycle a file that a reader still has open, or the reader could see another
         // segment's data.
         let has_no_readers = Arc::into_inner(file).is_some();
@@ -225,6 +227,7 @@ impl RaftLogWriter {
         } else {
             remove(&shared, &path)?;
         }
+
         // No directory fsync is needed. If a crash restores the old file name, recovery deletes the
         // file as obsolete. A recycled file is not overwritten until its new segment name is
         // durable.
@@ -234,11 +237,11 @@ impl RaftLogWriter {
 
     fn needs_spare(&self, state: &State) -> bool {
         let Spares { ready, is_disk_full, .. } = &self.spares;
-        let half_full = |open: &OpenSegment| open.capacity / 2 <= open.end;
+        let half_full = |open: &OpenSegment| open.end >= open.capacity / 2;
         // A restart or a short burst of writes does not justify zero-filling a whole segment.
         let busy_bytes = state.busy_since.map_or(0, |since| state.statistics.written_bytes - since);
         ready.is_empty()
-            && u64::from(self.shared.options.segment_bytes) / 2 <= busy_bytes
+            && busy_bytes >= u64::from(self.shared.options.segment_bytes) / 2
             && !is_disk_full
             && self.shared.options.spares_max > 0
             && self.open.as_ref().is_some_and(half_full)
@@ -251,10 +254,12 @@ impl RaftLogWriter {
             Some(preparing) => preparing,
             None => (shared.open_file(self.spares.next_path(&shared))?, 0),
         };
+
         let size = u64::from(shared.options.segment_bytes);
         let end = size.min(written.saturating_add(budget_bytes.max(1)));
         let filled = file.write_zeros(written, end).and_then(|()| file.sync());
         file.evict_from(written);
+
         match filled {
             Ok(()) if end < size => self.spares.preparing = Some((file, end)),
             Ok(()) => self.spares.ready.push(file.path),
@@ -264,7 +269,8 @@ impl RaftLogWriter {
             }
             Err(error) => return Err(error),
         }
-        self.shared.state().statistics.zeroed_bytes += end - written;
+
+        self.shared.state.lock().statistics.zeroed_bytes += end - written;
         self.update_spare_statistics();
         Ok(())
     }
@@ -281,7 +287,7 @@ impl RaftLogWriter {
     pub(crate) fn update_spare_statistics(&self) {
         let ready = self.spares.ready.len() as u64;
         let preparing = self.spares.preparing.as_ref().map_or(0, |(_, written)| *written);
-        let mut state = self.shared.state();
+        let mut state = self.shared.state.lock();
         state.statistics.spares = ready;
         state.spare_bytes = ready * u64::from(self.shared.options.segment_bytes) + preparing;
     }
@@ -290,8 +296,10 @@ impl RaftLogWriter {
     fn rewrite(&mut self, budget_bytes: u64) -> engine::Result<()> {
         let chunk_max = u64::from(self.shared.options.segment_bytes) / 4;
         let budget = budget_bytes.clamp(REWRITE_BYTES_MIN.min(chunk_max), chunk_max);
+
+        // Select live entries from the oldest segment, and read them without holding the lock.
         let (ordinal, file, selected) = {
-            let state = self.shared.state();
+            let state = self.shared.state.lock();
             let Some((ordinal, segment)) = state.index.segments.front() else { return Ok(()) };
             let Some(file) = segment.file.clone() else { return Ok(()) };
             (ordinal, file, select_live_entries(&state, ordinal, segment, budget))
@@ -301,16 +309,21 @@ impl RaftLogWriter {
             let entries = entries.into_iter().map(|entry| read_entry(&file, region, entry));
             read.push((region, entries.collect::<engine::Result<Vec<Rewrite>>>()?));
         }
+
         // Drop this file handle. An extra handle would count as a reader and prevent the segment
         // from being recycled.
         drop(file);
+
+        // Append copies of the entries to the log.
         let relocations: Vec<_> = {
-            let mut state = self.shared.state();
+            let mut state = self.shared.state.lock();
             let rewrite = |(region, entries)| state.rewrite(ordinal, region, entries);
             read.into_iter().flat_map(rewrite).collect()
         };
         self.write_pending()?;
-        let mut state = self.shared.state();
+
+        // Point the index at the copies only now that they are durable.
+        let mut state = self.shared.state.lock();
         for moved in relocations {
             state.index.relocate(moved.region, moved.index, &moved.old, moved.new);
         }
@@ -355,11 +368,13 @@ fn select_live_entries(
             break;
         }
         budget = budget.saturating_sub(live_data.records * RECORD_COST);
+
         let region: &Region = &state.index.regions[&id];
         let live = (region.base.index + 1..)
             .zip(&region.entries)
             .filter(|(_, location)| location.segment == ordinal)
             .take(live_data.entries as usize);
+
         let mut entries = Vec::new();
         for (index, location) in live {
             if budget == 0 && !entries.is_empty() {

@@ -45,7 +45,7 @@ impl Options {
         let defaults = Options::default();
         match capacity / 8 {
             0 => defaults,
-            share if defaults.purge_bytes <= share => defaults,
+            share if share >= defaults.purge_bytes => defaults,
             share => defaults.with_purge_bytes(share),
         }
     }

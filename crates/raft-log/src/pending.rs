@@ -134,6 +134,7 @@ impl Pending {
             if self.tail.is_some_and(|tail| tail.name == self.next_number) {
                 self.reserve(Size::default(), segments);
             }
+
             self.close();
             let capacity = u64::from(self.segment_bytes).max(size.segment_bytes());
             let capacity = u32::try_from(capacity).expect("segment capacity should fit in u32");
@@ -141,6 +142,7 @@ impl Pending {
             let segment = segments.push(Segment::new(name, capacity));
             self.tail = Some(Tail { segment, name, capacity, offset: 0, footer: 0 });
         }
+
         if !self.is_open {
             let Tail { segment, name, capacity, offset, .. } =
                 self.tail.expect("active segment should exist");

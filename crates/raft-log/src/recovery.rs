@@ -32,14 +32,17 @@ pub(crate) fn open(
     check_options(options, dir)?;
     let created = fs.create_dir_all(dir);
     created.map_err(|error| io_error("creation of the raft log directory", dir, error))?;
+
     let files = Files::list(&*fs, dir)?;
     let mut recovery = Recovery::new(&*fs, dir, &files)?;
     recovery.find_live_segments()?;
     let regions = recovery.replay()?;
+
     // No file has been modified so far. The log has now passed validation, so it is safe to write.
     recovery.make_durable(options)?;
     recovery.remove_obsolete()?;
     let spares = keep_spares(&*fs, dir, &files, options)?;
+
     let (state, open) = recovery.into_state(regions, options)?;
     let oldest = state.oldest;
     let shared = Shared::new(fs, dir.to_owned(), options.clone(), state);
@@ -117,6 +120,7 @@ impl<'a> Recovery<'a> {
     /// Finds the last write group by searching the segments backwards. That group records the
     /// oldest live segment. All earlier segments are moved to `obsolete`.
     fn find_live_segments(&mut self) -> engine::Result<()> {
+        // The newest write group records the name of the oldest live segment.
         let mut oldest = None;
         for segment in self.segments.iter_mut().rev() {
             let contents = scan::read(&segment.file, segment.name, segment.next)?;
@@ -127,6 +131,7 @@ impl<'a> Recovery<'a> {
                 break;
             }
         }
+
         let Some(first) = self.segments.first() else { return Ok(()) };
         let Some((oldest, offset, name)) = oldest else {
             // No segment has a write group. That is only valid for a new log, which starts at
@@ -137,7 +142,7 @@ impl<'a> Recovery<'a> {
                 Err(self.missing_groups_error(1, first.name))
             };
         };
-        if name < oldest {
+        if oldest > name {
             let last_segment = self.segments.iter().find(|segment| segment.name == name);
             let file = &last_segment.expect("segment should have been scanned").file;
             return Err(file.corruption_error(
@@ -145,6 +150,8 @@ impl<'a> Recovery<'a> {
                 format!("oldest live segment {oldest} is newer than this segment"),
             ));
         }
+
+        // All earlier segments are obsolete. The oldest live segment itself must exist.
         let obsolete_count = self.segments.partition_point(|segment| segment.name < oldest);
         self.obsolete = self.segments.drain(..obsolete_count).map(|segment| segment.file).collect();
         match self.segments.first() {
@@ -170,6 +177,7 @@ impl<'a> Recovery<'a> {
                     &read
                 }
             };
+
             for group in contents.groups() {
                 let group =
                     group.map_err(|error| segment.file.corruption_error(contents.end, error))?;
@@ -179,6 +187,7 @@ impl<'a> Recovery<'a> {
                 })?;
             }
         }
+
         replay.finish().map_err(|detail| Error::Corrupt {
             path: self.dir.to_owned(),
             detail: format!("raft log is incomplete: {detail}"),
@@ -202,6 +211,8 @@ impl<'a> Recovery<'a> {
                 io_error("fsync of the raft log's parent directory", parent, error)
             });
         };
+
+        // Write the last write group again.
         let Contents { end, last, torn_bytes, .. } = contents;
         let mut at = last.map_or(*end, |last| last.offset);
         let mut chunk = Vec::new();
@@ -211,6 +222,8 @@ impl<'a> Recovery<'a> {
             file.write(&chunk, at)?;
             at += chunk.len() as u64;
         }
+
+        // Zero the torn write.
         let torn_end = end + torn_bytes;
         while at < torn_end {
             chunk.clear();
@@ -218,6 +231,7 @@ impl<'a> Recovery<'a> {
             file.write(&chunk, at)?;
             at += chunk.len() as u64;
         }
+
         let len = file.len()?;
         if len == *end || len < u64::from(options.segment_bytes) {
             // The length of a growing file may not be durable either. Extend the file so that the
@@ -228,6 +242,7 @@ impl<'a> Recovery<'a> {
                 written => written?,
             }
         }
+
         file.sync()?;
         let synced = self.fs.sync_dir(self.dir);
         synced.map_err(|error| io_error("fsync of the raft log directory", self.dir, error))
@@ -250,6 +265,7 @@ impl<'a> Recovery<'a> {
         let oldest = self.segments.first().map_or(1, |first| first.name);
         let mut segments = Segments::default();
         let mut end = AppendPosition { next_number: 1, tail: None, open: None };
+
         for RecoveredSegment { name, next, file, contents } in self.segments {
             let len = file.len()?;
             let file = Arc::new(file);
@@ -263,6 +279,7 @@ impl<'a> Recovery<'a> {
             let capacity = u32::try_from(capacity).map_err(|_| {
                 file.corruption_error(0, format!("segment size of {len} bytes exceeds the maximum"))
             })?;
+
             let ordinal = segments.push(Segment::new(name, capacity));
             segments.get_mut(ordinal).file = Some(file.clone());
             segments.set_file_bytes(ordinal, len);
@@ -270,11 +287,13 @@ impl<'a> Recovery<'a> {
                 end = AppendPosition::new(ordinal, name, (len as u32, capacity), file, contents);
             }
         }
+
         let cache = Cache::new(options.cache_bytes);
         let mut index = Index { regions: Default::default(), segments, cache };
         for (id, region) in regions {
             index.restore(id, region);
         }
+
         let state = State {
             index,
             pending: Pending::new(options.segment_bytes, end.tail, end.next_number),

@@ -74,6 +74,7 @@ impl Replay {
                 location
             }
         };
+
         match op {
             DigestOp::Entries { region, first, term, sizes } => {
                 let partial = self.region(region);
@@ -143,6 +144,7 @@ impl PartialRegion {
         if self.base.is_some_and(|base| first <= base.index) {
             return Err(format!("entry {first} is at or below the base index"));
         }
+
         if self.slots.is_empty() {
             self.first = first;
         }
@@ -150,17 +152,22 @@ impl PartialRegion {
             self.slots.extend(locations);
             return Ok(());
         }
-        let last = first + locations.len() as u64;
-        if self.first.saturating_sub(first).max(last.saturating_sub(self.end())) > HOLE_MAX {
+
+        // Extend the slots with holes until they cover the new entries, then fill those in.
+        let end = first + locations.len() as u64;
+        let growth_before = self.first.saturating_sub(first);
+        let growth_after = end.saturating_sub(self.end());
+        if growth_before.max(growth_after) > HOLE_MAX {
             return Err(format!("entry {first} is too far from the known entries"));
         }
         while first < self.first {
             self.slots.push_front(HOLE);
             self.first -= 1;
         }
-        while self.end() < last {
+        while self.end() < end {
             self.slots.push_back(HOLE);
         }
+
         let start = (first - self.first) as usize;
         for (slot, location) in self.slots.range_mut(start..).zip(locations) {
             *slot = location;
@@ -271,6 +278,7 @@ mod tests {
             }]),
             "region 1: entry 2 is missing"
         );
+
         assert_eq!(
             replay_error(&[&|out| format::put_reset(out, 1, 5, 0), &|out| {
                 entries(Origin::Rewritten, 5, 1, out);

@@ -59,18 +59,18 @@ pub(crate) fn read(file: &SegmentFile, name: u64, next: Option<u64>) -> Result<C
             file.corruption_error(0, format!("segment size of {len} bytes exceeds the maximum"))
         );
     }
+
     let footer = footer_frame(file, name, len)?;
     let Some(next) = next else {
         // A footer is written only after the next segment's file name is durable, so the last
         // segment cannot have one.
-        return match footer {
-            Some(_) => {
-                Err(file
-                    .corruption_error(len, "segment is sealed, but the next segment is missing"))
-            }
-            None => Scan::new(file, name, len).run(None),
-        };
+        if footer.is_some() {
+            let detail = "segment is sealed, but the next segment is missing";
+            return Err(file.corruption_error(len, detail));
+        }
+        return Scan::new(file, name, len).run(None);
     };
+
     // The next segment is named after its first write group, so the last group in this segment must
     // have the number `next - 1`.
     let last = next - 1;
@@ -156,6 +156,7 @@ impl<'a> Scan<'a> {
 
     /// Scans all write groups. `last_number` is the expected number of the last group, if known.
     fn run(mut self, last_number: Option<u64>) -> Result<Contents> {
+        // Read write groups up to the first invalid one.
         let mut contents = Contents::default();
         let mut number = self.name;
         let (reason, claimed_len) = loop {
@@ -171,6 +172,8 @@ impl<'a> Scan<'a> {
                 ScanResult::Invalid(reason, claimed_len) => break (reason, claimed_len),
             }
         };
+
+        // An invalid group can only be a torn write if it is at the end of the last segment.
         match last_number {
             Some(last) if last + 1 == number => {}
             Some(last) => {
@@ -204,12 +207,14 @@ impl<'a> Scan<'a> {
             let detail = format!("found write group {found}, expected write group {number}");
             return Err(self.file.corruption_error(offset, detail));
         }
-        if self.len < end {
+        if end > self.len {
             return Ok(ScanResult::Invalid(
                 "write group extends past the end of the file",
                 end - offset,
             ));
         }
+
+        // Checksum the body in chunks, because it may be large.
         let mut crc = frame.body_seed();
         let mut digest = Vec::new();
         let digest_start = offset + FRAME_BYTES as u64 + u64::from(frame.blob_len);
@@ -218,6 +223,7 @@ impl<'a> Scan<'a> {
         while at < end {
             let bytes = self.bytes(at, end - at)?;
             crc = crc32c::crc32c_append(crc, bytes);
+
             // Copy the part of the digest that overlaps this chunk.
             let chunk_offset =
                 |file_offset: u64| file_offset.clamp(at, at + bytes.len() as u64) - at;
@@ -225,6 +231,7 @@ impl<'a> Scan<'a> {
             digest.extend_from_slice(&bytes[part]);
             at += bytes.len() as u64;
         }
+
         if crc != frame.body_crc {
             return Ok(ScanResult::Invalid("write group checksum mismatch", end - offset));
         }

@@ -336,6 +336,7 @@ fn for_each_run(locations: impl Iterator<Item = Location>, mut visit: impl FnMut
             }
         }
     }
+
     if let Some(run) = run {
         visit(run);
     }
@@ -374,15 +375,18 @@ mod tests {
         segments.retain_entries(7, [one, one, two, two, two].map(location).into_iter());
         segments.retain_record(7, one, RECORD_COST);
         segments.retain_record(8, one, RECORD_COST);
+
         segments.release_entries(7, [one, one, two].map(location).into_iter());
         assert_eq!(
             segments.get(one).live[&7],
             LiveData { entries: 0, records: 1, bytes: RECORD_COST }
         );
+
         segments.release_record(7, one, RECORD_COST);
         segments.release_record(8, one, RECORD_COST);
         assert!(segments.front().unwrap().1.live.is_empty());
         assert_eq!(segments.capacity(), 200);
+
         assert_eq!(segments.pop_front().unwrap().name, 1);
         assert_eq!(segments.front().map(|(ordinal, _)| ordinal), Some(two));
         assert_eq!(segments.live_bytes(), 2 * location(two).cost());

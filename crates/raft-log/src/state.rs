@@ -67,6 +67,7 @@ impl State {
         self.pending.ticket = ticket;
         let State { index, pending, statistics, .. } = self;
         let group = pending.reserve(size, &mut index.segments);
+
         let mut crcs = batch.crcs.into_iter();
         for operation in batch.operations {
             match operation {
@@ -95,6 +96,7 @@ impl State {
                 }
             }
         }
+
         self.index.cache.trim(&mut self.index.regions, self.durable);
         Ok(ticket)
     }
@@ -109,31 +111,16 @@ impl State {
                 let bounds = self.index.bounds(region);
                 (bounds.base_index, bounds.last_index)
             });
+
             match operation {
                 Operation::Append { entries, .. } => {
-                    let first = entries[0].index;
-                    if first <= *base_index {
-                        return Err(Error::Compacted {
-                            region,
-                            index: first,
-                            base_index: *base_index,
-                        });
-                    }
-                    let mut next_index = first.min(*last_index + 1);
-                    for LogEntry { index, data, .. } in entries {
-                        if *index != next_index {
-                            return Err(Error::Gap { region, index: *index, next_index });
-                        }
-                        next_index += 1;
-                        check_len("entry", data.len(), BATCH_BYTES_MAX)?;
-                    }
-                    *last_index = next_index - 1;
+                    *last_index = check_append(region, entries, *base_index, *last_index)?;
                 }
                 Operation::PutState { state, .. } => {
                     check_len("state", state.len(), STATE_BYTES_MAX as u64)?;
                 }
                 Operation::CompactTo { index, .. } => {
-                    if *last_index < *index {
+                    if *index > *last_index {
                         return Err(Error::Unavailable {
                             region,
                             index: *index,
@@ -142,8 +129,14 @@ impl State {
                     }
                     *base_index = (*base_index).max(*index);
                 }
-                Operation::Reset { index, .. } => (*base_index, *last_index) = (*index, *index),
-                Operation::Remove { .. } => (*base_index, *last_index) = (0, 0),
+                Operation::Reset { index, .. } => {
+                    *base_index = *index;
+                    *last_index = *index;
+                }
+                Operation::Remove { .. } => {
+                    *base_index = 0;
+                    *last_index = 0;
+                }
             }
         }
         Ok(())
@@ -178,6 +171,7 @@ impl State {
         }
         let State { index, pending, statistics, .. } = self;
         let group = pending.reserve(size, &mut index.segments);
+
         if let Some(Base { index: at, term, .. }) = base {
             format::put_base(&mut group.digest, region, at, term);
             index.compact(region, Base { index: at, term, segment: group.segment });
@@ -186,6 +180,8 @@ impl State {
             format::put_state(&mut group.digest, region, &state.value);
             index.put_state(region, RegionState { segment: group.segment, ..state });
         }
+
+        // Copy the entries. The caller updates their locations once the copies are durable.
         let mut relocations = Vec::with_capacity(unchanged.len());
         let mut rest = unchanged.into_iter().peekable();
         while let Some(run) = next_run(&mut rest) {
@@ -195,6 +191,7 @@ impl State {
                 .iter()
                 .map(|entry| EntryDigest { len: entry.location.len, crc: entry.location.crc });
             format::put_entries(&mut group.digest, Origin::Rewritten, region, first, term, sizes);
+
             for Rewrite { index, location, kind, data } in run {
                 statistics.rewritten_bytes += location.cost();
                 let new =
@@ -258,14 +255,21 @@ fn append(
         .zip(crcs)
         .map(|(entry, crc)| EntryDigest { len: entry.data.len() as u32, crc })
         .collect();
+
     // A digest operation holds entries of only one term, so emit one operation per term.
     for run in entries.chunk_by(|a, b| a.term == b.term) {
         let start = (run[0].index - first) as usize;
         let sizes = digests[start..start + run.len()].iter().copied();
-        let out = &mut group.digest;
-        let origin = Origin::New;
-        format::put_entries(out, origin, region, run[0].index, run[0].term, sizes);
+        format::put_entries(
+            &mut group.digest,
+            Origin::New,
+            region,
+            run[0].index,
+            run[0].term,
+            sizes,
+        );
     }
+
     let segment = group.segment;
     let new_entries = entries.into_iter().zip(digests).map(|(entry, EntryDigest { len, crc })| {
         let LogEntry { term, kind, data, .. } = entry;
@@ -285,6 +289,30 @@ fn compact(index: &mut Index, group: &mut WriteGroup, region: u64, to: u64) {
     let term = region_log.location(to).expect("compaction index should have been validated").term;
     format::put_base(&mut group.digest, region, to, term);
     index.compact(region, Base { index: to, term, segment: group.segment });
+}
+
+/// Checks that `entries` can be appended to a log with these bounds. Returns the new last index.
+fn check_append(
+    region: u64,
+    entries: &[LogEntry],
+    base_index: u64,
+    last_index: u64,
+) -> Result<u64> {
+    let first = entries[0].index;
+    if first <= base_index {
+        return Err(Error::Compacted { region, index: first, base_index });
+    }
+
+    // The entries may overwrite the end of the log, but must not leave a gap.
+    let mut next_index = first.min(last_index + 1);
+    for entry in entries {
+        if entry.index != next_index {
+            return Err(Error::Gap { region, index: entry.index, next_index });
+        }
+        next_index += 1;
+        check_len("entry", entry.data.len(), BATCH_BYTES_MAX)?;
+    }
+    Ok(next_index - 1)
 }
 
 fn check_len(what: &'static str, bytes: usize, limit: u64) -> Result<()> {

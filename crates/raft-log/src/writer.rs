@@ -90,9 +90,10 @@ impl RaftLogWriter {
     /// Writes and fsyncs the pending write groups. On failure, the caller must poison the log.
     pub(crate) fn write_pending(&mut self) -> engine::Result<Ticket> {
         let (groups, ticket, oldest) = {
-            let mut state = self.shared.state();
+            let mut state = self.shared.state.lock();
             (state.pending.take(), state.pending.ticket, state.oldest)
         };
+
         let count = groups.len();
         let mut bytes = 0;
         for (written, group) in (1..).zip(groups) {
@@ -103,7 +104,8 @@ impl RaftLogWriter {
             self.write_group(group, oldest)?;
             self.durable_oldest = oldest;
         }
-        let mut state = self.shared.state();
+
+        let mut state = self.shared.state.lock();
         let state = &mut *state;
         state.durable = ticket;
         state.statistics.groups += count as u64;
@@ -117,6 +119,8 @@ impl RaftLogWriter {
             self.rotate_segment(&group)?;
         }
         let open = self.open.as_mut().expect("active segment should be open");
+
+        // Encode the body first, because the frame in front of it contains its checksum.
         let buffer = &mut self.buffer;
         buffer.clear();
         buffer.reserve_exact(group.size().group_bytes() as usize + PAGE_BYTES as usize);
@@ -127,6 +131,7 @@ impl RaftLogWriter {
         }
         buffer.extend_from_slice(&group.digest);
         buffer.resize(format::padded(buffer.len() as u64) as usize, 0);
+
         let frame = Frame {
             kind: FrameKind::Group,
             version: VERSION,
@@ -141,8 +146,9 @@ impl RaftLogWriter {
         let (head, body) = buffer.split_at_mut(FRAME_BYTES);
         head.copy_from_slice(&frame.encode(body));
 
+        // If the group ends past the allocated space, preallocate some more beyond it.
         let end = group.offset + buffer.len() as u32;
-        let must_grow = open.allocated < end;
+        let must_grow = end > open.allocated;
         if must_grow {
             open.allocated = end;
             let grow_by = end.max(GROW_BYTES_MIN).min(self.shared.options.grow_bytes);
@@ -154,10 +160,11 @@ impl RaftLogWriter {
                 written => {
                     written?;
                     open.allocated = allocated;
-                    self.shared.state().statistics.zeroed_bytes += u64::from(allocated - end);
+                    self.shared.state.lock().statistics.zeroed_bytes += u64::from(allocated - end);
                 }
             }
         }
+
         // Fill the last page with zeros. The page is not cached, so the kernel would have to read it
         // from disk before a partial write.
         let page_end = end.next_multiple_of(PAGE_BYTES).min(open.allocated);
@@ -172,7 +179,7 @@ impl RaftLogWriter {
         open.end = end;
         open.last_number = group.number;
         format::put_footer_group(&mut open.footer, group.offset, &group.digest);
-        if BUFFER_RETAINED_BYTES_MAX.max(4 * buffer.len()) < buffer.capacity() {
+        if buffer.capacity() > BUFFER_RETAINED_BYTES_MAX.max(4 * buffer.len()) {
             *buffer = Vec::new();
         }
         Ok(())
@@ -185,26 +192,31 @@ impl RaftLogWriter {
         while self.full.len() > FULL_SEGMENTS_MAX {
             self.seal_oldest_full()?;
         }
+
+        // Reuse a spare file if the segment has the regular size.
         let WriteGroup { segment: ordinal, segment_name: name, capacity, .. } = *group;
         let path = self.shared.dir.join(format::segment_file_name(name));
-        let spare =
-            (capacity == self.shared.options.segment_bytes).then(|| self.spares.take()).flatten();
+        let is_regular = capacity == self.shared.options.segment_bytes;
+        let spare = if is_regular { self.spares.take() } else { None };
         if let Some(spare) = &spare {
             let renamed = self.shared.fs.rename(spare, &path);
             renamed.map_err(|error| io_error("renaming of a raft log spare file", spare, error))?;
         }
         let file = Arc::new(self.shared.open_file(path)?);
         let allocated = if spare.is_some() { capacity } else { 0 };
+
         // Make the new file name durable before writing. If the rename were lost in a crash, this
         // segment's data would be left under the file's old name.
         self.shared.sync_dir()?;
+
         {
-            let mut state = self.shared.state();
+            let mut state = self.shared.state.lock();
             state.index.segments.get_mut(ordinal).file = Some(file.clone());
             state.index.segments.set_file_bytes(ordinal, u64::from(allocated));
             state.statistics.spares_used += u64::from(spare.is_some());
         }
         self.update_spare_statistics();
+
         self.open = Some(OpenSegment {
             ordinal,
             name,
@@ -224,6 +236,7 @@ impl RaftLogWriter {
         let OpenSegment {
             ordinal, name, capacity, file, end, last_number, footer: mut bytes, ..
         } = full;
+
         let frame = Frame {
             kind: FrameKind::Footer,
             version: VERSION,
@@ -237,6 +250,8 @@ impl RaftLogWriter {
         };
         let frame = frame.encode(&bytes);
         bytes.extend_from_slice(&frame);
+
+        // The footer goes at the very end of the segment.
         let written = file.write(&bytes, u64::from(capacity) - bytes.len() as u64);
         self.shared.record_len(ordinal, &file)?;
         match written {

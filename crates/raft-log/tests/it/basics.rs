@@ -142,6 +142,7 @@ fn invalid_batch_is_rejected_atomically() {
     batch.reset(1, 10, 2).append(1, entries(2, 11, &["a", "b"]));
     log.append(batch).unwrap();
     let before = Model::from_log(&log).unwrap();
+
     let expect_rejection = |build: &dyn Fn(&mut LogBatch) -> &mut LogBatch| {
         let mut batch = LogBatch::new();
         batch.put_state(1, Bytes::from_static(b"x")).reset(5, 1, 1);
@@ -154,6 +155,7 @@ fn invalid_batch_is_rejected_atomically() {
         );
         error.to_string()
     };
+
     let gap = "region 1: cannot append entry 14, expected index 13";
     assert_eq!(expect_rejection(&|batch| batch.append(1, entries(2, 14, &["d"]))), gap);
     let mut with_gap = entries(2, 13, &["c"]);
@@ -162,13 +164,16 @@ fn invalid_batch_is_rejected_atomically() {
     assert_eq!(expect_rejection(&|batch| batch.append(1, with_gap.clone())), gap);
     let gap = "region 3: cannot append entry 2, expected index 1";
     assert_eq!(expect_rejection(&|batch| batch.append(3, entries(1, 2, &["d"]))), gap);
+
     let compacted = "region 1: index 10 is compacted (base index is 10)";
     assert_eq!(expect_rejection(&|batch| batch.append(1, entries(2, 10, &["d"]))), compacted);
     let unavailable = "region 1: index 13 is past the last index 12";
     assert_eq!(expect_rejection(&|batch| batch.compact_to(1, 13)), unavailable);
+
     let large = "state of 65537 bytes exceeds the limit of 65536 bytes";
     let state = Bytes::from(vec![0; STATE_BYTES_MAX + 1]);
     assert_eq!(expect_rejection(&|batch| batch.put_state(1, state.clone())), large);
+
     // Validation takes earlier operations in the same batch into account.
     let unavailable = "region 1: index 11 is past the last index 0";
     assert_eq!(expect_rejection(&|batch| batch.remove(1).compact_to(1, 11)), unavailable);
@@ -234,6 +239,7 @@ fn cache_evicts_in_append_order() {
 fn obsolete_segments_are_recycled() {
     let fs = SimFs::new();
     let (log, mut writer) = open(&fs, &small()).unwrap();
+
     for index in 1..=200 {
         let mut batch = LogBatch::new();
         batch.append(1, entries(1, index, &["0123456789012345678901234567890123456789"]));
@@ -242,6 +248,7 @@ fn obsolete_segments_are_recycled() {
         writer.sync().unwrap();
         while writer.maintain(512).unwrap().more {}
     }
+
     let statistics = log.statistics();
     assert!(statistics.segments <= 2, "{statistics:?}");
     assert!(statistics.spares_used > 10, "{statistics:?}");
@@ -267,6 +274,7 @@ fn segment_without_spare_preallocates_ahead_of_writes() {
         batch.append(1, entries(1, index, &[data.as_str()]));
         log.append(batch)
     };
+
     let mut lengths = Vec::new();
     for index in 1.. {
         append(&log, index).unwrap();
@@ -278,11 +286,13 @@ fn segment_without_spare_preallocates_ahead_of_writes() {
             break;
         }
     }
+
     // The file grows by 64 KiB first, and then doubles until the growth step reaches `grow_bytes`.
     assert!((64 << 10..70 << 10).contains(&lengths[0]), "{lengths:?}");
     assert!(lengths.len() <= 8, "{lengths:?}");
     assert!(lengths.windows(2).all(|pair| pair[1] - pair[0] < 270 << 10), "{lengths:?}");
     drop((log, writer));
+
     // After a restart, the log reuses the preallocated space.
     let before = len();
     let (log, mut writer) = open(&fs, &options).unwrap();
@@ -303,6 +313,7 @@ fn lagging_and_idle_regions_are_rewritten() {
     batch.append(1, entries(1, 1, &["a", "b", "c"])).put_state(1, Bytes::from_static(b"one"));
     batch.reset(2, 70, 7).put_state(3, Bytes::from_static(b"three"));
     log.append(batch).unwrap();
+
     for index in 1..=500 {
         let mut batch = LogBatch::new();
         batch.append(9, entries(1, index, &["0123456789012345678901234567890123456789"]));
@@ -311,6 +322,7 @@ fn lagging_and_idle_regions_are_rewritten() {
         writer.sync().unwrap();
         while writer.maintain(512).unwrap().more {}
     }
+
     let before = Model::from_log(&log).unwrap();
     assert_eq!(text(&log, 1, 1, 4, usize::MAX), ["1:a", "2:b", "3:c"]);
     let statistics = log.statistics();
@@ -320,6 +332,7 @@ fn lagging_and_idle_regions_are_rewritten() {
         !first.ends_with("00000000000000000001.log"),
         "first segment should have been freed: {first:?}"
     );
+
     let (log, _writer) = open(&fs, &small()).unwrap();
     assert_eq!(Model::from_log(&log).unwrap(), before);
     assert_eq!(log.bounds(2), Some(Bounds { base_index: 70, base_term: 7, last_index: 70 }));
@@ -337,7 +350,7 @@ fn mostly_live_log_is_not_rewritten() {
         writer.sync().unwrap();
         while writer.maintain(1 << 20).unwrap().more {}
     }
-    assert!(small().purge_bytes < log.statistics().disk_bytes);
+    assert!(log.statistics().disk_bytes > small().purge_bytes);
     assert_eq!(log.statistics().rewritten_bytes, 0);
 
     let mut batch = LogBatch::new();
@@ -358,6 +371,7 @@ fn log_matches_model_on_real_file_system() {
     let mut rng = Rng::new(3);
     let mut model = Model::default();
     let mut spares_used = 0;
+
     for _ in 0..4 {
         let (log, mut writer) = open();
         assert_eq!(Model::from_log(&log).unwrap(), model);

@@ -135,6 +135,7 @@ fn torn_write_group_is_recovered_atomically() {
         seed += 1;
         let rng = &mut Rng::new(seed);
         let mut run = Run::new(SimFs::new());
+
         // Vary the number of earlier appends, so that the torn write hits different kinds of
         // segment. The first segment grows on demand, and later segments are preallocated or
         // recycled.
@@ -144,6 +145,7 @@ fn torn_write_group_is_recovered_atomically() {
             while run.writer.maintain(300).unwrap().more {}
         }
         let before = copy(&run.fs);
+
         // Make the last write group span either about eight sectors or just one.
         let len: fn(&mut Rng) -> usize =
             if rng.chance(0.5) { |rng| rng.range(200..1200) as usize } else { short_len };
@@ -151,8 +153,9 @@ fn torn_write_group_is_recovered_atomically() {
         run.writer.sync().unwrap();
         check_torn_writes(&before, &files(&run.fs), &run.history, rng, &mut counts);
     }
+
     println!("torn writes in {seed} logs: {counts:?}");
-    assert!(target <= counts.states && counts.intact > 0 && counts.truncated > 0);
+    assert!(counts.states >= target && counts.intact > 0 && counts.truncated > 0);
 }
 
 /// Simulates partial writes of the last write group in `after` on top of the disk state `before`,
@@ -168,6 +171,7 @@ fn check_torn_writes(
     let group = groups.last().unwrap().clone();
     let new = &after[path][..group.end];
     let is_new_segment = group.start == 0;
+
     // A segment's file name is made durable before its first write group is written.
     let mut old = before.read(path).unwrap().unwrap_or_default();
     if is_new_segment && let Some(spare) = used_spare(before) {
@@ -182,6 +186,7 @@ fn check_torn_writes(
         let file = fs.open(path).unwrap();
         file.set_len(state.len() as u64).unwrap();
         file.write_all_at(&state, 0).unwrap();
+
         counts.states += 1;
         let (log, _writer) = open(&fs, &tiny()).unwrap();
         let found = Model::from_log(&log).unwrap();
@@ -195,6 +200,7 @@ fn check_torn_writes(
             counts.truncated += 1;
         }
     };
+
     for torn_at in group.clone() {
         let mut state = old.clone();
         state.resize(old.len().max(torn_at), 0);
@@ -206,6 +212,7 @@ fn check_torn_writes(
             check(state);
         }
     }
+
     let sectors: Vec<Range<usize>> = (group.start / 512..group.end.div_ceil(512))
         .map(|sector| (sector * 512).max(group.start)..((sector + 1) * 512).min(group.end))
         .collect();
@@ -248,14 +255,16 @@ fn corruption_is_detected_or_harmless() {
                 while run.writer.maintain(300).unwrap().more {}
             }
         }
+
         run.append(rng, short_len);
         run.writer.sync().unwrap();
         drop((run.log, run.writer));
         check_bit_flips(&copy(&run.fs), &run.history, &mut counts);
     }
+
     println!("bit flips in {seed} logs: {counts:?}");
     let Counts { intact, rejected_by_recovery, rejected_by_read, last_group_lost, .. } = counts;
-    assert!(target <= counts.states);
+    assert!(counts.states >= target);
     // Every kind of outcome must have occurred.
     assert!(intact > 0 && rejected_by_recovery > 0 && rejected_by_read > 0 && last_group_lost > 0);
 }
@@ -299,6 +308,7 @@ fn check_corrupted_state(
         }
         error => panic!("unexpected error after flipping bit {bit} of {}: {error}", path.display()),
     };
+
     let log = match open(corrupted, &tiny()) {
         Ok((log, _writer)) => log,
         Err(error) => {
@@ -308,6 +318,7 @@ fn check_corrupted_state(
             return;
         }
     };
+
     match Model::from_log(&log) {
         Ok(found) if found == *with_last => counts.intact += 1,
         Ok(found) if found == *without_last && in_last_group => counts.last_group_lost += 1,
@@ -358,6 +369,7 @@ impl Script {
         let mut appended = 0;
         let mut durable = 0;
         let Ok((log, mut writer)) = open(fs, &tiny()) else { return (appended, durable) };
+
         for step in &self.steps {
             let result = match step {
                 Step::Append(ops) => {
@@ -386,6 +398,7 @@ fn log_survives_power_loss_at_every_operation() {
         seed += 1;
         let rng = &mut Rng::new(seed);
         let script = Script::random(rng);
+
         for operations in 0.. {
             let fs = SimFs::new();
             fs.cut_power_after(operations);
@@ -400,8 +413,9 @@ fn log_survives_power_loss_at_every_operation() {
         }
         rewritten_bytes += rewritten_by(&script);
     }
+
     println!("power loss in {seed} logs, {rewritten_bytes} bytes rewritten: {counts:?}");
-    assert!(target <= counts.states && rewritten_bytes > 0);
+    assert!(counts.states >= target && rewritten_bytes > 0);
 }
 
 fn rewritten_by(script: &Script) -> u64 {
@@ -438,6 +452,7 @@ fn check_recovery_after_power_loss(
             fs.cut_power_after(u64::MAX);
             recovered = Some(Model::from_log(&log).unwrap());
         }
+
         counts.states += 1;
         let (log, _writer) = open(&fs.crash(rng), &tiny()).unwrap();
         let found = Model::from_log(&log).unwrap();
@@ -450,12 +465,15 @@ fn check_recovery_after_power_loss(
             break;
         }
     }
+
     let mut model = recovered.unwrap();
     if allowed.last() == Some(&model) {
         counts.intact += 1;
     } else {
         counts.truncated += 1;
     }
+
+    // The recovered log must accept new writes, and keep them in another crash.
     let fs = copy(crashed);
     {
         let (log, mut writer) = open(&fs, &tiny()).unwrap();

@@ -88,6 +88,7 @@ fn recovery_after_failed_fsync_makes_recovered_data_durable() {
         let (log, mut writer) = open(&fs, &small()).unwrap();
         append_long(&log, 1).unwrap();
         writer.sync().unwrap();
+
         fs.fail_sync(failing);
         let mut index = 1;
         loop {
@@ -98,6 +99,7 @@ fn recovery_after_failed_fsync_makes_recovered_data_durable() {
             }
         }
         drop((log, writer));
+
         // Restart the process without a reboot. The failed write is visible in the page cache, but
         // a later fsync would not flush it unless recovery writes the data again.
         let (log, mut writer) = open(&fs, &small()).unwrap();
@@ -105,6 +107,7 @@ fn recovery_after_failed_fsync_makes_recovered_data_durable() {
         assert!(last == index || last == index - 1, "unexpected last index {last}");
         append_long(&log, last + 1).unwrap();
         writer.sync().unwrap();
+
         for seed in 0..50 {
             let (log, _writer) = open(&fs.crash(&mut Rng::new(seed)), &small()).unwrap();
             assert_eq!(log.bounds(1).unwrap().last_index, last + 1);
@@ -190,14 +193,17 @@ fn full_disk_skips_footer_without_data_loss() {
         append(&log, index).unwrap();
         writer.sync().unwrap();
     }
+
     let len = |path: &PathBuf| fs.open(path).unwrap().len().unwrap();
     let used: u64 = segments(&fs).iter().map(len).sum();
     fs.set_capacity(Some(used + 10));
     writer.maintain(1000).unwrap();
     fs.set_capacity(None);
+
     index += 1;
     append(&log, index).unwrap();
     writer.sync().unwrap();
+
     let before = Model::from_log(&log).unwrap();
     drop((log, writer));
     let (log, _writer) = open(&fs, &small()).unwrap();
@@ -224,11 +230,13 @@ fn missing_segment_is_detected() {
     let fs = SimFs::new();
     drop(filled(&fs));
     let segments = segments(&fs);
+
     // Even a missing last segment is detected, because the previous segment is sealed.
     for missing in &segments {
         let fs = fs.crash(&mut Rng::new(0));
         fs.remove(missing).unwrap();
         let error = open(&fs, &small()).unwrap_err().to_string();
+
         let position = segments.iter().position(|path| path == missing).unwrap();
         let expected = match position.checked_sub(1) {
             None => format!("/raft is corrupt: raft log write groups 1 to {} are missing", {
@@ -245,6 +253,7 @@ fn missing_segment_is_detected() {
 fn missing_first_segment_is_detected_without_replay_errors() {
     let fs = SimFs::new();
     let (log, mut writer) = open(&fs, &small()).unwrap();
+
     // Region 5 appears only in the first segment, and region 1 is removed in the end. Replaying
     // only the later segments therefore finds no inconsistency.
     let mut batch = LogBatch::new();
@@ -257,6 +266,7 @@ fn missing_first_segment_is_detected_without_replay_errors() {
         writer.sync().unwrap();
     }
     drop((log, writer));
+
     let segments = segments(&fs);
     assert!(segments.len() > 1);
     fs.remove(&segments[0]).unwrap();
@@ -303,11 +313,13 @@ fn newer_format_version_is_rejected() {
 fn corrupt_entry_read_reports_entry_and_poisons_log() {
     let fs = SimFs::new();
     drop(filled(&fs));
+
     let path = segments(&fs)[0].clone();
     let bytes = fs.read(&path).unwrap().unwrap();
     let data = b"0123456789012345678901234567890123456789";
     let at = bytes.windows(data.len()).position(|window| window == data).unwrap();
     fs.flip_bit(&path, at * 8 + 3).unwrap();
+
     let (log, _writer) = open(&fs, &small()).unwrap();
     let message = log.entries(1, 1, 2, 0).unwrap_err().to_string();
     let offset = at - 1;
@@ -339,6 +351,7 @@ fn log_reopens_with_different_segment_size() {
     let (log, writer) = filled(&fs);
     let before = Model::from_log(&log).unwrap();
     drop((log, writer));
+
     for segment_bytes in [1024, 100_000, 2048] {
         let options = Options { segment_bytes, ..small() };
         let (log, mut writer) = open(&fs, &options).unwrap();
@@ -351,6 +364,7 @@ fn log_reopens_with_different_segment_size() {
             while writer.maintain(10_000).unwrap().more {}
         }
     }
+
     let (log, _writer) = open(&fs, &small()).unwrap();
     assert_eq!(Model::from_log(&log).unwrap(), before);
 }

@@ -155,6 +155,7 @@ impl Model {
         let current = self.regions.get(&region).cloned().unwrap_or_default();
         let last = current.last_index();
         let last_term = current.entries.last().map_or(current.base.1, |entry| entry.term);
+
         match rng.range(0..20) {
             0 => Op::Remove { region },
             1 => Op::Reset { region, index: last + rng.range(0..5), term: last_term + 1 },

@@ -78,6 +78,7 @@ fn run(events: &[Event]) {
     let (mut log, mut writer) = open(&fs, &small()).unwrap();
     let mut history = History { durable: Model::default(), appended: Vec::new() };
     let mut durable_count = 0;
+
     for event in events {
         match *event {
             Event::Append { seed } => {
@@ -99,16 +100,19 @@ fn run(events: &[Event]) {
                 (log, writer) = open(&fs, &small()).unwrap();
                 history.check_recovered(&Model::from_log(&log).unwrap());
                 durable_count = 0;
+
                 // Everything that recovery found must survive another crash.
                 let (after, _writer) = open(&fs.crash(&mut Rng::new(1)), &small()).unwrap();
                 assert_eq!(Model::from_log(&after).unwrap(), history.durable);
             }
         }
+
         let durable = log.durable().0;
         history.mark_durable((durable - durable_count) as usize);
         durable_count = durable;
         assert_eq!(Model::from_log(&log).unwrap(), history.current());
     }
+
     // Maintenance must terminate and must not change the log's contents.
     writer.sync().unwrap();
     let mut steps = 0;

@@ -156,6 +156,8 @@ fn rewrite(point: IoPoint, ops: &[Op]) {
     let hooked: Arc<dyn Fs> =
         Arc::new(HookedFs { inner: fs.clone(), hook_slot: hook_slot.clone() });
     let (log, mut writer) = RaftLog::open(hooked, dir(), &small()).unwrap();
+
+    // Region 1 stays in the oldest segment, while region 9 grows the log until a rewrite is due.
     let mut first = LogBatch::new();
     first.append(1, entries(1, 1, &["1", "22", "333", "4444", "55555", "666666"]));
     first.put_state(1, Bytes::from_static(b"first"));
@@ -169,6 +171,7 @@ fn rewrite(point: IoPoint, ops: &[Op]) {
         log.append(batch).unwrap();
         writer.sync().unwrap();
     }
+
     let mut model = Model::from_log(&log).unwrap();
     let injected = Arc::new(AtomicBool::new(false));
     while !injected.load(Ordering::Relaxed) {
@@ -185,11 +188,13 @@ fn rewrite(point: IoPoint, ops: &[Op]) {
         hook_slot.set(point, Box::new(hook));
         assert!(writer.maintain(10_000).unwrap().more);
     }
+
     model.apply(ops);
     assert_eq!(Model::from_log(&log).unwrap(), model, "{point:?}, {ops:?}");
     writer.sync().unwrap();
     while writer.maintain(10_000).unwrap().more {}
     assert_eq!(Model::from_log(&log).unwrap(), model, "{point:?}, {ops:?}");
+
     let (log, _writer) = open(&fs, &small()).unwrap();
     assert_eq!(Model::from_log(&log).unwrap(), model, "{point:?}, {ops:?}");
 }

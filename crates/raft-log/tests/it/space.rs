@@ -104,15 +104,18 @@ fn idle_log_deletes_spares_until_it_is_busy_again() {
     compact(&log);
     maintain(&mut writer);
     assert_eq!(log.statistics().spares, 3);
+
     let files = |writer: &mut RaftLogWriter| {
         maintain(writer);
         fs.list(dir()).unwrap().len()
     };
     log.set_idle(true);
     assert_eq!(files(&mut writer), 1);
+
     log.set_idle(false);
     append(&log, &mut writer, 1, 100);
     assert_eq!(files(&mut writer), 1, "a short burst should not preallocate");
+
     append(&log, &mut writer, 1, 20_000);
     maintain(&mut writer);
     assert_eq!(log.statistics().spares, 1);
@@ -138,6 +141,7 @@ fn disk_bytes_match_the_files() {
         let mut model = Model::default();
         let options = Options { grow_bytes: 256 * (seed % 2) as u32, ..small() };
         let (mut log, mut writer) = open(&fs, &options).unwrap();
+
         for _ in 0..300 {
             match rng.range(0..20) {
                 0 => {

@@ -28,6 +28,7 @@ fn read_at_random(log: &RaftLog, done: &AtomicBool, seed: u64) -> u64 {
         let region = rng.range(1..4);
         let Some(bounds) = log.bounds(region) else { continue };
         let low = rng.range(bounds.base_index..=bounds.last_index) + 1;
+
         match log.entries(region, low, bounds.last_index + 1, 1000) {
             Ok(entries) => {
                 for (index, entry) in (low..).zip(&entries) {
@@ -57,6 +58,7 @@ fn reads_are_correct_while_segments_are_recycled() {
             task::spawn("reader", move || read_at_random(&log, &done, seed)).unwrap()
         })
         .collect();
+
     for index in 1..=2000 {
         let mut batch = LogBatch::new();
         for region in 1..4 {
@@ -72,6 +74,7 @@ fn reads_are_correct_while_segments_are_recycled() {
         writer.sync().unwrap();
         while writer.maintain(500).unwrap().more {}
     }
+
     done.store(true, Ordering::Relaxed);
     let read: u64 = readers.into_iter().map(|reader| reader.join().unwrap()).sum();
     let statistics = log.statistics();
@@ -84,11 +87,10 @@ fn concurrent_appends_during_rewrites_are_preserved() {
     let fs = SimFs::new();
     let options = Options { cache_bytes: 0, ..small() };
     let (log, mut writer) = open(&fs, &options).unwrap();
-    let done = Arc::new(AtomicBool::new(false));
     let writer_iterations = Arc::new(AtomicU64::new(0));
+
     let appender = {
         let log = log.clone();
-        let done = done.clone();
         let writer_iterations = writer_iterations.clone();
         task::spawn("appender", move || {
             let mut rng = Rng::new(1);
@@ -106,21 +108,23 @@ fn concurrent_appends_during_rewrites_are_preserved() {
                 log.append(batch(&ops)).unwrap();
                 model.apply(&ops);
             }
-            done.store(true, Ordering::Relaxed);
             model
         })
         .unwrap()
     };
-    while !done.load(Ordering::Relaxed) {
+
+    while !appender.is_finished() {
         writer.sync().unwrap();
         writer.maintain(1000).unwrap();
         writer_iterations.fetch_add(1, Ordering::Relaxed);
     }
     let model = appender.join().unwrap();
+
     writer.sync().unwrap();
     while writer.maintain(1000).unwrap().more {}
     assert_eq!(Model::from_log(&log).unwrap(), model);
     assert!(log.statistics().rewritten_bytes > 0);
+
     let (log, _writer) = open(&fs, &options).unwrap();
     assert_eq!(Model::from_log(&log).unwrap(), model);
 }
@@ -145,14 +149,17 @@ fn concurrent_appends_get_sequential_tickets_and_persist() {
             .unwrap()
         })
         .collect();
+
     // Sync and run maintenance while the other threads append.
     for _ in 0..100 {
         writer.sync().unwrap();
         writer.maintain(1000).unwrap();
     }
+
     let last = appenders.into_iter().map(|appender| appender.join().unwrap()).max();
     assert_eq!(Some(writer.sync().unwrap()), last.flatten());
     assert_eq!(writer.sync().unwrap().0, 4 * 200);
+
     let before = Model::from_log(&log).unwrap();
     let (log, _writer) = open(&fs.crash(&mut Rng::new(1)), &small()).unwrap();
     assert_eq!(Model::from_log(&log).unwrap(), before);
