@@ -148,6 +148,7 @@ impl Expected {
                 );
             }
         }
+
         if let Role::Store { engine: Some(expected) } = self.role
             && let Owner::Store { engine, .. } = found.owner
             && engine != expected
@@ -157,6 +158,7 @@ impl Expected {
                  \"{engine}\", or choose an empty directory"
             ));
         }
+
         if let Some(expected) = self.cluster_id
             && expected != found.cluster_id
         {
@@ -167,6 +169,7 @@ impl Expected {
                 found.owner, found.cluster_id, found.cluster_id
             ));
         }
+
         if let Some(expected) = self.api_mode
             && expected != found.api_mode
         {
@@ -177,6 +180,7 @@ impl Expected {
                  directory"
             ));
         }
+
         None
     }
 }
@@ -203,6 +207,7 @@ impl LockedDir {
     pub fn lock(fs: Arc<dyn Fs>, path: &Path) -> Result<LockedDir> {
         reject_foreign_dir(&*fs, path)?;
         fs.create_dir_all(path).map_err(|error| io_error("creation", path, error))?;
+
         let lock_path = path.join(LOCK_FILE);
         let acquired = fs.lock(&lock_path).map_err(|error| io_error("lock", &lock_path, error))?;
         let Some(lock) = acquired else {
@@ -211,9 +216,11 @@ impl LockedDir {
                 holder: read_lock_holder(&*fs, &lock_path),
             });
         };
+
         // Restrict the directory's permissions even if it already existed. An operator or an
         // earlier release may have created the directory with more permissive settings.
         fs.make_private(path);
+
         let format_path = path.join(FORMAT_FILE);
         let bytes = fs.read(&format_path).map_err(|error| io_error("read", &format_path, error))?;
         let found = bytes.map(|bytes| decode(&bytes, &format_path)).transpose()?;
@@ -384,6 +391,7 @@ fn decode(bytes: &[u8], path: &Path) -> Result<(u32, Identity)> {
         }
         Err(error) => return Err(corrupt(error.to_string())),
     };
+
     let mut fields = Reader::new(payload);
     let invalid = |error: DecodeError| corrupt(error.to_string());
     let version = fields.u32().map_err(invalid)?;
@@ -396,9 +404,10 @@ fn decode(bytes: &[u8], path: &Path) -> Result<(u32, Identity)> {
     if version < OLDEST_FORMAT {
         return Err(corrupt(format!("invalid format version {version}")));
     }
-    let identity =
-        decode_identity(&mut fields).and_then(|identity| fields.finish().map(|()| identity));
-    Ok((version, identity.map_err(invalid)?))
+
+    let identity = decode_identity(&mut fields).map_err(invalid)?;
+    fields.finish().map_err(invalid)?;
+    Ok((version, identity))
 }
 
 fn decode_identity(fields: &mut Reader<'_>) -> Result<Identity, DecodeError> {
@@ -427,6 +436,7 @@ fn reject_foreign_dir(fs: &dyn Fs, path: &Path) -> Result<()> {
     {
         return Ok(());
     }
+
     let entries = fs.list(path).map_err(read_failed)?;
     let names =
         entries.iter().filter_map(|entry| entry.file_name()).map(|name| name.to_string_lossy());
@@ -456,19 +466,18 @@ fn is_leftover(name: &str) -> bool {
 /// The fsyncs are needed even if this process created no directory entries. An earlier process may
 /// have created an entry and then crashed before making the entry durable.
 fn sync_dirs(fs: &dyn Fs, path: &Path, is_new: bool) -> io::Result<()> {
+    use io::ErrorKind::{InvalidInput, PermissionDenied, Unsupported};
+
     fs.sync_dir(path)?;
-    for ancestor in path.ancestors().skip(1).take_while(|_| is_new) {
+    if !is_new {
+        return Ok(());
+    }
+
+    for ancestor in path.ancestors().skip(1) {
         match fs.sync_dir(ancestor) {
             // Stop at an ancestor that cannot be fsynced, for example for lack of permission.
             // tinykv is assumed not to have created any entry in such a directory.
-            Err(error)
-                if matches!(
-                    error.kind(),
-                    io::ErrorKind::PermissionDenied
-                        | io::ErrorKind::InvalidInput
-                        | io::ErrorKind::Unsupported
-                ) =>
-            {
+            Err(error) if matches!(error.kind(), PermissionDenied | InvalidInput | Unsupported) => {
                 break;
             }
             synced => synced?,
@@ -550,11 +559,13 @@ mod tests {
         ]
         .concat();
         assert_eq!(encode(1, &STORE), store);
+
         let scheduler = encode(1, &SCHEDULER);
         assert_eq!(
             scheduler[17..],
             [0, 0, 0, 1, 2, 0xff, 0, 0, 0, 0, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 1, 0]
         );
+
         for identity in [STORE, SCHEDULER] {
             assert_eq!(decode(&encode(1, &identity), dir()).unwrap(), (1, identity));
         }
@@ -597,6 +608,7 @@ mod tests {
                 "belongs to store 4 of cluster 72623859790382856, not of cluster 5",
             ),
         ];
+
         for (expected, fragment) in cases {
             let rejected = rejected(expected);
             assert!(
@@ -604,6 +616,7 @@ mod tests {
                 "{rejected}"
             );
         }
+
         let (_, fs) = sim();
         drop(create(&fs, SCHEDULER).unwrap());
         assert!(message(open(&fs, &ANY_STORE)).contains("belongs to a scheduler, not to a store"));
@@ -722,6 +735,7 @@ mod tests {
             let (sim, fs) = sim();
             sim.cut_power_after(operations);
             let is_created = create(&fs, STORE).is_ok();
+
             for _ in 0..20 {
                 let fs: Arc<dyn Fs> = Arc::new(sim.crash(&mut rng));
                 let locked = LockedDir::lock(fs, dir()).unwrap();
@@ -737,6 +751,7 @@ mod tests {
                 break;
             }
         }
+
         assert!(unfinished > 20, "too few crashes interrupted the creation");
     }
 
@@ -749,14 +764,16 @@ mod tests {
                 assert!(failing > 2);
                 break;
             }
+
             // Restart without a power failure. The new process sees the failed attempt's writes
             // through the page cache, even though they may not be on disk.
             let locked = LockedDir::lock(Arc::clone(&fs), dir()).unwrap();
             if locked.is_new() {
-                drop(locked.create(STORE).unwrap())
+                locked.create(STORE).unwrap();
             } else {
-                drop(locked.open(&ANY_STORE).unwrap())
+                locked.open(&ANY_STORE).unwrap();
             }
+
             for seed in 0..20 {
                 let fs: Arc<dyn Fs> = Arc::new(sim.crash(&mut Rng::new(seed)));
                 open(&fs, &ANY_STORE).unwrap_or_else(|error| panic!("sync {failing}: {error}"));

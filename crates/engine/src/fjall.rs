@@ -73,12 +73,14 @@ pub(crate) fn migrate(dir: &Path, options: &Options) -> Result<(Manifest, Manife
 /// disk's capacity and free space.
 fn flush_journal(dir: &Path, options: &Options, space: (u64, u64)) -> Result<Manifest> {
     let (database, keyspaces) = open(dir, options).map_err(|error| convert_error(dir, error))?;
+
     let unflushed = database.write_buffer_size();
     let (capacity, available) = space;
     let needed = unflushed + limits::DISK_LAST_RESERVE_BYTES / 2;
     if unflushed > 0 && capacity > 0 && available < needed {
         return Err(Error::NoSpaceToMigrate { path: dir.to_owned(), needed, available });
     }
+
     let mut manifest = Manifest::default();
     for (cf, keyspace) in ColumnFamily::ALL.into_iter().zip(keyspaces) {
         if unflushed > 0 {
@@ -92,6 +94,7 @@ fn flush_journal(dir: &Path, options: &Options, space: (u64, u64)) -> Result<Man
         flushed.map_err(|error| lsm::convert_error("engine migration", dir, error))?;
         manifest.0[cf as usize] = list_tables(&keyspace);
     }
+
     // fjall has fsynced the files in each keyspace directory, but not their parent.
     startup::sync_keyspaces(dir).map_err(|error| Error::io("directory fsync", dir, error))?;
     Ok(manifest)
@@ -106,6 +109,7 @@ fn open(dir: &Path, options: &Options) -> ::fjall::Result<(Database, Vec<Keyspac
         .worker_threads_unchecked(0)
         .journal_compression(CompressionType::None)
         .open()?;
+
     let create = || {
         let strategy = Leveled::default().with_table_target_size(options.sst_bytes);
         KeyspaceCreateOptions::default()
@@ -154,20 +158,24 @@ fn empty_journal(dir: &Path) -> io::Result<()> {
 /// Deletes all of fjall's files in `dir`, except for the SST directories that `manifest` uses.
 pub(crate) fn remove_metadata(dir: &Path, manifest: &Manifest) -> Result<()> {
     let table_dirs = manifest.0.each_ref().map(|cf| dir.join(&cf.table_dir));
-    let remove = || {
+    let remove_all = || -> io::Result<()> {
         let mut paths = vec![dir.join(startup::MARKER), dir.join("lock")];
         paths.extend(journal::journals(dir)?.into_iter().map(|(_, path)| path));
         paths.extend(rollback::paths(dir));
         for keyspace in startup::entries(&dir.join(startup::KEYSPACES))? {
             if table_dirs.iter().any(|table_dir| table_dir.starts_with(&keyspace)) {
-                paths.extend(startup::entries(&keyspace)?)
+                paths.extend(startup::entries(&keyspace)?);
             } else {
-                paths.push(keyspace)
+                paths.push(keyspace);
             }
         }
-        paths.iter().filter(|path| !table_dirs.contains(path)).try_for_each(|path| remove(path))
+
+        for path in paths.iter().filter(|path| !table_dirs.contains(path)) {
+            remove(path)?;
+        }
+        Ok(())
     };
-    remove().map_err(|error| Error::io("removal of fjall's files", dir, error))
+    remove_all().map_err(|error| Error::io("removal of fjall's files", dir, error))
 }
 
 /// Removes a file, symbolic link or directory tree, if it exists.

@@ -94,10 +94,14 @@ impl Core {
     /// Writes a drained batch to SSTs and commits them together with its range deletions.
     fn flush(&self, batch: WriteBatch) -> Result<()> {
         let options = &self.files.options;
-        if options.memtable_bytes / 2 <= (batch.bytes() + batch.len() * CHANGE_OVERHEAD) as u64 {
+        let buffered_bytes = (batch.bytes() + batch.len() * CHANGE_OVERHEAD) as u64;
+        if buffered_bytes >= options.memtable_bytes / 2 {
             self.compactor.set_load(Load::Busy);
         }
         self.wait_for_compactions()?;
+
+        // Write the SSTs. Range deletions get the lower sequence number, so that they do not hide
+        // the batch's point writes.
         let deletion_seqno = self.files.next_number();
         let seqno = self.files.next_number();
         let mut ops = batch.into_ops().into_iter().peekable();
@@ -108,6 +112,7 @@ impl Core {
             while let Some(Op::DeleteRange(_, range)) = ops.next_if(is_range) {
                 deleted.push(range);
             }
+
             let entries =
                 std::iter::from_fn(|| ops.next_if(|op| op.cf() == cf)).map(|op| match op {
                     Op::Put(_, key, value) => Ok(put_entry(key, value, seqno)),
@@ -118,6 +123,8 @@ impl Core {
             changes.push((cf, deleted, slices));
         }
         assert!(ops.next().is_none(), "a batch must be sorted by column family");
+
+        // Publish the changes to all column families in one commit.
         self.commit(|version, conflicts| {
             for (cf, deleted, slices) in changes {
                 let runs = &mut version[cf as usize];
@@ -184,6 +191,7 @@ impl Drop for Lsm {
     fn drop(&mut self) {
         self.core.compactor.close();
         for thread in self.compactors.drain(..) {
+            // The panic hook has already reported any panic.
             drop(thread.join());
         }
         self.core.delete_replaced_files();

@@ -185,8 +185,10 @@ impl MemoryEngine {
         if let Some(kind) = writer.fail_write.take() {
             return Err(self.shared.poison.set(injected_error("write", kind)));
         }
+
         self.shared.batches.fetch_add(1, Ordering::Relaxed);
         self.shared.batch_bytes.fetch_add(batch.bytes() as u64, Ordering::Relaxed);
+
         apply(&mut writer.trees, &batch);
         writer.number += 1;
         for op in batch.ops() {
@@ -198,6 +200,7 @@ impl MemoryEngine {
                 Op::DeleteRange(..) => self.shared.rows.clear(writer.number),
             }
         }
+
         match &mut writer.journal {
             Some(journal) => journal.unsynced.push(batch),
             // Without a journal, a sync has no effect, so there is nothing to wait for.

@@ -96,9 +96,11 @@ mod tests {
             batch.put(ColumnFamily::Default, key, "");
             engine.write(batch).unwrap();
         };
+
         assert_eq!(resolve("m"), None);
         put("b");
         assert_eq!((resolve(""), resolve("b"), resolve("m")), (None, None, None));
+
         put("d");
         put("f");
         let expected = [

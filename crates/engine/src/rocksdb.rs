@@ -195,11 +195,13 @@ impl RocksEngine {
         let failed = |error| core.fail("SST creation", error);
         let mut paths = Vec::new();
         let mut pairs = pairs.peekable();
+
         while pairs.peek().is_some() {
             let number = self.next_staged_number.fetch_add(1, Ordering::Relaxed);
             let path = core.path.join(STAGING_DIR).join(format!("{number}.sst"));
             let mut table = SstFileWriter::create(&core.sst_options);
             table.open(&path).map_err(failed)?;
+
             while table.file_size() < STAGED_SST_BYTES
                 && let Some((key, value)) = pairs.next()
             {
@@ -232,6 +234,7 @@ impl Engine for RocksEngine {
         if batch.is_empty() {
             return Ok(());
         }
+
         let mut out = RocksBatch::default();
         for (index, op) in batch.ops().iter().enumerate() {
             match op {
@@ -246,6 +249,7 @@ impl Engine for RocksEngine {
                 }
             }
         }
+
         core.database.write(&out).map_err(|error| core.fail("WAL write", error))?;
         self.publish();
         self.batches.fetch_add(1, Ordering::Relaxed);
@@ -421,6 +425,7 @@ impl Core {
         let space_limit = SpaceLimit::new(dir);
         let cache =
             Cache::new_lru_cache(usize::try_from(options.cache_bytes).unwrap_or(usize::MAX));
+
         let mut database = database_options(options);
         database.set_sst_file_manager(&space_limit.sst_manager);
         database.add_event_listener(Listener {
@@ -430,6 +435,7 @@ impl Core {
         });
         let cfs = ColumnFamily::ALL
             .map(|cf| ColumnFamilyDescriptor::new(cf.name(), cf_options(options, &cache)));
+
         let staging_dir = dir.join(STAGING_DIR);
         // Empty the staging directory. A crash during a bulk load may have left SSTs there that
         // were never ingested.
@@ -442,6 +448,7 @@ impl Core {
             path: dir.to_owned(),
             source: Arc::new(source),
         })?;
+
         let database = DB::open_cf_descriptors(&database, dir, cfs)
             .map_err(|error| convert_error("engine open", dir, &error))?;
         let mut sst_options = cf_options(options, &cache);
@@ -488,6 +495,7 @@ fn database_options(options: &Options) -> RocksOptions {
     out.set_paranoid_checks(true);
     out.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     out.set_track_and_verify_wals(true);
+
     out.set_max_background_jobs(i32::try_from(options.worker_threads).unwrap_or(i32::MAX).max(2));
     out.set_max_total_wal_size(WAL_BYTES_MAX);
     out.set_max_open_files(OPEN_FILES_MAX);
@@ -499,6 +507,7 @@ fn database_options(options: &Options) -> RocksOptions {
         out.set_ratelimiter(rate, REFILL_MICROS, FAIRNESS);
     }
     out.set_skip_stats_update_on_db_open(true);
+
     // Disable RocksDB's periodic statistics dumps. tinykv does not use them, and they would wake up
     // an idle engine.
     out.set_stats_dump_period_sec(0);
@@ -610,6 +619,7 @@ mod tests {
                 core.database.property_value_cf(core.cf_handle(ColumnFamily::Default), &name);
             found.unwrap().unwrap().parse::<u8>().unwrap()
         };
+
         let engine = open(dir.path());
         engine.core.space_limit.set_reserve(1 << 60);
         for number in 0..8 {
@@ -617,6 +627,7 @@ mod tests {
             assert_eq!(l0_files(&engine), number + 1, "no compaction should have run");
         }
         drop(engine);
+
         // Reopening resets the disk space reserve to its default, so the deferred compaction can
         // run.
         let engine = open(dir.path());

@@ -204,6 +204,8 @@ impl RowCache {
         {
             return Ok(Some(Bytes::copy_from_slice(referenced)));
         }
+
+        // On a miss, attach the value to the row if the row still holds this version.
         let found = find()?;
         if let Some(referenced) = &found
             && let Some((mut set, tag)) = self.set(ColumnFamily::Write, key)
@@ -238,11 +240,13 @@ impl RowCache {
             (ColumnFamily::Write, Some((key, version))) => (key, &version[..]),
             _ => (key, &[][..]),
         };
+
         let Some((mut set, tag)) = self.set(cf, key) else { return };
         set.last_write = number;
         // Only update rows that are already cached, so that a bulk write does not evict rows that
         // are being read.
         let Some(i) = set.find(tag, cf, key) else { return };
+
         let row = &set.rows[i];
         let newest = row.exists.then(|| &row.value()[..version.len()]);
         let updated = |value| Row::new(cf, key, number, value);
@@ -497,6 +501,7 @@ mod tests {
         let put = |version, number, value| {
             cache.write(ColumnFamily::Write, &stored(version), number, Some(value));
         };
+
         put(50, 1, b"not cached");
         assert_eq!(cache.newest(b"k", 1), None);
         cache.fill_newest(b"k", 1, Some(&(50, Bytes::from("a"))));
@@ -504,6 +509,7 @@ mod tests {
         put(60, 3, b"older");
         let newest = Some(Some((40, Bytes::from("b"))));
         assert_eq!((cache.newest(b"k", 1), cache.newest(b"k", 3)), (None, newest.clone()));
+
         cache.write(ColumnFamily::Write, &stored(30), 4, None);
         cache.write(ColumnFamily::Write, &stored(50), 5, None);
         assert_eq!(
@@ -511,11 +517,13 @@ mod tests {
             newest,
             "deleting other versions must not affect the newest"
         );
+
         cache.write(ColumnFamily::Write, &stored(40), 6, None);
         assert_eq!(cache.newest(b"k", 6), None, "deleting the newest version must evict the row");
         cache.fill_newest(b"k", 6, None);
         cache.write(ColumnFamily::Write, &stored(40), 7, None);
         assert_eq!(cache.newest(b"k", 7), Some(None));
+
         put(70, 8, b"c");
         assert_eq!(cache.newest(b"k", 8), Some(Some((70, Bytes::from("c")))));
     }
@@ -566,6 +574,7 @@ mod tests {
                 let versions = history.get(&key)?;
                 versions.iter().rfind(|(since, _)| *since <= number)?.1.clone()
             };
+
             let mut number = 0;
             let mut hits = 0;
             for _ in 0..3000 {
@@ -601,6 +610,7 @@ mod tests {
                     }
                 }
             }
+
             assert!(
                 hits > 100,
                 "seed {seed}: only {hits} cache hits, too few for a meaningful test"

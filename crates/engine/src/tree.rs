@@ -338,28 +338,30 @@ fn locate_offset(parts: impl Iterator<Item = u64>, offset: &mut u64) -> Option<u
 /// right half of `node` if it was split.
 fn insert<V: Value>(node: &mut Arc<Node<V>>, key: &Bytes, value: V) -> (i64, Option<Right<V>>) {
     let node = Arc::make_mut(node);
-    let delta;
-    match node {
+    let delta = match node {
         Node::Leaf(leaf) => match leaf.find(key) {
-            Ok(i) => delta = set(leaf.item_mut(i), value),
+            Ok(i) => set(leaf.item_mut(i), value),
             Err(i) => {
                 let entry = Entry { key: owned(key), value };
-                delta = entry.bytes() as i64;
+                let delta = entry.bytes() as i64;
                 leaf.insert(i, Arc::new(entry));
+                delta
             }
         },
         Node::Inner(inner) => {
             let i = inner.route(key);
             let child = inner.child_mut(i);
-            let right;
-            (delta, right) = insert(&mut child.node, key, value);
+            let (delta, right) = insert(&mut child.node, key, value);
             child.bytes = child.bytes.wrapping_add_signed(delta);
+
+            // If the child was split, add its right half as a new child.
             if let Some(right) = right {
                 child.bytes -= right.child.bytes;
                 inner.insert(i, right);
             }
+            delta
         }
-    }
+    };
     (delta, node.split())
 }
 
@@ -460,6 +462,7 @@ mod tests {
     fn check(node: &Node<Bytes>, low: Option<&Bytes>, high: Option<&Bytes>, is_root: bool) -> u64 {
         assert!(is_root || node.len() > 0, "only the root may be empty");
         assert!(node.len() <= FANOUT);
+
         match node {
             Node::Leaf(leaf) => {
                 let entries = leaf.items();
@@ -502,6 +505,7 @@ mod tests {
             let mut model = BTreeMap::new();
             let mut copies = Vec::new();
             let key_count = [40, 400, 4000][seed as usize % 3];
+
             for step in 0..3000 {
                 let key = Bytes::from(format!("{:05}", rng.range(0..key_count)));
                 if rng.chance(if step < 2000 { 0.7 } else { 0.2 }) {
@@ -517,6 +521,7 @@ mod tests {
                 }
             }
             copies.push((tree, model));
+
             for (tree, model) in &copies {
                 assert_eq!(tree.bytes(), check(&tree.root, None, None, true));
                 assert_eq!(keys(tree), model.keys().cloned().collect::<Vec<_>>());
@@ -539,6 +544,7 @@ mod tests {
                         .sum();
                     assert_eq!(tree.bytes_before(&key), before);
                 }
+
                 assert_eq!(
                     tree.last().map(|p| p.entry().key.clone()),
                     model.keys().next_back().cloned()

@@ -203,6 +203,7 @@ impl WriteBuffer {
         let newest = Layer::on(backing);
         let rows = Arc::new(RowCache::new(row_cache_bytes));
         let view = View { layer: newest.clone(), number: 0, rows: rows.clone() };
+
         let writer = Writer {
             newest,
             draining: None,
@@ -230,6 +231,7 @@ impl WriteBuffer {
             batches: AtomicU64::new(0),
             batch_bytes: AtomicU64::new(0),
         });
+
         let weak = Arc::downgrade(&core.shared);
         core.engine.on_compaction(Box::new(move || {
             if let Some(shared) = weak.upgrade() {
@@ -237,9 +239,11 @@ impl WriteBuffer {
                 shared.condvar.notify_all();
             }
         }));
+
         let drainer = runtime::task::spawn("write-buffer", {
             let core = core.clone();
             move || {
+                // An error poisons the backing engine, which then reports it from every call.
                 drop(core.run_drain_loop());
                 // Wake stalled writers, so that they see the error.
                 drop(core.writer());
@@ -257,11 +261,15 @@ impl Drop for WriteBuffer {
         self.core.writer().is_closed = true;
         self.core.shared.condvar.notify_all();
         if let Some(drainer) = self.drainer.take() {
+            // The panic hook has already reported any panic.
             drop(drainer.join());
         }
-        // Ignore a failure to write the remaining changes. They were never synced, so the caller
-        // cannot rely on them being durable.
-        drop(self.core.drain());
+
+        // The remaining changes were never synced, so the caller cannot rely on them being durable.
+        if let Err(error) = self.core.drain() {
+            let dir = self.core.dir.display();
+            tracing::warn!(%dir, %error, "cannot drain write buffer on close");
+        }
     }
 }
 
@@ -284,6 +292,7 @@ impl Core {
         let clock = RealClock::new();
         // The time of the next check for a flush, and the last batch when the check was scheduled.
         let mut check: Option<(Duration, u64)> = None;
+
         loop {
             let mut writer = self.writer();
             if writer.is_closed {
@@ -305,6 +314,8 @@ impl Core {
                     drop(self.shared.condvar.wait_timeout(writer, due_at - now));
                     continue;
                 }
+
+                // Flush if no batch has arrived during the delay, or if data has been deleted.
                 check = None;
                 let is_due = writer.number == number || writer.has_deletions;
                 if is_due && self.has_space_to_flush(&writer) {
@@ -342,6 +353,8 @@ impl Core {
     fn drain(&self) -> Result<CfTrees<Change>> {
         let mut lock_keys = self.lock_keys();
         self.engine.check_poison()?;
+
+        // Freeze the buffered changes. New writes go to an empty layer on top of them.
         let (layer, number) = {
             let mut writer = self.writer();
             if writer.bytes == 0 {
@@ -355,9 +368,13 @@ impl Core {
             (layer, writer.number)
         };
         self.shared.condvar.notify_all();
+
+        // Write without the writer lock, so that reads and writes can continue.
         let result = self.engine.write(batch_of(&layer)).and_then(|()| self.engine.snapshot());
         *lock_keys = lock_keys.with_changes(&layer.deleted, &layer.changes[LOCK_CF]);
         let progress = self.engine.progress();
+
+        // Replace the frozen layer with a snapshot of the backing engine, which now contains it.
         let mut writer = self.writer();
         let result = result.map(|snapshot| {
             writer.newest.base = BackingSnapshot::new(snapshot, lock_keys.clone());
@@ -371,6 +388,7 @@ impl Core {
         });
         drop(writer);
         self.shared.condvar.notify_all();
+
         result.map(|()| layer.changes.clone())
     }
 
@@ -387,7 +405,8 @@ impl Core {
     /// Flushes all earlier writes to SSTs.
     fn flush(&self) -> Result<()> {
         let mut writer = self.writer();
-        (writer.unflushed, writer.has_deletions) = (0, false);
+        writer.unflushed = 0;
+        writer.has_deletions = false;
         drop(writer);
         self.refresh_backing()?;
         self.persist(|engine| engine.flush())
@@ -399,7 +418,7 @@ impl Core {
     fn has_space_to_flush(&self, writer: &Writer) -> bool {
         let (capacity, available) = disk_space(&self.dir);
         let needed = 2 * writer.buffered_bytes() + self.engine.statistics().memory_bytes;
-        capacity == 0 || needed + limits::DISK_LAST_RESERVE_BYTES / 2 <= available
+        capacity == 0 || available >= needed + limits::DISK_LAST_RESERVE_BYTES / 2
     }
 
     /// Returns true if the write buffer is full, so that writes must stall. The buffer normally
@@ -417,6 +436,7 @@ impl Core {
         if !self.is_full(&writer) {
             return Ok(writer);
         }
+
         let clock = RealClock::new();
         let started_at = clock.monotonic();
         writer.stalls.count += 1;
@@ -424,6 +444,7 @@ impl Core {
             self.engine.check_poison()?;
             writer = self.shared.condvar.wait(writer).expect("writer lock poisoned");
         }
+
         let waited = clock.monotonic().saturating_sub(started_at);
         writer.stalls.total += waited;
         writer.stalls.longest = waited.max(writer.stalls.longest);
@@ -436,6 +457,7 @@ impl Core {
         if batch.is_empty() {
             return Ok(());
         }
+
         let count = batch.len();
         let bytes = batch.bytes();
         let (generation, mut in_base_flags) = self.find_locks_in_base(&batch)?;
@@ -443,25 +465,54 @@ impl Core {
         if count > LARGE_BATCH_OPS || matches!(batch.ops(), [Op::DeleteRange(..)]) {
             self.publish(&writer);
         }
+
         writer.number += 1;
         let charged = bytes + count * CHANGE_OVERHEAD;
         writer.bytes += charged;
         let wanted_flush = writer.wants_flush();
         writer.unflushed += charged;
-        let number = writer.number;
+
         if writer.generation != generation {
             in_base_flags.clear(); // stale: a drain or bulk load ran after the lookups
         }
+        self.buffer_batch(&mut writer, batch, in_base_flags);
+
+        self.last_written.store(writer.number, Ordering::Release);
+        let eager_publishes = self.eager_publishes.load(Ordering::Relaxed);
+        if eager_publishes > 0 {
+            self.eager_publishes.store(eager_publishes - 1, Ordering::Relaxed);
+            self.publish(&writer);
+        }
+
+        let needs_drainer = writer.bytes >= self.limit || (!wanted_flush && writer.wants_flush());
+        drop(writer);
+        if needs_drainer {
+            self.shared.condvar.notify_all();
+        }
+
+        self.batches.fetch_add(1, Ordering::Relaxed);
+        self.batch_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        if charged > WRITE_THROUGH_BYTES.max(2 * self.limit) {
+            self.drain()?;
+        }
+        Ok(())
+    }
+
+    /// Applies `batch` to the newest layer and the row cache. `in_base_flags` comes from
+    /// [`Core::find_locks_in_base`]. A lock without a flag is assumed to exist in the base.
+    fn buffer_batch(&self, writer: &mut Writer, batch: WriteBatch, in_base_flags: Vec<bool>) {
+        let number = writer.number;
         let mut in_base_flags = in_base_flags.into_iter();
         for op in batch.into_ops() {
             let (cf, key, value) = match op {
                 Op::Put(cf, key, value) => (cf, key, Some(value)),
                 Op::Delete(cf, key) => (cf, key, None),
                 Op::DeleteRange(cf, range) => {
-                    self.buffer_range_deletion(&mut writer, cf, range);
+                    self.buffer_range_deletion(writer, cf, range);
                     continue;
                 }
             };
+
             writer.has_deletions |= value.is_none() && holds_values(cf);
             let value = value.as_ref().map(owned);
             let changes = &mut writer.newest.changes[cf];
@@ -473,23 +524,6 @@ impl Core {
                 changes.insert(&key, value.map_or(Change::Removed, Change::Put));
             }
         }
-        self.last_written.store(number, Ordering::Release);
-        let eager_publishes = self.eager_publishes.load(Ordering::Relaxed);
-        if eager_publishes > 0 {
-            self.eager_publishes.store(eager_publishes - 1, Ordering::Relaxed);
-            self.publish(&writer);
-        }
-        let needs_drainer = writer.bytes >= self.limit || (!wanted_flush && writer.wants_flush());
-        drop(writer);
-        if needs_drainer {
-            self.shared.condvar.notify_all();
-        }
-        self.batches.fetch_add(1, Ordering::Relaxed);
-        self.batch_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
-        if WRITE_THROUGH_BYTES.max(2 * self.limit) < charged {
-            self.drain()?;
-        }
-        Ok(())
     }
 
     fn buffer_range_deletion(&self, writer: &mut Writer, cf: ColumnFamily, range: KeyRange) {

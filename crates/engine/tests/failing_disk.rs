@@ -147,7 +147,8 @@ fn check_and_remove_bulk_keys(engine: &dyn Engine) {
     let mut is_valid = iter.seek_to_first().unwrap();
     while is_valid {
         assert!(iter.key() == bulk_key(count) && iter.value() == bulk_value(count));
-        (count, is_valid) = (count + 1, iter.next().unwrap());
+        count += 1;
+        is_valid = iter.next().unwrap();
     }
     engine.delete_range(ColumnFamily::Default, &range).unwrap();
     let batches = count_numbered(engine).unwrap();

@@ -39,6 +39,7 @@ pub fn last_write_to_key_wins(subject: &dyn Subject) {
     batch.delete(ColumnFamily::Default, "back");
     batch.put(ColumnFamily::Default, "back", "1");
     engine.write(batch).unwrap();
+
     let check = |engine: &dyn Engine| {
         assert_eq!(get(engine, ColumnFamily::Default, b"twice").unwrap(), "2");
         assert_eq!(get(engine, ColumnFamily::Default, b"gone"), None);
@@ -47,6 +48,7 @@ pub fn last_write_to_key_wins(subject: &dyn Subject) {
         assert_eq!(keys(&*snapshot, ColumnFamily::Default, &KeyRange::all()), ["back", "twice"]);
     };
     check(&*engine);
+
     drop(engine);
     let engine = subject.open();
     check(&*engine);
@@ -121,9 +123,11 @@ pub fn keys_can_hold_arbitrary_bytes(subject: &dyn Subject) {
     all.push(vec![0xff; KEY_BYTES_MAX]);
     all.push([vec![b'm'; KEY_BYTES_MAX - 1], vec![0]].concat());
     all.extend((0..=255).map(|byte| vec![b'x', byte]));
+
     for key in &all {
         put(&*engine, ColumnFamily::Write, key, &key[..key.len().min(3)]);
     }
+
     all.sort();
     for _ in 0..2 {
         for key in &all {
@@ -161,6 +165,7 @@ pub fn snapshots_are_immutable(subject: &dyn Subject) {
     for i in 0..50_u8 {
         put(&*engine, ColumnFamily::Default, &[i], b"old");
     }
+
     let snapshot = engine.snapshot().unwrap();
     let old = pairs(&*snapshot, ColumnFamily::Default);
     let check = || {
@@ -169,6 +174,7 @@ pub fn snapshots_are_immutable(subject: &dyn Subject) {
             assert_eq!(snapshot.get(ColumnFamily::Default, &[i]).unwrap().is_some(), i < 50);
         }
     };
+
     for i in 0..60_u8 {
         put(&*engine, ColumnFamily::Default, &[i], b"new");
         assert_eq!(get(&*engine, ColumnFamily::Default, &[i]).unwrap(), "new");
@@ -176,17 +182,20 @@ pub fn snapshots_are_immutable(subject: &dyn Subject) {
     check();
     engine.flush().unwrap();
     check();
+
     let mut batch = WriteBatch::new();
     for i in 0..20_u8 {
         batch.delete(ColumnFamily::Default, vec![i]);
     }
     engine.write(batch).unwrap();
     check();
+
     let between = engine.snapshot().unwrap();
     engine.delete_range(ColumnFamily::Default, &KeyRange::all()).unwrap();
     check();
     engine.compact().unwrap();
     check();
+
     assert_eq!(pairs(&*between, ColumnFamily::Default).len(), 40);
     assert!(pairs(&*engine.snapshot().unwrap(), ColumnFamily::Default).is_empty());
 }
@@ -198,6 +207,7 @@ pub fn iterators_ignore_later_writes(subject: &dyn Subject) {
     for i in 0..100_u8 {
         put(&*engine, ColumnFamily::Default, &[i], &[i]);
     }
+
     let mut iter =
         engine.snapshot().unwrap().iter(ColumnFamily::Default, &KeyRange::all()).unwrap();
     assert!(iter.seek(&[10]).unwrap());
@@ -218,6 +228,7 @@ pub fn iterators_ignore_later_writes(subject: &dyn Subject) {
         }
         assert_eq!(iter.next().unwrap(), i < 99);
     }
+
     assert!(iter.seek_for_prev(&[25]).unwrap());
     assert_eq!(iter.value(), [25]);
 }
@@ -241,6 +252,7 @@ pub fn snapshots_outlive_engine_handle(subject: &dyn Subject) {
 pub fn concurrent_readers_see_atomic_batches(subject: &dyn Subject) {
     const BATCHES: u64 = 150;
     const KEYS: u64 = 150;
+
     let engine = subject.open();
     let stop = Arc::new(AtomicBool::new(false));
     let write = |engine: &dyn Engine, number: u64| {
@@ -253,6 +265,7 @@ pub fn concurrent_readers_see_atomic_batches(subject: &dyn Subject) {
         engine.write(batch).unwrap();
     };
     write(&*engine, 0);
+
     let flusher = runtime::task::spawn("flusher", {
         let engine = engine.clone();
         let stop = stop.clone();
@@ -263,6 +276,7 @@ pub fn concurrent_readers_see_atomic_batches(subject: &dyn Subject) {
             }
         }
     });
+
     let reader = runtime::task::spawn("reader", {
         let engine = engine.clone();
         let stop = stop.clone();
@@ -276,6 +290,7 @@ pub fn concurrent_readers_see_atomic_batches(subject: &dyn Subject) {
                         .unwrap();
                 assert!(last <= first, "snapshot regressed from {last:?} to {first:?}");
                 last = first;
+
                 for _ in 0..2 {
                     for cf in ColumnFamily::ALL {
                         let all = pairs(&*snapshot, cf);
@@ -289,6 +304,7 @@ pub fn concurrent_readers_see_atomic_batches(subject: &dyn Subject) {
             }
         }
     });
+
     for number in 1..=BATCHES {
         write(&*engine, number);
     }
@@ -304,6 +320,7 @@ pub fn compaction_removes_overwritten_values(subject: &dyn Subject) {
     const ROUNDS: usize = 3;
     const KEYS: u8 = 100;
     const VALUE_BYTES: usize = 4096;
+
     let engine = subject.open();
     let mut rng = Rng::new(1);
     let mut value = vec![0; VALUE_BYTES];
@@ -314,6 +331,7 @@ pub fn compaction_removes_overwritten_values(subject: &dyn Subject) {
         }
         engine.flush().unwrap();
     }
+
     engine.compact().unwrap();
     let statistics = engine.statistics();
     let sst_bytes = statistics.disk_bytes - statistics.wal_bytes;
@@ -335,6 +353,7 @@ pub fn clean_restart_keeps_all_writes(subject: &dyn Subject) {
                 );
             }
         }
+
         for i in 0..100_u8 {
             put(&*engine, ColumnFamily::ALL[i as usize % 4], &[round, i], &[round; 7]);
         }

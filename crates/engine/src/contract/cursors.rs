@@ -97,6 +97,7 @@ pub fn iterator_respects_range_bounds(subject: &dyn Subject) {
             more = iter.next().unwrap();
         }
         assert_eq!(out, expected, "{start}..{end}");
+
         let mut more = iter.seek_to_last().unwrap();
         while more {
             assert_eq!(
@@ -164,12 +165,14 @@ pub fn oversized_seek_keys_are_ordered_correctly(subject: &dyn Subject) {
     let mut longest = long('b').into_bytes();
     longest.truncate(KEY_BYTES_MAX);
     put(&*engine, CF, &longest, b"");
+
     let snapshot = engine.snapshot().unwrap();
     let mut iter = snapshot.iter(CF, &KeyRange::all()).unwrap();
     assert_eq!(go!(iter.seek(long('b'))), "c");
     assert_eq!(go!(iter.seek(long('a'))), "b");
     assert!(iter.seek_for_prev(long('b').as_bytes()).unwrap());
     assert_eq!(iter.key(), longest);
+
     let mut iter = snapshot.iter(CF, &KeyRange::new(long('a'), long('b'))).unwrap();
     assert_eq!(go!(iter.seek_to_first()), "b");
     assert!(iter.next().unwrap());
@@ -189,6 +192,7 @@ pub fn random_iterator_moves_match_model(subject: &dyn Subject) {
     let random_key = |rng: &mut Rng| -> Vec<u8> {
         (0..rng.range(1..4)).map(|_| b"\x00\x01az\xff"[rng.range(0..5) as usize]).collect()
     };
+
     for round in 0..400_u32 {
         let key = random_key(&mut rng);
         if rng.chance(0.7) {
@@ -204,6 +208,7 @@ pub fn random_iterator_moves_match_model(subject: &dyn Subject) {
             engine.flush().unwrap();
         }
     }
+
     let snapshot = engine.snapshot().unwrap();
     for seed in 0..150 {
         let mut rng = Rng::new(seed);
@@ -217,6 +222,7 @@ pub fn random_iterator_moves_match_model(subject: &dyn Subject) {
         let inside: Vec<_> = model.iter().filter(|(key, _)| range.contains(key)).collect();
         let mut iter = snapshot.iter(CF, &range).unwrap();
         let mut position: Option<usize> = None;
+
         for step in 0..60 {
             let key = random_key(&mut rng);
             let (verb, expected, moved) = match (rng.range(0..10), position) {
@@ -238,6 +244,7 @@ pub fn random_iterator_moves_match_model(subject: &dyn Subject) {
                 (_, Some(i)) => ("prev", i.checked_sub(1), iter.prev().unwrap()),
                 (_, None) => unreachable!("the first arm handles an invalid iterator"),
             };
+
             assert_eq!(moved, iter.valid());
             let found = moved.then(|| pair(&*iter));
             let expected_pair = expected.map(|i| (inside[i].0.clone(), inside[i].1.clone()));
@@ -263,6 +270,7 @@ pub fn bounded_iterator_skips_tombstones_or_fails(subject: &dyn Subject) {
             }
             engine.write(batch).unwrap();
         }
+
         for first in (0..removed).step_by(1000) {
             let mut batch = WriteBatch::new();
             for n in (first..removed).take(1000) {
@@ -270,6 +278,7 @@ pub fn bounded_iterator_skips_tombstones_or_fails(subject: &dyn Subject) {
             }
             engine.write(batch).unwrap();
         }
+
         for _ in 0..2 {
             let mut iter = engine.snapshot().unwrap().iter_bounded(CF, &KeyRange::all()).unwrap();
             for from in [0, removed] {

@@ -70,6 +70,7 @@ pub fn process_kill_loses_no_writes(dir: &Path, open: &Open) {
             200 => engine.sync().unwrap(),
             _ => {}
         }
+
         if number % 97 == 0 || number == 299 {
             let copy = dir.join(format!("copy-{number}"));
             copy_dir(&live, &copy).unwrap();

@@ -32,6 +32,7 @@ pub fn loaded_pairs_are_visible_and_persistent(subject: &dyn Subject) {
         engine.load(ColumnFamily::Default, &mut (0..count).map(pair)).unwrap();
         assert_eq!(pairs(&*before, ColumnFamily::Default), neighbours);
         drop(before);
+
         let check = |engine: &dyn Engine, removed: Option<u32>| {
             let remaining = (0..count).filter(|number| Some(*number) != removed).map(pair);
             let mut expected: Vec<_> =
@@ -49,10 +50,12 @@ pub fn loaded_pairs_are_visible_and_persistent(subject: &dyn Subject) {
             assert_eq!(get(engine, ColumnFamily::Default, &key), exists.then_some(value));
         };
         check(&*engine, None);
+
         let removed = count / 2;
         let range = KeyRange::new(pair(removed).0, pair(removed + 1).0);
         engine.delete_range(ColumnFamily::Default, &range).unwrap();
         check(&*engine, Some(removed));
+
         engine.sync().unwrap();
         drop(engine);
         let engine = subject.open();

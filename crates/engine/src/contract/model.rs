@@ -22,6 +22,7 @@ pub fn random_operations_match_model(subject: &dyn Subject) {
         for cf in ColumnFamily::ALL {
             engine.delete_range(cf, &KeyRange::all()).unwrap();
         }
+
         let mut snapshots: Vec<(Arc<dyn Snapshot>, Model)> = Vec::new();
         for step in 0..600 {
             match rng.range(0..100) {
@@ -48,6 +49,7 @@ pub fn random_operations_match_model(subject: &dyn Subject) {
                     &format!("seed {seed}, step {step}"),
                 ),
             }
+
             if snapshots.len() == 8 {
                 for (snapshot, model) in snapshots.drain(..) {
                     compare(
@@ -59,6 +61,7 @@ pub fn random_operations_match_model(subject: &dyn Subject) {
                 }
             }
         }
+
         compare(
             &*engine.snapshot().unwrap(),
             &model,
@@ -76,6 +79,7 @@ pub(crate) fn write_random_batch(engine: &dyn Engine, model: &mut Model, rng: &m
         if cf == ColumnFamily::Write && rng.chance(0.7) {
             key.extend_from_slice(&rng.range(0..4).to_be_bytes());
         }
+
         if rng.chance(0.75) {
             let mut value =
                 vec![0; if rng.chance(0.05) { 10_000 } else { rng.range(0..40) as usize }];
@@ -95,6 +99,7 @@ pub(crate) fn compare(snapshot: &dyn Snapshot, model: &Model, rng: &mut Rng, con
         let expected = &model[cf as usize];
         let found = pairs(snapshot, cf);
         assert!(found.iter().map(|(k, v)| (k, v)).eq(expected), "{context}: {cf:?} forward");
+
         let mut iter = snapshot.iter(cf, &KeyRange::all()).unwrap();
         let mut more = iter.seek_to_last().unwrap();
         for (key, value) in expected.iter().rev() {
@@ -105,6 +110,7 @@ pub(crate) fn compare(snapshot: &dyn Snapshot, model: &Model, rng: &mut Rng, con
             more = iter.prev().unwrap();
         }
         assert!(!more, "{context}: {cf:?} backward");
+
         for _ in 0..20 {
             let key = random_key(rng);
             // Read twice, because the first read may fill a cache that serves the second read.
@@ -118,6 +124,7 @@ pub(crate) fn compare(snapshot: &dyn Snapshot, model: &Model, rng: &mut Rng, con
             }
         }
     }
+
     let versions = &model[ColumnFamily::Write as usize];
     for _ in 0..50 {
         let key = random_key(rng);

@@ -20,6 +20,7 @@ pub fn delete_range_keeps_other_keys(subject: &dyn Subject) {
         if flushed {
             engine.flush().unwrap();
         }
+
         let remaining_keys = |cf| keys(&*engine.snapshot().unwrap(), cf, &KeyRange::all());
         let range = KeyRange::new("b", "d");
         for _ in 0..2 {
@@ -28,12 +29,14 @@ pub fn delete_range_keeps_other_keys(subject: &dyn Subject) {
         }
         assert_eq!(remaining_keys(ColumnFamily::Lock), ["a", "b", "c", "d", "e"]);
         assert_eq!(get(&*engine, ColumnFamily::Default, b"b"), None);
+
         for empty_range in
             [KeyRange::new("d", "b"), KeyRange::new("d", "d"), KeyRange::new("x", "")]
         {
             engine.delete_range(ColumnFamily::Default, &empty_range).unwrap();
         }
         assert_eq!(remaining_keys(ColumnFamily::Default), ["a", "d", "e"]);
+
         put(&*engine, ColumnFamily::Default, b"c", b"2");
         assert_eq!(remaining_keys(ColumnFamily::Default), ["a", "c", "d", "e"]);
         engine.delete_range(ColumnFamily::Default, &KeyRange::new("", "c")).unwrap();
@@ -42,6 +45,7 @@ pub fn delete_range_keeps_other_keys(subject: &dyn Subject) {
         assert_eq!(remaining_keys(ColumnFamily::Default), ["c"]);
         engine.delete_range(ColumnFamily::Default, &KeyRange::all()).unwrap();
         assert!(remaining_keys(ColumnFamily::Default).is_empty());
+
         let after =
             || keys(&*subject.open().snapshot().unwrap(), ColumnFamily::Lock, &KeyRange::all());
         drop(engine);
@@ -65,6 +69,7 @@ pub fn delete_range_handles_large_ranges(subject: &dyn Subject) {
             engine.flush().unwrap();
         }
     }
+
     let before = engine.snapshot().unwrap();
     engine.delete_range(ColumnFamily::Default, &KeyRange::new(long.clone(), "")).unwrap();
     engine.delete_range(ColumnFamily::Write, &KeyRange::new("001000", "005000")).unwrap();
@@ -73,12 +78,14 @@ pub fn delete_range_handles_large_ranges(subject: &dyn Subject) {
         assert_eq!(keys(&*snapshot, ColumnFamily::Default, &KeyRange::all()).len(), 0);
         assert_eq!(keys(&*snapshot, ColumnFamily::Write, &KeyRange::all()).len(), 2000);
     };
+
     check(&*engine);
     engine.compact().unwrap();
     check(&*engine);
     for cf in [ColumnFamily::Default, ColumnFamily::Write] {
         assert_eq!(keys(&*before, cf, &KeyRange::all()).len(), 6000);
     }
+
     drop((engine, before));
     let engine = subject.open();
     check(&*engine);
@@ -123,6 +130,7 @@ pub fn approximate_size_is_within_tolerance(subject: &dyn Subject) {
             )
             .unwrap() as f64
     };
+
     let check = |unflushed_fraction: f64| {
         for (start, end, pairs) in
             [("", "", 6000.0), ("key-001500", "key-004500", 3000.0), ("key-003000", "", 3000.0)]
@@ -139,9 +147,11 @@ pub fn approximate_size_is_within_tolerance(subject: &dyn Subject) {
         }
         assert!(size("key-001500", "key-004500") < size("", "") + 1.0);
     };
+
     check(0.25);
     engine.flush().unwrap();
     check(0.0);
+
     for empty_range in [("x", ""), ("key-003000", "key-001500"), ("", "a")] {
         assert!(size(empty_range.0, empty_range.1) < 1000.0, "{empty_range:?}");
     }
@@ -160,11 +170,13 @@ pub fn middle_key_is_strictly_inside_range(subject: &dyn Subject) {
             }
             engine.middle_key(ColumnFamily::Lock, range).unwrap()
         };
+
         assert_eq!(middle(&KeyRange::all()), None);
         put(&*engine, ColumnFamily::Lock, b"a", &[b'x'; 1000]);
         assert_eq!(middle(&KeyRange::all()), None);
         put(&*engine, ColumnFamily::Lock, b"b", b"");
         assert_eq!(middle(&KeyRange::all()).unwrap(), "b");
+
         put(&*engine, ColumnFamily::Lock, b"c", b"");
         let found = middle(&KeyRange::all()).unwrap();
         assert!(found == "b" || found == "c", "{found:?}");
@@ -172,6 +184,7 @@ pub fn middle_key_is_strictly_inside_range(subject: &dyn Subject) {
         assert_eq!(middle(&KeyRange::new("", "b")), None);
         assert_eq!(middle(&KeyRange::new("c", "")), None);
         assert_eq!(middle(&KeyRange::new("c", "a")), None);
+
         put(&*engine, ColumnFamily::Lock, b"d", &[b'x'; 1000]);
         put(&*engine, ColumnFamily::Lock, b"e", &[b'x'; 1000]);
         let found = middle(&KeyRange::all()).unwrap();
@@ -184,6 +197,7 @@ pub fn middle_key_is_strictly_inside_range(subject: &dyn Subject) {
 pub fn middle_key_splits_range_evenly(subject: &dyn Subject) {
     let engine = open_filled(subject);
     let number = |key: &[u8]| std::str::from_utf8(&key[4..]).unwrap().parse::<f64>().unwrap();
+
     for _ in 0..2 {
         for (start, end, low, high) in [
             ("", "", 0.0, 6000.0),
@@ -203,6 +217,7 @@ pub fn middle_key_splits_range_evenly(subject: &dyn Subject) {
         }
         engine.flush().unwrap();
     }
+
     // Deleted data may skew the estimate, but the middle key must still be one of the live keys.
     engine.delete_range(ColumnFamily::Default, &KeyRange::new("key-000100", "")).unwrap();
     let middle = engine.middle_key(ColumnFamily::Default, &KeyRange::all()).unwrap().unwrap();

@@ -19,6 +19,7 @@ pub fn newest_version_resolves_to_its_value(subject: &dyn Subject) {
     let engine = subject.open();
     let mut model = Model::new();
     let mut snapshots = vec![(engine.snapshot().unwrap(), model.clone())];
+
     for time in 1..1500_u64 {
         let key = rng.range(0..8) as u8;
         match rng.range(0..10) {

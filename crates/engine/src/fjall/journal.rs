@@ -40,6 +40,12 @@ use xxhash_rust::xxh3::Xxh3;
 
 use crate::{Error, Result};
 
+// The first byte of each part of a batch.
+const HEADER_TAG: u8 = 1;
+const WRITE_TAG: u8 = 2;
+const TRAILER_TAG: u8 = 3;
+const CLEAR_TAG: u8 = 4;
+
 const END_MAGIC: [u8; 4] = *b"FJL\x03";
 
 /// The number of newest journals (WAL files) that startup rewrites, in case a failed fsync left
@@ -85,10 +91,12 @@ pub(super) fn make_durable(dir: &Path) -> Result<()> {
             let contents = read(path)?;
             let file = OpenOptions::new().read(true).write(true).open(path)?;
             rewrite(&file, contents.end)?;
+
             // Only the newest journal (`age == 0`) can end with a torn write. A bad batch in an
             // older journal is real corruption, so leave it for fjall to report.
             let len =
                 if age == 0 && contents.is_torn { contents.end } else { file.metadata()?.len() };
+
             // After a failed fsync, the file length may not be durable either. Change the length
             // and restore it. This marks the inode dirty, so the fsync below writes the length to
             // disk.
@@ -155,18 +163,10 @@ fn read(journal: &Path) -> io::Result<Contents> {
             BatchState::Valid => {}
             BatchState::End => return Ok(Contents { end, is_torn: false }),
             BatchState::Corrupt => {
-                let is_torn = has_hole(&file, end, reader.stream_position()?)? || {
-                    // The corrupt batch has no unwritten sector, so treat it as a torn write only
-                    // if no valid batch follows. Skip any further corrupt batches, because they may
-                    // be torn too.
-                    loop {
-                        match next_batch(&mut reader)? {
-                            BatchState::Valid => break false,
-                            BatchState::Corrupt => {}
-                            BatchState::End => break true,
-                        }
-                    }
-                };
+                // A corrupt batch without an unwritten sector is only treated as a torn write if no
+                // valid batch follows.
+                let is_torn = has_hole(&file, end, reader.stream_position()?)?
+                    || !has_valid_batch(&mut reader)?;
                 return Ok(Contents { end, is_torn });
             }
         }
@@ -188,6 +188,18 @@ fn has_hole(file: &File, start: u64, end: u64) -> io::Result<bool> {
     Ok(false)
 }
 
+/// Returns whether the rest of the journal has a valid batch. Skips corrupt batches, because they
+/// may be torn too.
+fn has_valid_batch(reader: &mut BufReader<File>) -> io::Result<bool> {
+    loop {
+        match next_batch(reader)? {
+            BatchState::Valid => return Ok(true),
+            BatchState::Corrupt => {}
+            BatchState::End => return Ok(false),
+        }
+    }
+}
+
 fn next_batch(reader: &mut BufReader<File>) -> io::Result<BatchState> {
     match read_batch(reader) {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(BatchState::End),
@@ -197,30 +209,32 @@ fn next_batch(reader: &mut BufReader<File>) -> io::Result<BatchState> {
 
 fn read_batch(reader: &mut BufReader<File>) -> io::Result<BatchState> {
     let start: [u8; 13] = array(reader)?;
-    if start[0] != 1 {
+    if start[0] != HEADER_TAG {
         reader.seek_relative(-13)?;
         return Ok(BatchState::End);
     }
+
     let expected_items = u32::from_le_bytes([start[1], start[2], start[3], start[4]]);
     let mut items = 0;
     let mut hash = Xxh3::new();
     loop {
         match array(reader)? {
-            [2] => {
+            [WRITE_TAG] => {
                 let header: [u8; 20] = array(reader)?;
-                let key = u16::from_le_bytes([header[10], header[11]]);
-                let value = u32::from_le_bytes([header[16], header[17], header[18], header[19]]);
-                hash.update(&[2]);
+                let key_len = u16::from_le_bytes([header[10], header[11]]);
+                let value_len =
+                    u32::from_le_bytes([header[16], header[17], header[18], header[19]]);
+                hash.update(&[WRITE_TAG]);
                 hash.update(&header);
-                hash_bytes(reader, u64::from(key) + u64::from(value), &mut hash)?;
+                hash_bytes(reader, u64::from(key_len) + u64::from(value_len), &mut hash)?;
                 items += 1;
             }
-            [4] => {
-                hash.update(&[4]);
+            [CLEAR_TAG] => {
+                hash.update(&[CLEAR_TAG]);
                 hash.update(&array::<8>(reader)?);
                 items += 1;
             }
-            [3] => {
+            [TRAILER_TAG] => {
                 let checksum = u64::from_le_bytes(array(reader)?);
                 if array(reader)? != END_MAGIC {
                     return Ok(BatchState::End);

@@ -26,7 +26,10 @@ use crate::{Error, Result};
 /// `Corrupt` on a mismatch that cannot be repaired. Missing and partially created keyspaces are
 /// accepted, because fjall creates them again.
 pub(super) fn verify(dir: &Path) -> Result<()> {
-    list(&dir.join("keyspaces"))?.iter().try_for_each(|keyspace| verify_keyspace(keyspace))
+    for keyspace in list(&dir.join("keyspaces"))? {
+        verify_keyspace(&keyspace)?;
+    }
+    Ok(())
 }
 
 fn verify_keyspace(keyspace: &Path) -> Result<()> {
@@ -40,6 +43,8 @@ fn verify_keyspace(keyspace: &Path) -> Result<()> {
         }
         return Err(corrupt(&current, "the file is missing, but the keyspace has SSTs"));
     };
+
+    // `current` holds the manifest's number, its checksum and the checksum type.
     let fields = bytes
         .split_first_chunk::<8>()
         .and_then(|(number, rest)| Some((number, rest.split_first_chunk()?)));
@@ -48,6 +53,7 @@ fn verify_keyspace(keyspace: &Path) -> Result<()> {
     };
     let number = u64::from_le_bytes(*number);
     let checksum = u128::from_le_bytes(*checksum);
+
     let manifest = keyspace.join(format!("v{number}"));
     let Some(bytes) = read(&manifest)? else {
         return Err(corrupt(&current, "the referenced manifest does not exist"));
@@ -142,9 +148,11 @@ mod tests {
         add_sst(dir.path());
         let (number, now) = newest();
         assert_ne!(now, before);
+
         // Put the previous manifest back on disk, to check that verification reports a bit flip
         // instead of falling back to the previous manifest.
         fs::write(keyspace.join(format!("v{}", number - 1)), before).unwrap();
+
         for file in [current.clone(), keyspace.join(format!("v{number}"))] {
             let intact = fs::read(&file).unwrap();
             for bit in 0..intact.len() * 8 {

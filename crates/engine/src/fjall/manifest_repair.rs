@@ -51,11 +51,14 @@ pub(super) fn repair_current(
     contents: &[u8],
 ) -> io::Result<bool> {
     let path = |number: u64| keyspace.join(format!("v{number}"));
+
     // fjall can only have overwritten the newest manifest. If a manifest with a higher number
     // exists, the mismatch has another cause, such as a corrupt number in `current`.
     if path(number + 1).try_exists()? {
         return Ok(false);
     }
+
+    // Fall back to the previous manifest if the contents of this one never reached the disk.
     let (number, manifest) = match number.checked_sub(1) {
         Some(before) if is_unwritten(contents) => match fs::read(path(before)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
@@ -63,6 +66,8 @@ pub(super) fn repair_current(
         },
         _ => (number, contents.to_owned()),
     };
+
+    // The chosen manifest must be well formed, and all its SSTs must exist.
     let Ok(tables) = tables(&manifest) else { return Ok(false) };
     for table in tables {
         if !keyspace.join("tables").join(table.to_string()).try_exists()? {
@@ -72,6 +77,7 @@ pub(super) fn repair_current(
     if is_single_bit_flip(contents, checksum) {
         return Ok(false);
     }
+
     // The manifest's own fsync may have failed too, leaving its data only in the page cache.
     // Rewrite and fsync the manifest before `current` refers to it.
     startup::rewrite(&path(number), &manifest)?;
@@ -110,6 +116,8 @@ fn tables(manifest: &[u8]) -> Result<Vec<u64>, DecodeError> {
         let len = usize::try_from(len).ok()?;
         manifest.get(start..start.checked_add(len)?)
     };
+
+    // The trailer locates the table of contents.
     let mut trailer = Reader::new(manifest.last_chunk::<TRAILER_BYTES>().ok_or(MALFORMED)?);
     let magic = trailer.take(TRAILER_MAGIC.len())?;
     let checksum = trailer.take(16)?;
@@ -117,6 +125,8 @@ fn tables(manifest: &[u8]) -> Result<Vec<u64>, DecodeError> {
     if magic != TRAILER_MAGIC || checksum != xxh3_128(toc).to_le_bytes() {
         return Err(MALFORMED);
     }
+
+    // The table of contents locates the section that lists the SSTs.
     let mut toc = Reader::new(toc);
     let mut section = None;
     toc.take(4)?;
@@ -127,6 +137,7 @@ fn tables(manifest: &[u8]) -> Result<Vec<u64>, DecodeError> {
             section = found;
         }
     }
+
     let mut section = Reader::new(section.ok_or(MALFORMED)?);
     let mut tables = Vec::new();
     for _level in 0..section.u8()? {
@@ -196,19 +207,21 @@ mod tests {
     #[test]
     fn twice_written_manifest_is_repaired_without_loss() {
         let dir = tempfile::tempdir().unwrap();
-        let intact = dir.path().join("sound");
+        let intact = dir.path().join("intact");
         let before = flushed_twice(&intact);
         let len = manifest(&intact, 1).2.len();
+
         // Overwrite the newest manifest with different contents. `current` still holds the checksum
         // of the original contents, which list both SSTs.
         for (case, second) in
-            [("whole", before.clone()), ("empty", Vec::new()), ("zeros", vec![0; len])]
+            [("previous", before.clone()), ("empty", Vec::new()), ("zeros", vec![0; len])]
         {
             let dir = dir.path().join(case);
             copy_dir(&intact, &dir).unwrap();
             let (keyspace, number, _) = manifest(&dir, 1);
             fs::write(keyspace.join(format!("v{}", number - 1)), &before).unwrap();
             fs::write(keyspace.join(format!("v{number}")), second).unwrap();
+
             for round in 0..2 {
                 let engine = open(&dir).unwrap_or_else(|error| panic!("{case}: {error}"));
                 assert_eq!(count_numbered(&engine).unwrap(), 2 + round, "{case}");
@@ -224,8 +237,9 @@ mod tests {
     #[test]
     fn unrepairable_manifest_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
-        let intact = dir.path().join("sound");
+        let intact = dir.path().join("intact");
         let before = flushed_twice(&intact);
+
         let cases: [(&str, Corruption); 4] = [
             ("previous manifest is missing", |keyspace, number, _| {
                 // fjall may already have deleted this file.
@@ -247,6 +261,7 @@ mod tests {
                 fs::write(keyspace.join(format!("v{number}")), [7; 300]).unwrap();
             }),
         ];
+
         for (case, corrupt) in cases {
             let dir = dir.path().join(case);
             copy_dir(&intact, &dir).unwrap();

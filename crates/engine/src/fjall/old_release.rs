@@ -84,13 +84,22 @@ impl Engine for OldRelease {
     /// Flushes the memtables. The SSTs keep all overwritten values.
     fn flush(&self) -> Result<()> {
         self.sync()?;
-        let flush = |keyspace: &Keyspace| Ok(keyspace.tree.flush_active_memtable(0)?);
-        self.run(|| self.keyspaces.iter().try_for_each(flush))
+        self.run(|| {
+            for keyspace in &self.keyspaces {
+                keyspace.tree.flush_active_memtable(0)?;
+            }
+            Ok(())
+        })
     }
 
     fn compact(&self) -> Result<()> {
         self.flush()?;
-        self.run(|| self.keyspaces.iter().try_for_each(Keyspace::major_compact))
+        self.run(|| {
+            for keyspace in &self.keyspaces {
+                keyspace.major_compact()?;
+            }
+            Ok(())
+        })
     }
 
     fn approximate_size(&self, _: ColumnFamily, _: &KeyRange) -> Result<u64> {

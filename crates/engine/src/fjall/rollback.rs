@@ -71,7 +71,9 @@ impl Manifests {
             let current = fs::read(dir.join(KEYSPACES).join(&name).join(CURRENT))?;
             keyspaces.push(Keyspace { name, current, listed: cf.clone() });
         }
-        SLOTS.iter().try_for_each(|slot| fs::create_dir(dir.join(slot)))?;
+        for slot in SLOTS {
+            fs::create_dir(dir.join(slot))?;
+        }
         sync(dir)?;
         let mut manifests = Manifests { dir: dir.to_owned(), keyspaces, slot: 0 };
         manifests.switch()?;
@@ -94,17 +96,24 @@ impl Manifests {
             if keyspace.listed == *cf {
                 continue;
             }
+
             let number = keyspace.current.first_chunk().ok_or(io::ErrorKind::InvalidData)?;
             let number = u64::from_le_bytes(*number);
             let bytes = encode(cf)?;
             let dir = self.dir.join(KEYSPACES).join(&keyspace.name);
             write_file(&dir.join(format!("v{}", number + 1)), &bytes)?;
             sync(&dir)?;
-            (keyspace.current, keyspace.listed) = (encode_current(number + 1, &bytes), cf.clone());
+
+            keyspace.current = encode_current(number + 1, &bytes);
+            keyspace.listed = cf.clone();
             replaced.push(dir.join(format!("v{number}")));
         }
+
         self.switch()?;
-        replaced.iter().try_for_each(fs::remove_file)
+        for path in replaced {
+            fs::remove_file(path)?;
+        }
+        Ok(())
     }
 
     /// Writes the `current` files to the unused slot, and points the shared link at that slot.
@@ -133,7 +142,10 @@ pub(super) fn detach(dir: &Path) -> io::Result<()> {
         // An earlier process may have replaced the link without making the change durable.
         sync(keyspace)?;
     }
-    paths(dir).try_for_each(|path| remove(&path))
+    for path in paths(dir) {
+        remove(&path)?;
+    }
+    Ok(())
 }
 
 /// Returns the paths in `dir` that this module creates outside the keyspace directories.
@@ -168,6 +180,7 @@ fn encode(cf: &CfManifest) -> io::Result<Vec<u8>> {
     for (age, run) in cf.runs.iter().filter(|run| !run.is_empty()).enumerate() {
         levels[(LEVELS - 1).saturating_sub(age)].insert(0, run);
     }
+
     let mut tables = vec![LEVELS as u8];
     for runs in levels {
         tables
@@ -182,6 +195,7 @@ fn encode(cf: &CfManifest) -> io::Result<Vec<u8>> {
             }
         }
     }
+
     let sections: [(&str, &[u8]); 8] = [
         ("format_version", &[3]),
         ("crate_version", b"3.1.10"),

@@ -165,11 +165,13 @@ mod tests {
                 crate::Engine::flush(&engine).unwrap();
             }
             drop(engine);
+
             let marker = dir.path().join(MARKER);
             match version {
                 Some(version) => fs::write(&marker, version).unwrap(),
                 None => fs::remove_file(&marker).unwrap(),
             }
+
             for _ in 0..2 {
                 let error = open(dir.path()).unwrap_err();
                 assert!(matches!(&error, Error::Corrupt { path, .. } if *path == marker));

@@ -23,6 +23,7 @@ fn releases_can_take_turns_until_upgrade_is_finalized() {
     let dir = tempfile::tempdir().unwrap();
     let mut rng = Rng::new(1);
     let mut model = Model::default();
+
     for turn in 0..12 {
         let engine = match turn % 2 {
             0 => Arc::new(OldRelease::open(dir.path()).unwrap()),
@@ -30,6 +31,7 @@ fn releases_can_take_turns_until_upgrade_is_finalized() {
         };
         let context = format!("turn {turn}");
         compare(&*engine.snapshot().unwrap(), &model, &mut rng, &context);
+
         for _ in 0..60 {
             write_random_batch(&*engine, &mut model, &mut rng);
             if rng.chance(0.1) {
@@ -46,6 +48,7 @@ fn releases_can_take_turns_until_upgrade_is_finalized() {
         }
         compare(&*engine.snapshot().unwrap(), &model, &mut rng, &context);
     }
+
     open_new(dir.path()).unwrap().finalize_upgrade().unwrap();
     let is_ours = |path: &Path| {
         let parent = path.parent().unwrap();
@@ -54,6 +57,7 @@ fn releases_can_take_turns_until_upgrade_is_finalized() {
     let mut leftovers = files(dir.path());
     leftovers.retain(|path| !is_ours(path));
     assert_eq!(leftovers, Vec::<std::path::PathBuf>::new());
+
     compare(&*open_new(dir.path()).unwrap().snapshot().unwrap(), &model, &mut rng, "finalized");
     assert!(OldRelease::open(dir.path()).is_err());
 }

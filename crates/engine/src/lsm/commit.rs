@@ -75,6 +75,7 @@ impl Core {
         let Some(lock) = RealFs::new().lock(&dir.join(LOCK_FILE)).map_err(failed)? else {
             return Err(Error::Locked { path: dir.clone(), holder: "another process".to_owned() });
         };
+
         let (manifest, fjall) = match Manifest::read(dir)? {
             Some(manifest) => {
                 // A crash may have interrupted `finalize_upgrade`.
@@ -84,16 +85,19 @@ impl Core {
             None if fjall::exists(dir)?
                 || (options.allow_rollback && !Manifest::was_created(dir)) =>
             {
-                fjall::migrate(dir, options).map(|(manifest, fjall)| (manifest, Some(fjall)))?
+                let (manifest, fjall) = fjall::migrate(dir, options)?;
+                (manifest, Some(fjall))
             }
             None => (Manifest::create(dir)?, None),
         };
+
         let files = Files::new(dir, manifest.0.each_ref().map(|cf| &*cf.table_dir), options);
         let mut version = ColumnFamily::ALL.map(|_| Runs::new(Vec::new()));
         for cf in ColumnFamily::ALL {
             version[cf as usize] = open_runs(&files, cf, &manifest.0[cf as usize])?;
         }
         files.delete_orphans()?;
+
         let table_dirs = manifest.0.map(|cf| cf.table_dir);
         let core = Core {
             dir: dir.clone(),
@@ -123,6 +127,7 @@ impl Core {
     ) -> Result<()> {
         let mut committer = self.committer();
         self.poison.check()?;
+
         let mut version = Version::clone(&self.current.load());
         edit(&mut version, &mut committer.conflicts)?;
         if !committer.has_slices() {
@@ -130,6 +135,7 @@ impl Core {
                 self.rewrite_partial_slices(cf, &mut version[cf as usize])?;
             }
         }
+
         let manifest = committer.manifest_of(&version);
         let written = match &mut committer.fjall {
             Some(fjall) => fjall.write(&manifest),
@@ -138,6 +144,7 @@ impl Core {
         // The manifest may be on disk despite the error. Poison the engine while `version` still
         // refers to the new SSTs, so that they are not deleted.
         written.map_err(|error| self.poison.set(error))?;
+
         self.publish(&committer, version);
         Ok(())
     }

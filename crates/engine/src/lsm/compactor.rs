@@ -159,9 +159,14 @@ impl Core {
                 (state.events, state.busy_until.saturating_sub(compactor.clock.monotonic()))
             };
             let load = if busy_for.is_zero() { Load::Quiet } else { Load::Busy };
+
+            // An error poisons the engine, which then reports it from every call.
             let Ok(step) = self.checked(|| self.compact_each_cf(load)) else { break };
             let has_replaced_files = self.delete_replaced_files();
             self.files.trim_summaries();
+
+            // Continue immediately after a step. Otherwise sleep until the next event or the
+            // timeout.
             let mut state = compactor.state();
             state.is_paused = step == Step::NoSpace;
             let timeout = match step {
@@ -225,6 +230,7 @@ impl Core {
             let Some(mut job) = job else { continue };
             let planner = &self.compactor.planners[cf as usize];
             let mut planner = planner.lock().expect("planner lock poisoned");
+
             let mut step = if self.spare_bytes() < self.headroom.load(Ordering::Relaxed) {
                 Step::NoSpace
             } else {
@@ -241,6 +247,7 @@ impl Core {
                 })?;
                 self.delete_replaced_files();
             }
+
             drop(planner);
             self.compactor.notify();
             if step == Step::NoSpace {
@@ -276,29 +283,31 @@ impl Core {
     /// Runs the next step of `job`. The caller must hold the planner of `cf`.
     fn run_step(&self, cf: ColumnFamily, job: &mut Job) -> Result<Step> {
         let inputs = self.begin_step(cf)[cf as usize].select(&job.runs).to_vec();
-        let step = match runs::span(&inputs, &job.range) {
-            None => Ok(Step::NothingDue),
-            Some(mut range) => {
-                if !self.has_slices.load(Ordering::Relaxed) {
-                    // The commit would rewrite the rest of these slices anyway, so merge them.
-                    let newer = inputs[1..].iter().flat_map(|run| run.slices_in(&range));
-                    let end = newer.map(|slice| slice.range.end.clone()).max();
-                    range.end = range.end.max(end.unwrap_or_default());
-                }
-                self.merge_start(cf, &inputs, range).and_then(|merged| {
-                    self.commit_step(cf, &merged)?;
-                    job.range.start = merged.range.end;
-                    Ok(Step::Done)
-                })
-            }
-        };
+        let step = self.merge_and_commit(cf, &inputs, job);
         self.end_step(cf);
+
         match step {
             // A step that fails before its commit has changed nothing, so it can be retried.
             Err(Error::DiskFull { .. }) => Ok(Step::NoSpace),
             Err(Error::Interrupted) => Ok(Step::NothingDue),
             step => step,
         }
+    }
+
+    /// Merges the start of the job's range, commits the result, and advances `job` past it.
+    fn merge_and_commit(&self, cf: ColumnFamily, inputs: &[Run], job: &mut Job) -> Result<Step> {
+        let Some(mut range) = runs::span(inputs, &job.range) else { return Ok(Step::NothingDue) };
+        if !self.has_slices.load(Ordering::Relaxed) {
+            // The commit would rewrite the rest of these slices anyway, so merge them.
+            let newer = inputs[1..].iter().flat_map(|run| run.slices_in(&range));
+            let end = newer.map(|slice| slice.range.end.clone()).max();
+            range.end = range.end.max(end.unwrap_or_default());
+        }
+
+        let merged = self.merge_start(cf, inputs, range)?;
+        self.commit_step(cf, &merged)?;
+        job.range.start = merged.range.end;
+        Ok(Step::Done)
     }
 
     /// Merges the start of `range` into new SSTs. Fails with `DiskFull` if they do not fit.
@@ -327,6 +336,7 @@ impl Core {
         let mut merged_to = range.end.clone();
         let mut is_full = false;
         let mut check_space_at = SMALL_OUTPUT_BYTES;
+
         let entries = std::iter::from_fn(|| {
             while !is_full {
                 if self.compactor.is_closed() {
@@ -337,14 +347,15 @@ impl Core {
                     Ok(entry) => entry,
                     error => return Some(error),
                 };
+
                 written += (entry.key.user_key.len() + entry.value.len()) as u64;
-                if check_space_at < written {
+                if written > check_space_at {
                     check_space_at = written + SMALL_OUTPUT_BYTES;
                     if self.spare_bytes() < entry.value.len() as u64 + SMALL_OUTPUT_BYTES {
                         return Some(Err(Error::DiskFull { path: self.dir.clone() }));
                     }
                 }
-                is_full = step_bytes <= written;
+                is_full = written >= step_bytes;
                 if is_full && merge.entry().is_some() {
                     merged_to = successor(&entry.key.user_key);
                 }

@@ -80,11 +80,14 @@ impl Files {
         let tables = self.tables();
         let paths = tables.iter().flat_map(|table| [table.path(), table.summary_path()]);
         let in_use: HashSet<&Path> = paths.collect();
+
         for dir in self.table_dirs.iter().chain([&self.summaries]) {
             let delete = || {
                 fs::create_dir_all(dir)?;
                 for file in fs::read_dir(dir)? {
-                    let (name, path) = file.map(|file| (file.file_name(), file.path()))?;
+                    let file = file?;
+                    let name = file.file_name();
+                    let path = file.path();
                     let is_ours = name.as_encoded_bytes().iter().all(u8::is_ascii_hexdigit);
                     if is_ours && !in_use.contains(&*path) {
                         fs::remove_file(path)?;
@@ -123,7 +126,7 @@ impl Files {
     /// Drops all summaries from memory if they exceed their share. Each is read from its file again
     /// when it is next needed.
     pub(super) fn trim_summaries(&self) {
-        if (self.options.index_bytes / 4).max(SUMMARY_BYTES_MIN) < self.summary_bytes() {
+        if self.summary_bytes() > (self.options.index_bytes / 4).max(SUMMARY_BYTES_MIN) {
             for table in self.tables().iter() {
                 table.keep_summary(None);
             }

@@ -67,12 +67,13 @@ impl GarbageFinder {
         if self.load.replace(load) != Some(load) {
             checked.clear();
         }
+
         let mut has_scanned = false;
         let mut skipped = HashSet::new();
         for run in runs.all() {
             for slice in run.slices.iter() {
                 let table = &slice.table;
-                let id = slice.table.record.id;
+                let id = table.record.id;
                 if run.id == BOTTOM && table.size().tombstones == 0 {
                     continue;
                 }
@@ -80,18 +81,24 @@ impl GarbageFinder {
                 if checked.contains(&id) {
                     continue;
                 }
+
                 // A migrated SST must be scanned first. Scan one per call, so that compactions can
                 // run in between.
-                if table.lacks_summary() && std::mem::replace(&mut has_scanned, true) {
-                    skipped.insert(id);
-                    continue;
+                if table.lacks_summary() {
+                    if has_scanned {
+                        skipped.insert(id);
+                        continue;
+                    }
+                    has_scanned = true;
                 }
+
                 for chunk in table.summary()?.chunks(&slice.range) {
                     let first = chunk.after.max(&slice.range.start);
                     self.suspects.push(runs.partitions_around(first, chunk.last));
                 }
             }
         }
+
         self.checked.retain(|id| !skipped.contains(id));
         self.is_behind = !skipped.is_empty();
         self.suspects.sort_by(|a, b| (&b.start, &b.end).cmp(&(&a.start, &a.end)));
@@ -106,11 +113,13 @@ fn has_garbage(runs: &Runs, range: &KeyRange, load: Load) -> Result<bool> {
     let factor = if load == Load::Busy { 2 } else { 10 };
     let all = runs::size(runs.all(), range)?;
     let upper = runs::size(runs.upper(), range)?;
+
     // Many tombstones slow down scans, even if they hide little data.
     let is_worthwhile = all.tombstones >= TOMBSTONES_MAX as u64 || all.bytes <= CHEAP_RANGE_BYTES;
     if is_worthwhile && all.tombstones > 0 && all.values <= factor * all.tombstones {
         return Ok(true);
     }
+
     // Rule out most ranges without reading them: each upper entry hides at most one entry. Whole
     // SSTs without a summary are assumed to have entries of the same size.
     let mut largest_entry = all.bytes / all.values.max(1);
@@ -119,6 +128,7 @@ fn has_garbage(runs: &Runs, range: &KeyRange, load: Load) -> Result<bool> {
             largest_entry = largest_entry.max(slice.table.summary()?.largest_entry);
         }
     }
+
     let is_enough = |hidden: u64| hidden > 0 && all.bytes <= factor.saturating_mul(hidden);
     let hidden_max = upper.entries().saturating_mul(largest_entry).saturating_sub(upper.bytes);
     Ok(is_enough(hidden_max) && is_enough(hidden_bytes(runs, range)?.saturating_sub(upper.bytes)))
@@ -135,6 +145,8 @@ fn hidden_bytes(runs: &Runs, range: &KeyRange) -> Result<u64> {
             samples.extend(chunks.map(|chunk| (age, chunk.last.clone(), chunk.size.entries())));
         }
     }
+
+    // Probe evenly spaced samples, and weight each by the number of entries in its chunk.
     let mut hidden = 0_u128;
     let mut probed = 0_u128;
     for (age, key, entries) in samples.iter().step_by(samples.len().div_ceil(PROBES_MAX).max(1)) {
@@ -143,6 +155,8 @@ fn hidden_bytes(runs: &Runs, range: &KeyRange) -> Result<u64> {
         hidden += bytes as u128 * u128::from(*entries);
         probed += u128::from(*entries);
     }
+
+    // Extrapolate from the probed chunks to all chunks.
     let total: u128 = samples.iter().map(|(_, _, entries)| u128::from(*entries)).sum();
     Ok(u64::try_from(hidden * total / probed.max(1)).unwrap_or(u64::MAX))
 }

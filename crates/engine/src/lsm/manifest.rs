@@ -62,6 +62,7 @@ impl Manifest {
             table_dir: format!("{TABLES_DIR}/{}", cf.name()),
             runs: Vec::new(),
         }));
+
         let failed = |error| Error::io("engine creation", dir, error);
         for cf in &manifest.0 {
             let table_dir = dir.join(&cf.table_dir);
@@ -71,6 +72,7 @@ impl Manifest {
                 return Err(Error::Corrupt { path: dir.join(FILE), detail });
             }
         }
+
         for parent in [&dir.join(TABLES_DIR), dir] {
             RealFs::new().sync_dir(parent).map_err(failed)?;
         }
@@ -156,6 +158,7 @@ mod tests {
             text(b'b'), // end key
         ];
         let payload = [default_cf.concat(), vec![0; 3 * 12]].concat();
+
         let encoded = sample().encode();
         assert_eq!(codec::get_record(&encoded).unwrap(), (1, &payload[..], encoded.len()));
         assert_eq!(Manifest::decode(&encoded).unwrap(), sample());

@@ -43,6 +43,7 @@ impl Merge {
             if unopened.is_empty() {
                 continue;
             }
+
             let mut cursor = Box::new(RunCursor {
                 run_id: run.id,
                 slices: run.slices.clone(),
@@ -158,13 +159,15 @@ impl RunCursor {
                 let entry = guard(self.slices[*index].table.path(), || entries.next().transpose())?;
                 let is_inside = |entry: &Entry| match self.direction {
                     Direction::Forward => entry.key.user_key[..] < range.end[..],
-                    Direction::Backward => range.start[..] <= entry.key.user_key[..],
+                    Direction::Backward => entry.key.user_key[..] >= range.start[..],
                 };
                 match entry.filter(is_inside) {
                     None => self.open = None,
                     entry => return Ok(entry),
                 }
             }
+
+            // The open slice is exhausted, or none is open yet. Open the next one.
             let index = match self.direction {
                 Direction::Forward => self.unopened.next(),
                 Direction::Backward => self.unopened.next_back(),

@@ -183,6 +183,8 @@ impl Planner {
     fn plan_tier(&mut self, now: Conditions<'_>) -> Result<Option<Job>> {
         let runs = now.runs;
         let all = KeyRange::all();
+
+        // Consider only the runs that are newer than the inputs of the pending tier compactions.
         let newest_taken = self.tiers.last().map_or(BOTTOM, |job| *job.runs.end());
         let free = runs.select(&(newest_taken + 1..=u64::MAX));
         let free = &free[free.len().saturating_sub(TIER_RUNS_MAX)..];
@@ -194,18 +196,21 @@ impl Planner {
             let ids = window[0].id..=window[window.len() - 1].id;
             runs::span(window, &all).map(|range| Job { runs: ids, range })
         };
+
         // Frequent syncs create small runs. A few of them do not count towards the limit, or each
         // one would force a rewrite of large runs. They are merged with each other instead.
         let small_bytes = self.options.sst_bytes / 8;
         let exempt = sizes.iter().filter(|size| **size <= small_bytes).take(TIER_RUNS_MIN - 1);
         let being_merged = self.tiers.iter().map(|job| runs.select(&job.runs).len() - 1);
         let count = runs.upper().len() - being_merged.sum::<usize>() - exempt.count();
-        if upper_runs_max(self.cf, runs, now.load, &self.options) < count
+        if count > upper_runs_max(self.cf, runs, now.load, &self.options)
             && free.len() >= TIER_RUNS_MIN
             && let Some(job) = self.admit(best_job(free.len()), now)?
         {
             return Ok(Some(job));
         }
+
+        // Otherwise merge the newest runs if enough of them are small.
         let small_bytes = small_bytes.min(now.spare_bytes.max(SMALL_OUTPUT_BYTES) / 4);
         match count_fitting(sizes.iter().rev().copied(), small_bytes) {
             small @ TIER_RUNS_MIN.. => self.admit(best_job(small), now),
@@ -223,10 +228,12 @@ impl Planner {
             is_rejected = true;
             self.garbage.forget();
         }
+
         let sweep = self.plan_sweep(now)?;
         if let Some(job) = self.admit(sweep, now)? {
             return Ok(Some(job));
         }
+
         // A tier compaction is about to free its partly read inputs, so do not rewrite them.
         if !self.tiers.is_empty() {
             return Ok(None);
@@ -277,6 +284,7 @@ impl Planner {
             total: u64,
             unused: u64,
         }
+
         let all = KeyRange::all();
         let mut remnants = BTreeMap::new();
         for run in runs.all() {
@@ -287,19 +295,22 @@ impl Planner {
                     slice.size(&all)?.bytes;
             }
         }
+
+        // Under load, tolerate some unused space.
         let unused: u64 = remnants.values().map(|remnant| remnant.unused).sum();
         let tolerated = runs::size(runs.all(), &all)?.bytes / 10 + self.slack(load);
         if load == Load::Busy && unused <= tolerated {
             return Ok(None);
         }
+
+        // Of the SSTs that are at least a quarter unused, rewrite the one with the least live data.
         let wasteful = remnants.into_values().filter(|remnant| remnant.total <= 4 * remnant.unused);
         let cheapest = wasteful.min_by_key(|remnant| remnant.total - remnant.unused);
-        Ok(cheapest.and_then(|Remnant { first: (run, slice), .. }| {
-            let from = run.slices_in(&KeyRange::new(slice.range.start.clone(), ""));
-            let id = slice.table.record.id;
-            let count = from.iter().take_while(|next| next.table.record.id == id).count();
-            Job::single_run(run, &from[..count])
-        }))
+        let Some(Remnant { first: (run, slice), .. }) = cheapest else { return Ok(None) };
+        let from = run.slices_in(&KeyRange::new(slice.range.start.clone(), ""));
+        let id = slice.table.record.id;
+        let count = from.iter().take_while(|next| next.table.record.id == id).count();
+        Ok(Job::single_run(run, &from[..count]))
     }
 
     /// Finds adjacent slices in the bottom run that are small enough to share one SST.

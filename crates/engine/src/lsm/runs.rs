@@ -109,6 +109,8 @@ impl Runs {
             } else {
                 Vec::new()
             };
+
+            // The parts that fill gaps go to the bottom run, and the rest to a new upper run.
             for gap in &gaps {
                 self.runs[0].replace(gap, std::slice::from_ref(&slice));
             }
@@ -117,6 +119,7 @@ impl Runs {
             }
             filled.extend(gaps);
         }
+
         self.push(upper);
         Ok(filled)
     }
@@ -128,6 +131,7 @@ impl Runs {
         let mut gaps = Vec::new();
         let mut from = first.clone();
         let mut bytes = 0;
+
         for chunk in slice.table.summary()?.chunks(&slice.range) {
             if *chunk.last < from {
                 continue;
@@ -136,9 +140,13 @@ impl Runs {
             if bytes < bytes_min {
                 continue;
             }
+
+            // The chunks since `from` form a gap if no existing key lies among them. Widen the gap
+            // up to the nearest existing key on each side.
             let before = KeyRange::new(first.clone(), from.clone());
             let after = KeyRange::new(from, end.clone());
-            (from, bytes) = (successor(chunk.last), 0);
+            from = successor(chunk.last);
+            bytes = 0;
             let next = first_key(&self.runs, &after, Direction::Forward)?.unwrap_or(after.end);
             if from <= next {
                 let previous = first_key(&self.runs, &before, Direction::Backward)?;

@@ -100,6 +100,7 @@ impl Table {
         if reader.id() != record.id {
             return Err(Error::Corrupt { detail: format!("it holds SST {}", reader.id()), path });
         }
+
         let keys = &reader.metadata.key_range;
         Ok(Table {
             range: KeyRange::new(Bytes::copy_from_slice(keys.min()), successor(keys.max())),
@@ -155,7 +156,8 @@ impl Table {
         use_cache: bool,
     ) -> Result<Entries> {
         let reader = if use_cache { &self.reader } else { &self.uncached_reader()? };
-        let (mut low, mut high) = (Bound::<UserKey>::Unbounded, Bound::Unbounded);
+        let mut low = Bound::<UserKey>::Unbounded;
+        let mut high = Bound::Unbounded;
         Ok(match direction {
             Direction::Forward => {
                 if self.range.start < range.start {
@@ -197,6 +199,7 @@ impl Table {
 
     fn stored_summary(&self) -> Option<Arc<Summary>> {
         self.summary.load_full().or_else(|| {
+            // The file is only a cache, so an unreadable file counts as missing.
             let summary = Arc::new(Summary::decode(&fs::read(&self.summary_path).ok()?).ok()?);
             self.keep_summary(Some(summary.clone()));
             Some(summary)

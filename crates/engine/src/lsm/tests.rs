@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeMap, fs, ops::Range};
 
+use eventually::eventually_blocking;
 use runtime::Rng;
 
 use super::{compactor::Step, *};
@@ -205,6 +206,7 @@ fn step_keeps_concurrent_changes() {
             if fixture.runs().upper().len() > 5 {
                 fixture.settle(Load::Quiet);
             }
+
             let core = fixture.lsm.core.clone();
             let version = core.begin_step(CF);
             let runs = version[CF as usize].all();
@@ -212,10 +214,12 @@ fn step_keeps_concurrent_changes() {
             let start = fixture.rng.range(0..2_000);
             let Some(span) = runs::span(inputs, &KeyRange::new(key(start), "")) else { continue };
             let merged = core.merge_start(CF, inputs, span).unwrap();
+
             // Delete part of the merged range, and fill the resulting gap in the bottom run.
             let refill = (start + 20..start + 30).map(|number| (number, true)).collect();
             fixture.flush(Some(range(start + 10..start + 40)), refill);
             fixture.flush_random();
+
             core.commit_step(CF, &merged).unwrap();
             fixture.check();
         }
@@ -244,15 +248,18 @@ fn random_overwrites_have_bounded_write_and_space_amplification() {
     const FLUSHES: u64 = 56;
     let mut fixture = Fixture::loaded(KEYS);
     let before = fixture.written_bytes();
+
     for _ in 0..FLUSHES {
         fixture.put_random(KEYS);
         fixture.settle(Load::Busy);
         assert!(fixture.runs().upper().len() <= 10);
         assert!(fixture.space_amplification() < 1.45, "{}", fixture.space_amplification());
     }
+
     fixture.settle(Load::Quiet);
     fixture.check();
     assert!(fixture.runs().upper().len() <= 4);
+
     let written =
         (fixture.written_bytes() - before) as f64 / (FLUSHES * FLUSH_PAIRS * PAIR_BYTES) as f64;
     let space = fixture.space_amplification();
@@ -342,9 +349,11 @@ fn compactions_wait_for_space_without_blocking_flushes() {
     assert_eq!(fixture.runs().upper().len(), 29);
     assert!(matches!(fixture.lsm.compact(), Err(Error::DiskFull { .. })));
     fixture.lsm.core.compactor.reserve.store(0, Ordering::Relaxed);
-    while fixture.runs().upper().len() > 10 {
-        std::thread::yield_now();
-    }
+    eventually_blocking(
+        "compactions catch up",
+        || fixture.runs().upper().len(),
+        |runs| *runs <= 10,
+    );
     fixture.check();
 }
 
@@ -375,6 +384,7 @@ fn flush_waits_for_one_step_per_excess_run() {
     while fixture.runs().upper().len() < 23 {
         fixture.put_random(3_000);
     }
+
     let core = &*fixture.lsm.core;
     let steps_before = core.compactor.steps(CF);
     std::thread::scope(|scope| {
@@ -382,10 +392,12 @@ fn flush_waits_for_one_step_per_excess_run() {
             core.wait_for_compactions().unwrap();
             (core.compactor.steps(CF), core.version()[CF as usize].upper().len())
         });
+
         // A stalled flush counts steps from its own start, so step until it resumes.
         while !flush.is_finished() {
             core.compact_each_cf(Load::Busy).unwrap();
         }
+
         let (steps, upper_runs) = flush.join().unwrap();
         assert!(steps_before < steps || upper_runs < 23, "the flush did not wait");
     });

@@ -68,6 +68,7 @@ fn write_table(
         writer = writer.use_partitioned_index().use_partitioned_filter();
     }
     let file = File::open(path).map_err(|error| failed(error.into()))?;
+
     let mut sampler = Sampler::default();
     let mut last_key = Vec::new();
     let mut writeback_at = WRITEBACK_BYTES;
@@ -77,19 +78,22 @@ fn write_table(
         assert!(&last_key[..] < key, "SST keys must be ascending");
         key.clone_into(&mut last_key);
         sampler.add(key, (!entry.is_tombstone()).then(|| entry.value.len()));
+
         // The writer keeps the last key of each block. Copy the key, because it may point into a
         // block of a compaction's input, and would keep that block in memory.
         entry.key.user_key = key.into();
         writer.write(entry).map_err(failed)?;
+
         let written = sampler.total().bytes;
-        if file_bytes <= written {
+        if written >= file_bytes {
             break;
         }
-        if writeback_at <= written {
+        if written >= writeback_at {
             writeback_at = written + WRITEBACK_BYTES;
             start_writeback(&file).map_err(|error| failed(error.into()))?;
         }
     }
+
     let (_, checksum) = writer.finish().map_err(failed)?.expect("an SST must have an entry");
     let checksum = checksum.into_u128();
     let bytes = sampler.total().bytes;

@@ -45,6 +45,8 @@ pub(super) fn middle_key(view: &View, cf: ColumnFamily, range: &KeyRange) -> Res
         let pairs = chunk_per_pair(&mut iter)?;
         return resolve_guess(&mut iter, &middle_of(&pairs));
     }
+
+    // Bisect the key space until the approximate size before the key is half of the total.
     if !iter.seek_to_first()? {
         return Ok(None);
     }

@@ -68,6 +68,7 @@ pub(crate) fn prepare(dir: &Path) -> Result<()> {
             _ => Ok(()),
         };
     }
+
     let newest = wals.last().cloned();
     for path in wals {
         match scan(&path).map_err(io_error(&path))? {
@@ -127,6 +128,7 @@ fn scan(wal: &Path) -> io::Result<WalState> {
     loop {
         block.clear();
         (&mut file).take(BLOCK_BYTES as u64).read_to_end(&mut block)?;
+
         let mut at = 0;
         while let Some((record, end)) = read(&block, at) {
             match (record, corrupt) {
@@ -137,6 +139,7 @@ fn scan(wal: &Path) -> io::Result<WalState> {
             }
             at = end;
         }
+
         if block.len() < BLOCK_BYTES {
             return Ok(corrupt.map_or(WalState::Valid, WalState::CorruptTail));
         }
@@ -214,6 +217,7 @@ mod tests {
                 if is_first {
                     starts.push(out.len());
                 }
+
                 let part = remaining.min(available - HEADER_BYTES);
                 remaining -= part;
                 let kind = match (is_first, remaining == 0) {
@@ -223,6 +227,7 @@ mod tests {
                     (false, true) => 4,
                 };
                 is_first = false;
+
                 let mut checked = vec![kind];
                 checked.resize(1 + part, number);
                 let crc = crc32c::crc32c(&checked).rotate_right(15).wrapping_add(0xa282_ead8);

@@ -163,6 +163,7 @@ mod tests {
                 let key = key(&mut rng);
                 let expected = model.binary_search(&key);
                 assert_eq!(list.find(&key), expected, "seed {seed}, {key:?} in {model:?}");
+
                 match expected {
                     Ok(at) => {
                         model.remove(at);

@@ -163,6 +163,7 @@ mod tests {
         let engine = MemoryEngine::new();
         let mut index = BackingSnapshot::of(&engine).unwrap().lock_keys();
         assert!(!index.may_contain(&key(0)));
+
         // Each round adds new locks and deletes the previous round's locks. The third round adds
         // more than `KEYS_MAX` locks, which disables the index.
         for (round, count) in [1, 500, KEYS_MAX + 1].into_iter().enumerate() {
@@ -173,6 +174,7 @@ mod tests {
                     changes.insert(&key(10 * i + round - 1), Change::Removed);
                 }
             }
+
             index = index.with_changes(&DeletedRanges::default(), &changes);
             let is_enabled = count <= KEYS_MAX;
             assert_eq!(index.0.as_ref().map(|keys| keys.len()), is_enabled.then_some(count));
@@ -183,6 +185,7 @@ mod tests {
             index.with_changes(&DeletedRanges::default(), &Tree::default()).may_contain(&key(0)),
             "the index must stay disabled until it is rebuilt"
         );
+
         let mut batch = WriteBatch::new();
         batch.put(LOCK_CF, key(7), "lock");
         engine.write(batch).unwrap();

@@ -65,26 +65,25 @@ impl Layer {
         range: &KeyRange,
         tombstones_max: usize,
     ) -> Result<Box<dyn Iter>> {
+        // Hide the keys that this layer's range deletions cover.
         let masked: Arc<dyn Snapshot>;
         let mut base = &self.base;
         if !self.deleted.of(cf).is_empty() {
             masked = Arc::new(Masked { base: base.clone(), deleted: self.deleted.clone() });
             base = &masked;
         }
+
         let changes = &self.changes[cf];
         if changes.first_in(range).is_none() {
             return open(&**base, cf, range);
         }
-        let changes = Cursor::new(changes, range);
-        let base = Window::new(Arc::clone(base), open, cf, range);
-        let direction = Direction::Forward;
-        let lookahead = 1;
+
         Ok(Box::new(LayerIter {
-            changes,
-            base,
+            changes: Cursor::new(changes, range),
+            base: Window::new(Arc::clone(base), open, cf, range),
             tombstones_max,
-            direction,
-            lookahead,
+            direction: Direction::Forward,
+            lookahead: 1,
             current: None,
         }))
     }
@@ -125,7 +124,8 @@ impl LayerIter {
         changes: impl FnOnce(&mut Cursor<Change>),
         base: impl FnOnce(&mut Window) -> Result<()>,
     ) -> Result<bool> {
-        (self.direction, self.lookahead) = (direction, 1);
+        self.direction = direction;
+        self.lookahead = 1;
         self.current = None;
         changes(&mut self.changes);
         base(&mut self.base)?;
@@ -181,6 +181,8 @@ impl LayerIter {
                 self.current = base.map(|_| Source::Base);
                 return Ok(self.current.is_some());
             };
+
+            // The key that comes first wins. If the keys are equal, the change hides the base.
             let order = match (base, self.direction) {
                 (None, _) => Ordering::Less,
                 (Some(base), Direction::Forward) => change.key[..].cmp(base.key()),
@@ -194,6 +196,8 @@ impl LayerIter {
                 self.current = Some(Source::Changes);
                 return Ok(true);
             }
+
+            // The change is a tombstone.
             if tombstones == self.tombstones_max {
                 return Err(Error::Interrupted);
             }

@@ -2,6 +2,7 @@
 
 use std::io::ErrorKind;
 
+use eventually::eventually_blocking;
 use runtime::Rng;
 
 use super::*;
@@ -45,9 +46,11 @@ fn write_to_full_buffer_counts_as_stall() {
     assert_eq!(engine.statistics().stalls, Stalls::default());
     std::thread::scope(|scope| {
         scope.spawn(|| put(&engine, 2).unwrap());
-        while engine.statistics().stalls.count == 0 {
-            std::thread::yield_now();
-        }
+        eventually_blocking(
+            "the write stalls",
+            || engine.statistics().stalls.count,
+            |count| *count > 0,
+        );
         drop(drain_guard);
     });
     let Stalls { count, total, longest } = engine.statistics().stalls;
@@ -72,6 +75,7 @@ fn crash_keeps_prefix_with_all_synced_writes() {
         // With the two smaller buffer sizes, the buffer fills up, so the background thread drains
         // some of the writes between syncs.
         let engine = buffered(&disk, [1, 5_000, 1 << 20][seed as usize % 3]);
+
         let mut synced = 0;
         for number in 1..200 {
             put(&engine, number).unwrap();
@@ -88,6 +92,7 @@ fn crash_keeps_prefix_with_all_synced_writes() {
                 );
             }
         }
+
         drop(engine);
         assert_eq!(last(&disk), 199, "dropping the buffer must drain all writes");
     }
@@ -119,6 +124,7 @@ fn deleted_locks_never_reach_backing_engine() {
         }
         found
     };
+
     write(&[("a", true), ("b", true), ("c", true)]);
     write(&[("a", false), ("a", true), ("b", false)]);
     write(&[("a", false)]);
@@ -129,6 +135,7 @@ fn deleted_locks_never_reach_backing_engine() {
     );
     engine.sync().unwrap();
     assert_eq!(locks(&disk), ["c"]);
+
     // Lock "c" is now in the backing engine, so its deletion must be written there too. This must
     // hold even if the lock is deleted, rewritten and deleted again within the buffer.
     write(&[("c", false), ("d", true)]);
@@ -147,9 +154,7 @@ fn idle_buffer_is_drained() {
     batch.put(ColumnFamily::Default, "key", vec![0; IDLE_FLUSH_BYTES_MIN]);
     engine.write(batch).unwrap();
     let found = || disk.snapshot().unwrap().get(ColumnFamily::Default, b"key").unwrap();
-    while found().is_none() {
-        std::thread::yield_now();
-    }
+    eventually_blocking("the buffer is drained", found, Option::is_some);
 }
 
 #[test]

@@ -95,6 +95,7 @@ impl Window {
     /// `None`. The previous window must have been read to its end.
     pub(super) fn open_next(&mut self, until: Option<&[u8]>) -> Result<()> {
         let Some(remaining) = self.remaining.take() else { return Ok(()) };
+
         let split = until.map(|until| match self.direction {
             Direction::Forward => successor(until),
             Direction::Backward => Bytes::copy_from_slice(until),
@@ -113,6 +114,7 @@ impl Window {
                 KeyRange { start: split, end: remaining.end }
             }
         };
+
         let mut iter = (self.open)(&*self.base, self.cf, &window)?;
         match self.direction {
             Direction::Forward => iter.seek_to_first()?,

@@ -60,24 +60,28 @@ macro_rules! wal_tests {
 
             #[test]
             fn process_kill_loses_no_writes() {
-                let (dir, open) = (tempfile::tempdir().unwrap(), $open);
+                let dir = tempfile::tempdir().unwrap();
+                let open = $open;
                 disk::process_kill_loses_no_writes(dir.path(), &open);
             }
 
             #[test]
             fn torn_wal_tail_is_dropped() {
-                let (dir, open) = (tempfile::tempdir().unwrap(), $open);
+                let dir = tempfile::tempdir().unwrap();
+                let open = $open;
                 let engine = open(&dir.path().join("live")).unwrap();
                 let mut ends = Vec::new();
                 for number in 0..20 {
                     write_numbered(&*engine, number).unwrap();
                     ends.push(wal_files(&dir.path().join("live"), $wal).last().unwrap().1);
                 }
+
                 for torn in [1, 10, 200, 1300, 3000] {
                     let copy = dir.path().join(format!("torn-{torn}"));
                     copy_dir(&dir.path().join("live"), &copy).unwrap();
                     let (wal, end) = wal_files(&copy, $wal).pop().unwrap();
                     change(&wal, |bytes| bytes.truncate(end - torn));
+
                     let complete = ends.iter().filter(|at| **at <= end - torn).count() as u32;
                     for round in 0..2 {
                         let found =
@@ -92,7 +96,8 @@ macro_rules! wal_tests {
             #[test]
             fn bit_flip_in_wal_is_rejected() {
                 for fraction in [0.3, 0.5, 0.8] {
-                    let (dir, open) = (tempfile::tempdir().unwrap(), $open);
+                    let dir = tempfile::tempdir().unwrap();
+                    let open = $open;
                     let copy = killed_after(100, false, dir.path(), &open);
                     let (wal, end) = wal_files(&copy, $wal).pop().unwrap();
                     // Flip a bit inside a value. Each value repeats a single byte, so a value can
@@ -117,7 +122,8 @@ macro_rules! wal_tests {
             /// its Raft log.
             #[test]
             fn hole_in_wal_leaves_a_prefix() {
-                let (dir, open) = (tempfile::tempdir().unwrap(), $open);
+                let dir = tempfile::tempdir().unwrap();
+                let open = $open;
                 let copy = killed_after(100, false, dir.path(), &open);
                 let (wal, end) = wal_files(&copy, $wal).pop().unwrap();
                 change(&wal, |bytes| bytes[end / 2 / 4096 * 4096..][..4096].fill(0));
@@ -154,8 +160,10 @@ macro_rules! disk_tests {
                 let copy = killed_after(60, true, dir.path(), &open);
                 let mut rng = Rng::new(11);
                 let tables: Vec<_> = files(&copy).into_iter().filter($table).collect();
-                assert!(4 <= tables.len(), "{tables:?}");
-                let (mut detected, mut harmless) = (0, 0);
+                assert!(tables.len() >= 4, "{tables:?}");
+
+                let mut detected = 0;
+                let mut harmless = 0;
                 for round in 0..60 {
                     let corrupted = dir.path().join(format!("corrupted-{round}"));
                     copy_dir(&copy, &corrupted).unwrap();
@@ -169,6 +177,7 @@ macro_rules! disk_tests {
                             location = format!("bit {bit} of {}", table.display());
                         }
                     });
+
                     match open(&corrupted)
                         .and_then(|engine| count_numbered(&*engine).map(|count| (engine, count)))
                     {
@@ -183,8 +192,9 @@ macro_rules! disk_tests {
                     }
                     fs::remove_dir_all(&corrupted).unwrap();
                 }
+
                 println!("{detected} bit flips detected, {harmless} harmless");
-                assert!(10 < detected, "only {detected} bit flips detected, {harmless} harmless");
+                assert!(detected > 10, "only {detected} bit flips detected, {harmless} harmless");
             }
 
             #[test]
@@ -193,6 +203,7 @@ macro_rules! disk_tests {
                 let copy = killed_after(60, true, dir.path(), &open);
                 let engine = open(&copy).unwrap();
                 let old = engine.snapshot().unwrap();
+
                 for table in files(&copy).into_iter().filter($table) {
                     change(&table, |bytes| {
                         let values = (40..bytes.len().saturating_sub(40))
@@ -200,9 +211,12 @@ macro_rules! disk_tests {
                                 bytes[i - 40..i + 40].iter().all(|b| *b == bytes[i] && *b != 0)
                             })
                             .collect::<Vec<_>>();
-                        values.into_iter().for_each(|i| bytes[i] ^= 1);
+                        for i in values {
+                            bytes[i] ^= 1;
+                        }
                     });
                 }
+
                 let error = count_numbered(&*engine).unwrap_err();
                 // A compaction thread may read the block first, and poison the engine.
                 let cause = if let Error::Poisoned { cause } = &error { cause } else { &error };

@@ -77,6 +77,7 @@ fn crash_keeps_prefix_with_all_synced_writes() {
                         before,
                         "crash() must not modify the original engine"
                     );
+
                     let state = contents(&found);
                     let index = states.iter().rposition(|known| *known == state);
                     let index = index.unwrap_or_else(|| {
@@ -85,7 +86,8 @@ fn crash_keeps_prefix_with_all_synced_writes() {
                     outcome_counts
                         [if index == states.len() - 1 { 2 } else { usize::from(index > 0) }] += 1;
                     assert_eq!(found.unsynced(), 0, "recovered data must be durable");
-                    (engine, states) = (found, vec![state]);
+                    engine = found;
+                    states = vec![state];
                 }
                 _ => {
                     let batch = random_batch(&mut rng);
@@ -98,6 +100,7 @@ fn crash_keeps_prefix_with_all_synced_writes() {
         }
         assert_eq!(&contents(&engine), states.last().unwrap());
     }
+
     assert!(
         outcome_counts.iter().all(|n| *n > 200),
         "too few crashes kept none, some or all unsynced writes: {outcome_counts:?}"
@@ -126,12 +129,14 @@ fn failed_sync_poisons_engine() {
         disk::write_numbered(&engine, 0).unwrap();
         engine.sync().unwrap();
         disk::write_numbered(&engine, 1).unwrap();
+
         engine.fail_next_sync(kind);
         let old = engine.snapshot().unwrap();
         let error = engine.sync().unwrap_err();
         assert_eq!(error.class(), ErrorClass::Fatal, "{error}");
         disk::assert_poisoned(&engine);
         assert!(matches!(old.get(ColumnFamily::Default, b"k"), Err(Error::Poisoned { .. })));
+
         let counts: Vec<u32> = (0..20)
             .map(|seed| disk::count_numbered(&engine.crash(&mut Rng::new(seed))).unwrap())
             .collect();
