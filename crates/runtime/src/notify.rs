@@ -102,6 +102,7 @@ mod tests {
             })
             .unwrap()
         };
+
         batch(|| {
             for _ in 0..3 {
                 *count.lock() += 1;

@@ -24,7 +24,7 @@ use std::{
 
 use types::{
     Histogram,
-    sync::{Condvar, Mutex, MutexGuard},
+    sync::{Condvar, Mutex},
 };
 
 use crate::{Clock, task};
@@ -122,6 +122,7 @@ impl Pool {
             wake: Condvar::new(),
             is_stopped: AtomicBool::new(false),
         });
+
         let pool = Pool(Arc::new(Handle { shared, threads: Mutex::default() }));
         for number in 0..threads {
             let shared = Arc::clone(&pool.0.shared);
@@ -129,7 +130,7 @@ impl Pool {
                 task::lower_priority();
                 shared.work();
             })?;
-            pool.0.threads().push(thread);
+            pool.0.threads.lock().push(thread);
         }
         Ok(pool)
     }
@@ -146,7 +147,7 @@ impl Pool {
     ) -> Result<(), Full> {
         let shared = &*self.0.shared;
         let queued_at = shared.clock.monotonic();
-        let mut state = shared.state();
+        let mut state = shared.state.lock();
         if shared.is_stopped() || state.new.len() >= shared.waiting_max {
             state.statistics.rejected += 1;
             return Err(Full);
@@ -165,7 +166,7 @@ impl Pool {
     /// Returns the pool's current load and cumulative counters.
     pub fn statistics(&self) -> Statistics {
         let threads = self.0.shared.long_max + 1;
-        let state = self.0.shared.state();
+        let state = self.0.shared.state.lock();
         let running = state.running;
         let waiting = state.new.len() + state.long.len();
         Statistics { threads, running, waiting, ..state.statistics }
@@ -175,7 +176,7 @@ impl Pool {
     /// idempotent.
     pub fn stop(&self) {
         self.0.shared.stop();
-        let threads = std::mem::take(&mut *self.0.threads());
+        let threads = std::mem::take(&mut *self.0.threads.lock());
         for thread in threads {
             // The panic hook has already reported any panic.
             let _ = thread.join();
@@ -194,12 +195,6 @@ impl fmt::Debug for Pool {
     }
 }
 
-impl Handle {
-    fn threads(&self) -> MutexGuard<'_, Vec<JoinHandle<()>>> {
-        self.threads.lock()
-    }
-}
-
 impl Drop for Handle {
     /// Stops the pool without joining its threads, because the last handle may be dropped on a pool
     /// thread.
@@ -209,18 +204,13 @@ impl Drop for Handle {
 }
 
 impl Shared {
-    fn state(&self) -> MutexGuard<'_, State> {
-        // Poisoning can be ignored, because no code panics while the state is inconsistent.
-        self.state.lock()
-    }
-
     fn is_stopped(&self) -> bool {
         self.is_stopped.load(Ordering::Relaxed)
     }
 
     fn stop(&self) {
         let dropped = {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             self.is_stopped.store(true, Ordering::Relaxed);
             (std::mem::take(&mut state.new), std::mem::take(&mut state.long))
         };
@@ -238,7 +228,8 @@ impl Shared {
                 cpu_slices: AtomicU64::new(0),
             });
             let outcome = catch_unwind(AssertUnwindSafe(|| (job.work)(&permit)));
-            let mut state = self.state();
+
+            let mut state = self.state.lock();
             state.running -= 1;
             if permit.is_long() {
                 state.running_long -= 1;
@@ -248,6 +239,7 @@ impl Shared {
                 state.long.push_back(job);
                 continue;
             }
+
             drop(state);
             // Drop the job outside the lock. Dropping it tells any waiter that the job has
             // completed.
@@ -258,7 +250,7 @@ impl Shared {
     /// Blocks until a job can run. Returns the job and a flag that is true for a requeued long job.
     /// Returns `None` if the pool has stopped.
     fn next(&self) -> Option<(QueuedJob, bool)> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         loop {
             if self.is_stopped() {
                 return None;
@@ -315,7 +307,7 @@ impl Permit {
             return true;
         }
 
-        let mut state = shared.state();
+        let mut state = shared.state.lock();
         let has_slot = state.running_long < shared.long_max;
         if has_slot {
             state.running_long += 1;
@@ -387,6 +379,7 @@ mod tests {
         assert_eq!(starts.recv(), Ok("one"));
         pool.run(second).unwrap();
         assert_eq!(starts.recv(), Ok("other"));
+
         let may_continue = |step: &Sender<()>, result: &Receiver<bool>| {
             step.send(()).unwrap();
             result.recv().unwrap()
@@ -394,11 +387,13 @@ mod tests {
         assert!(
             may_continue(&step_first, &result_first) && may_continue(&step_second, &result_second)
         );
+
         clock.advance(TIME_SLICE);
         // With two threads, only one long job may run.
         assert!(
             may_continue(&step_first, &result_first) && !may_continue(&step_second, &result_second)
         );
+
         for _ in 0..3 {
             let started = started.clone();
             let short = move |_: &Arc<Permit>| {
@@ -414,6 +409,7 @@ mod tests {
             "only the long job and the last short job may still be running"
         );
         assert_eq!((waiting, requeued), (1, 1));
+
         drop(step_first);
         assert_eq!(starts.recv(), Ok("other"), "the requeued job must restart once a slot is free");
         clock.advance(TIME_SLICE);
@@ -434,10 +430,12 @@ mod tests {
                 (step, result)
             })
             .collect();
+
         let (_step, queued_results, queued) = controlled_job(started.clone(), "never");
         pool.run(queued).unwrap();
         assert_eq!(pool.run(|_: &Arc<Permit>| Outcome::Done), Err(Full));
         assert_eq!((pool.statistics().waiting, pool.statistics().rejected), (1, 1));
+
         let stopping = task::spawn("stopping", {
             let pool = pool.clone();
             move || pool.stop()
@@ -448,6 +446,7 @@ mod tests {
             step.send(()).unwrap();
             assert_eq!(result.recv(), Ok(false));
         }
+
         stopping.unwrap().join().unwrap();
         assert!(starts.try_recv().is_err());
         assert_eq!(pool.run(|_: &Arc<Permit>| Outcome::Done), Err(Full));

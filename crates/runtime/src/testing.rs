@@ -28,7 +28,7 @@ use std::{
 };
 
 use rustix::fs::SeekFrom;
-use types::sync::{Mutex, MutexGuard};
+use types::sync::Mutex;
 
 const PAGE: usize = 4096;
 
@@ -126,7 +126,7 @@ impl FailingDisk {
     /// Returns an error if `root` cannot be canonicalized.
     pub fn new(root: &Path) -> io::Result<FailingDisk> {
         let root = root.canonicalize()?;
-        disks().push(Disk {
+        DISKS.lock().push(Disk {
             root: root.clone(),
             files: HashMap::new(),
             dirs: HashMap::new(),
@@ -178,7 +178,7 @@ impl FailingDisk {
     }
 
     fn with<T>(&self, act: impl FnOnce(&mut Disk) -> T) -> T {
-        let mut disks = disks();
+        let mut disks = DISKS.lock();
         let disk = disks.iter_mut().find(|disk| disk.root == self.root);
         act(disk.expect("a disk must stay registered until its handle is dropped"))
     }
@@ -186,12 +186,8 @@ impl FailingDisk {
 
 impl Drop for FailingDisk {
     fn drop(&mut self) {
-        disks().retain(|disk| disk.root != self.root);
+        DISKS.lock().retain(|disk| disk.root != self.root);
     }
-}
-
-fn disks() -> MutexGuard<'static, Vec<Disk>> {
-    DISKS.lock()
 }
 
 /// Implements `fsync` and `fdatasync`.
@@ -284,12 +280,12 @@ fn with_disk_of(
     file: RawFd,
     act: impl FnOnce(&mut Disk, &Path) -> io::Result<()>,
 ) -> Option<io::Result<()>> {
-    if disks().is_empty() {
+    if DISKS.lock().is_empty() {
         return None;
     }
     let handle = PathBuf::from(format!("/proc/self/fd/{file}"));
     let path = fs::read_link(&handle).ok()?;
-    let mut disks = disks();
+    let mut disks = DISKS.lock();
     let disk = disks.iter_mut().find(|disk| path.starts_with(&disk.root))?;
     Some(act(disk, &handle))
 }
@@ -300,19 +296,23 @@ impl Disk {
         if self.is_killed {
             return failure();
         }
+
         let fails = self.fail_at_sync == Some(self.syncs);
         self.syncs += 1;
         self.failed |= fails;
+
         let metadata = fs::metadata(handle)?;
         let inode = metadata.ino();
         if metadata.is_dir() {
             return if fails { failure() } else { self.sync_dir(inode, handle) };
         }
+
         self.image(inode, handle)?.write_back(handle, metadata.len(), !fails)?;
         if fails {
             let others = open_fds(inode)?;
             self.pending_errors.extend(others.into_iter().map(|other| (other, inode)));
         }
+
         // Report an error that is still pending for this handle.
         if self.pending_errors.remove(&(file, inode)) { failure() } else { Ok(()) }
     }
@@ -346,9 +346,12 @@ impl Disk {
             match found {
                 // The file was removed concurrently.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                found => drop(entries.insert(entry.file_name(), found?)),
+                found => {
+                    entries.insert(entry.file_name(), found?);
+                }
             }
         }
+
         self.dirs.insert(inode, entries);
         Ok(())
     }
@@ -372,6 +375,7 @@ impl Image {
     fn write_back(&mut self, handle: &Path, len: u64, succeeds: bool) -> io::Result<()> {
         let found = pages(&File::open(handle)?)?;
         let touched = std::mem::take(&mut self.touched);
+
         let mut clean = BTreeMap::new();
         for (number, page) in &found {
             let mut fingerprint = DefaultHasher::new();
@@ -384,6 +388,7 @@ impl Image {
             clean.insert(*number, fingerprint);
         }
         self.clean = clean;
+
         if succeeds {
             self.pages.retain(|number, _| found.contains_key(number));
             self.len = len;
@@ -415,6 +420,7 @@ fn pages(file: &File) -> io::Result<BTreeMap<u64, Vec<u8>>> {
             start => start?,
         };
         let end = rustix::fs::seek(file, SeekFrom::Hole(start))?;
+
         for number in start / PAGE as u64..end.div_ceil(PAGE as u64) {
             let mut page = vec![0; PAGE];
             let mut read = 0;

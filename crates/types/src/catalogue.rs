@@ -615,6 +615,7 @@ mod tests {
                 pair[1].code
             );
         }
+
         for (entry, code) in CATALOGUE.iter().zip(Code::ALL) {
             assert!(entry.code.len() == 6 && entry.code.starts_with("TK"), "{}", entry.code);
             assert!(
@@ -625,6 +626,7 @@ mod tests {
             assert_eq!(code.entry(), entry);
             assert_eq!(Code::parse(entry.code), Some(*code));
         }
+
         assert_eq!(Code::parse("4101"), Some(Code::KeyModeConflict));
         assert_eq!(Code::parse("nonsense"), None);
     }

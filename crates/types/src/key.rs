@@ -225,6 +225,7 @@ mod tests {
         ] {
             assert_eq!(encoded_prefix_len(malformed), None);
         }
+
         assert_eq!(decode(&[]), None);
         assert_eq!(decode(&[1, 2, 3]), None);
         assert_eq!(

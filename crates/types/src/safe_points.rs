@@ -118,7 +118,8 @@ impl SafePoints {
             if last < FIRST_PREFIX + id {
                 break;
             }
-            (highest, count) = (highest.max(*safe_point), count + 1);
+            highest = highest.max(*safe_point);
+            count += 1;
         }
         let has_other_keys = count <= last - first;
         if has_other_keys { highest.max(self.cluster) } else { highest }

@@ -48,6 +48,7 @@ pub fn utc(since_1970: Duration) -> String {
     let hour = seconds / 3600 % 24;
     let minute = seconds / 60 % 60;
     let second = seconds % 60;
+
     // Count days from 0000-03-01, so that the leap day is the last day of a year. The calendar
     // repeats every 400 years (146,097 days).
     let days = seconds / 86_400 + 719_468;
@@ -58,10 +59,12 @@ pub fn utc(since_1970: Duration) -> String {
         / 365;
     let day_of_year =
         day_of_period - (365 * year_of_period + year_of_period / 4 - year_of_period / 100);
+
     let month_from_march = (5 * day_of_year + 2) / 153;
     let day = day_of_year - (153 * month_from_march + 2) / 5 + 1;
     let month = (month_from_march + 2) % 12 + 1;
     let year = period * 400 + year_of_period + u64::from(month <= 2);
+
     format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z")
 }
 

@@ -17,10 +17,7 @@ use std::{
 };
 
 use rustix::fs::{FlockOperation, flock};
-use types::{
-    sync::{Mutex, MutexGuard},
-    timestamp::utc,
-};
+use types::{sync::Mutex, timestamp::utc};
 
 use super::RealClock;
 use crate::{Clock, File, Fs, fs::FileLock};
@@ -204,10 +201,6 @@ fn or_current_dir(dir: &Path) -> &Path {
 /// The lock files that this process holds, as (device, inode).
 static HELD_LOCKS: Mutex<BTreeSet<(u64, u64)>> = Mutex::new(BTreeSet::new());
 
-fn held_locks() -> MutexGuard<'static, BTreeSet<(u64, u64)>> {
-    HELD_LOCKS.lock()
-}
-
 /// A file that this process has locked with `flock`.
 #[derive(Debug)]
 struct LockedFile(fs::File);
@@ -225,13 +218,13 @@ struct HeldLock((u64, u64));
 
 impl HeldLock {
     fn take(file: (u64, u64)) -> Option<HeldLock> {
-        held_locks().insert(file).then(|| HeldLock(file))
+        HELD_LOCKS.lock().insert(file).then(|| HeldLock(file))
     }
 }
 
 impl Drop for HeldLock {
     fn drop(&mut self) {
-        held_locks().remove(&self.0);
+        HELD_LOCKS.lock().remove(&self.0);
     }
 }
 

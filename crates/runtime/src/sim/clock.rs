@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use types::sync::{Mutex, MutexGuard};
+use types::sync::Mutex;
 
 use crate::Clock;
 
@@ -28,28 +28,24 @@ impl SimClock {
 
     /// Advances both the monotonic and the wall-clock time by `time`.
     pub fn advance(&self, time: Duration) {
-        let mut readings = self.readings();
+        let mut readings = self.readings.lock();
         readings.monotonic += time;
         readings.wall += time;
     }
 
     /// Sets the wall-clock time, forwards or backwards, without changing the monotonic time.
     pub fn set_wall(&self, wall: Duration) {
-        self.readings().wall = wall;
-    }
-
-    fn readings(&self) -> MutexGuard<'_, Readings> {
-        self.readings.lock()
+        self.readings.lock().wall = wall;
     }
 }
 
 impl Clock for SimClock {
     fn monotonic(&self) -> Duration {
-        self.readings().monotonic
+        self.readings.lock().monotonic
     }
 
     fn wall(&self) -> Duration {
-        self.readings().wall
+        self.readings.lock().wall
     }
 }
 

@@ -21,7 +21,7 @@ use std::{
     sync::Arc,
 };
 
-use types::sync::{Condvar, Mutex, MutexGuard};
+use types::sync::{Condvar, Mutex};
 
 use super::image::{CrashMode, Image};
 use crate::{File, Fs, Rng, fs::FileLock};
@@ -100,7 +100,9 @@ impl SimFs {
 
     /// Returns a random state that a power failure could leave right now. `self` is not modified.
     pub fn crash(&self, rng: &mut Rng) -> SimFs {
-        let state = self.state();
+        let state = self.disk.state.lock();
+
+        // Decide which unsynced creations, renames and removals survive.
         let mut names = state.synced_names.clone();
         let mode = CrashMode::random(rng);
         for change in &state.name_changes {
@@ -113,6 +115,7 @@ impl SimFs {
                 change.apply(&mut names);
             }
         }
+
         // If a directory was lost, everything in it is lost too.
         let reachable: BTreeSet<PathBuf> = names
             .keys()
@@ -122,12 +125,15 @@ impl SimFs {
             .cloned()
             .collect();
         names.retain(|path, _| reachable.contains(path));
+
+        // Decide which unsynced writes survive in each file.
         for entry in names.values_mut() {
             if let Entry::File(image) = entry {
-                let contents = lock(image).crash(rng);
+                let contents = image.lock().crash(rng);
                 *entry = Entry::File(Arc::new(Mutex::new(Image::synced(contents))));
             }
         }
+
         let state = State { synced_names: names.clone(), names, ..State::default() };
         SimFs { disk: Arc::new(Disk { state: Mutex::new(state), syncs_changed: Condvar::new() }) }
     }
@@ -136,13 +142,13 @@ impl SimFs {
     /// following sync fails. Later syncs succeed again, but do not persist the file data that the
     /// failed sync covered.
     pub fn fail_sync(&self, successes: u64) {
-        self.state().syncs_until_failure = Some(successes);
+        self.disk.state.lock().syncs_until_failure = Some(successes);
     }
 
     /// Limits the total size of all files. A write that would exceed the limit writes what fits and
     /// then fails.
     pub fn set_capacity(&self, bytes: Option<u64>) {
-        self.state().capacity = bytes;
+        self.disk.state.lock().capacity = bytes;
     }
 
     /// Flips one bit of a file. Does nothing if the bit is past the end of the file.
@@ -150,62 +156,54 @@ impl SimFs {
     /// # Errors
     /// Returns an error if `path` is not an existing file.
     pub fn flip_bit(&self, path: &Path, bit: usize) -> io::Result<()> {
-        lock(&*self.state().file(path)?).flip_bit(bit);
+        self.disk.state.lock().file(path)?.lock().flip_bit(bit);
         Ok(())
     }
 
     /// Makes every sync block until [`release_syncs`](SimFs::release_syncs) is called.
     pub fn hold_syncs(&self) {
-        self.state().holds_syncs = true;
+        self.disk.state.lock().holds_syncs = true;
     }
 
     /// Unblocks all syncs that [`hold_syncs`](SimFs::hold_syncs) is blocking, and lets new syncs
     /// proceed.
     pub fn release_syncs(&self) {
-        self.state().holds_syncs = false;
+        self.disk.state.lock().holds_syncs = false;
         self.disk.syncs_changed.notify_all();
     }
 
     /// Waits until at least one sync is blocked by [`hold_syncs`](SimFs::hold_syncs).
     pub fn wait_for_held_sync(&self) {
-        let state = self.state();
-        let waited = self.disk.syncs_changed.wait_while(state, |state| state.syncs_waiting == 0);
-        drop(waited);
+        let state = self.disk.state.lock();
+        drop(self.disk.syncs_changed.wait_while(state, |state| state.syncs_waiting == 0));
     }
 
     /// Lets `operations` more operations succeed, then cuts the power during the next operation.
     /// All later file system operations fail, and the test can call [`crash`](SimFs::crash) to get
     /// the surviving state.
     pub fn cut_power_after(&self, operations: u64) {
-        self.state().power_supply = PowerSupply::CutAfter(operations);
+        self.disk.state.lock().power_supply = PowerSupply::CutAfter(operations);
     }
 
     /// Returns the number of mutating operations and syncs so far.
     pub fn operations(&self) -> u64 {
-        self.state().operations
+        self.disk.state.lock().operations
     }
 
     /// Returns the number of file and directory syncs so far, including failed ones.
     pub fn syncs(&self) -> u64 {
-        self.state().syncs
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.disk.state()
+        self.disk.state.lock().syncs
     }
 }
 
 impl Disk {
-    fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
-    }
-
     /// Counts a sync, blocks while syncs are held, and returns an error if the sync is due to fail.
     fn pass_sync(&self) -> io::Result<()> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.begin_operation()? == Power::Failing {
             return Err(power_is_off());
         }
+
         state.syncs += 1;
         let fails = match &mut state.syncs_until_failure {
             Some(0) => {
@@ -218,14 +216,15 @@ impl Disk {
             }
             None => false,
         };
+
         if state.holds_syncs {
             state.syncs_waiting += 1;
             self.syncs_changed.notify_all();
-            let waited = self.syncs_changed.wait_while(state, |state| state.holds_syncs);
-            state = waited;
+            state = self.syncs_changed.wait_while(state, |state| state.holds_syncs);
             state.syncs_waiting -= 1;
             state.check_power()?;
         }
+
         if fails { Err(io::Error::other("injected disk error")) } else { Ok(()) }
     }
 }
@@ -279,7 +278,7 @@ impl State {
             .names
             .values()
             .map(|entry| match entry {
-                Entry::File(image) => lock(image).len() as u64,
+                Entry::File(image) => image.lock().len() as u64,
                 Entry::Dir => 0,
             })
             .sum();
@@ -319,7 +318,7 @@ impl Entry {
 
 impl Fs for SimFs {
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
-        let mut state = self.state();
+        let mut state = self.disk.state.lock();
         let missing: Vec<&Path> =
             dir.ancestors().take_while(|dir| state.check_dir(dir).is_err()).collect();
         for dir in missing.into_iter().rev() {
@@ -338,7 +337,7 @@ impl Fs for SimFs {
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        let mut state = self.state();
+        let mut state = self.disk.state.lock();
         state.check_power()?;
         if !state.names.contains_key(path) {
             state.check_dir(parent(path))?;
@@ -352,33 +351,34 @@ impl Fs for SimFs {
     }
 
     fn exists(&self, path: &Path) -> io::Result<bool> {
-        let state = self.state();
+        let state = self.disk.state.lock();
         state.check_power()?;
         Ok(is_root(path) || state.names.contains_key(path))
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
-        let state = self.state();
+        let state = self.disk.state.lock();
         state.check_power()?;
         state.check_dir(dir)?;
         Ok(state.names.keys().filter(|path| parent(path) == dir).cloned().collect())
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let mut state = self.state();
+        let mut state = self.disk.state.lock();
         let image = state.file(from)?;
         state.check_dir(parent(to))?;
         if matches!(state.names.get(to), Some(Entry::Dir)) {
             return Err(io::ErrorKind::IsADirectory.into());
         }
         let power = state.begin_operation()?;
-        let (from, to) = (Some(from.to_owned()), Some(to.to_owned()));
+        let from = Some(from.to_owned());
+        let to = Some(to.to_owned());
         state.change_name(NameChange { from, to, entry: Entry::File(image) });
         power.check()
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        let mut state = self.state();
+        let mut state = self.disk.state.lock();
         let image = state.file(path)?;
         let power = state.begin_operation()?;
         state.change_name(NameChange {
@@ -390,9 +390,9 @@ impl Fs for SimFs {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        self.state().check_dir(dir)?;
+        self.disk.state.lock().check_dir(dir)?;
         self.disk.pass_sync()?;
-        let mut state = self.state();
+        let mut state = self.disk.state.lock();
         let changes = std::mem::take(&mut state.name_changes);
         for change in changes {
             if change.belongs_to(dir) {
@@ -406,7 +406,7 @@ impl Fs for SimFs {
 
     fn lock(&self, path: &Path) -> io::Result<Option<FileLock>> {
         let file = self.open(path)?;
-        if !self.state().locked.insert(path.to_owned()) {
+        if !self.disk.state.lock().locked.insert(path.to_owned()) {
             return Ok(None);
         }
         let lock = FileLock::new(SimLock { disk: Arc::clone(&self.disk), path: path.to_owned() });
@@ -419,7 +419,7 @@ impl Fs for SimFs {
 
 impl fmt::Debug for SimFs {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_list().entries(self.state().names.keys()).finish()
+        f.debug_list().entries(self.disk.state.lock().names.keys()).finish()
     }
 }
 
@@ -442,10 +442,6 @@ fn is_root(dir: &Path) -> bool {
     dir == Path::new("") || dir == Path::new("/") || dir == Path::new(".")
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock()
-}
-
 struct SimFile {
     disk: Arc<Disk>,
     image: Arc<Mutex<Image>>,
@@ -453,20 +449,20 @@ struct SimFile {
 
 impl File for SimFile {
     fn len(&self) -> io::Result<u64> {
-        self.disk.state().check_power()?;
-        Ok(lock(&self.image).len() as u64)
+        self.disk.state.lock().check_power()?;
+        Ok(self.image.lock().len() as u64)
     }
 
     fn read_exact_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
-        self.disk.state().check_power()?;
-        lock(&self.image).read(bytes, offset)
+        self.disk.state.lock().check_power()?;
+        self.image.lock().read(bytes, offset)
     }
 
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        let mut state = self.disk.state();
+        let mut state = self.disk.state.lock();
         let power = state.begin_operation()?;
         let free_space = state.free_space();
-        let mut image = lock(&self.image);
+        let mut image = self.image.lock();
         let fits = (image.len() as u64).saturating_add(free_space).saturating_sub(offset);
         let written = bytes.len().min(usize::try_from(fits).unwrap_or(usize::MAX));
         image.write(&bytes[..written], offset)?;
@@ -475,10 +471,10 @@ impl File for SimFile {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        let mut state = self.disk.state();
+        let mut state = self.disk.state.lock();
         let power = state.begin_operation()?;
         let free_space = state.free_space();
-        let mut image = lock(&self.image);
+        let mut image = self.image.lock();
         if (image.len() as u64).saturating_add(free_space) < len {
             return Err(io::ErrorKind::StorageFull.into());
         }
@@ -487,9 +483,9 @@ impl File for SimFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        let sync_start = lock(&self.image).begin_sync();
+        let sync_start = self.image.lock().begin_sync();
         let result = self.disk.pass_sync();
-        let mut image = lock(&self.image);
+        let mut image = self.image.lock();
         match &result {
             Ok(()) => image.finish_sync(sync_start),
             Err(_) => image.fail_sync(sync_start),
@@ -500,7 +496,7 @@ impl File for SimFile {
 
 impl fmt::Debug for SimFile {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "SimFile({} bytes)", lock(&self.image).len())
+        write!(f, "SimFile({} bytes)", self.image.lock().len())
     }
 }
 
@@ -512,6 +508,6 @@ struct SimLock {
 
 impl Drop for SimLock {
     fn drop(&mut self) {
-        self.disk.state().locked.remove(&self.path);
+        self.disk.state.lock().locked.remove(&self.path);
     }
 }

@@ -141,6 +141,7 @@ impl Image {
     pub(super) fn crash(&self, rng: &mut Rng) -> Vec<u8> {
         let mode = CrashMode::random(rng);
         let len = self.crash_len(mode, rng);
+
         let mut data = self.synced.clone();
         for (&sector, versions) in &self.sectors {
             let start = sector * SECTOR;
@@ -161,6 +162,7 @@ impl Image {
             };
             data[start..start + SECTOR].copy_from_slice(&content);
         }
+
         data.resize(len, 0);
         data
     }

@@ -183,6 +183,7 @@ fn lock_held_by_another_process_is_detected() {
     let temp_dir = tempfile::tempdir().unwrap();
     let path = temp_dir.path().join("LOCK");
     let fs = RealFs::new();
+
     // The util-linux `flock` command takes the same kind of lock. The child shell prints a line
     // once the lock is acquired, and holds the lock until its stdin is closed.
     let mut holder = match std::process::Command::new("flock")
@@ -194,12 +195,14 @@ fn lock_held_by_another_process_is_detected() {
         Ok(holder) => holder,
         Err(error) => return eprintln!("skipped: cannot run the flock command ({error})"),
     };
+
     let mut output = [0; 5];
     io::Read::read_exact(holder.stdout.as_mut().unwrap(), &mut output).unwrap();
     assert!(
         fs.lock(&path).unwrap().is_none(),
         "locking must fail while another process holds the lock"
     );
+
     drop(holder.stdin.take());
     holder.wait().unwrap();
     assert!(
@@ -256,6 +259,7 @@ fn unsynced_rename_and_removal_are_atomic() {
         fs.open(&path).unwrap().sync().unwrap();
     }
     fs.sync_dir(Path::new("/d")).unwrap();
+
     fs.rename(Path::new("/d/a"), Path::new("/d/b")).unwrap();
     fs.remove(Path::new("/d/c")).unwrap();
     let c = ("c", "gone");
@@ -266,6 +270,7 @@ fn unsynced_rename_and_removal_are_atomic() {
         files([("b", "new")]),
     ];
     assert_eq!(crashes(&fs), BTreeSet::from(expected));
+
     fs.sync_dir(Path::new("/d")).unwrap();
     assert_eq!(crashes(&fs), BTreeSet::from([files([("b", "new")])]));
 }
@@ -293,6 +298,7 @@ fn replace_is_atomic_at_every_crash_point() {
         fs.replace(path, b"old").unwrap();
         fs.cut_power_after(operations);
         let is_replaced = fs.replace(path, &[b'n'; 1500]).is_ok();
+
         for _ in 0..50 {
             let recovered = fs
                 .crash(&mut rng)
@@ -311,6 +317,7 @@ fn replace_is_atomic_at_every_crash_point() {
             break;
         }
     }
+
     assert_eq!(seen.len(), 2, "crashes must produce both the old and the new contents");
 }
 
@@ -361,14 +368,17 @@ fn held_sync_blocks_and_covers_only_earlier_writes() {
     let file = fs.open(Path::new("/d/a")).unwrap();
     fs.sync_dir(Path::new("/d")).unwrap();
     file.write_all_at(b"x", 0).unwrap();
+
     fs.hold_syncs();
     let (done, is_done) = mpsc::channel();
     let syncing = Arc::clone(&file);
     let thread = task::spawn("sync", move || done.send(syncing.sync())).unwrap();
     fs.wait_for_held_sync();
+
     file.write_all_at(b"y", 1).unwrap();
     assert!(crashes(&fs).contains(&files([("a", "")])), "a held sync must not make data durable");
     assert!(is_done.try_recv().is_err());
+
     fs.release_syncs();
     is_done.recv().unwrap().unwrap();
     thread.join().unwrap().unwrap();

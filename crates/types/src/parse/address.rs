@@ -95,6 +95,7 @@ fn parts(text: &str) -> Result<(&str, &str, u16), AddressError> {
         }
         Some(_) => return Err(malformed()),
     };
+
     let (host, port) = host_port.rsplit_once(':').ok_or_else(malformed)?;
     let port = port.parse().map_err(|_| malformed())?;
     let host = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
@@ -149,6 +150,7 @@ mod tests {
             assert_eq!(text.parse::<Address>().unwrap().to_string(), text);
             assert_eq!(host_port(&format!(" http://{text}/ ")), Ok(text));
         }
+
         for text in [
             "",
             "2379",
@@ -167,6 +169,7 @@ mod tests {
             let expected = AddressError::Malformed(text.to_owned());
             assert_eq!(text.parse::<Address>(), Err(expected), "{text}");
         }
+
         assert_eq!(host_port("https://h:1"), Err(AddressError::Tls("https://h:1".to_owned())));
         for text in ["https://h:1", " HTTPS://h:1/ ", "http://h:1", "h:1"] {
             assert_eq!(host_port_with_tls(text), Ok("h:1"));

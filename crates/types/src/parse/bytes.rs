@@ -46,6 +46,7 @@ fn escaped(text: &str) -> Result<(u8, usize), String> {
     let Some(first) = text.chars().next() else {
         return Err("trailing backslash: write \\\\ for a literal backslash".to_owned());
     };
+
     let byte = match first {
         '\\' | '"' | '\'' => first as u8,
         'n' => b'\n',
