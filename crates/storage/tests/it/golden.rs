@@ -45,6 +45,7 @@ fn scripts() {
         std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect();
     scripts.sort();
     assert!(scripts.len() >= 25, "only {} scripts were found", scripts.len());
+
     for script in scripts {
         let text = std::fs::read_to_string(&script).unwrap();
         assert!(
@@ -106,7 +107,7 @@ impl Runner for Script {
             "put" | "delete" | "batch_put" | "batch_delete" | "delete_range" | "destroy"
             | "cas" => {
                 let command_text = command.to_string();
-                let deferred = context.tags.contains("later");
+                let deferred = context.tags.contains("deferred");
                 if deferred {
                     self.store()?.block_syncs();
                 }
@@ -131,14 +132,13 @@ impl Runner for Script {
             "sweep" => self.sweep(&mut args),
             "dump" => self.dump(&mut args),
             "regions" => {
-                Ok(self.store()?.storage.regions().iter().fold(String::new(), |mut out, region| {
-                    let _ = writeln!(out, "{}", show_region(region));
-                    out
-                }))
+                let regions = self.store()?.storage.regions();
+                Ok(regions.iter().map(|region| show_region(region) + "\n").collect())
             }
             "status" => self.status(),
             name => Err(format!("unknown command {name}").into()),
         }?;
+
         args.reject_next()?;
         Ok(output)
     }
@@ -151,7 +151,7 @@ impl Script {
 
     fn open(&mut self, args: &mut ArgumentConsumer<'_>) -> Fallible<String> {
         let api: ApiMode = args.take_key("api").unwrap_or("v1").parse()?;
-        self.pinner = args.take_key("latch").map(|pinner| {
+        self.pinner = args.take_key("scheduler").map(|pinner| {
             let pinned = match pinner {
                 "raw" => Some(KeyMode::Raw),
                 "txn" => Some(KeyMode::Txn),
@@ -163,6 +163,7 @@ impl Script {
                 calls: AtomicU64::new(0),
             })
         });
+
         *self = Script { pinner: self.pinner.take(), ..Script::default() };
         self.store = Some(Store::with(api, Arc::new(MemoryEngine::new()), self.options()));
         Ok(String::new())
@@ -201,6 +202,7 @@ impl Script {
         let expected = args.take_key("expected").map(parse_value).transpose()?.flatten();
         let new = args.take_key("new").map(parse_value).transpose()?;
         let ctx_args = ContextArgs::take(args);
+
         let mut positional = Vec::new();
         let mut pairs = Vec::new();
         if name == "batch_put" {
@@ -211,6 +213,7 @@ impl Script {
         while let Some(text) = args.next_pos() {
             positional.push(parse_bytes(text)?);
         }
+
         let first =
             pairs.first().map(|pair| &pair.key).or(positional.first()).cloned().unwrap_or_default();
         let ctx = ctx_args.context(self, &first)?;
@@ -218,6 +221,7 @@ impl Script {
         let mut positional = positional.into_iter();
         let mut next = || positional.next().unwrap_or_default();
         let ttl_s = ttls.first().copied().unwrap_or(0);
+
         Ok(match name {
             "put" => PendingWrite::Done(storage.raw_put(&ctx, &cf, next(), next(), ttl_s)),
             "batch_put" => PendingWrite::Done(storage.raw_batch_put(&ctx, &cf, pairs, &ttls)),
@@ -265,6 +269,7 @@ impl Script {
             };
             assert!(pending, "{command_text} completed before the fsync");
         }
+
         let mut out = String::new();
         for (command_text, write) in std::mem::take(&mut self.deferred) {
             writeln!(out, "{command_text} → {}", self.wait_and_format(write))?;
@@ -282,6 +287,7 @@ impl Script {
         let key_only = args.take_key("key_only") == Some("true");
         let reverse = args.take_key("reverse") == Some("true");
         let ctx_args = ContextArgs::take(args);
+
         let mut positional = Vec::new();
         while let Some(text) = args.next_pos() {
             positional.push(text);
@@ -289,6 +295,7 @@ impl Script {
         let first = positional.first().copied().unwrap_or_default();
         let first = parse_bytes(first.split("..").next().unwrap_or_default())?;
         let ctx = ctx_args.context(self, &first)?;
+
         let at = |n: usize| positional.get(n).map_or(Ok(Bytes::new()), |text| parse_bytes(text));
         let ranges = || -> Fallible<Vec<KeyRange>> {
             let range = |text: &&str| {
@@ -297,6 +304,7 @@ impl Script {
             };
             positional.iter().map(range).collect()
         };
+
         let result = match command.name.as_str() {
             "get" => show(view.raw_get(&ctx, &cf, &first), |value| show_value(value.as_ref())),
             "batch_get" => {
@@ -308,7 +316,7 @@ impl Script {
             }
             "ttl" => show(view.raw_key_ttl(&ctx, &cf, &first), |ttl| match ttl {
                 None => "none".to_owned(),
-                Some(0) => "for good".to_owned(),
+                Some(0) => "no expiry".to_owned(),
                 Some(seconds) => format!("{seconds} s"),
             }),
             "scan" => {
@@ -332,7 +340,7 @@ impl Script {
         let keys_max = args.next_pos().ok_or("sweep KEYS")?.parse()?;
         let store = self.store()?;
         let sweep = store.release_and_wait(store.storage.sweep_expired(keys_max))?;
-        let end = if sweep.finished { ", at the end" } else { "" };
+        let end = if sweep.finished { ", finished" } else { "" };
         Ok(format!("examined {}, removed {}{end}\n", sweep.examined, sweep.removed))
     }
 
@@ -353,7 +361,7 @@ impl Script {
                 valid = iter.next()?;
             }
         }
-        Ok(if out.is_empty() { "nothing\n".to_owned() } else { out })
+        Ok(if out.is_empty() { "empty\n".to_owned() } else { out })
     }
 
     fn status(&self) -> Fallible<String> {
@@ -364,10 +372,10 @@ impl Script {
         }
         if let Some(pinner) = &self.pinner {
             let pinned = *pinner.pinned.lock();
-            let pinned = pinned.map_or("nothing".to_owned(), |pinned| pinned.to_string());
+            let pinned = pinned.map_or("none".to_owned(), |pinned| pinned.to_string());
             writeln!(
                 out,
-                "latch asked {} times, holds {pinned}",
+                "scheduler: pin requests {}, pinned {pinned}",
                 pinner.calls.load(Ordering::Relaxed)
             )?;
         }
@@ -400,6 +408,7 @@ impl<'a> ContextArgs<'a> {
             .map(|(_, key)| parse_bytes(key))
             .transpose()?;
         let mut ctx = script.store()?.context(at.as_deref().unwrap_or(key));
+
         for (name, value) in &self.0 {
             match (*name, *value) {
                 ("at", _) => {}

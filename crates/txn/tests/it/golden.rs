@@ -22,7 +22,7 @@
 //! | `check-txn-status START PRIMARY now=TS caller=TS` | CheckTxnStatus, with options `rollback-if-not-exist`, `force-sync-commit`, `resolving-pessimistic-lock`, `verify-is-primary` |
 //! | `check-secondary-locks START KEY…` | CheckSecondaryLocks |
 //! | `resolve START COMMIT KEY…`, `resolve-all START@COMMIT…` | ResolveLock for given keys or for the whole region; COMMIT 0 rolls back |
-//! | `heart-beat START PRIMARY ttl=MS min-commit=TS` | TxnHeartBeat |
+//! | `heartbeat START PRIMARY ttl=MS min-commit=TS` | TxnHeartBeat |
 //! | `pessimistic-lock START FOR_UPDATE KEY…` | PessimisticLock, with options `primary=`, `ttl=`, `min-commit=`, `values`, `existence`, `only-if-exists`, `force`, `absent=KEY`, `shared` |
 //! | `close-shared-lock KEY` | CloseSharedLock |
 //! | `pessimistic-rollback START FOR_UPDATE KEY…` | PessimisticRollback, for the whole region if no keys are given |
@@ -31,7 +31,7 @@
 //! | `fence START VERSION`, `revert START VERSION COMMIT bytes=9`, `lift START VERSION COMMIT` | the steps of a flashback over the range given by `from=` and `to=` |
 //! | `records KEY`, `find-txn START` | MvccGetByKey and MvccGetByStartTs |
 //! | `max-ts` | prints the highest read timestamp so far |
-//! | `… later`, `arrive` | `later` runs a command but leaves its changes pending, as if in the Raft log; `arrive` applies them |
+//! | `… deferred`, `apply` | `deferred` runs a command but leaves its changes pending, as if in the Raft log; `apply` applies them |
 
 mod arguments;
 mod format;
@@ -70,6 +70,7 @@ fn scripts() {
     }
     scripts.sort();
     assert!(scripts.len() >= 100, "expected at least 100 scripts, found {}", scripts.len());
+
     for script in scripts {
         run(&script);
     }
@@ -93,7 +94,7 @@ struct Script {
     /// The command whose changes are not yet applied, as a tuple of its latched keys, its changes
     /// and the keys of its in-memory locks.
     pending: Option<(Vec<Bytes>, Vec<Modify>, Vec<Bytes>)>,
-    /// True if the current command has the `later` flag, which defers applying its changes.
+    /// True if the current command has the `deferred` flag, which defers applying its changes.
     defer_apply: bool,
 }
 
@@ -102,7 +103,7 @@ impl Runner for Script {
 
     fn run(&mut self, line: &Self::Command, _: &goldenscript::Context) -> Fallible<String> {
         let mut args = Arguments::new(&line.args);
-        self.defer_apply = args.flag("later");
+        self.defer_apply = args.flag("deferred");
         let response = self.execute(&line.name, &mut args)?;
         args.finish()?;
         let separator = if response.starts_with('\n') { "" } else { " " };
@@ -147,20 +148,7 @@ impl Script {
                 let command = Cleanup { key: args.key()?, start_ts, current_ts };
                 self.run_command(&command, |at| at.map_or("rolled back".into(), format::committed))
             }
-            "check-txn-status" => {
-                let command = CheckTxnStatus {
-                    current_ts: args.ts_option("now")?,
-                    caller_start_ts: args.ts_option("caller")?,
-                    rollback_if_not_exist: args.flag("rollback-if-not-exist"),
-                    force_sync_commit: args.flag("force-sync-commit"),
-                    resolving_pessimistic_lock: args.flag("resolving-pessimistic-lock"),
-                    verify_is_primary: args.flag("verify-is-primary"),
-                    lock_ts: args.ts()?,
-                    primary: args.key()?,
-                    ..CheckTxnStatus::default()
-                };
-                self.run_command(&command, |status| format::status(&status))
-            }
+            "check-txn-status" => self.check_txn_status(args),
             "check-secondary-locks" => {
                 let start_ts = args.ts()?;
                 let command = CheckSecondaryLocks { keys: args.keys(), start_ts };
@@ -171,17 +159,7 @@ impl Script {
                 self.run_command(&ResolveLocks { keys: args.keys(), txns }, format_resolved)
             }
             "resolve-all" => self.resolve_all(args),
-            "heart-beat" => {
-                let advise_ttl = args.number("ttl", 0)?;
-                let min_commit_ts = args.ts_option("min-commit")?;
-                let command = TxnHeartBeat {
-                    start_ts: args.ts()?,
-                    primary: args.key()?,
-                    advise_ttl,
-                    min_commit_ts,
-                };
-                self.run_command(&command, |ttl| format!("ttl {ttl}"))
-            }
+            "heartbeat" => self.heartbeat(args),
             "pessimistic-lock" => {
                 let command = pessimistic_lock(args)?;
                 let wants_details = command.return_values || command.check_existence;
@@ -190,34 +168,10 @@ impl Script {
                     format::locked_keys(&keys, &response.results, wants_details)
                 })
             }
-            "pessimistic-rollback" => {
-                let start_ts = args.ts()?;
-                let for_update_ts = args.ts()?;
-                let mut command =
-                    PessimisticRollback { keys: args.keys(), start_ts, for_update_ts };
-                if command.keys.is_empty() {
-                    let filter = |lock: &txn::Lock| command.matches(lock);
-                    let snapshot = self.store.snapshot();
-                    let (locks, _) = find_locks(&*snapshot, &KeyRange::all(), filter, 100)?;
-                    command.keys = locks.into_iter().map(|(key, _)| key).collect();
-                }
-                self.run_command(&command, |()| "ok".into())
-            }
+            "pessimistic-rollback" => self.pessimistic_rollback(args),
             "scan-lock" => self.scan_lock(args),
-            "gc" => {
-                let range = args.range();
-                let limit = args.number("limit", 100)? as usize;
-                let safe_point = args.ts()?;
-                let snapshot = self.store.snapshot();
-                let (keys, _) = find_garbage(&*snapshot, &range, safe_point, 100, 1000)?;
-                self.run_command(&Gc { keys, safe_point, limit }, format_unfinished)
-            }
-            "delete-keys" => {
-                let range = args.range();
-                let limit = args.number("limit", 100)? as usize;
-                let keys = find_keys(&*self.store.snapshot(), &range, 100)?;
-                self.run_command(&DeleteKeys { keys, limit }, format_unfinished)
-            }
+            "gc" => self.gc(args),
+            "delete-keys" => self.delete_keys(args),
             "ingest" => self.ingest(args),
             "fence" | "revert" | "lift" => self.flashback(name, args),
             "records" => self.records(&args.key()?),
@@ -227,13 +181,7 @@ impl Script {
                 Ok(format::value(key.as_ref()))
             }
             "max-ts" => Ok(format::ts(self.store.concurrency.max_ts())),
-            "arrive" => {
-                let (_, changes, memory_lock_keys) =
-                    self.pending.take().ok_or("no pending command to apply")?;
-                self.store.apply(&changes);
-                self.store.concurrency.release(&memory_lock_keys);
-                Ok(format!("ok\n{}", format::changes(&changes)?))
-            }
+            "apply" => self.apply_pending(),
             _ => Err("unknown command".into()),
         }
     }
@@ -250,6 +198,7 @@ impl Script {
         {
             return Err("command would block on the pending command".into());
         }
+
         let outcome = match self.store.evaluate(command) {
             Ok(outcome) => outcome,
             Err(Error::Key(error)) => return Ok(format::error(&error)),
@@ -257,6 +206,7 @@ impl Script {
         };
         let memory_lock_keys = C::memory_lock_keys(&outcome.response).to_vec();
         let response = show(outcome.response);
+
         if self.defer_apply {
             self.pending = Some((keys, outcome.changes, memory_lock_keys));
             return Ok(response);
@@ -264,6 +214,66 @@ impl Script {
         self.store.apply(&outcome.changes);
         self.store.concurrency.release(&memory_lock_keys);
         Ok(format!("{response}\n{}", format::changes(&outcome.changes)?))
+    }
+
+    fn apply_pending(&mut self) -> Fallible<String> {
+        let (_, changes, memory_lock_keys) =
+            self.pending.take().ok_or("no pending command to apply")?;
+        self.store.apply(&changes);
+        self.store.concurrency.release(&memory_lock_keys);
+        Ok(format!("ok\n{}", format::changes(&changes)?))
+    }
+
+    fn check_txn_status(&mut self, args: &mut Arguments<'_>) -> Fallible<String> {
+        let command = CheckTxnStatus {
+            current_ts: args.ts_option("now")?,
+            caller_start_ts: args.ts_option("caller")?,
+            rollback_if_not_exist: args.flag("rollback-if-not-exist"),
+            force_sync_commit: args.flag("force-sync-commit"),
+            resolving_pessimistic_lock: args.flag("resolving-pessimistic-lock"),
+            verify_is_primary: args.flag("verify-is-primary"),
+            lock_ts: args.ts()?,
+            primary: args.key()?,
+            ..CheckTxnStatus::default()
+        };
+        self.run_command(&command, |status| format::status(&status))
+    }
+
+    fn heartbeat(&mut self, args: &mut Arguments<'_>) -> Fallible<String> {
+        let advise_ttl = args.number("ttl", 0)?;
+        let min_commit_ts = args.ts_option("min-commit")?;
+        let command =
+            TxnHeartBeat { start_ts: args.ts()?, primary: args.key()?, advise_ttl, min_commit_ts };
+        self.run_command(&command, |ttl| format!("ttl {ttl}"))
+    }
+
+    fn pessimistic_rollback(&mut self, args: &mut Arguments<'_>) -> Fallible<String> {
+        let start_ts = args.ts()?;
+        let for_update_ts = args.ts()?;
+        let mut command = PessimisticRollback { keys: args.keys(), start_ts, for_update_ts };
+        if command.keys.is_empty() {
+            let filter = |lock: &txn::Lock| command.matches(lock);
+            let snapshot = self.store.snapshot();
+            let (locks, _) = find_locks(&*snapshot, &KeyRange::all(), filter, 100)?;
+            command.keys = locks.into_iter().map(|(key, _)| key).collect();
+        }
+        self.run_command(&command, |()| "ok".into())
+    }
+
+    fn gc(&mut self, args: &mut Arguments<'_>) -> Fallible<String> {
+        let range = args.range();
+        let limit = args.number("limit", 100)? as usize;
+        let safe_point = args.ts()?;
+        let snapshot = self.store.snapshot();
+        let (keys, _) = find_garbage(&*snapshot, &range, safe_point, 100, 1000)?;
+        self.run_command(&Gc { keys, safe_point, limit }, format_unfinished)
+    }
+
+    fn delete_keys(&mut self, args: &mut Arguments<'_>) -> Fallible<String> {
+        let range = args.range();
+        let limit = args.number("limit", 100)? as usize;
+        let keys = find_keys(&*self.store.snapshot(), &range, 100)?;
+        self.run_command(&DeleteKeys { keys, limit }, format_unfinished)
     }
 
     fn ingest(&mut self, args: &mut Arguments<'_>) -> Fallible<String> {
@@ -282,6 +292,7 @@ impl Script {
         let bytes_max = args.number("bytes", 10_000)? as usize;
         let flashback = Flashback { start_ts: args.ts()?, version: args.ts()? };
         let fence = Fence { flashback, range };
+
         match step {
             "fence" => self.run_command(&RaiseFence(fence), |()| "ok".into()),
             "lift" => {
@@ -332,6 +343,7 @@ impl Script {
             sample_step: args.number("sample", 0)? as usize,
             ..ScanOptions::limit(args.number("limit", 100)? as usize)
         };
+
         let ignores_later_ingests = args.flag("backup");
         let version = args.ts()?;
         let read = Read {
@@ -341,6 +353,7 @@ impl Script {
             committed: &committed,
             ignores_later_ingests,
         };
+
         // Raise `max_ts`, then check the in-memory locks, then take the snapshot. This order
         // guarantees that a concurrent commit either gets a higher timestamp or blocks the read
         // with its lock.
@@ -353,6 +366,7 @@ impl Script {
         if let Err(error) = in_memory {
             return Ok(format!("{}, in memory", format::error(&error)));
         }
+
         let snapshot = self.store.snapshot();
         if name == "scan" {
             return Ok(format::pairs(&read.scan(&*snapshot, &range, &options)?, key_only));
@@ -364,10 +378,11 @@ impl Script {
                 .collect();
             return Ok(format::pairs(&pairs, false));
         }
+
         let [key] = &keys[..] else { return Err("`get` requires exactly one key".into()) };
         match read.find(&*snapshot, key) {
             Ok(Some((at, value))) if with_commit_ts => {
-                Ok(format!("{} since {}", format::value(Some(&value)), format::ts(at)))
+                Ok(format!("{}, commit-ts {}", format::value(Some(&value)), format::ts(at)))
             }
             Ok(found) => Ok(format::value(found.map(|(_, value)| value).as_ref())),
             Err(Error::Key(error)) => Ok(format::error(&error)),
@@ -399,14 +414,15 @@ impl Script {
         if let Err(error) = self.store.concurrency.check_no_lock(&range, max_version) {
             return Ok(format!("{}, in memory", format::error(&error)));
         }
+
         let filter = |lock: &txn::Lock| lock.start_ts <= max_version;
         let (locks, next) = find_locks(&*self.store.snapshot(), &range, filter, limit)?;
         let mut output: Vec<_> = locks
             .into_iter()
             .map(|(key, lock)| format::lock_info(&lock.info(&Key::new(key))))
             .collect();
-        output.extend(next.map(|next| format!("more from {} on", format::text(&next))));
-        Ok(if output.is_empty() { "nothing".into() } else { output.join("; ") })
+        output.extend(next.map(|next| format!("next key {}", format::text(&next))));
+        Ok(if output.is_empty() { "none".into() } else { output.join("; ") })
     }
 
     fn records(&self, key: &Bytes) -> Fallible<String> {
@@ -421,7 +437,7 @@ impl Script {
         lines.extend(
             values.map(|(at, value)| format!("value {}: {}", format::ts(*at), format::text(value))),
         );
-        Ok(if lines.len() == 1 { "nothing".into() } else { lines.join("\n  ") })
+        Ok(if lines.len() == 1 { "none".into() } else { lines.join("\n  ") })
     }
 }
 
@@ -430,11 +446,7 @@ fn format_resolved(locks: usize) -> String {
 }
 
 fn format_unfinished(keys: Vec<Bytes>) -> String {
-    if keys.is_empty() {
-        "done".into()
-    } else {
-        format!("not finished: {}", format::text_list(&keys))
-    }
+    if keys.is_empty() { "done".into() } else { format!("remaining: {}", format::text_list(&keys)) }
 }
 
 fn prewrite(args: &mut Arguments<'_>) -> Fallible<Prewrite> {
@@ -453,6 +465,7 @@ fn prewrite(args: &mut Arguments<'_>) -> Fallible<Prewrite> {
         Some("off") => AssertionLevel::Off,
         Some(other) => return Err(format!("unknown assertion level: {other}").into()),
     };
+
     let command = Prewrite {
         start_ts,
         for_update_ts,
@@ -466,6 +479,7 @@ fn prewrite(args: &mut Arguments<'_>) -> Fallible<Prewrite> {
         skip_constraint_check: args.flag("skip-check"),
         ..Prewrite::default()
     };
+
     let mut mutations = args.mutations()?;
     for mutation in &mut mutations {
         let key = &mutation.key;
@@ -481,6 +495,7 @@ fn prewrite(args: &mut Arguments<'_>) -> Fallible<Prewrite> {
             mutation.assertion = Assertion::NotExist;
         }
     }
+
     let keys: Vec<Bytes> = mutations.iter().map(|mutation| mutation.key.clone()).collect();
     let mut for_update_ts_constraints = Vec::new();
     for expected in expected {
@@ -491,6 +506,7 @@ fn prewrite(args: &mut Arguments<'_>) -> Fallible<Prewrite> {
             .ok_or("`expect` names a key that has no mutation")?;
         for_update_ts_constraints.push((index, parse_ts(at)?));
     }
+
     let primary = primary.or(keys.first().cloned()).unwrap_or_default();
     let others = || keys.iter().filter(|&key| *key != primary).cloned().collect();
     Ok(Prewrite {
@@ -519,6 +535,7 @@ fn pessimistic_lock(args: &mut Arguments<'_>) -> Fallible<PessimisticLock> {
         wake_up_mode: if args.flag("force") { WakeUpMode::ForceLock } else { WakeUpMode::Normal },
         ..PessimisticLock::default()
     };
+
     let mut keys = args.keys();
     keys.extend(absent.iter().cloned());
     let primary = primary.or(keys.first().cloned()).unwrap_or_default();

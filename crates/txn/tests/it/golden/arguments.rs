@@ -114,6 +114,7 @@ impl<'a> Arguments<'a> {
                 Argument::Positional(name) => (name, None),
                 other => return Err(format!("invalid mutation: {other}").into()),
             };
+
             let (op, key) = name.split_once('/').unwrap_or(("put", name));
             let op = match (op, &value) {
                 ("put", Some(_)) => MutationOp::Put,
@@ -126,6 +127,7 @@ impl<'a> Arguments<'a> {
             let value = value.unwrap_or_default();
             Ok(Mutation { op, key: bytes(key), value, ..Mutation::default() })
         };
+
         self.0.drain(..).map(mutation).collect()
     }
 

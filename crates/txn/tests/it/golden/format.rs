@@ -55,13 +55,14 @@ fn record(cf: Cf, stored: &[u8], value: Option<&Bytes>) -> Fallible<String> {
     };
     let user = text(&key::decode_exact(encoded).ok_or("invalid memcomparable key")?);
     let at = at.map_or(String::new(), |at| format!("@{}", ts(at)));
+
     let name = match cf {
         Cf::Lock => "lock",
         Cf::Write => "write",
         Cf::Default => "value",
     };
     let formatted = match (cf, value) {
-        (_, None) => "gone".to_owned(),
+        (_, None) => "removed".to_owned(),
         (Cf::Lock, Some(value)) => lock(&Lock::decode(value)?),
         (Cf::Write, Some(value)) => write(&Write::decode(value)?),
         (Cf::Default, Some(value)) => text(value),
@@ -84,11 +85,11 @@ fn holder(lock: &Lock) -> String {
         out += &format!(", generation {}", lock.generation);
     }
     if lock.is_locked_with_conflict {
-        out += ", with a conflict";
+        out += ", locked with conflict";
     }
     if !lock.rollback_ts.is_empty() {
         let rolled_back: Vec<_> = lock.rollback_ts.iter().map(|at| ts(*at)).collect();
-        out += &format!(", rolled back meanwhile: {}", rolled_back.join(" "));
+        out += &format!(", rollback-ts {}", rolled_back.join(" "));
     }
     out + &last_change(lock.last_change)
 }
@@ -145,7 +146,7 @@ pub(crate) fn write(write: &Write) -> String {
         out += ", protected";
     }
     if write.has_overlapped_rollback {
-        out += ", and a rollback";
+        out += ", overlapped rollback";
     }
     out + &last_change(write.last_change)
 }
@@ -165,13 +166,13 @@ pub(crate) fn error(error: &KeyError) -> String {
             let holders: Vec<_> = holders.iter().map(|holder| ts(holder.start_ts)).collect();
             format!("locked {}: shared by {}", text(key), holders.join(" "))
         }
-        KeyError::PrimaryMismatch(info) => format!("not the primary {}", lock_info(info)),
-        error => format!("refused: {error}"),
+        KeyError::PrimaryMismatch(info) => format!("primary mismatch {}", lock_info(info)),
+        error => format!("error: {error}"),
     }
 }
 
 pub(crate) fn value(value: Option<&Bytes>) -> String {
-    value.map_or("nothing".to_owned(), |value| text(value))
+    value.map_or("none".to_owned(), |value| text(value))
 }
 
 pub(crate) fn pairs(items: &[Result<KvPair, KeyError>], key_only: bool) -> String {
@@ -186,7 +187,7 @@ pub(crate) fn pairs(items: &[Result<KvPair, KeyError>], key_only: bool) -> Strin
             Err(other) => error(other),
         })
         .collect();
-    if items.is_empty() { "nothing".to_owned() } else { items.join(", ") }
+    if items.is_empty() { "none".to_owned() } else { items.join(", ") }
 }
 
 pub(crate) fn prewritten(response: &PrewriteResponse) -> String {
@@ -195,7 +196,7 @@ pub(crate) fn prewritten(response: &PrewriteResponse) -> String {
     }
     match (response.min_commit_ts, response.one_pc_commit_ts) {
         (TimeStamp::ZERO, TimeStamp::ZERO) => "ok".to_owned(),
-        (at, TimeStamp::ZERO) => format!("ok, from {} on", ts(at)),
+        (at, TimeStamp::ZERO) => format!("ok, min-commit {}", ts(at)),
         (_, at) => committed(at),
     }
 }
@@ -206,9 +207,9 @@ pub(crate) fn committed(at: TimeStamp) -> String {
 
 pub(crate) fn status(status: &TxnStatus) -> String {
     let state = match (&status.lock, status.commit_ts) {
-        (Some(lock), _) => format!("under way {}", lock_info(lock)),
+        (Some(lock), _) => format!("in flight {}", lock_info(lock)),
         (None, TimeStamp::ZERO) => match status.action {
-            TxnAction::LockNotExistDoNothing => "not known".to_owned(),
+            TxnAction::LockNotExistDoNothing => "not found".to_owned(),
             TxnAction::TtlExpirePessimisticRollback => "unlocked".to_owned(),
             _ => "rolled back".to_owned(),
         },
@@ -243,7 +244,7 @@ pub(crate) fn locked_keys(keys: &[Bytes], results: &[LockedKey], wants_details: 
             };
             let conflict = match result.locked_with_conflict_ts {
                 TimeStamp::ZERO => String::new(),
-                at => format!(", with a conflict at {}", ts(at)),
+                at => format!(", locked with conflict at {}", ts(at)),
             };
             format!("{}{state}{conflict}", text(key))
         })
