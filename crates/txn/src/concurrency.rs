@@ -15,11 +15,7 @@
 
 use std::{collections::BTreeMap, ops::Bound};
 
-use types::{
-    Bytes, KeyRange, TimeStamp,
-    marks::mutant,
-    sync::{Mutex, MutexGuard},
-};
+use types::{Bytes, KeyRange, TimeStamp, marks::mutant, sync::Mutex};
 
 use crate::{
     error::KeyError,
@@ -63,14 +59,14 @@ impl Concurrency {
 
     /// Returns the highest read timestamp seen so far.
     pub fn max_ts(&self) -> TimeStamp {
-        self.shared().max_ts
+        self.shared.lock().max_ts
     }
 
     /// Raises `max_ts` for a read at `ts`, so that all commit timestamps chosen later are above
     /// `ts`. Ignores `TimeStamp::MAX`, which means "read the latest version".
     pub fn raise_max_ts(&self, ts: TimeStamp) {
         if ts != TimeStamp::MAX {
-            let mut shared = self.shared();
+            let mut shared = self.shared.lock();
             shared.max_ts = shared.max_ts.max(ts);
         }
     }
@@ -80,7 +76,7 @@ impl Concurrency {
     pub fn check_key(&self, key: &Bytes, read: &Read<'_>) -> Result<(), KeyError> {
         self.check_ingests(read, |ingested| ingested.contains(key))?;
 
-        let shared = self.shared();
+        let shared = self.shared.lock();
         if shared.locks.is_empty() {
             return Ok(());
         }
@@ -106,6 +102,8 @@ impl Concurrency {
         if self.is_empty() {
             return Ok(());
         }
+
+        // Sorted, disjoint ranges allow a narrower scan and a binary search for each lock.
         let precedes =
             |one: &KeyRange, next: &KeyRange| !one.end.is_empty() && one.end <= next.start;
         let is_sorted = ranges.is_sorted_by(precedes);
@@ -124,9 +122,14 @@ impl Concurrency {
                 ranges.iter().any(|range| range.contains(key))
             }
         };
-        let shared = self.shared();
-        let mut inside = shared.in_range(&bounding_range).filter(|(key, _)| is_inside(key.user()));
-        inside.try_for_each(|(key, lock)| check_memory_lock(key, lock, read))
+
+        let shared = self.shared.lock();
+        for (key, lock) in shared.in_range(&bounding_range) {
+            if is_inside(key.user()) {
+                check_memory_lock(key, lock, read)?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns a `Locked` error if `read` must see an ingest that is not yet applied. `is_read` says
@@ -140,7 +143,7 @@ impl Concurrency {
             return Ok(());
         }
 
-        for PendingIngest { range, lock_ts, ingest_ts } in self.shared().ingests.values() {
+        for PendingIngest { range, lock_ts, ingest_ts } in self.shared.lock().ingests.values() {
             if *ingest_ts <= read.version && is_read(range) {
                 let lock = Lock::new(LockKind::Put, range.start.clone(), *lock_ts, 0);
                 return Err(KeyError::locked(lock.into_info(range.start.clone())));
@@ -153,7 +156,7 @@ impl Concurrency {
     /// start timestamp is at most `max_version`. A lock scan uses this check to avoid missing locks
     /// that are not yet applied.
     pub fn check_no_lock(&self, range: &KeyRange, max_version: TimeStamp) -> Result<(), KeyError> {
-        match self.shared().in_range(range).find(|(_, lock)| lock.start_ts <= max_version) {
+        match self.shared.lock().in_range(range).find(|(_, lock)| lock.start_ts <= max_version) {
             None => Ok(()),
             Some((key, lock)) => Err(KeyError::locked(lock.info(key))),
         }
@@ -163,7 +166,7 @@ impl Concurrency {
     /// key is paired with the timestamp up to which its lock is guaranteed not to commit. If
     /// `max_ts` was already raised to `ts`, any lock inserted later commits above `ts`.
     pub fn pending_locks(&self, range: &KeyRange, ts: TimeStamp) -> Vec<(Bytes, TimeStamp)> {
-        let shared = self.shared();
+        let shared = self.shared.lock();
         let from = (Bound::Included(range.start.clone()), Bound::Unbounded);
         let inside = shared.locks.range(from).take_while(|(key, _)| range.contains(key));
         let pending = inside.filter(|(_, (_, lock))| lock.min_commit_ts <= ts);
@@ -184,7 +187,7 @@ impl Concurrency {
         key: &Key,
         choose: impl FnOnce(TimeStamp) -> Result<Lock, E>,
     ) -> Result<Lock, E> {
-        let mut shared = self.shared();
+        let mut shared = self.shared.lock();
         let lock = choose(shared.max_ts)?;
         if !mutant!("txn_lock_is_not_published") {
             shared.locks.insert(key.encoded().clone(), (key.clone(), lock.clone()));
@@ -198,7 +201,7 @@ impl Concurrency {
     pub(crate) fn publish_ingest(&self, first: &Key, last: &[u8], min_ts: TimeStamp) -> TimeStamp {
         let range = KeyRange::new(first.user().clone(), [last, b"\0"].concat());
 
-        let mut shared = self.shared();
+        let mut shared = self.shared.lock();
         let ingest_ts = min_ts.max(TimeStamp(shared.max_ts.0 + 1));
         if !mutant!("txn_ingest_is_not_published") {
             let ingest = PendingIngest { range, lock_ts: min_ts, ingest_ts };
@@ -210,7 +213,7 @@ impl Concurrency {
     /// Removes in-memory locks once their prewrite has been applied or has failed. `keys` comes
     /// from [`PrewriteResponse::memory_locks`](crate::commands::PrewriteResponse::memory_locks).
     pub fn release(&self, keys: &[Bytes]) {
-        let mut shared = self.shared();
+        let mut shared = self.shared.lock();
         for key in keys {
             shared.locks.remove(key);
             shared.ingests.remove(key);
@@ -219,16 +222,12 @@ impl Concurrency {
 
     /// Returns the number of in-memory locks.
     pub fn len(&self) -> usize {
-        self.shared().locks.len()
+        self.shared.lock().locks.len()
     }
 
     /// Returns true if there are no in-memory locks.
     pub fn is_empty(&self) -> bool {
-        self.shared().locks.is_empty()
-    }
-
-    fn shared(&self) -> MutexGuard<'_, Shared> {
-        self.shared.lock()
+        self.shared.lock().locks.is_empty()
     }
 }
 

@@ -148,10 +148,12 @@ impl Cursor<'_> {
     /// [`next`](Cursor::next).
     pub(crate) fn advance(&mut self) -> Result<bool> {
         loop {
+            // The forward fast path stays on its record, because the value is borrowed from it.
             if mem::take(&mut self.is_at_newest) {
                 self.records.next()?;
                 self.skip_versions()?;
             }
+
             let Some(next) = self.find_next()? else { return Ok(false) };
             let exists = match (next, self.options.reverse) {
                 (Next::Records, false) => self.read_fast()?,
@@ -199,8 +201,10 @@ impl Cursor<'_> {
         if !self.records.valid() {
             return Ok(Some(Next::Lock));
         }
+
         let order = locks.key().cmp(split_write_key(self.records.key())?.0);
-        Ok(Some(match if self.options.reverse { order.reverse() } else { order } {
+        let order = if self.options.reverse { order.reverse() } else { order };
+        Ok(Some(match order {
             Ordering::Less => Next::Lock,
             Ordering::Equal => Next::Both,
             Ordering::Greater => Next::Records,
@@ -212,18 +216,20 @@ impl Cursor<'_> {
     /// path is needed.
     fn read_fast(&mut self) -> Result<Option<bool>> {
         let (encoded, commit_ts) = split_write_key(self.records.key())?;
-        if self.read.version < commit_ts {
+        if commit_ts > self.read.version {
             return Ok(None);
         }
         let write = view(&*self.records)?;
         if !self.read.sees(&write) {
             return Ok(None);
         }
+
         replace(&mut self.encoded, encoded);
         self.is_at_newest = true;
         if write.kind == WriteKind::Delete {
             return Ok(Some(false));
         }
+
         let start_ts = write.start_ts;
         let short = write.short_value.map(<[u8]>::len);
         self.decode_key()?;
@@ -243,16 +249,17 @@ impl Cursor<'_> {
             return Ok(None);
         }
         replace(&mut self.encoded, split_write_key(self.records.key())?.0);
-        // Tracks the latest visible change. It is `Some` if that change is a put, and
-        // `Some(Some(start_ts))` if the put has a long value.
-        let mut put: Option<Option<TimeStamp>> = None;
+
+        // The latest visible change, if it is a put: its start timestamp and whether its value is
+        // inline.
+        let mut put: Option<(TimeStamp, bool)> = None;
         for _ in 0..STEPS_BEFORE_SEEK {
             if split_write_key(self.records.key())?.1 <= self.read.version {
                 let write = view(&*self.records)?;
                 match write.kind {
                     WriteKind::Put => {
                         replace(&mut self.copied, write.short_value.unwrap_or_default());
-                        put = Some(write.short_value.is_none().then_some(write.start_ts));
+                        put = Some((write.start_ts, write.short_value.is_some()));
                     }
                     WriteKind::Delete => put = None,
                     WriteKind::Lock | WriteKind::Rollback => {}
@@ -262,15 +269,21 @@ impl Cursor<'_> {
             if self.is_at_version() {
                 continue;
             }
-            let Some(long) = put else { return Ok(Some(false)) };
+
+            // The iterator has left the key, so `put` is final.
+            let Some((start_ts, is_inline)) = put else { return Ok(Some(false)) };
             self.decode_key()?;
-            self.value = match long {
-                _ if self.options.key_only => Value::InRecord(0),
-                None => Value::Copied,
-                Some(start_ts) => self.load_long_value(start_ts)?,
+            self.value = if self.options.key_only {
+                Value::InRecord(0)
+            } else if is_inline {
+                Value::Copied
+            } else {
+                self.load_long_value(start_ts)?
             };
             return Ok(Some(true));
         }
+
+        // The key has many versions, so a seek is cheaper.
         Ok(None)
     }
 
@@ -279,23 +292,26 @@ impl Cursor<'_> {
     fn read_slow(&mut self, next: Next) -> Result<bool> {
         let has_lock = next != Next::Records;
         let has_records = next != Next::Lock;
-        let (key, lock) = match self.locks.as_mut().filter(|_| has_lock) {
-            Some(locks) => {
+        let (key, lock) = match &mut self.locks {
+            Some(locks) if has_lock => {
                 let key = user_key(Cf::Lock, locks.key())?;
                 let lock = take_lock(&mut **locks, &key, self.options.reverse)?;
                 (key, Some(lock))
             }
-            None => (user_key(Cf::Write, split_write_key(self.records.key())?.0)?, None),
+            _ => (user_key(Cf::Write, split_write_key(self.records.key())?.0)?, None),
         };
+
+        // Move past the key before returning any error, so that the scan can continue.
         replace(&mut self.encoded, key.encoded());
         let value = self.value_of(&key, lock, has_records);
-        match (has_records, self.options.reverse) {
-            (false, _) => {}
-            (true, false) => self.skip_versions()?,
+        if has_records && self.options.reverse {
             // All versions of the key sort after the unversioned key, so this seek lands on the
             // previous key.
-            (true, true) => drop(self.records.seek_for_prev(&self.encoded)?),
+            self.records.seek_for_prev(&self.encoded)?;
+        } else if has_records {
+            self.skip_versions()?;
         }
+
         let Some(value) = value? else { return Ok(false) };
         replace(&mut self.key, key.user());
         self.value = Value::Owned(value);
@@ -324,6 +340,7 @@ impl Cursor<'_> {
         } else {
             return Ok(None);
         };
+
         if self.options.key_only {
             Ok(Some(Bytes::new()))
         } else {
@@ -337,7 +354,7 @@ impl Cursor<'_> {
         if self.read.checks_for_newer() {
             let mut found = self.records.seek(&key.at(TimeStamp::MAX))?;
             while let Some((commit_ts, write)) = self.record_of(key, found)?
-                && self.read.version < commit_ts
+                && commit_ts > self.read.version
             {
                 if write.kind != WriteKind::Rollback {
                     return Err(self.read.conflict(key, write.start_ts, commit_ts).into());
@@ -345,6 +362,7 @@ impl Cursor<'_> {
                 found = self.records.next()?;
             }
         }
+
         let mut found = self.find_version(key)?;
         while let Some((commit_ts, write)) = self.record_of(key, found)? {
             if self.read.sees(&write) {
@@ -407,18 +425,17 @@ impl Cursor<'_> {
     fn load_long_value(&mut self, start_ts: TimeStamp) -> Result<Value> {
         replace(&mut self.value_key, &self.encoded);
         self.value_key.extend_from_slice(&layout::version(start_ts).to_be_bytes());
-        let found = match (&mut self.values, mem::replace(&mut self.has_loaded_long_value, true)) {
-            (None, false) => {
-                self.snapshot.get(ColumnFamily::Default, &self.value_key)?.map(Value::Owned)
-            }
-            (values, _) => {
-                let values = match values {
-                    Some(values) => values,
-                    none => none.insert(self.snapshot.iter(ColumnFamily::Default, &self.range)?),
-                };
-                step_or_seek(&mut **values, &self.value_key, self.options.reverse)?
-                    .then_some(Value::InDefaultCf)
-            }
+
+        let found = if self.has_loaded_long_value {
+            let values = match &mut self.values {
+                Some(values) => values,
+                none => none.insert(self.snapshot.iter(ColumnFamily::Default, &self.range)?),
+            };
+            step_or_seek(&mut **values, &self.value_key, self.options.reverse)?
+                .then_some(Value::InDefaultCf)
+        } else {
+            self.has_loaded_long_value = true;
+            self.snapshot.get(ColumnFamily::Default, &self.value_key)?.map(Value::Owned)
         };
         found.ok_or_else(|| value_missing(&Bytes::copy_from_slice(&self.key), start_ts))
     }
@@ -439,12 +456,14 @@ pub(crate) fn open_iter(
     reverse: bool,
 ) -> Result<Box<dyn Iter>> {
     let mut iter = snapshot.iter(cf, stored)?;
-    if !stored.is_empty() {
-        if !reverse {
-            iter.seek_to_first()?
-        } else {
-            iter.seek_to_last()?
-        };
+    if stored.is_empty() {
+        return Ok(iter);
+    }
+
+    if reverse {
+        iter.seek_to_last()?;
+    } else {
+        iter.seek_to_first()?;
     }
     Ok(iter)
 }
@@ -452,11 +471,11 @@ pub(crate) fn open_iter(
 /// Decodes the lock of `key` at the iterator's position, then advances the iterator.
 fn take_lock(locks: &mut dyn Iter, key: &Key, reverse: bool) -> Result<Lock> {
     let lock = decode_lock(key.encoded(), locks.value())?;
-    if !reverse {
-        locks.next()?
+    if reverse {
+        locks.prev()?;
     } else {
-        locks.prev()?
-    };
+        locks.next()?;
+    }
     Ok(lock)
 }
 
@@ -506,13 +525,15 @@ fn step_or_seek(iter: &mut dyn Iter, key: &[u8], reverse: bool) -> Result<bool> 
             break;
         }
         let order = iter.key().cmp(key);
-        match if reverse { order.reverse() } else { order } {
+        let order = if reverse { order.reverse() } else { order };
+        match order {
             Ordering::Less if reverse => iter.prev()?,
             Ordering::Less => iter.next()?,
             Ordering::Equal => return Ok(true),
             Ordering::Greater => break,
         };
     }
+
     let valid = if reverse { iter.seek_for_prev(key)? } else { iter.seek(key)? };
     Ok(valid && iter.key() == key)
 }

@@ -74,16 +74,19 @@ impl Deadlocks {
     /// Adds `edge` at time `now`, in milliseconds. If the edge would close a cycle, returns the
     /// cycle and does not add the edge.
     pub fn wait(&mut self, edge: WaitFor, now: u64) -> Option<Cycle> {
-        if self.last_sweep + SWEEP_INTERVAL_MS <= now {
+        if now >= self.last_sweep + SWEEP_INTERVAL_MS {
             self.last_sweep = now;
             self.remove_expired(now.saturating_sub(EDGE_TTL_MS));
         }
+
+        // The edge closes a cycle if the holder already waits for the waiter, even indirectly.
         let since = now.saturating_sub(EDGE_TTL_MS);
         if let Some(mut chain) = self.path(edge.wait_for_ts, edge.start_ts, since) {
             let key = chain.last().map(|last| last.key.clone()).unwrap_or_default();
             chain.push(edge);
             return Some(Cycle { chain, key });
         }
+
         if self.edges < EDGES_MAX {
             let keys = self.waits.entry(edge.start_ts).or_default();
             let keys = keys.entry(edge.wait_for_ts).or_default();
@@ -103,6 +106,7 @@ impl Deadlocks {
             Some(wait) if wait.count > 1 => wait.count -= 1,
             _ => self.edges -= usize::from(keys.remove(&edge.key).is_some()),
         }
+
         if keys.is_empty() {
             waits.remove(&edge.wait_for_ts);
         }
@@ -139,18 +143,21 @@ impl Deadlocks {
         if from == to {
             return Some(Vec::new());
         }
+
         // Maps each visited transaction to the edge through which the search reached it.
         let mut reached: BTreeMap<TimeStamp, WaitFor> = BTreeMap::new();
         let mut stack = vec![from];
         let mut seen = BTreeSet::from([from]);
+
         while let Some(txn) = stack.pop() {
             for (next, keys) in self.waits.get(&txn).into_iter().flatten() {
-                let Some((key, wait)) = keys.iter().find(|(_, wait)| since <= wait.since) else {
+                let Some((key, wait)) = keys.iter().find(|(_, wait)| wait.since >= since) else {
                     continue;
                 };
                 if !seen.insert(*next) {
                     continue;
                 }
+
                 let key = key.clone();
                 let tag = wait.tag.clone();
                 reached.insert(*next, WaitFor { start_ts: txn, wait_for_ts: *next, key, tag });
@@ -167,7 +174,7 @@ impl Deadlocks {
         self.waits.retain(|_, waits| {
             waits.retain(|_, keys| {
                 let before = keys.len();
-                keys.retain(|_, wait| oldest <= wait.since);
+                keys.retain(|_, wait| wait.since >= oldest);
                 self.edges -= before - keys.len();
                 !keys.is_empty()
             });
@@ -282,15 +289,18 @@ mod tests {
             state ^= state << 17;
             state % bound
         };
+
         let mut rejected = 0;
         for _ in 0..300 {
             let mut graph = Deadlocks::new();
             let mut reach = [[false; 8]; 8];
             for _ in 0..20 {
-                let (from, to) = (random_below(8) as usize, random_below(8) as usize);
+                let from = random_below(8) as usize;
+                let to = random_below(8) as usize;
                 let cycle = graph.wait(edge(from as u64, to as u64, "k"), 0);
                 assert_eq!(cycle.is_some(), from == to || reach[to][from]);
                 rejected += u32::from(cycle.is_some());
+
                 if cycle.is_none() {
                     for a in 0..8 {
                         for b in 0..8 {

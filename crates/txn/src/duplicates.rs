@@ -1,7 +1,7 @@
 //! Finds the keys that an ingest has written more than once. TiDB uses the result to detect
 //! violations of a unique index.
 
-use engine::{ColumnFamily, Snapshot};
+use engine::{ColumnFamily, Iter, Snapshot};
 use types::{Bytes, Cf, KeyRange, TimeStamp};
 
 use crate::{
@@ -51,6 +51,7 @@ impl DuplicateScan {
         if self.range.is_empty() {
             return Ok((found, None));
         }
+
         let mut records = snapshot.scan(ColumnFamily::Write, &layout::stored_range(&self.range))?;
         records.seek_to_first()?;
         let mut scanned = 0;
@@ -61,23 +62,8 @@ impl DuplicateScan {
                 return Ok((found, Some(user_key(Cf::Write, &encoded)?.user().clone())));
             }
             scanned += 1;
-            let mut puts: Vec<(TimeStamp, Write)> = Vec::new();
-            while let Some((ts, write)) = current_record(&*records, is_at(&*records, &encoded))? {
-                match write.kind {
-                    WriteKind::Lock | WriteKind::Rollback => {}
-                    WriteKind::Delete => break,
-                    WriteKind::Put => {
-                        if !puts.is_empty() {
-                            snapshot.add_response_bytes(records.value().len())?;
-                        }
-                        puts.push((ts, write));
-                        if ts <= self.since {
-                            break;
-                        }
-                    }
-                }
-                records.next()?;
-            }
+
+            let puts = self.read_puts(snapshot, &mut *records, &encoded)?;
             skip_versions(&mut *records, &encoded)?;
             if puts.len() < 2 {
                 continue;
@@ -88,6 +74,7 @@ impl DuplicateScan {
             {
                 continue;
             }
+
             for (commit_ts, write) in puts {
                 let value = if self.key_only {
                     Bytes::new()
@@ -101,6 +88,34 @@ impl DuplicateScan {
             }
         }
         Ok((found, None))
+    }
+
+    /// Returns the puts of a key, newest first. Stops at a delete, or after the first put at or
+    /// below `since`. The iterator must be on the key's newest record.
+    fn read_puts(
+        &self,
+        snapshot: &dyn Snapshot,
+        records: &mut dyn Iter,
+        encoded: &[u8],
+    ) -> Result<Vec<(TimeStamp, Write)>> {
+        let mut puts = Vec::new();
+        while let Some((ts, write)) = current_record(records, is_at(records, encoded))? {
+            match write.kind {
+                WriteKind::Lock | WriteKind::Rollback => {}
+                WriteKind::Delete => break,
+                WriteKind::Put => {
+                    if !puts.is_empty() {
+                        snapshot.add_response_bytes(records.value().len())?;
+                    }
+                    puts.push((ts, write));
+                    if ts <= self.since {
+                        break;
+                    }
+                }
+            }
+            records.next()?;
+        }
+        Ok(puts)
     }
 }
 

@@ -31,12 +31,14 @@ pub fn find_locks(
     let mut found = Vec::new();
     let mut scanned = 0;
     let mut bytes = 0;
+
     let mut valid = !range.is_empty() && locks.seek_to_first()?;
     while valid {
         let is_full = found.len() >= limit || bytes >= PAGE_BYTES_MAX;
-        if is_full || limit.saturating_mul(SCAN_LIMIT_FACTOR) <= scanned {
+        if is_full || scanned >= limit.saturating_mul(SCAN_LIMIT_FACTOR) {
             return Ok((found, Some(decode_key(Cf::Lock, locks.key())?)));
         }
+
         let found_before = found.len();
         for lock in decode_lock(locks.key(), locks.value())?.into_holders() {
             if filter(&lock) {

@@ -40,6 +40,7 @@ impl Latches {
         );
         keys.sort_unstable();
         keys.dedup();
+
         let mut missing = 0;
         for key in &keys {
             let queue = self.queues.entry(key.clone()).or_default();
@@ -54,6 +55,7 @@ impl Latches {
     /// hold all their latches, sorted by ID.
     pub fn release(&mut self, id: u64) -> Vec<u64> {
         let Some((keys, _)) = self.commands.remove(&id) else { return Vec::new() };
+
         let mut ready = Vec::new();
         for key in keys {
             let Some(queue) = self.queues.get_mut(&key) else { continue };
@@ -63,6 +65,8 @@ impl Latches {
                 self.queues.remove(&key);
                 continue;
             };
+
+            // If the command held this latch, pass it to the next command in the queue.
             if was_front && let Some((_, missing)) = self.commands.get_mut(&next) {
                 *missing -= 1;
                 if *missing == 0 {
@@ -70,6 +74,7 @@ impl Latches {
                 }
             }
         }
+
         ready.sort_unstable();
         ready
     }

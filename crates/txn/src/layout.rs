@@ -77,7 +77,8 @@ mod tests {
 
     #[test]
     fn versions_sort_by_key_then_newest_first() {
-        let (a, b) = (Key::new("a"), Key::new("a\0"));
+        let a = Key::new("a");
+        let b = Key::new("a\0");
         assert!(a.at(TimeStamp(2)) < a.at(TimeStamp(1)));
         assert!(a.at(TimeStamp(0)) < b.at(TimeStamp::MAX));
         assert!(a.encoded() < &a.at(TimeStamp::MAX));

@@ -95,6 +95,7 @@ mod latches;
 pub mod layout;
 pub mod lock;
 mod lock_wait;
+#[cfg(feature = "mutants")]
 mod mutants;
 pub mod mvcc;
 pub mod pipelined;
@@ -117,6 +118,7 @@ pub use latches::Latches;
 pub use layout::Key;
 pub use lock::{Lock, LockKind};
 pub use lock_wait::LockWaits;
+#[cfg(feature = "mutants")]
 pub use mutants::MUTANTS;
 pub use read::{FoundKey, Isolation, KvPair, Read};
 pub use reader::{Reader, TxnRecord};

@@ -170,12 +170,15 @@ impl Lock {
         if self.is_locked_with_conflict {
             flags |= IS_LOCKED_WITH_CONFLICT;
         }
+
         let kind = match self.kind {
             LockKind::Put => 1,
             LockKind::Delete => 2,
             LockKind::Lock => 3,
             LockKind::Pessimistic => 4,
         };
+
+        // Compute the exact size, to allocate only once.
         let short = self.short_value.as_ref().map_or(0, |value| 1 + value.len());
         let lists = self.secondaries.iter().map(|key| 4 + key.len()).sum::<usize>()
             + 8 * self.rollback_ts.len();
@@ -183,11 +186,13 @@ impl Lock {
             if self.is_pipelined() { (EXTENDED_VERSION, 63) } else { (VERSION, 55) };
         let fixed = header + self.primary.len() + self.last_change.encoded_len();
         let mut out = Writer::with_capacity(fixed + lists + short);
+
         out.u8(version).u8(kind).u8(flags).u64(self.start_ts.0).u64(self.ttl);
         out.u64(self.for_update_ts.0).u64(self.txn_size).u64(self.min_commit_ts.0);
         if self.is_pipelined() {
             out.u64(self.generation);
         }
+
         out.bytes(&self.primary);
         put_count(&mut out, self.secondaries.len());
         for key in &self.secondaries {
@@ -198,6 +203,7 @@ impl Lock {
             out.u64(ts.0);
         }
         self.last_change.write(&mut out);
+
         let mut out = out.finish();
         if let Some(value) = &self.short_value {
             put_short(&mut out, value);
@@ -213,6 +219,7 @@ impl Lock {
         if shared::is_shared_record(bytes) {
             return Ok(None);
         }
+
         let mut from = Reader::new(bytes);
         read_version(&mut from, EXTENDED_VERSION)?;
         let changes_value = match read_kind(&mut from)? {
@@ -221,10 +228,14 @@ impl Lock {
             // chosen only after the prewrite.
             LockKind::Lock | LockKind::Pessimistic => false,
         };
-        from.u8()?;
+
+        let _flags = from.u8()?;
         let start_ts = TimeStamp(from.u64()?);
-        let _ttl_for_update_and_size = (from.u64()?, from.u64()?, from.u64()?);
-        Ok(changes_value.then_some(not_committed_until(start_ts, TimeStamp(from.u64()?))))
+        let _ttl = from.u64()?;
+        let _for_update_ts = from.u64()?;
+        let _txn_size = from.u64()?;
+        let min_commit_ts = TimeStamp(from.u64()?);
+        Ok(changes_value.then_some(not_committed_until(start_ts, min_commit_ts)))
     }
 
     /// Given an encoded lock, returns its start timestamp if a pipelined transaction flushed it.
@@ -253,6 +264,7 @@ impl Lock {
         if flags & !FLAGS != 0 {
             return Err(DecodeError::Invalid("lock flags"));
         }
+
         let start_ts = TimeStamp(from.u64()?);
         let ttl = from.u64()?;
         let for_update_ts = TimeStamp(from.u64()?);
@@ -263,6 +275,7 @@ impl Lock {
         if is_pipelined && generation == 0 {
             return Err(DecodeError::Invalid("lock generation"));
         }
+
         let primary = from.owned()?;
         let secondaries = (0..from.u32()?).map(|_| from.owned()).collect::<Result<_, _>>()?;
         let rollback_ts =
@@ -273,6 +286,7 @@ impl Lock {
             _ => Some(Bytes::copy_from_slice(read_short(&mut from)?)),
         };
         from.finish()?;
+
         Ok(Lock {
             kind,
             primary,

@@ -1,9 +1,8 @@
-//! Transaction mutants: known bugs that can be switched on with the `mutants` feature of the
-//! `types` crate.
+//! Transaction mutants: known bugs that can be switched on with the `mutants` feature.
 //!
 //! Some mutants are in this crate, and some are in the request path of the `storage` crate. The
-//! cluster simulator must detect every mutant in [`MUTANTS`]. The code also contains mutants that
-//! are not listed, because no simulator seed has detected them yet.
+//! cluster simulator must detect every mutant in [`MUTANTS`]. Each unlisted mutant has a
+//! deterministic test that enables it by name and observes the failure.
 
 /// The name of each mutant, and the failure that it causes.
 pub const MUTANTS: &[(&str, &str)] = &[
@@ -61,7 +60,7 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("txn_ingest_is_not_published", "a backup misses an earlier ingest that is not yet applied"),
     ("txn_rejects_start_at_safe_point", "the transaction that holds GC back cannot commit"),
     // Flashback.
-    ("txn_late_prepare_raises_fence", "a delayed request locks a range for good"),
+    ("txn_late_prepare_raises_fence", "a delayed request locks a range permanently"),
     ("txn_reads_pass_fences", "a read misses a flashback that commits below the read timestamp"),
     ("txn_snapshot_hides_fences", "a replica ignores the fences in a snapshot"),
     ("txn_split_ignores_fences", "a split leaves a part of a prepared range without a fence"),

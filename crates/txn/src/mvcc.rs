@@ -34,6 +34,7 @@ pub struct KeyRecords {
 pub fn records_of(snapshot: &dyn Snapshot, key: &Bytes) -> Result<KeyRecords> {
     let key = Key::new(key.clone());
     let lock = Reader::new(snapshot).load_lock(&key)?;
+
     let mut writes = Vec::new();
     let mut iter = snapshot.iter(ColumnFamily::Write, &key.versions())?;
     let mut found = iter.seek_to_first()?;
@@ -41,6 +42,7 @@ pub fn records_of(snapshot: &dyn Snapshot, key: &Bytes) -> Result<KeyRecords> {
         writes.push(record);
         found = iter.next()?;
     }
+
     let mut values = Vec::new();
     let mut iter = snapshot.iter(ColumnFamily::Default, &key.versions())?;
     let mut found = iter.seek_to_first()?;
@@ -49,6 +51,7 @@ pub fn records_of(snapshot: &dyn Snapshot, key: &Bytes) -> Result<KeyRecords> {
         values.push((start_ts, iter.value_bytes()));
         found = iter.next()?;
     }
+
     Ok(KeyRecords { lock, writes, values })
 }
 
@@ -66,6 +69,7 @@ pub fn find_txn(
     if range.is_empty() {
         return Ok((None, None));
     }
+
     let stored = stored_range(range);
     let mut scanned = 0;
     let mut stopped_at = None;
@@ -83,6 +87,7 @@ pub fn find_txn(
         scanned += 1;
         found = locks.next()?;
     }
+
     // Scan write records only up to the key where the lock scan stopped, so that one resume key
     // works for both column families.
     let mut records = snapshot.iter(ColumnFamily::Write, &stored)?;
@@ -93,24 +98,24 @@ pub fn find_txn(
         let encoded = split_versioned_key(Cf::Write, records.key())?.0;
         if last.as_ref().is_none_or(|last| last != encoded) {
             let key = user_key(Cf::Write, encoded)?;
-            let is_beyond = stopped_at.as_ref().is_some_and(|stop| stop <= key.user());
-            if is_beyond || scanned >= scan_limit {
-                return Ok((
-                    None,
-                    Some(stopped_at.filter(|_| is_beyond).unwrap_or(key.user().clone())),
-                ));
+            if stopped_at.as_ref().is_some_and(|stop| key.user() >= stop) {
+                break;
+            }
+            if scanned >= scan_limit {
+                return Ok((None, Some(key.user().clone())));
             }
             last = Some(Bytes::copy_from_slice(encoded));
         }
+
         if let Some((_, write)) = current_record(records.as_ref(), found)?
             && write.start_ts == start_ts
         {
-            let key = last.map(|encoded| user_key(Cf::Write, &encoded)).transpose()?;
-            return Ok((key.map(|key| key.user().clone()), None));
+            return Ok((Some(decode_key(Cf::Write, encoded)?), None));
         }
         scanned += 1;
         found = records.next()?;
     }
+
     Ok((None, stopped_at))
 }
 
@@ -122,6 +127,7 @@ pub fn find_keys(snapshot: &dyn Snapshot, range: &KeyRange, limit: usize) -> Res
     if range.is_empty() {
         return Ok(Vec::new());
     }
+
     // Scan the `lock` column family last, after the other scans have narrowed the range. It may
     // contain many tombstones, which an iterator must skip one by one.
     for cf in [Cf::Write, Cf::Default, Cf::Lock] {
@@ -129,6 +135,7 @@ pub fn find_keys(snapshot: &dyn Snapshot, range: &KeyRange, limit: usize) -> Res
             // Keys after `last` belong to the next page.
             range.end = [&last[..], b"\0"].concat().into();
         }
+
         // The first `limit` keys overall must be among the first `limit` keys of each column
         // family.
         let mut iter = snapshot.iter(ColumnFamily::from(cf), &stored_range(&range))?;
@@ -147,6 +154,7 @@ pub fn find_keys(snapshot: &dyn Snapshot, range: &KeyRange, limit: usize) -> Res
             found = skip_key(iter.as_mut(), &encoded)?;
         }
     }
+
     Ok(keys.into_iter().take(limit).collect())
 }
 

@@ -11,10 +11,7 @@
 use std::collections::BTreeMap;
 
 use engine::Snapshot;
-use types::{
-    Bytes, TimeStamp,
-    sync::{Mutex, MutexGuard},
-};
+use types::{Bytes, TimeStamp, sync::Mutex};
 
 use crate::{Key, KvPair, LockKind, Reader, Result};
 
@@ -55,9 +52,10 @@ impl CommitBounds {
     /// Records that transaction `start_ts` cannot commit below `min_commit_ts`. The primary lock
     /// must already enforce that bound. A full table drops its lowest bound.
     pub fn raise(&self, start_ts: TimeStamp, min_commit_ts: TimeStamp) {
-        let mut bounds = self.bounds();
+        let mut bounds = self.0.lock();
         let bound = bounds.entry(start_ts).or_default();
         *bound = min_commit_ts.max(*bound);
+
         if bounds.len() > BOUNDS_MAX
             && let Some((&stalest, _)) = bounds.iter().min_by_key(|(_, bound)| **bound)
         {
@@ -67,16 +65,12 @@ impl CommitBounds {
 
     /// Forgets a transaction whose locks have all been resolved.
     pub fn remove(&self, start_ts: TimeStamp) {
-        self.bounds().remove(&start_ts);
+        self.0.lock().remove(&start_ts);
     }
 
     /// Returns a copy of the bounds, by start timestamp.
     pub(crate) fn to_map(&self) -> BTreeMap<TimeStamp, TimeStamp> {
-        self.bounds().clone()
-    }
-
-    fn bounds(&self) -> MutexGuard<'_, BTreeMap<TimeStamp, TimeStamp>> {
-        self.0.lock()
+        self.0.lock().clone()
     }
 }
 

@@ -100,9 +100,12 @@ impl<'a> Read<'a> {
         if self.isolation == Isolation::ReadCommittedCheckTs {
             return Err(self.conflict(key, lock.start_ts, TimeStamp::ZERO));
         }
-        if self.version < lock.start_ts || self.version < lock.min_commit_ts {
+
+        // The transaction can only commit above the read timestamp.
+        if lock.start_ts > self.version || lock.min_commit_ts > self.version {
             return Ok(LockVerdict::Ignore);
         }
+
         // A read of the latest version may ignore a primary lock, because the transaction has not
         // committed yet and can be ordered after the read. Async commit is an exception: such a
         // transaction can be committed while its primary lock still exists.
@@ -110,6 +113,7 @@ impl<'a> Read<'a> {
         if reads_latest && lock.primary == key.user() && !lock.use_async_commit {
             return Ok(LockVerdict::Ignore);
         }
+
         if self.committed.contains(&lock.start_ts.0) {
             return Ok(LockVerdict::ReadThrough);
         }
@@ -185,11 +189,13 @@ impl<'a> Read<'a> {
             let value = reader.value_of_lock(key, lock)?;
             return Ok(value.map(|value| (TimeStamp::ZERO, value)));
         }
+
         if self.checks_for_newer()
             && let Some((commit_ts, write)) = reader.newer_than(key, self.version)?
         {
             return Err(self.conflict(key, write.start_ts, commit_ts).into());
         }
+
         reader.find_for(key, self)
     }
 }

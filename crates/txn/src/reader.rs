@@ -87,6 +87,7 @@ impl Records<'_> {
                 return Ok(Some((newest, Write::decode(&record).map_err(corrupt)?)));
             }
         }
+
         let cursor = match &mut self.cursor {
             Some(cursor) => cursor,
             none => none.insert(self.snapshot.iter(ColumnFamily::Write, &self.key.versions())?),
@@ -140,7 +141,7 @@ impl<'a> Reader<'a> {
         let records = self.records(key);
         let mut found = records.seek(TimeStamp::MAX)?;
         while let Some((commit_ts, write)) = found
-            && ts < commit_ts
+            && commit_ts > ts
         {
             if write.kind != WriteKind::Rollback {
                 return Ok(Some((commit_ts, write)));
@@ -198,6 +199,7 @@ impl<'a> Reader<'a> {
         if let Some(value) = write.short_value {
             return Ok(Some((commit_ts, value)));
         }
+
         let version = layout::version(commit_ts);
         let value_version = layout::version(write.start_ts);
         let value = self.snapshot.value_of(key.encoded(), version, value_version)?;
@@ -234,11 +236,13 @@ impl<'a> Reader<'a> {
                     TxnRecord::None { overlapped: Some(write) }
                 });
             }
+            // A transaction's record is never below its start timestamp.
             if commit_ts < start_ts {
                 break;
             }
             found = records.next_older(commit_ts)?;
         }
+
         Ok(TxnRecord::None { overlapped: None })
     }
 
@@ -291,6 +295,7 @@ pub(crate) fn current_record(iter: &dyn Iter, found: bool) -> Result<Option<(Tim
     if !found {
         return Ok(None);
     }
+
     let corrupt =
         |source| Error::Corrupt { cf: Cf::Write, key: Bytes::copy_from_slice(iter.key()), source };
     let (_, commit_ts) = layout::split_version(iter.key())

@@ -6,8 +6,10 @@
 //! in-memory locks ([`Concurrency::pending_locks`](crate::Concurrency::pending_locks)), then scan
 //! the locks in a snapshot.
 
+use std::collections::BTreeMap;
+
 use engine::{ColumnFamily, Snapshot};
-use types::{Bytes, KeyRange, TimeStamp, codec::DecodeError, marks::mutant};
+use types::{Bytes, Cf, KeyRange, TimeStamp, codec::DecodeError, marks::mutant};
 
 use crate::{
     error::{Error, Result},
@@ -31,6 +33,7 @@ pub fn held_back(
     if mutant!("txn_resolved_ts_ignores_locks") {
         return Ok(held_ranges);
     }
+
     let bounds = bounds.to_map();
     let mut locks = snapshot.iter(ColumnFamily::Lock, &KeyRange::all())?;
     let mut valid = locks.seek_to_first()?;
@@ -41,15 +44,13 @@ pub fn held_back(
             valid = !range.end.is_empty() && locks.seek(&range.end)?;
             continue;
         }
+
+        // Find the lowest bound among the region's locks.
         let mut until = ts;
         while valid && range.contains(locks.key()) {
-            let lock_until = Lock::not_committed_until(locks.value()).map_err(|source| {
-                let key = Bytes::copy_from_slice(locks.key());
-                Error::Corrupt { cf: types::Cf::Lock, key, source }
-            })?;
-            let announced = Lock::pipelined_start_ts(locks.value())
-                .and_then(|start_ts| Some(not_committed_until(start_ts, *bounds.get(&start_ts)?)));
-            until = until.min(lock_until.unwrap_or(ts).max(announced.unwrap_or_default()));
+            if let Some(bound) = lock_bound(locks.key(), locks.value(), &bounds)? {
+                until = until.min(bound);
+            }
             valid = locks.next()?;
         }
         if until < ts {
@@ -57,6 +58,27 @@ pub fn held_back(
         }
     }
     Ok(held_ranges)
+}
+
+/// Returns the timestamp up to which an encoded lock cannot commit, or `None` if the lock does not
+/// change its key's value.
+fn lock_bound(
+    key: &[u8],
+    lock: &[u8],
+    announced: &BTreeMap<TimeStamp, TimeStamp>,
+) -> Result<Option<TimeStamp>> {
+    let corrupt =
+        |source| Error::Corrupt { cf: Cf::Lock, key: Bytes::copy_from_slice(key), source };
+    let Some(mut until) = Lock::not_committed_until(lock).map_err(corrupt)? else {
+        return Ok(None);
+    };
+
+    if let Some(start_ts) = Lock::pipelined_start_ts(lock)
+        && let Some(&min_commit_ts) = announced.get(&start_ts)
+    {
+        until = until.max(not_committed_until(start_ts, min_commit_ts));
+    }
+    Ok(Some(until))
 }
 
 /// Returns the range that contains only the encoded key `key`.

@@ -45,17 +45,25 @@ impl Read<'_> {
         if options.limit == 0 || range.is_empty() {
             return Ok(Vec::new());
         }
+
         let mut items =
             ScanResults { snapshot, options, found: Vec::new(), pairs: 0, discarded_bytes: 0 };
         let cursor_options = CursorOptions { reverse: options.reverse, key_only: options.key_only };
         let mut remaining = range.clone();
+
+        // A small scan first ignores locks, and then rescans from the first lock that it passed.
         if options.limit <= SMALL_SCAN_LIMIT && options.sample_step <= 1 && !self.checks_for_newer()
         {
             items.fill(self.cursor_ignoring_locks(snapshot, range, cursor_options)?)?;
             let Some(lock) = items.first_lock(range)? else { return Ok(items.found) };
             items.discard_from(&lock);
-            if !options.reverse { remaining.start = lock } else { remaining.end = successor(&lock) }
+            if options.reverse {
+                remaining.end = successor(&lock);
+            } else {
+                remaining.start = lock;
+            }
         }
+
         items.fill(self.cursor(snapshot, &remaining, cursor_options)?)?;
         Ok(items.found)
     }
@@ -112,17 +120,20 @@ impl ScanResults<'_> {
     fn first_lock(&self, range: &KeyRange) -> Result<Option<Bytes>> {
         let mut scanned = range.clone();
         let is_full = self.found.len() == self.options.limit;
-        if let (Some(Ok(last)), true) = (self.found.last(), is_full) {
-            if !self.options.reverse {
-                scanned.end = successor(&last.key)
+        if is_full && let Some(Ok(last)) = self.found.last() {
+            if self.options.reverse {
+                scanned.start = last.key.clone();
             } else {
-                scanned.start = last.key.clone()
+                scanned.end = successor(&last.key);
             }
         }
+
         let stored = layout::stored_range(&scanned);
         let locks = open_iter(self.snapshot, ColumnFamily::Lock, &stored, self.options.reverse)?;
-        let key = locks.valid().then(|| user_key(Cf::Lock, locks.key()));
-        Ok(key.transpose()?.map(|key| key.user().clone()))
+        if !locks.valid() {
+            return Ok(None);
+        }
+        Ok(Some(user_key(Cf::Lock, locks.key())?.user().clone()))
     }
 
     /// Discards the pairs at and after `key`, in scan order.

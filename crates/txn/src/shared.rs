@@ -99,8 +99,11 @@ impl Lock {
 
     /// Returns the record that remains when this holder releases its lock, if any.
     pub(crate) fn remainder(&self) -> Option<Lock> {
-        let sharing =
-            self.sharing.as_ref().filter(|_| !mutant!("txn_release_drops_all_holders"))?;
+        let sharing = self.sharing.as_ref()?;
+        if mutant!("txn_release_drops_all_holders") {
+            return None;
+        }
+
         let (first, others) = sharing.others.split_first()?;
         let sharing = Sharing { others: others.to_vec(), is_closed: sharing.is_closed };
         Some(Lock { sharing: Some(Box::new(sharing)), ..first.clone() })
@@ -132,6 +135,7 @@ pub(crate) fn encode(lock: &Lock, sharing: &Sharing) -> Bytes {
     let mut holders: Vec<&Lock> = sharing.others.iter().chain([lock]).collect();
     holders.sort_by_key(|holder| holder.start_ts);
     let count = u16::try_from(holders.len()).expect("the number of holders should be limited");
+
     let mut out = Writer::new();
     out.u8(HEADER[0]).u8(HEADER[1]).u8(if sharing.is_closed { IS_CLOSED } else { 0 }).u16(count);
     for holder in holders {
@@ -152,6 +156,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Lock, DecodeError> {
     if !(1..=HOLDERS_MAX).contains(&count) {
         return Err(DecodeError::Invalid("number of shared lock holders"));
     }
+
     let mut holders: Vec<Lock> = Vec::with_capacity(count);
     for _ in 0..count {
         let holder = Lock::decode_holder(from.bytes()?)?;
@@ -163,6 +168,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Lock, DecodeError> {
         holders.push(holder);
     }
     from.finish()?;
+
     let oldest = holders.remove(0);
     let sharing = Sharing { others: holders, is_closed: flags == IS_CLOSED };
     Ok(Lock { sharing: Some(Box::new(sharing)), ..oldest })

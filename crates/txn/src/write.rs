@@ -102,15 +102,19 @@ impl Write {
         if self.ingested_by.is_some() {
             flags |= IS_INGESTED;
         }
+
         let kind = match self.kind {
             WriteKind::Put => 1,
             WriteKind::Delete => 2,
             WriteKind::Lock => 3,
             WriteKind::Rollback => 4,
         };
+
+        // Compute the exact size, to allocate only once.
         let short = self.short_value.as_ref().map_or(0, |value| 1 + value.len());
         let ingested = self.ingested_by.map_or(0, |_| 8);
         let mut out = Writer::with_capacity(11 + self.last_change.encoded_len() + ingested + short);
+
         out.u8(VERSION).u8(kind).u8(flags).u64(self.start_ts.0);
         self.last_change.write(&mut out);
         if let Some(ts) = self.ingested_by {
@@ -173,6 +177,7 @@ impl<'a> Write<&'a [u8]> {
         if flags & !FLAGS != 0 {
             return Err(DecodeError::Invalid("write flags"));
         }
+
         let start_ts = TimeStamp(from.u64()?);
         let last_change = LastChange::read(&mut from)?;
         let ingested_by =
@@ -180,6 +185,7 @@ impl<'a> Write<&'a [u8]> {
         let short_value =
             if flags & HAS_SHORT_VALUE == 0 { None } else { Some(read_short(&mut from)?) };
         from.finish()?;
+
         Ok(Write {
             kind,
             start_ts,
@@ -208,7 +214,7 @@ pub(crate) fn read_short<'a>(from: &mut Reader<'a>) -> Result<&'a [u8], DecodeEr
 pub(crate) fn read_version(from: &mut Reader<'_>, known: u8) -> Result<(), DecodeError> {
     match from.u8()? {
         0 => Err(DecodeError::Invalid("version")),
-        found if known < found => {
+        found if found > known => {
             Err(DecodeError::Newer { found: u32::from(found), known: u32::from(known) })
         }
         _ => Ok(()),
@@ -277,8 +283,10 @@ mod tests {
             ..Write::new(WriteKind::Put, TimeStamp(0x0102))
         };
         assert_eq!(&write.encode()[..], [1, 1, 3, 0, 0, 0, 0, 0, 0, 1, 2, 0, 1, b'v']);
+
         let rollback = Write::rollback(TimeStamp(9), true);
         assert_eq!(&rollback.encode()[..], [1, 4, 4, 0, 0, 0, 0, 0, 0, 0, 9, 0]);
+
         let ingested = Write {
             ingested_by: Some(TimeStamp(7)),
             ..Write::new(WriteKind::Delete, TimeStamp(5))
@@ -287,6 +295,7 @@ mod tests {
             &ingested.encode()[..],
             [1, 2, 8, 0, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0, 0, 7]
         );
+
         let lock = Write {
             last_change: LastChange::At(TimeStamp(3)),
             ..Write::new(WriteKind::Lock, TimeStamp(5))

@@ -47,17 +47,22 @@ pub fn written(
     if range.is_empty() {
         return Ok(found);
     }
+
     locks.seek_to_first()?;
     records.seek_to_first()?;
     let mut key = Vec::new();
     while locks.valid() || records.valid() {
+        // Visit the smaller key of the two iterators.
         let is_lock_next =
             locks.valid() && (!records.valid() || locks.key() <= split_write_key(records.key())?.0);
         if is_lock_next {
-            replace(&mut key, locks.key())
+            replace(&mut key, locks.key());
         } else {
-            replace(&mut key, split_write_key(records.key())?.0)
+            replace(&mut key, split_write_key(records.key())?.0);
         }
+
+        // A key counts as written if its lock may commit by `until`, or if it changed after
+        // `since`.
         let mut is_written = false;
         if is_lock_next {
             let lock = decode_lock(&key, locks.value())?;
@@ -67,7 +72,7 @@ pub fn written(
         }
         let mut exists = false;
         if let Some((visible_at, kind)) = latest_change(&mut *records, &key, until)? {
-            is_written |= since < visible_at;
+            is_written |= visible_at > since;
             exists = kind == WriteKind::Put;
         }
         skip_versions(&mut *records, &key)?;
@@ -75,6 +80,7 @@ pub fn written(
             found.others += u64::from(exists);
             continue;
         }
+
         let key = decode_key(Cf::Write, &key)?;
         snapshot.add_response_bytes(key.len())?;
         let next: Bytes = [&key[..], &[0]].concat().into();

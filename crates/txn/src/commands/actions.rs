@@ -54,14 +54,17 @@ pub(super) fn record_commit(
         }
         .into());
     }
+
     let skips_record = lock.kind == LockKind::Lock && mutant!("txn_lock_leaves_no_record");
-    if let Some(kind) = lock.write_kind().filter(|_| !skips_record) {
+    if let Some(kind) = lock.write_kind()
+        && !skips_record
+    {
         let write = Write {
             short_value: lock.short_value,
             // This record overwrites the rollback record of any transaction that started at
             // `commit_ts`, so preserve that rollback as a flag.
             has_overlapped_rollback: lock.rollback_ts.contains(&commit_ts)
-                && !mutant!("txn_commit_replaces_a_rollback"),
+                && !mutant!("txn_commit_overwrites_rollback"),
             last_change: lock.last_change,
             ..Write::new(kind, lock.start_ts)
         };
@@ -124,7 +127,8 @@ pub(super) fn rollback_missing(
     overlapped: Option<Write>,
     is_protected: bool,
 ) {
-    if let (Some(mut lock), None) = (other_lock, &overlapped)
+    if let Some(mut lock) = other_lock
+        && overlapped.is_none()
         && lock.use_async_commit
         && lock.min_commit_ts <= start_ts
         && !lock.rollback_ts.contains(&start_ts)
@@ -134,6 +138,7 @@ pub(super) fn rollback_missing(
         lock.rollback_ts.push(start_ts);
         changes.put_lock(key, &lock);
     }
+
     put_rollback(changes, key, start_ts, overlapped, is_protected);
 }
 
@@ -152,9 +157,10 @@ fn put_rollback(
     if mutant!("txn_rollback_leaves_no_record") {
         return;
     }
+
     let record = match overlapped {
         None => Write::rollback(start_ts, is_protected),
-        Some(_) if mutant!("txn_rollback_replaces_a_commit") => {
+        Some(_) if mutant!("txn_rollback_overwrites_commit") => {
             Write::rollback(start_ts, is_protected)
         }
         Some(write) => Write { has_overlapped_rollback: true, ..write },

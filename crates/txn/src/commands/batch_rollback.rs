@@ -63,6 +63,8 @@ pub(super) fn rollback(
         }
         other_lock => other_lock,
     };
+
+    // Without a lock, the transaction has either ended or not prewritten the key yet.
     let record = reader.txn_record(key, start_ts)?;
     if let Some(commit_ts) = record.commit_ts() {
         return Err(KeyError::Committed { start_ts, commit_ts, key: key.user().clone() }.into());

@@ -9,6 +9,8 @@ use crate::{
     Concurrency,
     changes::Changes,
     error::{KeyError, LockInfo, Result},
+    layout::Key,
+    lock::Lock,
     reader::{Reader, TxnRecord},
 };
 
@@ -48,56 +50,64 @@ impl Command for CheckSecondaryLocks {
 
     fn run(&self, snapshot: &dyn Snapshot, _: &Concurrency) -> Result<Outcome<SecondaryLocks>> {
         let mut reader = Reader::new(snapshot);
-        let mut changes = Changes::new();
         let mut locks: Vec<LockInfo> = Vec::new();
         let mut bytes = 0;
+
         for key in distinct(&self.keys) {
-            let other_lock = match reader.load_lock_for(&key, self.start_ts)? {
-                Some(lock) if lock.start_ts == self.start_ts => {
-                    if !lock.is_pessimistic() {
-                        let mut info = lock.info(&key);
-                        // The locks of a transaction normally have the same primary key, so share
-                        // one buffer for it to save memory.
-                        if let Some(first) =
-                            locks.first().filter(|first| first.primary == info.primary)
-                        {
-                            info.primary = first.primary.clone();
-                        }
-                        bytes += info.size();
-                        locks.push(info);
-                        if bytes > limits::MESSAGE_BYTES_MAX {
-                            let message = "the locks on these keys exceed the response size limit: check \
-                                 fewer keys per request";
-                            return Err(KeyError::InvalidRequest(message.to_owned()).into());
-                        }
-                        continue;
-                    }
-                    // The key has only a pessimistic lock. Roll it back so that a late prewrite
-                    // fails.
-                    actions::rollback_lock(&mut changes, &mut reader, &key, &lock, true)?;
-                    return Ok(Outcome::new(changes, SecondaryLocks::default()));
+            let mut info = match reader.load_lock_for(&key, self.start_ts)? {
+                Some(lock) if lock.start_ts == self.start_ts && !lock.is_pessimistic() => {
+                    lock.info(&key)
                 }
-                other_lock => other_lock,
+                // The first key without a prewritten lock determines the outcome.
+                lock => return self.decide_outcome(&mut reader, &key, lock),
             };
-            let record = reader.txn_record(&key, self.start_ts)?;
-            let commit_ts = record.commit_ts().unwrap_or_default();
-            if let TxnRecord::None { overlapped } = record
-                && !mutant!("txn_missing_secondary_is_not_rolled_back")
+
+            // The locks of a transaction normally have the same primary key, so share
+            // one buffer for it to save memory.
+            if let Some(first) = locks.first()
+                && first.primary == info.primary
             {
-                let start_ts = self.start_ts;
-                actions::rollback_missing(
-                    &mut changes,
-                    &key,
-                    start_ts,
-                    other_lock,
-                    overlapped,
-                    true,
-                );
+                info.primary = first.primary.clone();
             }
-            // The first key without a lock determines the outcome, so skip the remaining keys. The
-            // keys before it were all locked and produced no changes.
-            return Ok(Outcome::new(changes, SecondaryLocks { locks: Vec::new(), commit_ts }));
+
+            bytes += info.size();
+            locks.push(info);
+            if bytes > limits::MESSAGE_BYTES_MAX {
+                let message = "the locks on these keys exceed the response size limit: check \
+                               fewer keys per request";
+                return Err(KeyError::InvalidRequest(message.to_owned()).into());
+            }
         }
-        Ok(Outcome::new(changes, SecondaryLocks { locks, commit_ts: TimeStamp::ZERO }))
+
+        Ok(Outcome::new(Changes::new(), SecondaryLocks { locks, commit_ts: TimeStamp::ZERO }))
+    }
+}
+
+impl CheckSecondaryLocks {
+    /// Determines the transaction's outcome from a key on which it has no prewritten lock. Unless
+    /// the transaction has ended there, rolls the key back so that a late prewrite fails.
+    fn decide_outcome(
+        &self,
+        reader: &mut Reader<'_>,
+        key: &Key,
+        lock: Option<Lock>,
+    ) -> Result<Outcome<SecondaryLocks>> {
+        let mut changes = Changes::new();
+        if let Some(lock) = &lock
+            && lock.start_ts == self.start_ts
+        {
+            // The transaction holds only a pessimistic lock.
+            actions::rollback_lock(&mut changes, reader, key, lock, true)?;
+            return Ok(Outcome::new(changes, SecondaryLocks::default()));
+        }
+
+        let record = reader.txn_record(key, self.start_ts)?;
+        let commit_ts = record.commit_ts().unwrap_or_default();
+        if let TxnRecord::None { overlapped } = record
+            && !mutant!("txn_missing_secondary_is_not_rolled_back")
+        {
+            actions::rollback_missing(&mut changes, key, self.start_ts, lock, overlapped, true);
+        }
+        Ok(Outcome::new(changes, SecondaryLocks { locks: Vec::new(), commit_ts }))
     }
 }

@@ -33,8 +33,8 @@ impl TtlRule {
         let expiry_ms = lock.start_ts.physical_ms().saturating_add(lock.ttl);
         match self {
             _ if now == TimeStamp::MAX => true,
-            TtlRule::Tikv => expiry_ms < now.physical_ms(),
-            TtlRule::TinyKv => expiry_ms <= now.physical_ms(),
+            TtlRule::Tikv => now.physical_ms() > expiry_ms,
+            TtlRule::TinyKv => now.physical_ms() >= expiry_ms,
         }
     }
 }
@@ -125,6 +125,7 @@ impl Command for CheckTxnStatus {
         let mut reader = Reader::new(snapshot);
         let mut changes = Changes::new();
         let key = Key::new(self.primary.clone());
+
         let status = match reader.load_lock_for(&key, self.lock_ts)? {
             Some(lock) if lock.start_ts == self.lock_ts => {
                 self.check_locked(&mut changes, &mut reader, &key, lock)?
@@ -154,11 +155,13 @@ impl CheckTxnStatus {
             }
             return Err(KeyError::PrimaryMismatch(Box::new(lock.info(key))).into());
         }
+
         if lock.use_async_commit && !self.force_sync_commit {
             // An async-commit transaction may already be committed, so its lock cannot be expired
             // here. The client must check the secondaries to find the outcome.
             return Ok(TxnStatus::in_flight(key, &lock, TxnAction::None));
         }
+
         if lock.is_pessimistic() && lock.is_locked_with_conflict {
             // A `ForceLock` request may have waited in the queue and acquired this lock after its
             // transaction had ended. If so, remove the stale lock.
@@ -169,6 +172,7 @@ impl CheckTxnStatus {
                 return Ok(TxnStatus { commit_ts, ..TxnStatus::default() });
             }
         }
+
         if self.ttl_rule.is_expired(&lock, self.current_ts) {
             if lock.is_pessimistic() && self.resolving_pessimistic_lock {
                 changes.release_lock(key, &lock);
@@ -178,6 +182,7 @@ impl CheckTxnStatus {
             actions::rollback_lock(changes, reader, key, &lock, is_protected)?;
             return Ok(TxnStatus::without_lock(TxnAction::TtlExpireRollback));
         }
+
         Ok(self.push_min_commit_ts(changes, key, lock))
     }
 
@@ -188,16 +193,18 @@ impl CheckTxnStatus {
         let caller_ts = self.caller_start_ts;
         let can_be_pushed = lock.min_commit_ts != TimeStamp::ZERO && caller_ts != TimeStamp::MAX;
         if can_be_pushed && lock.min_commit_ts <= caller_ts {
+            lock.min_commit_ts = TimeStamp(caller_ts.0 + 1);
+            if self.current_ts != TimeStamp::MAX {
+                lock.min_commit_ts = lock.min_commit_ts.max(self.current_ts);
+            }
+
             // The new `min_commit_ts` must be persisted, because the caller will ignore the lock on
             // the assumption that the transaction commits later.
-            lock.min_commit_ts = TimeStamp(caller_ts.0 + 1).max(match self.current_ts {
-                TimeStamp::MAX => TimeStamp::ZERO,
-                now => now,
-            });
             if !mutant!("txn_push_is_not_written") {
                 changes.put_lock(key, &lock);
             }
         }
+
         let can_bypass = caller_ts == TimeStamp::MAX
             || (caller_ts != TimeStamp::ZERO && caller_ts < lock.min_commit_ts);
         let action = if can_bypass { TxnAction::MinCommitTsPushed } else { TxnAction::None };
@@ -219,6 +226,8 @@ impl CheckTxnStatus {
         let TxnRecord::None { overlapped } = record else {
             return Ok(TxnStatus::default());
         };
+
+        // The transaction has neither committed nor rolled back, so its prewrite may still arrive.
         if !self.rollback_if_not_exist {
             let start_ts = self.lock_ts;
             let primary = key.user().clone();
@@ -227,6 +236,7 @@ impl CheckTxnStatus {
         if self.resolving_pessimistic_lock {
             return Ok(TxnStatus::without_lock(TxnAction::LockNotExistDoNothing));
         }
+
         actions::rollback_missing(changes, key, self.lock_ts, other_lock, overlapped, true);
         Ok(TxnStatus::without_lock(TxnAction::LockNotExistRollback))
     }

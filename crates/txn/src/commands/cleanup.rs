@@ -46,6 +46,7 @@ impl Command for Cleanup {
         let mut reader = Reader::new(snapshot);
         let mut changes = Changes::new();
         let key = Key::new(self.key.clone());
+
         let other_lock = match reader.load_lock_for(&key, self.start_ts)? {
             Some(lock) if lock.start_ts == self.start_ts => {
                 let is_expired = self.current_ts == TimeStamp::ZERO
@@ -53,6 +54,7 @@ impl Command for Cleanup {
                 if !is_expired {
                     return Err(KeyError::locked(lock.info(&key)).into());
                 }
+
                 if lock.use_async_commit
                     && actions::is_primary(&key, &lock)
                     && lock.secondaries.is_empty()
@@ -64,11 +66,14 @@ impl Command for Cleanup {
                     actions::commit_lock(&mut changes, &key, lock, commit_ts)?;
                     return Ok(Outcome::new(changes, Some(commit_ts)));
                 }
+
                 actions::rollback_lock(&mut changes, &mut reader, &key, &lock, true)?;
                 return Ok(Outcome::new(changes, None));
             }
             other_lock => other_lock,
         };
+
+        // Without a lock, the transaction has either ended or not prewritten the key yet.
         let record = reader.txn_record(&key, self.start_ts)?;
         let commit_ts = record.commit_ts();
         if let TxnRecord::None { overlapped } = record {

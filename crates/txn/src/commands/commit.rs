@@ -50,6 +50,7 @@ impl Command for Commit {
         if !self.keys.is_empty() {
             actions::check_commit_ts(start_ts, commit_ts)?;
         }
+
         let mut reader = Reader::new(snapshot);
         let mut changes = Changes::new();
         let mut committed_at = commit_ts;
@@ -61,6 +62,8 @@ impl Command for Commit {
                 }
                 other_lock => other_lock,
             };
+
+            // Without the lock, the commit succeeds only if the key is already committed.
             let record = reader.txn_record(&key, start_ts)?;
             committed_at = record.commit_ts().unwrap_or(committed_at);
             let is_missing = other_lock.is_none() && matches!(record, TxnRecord::None { .. });
@@ -71,6 +74,7 @@ impl Command for Commit {
                 return Err(KeyError::TxnLockNotFound { start_ts, key: key.user().clone() }.into());
             }
         }
+
         Ok(Outcome::new(changes, committed_at))
     }
 }

@@ -4,7 +4,7 @@ use engine::Snapshot;
 use types::Bytes;
 
 use super::{Command, Outcome, distinct};
-use crate::{Concurrency, changes::Changes, error::Result, mvcc};
+use crate::{Concurrency, Key, changes::Changes, error::Result, mvcc};
 
 /// Removes the locks, write records and values of the given keys. The keys must no longer be in
 /// use. In-flight transactions on these keys are neither committed nor rolled back, and reads at
@@ -32,39 +32,52 @@ impl Command for DeleteKeys {
         let mut changes = Changes::new();
         let mut remaining = Vec::new();
         for key in distinct(&self.keys) {
-            if changes.len() >= self.limit {
-                remaining.push(key.user().clone());
-                continue;
-            }
-            let records = mvcc::records_of(snapshot, key.user())?;
-            if records.lock.is_some() {
-                changes.delete_lock(&key);
-            }
-            // Delete the oldest versions first, so that stopping at the limit never exposes an
-            // overwritten version. Each value is deleted together with its write record. Values
-            // without a write record belong to a lock or are orphaned, and are deleted afterwards.
-            let mut hit_limit = false;
-            for (commit_ts, write) in records.writes.iter().rev() {
-                hit_limit = changes.len() >= self.limit;
-                if hit_limit {
-                    break;
-                }
-                if records.values.iter().any(|(start_ts, _)| *start_ts == write.start_ts) {
-                    changes.delete_value(&key, write.start_ts);
-                }
-                changes.delete_write(&key, *commit_ts);
-            }
-            let has_record =
-                |start_ts| records.writes.iter().any(|(_, write)| write.start_ts == start_ts);
-            for (start_ts, _) in
-                records.values.iter().filter(|(start_ts, _)| !has_record(*start_ts))
-            {
-                changes.delete_value(&key, *start_ts);
-            }
-            if hit_limit {
+            if !self.delete_key(&mut changes, snapshot, &key)? {
                 remaining.push(key.user().clone());
             }
         }
         Ok(Outcome::new(changes, remaining))
+    }
+}
+
+impl DeleteKeys {
+    /// Deletes records of `key` until `changes` reaches the limit. Returns true if none remain.
+    fn delete_key(
+        &self,
+        changes: &mut Changes,
+        snapshot: &dyn Snapshot,
+        key: &Key,
+    ) -> Result<bool> {
+        if changes.len() >= self.limit {
+            return Ok(false);
+        }
+
+        let records = mvcc::records_of(snapshot, key.user())?;
+        if records.lock.is_some() {
+            changes.delete_lock(key);
+        }
+
+        // Delete the oldest versions first, so that stopping at the limit never exposes an
+        // overwritten version. Each value is deleted together with its write record.
+        let mut hit_limit = false;
+        for (commit_ts, write) in records.writes.iter().rev() {
+            hit_limit = changes.len() >= self.limit;
+            if hit_limit {
+                break;
+            }
+            if records.values.iter().any(|(start_ts, _)| *start_ts == write.start_ts) {
+                changes.delete_value(key, write.start_ts);
+            }
+            changes.delete_write(key, *commit_ts);
+        }
+
+        // Values without a write record belong to a lock or are orphaned.
+        for (start_ts, _) in &records.values {
+            let has_record = records.writes.iter().any(|(_, write)| write.start_ts == *start_ts);
+            if !has_record {
+                changes.delete_value(key, *start_ts);
+            }
+        }
+        Ok(!hit_limit)
     }
 }

@@ -40,24 +40,22 @@ impl Command for TxnHeartBeat {
 
     fn run(&self, snapshot: &dyn Snapshot, _: &Concurrency) -> Result<Outcome<u64>> {
         let key = Key::new(self.primary.clone());
-        let mut changes = Changes::new();
-        match Reader::new(snapshot).load_lock_for(&key, self.start_ts)? {
-            Some(mut lock) if lock.start_ts == self.start_ts => {
-                let before = (lock.ttl, lock.min_commit_ts);
-                lock.ttl = lock.ttl.max(self.advise_ttl);
-                if lock.is_pipelined() {
-                    lock.min_commit_ts = lock.min_commit_ts.max(self.min_commit_ts);
-                }
-                if before != (lock.ttl, lock.min_commit_ts) {
-                    changes.put_lock(&key, &lock);
-                }
-                Ok(Outcome::new(changes, lock.ttl))
-            }
-            _ => {
-                let start_ts = self.start_ts;
-                let primary = self.primary.clone();
-                Err(KeyError::TxnNotFound { start_ts, primary }.into())
-            }
+        let lock = Reader::new(snapshot).load_lock_for(&key, self.start_ts)?;
+        let Some(mut lock) = lock.filter(|lock| lock.start_ts == self.start_ts) else {
+            let primary = self.primary.clone();
+            return Err(KeyError::TxnNotFound { start_ts: self.start_ts, primary }.into());
+        };
+
+        let before = (lock.ttl, lock.min_commit_ts);
+        lock.ttl = lock.ttl.max(self.advise_ttl);
+        if lock.is_pipelined() {
+            lock.min_commit_ts = lock.min_commit_ts.max(self.min_commit_ts);
         }
+
+        let mut changes = Changes::new();
+        if before != (lock.ttl, lock.min_commit_ts) {
+            changes.put_lock(&key, &lock);
+        }
+        Ok(Outcome::new(changes, lock.ttl))
     }
 }

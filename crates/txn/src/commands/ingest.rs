@@ -53,6 +53,7 @@ impl Ingest {
             LastChange::None => true,
             LastChange::At(ts) => ts < self.commit_ts,
         };
+
         if let Some(mut lock) = reader.load_lock(key)? {
             if lock.start_ts == self.commit_ts {
                 return Err(self.collision(key).into());
@@ -62,6 +63,8 @@ impl Ingest {
                 changes.put_lock(key, &lock);
             }
         }
+
+        // Visit the write records above the new version, newest first.
         let mut at_most = TimeStamp::MAX;
         while let Some((ts, write)) = reader.seek_write(key, at_most)? {
             if ts <= self.commit_ts {

@@ -164,16 +164,8 @@ impl Command for PessimisticLock {
         snapshot: &dyn Snapshot,
         _: &Concurrency,
     ) -> Result<Outcome<PessimisticLockResponse>> {
-        let problem = if self.wake_up_mode == WakeUpMode::ForceLock && self.keys.len() > 1 {
-            "cannot lock more than one key per request in ForceLock mode"
-        } else if self.lock_only_if_exists && !self.return_values {
-            "cannot use lock_only_if_exists without return_values"
-        } else {
-            ""
-        };
-        if !problem.is_empty() {
-            return Err(KeyError::InvalidRequest(problem.into()).into());
-        }
+        self.check_options()?;
+
         let mut reader = Reader::new(snapshot);
         let mut changes = Changes::new();
         let mut results = Vec::with_capacity(self.keys.len());
@@ -183,16 +175,31 @@ impl Command for PessimisticLock {
             bytes += locked.value.as_ref().map_or(0, Bytes::len);
             results.push(locked);
             if results.len() > 1 && bytes > limits::COMMAND_RESPONSE_BYTES_MAX {
-                let message = "the values of these keys exceed the response size limit: lock fewer keys per \
-                     request";
+                let message = "the values of these keys exceed the response size limit: lock \
+                               fewer keys per request";
                 return Err(KeyError::InvalidRequest(message.to_owned()).into());
             }
         }
+
         Ok(Outcome::new(changes, PessimisticLockResponse { results }))
     }
 }
 
 impl PessimisticLock {
+    /// Rejects options that cannot be combined.
+    fn check_options(&self) -> Result<(), KeyError> {
+        if self.wake_up_mode == WakeUpMode::ForceLock && self.keys.len() > 1 {
+            let message = "cannot lock more than one key per request in ForceLock mode";
+            return Err(KeyError::InvalidRequest(message.into()));
+        }
+        if self.lock_only_if_exists && !self.return_values {
+            let message = "cannot use lock_only_if_exists without return_values";
+            return Err(KeyError::InvalidRequest(message.into()));
+        }
+        Ok(())
+    }
+
+    /// Locks one key.
     fn lock(
         &self,
         changes: &mut Changes,
@@ -201,6 +208,7 @@ impl PessimisticLock {
     ) -> Result<LockedKey> {
         let key = Key::new(requested.key.clone());
         let is_shared = self.mode == LockMode::Shared;
+
         match reader.load_lock_for(&key, self.start_ts)? {
             Some(lock) if lock.start_ts != self.start_ts => {
                 if is_shared && lock.admits_holder() {
@@ -208,6 +216,7 @@ impl PessimisticLock {
                 }
                 Err(KeyError::blocked_by(&key, lock).into())
             }
+            // A holder cannot upgrade its shared lock.
             Some(lock) if lock.is_shared() && !is_shared => {
                 Err(KeyError::blocked_by(&key, lock).into())
             }
@@ -253,6 +262,7 @@ impl PessimisticLock {
                 WakeUpMode::Normal => {}
             }
         }
+
         self.build_result(reader, requested, key, newer)
     }
 
@@ -265,29 +275,8 @@ impl PessimisticLock {
         key: &Key,
         joined: Option<Lock>,
     ) -> Result<LockedKey> {
-        let start_ts = self.start_ts;
-        let mut newer = None;
-        if let Some((commit_ts, write)) = reader.seek_write(key, TimeStamp::MAX)? {
-            if start_ts <= commit_ts && !mutant!("txn_locks_after_its_end") {
-                // A stale request must not recreate the lock of a transaction that has already
-                // ended.
-                let record = reader.txn_record(key, start_ts)?;
-                let key = key.user().clone();
-                if record.is_rollback() {
-                    return Err(KeyError::PessimisticLockRolledBack { start_ts, key }.into());
-                }
-                if let Some(commit_ts) = record.commit_ts() {
-                    return Err(KeyError::Committed { start_ts, commit_ts, key }.into());
-                }
-            }
-            if self.for_update_ts < commit_ts && !mutant!("txn_lock_ignores_write_conflict") {
-                let found = NewerVersion { start_ts: write.start_ts, commit_ts };
-                if self.wake_up_mode == WakeUpMode::Normal {
-                    return Err(self.conflict(key, found).into());
-                }
-                newer = Some(found);
-            }
-        }
+        let newer = self.check_newer(reader, key)?;
+
         let result = self.build_result(reader, requested, key, newer)?;
         if self.lock_only_if_exists && !result.exists {
             return match newer {
@@ -296,6 +285,7 @@ impl PessimisticLock {
                 None => Ok(result),
             };
         }
+
         let as_of = newer.map_or(self.for_update_ts, |newer| newer.commit_ts);
         let lock = Lock {
             for_update_ts: as_of,
@@ -303,10 +293,40 @@ impl PessimisticLock {
             last_change: self.last_change(reader, key, as_of)?,
             is_locked_with_conflict: newer.is_some(),
             sharing: (self.mode == LockMode::Shared).then(|| Sharing::joining(joined)),
-            ..Lock::new(LockKind::Pessimistic, self.primary.clone(), start_ts, self.ttl)
+            ..Lock::new(LockKind::Pessimistic, self.primary.clone(), self.start_ts, self.ttl)
         };
         changes.put_lock(key, &lock);
         Ok(result)
+    }
+
+    /// Checks that the transaction has not ended on `key`, and that the key has no version above
+    /// `for_update_ts`. In `ForceLock` mode, returns such a version instead of failing.
+    fn check_newer(&self, reader: &mut Reader<'_>, key: &Key) -> Result<Option<NewerVersion>> {
+        let Some((commit_ts, write)) = reader.seek_write(key, TimeStamp::MAX)? else {
+            return Ok(None);
+        };
+
+        // A stale request must not recreate the lock of a transaction that has already ended.
+        let start_ts = self.start_ts;
+        if commit_ts >= start_ts && !mutant!("txn_lock_ignores_ended_txn") {
+            let record = reader.txn_record(key, start_ts)?;
+            let key = key.user().clone();
+            if record.is_rollback() {
+                return Err(KeyError::PessimisticLockRolledBack { start_ts, key }.into());
+            }
+            if let Some(commit_ts) = record.commit_ts() {
+                return Err(KeyError::Committed { start_ts, commit_ts, key }.into());
+            }
+        }
+
+        if commit_ts <= self.for_update_ts || mutant!("txn_lock_ignores_write_conflict") {
+            return Ok(None);
+        }
+        let newer = NewerVersion { start_ts: write.start_ts, commit_ts };
+        match self.wake_up_mode {
+            WakeUpMode::Normal => Err(self.conflict(key, newer).into()),
+            WakeUpMode::ForceLock => Ok(Some(newer)),
+        }
     }
 
     /// Returns the key's latest put or delete. The caller must have checked that no version is
@@ -336,6 +356,7 @@ impl PessimisticLock {
         if let Some(newer) = newer {
             result.locked_with_conflict_ts = newer.commit_ts;
         }
+
         let as_of = newer.map_or(self.for_update_ts, |newer| newer.commit_ts);
         if self.return_values || newer.is_some() {
             result.value = reader.get(key, as_of)?;
@@ -343,6 +364,7 @@ impl PessimisticLock {
         } else if self.check_existence || requested.should_not_exist {
             result.exists = reader.exists(key, as_of)?;
         }
+
         if requested.should_not_exist && result.exists {
             return Err(match newer {
                 // The key exists in a version that the client has not seen, so report a conflict

@@ -241,35 +241,30 @@ impl Command for Prewrite {
             (false, true) => Mode::Async,
             (false, false) => Mode::TwoPhase,
         };
+
         for mode in [requested_mode, Mode::TwoPhase] {
             let mut attempt = Attempt::new(self, mode, snapshot, concurrency);
             let outcome = attempt.run();
             let Attempt { changes, memory_lock_keys, commit_ts, locked, .. } = attempt;
             if matches!(outcome, Ok(AttemptOutcome::Prewritten)) && locked.is_empty() {
-                let mut response =
-                    PrewriteResponse { memory_locks: memory_lock_keys, ..Default::default() };
-                match mode {
-                    Mode::TwoPhase => {}
-                    Mode::Async => response.min_commit_ts = commit_ts,
-                    Mode::OnePhase => response.one_pc_commit_ts = commit_ts,
-                }
+                let response =
+                    PrewriteResponse { memory_locks: memory_lock_keys, ..mode.response(commit_ts) };
                 return Ok(Outcome::new(changes, response));
             }
+
+            // The attempt writes nothing, so its in-memory locks must not block readers.
             concurrency.release(&memory_lock_keys);
-            let mut response = PrewriteResponse::default();
-            match outcome {
+            let failed = |errors| PrewriteResponse { errors, ..PrewriteResponse::default() };
+            let response = match outcome {
                 Ok(AttemptOutcome::FallBack) => continue,
-                Ok(AttemptOutcome::Prewritten) => response.errors = locked,
-                Ok(AttemptOutcome::Committed(at)) => match requested_mode {
-                    Mode::TwoPhase => {}
-                    Mode::Async => response.min_commit_ts = at,
-                    Mode::OnePhase => response.one_pc_commit_ts = at,
-                },
-                Err(Error::Key(error)) => response.errors = vec![error],
+                Ok(AttemptOutcome::Prewritten) => failed(locked),
+                Ok(AttemptOutcome::Committed(commit_ts)) => requested_mode.response(commit_ts),
+                Err(Error::Key(error)) => failed(vec![error]),
                 Err(error) => return Err(error),
-            }
+            };
             return Ok(Outcome::new(Changes::new(), response));
         }
+
         unreachable!("a 2PC prewrite needs no commit timestamp and cannot fall back")
     }
 }
@@ -280,6 +275,19 @@ enum Mode {
     TwoPhase,
     Async,
     OnePhase,
+}
+
+impl Mode {
+    /// Returns a successful response that reports `commit_ts` in this protocol's field.
+    fn response(self, commit_ts: TimeStamp) -> PrewriteResponse {
+        let mut response = PrewriteResponse::default();
+        match self {
+            Mode::TwoPhase => {}
+            Mode::Async => response.min_commit_ts = commit_ts,
+            Mode::OnePhase => response.one_pc_commit_ts = commit_ts,
+        }
+        response
+    }
 }
 
 /// The outcome of an attempt.
@@ -348,24 +356,29 @@ impl<'a> Attempt<'a> {
 
     fn run(&mut self) -> Result<AttemptOutcome> {
         let mutations = &self.request.mutations;
-        let last: BTreeMap<&Bytes, usize> =
+        let last_index: BTreeMap<&Bytes, usize> =
             mutations.iter().enumerate().map(|(index, mutation)| (&mutation.key, index)).collect();
+
         for (index, mutation) in mutations.iter().enumerate() {
-            if last.get(&mutation.key) != Some(&index) {
+            // If a key appears more than once, its last mutation wins.
+            if last_index.get(&mutation.key) != Some(&index) {
                 continue;
             }
+
             let key = Key::new(mutation.key.clone());
             let error = match self.prewrite(index, mutation, &key) {
                 Ok(()) => continue,
                 Err(Error::Key(error)) => error,
                 Err(error) => return Err(error),
             };
+
             if self.may_be_already_committed(&error)
                 && !mutant!("txn_retry_commits_again")
                 && let Some(at) = self.reader.txn_record(&key, self.request.start_ts)?.commit_ts()
             {
                 return Ok(AttemptOutcome::Committed(at));
             }
+
             match error {
                 KeyError::CommitTsTooLarge { .. } => return Ok(AttemptOutcome::FallBack),
                 KeyError::Locked(_) | KeyError::SharedLocked { .. } => {
@@ -383,9 +396,11 @@ impl<'a> Attempt<'a> {
                 error => return Err(error.into()),
             }
         }
+
         if let Some(error) = self.assertion.take() {
             return Err(error.into());
         }
+
         if self.mode != Mode::TwoPhase && self.commit_ts == TimeStamp::ZERO {
             // The request has no keys to lock, but the transaction must still commit above all
             // earlier reads.
@@ -395,6 +410,7 @@ impl<'a> Attempt<'a> {
                 return Ok(AttemptOutcome::FallBack);
             }
         }
+
         let one_phase = std::mem::take(&mut self.one_phase);
         for (key, lock, was_locked) in one_phase {
             self.commit_one_phase(&key, lock, was_locked);
@@ -417,6 +433,7 @@ impl<'a> Attempt<'a> {
         }
     }
 
+    /// Checks and locks the key of one mutation.
     fn prewrite(&mut self, index: usize, mutation: &Mutation, key: &Key) -> Result<()> {
         if mutation.op == MutationOp::CheckNotExists && self.request.is_pessimistic() {
             return Err(KeyError::InvalidRequest(
@@ -424,6 +441,7 @@ impl<'a> Attempt<'a> {
             )
             .into());
         }
+
         let lock_state = match self.check_lock(index, mutation, key)? {
             LockState::Prewritten(lock) if self.request.generation != 0 => {
                 return self.flush_again(mutation, key, lock);
@@ -431,17 +449,31 @@ impl<'a> Attempt<'a> {
             LockState::Prewritten(lock) => return self.handle_duplicate(&lock),
             lock_state => lock_state,
         };
+
         let skips_check = self.request.skips_check(mutation);
-        let newest = match (skips_check, &lock_state) {
-            (false, _) => self.check_newer(mutation, key)?,
-            (true, LockState::Unlocked) => {
-                self.check_not_ended(key)?;
-                None
-            }
-            (true, _) => None,
-        };
+        let mut newest = None;
+        if !skips_check {
+            newest = self.check_newer(mutation, key)?;
+        } else if matches!(lock_state, LockState::Unlocked) {
+            self.check_not_ended(key)?;
+        }
         self.check_assertion(mutation, key, skips_check)?;
+
         let Some(kind) = mutation.op.lock_kind() else { return Ok(()) };
+        let was_locked = matches!(lock_state, LockState::Pessimistic(_));
+        let lock = self.build_lock(key, kind, lock_state, newest)?;
+        self.write(key, mutation, lock, was_locked)
+    }
+
+    /// Builds the lock for `key`. `newest` is the key's newest write record, if the conflict check
+    /// has read it.
+    fn build_lock(
+        &mut self,
+        key: &Key,
+        kind: LockKind,
+        lock_state: LockState,
+        newest: Option<(TimeStamp, Write)>,
+    ) -> Result<Lock> {
         let request = self.request;
         let mut lock = Lock {
             for_update_ts: request.for_update_ts,
@@ -450,7 +482,7 @@ impl<'a> Attempt<'a> {
             generation: request.generation,
             ..Lock::new(kind, request.primary.clone(), request.start_ts, request.lock_ttl)
         };
-        let mut was_locked = false;
+
         let mut last_change = LastChange::Unknown;
         if let LockState::Pessimistic(old) = lock_state {
             // The pessimistic lock's TTL and `min_commit_ts` may have been raised since it was
@@ -460,8 +492,9 @@ impl<'a> Attempt<'a> {
             lock.for_update_ts = lock.for_update_ts.max(old.for_update_ts);
             lock.sharing = old.sharing;
             last_change = old.last_change;
-            was_locked = true;
         }
+
+        // A lock that leaves the value unchanged points readers to the last put or delete.
         if kind == LockKind::Lock {
             lock.last_change = match (last_change, newest) {
                 (LastChange::Unknown, Some((at, write))) if write.is_change() => LastChange::At(at),
@@ -469,7 +502,7 @@ impl<'a> Attempt<'a> {
                 (known, _) => known,
             };
         }
-        self.write(key, mutation, lock, was_locked)
+        Ok(lock)
     }
 
     /// Handles a flush of a key on which the transaction already holds the lock `old`.
@@ -487,9 +520,13 @@ impl<'a> Attempt<'a> {
             ))
             .into());
         }
+
+        // Ignore a repeated or delayed flush.
         if request.generation <= old.generation && !mutant!("txn_flush_ignores_generations") {
             return Ok(());
         }
+
+        // The transaction's own flushed write takes precedence over the committed data.
         if matches!(mutation.op, MutationOp::Insert | MutationOp::CheckNotExists) {
             let exists = match old.kind {
                 LockKind::Put => true,
@@ -502,6 +539,7 @@ impl<'a> Attempt<'a> {
                 return Err(KeyError::AlreadyExist { key: key.user().clone() }.into());
             }
         }
+
         let had_long_value = old.kind == LockKind::Put && old.short_value.is_none();
         // Heartbeats and readers may have raised the TTL and `min_commit_ts`.
         let lock = Lock {
@@ -515,6 +553,8 @@ impl<'a> Attempt<'a> {
             self.changes.put_lock(key, &lock);
             return Ok(());
         };
+
+        // Replace the earlier write. Delete its long value unless a new long value overwrites it.
         if had_long_value && (kind == LockKind::Delete || mutation.value.len() <= SHORT_VALUE_MAX) {
             self.changes.delete_value(key, request.start_ts);
         }
@@ -539,40 +579,39 @@ impl<'a> Attempt<'a> {
     /// present.
     fn check_lock(&mut self, index: usize, mutation: &Mutation, key: &Key) -> Result<LockState> {
         let request = self.request;
-        let must_be_locked = mutation.pessimistic == PessimisticAction::DoPessimisticCheck;
-        let lock_not_found = || KeyError::PessimisticLockNotFound {
-            start_ts: request.start_ts,
-            key: key.user().clone(),
-        };
-        let Some(lock) = self.reader.load_lock_for(key, request.start_ts)? else {
-            if must_be_locked && request.is_pessimistic() {
+        let must_be_locked = request.is_pessimistic()
+            && mutation.pessimistic == PessimisticAction::DoPessimisticCheck;
+
+        match self.reader.load_lock_for(key, request.start_ts)? {
+            Some(lock) if lock.start_ts == request.start_ts => {
+                self.check_own_lock(index, mutation, key, lock)
+            }
+            Some(_) if must_be_locked => Err(request.lock_not_found(key).into()),
+            Some(lock) => Err(request.blocked_by(key, lock).into()),
+            None if must_be_locked => {
                 // The pessimistic lock was lost. The prewrite can still proceed (TiKV calls this
                 // amending the lock) if the key has had no writes since the transaction started.
                 let newest = self.reader.seek_write(key, TimeStamp::MAX)?;
-                let is_newer = |(commit_ts, _): &(TimeStamp, Write)| request.start_ts <= *commit_ts;
-                if newest.as_ref().is_some_and(is_newer)
-                    && !mutant!("txn_prewrite_ignores_lost_lock")
-                {
-                    return Err(lock_not_found().into());
+                let was_written =
+                    newest.is_some_and(|(commit_ts, _)| commit_ts >= request.start_ts);
+                if was_written && !mutant!("txn_prewrite_ignores_lost_lock") {
+                    return Err(request.lock_not_found(key).into());
                 }
+                Ok(LockState::Unlocked)
             }
-            return Ok(LockState::Unlocked);
-        };
-        if lock.start_ts != request.start_ts {
-            if must_be_locked && request.is_pessimistic() {
-                return Err(lock_not_found().into());
-            }
-            if lock.is_shared() {
-                return Err(KeyError::blocked_by(key, lock).into());
-            }
-            let mut info = lock.info(key);
-            if request.is_pessimistic() {
-                // A pessimistic transaction should not wait again during its prewrite. Report a
-                // zero TTL, so that the client resolves this lock immediately.
-                info.ttl = 0;
-            }
-            return Err(KeyError::locked(info).into());
+            None => Ok(LockState::Unlocked),
         }
+    }
+
+    /// Checks that the transaction's own `lock` permits the mutation.
+    fn check_own_lock(
+        &self,
+        index: usize,
+        mutation: &Mutation,
+        key: &Key,
+        lock: Lock,
+    ) -> Result<LockState> {
+        let request = self.request;
         if lock.is_shared() && mutation.op != MutationOp::Lock {
             return Err(KeyError::InvalidRequest(format!(
                 "cannot write key {}: transaction {} holds only a shared lock on the key",
@@ -585,6 +624,7 @@ impl<'a> Attempt<'a> {
             // Only the TSO can give the holders distinct timestamps for their commit records.
             return Err(self.commit_ts_too_large(lock.min_commit_ts));
         }
+
         if !lock.is_pessimistic() {
             return Ok(LockState::Prewritten(lock));
         }
@@ -596,6 +636,7 @@ impl<'a> Attempt<'a> {
             ))
             .into());
         }
+
         let constraint = request
             .for_update_ts_constraints
             .iter()
@@ -603,7 +644,7 @@ impl<'a> Attempt<'a> {
         if constraint.is_some_and(|(_, ts)| lock.for_update_ts != *ts) {
             // The original lock was lost, and a stale request locked the key again. Other
             // transactions may have written the key in between.
-            return Err(lock_not_found().into());
+            return Err(request.lock_not_found(key).into());
         }
         Ok(LockState::Pessimistic(lock))
     }
@@ -630,8 +671,25 @@ impl<'a> Attempt<'a> {
         mutation: &Mutation,
         key: &Key,
     ) -> Result<Option<(TimeStamp, Write)>> {
+        let newest = self.check_write_conflict(mutation, key)?;
+
+        let must_not_exist = matches!(mutation.op, MutationOp::Insert | MutationOp::CheckNotExists);
+        if must_not_exist && self.reader.exists(key, TimeStamp::MAX)? {
+            return Err(KeyError::AlreadyExist { key: key.user().clone() }.into());
+        }
+        Ok(newest)
+    }
+
+    /// Checks for a conflicting write and for this transaction's own rollback. Returns the write
+    /// record at which the check stopped.
+    fn check_write_conflict(
+        &mut self,
+        mutation: &Mutation,
+        key: &Key,
+    ) -> Result<Option<(TimeStamp, Write)>> {
         let request = self.request;
         let start_ts = request.start_ts;
+
         let mut newest = self.reader.seek_write(key, TimeStamp::MAX)?;
         while let Some((commit_ts, write)) = &newest {
             let commit_ts = *commit_ts;
@@ -642,37 +700,38 @@ impl<'a> Attempt<'a> {
             {
                 return Err(conflict(ConflictReason::SelfRolledBack).into());
             }
-            if start_ts < commit_ts {
-                if !request.is_pessimistic() {
-                    if mutant!("txn_prewrite_ignores_write_conflict") {
-                        break;
-                    }
-                    return Err(conflict(ConflictReason::Optimistic).into());
+            if commit_ts <= start_ts {
+                break;
+            }
+
+            // The record is newer than `start_ts`.
+            if !request.is_pessimistic() {
+                if mutant!("txn_prewrite_ignores_write_conflict") {
+                    break;
                 }
-                if mutation.pessimistic == PessimisticAction::DoConstraintCheck {
-                    return Err(conflict(ConflictReason::LazyUniquenessCheck).into());
+                return Err(conflict(ConflictReason::Optimistic).into());
+            }
+            if mutation.pessimistic == PessimisticAction::DoConstraintCheck {
+                return Err(conflict(ConflictReason::LazyUniquenessCheck).into());
+            }
+
+            // Any other pessimistic mutation conflicts only with records above `for_update_ts`.
+            if commit_ts > request.for_update_ts {
+                if write.kind == WriteKind::Rollback {
+                    // Other transactions can write rollback records even while this transaction
+                    // holds the lock, so skip the record.
+                    newest = self.reader.seek_write(key, TimeStamp(commit_ts.0 - 1))?;
+                    continue;
                 }
-                if request.for_update_ts < commit_ts {
-                    if write.kind == WriteKind::Rollback {
-                        // Other transactions can write rollback records even while this transaction
-                        // holds the lock, so skip the record.
-                        newest = self.reader.seek_write(key, TimeStamp(commit_ts.0 - 1))?;
-                        continue;
-                    }
-                    let key = key.user().clone();
-                    return Err(KeyError::PessimisticLockNotFound { start_ts, key }.into());
-                }
-                // The record is between `start_ts` and `for_update_ts`, so it is not a conflict.
-                // However, this transaction's own rollback record may be below it.
-                if self.reader.txn_record(key, start_ts)?.is_rollback() {
-                    return Err(conflict(ConflictReason::SelfRolledBack).into());
-                }
+                return Err(request.lock_not_found(key).into());
+            }
+
+            // The record is between `start_ts` and `for_update_ts`, so it is not a conflict.
+            // However, this transaction's own rollback record may be below it.
+            if self.reader.txn_record(key, start_ts)?.is_rollback() {
+                return Err(conflict(ConflictReason::SelfRolledBack).into());
             }
             break;
-        }
-        let must_not_exist = matches!(mutation.op, MutationOp::Insert | MutationOp::CheckNotExists);
-        if must_not_exist && self.reader.exists(key, TimeStamp::MAX)? {
-            return Err(KeyError::AlreadyExist { key: key.user().clone() }.into());
         }
         Ok(newest)
     }
@@ -688,6 +747,7 @@ impl<'a> Attempt<'a> {
         if !is_checked || mutation.assertion == Assertion::None {
             return Ok(());
         }
+
         let change = self.reader.change_at(key, TimeStamp::MAX)?;
         let put = change.as_ref().filter(|(_, write)| write.kind == WriteKind::Put);
         let is_satisfied = match mutation.assertion {
@@ -698,6 +758,7 @@ impl<'a> Attempt<'a> {
         if is_satisfied {
             return Ok(());
         }
+
         if skipped {
             // This transaction may have been rolled back, and another transaction may have written
             // the key since. In that case, report the conflict instead of the assertion.
@@ -755,16 +816,17 @@ impl<'a> Attempt<'a> {
                 self.changes.put_value(key, lock.start_ts, mutation.value.clone());
             }
         }
+
+        // For async commit and 1PC, choose `min_commit_ts` and show the lock to readers in one
+        // atomic step.
         if self.mode != Mode::TwoPhase {
             lock.use_async_commit = true;
             if key.user() == &lock.primary {
                 lock.secondaries = self.request.secondaries.clone();
             }
             lock = self.concurrency.publish(key, |max_ts| {
-                let lock_min_commit_ts = lock.min_commit_ts;
-                let for_update_ts = lock.for_update_ts;
                 lock.min_commit_ts =
-                    self.earliest_commit_ts(max_ts, lock_min_commit_ts, for_update_ts);
+                    self.earliest_commit_ts(max_ts, lock.min_commit_ts, lock.for_update_ts);
                 if self.exceeds_max_commit_ts(lock.min_commit_ts) {
                     Err(self.commit_ts_too_large(lock.min_commit_ts))
                 } else {
@@ -774,6 +836,7 @@ impl<'a> Attempt<'a> {
             self.commit_ts = self.commit_ts.max(lock.min_commit_ts);
             self.memory_lock_keys.push(key.encoded().clone());
         }
+
         match self.mode {
             Mode::TwoPhase | Mode::Async => self.changes.put_lock(key, &lock),
             Mode::OnePhase => self.one_phase.push((key.clone(), lock, was_locked)),
@@ -799,6 +862,25 @@ impl<'a> Attempt<'a> {
 impl Prewrite {
     fn is_pessimistic(&self) -> bool {
         self.for_update_ts != TimeStamp::ZERO
+    }
+
+    fn lock_not_found(&self, key: &Key) -> KeyError {
+        KeyError::PessimisticLockNotFound { start_ts: self.start_ts, key: key.user().clone() }
+    }
+
+    /// Builds the error for another transaction's `lock` on `key`.
+    fn blocked_by(&self, key: &Key, lock: Lock) -> KeyError {
+        if lock.is_shared() {
+            return KeyError::blocked_by(key, lock);
+        }
+
+        let mut info = lock.info(key);
+        if self.is_pessimistic() {
+            // A pessimistic transaction should not wait again during its prewrite. Report a
+            // zero TTL, so that the client resolves this lock immediately.
+            info.ttl = 0;
+        }
+        KeyError::locked(info)
     }
 
     /// Builds a write conflict error. `winner` holds the start and commit timestamps of the

@@ -45,6 +45,7 @@ impl Command for ResolveLocks {
         let mut reader = Reader::new(snapshot);
         let mut changes = Changes::new();
         let mut resolved = 0;
+
         for key in distinct(&self.keys) {
             let Some(record) = reader.load_lock(&key)? else { continue };
             let resolved_before = resolved;
@@ -72,10 +73,13 @@ impl Command for ResolveLocks {
                 }
                 resolved += 1;
             }
+
+            // Rewrite the lock record once, with the holders that remain.
             if resolved_before < resolved {
                 changes.replace_lock(&key, Lock::from_holders(remaining));
             }
         }
+
         Ok(Outcome::new(changes, resolved))
     }
 }

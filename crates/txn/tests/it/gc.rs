@@ -73,6 +73,7 @@ fn find_garbage_paginates() {
     store.put_write("b", 5, &Write::new(WriteKind::Delete, ts(4)));
     store.put_write("m", 5, &Write::rollback(ts(5), false));
     store.put_write("z", 50, &Write::rollback(ts(50), false));
+
     let snapshot = store.snapshot();
     let mut range = KeyRange::all();
     let mut found = Vec::new();
@@ -83,6 +84,7 @@ fn find_garbage_paginates() {
         range.start = next;
     }
     assert_eq!(found, list(["b", "k", "m"]));
+
     let (keys, remaining) =
         find_garbage(snapshot.as_ref(), &KeyRange::all(), ts(16), 10, 1).unwrap();
     assert_eq!(
@@ -98,12 +100,14 @@ fn find_locks_paginates() {
     for (key, start_ts) in [("a", 5), ("b", 6), ("c", 5), ("d", 50)] {
         store.put_lock(key, &Lock::new(LockKind::Put, key, ts(start_ts), 1));
     }
+
     let snapshot = store.snapshot();
     let old = |lock: &Lock| lock.start_ts <= ts(10);
     let find = |range: &KeyRange, limit| {
         let (found, remaining) = find_locks(snapshot.as_ref(), range, old, limit).unwrap();
         (found.into_iter().map(|(key, _)| key).collect::<Vec<_>>(), remaining)
     };
+
     assert_eq!(find(&KeyRange::all(), 2), (list(["a", "b"]), Some(bytes("c"))));
     assert_eq!(find(&KeyRange::new("c", ""), 2), (list(["c"]), None));
     assert_eq!(

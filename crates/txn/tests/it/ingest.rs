@@ -110,9 +110,11 @@ fn duplicates_are_puts_that_replace_a_put() {
     }
     store.put_write("deleted", 7, &Write::new(WriteKind::Delete, ts(6)));
     store.put_write("replaced", 25, &Write::rollback(ts(25), false));
+
     let first = [("deleted", Some("a")), ("once", Some("a")), ("twice", Some(&*long))];
     store.run(&ingest(20, 40, &first)).unwrap();
     store.run(&ingest(21, 40, &[("replaced", Some("b")), ("twice", Some("b"))])).unwrap();
+
     let expected = ["replaced@21=b", "replaced@5=2", "twice@21=b", &format!("twice@20={long}")];
     assert_eq!(duplicates(&store, 10, false), expected);
     assert_eq!(
@@ -154,11 +156,13 @@ proptest! {
         steps in proptest::collection::vec(proptest::option::of((0u8..4, 0u64..20, any::<bool>())), 0..40),
     ) {
         let mut store = Store::new();
-        let (mut backup, mut backup_ts) = (BTreeMap::new(), 0);
+        let mut backup = BTreeMap::new();
+        let mut backup_ts = 0;
         for (tick, step) in (20u64..).zip(steps) {
             let now = tick * TICK;
             if let Some((key, age, is_put)) = step {
-                let (key, value) = (key.to_string(), now.to_string());
+                let key = key.to_string();
+                let value = now.to_string();
                 store.run(&ingest(now - age * TICK, now, &[(&key, is_put.then_some(&value))])).unwrap();
                 continue;
             }

@@ -65,9 +65,12 @@ impl Search {
             assert!(!executions.is_nan(), "{}", self.with_trace("the state graph has a cycle"));
             return Ok(*executions);
         }
+
+        // NaN marks a state on the current path.
         self.seen.insert(hash, f64::NAN);
         self.world.check_invariants(state).map_err(|reason| self.with_trace(&reason))?;
         let steps = self.world.steps(state).map_err(|reason| self.with_trace(&reason))?;
+
         let mut executions = if steps.is_empty() { 1.0 } else { 0.0 };
         for (step, after) in steps {
             self.path.push(step);
@@ -169,6 +172,7 @@ fn search_detects_mutants() {
             txn::MUTANTS.iter().any(|(known, _)| *known == mutant),
             "{mutant} is not listed in txn::MUTANTS"
         );
+
         types::marks::set_mutant(Some(mutant));
         let found = Search::new(plans(name)).explore(&State::new(max_faults));
         types::marks::set_mutant(None);

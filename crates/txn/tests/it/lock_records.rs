@@ -155,6 +155,7 @@ fn pages_of_large_locks_resolve_in_small_entries() {
     let key = |number: usize| format!("{number:04}{}", "k".repeat(limits::KEY_BYTES_MAX - 4));
     let mutations = (0..200).map(|number| put(key(number), "v")).collect();
     store.must_prewrite(&prewrite(10, mutations).into_flush(NonZeroU64::MIN));
+
     let mut next = Some(Bytes::new());
     let mut resolved = 0;
     while let Some(start) = next {
@@ -168,5 +169,6 @@ fn pages_of_large_locks_resolve_in_small_entries() {
         store.apply(&outcome.changes);
         resolved += outcome.response;
     }
+
     assert_eq!(resolved, 200);
 }

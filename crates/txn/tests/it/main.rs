@@ -9,6 +9,7 @@ mod ingest;
 mod interleavings;
 mod lock_records;
 mod model;
+mod mutants;
 mod mvcc;
 mod pessimistic;
 mod pitfalls;

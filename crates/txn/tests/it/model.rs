@@ -95,6 +95,7 @@ impl Model {
         for (changes, end) in txns {
             let start_ts = model.now;
             model.now += 2;
+
             // The last mutation of a key wins. Keys locked by another transaction are skipped.
             let mut mutations = BTreeMap::new();
             for (index, op, is_long) in changes {
@@ -106,6 +107,7 @@ impl Model {
                     mutations.insert(key.clone(), mutation(op, key, value));
                 }
             }
+
             if !mutations.is_empty() {
                 let mutations = mutations.into_values().collect();
                 let request = prewrite(start_ts, mutations);
@@ -166,6 +168,7 @@ impl Model {
         if query.reverse {
             keys.reverse();
         }
+
         let mut pairs = 0;
         let mut found = Vec::new();
         for key in keys {

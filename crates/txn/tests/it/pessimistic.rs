@@ -47,6 +47,7 @@ fn conflict_of(error: KeyError) -> (ConflictReason, TimeStamp) {
 fn lock_prewrite_and_commit() {
     let mut store = Store::new();
     store.put_write("k", 5, &put_record(4, "old"));
+
     store.run(&lock(10, 12, &["k"])).unwrap();
     let acquired = store.lock("k").unwrap();
     assert_eq!((acquired.kind, acquired.for_update_ts), (LockKind::Pessimistic, ts(12)));
@@ -56,8 +57,10 @@ fn lock_prewrite_and_commit() {
         Some(bytes("old")),
         "a pessimistic lock should not block reads"
     );
+
     store.must_prewrite(&prewrite_locked(10, 12, "k"));
     assert_eq!(store.lock("k").unwrap().kind, LockKind::Put);
+
     let keys = list(["k"]);
     let start_ts = ts(10);
     let commit_ts = ts(20);
@@ -209,6 +212,7 @@ fn pessimistic_prewrite_reports_foreign_lock_with_zero_ttl() {
 fn prewrite_keeps_pushed_min_commit_ts_and_extended_ttl() {
     let mut store = Store::new();
     store.run(&PessimisticLock { min_commit_ts: ts(13), ..lock(10, 12, &["k"]) }).unwrap();
+
     let heartbeat = TxnHeartBeat {
         primary: bytes("k"),
         start_ts: ts(10),
@@ -217,6 +221,7 @@ fn prewrite_keeps_pushed_min_commit_ts_and_extended_ttl() {
     };
     assert_eq!(store.run(&heartbeat).unwrap(), 9000);
     assert_eq!(store.run(&TxnHeartBeat { advise_ttl: 5, ..heartbeat.clone() }).unwrap(), 9000);
+
     let push = CheckTxnStatus {
         primary: bytes("k"),
         lock_ts: ts(10),
@@ -225,9 +230,11 @@ fn prewrite_keeps_pushed_min_commit_ts_and_extended_ttl() {
         ..CheckTxnStatus::default()
     };
     assert_eq!(store.run(&push).unwrap().action, TxnAction::MinCommitTsPushed);
+
     store.must_prewrite(&prewrite_locked(10, 12, "k"));
     let lock = store.lock("k").unwrap();
     assert_eq!((lock.ttl, lock.min_commit_ts), (9000, ts(51)));
+
     let unknown = TxnHeartBeat { start_ts: ts(11), ..heartbeat };
     let missing = KeyError::TxnNotFound { start_ts: ts(11), primary: bytes("k") };
     assert_eq!(key_error(store.run(&unknown)), missing);
@@ -290,15 +297,18 @@ fn check_txn_status_removes_stale_forced_lock() {
 fn commit_removes_leftover_pessimistic_lock_without_record() {
     let mut store = Store::new();
     store.run(&lock(10, 12, &["a", "b", "c"])).unwrap();
+
     let keys = list(["a"]);
     let start_ts = ts(10);
     let commit_ts = ts(20);
     store.run(&Commit { keys, start_ts, commit_ts, missing_is_success: false }).unwrap();
+
     let keys = list(["b", "none"]);
     let resolved = store.run(&ResolveLocks { keys, txns: [(start_ts, commit_ts)].into() });
     assert_eq!(resolved.unwrap(), 1);
     assert_eq!((store.lock("a"), store.lock("b")), (None, None));
     assert_eq!(store.all().len(), 1);
+
     // CheckSecondaryLocks rolls back a key that is locked but not prewritten.
     let check = CheckSecondaryLocks { keys: list(["c"]), start_ts };
     assert_eq!(store.run(&check).unwrap(), Default::default());
@@ -317,6 +327,7 @@ fn assertion_level_controls_checks() {
         request.mutations[0].assertion = Assertion::NotExist;
         Prewrite { assertion_level: level, skip_constraint_check: skip, ..request }
     };
+
     let failed = KeyError::AssertionFailed {
         start_ts: ts(10),
         key: bytes("k"),
@@ -326,11 +337,13 @@ fn assertion_level_controls_checks() {
     };
     assert_eq!(store.must_fail_prewrite(&request(AssertionLevel::Fast, false)), failed);
     assert_eq!(store.must_fail_prewrite(&request(AssertionLevel::Strict, true)), failed);
+
     let mut exist = request(AssertionLevel::Strict, false);
     exist.mutations[0].assertion = Assertion::Exist;
     exist.mutations[0].key = bytes("none");
     let error = store.must_fail_prewrite(&exist);
     assert!(matches!(error, KeyError::AssertionFailed { existing_commit_ts: TimeStamp(0), .. }));
+
     // If the transaction was rolled back, the prewrite reports the rollback instead of the failed
     // assertion.
     store.put_write("k", 10, &Write::rollback(ts(10), false));

@@ -60,7 +60,8 @@ fn late_prewrite_fails_after_other_rollbacks() {
     // A pessimistic prewrite skips the rollback records of other transactions, but must still find
     // the rollback record of its own transaction.
     let mut late = prewrite(10, vec![put("k", "v")]);
-    (late.for_update_ts, late.is_retry) = (ts(10), true);
+    late.for_update_ts = ts(10);
+    late.is_retry = true;
     assert!(is_self_rolled_back(&store.must_fail_prewrite(&late)));
 }
 
@@ -147,12 +148,15 @@ fn reading_and_rollback_commands_raise_max_ts() {
     let raised = |command: &dyn Fn() -> Option<TimeStamp>| command();
     let cleanup = Cleanup { key: key.clone(), start_ts: ts(7), current_ts: ts(9) };
     assert_eq!(raised(&|| cleanup.raises_max_ts()), Some(ts(7)));
+
     let check = CheckSecondaryLocks { keys: vec![key.clone()], start_ts: ts(7) };
     assert_eq!(check.raises_max_ts(), Some(ts(7)));
+
     let mut check = status("k", ts(7), ts(9));
     assert_eq!(check.raises_max_ts(), Some(ts(9)));
     check.caller_start_ts = TimeStamp::MAX;
     assert_eq!(check.raises_max_ts(), Some(ts(9)), "TimeStamp::MAX should not raise max_ts");
+
     for (op, raises) in [
         (MutationOp::Put, None),
         (MutationOp::Insert, Some(ts(7))),
@@ -160,6 +164,7 @@ fn reading_and_rollback_commands_raise_max_ts() {
     ] {
         assert_eq!(prewrite(7, vec![mutation(op, "k", "")]).raises_max_ts(), raises);
     }
+
     assert_eq!(pessimistic(7, 8, "k").raises_max_ts(), Some(ts(8)));
 }
 
@@ -188,12 +193,14 @@ fn async_commit_exceeds_max_ts_and_blocks_later_reads() {
     store.concurrency.raise_max_ts(ts(50));
     let outcome = store.evaluate(&async_prewrite(10, &["k"])).unwrap();
     assert_eq!(outcome.response.min_commit_ts, ts(51));
+
     // The prewrite is not applied yet, so the lock exists only in the in-memory table.
     assert_eq!(store.must_get("k", 60), None);
     let key = bytes("k");
     assert_eq!(store.concurrency.check_key(&key, &Read::at(ts(50))), Ok(()));
     let blocked = store.concurrency.check_key(&key, &Read::at(ts(51)));
     assert!(matches!(blocked, Err(KeyError::Locked(_))));
+
     let range = types::KeyRange::new("a", "z");
     assert!(store.concurrency.check_range(&range, &Read::at(ts(51))).is_err());
     assert!(
@@ -201,6 +208,7 @@ fn async_commit_exceeds_max_ts_and_blocks_later_reads() {
     );
     assert!(store.concurrency.check_no_lock(&range, ts(10)).is_err());
     assert!(store.concurrency.check_no_lock(&range, ts(9)).is_ok());
+
     store.apply(&outcome.changes);
     store.concurrency.release(&outcome.response.memory_locks);
     assert!(store.concurrency.is_empty());
@@ -262,10 +270,12 @@ fn retried_prewrite_returns_same_timestamp() {
     let mut store = Store::new();
     let request = async_prewrite(10, &["a", "b"]);
     let first = store.must_prewrite(&request);
+
     store.concurrency.raise_max_ts(ts(50));
     let before = store.all();
     assert_eq!(store.must_prewrite(&request).min_commit_ts, first.min_commit_ts);
     assert_eq!(store.all(), before);
+
     // Retry after a lock resolver has committed the transaction.
     store.run(&commit(10, 11, &["a", "b"])).unwrap();
     let before = store.all();
@@ -274,6 +284,7 @@ fn retried_prewrite_returns_same_timestamp() {
     assert_eq!(store.must_prewrite(&one_pc).one_pc_commit_ts, ts(11));
     assert_eq!(store.all(), before);
     assert!(store.concurrency.is_empty());
+
     // Retry after another transaction has locked one of the keys.
     store.must_prewrite(&prewrite(60, vec![put("a", "w")]));
     assert_eq!(store.must_prewrite(&async_prewrite(10, &["a", "b"])).min_commit_ts, ts(11));
@@ -310,7 +321,8 @@ fn own_rollback_is_found_below_newer_versions() {
     store.put_write("k", 20, &put_record(15, "v"));
     store.must_fail_prewrite(&prewrite(10, vec![put("k", "w")]));
     let mut retry = prewrite(10, vec![put("k", "w")]);
-    (retry.for_update_ts, retry.is_retry) = (ts(30), true);
+    retry.for_update_ts = ts(30);
+    retry.is_retry = true;
     assert!(is_self_rolled_back(&store.must_fail_prewrite(&retry)));
     let late = store.run(&pessimistic(10, 30, "k"));
     assert!(matches!(key_error(late), KeyError::PessimisticLockRolledBack { .. }));
@@ -371,7 +383,8 @@ fn prewrite_rejects_lock_with_unexpected_for_update_ts() {
     store.run(&pessimistic(10, 20, "k")).unwrap();
     let mut request = prewrite(10, vec![put("k", "v")]);
     request.mutations[0].pessimistic = PessimisticAction::DoPessimisticCheck;
-    (request.for_update_ts, request.for_update_ts_constraints) = (ts(30), vec![(0, ts(15))]);
+    request.for_update_ts = ts(30);
+    request.for_update_ts_constraints = vec![(0, ts(15))];
     let lost = KeyError::PessimisticLockNotFound { start_ts: ts(10), key: bytes("k") };
     assert_eq!(store.must_fail_prewrite(&request), lost);
     request.for_update_ts_constraints = vec![(0, ts(20))];

@@ -63,6 +63,7 @@ fn test_get_versions_4b() {
     store.put_committed([99], 50, 54, [42]);
     store.put_committed([99], 60, 66, [43]);
     store.put_committed([99], 120, 122, [44]);
+
     for (version, value) in [
         (40, None),
         (54, Some(42)),
@@ -86,6 +87,7 @@ fn test_get_deleted_4b() {
     store.put_committed([99], 50, 54, [42]);
     store.put_write([99], 66, &Write::new(WriteKind::Delete, ts(60)));
     store.put_committed([99], 120, 122, [44]);
+
     for (version, value) in [
         (54, Some(42)),
         (60, Some(42)),
@@ -279,12 +281,14 @@ fn test_commit_multiple_keys_4b() {
     // Previously committed data.
     store.put_committed([1], 70, 74, [54]);
     store.put_committed([3], 60, 65, [55]);
+
     let before: Vec<_> = store.all();
     commit(&mut store, 100, 120, &[&[3], &[7], &[8]]).unwrap();
     for key in [3, 7, 8] {
         assert_eq!(store.lock([key]), None);
         assert_eq!(store.write([key], 120), Some(Write::new(WriteKind::Put, ts(100))));
     }
+
     let after = store.all();
     let removed: Vec<_> = before.iter().filter(|pair| !after.contains(pair)).collect();
     assert_eq!(removed.len(), 3, "only the three locks should be removed: {removed:?}");

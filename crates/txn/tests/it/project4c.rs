@@ -290,11 +290,13 @@ fn store_for_scans() -> Store {
     for (key, value) in visible {
         store.put_committed(key, 80, 99, [value]);
     }
+
     // These writes commit after timestamp 100, although the first two started before it.
     store.put_committed([4, 45], 99, 101, [61]);
     store.put_committed([3, 45], 99, 101, [62]);
     store.put_committed([2], 101, 102, [63]);
     store.put_committed([200], 101, 102, [64]);
+
     // A key that is deleted and then written again.
     store.put_write([150], 102, &Write::new(WriteKind::Delete, ts(101)));
     store.put_committed([150], 110, 112, [65]);

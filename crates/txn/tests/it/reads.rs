@@ -88,6 +88,7 @@ fn isolation_level_controls_lock_and_version_checks() {
     let store = locked_store();
     let read = Read { isolation: Isolation::ReadCommitted, ..Read::at(ts(20)) };
     assert_eq!(get(&store, &read).unwrap(), Some(bytes("old")));
+
     let check = Read { isolation: Isolation::ReadCommittedCheckTs, ..Read::at(ts(20)) };
     let reason = |error| match error {
         KeyError::WriteConflict { reason, conflict_commit_ts, .. } => (reason, conflict_commit_ts),
@@ -95,12 +96,14 @@ fn isolation_level_controls_lock_and_version_checks() {
     };
     let found = reason(key_error(get(&store, &check)));
     assert_eq!(found, (ConflictReason::RcCheckTs, TimeStamp::ZERO));
+
     let store = Store::new();
     store.put_write("k", 5, &put_record(4, "old"));
     assert_eq!(get(&store, &check).unwrap(), Some(bytes("old")));
     store.put_write("k", 30, &put_record(25, "newer"));
     let found = reason(key_error(get(&store, &check)));
     assert_eq!(found, (ConflictReason::RcCheckTs, ts(30)));
+
     for reverse in [false, true] {
         let options = ScanOptions { reverse, ..ScanOptions::limit(9) };
         let snapshot = store.snapshot();
@@ -163,6 +166,7 @@ fn scans_merge_locks_and_records_in_both_directions() {
     let store = mixed_store();
     let forward = ScanOptions::limit(100);
     let backward = ScanOptions { reverse: true, ..forward };
+
     assert_eq!(format_keys(store.scan("", "", 20, &forward)), "a c d! e f! g h");
     assert_eq!(format_keys(store.scan("", "", 20, &backward)), "h g f! e d! c a");
     assert_eq!(format_keys(store.scan("b", "g", 20, &forward)), "c d! e f!");
@@ -174,6 +178,7 @@ fn scans_merge_locks_and_records_in_both_directions() {
         "",
         "an inverted range should be empty"
     );
+
     for options in [forward, backward] {
         let items = store.scan("h", "", 41, &options);
         assert_eq!(items[0].as_ref().unwrap().value, bytes("20"));

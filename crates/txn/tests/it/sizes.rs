@@ -33,14 +33,17 @@ fn size_estimate_is_close_to_bytes_written() {
     let keys = list(&names);
     let primary = Bytes::from(vec![b'p'; limits::KEY_BYTES_MAX]);
     let mutations = || names.iter().map(|name| put(name, "a value")).collect();
+
     let locks = Prewrite { primary: primary.clone(), ..prewrite(10, mutations()) };
     let estimate = check_size(&mut store, &locks);
     assert!(100 * primary.len() < estimate, "the estimate should include one primary key per lock");
+
     let start_ts = ts(10);
     let commit_ts = ts(20);
     let commit = Commit { keys: keys.clone(), start_ts, commit_ts, missing_is_success: false };
     check_size(&mut store, &commit);
     check_size(&mut store, &BatchRollback { keys: keys.clone(), start_ts: ts(30) });
+
     let lock_keys =
         keys.iter().map(|key| PessimisticKey { key: key.clone(), ..Default::default() });
     let lock = PessimisticLock {
@@ -51,6 +54,7 @@ fn size_estimate_is_close_to_bytes_written() {
         ..PessimisticLock::default()
     };
     check_size(&mut store, &lock);
+
     store.must_prewrite(&Prewrite { for_update_ts: ts(40), ..prewrite(40, mutations()) });
     check_size(&mut store, &ResolveLocks { keys, txns: [(ts(40), ts(50))].into() });
 }

@@ -119,16 +119,19 @@ fn get_cost_is_bounded_with_many_versions() {
             "get at {version} took {many} steps, compared with {one} for a key with one version"
         );
     }
+
     let gc = Gc { keys: list(["many"]), safe_point: ts(20_015), limit: 100 };
     let mut commands = 1;
     while !store.run(&gc).unwrap().is_empty() {
         commands += 1;
+        assert!(commands < 10_000, "GC should finish");
     }
     assert!(
         commands >= 1999 / 100,
         "GC should need many bounded commands, but used only {commands}"
     );
     assert_eq!(store.len(ColumnFamily::Write), 3);
+
     for version in [20_015, u64::MAX] {
         let many = get(&store, "many", version);
         assert!(
@@ -151,11 +154,11 @@ fn scan_seeks_past_many_versions() {
             "scan took {many} steps, compared with {one} for a key with one version"
         );
     }
-    while !store
-        .run(&Gc { keys: list(["many"]), safe_point: ts(20_015), limit: 100 })
-        .unwrap()
-        .is_empty()
-    {}
+
+    let gc = Gc { keys: list(["many"]), safe_point: ts(20_015), limit: 100 };
+    let is_finished = (0..10_000).any(|_| store.run(&gc).unwrap().is_empty());
+    assert!(is_finished, "GC should finish");
+
     for reverse in [false, true] {
         assert_eq!(scan(&store, "one", reverse), scan(&store, "many", reverse));
     }

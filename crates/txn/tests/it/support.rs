@@ -102,6 +102,7 @@ impl Store {
             self.concurrency.raise_max_ts(ts);
         }
         let outcome = command.run(self.snapshot().as_ref(), &self.concurrency)?;
+
         let latched: Vec<Key> = command.keys().into_iter().map(Key::new).collect();
         for change in &outcome.changes {
             let (cf, stored) = match change {

@@ -49,8 +49,11 @@ proptest! {
             let all = store.scan("", "", at, &ScanOptions::limit(99)).into_iter();
             all.map(|pair| pair.map(|pair| (pair.key, pair.value)).unwrap()).collect()
         };
-        let (before, now) = (pairs(since), pairs(until));
-        let (mut keys, mut others, mut range) = (Vec::new(), 0, KeyRange::all());
+        let before = pairs(since);
+        let now = pairs(until);
+        let mut keys = Vec::new();
+        let mut others = 0;
+        let mut range = KeyRange::all();
         loop {
             let page = written(&*store.snapshot(), &range, ts(since), ts(until), limit).unwrap();
             prop_assert!(page.keys.len() <= limit);

@@ -75,6 +75,7 @@ impl Client {
         let constraints = mutations.iter().enumerate().filter_map(|(index, mutation)| {
             self.locked.get(&mutation.key).map(|locked| (index, ts(locked.at)))
         });
+
         Prewrite {
             for_update_ts_constraints: constraints.collect(),
             mutations,

@@ -69,6 +69,7 @@ impl Oracle {
                      {client:#?}"
                 );
             }
+
             let Some(Some(commit_ts)) = client.outcome else { continue };
             for mutation in &client.mutations {
                 let key = &mutation.key;
@@ -87,6 +88,7 @@ impl Oracle {
                         "client {index} inserted existing key {key:?}"
                     );
                 }
+
                 let before = self.commits[key].range(..commit_ts).next_back();
                 // For a pessimistic transaction, conflicts are measured from the key's
                 // `for_update_ts` instead of `start_ts`.
@@ -99,6 +101,7 @@ impl Oracle {
                          client {index} read at {since} and committed at {commit_ts}"
                     );
                 }
+
                 if let Some(locked) = locked {
                     assert_eq!(
                         locked.value,

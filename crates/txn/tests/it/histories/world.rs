@@ -92,6 +92,7 @@ impl World {
         if self.clients.is_empty() || kind % 16 == 0 {
             return self.begin_txn(actor, flags);
         }
+
         // Prefer the most recently started clients, so that transactions tend to finish.
         let candidates = if flags < 0xf0 { 4 } else { self.clients.len() };
         let actor =
@@ -116,6 +117,7 @@ impl World {
             [Mode::TwoPhase, Mode::Async, Mode::Async, Mode::OnePhase][usize::from(actor % 4)];
         let is_pessimistic = actor & 4 != 0;
         let index = self.clients.len();
+
         let mut mutations = Vec::new();
         for (at, key) in KEYS.iter().enumerate() {
             if flags & (1 << at) == 0 {
@@ -135,6 +137,7 @@ impl World {
             let value = if has_value { format!("{index:0len$}").into() } else { Bytes::new() };
             mutations.push(Mutation { op, key: bytes(key), value, ..Mutation::default() });
         }
+
         // Move `CheckNotExists` mutations last, because the primary must be a key that gets a lock.
         mutations.sort_by_key(|mutation| mutation.op == MutationOp::CheckNotExists);
         if mutations.first().is_none_or(|first| first.op == MutationOp::CheckNotExists) {
@@ -144,6 +147,7 @@ impl World {
             let writes = mutations.iter().filter(|m| m.op != MutationOp::CheckNotExists).count();
             mutations[..writes].reverse();
         }
+
         let max_commit_ts = if flags & 0x40 == 0 { 0 } else { start_ts + 6 };
         self.clients.push(Client {
             start_ts,
@@ -174,10 +178,12 @@ impl World {
         if !client.is_pessimistic || !is_open || !client.keys().contains(key) {
             return;
         }
+
         let for_update_ts = ts(self.now());
         let request = self.clients[actor].lock(key, for_update_ts, flags & 1 == 0);
         self.clients[actor].locks.push(request.clone());
         let response = self.run(&request);
+
         let client = &mut self.clients[actor];
         match response {
             Ok(response) => {
@@ -200,6 +206,7 @@ impl World {
         if client.is_done || (client.is_pessimistic && client.locked.len() < client.keys().len()) {
             return;
         }
+
         let all: Vec<Bytes> = client.mutations.iter().map(|m| m.key.clone()).collect();
         let next = all.iter().find(|key| !client.prewritten.contains(*key));
         let key = if flags & 32 == 0 { key } else { next.unwrap_or(key) };
@@ -208,6 +215,7 @@ impl World {
         if mutations.is_empty() {
             return;
         }
+
         let request =
             Prewrite { is_retry: !client.prewrites.is_empty(), ..client.prewrite(mutations) };
         self.clients[actor].prewrites.push(request.clone());
@@ -215,6 +223,7 @@ impl World {
             // Delay the request. `resend` may deliver it much later.
             return;
         }
+
         self.apply_pending();
         let outcome = self.store.evaluate(&request).unwrap();
         let is_response_lost = flags & 24 == 0;
@@ -245,12 +254,14 @@ impl World {
                     let _ = self.resolve(&key, TimeStamp::ZERO, is_expired);
                 }
                 KeyError::WriteConflict { .. } if !client.is_pessimistic => {
-                    (client.reported, client.is_done) = (Some(None), true);
+                    client.reported = Some(None);
+                    client.is_done = true;
                 }
                 _ => client.is_done = true,
             }
             return;
         }
+
         client.prewritten.extend(keys);
         match client.mode {
             Mode::TwoPhase => {}
@@ -266,6 +277,7 @@ impl World {
                 client.is_done = true;
             }
         }
+
         let is_complete = client.prewritten.len() == client.mutations.len();
         if is_complete && client.mode == Mode::Async && !client.fell_back {
             client.reported = Some(Some(client.min_commit_ts));
@@ -279,6 +291,7 @@ impl World {
         let client = &self.clients[actor];
         let primary = client.primary().clone();
         let start_ts = ts(client.start_ts);
+
         if let Some(Some(commit_ts)) = client.reported {
             if client.mode == Mode::OnePhase && !client.fell_back {
                 return;
@@ -292,6 +305,7 @@ impl World {
             }
             return;
         }
+
         let is_complete = client.prewritten.len() == client.mutations.len();
         if client.is_done || !is_complete {
             return;
@@ -302,18 +316,24 @@ impl World {
             self.clients[actor].commit_ts = Some(self.now());
             return;
         }
+
         let commit_ts = self.clients[actor].commit_ts.take();
         let commit_ts = ts(commit_ts.unwrap_or_else(|| self.now()));
         let request =
             Commit { keys: vec![primary], start_ts, commit_ts, missing_is_success: false };
         self.clients[actor].commits.push(request.clone());
         let response = self.run(&request);
+
         let client = &mut self.clients[actor];
         match response {
-            Ok(_) => (client.reported, client.is_done) = (Some(Some(commit_ts.0)), true),
+            Ok(_) => {
+                client.reported = Some(Some(commit_ts.0));
+                client.is_done = true;
+            }
             Err(Error::Key(KeyError::CommitTsExpired { .. })) => {}
             Err(Error::Key(KeyError::TxnLockNotFound { .. })) => {
-                (client.reported, client.is_done) = (Some(None), true);
+                client.reported = Some(None);
+                client.is_done = true;
             }
             Err(error) => panic!("{error}"),
         }
@@ -325,6 +345,7 @@ impl World {
         if client.is_done {
             return;
         }
+
         let keys = client.keys();
         let start_ts = ts(client.start_ts);
         match flags % 4 {
@@ -363,6 +384,7 @@ impl World {
     fn read(&mut self, key: &Bytes, flags: u8) {
         let at = self.read_ts(flags);
         self.store.concurrency.raise_max_ts(ts(at));
+
         let mut resolved = Vec::new();
         let mut committed = Vec::new();
         for _ in 0..4 {
@@ -371,6 +393,7 @@ impl World {
                 self.apply_pending();
                 continue;
             }
+
             match read.get(self.store.snapshot().as_ref(), key) {
                 Ok(value) => return self.reads.push(ObservedRead { key: key.clone(), at, value }),
                 Err(Error::Key(KeyError::Locked(lock))) if flags & 1 == 0 => {
@@ -395,6 +418,7 @@ impl World {
         if self.store.concurrency.check_range(&range, &Read::at(ts(at))).is_err() {
             return;
         }
+
         let options = ScanOptions { reverse: flags & 4 == 0, ..ScanOptions::limit(10) };
         let items = self.store.scan(&range.start, &range.end, at, &options);
         let mut names: Vec<Bytes> = Vec::new();
@@ -410,6 +434,8 @@ impl World {
             }
         }
         assert!(if options.reverse { names.is_sorted_by(|a, b| a > b) } else { names.is_sorted() });
+
+        // A key that the scan omitted counts as a read that found no value.
         for key in KEYS.map(bytes) {
             if range.contains(&key) && !names.contains(&key) {
                 self.reads.push(ObservedRead { key, at, value: None });
@@ -433,6 +459,7 @@ impl World {
             verify_is_primary: true,
             ..CheckTxnStatus::default()
         };
+
         let status = loop {
             let status = match self.run(&check) {
                 Ok(status) => status,
@@ -458,6 +485,7 @@ impl World {
                 Some(_) => return Some(status),
             }
         };
+
         let start_ts = lock.start_ts;
         let keys = vec![key.clone()];
         if lock.is_pessimistic() {
@@ -495,6 +523,7 @@ impl World {
             // with its safe point check.
             return;
         }
+
         let pick = |len: usize| (len > 0).then(|| usize::from(flags >> 2) % len.max(1));
         match flags % 4 {
             0 | 1 => {
@@ -524,11 +553,13 @@ impl World {
         let safe_point = self.clock.saturating_sub(u64::from(flags % 16) + 4).max(self.safe_point);
         self.resolve_all(safe_point.saturating_sub(1));
         self.safe_point = safe_point;
+
         let snapshot = self.store.snapshot();
         let safe_point_ts = ts(safe_point);
         let (keys, remaining) =
             find_garbage(snapshot.as_ref(), &KeyRange::all(), safe_point_ts, 10, 1000).unwrap();
         assert_eq!(remaining, None);
+
         // Sometimes use a small limit to interrupt GC. A later run may or may not finish the work.
         let limit = if flags & 16 == 0 { 100 } else { 2 };
         let remaining = self.run(&Gc { keys, safe_point: safe_point_ts, limit }).unwrap();
@@ -558,6 +589,7 @@ impl World {
                 "the lock on {key:?} should have been resolved"
             );
         }
+
         for index in 0..self.clients.len() {
             if self.clients[index].start_ts <= until && self.clients[index].outcome.is_none() {
                 self.clients[index].is_done = true;

@@ -15,6 +15,8 @@ impl World {
             let client = &state.clients[txn];
             let resolver = &state.resolvers[txn];
             let key = |&key: &usize| self.stores.state(state.keys[key]);
+
+            // The store, the client and the resolver must agree on the outcome.
             let stored_commits =
                 plan.writes.iter().filter_map(|at| key(at).commit_of(client.start));
             let claims: Vec<Ts> =
@@ -29,6 +31,8 @@ impl World {
             if commit_ts == 0 {
                 continue;
             }
+
+            // Each key of a committed transaction must be committed or still able to commit.
             commit_timestamps[txn] = Some(commit_ts);
             for at in plan.writes {
                 let can_commit = |state: &KeyState| {
@@ -45,6 +49,7 @@ impl World {
                 }
             }
         }
+
         for (txn, other) in [(0, 1), (0, 2), (1, 2)] {
             let (Some(first), Some(second)) = (commit_timestamps[txn], commit_timestamps[other])
             else {
@@ -60,6 +65,7 @@ impl World {
                 ));
             }
         }
+
         self.check_reads(state, commit_timestamps)
     }
 
@@ -78,6 +84,7 @@ impl World {
                     .filter(wrote)
                     .filter(is_visible)
                     .max_by_key(|txn| commit_timestamps[*txn]);
+
                 if newest.map(|txn| txn as u8) != *seen {
                     let key = KEYS[key];
                     return Err(format!(

@@ -214,8 +214,10 @@ impl Stores {
                 records.map(|(cf, key, value)| Modify::Put { cf, key, value }).collect();
             store.apply(&puts);
         }
+
         let response = self.handle(&mut store, request);
         assert!(store.concurrency.is_empty(), "the request left an in-memory lock behind");
+
         let mut after: [Vec<_>; 3] = Default::default();
         for (column_family, stored, value) in store.all() {
             let (cf, encoded) = match column_family {
@@ -227,6 +229,7 @@ impl Stores {
             let index = KEYS.iter().position(|key| key.as_bytes() == &user[..]).unwrap();
             after[index].push((cf, stored.clone(), value));
         }
+
         (
             response,
             after.map(|records| self.intern(records)),
@@ -238,6 +241,7 @@ impl Stores {
         if let Some(state_id) = self.state_ids.get(&records) {
             return *state_id;
         }
+
         let state_id = self.states.len() as u32;
         self.state_ids.insert(records.clone(), state_id);
         let mut state = KeyState::default();
@@ -252,6 +256,7 @@ impl Stores {
                 state.commits.push((compact_ts(commit_ts), compact_ts(write.start_ts)));
             }
         }
+
         self.states.push(KeyState { records, ..state });
         state_id
     }
@@ -415,6 +420,7 @@ fn prewrite(plan: &Plan, (txn, start, for_update): (usize, Ts, Ts), keys: u8) ->
         },
         ..Mutation::default()
     };
+
     let is_selected = |key: &&usize| keys & 1 << **key != 0;
     Prewrite {
         mutations: plan.writes.iter().filter(is_selected).map(mutation).collect(),

@@ -197,11 +197,13 @@ impl World {
         }
         steps.retain(|(_, after)| after != state);
         let is_quiescent = steps.is_empty();
+
         for client_idx in 0..self.plans.len() {
             let start = state.clients[client_idx].start;
             if start == 0 {
                 continue;
             }
+
             let before = steps.len();
             let has_started = state.resolvers[client_idx] != ResolverState::default();
             let costs_no_fault = has_started || is_quiescent;
@@ -214,6 +216,7 @@ impl World {
                     KEYS[key]
                 ));
             }
+
             if !costs_no_fault && state.fault_budget == 0 {
                 steps.truncate(before);
             }
@@ -221,6 +224,7 @@ impl World {
                 self.fault_steps(&state.spend_faults(1), client_idx, &mut steps);
             }
         }
+
         steps.retain(|(_, after)| state.differs_from(after));
         Ok(steps)
     }
@@ -258,7 +262,8 @@ impl World {
                         locker.for_update = after.now;
                     }
                     Response::Aborted => {
-                        (locker.phase, locker.reported) = (Phase::Finished, Some(0))
+                        locker.phase = Phase::Finished;
+                        locker.reported = Some(0);
                     }
                     _ => {}
                 }
@@ -315,6 +320,7 @@ impl World {
         let client = state.clients[client_idx];
         let at = client.start;
         let Some(&key) = plan.reads.iter().find(|&&key| client.seen[key].is_none()) else { return };
+
         let bypassed = |txn: usize| client.bypassed & 1 << txn != 0;
         let resolved =
             std::array::from_fn(|txn| if bypassed(txn) { state.clients[txn].start } else { 0 });
@@ -324,10 +330,13 @@ impl World {
             let reader = &mut after.clients[client_idx];
             reader.seen[key] = Some(value.map(|txn| txn as u8));
             if plan.reads.iter().all(|&key| reader.seen[key].is_some()) {
-                (reader.phase, reader.bypassed) = (first_write_phase(&plan), 0);
+                reader.phase = first_write_phase(&plan);
+                reader.bypassed = 0;
             }
         }
         steps.push((Step::Call(client_idx, request, response), after));
+
+        // A blocked reader can try to push the lock's transaction.
         let owner = (0..3).find(|&txn| self.has_lock(state.keys[key], state.clients[txn].start));
         if let (Response::Locked, Some(owner)) = (response, owner) {
             let start = state.clients[owner].start;
@@ -346,6 +355,7 @@ impl World {
         let plan = self.plans[client_idx];
         let client = state.clients[client_idx];
         let start = client.start;
+
         let mut late = Vec::new();
         let for_update = client.for_update;
         if !matches!(client.phase, Phase::Idle | Phase::Reading | Phase::Locking) {
@@ -362,10 +372,12 @@ impl World {
             let commit = |&key| (key, Request::Commit { start, commit: client.commit, key });
             late.extend(keys.iter().map(commit));
         }
+
         for (key, request) in late {
             let (response, after) = self.send(state, key, request);
             steps.push((Step::LostResponse(request, response), after));
         }
+
         // Only a 2PC client may abort during the prewrite phase. With async commit or 1PC, the
         // transaction may already be committed.
         if client.phase == Phase::Prewriting && plan.mode == Mode::TwoPhase {
@@ -387,6 +399,7 @@ impl World {
         let lock = |key: &usize| self.stores.state(state.keys[*key]).lock_of(start);
         let is_locked = |key: &&usize| lock(key).is_some();
         let is_pessimistic = |key| lock(key).map(txn::Lock::is_pessimistic);
+
         let mut requests = Vec::new();
         if let Some(commit) = resolver.outcome {
             let locked = plan.writes.iter().filter(is_locked);
@@ -404,6 +417,7 @@ impl World {
                     requests.push((primary, request));
                 }
             }
+
             // Cleanup can roll back a committed async-commit transaction that has secondaries, as
             // it does in TiKV. This is a known anomaly, so do not send Cleanup for such
             // transactions.
@@ -412,6 +426,7 @@ impl World {
                 requests.push((primary, Request::Cleanup { start, primary }));
             }
         }
+
         for (key, request) in requests {
             let (response, mut after) = self.send(state, key, request);
             let resolver_state = &mut after.resolvers[txn];
@@ -465,21 +480,32 @@ fn handle_prewrite_response(plan: &Plan, client: &mut Client, keys: u8, response
             if client.acked != plan.mask() {
                 return;
             }
+
             let min_commit = client.min_commit;
             let fell_back = client.fell_back;
-            (client.acked, client.min_commit, client.fell_back) = (0, 0, false);
+            client.acked = 0;
+            client.min_commit = 0;
+            client.fell_back = false;
             client.phase = Phase::FetchingCommitTs;
             if plan.mode == Mode::Async && !fell_back {
                 client.phase = Phase::Committing;
-                (client.commit, client.reported) = (min_commit, Some(min_commit));
+                client.commit = min_commit;
+                client.reported = Some(min_commit);
             }
         }
-        Response::Committed(at) => (client.phase, client.reported) = (Phase::Finished, Some(at)),
+        Response::Committed(at) => {
+            client.phase = Phase::Finished;
+            client.reported = Some(at);
+        }
         Response::Aborted => {
-            (client.phase, client.reported, client.is_aborting) = (Phase::Finished, Some(0), true)
+            client.phase = Phase::Finished;
+            client.reported = Some(0);
+            client.is_aborting = true;
         }
         Response::PessimisticLockNotFound if plan.mode == Mode::TwoPhase => {
-            (client.phase, client.reported, client.is_aborting) = (Phase::Finished, Some(0), true);
+            client.phase = Phase::Finished;
+            client.reported = Some(0);
+            client.is_aborting = true;
         }
         // With async commit or 1PC, this error does not prove that the transaction aborted. The
         // store also returns the error while another transaction has locked the key. After that
@@ -497,7 +523,8 @@ fn handle_commit_response(plan: &Plan, client: &mut Client, key: usize, response
             client.acked |= 1 << key;
             client.reported = Some(at);
             if client.acked == plan.mask() {
-                (client.phase, client.acked) = (Phase::Finished, 0);
+                client.phase = Phase::Finished;
+                client.acked = 0;
             }
         }
         Response::Expired => client.phase = Phase::FetchingCommitTs,
