@@ -30,6 +30,7 @@ const UNKNOWN_KIND: DecodeError = DecodeError::NewerKind("a command");
 pub(crate) fn encode(command: &Command) -> Bytes {
     let mut writer = Writer::with_capacity(encoded_len(command));
     writer.u8(VERSION);
+
     match command {
         Command::Change(change) => put_change(&mut writer, change),
         Command::Changes(changes) => {
@@ -61,6 +62,7 @@ pub(crate) fn encode(command: &Command) -> Bytes {
             }
         }
     }
+
     writer.finish().into()
 }
 
@@ -71,6 +73,7 @@ fn encoded_len(command: &Command) -> usize {
         Modify::Delete { .. } => 6 + change.size(),
         Modify::Put { .. } | Modify::DeleteRange { .. } => 10 + change.size(),
     };
+
     1 + match command {
         Command::Change(change) => change_len(change),
         Command::Changes(changes) => 5 + changes.iter().map(change_len).sum::<usize>(),
@@ -98,6 +101,7 @@ pub(crate) fn decode(bytes: &Bytes) -> Result<Command, DecodeError> {
     if version != VERSION {
         return Err(DecodeError::Newer { found: version.into(), known: VERSION.into() });
     }
+
     let command = match reader.u8()? {
         CHANGES => Command::Changes(get_changes(bytes, &mut reader)?),
         GC => Command::Gc {
@@ -128,6 +132,7 @@ pub(crate) fn decode(bytes: &Bytes) -> Result<Command, DecodeError> {
         }
         kind => Command::Change(get_change(kind, bytes, &mut reader)?),
     };
+
     reader.finish().map(|()| command)
 }
 
@@ -162,6 +167,7 @@ fn get_change(kind: u8, bytes: &Bytes, reader: &mut Reader<'_>) -> Result<Modify
     if kind > DELETE_RANGE {
         return Err(UNKNOWN_KIND);
     }
+
     let cf = get_cf(reader)?;
     let key = get_slice(bytes, reader)?;
     match kind {
@@ -235,6 +241,7 @@ mod tests {
             now_ms: 7,
         };
         let expired = vec![(Cf::Default, bytes("k")), (Cf::Write, bytes("l"))];
+
         for command in [
             Command::Change(put.clone()),
             Command::Gc { safe_points: TimeStamp(9).into(), changes: vec![delete.clone()] },
@@ -248,6 +255,7 @@ mod tests {
             let is_conditional = matches!(command, Command::CompareAndSwap(_));
             assert!(is_conditional || encoded.len() == encoded_len(&command), "{command:?}");
             assert_eq!(decode(&encoded), Ok(command));
+
             for len in 0..encoded.len() {
                 assert!(
                     decode(&encoded.slice(..len)).is_err(),
@@ -274,6 +282,7 @@ mod tests {
         let golden = [1, 6, 0, 0, 0, 0, 0, 0, 0, 9, 0, 0, 0, 1, 1, 2, 0, 0, 0, 1, b'k'];
         let gc = Command::Gc { safe_points: TimeStamp(9).into(), changes: changes.clone() };
         assert_eq!(&encode(&gc)[..], golden);
+
         let keyspaces = [0, 0, 0, 1, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0, 7];
         let golden = [&[1, 7], &golden[2..10], &keyspaces, &golden[10..]].concat();
         assert_eq!(encode(&Command::Gc { safe_points: with_keyspace(), changes }), golden);

@@ -59,16 +59,19 @@ pub(crate) fn find_expired(
     let mut removed_bytes = 0;
     let (first_cf, mut start) =
         cursor.map_or((Cf::Default, Bytes::new()), |cursor| (cursor.cf, cursor.key));
+
     for cf in Cf::ALL.into_iter().filter(|cf| first_cf <= *cf) {
         let range = layout.raw_key_range().intersect(within);
         let range = range.intersect(&KeyRange::new(std::mem::take(&mut start), ""));
         let mut iter = snapshot.iter(cf.into(), &range)?;
         let mut valid = iter.seek_to_first()?;
+
         while valid {
             if batch.examined == keys_max || removed_bytes >= REMOVED_BYTES_MAX {
                 batch.next = Some(Cursor { cf, key: iter.key_bytes() });
                 return Ok(batch);
             }
+
             batch.examined += 1;
             let parts = value::decode(layout.api(), iter.value());
             let parts = parts.map_err(|error| value::corruption_error(cf, iter.key(), error))?;
@@ -82,5 +85,6 @@ pub(crate) fn find_expired(
             valid = iter.next()?;
         }
     }
+
     Ok(batch)
 }

@@ -65,6 +65,7 @@ pub fn bootstrap_ranges(api: ApiMode) -> Vec<KeyRange> {
         ApiMode::V1 | ApiMode::V1Ttl => &[],
         ApiMode::V2 => &[b"r\0\0\0", b"r\0\0\x01", b"x\0\0\0", b"x\0\0\x01"],
     };
+
     let bounds: Vec<Bytes> = splits.iter().map(|split| key::encode(split)).collect();
     let starts = std::iter::once(Bytes::new()).chain(bounds.iter().cloned());
     let ends = bounds.iter().cloned().chain(std::iter::once(Bytes::new()));
@@ -79,6 +80,7 @@ pub fn bootstrap(engine: &dyn Engine, ident: &StoreIdent, regions: &[Region]) ->
         let state = RegionState { state: PeerState::Normal, region: region.clone() };
         state::put_region_state(&mut batch, &state);
     }
+
     engine.write(batch)?;
     engine.sync()?;
     Ok(())
@@ -90,6 +92,7 @@ pub fn delete_regions(engine: &dyn Engine, regions: &[Region]) -> Result<()> {
     for region in regions {
         state::delete_region_state(&mut batch, region.id);
     }
+
     engine.write(batch)?;
     engine.sync()?;
     Ok(())
@@ -100,6 +103,7 @@ pub fn load(engine: &dyn Engine) -> Result<Option<Identity>> {
     let snapshot = engine.snapshot()?;
     let read_ident = state::read(&*snapshot, &meta_key(STORE, STORE_IDENT), decode_ident)?;
     let Some(ident) = read_ident else { return Ok(None) };
+
     let key_mode = state::read(&*snapshot, &meta_key(STORE, KEY_MODE), decode_key_mode)?;
     let regions = state::region_states(&*snapshot)?;
     Ok(Some(Identity { ident, regions, key_mode }))
@@ -130,6 +134,7 @@ pub fn save_registration_state(
 ) -> Result<()> {
     let mut payload = Writer::new();
     registration.encode_into(&mut payload);
+
     let mut batch = WriteBatch::new();
     batch.put(ColumnFamily::Meta, meta_key(STORE, REGISTRATION_STATE), record(&payload.finish()));
     engine.write(batch)?;
@@ -257,6 +262,7 @@ mod tests {
         registration.propose(0x0a);
         registration.confirm();
         registration.propose(0x0b);
+
         save_registration_state(&engine, &registration).unwrap();
         let engine = engine.crash(&mut runtime::Rng::new(1));
         assert_eq!(load_registration_state(&engine).unwrap(), Some(registration));

@@ -61,6 +61,7 @@ impl KeyModeCell {
 
     /// Sets the mode unless it is already known. Returns the mode that is now in effect.
     pub(crate) fn get_or_set(&self, mode: KeyMode) -> KeyMode {
+        // The exchange fails if a mode is already set, and that mode then stays.
         let _ = self.0.compare_exchange(0, to_bits(mode), Ordering::AcqRel, Ordering::Acquire);
         self.get().expect("key mode should be set")
     }

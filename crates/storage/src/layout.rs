@@ -58,12 +58,14 @@ impl Layout {
         for key in keys {
             check_key_bytes(key)?;
         }
+
         let prefixes: &[u8] = match (self.api, request) {
             (ApiMode::V1, ApiVersion::V1) => return Ok(()),
             (ApiMode::V2, ApiVersion::V2) => b"x",
             (ApiMode::V2, ApiVersion::V1) => b"mt",
             _ => return Err(Error::ApiVersionMismatch { mode: self.api, request }),
         };
+
         let is_inside = |key: &&Bytes| key.first().is_some_and(|first| prefixes.contains(first));
         match keys.iter().find(|key| !is_inside(key)) {
             Some(key) => Err(Error::KeyspacePrefix { key: key::display(key), kind: KeyMode::Txn }),
@@ -95,6 +97,7 @@ impl Layout {
         if self.api != ApiMode::V2 {
             return Ok(Cow::Borrowed(user_key));
         }
+
         let mut stored = Vec::with_capacity(key::encoded_len(user_key.len()));
         key::encode_into(user_key, &mut stored);
         Ok(Cow::Owned(stored))
@@ -123,6 +126,7 @@ impl Layout {
         if self.api != ApiMode::V2 {
             return Ok(KeyRange::new(Bytes::copy_from_slice(lower), Bytes::copy_from_slice(upper)));
         }
+
         let inside = |bound: &[u8]| bound.is_empty() || bound[0] == RAW_PREFIX;
         if !inside(lower) {
             return Err(missing_prefix_error(lower));
@@ -130,6 +134,7 @@ impl Layout {
         if !inside(upper) && upper != RAW_END {
             return Err(missing_prefix_error(upper));
         }
+
         let lower = if lower.is_empty() { &[RAW_PREFIX][..] } else { lower };
         let upper = if upper.is_empty() { RAW_END } else { upper };
         Ok(KeyRange::new(key::encode(lower), key::encode(upper)))
@@ -149,6 +154,7 @@ impl Layout {
         if self.api != ApiMode::V2 && key_mode != Some(KeyMode::Txn) {
             return Ok(KeyRange::new(start.clone(), end.clone()));
         }
+
         let encode =
             |bound: &Bytes| if bound.is_empty() { Bytes::new() } else { key::encode(bound) };
         Ok(KeyRange::new(encode(start), encode(end)))

@@ -57,10 +57,11 @@ pub use local::RawChange;
 pub use range_set::RangeSet;
 pub use read::{Checksum, KvPair, PageLimits, RawBatchScan, RawPage, RawScan};
 pub use seen::{PERSIST_INTERVAL, seen_on_disk};
+#[cfg(feature = "manual-driver")]
+pub use shell::{Driven, Driver, EntryApplier};
 pub use shell::{
-    Driven, Driver, EntryApplier, GcPass, LockWaitEnv, Proposal, RaftHandle, ReadTarget,
-    Replication, Storage, StorageOptions, TimestampFuture, TimestampOracle, TxnView, View,
-    WaitFuture, run_to_completion, user_range,
+    GcPass, LockWaitEnv, Proposal, RaftHandle, ReadTarget, Replication, Storage, StorageOptions,
+    TimestampFuture, TimestampOracle, TxnView, View, WaitFuture, run_to_completion, user_range,
 };
 pub use statistics::Statistics;
 pub use traffic::pick;

@@ -85,12 +85,19 @@ impl Checks {
                 Some(last) if last.region.range.contains(key_of(first)) => Arc::clone(&last.region),
                 _ => self.regions.at(key_of(first))?,
             };
+
+            // Take the first change, and all following changes that fit and are in its region.
             let mut bytes = CHANGE_HEADER_BYTES + first.size();
-            let fits = |change: &&Modify| {
+            let mut count = 1;
+            for change in &rest[1..] {
                 bytes += CHANGE_HEADER_BYTES + change.size();
-                bytes <= COMMAND_BYTES && region.range.contains(key_of(change))
-            };
-            let (taken, later) = rest.split_at(1 + rest[1..].iter().take_while(fits).count());
+                if bytes > COMMAND_BYTES || !region.range.contains(key_of(change)) {
+                    break;
+                }
+                count += 1;
+            }
+            let (taken, later) = rest.split_at(count);
+
             let command = match taken {
                 [change] => Command::Change(change.clone()),
                 changes => Command::Changes(changes.to_vec()),
@@ -111,6 +118,7 @@ impl Checks {
             let range = region.range.intersect(&rest);
             let is_last = range.end == rest.end;
             rest.start = range.end.clone();
+
             let command = Command::Change(Modify::DeleteRange { cf: Cf::Default, range });
             commands.push(Routed::new(region, command, false));
             if is_last {

@@ -6,7 +6,9 @@
 
 use engine::{Engine, Error};
 use raftstore::{StateMachine, apply::Changes};
-use types::{ApiMode, Bytes, KeyRange, Modify, Region, TimeStamp, safe_points::KeyspaceSafePoints};
+use types::{
+    ApiMode, Bytes, Cf, KeyRange, Modify, Region, TimeStamp, safe_points::KeyspaceSafePoints,
+};
 
 use crate::{
     command::{Command, CommandResult, CompareAndSwap, Swapped},
@@ -67,6 +69,7 @@ impl StateMachine for CommandMachine {
         let command = entry::decode(command).map_err(|error| {
             Error::unreadable("Raft log", format!("cannot decode command: {error}"), &error)
         })?;
+
         match command {
             Command::Change(change) => {
                 changes.push(change);
@@ -86,25 +89,14 @@ impl StateMachine for CommandMachine {
                 }
                 self.safe_point.raise(safe_points.cluster);
                 changes.raise_safe_point(safe_points.cluster);
+
                 for change in modifies {
                     changes.push(change);
                 }
                 Ok(CommandResult::Done)
             }
             Command::CompareAndSwap(cas) => self.compare_and_swap(cas, changes),
-            Command::RemoveExpired { now_ms, keys } => {
-                let mut removed = 0;
-                for (cf, key) in keys {
-                    let Some(stored) = changes.get(cf, &key)? else { continue };
-                    let parts = value::decode(self.api, &stored)
-                        .map_err(|error| value::corruption_error(cf, &key, error))?;
-                    if parts.is_expired(now_ms) {
-                        changes.push(Modify::Delete { cf, key });
-                        removed += 1;
-                    }
-                }
-                Ok(CommandResult::Removed(removed))
-            }
+            Command::RemoveExpired { now_ms, keys } => self.remove_expired(keys, now_ms, changes),
         }
     }
 }
@@ -124,6 +116,7 @@ impl CommandMachine {
                 .map_err(|error| value::corruption_error(cf, &key, error))?,
             None => None,
         };
+
         let succeeded = previous == expected;
         if succeeded {
             changes.push(match new {
@@ -132,5 +125,26 @@ impl CommandMachine {
             });
         }
         Ok(CommandResult::Swapped(Swapped { succeeded, previous }))
+    }
+
+    /// Deletes the `keys` that have expired at `now_ms`. A key may have been rewritten since the
+    /// sweep found it.
+    fn remove_expired(
+        &self,
+        keys: Vec<(Cf, Bytes)>,
+        now_ms: u64,
+        changes: &mut Changes<'_>,
+    ) -> Result<CommandResult, Error> {
+        let mut removed = 0;
+        for (cf, key) in keys {
+            let Some(stored) = changes.get(cf, &key)? else { continue };
+            let parts = value::decode(self.api, &stored)
+                .map_err(|error| value::corruption_error(cf, &key, error))?;
+            if parts.is_expired(now_ms) {
+                changes.push(Modify::Delete { cf, key });
+                removed += 1;
+            }
+        }
+        Ok(CommandResult::Removed(removed))
     }
 }

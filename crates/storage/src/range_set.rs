@@ -21,12 +21,16 @@ impl RangeSet {
         if range.is_empty() {
             return;
         }
+
+        // Extend the range to the start of an earlier range that reaches it.
         let KeyRange { mut start, mut end } = range;
         if let Some((previous_start, range_end)) = self.ranges.range(..=start.clone()).next_back()
             && (range_end.is_empty() || start <= *range_end)
         {
             start = previous_start.clone();
         }
+
+        // Absorb every range that starts inside the new range or at its end.
         while let Some((next, range_end)) = self.ranges.range(start.clone()..).next()
             && (end.is_empty() || *next <= end)
         {
@@ -36,6 +40,7 @@ impl RangeSet {
             let next = next.clone();
             self.ranges.remove(&next);
         }
+
         self.ranges.insert(start, end);
     }
 
@@ -54,6 +59,7 @@ impl RangeSet {
 
     /// Returns the first subrange of `range` that is not in the set.
     pub(crate) fn first_gap(&self, range: &KeyRange) -> Option<KeyRange> {
+        // The gap starts after the range that contains `start`, if there is one.
         let mut start = range.start.clone();
         if let Some((_, range_end)) = self.ranges.range(..=start.clone()).next_back() {
             if range_end.is_empty() {
@@ -61,9 +67,13 @@ impl RangeSet {
             }
             start = start.max(range_end.clone());
         }
-        let next = self.ranges.range(start.clone()..).next().map(|(next, _)| next.clone());
-        let gap = KeyRange { start, end: range.end.clone() };
-        let gap = next.map_or(gap.clone(), |next| gap.intersect(&KeyRange::new("", next)));
+
+        // The gap ends where the next range starts.
+        let next = self.ranges.range(start.clone()..).next();
+        let mut gap = KeyRange { start, end: range.end.clone() };
+        if let Some((next_start, _)) = next {
+            gap = gap.intersect(&KeyRange::new("", next_start.clone()));
+        }
         (!gap.is_empty()).then_some(gap)
     }
 }

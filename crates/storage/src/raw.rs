@@ -84,12 +84,14 @@ impl Checks {
                 ttls.len()
             )));
         }
+
         let ttl_of = |index: usize| *ttls.get(index).or(ttls.first()).unwrap_or(&0);
         let mut changes = Vec::with_capacity(n_pairs);
         for (index, pair) in pairs.into_iter().enumerate() {
             let (key, value) = self.stored_pair(pair, ttl_of(index), now_ms)?;
             changes.push(Modify::Put { cf, key, value });
         }
+
         self.route(ctx, Command::Changes(changes))
     }
 
@@ -167,6 +169,7 @@ impl Checks {
         if let Some(expected) = &expected {
             check_value(expected)?;
         }
+
         let expire_at_ms = self.expire_at_ms(ttl_s, now_ms)?;
         let new = match new {
             Some(new) => {
@@ -203,19 +206,25 @@ impl Checks {
         match &command {
             Command::Change(change) => check_change(&region, change)?,
             Command::Changes(changes) | Command::Gc { changes, .. } => {
-                changes.iter().try_for_each(|change| check_change(&region, change))?
+                for change in changes {
+                    check_change(&region, change)?;
+                }
             }
             Command::CompareAndSwap(cas) => regions::check_key(&region, &cas.key)?,
             Command::RemoveExpired { keys, .. } => {
-                keys.iter().try_for_each(|(_, key)| regions::check_key(&region, key))?;
+                for (_, key) in keys {
+                    regions::check_key(&region, key)?;
+                }
             }
         }
+
         let size = command.size();
         if size > limits::ENTRY_BYTES_MAX {
             return Err(
                 RegionError::RaftEntryTooLarge { region: region.id, size: size as u64 }.into()
             );
         }
+
         Ok(Routed::new(region, command, ctx.allowed_on_almost_full))
     }
 }

@@ -123,6 +123,7 @@ impl Reader<'_> {
         let stored_key = self.checks.layout.stored(key)?;
         let region = self.checks.regions.check_read(ctx, self.access)?;
         regions::check_key(&region, &stored_key)?;
+
         let value = self.get_unexpired(cf, &stored_key)?;
         let value_bytes = value.as_ref().map_or(0, Bytes::len);
         self.snapshot.add_response_bytes(value_bytes)?;
@@ -141,13 +142,17 @@ impl Reader<'_> {
         let stored_keys =
             keys.iter().map(|key| self.checks.layout.stored(key)).collect::<Result<Vec<_>>>()?;
         let region = self.checks.regions.check_read(ctx, self.access)?;
-        stored_keys.iter().try_for_each(|stored_key| regions::check_key(&region, stored_key))?;
+        for stored_key in &stored_keys {
+            regions::check_key(&region, stored_key)?;
+        }
+
         let mut found = Vec::new();
         for (key, stored_key) in keys.iter().zip(&stored_keys) {
             if let Some(value) = self.get_unexpired(cf, stored_key)? {
                 self.add(KvPair { key: key.clone(), value }, &mut found)?;
             }
         }
+
         let served = Served { query: Query::Get, keys: keys.len(), bytes: pair_bytes(&found) };
         let sample = |random| pick(keys, random).map(|key| (&key[..], &key[..]));
         self.checks.count_raw_read(region.id, served, sample);
@@ -168,8 +173,10 @@ impl Reader<'_> {
         }
         let region = self.checks.regions.check_read(ctx, self.access)?;
         regions::check_key(&region, &stored_key)?;
+
         let stored = self.get_stored(cf, &stored_key)?;
         self.count_get(&region, key, stored.as_ref().map_or(0, Bytes::len));
+
         let Some(stored) = stored else { return Ok(None) };
         let parts = self.parts(cf, &stored_key, &stored)?;
         Ok((!parts.is_expired(self.now_ms)).then(|| parts.ttl_s(self.now_ms)))
@@ -180,6 +187,7 @@ impl Reader<'_> {
         let cf = self.checks.check_version_and_cf(ctx, &scan.cf)?;
         let range = self.stored_range(&scan.start, &scan.end, scan.reverse)?;
         let region = self.checks.regions.check_read(ctx, self.access)?;
+
         let options =
             ScanOptions { cf, limit: scan.limit, key_only: scan.key_only, reverse: scan.reverse };
         let mut found = Vec::new();
@@ -207,6 +215,7 @@ impl Reader<'_> {
             }
             ranges.push(range);
         }
+
         let region = self.checks.regions.check_read(ctx, self.access)?;
         let options = ScanOptions {
             cf,
@@ -218,33 +227,36 @@ impl Reader<'_> {
         for range in &ranges {
             self.scan_region(&region, range, options, &mut found)?;
         }
+
         self.checks.count_raw_scan(region.id, &found);
         Ok(found)
     }
 
-    /// Returns pairs from the start of a range until their total size reaches `bytes`. The pair
+    /// Returns pairs from the start of a range until their total size reaches `bytes_max`. The pair
     /// that crosses the limit is included.
     pub(crate) fn page(
         &self,
         ctx: &RequestContext,
         cf: Cf,
         range: &KeyRange,
-        bytes: usize,
+        bytes_max: usize,
     ) -> Result<RawPage> {
         self.checks.check_version_and_cf(ctx, cf.name())?;
         let range = self.stored_range(&range.start, &range.end, false)?;
         let region = self.checks.regions.check_read(ctx, self.access)?;
         let range = clip(&region, &range, false)?;
+
         let mut page = RawPage::default();
         let mut page_bytes = 0;
         if range.is_empty() {
             return Ok(page);
         }
+
         let mut iter = self.snapshot.iter(cf.into(), &range)?;
         let mut valid = iter.seek_to_first()?;
         while valid {
             if let Some((pair, expire_at_ms)) = self.pair_with_expiry(&*iter, cf, false)? {
-                if bytes <= page_bytes {
+                if page_bytes >= bytes_max {
                     page.has_more = true;
                     break;
                 }
@@ -272,6 +284,7 @@ impl Reader<'_> {
         let range = self.checks.layout.stored_range(&range.start, &range.end)?;
         let options =
             ScanOptions { cf: Cf::Default, limit: limits.pairs, key_only: false, reverse };
+
         let mut pairs = Vec::new();
         let mut bytes = 0;
         self.for_each_pair(&range, options, |pair| {
@@ -279,7 +292,8 @@ impl Reader<'_> {
             pairs.push(pair);
             Ok(if bytes < limits.bytes { Continue(()) } else { Break(()) })
         })?;
-        let is_full = limits.pairs <= pairs.len() || limits.bytes <= bytes;
+
+        let is_full = pairs.len() >= limits.pairs || bytes >= limits.bytes;
         Ok((pairs, is_full))
     }
 
@@ -289,6 +303,7 @@ impl Reader<'_> {
         let stored_range = |range: &KeyRange| self.stored_range(&range.start, &range.end, false);
         let ranges = ranges.iter().map(stored_range).collect::<Result<Vec<_>>>()?;
         let region = self.checks.regions.check_read(ctx, self.access)?;
+
         let mut sum = Checksum::default();
         for range in &ranges {
             let clipped = clip(&region, range, false)?;
@@ -303,6 +318,7 @@ impl Reader<'_> {
                 Ok(Continue(()))
             })?;
         }
+
         let keys = sum.total_kvs as usize;
         let bytes = sum.total_bytes as usize;
         self.checks.count_raw_read(region.id, Served { query: Query::Scan, keys, bytes }, |_| None);
@@ -348,6 +364,7 @@ impl Reader<'_> {
         if range.is_empty() || options.limit == 0 {
             return Ok(());
         }
+
         let mut remaining = options.limit;
         let mut iter = self.snapshot.iter(options.cf.into(), range)?;
         let mut valid = if options.reverse { iter.seek_to_last()? } else { iter.seek_to_first()? };
@@ -380,6 +397,7 @@ impl Reader<'_> {
         if parts.is_expired(self.now_ms) {
             return Ok(None);
         }
+
         let key = self.checks.layout.user_key(iter.key_bytes());
         let key = key
             .ok_or_else(|| value::corruption_error(cf, iter.key(), "invalid memcomparable key"))?;
@@ -423,6 +441,7 @@ fn clip(region: &Region, range: &KeyRange, reverse: bool) -> Result<KeyRange> {
             bounds.start <= range.end && (bounds.end.is_empty() || range.end <= bounds.end)
         }
     };
+
     if !starts_inside {
         return Err(regions::key_not_in_region(
             region,

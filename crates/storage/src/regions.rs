@@ -69,10 +69,8 @@ impl Regions {
     /// refresh its cache.
     pub(crate) fn check(&self, ctx: &RequestContext) -> Result<Arc<Region>> {
         let (region, leader) = self.find(ctx)?;
-        match leader {
-            Ok(()) => Ok(region),
-            Err(error) => Err(error.into()),
-        }
+        leader?;
+        Ok(region)
     }
 
     /// Checks the context of a read and returns its region, provided that `access` allows reading
@@ -92,11 +90,13 @@ impl Regions {
             }
             Access::Lease(read_stamp) => *read_stamp,
         };
+
         let (region, leader) = self.find(ctx)?;
         let may_read = self.views.check(region.id, read_stamp, |view, lease_valid| {
             // The region may have changed since `find`, so compare the version again.
             lease_valid && view.region.epoch.version == region.epoch.version
         });
+
         match (leader, may_read) {
             (Ok(()), Some(true)) => Ok(region),
             (Err(error), _) if !ctx.allows_follower_read() => Err(error.into()),
@@ -118,6 +118,7 @@ impl Regions {
             let version = ctx.epoch.map_or(0, |epoch| epoch.version);
             self.views.regions_since(region, version)
         })?;
+
         let leader = if view.is_leader() {
             Ok(())
         } else {
@@ -233,6 +234,7 @@ mod tests {
             };
             views.put(view, &TickTimes::new(Duration::ZERO));
         }
+
         let ident = StoreIdent { cluster_id: ClusterId(7), store_id: StoreId(1), api: ApiMode::V1 };
         Regions::new(&ident, Arc::new(views))
     }
@@ -272,11 +274,13 @@ mod tests {
     fn context_fields_are_checked_in_order() {
         let empty = RequestContext::default();
         assert_eq!(region_error(empty), RegionError::RegionNotFound { region: RegionId(0) });
+
         let no_peer = RequestContext { store_id: StoreId(0), ..context() };
         assert_eq!(
             region_error(no_peer),
             RegionError::StoreNotMatch { request: StoreId(0), actual: StoreId(1) }
         );
+
         let all_wrong = RequestContext {
             store_id: StoreId(2),
             region_id: RegionId(8),
@@ -292,6 +296,7 @@ mod tests {
         );
         let wrong_peer = RequestContext { region_id: RegionId(7), ..all_but_store };
         assert_eq!(region_error(wrong_peer), RegionError::RegionNotFound { region: RegionId(7) });
+
         assert!(matches!(
             regions().check(&RequestContext { epoch: None, ..context() }),
             Err(Error::InvalidRequest(_))
@@ -312,6 +317,7 @@ mod tests {
             let view = PeerView { region, ..template.clone() };
             regions.views.put(view, &TickTimes::new(Duration::ZERO));
         };
+
         let successors = || match regions.check(&context()) {
             Err(Error::Region(RegionError::RegionNotFound { .. })) => None,
             Err(Error::Region(RegionError::EpochNotMatch { regions })) => {
@@ -319,10 +325,12 @@ mod tests {
             }
             other => panic!("expected a region error, got {other:?}"),
         };
+
         regions.views.remove(RegionId(7));
         assert_eq!(successors(), None, "a replica that has moved away has no successor");
         put(9, "", "", 6);
         assert_eq!(successors(), Some(vec![9]));
+
         put(9, "", "c", 8);
         put(11, "c", "p", 8);
         put(12, "p", "", 8);

@@ -61,7 +61,7 @@ impl SafePoint {
     /// deleted data. Must be called after taking the snapshot.
     pub(crate) fn check_read(&self, span: KeySpan, version: TimeStamp) -> Result<(), KeyError> {
         let safe_point = self.relevant_to(span, version);
-        if version < safe_point && !mutant!("txn_reads_below_the_safe_point") {
+        if version < safe_point {
             return Err(KeyError::BelowSafePoint { ts: version, safe_point });
         }
         Ok(())
@@ -74,7 +74,7 @@ impl SafePoint {
         let safe_point = self.relevant_to(span, start_ts);
         let is_old = start_ts < safe_point
             || (start_ts == safe_point && mutant!("txn_rejects_start_at_safe_point"));
-        if is_old && !mutant!("txn_begins_below_the_safe_point") {
+        if is_old {
             return Err(KeyError::BelowSafePoint { ts: start_ts, safe_point });
         }
         Ok(())
@@ -82,7 +82,7 @@ impl SafePoint {
 
     /// Returns the safe point of `span`, or zero if `ts` is above all safe points.
     fn relevant_to(&self, span: KeySpan, ts: TimeStamp) -> TimeStamp {
-        let is_above_all = self.0.highest.load(Ordering::SeqCst) < ts.0;
+        let is_above_all = ts.0 > self.0.highest.load(Ordering::SeqCst);
         if is_above_all { TimeStamp::ZERO } else { self.all().highest(span) }
     }
 

@@ -48,6 +48,7 @@ pub fn seen_on_disk(engine: &dyn Engine, log: &RaftLog) -> Result<Seen> {
     let Some(Identity { ident, key_mode, .. }) = identity::load(engine)? else {
         return Err(identity::missing_identity_error());
     };
+
     let snapshot = engine.snapshot()?;
     let timestamp = load_persisted_ts(&*snapshot)?;
     Ok(Seen {

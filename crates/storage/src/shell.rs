@@ -1,5 +1,6 @@
 //! The I/O shell of this crate. Only these modules start threads, wait or read clocks.
 
+#[cfg(feature = "manual-driver")]
 mod driven;
 mod executor;
 mod flashback;
@@ -21,6 +22,7 @@ mod txn_read;
 mod view;
 mod wait_list;
 
+#[cfg(feature = "manual-driver")]
 pub use driven::{Driven, Driver, EntryApplier};
 pub use executor::{TimestampFuture, TimestampOracle, user_range};
 pub use gc::GcPass;

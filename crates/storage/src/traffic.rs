@@ -50,6 +50,7 @@ impl Checks {
             Some(Modify::DeleteRange { .. }) => Query::DeleteRange,
             Some(Modify::Put { .. }) | None => Query::Put,
         };
+
         let served = Served { query, keys: changes.len().max(1), bytes: command.size() };
         self.regions.views().count_request(region.id, served, |random| {
             let key = match pick(changes, random) {

@@ -43,6 +43,7 @@ pub(crate) fn encode(api: ApiMode, value: Bytes, expire_at_ms: Option<u64>) -> B
         debug_assert!(expire_at_ms.is_none(), "a TTL should have been rejected in API mode v1");
         return value;
     }
+
     let mut stored = Vec::with_capacity(value.len() + size_of::<u64>() + 1);
     stored.extend_from_slice(&value);
     match expire_at_ms {
@@ -60,6 +61,7 @@ pub(crate) fn decode(api: ApiMode, stored: &[u8]) -> Result<Parts, DecodeError> 
     if !api.has_ttl() {
         return Ok(Parts { len: stored.len(), expire_at_ms: None });
     }
+
     let (&flags, rest) = stored.split_last().ok_or(DecodeError::Truncated)?;
     match flags {
         0 => Ok(Parts { len: rest.len(), expire_at_ms: None }),

@@ -11,6 +11,7 @@
 use std::{collections::BTreeMap, fmt, future::Future, pin::Pin, sync::Arc, time::Duration};
 
 use raftstore::traffic::Served;
+use runtime::LogLimiter;
 use txn::{
     Concurrency, KeyError, WaitFor,
     commands::{Outcome, PessimisticLock, PessimisticLockResponse},
@@ -22,7 +23,7 @@ use types::{
     key, limits,
     marks::{mutant, pause},
     safe_points::KeySpan,
-    sync::{Mutex, MutexGuard},
+    sync::Mutex,
 };
 
 use super::{
@@ -69,6 +70,8 @@ pub(super) struct Executor {
     synced: Mutex<BTreeMap<RegionId, (u64, u64)>>,
     pub(super) timestamps: Option<Arc<dyn TimestampOracle>>,
     pub(super) ts_limit: TsLimit,
+    /// Limits the warnings about TSO timestamps that could not be persisted.
+    pub(super) persist_warnings: Mutex<LogLimiter>,
     /// An upper bound on the timestamps that the store saw before its last restart.
     pub(super) seen_before: TimeStamp,
     pub(super) safe_point: SafePoint,
@@ -100,22 +103,25 @@ impl Unlocks {
     /// Collects the keys from the `changes` of `command`. Collects nothing if no request is waiting
     /// for a lock.
     fn of(command: &impl TxnWrite, changes: &[Modify], waits: &WaitTable) -> Unlocks {
-        let mut available = Vec::new();
-        let mut left = Vec::new();
-        for change in if waits.is_empty() { &[] } else { changes } {
+        let mut unlocks = Unlocks { waits: waits.clone(), available: Vec::new(), left: Vec::new() };
+        if waits.is_empty() {
+            return unlocks;
+        }
+
+        for change in changes {
             let (keys, key) = match change {
-                Modify::Delete { cf: Cf::Lock, key } => (&mut available, key),
+                Modify::Delete { cf: Cf::Lock, key } => (&mut unlocks.available, key),
                 Modify::Put { cf: Cf::Lock, key, .. } if command.releases_early() => {
-                    (&mut left, key)
+                    (&mut unlocks.left, key)
                 }
                 Modify::Put { cf: Cf::Lock, key, value } if record_admits_holder(value) => {
-                    (&mut available, key)
+                    (&mut unlocks.available, key)
                 }
                 _ => continue,
             };
             keys.extend(key::decode_exact(key).map(Bytes::from));
         }
-        Unlocks { waits: waits.clone(), available, left }
+        unlocks
     }
 }
 
@@ -137,9 +143,16 @@ struct MemoryLockGuard {
     keys: Vec<Bytes>,
 }
 
+impl MemoryLockGuard {
+    fn new(concurrency: &Arc<Concurrency>, keys: &[Bytes]) -> MemoryLockGuard {
+        let keys = if mutant!("txn_memory_locks_are_not_released") { &[] } else { keys };
+        MemoryLockGuard { concurrency: Arc::clone(concurrency), keys: keys.to_vec() }
+    }
+}
+
 impl Drop for MemoryLockGuard {
     fn drop(&mut self) {
-        if !self.keys.is_empty() && !mutant!("txn_published_locks_stay") {
+        if !self.keys.is_empty() {
             self.concurrency.release(&self.keys);
         }
     }
@@ -149,6 +162,13 @@ impl fmt::Debug for MemoryLockGuard {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("MemoryLockGuard").field(&self.keys).finish()
     }
+}
+
+/// The outcome of a command whose changes have not been proposed yet.
+struct Evaluated<R> {
+    /// The leader term of the snapshot. The changes are valid only in this term.
+    term: u64,
+    outcome: Outcome<R>,
 }
 
 /// The outcome of one attempt to acquire pessimistic locks.
@@ -182,6 +202,7 @@ impl Executor {
             waits: WaitTable::default(),
             commit_bounds: CommitBounds::default(),
             synced: Mutex::default(),
+            persist_warnings: Mutex::new(LogLimiter::new(1, Duration::from_secs(60))),
         }
     }
 
@@ -202,20 +223,34 @@ impl Executor {
         self.permits.acquire(vec![Bytes::new()]).await
     }
 
+    /// Acquires the region's permit, if a command of `size` bytes needs it.
+    async fn acquire_region_permit(
+        &self,
+        region: RegionId,
+        purpose: Purpose,
+        size: usize,
+    ) -> Option<Latched> {
+        // GC and a new fence must see each other, although they latch different keys.
+        let needs_permit =
+            size >= LARGE_COMMAND_BYTES || matches!(purpose, Purpose::Gc | Purpose::RaiseFence);
+        if !needs_permit {
+            return None;
+        }
+
+        let key = Bytes::copy_from_slice(&region.0.to_be_bytes());
+        Some(self.permits.acquire(vec![key]).await)
+    }
+
     /// Returns whether `max_ts` was synced in `term`, after the region got its current keys.
     fn is_synced(&self, region: &Region, term: u64) -> bool {
-        self.synced().get(&region.id).is_some_and(|&(synced_term, version)| {
+        self.synced.lock().get(&region.id).is_some_and(|&(synced_term, version)| {
             synced_term == term
                 && (region.epoch.version <= version || mutant!("txn_max_ts_ignores_merges"))
         })
     }
 
     fn mark_synced(&self, region: &Region, term: u64) {
-        self.synced().insert(region.id, (term, region.epoch.version));
-    }
-
-    fn synced(&self) -> MutexGuard<'_, BTreeMap<RegionId, (u64, u64)>> {
-        self.synced.lock()
+        self.synced.lock().insert(region.id, (term, region.epoch.version));
     }
 }
 
@@ -254,6 +289,7 @@ impl Storage {
             let now = self.inner().replicated().clock.monotonic();
             LockAttempt::Waits(waits.wait(error, command.start_ts, tag, now))
         };
+
         match self.evaluate_and_write(ctx, command, enqueue).await? {
             Ok(response) => Ok(LockAttempt::Done(Ok(response))),
             Err(attempt) => Ok(attempt),
@@ -299,111 +335,43 @@ impl Storage {
         on_key_error: impl FnOnce(KeyError) -> E,
     ) -> Result<Result<C::Response, E>> {
         let inner = self.inner();
+        let executor = inner.executor();
+
+        // Validate the request before it can block other commands.
         let size = command.bytes();
-        if size > limits::ENTRY_BYTES_MAX {
-            let region = ctx.region_id;
-            let size = size as u64;
-            return Err(RegionError::RaftEntryTooLarge { region, size }.into());
-        }
-        let keys = command.keys();
-        if C::PURPOSE == Purpose::EndTxn {
-            inner.checks().layout.check_txn_end(ctx.api_version, &keys)?;
-        } else {
-            inner.checks().layout.check_txn(ctx.api_version, &keys)?;
-        }
-        let region = inner.checks().regions.check(ctx)?;
-        for key in &keys {
-            regions::check_key(&region, &key::encode(key))?;
-        }
+        let (region, keys) = self.check_txn_write(ctx, command, size)?;
         if let Some(ts) = command.latest_ts()
             && let Err(error) = self.check_allocated(ts).await?
         {
             return Ok(Err(on_key_error(error)));
         }
         inner.pin_key_mode(KeyMode::Txn).await?;
+
         if let Some(query) = C::QUERY {
             let served = Served { query, keys: keys.len(), bytes: size };
             let sample = |random| pick(&keys, random).map(|key| (key, key));
             inner.checks().count_txn(region.id, served, sample);
         }
-        let executor = inner.executor();
-        let is_large = size >= LARGE_COMMAND_BYTES;
-        // GC and a new fence must see each other, although they latch different keys.
-        let permit = if is_large || matches!(C::PURPOSE, Purpose::Gc | Purpose::RaiseFence) {
-            let region = Bytes::copy_from_slice(&region.id.0.to_be_bytes());
-            Some(executor.permits.acquire(vec![region]).await)
-        } else {
-            None
-        };
+
+        // Exclude conflicting commands until this command's changes are applied.
+        let permit = executor.acquire_region_permit(region.id, C::PURPOSE, size).await;
         let span = KeySpan::of_keys(&keys);
         let latched_keys = if mutant!("txn_latches_are_not_held") { Vec::new() } else { keys };
         let latched = executor.latches.acquire(latched_keys).await;
-        if let Some(ts) = command.raises_max_ts() {
-            executor.concurrency.raise_max_ts(ts);
-        }
-        let mut attempts = 0;
-        let (term, Outcome { changes, response }) = loop {
-            attempts += 1;
-            if attempts > ATTEMPTS_MAX {
-                return Err(RegionError::NotLeader { region: region.id, leader: None }.into());
-            }
-            if command.needs_max_ts() {
-                self.sync_max_ts(&region).await?;
-            }
-            if is_large {
-                // The task may have migrated back to the main runtime while it was waiting.
-                runtime::offload::enter_heavy().await;
-            }
-            let fence_search = executor.fences.search();
-            let Some(LeaderSnapshot { snapshot, term, has_lease }) =
-                inner.leader_snapshot(&region)?
-            else {
-                // The leader has not yet applied an entry from its own term. A read index request
-                // waits until it has.
-                self.view_by_index(ctx).await?;
-                continue;
+
+        let Evaluated { term, outcome } =
+            match self.evaluate(ctx, &region, command, span, size).await? {
+                Ok(evaluated) => evaluated,
+                Err(error) => return Ok(Err(on_key_error(error))),
             };
-            if command.needs_max_ts() && !executor.is_synced(&region, term) {
-                continue;
-            }
-            if let Some(start_ts) = command.start_ts_to_check()
-                && let Err(error) = executor.safe_point.check_start(span, start_ts)
-            {
-                return Ok(Err(on_key_error(error)));
-            }
-            let fences = self.find_fences(&fence_search, &*snapshot, &region)?;
-            if !fences.is_empty() && !has_lease {
-                // Clients do not retry after a fence's error, so a deposed leader must not send it.
-                self.view_by_index(ctx).await?;
-            }
-            flashback::check_command(region.id, &fences, command)?;
-            let result = command.run(&*snapshot, &executor.concurrency);
-            if let (Purpose::EndTxn, Ok(outcome)) = (C::PURPOSE, &result) {
-                flashback::check_fences_remain(region.id, &fences, &outcome.changes)?;
-            }
-            let has_changes = matches!(&result, Ok(outcome) if !outcome.changes.is_empty());
-            if !has_changes && !has_lease {
-                // Writes need no lease, because a proposal from a stale term is rejected. This
-                // command proposes nothing, so use a read index to confirm that this peer is still
-                // the leader.
-                self.view_by_index(ctx).await?;
-                if inner.leader_term(region.id) != Some(term) {
-                    continue;
-                }
-            }
-            match result {
-                Ok(outcome) => break (term, outcome),
-                Err(txn::Error::Key(error)) => return Ok(Err(on_key_error(error))),
-                Err(error) => return Err(self.txn_error(error)),
-            }
-        };
-        let keys = C::memory_lock_keys(&response).to_vec();
-        let memory_locks = MemoryLockGuard { concurrency: Arc::clone(&executor.concurrency), keys };
-        let unlocks = Unlocks::of(command, &changes, &executor.waits);
+        let Outcome { changes, response } = outcome;
+
+        // The proposal owns the guards, so that they outlive a cancelled caller.
+        let memory_lock_keys = C::memory_lock_keys(&response);
         let guards = CommandGuards {
-            _memory_locks: memory_locks,
+            _memory_locks: MemoryLockGuard::new(&executor.concurrency, memory_lock_keys),
             _latched: latched,
-            _unlocks: unlocks,
+            _unlocks: Unlocks::of(command, &changes, &executor.waits),
             _permit: permit,
         };
         if !changes.is_empty() {
@@ -416,7 +384,114 @@ impl Storage {
             pause!("before a command is proposed");
             inner.propose_evaluated(Routed::new(region, command, is_urgent), term, guards).await?;
         }
+
         Ok(Ok(response))
+    }
+
+    /// Checks the size, keys and routing of a command. Returns its region and its user keys.
+    fn check_txn_write<C: TxnWrite>(
+        &self,
+        ctx: &RequestContext,
+        command: &C,
+        size: usize,
+    ) -> Result<(Arc<Region>, Vec<Bytes>)> {
+        if size > limits::ENTRY_BYTES_MAX {
+            let region = ctx.region_id;
+            let size = size as u64;
+            return Err(RegionError::RaftEntryTooLarge { region, size }.into());
+        }
+
+        let checks = self.inner().checks();
+        let keys = command.keys();
+        if C::PURPOSE == Purpose::EndTxn {
+            checks.layout.check_txn_end(ctx.api_version, &keys)?;
+        } else {
+            checks.layout.check_txn(ctx.api_version, &keys)?;
+        }
+
+        let region = checks.regions.check(ctx)?;
+        for key in &keys {
+            regions::check_key(&region, &key::encode(key))?;
+        }
+        Ok((region, keys))
+    }
+
+    /// Runs a command against the leader's applied state, and retries if the leadership changes
+    /// meanwhile. The caller must hold the command's latches.
+    async fn evaluate<C: TxnWrite>(
+        &self,
+        ctx: &RequestContext,
+        region: &Region,
+        command: &C,
+        span: KeySpan,
+        size: usize,
+    ) -> Result<Result<Evaluated<C::Response>, KeyError>> {
+        let inner = self.inner();
+        let executor = inner.executor();
+        if let Some(ts) = command.raises_max_ts() {
+            executor.concurrency.raise_max_ts(ts);
+        }
+
+        for _ in 0..ATTEMPTS_MAX {
+            if command.needs_max_ts() {
+                self.sync_max_ts(region).await?;
+            }
+            if size >= LARGE_COMMAND_BYTES {
+                // The task may have migrated back to the main runtime while it was waiting.
+                runtime::offload::enter_heavy().await;
+            }
+
+            // Take a snapshot. It must be from the term in which `max_ts` was synced.
+            let fence_search = executor.fences.search();
+            let Some(LeaderSnapshot { snapshot, term, has_lease }) =
+                inner.leader_snapshot(region)?
+            else {
+                // The leader has not yet applied an entry from its own term. A read index request
+                // waits until it has.
+                self.view_by_index(ctx).await?;
+                continue;
+            };
+            if command.needs_max_ts() && !executor.is_synced(region, term) {
+                continue;
+            }
+
+            // Reject a command below the GC safe point or inside a flashback fence.
+            if let Some(start_ts) = command.start_ts_to_check()
+                && let Err(error) = executor.safe_point.check_start(span, start_ts)
+            {
+                return Ok(Err(error));
+            }
+            let fences = self.find_fences(&fence_search, &*snapshot, region)?;
+            if !fences.is_empty() && !has_lease {
+                // Clients do not retry after a fence's error, so a deposed leader must not send it.
+                self.view_by_index(ctx).await?;
+            }
+            flashback::check_command(region.id, &fences, command)?;
+
+            let result = command.run(&*snapshot, &executor.concurrency);
+            if let (Purpose::EndTxn, Ok(outcome)) = (C::PURPOSE, &result) {
+                flashback::check_fences_remain(region.id, &fences, &outcome.changes)?;
+            }
+
+            let has_changes = matches!(&result, Ok(outcome) if !outcome.changes.is_empty());
+            if !has_changes && !has_lease {
+                // Writes need no lease, because a proposal from a stale term is rejected. This
+                // command proposes nothing, so use a read index to confirm that this peer is still
+                // the leader.
+                self.view_by_index(ctx).await?;
+                if inner.leader_term(region.id) != Some(term) {
+                    continue;
+                }
+            }
+
+            return match result {
+                Ok(outcome) => Ok(Ok(Evaluated { term, outcome })),
+                Err(txn::Error::Key(error)) => Ok(Err(error)),
+                Err(error) => Err(self.txn_error(error)),
+            };
+        }
+
+        Err(RegionError::NotLeader { region: region.id, leader: None }.into())
     }
 
     /// Raises `max_ts` to `version`. Afterwards, a transaction can commit at or below `version`
@@ -435,6 +510,7 @@ impl Storage {
         if let Err(error) = self.check_allocated(version).await? {
             return Ok(Err(error));
         }
+
         let concurrency = &self.inner().executor().concurrency;
         if version != TimeStamp::MAX {
             concurrency.raise_max_ts(version);
@@ -450,6 +526,7 @@ impl Storage {
         if executor.is_synced(region, term) {
             return Ok(());
         }
+
         if mutant!("txn_max_ts_is_not_synced") {
             executor.mark_synced(region, term);
             return Ok(());
@@ -459,6 +536,7 @@ impl Storage {
             executor.mark_synced(region, term);
             return Ok(());
         };
+
         let now = timestamps.timestamp().await.map_err(|reason| {
             let reason = format!("failed to get a timestamp from the scheduler: {reason}");
             RegionError::ServerIsBusy { reason, retry_after: limits::RETRY_STOPPED_AFTER }

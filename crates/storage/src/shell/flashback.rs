@@ -143,6 +143,7 @@ impl Storage {
         for fence in &fences {
             covered.add(fence.range.clone());
         }
+
         let mut gaps = Vec::new();
         while let Some(gap) = covered.first_gap(&range) {
             covered.add(gap.clone());

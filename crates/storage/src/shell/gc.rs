@@ -110,6 +110,8 @@ impl GcPass {
             self.remaining.pop();
             return Ok(0);
         };
+
+        // Collect one page of keys that share a region and a safe point.
         let ctx = context(storage, &region, *api_version);
         let (subrange, keyspace) =
             self.safe_points.first_part(&range.intersect(&user_range(&region)));
@@ -122,6 +124,7 @@ impl GcPass {
         } else {
             collect_page(storage, &ctx, &subrange, safe_point, &self.safe_points).await
         };
+
         let (removed, next) = match page {
             Ok((removed, next)) => {
                 let next = next.unwrap_or(subrange.end);
@@ -133,9 +136,11 @@ impl GcPass {
             Err(Error::Region(_) | Error::FlashbackInProgress { .. }) => (0, subrange.end),
             Err(error) => return Err(error),
         };
-        match next {
-            end if end.is_empty() || end == range.end => drop(self.remaining.pop()),
-            next => range.start = next,
+
+        if next.is_empty() || next == range.end {
+            self.remaining.pop();
+        } else {
+            range.start = next;
         }
         Ok(removed)
     }
@@ -198,6 +203,7 @@ async fn collect_page(
         find_garbage(snapshot, subrange, safe_point, KEYS_PER_STEP, RECORDS_PER_STEP)
     });
     let (keys, next) = scanned.await?;
+
     let removed = keys.len();
     collect(storage, ctx, keys, safe_point, all).await?;
     Ok((removed, next))

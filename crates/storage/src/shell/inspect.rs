@@ -73,10 +73,12 @@ impl Storage {
         let checks = self.inner().checks();
         self.inner().check_txn_read(ctx, &[])?;
         let region = checks.regions.check(ctx)?;
+
         let stored = txn::layout::stored_range(range);
         if stored.is_empty() || region.range.covers(&stored) {
             return Ok(());
         }
+
         let is_start_inside = region.range.contains(&stored.start);
         let outside = if is_start_inside { &range.end } else { &range.start };
         Err(regions::key_not_in_region(&region, &key::encode(outside)))

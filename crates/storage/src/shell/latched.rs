@@ -4,10 +4,7 @@
 use std::{fmt, future::poll_fn, sync::Arc, task::Waker};
 
 use txn::Latches;
-use types::{
-    Bytes, KeyRange,
-    sync::{Mutex, MutexGuard},
-};
+use types::{Bytes, KeyRange, sync::Mutex};
 
 use super::wait_list::WaitList;
 
@@ -40,38 +37,39 @@ impl LatchTable {
     /// Waits until the latches of all `keys` are acquired.
     pub(super) async fn acquire(&self, keys: Vec<Bytes>) -> Latched {
         let (id, has_all) = {
-            let mut table = self.table();
+            let mut table = self.0.lock();
             table.last_id += 1;
             let id = table.last_id;
             (id, table.latches.acquire(id, keys))
         };
+
+        // Create the guard before waiting, so that a cancelled caller leaves the queues.
         let latched = Latched(Arc::new(LatchGuard { id, table: self.clone() }));
         if !has_all {
-            poll_fn(|cx| self.table().wait_list.poll(id, cx)).await;
+            poll_fn(|cx| self.0.lock().wait_list.poll(id, cx)).await;
         }
         latched
     }
 
     /// Waits for the commands that now hold or await a latch in `range`.
     pub(super) async fn drain(&self, range: &KeyRange) {
-        let keys = self.table().latches.held_in(range);
+        let keys = self.0.lock().latches.held_in(range);
         self.acquire(keys).await;
-    }
-
-    fn table(&self) -> MutexGuard<'_, Table> {
-        self.0.lock()
     }
 }
 
 impl Drop for LatchGuard {
     fn drop(&mut self) {
         let wakers: Vec<Waker> = {
-            let mut table = self.table.table();
+            let mut table = self.table.0.lock();
             table.wait_list.remove(self.id);
             let next = table.latches.release(self.id);
             next.into_iter().filter_map(|id| table.wait_list.notify(id)).collect()
         };
-        wakers.into_iter().for_each(Waker::wake);
+
+        for waker in wakers {
+            waker.wake();
+        }
     }
 }
 

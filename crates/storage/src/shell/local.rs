@@ -29,6 +29,7 @@ impl Storage {
             // If replaying the log has stopped the store, report the cause.
             return Err(self.stopped().map_or(error, Error::from));
         }
+
         // A crash can lose the store's copy of the key mode. A cluster with data has already pinned
         // its mode, so the request to pin it only fetches it.
         if self.ident().api == ApiMode::V1 && (self.key_mode().is_some() || self.has_data()?) {
@@ -52,6 +53,7 @@ impl Storage {
             }
             stored.push(inner.checks().stored_change(key, change, now_ms)?);
         }
+
         self.write_atomically(|| inner.checks().route_changes(&stored)).await
     }
 
@@ -95,12 +97,15 @@ impl Storage {
         route: impl Fn() -> Option<Vec<Routed>>,
     ) -> Result<T> {
         self.inner().pin_key_mode(KeyMode::Raw).await?;
+
         loop {
             let Some(commands) = route() else {
                 self.local_barrier().await?;
                 continue;
             };
+
             match self.request_store(self.atomic_write(commands)).await {
+                // A split or merge has changed the regions, so route the commands again.
                 Err(Error::Region(
                     RegionError::EpochNotMatch { .. } | RegionError::RegionNotFound { .. },
                 )) => {}
@@ -116,6 +121,7 @@ impl Storage {
         for routed in commands {
             self.inner().checks().count_raw_write(&routed);
             self.inner().replicated().count_command();
+
             let region_id = routed.region.id;
             let version = routed.region.epoch.version;
             let command = entry::encode(&routed.command);

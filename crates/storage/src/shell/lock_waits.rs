@@ -1,13 +1,10 @@
 //! Wait queues for pessimistic lock requests that are blocked by another transaction. Releasing a
 //! lock wakes one waiter.
 
-use std::{collections::BTreeMap, fmt, future::poll_fn, sync::Arc, task::Waker, time::Duration};
+use std::{collections::BTreeMap, fmt, future::poll_fn, sync::Arc, time::Duration};
 
 use txn::{KeyError, LockInfo, LockWaits, WaitFor};
-use types::{
-    Bytes, TimeStamp,
-    sync::{Mutex, MutexGuard},
-};
+use types::{Bytes, TimeStamp, sync::Mutex};
 
 use super::wait_list::WaitList;
 
@@ -64,14 +61,14 @@ impl LockWait {
 
     /// Returns the request's edges in the wait-for graph, one per holder of the lock.
     pub(super) fn edges(&self) -> Vec<WaitFor> {
-        self.table.table().waiters[&self.id].edges().collect()
+        self.table.0.lock().waiters[&self.id].edges().collect()
     }
 
     /// Waits until this request is woken, which means that the lock may have been released. The
     /// caller should then retry the request. If the retry does not take the lock, the caller must
     /// wake the next waiter with [`Storage::wake_next`](super::Storage::wake_next).
     pub(super) async fn notified(&mut self) {
-        poll_fn(|cx| self.table.table().wait_list.poll(self.id, cx)).await;
+        poll_fn(|cx| self.table.0.lock().wait_list.poll(self.id, cx)).await;
     }
 }
 
@@ -89,7 +86,8 @@ impl WaitTable {
         let locks = blocked.blocking_locks();
         let key = locks[0].key.clone();
         let holders = locks.iter().map(|lock| lock.start_ts).collect();
-        let mut table = self.table();
+
+        let mut table = self.0.lock();
         table.last_id += 1;
         let id = table.last_id;
         table.waits.wait(id, key.clone(), start_ts);
@@ -101,18 +99,21 @@ impl WaitTable {
     pub(super) fn wake_all(&self, key: &Bytes) {
         let mut wakers = Vec::new();
         {
-            let mut table = self.table();
+            let mut table = self.0.lock();
             while let Some(id) = table.waits.next(key) {
                 wakers.extend(table.wait_list.notify(id));
             }
         }
-        wakers.into_iter().for_each(Waker::wake);
+
+        for waker in wakers {
+            waker.wake();
+        }
     }
 
     /// Wakes the next waiter for `key` after its lock was released.
     pub(super) fn wake_next(&self, key: &Bytes) {
         let waker = {
-            let mut table = self.table();
+            let mut table = self.0.lock();
             table.waits.next(key).and_then(|id| table.wait_list.notify(id))
         };
         if let Some(waker) = waker {
@@ -122,12 +123,12 @@ impl WaitTable {
 
     /// Returns whether there are no waiters.
     pub(super) fn is_empty(&self) -> bool {
-        self.table().waits.is_empty()
+        self.0.lock().waits.is_empty()
     }
 
     /// Returns the number of waiters.
     pub(super) fn len(&self) -> usize {
-        self.table().waits.len()
+        self.0.lock().waits.len()
     }
 
     /// Returns up to `limit` edges whose keys match `filter`, longest wait first. Each edge comes
@@ -138,26 +139,23 @@ impl WaitTable {
         limit: usize,
         now: Duration,
     ) -> Vec<(WaitFor, Duration)> {
-        let table = self.table();
+        let table = self.0.lock();
         let waiters = table.waiters.values().filter(|waiter| filter(&waiter.key));
         let edges = waiters
             .flat_map(|waiter| waiter.edges().map(|edge| (edge, now.saturating_sub(waiter.since))));
         edges.take(limit).collect()
-    }
-
-    fn table(&self) -> MutexGuard<'_, Table> {
-        self.0.lock()
     }
 }
 
 impl Drop for LockWait {
     fn drop(&mut self) {
         let was_notified = {
-            let mut table = self.table.table();
+            let mut table = self.table.0.lock();
             table.waits.leave(self.id);
             table.waiters.remove(&self.id);
             table.wait_list.remove(self.id)
         };
+
         // This waiter was woken but will not retry, so wake the next waiter instead.
         if was_notified {
             self.table.wake_next(&self.first_lock().key);
@@ -176,7 +174,7 @@ mod tests {
     use std::{
         future::Future,
         pin::pin,
-        task::{Context, Poll},
+        task::{Context, Poll, Waker},
     };
 
     use txn::LockKind;
@@ -200,17 +198,21 @@ mod tests {
         let mut young = wait(&table, "a", 20);
         let mut old = wait(&table, "a", 10);
         let mut other = wait(&table, "b", 5);
+
         table.wake_next(&Bytes::from_static(b"a"));
         assert!(!is_notified(&mut young) && !is_notified(&mut other));
+
         // The oldest waiter is cancelled before it observes its wakeup.
         drop(old);
         assert!(is_notified(&mut young));
         assert!(!table.is_empty());
+
         let edges = || table.edges(|_| true, 9, Duration::ZERO).into_iter();
         let txns = edges().map(|(edge, _)| (edge.start_ts.0, edge.wait_for_ts.0));
         assert_eq!(txns.collect::<Vec<_>>(), [(20, 1), (5, 1)]);
         drop((young, other));
         assert!(table.is_empty() && edges().next().is_none());
+
         old = wait(&table, "a", 10);
         table.wake_next(&Bytes::from_static(b"a"));
         assert!(is_notified(&mut old) && !is_notified(&mut old));

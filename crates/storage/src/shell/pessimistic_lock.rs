@@ -27,7 +27,7 @@ use txn::{
 };
 use types::{Bytes, RequestContext, TimeStamp};
 
-use super::{Storage, executor::LockAttempt};
+use super::{Storage, executor::LockAttempt, lock_waits::LockWait};
 use crate::Result;
 
 /// The default and maximum lock wait timeout (TiKV: `pessimistic-txn.wait-for-lock-timeout`).
@@ -97,6 +97,7 @@ impl Storage {
             WaitTimeout::Millis(millis) => Duration::from_millis(millis).min(WAIT_MAX),
         };
         let mut timeout = env.sleep(timeout);
+
         // The key whose release last woke this request.
         let mut woken_key: Option<Bytes> = None;
         // Whether the request has closed a shared lock since its last wait.
@@ -114,71 +115,67 @@ impl Storage {
                     return Err(error);
                 }
             };
-            let locked = wait.first_lock().clone();
-            has_closed = !has_closed && must_close(&command, &wait.blocked);
-            if has_closed {
+
+            // Close a shared lock to new holders, at most once per wait. Then try again, because
+            // the holders may have changed before the lock was closed.
+            let key = wait.first_lock().key.clone();
+            if !has_closed && must_close(&command, &wait.blocked) {
                 drop(wait);
-                let close = CloseSharedLock { key: locked.key };
-                match self.txn_write(context, close).await? {
-                    // Try again, because the holders may have changed before the lock was closed.
-                    Ok(()) => continue,
-                    Err(error) => return Ok(Err(error)),
+                if let Err(error) = self.txn_write(context, CloseSharedLock { key }).await? {
+                    return Ok(Err(error));
                 }
+                has_closed = true;
+                continue;
             }
-            let wait_start = self.inner().replicated().clock.monotonic();
-            let outcome = {
-                // A transaction that holds no other locks cannot be part of a deadlock.
-                let mut deadlock = (!command.is_first_lock).then(|| env.deadlock(wait.edges()));
-                let mut woken = pin!(wait.notified());
-                let mut expiry = env.expiry(&locked, self.client_time(command.for_update_ts));
-                poll_fn(|cx| {
-                    // Check the timeout first, because a busy shared lock can wake a waiter often.
-                    if timeout.as_mut().poll(cx).is_ready() {
-                        return Poll::Ready(WaitOutcome::TimedOut);
-                    }
-                    if woken.as_mut().poll(cx).is_ready() {
-                        return Poll::Ready(WaitOutcome::Woken);
-                    }
-                    if let Some(deadlock) = &mut deadlock
-                        && let Poll::Ready(error) = deadlock.as_mut().poll(cx)
-                    {
-                        return Poll::Ready(WaitOutcome::Deadlock(error));
-                    }
-                    expiry.as_mut().poll(cx).map(|()| WaitOutcome::Expired)
-                })
-                .await
-            };
-            match outcome {
-                WaitOutcome::Woken => woken_key = Some(locked.key.clone()),
+            has_closed = false;
+
+            let clock = &self.inner().replicated().clock;
+            let wait_start = clock.monotonic();
+            match self.wait_for_lock(&mut wait, &command, &mut timeout, env).await {
+                WaitOutcome::Woken => woken_key = Some(key),
                 WaitOutcome::Deadlock(error) => return Ok(Err(error)),
                 WaitOutcome::Expired => {
-                    // Leave the queue before pausing, so that this request does not consume the
-                    // next waiter's wakeup.
-                    let blocked = wait.blocked.clone();
-                    drop(wait);
-                    let expiry_ms = locked.start_ts.physical_ms().saturating_add(locked.ttl);
-                    if command.for_update_ts.physical_ms() <= expiry_ms {
-                        env.sleep(EXPIRY_PAUSE).await;
-                    }
-                    // Leave `unchanged_ms` at zero. client-go does not try to resolve a lock that
-                    // is reported as recently changed.
-                    return Ok(Err(blocked));
+                    return Ok(Err(end_expired_wait(wait, &command, env).await));
                 }
                 WaitOutcome::TimedOut => {
-                    // Report the wait time, because clients check a transaction's status only after
-                    // its lock has been unchanged for a while.
-                    let waited =
-                        self.inner().replicated().clock.monotonic().saturating_sub(wait_start);
-                    let mut blocked = wait.blocked.clone();
-                    // Other holders can keep changing a shared lock after one holder has crashed,
-                    // so the client must always check the holders.
-                    if let KeyError::Locked(locked) = &mut blocked {
-                        locked.unchanged_ms = (waited.as_millis() as u64).max(1);
-                    }
-                    return Ok(Err(blocked));
+                    let waited = clock.monotonic().saturating_sub(wait_start);
+                    return Ok(Err(timeout_error(&wait, waited)));
                 }
             }
         }
+    }
+
+    /// Waits in a lock's queue, and returns the event that ended the wait. All waits of a request
+    /// share one `timeout`.
+    async fn wait_for_lock(
+        &self,
+        wait: &mut LockWait,
+        command: &PessimisticLock,
+        timeout: &mut WaitFuture<'_, ()>,
+        env: &dyn LockWaitEnv,
+    ) -> WaitOutcome {
+        let locked = wait.first_lock().clone();
+        // A transaction that holds no other locks cannot be part of a deadlock.
+        let mut deadlock = (!command.is_first_lock).then(|| env.deadlock(wait.edges()));
+        let mut woken = pin!(wait.notified());
+        let mut expiry = env.expiry(&locked, self.client_time(command.for_update_ts));
+
+        poll_fn(|cx| {
+            // Check the timeout first, because a busy shared lock can wake a waiter often.
+            if timeout.as_mut().poll(cx).is_ready() {
+                return Poll::Ready(WaitOutcome::TimedOut);
+            }
+            if woken.as_mut().poll(cx).is_ready() {
+                return Poll::Ready(WaitOutcome::Woken);
+            }
+            if let Some(deadlock) = &mut deadlock
+                && let Poll::Ready(error) = deadlock.as_mut().poll(cx)
+            {
+                return Poll::Ready(WaitOutcome::Deadlock(error));
+            }
+            expiry.as_mut().poll(cx).map(|()| WaitOutcome::Expired)
+        })
+        .await
     }
 
     /// Wakes the next waiter for `key` after a short delay. Called when a woken request did not
@@ -188,6 +185,41 @@ impl Storage {
         let storage = self.clone();
         env.run_after(WAKE_NEXT_AFTER, Box::new(move || storage.wake_next(&key)));
     }
+}
+
+/// Ends a wait for a lock whose TTL has expired. Returns the error that makes the client resolve
+/// the lock.
+async fn end_expired_wait(
+    wait: LockWait,
+    command: &PessimisticLock,
+    env: &dyn LockWaitEnv,
+) -> KeyError {
+    let locked = wait.first_lock();
+    let expiry_ms = locked.start_ts.physical_ms().saturating_add(locked.ttl);
+    let blocked = wait.blocked.clone();
+
+    // Leave the queue before pausing, so that this request does not consume the next waiter's
+    // wakeup.
+    drop(wait);
+    if command.for_update_ts.physical_ms() <= expiry_ms {
+        env.sleep(EXPIRY_PAUSE).await;
+    }
+
+    // Leave `unchanged_ms` at zero. client-go does not try to resolve a lock that is reported as
+    // recently changed.
+    blocked
+}
+
+/// Returns the error for a wait that timed out. It reports the wait time, because clients check a
+/// transaction's status only after its lock has been unchanged for a while.
+fn timeout_error(wait: &LockWait, waited: Duration) -> KeyError {
+    let mut blocked = wait.blocked.clone();
+    // A shared lock reports no wait time. Other holders can keep changing it after one holder has
+    // crashed, so the client must always check the holders.
+    if let KeyError::Locked(locked) = &mut blocked {
+        locked.unchanged_ms = (waited.as_millis() as u64).max(1);
+    }
+    blocked
 }
 
 /// Returns true if `command` must close the shared lock that `blocked` it. A holder's own request

@@ -15,10 +15,7 @@ use std::{
     thread::{self, Thread},
 };
 
-use types::{
-    RegionError,
-    sync::{Mutex, MutexGuard},
-};
+use types::{RegionError, sync::Mutex};
 
 use super::{executor::CommandGuards, storage::Inner};
 use crate::{Error, PinKeyModeFuture, Result, Swapped, command::CommandResult, raw::Routed};
@@ -54,7 +51,7 @@ enum State {
 struct PendingPin {
     key_mode: PinKeyModeFuture,
     storage: Arc<Inner>,
-    command: Option<Routed>,
+    command: Routed,
 }
 
 /// Marks the types that a [`Proposal`] can resolve to, which are the result types of the write
@@ -142,24 +139,21 @@ impl Slot {
         (slot.clone(), Ticket { slot: Some(slot), guards: Some(Box::new(guards)) })
     }
 
-    fn content(&self) -> MutexGuard<'_, Content> {
-        self.content.lock()
-    }
-
     fn put(&self, result: Result<CommandResult>) -> Option<Waker> {
-        match mem::replace(&mut *self.content(), Content::Completed(result)) {
+        match mem::replace(&mut *self.content.lock(), Content::Completed(result)) {
             Content::Awaited(waker) => Some(waker),
             Content::Empty | Content::Completed(_) | Content::Taken => None,
         }
     }
 
     fn poll(&self, cx: &Context<'_>) -> Poll<Result<CommandResult>> {
-        let mut content = self.content();
+        let mut content = self.content.lock();
         if let Content::Awaited(waker) = &*content
             && waker.will_wake(cx.waker())
         {
             return Poll::Pending;
         }
+
         match mem::replace(&mut *content, Content::Taken) {
             Content::Empty | Content::Awaited(_) => {
                 *content = Content::Awaited(cx.waker().clone());
@@ -220,7 +214,7 @@ impl<T> Proposal<T> {
         storage: Arc<Inner>,
         command: Routed,
     ) -> Proposal<T> {
-        let pending = PendingPin { key_mode, storage, command: Some(command) };
+        let pending = PendingPin { key_mode, storage, command };
         Proposal { state: State::PinningKeyMode(Box::new(pending)), result: PhantomData }
     }
 }
@@ -261,24 +255,20 @@ impl<T: FromCommandResult> Future for Proposal<T> {
         loop {
             match mem::replace(&mut self.state, State::Finished) {
                 State::Rejected(error) => return Poll::Ready(Err(error)),
-                State::PinningKeyMode(mut pending) => match pending.key_mode.as_mut().poll(cx) {
-                    Poll::Pending => {
+                State::PinningKeyMode(mut pending) => {
+                    let Poll::Ready(pinned) = pending.key_mode.as_mut().poll(cx) else {
                         self.state = State::PinningKeyMode(pending);
                         return Poll::Pending;
-                    }
-                    Poll::Ready(pinned) => {
-                        let command = pending
-                            .command
-                            .take()
-                            .expect("command should be present until the key mode is pinned");
-                        self.state = pending.storage.propose_pinned::<T>(pinned, command).state;
-                    }
-                },
+                    };
+
+                    self.state = pending.storage.propose_pinned::<T>(pinned, pending.command).state;
+                }
                 State::Proposed(slot) => {
                     let Poll::Ready(result) = slot.poll(cx) else {
                         self.state = State::Proposed(slot);
                         return Poll::Pending;
                     };
+
                     let result = result.map(|result| {
                         T::from_result(result).expect("result type should match the command")
                     });

@@ -32,7 +32,6 @@ use types::{
 };
 
 use super::{
-    Driven,
     proposal::{Slot, Ticket, undetermined},
     storage::LeaderSnapshot,
 };
@@ -188,6 +187,7 @@ impl Replicated {
             rng,
             disk_space,
         } = replication;
+
         let api = machine.api;
         let parts = Parts {
             engine: Arc::clone(&engine),
@@ -201,12 +201,14 @@ impl Replicated {
             clock: Arc::clone(&clock),
             rng,
         };
+
         let key_mode = Arc::new(key_mode);
         let mode = Arc::clone(&key_mode);
         let key_encoding = Arc::new(move || split_key_encoding(api, mode.get()));
         let shell =
             StoreShell::start(shell::Options { config, tick, key_encoding, disk_space }, parts)
                 .map_err(|error| Error::Engine(to_engine_error(&error)))?;
+
         let handle = RaftHandle(shell.handle().clone());
         let shell = Mutex::new(Some(shell));
         let commands = AtomicU64::new(0);
@@ -215,13 +217,14 @@ impl Replicated {
 
     /// Like [`start`](Replicated::start), but starts no threads. The store's state machines are
     /// driven externally.
+    #[cfg(feature = "manual-driver")]
     pub(super) fn driven(
         engine: Arc<dyn Engine>,
         clock: Arc<dyn Clock>,
         (key_mode, has_pinner): (KeyModeCell, bool),
-        driven: Driven,
+        driven: super::Driven,
     ) -> Replicated {
-        let Driven { handle, log, .. } = driven;
+        let super::Driven { handle, log, .. } = driven;
         let handle = RaftHandle(handle);
         let shell = Mutex::new(None);
         let key_mode = Arc::new(key_mode);
@@ -233,13 +236,13 @@ impl Replicated {
     /// which the command was evaluated. The proposal is rejected if the term has changed since.
     pub(super) fn propose(&self, routed: &Routed, term: Option<u64>, ticket: Ticket) {
         let Routed { region, command, is_urgent } = routed;
-        let keys = command.key_bounds().unwrap_or_else(|| {
+        let (first, last) = command.key_bounds().unwrap_or_else(|| {
             // An empty batch has no keys, but must still go through the leader.
             (region.range.start.clone(), region.range.start.clone())
         });
         let entry = entry::encode(command);
         self.count_command();
-        let (first, last) = keys;
+
         let kind = RequestKind::Write { first, last, command: entry, term, is_urgent: *is_urgent };
         self.handle.0.request(region.id, region.epoch, kind, ticket);
     }
@@ -256,6 +259,7 @@ impl Replicated {
         if self.key_mode.is_persisted() {
             return Ok(());
         }
+
         let mut batch = WriteBatch::new();
         identity::put_key_mode(&mut batch, mode);
         self.engine.write(batch)?;
@@ -324,6 +328,7 @@ impl Replicated {
         let replica = || views.replica(region.id).map(|(replica, _)| replica);
         let before = replica();
         let snapshot = self.engine.snapshot()?;
+
         match check_read(&*snapshot, region.id, region.epoch.version, term) {
             // A Raft snapshot installation overlapped with the engine snapshot, so the region's
             // data may be incomplete.
@@ -346,11 +351,11 @@ impl Replicated {
         let engine = Arc::clone(&self.engine);
         let handle = self.handle.clone();
         let (slot, ticket) = Slot::new();
+
         runtime::task::spawn("destroy-range", move || {
-            let mut cfs = Cf::ALL.into_iter().filter(|_| !range.is_empty());
-            let removed = cfs.try_for_each(|cf| engine.delete_range(cf.into(), &range));
-            let done = removed.and_then(|()| engine.sync());
+            let done = destroy_range(&*engine, &range);
             handle.0.range_destroyed(range);
+
             // Part of the range may already be deleted, so the outcome is undetermined.
             let result = done.map(|()| CommandResult::Done).map_err(|error| {
                 handle.on_engine_error(&error);
@@ -360,6 +365,7 @@ impl Replicated {
                 waker.wake();
             }
         })?;
+
         Ok(slot)
     }
 
@@ -395,20 +401,28 @@ impl Replicated {
 
 impl Waiter<CommandResult> for Ticket {
     fn respond(self, result: Result<Response<CommandResult>, RegionError>) -> Option<Waker> {
-        Ticket::complete(
-            self,
-            match result {
-                Ok(Response::Written(command_result)) => Ok(command_result),
-                Ok(Response::Changed(regions)) => Ok(CommandResult::Changed(regions)),
-                Ok(Response::Accepted) => Ok(CommandResult::Done),
-                Err(error) => Err(error.into()),
-            },
-        )
+        let result = match result {
+            Ok(Response::Written(command_result)) => Ok(command_result),
+            Ok(Response::Changed(regions)) => Ok(CommandResult::Changed(regions)),
+            Ok(Response::Accepted) => Ok(CommandResult::Done),
+            Err(error) => Err(error.into()),
+        };
+        self.complete(result)
     }
 
     fn allow_read(self, term: u64) -> Option<Waker> {
         Ticket::complete(self, Ok(CommandResult::Readable { term }))
     }
+}
+
+/// Deletes a range of stored keys from every column family, and fsyncs the engine.
+fn destroy_range(engine: &dyn Engine, range: &KeyRange) -> engine::Result<()> {
+    if !range.is_empty() {
+        for cf in Cf::ALL {
+            engine.delete_range(cf.into(), range)?;
+        }
+    }
+    engine.sync()
 }
 
 /// Converts a fatal raftstore error to an engine error.

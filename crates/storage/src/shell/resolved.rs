@@ -11,7 +11,7 @@ use txn::{Concurrency, pipelined::CommitBounds, resolved};
 use types::{ApiMode, KeyMode, KeyRange, TimeStamp};
 
 use super::Storage;
-use crate::Result;
+use crate::{Error, Result};
 
 /// Gives the raftstore access to the store's `max_ts` and in-memory locks.
 #[derive(Debug)]
@@ -41,15 +41,31 @@ impl Storage {
     }
 
     /// Fetches a TSO timestamp for [`resolve`](Storage::resolve). Returns `None` if the scheduler
-    /// is unavailable.
+    /// is unavailable, or if the timestamp cannot be persisted.
     ///
     /// As in TiKV, the resolved timestamp advances even on a store that holds only raw data,
     /// because clients interpret a resolved timestamp of 0 as unknown.
     pub async fn ts_to_resolve(&self) -> Option<TimeStamp> {
         let timestamps = self.inner().executor().timestamps.as_ref()?;
+        // An unavailable scheduler only delays the resolved timestamp, because callers try again.
         let ts = timestamps.timestamp().await.ok()?;
-        self.observe_tso(ts).await.ok()?;
+
+        if let Err(error) = self.observe_tso(ts).await {
+            self.warn_ts_not_persisted(&error);
+            return None;
+        }
         Some(ts)
+    }
+
+    fn warn_ts_not_persisted(&self, error: &Error) {
+        let now = self.inner().replicated().clock.monotonic();
+        let Some(suppressed) = self.inner().executor().persist_warnings.lock().admit(now) else {
+            return;
+        };
+
+        let store = self.ident().store_id.0;
+        let suppressed = (suppressed > 0).then_some(suppressed);
+        tracing::warn!(store, %error, suppressed, "failed to persist a TSO timestamp");
     }
 
     /// Scans the regions that this store leads for transactions that may still commit at or below
@@ -63,9 +79,13 @@ impl Storage {
     pub fn resolve(&self, since: u64, ts: TimeStamp) -> Result<()> {
         let replicated = self.inner().replicated();
         let concurrency = self.inner().executor().concurrency();
+
+        // In this order, every lock that can commit at or below `ts` is in memory or in the
+        // snapshot.
         concurrency.raise_max_ts(ts);
         let in_flight = concurrency.pending_locks(&KeyRange::all(), ts);
         let snapshot = replicated.snapshot()?;
+
         // Check the key mode after taking the snapshot, because the cluster's first write can pin
         // the mode at any time.
         if self.exclusive_key_mode() == Some(KeyMode::Raw) {
@@ -74,6 +94,7 @@ impl Storage {
             replicated.handle.locks_scanned(since, ts, Vec::new());
             return Ok(());
         }
+
         let views = replicated.handle.views();
         let region =
             |key: &[u8]| views.at(key).map(|view| (view.region.range.clone(), view.is_leader()));
@@ -82,8 +103,10 @@ impl Storage {
                 resolved::held_back(records, ts, self.commit_bounds(), region)
             })
             .map_err(|error| self.txn_error(error))?;
-        locked
-            .extend(in_flight.iter().map(|(key, until)| (resolved::single_key_range(key), *until)));
+        for (key, until) in &in_flight {
+            locked.push((resolved::single_key_range(key), *until));
+        }
+
         replicated.handle.locks_scanned(since, ts, locked);
         Ok(())
     }

@@ -17,7 +17,7 @@ use types::{
 };
 
 use super::{
-    Driven, Proposal, View,
+    Proposal, View,
     executor::{CommandGuards, Executor, TimestampOracle},
     proposal::{FromCommandResult, ReadTerm, Slot},
     replicated::{RaftHandle, Replicated, Replication},
@@ -124,10 +124,11 @@ impl Storage {
     /// # Errors
     ///
     /// Returns [`engine::Error::Corrupt`] if the store has no identity.
+    #[cfg(feature = "manual-driver")]
     pub fn driven(
         engine: Arc<dyn Engine>,
         clock: Arc<dyn Clock>,
-        driven: Driven,
+        driven: super::Driven,
         options: StorageOptions,
     ) -> Result<Storage> {
         let safe_point = driven.safe_point.clone();
@@ -219,6 +220,7 @@ impl Storage {
         if let Some(stopped) = replicated.stopped() {
             return Err(stopped.into());
         }
+
         // The order matters. The read stamp for the lease check must be taken before the snapshot.
         // The wall clock reading and all region checks must come after the snapshot.
         let read_stamp = replicated.handle.views().read_stamp();
@@ -249,6 +251,7 @@ impl Storage {
         if let Some(stopped) = replicated.stopped() {
             return Err(stopped.into());
         }
+
         let regions = &self.inner.checks.regions;
         let region =
             if ctx.allows_follower_read() { regions.find(ctx)?.0 } else { regions.check(ctx)? };
@@ -257,6 +260,7 @@ impl Storage {
             None => replicated.read_index(&region, ctx.allows_follower_read()),
         };
         let ReadTerm(term) = Proposal::proposed(slot).await?;
+
         let (snapshot, region) = replicated.granted_snapshot(&region, term)?;
         let now_ms = self.inner.now_ms();
         Ok(View::new(self.inner.clone(), snapshot, Access::Granted(region), now_ms))
@@ -360,15 +364,18 @@ impl Storage {
     /// Deletes all keys in `[start, end)` from every column family of this store, regardless of
     /// regions and key mode. An empty bound means unbounded. Does not pin the key mode.
     pub fn unsafe_destroy_range(&self, start: Bytes, end: Bytes) -> Proposal<()> {
-        match self.inner.checks.layout.destroyed_range(&start, &end, self.key_mode()) {
-            Ok(range) => match self.inner.replicated.destroy(range) {
-                Ok(slot) => Proposal::proposed(slot),
-                Err(error) => {
-                    let reason = format!("cannot destroy range: failed to spawn thread: {error}");
-                    Proposal::rejected(Error::InvalidRequest(reason))
-                }
-            },
-            Err(error) => Proposal::rejected(error),
+        let layout = self.inner.checks.layout;
+        let range = match layout.destroyed_range(&start, &end, self.key_mode()) {
+            Ok(range) => range,
+            Err(error) => return Proposal::rejected(error),
+        };
+
+        match self.inner.replicated.destroy(range) {
+            Ok(slot) => Proposal::proposed(slot),
+            Err(error) => {
+                let reason = format!("cannot destroy range: failed to spawn thread: {error}");
+                Proposal::rejected(Error::InvalidRequest(reason))
+            }
         }
     }
 
@@ -385,11 +392,17 @@ impl Storage {
         if !self.inner.ident.api.has_ttl() {
             return Ok(Sweep { finished: true, ..Sweep::default() });
         }
-        if self.inner.sweep_cursor().is_none() {
+        if self.inner.sweep.lock().is_none() {
             self.inner.next_expiry_ms.store(u64::MAX, Ordering::Relaxed);
         }
+
         let mut sweep = Sweep::default();
-        while !sweep.finished && self.sweep_region(keys_max, &mut sweep).await? {}
+        while !sweep.finished {
+            let reached_region_end = self.sweep_region(keys_max, &mut sweep).await?;
+            if !reached_region_end {
+                break;
+            }
+        }
         Ok(sweep)
     }
 
@@ -398,7 +411,9 @@ impl Storage {
     async fn sweep_region(&self, keys_max: usize, sweep: &mut Sweep) -> Result<bool> {
         let inner = &self.inner;
         let now_ms = inner.now_ms();
-        let (from, cursor) = inner.sweep_cursor().take().unwrap_or_default();
+
+        // Find the region at which to resume. The cursor is valid only for the same start key.
+        let (from, cursor) = inner.sweep.lock().take().unwrap_or_default();
         let mut led = inner.checks.regions.led();
         led.sort_by(|one, other| one.range.start.cmp(&other.range.start));
         let Some(region) = led.into_iter().find(|region| from <= region.range.start) else {
@@ -406,6 +421,7 @@ impl Storage {
             return Ok(true);
         };
         let cursor = cursor.filter(|_| from == region.range.start);
+
         let batch = {
             let snapshot = self.view()?.into_snapshot();
             let remaining = keys_max - sweep.examined as usize;
@@ -420,13 +436,16 @@ impl Storage {
             .inspect_err(|error| inner.on_engine_error(error))?
         };
         inner.next_expiry_ms.fetch_min(batch.next_expiry_ms.unwrap_or(u64::MAX), Ordering::Relaxed);
+
         let reached_region_end = batch.next.is_none();
         let next = match batch.next {
             Some(next) => Some((region.range.start.clone(), Some(next))),
-            None => Some((region.range.end.clone(), None)).filter(|(end, _)| !end.is_empty()),
+            None if region.range.end.is_empty() => None,
+            None => Some((region.range.end.clone(), None)),
         };
         sweep.examined += batch.examined as u64;
         sweep.finished = next.is_none();
+
         if !batch.expired.is_empty() {
             let command = Command::RemoveExpired { now_ms, keys: batch.expired };
             match inner.propose::<u64>(Routed::new(region, command, true)).await {
@@ -437,7 +456,8 @@ impl Storage {
                 Err(error) => return Err(error),
             }
         }
-        *inner.sweep_cursor() = next;
+
+        *inner.sweep.lock() = next;
         Ok(reached_region_end)
     }
 
@@ -447,10 +467,16 @@ impl Storage {
         check: impl FnOnce(&Checks) -> Result<Routed>,
     ) -> Proposal<T> {
         let checks = &self.inner.checks;
-        match check(checks).inspect(|command| checks.count_raw_write(command)) {
-            Ok(command) if self.inner.ident.api == ApiMode::V1 => self.pin_and_write(command),
-            Ok(command) => self.inner.propose(command),
-            Err(error) => Proposal::rejected(error),
+        let command = match check(checks) {
+            Ok(command) => command,
+            Err(error) => return Proposal::rejected(error),
+        };
+        checks.count_raw_write(&command);
+
+        if self.inner.ident.api == ApiMode::V1 {
+            self.pin_and_write(command)
+        } else {
+            self.inner.propose(command)
         }
     }
 
@@ -496,15 +522,17 @@ impl Inner {
         pinned: Result<KeyMode, String>,
         command: Routed,
     ) -> Proposal<T> {
-        match pinned.map(|pinned| self.replicated.key_mode.get_or_set(pinned)) {
-            Ok(KeyMode::Raw) => match self.replicated.persist_key_mode(KeyMode::Raw) {
-                Ok(()) => self.propose(command),
-                Err(error) => Proposal::rejected(error.into()),
-            },
-            Ok(pinned) => {
-                Proposal::rejected(Error::KeyModeConflict { pinned, requested: KeyMode::Raw })
-            }
-            Err(reason) => Proposal::rejected(Error::KeyModeUnavailable { reason }),
+        let pinned = match pinned {
+            Ok(pinned) => self.replicated.key_mode.get_or_set(pinned),
+            Err(reason) => return Proposal::rejected(Error::KeyModeUnavailable { reason }),
+        };
+        if pinned != KeyMode::Raw {
+            return Proposal::rejected(Error::KeyModeConflict { pinned, requested: KeyMode::Raw });
+        }
+
+        match self.replicated.persist_key_mode(KeyMode::Raw) {
+            Ok(()) => self.propose(command),
+            Err(error) => Proposal::rejected(error.into()),
         }
     }
 
@@ -546,6 +574,7 @@ impl Inner {
         if self.ident.api != ApiMode::V1 {
             return Ok(());
         }
+
         let key_mode = &self.replicated.key_mode;
         let pinned = match (key_mode.get(), &self.key_mode_pinner) {
             (Some(pinned), _) => pinned,
@@ -555,6 +584,7 @@ impl Inner {
                 Err(reason) => return Err(Error::KeyModeUnavailable { reason }),
             },
         };
+
         if pinned == requested {
             Ok(self.replicated.persist_key_mode(requested)?)
         } else {
@@ -583,10 +613,6 @@ impl Inner {
     pub(super) fn now_ms(&self) -> u64 {
         if self.ident.api.has_ttl() { self.replicated.clock.wall_ms() } else { 0 }
     }
-
-    fn sweep_cursor(&self) -> types::sync::MutexGuard<'_, Option<(Bytes, Option<Cursor>)>> {
-        self.sweep.lock()
-    }
 }
 
 impl Drop for Inner {
@@ -610,6 +636,7 @@ fn load_identity(engine: &dyn Engine, safe_point: &SafePoint) -> Result<(StoreId
     let Some(Identity { ident, key_mode, .. }) = identity::load(engine)? else {
         return Err(identity::missing_identity_error());
     };
+
     let snapshot = engine.snapshot()?;
     safe_point.raise_keyspaces(&raftstore::state::keyspace_safe_points(&*snapshot)?);
     safe_point.raise(raftstore::state::newest_safe_point(&*snapshot)?);

@@ -49,7 +49,7 @@ impl TsLimit {
     /// could report too low a bound after a crash.
     fn needs_persisting(&self, now: TimeStamp) -> bool {
         let persisted_bound = self.persisted_bound.load(Ordering::Relaxed);
-        persisted_bound != 0 && persisted_bound < now.0.saturating_add(AHEAD_MAX / 2)
+        persisted_bound != 0 && now.0.saturating_add(AHEAD_MAX / 2) > persisted_bound
     }
 
     /// Updates the limit from `now`, a timestamp just received from the TSO. The limit is set
@@ -152,11 +152,12 @@ impl Storage {
     /// `ServerIsBusy` if the scheduler is unavailable and `ts` is ahead of the local estimate.
     pub(super) async fn check_allocated(&self, ts: TimeStamp) -> Result<Result<(), KeyError>> {
         let executor = self.inner().executor();
-        let Some(timestamps) =
-            executor.timestamps.as_ref().filter(|_| !executor.ts_limit.accepts(ts))
-        else {
+        let Some(timestamps) = &executor.timestamps else { return Ok(Ok(())) };
+        if executor.ts_limit.accepts(ts) {
             return Ok(Ok(()));
-        };
+        }
+
+        // The limit may be out of date, so fetch a timestamp and check again.
         let clock = &*self.inner().replicated().clock;
         match timestamps.timestamp().await {
             Ok(now) => {
@@ -165,6 +166,7 @@ impl Storage {
                 Ok(if is_accepted { Ok(()) } else { Err(KeyError::InTheFuture { ts, limit }) })
             }
             Err(reason) => {
+                // The scheduler is unavailable, so fall back to the local estimate.
                 if ts <= ahead_of(executor.ts_limit.estimate(clock)) {
                     return Ok(Ok(()));
                 }

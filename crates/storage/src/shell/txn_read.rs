@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use engine::{Meter, Snapshot};
 use raftstore::{store::check_read, traffic::Served};
-use txn::{KeyError, Read};
+use txn::{Concurrency, KeyError, Read};
 use types::{
     Bytes, KeyRange, Region, RegionError, RegionId, RequestContext, TimeStamp, key, marks::pause,
     safe_points::KeySpan,
@@ -43,6 +43,20 @@ impl ReadTarget<'_> {
             ReadTarget::Keys(keys) => keys.iter().any(|key| range.contains(key)),
             ReadTarget::Range(read) => overlaps(read),
             ReadTarget::Ranges(reads) => reads.iter().any(overlaps),
+        }
+    }
+
+    /// Returns an error if an in-memory lock blocks the read `at`.
+    fn check_memory_locks(self, concurrency: &Concurrency, at: &Read<'_>) -> Result<(), KeyError> {
+        match self {
+            ReadTarget::Keys(keys) => {
+                for key in keys {
+                    concurrency.check_key(key, at)?;
+                }
+                Ok(())
+            }
+            ReadTarget::Range(range) => concurrency.check_range(range, at),
+            ReadTarget::Ranges(ranges) => concurrency.check_ranges(ranges, at),
         }
     }
 }
@@ -162,19 +176,25 @@ impl Storage {
         }
 
         let fence_search = inner.executor().fences.search();
-        let stale =
-            if ctx.stale_read { Some(self.stale_snapshot(ctx, at.version).await?) } else { None };
-        let is_stale_read = matches!(stale, Some(Ok(_)));
-        let region_snapshot = match (stale, leader) {
-            (Some(Ok(region_snapshot)), _) => Ok((region_snapshot, false)),
-            // The leader serves current reads. It also falls back to a current read if its resolved
-            // timestamp is too low for a stale read.
-            (_, Ok(())) => self.current_snapshot(&ctx.for_leader(), target, at).await?,
-            (Some(Err(safe_ts)), Err(_)) => {
-                let region = ctx.region_id;
-                let peer = ctx.peer_id;
-                return Err(RegionError::DataIsNotReady { region, peer, safe_ts }.into());
+        let mut stale_snapshot = None;
+        if ctx.stale_read {
+            match self.stale_snapshot(ctx, at.version).await? {
+                Ok(region_snapshot) => stale_snapshot = Some(region_snapshot),
+                // The resolved timestamp is too low. The leader falls back to a current read.
+                Err(_) if leader.is_ok() => {}
+                Err(safe_ts) => {
+                    let region = ctx.region_id;
+                    let peer = ctx.peer_id;
+                    return Err(RegionError::DataIsNotReady { region, peer, safe_ts }.into());
+                }
             }
+        }
+
+        // A current read needs the leader, unless the client asked for a follower read.
+        let is_stale_read = stale_snapshot.is_some();
+        let region_snapshot = match (stale_snapshot, leader) {
+            (Some(region_snapshot), _) => Ok((region_snapshot, false)),
+            (None, Ok(())) => self.current_snapshot(&ctx.for_leader(), target, at).await?,
             (None, Err(_)) if ctx.replica_read => self.current_snapshot(ctx, target, at).await?,
             (None, Err(error)) => return Err(error.into()),
         };
@@ -233,24 +253,30 @@ impl Storage {
         if let Err(error) = self.check_allocated(at.version).await? {
             return Ok(Err(error));
         }
+
+        // Raise `max_ts` and check the in-memory locks before taking the snapshot. A concurrent
+        // async commit then either commits above the read or is visible to it.
         self.inner().executor().concurrency().raise_max_ts(at.version);
         let _latch = match self.wait_for_memory_locks(target, at).await {
             Ok(latch) => latch,
             Err(error) => return Ok(Err(error)),
         };
         pause!("after a read has looked for locks under way");
+
         if ctx.replica_read {
             // A read at `TimeStamp::MAX` sees the latest data as of the read index, so the leader
             // does not need to raise `max_ts`.
             let ts = Some(at.version).filter(|ts| *ts != TimeStamp::MAX);
-            return Ok(Ok((self.view_of_replica(ctx, ts).await?.region(ctx)?, false)));
+            let view = self.view_of_replica(ctx, ts).await?;
+            return Ok(Ok((view.region(ctx)?, false)));
         }
-        match self.view()?.region(ctx) {
-            Err(Error::LeaseExpired) => {
-                Ok(Ok((self.view_by_index(ctx).await?.region(ctx)?, false)))
-            }
-            region_snapshot => Ok(Ok((region_snapshot?, true))),
-        }
+
+        let (region_snapshot, is_leased) = match self.view()?.region(ctx) {
+            Ok(region_snapshot) => (region_snapshot, true),
+            Err(Error::LeaseExpired) => (self.view_by_index(ctx).await?.region(ctx)?, false),
+            Err(error) => return Err(error),
+        };
+        Ok(Ok((region_snapshot, is_leased)))
     }
 
     /// Waits until no in-memory lock blocks the read. The commands that own such locks are still
@@ -264,16 +290,10 @@ impl Storage {
     ) -> Result<Option<Latched>, KeyError> {
         let executor = self.inner().executor();
         let concurrency = executor.concurrency();
+
         let mut latched = None;
         for waits in 0.. {
-            let locked = match target {
-                ReadTarget::Keys(keys) => {
-                    keys.iter().try_for_each(|key| concurrency.check_key(key, at))
-                }
-                ReadTarget::Range(range) => concurrency.check_range(range, at),
-                ReadTarget::Ranges(ranges) => concurrency.check_ranges(ranges, at),
-            };
-            match locked {
+            match target.check_memory_locks(concurrency, at) {
                 Err(KeyError::Locked(lock)) if waits < MEMORY_LOCK_WAITS_MAX => {
                     // Hold only one latch at a time, to avoid a deadlock with a command that
                     // acquires the same latches in a different order.
@@ -298,16 +318,19 @@ impl Storage {
         if let Some(stopped) = replicated.stopped() {
             return Err(stopped.into());
         }
+
         let views = replicated.handle.views();
         let Some((replica, safe_ts)) = views.replica(ctx.region_id) else {
             return Ok(Err(TimeStamp::ZERO));
         };
-        if safe_ts < version {
+        if version > safe_ts {
             return Ok(Err(safe_ts));
         }
+
         pause!("before the snapshot of a read of the past");
         let snapshot = replicated.snapshot()?;
         pause!("after the snapshot of a read of the past");
+
         // Check after taking the snapshot that the region still matches and that its data was not
         // replaced in the meantime.
         let (region, _) = self.inner().checks().regions.find(ctx)?;

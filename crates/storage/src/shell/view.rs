@@ -66,6 +66,7 @@ impl View {
     pub fn raw_prefetch<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
         let layout = self.inner.checks().layout;
         let mut stored = Vec::with_capacity(PREFETCHED_MAX);
+        // Skip invalid keys here. Their gets will report the error.
         stored.extend(keys.take(PREFETCHED_MAX).filter_map(|key| layout.stored(key).ok()));
         if stored.len() > 1 {
             self.snapshot.prefetch(ColumnFamily::Default, &stored);

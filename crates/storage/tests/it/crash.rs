@@ -10,6 +10,7 @@ use std::{
 };
 
 use engine::MemoryEngine;
+use eventually::eventually_blocking;
 use runtime::{Rng, sim::SimFs};
 use storage::{Proposal, StorageOptions, Swapped};
 use types::{ApiMode, Bytes, RequestContext};
@@ -30,6 +31,7 @@ impl Write {
         let key = bytes(["a", "b", "c", "d"][rng.range(0..4) as usize]);
         let text = rng.range(0..1000).to_string();
         let value = bytes(&text);
+
         match rng.range(0..4) {
             0 => {
                 state.remove(&key);
@@ -146,13 +148,12 @@ fn concurrent_acknowledged_writes_survive_crash() {
                 }
             });
         }
+
         let images: Vec<_> = (0..CRASHES)
             .map(|round| {
                 // Let at least one writer make progress before each crash.
-                let target = round as u64;
-                while acknowledged.iter().all(|n| n.load(Ordering::SeqCst) <= target) {
-                    std::thread::yield_now();
-                }
+                wait_for_progress(&acknowledged, round as u64);
+
                 let before = acknowledged.each_ref().map(|n| n.load(Ordering::SeqCst));
                 let seen: [u64; WRITERS] =
                     std::array::from_fn(|writer| stored_number(&store, writer));
@@ -182,6 +183,19 @@ fn concurrent_acknowledged_writes_survive_crash() {
             );
         }
     }
+}
+
+/// Waits until a writer has had a number above `target` acknowledged. Spins before it sleeps, so
+/// that the crashes follow each other closely.
+fn wait_for_progress(acknowledged: &[AtomicU64], target: u64) {
+    let has_progressed = || acknowledged.iter().any(|n| n.load(Ordering::SeqCst) > target);
+    for _ in 0..10_000 {
+        if has_progressed() {
+            return;
+        }
+        std::thread::yield_now();
+    }
+    eventually_blocking("a writer makes progress", has_progressed, |&done| done);
 }
 
 /// Returns the last number that a writer has stored.

@@ -13,6 +13,7 @@ use std::{
 };
 
 use engine::{Engine, WriteBatch};
+use eventually::eventually_blocking;
 use raftstore::store::DiskSpace;
 use runtime::Rng;
 use storage::{Error, KeyModePinner, PinKeyModeFuture, Proposal, Result, StorageOptions};
@@ -248,9 +249,7 @@ fn engine_panic_does_not_hang_requests() {
     faulty.store.put("a", "1");
     faulty.engine.plan(&[Outcome::Panic]);
     assert_undetermined(faulty.propose("a", "2").wait());
-    while faulty.store.storage.stopped().is_none() {
-        std::thread::yield_now();
-    }
+    eventually_blocking("the store stops", || faulty.store.storage.stopped(), Option::is_some);
     assert_rejected(faulty.propose("later", "x").wait());
     faulty.store.storage.shutdown();
     assert_eq!(faulty.store.events.errors().len(), 1, "the panic should be reported once");
@@ -302,6 +301,7 @@ fn full_queue_rejects_writes_and_recovers() {
     let capacity = limits::WRITE_BYTES_WAITING_MAX / limits::VALUE_BYTES_MAX;
     let kinds: [(&dyn Fn() -> Proposal<()>, usize); 2] =
         [(&put_small, limits::WRITES_WAITING_MAX), (&put_large, capacity)];
+
     for (put, capacity) in kinds {
         let first = faulty.propose_and_hold("first", "x");
         let waiting: Vec<_> = (0..capacity).map(|_| put()).collect();
@@ -310,6 +310,7 @@ fn full_queue_rejects_writes_and_recovers() {
             matches!(rejected, Err(Error::Region(RegionError::ServerIsBusy { .. }))),
             "{rejected:?}"
         );
+
         faulty.store.release_and_wait(first).unwrap();
         for proposal in waiting {
             proposal.wait().unwrap();
@@ -335,12 +336,14 @@ fn batched_results_wake_latest_waker_once() {
     let new = Arc::new(Counter::default());
     let first = faulty.propose_and_hold("first", "x");
     let mut proposals: Vec<_> = (0..10).map(|_| faulty.propose("a", "1")).collect();
+
     for proposal in &mut proposals {
         for counter in [&old, &new, &new] {
             let waker = Waker::from(Arc::clone(counter));
             assert!(Pin::new(&mut *proposal).poll(&mut Context::from_waker(&waker)).is_pending());
         }
     }
+
     faulty.store.release_and_wait(first).unwrap();
     // When the first put returns, all earlier proposals have completed. When the second put
     // returns, their wakers have been woken too.
@@ -375,7 +378,9 @@ impl SlowPinner {
     fn respond(&self, mode: KeyMode) {
         let mut state = self.state.lock();
         state.pinned = Some(mode);
-        state.waiting.drain(..).for_each(Waker::wake);
+        for waker in state.waiting.drain(..) {
+            waker.wake();
+        }
     }
 }
 

@@ -10,6 +10,7 @@ mod failing_disk;
 mod faults;
 mod flashback;
 mod golden;
+mod memory_locks;
 mod merge;
 mod model;
 mod project1;

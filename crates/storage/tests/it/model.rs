@@ -150,6 +150,7 @@ impl World {
         let ctx = self.ctx;
         // API mode v1 does not support TTLs.
         let ttl = |ttl_s: u64| if self.store.api.has_ttl() { ttl_s } else { 0 };
+
         match action {
             Action::Put { key, value, ttl_s } => {
                 let key = self.key(key);
@@ -196,6 +197,7 @@ impl World {
                 let expected = expected.map(value_bytes);
                 let new = new.map(value_bytes);
                 let ttl_s = ttl(ttl_s);
+
                 let previous = self.model.get(&key, now_ms);
                 let succeeded = previous == expected;
                 match &new {
@@ -205,6 +207,7 @@ impl World {
                     None if succeeded => drop(self.model.0.remove(&key)),
                     _ => {}
                 }
+
                 let proposal = storage.raw_compare_and_swap(&ctx, "", key, expected, new, ttl_s);
                 self.pending_swaps.push((proposal, Swapped { succeeded, previous }));
             }
@@ -231,6 +234,7 @@ impl World {
                     expected.reverse();
                 }
                 expected.truncate(limit);
+
                 let scan = RawScan { start, end, limit, reverse, ..RawScan::default() };
                 assert_eq!(storage.view().unwrap().raw_scan(&ctx, &scan).unwrap(), expected);
             }
@@ -245,12 +249,14 @@ impl World {
         for (proposal, expected) in self.pending_swaps.drain(..) {
             assert_eq!(self.store.release_and_wait(proposal).unwrap(), expected);
         }
+
         let now_ms = self.store.clock.wall_ms();
         let expected = self.model.pairs(&self.key(0), &self.key(KEYS), now_ms);
         let view = self.store.storage.view().unwrap();
         let (start, end) = (self.key(0), self.key(KEYS));
         let scan = RawScan { start, end, limit: 1000, ..RawScan::default() };
         assert_eq!(view.raw_scan(&self.ctx, &scan).unwrap(), expected);
+
         for n in 0..KEYS {
             let key = self.key(n);
             assert_eq!(view.raw_get(&self.ctx, "", &key).unwrap(), self.model.get(&key, now_ms));
@@ -284,7 +290,11 @@ fn check(api: ApiMode, actions: Vec<Action>) {
     }
     world.commit();
     // A full sweep must leave the visible data unchanged.
-    while !world.store.release_and_wait(world.store.storage.sweep_expired(5)).unwrap().finished {}
+    let mut sweeps = 0;
+    while !world.store.release_and_wait(world.store.storage.sweep_expired(5)).unwrap().finished {
+        sweeps += 1;
+        assert!(sweeps < 1000, "the sweep should reach the end of the data");
+    }
     world.commit();
 }
 

@@ -111,6 +111,7 @@ impl Store {
         let log_options = raft_log::Options::in_memory();
         let opened = RaftLog::open(Arc::clone(&fs), &dir.join("raft"), &log_options);
         let (log, log_writer) = opened.map_err(startup_error)?;
+
         let events = Arc::new(Standalone::default());
         let disk_space = Arc::new(Mutex::new(DiskSpace::default()));
         let replication = Replication {
@@ -127,6 +128,7 @@ impl Store {
                 Arc::new(move || *disk_space.lock())
             },
         };
+
         let dyn_clock = clock.clone() as Arc<dyn Clock>;
         let storage = Storage::open(engine.clone(), dyn_clock, replication, options)?;
         let api = storage.ident().api;

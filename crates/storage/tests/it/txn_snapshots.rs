@@ -89,9 +89,13 @@ fn read_is_repeatable_on_a_newer_snapshot() {
     );
 
     let mut gc_pass = GcPass::new(storage, TimeStamp(35));
+    let mut steps = 0;
     while !gc_pass.is_finished() {
+        steps += 1;
+        assert!(steps < 1000, "the GC pass should finish");
         versions.store.release_and_wait(gc_pass.step(storage)).unwrap();
     }
+
     let below_safe_point = storage.txn_view_again(&ctx, span, TimeStamp(20)).unwrap();
     assert!(below_safe_point.is_err(), "a read below the GC safe point should fail");
     let other = RequestContext { region_id: RegionId(99), ..ctx };
@@ -118,16 +122,19 @@ fn read_timestamp_after_clock_jump_survives_crash() {
     let options = || StorageOptions { timestamps: Some(tso.clone()), ..Default::default() };
     let store = Store::with(ApiMode::V2, Arc::new(engine.clone()), options());
     store.storage.persist_seen(TimeStamp::compose(1_000_000, 0)).unwrap();
+
     let ahead = TimeStamp::compose(2_200_000, 0);
     tso.0.store(ahead.0, Ordering::Relaxed);
     store
         .release_and_wait(store.storage.txn_raise_max_ts(&KeyRange::all(), ahead))
         .unwrap()
         .unwrap();
+
     let disk = store.disk.clone();
     let clock = store.clock.clone();
     let crashed = engine.crash(&mut Rng::new(1));
     drop(store);
+
     let after = Store::open(Arc::new(crashed), disk, clock, options());
     let seen = after.storage.seen().unwrap();
     assert!(ahead <= seen.timestamp && ahead < seen.timestamp_bound, "{seen:?}");
