@@ -192,7 +192,7 @@ fn oversized_entry_gets_its_own_segment() {
     writer.sync().unwrap();
     let before = Model::from_log(&log).unwrap();
     assert_eq!(log.statistics().segments, 3);
-    while writer.maintain(1 << 20).unwrap().more {}
+    crate::repeat_while(|| writer.maintain(1 << 20).unwrap().more);
     let (log, _writer) = open(&fs, &small()).unwrap();
     assert_eq!(Model::from_log(&log).unwrap(), before);
     assert_eq!(text(&log, 1, 3, 4, 0), ["3:c"]);
@@ -246,7 +246,7 @@ fn obsolete_segments_are_recycled() {
         batch.compact_to(1, index.saturating_sub(5));
         log.append(batch).unwrap();
         writer.sync().unwrap();
-        while writer.maintain(512).unwrap().more {}
+        crate::repeat_while(|| writer.maintain(512).unwrap().more);
     }
 
     let statistics = log.statistics();
@@ -320,7 +320,7 @@ fn lagging_and_idle_regions_are_rewritten() {
         batch.compact_to(9, index.saturating_sub(5));
         log.append(batch).unwrap();
         writer.sync().unwrap();
-        while writer.maintain(512).unwrap().more {}
+        crate::repeat_while(|| writer.maintain(512).unwrap().more);
     }
 
     let before = Model::from_log(&log).unwrap();
@@ -348,7 +348,7 @@ fn mostly_live_log_is_not_rewritten() {
         batch.append(2, entries(1, index, &["small"]));
         log.append(batch).unwrap();
         writer.sync().unwrap();
-        while writer.maintain(1 << 20).unwrap().more {}
+        crate::repeat_while(|| writer.maintain(1 << 20).unwrap().more);
     }
     assert!(log.statistics().disk_bytes > small().purge_bytes);
     assert_eq!(log.statistics().rewritten_bytes, 0);
@@ -357,7 +357,7 @@ fn mostly_live_log_is_not_rewritten() {
     batch.compact_to(1, 40).compact_to(2, 40);
     log.append(batch).unwrap();
     writer.sync().unwrap();
-    while writer.maintain(1 << 20).unwrap().more {}
+    crate::repeat_while(|| writer.maintain(1 << 20).unwrap().more);
     assert!(log.statistics().segments <= 5, "{:?}", log.statistics());
 }
 
@@ -380,7 +380,7 @@ fn log_matches_model_on_real_file_system() {
             log.append(batch(&ops)).unwrap();
             model.apply(&ops);
             writer.sync().unwrap();
-            while writer.maintain(1000).unwrap().more {}
+            crate::repeat_while(|| writer.maintain(1000).unwrap().more);
         }
         assert_eq!(Model::from_log(&log).unwrap(), model);
         spares_used += log.statistics().spares_used;

@@ -142,7 +142,7 @@ fn torn_write_group_is_recovered_atomically() {
         for _ in 0..rng.range(0..25) {
             run.append(rng, short_len);
             run.writer.sync().unwrap();
-            while run.writer.maintain(300).unwrap().more {}
+            crate::repeat_while(|| run.writer.maintain(300).unwrap().more);
         }
         let before = copy(&run.fs);
 
@@ -252,7 +252,7 @@ fn corruption_is_detected_or_harmless() {
             run.writer.sync().unwrap();
             // Skip maintenance in some runs, to leave full segments without footers.
             if seed % 3 != 0 || step < 6 {
-                while run.writer.maintain(300).unwrap().more {}
+                crate::repeat_while(|| run.writer.maintain(300).unwrap().more);
             }
         }
 
@@ -482,7 +482,7 @@ fn check_recovery_after_power_loss(
             model.apply(&ops);
             log.append(batch(&ops)).unwrap();
             writer.sync().unwrap();
-            while writer.maintain(500).unwrap().more {}
+            crate::repeat_while(|| writer.maintain(500).unwrap().more);
         }
     }
     let (log, _writer) = open(&fs.crash(rng), &tiny()).unwrap();

@@ -20,7 +20,7 @@ fn filled(fs: &SimFs) -> (RaftLog, RaftLogWriter) {
     for index in 1..=60 {
         append(&log, index).unwrap();
         writer.sync().unwrap();
-        while writer.maintain(1 << 20).unwrap().more {}
+        crate::repeat_while(|| writer.maintain(1 << 20).unwrap().more);
     }
     assert!(log.statistics().segments > 3);
     (log, writer)
@@ -178,7 +178,7 @@ fn full_disk_skips_spare_preallocation() {
     for index in 9..=50 {
         append(&log, index).unwrap();
         writer.sync().unwrap();
-        while writer.maintain(1 << 20).unwrap().more {}
+        crate::repeat_while(|| writer.maintain(1 << 20).unwrap().more);
     }
     assert!(log.statistics().spares_used > 0, "preallocation should resume for the next segment");
 }
@@ -361,7 +361,7 @@ fn log_reopens_with_different_segment_size() {
             batch.append(id, entries(1, 1, &["abc"])).remove(id);
             log.append(batch).unwrap();
             writer.sync().unwrap();
-            while writer.maintain(10_000).unwrap().more {}
+            crate::repeat_while(|| writer.maintain(10_000).unwrap().more);
         }
     }
 

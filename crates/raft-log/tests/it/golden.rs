@@ -165,7 +165,7 @@ fn footer_and_rewrite_encodings_are_stable() {
     assert_eq!(first.len(), 1024);
     assert_golden(&first[1024 - 95 - 48..], FOOTER);
 
-    while writer.maintain(0).unwrap().more {}
+    crate::repeat_while(|| writer.maintain(0).unwrap().more);
     let rewritten = fs.read(&dir().join("00000000000000000004.log")).unwrap().unwrap();
     let digest = 48 + 301;
     assert_golden(&rewritten[digest..digest + 79], REWRITTEN);

@@ -11,3 +11,9 @@ mod property;
 mod rewrites;
 mod space;
 mod threads;
+
+/// Runs a maintenance step until it reports that no work remains. Fails if the work never ends.
+#[track_caller]
+fn repeat_while(mut has_more: impl FnMut() -> bool) {
+    assert!((0..1_000_000).any(|_| !has_more()), "log maintenance did not finish");
+}

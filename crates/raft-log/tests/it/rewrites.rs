@@ -192,7 +192,7 @@ fn rewrite(point: IoPoint, ops: &[Op]) {
     model.apply(ops);
     assert_eq!(Model::from_log(&log).unwrap(), model, "{point:?}, {ops:?}");
     writer.sync().unwrap();
-    while writer.maintain(10_000).unwrap().more {}
+    crate::repeat_while(|| writer.maintain(10_000).unwrap().more);
     assert_eq!(Model::from_log(&log).unwrap(), model, "{point:?}, {ops:?}");
 
     let (log, _writer) = open(&fs, &small()).unwrap();

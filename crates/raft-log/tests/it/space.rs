@@ -41,7 +41,7 @@ fn compact(log: &RaftLog) {
 }
 
 fn maintain(writer: &mut RaftLogWriter) {
-    while writer.maintain(4096).unwrap().more {}
+    crate::repeat_while(|| writer.maintain(4096).unwrap().more);
 }
 
 fn file_bytes(fs: &SimFs) -> u64 {
@@ -87,9 +87,9 @@ fn recycling_reuses_segments_without_preallocating() {
     append(&log, &mut writer, 2, 10);
     for _ in 0..5 {
         fill(&log, &mut writer, 3);
-        while writer.recycle(4096).unwrap().more {}
+        crate::repeat_while(|| writer.recycle(4096).unwrap().more);
         compact(&log);
-        while writer.recycle(4096).unwrap().more {}
+        crate::repeat_while(|| writer.recycle(4096).unwrap().more);
         assert_eq!((log.statistics().segments, log.statistics().spares), (1, 3));
     }
     assert_eq!((log.statistics().spares_used, log.statistics().zeroed_bytes), (12, 0));

@@ -72,7 +72,7 @@ fn reads_are_correct_while_segments_are_recycled() {
         }
         log.append(batch).unwrap();
         writer.sync().unwrap();
-        while writer.maintain(500).unwrap().more {}
+        crate::repeat_while(|| writer.maintain(500).unwrap().more);
     }
 
     done.store(true, Ordering::Relaxed);
@@ -121,7 +121,7 @@ fn concurrent_appends_during_rewrites_are_preserved() {
     let model = appender.join().unwrap();
 
     writer.sync().unwrap();
-    while writer.maintain(1000).unwrap().more {}
+    crate::repeat_while(|| writer.maintain(1000).unwrap().more);
     assert_eq!(Model::from_log(&log).unwrap(), model);
     assert!(log.statistics().rewritten_bytes > 0);
 
