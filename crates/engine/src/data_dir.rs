@@ -600,7 +600,7 @@ mod tests {
             (ANY_SCHEDULER, "belongs to a store, not to a scheduler"),
             (
                 Expected { role: Role::Store { engine: Some(Kind::RocksDb) }, ..ANY_STORE },
-                "was created with engine fjall, not rocksdb: set storage.engine = \"fjall\"",
+                "was created with engine lsm, not rocksdb: set storage.engine = \"lsm\"",
             ),
             (Expected { api_mode: Some(ApiMode::V1), ..ANY_STORE }, "set storage.api = \"v2\""),
             (
