@@ -4,16 +4,36 @@ use std::collections::HashMap;
 
 use proto::{errorpb, kvrpcpb as pb};
 use tonic::{Code as GrpcCode, Status};
-use types::{Bytes, Code, KeyRange, RegionError, RequestContext};
+use types::{Bytes, Cf, Code, KeyRange, RegionError, RequestContext};
 
 use super::{commands::Connection, dial, send_txn, wire};
 use crate::{
-    Checksum, Direction, Request, Response, TimeToLive,
+    Checksum, Direction, Pair, Request, Response, TimeToLive,
     request::{Failure, Reply, StoreError, Target},
 };
 
 /// The TTL in seconds for each request key of a batch put. 0 means no expiry.
 pub(super) type Ttls = HashMap<Bytes, u64>;
+
+/// The failure of one RPC to a store.
+pub(super) enum SendError {
+    /// The RPC ended with a gRPC error status.
+    Status(Status),
+    /// The response contains an error, or is invalid.
+    Store(StoreError),
+}
+
+impl From<Status> for SendError {
+    fn from(status: Status) -> SendError {
+        SendError::Status(status)
+    }
+}
+
+impl From<StoreError> for SendError {
+    fn from(error: StoreError) -> SendError {
+        SendError::Store(error)
+    }
+}
 
 /// Sends `request` to a store. Returns the store's reply, or a `Failure` if there is none.
 pub(super) async fn to_store(
@@ -23,8 +43,33 @@ pub(super) async fn to_store(
     context: pb::Context,
     ttls: Option<&Ttls>,
 ) -> Result<Reply, Failure> {
-    let result = exchange(&connection, Some(context), request, &target.context, ttls).await;
-    result.or_else(|status| classify_status(&status).map(Err))
+    let rpc = RawRpc { store: &connection, context, request_context: &target.context };
+    let result = match request {
+        Request::Txn(command) => {
+            send_txn::exchange(rpc.store, rpc.context, command, rpc.request_context).await
+        }
+        Request::Get { cf, key } => rpc.get(cf, key).await,
+        Request::BatchGet { cf, keys } => rpc.batch_get(cf, keys).await,
+        Request::Put { cf, key, value, ttl_secs: ttl } => rpc.put(cf, key, value, ttl).await,
+        Request::BatchPut { cf, pairs, ttl_secs } => rpc.batch_put(cf, pairs, ttl_secs, ttls).await,
+        Request::Delete { cf, key } => rpc.delete(cf, key).await,
+        Request::BatchDelete { cf, keys } => rpc.batch_delete(cf, keys).await,
+        Request::DeleteRange { cf, range } => rpc.delete_range(cf, range).await,
+        Request::Scan { cf, range, limit, keys_only, direction } => {
+            rpc.scan(cf, range, limit, keys_only, direction).await
+        }
+        Request::CompareAndSwap { cf, key, expected, new, ttl_secs: ttl } => {
+            rpc.compare_and_swap(cf, key, expected, new, ttl).await
+        }
+        Request::Ttl { cf, key } => rpc.ttl(cf, key).await,
+        Request::Checksum { range } => rpc.checksum(range).await,
+    };
+
+    match result {
+        Ok(response) => Ok(Ok(response)),
+        Err(SendError::Store(error)) => Ok(Err(error)),
+        Err(SendError::Status(status)) => classify_status(&status).map(Err),
+    }
 }
 
 /// Classifies a gRPC error status as an error from the store or as a transport failure.
@@ -32,6 +77,7 @@ pub(super) fn classify_status(status: &Status) -> Result<StoreError, Failure> {
     if dial::is_transport(status) {
         return Err(dial::failure(status));
     }
+
     let (code, message) = wire::split_code(status.message());
     match (status.code(), code) {
         // The server reports an undetermined outcome with status `Unavailable` and this error code.
@@ -69,145 +115,194 @@ fn check(
     }
 }
 
-async fn exchange(
-    store: &Connection,
-    context: Option<pb::Context>,
-    request: Request,
-    request_context: &RequestContext,
-    ttls: Option<&Ttls>,
-) -> Result<Reply, Status> {
-    Ok(match request {
-        Request::Txn(command) => {
-            return send_txn::exchange(
-                store,
-                context.unwrap_or_default(),
-                command,
-                request_context,
-            )
-            .await;
-        }
-        Request::Get { cf, key } => {
-            let request = pb::RawGetRequest { context, key, cf: cf.name().to_owned() };
-            let response = store.send(request).await?;
-            check(response.region_error, &response.error, request_context)
-                .map(|()| Response::Value((!response.not_found).then_some(response.value)))
-        }
-        Request::BatchGet { cf, keys } => {
-            let request = pb::RawBatchGetRequest { context, keys, cf: cf.name().to_owned() };
-            let response = store.send(request).await?;
-            check(response.region_error, "", request_context)
-                .and_then(|()| wire::pairs(response.pairs))
-                .map(Response::Pairs)
-        }
-        Request::Put { cf, key, value, ttl_secs: ttl } => {
-            let cf = cf.name().to_owned();
-            let request = pb::RawPutRequest { context, key, value, cf, ttl, for_cas: false };
-            let response = store.send(request).await?;
-            check(response.region_error, &response.error, request_context).map(|()| Response::Done)
-        }
-        Request::BatchPut { cf, pairs, ttl_secs } => {
-            let ttls = match ttls {
-                Some(ttls) => pairs.iter().map(|pair| ttls[&pair.key]).collect(),
-                None if ttl_secs == 0 => Vec::new(),
-                // A single TTL applies to all pairs.
-                None => vec![ttl_secs],
-            };
-            let request = pb::RawBatchPutRequest {
-                context,
-                pairs: pairs.into_iter().map(wire::pair_to_proto).collect(),
-                cf: cf.name().to_owned(),
-                ttls,
-                ..pb::RawBatchPutRequest::default()
-            };
-            let response = store.send(request).await?;
-            check(response.region_error, &response.error, request_context).map(|()| Response::Done)
-        }
-        Request::Delete { cf, key } => {
-            let request =
-                pb::RawDeleteRequest { context, key, cf: cf.name().to_owned(), for_cas: false };
-            let response = store.send(request).await?;
-            check(response.region_error, &response.error, request_context).map(|()| Response::Done)
-        }
-        Request::BatchDelete { cf, keys } => {
-            let request = pb::RawBatchDeleteRequest {
-                context,
-                keys,
-                cf: cf.name().to_owned(),
-                for_cas: false,
-            };
-            let response = store.send(request).await?;
-            check(response.region_error, &response.error, request_context).map(|()| Response::Done)
-        }
-        Request::DeleteRange { cf, range: KeyRange { start, end } } => {
-            let cf = cf.name().to_owned();
-            let request = pb::RawDeleteRangeRequest { context, start_key: start, end_key: end, cf };
-            let response = store.send(request).await?;
-            check(response.region_error, &response.error, request_context).map(|()| Response::Done)
-        }
-        Request::Scan { cf, range, limit, keys_only, direction } => {
-            // In a reverse scan, `start_key` is the upper bound.
-            let (start_key, end_key, reverse) = match direction {
-                Direction::Forward => (range.start, range.end, false),
-                Direction::Reverse => (range.end, range.start, true),
-            };
-            let request = pb::RawScanRequest {
-                context,
-                start_key,
-                end_key,
-                limit: u32::try_from(limit).unwrap_or(u32::MAX),
-                key_only: keys_only,
-                cf: cf.name().to_owned(),
-                reverse,
-            };
-            let response = store.send(request).await?;
-            check(response.region_error, "", request_context)
-                .and_then(|()| wire::pairs(response.kvs))
-                .map(Response::Pairs)
-        }
-        Request::CompareAndSwap { cf, key, expected, new, ttl_secs: ttl } => {
-            let request = pb::RawCasRequest {
-                context,
-                key,
-                previous_not_exist: expected.is_none(),
-                previous_value: expected.unwrap_or_default(),
-                delete: new.is_none(),
-                value: new.unwrap_or_default(),
-                cf: cf.name().to_owned(),
-                ttl,
-            };
-            let response = store.unary().raw_compare_and_swap(request).await?.into_inner();
-            check(response.region_error, &response.error, request_context).map(|()| {
-                Response::Swapped {
-                    swapped: response.succeed,
-                    previous: (!response.previous_not_exist).then_some(response.previous_value),
-                }
-            })
-        }
-        Request::Ttl { cf, key } => {
-            let request = pb::RawGetKeyTtlRequest { context, key, cf: cf.name().to_owned() };
-            let response = store.unary().raw_get_key_ttl(request).await?.into_inner();
-            check(response.region_error, &response.error, request_context).map(|()| {
-                Response::Ttl(match response.ttl {
-                    _ if response.not_found => TimeToLive::NotFound,
-                    0 => TimeToLive::Forever,
-                    seconds => TimeToLive::Seconds(seconds),
-                })
-            })
-        }
-        Request::Checksum { range: KeyRange { start, end } } => {
-            let ranges = vec![pb::KeyRange { start_key: start, end_key: end }];
-            let request =
-                pb::RawChecksumRequest { context, ranges, ..pb::RawChecksumRequest::default() };
-            let response = store.unary().raw_checksum(request).await?.into_inner();
-            check(response.region_error, &response.error, request_context).map(|()| {
-                Response::Checksum(Checksum {
-                    crc64_xor: response.checksum,
-                    pairs: response.total_kvs,
-                    bytes: response.total_bytes,
-                })
-            })
-        }
-    })
+/// One RPC to a store, with a method for each raw request.
+struct RawRpc<'a> {
+    store: &'a Connection,
+    /// The context that is sent with the request.
+    context: pb::Context,
+    /// The context that region errors refer to.
+    request_context: &'a RequestContext,
+}
+
+impl RawRpc<'_> {
+    async fn get(self, cf: Cf, key: Bytes) -> Result<Response, SendError> {
+        let request =
+            pb::RawGetRequest { context: Some(self.context), key, cf: cf.name().to_owned() };
+
+        let response = self.store.send(request).await?;
+        check(response.region_error, &response.error, self.request_context)?;
+        Ok(Response::Value((!response.not_found).then_some(response.value)))
+    }
+
+    async fn batch_get(self, cf: Cf, keys: Vec<Bytes>) -> Result<Response, SendError> {
+        let request =
+            pb::RawBatchGetRequest { context: Some(self.context), keys, cf: cf.name().to_owned() };
+
+        let response = self.store.send(request).await?;
+        check(response.region_error, "", self.request_context)?;
+        Ok(Response::Pairs(wire::pairs(response.pairs)?))
+    }
+
+    async fn put(self, cf: Cf, key: Bytes, value: Bytes, ttl: u64) -> Result<Response, SendError> {
+        let cf = cf.name().to_owned();
+        let request =
+            pb::RawPutRequest { context: Some(self.context), key, value, cf, ttl, for_cas: false };
+
+        let response = self.store.send(request).await?;
+        check(response.region_error, &response.error, self.request_context)?;
+        Ok(Response::Done)
+    }
+
+    async fn batch_put(
+        self,
+        cf: Cf,
+        pairs: Vec<Pair>,
+        ttl_secs: u64,
+        ttls: Option<&Ttls>,
+    ) -> Result<Response, SendError> {
+        let ttls = match ttls {
+            Some(ttls) => pairs.iter().map(|pair| ttls[&pair.key]).collect(),
+            None if ttl_secs == 0 => Vec::new(),
+            // A single TTL applies to all pairs.
+            None => vec![ttl_secs],
+        };
+        let request = pb::RawBatchPutRequest {
+            context: Some(self.context),
+            pairs: pairs.into_iter().map(wire::pair_to_proto).collect(),
+            cf: cf.name().to_owned(),
+            ttls,
+            ..pb::RawBatchPutRequest::default()
+        };
+
+        let response = self.store.send(request).await?;
+        check(response.region_error, &response.error, self.request_context)?;
+        Ok(Response::Done)
+    }
+
+    async fn delete(self, cf: Cf, key: Bytes) -> Result<Response, SendError> {
+        let request = pb::RawDeleteRequest {
+            context: Some(self.context),
+            key,
+            cf: cf.name().to_owned(),
+            for_cas: false,
+        };
+
+        let response = self.store.send(request).await?;
+        check(response.region_error, &response.error, self.request_context)?;
+        Ok(Response::Done)
+    }
+
+    async fn batch_delete(self, cf: Cf, keys: Vec<Bytes>) -> Result<Response, SendError> {
+        let request = pb::RawBatchDeleteRequest {
+            context: Some(self.context),
+            keys,
+            cf: cf.name().to_owned(),
+            for_cas: false,
+        };
+
+        let response = self.store.send(request).await?;
+        check(response.region_error, &response.error, self.request_context)?;
+        Ok(Response::Done)
+    }
+
+    async fn delete_range(self, cf: Cf, range: KeyRange) -> Result<Response, SendError> {
+        let cf = cf.name().to_owned();
+        let request = pb::RawDeleteRangeRequest {
+            context: Some(self.context),
+            start_key: range.start,
+            end_key: range.end,
+            cf,
+        };
+
+        let response = self.store.send(request).await?;
+        check(response.region_error, &response.error, self.request_context)?;
+        Ok(Response::Done)
+    }
+
+    async fn scan(
+        self,
+        cf: Cf,
+        range: KeyRange,
+        limit: usize,
+        keys_only: bool,
+        direction: Direction,
+    ) -> Result<Response, SendError> {
+        // In a reverse scan, `start_key` is the upper bound.
+        let (start_key, end_key, reverse) = match direction {
+            Direction::Forward => (range.start, range.end, false),
+            Direction::Reverse => (range.end, range.start, true),
+        };
+        let request = pb::RawScanRequest {
+            context: Some(self.context),
+            start_key,
+            end_key,
+            limit: u32::try_from(limit).unwrap_or(u32::MAX),
+            key_only: keys_only,
+            cf: cf.name().to_owned(),
+            reverse,
+        };
+
+        let response = self.store.send(request).await?;
+        check(response.region_error, "", self.request_context)?;
+        Ok(Response::Pairs(wire::pairs(response.kvs)?))
+    }
+
+    async fn compare_and_swap(
+        self,
+        cf: Cf,
+        key: Bytes,
+        expected: Option<Bytes>,
+        new: Option<Bytes>,
+        ttl: u64,
+    ) -> Result<Response, SendError> {
+        let request = pb::RawCasRequest {
+            context: Some(self.context),
+            key,
+            previous_not_exist: expected.is_none(),
+            previous_value: expected.unwrap_or_default(),
+            delete: new.is_none(),
+            value: new.unwrap_or_default(),
+            cf: cf.name().to_owned(),
+            ttl,
+        };
+
+        let response = self.store.unary().raw_compare_and_swap(request).await?.into_inner();
+        check(response.region_error, &response.error, self.request_context)?;
+        Ok(Response::Swapped {
+            swapped: response.succeed,
+            previous: (!response.previous_not_exist).then_some(response.previous_value),
+        })
+    }
+
+    async fn ttl(self, cf: Cf, key: Bytes) -> Result<Response, SendError> {
+        let request =
+            pb::RawGetKeyTtlRequest { context: Some(self.context), key, cf: cf.name().to_owned() };
+
+        let response = self.store.unary().raw_get_key_ttl(request).await?.into_inner();
+        check(response.region_error, &response.error, self.request_context)?;
+        Ok(Response::Ttl(match response.ttl {
+            _ if response.not_found => TimeToLive::NotFound,
+            0 => TimeToLive::Forever,
+            seconds => TimeToLive::Seconds(seconds),
+        }))
+    }
+
+    async fn checksum(self, range: KeyRange) -> Result<Response, SendError> {
+        let ranges = vec![pb::KeyRange { start_key: range.start, end_key: range.end }];
+        let request = pb::RawChecksumRequest {
+            context: Some(self.context),
+            ranges,
+            ..pb::RawChecksumRequest::default()
+        };
+
+        let response = self.store.unary().raw_checksum(request).await?.into_inner();
+        check(response.region_error, &response.error, self.request_context)?;
+        Ok(Response::Checksum(Checksum {
+            crc64_xor: response.checksum,
+            pairs: response.total_kvs,
+            bytes: response.total_bytes,
+        }))
+    }
 }
 
 #[cfg(test)]
@@ -220,6 +315,7 @@ mod tests {
             classify_status(&Status::unimplemented("")),
             Ok(StoreError::Refused { code: Code::Unsupported, message: String::new() })
         );
+
         let undetermined = Status::unavailable("the store stopped [TK5009]; try: read the key");
         assert_eq!(
             classify_status(&undetermined),
@@ -227,6 +323,7 @@ mod tests {
                 reason: "the store stopped".to_owned()
             }))
         );
+
         for status in [
             Status::unavailable("draining"),
             Status::unknown("?"),

@@ -2,218 +2,298 @@
 //! back.
 
 use proto::kvrpcpb as pb;
-use tonic::Status;
-use types::{Bytes, Code, RequestContext, TimeStamp};
+use types::{Bytes, Code, KeyRange, RequestContext, TimeStamp};
 
-use super::{commands::Connection, wire};
+use super::{commands::Connection, send::SendError, wire};
 use crate::{
     Direction, Pair, Response,
-    request::{Reply as StoreReply, StoreError},
+    request::StoreError,
     txn::command::{
         Action, CheckStatus, Command, CommitMode, KeyError, Lock, LockKeys, Op, Prewrite, ReadAt,
         Reply, TxnResponse,
     },
 };
 
-/// Sends `command` and converts the protobuf response into a store reply.
+/// Sends `command` and converts the protobuf response.
 pub(super) async fn exchange(
     store: &Connection,
-    mut context: pb::Context,
+    context: pb::Context,
     command: Command,
     request_context: &RequestContext,
-) -> Result<StoreReply, Status> {
-    let txn_response = match command {
-        Command::Get { key, at: ReadAt { version, resolved } } => {
-            context.resolved_locks = resolved.into_iter().map(|ts| ts.0).collect();
-            let context = Some(context);
-            let request = pb::GetRequest {
-                context,
-                key: key.clone(),
-                version: version.0,
-                ..pb::GetRequest::default()
-            };
-            let response = store.send(request).await?;
-            response_errors(response.region_error, response.error, request_context).map(|errors| {
-                let pair = (!response.not_found).then(|| Pair { key, value: response.value });
-                all_or_nothing(errors, Reply::Pairs(pair.into_iter().collect()))
-            })
+) -> Result<Response, SendError> {
+    let rpc = TxnRpc { store, context, request_context };
+    let response = match command {
+        Command::Get { key, at } => rpc.get(key, at).await,
+        Command::BatchGet { keys, at } => rpc.batch_get(keys, at).await,
+        Command::Scan { range, limit, keys_only, direction, at } => {
+            rpc.scan(range, limit, keys_only, direction, at).await
         }
-        Command::BatchGet { keys, at: ReadAt { version, resolved } } => {
-            context.resolved_locks = resolved.into_iter().map(|ts| ts.0).collect();
-            let context = Some(context);
-            let request = pb::BatchGetRequest {
-                context,
-                keys,
-                version: version.0,
-                ..pb::BatchGetRequest::default()
-            };
-            let response = store.send(request).await?;
-            response_errors(response.region_error, response.error, request_context).and_then(
-                |errors| {
-                    match errors[..] {
-                        [] => pairs(response.pairs),
-                        // Ignore the pairs, because they only repeat the response-level error.
-                        _ => Ok(TxnResponse::rejected(errors)),
-                    }
-                },
-            )
-        }
-        Command::Scan { range, limit, keys_only, direction, at: ReadAt { version, resolved } } => {
-            context.resolved_locks = resolved.into_iter().map(|ts| ts.0).collect();
-            // In a reverse scan, `start_key` is the upper bound.
-            let (start_key, end_key, reverse) = match direction {
-                Direction::Forward => (range.start, range.end, false),
-                Direction::Reverse => (range.end, range.start, true),
-            };
-            let request = pb::ScanRequest {
-                context: Some(context),
-                start_key,
-                end_key,
-                limit: u32::try_from(limit).unwrap_or(u32::MAX),
-                version: version.0,
-                key_only: keys_only,
-                reverse,
-                ..pb::ScanRequest::default()
-            };
-            let response = store.send(request).await?;
-            response_errors(response.region_error, response.error, request_context).and_then(
-                |errors| match errors[..] {
-                    [] => pairs_before_lock(response.pairs),
-                    _ => Ok(TxnResponse::rejected(errors)),
-                },
-            )
-        }
-        Command::Prewrite(prewrite) => {
-            let response = store.send(prewrite_to_proto(prewrite, context)).await?;
-            check_region_error(response.region_error, request_context).and_then(|()| {
-                let reply = Reply::Prewritten {
-                    min_commit_ts: TimeStamp(response.min_commit_ts),
-                    one_phase_ts: TimeStamp(response.one_pc_commit_ts),
-                };
-                Ok(all_or_nothing(key_errors(response.errors)?, reply))
-            })
-        }
+        Command::Prewrite(prewrite) => rpc.prewrite(prewrite).await,
         Command::Commit { keys, start_ts, commit_ts, .. } => {
-            let request = pb::CommitRequest {
-                context: Some(context),
-                start_version: start_ts.0,
-                keys,
-                commit_version: commit_ts.0,
-                ..pb::CommitRequest::default()
-            };
-            let response = store.send(request).await?;
-            response_errors(response.region_error, response.error, request_context).map(|errors| {
-                all_or_nothing(errors, Reply::Committed(TimeStamp(response.commit_version)))
-            })
+            rpc.commit(keys, start_ts, commit_ts).await
         }
-        Command::Rollback { keys, start_ts } => {
-            let request = pb::BatchRollbackRequest {
-                context: Some(context),
-                start_version: start_ts.0,
-                keys,
-                ..pb::BatchRollbackRequest::default()
-            };
-            let response = store.send(request).await?;
-            response_errors(response.region_error, response.error, request_context)
-                .map(|errors| all_or_nothing(errors, Reply::Done))
-        }
-        Command::Lock(lock) => {
-            let keys = lock.keys.clone();
-            let wants_values = lock.wants_values;
-            let request = lock_to_proto(lock, context);
-            let response = store.send(request).await?;
-            check_region_error(response.region_error, request_context).and_then(|()| {
-                let errors = key_errors(response.errors)?;
-                if !errors.is_empty() || !wants_values {
-                    return Ok(all_or_nothing(errors, Reply::Pairs(Vec::new())));
-                }
-                if response.values.len() != keys.len() || response.not_founds.len() != keys.len() {
-                    let found = response.values.len();
-                    return Err(StoreError::Nonsense(format!(
-                        "got {found} values for {} keys",
-                        keys.len()
-                    )));
-                }
-                let pairs =
-                    keys.into_iter().zip(response.values).map(|(key, value)| Pair { key, value });
-                let found = pairs.zip(response.not_founds).filter(|(_, not_found)| !not_found);
-                Ok(TxnResponse::ok(Reply::Pairs(found.map(|(pair, _)| pair).collect())))
-            })
-        }
+        Command::Rollback { keys, start_ts } => rpc.rollback(keys, start_ts).await,
+        Command::Lock(lock) => rpc.lock(lock).await,
         Command::Unlock { keys, start_ts, for_update_ts } => {
-            let request = pb::PessimisticRollbackRequest {
-                context: Some(context),
-                start_version: start_ts.0,
-                for_update_ts: for_update_ts.0,
-                keys,
-            };
-            let response = store.send(request).await?;
-            check_region_error(response.region_error, request_context)
-                .and_then(|()| Ok(all_or_nothing(key_errors(response.errors)?, Reply::Done)))
+            rpc.unlock(keys, start_ts, for_update_ts).await
         }
-        Command::CheckStatus(check) => {
-            let response = store.send(check_to_proto(check, context)).await?;
-            let action = match response.action() {
-                pb::Action::MinCommitTsPushed => Action::Pushed,
-                pb::Action::TtlExpirePessimisticRollback | pb::Action::LockNotExistDoNothing => {
-                    Action::Undecided
-                }
-                _ => Action::None,
-            };
-            response_errors(response.region_error, response.error, request_context).map(|errors| {
-                let reply = Reply::Status {
-                    ttl_ms: response.lock_ttl,
-                    commit_ts: TimeStamp(response.commit_version),
-                    action,
-                    lock: response.lock_info.map(|info| Box::new(lock(*info))),
-                };
-                all_or_nothing(errors, reply)
-            })
-        }
-        Command::CheckSecondaries { keys, start_ts } => {
-            let context = Some(context);
-            let request =
-                pb::CheckSecondaryLocksRequest { context, keys, start_version: start_ts.0 };
-            let response = store.send(request).await?;
-            response_errors(response.region_error, response.error, request_context).map(|errors| {
-                let reply = Reply::Secondaries {
-                    locks: response.locks.into_iter().map(lock).collect(),
-                    commit_ts: TimeStamp(response.commit_ts),
-                };
-                all_or_nothing(errors, reply)
-            })
-        }
+        Command::CheckStatus(check) => rpc.check_status(check).await,
+        Command::CheckSecondaries { keys, start_ts } => rpc.check_secondaries(keys, start_ts).await,
         Command::Resolve { keys, start_ts, commit_ts } => {
-            let request = pb::ResolveLockRequest {
-                context: Some(context),
-                start_version: start_ts.0,
-                commit_version: commit_ts.0,
-                keys,
-                ..pb::ResolveLockRequest::default()
-            };
-            let response = store.send(request).await?;
-            response_errors(response.region_error, response.error, request_context)
-                .map(|errors| all_or_nothing(errors, Reply::Done))
+            rpc.resolve(keys, start_ts, commit_ts).await
         }
         Command::HeartBeat { primary, start_ts, ttl_ms } => {
-            let request = pb::TxnHeartBeatRequest {
-                context: Some(context),
-                primary_lock: primary,
-                start_version: start_ts.0,
-                advise_lock_ttl: ttl_ms,
-                ..pb::TxnHeartBeatRequest::default()
-            };
-            let response = store.send(request).await?;
-            response_errors(response.region_error, response.error, request_context)
-                .map(|errors| all_or_nothing(errors, Reply::Done))
+            rpc.heartbeat(primary, start_ts, ttl_ms).await
         }
     };
-    Ok(txn_response.map(|txn_response| Response::Txn(Box::new(txn_response))))
+
+    Ok(Response::Txn(Box::new(response?)))
+}
+
+/// One RPC to a store, with a method for each transactional command.
+struct TxnRpc<'a> {
+    store: &'a Connection,
+    /// The context that is sent with the request.
+    context: pb::Context,
+    /// The context that region errors refer to.
+    request_context: &'a RequestContext,
+}
+
+impl TxnRpc<'_> {
+    async fn get(mut self, key: Bytes, at: ReadAt) -> Result<TxnResponse, SendError> {
+        self.context.resolved_locks = at.resolved.into_iter().map(|ts| ts.0).collect();
+        let request = pb::GetRequest {
+            context: Some(self.context),
+            key: key.clone(),
+            version: at.version.0,
+            ..pb::GetRequest::default()
+        };
+
+        let response = self.store.send(request).await?;
+        let errors = response_errors(response.region_error, response.error, self.request_context)?;
+        let pair = (!response.not_found).then(|| Pair { key, value: response.value });
+        Ok(all_or_nothing(errors, Reply::Pairs(pair.into_iter().collect())))
+    }
+
+    async fn batch_get(mut self, keys: Vec<Bytes>, at: ReadAt) -> Result<TxnResponse, SendError> {
+        self.context.resolved_locks = at.resolved.into_iter().map(|ts| ts.0).collect();
+        let request = pb::BatchGetRequest {
+            context: Some(self.context),
+            keys,
+            version: at.version.0,
+            ..pb::BatchGetRequest::default()
+        };
+
+        let response = self.store.send(request).await?;
+        let errors = response_errors(response.region_error, response.error, self.request_context)?;
+        if !errors.is_empty() {
+            // Ignore the pairs, because they only repeat the response-level error.
+            return Ok(TxnResponse::rejected(errors));
+        }
+        Ok(pairs(response.pairs)?)
+    }
+
+    async fn scan(
+        mut self,
+        range: KeyRange,
+        limit: usize,
+        keys_only: bool,
+        direction: Direction,
+        at: ReadAt,
+    ) -> Result<TxnResponse, SendError> {
+        self.context.resolved_locks = at.resolved.into_iter().map(|ts| ts.0).collect();
+        // In a reverse scan, `start_key` is the upper bound.
+        let (start_key, end_key, reverse) = match direction {
+            Direction::Forward => (range.start, range.end, false),
+            Direction::Reverse => (range.end, range.start, true),
+        };
+        let request = pb::ScanRequest {
+            context: Some(self.context),
+            start_key,
+            end_key,
+            limit: u32::try_from(limit).unwrap_or(u32::MAX),
+            version: at.version.0,
+            key_only: keys_only,
+            reverse,
+            ..pb::ScanRequest::default()
+        };
+
+        let response = self.store.send(request).await?;
+        let errors = response_errors(response.region_error, response.error, self.request_context)?;
+        if !errors.is_empty() {
+            return Ok(TxnResponse::rejected(errors));
+        }
+        Ok(pairs_before_lock(response.pairs)?)
+    }
+
+    async fn prewrite(self, prewrite: Prewrite) -> Result<TxnResponse, SendError> {
+        let response = self.store.send(prewrite_to_proto(prewrite, self.context)).await?;
+        check_region_error(response.region_error, self.request_context)?;
+        let errors = key_errors(response.errors)?;
+
+        let reply = Reply::Prewritten {
+            min_commit_ts: TimeStamp(response.min_commit_ts),
+            one_phase_ts: TimeStamp(response.one_pc_commit_ts),
+        };
+        Ok(all_or_nothing(errors, reply))
+    }
+
+    async fn commit(
+        self,
+        keys: Vec<Bytes>,
+        start_ts: TimeStamp,
+        commit_ts: TimeStamp,
+    ) -> Result<TxnResponse, SendError> {
+        let request = pb::CommitRequest {
+            context: Some(self.context),
+            start_version: start_ts.0,
+            keys,
+            commit_version: commit_ts.0,
+            ..pb::CommitRequest::default()
+        };
+
+        let response = self.store.send(request).await?;
+        let errors = response_errors(response.region_error, response.error, self.request_context)?;
+        Ok(all_or_nothing(errors, Reply::Committed(TimeStamp(response.commit_version))))
+    }
+
+    async fn rollback(
+        self,
+        keys: Vec<Bytes>,
+        start_ts: TimeStamp,
+    ) -> Result<TxnResponse, SendError> {
+        let request = pb::BatchRollbackRequest {
+            context: Some(self.context),
+            start_version: start_ts.0,
+            keys,
+            ..pb::BatchRollbackRequest::default()
+        };
+
+        let response = self.store.send(request).await?;
+        let errors = response_errors(response.region_error, response.error, self.request_context)?;
+        Ok(all_or_nothing(errors, Reply::Done))
+    }
+
+    async fn lock(self, lock: LockKeys) -> Result<TxnResponse, SendError> {
+        let keys = lock.keys.clone();
+        let wants_values = lock.wants_values;
+        let request = lock_to_proto(lock, self.context);
+
+        let response = self.store.send(request).await?;
+        check_region_error(response.region_error, self.request_context)?;
+        let errors = key_errors(response.errors)?;
+        if !errors.is_empty() || !wants_values {
+            return Ok(all_or_nothing(errors, Reply::Pairs(Vec::new())));
+        }
+
+        if response.values.len() != keys.len() || response.not_founds.len() != keys.len() {
+            let what = format!("got {} values for {} keys", response.values.len(), keys.len());
+            return Err(StoreError::Nonsense(what).into());
+        }
+        let pairs = keys.into_iter().zip(response.values).map(|(key, value)| Pair { key, value });
+        let found = pairs.zip(response.not_founds).filter(|(_, not_found)| !not_found);
+        Ok(TxnResponse::ok(Reply::Pairs(found.map(|(pair, _)| pair).collect())))
+    }
+
+    async fn unlock(
+        self,
+        keys: Vec<Bytes>,
+        start_ts: TimeStamp,
+        for_update_ts: TimeStamp,
+    ) -> Result<TxnResponse, SendError> {
+        let request = pb::PessimisticRollbackRequest {
+            context: Some(self.context),
+            start_version: start_ts.0,
+            for_update_ts: for_update_ts.0,
+            keys,
+        };
+
+        let response = self.store.send(request).await?;
+        check_region_error(response.region_error, self.request_context)?;
+        let errors = key_errors(response.errors)?;
+        Ok(all_or_nothing(errors, Reply::Done))
+    }
+
+    async fn check_status(self, check: CheckStatus) -> Result<TxnResponse, SendError> {
+        let response = self.store.send(check_to_proto(check, self.context)).await?;
+        let action = match response.action() {
+            pb::Action::MinCommitTsPushed => Action::Pushed,
+            pb::Action::TtlExpirePessimisticRollback | pb::Action::LockNotExistDoNothing => {
+                Action::Undecided
+            }
+            _ => Action::None,
+        };
+        let errors = response_errors(response.region_error, response.error, self.request_context)?;
+
+        let reply = Reply::Status {
+            ttl_ms: response.lock_ttl,
+            commit_ts: TimeStamp(response.commit_version),
+            action,
+            lock: response.lock_info.map(|info| Box::new(lock(*info))),
+        };
+        Ok(all_or_nothing(errors, reply))
+    }
+
+    async fn check_secondaries(
+        self,
+        keys: Vec<Bytes>,
+        start_ts: TimeStamp,
+    ) -> Result<TxnResponse, SendError> {
+        let context = Some(self.context);
+        let request = pb::CheckSecondaryLocksRequest { context, keys, start_version: start_ts.0 };
+
+        let response = self.store.send(request).await?;
+        let errors = response_errors(response.region_error, response.error, self.request_context)?;
+        let reply = Reply::Secondaries {
+            locks: response.locks.into_iter().map(lock).collect(),
+            commit_ts: TimeStamp(response.commit_ts),
+        };
+        Ok(all_or_nothing(errors, reply))
+    }
+
+    async fn resolve(
+        self,
+        keys: Vec<Bytes>,
+        start_ts: TimeStamp,
+        commit_ts: TimeStamp,
+    ) -> Result<TxnResponse, SendError> {
+        let request = pb::ResolveLockRequest {
+            context: Some(self.context),
+            start_version: start_ts.0,
+            commit_version: commit_ts.0,
+            keys,
+            ..pb::ResolveLockRequest::default()
+        };
+
+        let response = self.store.send(request).await?;
+        let errors = response_errors(response.region_error, response.error, self.request_context)?;
+        Ok(all_or_nothing(errors, Reply::Done))
+    }
+
+    async fn heartbeat(
+        self,
+        primary: Bytes,
+        start_ts: TimeStamp,
+        ttl_ms: u64,
+    ) -> Result<TxnResponse, SendError> {
+        let request = pb::TxnHeartBeatRequest {
+            context: Some(self.context),
+            primary_lock: primary,
+            start_version: start_ts.0,
+            advise_lock_ttl: ttl_ms,
+            ..pb::TxnHeartBeatRequest::default()
+        };
+
+        let response = self.store.send(request).await?;
+        let errors = response_errors(response.region_error, response.error, self.request_context)?;
+        Ok(all_or_nothing(errors, Reply::Done))
+    }
 }
 
 fn prewrite_to_proto(prewrite: Prewrite, mut context: pb::Context) -> pb::PrewriteRequest {
     use pb::prewrite_request::PessimisticAction;
     context.is_retry_request = prewrite.is_retry;
+
     let action = |is_locked| {
         if is_locked {
             PessimisticAction::DoPessimisticCheck
@@ -227,6 +307,7 @@ fn prewrite_to_proto(prewrite: Prewrite, mut context: pb::Context) -> pb::Prewri
     } else {
         Vec::new()
     };
+
     let mutations = prewrite.mutations.into_iter().map(|mutation| pb::Mutation {
         op: match mutation.op {
             Op::Put => pb::Op::Put,
@@ -240,6 +321,7 @@ fn prewrite_to_proto(prewrite: Prewrite, mut context: pb::Context) -> pb::Prewri
         value: mutation.value,
         ..pb::Mutation::default()
     });
+
     pb::PrewriteRequest {
         context: Some(context),
         mutations: mutations.collect(),
@@ -265,6 +347,7 @@ fn lock_to_proto(lock: LockKeys, context: pb::Context) -> pb::PessimisticLockReq
         assertion: assertion.into(),
         ..pb::Mutation::default()
     });
+
     pb::PessimisticLockRequest {
         context: Some(context),
         mutations: mutations.collect(),
@@ -485,12 +568,14 @@ mod tests {
             })
         );
         assert_eq!(key_error(abort("txn aborted")), Ok(KeyError::Aborted("txn aborted".into())));
+
         let missing = pb::KeyError {
             retryable: "no lock".into(),
             txn_lock_not_found: Some(pb::TxnLockNotFound { key: "k".into() }),
             ..pb::KeyError::default()
         };
         assert_eq!(key_error(missing), Ok(KeyError::LockNotFound { key: "k".into() }));
+
         let rolled_back = pb::WriteConflict {
             conflict_commit_ts: 7,
             reason: pb::write_conflict::Reason::SelfRolledBack.into(),
