@@ -146,12 +146,14 @@ impl MockTxnStore {
         {
             return Err(self.below_safe_point(ts));
         }
+
         let outcome = match command.run(&*self.snapshot(), &self.memory) {
             Ok(outcome) => outcome,
             Err(txn::Error::Key(txn::KeyError::InvalidRequest(reason))) => panic!("{reason}"),
             Err(txn::Error::Key(error)) => return Err(direct::key_error(error)),
             Err(error) => panic!("{error}"),
         };
+
         let mut batch = WriteBatch::new();
         for change in outcome.changes {
             match change {
@@ -254,7 +256,11 @@ impl MockCluster {
 
     /// Drives a state machine to completion. Returns `None` if the client crashes first.
     pub(crate) fn drive<M: Machine>(&mut self, machine: M) -> Option<M::Result> {
-        let mut running = Running::new(machine);
+        self.resume(Running::new(machine))
+    }
+
+    /// Like [`Self::drive`], for a state machine that has already started.
+    pub(crate) fn resume<M: Machine>(&mut self, mut running: Running<M>) -> Option<M::Result> {
         for _ in 0..100_000 {
             if self.is_crashed {
                 return None;

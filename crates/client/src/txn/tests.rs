@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
-use types::{Bytes, Code, KeyRange, TimeStamp, limits};
+use types::{Bytes, Code, KeyRange, TimeStamp, limits, marks::set_mutant};
 
 use super::{
     command::{CheckStatus, Reply},
@@ -90,7 +90,8 @@ fn seeded_cluster(layout: KeyLayout, bounds: &[&'static str]) -> MockCluster {
 
 /// Clears all faults and advances the clock far enough for all locks to expire.
 fn recover(cluster: &mut MockCluster) {
-    (cluster.is_crashed, cluster.default_fault) = (false, Fault::None);
+    cluster.is_crashed = false;
+    cluster.default_fault = Fault::None;
     cluster.faults.clear();
     cluster.now += Duration::from_secs(7200);
 }
@@ -130,6 +131,7 @@ fn each_commit_mode_sends_minimal_requests() {
         assert!(cluster.txn_store.locks().is_empty());
         log.join("\n")
     };
+
     insta::assert_snapshot!(requests(CommitMode::OnePhase, &[]), @"prewrite of 3 keys to region 1 on 1: ok");
     insta::assert_snapshot!(requests(CommitMode::Async, &["m"]), @r"
     prewrite of 1 keys to region 1 on 1: ok
@@ -137,8 +139,10 @@ fn each_commit_mode_sends_minimal_requests() {
     commit a to region 1 on 1: ok
     commit of 2 keys to region 2 on 1: ok
     ");
+
     // 1PC falls back to async commit when the keys span two regions.
     assert_eq!(requests(CommitMode::OnePhase, &["m"]), requests(CommitMode::Async, &["m"]));
+
     insta::assert_snapshot!(requests(CommitMode::TwoPhase, &["m"]), @r"
     prewrite of 1 keys to region 1 on 1: ok
     prewrite of 2 keys to region 2 on 1: ok
@@ -165,10 +169,12 @@ fn inject_at_every_request(fault: &Fault, is_persistent: bool) -> usize {
                         if is_persistent {
                             cluster.default_fault = fault.clone();
                         }
+
                         let result = commit(&mut cluster, &txn);
                         let case = format!("{layout:?} {bounds:?} {mode:?} {fall_back:?} {at}");
                         let case = format!("{case}: {result:?}\n{}", cluster.log.join("\n"));
                         faults_hit += usize::from(cluster.faults.is_empty());
+
                         recover(&mut cluster);
                         let found = scan(&mut cluster);
                         assert!(cluster.txn_store.locks().is_empty(), "{case}");
@@ -176,6 +182,7 @@ fn inject_at_every_request(fault: &Fault, is_persistent: bool) -> usize {
                         let expected = all_keys_with(if outcome.is_some() { "new" } else { "old" });
                         assert_eq!(found, expected, "{case}");
                         assert_eq!(scan(&mut cluster), expected, "{case}");
+
                         match result {
                             // The client crashed (`None`), or could not determine the outcome.
                             None => {}
@@ -248,6 +255,7 @@ fn permanent_rejection_is_definite_unless_response_was_lost() {
                 Fault::Store(StoreError::Refused { code, message: message.clone() });
             assert_eq!(commit(&mut cluster, &txn), Some(Err(rejected.clone())), "{mode:?}");
         }
+
         // If an earlier response was lost, that attempt may have succeeded.
         let mut cluster = seeded_cluster(KeyLayout::TxnV1, &[]);
         let txn = txn_setting_all_keys(&mut cluster, CommitMode::OnePhase, "new");
@@ -264,6 +272,7 @@ fn commit_below_gc_safe_point_is_undetermined() {
         let mut cluster = seeded_cluster(KeyLayout::TxnV1, &[]);
         let txn = txn_setting_all_keys(&mut cluster, mode, "new");
         let mut writer = Running::new(Commit::new(txn.commit_plan(), TIMEOUT, 3));
+
         // The request that commits the transaction is executed, but all responses from then on are
         // lost.
         cluster.faults = vec![Fault::None; usize::from(mode == CommitMode::TwoPhase)].into();
@@ -272,17 +281,16 @@ fn commit_below_gc_safe_point_is_undetermined() {
         while !cluster.faults.is_empty() {
             assert!(cluster.step(&mut writer).is_none(), "{mode:?}");
         }
+
         recover(&mut cluster);
         assert_eq!(scan(&mut cluster), all_keys_with("new"), "{mode:?}");
+
         let newer = txn_setting_all_keys(&mut cluster, CommitMode::OnePhase, "newer");
         must_commit(&mut cluster, &newer);
         let safe_point = cluster.next_timestamp();
         cluster.txn_store.gc(KEYS.map(Bytes::from).to_vec(), safe_point);
-        let finished = loop {
-            if let Some(finished) = cluster.step(&mut writer) {
-                break finished;
-            }
-        };
+
+        let finished = cluster.resume(writer).unwrap();
         let error = finished.result.unwrap_err();
         assert_eq!(error.kind(), Kind::Undetermined, "{mode:?}: {error}");
         assert_eq!(scan(&mut cluster), all_keys_with("newer"));
@@ -312,6 +320,7 @@ fn older_txn_aborts_immediately_on_newer_lock() {
         let mut cluster = seeded_cluster(KeyLayout::TxnV1, &["m"]);
         let first = txn_setting_all_keys(&mut cluster, mode, "first");
         let second = txn_setting_all_keys(&mut cluster, mode, "second");
+
         // The second transaction's client crashes after prewriting one region. Once the first
         // transaction prewrites too, each transaction holds locks that the other needs.
         cluster.faults = [Fault::None, Fault::Crash(false)].into();
@@ -320,6 +329,7 @@ fn older_txn_aborts_immediately_on_newer_lock() {
         let started_at = cluster.now;
         let locks = cluster.txn_store.locks().len();
         assert!(locks > 0, "{mode:?}");
+
         let error = commit(&mut cluster, &first).unwrap().unwrap_err();
         assert_eq!(error.kind(), Kind::Conflict, "{mode:?}: {error}");
         assert!(cluster.now - started_at < Duration::from_millis(100), "{mode:?}: {error}");
@@ -328,6 +338,7 @@ fn older_txn_aborts_immediately_on_newer_lock() {
             locks,
             "{mode:?}: only the second transaction's locks must remain"
         );
+
         recover(&mut cluster);
         assert_eq!(scan(&mut cluster), all_keys_with("old"));
     }
@@ -344,12 +355,14 @@ fn yielding_txn_gets_conflict_despite_lock_on_primary() {
         assert!(commit(cluster, &txn).is_none(), "{mode:?}");
         cluster.is_crashed = false;
     }
+
     for mode in MODES {
         let mut cluster = seeded_cluster(KeyLayout::TxnV1, &[]);
         abandon_lock(&mut cluster, mode, "a");
         let txn = txn_setting_all_keys(&mut cluster, mode, "new");
         abandon_lock(&mut cluster, mode, "z");
         assert_eq!(txn.commit_plan().primary, Some("a".into()));
+
         let error = commit(&mut cluster, &txn).unwrap().unwrap_err();
         assert_eq!(error.kind(), Kind::Conflict, "{mode:?}: {error}");
         assert_eq!(
@@ -357,6 +370,7 @@ fn yielding_txn_gets_conflict_despite_lock_on_primary() {
             2,
             "{mode:?}: only the other transactions' locks must remain"
         );
+
         recover(&mut cluster);
         assert_eq!(scan(&mut cluster), all_keys_with("old"));
     }
@@ -401,6 +415,7 @@ fn reader_pushes_min_commit_ts_of_live_txn() {
     let mut writer = Running::new(Commit::new(txn.commit_plan(), TIMEOUT, 3));
     assert!(cluster.step(&mut writer).is_none());
     assert_eq!(cluster.txn_store.locks().len(), 3);
+
     let started = cluster.now;
     let version = cluster.next_timestamp();
     assert_eq!(scan_at(&mut cluster, version), all_keys_with("old"));
@@ -408,11 +423,8 @@ fn reader_pushes_min_commit_ts_of_live_txn() {
         cluster.now - started < Duration::from_millis(100),
         "the reader must not wait for the lock"
     );
-    let finished = loop {
-        if let Some(finished) = cluster.step(&mut writer) {
-            break finished;
-        }
-    };
+
+    let finished = cluster.resume(writer).unwrap();
     assert!(version < finished.result.unwrap().unwrap());
     assert_eq!(scan_at(&mut cluster, version), all_keys_with("old"));
     assert_eq!(scan(&mut cluster), all_keys_with("new"));
@@ -430,11 +442,7 @@ fn resolver_does_not_commit_txn_after_2pc_fallback() {
     assert_eq!(cluster.txn_store.locks().len(), 3);
     cluster.now += Duration::from_secs(5);
     assert_eq!(scan(&mut cluster), all_keys_with("old"));
-    let finished = loop {
-        if let Some(finished) = cluster.step(&mut writer) {
-            break finished;
-        }
-    };
+    let finished = cluster.resume(writer).unwrap();
     assert_eq!(finished.result.unwrap_err().kind(), Kind::Conflict);
     assert_eq!(commit_outcome(&mut cluster, &txn), None);
 }
@@ -446,6 +454,7 @@ fn transaction_reads_its_own_writes() {
     txn.put("b".into(), "mine".into());
     txn.put("m".into(), "mine".into());
     txn.delete("a".into());
+
     let mut found = |range: KeyRange, limit, direction| {
         let command = txn.scan(&range, limit, direction, false);
         let pairs = cluster.drive(Read::new(command, TIMEOUT, 5)).unwrap().unwrap();
@@ -457,6 +466,7 @@ fn transaction_reads_its_own_writes() {
     assert_eq!(found(KeyRange::all(), 1, Direction::Forward), "b=mine");
     assert_eq!(found(KeyRange::all(), 2, Direction::Reverse), "z=old m=mine");
     assert_eq!(found(KeyRange::new("a", "m"), 9, Direction::Reverse), "b=mine");
+
     assert_eq!(txn.get(&"a".into()), Lookup::Known(None));
     assert!(matches!(txn.get(&"z".into()), Lookup::Ask(_)));
     let (known, remaining_read) = txn.batch_get(&["z".into(), "b".into(), "a".into()]);
@@ -521,6 +531,40 @@ fn pessimistic_lock_reads_latest_value_and_blocks_writers() {
         assert!(cluster.txn_store.locks().is_empty());
         assert_eq!(scan(&mut cluster)[0].1, "first");
     }
+}
+
+/// Returns the values of a lock request whose keys are overwritten between two attempts.
+fn values_locked_after_write_conflict() -> Vec<Pair> {
+    let mut cluster = seeded_cluster(KeyLayout::TxnV1, &["m"]);
+    let txn = begin(&mut cluster, Locking::Pessimistic, CommitMode::TwoPhase);
+    let plan = txn.lock_plan(["a", "z"].map(Bytes::from), lock::LockIntent::Values).unwrap();
+    let mut locker = Running::new(Lock::new(plan, Duration::from_secs(86_400), 9));
+    assert!(cluster.step(&mut locker).is_none());
+
+    // "z" is written after the `for_update_ts`, so the first attempt locks and reads only "a".
+    let mut writer = begin(&mut cluster, Locking::Optimistic, CommitMode::TwoPhase);
+    writer.put("z".into(), "conflict".into());
+    must_commit(&mut cluster, &writer);
+    assert!(cluster.step(&mut locker).is_none());
+    assert_eq!(cluster.txn_store.locks().len(), 1);
+
+    // The lock on "a" expires, and another transaction overwrites the key.
+    recover(&mut cluster);
+    let writer = txn_setting_all_keys(&mut cluster, CommitMode::TwoPhase, "new");
+    must_commit(&mut cluster, &writer);
+
+    cluster.resume(locker).unwrap().result.unwrap().pairs
+}
+
+#[test]
+fn lock_retry_discards_values_of_earlier_attempts() {
+    let latest = [Pair::new("a", "new"), Pair::new("z", "new")];
+    assert_eq!(values_locked_after_write_conflict(), latest);
+
+    set_mutant(Some("client_keeps_old_values"));
+    let values = values_locked_after_write_conflict();
+    set_mutant(None);
+    assert!(values.contains(&Pair::new("a", "old")), "{values:?}");
 }
 
 #[test]
@@ -672,36 +716,7 @@ impl Client {
     /// by one step instead.
     fn act(&mut self, cluster: &mut MockCluster, action: Action, history: &mut History) -> TxnEnd {
         match std::mem::replace(&mut self.operation, Operation::Idle) {
-            Operation::Idle => match action {
-                Action::Get(key) => {
-                    let key = Bytes::from(NAMES[key]);
-                    if let Lookup::Ask(command) = self.txn.get(&key) {
-                        let read = Read::new(command, TIMEOUT, 1);
-                        self.operation = Operation::Reading(key, Running::new(read));
-                    }
-                }
-                Action::Put(key) | Action::Delete(key) => {
-                    let keys = [Bytes::from(NAMES[key])];
-                    match self.txn.locking() {
-                        Locking::Optimistic => self.write(action, history),
-                        Locking::Pessimistic => {
-                            match self.txn.lock_plan(keys, lock::LockIntent::Values) {
-                                None => self.write(action, history),
-                                Some(plan) => {
-                                    let lock = Lock::new(plan.clone(), TIMEOUT, 2);
-                                    self.operation =
-                                        Operation::Locking(action, plan, Running::new(lock));
-                                }
-                            }
-                        }
-                    }
-                }
-                Action::Commit => {
-                    let commit = Commit::new(self.txn.commit_plan(), TIMEOUT, 3);
-                    self.operation = Operation::Committing(Running::new(commit));
-                }
-                _ => {}
-            },
+            Operation::Idle => self.start(action, history),
             Operation::Reading(key, mut running) => match cluster.step(&mut running) {
                 None => self.operation = Operation::Reading(key, running),
                 Some(result) => {
@@ -738,6 +753,40 @@ impl Client {
             },
         }
         TxnEnd::Active
+    }
+
+    /// Starts the operation for `action`. A write that needs no lock finishes immediately.
+    fn start(&mut self, action: Action, history: &mut History) {
+        match action {
+            Action::Get(key) => {
+                let key = Bytes::from(NAMES[key]);
+                if let Lookup::Ask(command) = self.txn.get(&key) {
+                    let read = Read::new(command, TIMEOUT, 1);
+                    self.operation = Operation::Reading(key, Running::new(read));
+                }
+            }
+            Action::Put(key) | Action::Delete(key) => {
+                let keys = [Bytes::from(NAMES[key])];
+                match self.txn.locking() {
+                    Locking::Optimistic => self.write(action, history),
+                    Locking::Pessimistic => {
+                        match self.txn.lock_plan(keys, lock::LockIntent::Values) {
+                            None => self.write(action, history),
+                            Some(plan) => {
+                                let lock = Lock::new(plan.clone(), TIMEOUT, 2);
+                                self.operation =
+                                    Operation::Locking(action, plan, Running::new(lock));
+                            }
+                        }
+                    }
+                }
+            }
+            Action::Commit => {
+                let commit = Commit::new(self.txn.commit_plan(), TIMEOUT, 3);
+                self.operation = Operation::Committing(Running::new(commit));
+            }
+            _ => {}
+        }
     }
 
     /// Records the transaction's outcome and replaces the client with a new one.
@@ -791,6 +840,7 @@ fn check_history(cluster: &mut MockCluster, history: History) {
     recover(cluster);
     let last = cluster.next_timestamp();
     let found = scan_at(cluster, last);
+
     // Locks that do not change a value do not block readers, so the scan leaves them in place.
     let mut commits: BTreeMap<TimeStamp, Writes> = BTreeMap::new();
     for Record { txn, reported } in history.records {
@@ -802,6 +852,7 @@ fn check_history(cluster: &mut MockCluster, history: History) {
                 assert!(error.kind() == Kind::Undetermined || outcome.is_none(), "{error} {txn:?}");
             }
         }
+
         if let Some(at) = outcome {
             for (commit_ts, others) in commits.range(TimeStamp(txn.start_ts().0 + 1)..at) {
                 let touched = |key: &Bytes| others.iter().any(|(other, _)| other == key);
@@ -813,6 +864,7 @@ fn check_history(cluster: &mut MockCluster, history: History) {
                     "{txn:?} has a write conflict with the commit at {commit_ts}"
                 );
             }
+
             let other = commits.insert(at, writes(&txn));
             // Two transactions may share a commit timestamp only if their keys are disjoint.
             if let Some(other) = other {
@@ -826,6 +878,7 @@ fn check_history(cluster: &mut MockCluster, history: History) {
             }
         }
     }
+
     let model = |version: TimeStamp| {
         let mut map: BTreeMap<Bytes, Bytes> = BTreeMap::new();
         for (_, writes) in commits.range(..=version) {
@@ -838,9 +891,11 @@ fn check_history(cluster: &mut MockCluster, history: History) {
         }
         map
     };
+
     for (version, key, value) in history.reads {
         assert_eq!(model(version).get(&key), value.as_ref(), "{} at {version}", key_text(&key));
     }
+
     let expected: Vec<(String, String)> =
         model(last).iter().map(|(key, value)| (key_text(key), key_text(value))).collect();
     assert_eq!(found, expected);
